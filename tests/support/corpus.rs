@@ -130,6 +130,13 @@ pub fn case(name: &str) -> Case {
     open_case(root, name)
 }
 
+/// The cases of `__consumer_offsets`: `offsets-3.9` and `offsets-4.4`.
+pub fn offsets_cases() -> [Case; 2] {
+    static ROOT: OnceLock<PathBuf> = OnceLock::new();
+    let root = ROOT.get_or_init(|| unpacked("offsets.tar.zst"));
+    ["offsets-3.9", "offsets-4.4"].map(|name| open_case(root, name))
+}
+
 /// The log directory that is in the repository as plain files: the data of [`PLAIN_CASE`].
 pub fn plain_data_dir() -> PathBuf {
     fixtures().join(PLAIN_CASE)
@@ -257,28 +264,30 @@ fn map_entry(line: &Value) -> MapEntry {
     }
 }
 
-/// The unpacked archive. Test binaries start at once, in threads and processes: each unpacks to a name of its
-/// own, and the first to rename its directory into place wins.
 fn root() -> &'static Path {
     static ROOT: OnceLock<PathBuf> = OnceLock::new();
-    ROOT.get_or_init(|| {
-        let archive = fixtures().join("corpus.tar.zst");
-        let checksum = sha256_of(&archive);
-        let parent = target_dir().join("redrive-corpus");
-        let unpacked = parent.join(&checksum[..16]);
-        let is_whole = || fs::read_to_string(unpacked.join(MARKER)).is_ok_and(|marker| marker == checksum);
-        if !is_whole() {
-            let temporary = parent.join(format!("{}.{}", &checksum[..16], process::id()));
-            unpack(&archive, &temporary, &checksum).expect("the corpus archive can be unpacked");
-            if fs::rename(&temporary, &unpacked).is_err() {
-                // Lost the race; an unfinished directory under the final name cannot come from this code.
-                fs::remove_dir_all(&temporary).expect("the directory just unpacked can be removed");
-                assert!(is_whole(), "{} is no unpacked corpus: remove it", unpacked.display());
-            }
+    ROOT.get_or_init(|| unpacked("corpus.tar.zst"))
+}
+
+/// An unpacked archive. Test binaries start at once, in threads and processes: each unpacks to a name of its
+/// own, and the first to rename its directory into place wins.
+fn unpacked(name: &str) -> PathBuf {
+    let archive = fixtures().join(name);
+    let checksum = sha256_of(&archive);
+    let parent = target_dir().join("redrive-corpus");
+    let unpacked = parent.join(&checksum[..16]);
+    let is_whole = || fs::read_to_string(unpacked.join(MARKER)).is_ok_and(|marker| marker == checksum);
+    if !is_whole() {
+        let temporary = parent.join(format!("{}.{}", &checksum[..16], process::id()));
+        unpack(&archive, &temporary, &checksum).expect("the corpus archive can be unpacked");
+        if fs::rename(&temporary, &unpacked).is_err() {
+            // Lost the race; an unfinished directory under the final name cannot come from this code.
+            fs::remove_dir_all(&temporary).expect("the directory just unpacked can be removed");
+            assert!(is_whole(), "{} is no unpacked corpus: remove it", unpacked.display());
         }
-        // As the engine names it, so that paths can be compared.
-        unpacked.canonicalize().expect("the unpacked corpus")
-    })
+    }
+    // As the engine names it, so that paths can be compared.
+    unpacked.canonicalize().expect("the unpacked corpus")
 }
 
 fn unpack(archive: &Path, to: &Path, checksum: &str) -> io::Result<()> {

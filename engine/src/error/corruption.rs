@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use crate::batch::legacy::LegacyError;
 use crate::batch::{CompressionError, CrcMismatch, FrameError, RecordError, RecordsError};
+use crate::offsets_log::FormatError;
 use crate::transaction_log::{KeyError, ValueError, decode_utf8};
 use crate::types::Offset;
 
@@ -85,6 +86,16 @@ pub enum Reason {
         offset: Offset,
         /// The cause.
         fault: ValueError,
+    },
+    /// A record of `__consumer_offsets` is undecodable.
+    #[error("{part} of the record at offset {offset}: {fault}")]
+    GroupRecord {
+        /// Offset of the record.
+        offset: Offset,
+        /// `key` or `value`.
+        part: &'static str,
+        /// The cause.
+        fault: FormatError,
     },
     /// Offsets do not increase across records, batches or segments.
     #[error("offset out of order: found {found}, expected at least {expected}")]

@@ -42,6 +42,12 @@ impl OffsetCommit {
         Self::read(value, |metadata| decode_utf8(metadata).into_owned())
     }
 
+    /// Validates a value without allocating.
+    #[inline(always)]
+    pub(crate) fn check(value: &[u8]) -> Result<(), FormatError> {
+        Self::read(value, |_| String::new()).map(drop)
+    }
+
     #[inline(always)]
     fn read(value: &[u8], text: impl FnOnce(&[u8]) -> String) -> Result<Self, FormatError> {
         let (version, mut reader) = Reader::of_value(value, 4, 4)?;

@@ -151,6 +151,12 @@ impl Message {
         self.decoder(version, bytes).fields(self.fields, out)
     }
 
+    /// Validates a value, which starts with its version.
+    pub(crate) fn check_value(&self, value: &[u8]) -> Result<(), FormatError> {
+        let (version, _) = Reader::of_value(value, self.version_max, self.flexible_since)?;
+        self.visit(version, &value[2..], &mut ())
+    }
+
     fn decoder<'a>(&self, version: i16, bytes: &'a [u8]) -> Decoder<'a> {
         let reader = Reader::new(bytes, version >= self.flexible_since);
         Decoder { reader, version, is_consumer: false, has_structures: true }

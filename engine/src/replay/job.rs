@@ -10,8 +10,7 @@ use super::checkpoint::{Checkpoints, Image, Mismatch, Pace};
 use super::incremental::{Base, OpenCheckpoint};
 use super::partition_map::PartitionMap;
 use super::query::{LogRecords, OpenLog};
-use super::replayed_partition::ReplayedPartition;
-use super::scan::{Context, IoUsed, PartitionScan, PartitionStats, Skipped, SkippedRange, Start};
+use super::scan::{Context, IoUsed, MapBuilder, PartitionScan, PartitionStats, Skipped, SkippedRange, Start};
 use crate::batch::Limits;
 use crate::error::{Error, Reason};
 use crate::io::Storage;
@@ -51,7 +50,7 @@ pub(super) struct Job<'a> {
 }
 
 impl Origin<'_> {
-    fn storage(self) -> Arc<dyn Storage> {
+    pub(super) fn storage(self) -> Arc<dyn Storage> {
         match self {
             Self::Directory { log_dir, .. } => Arc::clone(log_dir.storage()),
             Self::Open(log) => Arc::clone(&log.files.storage),
@@ -168,7 +167,10 @@ impl<'a> Job<'a> {
         Context { storage: &*self.storage, io, rules: shared.rules.clone(), ..*shared }
     }
 
-    pub(super) fn start<'c>(&'c self, context: &'c Context<'c>) -> Result<PartitionScan<'c>, Error> {
+    pub(super) fn start<'c, B: MapBuilder>(
+        &'c self,
+        context: &'c Context<'c>,
+    ) -> Result<PartitionScan<'c, B>, Error> {
         match &self.snapshot {
             Some(_) if context.is_stopped() => Err(Error::Cancelled),
             Some(snapshot) => PartitionScan::new(snapshot, context, &self.addresses, &self.base.end),
@@ -211,20 +213,6 @@ impl<'a> Job<'a> {
     pub(super) fn segments(&self) -> impl Iterator<Item = &SegmentInfo> {
         let snapshot = self.snapshot.as_ref().filter(|_| !self.base.end.is_resumed());
         snapshot.into_iter().flat_map(|snapshot| &snapshot.segments).filter(|segment| segment.len > 0)
-    }
-
-    pub(super) fn outcome(
-        &self,
-        result: Result<(PartitionMap, PartitionStats), Error>,
-    ) -> Arc<ReplayedPartition> {
-        Arc::new(ReplayedPartition {
-            topic_partition: self.topic_partition.clone(),
-            directory: self.directory.clone(),
-            notices: self.notices.clone(),
-            result,
-            decoded: OnceLock::new(),
-            storage: self.origin.storage(),
-        })
     }
 }
 

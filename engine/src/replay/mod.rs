@@ -13,6 +13,8 @@
 //! [`Replay`] lists the partitions and schedules them. The *scan* of each fills an *index* from ids to record addresses,
 //! and a *query* of its [`PartitionMap`] reads the values back from the log. An *incremental* load scans only what
 //! follows a *checkpoint* or an earlier load.
+//!
+//! [`Replay::run_offsets`] scans `__consumer_offsets` in the same way, into an [`OffsetMap`].
 
 mod checkpoint;
 mod compaction;
@@ -21,6 +23,8 @@ mod incremental;
 mod index;
 mod job;
 mod observer;
+mod offsets;
+mod outcome;
 mod partition_map;
 mod query;
 mod replay;
@@ -33,6 +37,10 @@ mod tests;
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
 pub use checkpoint::{CheckpointStatus, Checkpoints};
 pub use observer::{Observer, Progress};
+pub use offsets::{
+    CommittedOffset, Group, LoadedOffsets, OffsetCounts, OffsetMap, OffsetsPartition, OpenTransaction,
+    PendingOffset, load_offsets,
+};
 pub use partition_map::PartitionMap;
 pub(crate) use query::canonical;
 pub use query::{EntryRef, SortedEntries, TransactionEntry};

@@ -14,6 +14,8 @@ use rayon::{ThreadBuilder, ThreadPool, ThreadPoolBuilder};
 use super::checkpoint::Checkpoints;
 use super::job::{Job, Origin};
 use super::observer::{Observer, Progress};
+use super::offsets::{LoadedOffsets, OffsetsPartition};
+use super::outcome::Outcome;
 use super::query::OpenLog;
 use super::replayed_partition::{Identity, Loaded, ReplayedPartition};
 use super::scan::{Budget, Cancel, Context, IoChoice, ScanConfig, Totals, io_mode};
@@ -25,7 +27,6 @@ use crate::io::{Cache, FileSystem, Storage};
 use crate::log::{Log, LogListing, SegmentInfo};
 use crate::log_dir::{Cluster, LogDir, PartitionDir};
 use crate::machine::cpu::{CpuKind, CpuPath};
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
 
 /// The default chunk size. Kafka's `transaction.state.log.load.buffer.size` is 5 MiB.
@@ -66,7 +67,8 @@ pub struct Replay {
     storage: Arc<dyn Storage>,
     /// Each directory once.
     paths: Vec<PathBuf>,
-    topic: String,
+    /// `None` for the topic of the kind of log that is loaded.
+    topic: Option<String>,
     /// In the requested order.
     partitions: Option<Vec<i32>>,
     threads: NonZero<usize>,
@@ -110,7 +112,7 @@ impl Replay {
         let mut opened = Self {
             storage,
             paths: Vec::new(),
-            topic: TRANSACTION_STATE_TOPIC.to_owned(),
+            topic: None,
             partitions: None,
             threads: thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN),
             io: IoChoice::Auto,
@@ -143,9 +145,10 @@ impl Replay {
         Ok(opened)
     }
 
-    /// Loads another topic of the same format. Default `__transaction_state`.
+    /// Loads another topic of the same format. Default `__transaction_state`, or `__consumer_offsets` for
+    /// [`run_offsets`](Self::run_offsets).
     pub fn topic(mut self, topic: impl Into<String>) -> Self {
-        self.topic = topic.into();
+        self.topic = Some(topic.into());
         self
     }
 
@@ -301,7 +304,78 @@ impl Replay {
     /// [`Error::Config`], [`Error::Threads`], [`Error::Cancelled`], and those of [`open`](Self::open). A refused
     /// partition does not fail the load: see [`Loaded::refused`].
     pub fn run_with(&self, observer: &mut dyn Observer, cancel: &Cancel) -> Result<Loaded, Error> {
-        let started = Instant::now();
+        let (loaded, partitions) = self.load(observer, cancel)?;
+        Ok(Loaded { partitions, ..loaded })
+    }
+
+    /// Loads the committed offsets and groups in `__consumer_offsets`, as Kafka 4.x does.
+    ///
+    /// ```no_run
+    /// let loaded = redrive::replay("/var/lib/kafka/data")?.run_offsets()?;
+    /// assert!(loaded.is_complete());
+    /// for group in loaded.maps().flat_map(|map| map.groups()) {
+    ///     for committed in &group.offsets {
+    ///         println!("{} {}-{}: {}", group.id, committed.topic, committed.partition, committed.commit.offset);
+    ///     }
+    /// }
+    /// # Ok::<(), redrive::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// As [`run_with`](Self::run_with).
+    pub fn run_offsets(&self) -> Result<LoadedOffsets, Error> {
+        self.run_offsets_with(&mut (), &Cancel::new())
+    }
+
+    /// [`run_offsets`](Self::run_offsets) with a cancellation flag, and an observer that is told only the progress.
+    ///
+    /// A map holds each key and its newest value: about 150 bytes for a 40-byte key, deleted keys included. The settings
+    /// for checkpoints, identity and counting do not apply.
+    ///
+    /// # Errors
+    /// As [`run_with`](Self::run_with).
+    pub fn run_offsets_with(
+        &self,
+        observer: &mut dyn Observer,
+        cancel: &Cancel,
+    ) -> Result<LoadedOffsets, Error> {
+        let settings = self.clone().checkpoints(Checkpoints::Off).identity(Identity::Exact);
+        let (loaded, partitions) = settings.load::<OffsetsPartition>(observer, cancel)?;
+        let Loaded {
+            topic,
+            notices,
+            threads,
+            io,
+            cache,
+            cpu,
+            peak_map_bytes,
+            is_moving,
+            lenient,
+            elapsed,
+            ..
+        } = loaded;
+        Ok(LoadedOffsets {
+            topic,
+            partitions,
+            notices,
+            threads,
+            io,
+            cache,
+            cpu,
+            peak_map_bytes,
+            is_moving,
+            lenient,
+            elapsed,
+        })
+    }
+
+    /// Loads one kind of log. The outcomes are returned separately from the rest of the result.
+    fn load<O: Outcome>(
+        &self,
+        observer: &mut dyn Observer,
+        cancel: &Cancel,
+    ) -> Result<(Loaded, Vec<O>), Error> {
+        let (started, topic) = (Instant::now(), self.topic.as_deref().unwrap_or(O::TOPIC));
         let cpu = CpuKind::select(self.cpu).map_err(|reason| Error::Config { reason })?;
         // A broker may have been started or stopped since the directories were opened.
         let directories = self.directories()?;
@@ -316,7 +390,7 @@ impl Replay {
                     PartitionDir { topic_partition: topic_partition.clone(), path: directory.clone() };
                 vec![self.resume(Job::list(Origin::Open(log), &partition, Ok(Vec::new()), started), cancel)]
             }
-            None => self.jobs(&directories, cancel)?,
+            None => self.jobs(topic, &directories, cancel)?,
         };
         let cache = self.cache(&mut jobs);
         let bytes_total = jobs.iter().filter_map(|job| Some(job.snapshot.as_ref()?.bytes())).sum();
@@ -346,7 +420,7 @@ impl Replay {
             totals: &totals,
         };
         let contexts: Vec<_> = jobs.iter().map(|job| job.context(&context)).collect();
-        let scheduler = Scheduler::new(&jobs, &context, &contexts, &hasher, started, self.counts_states);
+        let scheduler = Scheduler::<O>::new(&jobs, &context, &contexts, &hasher, started, self.counts_states);
         if self.open_log.is_none() {
             tracing::info!(partitions = jobs.len(), bytes = bytes_total, threads, io = io.name(), cpu = %cpu.path(), "loading");
         }
@@ -360,7 +434,7 @@ impl Replay {
             elapsed: started.elapsed(),
             cache,
         };
-        let mut partitions = Vec::with_capacity(jobs.len());
+        let mut partitions: Vec<O> = Vec::with_capacity(jobs.len());
         let mut elapsed = Duration::ZERO;
         let run = |workers: &ThreadPool| {
             workers.in_place_scope(|scope| {
@@ -378,7 +452,7 @@ impl Replay {
                             elapsed = started.elapsed();
                             if !cancel.is_cancelled() {
                                 log_outcome(&outcome);
-                                observer.partition(&outcome);
+                                outcome.transactions().inspect(|outcome| observer.partition(outcome));
                             }
                             partitions.push(outcome);
                         }
@@ -410,16 +484,17 @@ impl Replay {
                 return Err(Error::Cancelled);
             }
             elapsed = started.elapsed();
-            partitions.extend(published.try_iter().inspect(|outcome| observer.partition(outcome)));
+            partitions.extend(published.try_iter());
+            partitions.iter().filter_map(O::transactions).for_each(|outcome| observer.partition(outcome));
             observer.progress(&progress(1));
         } else {
             with_pool(threads, run)??;
         }
         drop(scheduler);
-        partitions.sort_by(|a, b| a.topic_partition.cmp(&b.topic_partition));
-        Ok(Loaded {
-            topic: self.topic.clone(),
-            partitions,
+        partitions.sort_by(|a, b| a.summary().0.cmp(b.summary().0));
+        let loaded = Loaded {
+            topic: topic.to_owned(),
+            partitions: Vec::new(),
             notices: directories.iter().flat_map(LogDir::notices).cloned().collect(),
             threads,
             io,
@@ -432,7 +507,8 @@ impl Replay {
             lenient: self.lenient,
             elapsed,
             decoding: started.elapsed().saturating_sub(elapsed),
-        })
+        };
+        Ok((loaded, partitions))
     }
 
     /// Lists the log directories again.
@@ -480,10 +556,15 @@ impl Replay {
     }
 
     /// The partitions to load, in order.
-    fn jobs<'a>(&self, directories: &'a [LogDir], cancel: &Cancel) -> Result<Vec<Job<'a>>, Error> {
+    fn jobs<'a>(
+        &self,
+        wanted: &str,
+        directories: &'a [LogDir],
+        cancel: &Cancel,
+    ) -> Result<Vec<Job<'a>>, Error> {
         let cluster = Cluster::new(directories)?;
         let is_wanted = |TopicPartition { topic, partition }: &&TopicPartition| {
-            *topic == self.topic && self.partitions.as_ref().is_none_or(|some| some.contains(partition))
+            topic == wanted && self.partitions.as_ref().is_none_or(|some| some.contains(partition))
         };
         let found: Vec<_> = cluster.partitions().filter(is_wanted).collect();
         let is_there = |number: &i32| found.iter().any(|partition| partition.partition == *number);
@@ -492,7 +573,7 @@ impl Replay {
         missing.sort_unstable();
         if found.is_empty() || !missing.is_empty() {
             return Err(Error::NoPartitions {
-                topic: self.topic.clone(),
+                topic: wanted.to_owned(),
                 partitions: missing,
                 paths: self.paths.clone(),
             });
@@ -531,13 +612,12 @@ fn with_pool<T>(threads: usize, run: impl FnOnce(&ThreadPool) -> T) -> Result<T,
         .map_err(|error| Error::Threads { threads, source: std::io::Error::other(error) })
 }
 
-fn log_outcome(outcome: &ReplayedPartition) {
-    let partition = &outcome.topic_partition;
-    match &outcome.result {
-        Ok((_, stats)) => {
-            tracing::info!(%partition, ids = stats.by_state.total(), stats.records, ?stats.elapsed, "loaded")
+fn log_outcome(outcome: &impl Outcome) {
+    match outcome.summary() {
+        (partition, Ok((ids, stats))) => {
+            tracing::info!(%partition, ids, stats.records, ?stats.elapsed, "loaded")
         }
-        Err(error) => tracing::warn!(%partition, %error, "refused"),
+        (partition, Err(error)) => tracing::warn!(%partition, %error, "refused"),
     }
 }
 

@@ -8,36 +8,34 @@ use crossbeam::channel::Sender;
 use parking_lot::Mutex;
 use rayon::prelude::*;
 
-use super::incremental::Stack;
-use super::job::{Job, Origin};
-use super::partition_map::PartitionMap;
-use super::query::Layer;
+use super::job::Job;
+use super::outcome::Outcome;
 use super::replayed_partition::{Decoded, ReplayedPartition};
-use super::scan::{Context, PartitionScan, PartitionStats, Totals, Worker};
+use super::scan::{Context, MapBuilder, PartitionScan, PartitionStats, Totals, Worker};
 use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::log::retry_if_changed;
 use crate::log_dir::PartitionDir;
 
-type Outcomes = Sender<Arc<ReplayedPartition>>;
+/// A started partition, with its start time.
+type Run<'a, O> = (PartitionScan<'a, <O as Outcome>::Builder>, Instant);
 
 /// The work queue of a load.
-pub(super) struct Scheduler<'a> {
+pub(super) struct Scheduler<'a, O: Outcome> {
     jobs: &'a [Job<'a>],
-    /// The started partitions, with their start times.
-    runs: Vec<OnceLock<Option<(PartitionScan<'a>, Instant)>>>,
+    runs: Vec<OnceLock<Option<Run<'a, O>>>>,
     next: AtomicUsize,
-    context: &'a Context<'a>,
+    pub(super) context: &'a Context<'a>,
     /// The context of each job.
     contexts: &'a [Context<'a>],
-    hasher: &'a Arc<IdHasher>,
+    pub(super) hasher: &'a Arc<IdHasher>,
     started: Instant,
-    counts_states: bool,
-    /// Outcomes with a map, and the numbers of their runs unless they were reloaded.
+    pub(super) counts_states: bool,
+    /// Outcomes with a map of transactional ids, and the numbers of their runs unless they were reloaded.
     published: Mutex<Vec<(Option<usize>, Arc<ReplayedPartition>)>>,
 }
 
-impl<'a> Scheduler<'a> {
+impl<'a, O: Outcome> Scheduler<'a, O> {
     pub(super) fn new(
         jobs: &'a [Job<'a>],
         context: &'a Context<'a>,
@@ -61,7 +59,7 @@ impl<'a> Scheduler<'a> {
     }
 
     /// One thread's loop: loads unclaimed partitions, then helps with the others.
-    pub(super) fn load(&self, outcomes: &Outcomes) {
+    pub(super) fn load(&self, outcomes: &Sender<O>) {
         let mut worker = Worker::new(self.context);
         loop {
             let number = self.next.fetch_add(1, Ordering::Relaxed);
@@ -80,7 +78,13 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    fn start(&self, job: &'a Job<'a>, number: usize, worker: &mut Worker<'_>, outcomes: &Outcomes) {
+    fn start(
+        &self,
+        job: &'a Job<'a>,
+        number: usize,
+        worker: &mut Worker<'_, <O::Builder as MapBuilder>::Candidates>,
+        outcomes: &Sender<O>,
+    ) {
         if let Some((run, begun)) = self.opened(job, number, outcomes)
             && run.work(worker)
         {
@@ -89,19 +93,14 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Opens a partition once. If that fails, the opening thread reports the refusal.
-    fn opened(
-        &self,
-        job: &'a Job<'a>,
-        number: usize,
-        outcomes: &Outcomes,
-    ) -> Option<&(PartitionScan<'a>, Instant)> {
+    fn opened(&self, job: &'a Job<'a>, number: usize, outcomes: &Sender<O>) -> Option<&Run<'a, O>> {
         let open = || {
             let begun = Instant::now();
             job.start(&self.contexts[number])
                 .map(|run| (run, begun))
                 .map_err(|error| {
                     // The receiver may be gone.
-                    let _ = outcomes.send(job.outcome(Err(error)));
+                    let _ = outcomes.send(O::new(job, Err(error)));
                 })
                 .ok()
         };
@@ -109,7 +108,13 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Builds and publishes the map of a partition whose last chunk is done.
-    fn publish(&self, job: &Job<'a>, run: &PartitionScan<'_>, begun: Instant, outcomes: &Outcomes) {
+    fn publish(
+        &self,
+        job: &Job<'a>,
+        run: &PartitionScan<'_, O::Builder>,
+        begun: Instant,
+        outcomes: &Sender<O>,
+    ) {
         let mut result = self.finish(job, run, begun);
         // Corruption in a tail may only mean that the checkpoint is stale, and may not be the first in the log.
         let is_doubtful = |error: &Error| job.base.end.is_resumed() && matches!(error, Error::Corrupt(_));
@@ -118,11 +123,11 @@ impl<'a> Scheduler<'a> {
         if let Some(reason) = reason.map(Error::to_string) {
             result = retry_if_changed(|| self.reload(job, &reason, begun));
         }
-        let outcome = job.outcome(result);
-        if let Some(stats) = outcome.stats() {
-            run.published(stats.by_state.total());
+        let outcome = O::new(job, result);
+        if let (_, Ok((keys, _))) = outcome.summary() {
+            run.published(keys);
             let number = self.jobs.iter().position(|other| std::ptr::eq(other, job)).filter(|_| !is_outdated);
-            self.published.lock().push((number, outcome.clone()));
+            self.published.lock().extend(outcome.transactions().map(|outcome| (number, outcome.clone())));
         }
         let _ = outcomes.send(outcome);
     }
@@ -130,9 +135,9 @@ impl<'a> Scheduler<'a> {
     fn finish(
         &self,
         job: &Job<'_>,
-        run: &PartitionScan<'_>,
+        run: &PartitionScan<'_, O::Builder>,
         begun: Instant,
-    ) -> Result<(PartitionMap, PartitionStats), Error> {
+    ) -> Result<(O::Map, PartitionStats), Error> {
         let finishing = Instant::now();
         let finished = run.finish().and_then(|mut finished| {
             job.check_complete(run.snapshot(), &mut finished.stats, self.context.rules.lenient)?;
@@ -140,18 +145,7 @@ impl<'a> Scheduler<'a> {
         });
         let publishing = Instant::now();
         let built = finished.and_then(|finished| {
-            let mut stats = finished.stats.clone();
-            let records = job.records(run.snapshot(), self.context.rules.limits.clone());
-            let layer = Layer::new(finished, job.base.end.clone(), self.hasher.clone(), records);
-            if matches!(job.origin, Origin::Open(_)) {
-                layer.remember_unfinished();
-            }
-            let map =
-                PartitionMap { stack: Stack::new(job.base.clone(), layer, self.context.budget.limit()) };
-            if self.counts_states || !job.base.end.is_resumed() {
-                stats.by_state = map.try_by_state()?;
-            }
-            stats.map_bytes = map.bytes() as u64;
+            let (map, mut stats) = O::map(finished, job, run.snapshot(), self)?;
             stats.wait = begun.saturating_duration_since(self.started);
             stats.elapsed = begun.elapsed();
             stats.phases.open += job.open;
@@ -163,12 +157,7 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Lists a partition again and loads it on this thread.
-    fn reload(
-        &self,
-        job: &Job<'_>,
-        reason: &str,
-        begun: Instant,
-    ) -> Result<(PartitionMap, PartitionStats), Error> {
+    fn reload(&self, job: &Job<'_>, reason: &str, begun: Instant) -> Result<(O::Map, PartitionStats), Error> {
         tracing::info!(partition = %job.topic_partition, reason, "reloading the whole log");
         let partition =
             PartitionDir { topic_partition: job.topic_partition.clone(), path: job.directory.clone() };
@@ -180,7 +169,7 @@ impl<'a> Scheduler<'a> {
         let context = Context { totals: &totals, threads: 1, ..job.context(self.context) };
         let run = job.start(&context)?;
         run.work(&mut Worker::new(&context));
-        self.finish(&job, &run, begun).inspect(|(map, _)| run.published(map.len()))
+        self.finish(&job, &run, begun).inspect(|_| run.published(run.ids()))
     }
 
     /// Counts the live bytes of every published partition, on the current rayon pool.

@@ -137,7 +137,7 @@ fn the_corpus_has_exactly_the_files_of_its_checksum_list() {
 #[test]
 fn corpus_md_has_the_checksums_of_the_packed_files() {
     let description = fs::read_to_string(corpus::fixtures().join("CORPUS.md")).expect("CORPUS.md");
-    for file in ["corpus.tar.zst", "vectors.json"] {
+    for file in ["corpus.tar.zst", "offsets.tar.zst", "vectors.json"] {
         let row = format!("| `{file}` | `{}` |", corpus::sha256_of(&corpus::fixtures().join(file)));
         assert!(description.contains(&row), "CORPUS.md lacks: {row}");
     }

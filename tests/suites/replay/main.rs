@@ -1,4 +1,4 @@
-//! Replay of the transaction log.
+//! Replay of the transaction log and of the offsets log.
 
 #![deny(unsafe_code)]
 
@@ -10,6 +10,7 @@ mod index_checkpoints;
 mod inputs;
 mod io_modes;
 mod map_generations;
+mod offsets;
 mod parallel;
 mod random;
 mod records;

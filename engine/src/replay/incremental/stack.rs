@@ -16,7 +16,8 @@ use crate::log::LogListing;
 use crate::replay::checkpoint::{CheckpointStatus, Mismatch, Pace, StoredRecord};
 use crate::replay::query::{Cursor, EntryRef, Layer, REPLACED, TransactionEntry, canonical};
 use crate::replay::scan::{
-    Budget, Cancel, Context, IoUsed, PartitionScan, ScanConfig, Start, StateCounts, Totals, Worker,
+    Budget, Cancel, Context, IndexBuilder, IoUsed, PartitionScan, ScanConfig, Start, StateCounts, Totals,
+    Worker,
 };
 use crate::transaction_log::TransactionState;
 
@@ -148,7 +149,8 @@ impl Stack {
             is_abandoned: &AtomicBool::new(false),
             totals: &Totals::default(),
         };
-        let run = PartitionScan::new(&records.snapshot, &context, &records.addresses, &start)?;
+        let run =
+            PartitionScan::<IndexBuilder>::new(&records.snapshot, &context, &records.addresses, &start)?;
         run.work(&mut Worker::new(&context));
         Ok(Layer::new(run.finish()?, Start::default(), Arc::clone(&self.top.hasher), (*records).clone()))
     }

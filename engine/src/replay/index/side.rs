@@ -140,11 +140,6 @@ impl Side {
         *bytes = by_address.values().map(SideBatch::bytes).sum();
     }
 
-    /// Moves all entries out.
-    pub(crate) fn take(&self) -> Self {
-        Self(RwLock::new(std::mem::take(&mut *self.0.write())))
-    }
-
     /// Approximate memory use in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let batches = self.0.read();

@@ -40,8 +40,13 @@ pub(crate) struct Layer {
 }
 
 impl Layer {
-    pub(crate) fn new(finished: Finished, start: Start, hasher: Arc<IdHasher>, records: LogRecords) -> Self {
-        let Finished { index, side, stats, last_batch_end } = finished;
+    pub(crate) fn new(
+        finished: Finished<(Index, Side)>,
+        start: Start,
+        hasher: Arc<IdHasher>,
+        records: LogRecords,
+    ) -> Self {
+        let Finished { built: (index, side), stats, last_batch_end } = finished;
         let mut by_mark = index.counts();
         if by_mark[Mark::Side.code()] > 0 {
             index

@@ -242,10 +242,17 @@ impl<'a> Charge<'a> {
     /// # Errors
     /// [`Error::Memory`].
     pub(crate) fn set(&self, index: &Index, side: &Side) -> Result<(), Error> {
-        let bytes = (index.bytes() + side.bytes()) as u64;
+        self.set_bytes((index.bytes() + side.bytes()) as u64, index.len())
+    }
+
+    /// Sets the share for a map with this many keys.
+    ///
+    /// # Errors
+    /// [`Error::Memory`].
+    pub(crate) fn set_bytes(&self, bytes: u64, ids: usize) -> Result<(), Error> {
         let mut charged = self.charged.lock();
         match bytes.checked_sub(*charged) {
-            Some(more) => self.budget.take(more).map_err(|needed| self.refused(needed, index.len()))?,
+            Some(more) => self.budget.take(more).map_err(|needed| self.refused(needed, ids))?,
             None => self.budget.release(*charged - bytes),
         }
         *charged = bytes;

@@ -2,6 +2,7 @@
 
 use super::error::ScanError;
 use super::intact_batches::Inspection;
+use super::kind::MapBuilder;
 use super::slow_path::{Problem, SlowPath};
 use super::stats::Tail;
 use crate::batch::FrameError;
@@ -9,7 +10,7 @@ use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::log::RecoveryPoint;
 use crate::segment::{SegmentReader, Survivor};
 
-impl SlowPath<'_> {
+impl<B: MapBuilder> SlowPath<'_, B> {
     /// Returns the torn tail, if everything from the problem on is an unfinished append.
     pub(crate) fn tolerable_tail(
         &self,

@@ -3,6 +3,7 @@
 use std::io;
 
 use super::io_mode::unavailable;
+use super::kind::Candidates;
 use super::scan::{Scan, SegmentContext, Stop};
 use crate::error::Error;
 use crate::io::Storage;
@@ -103,7 +104,7 @@ impl Direct {
     /// Returns where it stopped, and why.
     pub(crate) fn scan(
         &mut self,
-        scan: &mut Scan<'_>,
+        scan: &mut Scan<'_, impl Candidates>,
         segment: &SegmentContext<'_>,
         from: u64,
         until: u64,

@@ -1,8 +1,11 @@
-//! Reads a partition's segments, checks every batch and fills the index.
+//! Reads a partition's segments, checks every batch and fills its map.
 //!
 //! `partition_scan` splits the segments into chunks for any number of threads, `source` supplies their bytes, and `scan`
-//! and `fast_path` turn those into index entries. From the first problem on, `slow_path` reads one batch at a time, and
-//! `corruption` tolerates a torn tail, refuses the partition or skips the range.
+//! checks the batches. From the first problem on, `slow_path` reads one batch at a time, and `corruption` tolerates a
+//! torn tail, refuses the partition or skips the range.
+//!
+//! `kind` is the interface to the records. For `__transaction_state`, `id_candidates` and `fast_path` read them, and
+//! `index_builder` applies them.
 
 mod budget;
 mod buffer;
@@ -11,8 +14,11 @@ mod corruption;
 mod direct;
 mod error;
 mod fast_path;
+mod id_candidates;
+mod index_builder;
 mod intact_batches;
 pub(super) mod io_mode;
+mod kind;
 mod partition_scan;
 mod progress;
 mod scan;
@@ -24,11 +30,15 @@ mod stats;
 pub(super) use budget::Budget;
 pub(super) use buffer::ReadBuffer;
 pub(super) use context::Context;
+pub(super) use error::ScanError;
+pub(super) use fast_path::Group;
+pub(super) use index_builder::IndexBuilder;
 pub use io_mode::{IoChoice, IoUsed};
-pub(super) use partition_scan::{Finished, PartitionScan};
+pub(super) use kind::{Candidates, MapBuilder, Scanned};
+pub(super) use partition_scan::{Finished, PartitionContext, PartitionScan};
 pub use progress::Cancel;
 pub(super) use progress::Totals;
-pub(super) use scan::ScanConfig;
+pub(super) use scan::{BatchFailure, OffsetTracker, Scan, ScanConfig, SegmentContext};
 pub(super) use source::Worker;
 pub(super) use start::Start;
 pub use stats::{

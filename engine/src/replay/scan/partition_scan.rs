@@ -16,53 +16,61 @@ use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use super::budget::Charge;
 use super::context::Context;
 use super::io_mode::IoUsed;
+use super::kind::{MapBuilder, Scanned};
 use super::progress::Meter;
 use super::scan::{OffsetTracker, Scan, SegmentContext, Stop};
 use super::slow_path::SlowPath;
-use super::source::{Mappings, Source, Window, Worker};
+use super::source::{Mappings, Source, Worker};
 use super::start::Start;
 use super::stats::{PartitionStats, Phases, SkippedRange};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::storage::read_small;
 use crate::log::{Addresses, LogListing, SegmentInfo};
-use crate::replay::index::{ApplyContext, Extent, Form, Index, Side};
 use crate::segment::index::OffsetIndex;
 use crate::types::Offset;
 
-/// Maximum segments of a partition that stay mapped, so that keys can be compared in the log.
-pub(crate) const MAPPED_SEGMENTS_MAX: usize = 256;
-/// The same for a whole load. Linux allows a process 65,530 mappings by default.
-const MAPPED_TOTAL_MAX: usize = 30_000;
-/// The initial table has capacity for one id per this many bytes of log.
-const BYTES_PER_INITIAL_ID: u64 = 8 << 10;
 /// Largest offset index that is read for hints; Kafka's default size is 10 MiB.
 const INDEX_BYTES_MAX: usize = 64 << 20;
-/// Maximum ratio of the estimated to the current number of ids.
-const GROWTH_MAX: usize = 8;
 /// Polls of the previous chunk, and spins between them, before a thread sleeps: about 50 µs.
 const POLLS: usize = if cfg!(miri) { 1 } else { 100 };
 const SPINS: usize = 50;
 
+/// The log, settings and counters of a partition while it is loaded.
+#[derive(Debug)]
+pub(crate) struct PartitionContext<'a> {
+    pub(crate) snapshot: &'a Arc<LogListing>,
+    pub(crate) context: &'a Context<'a>,
+    pub(crate) addresses: &'a Addresses,
+    pub(crate) start: &'a Start,
+    pub(crate) mappings: Mappings<'a>,
+    pub(crate) charge: Charge<'a>,
+    /// Keys in the map so far.
+    pub(crate) ids: AtomicUsize,
+    /// Bytes reported as progress.
+    pub(crate) walked: AtomicU64,
+    /// Samples of the bytes scanned and the keys found.
+    pub(crate) id_counts: Mutex<Vec<(u64, usize)>>,
+}
+
+impl PartitionContext<'_> {
+    /// The address at which the scan starts.
+    pub(crate) fn first_address(&self) -> u64 {
+        let (log, log_start) = (self.snapshot, self.snapshot.log_start_offset());
+        let first =
+            (self.start.segment..log.segments.len()).find(|number| !is_below(log, *number, log_start));
+        first.map_or(0, |number| self.addresses.start(number) + self.start.entry(log, number).0)
+    }
+}
+
 /// A partition while it is loaded.
 #[derive(Debug)]
-pub(crate) struct PartitionScan<'a> {
-    snapshot: &'a Arc<LogListing>,
-    context: &'a Context<'a>,
-    addresses: &'a Addresses,
-    start: &'a Start,
-    mappings: Mappings<'a>,
+pub(crate) struct PartitionScan<'a, B> {
+    partition: PartitionContext<'a>,
     /// Taken out at the end.
-    index: RwLock<Option<Index>>,
-    side: Side,
-    charge: Charge<'a>,
+    builder: RwLock<Option<B>>,
     log_start: Offset,
     /// Active workers. A single one updates the table without atomics.
     workers: AtomicUsize,
-    ids: AtomicUsize,
-    /// Bytes reported as progress.
-    walked: AtomicU64,
-    /// Samples of the bytes scanned and the ids found.
-    id_counts: Mutex<Vec<(u64, usize)>>,
     state: Mutex<State>,
     /// Notified when a segment advances.
     turn: Condvar,
@@ -129,12 +137,12 @@ impl State {
 }
 
 /// Wakes the threads that wait for a chunk whose worker panicked. The panic propagates to the caller.
-struct CloseOnPanic<'r, 'a> {
-    run: &'r PartitionScan<'a>,
+struct CloseOnPanic<'r, 'a, B> {
+    run: &'r PartitionScan<'a, B>,
     segment: usize,
 }
 
-impl Drop for CloseOnPanic<'_, '_> {
+impl<B> Drop for CloseOnPanic<'_, '_, B> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.run.state.lock().close(self.segment, End::Failed(Error::Cancelled));
@@ -145,14 +153,13 @@ impl Drop for CloseOnPanic<'_, '_> {
 
 /// A loaded partition.
 #[derive(Debug)]
-pub(crate) struct Finished {
-    pub(crate) index: Index,
-    pub(crate) side: Side,
+pub(crate) struct Finished<T> {
+    pub(crate) built: T,
     pub(crate) stats: PartitionStats,
     pub(crate) last_batch_end: Option<Offset>,
 }
 
-impl<'a> PartitionScan<'a> {
+impl<'a, B: MapBuilder> PartitionScan<'a, B> {
     pub(crate) fn new(
         snapshot: &'a Arc<LogListing>,
         context: &'a Context<'a>,
@@ -160,10 +167,23 @@ impl<'a> PartitionScan<'a> {
         start: &'a Start,
     ) -> Result<Self, Error> {
         let begun = Instant::now();
-        let form = form(snapshot, context);
-        let charge = Charge::new(context.budget, &snapshot.topic_partition);
-        let likely_ids = context.budget.likely_ids(start.remaining(snapshot));
-        let index = charge.renew(form, initial_capacity(snapshot, start).max(likely_ids))?;
+        let partition = PartitionContext {
+            snapshot,
+            context,
+            addresses,
+            start,
+            mappings: Mappings::new(
+                context.storage,
+                snapshot,
+                addresses,
+                B::keeps_mappings(snapshot, context),
+            ),
+            charge: Charge::new(context.budget, &snapshot.topic_partition),
+            ids: AtomicUsize::new(0),
+            walked: AtomicU64::new(0),
+            id_counts: Mutex::default(),
+        };
+        let builder = RwLock::new(Some(B::new(&partition)?));
         let log_start = snapshot.log_start_offset();
         let mut state = State { last_needed: snapshot.segments.len(), ..State::default() };
         for (number, segment) in snapshot.segments.iter().enumerate() {
@@ -185,19 +205,10 @@ impl<'a> PartitionScan<'a> {
             }
         }
         Ok(Self {
-            snapshot,
-            context,
-            addresses,
-            start,
-            mappings: Mappings::new(context.storage, snapshot, addresses, form == Form::InLog),
-            index: RwLock::new(Some(index)),
-            side: Side::default(),
-            charge,
+            partition,
+            builder,
             log_start,
             workers: AtomicUsize::new(0),
-            ids: AtomicUsize::new(0),
-            walked: AtomicU64::new(0),
-            id_counts: Mutex::default(),
             state: Mutex::new(state),
             turn: Condvar::new(),
             open: begun.elapsed(),
@@ -214,34 +225,34 @@ impl<'a> PartitionScan<'a> {
 
     /// Ids so far.
     pub(crate) fn ids(&self) -> usize {
-        self.ids.load(Ordering::Relaxed)
+        self.partition.ids.load(Ordering::Relaxed)
     }
 
     /// Records the size of the published map.
     pub(crate) fn published(&self, ids: usize) {
-        self.charge.detach();
-        self.ids.store(ids, Ordering::Relaxed);
+        self.partition.charge.detach();
+        self.partition.ids.store(ids, Ordering::Relaxed);
     }
 
     /// Releases the memory budget of a refused partition.
     pub(crate) fn refused(&self) {
-        self.ids.store(0, Ordering::Relaxed);
-        self.charge.release();
+        self.partition.ids.store(0, Ordering::Relaxed);
+        self.partition.charge.release();
     }
 
     /// The segments.
     pub(crate) fn snapshot(&self) -> &'a Arc<LogListing> {
-        self.snapshot
+        self.partition.snapshot
     }
 
     /// The mapped log.
     pub(crate) fn mappings(&self) -> &Mappings<'a> {
-        &self.mappings
+        &self.partition.mappings
     }
 
     /// Processes chunks until none is left. True if this worker completed the last and must call
     /// [`finish`](Self::finish).
-    pub(crate) fn work(&self, worker: &mut Worker<'_>) -> bool {
+    pub(crate) fn work(&self, worker: &mut Worker<'_, B::Candidates>) -> bool {
         self.workers.fetch_add(1, Ordering::AcqRel);
         let mut is_last = {
             // The first worker finishes a partition without chunks.
@@ -303,27 +314,32 @@ impl<'a> PartitionScan<'a> {
     }
 
     /// Scans and applies one chunk. With io_uring, it claims the next chunk early to keep reads in flight.
-    fn chunk(&self, chunk: Chunk, worker: &mut Worker<'_>, ahead: &mut Option<Chunk>) -> Result<(), Error> {
+    fn chunk(
+        &self,
+        chunk: Chunk,
+        worker: &mut Worker<'_, B::Candidates>,
+        ahead: &mut Option<Chunk>,
+    ) -> Result<(), Error> {
+        let PartitionContext { snapshot, context, addresses, start, .. } = self.partition;
         if self.state.lock().is_over(chunk.segment) {
             return Ok(());
         }
-        let segment_context =
-            SegmentContext::new(self.snapshot, self.addresses, chunk.segment, self.log_start);
-        let mut source = Source::open(self.context, &self.mappings, self.snapshot, chunk.segment, worker)?;
+        let segment_context = SegmentContext::new(snapshot, addresses, chunk.segment, self.log_start);
+        let mut source = Source::open(context, &self.partition.mappings, snapshot, chunk.segment, worker)?;
         let mut from = chunk.from;
         // The first chunk starts with a batch. Every other boundary must be verified.
         let mut is_proven = chunk.number == 0;
-        worker.scan.tracker = OffsetTracker::from(self.start.entry(self.snapshot, chunk.segment).1);
+        worker.scan.tracker = OffsetTracker::from(start.entry(snapshot, chunk.segment).1);
         while from < chunk.until || !is_proven {
-            if self.context.is_stopped() {
+            if context.is_stopped() {
                 return Err(Error::Cancelled);
             }
-            if self.context.io == IoUsed::Uring && ahead.is_none() && worker.direct.needs_next_segment() {
+            if context.io == IoUsed::Uring && ahead.is_none() && worker.direct.needs_next_segment() {
                 *ahead = self.take();
-                let segment = ahead.map(|next| (next, &self.snapshot.segments[next.segment]));
+                let segment = ahead.map(|next| (next, &snapshot.segments[next.segment]));
                 if let Some((next, segment)) = segment.filter(|(_, segment)| segment.len > 0) {
                     // An error recurs, and is reported, when that segment is scanned.
-                    let _ = worker.direct.queue(self.context.storage, next.segment, segment);
+                    let _ = worker.direct.queue(context.storage, next.segment, segment);
                 }
             }
             let begun = Instant::now();
@@ -362,11 +378,18 @@ impl<'a> PartitionScan<'a> {
             drop(state);
 
             let begun = Instant::now();
-            self.apply(worker, &window)?;
+            if let Some(builder) = &*self.builder.read() {
+                let scanned = Scanned {
+                    window: window.bytes(&worker.buffer, &worker.direct),
+                    addresses: segment_context.address + from..segment_context.address + end,
+                    is_alone: self.workers.load(Ordering::Acquire) == 1,
+                };
+                builder.apply(&self.partition, &mut worker.scan.found, scanned)?;
+            }
             add_nanos(&self.index_nanos, begun);
-            let walked = self.walked.fetch_add(end - from, Ordering::Relaxed) + end - from;
-            self.id_counts.lock().push((walked, self.ids()));
-            self.context.totals.add(end - from, worker.scan.stats.records);
+            let walked = self.partition.walked.fetch_add(end - from, Ordering::Relaxed) + end - from;
+            self.partition.id_counts.lock().push((walked, self.ids()));
+            context.totals.add(end - from, worker.scan.stats.records);
             if stop == Stop::Problem {
                 return Ok(());
             }
@@ -375,70 +398,12 @@ impl<'a> PartitionScan<'a> {
         if chunk.until == segment_context.len { source.check_not_shrunk() } else { Ok(()) }
     }
 
-    /// Applies a scan's candidates, and grows the table as needed.
-    fn apply(&self, worker: &mut Worker<'_>, window: &Window) -> Result<(), Error> {
-        let Worker { scan, buffer, direct, extent } = worker;
-        scan.flush_side_entries(&self.side);
-        let ids = scan.ids(window.bytes(buffer, direct));
-        let mut left = &scan.candidates[..];
-        let cpu = self.context.rules.cpu;
-        while !left.is_empty() {
-            let with = ApplyContext { cpu, ids, keys: &self.mappings, side: &self.side, extent };
-            let (applied, lines) = if self.workers.load(Ordering::Acquire) == 1 {
-                let mut index = self.index.write();
-                let Some(index) = &mut *index else { return Ok(()) };
-                (index.apply_exclusive(left, with), index.lines())
-            } else {
-                let index = self.index.read();
-                let Some(index) = &*index else { return Ok(()) };
-                (index.apply_shared(left, with), index.lines())
-            };
-            let applied = applied.map_err(|source| self.charge.allocation_failed(self.ids(), &source))?;
-            left = &left[applied..];
-            if !left.is_empty() {
-                let mut index = self.index.write();
-                let Some(index) = &mut *index else { return Ok(()) };
-                // Another thread may have grown the table already.
-                if index.lines() == lines {
-                    self.charge.grow(index, self.expected(index.len()))?;
-                }
-            }
-        }
-        let index = self.index.read();
-        let Some(index) = index.as_ref() else { return Ok(()) };
-        self.ids.store(index.len(), Ordering::Relaxed);
-        self.charge.set(index, &self.side)
-    }
-
-    /// Estimates the final number of ids from their growth so far.
-    fn expected(&self, ids: usize) -> usize {
-        let walked = self.walked.load(Ordering::Relaxed);
-        // With several records per id, doubling costs little next to the scan, and a guess is usually too high.
-        if walked / 512 > ids as u64 {
-            return 0;
-        }
-        let half = self.id_counts.lock().iter().rfind(|(at, _)| *at <= walked / 2).copied();
-        let Some((half_at, half_ids)) = half.filter(|(at, _)| *at > 0) else { return 0 };
-        // If ids repeat, the second half added fewer than the first. Extrapolate that decline.
-        let (first, second) = (half_ids as f64, ids.saturating_sub(half_ids) as f64);
-        let decline = (second / first.max(1.0)).min(1.0);
-        let periods = self.start.remaining(self.snapshot).saturating_sub(walked) as f64
-            / (walked - half_at).max(1) as f64;
-        let more = if decline < 0.99 {
-            second * decline * (1.0 - decline.powf(periods)) / (1.0 - decline)
-        } else {
-            second * periods
-        };
-        // The start of a log may be atypical, so the estimate is capped.
-        ids.saturating_add(more as usize).min(ids.saturating_mul(GROWTH_MAX))
-    }
-
     /// Combines the results of the segments. Call it once, after all chunks are done.
     ///
     /// # Errors
     /// The reason for refusing the partition.
-    pub(crate) fn finish(&self) -> Result<Finished, Error> {
-        let Self { snapshot, context, .. } = *self;
+    pub(crate) fn finish(&self) -> Result<Finished<B::Built>, Error> {
+        let PartitionContext { snapshot, context, .. } = self.partition;
         let result = self.join_segments().and_then(|slow_path| {
             let end = slow_path.scan.tracker.expected;
             let below = snapshot.log_start_checkpoint.filter(|start| *start > end);
@@ -462,13 +427,11 @@ impl<'a> PartitionScan<'a> {
                 broker: BrokerView::DropsLog,
             })))
         });
-        let result =
-            result.map(|SlowPath { index, side, scan, log_start, .. }| (index, side, scan, log_start));
+        let result = result.map(|SlowPath { builder, scan, log_start, .. }| (builder, scan, log_start));
         // Skipped and unread bytes count as progress too.
-        context.totals.add(snapshot.bytes().saturating_sub(self.walked.load(Ordering::Relaxed)), 0);
-        let (index, mut side, scan, log_start) = result?;
-        let index = self.charge.trim(index, &mut side)?;
-        context.budget.loaded(index.len(), self.start.remaining(snapshot));
+        context.totals.add(snapshot.bytes().saturating_sub(self.partition.walked.load(Ordering::Relaxed)), 0);
+        let (builder, scan, log_start) = result?;
+        let built = builder.finish(&self.partition)?;
         let mut stats = scan.stats;
         stats.log_start_offset = log_start;
         stats.log_end_offset = scan.tracker.expected;
@@ -479,30 +442,30 @@ impl<'a> PartitionScan<'a> {
             index: Duration::from_nanos(self.index_nanos.load(Ordering::Relaxed)),
             ..Phases::default()
         };
-        Ok(Finished { index, side, stats, last_batch_end: scan.tracker.end })
+        Ok(Finished { built, stats, last_batch_end: scan.tracker.end })
     }
 
     /// Joins the segments in order, and switches to the slow path at the first problem.
-    fn join_segments(&self) -> Result<SlowPath<'_>, Error> {
+    fn join_segments(&self) -> Result<SlowPath<'_, B>, Error> {
+        let PartitionContext { snapshot, context, start, .. } = self.partition;
         let segments = std::mem::take(&mut self.state.lock().segments);
-        let index = self.index.write().take();
-        let Some(index) = index else { return Err(Error::Cancelled) };
-        let mut slow_path = self.slow_path(index, self.side.take(), self.log_start);
+        let Some(builder) = self.builder.write().take() else { return Err(Error::Cancelled) };
+        let mut slow_path = self.slow_path(builder, self.log_start);
         for (number, segment) in segments.into_iter().enumerate() {
-            let info = &self.snapshot.segments[number];
-            if is_below(self.snapshot, number, self.log_start) {
-                slow_path.scan.tracker.expected = self.snapshot.segments[number + 1].base_offset;
+            let info = &snapshot.segments[number];
+            if is_below(snapshot, number, self.log_start) {
+                slow_path.scan.tracker.expected = snapshot.segments[number + 1].base_offset;
                 continue;
             }
-            if number < self.start.segment {
+            if number < start.segment {
                 slow_path.scan.stats.bytes += info.len;
                 continue;
             }
-            let (_, first_offset) = self.start.entry(self.snapshot, number);
+            let (_, first_offset) = start.entry(snapshot, number);
             let is_in_order = info.base_offset >= slow_path.scan.tracker.expected;
             // The first failure in log order is reported, including cancellation.
             match segment.end {
-                End::Failed(error) if is_in_order || self.context.rules.lenient => return Err(error),
+                End::Failed(error) if is_in_order || context.rules.lenient => return Err(error),
                 End::Open if is_in_order => {
                     slow_path.join(first_offset, &segment.tracker, &segment.stats);
                     slow_path.scan.stats.bytes += info.len;
@@ -510,7 +473,7 @@ impl<'a> PartitionScan<'a> {
                 }
                 _ => {}
             }
-            if self.context.rules.lenient {
+            if context.rules.lenient {
                 // Skipping depends on all earlier batches, so restart on the slow path.
                 drop(slow_path);
                 return self.rescan(self.log_start);
@@ -521,7 +484,7 @@ impl<'a> PartitionScan<'a> {
             } else {
                 slow_path.segment(number, 0)?;
             }
-            if number + 1 < self.snapshot.segments.len() {
+            if number + 1 < snapshot.segments.len() {
                 // The problem vanished on the second read, but the later segments were not scanned.
                 drop(slow_path);
                 return self.rescan(self.log_start);
@@ -532,19 +495,18 @@ impl<'a> PartitionScan<'a> {
     }
 
     /// Repeats the whole scan on the slow path.
-    fn rescan(&self, log_start: Offset) -> Result<SlowPath<'_>, Error> {
-        let index = self
-            .charge
-            .renew(form(self.snapshot, self.context), initial_capacity(self.snapshot, self.start))?;
-        self.context.totals.take_back(self.walked.swap(0, Ordering::Relaxed));
-        let mut slow_path = self.slow_path(index, Side::default(), log_start);
-        for number in 0..self.snapshot.segments.len() {
-            if is_below(self.snapshot, number, log_start) {
-                slow_path.scan.tracker.expected = self.snapshot.segments[number + 1].base_offset;
-            } else if number < self.start.segment {
-                slow_path.scan.stats.bytes += self.snapshot.segments[number].len;
+    fn rescan(&self, log_start: Offset) -> Result<SlowPath<'_, B>, Error> {
+        let PartitionContext { snapshot, context, start, .. } = self.partition;
+        let builder = B::new(&self.partition)?;
+        context.totals.take_back(self.partition.walked.swap(0, Ordering::Relaxed));
+        let mut slow_path = self.slow_path(builder, log_start);
+        for number in 0..snapshot.segments.len() {
+            if is_below(snapshot, number, log_start) {
+                slow_path.scan.tracker.expected = snapshot.segments[number + 1].base_offset;
+            } else if number < start.segment {
+                slow_path.scan.stats.bytes += snapshot.segments[number].len;
             } else {
-                let (position, offset) = self.start.entry(self.snapshot, number);
+                let (position, offset) = start.entry(snapshot, number);
                 if position > 0 {
                     slow_path.scan.tracker.expected = offset;
                 }
@@ -555,52 +517,23 @@ impl<'a> PartitionScan<'a> {
         Ok(slow_path)
     }
 
-    fn slow_path(&self, index: Index, side: Side, log_start: Offset) -> SlowPath<'_> {
-        let first = self.snapshot.segments.first().map_or(log_start, |segment| segment.base_offset);
-        let mut scan = Scan::sequential(&self.context.rules, self.context.hasher, first);
-        scan.stats.add(&self.start.stats);
-        scan.tracker.end = self.start.last_batch_end;
-        SlowPath {
-            snapshot: self.snapshot,
-            context: self.context,
-            addresses: self.addresses,
-            mappings: &self.mappings,
-            charge: &self.charge,
-            index,
-            side,
-            scan,
-            extent: Extent::default(),
-            log_start,
-            meter: Meter::new(self.context.totals, &self.walked),
-        }
+    fn slow_path(&self, builder: B, log_start: Offset) -> SlowPath<'_, B> {
+        let partition = &self.partition;
+        let PartitionContext { snapshot, context, start, .. } = *partition;
+        let first = snapshot.segments.first().map_or(log_start, |segment| segment.base_offset);
+        let mut scan = Scan::sequential(&context.rules, context.hasher, first);
+        scan.stats.add(&start.stats);
+        scan.tracker.end = start.last_batch_end;
+        // The slow path takes no samples, and the earlier ones say nothing about a second pass.
+        partition.id_counts.lock().clear();
+        let meter = Meter::new(context.totals, &partition.walked);
+        SlowPath { snapshot, context, partition, builder, scan, unapplied: None, log_start, meter }
     }
 }
 
 /// Whether a segment ends below the log start offset and only awaits deletion.
 fn is_below(snapshot: &LogListing, number: usize, log_start: Offset) -> bool {
     snapshot.segments.get(number + 1).is_some_and(|next| next.base_offset <= log_start)
-}
-
-/// Chooses how the partition's ids are compared.
-fn form(snapshot: &LogListing, context: &Context<'_>) -> Form {
-    if context.hasher.is_identity() {
-        Form::ByHash
-    } else if context.io == IoUsed::Mmap
-        && snapshot.segments.len() <= MAPPED_SEGMENTS_MAX
-        && context.segments <= MAPPED_TOTAL_MAX
-    {
-        Form::InLog
-    } else {
-        Form::Arena
-    }
-}
-
-/// The minimum initial capacity in ids. It is low: a fully compacted log grows the table several times.
-fn initial_capacity(snapshot: &LogListing, start: &Start) -> usize {
-    let bytes = start.remaining(snapshot);
-    // For a short tail, the system calls of growing would cost more than the scan.
-    let short = if start.is_resumed() { bytes.min(4 << 20) / 192 } else { 0 };
-    usize::try_from(short.max(bytes / BYTES_PER_INITIAL_ID)).unwrap_or(usize::MAX)
 }
 
 /// Where the chunks of a segment begin, the first at `from`.

@@ -1,23 +1,16 @@
-//! Scans the batches of a segment into candidates: the records that may be the newest of their ids.
+//! Scans the batches of a segment into candidates: the records that may be the newest of their keys.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
 use std::path::Path;
 
 use super::error::ScanError;
-use super::fast_path::{Group, Input, ReadGroup, ReadTombstones, Scratch};
+use super::kind::Candidates;
 use super::stats::{PartitionStats, Skipped, SkippedRange, UnknownKind, UnknownRecord};
-use crate::batch::{Batch, BatchFrame, Compression, Decompressor, FramePrefix, HEADER_LEN, Limits, Record};
+use crate::batch::{Batch, BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record};
 use crate::error::Reason;
 use crate::hash::IdHasher;
 use crate::log::{Addresses, LogListing, SegmentInfo};
 use crate::machine::cpu::CpuKind;
-use crate::replay::index::{Candidate, IdBytes, IdShape, Mark, Newest, Side, SideRecord};
-use crate::transaction_log::{Key, Value, decode_utf8};
 use crate::types::Offset;
-
-/// Bytes of copied ids after which the candidates must be applied.
-const EXTRA_BYTES_MAX: usize = 4 << 20;
 
 /// The settings that all scans of a load share.
 #[derive(Clone, Debug)]
@@ -105,40 +98,26 @@ pub(crate) enum Stop {
 /// A batch that cannot be used, and the id of the record in question.
 pub(crate) type BatchFailure = (ScanError, Option<Vec<u8>>);
 
-/// A record that cannot be used, and its id as far as it was read.
-type RecordFailure<'r> = (ScanError, Option<&'r [u8]>);
-
-/// The address, records and ids of a batch that needs side entries.
-type SideBatch = (u64, Vec<SideRecord>, Vec<Box<[u8]>>);
-
 /// A scanner with its candidates and statistics.
 #[derive(Debug)]
-pub(crate) struct Scan<'a> {
+pub(crate) struct Scan<'a, C> {
     pub(crate) rules: &'a ScanConfig,
     pub(crate) hasher: &'a IdHasher,
     /// Whether the scan has seen all earlier batches. Only then can it tolerate a corrupt offset.
     is_sequential: bool,
-    pub(crate) candidates: Vec<Candidate>,
-    extra: Vec<u8>,
-    side: Vec<SideBatch>,
-    tombstone_batches: Vec<u64>,
-    scratch: Box<Scratch>,
+    pub(crate) found: C,
     pub(crate) stats: PartitionStats,
     pub(crate) tracker: OffsetTracker,
     decompressor: Decompressor,
 }
 
-impl<'a> Scan<'a> {
+impl<'a, C: Candidates> Scan<'a, C> {
     pub(crate) fn new(rules: &'a ScanConfig, hasher: &'a IdHasher) -> Self {
         Self {
             rules,
             hasher,
             is_sequential: false,
-            candidates: Vec::new(),
-            extra: Vec::new(),
-            side: Vec::new(),
-            tombstone_batches: Vec::new(),
-            scratch: Box::default(),
+            found: C::default(),
             stats: PartitionStats::default(),
             tracker: OffsetTracker::from(Offset(0)),
             decompressor: Decompressor::new(),
@@ -150,36 +129,10 @@ impl<'a> Scan<'a> {
         Self { tracker: OffsetTracker::from(expected), is_sequential: true, ..Self::new(rules, hasher) }
     }
 
-    /// Clears the candidates. Keeps the buffers and statistics.
-    pub(crate) fn clear_candidates(&mut self) {
-        self.candidates.clear();
-        self.extra.clear();
-        self.side.clear();
-        self.tombstone_batches.clear();
-    }
-
     /// Clears the candidates and statistics. Keeps the buffers.
     pub(crate) fn clear(&mut self) {
-        self.clear_candidates();
+        self.found.clear();
         self.stats = PartitionStats::default();
-    }
-
-    /// Whether the candidates should be applied now.
-    pub(crate) fn is_full(&self) -> bool {
-        self.extra.len() >= EXTRA_BYTES_MAX
-    }
-
-    /// The buffers that hold the candidates' ids.
-    pub(crate) fn ids<'b>(&'b self, window: &'b [u8]) -> IdBytes<'b> {
-        IdBytes { window, extra: &self.extra }
-    }
-
-    /// Moves the side entries to `side`. Call it before applying their candidates.
-    pub(crate) fn flush_side_entries(&mut self, side: &Side) {
-        for (batch, records, ids) in self.side.drain(..) {
-            side.add(batch, records, ids);
-        }
-        side.tombstone_batches(|batches| batches.append(&mut self.tombstone_batches));
     }
 
     /// Scans `window`, which starts at byte `window_at` of the segment, from `from` until a batch starts at or after
@@ -197,7 +150,7 @@ impl<'a> Scan<'a> {
             // The slow path takes the first batch, so that the start of the next gap is known.
             let OffsetTracker { expected, end, .. } = self.tracker;
             if at >= slow_until && end == Some(expected) && expected >= segment.log_start.max(Offset(0)) {
-                let group = self.group(segment, window, window_at, at..until);
+                let group = C::read_group(self, segment, window, window_at, at..until);
                 if group.is_rejected {
                     slow_until = group.end;
                 } else if group.batches > 0 {
@@ -209,37 +162,11 @@ impl<'a> Scan<'a> {
                 Ok(size) => at += size,
                 Err(stop) => return (at, stop),
             }
-            if self.is_full() {
+            if self.found.is_full() {
                 return (at, Stop::Full);
             }
         }
         (at, Stop::Boundary)
-    }
-
-    /// Reads a group of batches on the fast path and counts them.
-    fn group(
-        &mut self,
-        segment: &SegmentContext<'_>,
-        window: &[u8],
-        window_at: u64,
-        positions: Range<usize>,
-    ) -> Group {
-        let Self { hasher, candidates, stats, tracker, scratch, .. } = self;
-        let input = Input { window, address: segment.address + window_at, hasher, candidates };
-        let offsets = tracker.expected.0..=segment.base_offset.0.saturating_add(1 << 31) - 1;
-        let group = self.rules.cpu.run(ReadGroup { input, positions, offsets, scratch });
-        if group.batches > 0 && !group.is_rejected {
-            let ([expected, expected_before], batches) =
-                (group.next_offsets.map(Offset), group.batches as u64);
-            stats.batches += batches;
-            stats.records += batches;
-            stats.tombstones += group.tombstones;
-            stats.odd_values += group.odd_values;
-            stats.gaps += group.gaps;
-            stats.gap_offsets += expected.0.abs_diff(tracker.expected.0) - batches;
-            *tracker = OffsetTracker { expected, expected_before, end: Some(expected), ..*tracker };
-        }
-        group
     }
 
     /// Reads the batch at `at` in the window, which is at `position` in the segment, and returns its size.
@@ -303,48 +230,31 @@ impl<'a> Scan<'a> {
         if last < segment.log_start {
             return Ok(());
         }
-        if frame.is_control() {
-            self.stats.control_batches += 1;
-            return Ok(());
-        }
-        if frame.records_count() == 0 {
+        if frame.records_count() == 0 && !frame.is_control() {
             self.stats.empty_batches += 1;
             return Ok(());
         }
-        if let Some((window, at)) = in_window.filter(|_| frame.records_count() > 1) {
-            let (address, hasher) = (segment.address + position, self.hasher);
-            let input =
-                Input { window, address: address - at as u64, hasher, candidates: &mut self.candidates };
-            if self.rules.cpu.run(ReadTombstones { input, frame, at }) {
-                let records = u64::from(frame.records_count().unsigned_abs());
-                self.stats.records += records;
-                self.stats.tombstones += records;
-                self.tombstone_batches.push(address);
-                return Ok(());
-            }
-        }
-        let found = (self.candidates.len(), self.extra.len());
-        let applied = self.records(&batch, segment, position);
+        let applied = C::read_batch(self, &batch, segment, position, in_window);
         if applied.is_err() {
             // The batch is refused or skipped whole: its offsets may come again.
-            self.candidates.truncate(found.0);
-            self.extra.truncate(found.1);
             (self.tracker, self.stats.gaps, self.stats.gap_offsets) = before;
             self.stats.batches -= 1;
         }
         applied
     }
 
-    fn records(
+    /// Checks the framing and offsets of a batch's records, and passes each to `read`. A lenient scan skips a record
+    /// that `read` rejects.
+    pub(crate) fn each_record(
         &mut self,
         batch: &Batch<'_>,
         segment: &SegmentContext<'_>,
         position: u64,
+        mut read: impl FnMut(&mut Self, &Record<'_>) -> Result<(), BatchFailure>,
     ) -> Result<(), BatchFailure> {
         let frame = *batch.frame();
         // Taken out while records borrow from it.
         let mut decompressor = std::mem::take(&mut self.decompressor);
-        let first = self.candidates.len();
         let result = (|| {
             let records = batch.records(&mut decompressor, &self.rules.limits).map_err(|fault| {
                 (Reason::from_records(fault).map_or_else(ScanError::Unsupported, ScanError::Corrupt), None)
@@ -359,127 +269,26 @@ impl<'a> Scan<'a> {
                     expected = record.offset.next();
                 }
             }
-            let address = segment.address + position;
             for record in records {
                 let record = record.map_err(|fault| (fault.into(), None))?;
                 check_offset(&record, frame.base_offset(), frame.last_offset())
                     .map_err(|reason| (reason.into(), None))?;
-                self.stats.records += 1;
-                match self.record(&record) {
-                    Ok(None) => {}
-                    // Until the batch is done, the address is the number of the record.
-                    Ok(Some((id, mark))) => {
-                        let newest = Newest::new((self.stats.records - 1) & NUMBER_MASK, mark);
-                        self.push(id, newest)?;
-                    }
-                    Err((fault, id)) => {
-                        let id = id.map(<[u8]>::to_vec);
-                        if !self.rules.lenient {
-                            return Err((fault, id));
-                        }
+                self.stats.records += u64::from(!frame.is_control());
+                match read(self, &record) {
+                    Err((fault, _)) if self.rules.lenient => {
                         self.stats.skipped.records += 1;
                         self.record_skip(segment.path, record.offset, position, fault.to_string());
                     }
+                    result => result?,
                 }
             }
-            let records_before =
-                (self.stats.records - u64::from(frame.records_count().unsigned_abs())) & NUMBER_MASK;
-            let is_alone = frame.records_count() == 1 && frame.compression() == Ok(Compression::None);
-            self.assign_addresses(first, address, records_before, is_alone, frame.size())
+            Ok(())
         })();
         self.decompressor = decompressor;
         result
     }
 
-    /// Replaces the record numbers of a batch's candidates with addresses. Keeps only the last record of each id.
-    fn assign_addresses(
-        &mut self,
-        first: usize,
-        address: u64,
-        number_before: u64,
-        is_alone: bool,
-        size: usize,
-    ) -> Result<(), BatchFailure> {
-        if is_alone {
-            for candidate in &mut self.candidates[first..] {
-                candidate.newest = Newest::new(address, candidate.newest.mark());
-            }
-            return Ok(());
-        }
-        let ids = IdBytes { window: &[], extra: &self.extra };
-        let mut last: BTreeMap<&[u8], usize> = BTreeMap::new();
-        for (number, candidate) in self.candidates.iter().enumerate().skip(first) {
-            last.insert(ids.id(candidate), number);
-        }
-        let mut last: Vec<usize> = last.into_values().collect();
-        last.sort_unstable();
-        if last.len() > size {
-            let reason = format!(
-                "the batch has {} ids in {size} bytes; at most one id per stored byte is supported",
-                last.len()
-            );
-            return Err((ScanError::Unsupported(reason), None));
-        }
-        let (mut records, mut copies) = (Vec::with_capacity(last.len()), Vec::with_capacity(last.len()));
-        for (rank, &number) in last.iter().enumerate() {
-            let candidate = self.candidates[number];
-            let ordinal = candidate.newest.address().wrapping_sub(number_before) & NUMBER_MASK;
-            records.push(SideRecord { ordinal: ordinal as u32, mark: candidate.newest.mark() });
-            copies.push(ids.id(&candidate).into());
-            let newest = Newest::new(address + rank as u64, Mark::Side);
-            self.candidates[first + rank] = Candidate { newest, ..candidate };
-        }
-        self.candidates.truncate(first + last.len());
-        if !records.is_empty() {
-            self.side.push((address, records, copies));
-        }
-        Ok(())
-    }
-
-    /// The id and mark of a record; `None` for an unknown version.
-    fn record<'r>(&mut self, record: &Record<'r>) -> Result<Option<(&'r [u8], Mark)>, RecordFailure<'r>> {
-        let offset = record.offset;
-        let key = record.key.ok_or((Reason::NullKey(offset).into(), None))?;
-        let id = match Key::parse(key) {
-            Ok(Key::TransactionalId(id)) => id,
-            Ok(Key::Unknown { version }) => {
-                self.note_unknown(offset, UnknownKind::Key(version));
-                return Ok(None);
-            }
-            Err(fault) => return Err((Reason::Key { offset, fault }.into(), None)),
-        };
-        let Some(value) = record.value else {
-            self.stats.tombstones += 1;
-            return Ok(Some((id, Mark::Tombstone)));
-        };
-        let bad_value = |fault| (ScanError::Corrupt(Reason::Value { offset, fault }), Some(id));
-        match Value::parse(value).map_err(bad_value)? {
-            Value::Known(fields) => {
-                let view = fields.transaction().map_err(bad_value)?;
-                self.stats.odd_values += u64::from(!fields.warnings.is_empty());
-                Ok(Some((id, Mark::State(view.state()))))
-            }
-            Value::Unknown { version } => {
-                self.note_unknown(offset, UnknownKind::Value(version));
-                Ok(None)
-            }
-        }
-    }
-
-    /// Adds a candidate with a copy of its id, decoded as Kafka does.
-    fn push(&mut self, id: &[u8], newest: Newest) -> Result<(), BatchFailure> {
-        let text = decode_utf8(id);
-        let id_at = u32::try_from(self.extra.len()).map_err(|_| {
-            (ScanError::Unsupported("more than 4 GiB of transactional ids in one batch".to_owned()), None)
-        })?;
-        self.extra.extend_from_slice(text.as_bytes());
-        let id = IdShape::new(text.len(), true);
-        let hash = self.hasher.hash(text.as_bytes());
-        self.candidates.push(Candidate { hash, newest, id_at, id });
-        Ok(())
-    }
-
-    fn note_unknown(&mut self, offset: Offset, kind: UnknownKind) {
+    pub(crate) fn note_unknown(&mut self, offset: Offset, kind: UnknownKind) {
         self.stats.unknown_records += 1;
         if self.stats.unknown.len() < PartitionStats::UNKNOWN_KEPT_MAX {
             self.stats.unknown.push(UnknownRecord { offset, kind });
@@ -490,10 +299,7 @@ impl<'a> Scan<'a> {
     fn first_id(&mut self, frame: &BatchFrame<'_>) -> Option<Vec<u8>> {
         let batch = frame.without_crc_check();
         let record = batch.records(&mut self.decompressor, &self.rules.limits).ok()?.next()?.ok()?;
-        match Key::parse(record.key?).ok()? {
-            Key::TransactionalId(id) => Some(id.to_vec()),
-            Key::Unknown { .. } => None,
-        }
+        C::transactional_id(record.key?).map(<[u8]>::to_vec)
     }
 
     pub(crate) fn record_skip(&mut self, path: &Path, offset: Offset, position: u64, reason: String) {
@@ -514,9 +320,6 @@ impl<'a> Scan<'a> {
         is_plausible
     }
 }
-
-/// The range of the temporary record numbers.
-const NUMBER_MASK: u64 = (1 << 33) - 1;
 
 fn check_offset(record: &Record<'_>, expected: Offset, last: Offset) -> Result<(), Reason> {
     if record.offset < expected {

@@ -1,19 +1,20 @@
 //! The slow path of a load: single-threaded, one batch at a time, with full diagnostics.
 //!
-//! A partition switches to it at its first problem. `damage` decides how each problem is handled.
+//! A partition switches to it at its first problem. `corruption` decides how each problem is handled.
 
-use super::budget::Charge;
+use std::ops::Range;
+
 use super::context::Context;
 use super::error::ScanError;
 use super::intact_batches::Inspection;
 use super::io_mode::IoUsed;
+use super::kind::{Candidates, MapBuilder, Scanned};
+use super::partition_scan::PartitionContext;
 use super::progress::Meter;
 use super::scan::{OffsetTracker, Scan, SegmentContext};
-use super::source::Mappings;
 use super::stats::PartitionStats;
 use crate::error::{Error, Reason};
-use crate::log::{Addresses, LogListing};
-use crate::replay::index::{ApplyContext, Extent, Index, Side};
+use crate::log::LogListing;
 use crate::segment::{Access, Frame, FrameAt, Next, SegmentReader};
 use crate::types::Offset;
 
@@ -21,17 +22,15 @@ use crate::types::Offset;
 const CANDIDATES_MAX: usize = 1024;
 
 /// The state of one partition's load.
-pub(crate) struct SlowPath<'a> {
+pub(crate) struct SlowPath<'a, B: MapBuilder> {
     pub(crate) snapshot: &'a LogListing,
     pub(crate) context: &'a Context<'a>,
-    pub(crate) addresses: &'a Addresses,
-    pub(crate) mappings: &'a Mappings<'a>,
-    pub(crate) charge: &'a Charge<'a>,
-    pub(crate) index: Index,
-    pub(crate) side: Side,
+    pub(crate) partition: &'a PartitionContext<'a>,
+    pub(crate) builder: B,
     /// Includes the statistics so far.
-    pub(crate) scan: Scan<'a>,
-    pub(crate) extent: Extent,
+    pub(crate) scan: Scan<'a, B::Candidates>,
+    /// The addresses that were read or skipped since the candidates were last applied.
+    pub(crate) unapplied: Option<Range<u64>>,
     pub(crate) log_start: Offset,
     pub(crate) meter: Meter<'a>,
 }
@@ -47,7 +46,7 @@ pub(crate) struct Problem {
     pub(crate) transactional_id: Option<Vec<u8>>,
 }
 
-impl SlowPath<'_> {
+impl<B: MapBuilder> SlowPath<'_, B> {
     /// Adopts the fast path's progress in the next segment, which must not overlap the previous one.
     pub(crate) fn join(&mut self, base_offset: Offset, tracker: &OffsetTracker, stats: &PartitionStats) {
         self.scan.tracker.expected = base_offset;
@@ -60,10 +59,11 @@ impl SlowPath<'_> {
     /// Scans a segment from the start of a batch.
     pub(crate) fn segment(&mut self, index: usize, from: u64) -> Result<(), Error> {
         let segment = &self.snapshot.segments[index];
-        let segment_context = SegmentContext::new(self.snapshot, self.addresses, index, self.log_start);
+        let segment_context =
+            SegmentContext::new(self.snapshot, self.partition.addresses, index, self.log_start);
         let access = if self.context.io == IoUsed::Mmap {
             // Keys of this segment may be compared with later.
-            self.mappings.open(index)?;
+            self.partition.mappings.open(index)?;
             Access::Mapped
         } else {
             Access::Positioned { buffer_bytes: self.context.chunk_bytes }
@@ -99,10 +99,13 @@ impl SlowPath<'_> {
             if self.context.is_stopped() {
                 return Err(Error::Cancelled);
             }
-            if self.scan.candidates.len() >= CANDIDATES_MAX || self.scan.is_full() {
-                self.apply()?;
-            }
             let position = reader.position();
+            let address = segment_context.address + position;
+            self.unapplied.get_or_insert(address..address).end = address;
+            if self.scan.found.len() >= CANDIDATES_MAX || self.scan.found.is_full() {
+                self.apply()?;
+                self.unapplied = Some(address..address);
+            }
             let problem = match reader.next()? {
                 Next::End => break,
                 Next::Frame(FrameAt { frame: Frame::Batch(frame), position, size }) => {
@@ -152,20 +155,10 @@ impl SlowPath<'_> {
 
     /// Applies the candidates.
     pub(crate) fn apply(&mut self) -> Result<(), Error> {
-        self.scan.flush_side_entries(&self.side);
-        let mut done = 0;
-        loop {
-            let (cpu, ids) = (self.context.rules.cpu, self.scan.ids(&[]));
-            let with =
-                ApplyContext { cpu, ids, keys: self.mappings, side: &self.side, extent: &mut self.extent };
-            let applied = self.index.apply_exclusive(&self.scan.candidates[done..], with);
-            done += applied.map_err(|source| self.charge.allocation_failed(self.index.len(), &source))?;
-            if done == self.scan.candidates.len() {
-                break;
-            }
-            self.charge.grow(&mut self.index, 0)?;
-        }
-        self.scan.clear_candidates();
-        self.charge.set(&self.index, &self.side)
+        let addresses = self.unapplied.take().unwrap_or_default();
+        let scanned = Scanned { window: &[], addresses, is_alone: true };
+        self.builder.apply(self.partition, &mut self.scan.found, scanned)?;
+        self.scan.found.clear();
+        Ok(())
     }
 }

@@ -7,12 +7,13 @@ use super::buffer::ReadBuffer;
 use super::context::Context;
 use super::direct::Direct;
 use super::io_mode::IoUsed;
+use super::kind::Candidates;
 use super::scan::{Scan, SegmentContext, Stop};
 use crate::batch::{FramePrefix, HEADER_LEN, read_varint, read_varlong};
 use crate::error::Error;
 use crate::io::{Region, Storage};
 use crate::log::{Addresses, LogListing, SegmentInfo};
-use crate::replay::index::{BatchHead, Extent, Keys};
+use crate::replay::index::{BatchHead, Keys};
 use crate::segment::{Access, SegmentReader};
 use crate::transaction_log::{Key, decode_utf8};
 
@@ -114,23 +115,22 @@ pub(crate) fn only_id(batch: &[u8]) -> Option<(&[u8], usize)> {
 
 /// A worker's buffers, reused from chunk to chunk.
 #[derive(Debug)]
-pub(crate) struct Worker<'a> {
-    pub(crate) scan: Scan<'a>,
+pub(crate) struct Worker<'a, C> {
+    pub(crate) scan: Scan<'a, C>,
     pub(crate) buffer: ReadBuffer,
     pub(crate) direct: Direct,
-    pub(crate) extent: Extent,
 }
 
-impl<'a> Worker<'a> {
+impl<'a, C: Candidates> Worker<'a, C> {
     pub(crate) fn new(context: &'a Context<'a>) -> Self {
         let scan = Scan::new(&context.rules, context.hasher);
         let direct = Direct::new(context.chunk_bytes);
-        Self { scan, buffer: ReadBuffer::default(), direct, extent: Extent::default() }
+        Self { scan, buffer: ReadBuffer::default(), direct }
     }
 
-    /// Drops the arena extent and pending reads, which belong to the current partition.
+    /// Drops the pending reads and whatever else belongs to the current partition.
     pub(crate) fn leave(&mut self) {
-        self.extent = Extent::default();
+        self.scan.found.leave();
         self.direct.leave();
     }
 }
@@ -173,7 +173,7 @@ impl<'a> Source<'a> {
         mappings: &Mappings<'_>,
         snapshot: &'a LogListing,
         number: usize,
-        worker: &mut Worker<'_>,
+        worker: &mut Worker<'_, impl Candidates>,
     ) -> Result<Self, Error> {
         let segment = &snapshot.segments[number];
         let SegmentInfo { path, base_offset, len, .. } = segment;
@@ -195,7 +195,7 @@ impl<'a> Source<'a> {
     pub(crate) fn scan(
         &mut self,
         segment: &SegmentContext<'_>,
-        worker: &mut Worker<'_>,
+        worker: &mut Worker<'_, impl Candidates>,
         from: u64,
         until: u64,
     ) -> Result<(Window, u64, Stop), Error> {
@@ -255,7 +255,9 @@ mod tests {
     use crate::log::RecoveryState;
     use crate::machine::cpu::CpuKind;
     use crate::machine::lines::Lines;
-    use crate::replay::index::{ApplyContext, Candidate, Form, IdBytes, IdShape, Index, Mark, Newest, Side};
+    use crate::replay::index::{
+        ApplyContext, Candidate, Extent, Form, IdBytes, IdShape, Index, Mark, Newest, Side,
+    };
     use crate::transaction_log::encode_key;
     use crate::types::{Offset, TopicPartition};
 

@@ -1,0 +1,193 @@
+//! Applies the chunks of a partition from any number of threads.
+//!
+//! The keys are divided by hash among several tables, each with its own lock. A thread sorts a chunk's updates by table,
+//! and then locks each table once.
+
+use std::io;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+
+use super::candidates::{Event, OffsetCandidates};
+use super::map::OffsetCounts;
+use super::table::{Apply, Buffers, Table, Update};
+use super::transactions::{Open, Span, Transactions};
+use crate::error::Error;
+use crate::producer_state::ProducerHash;
+use crate::replay::scan::{MapBuilder, PartitionContext, Scanned};
+
+const TABLES_PER_THREAD: usize = 4;
+const TABLES_MAX: usize = 64;
+
+/// The number of the table for a hash, among a power of two.
+pub(super) fn table_of(hash: u64, tables: usize) -> usize {
+    hash as usize & (tables - 1)
+}
+
+/// The map of a partition of `__consumer_offsets` while it loads.
+#[derive(Debug)]
+pub(crate) struct OffsetsBuilder {
+    tables: Vec<Mutex<Table>>,
+    /// The memory and keys of all tables.
+    bytes: AtomicUsize,
+    keys: AtomicUsize,
+    transactions: Mutex<Transactions>,
+    producer_hash: ProducerHash,
+    transactional_records: AtomicU64,
+    group_records: AtomicU64,
+}
+
+/// A completely applied partition.
+pub(crate) struct Built {
+    pub(super) tables: Vec<Table>,
+    /// Without repeated keys.
+    pub(super) open: Vec<Open>,
+    /// Only the counts of records are set.
+    pub(super) counts: OffsetCounts,
+    pub(super) bytes: usize,
+}
+
+impl OffsetsBuilder {
+    fn update(
+        &self,
+        partition: &PartitionContext<'_>,
+        updates: &[Update],
+        buffers: Buffers<'_>,
+        by_table: &mut Vec<Vec<Update>>,
+    ) -> Result<(), Error> {
+        let apply = |table: &mut Table, updates: &[Update]| {
+            let before = (table.bytes(), table.len());
+            let applied = partition.context.rules.cpu.run(Apply { table, updates, buffers });
+            if before != (table.bytes(), table.len()) {
+                self.bytes.fetch_add(table.bytes() - before.0, Ordering::Relaxed);
+                self.keys.fetch_add(table.len() - before.1, Ordering::Relaxed);
+            }
+            applied.map_err(|source| self.allocation_failed(partition, &source))
+        };
+        if let [table] = &self.tables[..] {
+            return apply(&mut table.lock(), updates);
+        }
+        by_table.resize_with(self.tables.len(), Vec::new);
+        by_table.iter_mut().for_each(Vec::clear);
+        updates.iter().for_each(|update| by_table[table_of(update.hash, self.tables.len())].push(*update));
+        // Tables that are in use are left for a second round.
+        for waits in [false, true] {
+            for (table, updates) in
+                self.tables.iter().zip(&mut *by_table).filter(|(_, left)| !left.is_empty())
+            {
+                let Some(mut table) = (if waits { Some(table.lock()) } else { table.try_lock() }) else {
+                    continue;
+                };
+                apply(&mut table, updates)?;
+                updates.clear();
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies transactions whose markers were in later chunks.
+    fn commit(
+        &self,
+        partition: &PartitionContext<'_>,
+        committed: Vec<Open>,
+        found: &mut OffsetCandidates,
+    ) -> Result<(), Error> {
+        // Gathering small transactions lets their cache misses overlap.
+        let (mut updates, mut copied) = (Vec::new(), Vec::new());
+        for open in committed {
+            match u32::try_from(copied.len() + open.copied.len()) {
+                Ok(_) => {
+                    let moved =
+                        |update: &Update| Update { key_at: update.key_at + copied.len() as u32, ..*update };
+                    updates.extend(open.updates.iter().map(moved));
+                    copied.extend_from_slice(&open.copied);
+                }
+                Err(_) => self.update(partition, &open.updates, [&[], &open.copied], &mut found.by_table)?,
+            }
+        }
+        self.update(partition, &updates, [&[], &copied], &mut found.by_table)
+    }
+
+    fn charge(&self, partition: &PartitionContext<'_>, held_bytes: usize) -> Result<usize, Error> {
+        let (bytes, keys) =
+            (self.bytes.load(Ordering::Relaxed) + held_bytes, self.keys.load(Ordering::Relaxed));
+        partition.ids.store(keys, Ordering::Relaxed);
+        partition.charge.set_bytes(bytes as u64, keys).map(|()| bytes)
+    }
+
+    fn allocation_failed(&self, partition: &PartitionContext<'_>, source: &io::Error) -> Error {
+        partition.charge.allocation_failed(self.keys.load(Ordering::Relaxed), source)
+    }
+
+    fn transaction_too_large(&self, partition: &PartitionContext<'_>) -> Error {
+        self.allocation_failed(partition, &io::Error::other("one transaction has more than 4 GiB of offsets"))
+    }
+}
+
+impl MapBuilder for OffsetsBuilder {
+    type Candidates = OffsetCandidates;
+    type Built = Built;
+
+    fn new(partition: &PartitionContext<'_>) -> Result<Self, Error> {
+        let PartitionContext { snapshot, context, charge, .. } = partition;
+        let chunks = usize::try_from(snapshot.bytes() / context.chunk_bytes as u64).unwrap_or(usize::MAX);
+        let count = match context.threads.min(chunks) {
+            0 | 1 => 1,
+            threads => (threads.min(TABLES_MAX / TABLES_PER_THREAD) * TABLES_PER_THREAD).next_power_of_two(),
+        };
+        let tables: io::Result<Vec<_>> = (0..count).map(|_| Table::new()).collect();
+        let tables = tables.map_err(|source| charge.allocation_failed(0, &source))?;
+        let producer_hash = ProducerHash::default();
+        let builder = Self {
+            bytes: AtomicUsize::new(tables.iter().map(Table::bytes).sum()),
+            keys: AtomicUsize::new(0),
+            tables: tables.into_iter().map(Mutex::new).collect(),
+            transactions: Mutex::new(Transactions::new(partition.first_address(), producer_hash)),
+            producer_hash,
+            transactional_records: AtomicU64::new(0),
+            group_records: AtomicU64::new(0),
+        };
+        builder.charge(partition, 0).map(|_| builder)
+    }
+
+    fn apply(
+        &self,
+        partition: &PartitionContext<'_>,
+        found: &mut OffsetCandidates,
+        scanned: Scanned<'_>,
+    ) -> Result<(), Error> {
+        let OffsetCandidates { updates, group_updates, copied, events, group_records, by_table } = found;
+        let buffers = [scanned.window, &copied[..]];
+        let span = Span::of(scanned.addresses, self.producer_hash, events, updates, &buffers);
+        updates.append(group_updates);
+        self.update(partition, updates, buffers, by_table)?;
+        let records =
+            events.iter().map(|event| if let Event::Data(batch) = event { batch.updates.len() } else { 0 });
+        self.transactional_records.fetch_add(records.sum::<usize>() as u64, Ordering::Relaxed);
+        self.group_records.fetch_add(*group_records, Ordering::Relaxed);
+
+        let mut transactions = self.transactions.lock();
+        let (committed, held_bytes) = (span.and_then(|span| transactions.add(span)), transactions.bytes());
+        drop(transactions);
+        self.commit(partition, committed.ok_or_else(|| self.transaction_too_large(partition))?, found)?;
+        self.charge(partition, held_bytes).map(drop)
+    }
+
+    fn finish(mut self, partition: &PartitionContext<'_>) -> Result<Built, Error> {
+        let transactions =
+            std::mem::replace(self.transactions.get_mut(), Transactions::new(0, self.producer_hash));
+        let held_bytes = transactions.bytes();
+        let ended = transactions.finish().and_then(|(committed, mut open)| {
+            open.iter_mut().try_for_each(Open::remove_repeated).map(|()| (committed, open))
+        });
+        let (committed, open) = ended.ok_or_else(|| self.transaction_too_large(partition))?;
+        self.commit(partition, committed, &mut OffsetCandidates::default())?;
+        let bytes = self.charge(partition, held_bytes)?;
+        let counts = OffsetCounts {
+            transactional_records: self.transactional_records.into_inner(),
+            group_records: self.group_records.into_inner(),
+            ..OffsetCounts::default()
+        };
+        Ok(Built { tables: self.tables.into_iter().map(Mutex::into_inner).collect(), open, counts, bytes })
+    }
+}

@@ -1,0 +1,237 @@
+//! Reads any batch of `__consumer_offsets` into updates.
+//!
+//! The table has three kinds of keys, all in Kafka's format:
+//!
+//! | key | value | deleted by |
+//! |---|---|---|
+//! | an offset commit's, as record type 1 | the commit | its tombstone |
+//! | a classic group's, for a group of any type | the record type, and the value of a classic group | the tombstone of the group |
+//! | a member's, for the other types of group | none | its tombstone |
+
+use std::ops::Range;
+
+use super::fast_path::ReadBatches;
+use super::table::{Effect, Update};
+use crate::batch::{Batch, BatchFrame, ControlRecord, Record};
+use crate::error::Reason;
+use crate::hash::{IdHasher, mix};
+use crate::offsets_log::tables::group_record;
+use crate::offsets_log::{FormatError, GroupType, Key, OffsetCommit, OffsetKey, encode_group_key};
+use crate::replay::scan::{BatchFailure, Candidates, Group, Scan, ScanError, SegmentContext, UnknownKind};
+use crate::transaction_log::decode_utf8;
+use crate::types::{Offset, ProducerId};
+
+/// The record types of the members of consumer, share and streams groups.
+const MEMBER_RECORDS: [i16; 3] = [5, 10, 19];
+/// The bytes at the end of an offset commit's key that are not text.
+pub(super) const PARTITION_LEN: usize = 4;
+
+/// Completes the hash of a key without its last bytes. They are added separately, so that the pass that hashes the
+/// names also tells whether they are ASCII.
+#[inline(always)]
+pub(super) fn finish_hash(names: u64, last: [u8; PARTITION_LEN]) -> u64 {
+    mix(names ^ u64::from(u32::from_be_bytes(last)))
+}
+
+/// The hash of a key of the table.
+pub(super) fn hash(hasher: &IdHasher, key: &[u8]) -> u64 {
+    let (names, last) = key.split_last_chunk().unwrap_or((key, &[0; PARTITION_LEN]));
+    finish_hash(hasher.hash(names).position, *last)
+}
+
+/// A batch of a producer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Event {
+    Data(DataBatch),
+    Marker { producer_id: ProducerId, committed: bool },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct DataBatch {
+    pub(super) producer_id: ProducerId,
+    pub(super) producer_epoch: i16,
+    pub(super) offset: Offset,
+    pub(super) timestamp_ms: i64,
+    /// Its offset values in [`OffsetCandidates::updates`], which may also include tombstones.
+    pub(super) updates: Range<usize>,
+}
+
+/// The updates of a part of the log.
+#[derive(Debug, Default)]
+pub(crate) struct OffsetCandidates {
+    pub(super) updates: Vec<Update>,
+    /// The updates of groups and members, which no transaction holds back.
+    pub(super) group_updates: Vec<Update>,
+    /// Keys and values that are not in the window.
+    pub(super) copied: Vec<u8>,
+    /// In log order.
+    pub(super) events: Vec<Event>,
+    pub(super) group_records: u64,
+    /// Scratch space for the updates of each table.
+    pub(super) by_table: Vec<Vec<Update>>,
+}
+
+impl OffsetCandidates {
+    /// Notes that the updates from `first` on come from this batch. Like Kafka 4.x, this goes by the producer id and
+    /// ignores the transactional flag.
+    #[inline(always)]
+    pub(super) fn end_batch(&mut self, frame: &BatchFrame<'_>, first: usize) {
+        if frame.producer_id().is_some() {
+            self.events.push(Event::Data(DataBatch {
+                producer_id: frame.producer_id(),
+                producer_epoch: frame.producer_epoch(),
+                offset: frame.base_offset(),
+                timestamp_ms: frame.max_timestamp(),
+                updates: first..self.updates.len(),
+            }));
+        }
+    }
+
+    /// Copies a key and the parts of a value, and returns their update.
+    fn copy(
+        &mut self,
+        hasher: &IdHasher,
+        offset: Offset,
+        key: impl FnOnce(&mut Vec<u8>) -> Result<(), FormatError>,
+        value: Option<[&[u8]; 2]>,
+    ) -> Result<Update, ScanError> {
+        let key_at = self.copied.len();
+        // Replacing malformed UTF-8 makes a name up to three times as long.
+        key(&mut self.copied).map_err(|fault| undecodable(offset, "key", fault))?;
+        let value_at = self.copied.len();
+        value.into_iter().flatten().for_each(|part| self.copied.extend_from_slice(part));
+        if u32::try_from(self.copied.len()).is_err() {
+            return Err(ScanError::Unsupported("more than 4 GiB of records in one batch".to_owned()));
+        }
+        Ok(Update {
+            hash: hash(hasher, &self.copied[key_at..value_at]),
+            offset,
+            key_at: key_at as u32,
+            key_len: (value_at - key_at) as u32,
+            value_len: (self.copied.len() - value_at) as u32,
+            gap: 0,
+            is_copied: true,
+            effect: if value.is_some() { Effect::Commit } else { Effect::Delete },
+        })
+    }
+}
+
+fn undecodable(offset: Offset, part: &'static str, fault: FormatError) -> ScanError {
+    match fault {
+        FormatError::Version(version) => ScanError::Unsupported(format!(
+            "the value of the record at offset {offset} has version {version}, which Kafka 4.4 does not define"
+        )),
+        _ => Reason::GroupRecord { offset, part, fault }.into(),
+    }
+}
+
+fn read_record(scan: &mut Scan<'_, OffsetCandidates>, record: &Record<'_>) -> Result<(), ScanError> {
+    let (offset, value, found) = (record.offset, record.value, &mut scan.found);
+    let stored = record.key.ok_or(Reason::NullKey(offset))?;
+    let bad_key = |fault| undecodable(offset, "key", fault);
+    let bad_value = |fault| undecodable(offset, "value", fault);
+    match Key::parse(stored).map_err(bad_key)? {
+        Key::Offset(OffsetKey { group, topic, partition }) => {
+            value.map_or(Ok(()), OffsetCommit::check).map_err(bad_value)?;
+            let (group, topic) = (decode_utf8(group), decode_utf8(topic));
+            let key = OffsetKey { group: group.as_bytes(), topic: topic.as_bytes(), partition };
+            let update =
+                found.copy(scan.hasher, offset, |out| key.encode(out), value.map(|value| [value, &[]]))?;
+            found.updates.push(update);
+        }
+        Key::Group { record_type, group } => {
+            if let Some((key_table, value_table)) = group_record(record_type) {
+                key_table.visit(0, &stored[2..], &mut ()).map_err(bad_key)?;
+                value.map_or(Ok(()), |value| value_table.check_value(value)).map_err(bad_value)?;
+            }
+            let group_type = GroupType::of_record(record_type);
+            if value.is_some() || group_type.map(GroupType::main_record) == Some(record_type) {
+                let key = |out: &mut Vec<u8>| encode_group_key(decode_utf8(group).as_bytes(), out);
+                let classic = value.filter(|_| group_type == Some(GroupType::Classic)).unwrap_or_default();
+                let update = found.copy(scan.hasher, offset, key, value.map(|_| [&stored[..2], classic]))?;
+                found.group_updates.push(update);
+            }
+            if MEMBER_RECORDS.contains(&record_type) {
+                let key = |out: &mut Vec<u8>| {
+                    out.extend_from_slice(stored);
+                    Ok(())
+                };
+                let update = found.copy(scan.hasher, offset, key, value.map(|_| Default::default()))?;
+                found.group_updates.push(update);
+            }
+            found.group_records += 1;
+        }
+        Key::Unknown { record_type } => {
+            scan.note_unknown(offset, UnknownKind::Key(record_type));
+            return Ok(());
+        }
+    }
+    scan.stats.tombstones += u64::from(value.is_none());
+    Ok(())
+}
+
+impl Candidates for OffsetCandidates {
+    fn read_group(
+        scan: &mut Scan<'_, Self>,
+        segment: &SegmentContext<'_>,
+        window: &[u8],
+        _: u64,
+        positions: Range<usize>,
+    ) -> Group {
+        let last_offset = Offset(segment.base_offset.0.saturating_add(i32::MAX.into()));
+        scan.rules.cpu.run(ReadBatches { scan, window, positions, last_offset })
+    }
+
+    fn read_batch(
+        scan: &mut Scan<'_, Self>,
+        batch: &Batch<'_>,
+        segment: &SegmentContext<'_>,
+        position: u64,
+        _: Option<(&[u8], usize)>,
+    ) -> Result<(), BatchFailure> {
+        let (frame, found) = (batch.frame(), &scan.found);
+        let before =
+            (found.updates.len(), found.group_updates.len(), found.events.len(), found.group_records);
+        let read = scan.each_record(batch, segment, position, |scan, record| {
+            if !frame.is_control() {
+                return read_record(scan, record).map_err(|fault| (fault, None));
+            }
+            let control = ControlRecord::parse(record).map_err(|fault| {
+                (Reason::Records(format!("the record at offset {}: {fault}", record.offset)).into(), None)
+            })?;
+            let producer_id = frame.producer_id();
+            scan.found
+                .events
+                .extend(control.marker.map(|end| Event::Marker { producer_id, committed: end.committed }));
+            Ok(())
+        });
+        let found = &mut scan.found;
+        match read {
+            Ok(()) if frame.is_control() => scan.stats.control_batches += 1,
+            Ok(()) => found.end_batch(frame, before.0),
+            Err(_) => {
+                found.updates.truncate(before.0);
+                found.group_updates.truncate(before.1);
+                found.events.truncate(before.2);
+                found.group_records = before.3;
+            }
+        }
+        read
+    }
+
+    fn len(&self) -> usize {
+        self.updates.len() + self.group_updates.len() + self.events.len()
+    }
+
+    fn is_full(&self) -> bool {
+        self.copied.len() >= Self::COPIED_BYTES_MAX
+    }
+
+    fn clear(&mut self) {
+        self.updates.clear();
+        self.group_updates.clear();
+        self.copied.clear();
+        self.events.clear();
+        self.group_records = 0;
+    }
+}

@@ -1,0 +1,135 @@
+//! The result of a load of `__consumer_offsets`.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::builder::{Built, OffsetsBuilder};
+use super::map::OffsetMap;
+use crate::error::Error;
+use crate::io::Cache;
+use crate::log::{Log, LogListing};
+use crate::log_dir::Notice;
+use crate::machine::cpu::CpuPath;
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::replay::Replay;
+use crate::replay::job::Job;
+use crate::replay::outcome::Outcome;
+use crate::replay::scan::{Finished, IoUsed, PartitionStats};
+use crate::replay::scheduler::Scheduler;
+use crate::types::{Offset, TopicPartition};
+
+/// Loads an open partition of `__consumer_offsets` as it is now; with `until`, only the batches below that offset.
+/// Appends and compaction may continue meanwhile.
+///
+/// # Errors
+/// The reason for refusing the partition, such as [`Error::Corrupt`]; [`Error::Threads`].
+pub fn load_offsets(log: &Log, until: Option<Offset>) -> Result<OffsetMap, Error> {
+    let mut loaded = Replay::open(log.storage(), [] as [PathBuf; 0])?.of_log(log, until).run_offsets()?;
+    loaded.partitions.pop().ok_or(Error::Cancelled)?.result.map(|(map, _)| map)
+}
+
+/// The result of loading one partition of `__consumer_offsets`.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct OffsetsPartition {
+    /// The partition.
+    pub topic_partition: TopicPartition,
+    /// Its directory.
+    pub directory: PathBuf,
+    /// Ignored files in the directory, and notices about other replicas.
+    pub notices: Vec<Notice>,
+    /// The complete map, or the reason for refusing the partition. Markers count as control batches, not as records.
+    pub result: Result<(OffsetMap, PartitionStats), Error>,
+}
+
+impl OffsetsPartition {
+    /// The map, if the partition was loaded.
+    pub fn map(&self) -> Option<&OffsetMap> {
+        self.result.as_ref().ok().map(|(map, _)| map)
+    }
+
+    /// The statistics, if the partition was loaded.
+    pub fn stats(&self) -> Option<&PartitionStats> {
+        self.result.as_ref().ok().map(|(_, stats)| stats)
+    }
+
+    /// Why the partition was refused, if it was.
+    pub fn error(&self) -> Option<&Error> {
+        self.result.as_ref().err()
+    }
+}
+
+impl Outcome for OffsetsPartition {
+    type Builder = OffsetsBuilder;
+    type Map = OffsetMap;
+
+    const TOPIC: &str = CONSUMER_OFFSETS_TOPIC;
+
+    fn map(
+        Finished { built, stats, .. }: Finished<Built>,
+        _: &Job<'_>,
+        _: &Arc<LogListing>,
+        scheduler: &Scheduler<'_, Self>,
+    ) -> Result<(OffsetMap, PartitionStats), Error> {
+        let stats = PartitionStats { map_bytes: built.bytes as u64, ..stats };
+        Ok((OffsetMap::new(built, scheduler.hasher.clone()), stats))
+    }
+
+    fn new(job: &Job<'_>, result: Result<(OffsetMap, PartitionStats), Error>) -> Self {
+        let (topic_partition, directory) = (job.topic_partition.clone(), job.directory.clone());
+        Self { topic_partition, directory, notices: job.notices.clone(), result }
+    }
+
+    fn summary(&self) -> (&TopicPartition, Result<(usize, &PartitionStats), &Error>) {
+        (
+            &self.topic_partition,
+            self.result.as_ref().map(|(map, stats)| (map.counts().offsets as usize, stats)),
+        )
+    }
+}
+
+/// The result of [`Replay::run_offsets`]: an outcome for every requested partition.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct LoadedOffsets {
+    /// The topic.
+    pub topic: String,
+    /// Outcomes by partition number.
+    pub partitions: Vec<OffsetsPartition>,
+    /// Notices about the log directories, such as ignored entries.
+    pub notices: Vec<Notice>,
+    /// Number of worker threads.
+    pub threads: usize,
+    /// The I/O mode.
+    pub io: IoUsed,
+    /// Sampled page cache residency before the load.
+    pub cache: Cache,
+    /// The CPU path that was used; never [`CpuPath::Auto`].
+    pub cpu: CpuPath,
+    /// Peak memory use of the maps in bytes, including the commits of open transactions.
+    pub peak_map_bytes: u64,
+    /// A running broker has locked one of the directories, so the result is not a consistent snapshot.
+    pub is_moving: bool,
+    /// Whether the load skips corrupt ranges instead of refusing their partitions.
+    pub lenient: bool,
+    /// Time from opening the first directory until every offset could be queried.
+    pub elapsed: Duration,
+}
+
+impl LoadedOffsets {
+    /// The maps of the loaded partitions.
+    pub fn maps(&self) -> impl Iterator<Item = &OffsetMap> {
+        self.partitions.iter().filter_map(OffsetsPartition::map)
+    }
+
+    /// Partitions that were refused.
+    pub fn refused(&self) -> impl Iterator<Item = &OffsetsPartition> {
+        self.partitions.iter().filter(|outcome| outcome.result.is_err())
+    }
+
+    /// Whether every partition was loaded, and nothing was skipped in it.
+    pub fn is_complete(&self) -> bool {
+        self.partitions.iter().all(|outcome| outcome.stats().is_some_and(|stats| !stats.skipped.any()))
+    }
+}
