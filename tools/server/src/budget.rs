@@ -2,10 +2,13 @@
 
 use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
 
 /// Frames up to this size are bounded by the connection limit instead, so a slow transfer cannot delay commits.
 pub(crate) const SMALL_FRAME_BYTES: usize = 4096;
+
+/// A frame that can adapt takes at most this fraction of the free memory, so that stalled ones leave some for others.
+pub(crate) const SHARE_DIVISOR: usize = 16;
 
 /// Returns its bytes to the budget when it is dropped.
 pub(crate) type Reservation<'a> = Option<SemaphorePermit<'a>>;
@@ -14,11 +17,13 @@ pub(crate) struct Budget {
     available: Arc<Semaphore>,
     total: u32,
     waiters: watch::Sender<usize>,
+    low_priority: Mutex<()>,
 }
 
 impl Budget {
     pub(crate) fn new(total: u32) -> Self {
-        Self { available: Arc::new(Semaphore::new(total as usize)), total, waiters: watch::Sender::new(0) }
+        let available = Arc::new(Semaphore::new(total as usize));
+        Self { available, total, waiters: watch::Sender::new(0), low_priority: Mutex::default() }
     }
 
     /// Waits for the memory of a frame, first come, first served. A frame above the whole budget runs alone.
@@ -33,6 +38,16 @@ impl Budget {
         self.waiters.send_modify(|count| *count += 1);
         let _waiter = Waiter(&self.waiters);
         self.available.acquire_many(bytes).await.ok()
+    }
+
+    /// Like [`reserve`](Self::reserve), but at most one such frame is ahead of any other.
+    pub(crate) async fn reserve_low_priority(
+        &self,
+        frame_bytes: usize,
+        extra_bytes: usize,
+    ) -> Reservation<'_> {
+        let _turn = self.low_priority.lock().await;
+        self.reserve(frame_bytes, extra_bytes).await
     }
 
     /// Reserves any size, but only if that needs no wait.

@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until};
 
 use crate::api::{Context, decoded_bytes_max};
-use crate::budget::{Budget, Reservation, SMALL_FRAME_BYTES};
+use crate::budget::{Budget, Reservation, SHARE_DIVISOR, SMALL_FRAME_BYTES};
 
 /// While others wait for memory, a transfer must move `STEP_BYTES` in each `STEP_TIME`.
 const STEP_BYTES: usize = 64 << 10;
@@ -30,13 +30,17 @@ pub(crate) async fn receive<'a>(
     while frame.len() < size {
         let more = (frame.len() * 3).max(STEP_BYTES).min(size - frame.len());
         // Waiting for a part could deadlock with other partial requests.
-        let Some(part) = context.receiving.try_reserve(more) else { break };
+        let leaves_enough = frame.is_empty() || more <= context.receiving.available() / SHARE_DIVISOR;
+        let Some(part) = leaves_enough.then(|| context.receiving.try_reserve(more)).flatten() else { break };
         parts.push(part);
         read(stream, &mut frame, more, &context.requests).await?;
     }
-    let reservation = context.requests.reserve(size, decoded_bytes_max(size)).await;
-    drop(parts);
     let rest = size - frame.len();
+    let reservation = match rest {
+        0 => context.requests.reserve(size, decoded_bytes_max(size)).await,
+        _ => context.requests.reserve_low_priority(size, decoded_bytes_max(size)).await,
+    };
+    drop(parts);
     read(stream, &mut frame, rest, &context.requests).await?;
     Ok((frame.into(), reservation))
 }

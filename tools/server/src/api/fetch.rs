@@ -17,11 +17,10 @@ use tokio::time::{Instant, sleep_until};
 
 use super::context::{ApiError, Context, isolation, wait_limit};
 use super::epochs::epoch_end;
+use crate::budget::SHARE_DIVISOR;
 
 /// The broker's `fetch.max.bytes`.
 const FETCH_BYTES_MAX: usize = 16 << 20;
-/// A response takes at most this fraction of the free memory, so that paused consumers leave some for others.
-const SHARE_DIVISOR: usize = 16;
 /// The memory of a topic or partition during a long poll: its request entry, and its waiter or response entry.
 const ENTRY_BYTES: usize = 512;
 
