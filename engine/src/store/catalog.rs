@@ -16,6 +16,7 @@ use crate::durability::Syncer;
 use crate::log::Log;
 use crate::log_dir::LogManager;
 use crate::log_dir::files::Uuid;
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 
@@ -212,7 +213,7 @@ impl Catalog {
 
 /// Whether a coordinator keeps its state in this topic, and finds a key's partition by the partition count.
 pub(super) fn is_internal(name: &str) -> bool {
-    [TRANSACTION_STATE_TOPIC, "__consumer_offsets"].contains(&name)
+    [TRANSACTION_STATE_TOPIC, CONSUMER_OFFSETS_TOPIC].contains(&name)
 }
 
 /// Applies `change` to an existing topic's settings. Properties that it does not mention are kept.

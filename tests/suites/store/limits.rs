@@ -155,6 +155,11 @@ fn a_store_that_opens_on_a_full_disk_writes_again_after_deleting_a_topic() -> Ou
     let big = store.topic("big", TopicConfig::partitions(4))?;
     commit(&store.producer("p")?, &big, &"x".repeat(900_000))?;
     store.close()?;
+    drop((store, big));
+    // A torn tail, in a segment that is larger than the reserve.
+    let segment = disk.0.open_writable(&Path::new(DIR).join("big-0/00000000000000000000.log"))?;
+    segment.write_at(segment.written(), &[0; 30])?;
+    drop(segment);
     disk.fill("other")?;
     let store = disk.open_store()?;
     let log = Arc::downgrade(store.broker().partition("big", 0)?.log());

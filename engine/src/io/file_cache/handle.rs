@@ -1,7 +1,7 @@
 //! A file handle that reopens its file on demand.
 
 use std::fmt;
-use std::io::{self, Read};
+use std::io::{self, ErrorKind, Read};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,7 +23,7 @@ impl CachedFile {
     fn file(&self) -> io::Result<Arc<OpenFile>> {
         match self.backing()? {
             Backing::Open(file) => Ok(file),
-            Backing::Mapped { .. } => Err(io::Error::new(io::ErrorKind::NotFound, "the file was deleted")),
+            Backing::Mapped { .. } => Err(io::Error::new(ErrorKind::NotFound, "the file was deleted")),
         }
     }
 }
@@ -75,7 +75,14 @@ impl StorageFile for CachedFile {
 impl WritableFile for CachedFile {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let file = self.file()?;
-        file.write_at(position, bytes)?;
+        file.write_at(position, bytes).inspect_err(|error| {
+            // Otherwise recovery has to copy the file if this handle is still open then, for which there is no space.
+            if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+                && position == self.written()
+            {
+                let _ = self.try_truncate(position);
+            }
+        })?;
         self.slot.is_dirty.store(true, Ordering::Release);
         self.slot.written.fetch_max(position.saturating_add(bytes.len() as u64), Ordering::Release);
         Ok(())

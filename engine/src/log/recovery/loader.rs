@@ -525,7 +525,7 @@ impl LogLoader {
         } else {
             RebuildFiles::AsNeeded
         };
-        if is_unclean && files == RebuildFiles::AsNeeded {
+        if is_unclean && resume.is_none() && files == RebuildFiles::AsNeeded {
             segment.truncate_tail(&rebuilt)?;
         }
         self.is_resumed = resume.is_some() && number + 1 == self.segments.len();

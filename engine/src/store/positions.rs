@@ -1,0 +1,134 @@
+//! The positions of named readers: Kafka's committed offsets, with the reader as the group.
+
+use std::sync::Arc;
+
+use super::engine::Engine;
+use super::error::{Result, StoreError};
+use super::offsets::{FetchedOffset, Offsets};
+use super::producer::Transaction;
+use super::store::Store;
+use super::task::block_on;
+use super::topic::Topic;
+use crate::batch::NewRecord;
+use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, Key, OffsetCommit, OffsetKey};
+use crate::transaction_log::STRING_BYTES_MAX;
+use crate::types::TopicPartition;
+
+impl Transaction {
+    /// Sets the offset at which `reader` resumes a partition, if this transaction commits (Kafka's
+    /// `sendOffsetsToTransaction`). `next` is the offset after the last record that was processed.
+    ///
+    /// Positions never expire, and are deleted with their topic. The first call creates `__consumer_offsets`.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let store = redrive::Store::open(&dir)?;
+    /// # let orders = store.topic("orders", redrive::TopicConfig::partitions(1))?;
+    /// let mut txn = store.producer("billing")?.begin()?;
+    /// txn.set_position("billing", &orders, 0, 42)?;
+    /// txn.commit()?;
+    /// assert_eq!(store.position("billing", &orders, 0)?, Some(42));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// [`StoreError::InvalidName`] unless `reader` has 1 to 32,767 bytes; [`StoreError::InvalidConfig`] for a negative
+    /// offset; those of [`send`](Self::send).
+    pub fn set_position(&mut self, reader: &str, topic: &Topic, partition: i32, next: i64) -> Result<()> {
+        let engine = &topic.engine;
+        check(engine, reader, topic, partition)?;
+        if next < 0 {
+            return Err(StoreError::InvalidConfig(format!("position {next} is negative; use 0 or more")));
+        }
+        // The id keeps a topic that is created again from inheriting the position.
+        let topic_id = topic.id().map(|id| id.0);
+        let commit = OffsetCommit { topic_id, ..OffsetCommit::new(next, engine.context().now_ms()) };
+        let (mut key, mut value) = (Vec::new(), Vec::new());
+        OffsetKey { group: reader.as_bytes(), topic: topic.name().as_bytes(), partition }
+            .encode(&mut key)
+            .and_then(|()| commit.encode(&mut value))
+            .map_err(|error| StoreError::InvalidConfig(error.to_string()))?;
+        let offsets = Offsets::partition(engine.catalog(), reader, true)?;
+        let state = engine.catalog().topic(CONSUMER_OFFSETS_TOPIC).ok_or(StoreError::Closed)?;
+        let number = offsets.topic_partition().partition;
+        self.send_record(
+            &Topic { engine: Arc::clone(engine), state },
+            number,
+            &NewRecord { key: Some(&key), value: Some(&value), ..NewRecord::default() },
+        )
+    }
+}
+
+impl Store {
+    /// Returns the position that a transaction last [committed](Transaction::set_position) for `reader`, or `None`.
+    ///
+    /// Call it after [`producer`](Self::producer), which stops the reader's previous instance from committing another.
+    /// It waits for the positions to load, and for an open transaction that has set this one.
+    ///
+    /// # Errors
+    /// [`StoreError::InvalidName`]; [`StoreError::UnknownPartition`]; [`StoreError::Closed`];
+    /// [`StoreError::Unavailable`] if `__consumer_offsets` is unreadable.
+    pub fn position(&self, reader: &str, topic: &Topic, partition: i32) -> Result<Option<i64>> {
+        block_on(self.position_async(reader, topic, partition))
+    }
+
+    /// Like [`position`](Self::position), as a future.
+    pub async fn position_async(&self, reader: &str, topic: &Topic, partition: i32) -> Result<Option<i64>> {
+        check(&self.0, reader, topic, partition)?;
+        let (broker, name) = (self.broker(), [TopicPartition::new(topic.name(), partition)]);
+        let commit = loop {
+            match self.0.context().check() {
+                Ok(()) => {}
+                Err(StoreError::Closed) => return Err(StoreError::Closed),
+                Err(_) => break self.scan_position(reader, &name[0])?,
+            }
+            match broker.fetch_offsets(reader, Some(&name), true).await?.pop() {
+                Some((_, FetchedOffset::Committed(commit))) => break Some(commit),
+                Some((_, FetchedOffset::Unstable)) => broker.wait_for_stable_offsets(reader).await?,
+                _ => break None,
+            }
+        };
+        let is_of_topic =
+            |commit: &OffsetCommit| commit.topic_id.zip(topic.id()).is_none_or(|(a, b)| a == b.0);
+        // A Kafka client commits -1 for no position.
+        Ok(commit.filter(is_of_topic).map(|commit| commit.offset).filter(|offset| *offset >= 0))
+    }
+
+    /// A failure, as on a full disk, leaves positions that carry the id of the deleted topic and match no other.
+    pub(super) fn delete_positions(&self, topic: &str) {
+        if !self.0.context().options.is_replicated
+            && let Err(error) = block_on(self.broker().delete_topic_offsets(topic))
+        {
+            tracing::warn!(topic, %error, "cannot delete the positions of a deleted topic");
+        }
+    }
+
+    /// A store that is read-only or has failed keeps no positions in memory.
+    fn scan_position(&self, reader: &str, name: &TopicPartition) -> Result<Option<OffsetCommit>> {
+        let Some(topic) = self.get_topic(CONSUMER_OFFSETS_TOPIC) else { return Ok(None) };
+        let partition = Offsets::partition(self.0.catalog(), reader, false)?;
+        let (group, offsets) = (reader.as_bytes(), partition.topic_partition());
+        let wanted = OffsetKey { group, topic: name.topic.as_bytes(), partition: name.partition };
+        let mut commit = None;
+        for record in topic.read_committed(offsets.partition, ..)? {
+            let record = record?;
+            let unreadable = |error| {
+                StoreError::Unavailable(format!("cannot read {offsets}: offset {}: {error}", record.offset()))
+            };
+            if Key::parse(record.key().unwrap_or_default()).map_err(unreadable)? == Key::Offset(wanted) {
+                commit = record.value().map(OffsetCommit::parse).transpose().map_err(unreadable)?;
+            }
+        }
+        Ok(commit)
+    }
+}
+
+fn check(engine: &Arc<Engine>, reader: &str, topic: &Topic, partition: i32) -> Result<()> {
+    if !(1..=STRING_BYTES_MAX).contains(&reader.len()) {
+        return Err(StoreError::invalid_name(reader, "a reader's name has 1 to 32767 bytes"));
+    }
+    if !Arc::ptr_eq(engine, &topic.engine) {
+        return Err(StoreError::invalid_name(topic.name(), "the topic belongs to another store"));
+    }
+    topic.partition(partition).map(drop)
+}

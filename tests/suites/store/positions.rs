@@ -1,0 +1,162 @@
+//! Readers' positions, and the exactly-once example.
+
+#[path = "../../../engine/examples/exactly_once.rs"]
+#[expect(dead_code, reason = "the tests bring their own input instead of `main`")]
+mod example;
+
+use std::io::{BufRead, BufReader};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use redrive::store::{Producer, Store, StoreError, Topic, TopicConfig, block_on};
+use redrive::testing::{CrashFault, CrashStorage};
+use redrive_tests::scale::scaled;
+
+use super::support::{DAY_MS, DIR, Outcome, clock, eager, in_memory, on, values, with_orders};
+
+const CHILD: &str = "REDRIVE_EXACTLY_ONCE";
+
+fn commit_position(producer: &Producer, reader: &str, topic: &Topic, next: i64) -> Result<(), StoreError> {
+    let mut txn = producer.begin()?;
+    txn.set_position(reader, topic, 1, next)?;
+    txn.commit()
+}
+
+#[test]
+fn only_a_committed_transaction_moves_a_position() -> Outcome {
+    let (store, orders) = with_orders(in_memory())?;
+    assert_eq!((store.position("a", &orders, 1)?, store.topics().len()), (None, 2));
+    let old = store.producer("p")?;
+    commit_position(&old, "a", &orders, 7)?;
+    commit_position(&old, "b", &orders, 8)?;
+    old.begin()?.set_position("a", &orders, 1, 9)?;
+    let mut txn = store.producer("p")?.begin()?;
+    assert!(commit_position(&old, "a", &orders, 10).is_err_and(|error| error.is_fenced()));
+    let positions =
+        || [("a", 0), ("a", 1), ("b", 1)].map(|(name, at)| store.position(name, &orders, at).expect("read"));
+    assert_eq!(positions(), [None, Some(7), Some(8)]);
+    [11, 3].iter().try_for_each(|next| txn.set_position("a", &orders, 1, *next))?;
+    txn.commit()?;
+    assert_eq!(positions(), [None, Some(3), Some(8)]);
+    Ok(())
+}
+
+#[test]
+fn bad_positions_are_refused_and_leave_the_transaction_usable() -> Outcome {
+    let ((store, orders), (_other, foreign)) = (with_orders(in_memory())?, with_orders(in_memory())?);
+    let (mut txn, longest) = (store.producer("p")?.begin()?, "r".repeat(32_767));
+    for (reader, topic) in [("", &orders), (&format!("{longest}r"), &orders), ("a", &foreign)] {
+        assert!(matches!(txn.set_position(reader, topic, 0, 1), Err(StoreError::InvalidName { .. })));
+        assert!(matches!(store.position(reader, topic, 0), Err(StoreError::InvalidName { .. })));
+    }
+    assert!(matches!(txn.set_position("a", &orders, 2, 1), Err(StoreError::UnknownPartition(_))));
+    assert!(matches!(txn.set_position("a", &orders, 0, -1), Err(StoreError::InvalidConfig(_))));
+    txn.set_position(&longest, &orders, 0, 1)?;
+    txn.commit()?;
+    assert_eq!(store.position(&longest, &orders, 0)?, Some(1));
+    let grown = store.topic(CONSUMER_OFFSETS_TOPIC, TopicConfig::partitions(2));
+    assert!(matches!(grown, Err(StoreError::InvalidConfig(_))));
+    Ok(())
+}
+
+#[test]
+fn positions_survive_compaction_idleness_reopening_and_a_backup() -> Outcome {
+    let (storage, clock) = (CrashStorage::new(0), clock());
+    let (store, orders) = with_orders(on(&storage).clock(clock.clone()))?;
+    let producer = store.producer("p")?;
+    (1..=20).try_for_each(|next| commit_position(&producer, "a", &orders, next))?;
+    clock.advance(400 * DAY_MS);
+    let offsets = store.get_topic(CONSUMER_OFFSETS_TOPIC).ok_or("a topic")?;
+    offsets.compact()?;
+    assert_eq!((values(&offsets, 0).len(), store.position("a", &orders, 1)?), (1, Some(20)));
+    store.backup("/backup")?;
+    store.close()?;
+    assert!(matches!(store.position("a", &orders, 1), Err(StoreError::Closed)));
+    for (options, path) in [(on(&storage), DIR), (on(&storage).read_only(), "/backup")] {
+        let store = options.clock(clock.clone()).open(path)?;
+        assert_eq!(store.position("a", &store.get_topic("orders").ok_or("a topic")?, 1)?, Some(20));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_recreated_topic_has_no_positions() -> Outcome {
+    let (store, old) = with_orders(in_memory())?;
+    let producer = store.producer("p")?;
+    commit_position(&producer, "a", &old, 5)?;
+    let mut late = producer.begin()?;
+    late.set_position("a", &old, 1, 6)?;
+    store.delete_topic("orders")?;
+    assert_eq!(block_on(store.broker().fetch_offsets("a", None, true))?, []);
+    late.commit()?;
+    assert_eq!(store.position("a", &store.topic("orders", TopicConfig::partitions(2))?, 1)?, None);
+    Ok(())
+}
+
+fn add_words(store: &Store, count: usize) -> Outcome {
+    let words = store.topic("words", TopicConfig::partitions(2))?;
+    let mut txn = store.producer("source")?.begin()?;
+    (0..count).try_for_each(|number| txn.send(&words, number as i32 % 2, "", format!("word {number:07}")))?;
+    Ok(txn.commit()?)
+}
+
+/// Lets the example finish, and checks its output.
+fn assert_each_once(store: &Store, count: usize) -> Outcome {
+    example::process(store)?;
+    let output = store.get_topic("capitals").ok_or("a topic")?;
+    let mut found = [values(&output, 0), values(&output, 1)].concat();
+    found.sort();
+    assert_eq!(found.len(), count);
+    assert!(found.into_iter().eq((0..count).map(|number| format!("WORD {number:07}"))));
+    Ok(())
+}
+
+#[test]
+fn the_example_repeats_and_loses_nothing_after_a_power_loss_at_any_operation() -> Outcome {
+    for at in (0..).step_by(scaled(11, 1)) {
+        let storage = CrashStorage::new(at as u64);
+        let store = on(&storage).open(DIR)?;
+        add_words(&store, 70)?;
+        storage.set_fault(storage.operations() + at, CrashFault::Stop);
+        let is_finished = example::process(&store).is_ok();
+        storage.kill();
+        drop(store);
+        storage.power_loss(at as u64);
+        storage.clear_fault();
+        assert_each_once(&on(&storage).open(DIR)?, 70).map_err(|error| format!("operation {at}: {error}"))?;
+        if is_finished {
+            assert!(at > 40, "only {at} operations");
+            break;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn the_example_repeats_and_loses_nothing_through_sigkills() -> Outcome {
+    if let Some(dir) = std::env::var_os(CHILD) {
+        return Ok(example::process(&eager().open(dir)?)?);
+    }
+    let (dir, kills) = (tempfile::tempdir()?, scaled(4, 100));
+    // Far more than the children get through, so that each is killed while it works.
+    let count = 20_000 + 2_000 * kills;
+    add_words(&eager().open(&dir)?, count)?;
+    for run in 0..kills {
+        let name = "store::positions::the_example_repeats_and_loses_nothing_through_sigkills";
+        let mut child = Command::new(std::env::current_exe()?)
+            .args(["--exact", name, "--nocapture"])
+            .env(CHILD, dir.path())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        let mut lines = BufReader::new(child.stdout.take().ok_or("a pipe")?).lines().map_while(Result::ok);
+        // Every fourth child is killed without waiting for a commit, often during recovery.
+        let (commits, pause_us) = if run % 4 == 2 { (0, 20_000) } else { (1 + run * 7 % 20, 1_000) };
+        assert_eq!(lines.by_ref().filter(|line| line.contains("processed")).take(commits).count(), commits);
+        std::thread::sleep(Duration::from_micros(run as u64 * 7919 % pause_us));
+        child.kill()?;
+        assert_eq!(child.wait()?.signal(), Some(9), "child {run} ended by itself");
+    }
+    assert_each_once(&eager().open(&dir)?, count)
+}
