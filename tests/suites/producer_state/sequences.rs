@@ -3,7 +3,7 @@
 use redrive::internals::ProducerAppendOrigin::{Client, Coordinator, Replication};
 
 use super::support::Outcome::{Accepted, Duplicate, Rejected};
-use super::support::{Batch, DATA, Partition, TXN_DATA};
+use super::support::{Batch, DATA, NO_PRODUCER, Partition, TXN_DATA};
 
 #[test]
 fn a_sequence_gap_is_rejected() {
@@ -62,6 +62,7 @@ fn a_retry_of_the_newest_batch_appends_nothing() {
 #[test]
 fn the_max_sequence_is_followed_by_zero() {
     let mut partition = Partition::new();
+    partition.accepts(Client, NO_PRODUCER);
     partition.accepts(Client, Batch { sequence: i32::MAX, ..DATA });
     partition.accepts(Client, DATA);
     partition.accepts(Client, Batch { producer_id: 2, sequence: i32::MAX, ..DATA });
@@ -95,8 +96,17 @@ fn a_replicated_batch_may_leave_a_sequence_gap() {
 }
 
 #[test]
-fn an_unknown_producer_may_start_at_any_sequence() {
+fn a_partition_that_never_held_a_record_takes_only_sequence_zero_first() {
     let mut partition = Partition::new();
+    partition.rejects(Client, Batch { sequence: 1, ..DATA }, "OUT_OF_ORDER_SEQUENCE_NUMBER");
+    partition.accepts(Client, DATA);
+    partition.accepts(Client, Batch { sequence: 1, ..DATA });
+}
+
+#[test]
+fn an_unknown_producer_may_start_at_any_sequence_in_an_emptied_partition() {
+    let mut partition = Partition::new();
+    partition.truncate_fully_and_start_at(7);
     partition.accepts(Client, Batch { sequence: 42, ..DATA });
     assert_eq!(partition.producer(1).sequences, Some((42, 42)));
 }

@@ -3,7 +3,7 @@
 use redrive::internals::ProducerAppendOrigin::{Client, Coordinator};
 
 use super::support::Ended::Committed;
-use super::support::{ABORT, Batch, COMMIT, DATA, Partition, TXN_DATA, VERIFY, Verify};
+use super::support::{ABORT, Batch, COMMIT, DATA, NO_PRODUCER, Partition, TXN_DATA, VERIFY, Verify};
 
 #[test]
 fn a_new_producer_verified_with_epoch_bumps_must_start_at_sequence_zero() {
@@ -18,6 +18,7 @@ fn a_new_producer_verified_with_epoch_bumps_must_start_at_sequence_zero() {
 #[test]
 fn a_new_producer_verified_without_epoch_bumps_may_start_at_its_verified_sequence() {
     let mut partition = Partition::new();
+    partition.accepts(Client, NO_PRODUCER);
     partition.state.set_transaction_verification(true);
     let guard = partition.verify(Verify { sequence: 5, ..VERIFY });
     assert_eq!(partition.verification(1), Some((5, 0)));

@@ -56,7 +56,9 @@ impl Committer {
     /// Also waits for the markers.
     fn end(&mut self, broker: &Broker, is_committed: bool) -> Outcome {
         self.producer = block_on(broker.end_transaction(self.id, self.producer, is_committed, self.version))?;
-        eventually(|| block_on(broker.describe_transaction(self.id)).is_ok_and(|it| !it.state().is_pending_completion()));
+        eventually(|| {
+            block_on(broker.describe_transaction(self.id)).is_ok_and(|it| !it.state().is_pending_completion())
+        });
         Ok(())
     }
 }
@@ -94,7 +96,8 @@ fn a_transactional_commit_is_unstable_until_its_marker_and_loses_to_a_later_reco
         block_on(broker.wait_for_stable_offsets("g"))?;
         assert_eq!((both()?, fetch(&broker, "g", 1, true)?), ([5, 5], 11));
         // A late request must not open a transaction that no coordinator will end.
-        let late = block_on(broker.verify_offsets(b"p", stale, "g", version)).map_err(|error| error.error_code());
+        let late =
+            block_on(broker.verify_offsets(b"p", stale, "g", version)).map_err(|error| error.error_code());
         assert_eq!(late.err(), Some(if version == V0 { 120 } else { 47 }));
 
         committer.producer = init(&broker, b"p")?;
@@ -114,8 +117,10 @@ struct Model {
 
 impl Model {
     fn fetch(&self, key: (&str, i32), require_stable: bool) -> i64 {
-        let writes = self.writes.iter().rev().filter(|write| write.0 == key).take_while(|write| write.1 != NONE);
-        let mut writes = writes.map(|write| (write.1, write.2.map_or(Some(true), |it| self.transactions[it])));
+        let writes =
+            self.writes.iter().rev().filter(|write| write.0 == key).take_while(|write| write.1 != NONE);
+        let mut writes =
+            writes.map(|write| (write.1, write.2.map_or(Some(true), |it| self.transactions[it])));
         if require_stable && writes.clone().any(|(_, outcome)| outcome.is_none()) {
             return UNSTABLE;
         }
@@ -131,12 +136,15 @@ fn random_requests_with_compaction_and_restarts_equal_the_model() -> Outcome {
         let (storage, mut rng, mut model) = (CrashStorage::new(seed), Rng::new(seed), Model::default());
         let open = || on(&storage).keep_open_transactions().open(DIR);
         let mut store = open()?;
-        let config = TopicConfig::consumer_offsets(2).set("segment.bytes", 1024).set("delete.retention.ms", 0);
+        let config =
+            TopicConfig::consumer_offsets(2).set("segment.bytes", 1024).set("delete.retention.ms", 0);
         store.topic(CONSUMER_OFFSETS_TOPIC, config.set("min.cleanable.dirty.ratio", 0))?;
-        let mut committers = [Committer::new(&store.broker(), b"p", V0)?, Committer::new(&store.broker(), b"q", V2)?];
+        let mut committers =
+            [Committer::new(&store.broker(), b"p", V0)?, Committer::new(&store.broker(), b"q", V2)?];
         let mut ongoing = [None; 2];
         for step in 0..300 {
-            let (broker, key, index) = (store.broker(), (*rng.pick(&GROUPS), rng.below(2) as i32), rng.below(2) as usize);
+            let (broker, key, index) =
+                (store.broker(), (*rng.pick(&GROUPS), rng.below(2) as i32), rng.below(2) as usize);
             match (rng.below(40), ongoing[index]) {
                 (0, _) => store = store.close().and_then(|()| open())?,
                 (1..=2, _) => {
@@ -145,7 +153,10 @@ fn random_requests_with_compaction_and_restarts_equal_the_model() -> Outcome {
                 }
                 (3..=4, _) => {
                     let partition = block_on(broker.group_partition(key.0))?;
-                    partition.delete_offsets(Some(key.0), |name| name.partition == key.1)?.map(block_on).transpose()?;
+                    partition
+                        .delete_offsets(Some(key.0), |name| name.partition == key.1)?
+                        .map(block_on)
+                        .transpose()?;
                     model.writes.push((key, NONE, None));
                 }
                 (5..=20, Some(transaction)) => {
@@ -164,9 +175,15 @@ fn random_requests_with_compaction_and_restarts_equal_the_model() -> Outcome {
                     model.writes.push((key, step, None));
                 }
             }
-            for (group, partition, require_stable) in (0..12).map(|n| (GROUPS[n / 4], n as i32 % 2, n % 4 > 1)) {
+            for (group, partition, require_stable) in
+                (0..12).map(|n| (GROUPS[n / 4], n as i32 % 2, n % 4 > 1))
+            {
                 let found = fetch(&store.broker(), group, partition, require_stable)?;
-                assert_eq!(found, model.fetch((group, partition), require_stable), "seed {seed}, step {step}");
+                assert_eq!(
+                    found,
+                    model.fetch((group, partition), require_stable),
+                    "seed {seed}, step {step}"
+                );
                 *seen.entry(found.min(0)).or_insert(0) += 1;
             }
         }
@@ -178,7 +195,8 @@ fn random_requests_with_compaction_and_restarts_equal_the_model() -> Outcome {
 #[test]
 fn a_tombstone_that_is_compacted_away_before_the_next_read_still_deletes() -> Outcome {
     let store = in_memory().open(DIR)?;
-    let config = TopicConfig::consumer_offsets(1).set("delete.retention.ms", 0).set("min.cleanable.dirty.ratio", 0);
+    let config =
+        TopicConfig::consumer_offsets(1).set("delete.retention.ms", 0).set("min.cleanable.dirty.ratio", 0);
     let (broker, topic) = (store.broker(), store.topic(CONSUMER_OFFSETS_TOPIC, config)?);
     block_on(broker.commit_offsets("g", &entry(0, 7), None))?;
     block_on(async { broker.group_partition("g").await?.delete_group("g")?.await })?;
@@ -219,7 +237,10 @@ fn a_new_leader_loads_only_what_its_log_has_and_ends_the_old_handles() -> Outcom
     partition.become_leader(2)?;
     assert!(matches!(old.commit("g", &entry(0, 3), None), Err(StoreError::NotLeader(_))));
     assert_eq!(fetch(&broker, "g", 0, true)?, 1);
-    assert_eq!(block_on(block_on(broker.group_partition("g"))?.groups())?, [("g".to_owned(), Some(metadata))]);
+    assert_eq!(
+        block_on(block_on(broker.group_partition("g"))?.groups())?,
+        [("g".to_owned(), Some(metadata))]
+    );
     Ok(())
 }
 
@@ -244,14 +265,18 @@ fn expiry_spares_pending_partitions_and_deletes_the_group_with_its_last_offset()
 fn a_commit_above_one_batch_is_refused_but_a_deletion_is_split() -> Outcome {
     let store = in_memory().open(DIR)?;
     store.topic(CONSUMER_OFFSETS_TOPIC, TopicConfig::consumer_offsets(1).set("max.message.bytes", 1000))?;
-    let (broker, offsets) = (store.broker(), Vec::from_iter((0..100).flat_map(|partition| entry(partition, 1))));
+    let (broker, offsets) =
+        (store.broker(), Vec::from_iter((0..100).flat_map(|partition| entry(partition, 1))));
     assert!(matches!(block_on(broker.commit_offsets("g", &offsets, None)), Err(StoreError::TooLarge { .. })));
     offsets.chunks(10).try_for_each(|chunk| block_on(broker.commit_offsets("g", chunk, None)))?;
     let other = (TopicPartition::new("other", 0), OffsetCommit::new(3, START_MS));
     block_on(broker.commit_offsets("g", std::slice::from_ref(&other), None))?;
     assert_eq!(block_on(broker.fetch_offsets("g", None, true))?.len(), 101);
     block_on(broker.delete_topic_offsets("orders"))?;
-    assert_eq!(block_on(broker.fetch_offsets("g", None, true))?, [(other.0, FetchedOffset::Committed(other.1))]);
+    assert_eq!(
+        block_on(broker.fetch_offsets("g", None, true))?,
+        [(other.0, FetchedOffset::Committed(other.1))]
+    );
     Ok(())
 }
 
@@ -266,7 +291,8 @@ fn an_undecodable_record_fails_offset_requests_but_not_the_store() -> Outcome {
     };
     let store = on(&storage).open(DIR)?;
     block_on(store.broker().commit_offsets("g", &entry(0, 7), None))?;
-    let (producer, topic) = (store.producer("p")?, store.get_topic(CONSUMER_OFFSETS_TOPIC).ok_or("no topic")?);
+    let (producer, topic) =
+        (store.producer("p")?, store.get_topic(CONSUMER_OFFSETS_TOPIC).ok_or("no topic")?);
     let mut transaction = producer.begin()?;
     transaction.send(&topic, 0, b"\0\x01\0\x09short", "v")?;
     transaction.commit()?;

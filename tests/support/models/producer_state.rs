@@ -391,6 +391,7 @@ impl ProducerModel {
                 }
             }
             let expected = match last {
+                _ if batch.base == 0 => 0,
                 _ if known.epoch == -1 => batch.sequence,
                 _ if known.epoch != batch.epoch => 0,
                 None => 0,
