@@ -29,8 +29,13 @@ pub(crate) async fn receive<'a>(
     let (mut frame, mut parts) = (Vec::new(), Vec::new());
     while frame.len() < size {
         let more = (frame.len() * 3).max(STEP_BYTES).min(size - frame.len());
+        // Half is kept for first parts, which by default fits one from each connection.
+        let spare = context
+            .receiving
+            .available()
+            .saturating_sub(context.config.limits.max_in_flight_bytes as usize / 2);
         // Waiting for a part could deadlock with other partial requests.
-        let leaves_enough = frame.is_empty() || more <= context.receiving.available() / SHARE_DIVISOR;
+        let leaves_enough = frame.is_empty() || more <= spare / SHARE_DIVISOR;
         let Some(part) = leaves_enough.then(|| context.receiving.try_reserve(more)).flatten() else { break };
         parts.push(part);
         read(stream, &mut frame, more, &context.requests).await?;

@@ -42,7 +42,7 @@ pub(crate) struct TestServer {
     stop: Option<oneshot::Sender<()>>,
     running: JoinHandle<std::io::Result<()>>,
     runtime: Runtime,
-    _dir: TempDir,
+    pub(crate) dir: TempDir,
 }
 
 impl TestServer {
@@ -59,7 +59,7 @@ impl TestServer {
         runtime.block_on(server.respond(create.slice(4..))).unwrap();
         let address = server.address();
         let running = runtime.spawn(server.run(async { _ = stopped.await }));
-        Self { address, stop: Some(stop), running, runtime, _dir: dir }
+        Self { address, stop: Some(stop), running, runtime, dir }
     }
 
     pub(crate) fn connect(&self) -> Socket {

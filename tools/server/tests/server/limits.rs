@@ -9,7 +9,7 @@ use redrive_server::Server;
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
 
-use crate::harness::{TestServer, config, eventually};
+use crate::harness::{Socket, TestServer, config, eventually};
 use crate::requests::*;
 
 #[test]
@@ -85,6 +85,18 @@ fn a_stalled_request_is_closed_only_when_others_need_its_memory() {
 }
 
 #[test]
+fn a_whole_request_does_not_queue_behind_every_stalled_one() {
+    let server = TestServer::start(&["--max-in-flight-bytes=7000000", NO_TIMEOUT]);
+    let (large, mut stalled) =
+        (frame(&produce(None, &[0; 900_000]), 12), [(); 50].map(|()| server.connect()));
+    // Each outgrows its share of the memory for partial requests.
+    stalled.iter_mut().for_each(|socket| socket.0.write_all(&large[..66_000]).unwrap());
+    assert!(server.connect().is_waiting());
+    assert_eq!(server.connect().produce(&produce(None, &[0; 20_000]), 12), Ok(0));
+    assert!(stalled.iter_mut().any(Socket::is_waiting));
+}
+
+#[test]
 fn paused_consumers_cannot_keep_the_memory_for_responses() {
     let server = TestServer::start(&["--max-in-flight-bytes=500000", NO_TIMEOUT]);
     let mut socket = server.connect();
@@ -141,6 +153,23 @@ fn growing_a_topic_counts_towards_the_partition_limit_and_deleting_it_frees_them
     assert_eq!(codes, [44, 44, 0]);
     assert_eq!(socket.call(&delete_topics(&["orders"]), 5).responses[0].error_code, 0);
     assert_eq!(socket.call(&create_topic("next", 4, 1, ("retention.ms", "-1")), 7).topics[0].error_code, 0);
+}
+
+#[test]
+fn writes_continue_while_a_topic_is_created() {
+    let server = TestServer::start(&[]);
+    let (mut admin, mut socket) = (server.connect(), server.connect());
+    // An attempt proves nothing if the creation happens to finish first.
+    let has_overtaken = ["a", "b", "c", "d", "e"].into_iter().any(|name| {
+        admin.send(&create_topic(name, 150, 1, ("retention.ms", "-1")), 7);
+        eventually("the first partition", || server.dir.path().join(format!("{name}-0")).exists());
+        assert!(socket.produce(&produce(None, b""), 12).is_ok());
+        let topic =
+            socket.call(&metadata(&[name]).with_allow_auto_topic_creation(false), 12).topics.remove(0);
+        admin.receive_frame();
+        topic.partitions.is_empty()
+    });
+    assert!(has_overtaken);
 }
 
 #[test]
