@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::ProducerIdAndEpoch;
 use redrive::coordinator::TransactionVersion::{self, V0, V2};
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, ClassicGroup, OffsetCommit};
@@ -10,8 +11,9 @@ use redrive::testing::CrashStorage;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
+use serde_json::Value;
 
-use super::support::{DIR, Outcome, START_MS, eventually, in_memory, init, on};
+use super::support::{DIR, Outcome, START_MS, eager, eventually, in_memory, init, on};
 
 const NONE: i64 = -1;
 const UNSTABLE: i64 = -2;
@@ -55,7 +57,10 @@ impl Committer {
 
     /// Also waits for the markers.
     fn end(&mut self, broker: &Broker, is_committed: bool) -> Outcome {
-        self.producer = block_on(broker.end_transaction(self.id, self.producer, is_committed, self.version))?;
+        let next = block_on(broker.end_transaction(self.id, self.producer, is_committed, self.version))?;
+        if self.version == V2 {
+            self.producer = next;
+        }
         eventually(|| {
             block_on(broker.describe_transaction(self.id)).is_ok_and(|it| !it.state().is_pending_completion())
         });
@@ -200,8 +205,16 @@ fn a_tombstone_that_is_compacted_away_before_the_next_read_still_deletes() -> Ou
     let (broker, topic) = (store.broker(), store.topic(CONSUMER_OFFSETS_TOPIC, config)?);
     block_on(broker.commit_offsets("g", &entry(0, 7), None))?;
     block_on(async { broker.group_partition("g").await?.delete_group("g")?.await })?;
-    topic.partition(0)?.log().roll(START_MS)?;
-    eventually(|| topic.read_committed(0, ..).is_ok_and(|records| records.count() == 0));
+    // Records of an unknown type keep the cleaner busy, without a request that would apply the tombstone.
+    let (partition, mut filler) = (topic.partition(0)?, BatchBuilder::new(Offset(0)));
+    let filler = filler
+        .push(&NewRecord { timestamp: 1, key: Some(b"\0\x63"), value: Some(b""), headers: &[] })?
+        .build()?;
+    eventually(|| {
+        partition.append(&mut filler.clone(), None).and_then(block_on).expect("an append");
+        partition.log().roll(START_MS).expect("a roll");
+        topic.read_committed(0, ..3).is_ok_and(|records| records.count() == 0)
+    });
     assert_eq!(fetch(&broker, "g", 0, true)?, NONE);
     Ok(())
 }
@@ -298,4 +311,42 @@ fn an_undecodable_record_fails_offset_requests_but_not_the_store() -> Outcome {
     transaction.commit()?;
     check(store)?;
     check(on(&storage).open(DIR)?)
+}
+
+#[test]
+fn a_brokers_directory_gives_the_offsets_that_the_broker_reported() -> Outcome {
+    for case in redrive_tests::corpus::offsets_cases() {
+        let dir = tempfile::tempdir()?;
+        let broker = eager().open(&case.copy_to(dir.path())?[0])?.broker();
+        let fetch_all = |oracle, require_stable| -> Outcome<Vec<(Value, FetchedOffset)>> {
+            let fetch = |line: &str| -> Outcome<_> {
+                let row: Value = serde_json::from_str(line)?;
+                let text = |field: &str| row[field].as_str().unwrap_or_default();
+                let name = TopicPartition::new(text("topic"), row["partition"].as_i64().unwrap_or(-1) as i32);
+                let mut fetched =
+                    block_on(broker.fetch_offsets(text("group"), Some(&[name]), require_stable))?;
+                Ok((row, fetched.remove(0).1))
+            };
+            let rows = case
+                .oracle_text(oracle)
+                .ok_or("no oracle")?
+                .lines()
+                .map(fetch)
+                .collect::<Outcome<Vec<_>>>()?;
+            assert!(!rows.is_empty());
+            Ok(rows)
+        };
+        for (row, fetched) in fetch_all("offsets.jsonl", false)? {
+            let FetchedOffset::Committed(found) = fetched else { panic!("{row} is missing") };
+            assert!(
+                row["offset"] == found.offset && row["leaderEpoch"] == found.leader_epoch,
+                "{row}: {found:?}"
+            );
+            assert_eq!(row["metadata"], found.metadata);
+        }
+        for (row, fetched) in fetch_all("unstable.jsonl", true)? {
+            assert_eq!(fetched, FetchedOffset::Unstable, "{row}");
+        }
+    }
+    Ok(())
 }

@@ -6,6 +6,7 @@ use std::error::Error;
 use crate::batch::ControlRecord;
 use crate::offsets_log::{ClassicGroup, Key, OffsetCommit};
 use crate::producer_state::ConsumedRecord;
+use crate::replay::{CommittedOffset, OffsetMap};
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 const CLASSIC_GROUP_TYPE: i16 = 2;
@@ -67,6 +68,26 @@ pub(super) struct Groups {
 }
 
 impl Groups {
+    pub(super) fn new(map: &OffsetMap) -> Self {
+        let mut groups = Self::default();
+        for group in map.groups() {
+            let committed = group.offsets.into_iter().map(|offset| (None, offset));
+            let pending =
+                group.pending.into_iter().map(|pending| (Some(pending.producer_id), pending.offset));
+            for (producer, offset) in committed.chain(pending) {
+                let CommittedOffset { topic, partition, commit, log_offset, .. } = offset;
+                groups.insert(
+                    &group.id,
+                    producer,
+                    TopicPartition::new(topic, partition),
+                    (log_offset, commit),
+                );
+            }
+            groups.set_metadata(&group.id, group.classic);
+        }
+        groups
+    }
+
     pub(super) fn apply(&mut self, record: &ConsumedRecord<'_>) -> Result<(), Box<dyn Error>> {
         let (producer, text) = (record.batch.producer_id(), String::from_utf8_lossy);
         if record.batch.is_control() {

@@ -16,6 +16,7 @@ use crate::error::Error;
 use crate::log::LogView;
 use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, partition_for};
 use crate::producer_state::{ConsumeOptions, Isolation};
+use crate::replay::load_offsets;
 use crate::segment::segment::Segment;
 use crate::store::catalog::Catalog;
 use crate::store::config::TopicConfig;
@@ -177,13 +178,13 @@ impl Shard {
     }
 
     fn load(&self) -> Result<State> {
-        let mut state = State {
-            groups: Groups::default(),
-            committing: HashMap::new(),
-            next: Offset(0),
-            segment: Weak::new(),
+        let (log, view) = (self.partition.log(), self.partition.log().view());
+        let next = view.offsets().high_watermark;
+        let groups = match next {
+            Offset(0) => Groups::default(),
+            _ => Groups::new(&load_offsets(log, Some(next)).map_err(|error| self.explain(error))?),
         };
-        self.apply(&mut state, self.partition.log().view()).map(|()| state)
+        Ok(State { groups, committing: HashMap::new(), next, segment: segment_of(&view, next) })
     }
 
     fn follow(&self, state: &mut State) -> Result<()> {
