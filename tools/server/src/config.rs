@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::value_parser;
 use tracing::level_filters::LevelFilter;
 
-use crate::replication;
+use crate::{groups, replication};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -46,6 +46,8 @@ pub struct Config {
     pub(crate) log_level: LevelFilter,
     #[command(flatten)]
     pub(crate) limits: Limits,
+    #[command(flatten)]
+    pub(crate) groups: groups::Options,
     #[command(flatten)]
     pub(crate) replication: replication::Options,
 }

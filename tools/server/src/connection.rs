@@ -1,7 +1,7 @@
 //! A client connection. Like Kafka, it handles one request at a time, which keeps the responses in order.
 
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -22,7 +22,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) async fn serve(context: Arc<Context>, stream: TcpStream, peer: SocketAddr) {
     let mut stream = BufReader::new(stream);
-    if let Err(error) = serve_requests(&context, &mut stream).await
+    if let Err(error) = serve_requests(&context, peer.ip(), &mut stream).await
         && !matches!(
             error.kind(),
             ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe
@@ -33,7 +33,11 @@ pub(crate) async fn serve(context: Arc<Context>, stream: TcpStream, peer: Socket
     }
 }
 
-async fn serve_requests(context: &Context, stream: &mut BufReader<TcpStream>) -> io::Result<()> {
+async fn serve_requests(
+    context: &Context,
+    peer: IpAddr,
+    stream: &mut BufReader<TcpStream>,
+) -> io::Result<()> {
     stream.get_ref().set_nodelay(true)?;
     let mut stopped = pin!(context.stopped());
     loop {
@@ -46,11 +50,16 @@ async fn serve_requests(context: &Context, stream: &mut BufReader<TcpStream>) ->
         let Ok(read) = read else { return Ok(()) };
         read?;
         let size = redrive_wire::frame_size(prefix, context.config.limits.max_request_bytes as usize);
-        serve_request(context, stream, size.map_err(io::Error::other)?).await?;
+        serve_request(context, peer, stream, size.map_err(io::Error::other)?).await?;
     }
 }
 
-async fn serve_request(context: &Context, stream: &mut BufReader<TcpStream>, size: usize) -> io::Result<()> {
+async fn serve_request(
+    context: &Context,
+    peer: IpAddr,
+    stream: &mut BufReader<TcpStream>,
+    size: usize,
+) -> io::Result<()> {
     let transfer_timeout = Duration::from_millis(context.config.limits.transfer_timeout_ms.into());
     let (request, reservation) =
         within(transfer_timeout, "receiving a request", transfer::receive(context, stream, size)).await?;
@@ -61,7 +70,7 @@ async fn serve_request(context: &Context, stream: &mut BufReader<TcpStream>, siz
     let limit = if is(ApiKey::JoinGroup) || is(ApiKey::SyncGroup) { Duration::MAX } else { REQUEST_TIMEOUT };
     let response = tokio::select! {
         biased;
-        response = within(limit, "handling a request", api::respond(context, request, reservation)) => response?,
+        response = within(limit, "handling a request", api::respond(context, peer, request, reservation)) => response?,
         Ok([]) | Err(_) = stream.fill_buf(), if !is_produce => return Err(ErrorKind::UnexpectedEof.into()),
     };
     within(transfer_timeout, "sending a response", transfer::send(context, stream, &response.frame)).await

@@ -8,6 +8,7 @@ mod budget;
 mod config;
 mod connection;
 mod descriptors;
+mod groups;
 mod listener;
 mod metrics;
 mod program;

@@ -27,6 +27,8 @@ pub struct Server {
     address: SocketAddr,
     listener: TcpListener,
     metrics_listener: Option<TcpListener>,
+    /// The groups' timers. They run from the start, because [`respond`](Self::respond) depends on them too.
+    timers: JoinSet<()>,
 }
 
 impl Server {
@@ -54,7 +56,10 @@ impl Server {
             config.properties.iter().fold(store, |store, (property, value)| store.set(property, value));
         let node = Node::start(&config.replication, &config.log_dir, store, advertised, config.allow_remote);
         let node = node.await.map_err(io::Error::other)?;
-        Ok(Self { context: Arc::new(Context::new(config, node)), address, listener, metrics_listener })
+        let (context, mut timers) = (Arc::new(Context::new(config, node)), JoinSet::new());
+        let shared = Arc::clone(&context);
+        timers.spawn(async move { shared.groups.run().await });
+        Ok(Self { context, address, listener, metrics_listener, timers })
     }
 
     /// The address for Kafka clients.
@@ -73,7 +78,7 @@ impl Server {
     /// # Errors
     /// Any for which the server closes a connection. [`io::ErrorKind::InvalidData`] means that the request is at fault.
     pub async fn respond(&self, request: Bytes) -> io::Result<Bytes> {
-        Ok(api::respond(&self.context, request, None).await?.frame)
+        Ok(api::respond(&self.context, self.address.ip(), request, None).await?.frame)
     }
 
     /// Serves clients until `stop` completes, then finishes the requests in flight and closes the store.
@@ -81,18 +86,20 @@ impl Server {
     /// # Errors
     /// Storage or replication failed.
     pub async fn run(self, stop: impl Future<Output = ()>) -> io::Result<()> {
-        let Self { context, listener, metrics_listener, .. } = self;
+        let Self { context, listener, metrics_listener, mut timers, .. } = self;
         let mut connections = JoinSet::new();
         let outcome = tokio::select! {
             () = stop => Ok(()),
             error = context.node.failed() => Err(error),
             never = accept_clients(listener, &context, &mut connections) => never,
+            Some(Err(panic)) = timers.join_next() => std::panic::resume_unwind(panic.into_panic()),
             never = metrics::serve(metrics_listener, &context.node, &context.metrics) => never,
         };
         tracing::info!("shutting down");
         context.stop();
         let _ = timeout(DRAIN_TIMEOUT, async { while connections.join_next().await.is_some() {} }).await;
         connections.shutdown().await;
+        timers.shutdown().await;
         outcome.and(context.node.shutdown().await).map_err(io::Error::other)
     }
 }

@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use super::id_limits::IdCount;
 use crate::budget::Budget;
 use crate::config::Config;
+use crate::groups::Coordinator;
 use crate::metrics::Metrics;
 use crate::replication::{self, Node, View};
 
@@ -23,6 +24,7 @@ const UNREPLICATED_BYTES_MAX: u32 = 8 << 20;
 pub(crate) struct Context {
     pub(crate) config: Config,
     pub(crate) node: Node,
+    pub(crate) groups: Coordinator,
     pub(crate) metrics: Arc<Metrics>,
     /// For requests that have arrived only in part.
     pub(crate) receiving: Budget,
@@ -43,6 +45,7 @@ pub(crate) struct Context {
 impl Context {
     pub(crate) fn new(config: Config, node: Node) -> Self {
         Self {
+            groups: Coordinator::new(config.groups.clone(), node.clone()),
             metrics: Arc::default(),
             receiving: Budget::new(config.limits.max_in_flight_bytes),
             requests: Budget::new(config.limits.max_in_flight_bytes),

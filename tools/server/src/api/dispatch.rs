@@ -1,6 +1,8 @@
 //! Decodes a request, runs its handler and encodes the response.
 
 use std::io;
+use std::net::IpAddr;
+use std::ops::Range;
 use std::time::Instant;
 
 use bytes::{Buf, Bytes};
@@ -10,10 +12,11 @@ use tokio::task::block_in_place;
 
 use super::context::Context;
 use super::{
-    admin, configs, delete_records, epochs, fetch, list_offsets, metadata, produce, topics, transactions,
-    versions,
+    admin, configs, delete_records, epochs, fetch, groups, list_offsets, metadata, offsets, produce, topics,
+    transactions, versions,
 };
 use crate::budget::Reservation;
+use crate::groups::Client;
 
 /// Enough to fetch from 4,000 partitions at once.
 const FIELDS_MAX: usize = 1 << 15;
@@ -37,13 +40,14 @@ pub(crate) fn decoded_bytes_max(frame_bytes: usize) -> usize {
 /// Handles a request. After an error, the connection must be closed.
 pub(crate) async fn respond<'a>(
     context: &'a Context,
+    peer: IpAddr,
     frame: Bytes,
     reservation: Reservation<'a>,
 ) -> io::Result<Response<'a>> {
     let mut header =
         frame.get(..8).ok_or_else(|| invalid("the request is shorter than a header".to_owned()))?;
     let (key, version, correlation_id) = (header.get_i16(), header.get_i16(), header.get_i32());
-    let call = Call { context, frame: with_valid_client_id(frame), key, version, correlation_id };
+    let mut call = Call { context, peer, frame: with_valid_client_id(frame), key, version, correlation_id };
     match versions::supported(key, version) {
         Some(api) => {
             let started = Instant::now();
@@ -60,7 +64,7 @@ pub(crate) async fn respond<'a>(
 
 /// Kafka accepts any bytes as a client id, but the decoder insists on UTF-8.
 fn with_valid_client_id(frame: Bytes) -> Bytes {
-    let id = 10..10 + frame.get(8..10).map_or(0, |mut length| length.get_i16().max(0) as usize);
+    let id = client_id(&frame);
     if frame.get(id.clone()).is_none_or(|id| str::from_utf8(id).is_ok()) {
         return frame;
     }
@@ -69,8 +73,13 @@ fn with_valid_client_id(frame: Bytes) -> Bytes {
     frame.into()
 }
 
+fn client_id(frame: &[u8]) -> Range<usize> {
+    10..10 + frame.get(8..10).map_or(0, |mut length| length.get_i16().max(0) as usize)
+}
+
 struct Call<'a> {
     context: &'a Context,
+    peer: IpAddr,
     frame: Bytes,
     key: i16,
     version: i16,
@@ -78,7 +87,7 @@ struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    async fn handle(&self, api: ApiKey, reservation: Reservation<'a>) -> io::Result<Response<'a>> {
+    async fn handle(&mut self, api: ApiKey, reservation: Reservation<'a>) -> io::Result<Response<'a>> {
         let Self { context, version, .. } = *self;
         match api {
             ApiKey::Produce => self.produce(self.decode()?).await,
@@ -124,8 +133,56 @@ impl<'a> Call<'a> {
                 let _listing = context.listing.lock().await;
                 self.reply(admin::list_transactions(context, request)).await
             }
+            // Boxed, so that these handlers do not enlarge the future of every Produce.
+            _ => Box::pin(self.handle_group(api, reservation)).await,
+        }
+    }
+
+    async fn handle_group(&mut self, api: ApiKey, reservation: Reservation<'a>) -> io::Result<Response<'a>> {
+        let Self { context, version, .. } = *self;
+        match api {
+            ApiKey::JoinGroup => {
+                let joined = groups::join(context, self.decode()?, version, self.client()).await;
+                self.reply_later(joined, reservation).await
+            }
+            ApiKey::SyncGroup => {
+                let synced = groups::sync(context, self.decode()?, version).await;
+                self.reply_later(synced, reservation).await
+            }
+            ApiKey::Heartbeat => self.reply(groups::heartbeat(context, self.decode()?).await).await,
+            ApiKey::LeaveGroup => self.reply(groups::leave(context, self.decode()?, version).await).await,
+            ApiKey::ListGroups => self.reply(groups::list(context, self.decode()?).await).await,
+            ApiKey::DescribeGroups => {
+                self.reply(groups::describe(context, self.decode()?, version).await).await
+            }
+            ApiKey::DeleteGroups => self.reply(groups::delete(context, self.decode()?).await).await,
+            ApiKey::OffsetCommit => self.reply(offsets::commit(context, self.decode()?, version).await).await,
+            ApiKey::OffsetFetch => self.reply(offsets::fetch(context, self.decode()?, version).await).await,
+            ApiKey::OffsetDelete => self.reply(offsets::delete(context, self.decode()?).await).await,
+            ApiKey::AddOffsetsToTxn => {
+                self.reply(offsets::add_to_transaction(context, self.decode()?, version).await).await
+            }
+            ApiKey::TxnOffsetCommit => {
+                self.reply(offsets::commit_in_transaction(context, self.decode()?, version).await).await
+            }
             _ => Err(self.invalid("not supported")),
         }
+    }
+
+    /// A rebalance can take minutes, so the request's memory is released first.
+    async fn reply_later(
+        &mut self,
+        message: impl Future<Output: Encodable + HeaderVersion>,
+        reservation: Reservation<'a>,
+    ) -> io::Result<Response<'a>> {
+        drop((std::mem::take(&mut self.frame), reservation));
+        self.reply(message.await).await
+    }
+
+    /// Keeps only the first 255 characters of the client id.
+    fn client(&self) -> Client {
+        let id = self.frame.get(client_id(&self.frame)).unwrap_or_default();
+        Client { id: String::from_utf8_lossy(id).chars().take(255).collect(), host: self.peer }
     }
 
     /// A long poll must not keep other requests waiting, so it moves to its own budget or is answered immediately.

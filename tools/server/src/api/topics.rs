@@ -118,7 +118,12 @@ pub(super) async fn delete_topics(context: &Context, request: DeleteTopicsReques
             let topic = unique.and_then(|()| find(context, name, id))?;
             (result.name, result.topic_id) = (Some(text(topic.name()).into()), id_of(&topic));
             check_not_internal(topic.name())?;
-            Ok::<_, ApiError>(context.node.delete_topic(&topic).await?)
+            context.node.delete_topic(&topic).await?;
+            // Offsets that remain have the old topic's id, so they are never returned, and expire.
+            if let Err(error) = context.broker.delete_topic_offsets(topic.name()).await {
+                tracing::warn!(topic = topic.name(), %error, "cannot delete the topic's offsets");
+            }
+            Ok::<_, ApiError>(())
         };
         results.push(match deleted.await {
             Ok(()) => result.with_error_message(None),

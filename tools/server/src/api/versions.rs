@@ -33,6 +33,18 @@ static APIS: &[(ApiKey, RangeInclusive<i16>)] = &[
     (ApiKey::DescribeProducers, 0..=0),
     (ApiKey::DescribeTransactions, 0..=0),
     (ApiKey::ListTransactions, 0..=2),
+    (ApiKey::JoinGroup, 0..=9),
+    (ApiKey::SyncGroup, 0..=5),
+    (ApiKey::Heartbeat, 0..=4),
+    (ApiKey::LeaveGroup, 0..=5),
+    (ApiKey::ListGroups, 0..=5),
+    (ApiKey::DescribeGroups, 0..=6),
+    (ApiKey::DeleteGroups, 0..=2),
+    (ApiKey::OffsetCommit, 2..=9),
+    (ApiKey::OffsetFetch, 1..=9),
+    (ApiKey::OffsetDelete, 0..=0),
+    (ApiKey::AddOffsetsToTxn, 0..=4),
+    (ApiKey::TxnOffsetCommit, 0..=5),
 ];
 
 pub(super) fn supported(key: i16, version: i16) -> Option<ApiKey> {

@@ -7,6 +7,9 @@ use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::types::{self, Offset};
 use uuid::Uuid;
 
+#[path = "group_requests.rs"]
+pub(crate) mod groups;
+
 /// A producer id and epoch of the transactional id `billing`.
 pub(crate) type Identity = (ProducerId, i16);
 
@@ -210,6 +213,7 @@ pub(crate) fn samples() -> Vec<Bytes> {
         up_to(0, describe("billing")),
         up_to(1, list.clone()),
         vec![frame(&list.with_transactional_id_pattern(Some(text("b[a-z]{2}l.*"))), 2).slice(4..)],
+        groups::samples(),
     ]
     .concat()
 }

@@ -1,0 +1,353 @@
+//! OffsetCommit, AddOffsetsToTxn, TxnOffsetCommit, OffsetFetch and OffsetDelete.
+
+use std::collections::{BTreeSet, HashSet};
+
+use kafka_protocol::ResponseError::{self, *};
+use kafka_protocol::messages::offset_commit_response::{
+    OffsetCommitResponsePartition, OffsetCommitResponseTopic,
+};
+use kafka_protocol::messages::offset_delete_response::{
+    OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
+};
+use kafka_protocol::messages::offset_fetch_response::{
+    OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
+    OffsetFetchResponseTopic, OffsetFetchResponseTopics,
+};
+use kafka_protocol::messages::txn_offset_commit_response::{
+    TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
+};
+use kafka_protocol::messages::{
+    AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, ApiKey, OffsetCommitRequest, OffsetCommitResponse,
+    OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest, OffsetFetchResponse, TopicName,
+    TxnOffsetCommitRequest, TxnOffsetCommitResponse,
+};
+use kafka_protocol::protocol::StrBytes;
+use redrive::coordinator::{ProducerIdAndEpoch, TransactionVersion};
+use redrive::offsets_log::OffsetCommit;
+use redrive::store::FetchedOffset;
+use redrive::types::{ProducerId, TopicPartition};
+
+use super::context::{Context, lookup_name, text};
+use super::groups::code;
+use crate::groups::{Group, Identity, group_error, now_ms};
+
+/// Kafka's `offset.metadata.max.bytes`.
+const METADATA_BYTES_MAX: usize = 4096;
+/// From this version on, TxnOffsetCommit adds its partition to the transaction (KIP-890).
+const IMPLICIT_ADD_VERSION: i16 = 5;
+
+/// The valid offsets of a request, and the error of each of its partitions.
+#[derive(Default)]
+struct Commits {
+    valid: Vec<(TopicPartition, OffsetCommit)>,
+    errors: Vec<Option<ResponseError>>,
+}
+
+impl Commits {
+    fn push(
+        &mut self,
+        context: &Context,
+        (topic, index): (&str, i32),
+        metadata: &Option<StrBytes>,
+        commit: OffsetCommit,
+    ) {
+        let metadata = metadata.as_deref().unwrap_or_default();
+        self.errors.push(if !exists(context, topic, index) {
+            Some(UnknownTopicOrPartition)
+        } else if metadata.len() > METADATA_BYTES_MAX {
+            Some(OffsetMetadataTooLarge)
+        } else {
+            self.valid.push((
+                TopicPartition::new(topic, index),
+                OffsetCommit { metadata: metadata.to_owned(), topic_id: topic_id(context, topic), ..commit },
+            ));
+            None
+        });
+    }
+
+    /// Returns a source of each partition's error code, in request order.
+    fn codes(self, result: Result<(), ResponseError>) -> impl FnMut() -> i16 {
+        let mut errors = self.errors.into_iter();
+        move || code(errors.next().flatten().map_or(result, Err))
+    }
+}
+
+pub(super) async fn commit(
+    context: &Context,
+    request: OffsetCommitRequest,
+    version: i16,
+) -> OffsetCommitResponse {
+    let (mut commits, now_ms) = (Commits::default(), now_ms());
+    let expire_timestamp_ms =
+        (request.retention_time_ms != -1).then(|| now_ms.saturating_add(request.retention_time_ms));
+    for topic in &request.topics {
+        for entry in &topic.partitions {
+            let (leader_epoch, commit) =
+                (entry.committed_leader_epoch, OffsetCommit::new(entry.committed_offset, now_ms));
+            let commit = OffsetCommit { leader_epoch, expire_timestamp_ms, ..commit };
+            commits.push(context, (&topic.name, entry.partition_index), &entry.committed_metadata, commit);
+        }
+    }
+    let member = (
+        Identity::new(&request.member_id, &request.group_instance_id),
+        request.generation_id_or_member_epoch,
+    );
+    let result = match commits.valid.is_empty() {
+        true => Ok(()),
+        false => context.groups.commit(&request.group_id, member, &commits.valid, None).await,
+    };
+    let mut code = commits.codes(result.map_err(|error| match error {
+        GroupIdNotFound if version < 9 => IllegalGeneration,
+        error => error,
+    }));
+    let topics = request.topics.into_iter().map(|topic| {
+        let partitions = topic.partitions.iter().map(|entry| {
+            OffsetCommitResponsePartition::default()
+                .with_partition_index(entry.partition_index)
+                .with_error_code(code())
+        });
+        OffsetCommitResponseTopic::default().with_partitions(partitions.collect()).with_name(topic.name)
+    });
+    OffsetCommitResponse::default().with_topics(topics.collect())
+}
+
+pub(super) async fn add_to_transaction(
+    context: &Context,
+    request: AddOffsetsToTxnRequest,
+    version: i16,
+) -> AddOffsetsToTxnResponse {
+    let (id, group) = (request.transactional_id.as_bytes(), request.group_id.as_str());
+    let producer = ProducerIdAndEpoch {
+        producer_id: ProducerId(request.producer_id.0),
+        producer_epoch: request.producer_epoch,
+    };
+    let code = match context.groups.create(group).await {
+        Ok(_) => {
+            let added = context.broker.add_offsets(id, producer, group, TransactionVersion::V0).await;
+            added.err().map_or(0, |error| error.error_code_for(ApiKey::AddOffsetsToTxn as i16, version))
+        }
+        Err(error) => error.code(),
+    };
+    AddOffsetsToTxnResponse::default().with_error_code(code)
+}
+
+pub(super) async fn commit_in_transaction(
+    context: &Context,
+    request: TxnOffsetCommitRequest,
+    version: i16,
+) -> TxnOffsetCommitResponse {
+    let (mut commits, now_ms) = (Commits::default(), now_ms());
+    for topic in &request.topics {
+        for entry in &topic.partitions {
+            let (leader_epoch, commit) =
+                (entry.committed_leader_epoch, OffsetCommit::new(entry.committed_offset, now_ms));
+            let commit = OffsetCommit { leader_epoch, ..commit };
+            commits.push(context, (&topic.name, entry.partition_index), &entry.committed_metadata, commit);
+        }
+    }
+    let (id, group) = (request.transactional_id.as_bytes(), request.group_id.as_str());
+    let producer = ProducerIdAndEpoch {
+        producer_id: ProducerId(request.producer_id.0),
+        producer_epoch: request.producer_epoch,
+    };
+    let protocol =
+        if version >= IMPLICIT_ADD_VERSION { TransactionVersion::V2 } else { TransactionVersion::V0 };
+    let commit = async {
+        if commits.valid.is_empty() {
+            return Ok(());
+        }
+        context.groups.create(group).await?;
+        let transaction =
+            context.broker.verify_offsets(id, producer, group, protocol).await.map_err(group_error)?;
+        let member = (Identity::new(&request.member_id, &request.group_instance_id), request.generation_id);
+        context.groups.commit(group, member, &commits.valid, Some(transaction)).await
+    };
+    let result = commit.await;
+    let mut code = commits.codes(result.map_err(|error| match error {
+        GroupIdNotFound => IllegalGeneration,
+        ProducerFenced => InvalidProducerEpoch,
+        TransactionAbortable if version < 4 => InvalidTxnState,
+        // Clients do not expect it here, and old ones do not retry a load (KAFKA-7296).
+        ConcurrentTransactions => CoordinatorNotAvailable,
+        CoordinatorLoadInProgress if version < 2 => CoordinatorNotAvailable,
+        error => error,
+    }));
+    let topics = request.topics.into_iter().map(|topic| {
+        let partitions = topic.partitions.iter().map(|entry| {
+            TxnOffsetCommitResponsePartition::default()
+                .with_partition_index(entry.partition_index)
+                .with_error_code(code())
+        });
+        TxnOffsetCommitResponseTopic::default().with_partitions(partitions.collect()).with_name(topic.name)
+    });
+    TxnOffsetCommitResponse::default().with_topics(topics.collect())
+}
+
+pub(super) async fn fetch(
+    context: &Context,
+    request: OffsetFetchRequest,
+    version: i16,
+) -> OffsetFetchResponse {
+    if version < 8 {
+        return fetch_one_group(context, request, version).await;
+    }
+    let (mut groups, mut seen, mut failure) = (Vec::new(), HashSet::new(), None);
+    // Repeating a large group must not multiply the response, and a load holds the request only once.
+    for group in request.groups.into_iter().filter(|group| seen.insert(group.group_id.clone())) {
+        let topics = group
+            .topics
+            .map(|topics| topics.into_iter().map(|topic| (topic.name, topic.partition_indexes)).collect());
+        let fetched = match failure {
+            Some(error) => Err(error),
+            None => fetch_group(context, &group.group_id, topics, request.require_stable).await,
+        };
+        let response = OffsetFetchResponseGroup::default().with_group_id(group.group_id);
+        groups.push(match fetched.inspect_err(|error| failure = Some(*error)) {
+            Ok(topics) => response.with_topics(topics),
+            Err(error) => response.with_error_code(error.code()),
+        });
+    }
+    OffsetFetchResponse::default().with_groups(groups)
+}
+
+type Topics = Vec<(TopicName, Vec<i32>)>;
+
+async fn fetch_one_group(
+    context: &Context,
+    request: OffsetFetchRequest,
+    version: i16,
+) -> OffsetFetchResponse {
+    let topics: Option<Topics> = request
+        .topics
+        .map(|topics| topics.into_iter().map(|topic| (topic.name, topic.partition_indexes)).collect());
+    let topics = match fetch_group(context, &request.group_id, topics.clone(), request.require_stable).await {
+        Ok(topics) => topics,
+        Err(error) if version >= 2 => return OffsetFetchResponse::default().with_error_code(error.code()),
+        // Version 1 has no error code for the group.
+        Err(error) => by_topic(topics.unwrap_or_default(), || {
+            fetched(FetchedOffset::None).with_error_code(error.code())
+        }),
+    };
+    let topics = topics.into_iter().map(|topic| {
+        let partitions = topic.partitions.into_iter().map(|entry| {
+            OffsetFetchResponsePartition::default()
+                .with_partition_index(entry.partition_index)
+                .with_committed_offset(entry.committed_offset)
+                .with_committed_leader_epoch(entry.committed_leader_epoch)
+                .with_metadata(entry.metadata)
+                .with_error_code(entry.error_code)
+        });
+        OffsetFetchResponseTopic::default().with_name(topic.name).with_partitions(partitions.collect())
+    });
+    OffsetFetchResponse::default().with_topics(topics.collect())
+}
+
+async fn fetch_group(
+    context: &Context,
+    group: &str,
+    topics: Option<Topics>,
+    require_stable: bool,
+) -> Result<Vec<OffsetFetchResponseTopics>, ResponseError> {
+    let mut seen = HashSet::new();
+    // A partition that is asked for twice is answered once.
+    let topics = topics.map(|mut topics| {
+        for (topic, indexes) in &mut topics {
+            let name = text(lookup_name(topic));
+            indexes.retain(|index| seen.insert((name.clone(), *index)));
+        }
+        topics
+    });
+    let names = topics.as_ref().map(|topics| {
+        let names =
+            topics.iter().flat_map(|(topic, indexes)| indexes.iter().map(move |index| (topic, index)));
+        Vec::from_iter(names.map(|(topic, index)| TopicPartition::new(lookup_name(topic), *index)))
+    });
+    let mut offsets = match context.groups.storage(group).await? {
+        Some(storage) => storage.fetch(group, names.as_deref(), require_stable).await.map_err(group_error)?,
+        None => Vec::new(),
+    };
+    // A topic can be deleted through a follower or just before a failover, which leaves its offsets.
+    for (name, offset) in &mut offsets {
+        if matches!(offset, FetchedOffset::Committed(it) if it.topic_id.is_some() && it.topic_id != topic_id(context, &name.topic))
+        {
+            *offset = FetchedOffset::None;
+        }
+    }
+    let topics = topics.unwrap_or_else(|| {
+        offsets.retain(|(_, offset)| *offset != FetchedOffset::None);
+        let topics = offsets.chunk_by(|a, b| a.0.topic == b.0.topic);
+        topics
+            .map(|all| (text(&all[0].0.topic).into(), all.iter().map(|(name, _)| name.partition).collect()))
+            .collect()
+    });
+    let mut offsets = offsets.into_iter().map(|(_, offset)| offset);
+    Ok(by_topic(topics, || fetched(offsets.next().unwrap_or(FetchedOffset::None))))
+}
+
+fn by_topic(
+    topics: Topics,
+    mut next: impl FnMut() -> OffsetFetchResponsePartitions,
+) -> Vec<OffsetFetchResponseTopics> {
+    let topics = topics.into_iter().map(|(name, indexes)| {
+        let partitions = indexes.into_iter().map(|index| next().with_partition_index(index));
+        OffsetFetchResponseTopics::default().with_name(name).with_partitions(partitions.collect())
+    });
+    topics.collect()
+}
+
+fn fetched(offset: FetchedOffset) -> OffsetFetchResponsePartitions {
+    let none = OffsetFetchResponsePartitions::default().with_committed_offset(-1);
+    match offset {
+        FetchedOffset::Committed(commit) => none
+            .with_committed_offset(commit.offset)
+            .with_committed_leader_epoch(commit.leader_epoch)
+            .with_metadata(Some(commit.metadata.into())),
+        FetchedOffset::None => none,
+        FetchedOffset::Unstable => none.with_error_code(UnstableOffsetCommit.code()),
+    }
+}
+
+pub(super) async fn delete(context: &Context, request: OffsetDeleteRequest) -> OffsetDeleteResponse {
+    let delete = |group: &mut Group| {
+        let subscribed = group.subscribed_topics().ok_or(NonEmptyGroup)?;
+        let mut deleted = BTreeSet::new();
+        let topics = request.topics.iter().map(|topic| {
+            let partitions = topic.partitions.iter().map(|entry| {
+                let result = match entry.partition_index {
+                    index if !exists(context, &topic.name, index) => Err(UnknownTopicOrPartition),
+                    _ if subscribed.contains(topic.name.as_bytes()) => Err(GroupSubscribedToTopic),
+                    index => Ok(deleted.insert(TopicPartition::new(topic.name.as_str(), index))),
+                };
+                OffsetDeleteResponsePartition::default()
+                    .with_partition_index(entry.partition_index)
+                    .with_error_code(code(result))
+            });
+            OffsetDeleteResponseTopic::default()
+                .with_name(topic.name.clone())
+                .with_partitions(partitions.collect())
+        });
+        let response = OffsetDeleteResponse::default().with_topics(topics.collect());
+        let ack = group.storage.delete_offsets(Some(&request.group_id), |name| deleted.contains(name));
+        Ok((response, ack.map_err(group_error)?))
+    };
+    let deleted = async {
+        if request.group_id.is_empty() {
+            return Err(InvalidGroupId);
+        }
+        let (response, ack) =
+            context.groups.with_group(&request.group_id, delete).await?.ok_or(GroupIdNotFound)??;
+        if let Some(ack) = ack {
+            ack.await.map_err(group_error)?;
+        }
+        Ok(response)
+    };
+    deleted.await.unwrap_or_else(|error| OffsetDeleteResponse::default().with_error_code(error.code()))
+}
+
+fn exists(context: &Context, topic: &str, index: i32) -> bool {
+    context.broker.partition(lookup_name(topic), index).is_ok()
+}
+
+fn topic_id(context: &Context, topic: &str) -> Option<[u8; 16]> {
+    Some(context.node.store().get_topic(topic)?.id()?.0)
+}

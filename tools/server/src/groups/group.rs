@@ -1,0 +1,483 @@
+//! The rebalance protocol of one group (Kafka's ClassicGroup).
+//!
+//! ```text
+//!          JoinGroup                    all have joined                     the leader's SyncGroup
+//!   Empty ──────────► PreparingRebalance ─────────────► CompletingRebalance ─────────────────────► Stable
+//!     ▲                  │        ▲                              │                                   │
+//!     └──────────────────┘        └──────────────────────────────┴───────────────────────────────────┘
+//!      no member is left                     a member joins, changes, leaves or times out
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
+use std::time::Instant;
+
+use bytes::Bytes;
+use kafka_protocol::ResponseError::{self, *};
+use kafka_protocol::messages::describe_groups_response::{DescribedGroup, DescribedGroupMember};
+use kafka_protocol::messages::join_group_response::JoinGroupResponseMember;
+use kafka_protocol::messages::{JoinGroupRequest, JoinGroupResponse, SyncGroupRequest, SyncGroupResponse};
+use kafka_protocol::protocol::StrBytes;
+use redrive::StoreError;
+use redrive::offsets_log::{ClassicGroup, OffsetCommit};
+use redrive::store::GroupPartition;
+use redrive::types::TopicPartition;
+
+use super::coordinator::{group_error, now_ms};
+use super::member::{ENTRY_BYTES, Identity, Member, Reply};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum State {
+    Empty,
+    PreparingRebalance,
+    CompletingRebalance,
+    Stable,
+}
+
+pub(crate) struct Group {
+    id: String,
+    pub(crate) storage: GroupPartition,
+    pub(crate) state: State,
+    /// Unix time in ms, or −1 if it is unknown.
+    state_timestamp_ms: i64,
+    generation: i32,
+    /// Empty for a group that has only committed offsets.
+    pub(crate) protocol_type: String,
+    protocol: Option<String>,
+    leader: Option<String>,
+    members: BTreeMap<String, Member>,
+    /// The ids that were sent with MEMBER_ID_REQUIRED (KIP-394), and when each expires.
+    pending: HashMap<String, Instant>,
+    /// When the members that have not joined, or not synced, are removed.
+    deadline: Option<Instant>,
+}
+
+impl Group {
+    pub(super) fn new(id: &str, storage: GroupPartition, stored: Option<ClassicGroup>) -> Self {
+        let mut group = Self {
+            id: id.to_owned(),
+            storage,
+            state: State::Empty,
+            state_timestamp_ms: -1,
+            generation: 0,
+            protocol_type: String::new(),
+            protocol: None,
+            leader: None,
+            members: BTreeMap::new(),
+            pending: HashMap::new(),
+            deadline: None,
+        };
+        if let Some(ClassicGroup {
+            protocol_type,
+            generation,
+            protocol,
+            leader,
+            state_timestamp_ms,
+            members,
+            ..
+        }) = stored
+        {
+            let name = protocol.as_deref().unwrap_or_default();
+            let state = if members.is_empty() { State::Empty } else { State::Stable };
+            let members = members.into_iter().map(|member| Member::loaded(member, name)).collect();
+            group = Self {
+                state,
+                state_timestamp_ms,
+                generation,
+                protocol_type,
+                protocol,
+                leader,
+                members,
+                ..group
+            };
+        }
+        group
+    }
+
+    /// Handles JoinGroup. `members_max` and `bytes_left` are the remaining limits.
+    pub(super) fn join(
+        &mut self,
+        request: &JoinGroupRequest,
+        version: i16,
+        mut member: Member,
+        (members_max, bytes_left): (usize, usize),
+        reply: Reply<JoinGroupResponse>,
+    ) -> Result<(), ResponseError> {
+        let identity = Identity::new(&request.member_id, &request.group_instance_id);
+        if !self.supports(&request.protocol_type, &member) {
+            return Err(InconsistentGroupProtocol);
+        }
+        let is_pending = identity.instance_id.is_none() && self.pending.contains_key(identity.member_id);
+        let old_id = match identity.member_id {
+            _ if is_pending => None,
+            "" => identity.instance_id.and_then(|instance_id| self.static_member(instance_id)).cloned(),
+            id => self.member(identity).map(|_| Some(id.to_owned()))?,
+        };
+        let old = old_id.as_ref().and_then(|id| self.members.get(id));
+        if old.is_none() && !is_pending && self.members.len() + self.pending.len() >= members_max {
+            tracing::warn!(group = ?self.id, "the group is full; raise --max-group-members");
+            return Err(GroupMaxSizeReached);
+        }
+        if member.bytes() > bytes_left + old.map_or(0, Member::bytes) {
+            tracing::warn!(group = ?self.id, "members take too much memory; raise --max-group-bytes");
+            return Err(PolicyViolation);
+        }
+        let id = match identity.member_id {
+            "" => new_member_id(identity.instance_id.unwrap_or(&member.client_id)),
+            id => id.to_owned(),
+        };
+        if identity.member_id.is_empty() && identity.instance_id.is_none() && version >= 4 {
+            self.pending.insert(id.clone(), Instant::now() + member.session_timeout());
+            let response = JoinGroupResponse::default().with_error_code(MemberIdRequired.code());
+            drop(reply.send(Ok(response.with_member_id(id.into()))));
+            return Ok(());
+        }
+        self.pending.remove(&id);
+        self.protocol_type = request.protocol_type.to_string();
+
+        let Some((old_id, mut old)) = old_id.and_then(|id| self.members.remove_entry(&id)) else {
+            member.joining = Some(reply);
+            self.members.insert(id, member);
+            self.rebalance();
+            return Ok(());
+        };
+        let (is_replaced, is_leader) = (old_id != id, self.leader.as_ref() == Some(&old_id));
+        let is_changed = old.protocols != member.protocols;
+        old.fail(if is_replaced { FencedInstanceId } else { RebalanceInProgress });
+        (member.instance_id, member.assignment) = (old.instance_id, old.assignment);
+        member.has_synced = old.has_synced;
+        self.members.insert(id.clone(), member);
+        if is_leader {
+            self.leader = Some(id.clone());
+        }
+        let keeps_generation = match self.state {
+            State::Stable if is_replaced => self.select_protocol() == self.protocol && self.store().is_ok(),
+            // The leader rejoins when the topics' partitions have changed.
+            State::Stable => !is_changed && !is_leader,
+            // The leader may already have assigned partitions to a replaced id.
+            State::CompletingRebalance => !is_changed && !is_replaced,
+            State::Empty | State::PreparingRebalance => false,
+        };
+        if !keeps_generation {
+            self.members.entry(id).and_modify(|member| member.joining = Some(reply));
+            self.rebalance();
+            return Ok(());
+        }
+        let response = match self.joined(&id) {
+            response if !(is_replaced && is_leader) => response,
+            // A stable group would ignore a new assignment (KIP-814). Older clients are told that they do not lead.
+            response if version >= 9 => response.with_skip_assignment(true),
+            response => response.with_leader(old_id.into()).with_members(Vec::new()),
+        };
+        drop(reply.send(Ok(response)));
+        Ok(())
+    }
+
+    /// Handles SyncGroup. Followers wait for the leader's.
+    pub(super) fn sync(
+        &mut self,
+        request: &SyncGroupRequest,
+        reply: Reply<SyncGroupResponse>,
+    ) -> Result<(), ResponseError> {
+        let identity = Identity::new(&request.member_id, &request.group_instance_id);
+        self.current_member(identity, request.generation_id)?;
+        if request.protocol_type.as_deref().is_some_and(|name| name != self.protocol_type)
+            || request.protocol_name.as_deref().is_some_and(|name| name != self.protocol())
+        {
+            return Err(InconsistentGroupProtocol);
+        }
+        if self.state == State::PreparingRebalance {
+            return Err(RebalanceInProgress);
+        }
+        let member = self.member(identity)?;
+        member.fail(RebalanceInProgress);
+        (member.syncing, member.has_synced) = (Some(reply), true);
+        if self.state == State::CompletingRebalance && self.leader.as_deref() == Some(identity.member_id) {
+            self.assign(request);
+        }
+        if self.state == State::Stable {
+            let response = SyncGroupResponse::default()
+                .with_protocol_type(Some(text(&self.protocol_type)))
+                .with_protocol_name(Some(text(self.protocol())));
+            for member in self.members.values_mut().filter(|member| member.syncing.is_some()) {
+                member.finish_sync(Ok(response.clone().with_assignment(member.assignment.clone())));
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn heartbeat(&mut self, identity: Identity<'_>, generation: i32) -> Result<(), ResponseError> {
+        self.current_member(identity, generation)?.last_seen = Instant::now();
+        if self.state == State::PreparingRebalance { Err(RebalanceInProgress) } else { Ok(()) }
+    }
+
+    /// Handles LeaveGroup for one member. An administrator can remove a static member by its instance id alone.
+    pub(crate) fn leave(&mut self, identity: Identity<'_>) -> Result<(), ResponseError> {
+        if self.pending.remove(identity.member_id).is_some() {
+            return Ok(());
+        }
+        let id = match identity {
+            Identity { member_id: "", instance_id: Some(instance_id) } => {
+                self.static_member(instance_id).ok_or(UnknownMemberId)?.clone()
+            }
+            _ => self.member(identity).map(|_| identity.member_id.to_owned())?,
+        };
+        self.members.remove(&id).into_iter().for_each(|mut member| member.fail(UnknownMemberId));
+        self.rebalance();
+        Ok(())
+    }
+
+    /// Fences the commit of a stale member. A consumer with assigned partitions has no member id and generation −1.
+    pub(super) fn check_commit(
+        &mut self,
+        identity: Identity<'_>,
+        generation: i32,
+        is_transactional: bool,
+    ) -> Result<(), ResponseError> {
+        let is_anonymous = generation < 0 && identity.member_id.is_empty() && identity.instance_id.is_none();
+        // Before KIP-447, TxnOffsetCommit did not name a member.
+        if generation < 0 && self.state == State::Empty || is_anonymous && is_transactional {
+            return Ok(());
+        }
+        let state = self.state;
+        let member = self.current_member(identity, generation)?;
+        match state {
+            _ if is_transactional => {}
+            State::CompletingRebalance => return Err(RebalanceInProgress),
+            _ => member.last_seen = Instant::now(),
+        }
+        Ok(())
+    }
+
+    /// Removes the members whose session or rebalance timeout has passed.
+    pub(super) fn check_timeouts(&mut self, now: Instant) {
+        self.pending.retain(|_, deadline| now <= *deadline);
+        let is_due = self.deadline.take_if(|deadline| now > *deadline).is_some();
+        let (is_joining, count) = (self.state == State::PreparingRebalance, self.members.len());
+        self.members.retain(|id, member| {
+            // A static member keeps its partitions until its session ends.
+            let is_late = if is_joining {
+                member.joining.is_none() && member.instance_id.is_none()
+            } else {
+                !member.has_synced
+            };
+            let is_removed = member.is_expired(now) || is_due && is_late;
+            if is_removed {
+                tracing::info!(group = ?self.id, member = ?id, "removing a member that timed out");
+            }
+            !is_removed
+        });
+        if is_due && is_joining {
+            self.start_generation();
+        } else if self.members.len() < count {
+            self.rebalance();
+        }
+    }
+
+    /// Deletes expired offsets by Kafka's rules (KIP-211), and returns whether the group was deleted too.
+    pub(super) fn expire(&self, retention_ms: i64) -> Result<bool, StoreError> {
+        let (topics, empty_since_ms) = match (self.state, self.subscribed_topics()) {
+            (State::Empty, _) if self.protocol_type.is_empty() => (BTreeSet::new(), -1),
+            (State::Empty, _) => (BTreeSet::new(), self.state_timestamp_ms),
+            (State::Stable, Some(topics)) => (topics, -1),
+            _ => return Ok(false),
+        };
+        let now_ms = now_ms();
+        let is_expired = |partition: &TopicPartition, commit: &OffsetCommit| {
+            // Unlike Kafka, a commit to an empty group counts: it is how an operator resets offsets.
+            let since_ms = commit.commit_timestamp_ms.max(empty_since_ms);
+            !topics.contains(partition.topic.as_bytes())
+                && commit.expire_timestamp_ms.unwrap_or(since_ms.saturating_add(retention_ms)) <= now_ms
+        };
+        self.storage.expire(&self.id, self.state != State::Empty || !self.pending.is_empty(), is_expired)
+    }
+
+    /// The topics that members consume, unless the group has members with another protocol.
+    pub(crate) fn subscribed_topics(&self) -> Option<BTreeSet<Bytes>> {
+        let mut topics = BTreeSet::new();
+        for member in self.members.values() {
+            let protocol = self.protocol.as_ref().or(member.protocols.first().map(|(name, _)| name))?;
+            topics.extend(member.topics(protocol).filter(|_| self.protocol_type == "consumer")?);
+        }
+        Some(topics)
+    }
+
+    pub(crate) fn describe(&self) -> DescribedGroup {
+        let protocol = self.protocol.as_deref().filter(|_| self.state == State::Stable);
+        let members = self.members.iter().map(|(id, member)| {
+            DescribedGroupMember::default()
+                .with_member_id(text(id))
+                .with_group_instance_id(member.instance_id.as_deref().map(text))
+                .with_client_id(text(&member.client_id))
+                .with_client_host(text(&member.client_host))
+                .with_member_metadata(protocol.and_then(|name| member.metadata(name)).unwrap_or_default())
+                .with_member_assignment(protocol.map(|_| member.assignment.clone()).unwrap_or_default())
+        });
+        DescribedGroup::default()
+            .with_group_state(format!("{:?}", self.state).into())
+            .with_protocol_type(text(&self.protocol_type))
+            .with_protocol_data(text(protocol.unwrap_or_default()))
+            .with_members(members.collect())
+    }
+
+    /// About the memory of the members.
+    pub(super) fn bytes(&self) -> usize {
+        let pending = self.pending.keys().map(|id| ENTRY_BYTES + id.len());
+        self.members.values().map(Member::bytes).chain(pending).sum()
+    }
+
+    /// Asks all members to rejoin, and starts the next generation once they have.
+    fn rebalance(&mut self) {
+        if self.state != State::PreparingRebalance {
+            self.members.values_mut().for_each(|member| member.finish_sync(Err(RebalanceInProgress)));
+            self.enter(State::PreparingRebalance);
+        }
+        if self.members.values().all(|member| member.joining.is_some()) {
+            self.start_generation();
+        }
+    }
+
+    fn start_generation(&mut self) {
+        let mut joined = self.members.iter().filter(|(_, member)| member.joining.is_some()).map(|(id, _)| id);
+        let leader = joined.clone().find(|id| Some(*id) == self.leader.as_ref()).or(joined.next()).cloned();
+        if leader.is_none() && !self.members.is_empty() {
+            // Only absent static members are left. They will rejoin or expire.
+            return self.enter(State::PreparingRebalance);
+        }
+        self.generation = self.generation.checked_add(1).unwrap_or(1);
+        (self.leader, self.protocol) = (leader, self.select_protocol());
+        tracing::info!(group = ?self.id, self.generation, members = self.members.len(), "rebalanced");
+        if self.members.is_empty() {
+            self.enter(State::Empty);
+            // If this fails, the next leader loads the old members, which then time out.
+            let _ = self.store();
+            return;
+        }
+        self.enter(State::CompletingRebalance);
+        for id in Vec::from_iter(self.members.keys().cloned()) {
+            let response = self.joined(&id);
+            let Some(member) = self.members.get_mut(&id) else { continue };
+            (member.assignment, member.has_synced) = (Bytes::new(), false);
+            if let Some(reply) = member.joining.take() {
+                member.last_seen = Instant::now();
+                drop(reply.send(Ok(response)));
+            }
+        }
+    }
+
+    fn assign(&mut self, request: &SyncGroupRequest) {
+        for entry in &request.assignments {
+            if let Some(member) = self.members.get_mut(entry.member_id.as_str()) {
+                member.assignment = Bytes::copy_from_slice(&entry.assignment);
+            }
+        }
+        self.enter(State::Stable);
+        if let Err(error) = self.store() {
+            for member in self.members.values_mut() {
+                member.assignment = Bytes::new();
+                member.fail(error);
+            }
+            self.rebalance();
+        }
+    }
+
+    fn enter(&mut self, state: State) {
+        (self.state, self.state_timestamp_ms) = (state, now_ms());
+        self.deadline = self.members.values().map(|member| Instant::now() + member.rebalance_timeout()).max();
+    }
+
+    /// Appends the group's record. The caller's response must wait until it is acknowledged.
+    fn store(&self) -> Result<(), ResponseError> {
+        let stored = ClassicGroup {
+            protocol_type: self.protocol_type.clone(),
+            generation: self.generation,
+            protocol: self.protocol.clone(),
+            leader: self.leader.clone(),
+            state_timestamp_ms: self.state_timestamp_ms,
+            members: self.members.iter().map(|(id, member)| member.stored(id, self.protocol())).collect(),
+        };
+        self.storage.store_group(&self.id, &stored).map(drop).map_err(|error| {
+            tracing::warn!(group = ?self.id, %error, "cannot store the group");
+            if matches!(error, StoreError::TooLarge { .. }) { UnknownServerError } else { group_error(error) }
+        })
+    }
+
+    fn joined(&self, id: &str) -> JoinGroupResponse {
+        let is_leader = self.leader.as_deref() == Some(id);
+        let members = self.members.iter().take_while(|_| is_leader).map(|(id, member)| {
+            JoinGroupResponseMember::default()
+                .with_member_id(text(id))
+                .with_group_instance_id(member.instance_id.as_deref().map(text))
+                .with_metadata(member.metadata(self.protocol()).unwrap_or_default())
+        });
+        JoinGroupResponse::default()
+            .with_generation_id(self.generation)
+            .with_protocol_type(Some(text(&self.protocol_type)))
+            .with_protocol_name(Some(text(self.protocol())))
+            .with_leader(text(self.leader.as_deref().unwrap_or_default()))
+            .with_member_id(text(id))
+            .with_members(members.collect())
+    }
+
+    fn protocol(&self) -> &str {
+        self.protocol.as_deref().unwrap_or_default()
+    }
+
+    fn supports(&self, protocol_type: &str, member: &Member) -> bool {
+        let is_same_type = self.state == State::Empty || self.protocol_type == protocol_type;
+        !protocol_type.is_empty() && is_same_type && self.common_protocols(member).next().is_some()
+    }
+
+    fn common_protocols<'a>(&'a self, member: &'a Member) -> impl Iterator<Item = &'a String> {
+        let names = member.protocols.iter().map(|(name, _)| name);
+        names
+            .filter(|name| self.members.values().all(|other| other.protocols.iter().any(|it| it.0 == **name)))
+    }
+
+    /// Each member votes for its first choice among the protocols that all support.
+    fn select_protocol(&self) -> Option<String> {
+        let common = self.common_protocols(self.members.values().next()?);
+        let mut votes: BTreeMap<_, usize> = common.map(|name| (name, 0)).collect();
+        for member in self.members.values() {
+            let choice = member.protocols.iter().find(|(name, _)| votes.contains_key(name))?;
+            *votes.entry(&choice.0).or_default() += 1;
+        }
+        votes.into_iter().max_by_key(|(_, votes)| *votes).map(|(name, _)| name.clone())
+    }
+
+    fn static_member(&self, instance_id: &str) -> Option<&String> {
+        self.members
+            .iter()
+            .find(|(_, member)| member.instance_id.as_deref() == Some(instance_id))
+            .map(|(id, _)| id)
+    }
+
+    fn member(
+        &mut self,
+        Identity { member_id, instance_id }: Identity<'_>,
+    ) -> Result<&mut Member, ResponseError> {
+        let own = self.members.get(member_id).and_then(|member| member.instance_id.as_deref());
+        if let Some(instance_id) = instance_id.filter(|id| Some(*id) != own) {
+            return Err(self.static_member(instance_id).map_or(UnknownMemberId, |_| FencedInstanceId));
+        }
+        self.members.get_mut(member_id).ok_or(UnknownMemberId)
+    }
+
+    fn current_member(
+        &mut self,
+        identity: Identity<'_>,
+        generation: i32,
+    ) -> Result<&mut Member, ResponseError> {
+        let is_current = generation == self.generation;
+        self.member(identity).and_then(|member| if is_current { Ok(member) } else { Err(IllegalGeneration) })
+    }
+}
+
+fn new_member_id(prefix: &str) -> String {
+    let random = || RandomState::new().hash_one(0);
+    format!("{prefix}-{:016x}{:016x}", random(), random())
+}
+
+fn text(text: &str) -> StrBytes {
+    text.to_owned().into()
+}
