@@ -3,6 +3,7 @@
 mod clients;
 mod differential;
 mod failover;
+mod groups;
 mod harness;
 mod limits;
 mod loading;

@@ -2,6 +2,8 @@
 
 mod checker;
 mod cluster;
+mod exactly_once;
+mod groups;
 mod proxy;
 mod scenarios;
 mod workload;
