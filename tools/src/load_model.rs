@@ -35,7 +35,7 @@ pub(crate) const FULL_OCCUPANCY: f64 = 0.95;
 const FULL_HEAP_SLOWDOWN: f64 = 5.0;
 
 /// The code in Kafka that loads a log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Loader {
     Transaction,
     /// The group coordinator up to Kafka 3.9.

@@ -9,7 +9,7 @@ use super::flags;
 use super::help::{self, EXIT_STATUS};
 use crate::commands::{
     abort, checkpoint, compact, describe, describe_producers, dump, find_hanging, generate, list, mirror,
-    probe, profile, read, recover, replay, verify,
+    offsets, probe, profile, read, recover, replay, verify,
 };
 use crate::output::console::ColorChoice;
 
@@ -90,7 +90,8 @@ pub enum Command {
     /// Estimate and explain Kafka's coordinator load window
     ///
     /// Estimates how long each broker answers COORDINATOR_LOAD_IN_PROGRESS after an election, and ranks the causes
-    /// with a fix for each. Also times redrive on the same log, and lists the largest and busiest ids.
+    /// with a fix for each. Also times redrive on the same log, and lists the largest and busiest ids. It covers the
+    /// transaction coordinator (__transaction_state) and the group coordinator (__consumer_offsets).
     #[command(after_help = EXIT_STATUS)]
     Profile(profile::ProfileArgs),
     /// Check whether a broker will start with all its data
@@ -127,6 +128,12 @@ pub enum Command {
 pub(super) enum AddedCommand {
     #[command(after_help = EXIT_STATUS)]
     Checkpoint(checkpoint::CheckpointArgs),
+    /// List the committed offsets of consumer groups
+    ///
+    /// Reads __consumer_offsets itself, so it also works while the group coordinator cannot load. Rows are sorted by
+    /// group, topic and partition. On a live cluster it needs READ on that topic, and changes nothing.
+    #[command(after_help = EXIT_STATUS)]
+    Offsets(Box<offsets::OffsetsArgs>),
     /// Copy the coordinators' logs from a live cluster
     ///
     /// Fetches the raw batches of __transaction_state, __consumer_offsets or both from each leader into a log directory

@@ -65,6 +65,7 @@ pub(super) fn definition(root: Command) -> Command {
                 "directories",
                 &["directories", "threads", "max_decompressed_message_bytes"],
             ),
+            "offsets" => or_live(command, "directories", &["directories", "topic", "partition"]),
             "read" => add::<ReadFlags>(add::<PartitionFlags>(command)),
             "describe-producers" => add::<PartitionFlags>(command),
             "abort" => add::<AbortFlags>(add::<PartitionFlags>(command)),

@@ -27,6 +27,9 @@ list --bootstrap-server kafka-1:9092 --state Ongoing
 describe /var/lib/kafka/data billing-118
 describe broker-1,broker-2,broker-3 billing-118 --history
 describe --bootstrap-server kafka-1:9092 billing-118
+offsets /var/lib/kafka/data --group billing --topic orders
+offsets broker-1 broker-2 broker-3 --pending --format ndjson
+offsets --bootstrap-server kafka-1:9092 --group billing --format csv > billing.csv
 checkpoint /var/lib/kafka/data --out checkpoints
 read /var/lib/kafka/data orders-0 --isolation read-committed
 read /var/lib/kafka/data/orders-0 --from 1074 --max-records 10 --show-control
@@ -43,6 +46,7 @@ generate update-heavy --ids 1,000,000 --out sample
 generate flink --bytes 4G --seed 7 --now 2026-12-01 --out sample
 profile /var/lib/kafka/data --broker-log server.log --out report
 profile --bootstrap-server localhost:9092 --broker-heap 6G --max-window 30s
+profile --bootstrap-server localhost:9092 --coordinator both --max-window 30s
 verify /etc/kafka/server.properties
 verify /var/lib/kafka/data --topic orders --partition 0-2,7
 recover /var/lib/kafka/data --dry-run

@@ -20,7 +20,7 @@ use self::flags::{GlobalFlags, parsed};
 use crate::commands::dump::DumpStatus;
 use crate::commands::{
     abort, checkpoint, compact, describe, describe_producers, dump, find_hanging, generate, list, manual,
-    mirror, probe, profile, read, recover, replay, verify,
+    mirror, offsets, probe, profile, read, recover, replay, verify,
 };
 use crate::failure::{Failure, Status};
 use crate::input::load::end_on_interrupt;
@@ -55,6 +55,7 @@ fn dispatch(root: &ArgMatches, console: &mut Console) -> Result<Status, Failure>
         return match parsed(root)? {
             AddedCommand::Checkpoint(args) => checkpoint::run(&args, console),
             AddedCommand::Mirror(args) => mirror::run(&args, console),
+            AddedCommand::Offsets(args) => offsets::run(&args, console),
             AddedCommand::Probe(args) => probe::run(&args, console),
         };
     }
@@ -110,7 +111,7 @@ fn explain(error: &clap::Error, color: ColorChoice) -> ExitCode {
         && text.lines().take(1).any(|line| line.contains("--bootstrap-server"))
     {
         text.push_str(
-            "This command does not connect to a broker; pass a log directory. If __transaction_state is enough, \
+            "This command does not connect to a broker; pass a log directory. If the coordinators' logs are enough, \
              `redrive mirror` makes one.\n",
         );
     }

@@ -12,6 +12,7 @@ pub mod list;
 pub mod manual;
 pub mod markers;
 pub(crate) mod mirror;
+pub(crate) mod offsets;
 pub(crate) mod probe;
 pub mod profile;
 pub mod read;

@@ -9,6 +9,7 @@ use redrive::batch::{Batch, BatchFrame, Decompressor, Limits};
 use redrive::io::{FileSystem, Storage};
 use redrive::log::SegmentInfo;
 use redrive::log_dir::LogDir;
+use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use redrive::transaction_log::Value;
 
 use crate::output::text::{now_ms, utc};
@@ -53,10 +54,16 @@ impl Clock {
                 dir.partitions().iter().filter(|partition| partition.topic_partition.topic == topic);
             partitions.filter_map(|partition| dir.listing(partition).ok())
         });
+        let has_offsets = topic == CONSUMER_OFFSETS_TOPIC;
         let times = snapshots.filter_map(|(log, _)| {
-            log.segments.iter().rev().find_map(|segment| last_write_ms(storage, segment))
+            log.segments.iter().rev().find_map(|segment| last_write_ms(storage, segment, has_offsets))
         });
-        Some(Self { now_ms: times.max()?, origin: "the last write to the transaction log" })
+        let origin = if has_offsets {
+            "the last write to __consumer_offsets"
+        } else {
+            "the last write to the transaction log"
+        };
+        Some(Self { now_ms: times.max()?, origin })
     }
 
     pub(crate) fn wall() -> Self {
@@ -73,7 +80,7 @@ impl fmt::Display for Clock {
 /// Returns the newest time among the last batches of a segment.
 ///
 /// Batches are recognised by their checksums, searching from the end. That needs no index and usually one small read.
-fn last_write_ms(storage: &dyn Storage, segment: &SegmentInfo) -> Option<i64> {
+fn last_write_ms(storage: &dyn Storage, segment: &SegmentInfo, has_offsets: bool) -> Option<i64> {
     let file = storage.open(&segment.path).ok()?;
     let (mut end, mut window, mut mismatches) = (segment.len, WINDOW_MIN, 0);
     loop {
@@ -86,7 +93,11 @@ fn last_write_ms(storage: &dyn Storage, segment: &SegmentInfo) -> Option<i64> {
         while at < used && mismatches < MISMATCHES_MAX {
             match BatchFrame::parse(&bytes[at..]).map(|(frame, _)| frame.verify()) {
                 Ok(Ok(batch)) => {
-                    newest = newest.max(Some(written_ms(&batch)));
+                    newest = newest.max(Some(if has_offsets {
+                        batch.frame().max_timestamp()
+                    } else {
+                        written_ms(&batch)
+                    }));
                     at += batch.frame().size();
                 }
                 other => {

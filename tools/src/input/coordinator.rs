@@ -1,5 +1,6 @@
 //! Kafka's two coordinators, and the option that selects them.
 
+use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use serde::{Serialize, Serializer};
 
@@ -15,7 +16,7 @@ impl Coordinator {
     pub(crate) const ALL: [Self; 2] = [Self::Transaction, Self::Group];
 
     pub(crate) fn topic(self) -> &'static str {
-        self.choose(TRANSACTION_STATE_TOPIC, "__consumer_offsets")
+        self.choose(TRANSACTION_STATE_TOPIC, CONSUMER_OFFSETS_TOPIC)
     }
 
     /// The word before "coordinator", and the value of `--coordinator`.

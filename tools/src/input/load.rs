@@ -1,4 +1,4 @@
-//! Loading the transaction log: options, progress, warnings and Ctrl-C.
+//! Loading a coordinator's log: options, progress, warnings and Ctrl-C.
 
 use std::io::{self, Write};
 use std::num::NonZero;
@@ -13,7 +13,7 @@ use redrive::io::Storage;
 use redrive::log::retry_if_changed;
 use redrive::log_dir::{Notice, NoticeKind, PinnedLog};
 use redrive::replay::{
-    Cancel, Checkpoints, CpuPath, Identity, IoChoice, Loaded, Order, PartitionMap, Replay,
+    Cancel, Checkpoints, CpuPath, Identity, IoChoice, Loaded, LoadedOffsets, Order, PartitionMap, Replay,
 };
 use redrive::types::TopicPartition;
 use signal_hook::consts::{SIGBUS, SIGINT};
@@ -21,9 +21,10 @@ use signal_hook::consts::{SIGBUS, SIGINT};
 use super::clock::Clock;
 use super::segment::storage_for;
 use super::values::{LimitFlags, parse_size, parse_time};
+use super::view::LoadView;
 use crate::failure::{Failure, Status};
 use crate::output::console::{Console, Style};
-use crate::output::json::{ErrorJson, RefusedJson, write_json};
+use crate::output::json::RefusedJson;
 use crate::output::text::{sanitize, size};
 use crate::parallel::{pool, threads_or_cores};
 use crate::progress::Bar;
@@ -92,7 +93,7 @@ pub(crate) struct LoadFlags {
     /// partition without a matching checkpoint is replayed in full. Nothing is written.
     #[arg(long, value_name = "off|auto|DIR", default_value = "off", hide_short_help = true)]
     #[arg(value_parser = PathBufValueParser::new().try_map(parse_checkpoints))]
-    checkpoint: Checkpoints,
+    pub(crate) checkpoint: Checkpoints,
 
     #[command(flatten)]
     pub(crate) limit: LimitFlags,
@@ -255,6 +256,11 @@ impl Loader<'_> {
         Ok(Load { replay, loaded, cancel: self.cancel.clone() })
     }
 
+    /// Runs the load of a log with the format of `__consumer_offsets`.
+    pub(crate) fn run_offsets(&self, console: &Console) -> Result<LoadedOffsets, Failure> {
+        Ok(self.replay.run_offsets_with(&mut Bar::new(self.topic, console.shows_progress), &self.cancel)?)
+    }
+
     /// Returns the reference time for ages, given the value of `--now`.
     pub(crate) fn clock(&self, now: Option<i64>) -> Result<Clock, Failure> {
         let directories = self.replay.directories()?;
@@ -318,49 +324,7 @@ impl Load {
 
     /// Reports refused partitions, skipped records, torn tails and replica differences on standard error.
     pub fn warn(&self, console: &mut Console) {
-        warn_about_replicas(self.loaded.partitions.iter().flat_map(|outcome| &outcome.notices), console);
-        for outcome in &self.loaded.partitions {
-            let name = &outcome.topic_partition;
-            if let Some(error) = outcome.error() {
-                console.say(Style::Bad, format!("{name} was refused: {error}"));
-            }
-            let Some(stats) = outcome.stats() else { continue };
-            let skipped = &stats.skipped;
-            if skipped.any() {
-                console.say(
-                    Style::Bad,
-                    format!(
-                        "{name} is corrupt: skipped {} batches and {} single records, {} bytes in total",
-                        skipped.batches, skipped.records, skipped.bytes
-                    ),
-                );
-            }
-            if stats.unknown_records > 0 {
-                console.say(
-                    Style::Warning,
-                    format!(
-                        "{name} has {} records with unknown key or value versions; skipped them, as a broker does",
-                        stats.unknown_records
-                    ),
-                );
-            }
-            if let Some(tail) = &stats.tail {
-                console.say(
-                    Style::Warning,
-                    format!(
-                        "{name} ends in a torn append that a broker would truncate: {} at offset {}, byte {}, {} bytes: {}",
-                        tail.path.display(),
-                        tail.offset,
-                        tail.position,
-                        tail.bytes,
-                        tail.reason
-                    ),
-                );
-            }
-        }
-        if self.loaded.is_moving {
-            console.say(Style::Warning, RUNNING_BROKER);
-        }
+        warn_about_load(&(&self.loaded).into(), console);
         self.checkpoint_notes().iter().for_each(|note| console.say(Style::Dim, note));
     }
 
@@ -412,13 +376,7 @@ impl Load {
     /// Lists the segments of each partition again for a second pass, in the order of the load's partitions. Gives
     /// `None` for a partition that can no longer be listed.
     pub(crate) fn pin_logs(&self) -> Result<Vec<Option<PinnedLog>>, Failure> {
-        let dirs = self.replay.directories()?;
-        let pin = |path: &PathBuf| {
-            dirs.iter().find_map(|dir| {
-                dir.pin(dir.partitions().iter().find(|partition| partition.path == *path)?).ok()
-            })
-        };
-        Ok(self.loaded.partitions.iter().map(|outcome| pin(&outcome.directory)).collect())
+        Ok(LoadView::from(&self.loaded).pin_logs(&self.replay.directories()?))
     }
 
     /// Starts a pool with as many threads as the load used.
@@ -428,26 +386,12 @@ impl Load {
 
     /// Starts a JSON document up to its array of transactions. The caller closes it with `]}`.
     pub(crate) fn write_head(&self, out: &mut dyn Write) -> io::Result<()> {
-        out.write_all(b"{\"topic\":")?;
-        write_json(out, &self.loaded.topic)?;
-        write!(
-            out,
-            ",\"moving\":{},\"lenient\":{},\"refused\":",
-            self.loaded.is_moving, self.loaded.lenient
-        )?;
-        write_json(out, &self.refused_json())?;
-        out.write_all(b",\"transactions\":[")
+        LoadView::from(&self.loaded).write_head(out, "transactions")
     }
 
     /// The refused partitions for JSON.
     pub fn refused_json(&self) -> Vec<RefusedJson> {
-        self.loaded
-            .refused()
-            .filter_map(|outcome| {
-                let error = ErrorJson::from(outcome.error()?);
-                Some(RefusedJson { partition: outcome.topic_partition.partition, error })
-            })
-            .collect()
+        LoadView::from(&self.loaded).refused_json()
     }
 
     /// Checks for Ctrl-C.
@@ -456,6 +400,53 @@ impl Load {
     /// [`Failure::Interrupted`] if it was pressed.
     pub fn check_interrupt(&self) -> Result<(), Failure> {
         if self.cancel.is_cancelled() { Err(Failure::Interrupted) } else { Ok(()) }
+    }
+}
+
+/// Reports refused partitions, skipped records, torn tails and replica differences on standard error.
+pub(crate) fn warn_about_load(load: &LoadView<'_>, console: &mut Console) {
+    warn_about_replicas(load.partitions.iter().flat_map(|outcome| outcome.notices), console);
+    for outcome in &load.partitions {
+        let name = outcome.name;
+        if let Err(error) = outcome.result {
+            console.say(Style::Bad, format!("{name} was refused: {error}"));
+        }
+        let Ok(stats) = outcome.result else { continue };
+        let skipped = &stats.skipped;
+        if skipped.any() {
+            console.say(
+                Style::Bad,
+                format!(
+                    "{name} is corrupt: skipped {} batches and {} single records, {} bytes in total",
+                    skipped.batches, skipped.records, skipped.bytes
+                ),
+            );
+        }
+        if stats.unknown_records > 0 {
+            console.say(
+                    Style::Warning,
+                    format!(
+                        "{name} has {} records with unknown key or value versions; skipped them, as a broker does",
+                        stats.unknown_records
+                    ),
+                );
+        }
+        if let Some(tail) = &stats.tail {
+            console.say(
+                    Style::Warning,
+                    format!(
+                        "{name} ends in a torn append that a broker would truncate: {} at offset {}, byte {}, {} bytes: {}",
+                        tail.path.display(),
+                        tail.offset,
+                        tail.position,
+                        tail.bytes,
+                        tail.reason
+                    ),
+                );
+        }
+    }
+    if load.is_moving {
+        console.say(Style::Warning, RUNNING_BROKER);
     }
 }
 

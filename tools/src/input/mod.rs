@@ -9,3 +9,4 @@ pub(crate) mod paths;
 pub(crate) mod preflight;
 mod segment;
 pub(crate) mod values;
+pub(crate) mod view;

@@ -4,6 +4,7 @@
 
 mod abort;
 mod broker_log;
+mod broker_log_groups;
 mod checkpoint;
 mod cluster;
 mod commands;
@@ -25,10 +26,13 @@ mod inputs;
 mod limits;
 mod list;
 mod markers;
+mod offsets;
+mod offsets_log;
 mod out_volume;
 mod process;
 mod producers;
 mod profile;
+mod profile_groups;
 mod profile_kafka;
 mod read;
 mod recover;

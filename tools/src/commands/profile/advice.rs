@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use super::commits::{ABANDONED_AFTER, OpenCommit};
 use super::settings::Settings;
+use crate::input::coordinator::Coordinator;
 use crate::output::shell::{CommandLine, shell_word};
 use crate::output::text::duration;
 
@@ -18,12 +20,12 @@ pub(super) const SEGMENT_MS: [u64; 2] = [600_000, 60_000];
 const SEGMENTS_UNCLEANED_MAX: u64 = 6;
 const DIRTY_RATIO: f64 = 0.1;
 const DELETE_RETENTION_MS: u64 = 3_600_000;
-/// The default of `transaction.state.log.segment.bytes`.
+/// The default of `transaction.state.log.segment.bytes` and `offsets.topic.segment.bytes`.
 pub(super) const SEGMENT_BYTES: u64 = 100 << 20;
 
 const CLEANER_RUNS: &str = "The log cleaner is running on every broker.";
 const REPLICAS_KEEP_UP: &str =
-    "No replica or mirror is more than an hour behind, or it can miss tombstones and keep expired ids.";
+    "No replica or mirror is more than an hour behind, or it can miss tombstones and keep what they delete.";
 const COMMITS_IN_TIME: &str = "The commit interval stays well below the producers' transaction.timeout.ms.";
 const AFTER_ROLL: &str =
     "once each partition has had a write, which rolls its segment, and a compaction pass";
@@ -75,6 +77,7 @@ enum Reach {
 /// The facts that the commands need.
 #[derive(Clone, Copy)]
 pub(super) struct Advisor<'a> {
+    pub(super) coordinator: Coordinator,
     pub(super) settings: &'a Settings,
     /// The options that connect Kafka's tools to the cluster, quoted.
     pub(super) connection: &'a str,
@@ -301,8 +304,80 @@ impl Advisor<'_> {
         )
     }
 
-    pub(super) fn heap(gibibytes: u64) -> Action {
-        let text = "Raise the heap in each broker's environment, and do a rolling restart. Or reduce the number of ids.";
+    pub(super) fn blocked_cleaner(&self, overdue: &[OpenCommit]) -> Action {
+        let (connection, topic) = (self.connection, self.topic);
+        let check = step(
+            "Check that no coordinator will complete the transaction.",
+            format!("redrive find-hanging {connection} --topic {topic}"),
+        );
+        let aborts = overdue.iter().map(|&OpenCommit { partition, producer_id, first_offset, .. }| {
+            step(
+                format!("If it reports producer {producer_id} as hanging in partition {partition}, abort its transaction."),
+                format!("kafka-transactions.sh {connection} abort --topic {topic} --partition {partition} --start-offset {first_offset}"),
+            )
+        });
+        let discards =
+            "The abort discards the transaction's offsets, so its group may process those records again.";
+        action(
+            [check].into_iter().chain(aborts).chain([self.compact(Reach::ActiveSegment)]),
+            &[discards, CLEANER_RUNS],
+            format!("Without a restart, after the abort, and {AFTER_ROLL}."),
+        )
+    }
+
+    pub(super) fn frequent_commits(&self, busiest: &str) -> Action {
+        let group = shell_word(busiest.as_ref());
+        let steps = [
+            step(
+                "Find the application from its topics and hosts.",
+                format!("kafka-consumer-groups.sh {} --describe --group={group}", self.connection),
+            ),
+            note(
+                "Have it commit every 5 s instead of after each record or poll: auto.commit.interval.ms for a consumer, \
+                 commit.interval.ms in Kafka Streams.",
+            ),
+            self.compact(Reach::ActiveSegment),
+        ];
+        let repeats = "After a failure, the application can process one interval's records again. If it uses \
+                       transactions, their output is visible that much later, and the interval stays well below \
+                       transaction.timeout.ms.";
+        action(steps, &[repeats, CLEANER_RUNS], format!("After the application has changed, {AFTER_ROLL}."))
+    }
+
+    /// Asks the cluster again, because a group may have returned since the profiled log was copied.
+    pub(super) fn abandoned_groups(&self) -> Action {
+        let (connection, hours) = (self.connection, ABANDONED_AFTER.as_secs() / 3600);
+        let idle = format!("redrive offsets {connection} --idle {hours}h");
+        let steps = [
+            step(
+                "List the groups, and remove from the file those that will return.",
+                format!("{idle} --list-groups > abandoned.txt"),
+            ),
+            step(
+                "Save their offsets, for kafka-consumer-groups.sh --reset-offsets --from-file.",
+                format!("{idle} --format csv > abandoned.csv"),
+            ),
+            step(
+                "Delete the groups in the list, and give their applications a stable group.id or turn off their commits.",
+                format!(
+                    r"sed 's/^/--group=/' abandoned.txt | tr '\n' '\0' | xargs -0 -r kafka-consumer-groups.sh {connection} --delete"
+                ),
+            ),
+            self.compact(Reach::Tombstones),
+        ];
+        let returns = "The groups will not return, as a weekly job does. A deleted group starts at auto.offset.reset, so it \
+                       skips or repeats records.";
+        let effect = format!(
+            "Not at once. The tombstones first make the log longer, and the offsets go {AFTER_ROLL}. {TOMBSTONES_STAY}"
+        );
+        action(steps, &[returns, CLEANER_RUNS, REPLICAS_KEEP_UP], effect)
+    }
+
+    pub(super) fn heap(&self, gibibytes: u64) -> Action {
+        let text = format!(
+            "Raise the heap in each broker's environment, and do a rolling restart. Or reduce the number of {}.",
+            self.coordinator.choose("ids", "groups")
+        );
         action(
             [step(text, format!("export KAFKA_HEAP_OPTS='-Xms{gibibytes}g -Xmx{gibibytes}g'"))],
             &["The machine or container has that much memory, and more for the page cache."],

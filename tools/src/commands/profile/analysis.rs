@@ -1,4 +1,4 @@
-//! The conclusions about a log: Kafka's window, its causes, id groups and open transactions.
+//! The conclusions about a log: Kafka's window and its causes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,16 +11,13 @@ use super::broker_log::Window;
 use super::calibration::Calibration;
 use super::diagnosis::{Diagnosis, Finding};
 use super::estimate::{Brokers, Estimate};
-use super::groups::{Group, merge};
-use super::ids::{OpenTransaction, top};
-use super::latest::AGES;
+use super::groups::merge;
 use super::scan::Scan;
 use crate::input::clock::Clock;
 use crate::load_model::{Loader, Model};
 
 /// A shorter window needs no tuning, unless it exceeds `--max-window`.
 const LONG_WINDOW: Duration = Duration::from_secs(2);
-const GROUPS_MAX: usize = 100;
 
 /// Facts about the cluster, besides the content of its log.
 pub(super) struct Cluster<'a> {
@@ -40,21 +37,11 @@ pub(super) struct Cluster<'a> {
 pub(super) struct Analysis {
     pub(super) kafka: Estimate,
     pub(super) findings: Vec<Finding>,
-    /// Largest first.
-    pub(super) id_groups: Vec<Group>,
-    pub(super) open_by_age: Vec<AgeClass>,
-    pub(super) oldest_open: Vec<OpenTransaction>,
     now_ms: i64,
     #[serde(skip)]
     pub(super) clock: Clock,
     #[serde(skip)]
     pub(super) is_long: bool,
-}
-
-#[derive(Debug, Serialize)]
-pub(super) struct AgeClass {
-    pub(super) age: &'static str,
-    pub(super) transactions: u64,
 }
 
 /// Whether a window is worth shortening.
@@ -63,15 +50,15 @@ pub(super) fn is_long(seconds: f64, max_window: Option<Duration>) -> bool {
 }
 
 impl Analysis {
-    pub(super) fn new(scans: &[Scan], cluster: &Cluster<'_>) -> Self {
+    pub(super) fn new(scans: &[Scan], loader: Loader, cluster: &Cluster<'_>) -> Self {
         let &Cluster { observed, heap, id_expiration, clock, .. } = cluster;
-        let mut model = Model { loader: Loader::Transaction, factor: 1.0, heap };
+        let mut model = Model { loader, factor: 1.0, heap };
         let calibration =
             (!observed.is_empty()).then(|| Calibration::new(model, scans, observed, clock.now_ms));
         model.factor = calibration.as_ref().and_then(|found| found.factor).unwrap_or(1.0);
         let brokers = Brokers::new(model, scans, (cluster.dirs, cluster.topic), cluster.leaders);
         let kafka = brokers.estimate(calibration);
-        let mut id_groups = merge(scans.iter().flat_map(|scan| &scan.latest.groups.all));
+        let id_groups = merge(scans.iter().flat_map(|scan| &scan.latest.groups.all));
         let is_long = is_long(kafka.window.seconds, cluster.max_window);
         let diagnosis = Diagnosis {
             scans,
@@ -81,15 +68,9 @@ impl Analysis {
             id_expiration,
             now_ms: clock.now_ms,
             advisor: cluster.advisor,
+            is_unblocked: false,
         };
         let findings = diagnosis.findings(is_long);
-        id_groups.truncate(GROUPS_MAX);
-        let class = |class: usize| AgeClass {
-            age: AGES[class].0,
-            transactions: scans.iter().map(|scan| scan.latest.open_by_age[class]).sum(),
-        };
-        let open_by_age = (0..AGES.len()).map(class).collect();
-        let oldest_open = top(scans.iter().flat_map(|scan| &scan.latest.oldest), |open| open.age_ms);
-        Self { kafka, findings, id_groups, open_by_age, oldest_open, now_ms: clock.now_ms, clock, is_long }
+        Self { kafka, findings, now_ms: clock.now_ms, clock, is_long }
     }
 }

@@ -6,8 +6,10 @@ use std::time::Duration;
 use clap::parser::ValueSource;
 
 use crate::cluster::ClusterFlags;
+use crate::input::coordinator::Coordinators;
 use crate::input::load::{Format, LoadArgs, LoadFlags};
 use crate::input::values::{parse_duration, parse_size, parse_time};
+use crate::load_model::Loader;
 
 /// Options of `redrive profile`.
 #[derive(Clone, Debug, clap::Args)]
@@ -56,6 +58,13 @@ pub(crate) struct ProfileFlags {
     #[command(flatten)]
     pub(super) cluster: ClusterFlags,
 
+    /// Whose log to profile, and to check against --max-window and --broker-heap
+    ///
+    /// Without this option, a live cluster is asked only for __transaction_state. Other inputs get a report for each
+    /// log that they have, but the limits and the exit status are about the transaction coordinator.
+    #[arg(long, value_enum)]
+    pub(super) coordinator: Option<Coordinators>,
+
     /// Show and calibrate to the loads in a server.log
     ///
     /// The file may be text or JSON, plain or gzip, from Kafka 3.x or 4.x; - is standard input. Name several, as with
@@ -80,9 +89,15 @@ pub(crate) struct ProfileFlags {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, hide_short_help = true)]
     pub(super) id_expiration: Option<Duration>,
 
+    /// The brokers' version, such as 3.9 or 4, for the group coordinator's estimate
+    ///
+    /// By default it is taken from --broker-log, or else from the records, where 4.0 can look like 3.9.
+    #[arg(long, value_name = "VERSION", value_parser = parse_version, hide_short_help = true)]
+    pub(super) kafka_version: Option<Loader>,
+
     /// Count ages from this date, Unix time in ms, or "now"
     ///
-    /// The default is the current time if a broker is running, and otherwise the last write to the transaction log.
+    /// The default is the current time if a broker is running, and otherwise the last write to the log.
     #[arg(long, value_name = "TIME", value_parser = parse_time, hide_short_help = true)]
     pub(super) now: Option<i64>,
 
@@ -98,5 +113,13 @@ impl ProfileFlags {
     /// Records which options of [`ProfileArgs`] were omitted.
     pub(crate) fn with_defaults(self, matches: &clap::ArgMatches) -> Self {
         Self { has_default_runs: matches.value_source("runs") == Some(ValueSource::DefaultValue), ..self }
+    }
+}
+
+fn parse_version(text: &str) -> Result<Loader, &'static str> {
+    match text.split('.').next().and_then(|major| major.parse::<u8>().ok()) {
+        Some(2 | 3) => Ok(Loader::Group3),
+        Some(4..) => Ok(Loader::Group4),
+        _ => Err("write it like 3.9 or 4"),
     }
 }

@@ -1,13 +1,13 @@
 //! Scales the model to the hardware that wrote a broker log.
 //!
-//! A load in the broker log read the partition as it was then, and Kafka logs only its number of ids. Loads are
+//! A load in the broker log read the partition as it was then, and Kafka logs at most its number of ids or records. Loads are
 //! therefore used only where the partition appears to be much the same now.
 
 use std::collections::{BTreeMap, HashMap};
 
 use serde::Serialize;
 
-use super::broker_log::{Outcome, Window};
+use super::broker_log::{Outcome, Size, Window};
 use super::scan::Scan;
 use crate::load_model::Model;
 use crate::output::text::counted;
@@ -45,15 +45,21 @@ impl Calibration {
             let similar = known.filter(|(load, scan)| {
                 !load.failed
                     && load.outcome == Outcome::Finished
-                    && load.ids.abs_diff(scan.work.ids) <= scan.work.ids / 4
+                    && match load.size {
+                        Size::Ids(ids) => ids.abs_diff(scan.work.ids) <= scan.work.ids / 4,
+                        Size::Records(Some(records)) => {
+                            records.abs_diff(scan.work.records) <= scan.work.records / 4
+                        }
+                        Size::Records(None) => recent,
+                    }
                     && (recent || scan.stalled.is_none())
             });
             for ((load, _), modelled) in similar.clone().zip(model.loads(similar.map(|(_, scan)| scan.work)))
             {
-                brokers
-                    .entry(window.broker)
-                    .or_default()
-                    .insert(load.partition, (load.seconds, modelled, recent));
+                brokers.entry(window.broker).or_default().insert(
+                    load.partition,
+                    (load.seconds, modelled, recent && !matches!(load.size, Size::Records(None))),
+                );
             }
         }
         let slowness = |loads: &Loads| {
@@ -73,8 +79,11 @@ impl Calibration {
         } else if !(if recent { 0.2..=f64::MAX } else { 0.4..=20.0 }).contains(&factor) {
             format!("{comparison}, so the log probably had a different size then")
         } else {
-            let caveat =
-                if recent { "" } else { " They are undated or over a day old, so the log may have changed." };
+            let caveat = if recent {
+                ""
+            } else {
+                " They are undated, over a day old or of unknown size, so the log may have changed."
+            };
             return Self { factor: Some(factor), recent, note: format!("Calibrated: {comparison}.{caveat}") };
         };
         Self { factor: None, recent: false, note: format!("Not calibrated: {refusal}.") }
@@ -85,6 +94,7 @@ impl Calibration {
 mod tests {
     use super::*;
     use crate::commands::profile::broker_log::ObservedLoad;
+    use crate::input::coordinator::Coordinator;
     use crate::load_model::{Loader, Work};
 
     #[test]
@@ -95,7 +105,7 @@ mod tests {
             let (seconds, ids) = (times * model.loads([work].into_iter()).sum::<f64>(), work.ids);
             let load = ObservedLoad {
                 partition: 0,
-                ids,
+                size: Size::Ids(ids),
                 start_seconds: 0.0,
                 wait_seconds: 0.0,
                 seconds,
@@ -103,11 +113,12 @@ mod tests {
                 outcome: Outcome::Finished,
             };
             Window {
+                topic: Coordinator::Transaction,
                 broker: Some(broker),
                 start: None,
                 start_ms: Some(0),
                 seconds,
-                ids,
+                size: Size::Ids(ids),
                 partitions: vec![load],
             }
         });
@@ -137,14 +148,22 @@ mod tests {
             let seconds = times * modelled;
             let partitions = vec![ObservedLoad {
                 partition: 0,
-                ids,
+                size: Size::Ids(ids),
                 start_seconds: 0.0,
                 wait_seconds: 9.0,
                 seconds,
                 failed: false,
                 outcome: Outcome::Finished,
             }];
-            let window = Window { broker: None, start: None, start_ms: Some(0), seconds, ids, partitions };
+            let window = Window {
+                topic: Coordinator::Transaction,
+                broker: None,
+                start: None,
+                start_ms: Some(0),
+                seconds,
+                size: Size::Ids(ids),
+                partitions,
+            };
             let found = Calibration::new(model, &[scan], &[window], days * 86_400_000);
             assert_eq!(found.factor, expected, "{found:?}");
         }

@@ -6,10 +6,13 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::advice::{Action, Advisor, SEGMENT_MS};
+use super::commits::{ABANDONED_AFTER, FREQUENT_MS};
 use super::estimate::{Brokers, Estimate, broker_name};
 use super::groups::Group;
+use super::ids::top;
 use super::latest::{NARROW, WIDE};
 use super::scan::Scan;
+use crate::input::coordinator::Coordinator;
 use crate::load_model::{EASY_OCCUPANCY, Model, Work};
 use crate::output::text::{count, counted, cut, duration, percent, size};
 
@@ -37,6 +40,7 @@ pub(super) struct Finding {
 }
 
 /// The inputs of a diagnosis.
+#[derive(Clone, Copy)]
 pub(super) struct Diagnosis<'a> {
     pub(super) scans: &'a [Scan],
     pub(super) brokers: &'a Brokers<'a>,
@@ -45,6 +49,8 @@ pub(super) struct Diagnosis<'a> {
     pub(super) id_expiration: Duration,
     pub(super) now_ms: i64,
     pub(super) advisor: Advisor<'a>,
+    /// Whether to assume that no transaction stops the cleaner.
+    pub(super) is_unblocked: bool,
 }
 
 impl Diagnosis<'_> {
@@ -52,18 +58,17 @@ impl Diagnosis<'_> {
     pub(super) fn findings(mut self, is_long: bool) -> Vec<Finding> {
         self.advisor.segment_ms = self.segment_ms();
         let threshold = SHARE_MIN * self.saving(|scan| scan.work);
-        let causes = [
-            Self::lagging_cleaner,
-            Self::active_segment,
-            Self::tombstones,
-            Self::expired,
-            Self::explosion,
-            Self::skew,
-            Self::wide,
-        ];
-        let causes = causes.iter().filter(|_| is_long).filter_map(|cause| cause(&self));
+        type Cause<'a> = fn(&Diagnosis<'a>) -> Option<Finding>;
+        let (own, fault): (&[Cause<'_>], Cause<'_>) = match self.advisor.coordinator {
+            Coordinator::Transaction => {
+                (&[Self::expired, Self::explosion, Self::skew, Self::wide], Self::small_segments)
+            }
+            Coordinator::Group => (&[Self::frequent_commits, Self::abandoned_groups], Self::blocked_cleaner),
+        };
+        let shared: [Cause<'_>; 3] = [Self::lagging_cleaner, Self::active_segment, Self::tombstones];
+        let causes = shared.iter().chain(own).filter(|_| is_long).filter_map(|cause| cause(&self));
         let mut findings: Vec<_> = causes.filter(|finding| finding.saving_seconds > threshold).collect();
-        findings.extend([self.stalled_cleaner(), self.small_segments(), self.heap()].into_iter().flatten());
+        findings.extend([self.stalled_cleaner(), fault(&self), self.heap()].into_iter().flatten());
         let is_fatal = |finding: &Finding| finding.cause == "heap" && self.estimate.is_heap_exceeded();
         findings.sort_by(|a, b| {
             is_fatal(b).cmp(&is_fatal(a)).then(b.saving_seconds.total_cmp(&a.saving_seconds))
@@ -91,10 +96,17 @@ impl Diagnosis<'_> {
 
     /// The superseded records that the active segment would not hold with this `segment.ms`, at its past write rate.
     fn rolled(&self, scan: &Scan, segment_ms: u64) -> Work {
+        if self.is_blocked(scan) {
+            return Work::default();
+        }
         let age_ms = scan.history.active_since_ms.map_or(0, |since| self.now_ms.saturating_sub(since).max(0));
         // A segment has half its maximum age on average. Once the setting is applied, only an older one is a cause.
         let kept_ms = if self.applied_segment_ms().is_some() { segment_ms } else { segment_ms / 2 };
         scan.history.active.scaled((1.0 - kept_ms as f64 / age_ms as f64).max(0.0))
+    }
+
+    fn is_blocked(&self, scan: &Scan) -> bool {
+        scan.commits.blocked_segment.is_some() && !self.is_unblocked
     }
 
     fn applied_segment_ms(&self) -> Option<u64> {
@@ -173,18 +185,25 @@ impl Diagnosis<'_> {
 
     fn tombstones(&self) -> Option<Finding> {
         let (tombstones, all) = (self.total(|scan| scan.history.tombstones), self.total(|scan| scan.work));
+        let of = self.advisor.coordinator;
+        let removed =
+            |scan: &Scan| if self.is_blocked(scan) { Work::default() } else { scan.history.tombstones };
+        let markers = match tombstones.markers {
+            0 => String::new(),
+            markers => format!(" and {}", counted(markers, "marker")),
+        };
         (tombstones.records > 0).then(|| Finding {
             cause: "tombstones",
-            title: "Tombstones of expired ids remain in the log",
+            title: of.choose("Tombstones of expired ids remain in the log", "Tombstones and transaction markers remain in the log"),
             evidence: format!(
-                "The log holds {} ({}, {} of all records) and {}. Kafka reads tombstones like any other record.",
-                counted(tombstones.records, "tombstone"),
+                "The log holds {}{markers} ({}, {} of all records) and {}. Kafka reads tombstones like any other record.",
+                counted(tombstones.records - tombstones.markers, "tombstone"),
                 size(tombstones.bytes),
                 percent(tombstones.records, all.records),
-                counted(all.ids, "live id"),
+                counted(all.ids, of.choose("live id", "live key")),
             ),
             action: self.advisor.tombstones(),
-            saving_seconds: self.saving(|scan| scan.history.tombstones),
+            saving_seconds: self.saving(removed),
             predicted_seconds: self.without_ids(|_| Work::default()),
         })
     }
@@ -192,6 +211,9 @@ impl Diagnosis<'_> {
     /// The window once the `removed` ids and all tombstones are gone. That takes long enough for every segment to roll.
     fn without_ids(&self, removed: impl Fn(&Scan) -> Work) -> f64 {
         self.brokers.window(|scan| {
+            if self.is_blocked(scan) {
+                return scan.work - scan.history.cleanable;
+            }
             let gone = removed(scan);
             let share = if scan.work.ids == 0 { 0.0 } else { 1.0 - gone.ids as f64 / scan.work.ids as f64 };
             let active = (scan.history.active - self.rolled(scan, self.advisor.segment_ms)).scaled(share);
@@ -332,6 +354,93 @@ impl Diagnosis<'_> {
         })
     }
 
+    fn blocked_cleaner(&self) -> Option<Finding> {
+        let overdue = self.scans.iter().flat_map(|scan| &scan.commits.open).filter(|open| open.overdue);
+        let (oldest, mut unblocked) =
+            (top(overdue.clone(), |open| open.age_ms), Self { is_unblocked: true, ..*self });
+        unblocked.advisor.segment_ms = unblocked.segment_ms();
+        let removed = |scan: &Scan| match self.is_blocked(scan) {
+            true => scan.commits.blocked + unblocked.rolled(scan, unblocked.advisor.segment_ms),
+            false => Work::default(),
+        };
+        let first = oldest.first()?;
+        Some(Finding {
+            cause: "cleanerBlocked",
+            title: "An open transaction blocks compaction",
+            evidence: format!(
+                "Producer {} has had a transaction open for {} in partition {}, from offset {}{}. The cleaner stops before it, \
+                 which keeps {}, and consumers that require stable offsets wait for it.",
+                first.producer_id,
+                duration(Duration::from_millis(first.age_ms)),
+                first.partition,
+                first.first_offset,
+                if oldest.len() > 1 { ", and others are overdue too" } else { "" },
+                self.superseded(removed).as_deref().unwrap_or("no superseded record yet"),
+            ),
+            action: unblocked.advisor.blocked_cleaner(&oldest),
+            saving_seconds: self.saving(removed),
+            predicted_seconds: unblocked.compacted(|scan| scan.commits.blocked),
+        })
+    }
+
+    fn frequent_commits(&self) -> Option<Finding> {
+        let busy = self.scans.iter().flat_map(|scan| &scan.commits.busiest);
+        let frequent =
+            top(busy.filter(|group| group.interval_ms.is_some_and(|ms| ms < FREQUENT_MS)), |group| {
+                group.commits
+            });
+        let superseded = |scan: &Scan| scan.history.cleanable + scan.history.active + scan.commits.blocked;
+        let share = |scan: &Scan| scan.commits.excess_records as f64 / superseded(scan).records.max(1) as f64;
+        let kept = |scan: &Scan| scan.history.active - self.rolled(scan, self.advisor.segment_ms);
+        let groups = frequent.iter().take(3).map(|group| {
+            let interval = duration(Duration::from_secs_f64(group.interval_ms.unwrap_or_default() / 1e3));
+            format!(
+                "{} ({}, every {interval})",
+                cut(&group.group, ID_CHARS_MAX),
+                counted(group.commits, "commit")
+            )
+        });
+        Some(Finding {
+            cause: "frequentCommits",
+            title: "Groups commit very often",
+            evidence: format!(
+                "These groups commit each partition more than once a second: {}{}. Every 5 s, the log would have {} fewer records.",
+                groups.collect::<Vec<_>>().join(", "),
+                if frequent.len() > 3 { " and others" } else { "" },
+                percent(
+                    self.scans.iter().map(|scan| scan.commits.excess_records).sum(),
+                    self.total(|scan| scan.work).records
+                ),
+            ),
+            action: self.advisor.frequent_commits(&frequent.first()?.group),
+            saving_seconds: self.saving(|scan| superseded(scan).scaled(share(scan))),
+            predicted_seconds: self.compacted(|scan| kept(scan).scaled(share(scan))),
+        })
+    }
+
+    fn abandoned_groups(&self) -> Option<Finding> {
+        let abandoned = self.total(|scan| scan.latest.expired);
+        let removed = |scan: &Scan| if self.is_blocked(scan) { Work::default() } else { scan.latest.expired };
+        let describe = |group: &Group| {
+            format!("{} ({})", cut(&group.pattern, ID_CHARS_MAX), counted(group.ids, "group"))
+        };
+        (abandoned.groups > 0).then(|| Finding {
+            cause: "abandonedGroups",
+            title: "Abandoned groups keep their offsets",
+            evidence: format!(
+                "{} of all live keys belong to {} without members or a commit for {}: {}{}.",
+                percent(abandoned.ids, self.total(|scan| scan.work).ids),
+                counted(abandoned.groups, "group"),
+                duration(ABANDONED_AFTER),
+                self.groups.iter().take(3).map(describe).collect::<Vec<_>>().join(", "),
+                if self.groups.len() > 3 { " and others" } else { "" },
+            ),
+            action: self.advisor.abandoned_groups(),
+            saving_seconds: self.saving(removed),
+            predicted_seconds: self.without_ids(removed),
+        })
+    }
+
     fn heap(&self) -> Option<Finding> {
         let (heap, fullest) = (self.brokers.model.heap?, self.estimate.fullest()?);
         let live = fullest.heap_bytes;
@@ -347,7 +456,7 @@ impl Diagnosis<'_> {
                 broker_name(fullest.broker),
                 size(heap)
             ),
-            action: Advisor::heap((2 * live).div_ceil(1 << 30)),
+            action: self.advisor.heap((2 * live).div_ceil(1 << 30)),
             saving_seconds: self.estimate.window.seconds - predicted_seconds,
             predicted_seconds,
         })

@@ -1,23 +1,28 @@
 //! `load.hlog`: partition wait and load times as an HdrHistogram interval log.
 //!
 //! Each load has two intervals, tagged `wait` and `load`, with one value per partition in microseconds and three
-//! significant digits. The format is version 1.3 of Java's HistogramLogWriter.
+//! significant digits. For `__consumer_offsets` the tags start with `offsets-`. The format is version 1.3 of Java's HistogramLogWriter.
 
 use std::io::{self, Write};
 
 use super::runs::Run;
+use crate::input::coordinator::Coordinator;
 use crate::output::hlog::{self, Interval};
 
 /// Writes the interval log.
-pub(super) fn write(out: &mut dyn Write, runs: &[Run]) -> io::Result<()> {
-    let intervals = runs.iter().map(|run| {
+pub(super) fn write(out: &mut dyn Write, runs: &[(Coordinator, &[Run])]) -> io::Result<()> {
+    let runs = runs.iter().flat_map(|(of, runs)| runs.iter().map(move |run| (of, run)));
+    let intervals = runs.map(|(of, run)| {
         let threads = if run.threads == 1 { "thread" } else { "threads" };
         let (waits, loads) = run.partitions.iter().copied().unzip();
         Interval {
             comment: format!("{}, {} {threads}, {}", run.kind.name(), run.threads, run.io),
             start_ms: run.begun_ms,
             length: run.elapsed,
-            histograms: vec![("wait", waits), ("load", loads)],
+            histograms: vec![
+                (of.choose("wait", "offsets-wait"), waits),
+                (of.choose("load", "offsets-load"), loads),
+            ],
         }
     });
     let title = "redrive profile: microseconds a partition, an interval for each load";
@@ -55,7 +60,7 @@ mod tests {
     fn every_load_is_two_intervals() {
         let runs = [run(1_700_000_000_000, &[(0, 7), (1000, 90_000_000)]), run(1_700_000_002_250, &[])];
         let mut log = Vec::new();
-        write(&mut log, &runs).unwrap();
+        write(&mut log, &[(Coordinator::Transaction, &runs)]).unwrap();
         let text = String::from_utf8(log.clone()).unwrap();
         assert!(text.starts_with("#[Histogram log format version 1.3]\n"), "{text}");
         let (mut found, mut times) = (Vec::new(), Vec::new());

@@ -32,7 +32,7 @@ pub(super) struct History {
     pub(super) cleanable: Work,
     /// The superseded records that it could remove only after the active segment has rolled.
     pub(super) active: Work,
-    /// The tombstones, which stay for `delete.retention.ms` after their first compaction pass.
+    /// The tombstones and transaction markers, which stay for `delete.retention.ms` after their first compaction pass.
     pub(super) tombstones: Work,
     /// The time of the first record that is in the active segment and after the last gap.
     pub(super) active_since_ms: Option<i64>,
@@ -45,6 +45,12 @@ pub(super) struct History {
 }
 
 impl History {
+    /// The cleaner does not read the active segment, so it keeps one record of each key that continues there.
+    pub(super) fn keep_cleanable(&mut self, keys: u64) {
+        let kept = self.cleanable.scaled((keys as f64 / self.cleanable.records.max(1) as f64).min(1.0));
+        (self.active, self.cleanable) = (self.active + kept, self.cleanable - kept);
+    }
+
     /// Reads the log, and adds the superseded records to the groups of `latest`. Fails on a corrupt batch even after a
     /// lenient load, since the counts would be wrong.
     pub(super) fn read(
@@ -80,33 +86,31 @@ impl History {
 
 struct Pass<'a> {
     partition: i32,
-    layout: &'a Layout<'a>,
+    cursor: Cursor<'a>,
     history: History,
     counters: Counters,
-    segment: usize,
+}
+
+/// The position of a pass in the log.
+pub(super) struct Cursor<'a> {
+    layout: &'a Layout<'a>,
+    pub(super) segment: usize,
     /// The size of the segments before `segment`.
     bytes_before: u64,
     next_offset: Offset,
-    is_in_active: bool,
+    pub(super) is_in_active: bool,
 }
 
-impl<'a> Pass<'a> {
-    fn new(partition: i32, layout: &'a Layout<'a>) -> Self {
-        Self {
-            partition,
-            layout,
-            history: History { first_ms: vec![None; layout.segments.len()], ..History::default() },
-            counters: Counters::new(),
-            segment: 0,
-            bytes_before: 0,
-            next_offset: Offset(0),
-            is_in_active: false,
-        }
+impl<'a> Cursor<'a> {
+    pub(super) fn new(layout: &'a Layout<'a>) -> (Self, History) {
+        let history = History { first_ms: vec![None; layout.segments.len()], ..History::default() };
+        (Self { layout, segment: 0, bytes_before: 0, next_offset: Offset(0), is_in_active: false }, history)
     }
 
+    /// Moves to a record. Returns whether it is the first of the active segment.
     #[inline]
-    fn advance(&mut self, record: &Record<'_>, position: u64) {
-        let (segments, history) = (self.layout.segments, &mut self.history);
+    pub(super) fn advance(&mut self, record: &Record<'_>, position: u64, history: &mut History) -> bool {
+        let (segments, was_in_active) = (self.layout.segments, self.is_in_active);
         while segments.get(self.segment + 1).is_some_and(|next| next.base_offset <= record.offset) {
             self.bytes_before += segments[self.segment].len;
             self.segment += 1;
@@ -115,15 +119,25 @@ impl<'a> Pass<'a> {
         if mem::replace(&mut self.next_offset, record.offset.next()) != record.offset {
             (history.last_gap, history.active_since_ms) = (record.offset.0, None);
         }
-        if !self.is_in_active && self.bytes_before + position >= self.layout.closed_bytes {
-            self.is_in_active = true;
-            // The cleaner does not read the active segment, so it keeps one record of each id that continues there.
-            let kept = (self.counters.len() as u64).saturating_sub(history.tombstones.records);
-            history.active = history.cleanable.scaled(kept as f64 / history.cleanable.records.max(1) as f64);
-            history.cleanable = history.cleanable - history.active;
-        }
+        self.is_in_active |= self.bytes_before + position >= self.layout.closed_bytes;
         if self.is_in_active {
             history.active_since_ms.get_or_insert(record.timestamp);
+        }
+        self.is_in_active && !was_in_active
+    }
+}
+
+impl<'a> Pass<'a> {
+    fn new(partition: i32, layout: &'a Layout<'a>) -> Self {
+        let (cursor, history) = Cursor::new(layout);
+        Self { partition, cursor, history, counters: Counters::new() }
+    }
+
+    #[inline]
+    fn advance(&mut self, record: &Record<'_>, position: u64) {
+        if self.cursor.advance(record, position, &mut self.history) {
+            self.history
+                .keep_cleanable((self.counters.len() as u64).saturating_sub(self.history.tombstones.records));
         }
     }
 
@@ -141,7 +155,7 @@ impl<'a> Pass<'a> {
         };
         // Coordinators write each value in its own batch.
         let bytes = (HEADER_LEN + record.size) as u64;
-        let total = if self.is_in_active { &mut history.active } else { &mut history.cleanable };
+        let total = if self.cursor.is_in_active { &mut history.active } else { &mut history.cleanable };
         *total += Work { records: 1, bytes, topic_partitions, ..Work::default() };
     }
 

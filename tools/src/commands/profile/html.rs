@@ -5,10 +5,13 @@ use std::io;
 
 use super::analysis::Analysis;
 use super::broker_log::{Window, longest};
+use super::content::{Content, Offsets, Transactions};
 use super::estimate::BrokerEstimate;
 use super::report::Report;
+use super::summary::Profile;
 use super::verdict::{
-    Profile, ROWS_MAX, assumptions, broker_row, effect, group_row, node, range, saving, time, window_row,
+    ROWS_MAX, Section, abandoned_row, assumptions, broker_row, busy_row, effect, group_row, node, open_row,
+    range, saving, time, window_row,
 };
 use crate::output::html::{Axis, Bars, Color, Page, Unit};
 use crate::output::text::{count, counted, cut, percent, short, size};
@@ -21,25 +24,50 @@ const LOADING: &str = "Kafka, loading";
 const REDRIVE: &str = "redrive";
 
 pub(super) fn render(profile: &Profile) -> io::Result<String> {
-    let Profile { verdict, report, log } = profile;
-    let subtitle = report.as_ref().map_or("From the broker log".to_owned(), |report| {
-        let partitions = counted(report.partitions_loaded as u64, "partition");
-        let cluster = report.cluster().map(|cluster| format!("{cluster} · ")).unwrap_or_default();
-        format!("{cluster}{} · {partitions} · as of {}", report.topic, report.analysis.clock)
+    let Profile { verdict, lead, sections } = profile;
+    let reports: Vec<_> = sections.iter().flat_map(|section| &section.report).collect();
+    let subtitle = reports.first().map_or("From the broker log".to_owned(), |first| {
+        let size =
+            |of: &&Report| format!("{} · {}", of.topic, counted(of.partitions_loaded as u64, "partition"));
+        let parts = first.cluster().into_iter().chain(reports.iter().map(size));
+        format!("{} · as of {}", parts.collect::<Vec<_>>().join(" · "), first.analysis.clock)
     });
-    let mut page = Page::new("Transaction coordinator load profile", &subtitle);
-    page.verdict(verdict.level, &verdict.headline, &verdict.detail);
-    if let Some(report) = report {
-        summary(&mut page, report);
-        timelines(&mut page, report);
-    }
-    observed(&mut page, &log.windows);
-    if let Some(report) = report {
-        bytes(&mut page, report);
-        ids(&mut page, report);
-        open_transactions(&mut page, &report.analysis);
+    let title = match &sections[..] {
+        [only] => {
+            only.coordinator.choose("Transaction coordinator load profile", "Group coordinator load profile")
+        }
+        _ => "Coordinator load profile",
+    };
+    let mut page = Page::new(title, &subtitle);
+    page.verdict(verdict.level, &verdict.headline, lead);
+    // The coordinator that needs attention comes first.
+    let mut sections: Vec<_> = sections.iter().collect();
+    sections.sort_by_key(|of| (!of.verdict.is_bad(), verdict.longer_window != Some(of.coordinator)));
+    for &of in &sections {
+        if sections.len() > 1 {
+            page.part(&format!("{}: the {} coordinator", of.coordinator.topic(), of.coordinator.name()))
+                .text(&format!("{}. {}", of.verdict.headline, of.verdict.detail));
+        }
+        section(&mut page, of);
     }
     page.render()
+}
+
+fn section(page: &mut Page, Section { report, log, .. }: &Section) {
+    if let Some(report) = report {
+        summary(page, report);
+        timelines(page, report);
+    }
+    observed(page, &log.windows);
+    let Some(report) = report else { return };
+    bytes(page, report);
+    match &report.content {
+        Content::Transactions(content) => {
+            ids(page, report, content);
+            open_transactions(page, content);
+        }
+        Content::Offsets(content) => groups(page, content),
+    }
 }
 
 fn summary(page: &mut Page, report: &Report) {
@@ -53,7 +81,11 @@ fn summary(page: &mut Page, report: &Report) {
     };
     page.figure("redrive, measured", &time(report.elapsed.as_secs_f64()), &conditions)
         .figure("Log size", &size(report.bytes), &superseded.unwrap_or_default())
-        .figure("Transactional ids", &short(report.ids), &kafka.heap());
+        .figure(
+            report.coordinator.choose("Transactional ids", "Live keys"),
+            &short(report.ids),
+            &kafka.heap(),
+        );
     if !report.errors.is_empty() {
         page.heading("Unreadable data").table(&["`Error"], report.errors.iter().map(|error| [error.clone()]));
     }
@@ -97,8 +129,15 @@ fn timelines(page: &mut Page, report: &Report) {
         );
         note_omitted(page, broker.partitions.len());
     }
-    let columns = ["Broker", ">Window", ">Range", ">Partitions", ">Ids", ">Live heap"];
-    page.table(&columns, kafka.brokers.iter().map(broker_row)).text(&assumptions(kafka).join(" "));
+    let columns = [
+        "Broker",
+        ">Window",
+        ">Range",
+        ">Partitions",
+        report.coordinator.choose(">Ids", ">Keys"),
+        ">Live heap",
+    ];
+    page.table(&columns, kafka.brokers.iter().map(broker_row)).text(&assumptions(report).join(" "));
 }
 
 fn estimated_timeline(broker: &BrokerEstimate, report: &Report) -> Bars {
@@ -136,7 +175,14 @@ fn observed(page: &mut Page, windows: &[Window]) {
     page.heading("Observed windows")
         .text(&format!("The broker log has {total}. The longest is listed first, and drawn below."))
         .table(
-            &["Start", ">Broker", ">Window", ">Partitions", ">Ids", ">Slowest partition"],
+            &[
+                "Start",
+                ">Broker",
+                ">Window",
+                ">Partitions",
+                first.topic.choose(">Ids", ">Records"),
+                ">Slowest partition",
+            ],
             shown.iter().copied().map(window_row),
         )
         .chart("The longest observed window per partition", &bars);
@@ -157,13 +203,16 @@ fn bytes(page: &mut Page, report: &Report) {
         bars.spans(&partition.partition.to_string(), spans, &size(partition.bytes));
     }
     page.heading("Live and superseded bytes")
-        .text("Only the latest record of each id is live, but Kafka decodes every record.")
+        .text(&format!(
+            "Only the latest record of each {} is live, but Kafka decodes every record.",
+            report.noun()
+        ))
         .chart("Live and superseded bytes per partition", &bars);
     note_omitted(page, partitions.len());
 }
 
-fn ids(page: &mut Page, report: &Report) {
-    let groups = report.analysis.id_groups.iter().take(ROWS_MAX);
+fn ids(page: &mut Page, report: &Report, content: &Transactions) {
+    let groups = content.id_groups.iter().take(ROWS_MAX);
     let mut bars = Bars::new(Axis::new(Unit::Count).title("ids"));
     for group in groups.clone() {
         bars.bar(&cut(&group.pattern, 60), "", group.ids as f64, None);
@@ -174,7 +223,7 @@ fn ids(page: &mut Page, report: &Report) {
         return;
     }
     let rows = groups.map(|group| group_row(group).into_iter().chain([cut(&group.example, ID_CHARS_MAX)]));
-    let busiest = report.busiest_ids.iter();
+    let busiest = content.busiest_ids.iter();
     page.text(
         "The largest groups of ids with similar names. A * stands for numbers, UUIDs and random suffixes.",
     )
@@ -188,21 +237,47 @@ fn ids(page: &mut Page, report: &Report) {
     );
 }
 
-fn open_transactions(page: &mut Page, analysis: &Analysis) {
+fn open_transactions(page: &mut Page, content: &Transactions) {
     page.heading("Open transactions by age");
-    if analysis.oldest_open.is_empty() {
+    if content.oldest_open.is_empty() {
         page.text("No transaction is open.");
         return;
     }
     let mut bars = Bars::new(Axis::new(Unit::Count).title("transactions"));
-    for class in &analysis.open_by_age {
+    for class in &content.open_by_age {
         bars.bar(class.age, "", class.transactions as f64, None);
     }
-    let rows = analysis.oldest_open.iter().map(|open| {
+    let rows = content.oldest_open.iter().map(|open| {
         let [age, timeout] = [open.age_ms as f64, open.timeout_ms.into()].map(|ms| time(ms / 1e3));
         [cut(&open.id.transactional_id, ID_CHARS_MAX), age, timeout, open.transaction_status.to_owned()]
     });
     page.text("These transactions cannot end during a load, and read_committed consumers wait for them.")
         .chart("Open transactions by age", &bars)
         .table(&["`Oldest", ">Age", ">Timeout", "State"], rows);
+}
+
+fn groups(page: &mut Page, content: &Offsets) {
+    if !content.busiest_groups.is_empty() {
+        let mut bars = Bars::new(Axis::new(Unit::Count).title("commits in the log"));
+        for busy in &content.busiest_groups {
+            bars.bar(&cut(&busy.group, 60), "", busy.commits as f64, None);
+        }
+        page.heading("Busiest groups")
+            .text("Each commit of a partition is one record. The interval is the mean time between two of them.")
+            .chart("Commits per group", &bars)
+            .table(&["`Group", ">Partition", ">Commits", ">Offsets", ">Interval"], content.busiest_groups.iter().map(busy_row));
+    }
+    if !content.abandoned_groups.is_empty() {
+        page.heading("Abandoned groups")
+            .text("They have no members, and no commit for a day. A * stands for numbers, UUIDs and random suffixes.")
+            .table(&["`Pattern", ">Groups", ">Keys", ">Live bytes"], content.abandoned_groups.iter().take(ROWS_MAX).map(abandoned_row));
+    }
+    if !content.oldest_open.is_empty() {
+        page.heading("Open transactions")
+            .text("The cleaner stops before the oldest one of each partition.")
+            .table(
+                &[">Producer id", ">Partition", ">First offset", ">Age"],
+                content.oldest_open.iter().map(open_row),
+            );
+    }
 }

@@ -34,6 +34,8 @@ pub(super) struct Context<'a> {
     /// The Unix time in ms from which ages count.
     pub(super) now_ms: i64,
     pub(super) id_expiration: Duration,
+    /// An older transaction is hanging.
+    pub(super) transaction_timeout_max: Duration,
     pub(super) cancel: &'a Cancel,
 }
 
@@ -69,7 +71,7 @@ impl Wide {
 #[derive(Debug, Default)]
 pub(super) struct Latest {
     pub(super) work: Work,
-    /// The ids that Kafka should have expired.
+    /// The ids that Kafka should have expired, or the offsets of abandoned groups.
     pub(super) expired: Work,
     pub(super) wide: Wide,
     pub(super) groups: Groups,

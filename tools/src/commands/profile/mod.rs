@@ -1,11 +1,12 @@
-//! `redrive profile`: estimates Kafka's load window, explains it, and times redrive on the same log.
+//! `redrive profile`: estimates the load windows of Kafka's coordinators, explains them, and times redrive on the
+//! same logs.
 //!
 //! | step | modules |
 //! |---|---|
-//! | load and scan the log | `scan`, `latest`, `history`, `groups`, `ids`, `counters` |
+//! | load and scan a log | `measure`, `scan`, `history`, `groups`, `ids`; `latest`, `counters` for transactions; `commits` for offsets |
 //! | estimate and explain Kafka's window | `analysis`, `estimate`, `broker_log`, `calibration`, `diagnosis`, `settings`, `advice` |
 //! | time further loads | `runs`, `last` |
-//! | present | `report`, `partition`, `verdict`, `text`, `html`, `histograms`, `out` |
+//! | present | `report`, `content`, `partition`, `verdict`, `summary`, `text`, `html`, `histograms`, `out` |
 
 mod advice;
 mod analysis;
@@ -13,6 +14,8 @@ mod args;
 mod broker_log;
 mod calibration;
 mod command;
+mod commits;
+mod content;
 mod counters;
 mod diagnosis;
 mod estimate;
@@ -23,12 +26,14 @@ mod html;
 mod ids;
 mod last;
 mod latest;
+mod measure;
 mod out;
 mod partition;
 mod report;
 mod runs;
 mod scan;
 mod settings;
+mod summary;
 mod text;
 mod verdict;
 

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
-use super::verdict::Profile;
+use super::summary::Profile;
 use super::{histograms, html};
 use crate::failure::Failure;
 use crate::output::json::write_line;
@@ -55,8 +55,10 @@ impl Out {
     pub(super) fn write(mut self, profile: &Profile) -> Result<Vec<PathBuf>, Failure> {
         self.file(HTML, |out| out.write_all(html::render(profile)?.as_bytes()))?;
         self.file(PROFILE, |out| write_line(out, profile))?;
-        if let Some(report) = &profile.report {
-            self.file(HISTOGRAMS, |out| histograms::write(out, &report.runs))?;
+        let reports = profile.gated().filter_map(|section| section.report.as_ref());
+        let runs: Vec<_> = reports.map(|report| (report.coordinator, &report.runs[..])).collect();
+        if !runs.is_empty() {
+            self.file(HISTOGRAMS, |out| histograms::write(out, &runs))?;
         }
         self.is_new = false;
         Ok(self.created.drain(..).map(|name| self.shown.join(name)).collect())

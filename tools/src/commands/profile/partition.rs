@@ -2,16 +2,18 @@
 
 use std::time::Duration;
 
-use redrive::replay::{PartitionStats, ReplayedPartition};
+use redrive::replay::PartitionStats;
 use serde::{Serialize, Serializer};
 
 use super::ids::{BusiestId, LargestId};
 use super::scan::Scan;
+use crate::input::coordinator::Coordinator;
 
 /// One loaded partition.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Partition {
+    topic: String,
     pub(super) partition: i32,
     pub(super) bytes: u64,
     pub(super) live_bytes: Option<u64>,
@@ -24,9 +26,6 @@ pub(super) struct Partition {
     records: u64,
     pub(super) ids: usize,
     tombstones: u64,
-    #[serde(serialize_with = "by_state")]
-    by_state: Vec<(&'static str, u64)>,
-    pending_completion: u64,
     map_bytes: u64,
     /// The time from the start of the load until a thread started on this partition.
     #[serde(rename = "waitSeconds", serialize_with = "seconds")]
@@ -38,11 +37,22 @@ pub(super) struct Partition {
     /// A torn tail was tolerated, or a lenient load skipped data.
     #[serde(rename = "damaged")]
     pub(super) is_damaged: bool,
-    pub(super) largest_ids: Vec<LargestId>,
-    pub(super) busiest_ids: Vec<BusiestId>,
-    /// Why ids are missing from these lists.
+    #[serde(flatten)]
+    transactions: Option<Transactions>,
+    /// Why the lists and the estimate are incomplete.
     #[serde(skip_serializing_if = "Option::is_none")]
-    ids_error: Option<String>,
+    pub(super) ids_error: Option<String>,
+}
+
+/// The figures that only the transaction log has.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Transactions {
+    #[serde(serialize_with = "by_state")]
+    by_state: Vec<(&'static str, u64)>,
+    pending_completion: u64,
+    largest_ids: Vec<LargestId>,
+    busiest_ids: Vec<BusiestId>,
 }
 
 /// The time per phase. `scan` and `index` are summed over the threads.
@@ -75,22 +85,21 @@ pub(super) fn by_state<S: Serializer>(
 }
 
 impl Partition {
-    pub(super) fn new(outcome: &ReplayedPartition, ids: usize, stats: &PartitionStats, found: Scan) -> Self {
-        let live_bytes = outcome.live_bytes();
+    pub(super) fn new(of: Coordinator, topic: &str, stats: &PartitionStats, found: Scan) -> Self {
+        let live_bytes = found.live_bytes.clone().and_then(Result::ok);
         let phases = &stats.phases;
         Self {
-            partition: outcome.topic_partition.partition,
+            topic: topic.to_owned(),
+            partition: found.partition,
             bytes: stats.bytes,
             live_bytes,
-            live_bytes_error: outcome.decode_error().map(ToString::to_string),
+            live_bytes_error: found.live_bytes.and_then(Result::err),
             superseded_bytes: live_bytes.map(|live| stats.bytes.saturating_sub(live)),
             segments: stats.segments,
             batches: stats.batches,
             records: stats.records,
-            ids,
+            ids: found.work.ids as usize,
             tombstones: stats.tombstones,
-            by_state: stats.by_state.iter().map(|(state, ids)| (state.name(), ids)).collect(),
-            pending_completion: stats.by_state.pending_completion(),
             map_bytes: stats.map_bytes,
             wait: stats.wait,
             elapsed: stats.elapsed,
@@ -100,11 +109,15 @@ impl Partition {
                 index: phases.index,
                 finish: phases.finish,
                 publish: phases.publish,
-                decode: outcome.decode_time().unwrap_or_default(),
+                decode: found.decode,
             },
             is_damaged: stats.tail.is_some() || stats.skipped.any(),
-            largest_ids: found.latest.largest,
-            busiest_ids: found.history.busiest,
+            transactions: (of == Coordinator::Transaction).then(|| Transactions {
+                by_state: stats.by_state.iter().map(|(state, ids)| (state.name(), ids)).collect(),
+                pending_completion: stats.by_state.pending_completion(),
+                largest_ids: found.latest.largest,
+                busiest_ids: found.history.busiest,
+            }),
             ids_error: found.error,
         }
     }

@@ -5,13 +5,13 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::analysis::Analysis;
-use super::ids::{BusiestId, LargestId, top};
+use super::content::Content;
 use super::last::Last;
-use super::partition::{Partition, by_state, seconds};
+use super::partition::{Partition, seconds};
 use super::runs::{Run, Spread, spreads};
 use super::scan::Scan;
-use crate::commands::replay::Totals;
-use crate::input::load::Load;
+use crate::input::coordinator::Coordinator;
+use crate::input::view::LoadView;
 use crate::output::json::RefusedJson;
 use crate::output::text::sanitize;
 
@@ -19,6 +19,8 @@ use crate::output::text::sanitize;
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Report {
+    #[serde(skip)]
+    pub(super) coordinator: Coordinator,
     pub(super) topic: String,
     /// From `meta.properties` or the mirror.
     pub(super) cluster_id: Option<String>,
@@ -28,41 +30,31 @@ pub(super) struct Report {
     pub(super) io: &'static str,
     /// The page cache state before the first load.
     pub(super) cache: &'static str,
-    identity: &'static str,
     /// The instruction set of the replay loop.
     pub(super) cpu: &'static str,
-    /// The CRC implementation.
-    crc: &'static str,
     /// A broker is running, so the result is not a consistent snapshot.
     pub(super) moving: bool,
     lenient: bool,
     /// The time until the last map was published.
     #[serde(rename = "seconds", serialize_with = "seconds")]
     pub(super) elapsed: Duration,
-    /// The additional time to count live bytes.
-    #[serde(rename = "decodeSeconds", serialize_with = "seconds")]
-    decoding: Duration,
     pub(super) peak_map_bytes: u64,
     pub(super) bytes: u64,
     /// Bytes of the newest records; `None` where they could not be counted.
     pub(super) live_bytes: Option<u64>,
     pub(super) superseded_bytes: Option<u64>,
     pub(super) records: u64,
+    /// Transactional ids, or the live keys of `__consumer_offsets`.
     pub(super) ids: u64,
     tombstones: u64,
-    #[serde(serialize_with = "by_state")]
-    pub(super) by_state: Vec<(&'static str, u64)>,
-    pub(super) pending_completion: u64,
     pub(super) partitions_loaded: usize,
     pub(super) partitions_refused: usize,
     /// `None` if nothing was loaded.
     pub(super) last: Option<Last>,
     pub(super) runs: Vec<Run>,
     pub(super) spreads: Vec<Spread>,
-    /// Of all partitions, largest first.
-    pub(super) largest_ids: Vec<LargestId>,
-    /// Of all partitions, busiest first.
-    pub(super) busiest_ids: Vec<BusiestId>,
+    #[serde(flatten)]
+    pub(super) content: Content,
     pub(super) partitions: Vec<Partition>,
     refused: Vec<RefusedJson>,
     #[serde(flatten)]
@@ -77,59 +69,54 @@ pub(super) struct Report {
 
 impl Report {
     /// Builds the report from the first load and the scan of each loaded partition, in the same order.
-    pub(super) fn new(load: &Load, analysis: Analysis, scans: Vec<Scan>) -> Self {
-        let loaded = &load.loaded;
-        let totals = Totals::of(loaded);
+    pub(super) fn new(
+        coordinator: Coordinator,
+        loaded: &LoadView<'_>,
+        analysis: Analysis,
+        content: Content,
+        scans: Vec<Scan>,
+    ) -> Self {
         let refusals =
-            loaded.partitions.iter().filter_map(|outcome| outcome.error().map(ToString::to_string));
+            loaded.partitions.iter().filter_map(|outcome| outcome.result.err().map(ToString::to_string));
         let errors: Vec<_> = refusals.chain(scans.iter().filter_map(|scan| scan.error.clone())).collect();
-        let partitions: Vec<Partition> = loaded
-            .partitions
-            .iter()
-            .filter_map(|outcome| Some((outcome, outcome.result.as_ref().ok()?)))
-            .zip(scans)
-            .map(|((outcome, (map, stats)), scan)| Partition::new(outcome, map.len(), stats, scan))
-            .collect();
-        let largest_ids =
-            top(partitions.iter().flat_map(|partition| &partition.largest_ids), |id| id.bytes.into());
-        let busiest_ids =
-            top(partitions.iter().flat_map(|partition| &partition.busiest_ids), |id| id.records);
+        let partition = |(stats, scan)| Partition::new(coordinator, loaded.topic, stats, scan);
+        let partitions: Vec<_> = loaded.stats().zip(scans).map(partition).collect();
         Self {
-            topic: loaded.topic.clone(),
+            coordinator,
+            topic: loaded.topic.to_owned(),
             cluster_id: None,
             bootstrap_server: None,
             threads: loaded.threads,
             io: loaded.io.name(),
             cache: loaded.cache.name(),
-            identity: loaded.identity.name(),
             cpu: loaded.cpu.name(),
-            crc: loaded.crc,
             moving: loaded.is_moving,
             lenient: loaded.lenient,
             elapsed: loaded.elapsed,
-            decoding: loaded.decoding,
             peak_map_bytes: loaded.peak_map_bytes,
-            bytes: totals.bytes,
+            bytes: loaded.stats().map(|stats| stats.bytes).sum(),
             live_bytes: partitions.iter().map(|partition| partition.live_bytes).sum(),
             superseded_bytes: partitions.iter().map(|partition| partition.superseded_bytes).sum(),
-            records: totals.records,
-            ids: totals.ids,
-            tombstones: totals.tombstones,
-            pending_completion: totals.pending_completion(),
-            partitions_loaded: totals.loaded,
-            partitions_refused: totals.refused,
-            by_state: totals.by_state,
+            records: loaded.stats().map(|stats| stats.records).sum(),
+            ids: partitions.iter().map(|partition| partition.ids as u64).sum(),
+            tombstones: loaded.stats().map(|stats| stats.tombstones).sum(),
+            partitions_loaded: partitions.len(),
+            partitions_refused: loaded.partitions.len() - partitions.len(),
             last: Last::of(&partitions, loaded.threads),
             runs: Vec::new(),
             spreads: Vec::new(),
-            largest_ids,
-            busiest_ids,
+            content,
             partitions,
-            refused: load.refused_json(),
+            refused: loaded.refused_json(),
             analysis,
-            is_complete: loaded.is_complete() && errors.is_empty(),
+            is_complete: loaded.is_complete && errors.is_empty(),
             errors,
         }
+    }
+
+    /// What `ids` counts.
+    pub(super) fn noun(&self) -> &'static str {
+        self.coordinator.choose("id", "key")
     }
 
     /// Names the cluster, as far as it is known.

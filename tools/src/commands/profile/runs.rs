@@ -8,15 +8,16 @@ use std::time::Duration;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use redrive::io::Cache;
 use redrive::log_dir::PinnedLog;
-use redrive::replay::{Cancel, Loaded, Replay};
 use serde::{Serialize, Serializer};
 
 use super::args::ProfileArgs;
 use super::partition::seconds;
 use crate::failure::Failure;
+use crate::input::coordinator::Coordinator;
+use crate::input::load::Loader;
+use crate::input::view::LoadView;
 use crate::output::console::Console;
 use crate::output::text::now_ms;
-use crate::progress::Bar;
 
 /// The intended page cache state of a load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -69,9 +70,8 @@ fn cache_name<S: Serializer>(cache: &Cache, serializer: S) -> Result<S::Ok, S::E
 }
 
 impl Run {
-    pub(super) fn new(kind: RunKind, begun_ms: i64, loaded: &Loaded) -> Self {
-        let stats = loaded.partitions.iter().filter_map(|outcome| outcome.stats());
-        let partitions: Vec<_> = stats.map(|stats| (stats.wait, stats.elapsed)).collect();
+    pub(super) fn new(kind: RunKind, begun_ms: i64, loaded: &LoadView<'_>) -> Self {
+        let partitions: Vec<_> = loaded.stats().map(|stats| (stats.wait, stats.elapsed)).collect();
         Self {
             kind,
             threads: loaded.threads,
@@ -94,25 +94,27 @@ impl Run {
 /// equally.
 pub(super) fn more_runs(
     runs: &mut Vec<Run>,
-    replay: &Replay,
-    cancel: &Cancel,
+    (coordinator, all): (Coordinator, &Loader<'_>),
     args: &ProfileArgs,
     compares_threads: bool,
     logs: &[Option<PinnedLog>],
     console: &Console,
 ) -> Result<(), Failure> {
-    // Live bytes are counted after publication and are known by now.
-    let replay = replay.clone().counts_live_bytes(false);
-    let one = replay.clone().threads(NonZero::<usize>::MIN);
-    let mut run = |kind: RunKind, replay: &Replay| -> Result<(), Failure> {
+    let mut one = all.clone();
+    one.replay = one.replay.threads(NonZero::<usize>::MIN);
+    let mut run = |kind: RunKind, loader: &Loader<'_>| -> Result<(), Failure> {
         let begun_ms = now_ms();
-        let mut bar = Bar::new(&args.load.topic, console.shows_progress);
-        let loaded = replay.run_with(&mut bar, cancel)?;
-        runs.push(Run::new(kind, begun_ms, &loaded));
+        runs.push(match coordinator {
+            // Live bytes are counted after publication and are known by now.
+            Coordinator::Transaction => {
+                Run::new(kind, begun_ms, &(&loader.run(false, console)?.loaded).into())
+            }
+            Coordinator::Group => Run::new(kind, begun_ms, &(&loader.run_offsets(console)?).into()),
+        });
         Ok(())
     };
     for _ in 0..args.runs {
-        run(RunKind::Warm, &replay)?;
+        run(RunKind::Warm, all)?;
         if compares_threads {
             run(RunKind::Warm, &one)?;
         }
@@ -121,7 +123,7 @@ pub(super) fn more_runs(
     if args.cold {
         for _ in 0..args.runs {
             evict(logs)?;
-            run(RunKind::Cold, &replay)?;
+            run(RunKind::Cold, all)?;
         }
     }
     Ok(())

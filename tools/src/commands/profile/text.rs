@@ -5,13 +5,15 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::analysis::Analysis;
 use super::broker_log::longest;
+use super::content::{Content, Offsets, Transactions};
 use super::partition::Partition;
 use super::report::Report;
 use super::runs::{RunKind, Spread};
+use super::summary::Profile;
 use super::verdict::{
-    Profile, ROWS_MAX, assumptions, broker_row, effect, group_row, saving, time, window_row,
+    ROWS_MAX, Section, Verdict, abandoned_row, assumptions, broker_row, busy_row, effect, group_row,
+    open_row, saving, time, window_row,
 };
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
@@ -35,31 +37,23 @@ pub(super) fn write(
     files: &[PathBuf],
     paint: Paint,
 ) -> io::Result<()> {
-    let (Profile { verdict, report, .. }, observed_windows) = (profile, &profile.log.windows);
-    let style = match verdict.level {
-        Tone::Good => Style::Good,
-        Tone::Warning => Style::Warning,
-        Tone::Bad => Style::Bad,
-    };
-    writeln!(out, "  {}", paint.style(style, &verdict.headline))?;
-    paragraph(out, 2, &verdict.detail)?;
-    if let Some(cluster) = report.as_ref().and_then(Report::cluster) {
+    let (Profile { verdict, lead, sections }, mut reports) =
+        (profile, profile.sections.iter().flat_map(|of| &of.report));
+    headline(out, verdict, paint)?;
+    if !lead.is_empty() {
+        paragraph(out, 2, lead)?;
+    }
+    if let Some(cluster) = reports.find_map(Report::cluster) {
         writeln!(out, "  {}", paint.style(Style::Dim, cluster))?;
     }
-    if let Some(report) = report {
-        kafka(out, &report.analysis, paint)?;
-    }
-    if !observed_windows.is_empty() {
-        writeln!(out)?;
-        let names = ["OBSERVED", "BROKER", "WINDOW", "PARTITIONS", "IDS", "SLOWEST PARTITION"];
-        table(out, &names, longest(observed_windows, ROWS_MAX).into_iter().map(window_row))?;
-        if let more @ 1.. = observed_windows.len().saturating_sub(ROWS_MAX) {
-            writeln!(out, "  and {} shorter: --format json lists them", count(more as u64))?;
+    for of in sections {
+        if sections.len() > 1 {
+            let title = format!("{}: the {} coordinator", of.coordinator.topic(), of.coordinator.name());
+            writeln!(out, "\n{}", paint.style(Style::Bold, title))?;
+            headline(out, &of.verdict, paint)?;
+            paragraph(out, 2, &of.verdict.detail)?;
         }
-    }
-    if let Some(report) = report {
-        writeln!(out)?;
-        Text { report, paint }.write(out)?;
+        section(out, of, paint)?;
     }
     for (i, path) in files.iter().enumerate() {
         let (gap, name) = if i == 0 { ("\n", "written") } else { ("", "") };
@@ -73,8 +67,48 @@ pub(super) fn write(
     Ok(())
 }
 
+fn headline(out: &mut dyn Write, verdict: &Verdict, paint: Paint) -> io::Result<()> {
+    let style = match verdict.level {
+        Tone::Good => Style::Good,
+        Tone::Warning => Style::Warning,
+        Tone::Bad => Style::Bad,
+    };
+    writeln!(out, "  {}", paint.style(style, &verdict.headline))
+}
+
+fn section(
+    out: &mut dyn Write,
+    Section { coordinator, report, log, .. }: &Section,
+    paint: Paint,
+) -> io::Result<()> {
+    if let Some(report) = report {
+        kafka(out, report, paint)?;
+    }
+    if !log.windows.is_empty() {
+        writeln!(out)?;
+        let names = [
+            "OBSERVED",
+            "BROKER",
+            "WINDOW",
+            "PARTITIONS",
+            coordinator.choose("IDS", "RECORDS"),
+            "SLOWEST PARTITION",
+        ];
+        table(out, &names, longest(&log.windows, ROWS_MAX).into_iter().map(window_row))?;
+        if let more @ 1.. = log.windows.len().saturating_sub(ROWS_MAX) {
+            writeln!(out, "  and {} shorter: --format json lists them", count(more as u64))?;
+        }
+    }
+    if let Some(report) = report {
+        writeln!(out)?;
+        Text { report, paint }.write(out)?;
+    }
+    Ok(())
+}
+
 /// Writes the causes and the estimate of each broker.
-fn kafka(out: &mut dyn Write, analysis: &Analysis, paint: Paint) -> io::Result<()> {
+fn kafka(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
+    let analysis = &report.analysis;
     for (finding, rank) in analysis.findings.iter().zip(1..) {
         writeln!(
             out,
@@ -91,7 +125,8 @@ fn kafka(out: &mut dyn Write, analysis: &Analysis, paint: Paint) -> io::Result<(
         paragraph(out, 5, &format!("Takes effect: {}", effect(finding)))?;
     }
     writeln!(out)?;
-    let names = ["BROKER", "WINDOW", "RANGE", "PARTITIONS", "IDS", "LIVE HEAP"];
+    let names =
+        ["BROKER", "WINDOW", "RANGE", "PARTITIONS", report.coordinator.choose("IDS", "KEYS"), "LIVE HEAP"];
     table(out, &names, analysis.kafka.brokers.iter().map(broker_row))?;
     if let Some(slowest) = analysis.kafka.brokers.first() {
         let mut partitions: Vec<_> = slowest.partitions.iter().collect();
@@ -99,7 +134,7 @@ fn kafka(out: &mut dyn Write, analysis: &Analysis, paint: Paint) -> io::Result<(
         let loads = partitions.iter().take(5).map(|p| format!("{} ({})", p.partition, time(p.load.seconds)));
         writeln!(out, "  Slowest partitions: {}", loads.collect::<Vec<_>>().join(", "))?;
     }
-    assumptions(&analysis.kafka).iter().try_for_each(|sentence| paragraph(out, 2, sentence))
+    assumptions(report).iter().try_for_each(|sentence| paragraph(out, 2, sentence))
 }
 
 fn paragraph(out: &mut dyn Write, indent: usize, mut text: &str) -> io::Result<()> {
@@ -124,7 +159,10 @@ impl Text<'_> {
         self.content(out)?;
         self.loads(out)?;
         self.partitions(out)?;
-        self.ids(out)
+        match &self.report.content {
+            Content::Transactions(content) => ids(out, content),
+            Content::Offsets(content) => groups(out, content),
+        }
     }
 
     fn named(&self, out: &mut dyn Write, name: &str, text: impl Display) -> io::Result<()> {
@@ -154,10 +192,11 @@ impl Text<'_> {
         );
         writeln!(
             out,
-            "\n  {} {} in {}    ids {}    records {}\n",
+            "\n  {} {} in {}    {}s {}    records {}\n",
             self.paint.style(style, loaded),
             if partitions == 1 { "partition" } else { "partitions" },
             duration(report.elapsed),
+            report.noun(),
             count(report.ids),
             count(report.records),
         )
@@ -185,21 +224,27 @@ impl Text<'_> {
             _ => format!("{}, live bytes could not be counted", size(report.bytes)),
         };
         self.named(out, "bytes", text)?;
-        let states: Vec<String> = report
-            .by_state
-            .iter()
-            .filter(|(_, ids)| *ids > 0)
-            .map(|(name, ids)| format!("{name} {}", count(*ids)))
-            .collect();
-        self.named(out, "states", if states.is_empty() { "no ids".to_owned() } else { states.join(" · ") })?;
-        let pending = match report.pending_completion {
-            0 => "none".to_owned(),
-            ids => count(ids),
-        };
-        self.named(out, "pending completion", pending)?;
+        let number = |n| if n == 0 { "none".to_owned() } else { count(n) };
+        match &report.content {
+            Content::Transactions(content) => {
+                let states = content.by_state.iter().filter(|(_, ids)| *ids > 0);
+                let states: Vec<_> = states.map(|(name, ids)| format!("{name} {}", count(*ids))).collect();
+                self.named(
+                    out,
+                    "states",
+                    if states.is_empty() { "no ids".to_owned() } else { states.join(" · ") },
+                )?;
+                self.named(out, "pending completion", number(content.pending_completion))?;
+            }
+            Content::Offsets(content) => {
+                self.named(out, "groups", number(content.groups))?;
+                self.named(out, "committed offsets", number(content.offsets))?;
+                self.named(out, "pending commits", number(content.pending_offsets))?;
+            }
+        }
         let of = match report.ids {
             0 => String::new(),
-            ids => format!(", {:.1} bytes per id", report.peak_map_bytes as f64 / ids as f64),
+            ids => format!(", {:.1} bytes per {}", report.peak_map_bytes as f64 / ids as f64, report.noun()),
         };
         self.named(out, "maps", format!("{} at the peak{of}", size(report.peak_map_bytes)))
     }
@@ -301,7 +346,7 @@ impl Text<'_> {
             "DECODE",
             "BYTES",
             "SUPERSEDED",
-            "IDS",
+            self.report.coordinator.choose("IDS", "KEYS"),
         ];
         table(out, &names, rows)?;
         match partitions.len().saturating_sub(PARTITIONS_MAX) {
@@ -313,39 +358,50 @@ impl Text<'_> {
             ),
         }
     }
+}
 
-    fn ids(&self, out: &mut dyn Write) -> io::Result<()> {
-        let report = self.report;
-        let groups = report.analysis.id_groups.iter().filter(|group| group.ids > 1).take(ROWS_MAX);
-        if groups.clone().next().is_some() {
-            writeln!(out)?;
-            table(out, &["ID GROUP", "IDS", "RECORDS", "LIVE"], groups.map(group_row))?;
-        }
-        if !report.largest_ids.is_empty() {
-            writeln!(out)?;
-            let rows = report.largest_ids.iter().map(|id| {
-                [
-                    size(u64::from(id.bytes)),
-                    id.partition.to_string(),
-                    id.transaction_status.to_owned(),
-                    cut(&id.id.transactional_id, ID_CHARS_MAX),
-                ]
-            });
-            table(out, &["LARGEST", "PARTITION", "STATE", "ID"], rows)?;
-        }
-        if !report.busiest_ids.is_empty() {
-            writeln!(out)?;
-            let rows = report.busiest_ids.iter().map(|id| {
-                let records = match id.records_error {
-                    0 => count(id.records),
-                    error => format!("{} to {}", count(id.records), count(id.records.saturating_add(error))),
-                };
-                [records, id.partition.to_string(), cut(&id.transactional_id, ID_CHARS_MAX)]
-            });
-            table(out, &["RECORDS", "PARTITION", "BUSIEST ID"], rows)?;
-        }
-        Ok(())
+fn ids(out: &mut dyn Write, content: &Transactions) -> io::Result<()> {
+    let groups = content.id_groups.iter().filter(|group| group.ids > 1).take(ROWS_MAX);
+    ranking(out, &["ID GROUP", "IDS", "RECORDS", "LIVE"], groups.map(group_row))?;
+    let largest = content.largest_ids.iter().map(|id| {
+        let name = cut(&id.id.transactional_id, ID_CHARS_MAX);
+        [size(u64::from(id.bytes)), id.partition.to_string(), id.transaction_status.to_owned(), name]
+    });
+    ranking(out, &["LARGEST", "PARTITION", "STATE", "ID"], largest)?;
+    let busiest = content.busiest_ids.iter().map(|id| {
+        let records = match id.records_error {
+            0 => count(id.records),
+            error => format!("{} to {}", count(id.records), count(id.records.saturating_add(error))),
+        };
+        [records, id.partition.to_string(), cut(&id.transactional_id, ID_CHARS_MAX)]
+    });
+    ranking(out, &["RECORDS", "PARTITION", "BUSIEST ID"], busiest)
+}
+
+fn groups(out: &mut dyn Write, content: &Offsets) -> io::Result<()> {
+    let names = ["BUSIEST GROUP", "PARTITION", "COMMITS", "OFFSETS", "INTERVAL"];
+    ranking(out, &names, content.busiest_groups.iter().map(busy_row))?;
+    let abandoned = content.abandoned_groups.iter().take(ROWS_MAX).map(abandoned_row);
+    ranking(out, &["ABANDONED", "GROUPS", "KEYS", "LIVE"], abandoned)?;
+    ranking(
+        out,
+        &["OPEN PRODUCER", "PARTITION", "FIRST OFFSET", "AGE"],
+        content.oldest_open.iter().map(open_row),
+    )
+}
+
+/// A table after an empty line, unless it has no rows.
+fn ranking<const N: usize>(
+    out: &mut dyn Write,
+    names: &[&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> io::Result<()> {
+    let mut rows = rows.peekable();
+    if rows.peek().is_none() {
+        return Ok(());
     }
+    writeln!(out)?;
+    table(out, names, rows)
 }
 
 /// Rows under names, all but the texts at the right.
@@ -354,7 +410,7 @@ fn table<const N: usize>(
     names: &[&str; N],
     rows: impl Iterator<Item = [String; N]>,
 ) -> io::Result<()> {
-    let left = ["LOADS", "STATE", "ID", "BUSIEST ID", "ID GROUP", "OBSERVED"];
+    let left = ["LOADS", "STATE", "ID", "BUSIEST ID", "ID GROUP", "OBSERVED", "BUSIEST GROUP", "ABANDONED"];
     writeln!(out, " {}", aligned(names, &left, rows).replace('\n', "\n "))
 }
 

@@ -1,25 +1,36 @@
-//! The whole result of the command, and the wording that its text and HTML forms share.
+//! The verdict on one coordinator, and the wording that its text and HTML forms share.
 
 use std::time::Duration;
 
 use serde::Serialize;
 
 use super::analysis::is_long;
-use super::broker_log::{BrokerLog, FAILURE, Window, longest};
+use super::broker_log::{BrokerLog, FAILURE, GROUP_FAILURES, Size, Window, longest};
+use super::commits::{BusyGroup, OpenCommit};
+use super::content::{AbandonedGroups, Content};
 use super::diagnosis::Finding;
-use super::estimate::{BrokerEstimate, Estimate, Time, broker_name};
+use super::estimate::{BrokerEstimate, Time, broker_name};
 use super::groups::Group;
 use super::report::Report;
+use crate::input::coordinator::Coordinator;
 use crate::output::html::Tone;
 use crate::output::text::{count, counted, cut, duration, size};
 
 /// The maximum number of rows in a ranking. The JSON output has more.
 pub(super) const ROWS_MAX: usize = 10;
 
-/// The content of `profile.json`.
+/// The results for one coordinator.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Profile {
+pub(super) struct Section {
+    #[serde(skip)]
+    pub(super) coordinator: Coordinator,
+    /// Whether it decides the exit status.
+    #[serde(skip)]
+    pub(super) is_gated: bool,
+    /// The estimated window, or else the longest observed one.
+    #[serde(skip)]
+    pub(super) seconds: f64,
     pub(super) verdict: Verdict,
     /// `None` if only broker logs were given.
     #[serde(flatten)]
@@ -28,13 +39,16 @@ pub(super) struct Profile {
     pub(super) log: BrokerLog,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Verdict {
     pub(super) level: Tone,
     pub(super) headline: String,
     pub(super) detail: String,
     pub(super) max_window_exceeded: bool,
+    /// The topic with the longer window, if there are two.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) longer_window: Option<Coordinator>,
     /// Whether gaps in the broker log leave it open if `--max-window` is met.
     #[serde(skip)]
     pub(super) is_undecided: bool,
@@ -50,18 +64,24 @@ impl Verdict {
     }
 }
 
-impl Profile {
-    pub(super) fn new(report: Option<Report>, log: BrokerLog, max_window: Option<Duration>) -> Self {
+impl Section {
+    pub(super) fn new(
+        coordinator: Coordinator,
+        report: Option<Report>,
+        log: BrokerLog,
+        is_gated: bool,
+        max_window: Option<Duration>,
+    ) -> Self {
+        let max_window = max_window.filter(|_| is_gated);
         let (seconds, mut level, headline, detail) = match &report {
             Some(report) => estimated(report),
-            None => observed(&log.windows, max_window),
+            None => observed(coordinator, &log.windows, max_window),
         };
-        let gaps: Vec<_> = [unfinished(&log.windows), unparsed(&log)].into_iter().flatten().collect();
-        let loads = log.windows.iter().flat_map(|window| &window.partitions);
-        let failed = Some(loads.filter(|load| load.failed).count() as u64).filter(|failed| *failed > 0);
-        let failed = failed.map(|failed| {
-            format!("In the broker log, {} failed: search it for \"{FAILURE}\".", counted(failed, "load"))
-        });
+        // After a failed load, groups stay locked out or lose their offsets, so the window has no known end.
+        let failure = failed(coordinator, &log.windows);
+        let (locked_out, failed) = coordinator.choose((None, failure.clone()), (failure, None));
+        let gaps: Vec<_> =
+            [locked_out, unfinished(&log.windows), unparsed(&log)].into_iter().flatten().collect();
         let past = longest(&log.windows, 1).pop().filter(|_| report.is_some());
         let was_long = past.is_some_and(|window| is_long(window.seconds, max_window));
         let past = past.map(|window| format!("The longest window in the broker log was {}.", length(window)));
@@ -91,11 +111,46 @@ impl Profile {
             .chain([healthy, detail, past, failed, no_loads].into_iter().flatten());
         let detail = sentences.collect::<Vec<_>>().join(" ");
         Self {
-            verdict: Verdict { level, headline, detail, max_window_exceeded, is_undecided, log_warnings },
+            coordinator,
+            is_gated,
+            seconds,
+            verdict: Verdict {
+                level,
+                headline,
+                detail,
+                max_window_exceeded,
+                longer_window: None,
+                is_undecided,
+                log_warnings,
+            },
             report,
             log,
         }
     }
+}
+
+fn failed(of: Coordinator, windows: &[Window]) -> Option<String> {
+    let loads =
+        windows.iter().flat_map(|window| window.partitions.iter().map(move |load| (window.broker, load)));
+    let mut failed = loads.filter(|(_, load)| load.failed);
+    let (loads, (broker, last)) = (counted(failed.clone().count() as u64, "load"), failed.next_back()?);
+    let [newer, older] = GROUP_FAILURES;
+    Some(match of {
+        Coordinator::Transaction => {
+            format!("In the broker log, {loads} failed: search it for \"{FAILURE}\".")
+        }
+        Coordinator::Group => format!(
+            "In the broker log, {loads} failed, most recently partition {} on {}: search it for \"{newer}\" or \"{older}\". \
+             Until a load succeeds, those groups are locked out (4.x) or lack their offsets (3.x); redrive offsets can export them.",
+            last.partition,
+            broker_name(broker),
+        ),
+    })
+}
+
+/// The words after "window" in a headline.
+fn subject(of: Coordinator) -> &'static str {
+    of.choose("", " for __consumer_offsets")
 }
 
 fn unfinished(windows: &[Window]) -> Option<String> {
@@ -118,7 +173,7 @@ pub(super) fn unparsed(log: &BrokerLog) -> Option<String> {
 }
 
 /// The length of an observed window.
-fn length(window: &Window) -> String {
+pub(super) fn length(window: &Window) -> String {
     let bound = if window.unfinished().next().is_some() { "at least " } else { "" };
     format!("{bound}{}", time(window.seconds))
 }
@@ -126,15 +181,17 @@ fn length(window: &Window) -> String {
 /// Returns the window in seconds, the level, the headline and the detail.
 fn estimated(report: &Report) -> (f64, Tone, String, Option<String>) {
     let (analysis, window) = (&report.analysis, report.analysis.kafka.window);
+    let (of, noun) = (report.coordinator, report.noun());
+    let log = of.choose("this log", of.topic());
     if analysis.kafka.is_heap_exceeded() {
         let detail = format!(
-            "The ids need about {}. A broker that runs out of heap can go on to serve with ids missing.",
+            "The {noun}s need about {}. A broker that runs out of heap can go on to serve with {noun}s missing.",
             analysis.kafka.heap()
         );
         return (
             f64::INFINITY,
             Tone::Bad,
-            "Kafka would run out of heap while loading this log".to_owned(),
+            format!("Kafka would run out of heap while loading {log}"),
             Some(detail),
         );
     }
@@ -143,7 +200,10 @@ fn estimated(report: &Report) -> (f64, Tone, String, Option<String>) {
             "The readable part takes Kafka about {}. Run redrive verify before you restart the broker.",
             time(window.seconds)
         );
-        let headline = "The estimate is incomplete, because part of the log could not be read".to_owned();
+        let headline = format!(
+            "The estimate is incomplete, because part of {} could not be read",
+            of.choose("the log", log)
+        );
         return (window.seconds, Tone::Bad, headline, Some(detail));
     }
     let detail = match analysis.findings.first() {
@@ -151,17 +211,23 @@ fn estimated(report: &Report) -> (f64, Tone, String, Option<String>) {
         None if analysis.is_long => {
             Some("No single cause stands out. More brokers would each load fewer partitions.".to_owned())
         }
-        None if report.records == 0 => {
-            Some("The log is empty. If the cluster uses transactions, check the input.".to_owned())
-        }
+        None if report.records == 0 => Some(format!(
+            "The log is empty. If the cluster uses {}, check the input.",
+            of.choose("transactions", "consumer groups")
+        )),
         None => None,
     };
     let level = if detail.is_some() { Tone::Warning } else { Tone::Good };
-    let headline = format!("Kafka's load window is about {} ({})", time(window.seconds), range(window));
+    let headline =
+        format!("Kafka's load window{} is about {} ({})", subject(of), time(window.seconds), range(window));
     (window.seconds, level, headline, detail)
 }
 
-fn observed(windows: &[Window], max_window: Option<Duration>) -> (f64, Tone, String, Option<String>) {
+fn observed(
+    of: Coordinator,
+    windows: &[Window],
+    max_window: Option<Duration>,
+) -> (f64, Tone, String, Option<String>) {
     let (seconds, length) =
         longest(windows, 1).pop().map(|window| (window.seconds, length(window))).unwrap_or_default();
     let detail = format!(
@@ -169,11 +235,16 @@ fn observed(windows: &[Window], max_window: Option<Duration>) -> (f64, Tone, Str
         counted(windows.len() as u64, "window")
     );
     let level = if is_long(seconds, max_window) { Tone::Warning } else { Tone::Good };
-    (seconds, level, format!("Kafka's longest load window was {length}"), Some(detail))
+    let headline = match windows.is_empty() {
+        true => format!("No load of {} was found", of.topic()),
+        false => format!("Kafka's longest load window{} was {length}", subject(of)),
+    };
+    (seconds, level, headline, Some(detail))
 }
 
 /// The assumptions of an estimate, as sentences.
-pub(super) fn assumptions(estimate: &Estimate) -> Vec<&str> {
+pub(super) fn assumptions(report: &Report) -> Vec<String> {
+    let estimate = &report.analysis.kafka;
     let leaders = match estimate.leaders_known {
         true => "Each broker is assumed to load the partitions that it led when the log was mirrored.",
         false => {
@@ -185,7 +256,16 @@ pub(super) fn assumptions(estimate: &Estimate) -> Vec<&str> {
         None => "The model assumes a warm page cache; calibrate it to your hardware with --broker-log.",
     };
     let heap = "The heap is assumed to be large enough; check that with --broker-heap.";
-    [leaders, hardware].into_iter().chain(estimate.broker_heap_bytes.is_none().then_some(heap)).collect()
+    let version = match &report.content {
+        Content::Offsets(offsets) => Some(format!(
+            "The model is that of Kafka {}; choose it with --kafka-version.",
+            offsets.kafka_version
+        )),
+        Content::Transactions(_) => None,
+    };
+    let sentences =
+        [leaders, hardware].into_iter().chain(estimate.broker_heap_bytes.is_none().then_some(heap));
+    sentences.map(str::to_owned).chain(version).collect()
 }
 
 pub(super) fn time(seconds: f64) -> String {
@@ -220,7 +300,7 @@ pub(super) fn broker_row(estimate: &BrokerEstimate) -> [String; 6] {
     [node(broker), time(window.seconds), range(window), partitions, count(ids), size(heap_bytes)]
 }
 
-/// Start, broker, window, partitions, ids and slowest partition.
+/// Start, broker, window, partitions, ids or records, and slowest partition.
 pub(super) fn window_row(window: &Window) -> [String; 6] {
     let slowest = window.partitions.iter().max_by(|a, b| a.seconds.total_cmp(&b.seconds));
     [
@@ -228,7 +308,10 @@ pub(super) fn window_row(window: &Window) -> [String; 6] {
         node(window.broker),
         length(window),
         count(window.partitions.len() as u64),
-        count(window.ids),
+        match window.size {
+            Size::Ids(n) | Size::Records(Some(n)) => count(n),
+            Size::Records(None) => "unknown".to_owned(),
+        },
         slowest.map(|load| format!("{} ({})", load.partition, time(load.seconds))).unwrap_or_default(),
     ]
 }
@@ -236,4 +319,25 @@ pub(super) fn window_row(window: &Window) -> [String; 6] {
 /// Pattern, ids, records and live bytes.
 pub(super) fn group_row(group: &Group) -> [String; 4] {
     [cut(&group.pattern, 60), count(group.ids), count(group.records), size(group.live_bytes)]
+}
+
+/// Group, partition, commits, offsets and interval.
+pub(super) fn busy_row(busy: &BusyGroup) -> [String; 5] {
+    let interval = busy.interval_ms.map(|ms| time(ms / 1e3)).unwrap_or_default();
+    [cut(&busy.group, 60), busy.partition.to_string(), count(busy.commits), count(busy.offsets), interval]
+}
+
+/// Pattern, groups, keys and live bytes.
+pub(super) fn abandoned_row(of: &AbandonedGroups) -> [String; 4] {
+    [cut(&of.pattern, 60), count(of.groups), count(of.keys), size(of.live_bytes)]
+}
+
+/// Producer id, partition, first offset and age.
+pub(super) fn open_row(open: &OpenCommit) -> [String; 4] {
+    [
+        open.producer_id.to_string(),
+        open.partition.to_string(),
+        open.first_offset.to_string(),
+        time(open.age_ms as f64 / 1e3),
+    ]
 }

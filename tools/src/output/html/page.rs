@@ -40,6 +40,7 @@ pub struct Page {
 enum Block {
     Verdict { tone: Tone, headline: String, detail: String },
     Figures { figures: Vec<[String; 3]> },
+    Part { text: String },
     Heading { text: String },
     Text { text: String },
     Link { text: String, path: String },
@@ -67,6 +68,11 @@ impl Page {
             _ => self.blocks.push(Block::Figures { figures: vec![figure] }),
         }
         self
+    }
+
+    /// Starts a part of the page, which has several sections.
+    pub(crate) fn part(&mut self, text: &str) -> &mut Self {
+        self.push(Block::Part { text: sanitize(text) })
     }
 
     /// Starts a section.
@@ -152,6 +158,7 @@ mod tests {
         lines.line(text, [(0.0, 0.0), (1.0, 5.0)]);
         page.verdict(Tone::Bad, text, text)
             .figure(text, text, text)
+            .part(text)
             .heading(text)
             .text(text)
             .link(text, text);

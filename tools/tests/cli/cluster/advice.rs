@@ -3,6 +3,8 @@
 //!
 //! Where an action takes hours, the test divides the durations in its commands by 1,000.
 
+mod groups;
+
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -65,6 +67,8 @@ struct Trial {
     kafka: Kafka,
     session: Session,
     brokers: i32,
+    /// Whether the advice is about the group coordinator.
+    has_groups: bool,
     /// The input and options of `profile`.
     arguments: String,
 }
@@ -90,35 +94,37 @@ impl Trial {
                 .unwrap();
         cluster.create_transaction_log(Some(&session.path("log"))).unwrap();
         session.bootstrap = cluster.bootstrap();
-        Some(Self { cluster, kafka, session, brokers, arguments: arguments.to_owned() })
+        Some(Self { cluster, kafka, session, brokers, has_groups: false, arguments: arguments.to_owned() })
     }
 
     fn profile(&self) -> Value {
-        self.session
-            .run(&format!("profile {} --runs 0 --max-window 1ms --format json", self.arguments))
-            .expect(1)
-            .json()
+        let line = format!("profile {} --runs 0 --max-window 1ms --format json", self.arguments);
+        let mut found = self.session.run(&line).expect(1).json();
+        if self.has_groups { found["consumerOffsets"].take() } else { found }
     }
 
     fn estimate(&self) -> f64 {
         self.profile()["kafka"]["seconds"].as_f64().unwrap()
     }
 
-    /// Runs a command in a shell that has redrive and Kafka's tool, in a directory that has the broker's logs.
+    /// Runs a command in a shell that has redrive and Kafka's tools, in a directory that has the broker's logs.
     fn shell(&mut self, command: &str) -> String {
         let log = self.cluster.broker(1).log().unwrap();
         ["server.log", "log-cleaner.log"]
             .iter()
             .for_each(|name| fs::write(self.session.path(name), &log).unwrap());
-        let tool = format!(
-            "java -XX:TieredStopAtLevel=1 -cp '{}/*' org.apache.kafka.tools.ConfigCommand",
+        let java = format!(
+            "java -XX:TieredStopAtLevel=1 -cp '{}/*' org.apache.kafka.tools",
             self.kafka.jars().display()
         );
-        let command =
-            command.replace("HOST:PORT", &self.session.bootstrap).replace("kafka-configs.sh", &tool);
-        // A search that finds no error is fine.
+        let command = command
+            .replace("HOST:PORT", &self.session.bootstrap)
+            .replace("kafka-configs.sh", &format!("{java}.ConfigCommand"))
+            .replace("kafka-transactions.sh", &format!("{java}.TransactionsCommand"))
+            .replace("kafka-consumer-groups.sh", &format!("{java}.consumer.group.ConsumerGroupCommand"));
+        // A search that finds no error is fine, and find-hanging must find the transaction.
         let script = format!(
-            r#"redrive() {{ "$0" "$@"; }}; grep() {{ command grep "$@" || [ $? = 1 ]; }}; {command}"#
+            r#"redrive() {{ "$0" "$@"; [ $? = $(expr "$1" = find-hanging) ]; }}; grep() {{ command grep "$@" || [ $? = 1 ]; }}; {command}"#
         );
         let mut shell = Command::new("sh");
         output(shell.args(["-c", &script, env!("CARGO_BIN_EXE_redrive")]).current_dir(self.session.path(".")))
@@ -167,6 +173,9 @@ impl Trial {
 
     /// Commits a transaction with each of some ids, which between them write to every partition.
     fn commit(&self) {
+        if self.has_groups {
+            return super::kafka::commit_offsets(&self.cluster, "a", &[1]);
+        }
         let addresses: Vec<_> =
             self.session.bootstrap.split(',').map(|address| address.parse().unwrap()).collect();
         for id in ["a", "b", "c"] {
@@ -200,13 +209,14 @@ impl Trial {
             self.profile()["findings"]
         );
         self.cluster.wait_in_sync().unwrap();
+        let topic = if self.has_groups { "__consumer_offsets" } else { "__transaction_state" };
         for id in 1..=self.brokers {
             let log = self.cluster.broker(id).log().unwrap();
             // The planted logs have no indexes.
             let errors: Vec<_> = log
                 .lines()
                 .filter(|line| !line.contains("Could not find offset index file"))
-                .filter(|line| line.contains(" ERROR ") && line.contains("__transaction_state"))
+                .filter(|line| line.contains(" ERROR ") && line.contains(topic))
                 .collect();
             assert!(errors.is_empty(), "{errors:#?}");
         }

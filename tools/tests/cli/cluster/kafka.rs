@@ -1,5 +1,6 @@
 //! Three real brokers. The scenarios share one cluster, because startup dominates their cost.
 
+mod groups;
 mod restart;
 
 use std::collections::BTreeSet;
@@ -12,6 +13,7 @@ use redrive_kafka::{Cluster, Controllers, Kafka, QUIET, free_port, output};
 use redrive_tests::logs::{BatchSpec, encode_key};
 use serde_json::{Value, json};
 
+pub(super) use self::groups::commit_offsets;
 use super::session::{SECRET, Session, jaas};
 use crate::common::{value, wait_for};
 
@@ -209,7 +211,9 @@ impl Live {
             self.session.read("probe.out").matches("DISCONNECTED").count() >= moved.len()
         });
         print!("{}", probe.stop(Signal::SIGINT).expect(0).text());
-        moved.iter().for_each(|&partition| self.window_agrees_with_the_log(partition));
+        moved.iter().for_each(|&partition| {
+            assert_window_agrees(&mut self.cluster, &self.session, "__transaction_state", partition)
+        });
         wait_for("the commit", || {
             self.session.run("mirror @ --out interrupted").expect(0);
             let args = "list interrupted --state CompleteCommit --id-pattern after-failover --format ndjson";
@@ -218,42 +222,46 @@ impl Live {
         self.session.run("verify interrupted").expect(0);
     }
 
-    fn window_agrees_with_the_log(&mut self, partition: usize) {
-        /// Allows for the scheduling of three JVMs on a small machine.
-        const TOLERANCE_MS: u64 = 1000;
-        /// The log has local time, and every UTC offset is a multiple of this.
-        const ZONE_MS: i64 = 900_000;
-        let report: Value = serde_json::from_str(&self.session.read("report/probe.json")).unwrap();
-        let number = |value: &Value| value.as_i64().unwrap();
-        let mut windows = report["windows"].as_array().unwrap().iter();
-        let window = windows
-            .rfind(|window| window["partition"] == partition && window["fromBroker"] == KILLED)
-            .unwrap();
-        let marker = format!("transaction metadata from __transaction_state-{partition} in ");
-        let find = |log: &str| log.lines().rfind(|line| line.contains(&marker)).map(str::to_owned);
-        let line = self
-            .cluster
-            .broker(number(&window["toBroker"]) as i32)
-            .wait_for("the load", LIMIT, find)
-            .unwrap();
-        let logged_ms: i64 = line.split_once(&marker).unwrap().1.split(' ').next().unwrap().parse().unwrap();
-        let finished: jiff::Timestamp = format!("{}Z", line.split(' ').next().unwrap()).parse().unwrap();
-        let late_ms = number(&window["startMs"]) + number(&window["durationMs"]) - finished.as_millisecond();
-        let late_ms = (late_ms + ZONE_MS / 2).rem_euclid(ZONE_MS) - ZONE_MS / 2;
-        let phases = window["phases"].as_array().unwrap().iter();
-        let loading = phases.filter(|phase| phase["cause"] == "COORDINATOR_LOAD_IN_PROGRESS");
-        let seen_ms: i64 = loading.map(|phase| number(&phase["durationMs"])).sum();
-        println!(
-            "partition {partition}: load logged as {logged_ms} ms, seen as {seen_ms} ms, and over {late_ms} ms later"
-        );
-        assert!((-2..TOLERANCE_MS as i64).contains(&late_ms), "{line}\n{window}");
-        assert!(seen_ms > 0 && seen_ms.abs_diff(logged_ms) < TOLERANCE_MS, "{line}\n{window}");
-    }
-
     fn tool(&self, class: &str, args: &str) -> String {
         let line = format!("--bootstrap-server {} {args}", self.cluster.bootstrap());
         self.kafka.tool(class, &line.split(' ').collect::<Vec<_>>()).unwrap()
     }
+}
+
+/// Compares the probe's window after the kill with the load in the log of the new coordinator.
+fn assert_window_agrees(cluster: &mut Cluster, session: &Session, topic: &str, partition: usize) {
+    /// Allows for the scheduling of three JVMs on a small machine.
+    const TOLERANCE_MS: u64 = 1000;
+    /// The log has local time, and every UTC offset is a multiple of this.
+    const ZONE_MS: i64 = 900_000;
+    let report: Value = serde_json::from_str(&session.read("report/probe.json")).unwrap();
+    let number = |value: &Value| value.as_i64().unwrap();
+    let mut windows = report["windows"].as_array().unwrap().iter();
+    let window = windows
+        .rfind(|window| {
+            window["topic"] == topic && window["partition"] == partition && window["fromBroker"] == KILLED
+        })
+        .unwrap();
+    let marker = format!("metadata from {topic}-{partition} ");
+    let find = |log: &str| {
+        log.lines()
+            .rfind(|line| line.contains("Finished loading") && line.contains(&marker))
+            .map(str::to_owned)
+    };
+    let line = cluster.broker(number(&window["toBroker"]) as i32).wait_for("the load", LIMIT, find).unwrap();
+    let logged_ms: i64 =
+        line.split_once(" in ").unwrap().1.split([' ', 'm']).next().unwrap().parse().unwrap();
+    let finished: jiff::Timestamp = format!("{}Z", line.split(' ').next().unwrap()).parse().unwrap();
+    let late_ms = number(&window["startMs"]) + number(&window["durationMs"]) - finished.as_millisecond();
+    let late_ms = (late_ms + ZONE_MS / 2).rem_euclid(ZONE_MS) - ZONE_MS / 2;
+    let phases = window["phases"].as_array().unwrap().iter();
+    let loading = phases.filter(|phase| phase["cause"] == "COORDINATOR_LOAD_IN_PROGRESS");
+    let seen_ms: i64 = loading.map(|phase| number(&phase["durationMs"])).sum();
+    println!(
+        "{topic}-{partition}: load logged as {logged_ms} ms, seen as {seen_ms} ms, and over {late_ms} ms later"
+    );
+    assert!((-2..TOLERANCE_MS as i64).contains(&late_ms), "{line}\n{window}");
+    assert!(seen_ms > 0 && seen_ms.abs_diff(logged_ms) < TOLERANCE_MS, "{line}\n{window}");
 }
 
 fn broker_settings(session: &Session, port: u16) -> Vec<String> {

@@ -277,7 +277,11 @@ impl State {
         let topics = request.topics.iter().flatten().flat_map(|topic| &topic.name).map(|name| {
             MetadataResponseTopic::default()
                 .with_name(Some(name.clone()))
-                .with_error_code(if self.topic(name).is_empty() { 3 } else { self.topic_error })
+                .with_error_code(if name.as_str() == "__consumer_offsets" && self.offsets.is_empty() {
+                    3
+                } else {
+                    self.topic_error
+                })
                 .with_partitions(self.topic(name).iter().zip(0..).map(partition).collect())
         });
         MetadataResponse::default()

@@ -2,6 +2,7 @@
 
 mod advice;
 mod connect;
+mod groups;
 mod hanging;
 mod kafka;
 mod live;

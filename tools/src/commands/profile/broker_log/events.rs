@@ -1,4 +1,4 @@
-//! The messages that Kafka 3.x and 4.x log about a load. In order, for one partition:
+//! The messages that Kafka 3.x and 4.x log about a load of the transaction coordinator. In order, for one partition:
 //!
 //! ```text
 //! [TransactionCoordinator id=1] Elected as the txn coordinator for partition 7 at epoch 2
@@ -10,6 +10,10 @@
 //! ```
 //!
 //! Clients wait from the first message to the last. Between the last two, Kafka installs the map.
+
+use std::str::FromStr;
+
+use crate::load_model::Loader;
 
 /// Kafka logs this and then reports the load as finished, with the ids that it has read so far.
 pub(crate) const FAILURE: &str = "Error loading transactions from transaction log";
@@ -44,6 +48,8 @@ pub(super) enum Event {
     Resigned {
         partition: i32,
     },
+    /// The other events of the group coordinator's loads.
+    Group(GroupEvent),
     ShuttingDown,
     /// The process started again. Its time is that of the previous process's last entry, if the file has that.
     Restarted,
@@ -51,23 +57,51 @@ pub(super) enum Event {
     End,
 }
 
+/// An event of the group coordinator. Kafka 2.7 and older log no epochs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct GroupEvent {
+    pub(super) partition: i32,
+    pub(super) epoch: Option<i32>,
+    pub(super) step: Step,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Step {
+    Scheduled(Loader),
+    /// The partition was already loaded or loading, so the election starts no load.
+    Skipped,
+    /// The total and the time in the queue. The preview in Kafka 3.7 logs neither, and only 4.x counts the records.
+    Finished {
+        loader: Loader,
+        times_ms: Option<(u32, u32)>,
+        records: Option<u64>,
+    },
+    Failed,
+}
+
 /// A message about a load that has none of the known forms.
 pub(super) struct Unparsed;
 
 /// Returns the node id in a message's prefix.
 pub(super) fn broker(text: &str) -> Option<i32> {
-    [MANAGER, COORDINATOR]
-        .iter()
-        .find_map(|prefix| text.split_once(prefix)?.1.split_once(']')?.0.parse().ok())
+    node_id(text, &[MANAGER, COORDINATOR])
+}
+
+pub(super) fn node_id(text: &str, prefixes: &[&str]) -> Option<i32> {
+    prefixes.iter().find_map(|prefix| text.split_once(prefix)?.1.split_once(']')?.0.parse().ok())
+}
+
+/// Whether the message after a logging prefix begins with `start`.
+pub(super) fn says(text: &str, prefix: &str, start: &str) -> bool {
+    let message = text.split_once(prefix).and_then(|(_, rest)| rest.split_once(']'));
+    message.is_some_and(|(_, message)| message.trim_start_matches([':', ' ']).starts_with(start))
 }
 
 pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
     if !text.contains("ransaction") && !text.contains("txn coord") {
         return Ok(None);
     }
-    let after =
-        |prefix: &str| Some(text.split_once(prefix)?.1.split_once(']')?.1.trim_start_matches([':', ' ']));
-    let says = |prefix: &str, start: &str| after(prefix).is_some_and(|message| message.starts_with(start));
+    let says = |prefix, start| says(text, prefix, start);
     let is_group_load = text.contains("__consumer_offsets") || text.contains("__share_group_state");
     let is_about_load = PHRASES.iter().any(|phrase| text.contains(phrase)) && !is_group_load
         || ["Loading", "Finished", "Completed"].iter().any(|start| says(MANAGER, start))
@@ -106,7 +140,7 @@ fn finished(text: &str) -> Option<Event> {
     // The unit proves that the time is whole. Before Kafka 2.6 the message ends there.
     let (head, tail) = text.split_once(" milliseconds")?;
     let labels = ["Finished loading ", " transaction metadata from __transaction_state-", " in "];
-    let [ids, partition, total] =
+    let [ids, partition, total]: [i32; 3] =
         numbers(head, labels).filter(|[.., total]| head.ends_with(&format!(" {total}")))?;
     let [wait] =
         if tail.starts_with(',') { numbers(tail.split_once(" milli")?.0, [", of which "])? } else { [0] };
@@ -115,8 +149,11 @@ fn finished(text: &str) -> Option<Event> {
 }
 
 /// Reads the number after each of consecutive labels.
-fn numbers<const N: usize>(text: &str, labels: [&str; N]) -> Option<[i32; N]> {
-    let (mut rest, mut numbers) = (&text[text.find(labels[0])?..], [0; N]);
+pub(super) fn numbers<T: FromStr + Copy + Default, const N: usize>(
+    text: &str,
+    labels: [&str; N],
+) -> Option<[T; N]> {
+    let (mut rest, mut numbers) = (&text[text.find(labels[0])?..], [T::default(); N]);
     for (label, number) in labels.iter().zip(&mut numbers) {
         let value = rest.strip_prefix(label)?;
         let (digits, tail) = value.split_at(value.bytes().take_while(u8::is_ascii_digit).count());

@@ -1,4 +1,4 @@
-//! Pairs the events of one broker into loads, including those that never finished.
+//! Pairs the transaction coordinator's events of one broker into loads, including those that never finished.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -34,6 +34,8 @@ pub(super) struct Load {
     /// The time of the election.
     pub(super) start: Option<Time>,
     pub(super) ids: u32,
+    /// Only the group coordinator of Kafka 4.x logs this.
+    pub(super) records: Option<u64>,
     pub(super) total_ms: i64,
     pub(super) wait_ms: i64,
     pub(super) failed: bool,
@@ -133,7 +135,7 @@ impl Tracker {
                 }
                 self.is_failing = false;
             }
-            Event::End => {}
+            Event::End | Event::Group(_) => {}
         }
     }
 

@@ -1,14 +1,17 @@
 //! Reads the load windows that happened from brokers' `server.log` files: entries, then events, loads and windows.
 
 mod events;
+mod group_events;
+mod group_loads;
 mod lines;
 mod loads;
 mod read;
 mod windows;
 
 pub(super) use events::FAILURE;
+pub(super) use group_events::GROUP_FAILURES;
 pub(super) use loads::Outcome;
 pub(super) use read::{BrokerLog, read};
 #[cfg(test)]
 pub(super) use windows::ObservedLoad;
-pub(super) use windows::{Window, longest};
+pub(super) use windows::{Size, Window, longest};

@@ -1,21 +1,24 @@
 //! Collects the events of several files, which may be in any order and may overlap.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{io, mem};
 
 use serde::Serialize;
 
-use super::events::{self, Event, Unparsed};
+use super::events::{self, Event, GroupEvent, Step, Unparsed};
 use super::lines::{self, Time};
 use super::loads::{Timed, loads};
 use super::windows::{Window, windows};
+use super::{group_events, group_loads};
 use crate::failure::Failure;
+use crate::input::coordinator::Coordinator;
 use crate::input::load::shown_path;
+use crate::load_model::Loader;
 
 const EVENTS_MAX: usize = 5_000_000;
 
-/// The result of reading broker logs.
+/// What the broker logs say about one coordinator.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct BrokerLog {
@@ -28,13 +31,18 @@ pub(crate) struct BrokerLog {
     pub(crate) unparsed_lines: u64,
     /// The file and line number of the first.
     pub(crate) first_unparsed_line: Option<String>,
+    /// The code of the group coordinator's last load.
+    #[serde(skip)]
+    pub(crate) loader: Option<Loader>,
 }
 
 /// The latest time in a file up to an entry. It keeps the file's order even if the clock steps back.
 type Order = Option<Time>;
 
+/// Collects the events of one coordinator.
 #[derive(Default)]
 struct Reader {
+    coordinator: Coordinator,
     log: BrokerLog,
     events: BTreeMap<Option<i32>, Vec<(Order, Timed)>>,
     /// Kafka writes the same lines to `server.log` and to standard output.
@@ -42,69 +50,99 @@ struct Reader {
     count: usize,
     /// The last time in the files that have no event, and so name no broker.
     quiet_end: Option<Time>,
+    /// The brokers that the current file names.
+    brokers: BTreeSet<Option<i32>>,
+    /// The time of the entry before the first line of a process, until the coordinator has started.
+    before_start: Option<Option<Time>>,
 }
 
-pub(crate) fn read(paths: &[PathBuf]) -> Result<BrokerLog, Failure> {
-    let mut reader = Reader::default();
+/// Returns the result for each of [`Coordinator::ALL`].
+pub(crate) fn read(paths: &[PathBuf]) -> Result<[BrokerLog; 2], Failure> {
+    let mut readers = Coordinator::ALL.map(|coordinator| Reader { coordinator, ..Reader::default() });
     for path in paths {
-        reader.read(path).map_err(|error| {
+        read_file(path, &mut readers).map_err(|error| {
             Failure::Input(format!(
                 "cannot read {}: {error}; --broker-log takes a broker's server.log, as text or gzip",
                 path.display()
             ))
         })?;
-        tracing::debug!(?path, events = reader.count, "read a broker log");
+        tracing::debug!(?path, events = readers[0].count + readers[1].count, "read a broker log");
     }
-    let (mut log, is_one_broker) = (reader.log, reader.events.len() == 1);
-    for (broker, mut events) in reader.events {
-        events.extend(
-            reader.quiet_end.filter(|_| is_one_broker).map(|end| (Some(end), (Some(end), Event::End))),
-        );
-        events.sort_by_key(|(order, _)| order.map(|time| time.ms));
-        let events: Vec<_> = events.into_iter().map(|(_, event)| event).collect();
-        log.windows.extend(windows(broker, loads(&events)));
-    }
-    log.windows.sort_by_key(|window| window.start_ms);
-    Ok(BrokerLog { is_given: !paths.is_empty(), ..log })
+    Ok(readers.map(|reader| BrokerLog { is_given: !paths.is_empty(), ..reader.finish() }))
 }
 
-impl Reader {
-    fn read(&mut self, path: &Path) -> io::Result<()> {
-        let (mut time, mut order, mut before_start, mut brokers) = (None, None, None, BTreeSet::new());
-        lines::each_entry(&mut lines::open(path)?, |text, line| {
-            // An entry without a time continues the previous one.
-            let previous = time;
-            time = lines::time(text).or(time);
-            order = time.max(order);
-            // This is the first line of a process, and log recovery can take long before the coordinator starts.
-            if text.contains("kafka:type=kafka.Log4jController") {
-                before_start = Some(previous);
+fn read_file(path: &Path, readers: &mut [Reader]) -> io::Result<()> {
+    let (mut time, mut order) = (None, None);
+    lines::each_entry(&mut lines::open(path)?, |text, line| {
+        // An entry without a time continues the previous one.
+        let previous = time;
+        time = lines::time(text).or(time);
+        order = time.max(order);
+        // This is the first line of a process, and log recovery can take long before the coordinator starts.
+        let is_first = text.contains("kafka:type=kafka.Log4jController");
+        for reader in &mut *readers {
+            if is_first {
+                reader.before_start = Some(previous);
             }
-            match events::parse(text) {
+            let of = reader.coordinator;
+            match of.choose::<fn(&str) -> _>(events::parse, group_events::parse)(text) {
                 Ok(None) => {}
                 Ok(Some(event)) => {
-                    let broker = events::broker(text);
+                    let broker = of.choose(events::broker(text), group_events::broker(text));
                     let at = if event == Event::Restarted {
-                        before_start.take().unwrap_or(previous)
+                        reader.before_start.take().unwrap_or(previous)
                     } else {
                         time
                     };
-                    brokers.insert(broker);
-                    self.add(broker, order, (at, event))?;
+                    reader.brokers.insert(broker);
+                    reader.add(broker, order, (at, event))?;
                 }
                 Err(Unparsed) => {
-                    self.log.unparsed_lines += 1;
-                    self.log
+                    reader.log.unparsed_lines += 1;
+                    reader
+                        .log
                         .first_unparsed_line
                         .get_or_insert_with(|| format!("{}:{line}", shown_path(path)));
                 }
             }
-            Ok(())
-        })?;
-        if brokers.is_empty() {
+        }
+        Ok(())
+    })?;
+    readers.iter_mut().try_for_each(|reader| reader.end_file(order, time))
+}
+
+impl Reader {
+    fn end_file(&mut self, order: Order, time: Option<Time>) -> io::Result<()> {
+        self.before_start = None;
+        if self.brokers.is_empty() {
             self.quiet_end = self.quiet_end.max(time);
         }
-        brokers.into_iter().try_for_each(|broker| self.add(broker, order, (time, Event::End)))
+        mem::take(&mut self.brokers)
+            .into_iter()
+            .try_for_each(|broker| self.add(broker, order, (time, Event::End)))
+    }
+
+    fn finish(self) -> BrokerLog {
+        let (mut log, is_one_broker) = (self.log, self.events.len() == 1);
+        for (broker, mut events) in self.events {
+            events.extend(
+                self.quiet_end.filter(|_| is_one_broker).map(|end| (Some(end), (Some(end), Event::End))),
+            );
+            events.sort_by_key(|(order, _)| order.map(|time| time.ms));
+            let events: Vec<_> = events.into_iter().map(|(_, event)| event).collect();
+            let loader = events.iter().rev().find_map(|(_, event)| match event {
+                Event::Group(GroupEvent {
+                    step: Step::Scheduled(loader) | Step::Finished { loader, .. },
+                    ..
+                }) => Some(*loader),
+                _ => None,
+            });
+            log.loader = loader.or(log.loader);
+            let loads = self.coordinator.choose::<fn(&[Timed]) -> _>(loads, group_loads::loads)(&events);
+            log.windows.extend(windows(self.coordinator, broker, loads));
+        }
+        log.windows.sort_by_key(|window| window.start_ms);
+        log
     }
 
     fn add(&mut self, broker: Option<i32>, order: Order, (time, event): Timed) -> io::Result<()> {

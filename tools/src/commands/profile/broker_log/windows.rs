@@ -3,19 +3,22 @@
 use serde::Serialize;
 
 use super::loads::{Load, Outcome, elapsed_ms};
+use crate::input::coordinator::Coordinator;
 use crate::output::text::utc;
 
 /// A period in which a broker was loading at least one partition.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Window {
+    pub(crate) topic: Coordinator,
     pub(crate) broker: Option<i32>,
     /// The start in the log's own time zone, if its lines have times.
     pub(crate) start: Option<String>,
     #[serde(skip)]
     pub(crate) start_ms: Option<i64>,
     pub(crate) seconds: f64,
-    pub(crate) ids: u64,
+    #[serde(flatten)]
+    pub(crate) size: Size,
     /// In the order of loading.
     pub(crate) partitions: Vec<ObservedLoad>,
 }
@@ -25,7 +28,8 @@ pub(crate) struct Window {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ObservedLoad {
     pub(crate) partition: i32,
-    pub(crate) ids: u64,
+    #[serde(flatten)]
+    pub(crate) size: Size,
     /// The time of the election, from the start of the window.
     pub(crate) start_seconds: f64,
     pub(crate) wait_seconds: f64,
@@ -35,6 +39,21 @@ pub(crate) struct ObservedLoad {
     pub(crate) outcome: Outcome,
 }
 
+/// What the broker logs about the size of a load.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Size {
+    Ids(u64),
+    Records(Option<u64>),
+}
+
+impl Size {
+    fn of(topic: Coordinator, loads: &[Load]) -> Self {
+        let records = loads.iter().filter_map(|load| load.records).reduce(u64::saturating_add);
+        topic.choose(Self::Ids(loads.iter().map(|load| u64::from(load.ids)).sum()), Self::Records(records))
+    }
+}
+
 impl Window {
     /// The loads that never finished.
     pub(crate) fn unfinished(&self) -> impl Iterator<Item = &ObservedLoad> {
@@ -42,7 +61,7 @@ impl Window {
     }
 }
 
-pub(super) fn windows(broker: Option<i32>, mut loads: Vec<Load>) -> Vec<Window> {
+pub(super) fn windows(topic: Coordinator, broker: Option<i32>, mut loads: Vec<Load>) -> Vec<Window> {
     loads.sort_by_key(|load| load.start.map(|start| start.ms));
     let mut end_ms = i64::MIN;
     let overlap = |a: &Load, b: &Load| match (a.start, b.start) {
@@ -54,17 +73,17 @@ pub(super) fn windows(broker: Option<i32>, mut loads: Vec<Load>) -> Vec<Window> 
         (None, None) => a.partition != b.partition && b.wait_ms >= a.total_ms / 2,
         _ => false,
     };
-    loads.chunk_by_mut(overlap).map(|loads| window(broker, loads)).collect()
+    loads.chunk_by_mut(overlap).map(|loads| window(topic, broker, loads)).collect()
 }
 
-fn window(broker: Option<i32>, loads: &mut [Load]) -> Window {
+fn window(topic: Coordinator, broker: Option<i32>, loads: &mut [Load]) -> Window {
     let start = loads[0].start;
     let delay = |load: &Load| elapsed_ms(start, load.start);
     loads.sort_by_key(|load| (delay(load) + load.wait_ms, delay(load) + load.total_ms));
     let seconds = |ms: i64| ms as f64 / 1e3;
     let observed = |load: &Load| ObservedLoad {
         partition: load.partition,
-        ids: load.ids.into(),
+        size: Size::of(topic, &[*load]),
         start_seconds: seconds(delay(load)),
         wait_seconds: seconds(load.wait_ms),
         seconds: seconds(load.total_ms - load.wait_ms),
@@ -72,11 +91,12 @@ fn window(broker: Option<i32>, loads: &mut [Load]) -> Window {
         outcome: load.outcome,
     };
     Window {
+        topic,
         broker,
         start: start.map(|start| utc(start.ms)),
         start_ms: start.map(|start| start.ms),
         seconds: seconds(loads.iter().map(|load| delay(load) + load.total_ms).max().unwrap_or(0)),
-        ids: loads.iter().map(|load| u64::from(load.ids)).sum(),
+        size: Size::of(topic, loads),
         partitions: loads.iter().map(observed).collect(),
     }
 }

@@ -1,0 +1,184 @@
+//! Loads `__consumer_offsets` and selects groups and offsets.
+
+use std::collections::BTreeSet;
+use std::num::NonZero;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, partition_for};
+use redrive::replay::{Checkpoints, Group, LoadedOffsets};
+
+use super::rows::{self, Format, Selected};
+use crate::cluster::ClusterFlags;
+use crate::commands::mirror::{self, Scope};
+use crate::commands::temporary_mirror::{self, TemporaryMirror};
+use crate::failure::{Failure, Status};
+use crate::input::coordinator::Coordinator;
+use crate::input::load::{IdentityArg, LoadArgs, QueryFlags, warn_about_load};
+use crate::input::paths::{Access, resolve};
+use crate::input::values::parse_duration;
+use crate::input::view::LoadView;
+use crate::output::console::{Console, Style};
+use crate::output::text::{counted, cut, now_ms};
+
+const NAME_CHARS_MAX: usize = 80;
+
+#[derive(Debug, clap::Args)]
+#[command(mut_arg("topic", |arg| arg.long("log-topic").default_value(CONSUMER_OFFSETS_TOPIC).hide(true)))]
+#[command(mut_arg("partition", |arg| arg.help("Load only these partitions of __consumer_offsets, such as 4 or 0-2,7")))]
+#[command(mut_arg("now", |arg| arg.requires("idle").help("Count --idle from this time instead of the current one").long_help(None)))]
+#[command(mut_arg("identity", |arg| arg.hide(true)), mut_arg("checkpoint", |arg| arg.hide(true)))]
+pub(crate) struct OffsetsArgs {
+    /// Log directories, partitions or server.properties
+    #[arg(value_name = "LOG_DIR")]
+    directories: Vec<PathBuf>,
+
+    #[command(flatten)]
+    cluster: ClusterFlags,
+
+    /// Only this group; repeat it for several
+    ///
+    /// On a live cluster, only the partitions of these groups are fetched. The exit status is 1 if one is not found.
+    #[arg(long = "group", value_name = "ID")]
+    groups: Vec<String>,
+
+    /// Only the offsets in this topic; repeat it for several
+    #[arg(long = "topic", value_name = "NAME", value_delimiter = ',')]
+    topics: Vec<String>,
+
+    /// Only groups without members whose last commit is at least this old, such as 1d
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    idle: Option<Duration>,
+
+    /// Print the commits of open transactions instead, with their producer ids
+    #[arg(long)]
+    pending: bool,
+
+    /// Print the groups instead: their ids, or in JSON also their types and sizes
+    #[arg(long, conflicts_with = "pending")]
+    list_groups: bool,
+
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    format: Format,
+
+    #[command(flatten)]
+    load: LoadArgs,
+
+    #[command(flatten)]
+    query: QueryFlags,
+}
+
+/// The Unix time in ms of a group's last commit, unless it has members, an open transaction or no offsets.
+pub(crate) fn idle_since(group: &Group) -> Option<i64> {
+    let is_unused = group.group_type.is_some() && !group.has_members() && group.pending.is_empty();
+    group.offsets.iter().map(|offset| offset.commit.commit_timestamp_ms).max().filter(|_| is_unused)
+}
+
+pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, Failure> {
+    if args.format == Format::Csv && (args.pending || args.list_groups) {
+        return Err(Failure::Usage("--format csv is only for committed offsets; use ndjson".to_owned()));
+    }
+    if args.load.identity != IdentityArg::Exact || args.query.load.checkpoint != Checkpoints::Off {
+        return Err(Failure::Usage(
+            "--identity and --checkpoint are only for the transaction log".to_owned(),
+        ));
+    }
+    let loaded = load(args, console)?;
+    let view = LoadView::from(&loaded);
+    warn_about_load(&view, console);
+    if loaded.refused().next().is_some() && !args.load.lenient {
+        console.say(
+            Style::Warning,
+            "the groups of a refused partition are missing; pass another replica, or --lenient",
+        );
+    }
+    let named: BTreeSet<_> = args.groups.iter().collect();
+    let mut groups = Vec::new();
+    for outcome in &loaded.partitions {
+        let found = outcome.map().into_iter().flat_map(|map| map.groups());
+        let found = found.filter(|group| named.is_empty() || named.contains(&group.id));
+        let found = found.filter(|group| {
+            group.group_type.is_some() || !group.offsets.is_empty() || !group.pending.is_empty()
+        });
+        groups
+            .extend(found.map(|group| Selected { group, log_partition: outcome.topic_partition.partition }));
+    }
+    groups.sort_by(|a, b| a.group.id.cmp(&b.group.id));
+    let problems = problems(&groups, &named);
+    args.narrow(&mut groups);
+
+    let out = &mut *console.out;
+    let written = match args.format {
+        Format::Csv => {
+            let has_group = named.len() != 1;
+            rows::check_csv(&groups, has_group)?;
+            rows::csv(out, &groups, has_group, console.out_is_terminal)
+        }
+        format if args.list_groups => rows::groups(out, &groups, format, &view),
+        format => rows::offsets(out, &groups, args.pending, format, &view),
+    };
+    let is_fine = view.is_complete && problems.is_empty();
+    let status = console.finish(written, if is_fine { Status::Fine } else { Status::FoundWrong })?;
+    problems.iter().for_each(|problem| console.say(Style::Bad, problem));
+    let pending: usize = groups.iter().map(|selected| selected.group.pending.len()).sum();
+    if pending > 0 && !args.pending && !args.list_groups {
+        let commits = counted(pending as u64, "commit");
+        console
+            .say(Style::Warning, format!("left out {commits} of open transactions; --pending prints them"));
+    }
+    Ok(status)
+}
+
+fn load(args: &OffsetsArgs, console: &mut Console) -> Result<LoadedOffsets, Failure> {
+    let directories = resolve(&args.directories, Access::Records, console)?;
+    let scope = Scope { coordinators: &[Coordinator::Group], groups: &args.groups };
+    let mirror = TemporaryMirror::of(&args.cluster, scope, console)?;
+    let mut loader = temporary_mirror::open(mirror.as_ref(), &directories, &args.load, &args.query, console)?;
+    let leaders = mirror.as_ref().and_then(|mirror| mirror::leaders(&mirror.path, Coordinator::Group));
+    if let Some(count) = leaders.and_then(|leaders| NonZero::new(leaders.len() as u32))
+        && !args.groups.is_empty()
+    {
+        let fetched: BTreeSet<_> = args.groups.iter().map(|id| partition_for(id.as_bytes(), count)).collect();
+        loader.replay = loader.replay.partitions(fetched);
+    }
+    loader.run_offsets(console)
+}
+
+/// Describes the named groups that are absent, and a group that is in two partitions. `groups` is sorted.
+fn problems(groups: &[Selected], named: &BTreeSet<&String>) -> Vec<String> {
+    let absent = named.iter().filter(|id| groups.binary_search_by(|it| it.group.id.cmp(id)).is_err());
+    let absent = absent.map(|id| {
+        format!(
+            "found no group {}; check its id, and that the input has its partition",
+            cut(id, NAME_CHARS_MAX)
+        )
+    });
+    let repeated = groups.windows(2).find(|pair| pair[0].group.id == pair[1].group.id).map(|pair| {
+        format!(
+            "group {} is in partitions {} and {}, as after a change of the partition count; choose one with --partition",
+            cut(&pair[0].group.id, NAME_CHARS_MAX),
+            pair[0].log_partition,
+            pair[1].log_partition,
+        )
+    });
+    absent.chain(repeated).collect()
+}
+
+impl OffsetsArgs {
+    /// Applies `--idle` and `--topic`.
+    fn narrow(&self, groups: &mut Vec<Selected>) {
+        if let Some(idle) = self.idle {
+            let idle_ms = idle.as_millis().try_into().unwrap_or(i64::MAX);
+            let limit_ms = self.query.now.unwrap_or_else(now_ms).saturating_sub(idle_ms);
+            groups.retain(|selected| idle_since(&selected.group).is_some_and(|ms| ms <= limit_ms));
+        }
+        if !self.topics.is_empty() {
+            groups.retain_mut(|Selected { group, .. }| {
+                group.offsets.retain(|offset| self.topics.contains(&offset.topic));
+                group.pending.retain(|pending| self.topics.contains(&pending.offset.topic));
+                !group.offsets.is_empty() || !group.pending.is_empty()
+            });
+        }
+    }
+}

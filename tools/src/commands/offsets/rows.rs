@@ -1,0 +1,213 @@
+//! Offsets and groups as a table, JSON, or the CSV of `kafka-consumer-groups.sh`.
+
+use std::borrow::Cow;
+use std::io::{self, Write};
+
+use redrive::replay::{CommittedOffset, Group};
+use serde::Serialize;
+use unicode_width::UnicodeWidthStr;
+
+use crate::failure::Failure;
+use crate::input::view::LoadView;
+use crate::output::json::{write_json, write_line};
+use crate::output::text::{counted, cut, escape, sanitize, utc};
+
+const CELL_CHARS_MAX: usize = 80;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Format {
+    /// A table
+    #[default]
+    Text,
+    /// One JSON document
+    Json,
+    /// One JSON object per line
+    Ndjson,
+    /// The input of kafka-consumer-groups.sh --reset-offsets --from-file. With a single --group it names no group,
+    /// so that it can be applied to another one
+    Csv,
+}
+
+pub(super) struct Selected {
+    pub(super) group: Group,
+    /// The partition of `__consumer_offsets`.
+    pub(super) log_partition: i32,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct OffsetRow<'a> {
+    group: &'a str,
+    topic: &'a str,
+    partition: i32,
+    offset: i64,
+    leader_epoch: i32,
+    metadata: &'a str,
+    commit_timestamp_ms: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    producer_id: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    producer_epoch: Option<i16>,
+    log_partition: i32,
+    log_offset: i64,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct GroupRow<'a> {
+    group: &'a str,
+    r#type: &'static str,
+    has_members: bool,
+    offsets: usize,
+    pending: usize,
+    last_commit_ms: Option<i64>,
+    log_partition: i32,
+}
+
+impl Selected {
+    fn rows(&self, is_pending: bool) -> impl Iterator<Item = OffsetRow<'_>> {
+        let committed = self.group.offsets.iter().filter(move |_| !is_pending).map(|offset| self.row(offset));
+        committed.chain(self.group.pending.iter().filter(move |_| is_pending).map(|pending| OffsetRow {
+            producer_id: Some(pending.producer_id.0),
+            producer_epoch: Some(pending.producer_epoch),
+            ..self.row(&pending.offset)
+        }))
+    }
+
+    fn row<'a>(&'a self, offset: &'a CommittedOffset) -> OffsetRow<'a> {
+        OffsetRow {
+            group: &self.group.id,
+            topic: &offset.topic,
+            partition: offset.partition,
+            offset: offset.commit.offset,
+            leader_epoch: offset.commit.leader_epoch,
+            metadata: &offset.commit.metadata,
+            commit_timestamp_ms: offset.commit.commit_timestamp_ms,
+            producer_id: None,
+            producer_epoch: None,
+            log_partition: self.log_partition,
+            log_offset: offset.log_offset.0,
+        }
+    }
+}
+
+pub(super) fn offsets(
+    out: &mut dyn Write,
+    groups: &[Selected],
+    is_pending: bool,
+    format: Format,
+    load: &LoadView<'_>,
+) -> io::Result<()> {
+    let rows = || groups.iter().flat_map(|group| group.rows(is_pending));
+    if format != Format::Text {
+        return json(out, "offsets", rows(), format, load);
+    }
+    let last = if is_pending { "PRODUCER ID" } else { "METADATA" };
+    let names = ["GROUP", "TOPIC", "PARTITION", "OFFSET", "LEADER EPOCH", "COMMIT TIME (UTC)", last];
+    // The cells are formatted twice, because there can be millions.
+    let lines = || [names.map(str::to_owned)].into_iter().chain(rows().map(|row| cells(&row)));
+    let widths = lines().fold([0; 7], |widths, line| std::array::from_fn(|i| widths[i].max(line[i].width())));
+    for line in lines() {
+        let mut text = String::new();
+        for (column, (cell, width)) in line.iter().zip(widths).enumerate() {
+            let padding = " ".repeat(width - cell.width());
+            text.extend(if (2..5).contains(&column) {
+                [&padding, cell, "  "]
+            } else {
+                [cell.as_str(), &padding, "  "]
+            });
+        }
+        writeln!(out, " {}", text.trim_end())?;
+    }
+    let shown = groups.iter().filter(|group| group.rows(is_pending).next().is_some()).count();
+    let kind = if is_pending { "pending commit" } else { "offset" };
+    writeln!(out, "\n{} of {}", counted(rows().count() as u64, kind), counted(shown as u64, "group"))
+}
+
+fn cells(row: &OffsetRow<'_>) -> [String; 7] {
+    let metadata = || if row.metadata.is_empty() { String::new() } else { cut(row.metadata, CELL_CHARS_MAX) };
+    [
+        cut(row.group, CELL_CHARS_MAX),
+        cut(row.topic, CELL_CHARS_MAX),
+        row.partition.to_string(),
+        row.offset.to_string(),
+        if row.leader_epoch < 0 { "none".to_owned() } else { row.leader_epoch.to_string() },
+        utc(row.commit_timestamp_ms),
+        row.producer_id.map_or_else(metadata, |id| id.to_string()),
+    ]
+}
+
+/// Writes the groups that Kafka 4.x lists.
+pub(super) fn groups(
+    out: &mut dyn Write,
+    groups: &[Selected],
+    format: Format,
+    load: &LoadView<'_>,
+) -> io::Result<()> {
+    let mut rows = groups.iter().filter_map(|Selected { group, log_partition }| {
+        Some(GroupRow {
+            group: &group.id,
+            r#type: group.group_type?.name(),
+            has_members: group.has_members(),
+            offsets: group.offsets.len(),
+            pending: group.pending.len(),
+            last_commit_ms: group.offsets.iter().map(|offset| offset.commit.commit_timestamp_ms).max(),
+            log_partition: *log_partition,
+        })
+    });
+    match format {
+        Format::Text => rows.try_for_each(|row| writeln!(out, "{}", escape(row.group))),
+        _ => json(out, "groups", rows, format, load),
+    }
+}
+
+fn json(
+    out: &mut dyn Write,
+    name: &str,
+    mut rows: impl Iterator<Item = impl Serialize>,
+    format: Format,
+    load: &LoadView<'_>,
+) -> io::Result<()> {
+    if format == Format::Ndjson {
+        return rows.try_for_each(|row| write_line(out, &row));
+    }
+    load.write_head(out, name)?;
+    for (index, row) in rows.enumerate() {
+        out.write_all(if index == 0 { b"" } else { b"," })?;
+        write_json(out, &row)?;
+    }
+    writeln!(out, "]}}")
+}
+
+/// Refuses a name with a line break, because Kafka's tool splits the file into lines before it reads the quotes.
+pub(super) fn check_csv(groups: &[Selected], has_group: bool) -> Result<(), Failure> {
+    let rows = groups.iter().flat_map(|group| group.rows(false));
+    let mut names = rows.flat_map(|row| [if has_group { row.group } else { "" }, row.topic]);
+    names.find(|name| name.contains(['\n', '\r'])).map_or(Ok(()), |name| {
+        Err(Failure::Input(format!(
+            "Kafka's tool cannot read the line break in {}; export one group at a time with --group, or use --topic",
+            cut(name, CELL_CHARS_MAX)
+        )))
+    })
+}
+
+pub(super) fn csv(
+    out: &mut dyn Write,
+    groups: &[Selected],
+    has_group: bool,
+    is_terminal: bool,
+) -> io::Result<()> {
+    groups.iter().flat_map(|group| group.rows(false)).try_for_each(|row| {
+        let group = if has_group { format!("{},", csv_field(row.group)) } else { String::new() };
+        let line = format!("{group}{},{},{}", csv_field(row.topic), row.partition, row.offset);
+        writeln!(out, "{}", if is_terminal { sanitize(&line) } else { line })
+    })
+}
+
+fn csv_field(text: &str) -> Cow<'_, str> {
+    match !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+    {
+        true => text.into(),
+        false => format!("\"{}\"", text.replace('"', "\"\"")).into(),
+    }
+}

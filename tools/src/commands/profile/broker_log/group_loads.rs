@@ -1,0 +1,77 @@
+//! Pairs the group coordinator's events of one broker into loads, including those that failed or never finished.
+
+use std::collections::BTreeMap;
+
+use super::events::{Event, GroupEvent, Step};
+use super::lines::Time;
+use super::loads::{Load, Outcome, Timed, elapsed_ms};
+
+/// An election whose load has not ended.
+#[derive(Clone, Copy)]
+struct Scheduled {
+    epoch: Option<i32>,
+    at: Option<Time>,
+    /// The time of a resignation or shutdown.
+    stopped: Option<Option<Time>>,
+}
+
+impl Scheduled {
+    /// The load, if it has no message about its end by `now`.
+    fn cut_short(self, partition: i32, now: Option<Time>, outcome: Outcome) -> Load {
+        let (end, outcome) = self.stopped.map_or((now, outcome), |stopped| (stopped, Outcome::Interrupted));
+        let outcome = if self.at.is_some() { outcome } else { Outcome::Unfinished };
+        Load { partition, start: self.at, total_ms: elapsed_ms(self.at, end), outcome, ..Load::default() }
+    }
+}
+
+/// Returns the loads of one broker from its events, which are in order.
+pub(super) fn loads(events: &[Timed]) -> Vec<Load> {
+    let (mut queues, mut loads, mut now) = (BTreeMap::<i32, Vec<Scheduled>>::new(), Vec::new(), None);
+    for &(time, event) in events.iter().chain([&(None, Event::Restarted)]) {
+        now = if event == Event::Restarted { time.or(now) } else { time };
+        let stop = |scheduled: &mut Scheduled| _ = scheduled.stopped.get_or_insert(now);
+        match event {
+            Event::Group(event) => apply(event, now, queues.entry(event.partition).or_default(), &mut loads),
+            Event::Resigned { partition } => {
+                queues.entry(partition).or_default().last_mut().into_iter().for_each(stop)
+            }
+            Event::ShuttingDown => queues.values_mut().flatten().for_each(stop),
+            Event::Restarted => {
+                for (partition, queue) in std::mem::take(&mut queues) {
+                    loads.extend(queue.iter().map(|it| it.cut_short(partition, now, Outcome::Unfinished)));
+                }
+            }
+            _ => {}
+        }
+    }
+    loads
+}
+
+fn apply(event: GroupEvent, now: Option<Time>, queue: &mut Vec<Scheduled>, loads: &mut Vec<Load>) {
+    let GroupEvent { partition, epoch, step } = event;
+    let (times_ms, records) = match step {
+        Step::Scheduled(_) => return queue.push(Scheduled { epoch, at: now, stopped: None }),
+        Step::Skipped => return queue.truncate(queue.len().saturating_sub(1)),
+        Step::Finished { times_ms, records, .. } => (times_ms, records),
+        Step::Failed => (None, None),
+    };
+    // The loader takes the elections in order, so this ends every one up to its epoch, or else the first.
+    let count = epoch.map_or(queue.len().min(1), |_| queue.iter().take_while(|it| it.epoch <= epoch).count());
+    let mut ended: Vec<_> = queue.drain(..count).collect();
+    let own = ended.pop();
+    loads.extend(ended.iter().map(|it| it.cut_short(partition, now, Outcome::Interrupted)));
+    let mut load = Load { partition, start: now, records, failed: step == Step::Failed, ..Load::default() };
+    match (times_ms, own.filter(|own| own.at.is_some())) {
+        (Some((total_ms, wait_ms)), _) => {
+            (load.total_ms, load.wait_ms) = (total_ms.into(), wait_ms.into());
+            load.start = now.map(|now| Time { ms: now.ms - load.total_ms, ..now });
+        }
+        (None, Some(own)) => (load.start, load.total_ms) = (own.at, elapsed_ms(own.at, now)),
+        (None, None) if load.failed => {}
+        (None, None) => load.outcome = Outcome::Unfinished,
+    }
+    if own.is_some_and(|own| own.stopped.is_some()) {
+        load.outcome = Outcome::Interrupted;
+    }
+    loads.push(load);
+}

@@ -1,0 +1,279 @@
+//! The pass over a loaded partition of `__consumer_offsets`: which records are live, what keeps the cleaner from the
+//! others, and which groups write them.
+
+use std::iter::Peekable;
+use std::time::Duration;
+use std::vec;
+
+use hashbrown::HashMap;
+use redrive::Error;
+use redrive::batch::{BatchFrame, Record};
+use redrive::inspect::IdHistory;
+use redrive::offsets_log::{GroupType, Key};
+use redrive::replay::OffsetMap;
+use redrive::types::Offset;
+use serde::Serialize;
+
+use super::history::{Cursor, History, Layout};
+use super::ids::{IDS_MAX, rank};
+use super::latest::Context;
+use super::scan::Scan;
+use crate::commands::offsets::idle_since;
+use crate::load_model::Work;
+use crate::output::text::age;
+
+/// A group without members is abandoned after this time without a commit.
+pub(super) const ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
+/// A group commits too often if it commits each partition in less than this time.
+pub(super) const FREQUENT_MS: f64 = 1000.0;
+/// The default of `auto.commit.interval.ms`, which the saving for such groups assumes.
+pub(super) const USUAL_MS: f64 = 5000.0;
+/// Fewer superseded commits per partition do not show a rate.
+const COMMITS_MIN: u64 = 10;
+
+/// The statistics that only `__consumer_offsets` has.
+#[derive(Debug, Default)]
+pub(super) struct Commits {
+    pub(super) offsets: u64,
+    pub(super) pending: u64,
+    pub(super) busiest: Vec<BusyGroup>,
+    /// The superseded commits that groups would not have written at the usual interval.
+    pub(super) excess_records: u64,
+    /// Oldest first.
+    pub(super) open: Vec<OpenCommit>,
+    /// The index of the segment at which a hanging transaction stops the cleaner.
+    pub(super) blocked_segment: Option<usize>,
+    /// The superseded records in the closed segments from there on. They are not in [`History::cleanable`].
+    pub(super) blocked: Work,
+    /// Whether it has records that Kafka 3.9 does not write by default.
+    pub(super) is_kafka4: bool,
+}
+
+/// A group with many commits.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct BusyGroup {
+    pub(super) partition: i32,
+    pub(super) group: String,
+    /// Its offset records, superseded ones among them.
+    pub(super) commits: u64,
+    pub(super) offsets: u64,
+    /// The mean time between two commits of one partition.
+    pub(super) interval_ms: Option<f64>,
+}
+
+/// A transaction that has committed offsets, and has no marker yet.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct OpenCommit {
+    pub(super) partition: i32,
+    pub(super) producer_id: i64,
+    pub(super) first_offset: i64,
+    pub(super) age_ms: u64,
+    /// It is older than `transaction.max.timeout.ms`.
+    pub(super) overdue: bool,
+}
+
+/// What the pass needs to know about a group, and finds out.
+#[derive(Default)]
+struct Activity {
+    commits: u64,
+    offsets: u64,
+    /// Its index in `latest.groups`, if it is abandoned.
+    pattern: Option<u16>,
+    superseded: u64,
+    /// The times of the first and the last superseded commit.
+    period_ms: Option<(i64, i64)>,
+}
+
+/// The part of the log that a record is in.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Zone {
+    Cleanable,
+    Blocked,
+    Active,
+}
+
+struct Pass<'a> {
+    scan: &'a mut Scan,
+    cursor: Cursor<'a>,
+    /// The log offsets of the committed and pending offsets that are still to come.
+    live: Peekable<vec::IntoIter<Offset>>,
+    groups: HashMap<Box<[u8]>, Activity>,
+    /// The latest record of each key that describes a group.
+    metadata: HashMap<Box<[u8]>, (Work, Zone)>,
+    /// The live records that the cleaner cannot read.
+    uncleanable_keys: u64,
+    /// The last offset of the last batch that was counted.
+    counted_batch: Option<Offset>,
+}
+
+/// Fills in `latest`, `history` and `commits` of the scan.
+pub(super) fn read(
+    scan: &mut Scan,
+    map: &OffsetMap,
+    log: &IdHistory<'_>,
+    layout: &Layout<'_>,
+    context: &Context<'_>,
+) -> Result<(), Error> {
+    find_open(scan, map, layout, context);
+    let (mut live, mut groups) = (Vec::new(), HashMap::new());
+    for group in map.groups() {
+        let pending = group.pending.iter().map(|pending| &pending.offset);
+        live.extend(group.offsets.iter().chain(pending).map(|offset| offset.log_offset));
+        let offsets = group.offsets.len() as u64;
+        scan.commits.offsets += offsets;
+        scan.commits.pending += group.pending.len() as u64;
+        scan.latest.work.groups += u64::from(group.group_type.is_some());
+        let idle = idle_since(&group).and_then(|ms| age(ms, context.now_ms));
+        let pattern = idle.filter(|idle| *idle >= ABANDONED_AFTER).map(|_| {
+            let index = scan.latest.groups.index(group.id.as_bytes());
+            scan.latest.groups.all[usize::from(index)].ids += 1;
+            scan.latest.expired.groups += 1;
+            index
+        });
+        groups.insert(
+            group.id.into_bytes().into(),
+            Activity { commits: group.commits, offsets, pattern, ..Activity::default() },
+        );
+    }
+    live.sort_unstable();
+    let cursor;
+    (cursor, scan.history) = Cursor::new(layout);
+    let (live, metadata) = (live.into_iter().peekable(), HashMap::new());
+    let mut pass = Pass { scan, cursor, live, groups, metadata, uncleanable_keys: 0, counted_batch: None };
+    log.each_record_of(
+        |batch| batch.base_offset() < layout.end,
+        |batch, record, _, position| {
+            pass.add(batch, record, position);
+            Ok::<_, Error>(())
+        },
+    )?;
+    pass.finish();
+    Ok(())
+}
+
+fn find_open(scan: &mut Scan, map: &OffsetMap, layout: &Layout<'_>, context: &Context<'_>) {
+    let open = map.open_transactions().iter().take(IDS_MAX).map(|open| {
+        let age = age(open.first_timestamp_ms, context.now_ms).unwrap_or_default();
+        OpenCommit {
+            partition: scan.partition,
+            producer_id: open.producer_id.0,
+            first_offset: open.first_offset.0,
+            age_ms: age.as_millis() as u64,
+            overdue: age > context.transaction_timeout_max,
+        }
+    });
+    scan.commits.open = open.collect();
+    // The cleaner works on whole segments.
+    scan.commits.blocked_segment = scan.commits.open.iter().find(|open| open.overdue).map(|open| {
+        layout
+            .segments
+            .partition_point(|segment| segment.base_offset.0 <= open.first_offset)
+            .saturating_sub(1)
+    });
+}
+
+impl Pass<'_> {
+    fn add(&mut self, batch: &BatchFrame<'_>, record: &Record<'_>, position: u64) {
+        self.cursor.advance(record, position, &mut self.scan.history);
+        let zone = match self.scan.commits.blocked_segment {
+            _ if self.cursor.is_in_active => Zone::Active,
+            Some(blocked) if self.cursor.segment >= blocked => Zone::Blocked,
+            _ => Zone::Cleanable,
+        };
+        // A running broker's cleaner may have removed records since the load.
+        while self.live.next_if(|offset| *offset < record.offset).is_some() {}
+        let is_live = self.live.next_if_eq(&record.offset).is_some();
+        // A batch stays as long as one of its records, so it counts with the first live one if it has any.
+        let last = batch.last_offset();
+        let has_live_later = !is_live && self.live.peek().is_some_and(|offset| *offset <= last);
+        let counts_batch = !has_live_later && self.counted_batch.replace(last) != Some(last);
+        let work = Work {
+            records: 1,
+            bytes: batch.size() as u64 / u64::from(batch.records_count().unsigned_abs()).max(1),
+            batches: counts_batch.into(),
+            transactional_records: (batch.is_transactional() && !batch.is_control()).into(),
+            markers: batch.is_control().into(),
+            ..Work::default()
+        };
+        let key = record.key.unwrap_or_default();
+        let live_work = Work { ids: 1, id_bytes: key.len() as u64, ..work };
+        let parsed = Key::parse(key).ok().filter(|_| !batch.is_control());
+        if let Some(Key::Group { record_type, .. }) = parsed {
+            self.scan.commits.is_kafka4 |= GroupType::of_record(record_type) != Some(GroupType::Classic);
+            let previous = match record.value {
+                Some(_) => self.metadata.insert(key.into(), (live_work, zone)),
+                None => self.metadata.remove(key),
+            };
+            if let Some((work, zone)) = previous {
+                *superseded(self.scan, zone) += Work { ids: 0, id_bytes: 0, ..work };
+            }
+        }
+        match (parsed, record.value) {
+            (Some(Key::Offset(key)), Some(value)) => {
+                self.scan.commits.is_kafka4 |= value.starts_with(&[0, 4]);
+                let activity = self.groups.get_mut(key.group);
+                if is_live {
+                    self.uncleanable_keys += u64::from(zone != Zone::Cleanable);
+                    return add_live(self.scan, live_work, activity.and_then(|activity| activity.pattern));
+                }
+                *superseded(self.scan, zone) += work;
+                if let Some(Activity { superseded, period_ms, .. }) = activity {
+                    *superseded += 1;
+                    period_ms.get_or_insert((record.timestamp, 0)).1 = record.timestamp;
+                }
+            }
+            (Some(Key::Group { .. }), Some(_)) => {}
+            (_, value) if value.is_none() || batch.is_control() => self.scan.history.tombstones += work,
+            // A load skips a record of an unknown type, and the cleaner may keep it.
+            _ => self.scan.latest.work += work,
+        }
+    }
+
+    fn finish(self) {
+        let Self { scan, groups, metadata, mut uncleanable_keys, .. } = self;
+        for (key, (work, zone)) in metadata {
+            let Ok(Key::Group { group, .. }) = Key::parse(&key) else { continue };
+            uncleanable_keys += u64::from(zone != Zone::Cleanable);
+            add_live(scan, work, groups.get(group).and_then(|activity| activity.pattern));
+        }
+        scan.history.keep_cleanable(uncleanable_keys);
+        for (id, activity) in groups.iter().filter(|(_, activity)| activity.commits > 0) {
+            let (&Activity { commits, offsets, superseded, .. }, interval_ms) =
+                (activity, activity.interval_ms());
+            if let Some(ms) = interval_ms.filter(|ms| *ms < FREQUENT_MS) {
+                scan.commits.excess_records += (superseded as f64 * (1.0 - ms / USUAL_MS)) as u64;
+            }
+            let (partition, group) = (scan.partition, String::from_utf8_lossy(id));
+            let stays_ahead = |other: &BusyGroup| (other.commits, &*group) > (commits, &other.group);
+            let busy = || BusyGroup { partition, group: group.to_string(), commits, offsets, interval_ms };
+            rank(&mut scan.commits.busiest, stays_ahead, busy);
+        }
+    }
+}
+
+impl Activity {
+    fn interval_ms(&self) -> Option<f64> {
+        let rounds = self.superseded.checked_div(self.offsets).filter(|rounds| *rounds >= COMMITS_MIN)?;
+        let (first, last) = self.period_ms?;
+        Some(last.saturating_sub(first).max(0) as f64 / (rounds - 1) as f64)
+    }
+}
+
+fn superseded(scan: &mut Scan, zone: Zone) -> &mut Work {
+    let History { cleanable, active, .. } = &mut scan.history;
+    match zone {
+        Zone::Cleanable => cleanable,
+        Zone::Blocked => &mut scan.commits.blocked,
+        Zone::Active => active,
+    }
+}
+
+fn add_live(scan: &mut Scan, work: Work, pattern: Option<u16>) {
+    scan.latest.work += work;
+    if let Some(index) = pattern {
+        scan.latest.expired += work;
+        scan.latest.groups.all[usize::from(index)].idle += work;
+    }
+}

@@ -1,0 +1,196 @@
+//! Loads and analyses one log, then times further loads.
+
+use std::num::NonZero;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redrive::io::FileSystem;
+use redrive::log_dir::{LogDir, PinnedLog};
+use redrive::replay::Checkpoints;
+
+use super::advice::{Advisor, SEGMENT_BYTES, SEGMENT_MS};
+use super::analysis::{Analysis, Cluster};
+use super::args::{ProfileArgs, ProfileFlags};
+use super::broker_log::BrokerLog;
+use super::content::Content;
+use super::latest::Context;
+use super::report::Report;
+use super::runs::{Run, RunKind, more_runs};
+use super::scan::{Scan, Scanner};
+use super::settings::Settings;
+use crate::cluster::{Client, ClusterFlags};
+use crate::commands::mirror;
+use crate::failure::Failure;
+use crate::input::clock::Clock;
+use crate::input::coordinator::Coordinator;
+use crate::input::load::{LoadArgs, warn_about_load};
+use crate::input::manifest::Manifest;
+use crate::input::view::LoadView;
+use crate::load_model::Loader;
+use crate::output::console::{Console, Style};
+use crate::output::shell::CommandLine;
+use crate::output::text::now_ms;
+use crate::parallel::threads_or_cores;
+
+/// The default of `transactional.id.expiration.ms`.
+const ID_EXPIRATION: Duration = Duration::from_secs(7 * 86_400);
+/// The default of `transaction.max.timeout.ms`.
+const TRANSACTION_TIMEOUT_MS_MAX: u64 = 900_000;
+/// Above this size, repeated loads would dominate the command's time.
+const REPEATED_BYTES_MAX: u64 = 256_000_000;
+
+/// The directories to profile.
+pub(super) struct Input<'a> {
+    pub(super) directories: &'a [PathBuf],
+    /// The cluster, if they are its temporary mirror.
+    pub(super) client: Option<&'a Client>,
+    pub(super) args: &'a ProfileArgs,
+    pub(super) flags: &'a ProfileFlags,
+}
+
+impl Input<'_> {
+    /// The coordinators whose topics have a partition here. The load reports a directory that cannot be opened.
+    pub(super) fn coordinators(&self) -> Vec<Coordinator> {
+        let dirs: Vec<_> =
+            self.directories.iter().flat_map(|path| LogDir::open(Arc::new(FileSystem), path)).collect();
+        let partitions = || dirs.iter().flat_map(LogDir::partitions);
+        let has =
+            |of: &Coordinator| partitions().any(|partition| partition.topic_partition.topic == of.topic());
+        Coordinator::ALL.into_iter().filter(has).collect()
+    }
+
+    pub(super) fn measure(
+        &self,
+        of: Coordinator,
+        log: &BrokerLog,
+        is_gated: bool,
+        console: &mut Console,
+    ) -> Result<Report, Failure> {
+        let (&Self { args, flags, .. }, begun_ms) = (self, now_ms());
+        let topic = of.choose(&*args.load.topic, of.topic());
+        let load_args = LoadArgs { topic: topic.to_owned(), ..args.load.clone() };
+        let mut loader = load_args.open(self.directories, &flags.load, console)?;
+        let settings =
+            self.client.map(|client| Settings::read(client, of, console)).transpose()?.unwrap_or_default();
+        loader.cancel = self.client.map_or(loader.cancel, |client| client.cancel.clone());
+        // Kafka reads every record, so only the later loads may start from a checkpoint.
+        let replay = loader.replay.clone();
+        loader.replay = loader.replay.checkpoints(Checkpoints::Off);
+
+        let dirs = replay.directories()?;
+        let leaders = dirs.iter().find_map(|dir| mirror::leaders(dir.root(), of));
+        let (connection, input) = arguments(args, &flags.cluster);
+        let advisor = Advisor {
+            coordinator: of,
+            settings: &settings,
+            connection: &connection,
+            input: &input,
+            has_directories: leaders.is_none(),
+            topic,
+            segment_ms: SEGMENT_MS[0],
+        };
+        let cluster = Cluster {
+            advisor,
+            dirs: &dirs,
+            topic,
+            leaders: leaders.as_ref(),
+            observed: &log.windows,
+            heap: flags.broker_heap,
+            id_expiration: flags.id_expiration.or(settings.id_expiration()).unwrap_or(ID_EXPIRATION),
+            max_window: flags.max_window.filter(|_| is_gated),
+            clock: if flags.now.is_none() && self.client.is_some() {
+                Clock::wall()
+            } else {
+                loader.clock(flags.now)?
+            },
+        };
+        let segment_bytes = settings.topic("segment.bytes").map_or(SEGMENT_BYTES, |bytes| bytes as u64);
+        let timeout_ms = settings.broker("transaction.max.timeout.ms").unwrap_or(TRANSACTION_TIMEOUT_MS_MAX);
+        let scanner = |view: &LoadView<'_>| Scanner {
+            context: Context {
+                now_ms: cluster.clock.now_ms,
+                id_expiration: cluster.id_expiration,
+                transaction_timeout_max: Duration::from_millis(timeout_ms),
+                cancel: &loader.cancel,
+            },
+            threads: threads_or_cores(NonZero::new(view.threads)),
+            limits: flags.load.limit.limits(),
+            mirrored_segment_bytes: leaders.is_some().then_some(segment_bytes),
+        };
+        let report = |view: &LoadView<'_>, scans: Vec<Scan>, model, content| {
+            let report = Report::new(of, view, Analysis::new(&scans, model, &cluster), content, scans);
+            (report, vec![Run::new(RunKind::AsFound, begun_ms, view)])
+        };
+        // Each branch frees its maps before the next load.
+        let (logs, (mut report, mut runs)) = match of {
+            Coordinator::Transaction => {
+                let load = loader.run(true, console)?;
+                let view = LoadView::from(&load.loaded);
+                let logs = self.prepare_scan(&view, &replay.directories()?, console)?;
+                let scans = scanner(&view).transactions(&load, &logs)?;
+                let content = Content::transactions(&load.loaded, &scans);
+                (logs, report(&view, scans, Loader::Transaction, content))
+            }
+            Coordinator::Group => {
+                let loaded = loader.run_offsets(console)?;
+                let view = LoadView::from(&loaded);
+                let logs = self.prepare_scan(&view, &replay.directories()?, console)?;
+                let scans = scanner(&view).offsets(&loaded, &logs)?;
+                let is_kafka4 = scans.iter().any(|scan| scan.commits.is_kafka4);
+                let model = flags.kafka_version.or(log.loader).unwrap_or(if is_kafka4 {
+                    Loader::Group4
+                } else {
+                    Loader::Group3
+                });
+                let content = Content::offsets(model, &scans);
+                (logs, report(&view, scans, model, content))
+            }
+        };
+        for error in report.partitions.iter().filter_map(|partition| partition.ids_error.as_ref()) {
+            let lists = of.choose("ids", "groups");
+            console.say(Style::Bad, format!("the estimate and the lists of {lists} are incomplete: {error}"));
+        }
+        report.bootstrap_server.clone_from(&flags.cluster.bootstrap_server);
+        report.cluster_id = dirs.iter().find_map(|dir| {
+            let mirrored = || Some(Manifest::read(dir.root(), of).ok()??.cluster_id);
+            dir.meta_properties().and_then(|meta| meta.cluster_id.clone()).or_else(mirrored)
+        });
+        let is_brief = flags.has_default_runs && report.bytes > REPEATED_BYTES_MAX;
+        let args = ProfileArgs { runs: if is_brief { 1 } else { args.runs }, ..args.clone() };
+        loader.replay = replay;
+        more_runs(&mut runs, (of, &loader), &args, report.threads > 1 && !is_brief, &logs, console)?;
+        report.set_runs(runs);
+        Ok(report)
+    }
+
+    /// Reports the problems of the first load, and lists its segments again.
+    fn prepare_scan(
+        &self,
+        view: &LoadView<'_>,
+        dirs: &[LogDir],
+        console: &mut Console,
+    ) -> Result<Vec<Option<PinnedLog>>, Failure> {
+        if self.args.cold && view.is_moving {
+            return Err(Failure::Usage(
+                "--cold would evict a running broker's page cache; profile a copy, or omit the option"
+                    .to_owned(),
+            ));
+        }
+        warn_about_load(view, console);
+        Ok(view.pin_logs(dirs))
+    }
+}
+
+/// Returns the arguments that name the cluster to Kafka's tools, and those that name the same log to redrive.
+fn arguments(args: &ProfileArgs, cluster: &ClusterFlags) -> (String, String) {
+    let address = cluster.bootstrap_server.as_deref();
+    let empty = CommandLine::new("");
+    let connection = empty.clone().option("--bootstrap-server", address.unwrap_or("HOST:PORT"));
+    let connection =
+        cluster.command_config.iter().fold(connection, |line, path| line.option("--command-config", path));
+    let input = if address.is_some() { connection.clone() } else { empty.paths(&args.directories) };
+    [connection, input]
+        .map(|line| line.to_string().trim_start_matches("redrive").trim_start().to_owned())
+        .into()
+}

@@ -1,0 +1,99 @@
+//! The parts of a finished load that are the same for both coordinators' logs.
+
+use std::io::{self, Write};
+use std::path::Path;
+use std::time::Duration;
+
+use redrive::Error;
+use redrive::io::Cache;
+use redrive::log_dir::{LogDir, Notice, PinnedLog};
+use redrive::replay::{CpuPath, IoUsed, Loaded, LoadedOffsets, PartitionStats};
+use redrive::types::TopicPartition;
+
+use crate::output::json::{ErrorJson, RefusedJson, write_json};
+
+pub(crate) struct LoadView<'a> {
+    pub(crate) topic: &'a str,
+    pub(crate) partitions: Vec<PartitionView<'a>>,
+    pub(crate) threads: usize,
+    pub(crate) io: IoUsed,
+    pub(crate) cache: Cache,
+    pub(crate) cpu: CpuPath,
+    pub(crate) peak_map_bytes: u64,
+    pub(crate) is_moving: bool,
+    pub(crate) lenient: bool,
+    pub(crate) elapsed: Duration,
+    /// No partition was refused, and nothing was skipped.
+    pub(crate) is_complete: bool,
+}
+
+pub(crate) struct PartitionView<'a> {
+    pub(crate) name: &'a TopicPartition,
+    directory: &'a Path,
+    pub(crate) notices: &'a [Notice],
+    pub(crate) result: Result<&'a PartitionStats, &'a Error>,
+}
+
+/// The two results have the same fields, but no common type.
+macro_rules! view_of {
+    ($($loaded:ty),*) => {$(
+        impl<'a> From<&'a $loaded> for LoadView<'a> {
+            fn from(loaded: &'a $loaded) -> Self {
+                let partitions = loaded.partitions.iter().map(|outcome| PartitionView {
+                    name: &outcome.topic_partition,
+                    directory: &outcome.directory,
+                    notices: &outcome.notices,
+                    result: outcome.result.as_ref().map(|(_, stats)| stats),
+                });
+                Self {
+                    topic: &loaded.topic,
+                    partitions: partitions.collect(),
+                    threads: loaded.threads,
+                    io: loaded.io,
+                    cache: loaded.cache,
+                    cpu: loaded.cpu,
+                    peak_map_bytes: loaded.peak_map_bytes,
+                    is_moving: loaded.is_moving,
+                    lenient: loaded.lenient,
+                    elapsed: loaded.elapsed,
+                    is_complete: loaded.is_complete(),
+                }
+            }
+        }
+    )*};
+}
+
+view_of!(Loaded, LoadedOffsets);
+
+impl LoadView<'_> {
+    /// The statistics of each partition that was not refused.
+    pub(crate) fn stats(&self) -> impl Iterator<Item = &PartitionStats> {
+        self.partitions.iter().filter_map(|partition| partition.result.ok())
+    }
+
+    pub(crate) fn refused_json(&self) -> Vec<RefusedJson> {
+        let refused = |of: &PartitionView<'_>| {
+            Some(RefusedJson { partition: of.name.partition, error: ErrorJson::from(of.result.err()?) })
+        };
+        self.partitions.iter().filter_map(refused).collect()
+    }
+
+    /// Starts a JSON document up to the array `name`. The caller closes it with `]}`.
+    pub(crate) fn write_head(&self, out: &mut dyn Write, name: &str) -> io::Result<()> {
+        out.write_all(b"{\"topic\":")?;
+        write_json(out, &self.topic)?;
+        write!(out, ",\"moving\":{},\"lenient\":{},\"refused\":", self.is_moving, self.lenient)?;
+        write_json(out, &self.refused_json())?;
+        write!(out, ",\"{name}\":[")
+    }
+
+    /// Lists the segments of each partition again for a second pass. Gives `None` for one that can no longer be listed.
+    pub(crate) fn pin_logs(&self, dirs: &[LogDir]) -> Vec<Option<PinnedLog>> {
+        let pin = |path: &Path| {
+            dirs.iter().find_map(|dir| {
+                dir.pin(dir.partitions().iter().find(|partition| partition.path == path)?).ok()
+            })
+        };
+        self.partitions.iter().map(|partition| pin(partition.directory)).collect()
+    }
+}

@@ -1,0 +1,160 @@
+//! `redrive profile --broker-log` on the loads of the group coordinator.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::common::Run;
+use crate::profile_kafka::{column, profile};
+
+const SCHEDULED: &str = "4 Scheduling loading of metadata from @ with epoch";
+const OLD_SCHEDULED: &str = "3 Scheduling loading of offsets and group metadata from @";
+
+fn finished(epoch: u32, ms: u32) -> String {
+    format!(
+        "4 Finished loading of metadata from @ with epoch {epoch} in {ms}ms where 0ms was spent in the scheduler. \
+         Loaded 70 records which total to 900 bytes."
+    )
+}
+
+/// Profiles messages with their times in seconds. A leading 3 or 4 stands for that version's prefix, and `@` for the
+/// partition.
+fn run(entries: &[(u32, &str)], options: &str) -> Run {
+    let line = |(at, message): &(u32, &str)| {
+        let message = match message.split_at(2) {
+            ("3 ", rest) => format!("[GroupMetadataManager brokerId=1] {rest}"),
+            ("4 ", rest) => format!("[GroupCoordinator id=1] {rest}"),
+            _ => (*message).to_owned(),
+        };
+        format!(
+            "[2026-11-30 19:30:{at:02},000] INFO {} (kafka)\n",
+            message.replace('@', "__consumer_offsets-7")
+        )
+    };
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("server.log"), entries.iter().map(line).collect::<String>()).unwrap();
+    profile(dir.path(), format!("--broker-log=server.log --format=json {options}").trim_end())
+}
+
+/// The seconds and outcomes of each window, under a limit of 30 s.
+#[track_caller]
+fn windows(entries: &[(u32, &str)], exit_code: i32) -> Value {
+    let found = run(entries, "--coordinator=group --max-window=30s").expect(exit_code).json();
+    assert_eq!(found["consumerOffsets"]["unparsedLines"], 0);
+    let windows = found["consumerOffsets"]["observedWindows"].as_array().unwrap().iter();
+    windows
+        .inspect(|window| {
+            assert_eq!((&window["broker"], &window["partitions"][0]["partition"]), (&json!(1), &json!(7)))
+        })
+        .map(|window| json!([window["seconds"], column(&window["partitions"], "outcome")]))
+        .collect()
+}
+
+#[test]
+fn every_version_gives_the_same_window() {
+    let old = "3 Finished loading offsets and group metadata from @ in 9000 milliseconds";
+    let queue = ", of which 5 milliseconds was spent in the scheduler.";
+    for (start, end) in [
+        (OLD_SCHEDULED.to_owned(), format!("{old}.")),
+        (OLD_SCHEDULED.to_owned(), format!("{old}{queue}")),
+        (format!("{OLD_SCHEDULED} for epoch 2"), format!("{old} for epoch 2{queue}")),
+        (format!("{SCHEDULED} 2"), finished(2, 9000)),
+        (
+            format!("{SCHEDULED} 2"),
+            "4 Finished loading of metadata from @ with epoch 2 and LoadSummary=LoadSummary(numRecords=1)."
+                .to_owned(),
+        ),
+        (
+            format!("{SCHEDULED} 2"),
+            finished(2, 9000).replace("@ with epoch 2 in 9000ms", "9000 in @ms with epoch 2"),
+        ),
+    ] {
+        assert_eq!(
+            windows(&[(1, &start), (10, &end), (59, "other")], 0),
+            json!([[9.0, ["finished"]]]),
+            "{end}"
+        );
+    }
+    assert_eq!(windows(&[(50, &finished(2, 31_000))], 1), json!([[31.0, ["finished"]]]));
+}
+
+#[test]
+fn a_load_that_fails_or_never_ends_fails_the_gate() {
+    let start = format!("{SCHEDULED} 2");
+    assert_eq!(windows(&[(1, &start), (5, "other")], 1), json!([[4.0, ["unfinished"]]]));
+    let restart =
+        [(1, &*start), (3, "other"), (20, "4 Starting up."), (21, &start), (22, &finished(2, 1000))];
+    assert_eq!(windows(&restart, 1), json!([[2.0, ["unfinished"]], [1.0, ["finished"]]]));
+    for (start, error) in [
+        (&*start, "4 Failed to load metadata from @ with epoch 2 due to x."),
+        (OLD_SCHEDULED, "3 Error loading offsets from @"),
+    ] {
+        assert_eq!(windows(&[(1, start), (3, error)], 1), json!([[2.0, ["finished"]]]));
+        let verdict = &run(&[(1, start), (3, error)], "").expect(0).json()["verdict"];
+        assert!(
+            verdict["detail"]
+                .as_str()
+                .unwrap()
+                .contains("1 load failed, most recently partition 7 on broker 1")
+        );
+        assert_eq!(verdict["level"], "warning");
+    }
+}
+
+#[test]
+fn an_election_without_a_load_is_no_gap() {
+    let [first, second] = [2, 3].map(|epoch| format!("{SCHEDULED} {epoch}"));
+    let active = [
+        (1, &*first),
+        (2, &finished(2, 1000)),
+        (9, &second),
+        (9, "4 The coordinator @ is already active."),
+        (59, "other"),
+    ];
+    assert_eq!(windows(&active, 0), json!([[1.0, ["finished"]]]));
+    let loading = [
+        (1, &*first),
+        (2, &second),
+        (2, "4 The coordinator @ is already loading metadata."),
+        (5, &finished(3, 4000)),
+    ];
+    assert_eq!(windows(&loading, 0), json!([[4.0, ["finished"]]]));
+    let unload = "4 Scheduling unloading of metadata for @ with epoch OptionalInt[3]";
+    for stop in [unload, "4 Shutting down."] {
+        assert_eq!(windows(&[(1, &first), (4, stop), (59, "other")], 0), json!([[3.0, ["interrupted"]]]));
+    }
+    let again = [(1, &*first), (4, unload), (20, &second), (22, &finished(3, 2000))];
+    assert_eq!(windows(&again, 0), json!([[3.0, ["interrupted"]], [2.0, ["finished"]]]));
+}
+
+#[test]
+fn a_truncated_line_is_counted_and_the_share_coordinator_is_ignored() {
+    let whole = finished(2, 1000);
+    let share = whole.replace("4 ", "[ShareCoordinator id=1] ").replace('@', "__share_group_state-0");
+    for end in ["Finished load", "from ", "in 10", "where 0"] {
+        let cut = &whole[..whole.find(end).unwrap() + end.len()];
+        let found = run(&[(1, &whole), (9, cut), (20, &share)], "--coordinator=group --max-window=30s")
+            .expect(1)
+            .json();
+        let log = &found["consumerOffsets"];
+        assert_eq!(
+            (&log["unparsedLines"], column(&log["observedWindows"], "records")),
+            (&json!(1), json!([70])),
+            "{cut}"
+        );
+    }
+}
+
+#[test]
+fn group_loads_fail_only_a_gate_that_selects_them() {
+    let transactions = "[Transaction State Manager 1]: Finished loading 9 transaction metadata from __transaction_state-0 in 5 milliseconds.";
+    let entries = [(1, transactions), (50, &finished(2, 40_000))];
+    let found = run(&entries, "--max-window=30s").expect(0).json();
+    assert_eq!(
+        (column(&found["observedWindows"], "ids"), &found["verdict"]["longerWindow"]),
+        (json!([9]), &json!("__consumer_offsets"))
+    );
+    run(&entries, "--max-window=30s --coordinator=both").expect(1);
+    run(&entries[1..], "--max-window=50s").expect(3);
+    run(&entries[..1], "--max-window=30s --coordinator=both").expect(3);
+}

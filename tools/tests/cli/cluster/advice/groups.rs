@@ -1,0 +1,136 @@
+//! The actions for `__consumer_offsets`.
+
+use std::fs;
+use std::time::UNIX_EPOCH;
+
+use redrive_kafka::{Cluster, Controllers, Kafka};
+use redrive_wire::Client;
+
+use super::{DIRECTORY, Session, TIMERS, Trial, UNTUNED};
+use crate::cluster::kafka::commit_offsets;
+use crate::offsets_log::{HOUR_MS, OffsetsLog};
+
+/// Starts a broker on one partition, which `fill` begins `hours` ago. Returns `None` unless this is a deep run.
+fn start(settings: &[&str], input: &str, hours: i64, fill: impl FnOnce(&mut OffsetsLog)) -> Option<Trial> {
+    let kafka = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten()?;
+    let mut session = Session::new(String::new());
+    let mut log = OffsetsLog::at(UNIX_EPOCH.elapsed().unwrap().as_millis() as i64 - hours * HOUR_MS);
+    fill(&mut log);
+    log.write(&session.path("log"), 0);
+    let partitions = ["offsets.topic.num.partitions=1", "transaction.state.log.num.partitions=1"];
+    let settings =
+        |_| TIMERS.iter().chain(settings).chain(&partitions).map(|line| line.to_string()).collect();
+    let cluster = Cluster::start(&kafka, &session.path("."), 1, Controllers::First, settings).unwrap();
+    session.bootstrap = cluster.bootstrap();
+    Client::new(&[session.bootstrap.parse().unwrap()]).create_topic("orders", 10, 1, &[]).unwrap();
+    cluster.create_transaction_log(None).unwrap();
+    cluster.create_offsets_log(Some(&session.path("log"))).unwrap();
+    let arguments = format!("{input} --coordinator group --kafka-version 4");
+    Some(Trial { cluster, kafka, session, brokers: 1, has_groups: true, arguments })
+}
+
+/// 100,000 commits of 100 groups, at the usual interval.
+fn steady(log: &mut OffsetsLog) {
+    for offset in 0..100 {
+        (0..100).for_each(|n| _ = log.commit(&format!("app-{n}"), 10, offset));
+        log.now_ms += 5000;
+    }
+}
+
+fn closed(log: &mut OffsetsLog) {
+    steady(log);
+    log.roll().commit("app-0", 10, 1);
+}
+
+#[test]
+fn a_lagging_cleaner_catches_up() {
+    let Some(trial) = start(&[UNTUNED], DIRECTORY, 1, closed) else { return };
+    trial.follow("cleanerLagging", 1);
+}
+
+#[test]
+fn a_stalled_cleaner_runs_again() {
+    for input in [DIRECTORY, "@"] {
+        let settings = ["log.cleaner.enable=false", "offsets.topic.segment.bytes=2000000"];
+        let Some(trial) = start(&settings, input, 5, closed) else { return };
+        trial.follow("cleanerStalled", 1);
+    }
+}
+
+#[test]
+fn active_segments_shrink() {
+    let Some(trial) = start(&[], "@", 9, steady) else { return };
+    trial.follow("activeSegment", 1);
+}
+
+#[test]
+fn tombstones_and_markers_are_removed() {
+    let fill = |log: &mut OffsetsLog| {
+        for n in 0..10_000 {
+            log.delete(&format!("gone-{n}"), 5).producer_id = Some(7);
+            log.commit("app", 1, n).end_transaction();
+        }
+    };
+    let Some(trial) = start(&[], "@", 9, fill) else { return };
+    trial.follow("tombstones", 1000);
+}
+
+#[test]
+fn the_cleaner_continues_once_the_hanging_transaction_is_aborted() {
+    let fill = |log: &mut OffsetsLog| {
+        log.producer_id = Some(7007);
+        log.commit("stuck", 1, 1).producer_id = None;
+        closed(log);
+    };
+    let Some(mut trial) = start(&["log.cleaner.enable=false"], DIRECTORY, 9, fill) else { return };
+    // A broker reads the producers of a planted log only after a crash.
+    let broker = trial.cluster.broker(1);
+    broker.kill();
+    let files =
+        fs::read_dir(broker.log_dir().join("__consumer_offsets-0")).unwrap().map(|file| file.unwrap().path());
+    files
+        .filter(|path| path.extension() == Some("snapshot".as_ref()))
+        .for_each(|path| fs::remove_file(path).unwrap());
+    broker.command().arg("log.cleaner.enable=true");
+    broker.restart().unwrap();
+    commit_offsets(&trial.cluster, "a", &[1]);
+    trial.follow("cleanerBlocked", 1);
+}
+
+#[test]
+fn frequent_commits_are_removed_when_their_group_commits_less() {
+    let Some(trial) = start(&[], "@", 9, |log| _ = log.commit_often("it's busy", 10_000, 100)) else {
+        return;
+    };
+    trial.follow("frequentCommits", 1);
+}
+
+#[test]
+fn abandoned_groups_are_deleted_and_can_be_restored() {
+    let fill = |log: &mut OffsetsLog| {
+        (0..4000).for_each(|n| _ = log.commit(&format!("console-consumer-{n}"), 10, 0));
+        log.commit("it's \"odd\", too", 10, 0).now_ms += 40 * HOUR_MS;
+        log.commit("recent", 10, 0);
+    };
+    let Some(mut trial) = start(&[], "@", 48, fill) else { return };
+    let predicted = trial.apply("abandonedGroups", 1000);
+    trial.assert_reaches(predicted);
+    assert_eq!(trial.session.run("offsets @ --list-groups").expect(0).text(), "a\nrecent\n");
+    trial.shell(
+        r#"kafka-consumer-groups.sh --bootstrap-server HOST:PORT --reset-offsets --from-file abandoned.csv --execute \
+           --group "it's \"odd\", too" --group console-consumer-7"#,
+    );
+    let groups = trial.session.run("offsets @ --list-groups").expect(0);
+    assert_eq!(groups.text(), "a\nconsole-consumer-7\nit's \"odd\", too\nrecent\n");
+}
+
+#[test]
+fn the_advised_heap_holds_every_offset() {
+    let fill = |log: &mut OffsetsLog| (0..40_000).for_each(|n| _ = log.commit(&format!("app-{n}"), 10, 0));
+    let Some(mut trial) = start(&[], "broker-1/data --broker-heap 260M", 0, fill) else { return };
+    let predicted = trial.apply("heap", 1);
+    trial.arguments = trial.arguments.replace("260M", "1G");
+    trial.assert_reaches(predicted);
+    let log = trial.cluster.broker(1).log().unwrap();
+    assert!(log.contains("-Xmx1g") && log.contains("Loaded 400000 records"));
+}

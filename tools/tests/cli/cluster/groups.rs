@@ -1,0 +1,142 @@
+//! `mirror`, `probe`, `profile` and `offsets` on the group coordinator of mock brokers.
+
+use std::fs;
+
+use kafka_protocol::messages::ApiKey::{Fetch, OffsetFetch};
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+use super::mock::{Mock, Partition};
+use super::session::Session;
+use crate::offsets_log::OffsetsLog;
+use crate::profile_kafka::column;
+
+/// Group `b` hashes to partition 0, which broker 0 leads, and `a` to partition 1.
+fn start() -> (Mock, Session) {
+    let (mock, session) = Mock::start();
+    for (group, leader) in [("b", 0), ("a", 1)] {
+        let mut log = OffsetsLog::at(0);
+        for offset in 0..20 {
+            log.producer_id = Some(7);
+            log.commit(group, 1, offset).end_transaction();
+        }
+        mock.state().offsets.push(Partition {
+            leader,
+            end: log.end,
+            batches: log.segments.concat(),
+            ..Partition::default()
+        });
+    }
+    (mock, session)
+}
+
+#[test]
+fn without_the_option_no_command_reads_the_offsets() {
+    let (mock, session) = start();
+    mock.state().offsets.iter_mut().for_each(|partition| partition.error = 29);
+    for line in ["mirror @ --out copy", "probe @ --duration 0s", "profile @ --runs 0", "list @"] {
+        assert!(!session.run(line).expect(0).text().contains("__consumer_offsets"));
+    }
+    assert_eq!(mock.requests(0, OffsetFetch), 0);
+    assert!(!session.run("probe @ --duration 0s --format openmetrics").text().contains("topic="));
+    session.says("offsets @", 3, "add an ACL on the topic");
+    mock.state().offsets.clear();
+    session.says("probe @ --coordinator both", 3, "the cluster has no __consumer_offsets");
+}
+
+#[test]
+fn a_mirror_gains_the_second_log_and_then_updates_both() {
+    let (mock, session) = start();
+    let topics = |options: &str| {
+        column(
+            &session.run(&format!("mirror @ --out copy --format json {options}")).expect(0).json()["partitions"],
+            "topic",
+        )
+    };
+    assert_eq!(topics("--coordinator group"), json!(["__consumer_offsets", "__consumer_offsets"]));
+    assert!(!session.path("copy/redrive-mirror.json").exists());
+    assert_eq!(topics("--coordinator transaction").as_array().unwrap().len(), 4);
+    let mut log = OffsetsLog { end: 40, ..OffsetsLog::at(0) };
+    log.commit("a", 1, 99);
+    mock.state().offsets[1].batches.extend(log.segments.concat());
+    mock.state().offsets[1].end = log.end;
+    mock.state().partitions[0].append("new", Some(4));
+    topics("");
+    assert_eq!(session.run("offsets copy --format csv").expect(0).text(), "a,orders,0,99\nb,orders,0,19\n");
+    assert!(session.run("list copy").expect(0).text().ends_with("41 of 41 ids\n"));
+    for input in ["copy", "@ --coordinator both"] {
+        let found = session.run(&format!("profile {input} --runs 0 --format json")).expect(0).json();
+        let groups = &found["consumerOffsets"];
+        assert_eq!(
+            (&found["ids"], &groups["groups"], &groups["clusterId"]),
+            (&json!(41), &json!(2), &json!("mock"))
+        );
+        assert_eq!(column(&groups["kafka"]["brokers"], "broker"), json!([1, 0]));
+    }
+    mock.state().cluster_id = "other";
+    session.says("mirror @ --out copy --coordinator group", 3, "was mirrored with cluster id mock");
+}
+
+#[test]
+fn an_incomplete_mirror_of_the_offsets_is_refused() {
+    let (mock, session) = start();
+    mock.state().offsets[1].stops_at = Some(10);
+    session.says(
+        "mirror @ --out copy --coordinator group --timeout 100ms",
+        3,
+        "cannot copy __consumer_offsets-1",
+    );
+    for input in ["copy", "copy/__consumer_offsets-1"] {
+        session.says(&format!("offsets {input}"), 3, "incomplete mirror");
+    }
+    session.run("offsets copy/__consumer_offsets-0").expect(0);
+}
+
+#[test]
+fn the_first_format_of_the_manifest_resumes() {
+    let (_mock, session) = start();
+    session.run("mirror @ --out copy --coordinator group").expect(0);
+    let fixture = redrive_tests::corpus::fixtures().join("redrive-mirror-v1.json");
+    fs::copy(fixture, session.path("copy/redrive-mirror-offsets.json")).unwrap();
+    let json = session.run("mirror @ --out copy --format json").expect(0).json();
+    assert_eq!(column(&json["partitions"], "endOffset"), json!([40, 40]));
+}
+
+#[test]
+fn a_live_query_for_one_group_fetches_only_its_partition() {
+    let (mock, session) = start();
+    mock.state().offsets[0].leader = -1;
+    assert_eq!(session.run("offsets @ --group a --format csv").expect(0).text(), "orders,0,19\n");
+    assert_eq!((mock.requests(0, Fetch), mock.requests(1, OffsetFetch)), (0, 0));
+    session.says("offsets @ --timeout 100ms", 3, "it has no leader");
+    assert_eq!(fs::read_dir(session.path("")).unwrap().count(), 0);
+}
+
+#[test]
+fn a_load_of_the_group_coordinator_is_a_window_of_its_topic_alone() {
+    let (mock, session) = start();
+    session.says("probe @ --coordinator group --id-prefix other-", 3, "DESCRIBE ACL on these groups");
+    let mut probe = session.spawn("probe @ --coordinator both --interval 10ms --out report --max-window 5ms");
+    probe.wait_for("probing 4 partitions");
+    for error in [16, 14, 0] {
+        mock.state().offsets[1].error = error;
+        mock.wait_for(1, OffsetFetch);
+    }
+    probe.wait_for("partition __consumer_offsets-1 unavailable");
+    probe.stop(Signal::SIGINT).expect(1);
+    let report: Value = serde_json::from_str(&session.read("report/probe.json")).unwrap();
+    let mut windows = report["windows"].as_array().unwrap().clone();
+    // A loaded machine can add windows without a response.
+    windows.retain(|window| window["phases"].to_string().contains("COORDINATOR"));
+    assert_eq!(
+        (column(&json!(windows), "topic"), &windows[0]["partition"]),
+        (json!(["__consumer_offsets"]), &json!(1))
+    );
+    let metric = r#"redrive_probe_available{topic="__consumer_offsets",partition="1"} 1"#;
+    assert!(session.read("report/probe.prom").contains(metric));
+
+    mock.state().offsets[1].error = 14;
+    let gate = "probe @ --interval 10ms --stable-for 50ms --wait-for serving";
+    session.says(&format!("{gate} --coordinator both --timeout 1s"), 1, "partition __consumer_offsets-1");
+    session.run(gate).expect(0);
+}

@@ -1,0 +1,106 @@
+//! Builds partitions of `__consumer_offsets`.
+
+use std::path::Path;
+
+use redrive::offsets_log::{ClassicGroup, ClassicMember, OffsetCommit, OffsetKey, encode_group_key};
+use redrive_tests::logs::{BatchSpec, RecordSpec, SegmentFile, TRANSACTIONAL, write_partition};
+
+pub(crate) const HOUR_MS: i64 = 3_600_000;
+
+/// A log whose batches have the time `now_ms`, and whose commits are all for the topic `orders`.
+pub(crate) struct OffsetsLog {
+    pub(crate) now_ms: i64,
+    /// The producer whose transaction the next commits belong to.
+    pub(crate) producer_id: Option<i64>,
+    pub(crate) end: i64,
+    pub(crate) segments: Vec<Vec<BatchSpec>>,
+}
+
+pub(crate) fn key(group: &str, partition: i32) -> Vec<u8> {
+    let mut key = Vec::new();
+    OffsetKey { group: group.as_bytes(), topic: b"orders", partition }.encode(&mut key).unwrap();
+    key
+}
+
+impl OffsetsLog {
+    pub(crate) fn at(now_ms: i64) -> Self {
+        Self { now_ms, producer_id: None, end: 0, segments: vec![Vec::new()] }
+    }
+
+    /// Commits the first `partitions` partitions in one batch.
+    pub(crate) fn commit(&mut self, group: &str, partitions: i32, offset: i64) -> &mut Self {
+        let mut value = Vec::new();
+        OffsetCommit::new(offset, self.now_ms).encode(&mut value).unwrap();
+        self.append((0..partitions).map(|partition| (key(group, partition), Some(value.clone()))))
+    }
+
+    /// Commits 10 partitions `times` times, once in each interval.
+    pub(crate) fn commit_often(&mut self, group: &str, times: i64, interval_ms: i64) -> &mut Self {
+        for offset in 0..times {
+            self.commit(group, 10, offset).now_ms += interval_ms;
+        }
+        self
+    }
+
+    pub(crate) fn delete(&mut self, group: &str, partitions: i32) -> &mut Self {
+        self.append((0..partitions).map(|partition| (key(group, partition), None)))
+    }
+
+    /// Gives a classic group a member.
+    pub(crate) fn join(&mut self, group: &str) -> &mut Self {
+        let (mut key, mut value) = (Vec::new(), Vec::new());
+        encode_group_key(group.as_bytes(), &mut key).unwrap();
+        let mut classic = ClassicGroup::default();
+        (classic.protocol_type, classic.protocol) = ("consumer".to_owned(), Some("range".to_owned()));
+        classic.members.push(ClassicMember::default());
+        classic.encode(&mut value).unwrap();
+        self.append([(key, Some(value))])
+    }
+
+    /// Commits the transaction of `producer_id`.
+    pub(crate) fn end_transaction(&mut self) -> &mut Self {
+        let marker = BatchSpec::marker(self.end, self.producer_id.take().unwrap(), 0, true, 0);
+        self.push(marker)
+    }
+
+    pub(crate) fn append(
+        &mut self,
+        records: impl IntoIterator<Item = (Vec<u8>, Option<Vec<u8>>)>,
+    ) -> &mut Self {
+        let records =
+            records.into_iter().zip(0..).map(|((key, value), delta)| RecordSpec::new(delta, key, value));
+        let mut batch =
+            BatchSpec { base_offset: self.end, records: records.collect(), ..BatchSpec::default() };
+        if let Some(producer_id) = self.producer_id {
+            batch = BatchSpec {
+                attributes: TRANSACTIONAL,
+                producer_id,
+                producer_epoch: 0,
+                base_sequence: 0,
+                ..batch
+            };
+        }
+        self.push(batch)
+    }
+
+    fn push(&mut self, batch: BatchSpec) -> &mut Self {
+        self.end = batch.last_offset() + 1;
+        let batch = BatchSpec { base_timestamp: self.now_ms, partition_leader_epoch: 0, ..batch };
+        self.segments.last_mut().unwrap().push(batch);
+        self
+    }
+
+    pub(crate) fn roll(&mut self) -> &mut Self {
+        self.segments.push(Vec::new());
+        self
+    }
+
+    pub(crate) fn write(&self, root: &Path, partition: i32) {
+        let file = |batches: &Vec<BatchSpec>| SegmentFile {
+            base_offset: batches.first().map_or(self.end, |first| first.base_offset),
+            bytes: batches.iter().map(BatchSpec::encode).collect::<Vec<_>>().concat(),
+        };
+        let files: Vec<_> = self.segments.iter().map(file).collect();
+        write_partition(&root.join(format!("__consumer_offsets-{partition}")), &files).unwrap();
+    }
+}

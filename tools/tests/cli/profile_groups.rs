@@ -1,0 +1,212 @@
+//! `redrive profile` on `__consumer_offsets`, alone and beside the transaction log.
+
+use std::fs;
+use std::path::Path;
+
+use redrive_tests::corpus::offsets_cases;
+use serde_json::{Value, json};
+
+use crate::common::{batches, value, write_log};
+use crate::offsets_log::{HOUR_MS, OffsetsLog, key};
+use crate::profile_kafka::{column, profile};
+
+const START_MS: i64 = 1_796_000_000_000;
+
+/// Returns the group coordinator's part of the profile of one partition.
+fn diagnose(log: &OffsetsLog) -> Value {
+    let dir = tempfile::tempdir().unwrap();
+    log.write(dir.path(), 0);
+    let args = ". --coordinator=group --max-window=1ms --format=json";
+    profile(dir.path(), args).expect(1).json()["consumerOffsets"].take()
+}
+
+fn causes(report: &Value) -> Vec<&str> {
+    let mut causes: Vec<_> =
+        report["findings"].as_array().unwrap().iter().map(|it| it["cause"].as_str().unwrap()).collect();
+    causes.sort_unstable();
+    causes
+}
+
+/// Writes a tiny transaction log, and an offsets log that takes longer to load.
+fn write_both(dir: &Path) -> OffsetsLog {
+    write_log(&dir.join("data"), 0, &batches(&[(b"a", Some(value(4)))]));
+    let mut log = OffsetsLog::at(START_MS);
+    log.commit_often("<b>app", 4000, 5000).write(&dir.join("data"), 0);
+    log
+}
+
+#[test]
+fn counts_equal_those_that_the_broker_logged_and_listed() {
+    for case in offsets_cases().into_iter().map(|case| case.oracle.with_file_name("")) {
+        let found = profile(&case, "data --broker-log oracle/load.log --format=json").expect(0).json();
+        let (report, lines) =
+            (&found["consumerOffsets"], |name| fs::read_to_string(case.join(name)).unwrap().lines().count());
+        assert_eq!((&report["topic"], &found["topic"]), (&json!("__consumer_offsets"), &Value::Null));
+        assert_eq!(report["offsets"], lines("oracle/offsets.jsonl"));
+        assert_eq!(report["pendingOffsets"], lines("oracle/unstable.jsonl"));
+        let version =
+            profile(&case, "data --format=json").expect(0).json()["consumerOffsets"]["kafkaVersion"].take();
+        assert!(
+            case.ends_with(format!("offsets-{}", version.as_str().unwrap()))
+                && report["kafkaVersion"] == version
+        );
+        let [window] = &report["observedWindows"].as_array().unwrap()[..] else { panic!("{report}") };
+        if version == "3.9" {
+            assert_eq!((&window["seconds"], &window["records"]), (&json!(0.09), &Value::Null));
+            continue;
+        }
+        assert_eq!(
+            (&window["seconds"], &report["groups"]),
+            (&json!(0.391), &json!(lines("oracle/groups.jsonl")))
+        );
+        for load in window["partitions"].as_array().unwrap() {
+            let estimate =
+                &report["kafka"]["brokers"][0]["partitions"][load["partition"].as_u64().unwrap() as usize];
+            assert_eq!(estimate["work"]["records"], load["records"]);
+        }
+    }
+}
+
+#[test]
+fn both_logs_are_reported_and_only_the_selected_one_is_gated() {
+    let dir = tempfile::tempdir().unwrap();
+    write_both(dir.path());
+    let run = |args: &str, code| profile(dir.path(), &format!("data --max-window=40ms {args}")).expect(code);
+    let found = run("--format=json --out=report", 0).json();
+    assert_eq!(
+        (&found["topic"], &found["ids"], &found["consumerOffsets"]["ids"]),
+        (&json!("__transaction_state"), &json!(1), &json!(10))
+    );
+    let verdict = &found["verdict"];
+    assert_eq!(
+        (&verdict["longerWindow"], &verdict["maxWindowExceeded"]),
+        (&json!("__consumer_offsets"), &json!(false))
+    );
+    assert!(
+        verdict["headline"].as_str().unwrap().starts_with("__consumer_offsets has the longer load window")
+    );
+    assert!(
+        verdict["detail"].as_str().unwrap().contains("--max-window was not applied to __consumer_offsets")
+    );
+    let html = fs::read_to_string(dir.path().join("report/report.html")).unwrap();
+    assert!(html.contains("the group coordinator") && html.contains("the transaction coordinator"));
+    assert!(html.contains("&lt;b&gt;app") && !html.contains("<b>"));
+    assert!(!fs::read_to_string(dir.path().join("report/load.hlog")).unwrap().contains("offsets-load"));
+    assert_eq!(column(&json!(run("--format=ndjson", 0).lines()), "topic"), json!(["__transaction_state"]));
+
+    for selection in ["--coordinator=group", "--coordinator=both", "--topic=__consumer_offsets"] {
+        assert!(run(selection, 1).stderr.contains("exceeded: Kafka's load window for __consumer_offsets"));
+    }
+    assert_eq!(run("--coordinator=both --format=ndjson --out=both", 1).lines().len(), 2);
+    assert!(fs::read_to_string(dir.path().join("both/load.hlog")).unwrap().contains("Tag=offsets-load"));
+    assert!(!run("--coordinator=transaction", 0).text().contains("__consumer_offsets"));
+}
+
+#[test]
+fn a_refused_offsets_log_changes_the_exit_status_only_if_it_is_selected() {
+    let dir = tempfile::tempdir().unwrap();
+    write_both(dir.path()).append([(key("app", 0), Some(vec![0, 99]))]).write(&dir.path().join("data"), 0);
+    let found = profile(dir.path(), "data --format=json").expect(0).json();
+    assert_eq!(
+        (&found["verdict"]["level"], &found["consumerOffsets"]["verdict"]["level"]),
+        (&json!("warning"), &json!("bad"))
+    );
+    profile(dir.path(), "data --coordinator=both").expect(1);
+}
+
+#[test]
+fn a_gate_does_not_pass_without_its_log() {
+    let dir = tempfile::tempdir().unwrap();
+    OffsetsLog::at(START_MS).commit("app", 1, 1).write(dir.path(), 0);
+    assert!(profile(dir.path(), ".").expect(0).text().contains("The log is healthy."));
+    assert!(profile(dir.path(), ". --max-window=1h").expect(3).stderr.contains("add --coordinator group"));
+    assert!(
+        profile(dir.path(), ". --max-window=1h --coordinator=both")
+            .expect(3)
+            .stderr
+            .contains("__transaction_state")
+    );
+    profile(dir.path(), ". --max-window=1h --coordinator=group").expect(0);
+}
+
+#[test]
+fn an_old_open_transaction_is_blamed_instead_of_the_cleaner() {
+    let log = |is_open: bool| {
+        let mut log = OffsetsLog::at(START_MS);
+        log.commit("early", 1, 1).producer_id = Some(7);
+        log.commit("stuck", 1, 1);
+        if is_open {
+            log.producer_id = None
+        } else {
+            _ = log.end_transaction()
+        }
+        log.commit_often("app", 500, 5000).roll().commit("app", 10, 1).now_ms += 2 * HOUR_MS;
+        diagnose(log.commit("app", 10, 2))
+    };
+    assert_eq!(causes(&log(false)), ["cleanerStalled"]);
+    let report = log(true);
+    assert_eq!(causes(&report), ["cleanerBlocked"]);
+    let open = &report["oldestOpen"][0];
+    assert_eq!(
+        (&open["producerId"], &open["firstOffset"], &open["overdue"]),
+        (&json!(7), &json!(1), &json!(true))
+    );
+    let finding = &report["findings"][0];
+    let abort = finding["steps"][1]["command"].as_str().unwrap();
+    assert!(abort.ends_with("abort --topic __consumer_offsets --partition 0 --start-offset 1"), "{abort}");
+    assert!(finding["evidence"].as_str().unwrap().contains("5,0"), "{finding}");
+}
+
+#[test]
+fn a_recent_open_transaction_is_no_cause() {
+    let mut log = OffsetsLog::at(START_MS);
+    log.commit_often("app", 500, 5000).roll().producer_id = Some(7);
+    let report = diagnose(log.commit("app", 1, 1));
+    assert_eq!(
+        (causes(&report), &report["oldestOpen"][0]["overdue"]),
+        (vec!["cleanerLagging"], &json!(false))
+    );
+}
+
+#[test]
+fn only_groups_that_commit_more_than_once_a_second_are_a_cause() {
+    for (interval_ms, is_cause) in [(100, true), (5000, false)] {
+        let mut log = OffsetsLog::at(START_MS);
+        let report = diagnose(log.commit_often("calm", 20, 5000).commit_often("it's busy", 500, interval_ms));
+        let busiest = &report["busiestGroups"];
+        assert_eq!(
+            (column(busiest, "group"), column(busiest, "commits")),
+            (json!(["it's busy", "calm"]), json!([5000, 200]))
+        );
+        assert_eq!(column(busiest, "intervalMs"), json!([interval_ms as f64, 5000.0]));
+        assert_eq!(causes(&report).contains(&"frequentCommits"), is_cause);
+        assert_eq!(report["findings"].to_string().contains(r"--group='it'\\''s busy'"), is_cause);
+    }
+}
+
+#[test]
+fn groups_without_members_or_recent_commits_are_abandoned() {
+    let mut log = OffsetsLog::at(START_MS);
+    (0..300).for_each(|n| _ = log.commit(&format!("console-consumer-{n}"), 5, 1));
+    log.commit("joined", 5, 1).join("joined").now_ms += 25 * HOUR_MS;
+    let report = diagnose(log.commit("recent", 5, 1));
+    let abandoned = &report["abandonedGroups"];
+    assert_eq!(column(abandoned, "pattern"), json!(["console-consumer-*"]));
+    assert_eq!(
+        (&abandoned[0]["groups"], &abandoned[0]["keys"], &report["groups"]),
+        (&json!(300), &json!(1500), &json!(302))
+    );
+    assert_eq!(causes(&report), ["abandonedGroups"]);
+}
+
+#[test]
+fn tombstones_and_markers_are_one_cause() {
+    let mut log = OffsetsLog::at(START_MS);
+    for n in 0..200 {
+        log.delete(&format!("gone-{n}"), 5).producer_id = Some(7);
+        log.commit("app", 1, n).end_transaction().now_ms += 2000;
+    }
+    let report = diagnose(&log);
+    let evidence = report["findings"][0]["evidence"].as_str().unwrap();
+    assert!(evidence.starts_with("The log holds 1,000 tombstones and 200 markers"), "{evidence}");
+}
