@@ -1,9 +1,12 @@
 //! Kafka's error codes, and the API keys whose responses change them.
 
+pub(crate) const OFFSET_COMMIT: i16 = 8;
+pub(crate) const OFFSET_FETCH: i16 = 9;
 pub(crate) const INIT_PRODUCER_ID: i16 = 22;
 pub(crate) const ADD_PARTITIONS_TO_TXN: i16 = 24;
 pub(crate) const ADD_OFFSETS_TO_TXN: i16 = 25;
 pub(crate) const END_TXN: i16 = 26;
+pub(crate) const TXN_OFFSET_COMMIT: i16 = 28;
 pub(crate) const DESCRIBE_TRANSACTIONS: i16 = 65;
 
 macro_rules! error_codes {
@@ -29,6 +32,7 @@ error_codes! {
     RECORD_LIST_TOO_LARGE = 18,
     NOT_ENOUGH_REPLICAS = 19,
     NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20,
+    INVALID_COMMIT_OFFSET_SIZE = 28,
     INVALID_TIMESTAMP = 32,
     UNSUPPORTED_VERSION = 35,
     TOPIC_ALREADY_EXISTS = 36,

@@ -127,6 +127,12 @@ impl StoreError {
                 | kafka::DESCRIBE_TRANSACTIONS,
                 kafka::NOT_LEADER_OR_FOLLOWER | kafka::KAFKA_STORAGE_ERROR,
             ) => kafka::NOT_COORDINATOR,
+            (_, kafka::OFFSET_COMMIT | kafka::OFFSET_FETCH | kafka::TXN_OFFSET_COMMIT, code) => match code {
+                kafka::NOT_LEADER_OR_FOLLOWER | kafka::KAFKA_STORAGE_ERROR => kafka::NOT_COORDINATOR,
+                kafka::UNKNOWN_TOPIC_OR_PARTITION => kafka::COORDINATOR_NOT_AVAILABLE,
+                kafka::MESSAGE_TOO_LARGE | kafka::RECORD_LIST_TOO_LARGE => kafka::INVALID_COMMIT_OFFSET_SIZE,
+                code => code,
+            },
             (.., code) => code,
         }
     }
