@@ -280,7 +280,10 @@ fn a_commit_above_one_batch_is_refused_but_a_deletion_is_split() -> Outcome {
     store.topic(CONSUMER_OFFSETS_TOPIC, TopicConfig::consumer_offsets(1).set("max.message.bytes", 1000))?;
     let (broker, offsets) =
         (store.broker(), Vec::from_iter((0..100).flat_map(|partition| entry(partition, 1))));
-    assert!(matches!(block_on(broker.commit_offsets("g", &offsets, None)), Err(StoreError::TooLarge { .. })));
+    assert_eq!(
+        block_on(broker.commit_offsets("g", &offsets, None)).map_err(|error| error.error_code_for(8, 9)),
+        Err(28)
+    );
     offsets.chunks(10).try_for_each(|chunk| block_on(broker.commit_offsets("g", chunk, None)))?;
     let other = (TopicPartition::new("other", 0), OffsetCommit::new(3, START_MS));
     block_on(broker.commit_offsets("g", std::slice::from_ref(&other), None))?;

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Instant;
 
 use bytes::{Buf, Bytes};
-use kafka_protocol::messages::{ApiKey, FetchRequest, ProduceRequest, RequestHeader};
+use kafka_protocol::messages::{ApiKey, FetchRequest, OffsetFetchRequest, ProduceRequest, RequestHeader};
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion};
 use tokio::task::block_in_place;
 
@@ -140,6 +140,10 @@ impl<'a> Call<'a> {
 
     async fn handle_group(&mut self, api: ApiKey, reservation: Reservation<'a>) -> io::Result<Response<'a>> {
         let Self { context, version, .. } = *self;
+        // These can cover every group. A consumer's own OffsetFetch does not wait for them.
+        let is_listing = matches!(api, ApiKey::ListGroups | ApiKey::DescribeGroups | ApiKey::DeleteGroups)
+            || api == ApiKey::OffsetFetch && self.decode::<OffsetFetchRequest>()?.groups.len() > 1;
+        let _listing = if is_listing { Some(context.listing.lock().await) } else { None };
         match api {
             ApiKey::JoinGroup => {
                 let joined = groups::join(context, self.decode()?, version, self.client()).await;

@@ -10,7 +10,7 @@ use kafka_protocol::messages::leave_group_request::MemberIdentity;
 use kafka_protocol::messages::leave_group_response::MemberResponse;
 use kafka_protocol::messages::list_groups_response::ListedGroup;
 use kafka_protocol::messages::{
-    DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse,
+    DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, GroupId,
     HeartbeatRequest, HeartbeatResponse, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest,
     LeaveGroupResponse, ListGroupsRequest, ListGroupsResponse, SyncGroupRequest, SyncGroupResponse,
 };
@@ -128,15 +128,9 @@ pub(super) async fn describe(
     request: DescribeGroupsRequest,
     version: i16,
 ) -> DescribeGroupsResponse {
-    let (mut groups, mut seen, mut failure) = (Vec::new(), HashSet::new(), None);
-    // Repeating a large group must not multiply the response, and a load holds the request only once.
-    for id in request.groups.into_iter().filter(|id| seen.insert(id.clone())) {
-        let found = match failure {
-            Some(error) => Err(error),
-            None => context.groups.with_group(&id, |group| group.describe()).await,
-        };
+    let groups = each_group(request.groups, |id| async move {
         let dead = DescribedGroup::default().with_group_state("Dead".into());
-        let described = match found.inspect_err(|error| failure = Some(*error)) {
+        let described = match context.groups.with_group(&id, |group| group.describe()).await {
             Ok(Some(described)) => described,
             Ok(None) if version < 6 => dead,
             Ok(None) => dead
@@ -144,19 +138,24 @@ pub(super) async fn describe(
                 .with_error_message(Some("the group does not exist".into())),
             Err(error) => DescribedGroup::default().with_error_code(error.code()),
         };
-        groups.push(described.with_group_id(id));
-    }
-    DescribeGroupsResponse::default().with_groups(groups)
+        described.with_group_id(id)
+    });
+    DescribeGroupsResponse::default().with_groups(groups.await)
 }
 
 pub(super) async fn delete(context: &Context, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
-    let mut seen = HashSet::new();
-    // Together, so that the groups share one hold and one sync.
-    let results = request.groups_names.into_iter().filter(|id| seen.insert(id.clone())).map(|id| async {
+    let results = each_group(request.groups_names, |id| async move {
         let deleted = context.groups.delete(&id).await;
         DeletableGroupResult::default().with_group_id(id).with_error_code(code(deleted))
     });
-    DeleteGroupsResponse::default().with_results(join_all(results).await)
+    DeleteGroupsResponse::default().with_results(results.await)
+}
+
+/// Handles the groups concurrently, so that they share one hold and one sync. A repeated group is answered once.
+async fn each_group<F: Future>(mut ids: Vec<GroupId>, handle: impl Fn(GroupId) -> F) -> Vec<F::Output> {
+    let mut seen = HashSet::new();
+    ids.retain(|id| seen.insert(id.clone()));
+    join_all(ids.into_iter().map(handle)).await
 }
 
 pub(super) fn code<T>(result: Result<T, ResponseError>) -> i16 {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use futures_util::future::join_all;
 use kafka_protocol::ResponseError::{self, *};
 use kafka_protocol::messages::offset_commit_response::{
     OffsetCommitResponsePartition, OffsetCommitResponseTopic,
@@ -191,23 +192,20 @@ pub(super) async fn fetch(
     if version < 8 {
         return fetch_one_group(context, request, version).await;
     }
-    let (mut groups, mut seen, mut failure) = (Vec::new(), HashSet::new(), None);
-    // Repeating a large group must not multiply the response, and a load holds the request only once.
-    for group in request.groups.into_iter().filter(|group| seen.insert(group.group_id.clone())) {
+    let (mut seen, require_stable) = (HashSet::new(), request.require_stable);
+    // Repeating a large group must not multiply the response.
+    let groups = request.groups.into_iter().filter(|group| seen.insert(group.group_id.clone()));
+    let groups = groups.map(|group| async move {
         let topics = group
             .topics
             .map(|topics| topics.into_iter().map(|topic| (topic.name, topic.partition_indexes)).collect());
-        let fetched = match failure {
-            Some(error) => Err(error),
-            None => fetch_group(context, &group.group_id, topics, request.require_stable).await,
+        let response = match fetch_group(context, &group.group_id, topics, require_stable).await {
+            Ok(topics) => OffsetFetchResponseGroup::default().with_topics(topics),
+            Err(error) => OffsetFetchResponseGroup::default().with_error_code(error.code()),
         };
-        let response = OffsetFetchResponseGroup::default().with_group_id(group.group_id);
-        groups.push(match fetched.inspect_err(|error| failure = Some(*error)) {
-            Ok(topics) => response.with_topics(topics),
-            Err(error) => response.with_error_code(error.code()),
-        });
-    }
-    OffsetFetchResponse::default().with_groups(groups)
+        response.with_group_id(group.group_id)
+    });
+    OffsetFetchResponse::default().with_groups(join_all(groups).await)
 }
 
 type Topics = Vec<(TopicName, Vec<i32>)>;

@@ -4,7 +4,9 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError::{self, *};
-use kafka_protocol::messages::{JoinGroupRequest, JoinGroupResponse, SyncGroupRequest, SyncGroupResponse};
+use kafka_protocol::messages::{
+    ApiKey, JoinGroupRequest, JoinGroupResponse, SyncGroupRequest, SyncGroupResponse,
+};
 use parking_lot::{Mutex, MutexGuard};
 use redrive::coordinator::{Clock, SystemClock};
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit};
@@ -323,12 +325,8 @@ impl Coordinator {
 
 /// Replaces a storage error with the one that a group's client expects.
 pub(crate) fn group_error(error: StoreError) -> ResponseError {
-    match ResponseError::try_from_code(error.error_code()) {
-        Some(NotLeaderOrFollower | KafkaStorageError) => NotCoordinator,
-        Some(UnknownTopicOrPartition) => CoordinatorNotAvailable,
-        Some(MessageTooLarge | RecordListTooLarge) => InvalidCommitOffsetSize,
-        other => other.unwrap_or(UnknownServerError),
-    }
+    ResponseError::try_from_code(error.error_code_for(ApiKey::OffsetCommit as i16, 0))
+        .unwrap_or(UnknownServerError)
 }
 
 pub(crate) fn now_ms() -> i64 {
