@@ -35,8 +35,7 @@ impl Budget {
         if let Ok(reserved) = self.available.try_acquire_many(bytes) {
             return Some(reserved);
         }
-        self.waiters.send_modify(|count| *count += 1);
-        let _waiter = Waiter(&self.waiters);
+        let _waiter = self.waiter();
         self.available.acquire_many(bytes).await.ok()
     }
 
@@ -59,13 +58,23 @@ impl Budget {
         self.available.available_permits()
     }
 
+    pub(crate) fn total(&self) -> usize {
+        self.total as usize
+    }
+
+    /// Makes the budget count as [exhausted](Self::exhausted) until the result is dropped.
+    pub(crate) fn waiter(&self) -> Waiter<'_> {
+        self.waiters.send_modify(|count| *count += 1);
+        Waiter(&self.waiters)
+    }
+
     /// Completes when a frame is waiting for memory.
     pub(crate) async fn exhausted(&self) {
         drop(self.waiters.subscribe().wait_for(|count| *count > 0).await);
     }
 }
 
-struct Waiter<'a>(&'a watch::Sender<usize>);
+pub(crate) struct Waiter<'a>(&'a watch::Sender<usize>);
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {

@@ -73,7 +73,7 @@ pub(crate) struct Limits {
     /// Refuse a new transactional id that is longer
     #[arg(long, value_name = "BYTES", default_value_t = 512, value_parser = value_parser!(u16).range(1..=32_767))]
     pub(crate) max_transactional_id_bytes: u16,
-    /// Refuse a new transactional id while this many exist
+    /// Refuse a new transactional id while this many exist. The product of both limits bounds the ids' size
     #[arg(long, value_name = "N", default_value_t = 20_000_000)]
     pub(crate) max_transactional_ids: u64,
 }

@@ -23,12 +23,10 @@ pub(crate) fn max_connections(config: &Config) -> io::Result<u32> {
     let files = set
         .and_then(|(_, value)| value.trim().parse().ok())
         .unwrap_or(FileCache::default_limit().get() as u64);
-    let (wanted, left) =
-        (config.limits.max_connections, limit.saturating_sub(files).saturating_sub(RESERVED.min(limit / 4)));
-    let remedy = "raise `ulimit -n`, or lower redrive.max.open.files";
-    if left == 0 {
-        return Err(io::Error::other(format!("{limit} file descriptors leave none for clients; {remedy}")));
-    }
+    // A store with few partitions does not use a high limit of its own, so clients always get some descriptors.
+    let left = limit.saturating_sub(files).saturating_sub(RESERVED.min(limit / 4)).max(limit / 8);
+    let (wanted, remedy) =
+        (config.limits.max_connections, "raise `ulimit -n`, or lower redrive.max.open.files");
     if left < wanted.into() {
         tracing::warn!("{limit} file descriptors allow only {left} of {wanted} connections; {remedy}");
     }

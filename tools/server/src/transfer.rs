@@ -11,9 +11,9 @@ use tokio::time::{Instant, sleep_until};
 use crate::api::{Context, decoded_bytes_max};
 use crate::budget::{Budget, Reservation, SHARE_DIVISOR, SMALL_FRAME_BYTES};
 
-/// While others wait for memory, a transfer must move `STEP_BYTES` in each `STEP_TIME`.
+/// While others wait for the memory that it holds, a transfer must move `STEP_BYTES` in each `STEP_TIME`.
 const STEP_BYTES: usize = 64 << 10;
-const STEP_TIME: Duration = Duration::from_millis(250);
+const STEP_TIME: Duration = Duration::from_millis(500);
 
 /// Receives a request of `size` bytes. Its buffer grows as it arrives, and only a whole request is charged in full.
 pub(crate) async fn receive<'a>(
@@ -26,27 +26,28 @@ pub(crate) async fn receive<'a>(
         stream.read_exact(&mut frame).await?;
         return Ok((frame.into(), None));
     }
+    let Context { receiving, requests, .. } = context;
     let (mut frame, mut parts) = (Vec::new(), Vec::new());
     while frame.len() < size {
         let more = (frame.len() * 3).max(STEP_BYTES).min(size - frame.len());
         // Half is kept for first parts, which by default fits one from each connection.
-        let spare = context
-            .receiving
-            .available()
-            .saturating_sub(context.config.limits.max_in_flight_bytes as usize / 2);
-        // Waiting for a part could deadlock with other partial requests.
+        let spare = receiving.available().saturating_sub(receiving.total() / 2);
         let leaves_enough = frame.is_empty() || more <= spare / SHARE_DIVISOR;
-        let Some(part) = leaves_enough.then(|| context.receiving.try_reserve(more)).flatten() else { break };
+        // Waiting for a part could deadlock with other partial requests.
+        let Some(part) = leaves_enough.then(|| receiving.try_reserve(more)).flatten() else { break };
         parts.push(part);
-        read(stream, &mut frame, more, &context.requests).await?;
+        read(stream, &mut frame, more, receiving).await?;
     }
     let rest = size - frame.len();
-    let reservation = match rest {
-        0 => context.requests.reserve(size, decoded_bytes_max(size)).await,
-        _ => context.requests.reserve_low_priority(size, decoded_bytes_max(size)).await,
+    let reservation = if rest == 0 {
+        requests.reserve(size, decoded_bytes_max(size)).await
+    } else {
+        // The largest requests are refused a part even when there is no shortage.
+        let _waiter = (receiving.available() < receiving.total() / 4 * 3).then(|| receiving.waiter());
+        requests.reserve_low_priority(size, decoded_bytes_max(size)).await
     };
     drop(parts);
-    read(stream, &mut frame, rest, &context.requests).await?;
+    read(stream, &mut frame, rest, requests).await?;
     Ok((frame.into(), reservation))
 }
 

@@ -38,7 +38,7 @@ pub(crate) struct Context {
     pub(super) creating_topic: Arc<Mutex<()>>,
     /// Held while a response that grows with the store is not yet covered by the budget.
     pub(super) listing: Mutex<()>,
-    pub(super) id_count: Arc<Mutex<IdCount>>,
+    pub(super) id_count: Mutex<IdCount>,
     is_stopped: watch::Sender<bool>,
 }
 
@@ -55,7 +55,7 @@ impl Context {
             broker: node.store().broker(),
             creating_topic: Arc::default(),
             listing: Mutex::default(),
-            id_count: Arc::default(),
+            id_count: Mutex::default(),
             is_stopped: watch::Sender::new(false),
             config,
             node,

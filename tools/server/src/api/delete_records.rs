@@ -45,7 +45,8 @@ fn check(
     let (policy, end) = (partition.log().config().cleanup_policy, partition.offsets().high_watermark.0);
     match wanted.offset {
         _ if is_internal(topic) => Err(InvalidTopicException.into()),
-        _ if policy.compact && !policy.delete => Err(PolicyViolation.into()),
+        // An adopted topic has no policy, and may have been compacted.
+        _ if !policy.delete => Err(PolicyViolation.into()),
         HIGH_WATERMARK => Ok((partition, end)),
         start if (0..=end).contains(&start) => Ok((partition, start)),
         _ => Err(OffsetOutOfRange.into()),

@@ -21,6 +21,8 @@ use crate::budget::SHARE_DIVISOR;
 
 /// The broker's `fetch.max.bytes`.
 const FETCH_BYTES_MAX: usize = 16 << 20;
+/// Rather than return less than this for lack of memory, a response waits, which closes the stalled transfers.
+const FETCH_BYTES_MIN: usize = 1 << 20;
 /// The memory of a topic or partition during a long poll: its request entry, and its waiter or response entry.
 const ENTRY_BYTES: usize = 512;
 
@@ -41,9 +43,8 @@ pub(super) async fn fetch(context: &Context, request: FetchRequest) -> FetchResp
     }
     let mut deadline = Instant::now() + wait_limit(request.max_wait_ms);
     loop {
-        let limit = (request.max_bytes.max(0) as usize)
-            .min(FETCH_BYTES_MAX)
-            .min(context.responses.available() / SHARE_DIVISOR);
+        let share = (context.responses.available() / SHARE_DIVISOR).clamp(FETCH_BYTES_MIN, FETCH_BYTES_MAX);
+        let limit = share.min(request.max_bytes.max(0) as usize);
         let mut pass = Pass { context, limit, bytes: 0, is_final: false, ends: Vec::new() };
         let response = pass.read(&request);
         let wanted = (request.min_bytes.max(0) as usize).min(limit.max(1));

@@ -6,6 +6,7 @@ use kafka_protocol::ResponseError::{TransactionalIdAuthorizationFailed, Transact
 use kafka_protocol::messages::ApiKey;
 use redrive::Store;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
+use tokio::sync::MutexGuard;
 use tokio::task::block_in_place;
 
 use super::context::Context;
@@ -48,7 +49,9 @@ fn records(store: &Store) -> u64 {
 pub(super) async fn admit(context: &Context, id: Option<&[u8]>) -> Result<(), i16> {
     let (Some(id), limits, store) = (id, &context.config.limits, context.node.store()) else { return Ok(()) };
     let is_too_long = id.len() > limits.max_transactional_id_bytes.into();
-    if !is_too_long && !context.id_count.lock().await.may_reach(limits.max_transactional_ids, store) {
+    // An existing id must not wait for a count.
+    let has_space = |count: MutexGuard<'_, IdCount>| !count.may_reach(limits.max_transactional_ids, store);
+    if !is_too_long && context.id_count.try_lock().is_ok_and(has_space) {
         return Ok(());
     }
     match context.broker.describe_transaction(id).await {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use kafka_protocol::ResponseError::{
     InvalidConfig, InvalidPartitions, InvalidReplicaAssignment, InvalidReplicationFactor, InvalidRequest,
-    InvalidTopicException, LeaderNotAvailable, PolicyViolation, UnknownServerError, UnknownTopicId,
-    UnknownTopicOrPartition,
+    InvalidTopicException, LeaderNotAvailable, PolicyViolation, RequestTimedOut, UnknownServerError,
+    UnknownTopicId, UnknownTopicOrPartition,
 };
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
@@ -35,12 +35,12 @@ pub(super) const AUTO_CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 type Properties = Vec<(String, String)>;
 
 pub(super) async fn create_topics(context: &Context, request: CreateTopicsRequest) -> CreateTopicsResponse {
-    let (nodes, mut results) = (context.node.voter_count(), Vec::new());
+    let (nodes, mut results) = (context.node.voter_count(), Vec::<CreatableTopicResult>::new());
     for (topic, unique) in distinct(request.topics, |topic| topic.name.clone()) {
         let count =
             if topic.num_partitions == -1 { context.config.default_partitions } else { topic.num_partitions };
         let created = async {
-            unique?;
+            unique.and(check_not_timed_out(results.last().map(|last| last.error_code)))?;
             create(context, &topic.name, count, properties(&topic, nodes)?, request.validate_only).await
         };
         let result = CreatableTopicResult::default().with_name(topic.name.clone());
@@ -68,20 +68,17 @@ pub(super) async fn create_partitions(
     context: &Context,
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
-    let mut results = Vec::new();
+    let mut results = Vec::<CreatePartitionsTopicResult>::new();
     for (wanted, unique) in distinct(request.topics, |topic| topic.name.clone()) {
         let result = CreatePartitionsTopicResult::default().with_name(wanted.name.clone());
-        results.push(
-            match async {
-                unique?;
-                grow(context, wanted, request.validate_only).await
-            }
-            .await
-            {
-                Ok(()) => result.with_error_message(None),
-                Err(error) => result.with_error_code(error.code).with_error_message(error.message),
-            },
-        );
+        let grown = async {
+            unique.and(check_not_timed_out(results.last().map(|last| last.error_code)))?;
+            grow(context, wanted, request.validate_only).await
+        };
+        results.push(match grown.await {
+            Ok(()) => result.with_error_message(None),
+            Err(error) => result.with_error_code(error.code).with_error_message(error.message),
+        });
     }
     CreatePartitionsResponse::default().with_results(results)
 }
@@ -104,33 +101,36 @@ async fn grow(context: &Context, wanted: CreatePartitionsTopic, validate_only: b
     if validate_only {
         return Ok(());
     }
-    let node = context.node.clone();
-    holding(creating, async move { node.create_partitions(&topic, wanted.count).await }).await
+    let (node, first) = (context.node.clone(), topic.partition(0)?);
+    holding(creating, async move { node.create_partitions(&first, wanted.count).await }).await
 }
 
 pub(super) async fn delete_topics(context: &Context, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
     let named = request.topic_names.into_iter().map(|name| (Some(name), Uuid::nil()));
     let wanted = named.chain(request.topics.into_iter().map(|topic| (topic.name, topic.topic_id)));
-    let mut results = Vec::new();
+    let (mut results, mut partitions) = (Vec::new(), Vec::new());
     for ((name, id), unique) in distinct(wanted.collect(), Clone::clone) {
         let mut result = DeletableTopicResult::default().with_name(name.clone()).with_topic_id(id);
-        let deleted = async {
-            let topic = unique.and_then(|()| find(context, name, id))?;
+        let found = unique.and_then(|()| find(context, name, id)).and_then(|topic| {
             (result.name, result.topic_id) = (Some(text(topic.name()).into()), id_of(&topic));
             check_not_internal(topic.name())?;
-            context.node.delete_topic(&topic).await?;
-            // Offsets that remain have the old topic's id, so they are never returned, and expire.
-            if let Err(error) = context.broker.delete_topic_offsets(topic.name()).await {
-                tracing::warn!(topic = topic.name(), %error, "cannot delete the topic's offsets");
-            }
-            Ok::<_, ApiError>(())
-        };
-        results.push(match deleted.await {
-            Ok(()) => result.with_error_message(None),
-            Err(error) => result.with_error_code(error.code).with_error_message(error.message),
+            Ok(topic.partition(0)?)
         });
+        results.push((result, found.map(|first| partitions.push(first))));
     }
-    DeleteTopicsResponse::default().with_responses(results)
+    // Deletions that are submitted together share their syncs.
+    let deleted = context.node.delete_topics(&partitions).await.map_err(ApiError::from);
+    for topic in partitions.iter().filter(|_| deleted.is_ok()).map(|first| &first.topic_partition().topic) {
+        // Offsets that remain have the old topic's id, so they are never returned, and expire.
+        if let Err(error) = context.broker.delete_topic_offsets(topic).await {
+            tracing::warn!(topic, %error, "cannot delete the topic's offsets");
+        }
+    }
+    let results = results.into_iter().map(|(result, found)| match found.and(deleted.clone()) {
+        Ok(()) => result.with_error_message(None),
+        Err(error) => result.with_error_code(error.code).with_error_message(error.message),
+    });
+    DeleteTopicsResponse::default().with_responses(results.collect())
 }
 
 fn find(context: &Context, name: Option<TopicName>, id: Uuid) -> Result<Topic, ApiError> {
@@ -161,6 +161,15 @@ fn distinct<T, K: Hash + Eq>(entries: Vec<T>, key: impl Fn(&T) -> K) -> Vec<(T, 
         _ => Some((entry, Err(ApiError::new(InvalidRequest, "the request repeats this topic")))),
     });
     checked.collect()
+}
+
+/// Without a leader, a request waits once instead of once for each topic.
+fn check_not_timed_out(previous_code: Option<i16>) -> Result<(), ApiError> {
+    if previous_code == Some(RequestTimedOut.code()) {
+        Err(replication::Error::NoLeader.into())
+    } else {
+        Ok(())
+    }
 }
 
 fn check_not_internal(name: &str) -> Result<(), ApiError> {

@@ -7,16 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use futures_util::future::{OptionFuture, join};
+use futures_util::future::{OptionFuture, join, join_all};
 use openraft::LogIdOptionExt;
 use parking_lot::Mutex;
 use redrive::coordinator::{BlockResponse, ProducerIdBlocks, ProducerIdManager, StandbyStatus, SystemClock};
 use redrive::durability::Durability;
 use redrive::log_dir::files::Uuid;
-use redrive::store::{Partition, StoreOptions, Topic};
-use redrive::types::TopicPartition;
+use redrive::store::{Partition, StoreOptions};
 use redrive::{Store, StoreError};
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{sleep, timeout};
 
@@ -30,6 +29,8 @@ use super::state_machine::{Raft, StateMachine, Status};
 use super::transport::{Peers, Request};
 use super::types::{Command, PRODUCER_ID_BLOCK, Reply, SlotId, TopicSpec};
 
+/// Each command that is forwarded to the leader takes a connection.
+const FORWARDS_MAX: usize = 4;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Enough to create or delete thousands of partitions.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(100);
@@ -51,6 +52,7 @@ struct Shared {
     raft: Raft,
     machine: Arc<StateMachine>,
     peers: Arc<Peers>,
+    forwards: Semaphore,
     tasks: Mutex<JoinSet<()>>,
     failure: watch::Sender<Option<String>>,
 }
@@ -135,6 +137,7 @@ impl Node {
             raft,
             machine,
             peers,
+            forwards: Semaphore::new(FORWARDS_MAX),
             tasks: Mutex::default(),
             failure: watch::Sender::new(None),
         })))
@@ -190,19 +193,24 @@ impl Node {
             partitions,
             properties: properties.into_iter().collect(),
         };
-        self.change_topics(Command::CreateTopic(topic)).await?;
+        self.change_topics([Command::CreateTopic(topic)]).await?;
         // The reply cannot tell, because the command may have been submitted twice.
         Ok(self.store().topic_by_id(Uuid(id)).is_some())
     }
 
-    /// Grows a topic to `count` partitions, and waits until this node has them.
-    pub(crate) async fn create_partitions(&self, topic: &Topic, count: i32) -> Result {
-        self.change_topics(Command::CreatePartitions(self.first_slot(topic)?, count)).await
+    /// Grows the topic of a partition to `count` partitions, and waits until this node has them.
+    pub(crate) async fn create_partitions(&self, partition: &Partition, count: i32) -> Result {
+        let slot = self.slots().get(&address(partition)).copied();
+        let slot = slot.ok_or_else(|| StoreError::UnknownPartition(partition.topic_partition().clone()))?;
+        self.change_topics([Command::CreatePartitions(slot, count)]).await
     }
 
-    /// Deletes a topic, and waits until it is gone from this node.
-    pub(crate) async fn delete_topic(&self, topic: &Topic) -> Result {
-        self.change_topics(Command::DeleteTopic(self.first_slot(topic)?)).await
+    /// Deletes the topics of these partitions, and waits until they are gone from this node.
+    pub(crate) async fn delete_topics(&self, partitions: &[Partition]) -> Result {
+        let slots = self.slots();
+        let slots: Vec<_> =
+            partitions.iter().filter_map(|partition| slots.get(&address(partition)).copied()).collect();
+        self.change_topics(slots.into_iter().map(Command::DeleteTopic)).await
     }
 
     /// Raises log start offsets, at most to the high watermarks, and waits until this node has done so.
@@ -210,12 +218,7 @@ impl Node {
         let slots = self.slots();
         let starts =
             starts.iter().filter_map(|(partition, start)| Some((*slots.get(&address(partition))?, *start)));
-        self.change_topics(Command::DeleteRecords(starts.collect())).await
-    }
-
-    fn first_slot(&self, topic: &Topic) -> Result<SlotId> {
-        let slot = self.slots().get(&address(&topic.partition(0)?)).copied();
-        Ok(slot.ok_or_else(|| StoreError::UnknownPartition(TopicPartition::new(topic.name(), 0)))?)
+        self.change_topics([Command::DeleteRecords(starts.collect())]).await
     }
 
     /// Keyed by identity, because a topic may have been recreated since the caller looked it up.
@@ -226,13 +229,15 @@ impl Node {
         })
     }
 
-    async fn change_topics(&self, command: Command) -> Result {
-        match timeout(COMMIT_TIMEOUT, self.submit(command)).await.map_err(|_| Error::NoLeader)? {
-            (Reply::Refused(reason), _) => Err(Error::Invalid(reason)),
-            (_, index) => {
-                timeout(SETTLE_TIMEOUT, self.until_settled(index)).await.map_err(|_| Error::NoLeader)
+    async fn change_topics(&self, commands: impl IntoIterator<Item = Command>) -> Result {
+        let submitted = join_all(commands.into_iter().map(|command| self.submit(command)));
+        for (reply, index) in timeout(COMMIT_TIMEOUT, submitted).await.map_err(|_| Error::NoLeader)? {
+            if let Reply::Refused(reason) = reply {
+                return Err(Error::Invalid(reason));
             }
+            timeout(SETTLE_TIMEOUT, self.until_settled(index)).await.map_err(|_| Error::NoLeader)?;
         }
+        Ok(())
     }
 
     async fn until_settled(&self, index: u64) {
@@ -318,6 +323,7 @@ impl Node {
         loop {
             let reply = match until(raft, |metrics| metrics.current_leader).await {
                 Ok(leader) if leader != peers.node_id => {
+                    let _turn = self.0.forwards.acquire().await;
                     peers.client(leader).call(Request::Forward(command.clone())).await.ok()
                 }
                 _ => raft

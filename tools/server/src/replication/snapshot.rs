@@ -10,7 +10,6 @@ use std::path::Path;
 
 use bytes::Bytes;
 use redrive::Store;
-use redrive::batch::BatchFrame;
 use redrive::log::LogView;
 use redrive::types::Offset;
 use serde::{Deserialize, Serialize};
@@ -58,10 +57,7 @@ pub(super) fn stream(
             emit(Piece::Keep(id, range.start))?;
         } else {
             range.start = log.offsets().log_start_offset.0.min(end);
-            // After DeleteRecords, the log can start inside a batch.
-            let first = batches::read(&log, &mut range.clone(), 1)?.unwrap_or_default();
-            let base = BatchFrame::parse(&first).map_or(end, |(frame, _)| frame.base_offset().0);
-            emit(Piece::Reset(id, base.min(range.start)))?;
+            emit(Piece::Reset(id, range.start))?;
         }
         while let Some(bytes) = batches::read(&log, &mut range, CHUNK_BYTES)? {
             emit(Piece::Batches(id, bytes))?;

@@ -85,6 +85,20 @@ fn a_stalled_request_is_closed_only_when_others_need_its_memory() {
 }
 
 #[test]
+fn a_pause_within_a_request_is_tolerated_while_whole_requests_wait() {
+    let server = TestServer::start(&["--max-in-flight-bytes=4000000", NO_TIMEOUT]);
+    let (small, large) = (frame(&produce(None, &[0; 20_000]), 12), frame(&produce(None, &[0; 900_000]), 12));
+    let (mut pausing, mut others) = (server.connect(), [(); 2].map(|()| server.connect()));
+    pausing.0.write_all(&small[..1000]).unwrap();
+    assert!(pausing.is_waiting());
+    // One takes the memory for whole requests, and is closed because the other waits for it.
+    others.iter_mut().for_each(|socket| socket.0.write_all(&large[..66_000]).unwrap());
+    eventually("a closed connection", || !others.iter_mut().all(Socket::is_waiting));
+    pausing.0.write_all(&small[1000..]).unwrap();
+    assert_eq!(pausing.receive::<ProduceRequest>(12).responses[0].partition_responses[0].error_code, 0);
+}
+
+#[test]
 fn a_whole_request_does_not_queue_behind_every_stalled_one() {
     let server = TestServer::start(&["--max-in-flight-bytes=7000000", NO_TIMEOUT]);
     let (large, mut stalled) =
@@ -151,7 +165,8 @@ fn growing_a_topic_counts_towards_the_partition_limit_and_deleting_it_frees_them
     let codes = [i32::MAX, 5, 4]
         .map(|count| socket.call(&create_partitions("orders", count), 3).results[0].error_code);
     assert_eq!(codes, [44, 44, 0]);
-    assert_eq!(socket.call(&delete_topics(&["orders"]), 5).responses[0].error_code, 0);
+    let results = socket.call(&delete_topics(&["missing", "orders"]), 5).responses;
+    assert_eq!([results[0].error_code, results[1].error_code], [3, 0]);
     assert_eq!(socket.call(&create_topic("next", 4, 1, ("retention.ms", "-1")), 7).topics[0].error_code, 0);
 }
 
