@@ -91,14 +91,27 @@ fn a_load_that_fails_or_never_ends_fails_the_gate() {
     ] {
         assert_eq!(windows(&[(1, start), (3, error)], 1), json!([[2.0, ["finished"]]]));
         let verdict = &run(&[(1, start), (3, error)], "").expect(0).json()["verdict"];
-        assert!(
-            verdict["detail"]
-                .as_str()
-                .unwrap()
-                .contains("1 load failed, most recently partition 7 on broker 1")
-        );
+        assert_eq!(verdict["headline"], "Partition 7 of __consumer_offsets failed to load on broker 1");
         assert_eq!(verdict["level"], "warning");
     }
+}
+
+#[test]
+fn a_failed_load_counts_until_the_next_one_succeeds() {
+    let [first, second] = [2, 3].map(|epoch| format!("{SCHEDULED} {epoch}"));
+    let error = "4 Failed to load metadata from @ with epoch 2 due to x.";
+    for (at, exit_code) in [(20, 0), (40, 1)] {
+        let entries = [(1, &*first), (3, error), (at, &second), (at + 1, &finished(3, 1000))];
+        let found = run(&entries, "--coordinator=group --max-window=30s").expect(exit_code).json();
+        assert!(
+            found["verdict"]["detail"].as_str().unwrap().contains(&format!("succeeded {at} s later")),
+            "{found}"
+        );
+    }
+    assert_eq!(
+        windows(&[(1, &first), (2, "4 Shutting down."), (3, error)], 0),
+        json!([[2.0, ["interrupted"]]])
+    );
 }
 
 #[test]

@@ -75,11 +75,15 @@ fn csv_names_the_group_unless_exactly_one_is_selected() {
 #[test]
 fn control_characters_stay_text_and_never_split_a_csv_row() {
     let dir = tempfile::tempdir().unwrap();
-    OffsetsLog::at(0).commit("a\nb\x1b[2J", 1, 7).write(dir.path(), 0);
-    assert_eq!(offsets(dir.path(), &["--list-groups"]).expect(0).text(), "a\\u{a}b\\u{1b}[2J\n");
+    OffsetsLog::at(0).commit("a\nb\x1b[2J", 1, 7).commit(r"CORP\app", 1, 8).write(dir.path(), 0);
     assert!(offsets(dir.path(), &[]).expect(0).text().contains("a\\u{a}b\\u{1b}[2J"));
-    let run = offsets(dir.path(), &["--format=csv"]).expect(3);
-    assert!(run.stdout.is_empty() && run.stderr.contains("line break"), "{}", run.stderr);
+    for (option, expected) in
+        [("--list-groups", "CORP\\app\n"), ("--format=csv", "\"CORP\\app\",orders,0,8\n")]
+    {
+        let run = offsets(dir.path(), &[option]).expect(1);
+        assert_eq!(run.text(), expected);
+        assert!(run.stderr.contains("left out group a"), "{}", run.stderr);
+    }
     assert_eq!(
         offsets(dir.path(), &["--format=csv", "--group=a\nb\x1b[2J"]).expect(0).text(),
         "orders,0,7\n"
@@ -119,6 +123,26 @@ fn an_absent_or_repeated_group_exits_with_1() {
 }
 
 #[test]
+fn a_reset_file_has_no_negative_offset_and_is_never_silently_partial() {
+    let dir = tempfile::tempdir().unwrap();
+    OffsetsLog::at(0).commit("billing", 2, 7).commit("billing", 1, -1).join("empty").write(dir.path(), 0);
+    let run = offsets(dir.path(), &["--format=csv", "--group=billing"]).expect(0);
+    assert!(run.text() == "orders,1,7\n" && run.stderr.contains("left out 1 offset"), "{}", run.stderr);
+    let run = offsets(dir.path(), &["--format=csv", "--topic=orders,paymnets"]).expect(1);
+    assert!(
+        run.stderr.contains("no offset in topic paymnets") && !run.stderr.contains("topic orders"),
+        "{}",
+        run.stderr
+    );
+    assert!(
+        offsets(dir.path(), &["--format=csv", "--group=empty"])
+            .expect(1)
+            .stderr
+            .contains("no offset to export")
+    );
+}
+
+#[test]
 fn of_two_replicas_the_longer_is_read() {
     let (dir, mut log) = (tempfile::tempdir().unwrap(), OffsetsLog::at(0));
     log.commit("billing", 1, 7).write(&dir.path().join("a"), 0);
@@ -137,11 +161,11 @@ fn of_two_replicas_the_longer_is_read() {
 fn idle_groups_have_no_member_no_open_transaction_and_no_recent_commit() {
     const START_MS: i64 = 1_796_000_000_000;
     let (dir, mut log) = (tempfile::tempdir().unwrap(), OffsetsLog::at(START_MS));
-    for group in ["gone", "joined", "open", "recent"] {
+    for group in ["gone", "joined", "left", "open", "recent"] {
         log.commit(group, 2, 1);
     }
     log.join("joined").now_ms += 30 * HOUR_MS;
-    log.commit("recent", 1, 2).producer_id = Some(5);
+    log.leave("left").commit("recent", 1, 2).producer_id = Some(5);
     log.commit("open", 1, 2).write(dir.path(), 0);
     let idle = |hours: i64| {
         let run = offsets(
@@ -153,5 +177,5 @@ fn idle_groups_have_no_member_no_open_transaction_and_no_recent_commit() {
     };
     assert_eq!(idle(23), BTreeSet::new());
     assert_eq!(idle(31), ["gone".to_owned()].into());
-    assert_eq!(idle(54), ["gone".to_owned(), "recent".to_owned()].into());
+    assert_eq!(idle(54), ["gone", "left", "recent"].map(str::to_owned).into());
 }

@@ -48,11 +48,24 @@ impl OffsetsLog {
 
     /// Gives a classic group a member.
     pub(crate) fn join(&mut self, group: &str) -> &mut Self {
+        self.rebalance(group, vec![ClassicMember::default()])
+    }
+
+    pub(crate) fn leave(&mut self, group: &str) -> &mut Self {
+        self.rebalance(group, Vec::new())
+    }
+
+    fn rebalance(&mut self, group: &str, members: Vec<ClassicMember>) -> &mut Self {
         let (mut key, mut value) = (Vec::new(), Vec::new());
         encode_group_key(group.as_bytes(), &mut key).unwrap();
-        let mut classic = ClassicGroup::default();
-        (classic.protocol_type, classic.protocol) = ("consumer".to_owned(), Some("range".to_owned()));
-        classic.members.push(ClassicMember::default());
+        let (protocol_type, protocol) = ("consumer".to_owned(), members.first().map(|_| "range".to_owned()));
+        let classic = ClassicGroup {
+            protocol_type,
+            protocol,
+            members,
+            state_timestamp_ms: self.now_ms,
+            ..ClassicGroup::default()
+        };
         classic.encode(&mut value).unwrap();
         self.append([(key, Some(value))])
     }

@@ -111,7 +111,16 @@ fn a_refused_offsets_log_changes_the_exit_status_only_if_it_is_selected() {
         (&found["verdict"]["level"], &found["consumerOffsets"]["verdict"]["level"]),
         (&json!("warning"), &json!("bad"))
     );
+    assert!(
+        found["verdict"]["headline"]
+            .as_str()
+            .unwrap()
+            .contains("part of __consumer_offsets could not be read")
+    );
+    assert_eq!(found["verdict"]["longerWindow"], Value::Null);
     profile(dir.path(), "data --coordinator=both").expect(1);
+    OffsetsLog::at(START_MS).write(&dir.path().join("data"), 0);
+    assert_eq!(profile(dir.path(), "data --format=json").expect(0).json()["verdict"]["level"], "good");
 }
 
 #[test]
@@ -182,6 +191,15 @@ fn only_groups_that_commit_more_than_once_a_second_are_a_cause() {
         assert_eq!(causes(&report).contains(&"frequentCommits"), is_cause);
         assert_eq!(report["findings"].to_string().contains(r"--group='it'\\''s busy'"), is_cause);
     }
+}
+
+#[test]
+fn the_interval_is_that_of_the_busiest_partition_whatever_the_others_do() {
+    let mut log = OffsetsLog::at(START_MS);
+    log.commit_often("shrunk", 100, 5000).delete("shrunk", 9).commit("hot", 100, 0);
+    (0..200).for_each(|offset| log.commit("hot", 1, offset).now_ms += 20);
+    assert_eq!(column(&diagnose(&log)["busiestGroups"], "intervalMs")[0], 5000.0);
+    assert!(diagnose(&log)["busiestGroups"][1]["intervalMs"].as_f64().unwrap() <= 20.0);
 }
 
 #[test]

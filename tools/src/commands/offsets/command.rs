@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, partition_for};
-use redrive::replay::{Checkpoints, Group, LoadedOffsets};
+use redrive::replay::{Checkpoints, CommittedOffset, Group, LoadedOffsets};
 
 use super::rows::{self, Format, Selected};
 use crate::cluster::ClusterFlags;
@@ -19,7 +19,7 @@ use crate::input::paths::{Access, resolve};
 use crate::input::values::parse_duration;
 use crate::input::view::LoadView;
 use crate::output::console::{Console, Style};
-use crate::output::text::{counted, cut, now_ms};
+use crate::output::text::{counted, cut, is_hostile, now_ms};
 
 const NAME_CHARS_MAX: usize = 80;
 
@@ -43,10 +43,14 @@ pub(crate) struct OffsetsArgs {
     groups: Vec<String>,
 
     /// Only the offsets in this topic; repeat it for several
+    ///
+    /// The exit status is 1 if one has no offsets.
     #[arg(long = "topic", value_name = "NAME", value_delimiter = ',')]
     topics: Vec<String>,
 
-    /// Only groups without members whose last commit is at least this old, such as 1d
+    /// Only groups that have had no commit and no member for this long, such as 1d
+    ///
+    /// Only a classic group records when its last member left. A consumer that uses assign() is never a member.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     idle: Option<Duration>,
 
@@ -69,10 +73,12 @@ pub(crate) struct OffsetsArgs {
     query: QueryFlags,
 }
 
-/// The Unix time in ms of a group's last commit, unless it has members, an open transaction or no offsets.
+/// The Unix time in ms of a group's last commit or rebalance, unless it has members, an open transaction or no offsets.
 pub(crate) fn idle_since(group: &Group) -> Option<i64> {
     let is_unused = group.group_type.is_some() && !group.has_members() && group.pending.is_empty();
-    group.offsets.iter().map(|offset| offset.commit.commit_timestamp_ms).max().filter(|_| is_unused)
+    let last_commit =
+        group.offsets.iter().map(|offset| offset.commit.commit_timestamp_ms).max().filter(|_| is_unused)?;
+    Some(group.classic.as_ref().map_or(last_commit, |classic| classic.state_timestamp_ms.max(last_commit)))
 }
 
 pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, Failure> {
@@ -105,16 +111,23 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
             .extend(found.map(|group| Selected { group, log_partition: outcome.topic_partition.partition }));
     }
     groups.sort_by(|a, b| a.group.id.cmp(&b.group.id));
-    let problems = problems(&groups, &named);
-    args.narrow(&mut groups);
+    let mut problems = problems(&groups, &named);
+    problems.extend(args.narrow(&mut groups));
+    let has_group = named.len() != 1;
+    if args.format == Format::Csv && has_group || args.list_groups && args.format == Format::Text {
+        // Scripts need exact ids, and Kafka's tool splits its file into lines before it reads the quotes.
+        problems.extend(groups.extract_if(.., |selected| selected.group.id.contains(is_hostile)).map(|Selected { group, .. }| {
+            let id = cut(&group.id, NAME_CHARS_MAX);
+            format!("left out group {id}, whose id has a control character; use ndjson, or export it alone with --group")
+        }));
+    }
+    if args.format == Format::Csv {
+        problems.extend(prepare_reset(&mut groups, !named.is_empty(), view.is_complete, console));
+    }
 
     let out = &mut *console.out;
     let written = match args.format {
-        Format::Csv => {
-            let has_group = named.len() != 1;
-            rows::check_csv(&groups, has_group)?;
-            rows::csv(out, &groups, has_group, console.out_is_terminal)
-        }
+        Format::Csv => rows::csv(out, &groups, has_group),
         format if args.list_groups => rows::groups(out, &groups, format, &view),
         format => rows::offsets(out, &groups, args.pending, format, &view),
     };
@@ -156,7 +169,7 @@ fn problems(groups: &[Selected], named: &BTreeSet<&String>) -> Vec<String> {
     });
     let repeated = groups.windows(2).find(|pair| pair[0].group.id == pair[1].group.id).map(|pair| {
         format!(
-            "group {} is in partitions {} and {}, as after a change of the partition count; choose one with --partition",
+            "group {} is in partitions {} and {}, as after a change of the partition count; choose one with --partition, or on a live cluster name it with --group",
             cut(&pair[0].group.id, NAME_CHARS_MAX),
             pair[0].log_partition,
             pair[1].log_partition,
@@ -165,20 +178,55 @@ fn problems(groups: &[Selected], named: &BTreeSet<&String>) -> Vec<String> {
     absent.chain(repeated).collect()
 }
 
+/// Removes the offsets for which Kafka's tool would reject the whole file. Describes the named groups without any.
+fn prepare_reset(
+    groups: &mut [Selected],
+    is_named: bool,
+    is_complete: bool,
+    console: &mut Console,
+) -> Vec<String> {
+    let is_invalid =
+        |offset: &mut CommittedOffset| offset.commit.offset < 0 || offset.topic.contains(is_hostile);
+    let removed: usize =
+        groups.iter_mut().map(|it| it.group.offsets.extract_if(.., is_invalid).count()).sum();
+    if removed > 0 {
+        let offsets = counted(removed as u64, "offset");
+        console.say(
+            Style::Warning,
+            format!("left out {offsets} with a negative value, which means none, or an invalid topic"),
+        );
+    }
+    if !is_complete {
+        let risk = "rows may be missing or wrong, and a partition without a row starts at auto.offset.reset; check the file";
+        console.say(Style::Warning, risk);
+    }
+    let empty = groups.iter().filter(|it| is_named && it.group.offsets.is_empty());
+    empty.map(|it| format!("group {} has no offset to export", cut(&it.group.id, NAME_CHARS_MAX))).collect()
+}
+
 impl OffsetsArgs {
-    /// Applies `--idle` and `--topic`.
-    fn narrow(&self, groups: &mut Vec<Selected>) {
+    /// Applies `--idle` and `--topic`. Describes the topics that match nothing.
+    fn narrow(&self, groups: &mut Vec<Selected>) -> Vec<String> {
         if let Some(idle) = self.idle {
             let idle_ms = idle.as_millis().try_into().unwrap_or(i64::MAX);
             let limit_ms = self.query.now.unwrap_or_else(now_ms).saturating_sub(idle_ms);
             groups.retain(|selected| idle_since(&selected.group).is_some_and(|ms| ms <= limit_ms));
         }
+        let mut unseen: BTreeSet<_> = self.topics.iter().collect();
+        let mut keeps = |offset: &CommittedOffset| {
+            unseen.remove(&offset.topic);
+            self.topics.contains(&offset.topic)
+        };
         if !self.topics.is_empty() {
             groups.retain_mut(|Selected { group, .. }| {
-                group.offsets.retain(|offset| self.topics.contains(&offset.topic));
-                group.pending.retain(|pending| self.topics.contains(&pending.offset.topic));
-                !group.offsets.is_empty() || !group.pending.is_empty()
+                group.offsets.retain(&mut keeps);
+                group.pending.retain(|pending| keeps(&pending.offset));
+                !group.offsets.is_empty() || !group.pending.is_empty() || self.format == Format::Csv
             });
         }
+        unseen
+            .iter()
+            .map(|topic| format!("found no offset in topic {}; check its name", cut(topic, NAME_CHARS_MAX)))
+            .collect()
     }
 }

@@ -7,10 +7,9 @@ use redrive::replay::{CommittedOffset, Group};
 use serde::Serialize;
 use unicode_width::UnicodeWidthStr;
 
-use crate::failure::Failure;
 use crate::input::view::LoadView;
 use crate::output::json::{write_json, write_line};
-use crate::output::text::{counted, cut, escape, sanitize, utc};
+use crate::output::text::{counted, cut, utc};
 
 const CELL_CHARS_MAX: usize = 80;
 
@@ -137,7 +136,7 @@ fn cells(row: &OffsetRow<'_>) -> [String; 7] {
     ]
 }
 
-/// Writes the groups that Kafka 4.x lists.
+/// Writes the groups that Kafka 4.x lists. Text has their exact ids, which must be safe to print.
 pub(super) fn groups(
     out: &mut dyn Write,
     groups: &[Selected],
@@ -156,7 +155,7 @@ pub(super) fn groups(
         })
     });
     match format {
-        Format::Text => rows.try_for_each(|row| writeln!(out, "{}", escape(row.group))),
+        Format::Text => rows.try_for_each(|row| writeln!(out, "{}", row.group)),
         _ => json(out, "groups", rows, format, load),
     }
 }
@@ -179,28 +178,10 @@ fn json(
     writeln!(out, "]}}")
 }
 
-/// Refuses a name with a line break, because Kafka's tool splits the file into lines before it reads the quotes.
-pub(super) fn check_csv(groups: &[Selected], has_group: bool) -> Result<(), Failure> {
-    let rows = groups.iter().flat_map(|group| group.rows(false));
-    let mut names = rows.flat_map(|row| [if has_group { row.group } else { "" }, row.topic]);
-    names.find(|name| name.contains(['\n', '\r'])).map_or(Ok(()), |name| {
-        Err(Failure::Input(format!(
-            "Kafka's tool cannot read the line break in {}; export one group at a time with --group, or use --topic",
-            cut(name, CELL_CHARS_MAX)
-        )))
-    })
-}
-
-pub(super) fn csv(
-    out: &mut dyn Write,
-    groups: &[Selected],
-    has_group: bool,
-    is_terminal: bool,
-) -> io::Result<()> {
+pub(super) fn csv(out: &mut dyn Write, groups: &[Selected], has_group: bool) -> io::Result<()> {
     groups.iter().flat_map(|group| group.rows(false)).try_for_each(|row| {
         let group = if has_group { format!("{},", csv_field(row.group)) } else { String::new() };
-        let line = format!("{group}{},{},{}", csv_field(row.topic), row.partition, row.offset);
-        writeln!(out, "{}", if is_terminal { sanitize(&line) } else { line })
+        writeln!(out, "{group}{},{},{}", csv_field(row.topic), row.partition, row.offset)
     })
 }
 

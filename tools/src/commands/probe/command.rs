@@ -13,7 +13,7 @@ use redrive::io::FileSystem;
 use serde::Serialize;
 
 use super::gate::{Gate, Goal};
-use super::poller::Poller;
+use super::poller::{LinkId, Poller};
 use super::windows::{Report, Window};
 use super::{formats, http};
 use crate::cluster::{Bootstrap, Client, ClusterError, ClusterFlags, Topology};
@@ -185,7 +185,7 @@ impl Probe<'_> {
     fn supervise(
         &mut self,
         console: &mut Console,
-        spawn: impl Fn(i32) -> io::Result<()>,
+        spawn: impl Fn(LinkId) -> io::Result<()>,
     ) -> Result<(), Failure> {
         let Self { args, client, poller, .. } = *self;
         let (started, mut saved, mut running, mut is_probing) =
@@ -195,7 +195,8 @@ impl Probe<'_> {
         while !client.cancel.is_cancelled() {
             let mut state = poller.state.lock();
             state.fatal.take().map_or(Ok(()), Err)?;
-            let mut new = state.topology.brokers.keys().copied().filter(|&id| running.insert(id));
+            let links = |&id: &i32| args.coordinator.list().iter().map(move |&coordinator| (id, coordinator));
+            let mut new = state.topology.brokers.keys().flat_map(links).filter(|&link| running.insert(link));
             new.try_for_each(&spawn).map_err(no_thread)?;
             state.observe_silent_brokers();
             let outcome = self.gate.as_mut().and_then(|gate| gate.update(&state));

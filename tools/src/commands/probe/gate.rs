@@ -100,7 +100,12 @@ impl Gate {
 }
 
 fn answered_ms(state: &State, broker: i32) -> Option<u64> {
-    state.links.get(&broker)?.answered_ms
+    state
+        .topology
+        .topics
+        .iter()
+        .map(|topic| state.links.get(&(broker, topic.coordinator))?.answered_ms)
+        .min()?
 }
 
 fn pending_failback(state: &State) -> Option<String> {

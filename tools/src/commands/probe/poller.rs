@@ -1,6 +1,7 @@
 //! Polls the coordinators.
 //!
-//! Each broker has a thread, so that one that hangs delays no other. It asks about each partition that the broker
+//! Each coordinator of each broker has a thread and a connection, so that one that hangs delays no other.
+//! It asks about each partition that the broker
 //! leads. Here a partition is an index into the topology, which can have both topics.
 //!
 //! Only a broker's own errors and silence open a window. Throttling, a handshake that succeeds and a pause of this
@@ -39,8 +40,7 @@ pub(super) struct State {
     pub(super) report: Report,
     /// Every broker seen so far, and the leaders with the highest epochs.
     pub(super) topology: Topology,
-    /// By node id.
-    pub(super) links: BTreeMap<i32, Link>,
+    pub(super) links: BTreeMap<LinkId, Link>,
     /// The error that ends the probe.
     pub(super) fatal: Option<ClusterError>,
     /// Messages for the main thread to print.
@@ -48,7 +48,10 @@ pub(super) struct State {
     started: Instant,
 }
 
-/// The state of the connection to a broker.
+/// A node id, and one of that broker's coordinators.
+pub(super) type LinkId = (i32, Coordinator);
+
+/// The state of the connection to a coordinator.
 #[derive(Default)]
 pub(super) struct Link {
     /// When the last request was answered, or `None` if it failed.
@@ -85,8 +88,8 @@ impl<'a> Poller<'a> {
         Self { client, interval, watches_replicas, coordinators, ids, state: Mutex::new(state) }
     }
 
-    /// Polls one broker until the client is cancelled.
-    pub(super) fn run(&self, id: i32) {
+    /// Polls one coordinator until the client is cancelled.
+    pub(super) fn run(&self, link @ (id, _): LinkId) {
         let mut broker = self.client.broker("");
         let (mut refreshed, mut has_answered, mut has_warned) = (None::<Instant>, false, false);
         while !self.client.cancel.is_cancelled() {
@@ -94,14 +97,14 @@ impl<'a> Poller<'a> {
             let mut state = self.state.lock();
             if broker.address() != state.topology.brokers[&id] {
                 broker = self.client.broker(&state.topology.brokers[&id]);
-                state.links.entry(id).or_default().wait = broker.wait();
+                state.links.entry(link).or_default().wait = broker.wait();
             }
             let refreshes = self.watches_replicas
                 || refreshed.is_none_or(|at| at.elapsed() >= METADATA_INTERVAL)
                 || state.suspects_an_election();
             drop(state);
             refreshed = if refreshes { Some(started) } else { refreshed };
-            let result = self.poll(id, &mut broker, refreshes);
+            let result = self.poll(link, &mut broker, refreshes);
             let mut state = self.state.lock();
             match result {
                 Ok(has_sent) => has_answered |= has_sent,
@@ -114,7 +117,7 @@ impl<'a> Poller<'a> {
                         has_warned = true;
                         state.warnings.push(error.advertised_by(id).to_string());
                     }
-                    state.fail(id);
+                    state.fail(link);
                 }
             }
             state.observe_offline();
@@ -124,34 +127,27 @@ impl<'a> Poller<'a> {
     }
 
     /// Returns whether a request was sent.
-    fn poll(&self, id: i32, broker: &mut Broker<'_>, refreshes: bool) -> Result<bool, ClusterError> {
+    fn poll(
+        &self,
+        link @ (id, coordinator): LinkId,
+        broker: &mut Broker<'_>,
+        refreshes: bool,
+    ) -> Result<bool, ClusterError> {
         if refreshes {
             let topology = Topology::fetch(broker, &self.coordinators)?;
             let mut state = self.state.lock();
-            state.answer(id);
+            state.answer(link);
             state.merge(id, topology);
         }
-        let mut has_sent = refreshes;
-        for &coordinator in &self.coordinators {
-            has_sent |= self.ask(id, broker, coordinator)?;
-        }
-        Ok(has_sent)
-    }
-
-    /// Returns whether the broker leads any partition of the coordinator's topic.
-    fn ask(&self, id: i32, broker: &mut Broker<'_>, coordinator: Coordinator) -> Result<bool, ClusterError> {
-        let state = self.state.lock();
-        let mut asked = state.led_by(id);
-        asked.retain(|&partition| state.report.partitions[partition].topic == coordinator);
-        drop(state);
+        let asked = self.state.lock().led_by(link);
         if asked.is_empty() {
-            return Ok(false);
+            return Ok(refreshes);
         }
         let response = ask(broker, coordinator, asked.iter().map(|&partition| self.ids[partition].clone()))?;
         let mut state = self.state.lock();
-        let now_ms = state.answer(id);
+        let now_ms = state.answer(link);
         if u128::try_from(response.throttle_time_ms).is_ok_and(|ms| ms > self.interval.as_millis()) {
-            state.warn_of_quota(id);
+            state.warn_of_quota(link);
         }
         for partition in asked {
             match response.cause(&self.ids[partition]) {
@@ -187,8 +183,13 @@ impl State {
         self.report.start_ms + at.duration_since(self.started).as_millis() as u64
     }
 
-    fn wait(&self, id: i32) -> Wait {
-        self.links.get(&id).map(|link| *link.wait.lock()).unwrap_or_default()
+    fn link(&self, partition: usize) -> LinkId {
+        (self.topology.leaders[partition].id, self.report.partitions[partition].topic)
+    }
+
+    /// The wait for a partition's coordinator.
+    fn wait(&self, partition: usize) -> Wait {
+        self.links.get(&self.link(partition)).map(|link| *link.wait.lock()).unwrap_or_default()
     }
 
     /// The period in which a broker has been silent, if that is too long.
@@ -199,7 +200,7 @@ impl State {
     }
 
     fn observe_silence(&mut self, partition: usize) {
-        let wait = self.wait(self.topology.leaders[partition].id);
+        let wait = self.wait(partition);
         if let Some(period) =
             self.silence(wait).filter(|_| !wait.is_connecting || wait.silence >= HANDSHAKE_MAX)
         {
@@ -222,7 +223,7 @@ impl State {
     }
 
     /// Ends a request that a broker has answered, and returns the time.
-    fn answer(&mut self, id: i32) -> u64 {
+    fn answer(&mut self, id: LinkId) -> u64 {
         self.led_by(id).into_iter().for_each(|partition| self.observe_silence(partition));
         let now_ms = self.now_ms();
         self.end_request(id, Some(now_ms));
@@ -230,11 +231,11 @@ impl State {
     }
 
     /// Ends a request that has failed. The broker was unavailable while it was silent, even during a handshake.
-    fn fail(&mut self, id: i32) {
-        let (silence, now_ms) = (self.silence(self.wait(id)), self.now_ms());
+    fn fail(&mut self, id: LinkId) {
+        let now_ms = self.now_ms();
         for partition in self.led_by(id) {
             self.observe_silence(partition);
-            if let Some(period) = silence {
+            if let Some(period) = self.silence(self.wait(partition)) {
                 self.report.observe_period(partition, period, Cause::Disconnected);
             }
             self.report.observe(partition, now_ms, Err(Cause::Disconnected));
@@ -242,24 +243,22 @@ impl State {
         self.end_request(id, None);
     }
 
-    fn end_request(&mut self, id: i32, answered_ms: Option<u64>) {
+    fn end_request(&mut self, id: LinkId, answered_ms: Option<u64>) {
         let link = self.links.entry(id).or_default();
         link.answered_ms = answered_ms;
         *link.wait.lock() = Wait::default();
     }
 
-    fn warn_of_quota(&mut self, id: i32) {
-        if !std::mem::replace(&mut self.links.entry(id).or_default().was_throttled, true) {
+    fn warn_of_quota(&mut self, link @ (id, _): LinkId) {
+        if !std::mem::replace(&mut self.links.entry(link).or_default().was_throttled, true) {
             self.warnings.push(format!(
                 "broker {id} throttles the probe, which may miss short windows; raise the client's request_percentage quota"
             ));
         }
     }
 
-    fn led_by(&self, id: i32) -> Vec<usize> {
-        (0..self.topology.leaders.len())
-            .filter(|&partition| self.topology.leaders[partition].id == id)
-            .collect()
+    fn led_by(&self, id: LinkId) -> Vec<usize> {
+        (0..self.topology.leaders.len()).filter(|&partition| self.link(partition) == id).collect()
     }
 
     /// Brokers learn of an election at different times, so the highest leader epoch wins. The ISR can change within
@@ -294,8 +293,7 @@ impl State {
     /// A leader that is replaced while the probe is still trying to connect to it was down, not slow.
     fn observe_deposed(&mut self, partition: usize) {
         self.observe_silence(partition);
-        let (wait, state) =
-            (self.wait(self.topology.leaders[partition].id), &self.report.partitions[partition]);
+        let (wait, state) = (self.wait(partition), &self.report.partitions[partition]);
         let open = state.open.as_ref().map(|_| (state.observed_ms, self.now_ms()));
         if let Some(period) = open.or_else(|| self.silence(wait)).filter(|_| wait.is_connecting) {
             self.report.observe_period(partition, period, Cause::Disconnected);

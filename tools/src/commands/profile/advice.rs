@@ -24,8 +24,7 @@ const DELETE_RETENTION_MS: u64 = 3_600_000;
 pub(super) const SEGMENT_BYTES: u64 = 100 << 20;
 
 const CLEANER_RUNS: &str = "The log cleaner is running on every broker.";
-const REPLICAS_KEEP_UP: &str =
-    "No replica or mirror is more than an hour behind, or it can miss tombstones and keep what they delete.";
+const REPLICAS_KEEP_UP: &str = "No replica or mirror is more than an hour behind, or it can miss tombstones and transaction markers, and keep a wrong state.";
 const COMMITS_IN_TIME: &str = "The commit interval stays well below the producers' transaction.timeout.ms.";
 const AFTER_ROLL: &str =
     "once each partition has had a write, which rolls its segment, and a compaction pass";
@@ -344,11 +343,18 @@ impl Advisor<'_> {
         action(steps, &[repeats, CLEANER_RUNS], format!("After the application has changed, {AFTER_ROLL}."))
     }
 
-    /// Asks the cluster again, because a group may have returned since the profiled log was copied.
-    pub(super) fn abandoned_groups(&self) -> Action {
+    /// Copies the log again, because a group may have returned since the profiled log was copied.
+    pub(super) fn abandoned_groups(&self, group_bytes: usize) -> Action {
+        // Kafka writes the tombstones of one request as one batch, and deletes nothing if that is too large.
+        let batch_bytes = self.settings.topic("max.message.bytes").map_or(1 << 20, |bytes| bytes as usize);
+        let groups_max = (batch_bytes / 2 / group_bytes).clamp(1, 1000);
         let (connection, hours) = (self.connection, ABANDONED_AFTER.as_secs() / 3600);
-        let idle = format!("redrive offsets {connection} --idle {hours}h");
+        let idle = format!("redrive offsets groups --idle {hours}h");
         let steps = [
+            step(
+                "Make a fresh copy of the log.",
+                format!("redrive mirror {connection} --coordinator group --out groups"),
+            ),
             step(
                 "List the groups, and remove from the file those that will return.",
                 format!("{idle} --list-groups > abandoned.txt"),
@@ -358,14 +364,15 @@ impl Advisor<'_> {
                 format!("{idle} --format csv > abandoned.csv"),
             ),
             step(
-                "Delete the groups in the list, and give their applications a stable group.id or turn off their commits.",
+                "Delete the groups in the list; the tool prints failures, but can still exit with 0. Give their applications a stable group.id or turn off their commits.",
                 format!(
-                    r"sed 's/^/--group=/' abandoned.txt | tr '\n' '\0' | xargs -0 -r kafka-consumer-groups.sh {connection} --delete"
+                    r"test -s abandoned.csv && sed 's/^/--group=/' abandoned.txt | tr '\n' '\0' | xargs -0 -r -n {groups_max} kafka-consumer-groups.sh {connection} --delete"
                 ),
             ),
             self.compact(Reach::Tombstones),
         ];
-        let returns = "The groups will not return, as a weekly job does. A deleted group starts at auto.offset.reset, so it \
+        let returns = "The groups will not return, as a weekly job does, and no consumer uses them with assign(), which makes \
+                       it no member. A deleted group starts at auto.offset.reset, so it \
                        skips or repeats records.";
         let effect = format!(
             "Not at once. The tombstones first make the log longer, and the offsets go {AFTER_ROLL}. {TOMBSTONES_STAY}"

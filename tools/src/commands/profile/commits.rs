@@ -1,6 +1,7 @@
 //! The pass over a loaded partition of `__consumer_offsets`: which records are live, what keeps the cleaner from the
 //! others, and which groups write them.
 
+use std::hash::BuildHasher;
 use std::iter::Peekable;
 use std::time::Duration;
 use std::vec;
@@ -24,12 +25,14 @@ use crate::output::text::age;
 
 /// A group without members is abandoned after this time without a commit.
 pub(super) const ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
-/// A group commits too often if it commits each partition in less than this time.
+/// A group commits too often if it commits a partition again in less than this time.
 pub(super) const FREQUENT_MS: f64 = 1000.0;
 /// The default of `auto.commit.interval.ms`, which the saving for such groups assumes.
 pub(super) const USUAL_MS: f64 = 5000.0;
-/// Fewer superseded commits per partition do not show a rate.
+/// Fewer superseded commits of a partition do not show a rate.
 const COMMITS_MIN: u64 = 10;
+/// The size of an offset's tombstone, without the names in its key.
+const TOMBSTONE_BYTES: usize = 22;
 
 /// The statistics that only `__consumer_offsets` has.
 #[derive(Debug, Default)]
@@ -39,6 +42,8 @@ pub(super) struct Commits {
     pub(super) busiest: Vec<BusyGroup>,
     /// The superseded commits that groups would not have written at the usual interval.
     pub(super) excess_records: u64,
+    /// The size of the tombstones that would delete the largest abandoned group.
+    pub(super) deletion_bytes_max: usize,
     /// Oldest first.
     pub(super) open: Vec<OpenCommit>,
     /// The index of the segment at which a hanging transaction stops the cleaner.
@@ -58,7 +63,7 @@ pub(super) struct BusyGroup {
     /// Its offset records, superseded ones among them.
     pub(super) commits: u64,
     pub(super) offsets: u64,
-    /// The mean time between two commits of one partition.
+    /// The mean time between two commits of its busiest partition.
     pub(super) interval_ms: Option<f64>,
 }
 
@@ -81,9 +86,15 @@ struct Activity {
     offsets: u64,
     /// Its index in `latest.groups`, if it is abandoned.
     pattern: Option<u16>,
-    superseded: u64,
-    /// The times of the first and the last superseded commit.
-    period_ms: Option<(i64, i64)>,
+    /// By the hash of their key.
+    superseded: HashMap<u64, Series>,
+}
+
+/// The superseded commits of one key.
+struct Series {
+    commits: u64,
+    first_ms: i64,
+    last_ms: i64,
 }
 
 /// The part of the log that a record is in.
@@ -130,6 +141,9 @@ pub(super) fn read(
             let index = scan.latest.groups.index(group.id.as_bytes());
             scan.latest.groups.all[usize::from(index)].ids += 1;
             scan.latest.expired.groups += 1;
+            let bytes =
+                group.offsets.iter().map(|offset| group.id.len() + offset.topic.len() + TOMBSTONE_BYTES);
+            scan.commits.deletion_bytes_max = scan.commits.deletion_bytes_max.max(bytes.sum());
             index
         });
         groups.insert(
@@ -219,9 +233,12 @@ impl Pass<'_> {
                     return add_live(self.scan, live_work, activity.and_then(|activity| activity.pattern));
                 }
                 *superseded(self.scan, zone) += work;
-                if let Some(Activity { superseded, period_ms, .. }) = activity {
-                    *superseded += 1;
-                    period_ms.get_or_insert((record.timestamp, 0)).1 = record.timestamp;
+                if let Some(Activity { superseded, .. }) = activity {
+                    let (hash, ms) =
+                        (superseded.hasher().hash_one((key.topic, key.partition)), record.timestamp);
+                    let series =
+                        superseded.entry(hash).or_insert(Series { commits: 0, first_ms: ms, last_ms: ms });
+                    (series.commits, series.last_ms) = (series.commits + 1, ms);
                 }
             }
             (Some(Key::Group { .. }), Some(_)) => {}
@@ -240,11 +257,11 @@ impl Pass<'_> {
         }
         scan.history.keep_cleanable(uncleanable_keys);
         for (id, activity) in groups.iter().filter(|(_, activity)| activity.commits > 0) {
-            let (&Activity { commits, offsets, superseded, .. }, interval_ms) =
-                (activity, activity.interval_ms());
-            if let Some(ms) = interval_ms.filter(|ms| *ms < FREQUENT_MS) {
-                scan.commits.excess_records += (superseded as f64 * (1.0 - ms / USUAL_MS)) as u64;
-            }
+            let Activity { commits, offsets, ref superseded, .. } = *activity;
+            scan.commits.excess_records += superseded.values().map(Series::excess).sum::<u64>();
+            let busiest =
+                superseded.values().max_by_key(|series| (series.commits, series.first_ms, series.last_ms));
+            let interval_ms = busiest.and_then(Series::interval_ms);
             let (partition, group) = (scan.partition, String::from_utf8_lossy(id));
             let stays_ahead = |other: &BusyGroup| (other.commits, &*group) > (commits, &other.group);
             let busy = || BusyGroup { partition, group: group.to_string(), commits, offsets, interval_ms };
@@ -253,11 +270,16 @@ impl Pass<'_> {
     }
 }
 
-impl Activity {
+impl Series {
     fn interval_ms(&self) -> Option<f64> {
-        let rounds = self.superseded.checked_div(self.offsets).filter(|rounds| *rounds >= COMMITS_MIN)?;
-        let (first, last) = self.period_ms?;
-        Some(last.saturating_sub(first).max(0) as f64 / (rounds - 1) as f64)
+        let period_ms = self.last_ms.saturating_sub(self.first_ms).max(0);
+        (self.commits >= COMMITS_MIN).then(|| period_ms as f64 / (self.commits - 1) as f64)
+    }
+
+    /// The commits that the usual interval would have saved, if they are frequent.
+    fn excess(&self) -> u64 {
+        let frequent = self.interval_ms().filter(|ms| *ms < FREQUENT_MS);
+        frequent.map_or(0, |ms| (self.commits as f64 * (1.0 - ms / USUAL_MS)) as u64)
     }
 }
 

@@ -369,13 +369,18 @@ impl Diagnosis<'_> {
             title: "An open transaction blocks compaction",
             evidence: format!(
                 "Producer {} has had a transaction open for {} in partition {}, from offset {}{}. The cleaner stops before it, \
-                 which keeps {}, and consumers that require stable offsets wait for it.",
+                 which keeps {}, and consumers that require stable offsets wait for it.{}",
                 first.producer_id,
                 duration(Duration::from_millis(first.age_ms)),
                 first.partition,
                 first.first_offset,
                 if oldest.len() > 1 { ", and others are overdue too" } else { "" },
                 self.superseded(removed).as_deref().unwrap_or("no superseded record yet"),
+                if self.advisor.settings.brokers.is_empty() {
+                    " This assumes that transaction.max.timeout.ms is 15 min."
+                } else {
+                    ""
+                },
             ),
             action: unblocked.advisor.blocked_cleaner(&oldest),
             saving_seconds: self.saving(removed),
@@ -404,7 +409,7 @@ impl Diagnosis<'_> {
             cause: "frequentCommits",
             title: "Groups commit very often",
             evidence: format!(
-                "These groups commit each partition more than once a second: {}{}. Every 5 s, the log would have {} fewer records.",
+                "These groups commit a partition more than once a second: {}{}. Every 5 s, the log would have {} fewer records.",
                 groups.collect::<Vec<_>>().join(", "),
                 if frequent.len() > 3 { " and others" } else { "" },
                 percent(
@@ -435,7 +440,9 @@ impl Diagnosis<'_> {
                 self.groups.iter().take(3).map(describe).collect::<Vec<_>>().join(", "),
                 if self.groups.len() > 3 { " and others" } else { "" },
             ),
-            action: self.advisor.abandoned_groups(),
+            action: self.advisor.abandoned_groups(
+                self.scans.iter().fold(1, |bytes, scan| scan.commits.deletion_bytes_max.max(bytes)),
+            ),
             saving_seconds: self.saving(removed),
             predicted_seconds: self.without_ids(removed),
         })

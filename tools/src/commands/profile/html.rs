@@ -263,7 +263,7 @@ fn groups(page: &mut Page, content: &Offsets) {
             bars.bar(&cut(&busy.group, 60), "", busy.commits as f64, None);
         }
         page.heading("Busiest groups")
-            .text("Each commit of a partition is one record. The interval is the mean time between two of them.")
+            .text("Each commit of a partition is one record. The interval is the mean time between two of them, for the group's busiest partition.")
             .chart("Commits per group", &bars)
             .table(&["`Group", ">Partition", ">Commits", ">Offsets", ">Interval"], content.busiest_groups.iter().map(busy_row));
     }

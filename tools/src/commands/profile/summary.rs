@@ -75,11 +75,13 @@ fn combine(sections: [&Section; 2], max_window: Option<Duration>) -> (Verdict, S
         () => Tone::Warning,
     };
     // A failure matters more than the comparison.
-    let (headline, comparison) =
-        match sections.iter().find(|section| section.is_gated && section.verdict.is_bad()) {
-            Some(bad) => (bad.verdict.headline.clone(), Some(format!("{comparison}."))),
-            None => (comparison, None),
-        };
+    let exceeded = sections.iter().find(|section| section.is_gated && section.verdict.is_bad());
+    let (headline, comparison) = match exceeded.or(sections.iter().find(|section| section.is_open_ended)) {
+        Some(bad) => {
+            (bad.verdict.headline.clone(), (!shorter.is_open_ended).then(|| format!("{comparison}.")))
+        }
+        None => (comparison, None),
+    };
     let details =
         sections.map(|section| format!("{}: {}", section.coordinator.topic(), section.verdict.detail));
     let ungated = sections.iter().find(|section| !section.is_gated && max_window.is_some());
@@ -92,7 +94,7 @@ fn combine(sections: [&Section; 2], max_window: Option<Duration>) -> (Verdict, S
         headline,
         detail: [&lead[..], &details].concat().join(" "),
         max_window_exceeded: sections.iter().any(|section| section.verdict.max_window_exceeded),
-        longer_window: Some(longer.coordinator),
+        longer_window: (!shorter.is_open_ended).then_some(longer.coordinator),
         ..first.verdict.clone()
     };
     (verdict, lead.join(" "))

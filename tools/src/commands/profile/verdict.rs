@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::analysis::is_long;
-use super::broker_log::{BrokerLog, FAILURE, GROUP_FAILURES, Size, Window, longest};
+use super::broker_log::{BrokerLog, FAILURE, GROUP_FAILURES, Lockout, Size, Window, longest};
 use super::commits::{BusyGroup, OpenCommit};
 use super::content::{AbandonedGroups, Content};
 use super::diagnosis::Finding;
@@ -31,6 +31,9 @@ pub(super) struct Section {
     /// The estimated window, or else the longest observed one.
     #[serde(skip)]
     pub(super) seconds: f64,
+    /// Whether a load failed, or its log or its end is missing, so that the window may be any longer.
+    #[serde(skip)]
+    pub(super) is_open_ended: bool,
     pub(super) verdict: Verdict,
     /// `None` if only broker logs were given.
     #[serde(flatten)]
@@ -46,7 +49,7 @@ pub(super) struct Verdict {
     pub(super) headline: String,
     pub(super) detail: String,
     pub(super) max_window_exceeded: bool,
-    /// The topic with the longer window, if there are two.
+    /// The topic with the longer window, if there are two and that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) longer_window: Option<Coordinator>,
     /// Whether gaps in the broker log leave it open if `--max-window` is met.
@@ -73,22 +76,41 @@ impl Section {
         max_window: Option<Duration>,
     ) -> Self {
         let max_window = max_window.filter(|_| is_gated);
-        let (seconds, mut level, headline, detail) = match &report {
-            Some(report) => estimated(report),
+        let (seconds, mut level, mut headline, detail) = match &report {
+            Some(report) => estimated(report, is_gated),
             None => observed(coordinator, &log.windows, max_window),
         };
-        // After a failed load, groups stay locked out or lose their offsets, so the window has no known end.
-        let failure = failed(coordinator, &log.windows);
-        let (locked_out, failed) = coordinator.choose((None, failure.clone()), (failure, None));
+        let (failed, lockout) = match coordinator {
+            Coordinator::Transaction => (failed(&log.windows), None),
+            Coordinator::Group => (None, Lockout::longest(&log.windows)),
+        };
+        // A failed load makes the window last until a later load.
+        let is_too_long =
+            |lockout: &Lockout| lockout.seconds.is_none_or(|seconds| is_over(seconds, max_window));
+        let (lasting, failed) = match &lockout {
+            Some(lockout) if is_too_long(lockout) => (Some(lockout.describe()), None),
+            Some(lockout) => (None, Some(lockout.describe())),
+            None => (None, failed),
+        };
+        if let Some(Lockout { partition, broker, .. }) =
+            lockout.filter(|it| it.seconds.is_none() && level != Tone::Bad)
+        {
+            headline = format!(
+                "Partition {partition} of {} failed to load on {}",
+                coordinator.topic(),
+                broker_name(broker)
+            );
+        }
         let gaps: Vec<_> =
-            [locked_out, unfinished(&log.windows), unparsed(&log)].into_iter().flatten().collect();
+            [lasting, unfinished(&log.windows), unparsed(&log)].into_iter().flatten().collect();
+        let is_open_ended = level == Tone::Bad || !gaps.is_empty();
         let past = longest(&log.windows, 1).pop().filter(|_| report.is_some());
         let was_long = past.is_some_and(|window| is_long(window.seconds, max_window));
         let past = past.map(|window| format!("The longest window in the broker log was {}.", length(window)));
         if level == Tone::Good && (was_long || failed.is_some() || !gaps.is_empty()) {
             level = Tone::Warning;
         }
-        let max_window_exceeded = max_window.is_some_and(|max| seconds > max.as_secs_f64());
+        let max_window_exceeded = is_over(seconds, max_window);
         let is_undecided = max_window.is_some() && !gaps.is_empty();
         let limit = max_window.map(duration).and_then(|max| match () {
             () if max_window_exceeded => Some(format!("This exceeds --max-window ({max}).")),
@@ -100,7 +122,7 @@ impl Section {
         }
         let no_loads =
             (log.is_given && log.windows.is_empty()).then(|| "The broker log shows no load.".to_owned());
-        if level == Tone::Good && no_loads.is_some() {
+        if level == Tone::Good && no_loads.is_some() && is_gated {
             level = Tone::Warning;
         }
         let log_warnings = gaps.iter().chain(&failed).cloned().collect();
@@ -113,6 +135,7 @@ impl Section {
         Self {
             coordinator,
             is_gated,
+            is_open_ended,
             seconds,
             verdict: Verdict {
                 level,
@@ -129,28 +152,37 @@ impl Section {
     }
 }
 
-fn failed(of: Coordinator, windows: &[Window]) -> Option<String> {
-    let loads =
-        windows.iter().flat_map(|window| window.partitions.iter().map(move |load| (window.broker, load)));
-    let mut failed = loads.filter(|(_, load)| load.failed);
-    let (loads, (broker, last)) = (counted(failed.clone().count() as u64, "load"), failed.next_back()?);
-    let [newer, older] = GROUP_FAILURES;
-    Some(match of {
-        Coordinator::Transaction => {
-            format!("In the broker log, {loads} failed: search it for \"{FAILURE}\".")
-        }
-        Coordinator::Group => format!(
-            "In the broker log, {loads} failed, most recently partition {} on {}: search it for \"{newer}\" or \"{older}\". \
-             Until a load succeeds, those groups are locked out (4.x) or lack their offsets (3.x); redrive offsets can export them.",
-            last.partition,
-            broker_name(broker),
-        ),
+fn is_over(seconds: f64, max_window: Option<Duration>) -> bool {
+    max_window.is_some_and(|max| seconds > max.as_secs_f64())
+}
+
+fn failed(windows: &[Window]) -> Option<String> {
+    let failed =
+        windows.iter().flat_map(|window| &window.partitions).filter(|load| load.failed).count() as u64;
+    (failed > 0).then(|| {
+        format!("In the broker log, {} failed: search it for \"{FAILURE}\".", counted(failed, "load"))
     })
 }
 
 /// The words after "window" in a headline.
 fn subject(of: Coordinator) -> &'static str {
     of.choose("", " for __consumer_offsets")
+}
+
+impl Lockout {
+    fn describe(&self) -> String {
+        let [newer, older] = GROUP_FAILURES;
+        let end = match self.seconds {
+            Some(seconds) => format!("until a load succeeded {} later", time(seconds)),
+            None => "until a load succeeds; redrive offsets can export their offsets".to_owned(),
+        };
+        format!(
+            "In the broker log, partition {} failed to load on {}: search it for \"{newer}\" or \"{older}\". That locks its \
+             groups out (4.x) or serves them without offsets (3.x), {end}.",
+            self.partition,
+            broker_name(self.broker),
+        )
+    }
 }
 
 fn unfinished(windows: &[Window]) -> Option<String> {
@@ -179,7 +211,7 @@ pub(super) fn length(window: &Window) -> String {
 }
 
 /// Returns the window in seconds, the level, the headline and the detail.
-fn estimated(report: &Report) -> (f64, Tone, String, Option<String>) {
+fn estimated(report: &Report, is_gated: bool) -> (f64, Tone, String, Option<String>) {
     let (analysis, window) = (&report.analysis, report.analysis.kafka.window);
     let (of, noun) = (report.coordinator, report.noun());
     let log = of.choose("this log", of.topic());
@@ -211,7 +243,7 @@ fn estimated(report: &Report) -> (f64, Tone, String, Option<String>) {
         None if analysis.is_long => {
             Some("No single cause stands out. More brokers would each load fewer partitions.".to_owned())
         }
-        None if report.records == 0 => Some(format!(
+        None if report.records == 0 && is_gated => Some(format!(
             "The log is empty. If the cluster uses {}, check the input.",
             of.choose("transactions", "consumer groups")
         )),

@@ -140,3 +140,15 @@ fn a_load_of_the_group_coordinator_is_a_window_of_its_topic_alone() {
     session.says(&format!("{gate} --coordinator both --timeout 1s"), 1, "partition __consumer_offsets-1");
     session.run(gate).expect(0);
 }
+
+#[test]
+fn a_silent_group_coordinator_opens_no_window_of_the_other() {
+    let (mock, session) = start();
+    let mut probe = session.spawn("probe @ --coordinator both --interval 10ms --format json");
+    probe.wait_for("probing 4 partitions");
+    mock.state().slow = Some((OffsetFetch, 1500));
+    mock.wait_for(1, OffsetFetch);
+    let report = probe.stop(Signal::SIGINT).expect(0).json();
+    let longest_ms = |partition: usize| report["partitions"][partition]["longestMs"].as_u64().unwrap();
+    assert!(longest_ms(1) < 1400 && longest_ms(3) >= 1400, "{report}");
+}

@@ -14,4 +14,4 @@ pub(super) use loads::Outcome;
 pub(super) use read::{BrokerLog, read};
 #[cfg(test)]
 pub(super) use windows::ObservedLoad;
-pub(super) use windows::{Size, Window, longest};
+pub(super) use windows::{Lockout, Size, Window, longest};

@@ -1,5 +1,7 @@
 //! Joins the overlapping loads of a broker into windows.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 
 use super::loads::{Load, Outcome, elapsed_ms};
@@ -58,6 +60,42 @@ impl Window {
     /// The loads that never finished.
     pub(crate) fn unfinished(&self) -> impl Iterator<Item = &ObservedLoad> {
         self.partitions.iter().filter(|load| load.outcome == Outcome::Unfinished)
+    }
+}
+
+/// The time from a failed load of the group coordinator to the next one that succeeds, on any broker.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Lockout {
+    pub(crate) partition: i32,
+    pub(crate) broker: Option<i32>,
+    /// `None` if the log shows no end.
+    pub(crate) seconds: Option<f64>,
+}
+
+impl Lockout {
+    /// A load that fails after a resignation or a shutdown locks nothing out.
+    pub(crate) fn longest(windows: &[Window]) -> Option<Self> {
+        let (mut open, mut ended) = (BTreeMap::new(), Vec::new());
+        for window in windows {
+            for load in window.partitions.iter().filter(|load| load.outcome == Outcome::Finished) {
+                let (partition, start) =
+                    (load.partition, window.start_ms.map(|ms| ms as f64 / 1e3 + load.start_seconds));
+                if load.failed {
+                    open.entry(partition)
+                        .or_insert((Self { partition, broker: window.broker, seconds: None }, start));
+                } else if let Some((lockout, since)) = open.remove(&partition) {
+                    let seconds = start
+                        .zip(since)
+                        .map(|(start, since)| start - since + load.wait_seconds + load.seconds);
+                    ended.push(Self { seconds, ..lockout });
+                }
+            }
+        }
+        let length = |lockout: &Self| lockout.seconds.unwrap_or(f64::INFINITY);
+        ended
+            .into_iter()
+            .chain(open.into_values().map(|(lockout, _)| lockout))
+            .max_by(|a, b| length(a).total_cmp(&length(b)))
     }
 }
 

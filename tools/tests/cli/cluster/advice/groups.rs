@@ -109,6 +109,7 @@ fn frequent_commits_are_removed_when_their_group_commits_less() {
 fn abandoned_groups_are_deleted_and_can_be_restored() {
     let fill = |log: &mut OffsetsLog| {
         (0..4000).for_each(|n| _ = log.commit(&format!("console-consumer-{n}"), 10, 0));
+        log.commit(r"CORP\app", 10, 0).commit("console-consumer-8", 1, -1);
         log.commit("it's \"odd\", too", 10, 0).now_ms += 40 * HOUR_MS;
         log.commit("recent", 10, 0);
     };

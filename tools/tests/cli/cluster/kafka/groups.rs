@@ -144,10 +144,7 @@ fn the_runbook_rescues_a_group_whose_coordinator_cannot_load() {
     fs::copy(broker.log_file(), session.path("server.log")).unwrap();
     assert_eq!(fetch_offsets(&cluster, "billing"), (16, Vec::new()));
     let found = session.run("profile --broker-log server.log --format json").expect(0).json();
-    assert!(
-        found["verdict"]["detail"].as_str().unwrap().contains("1 load failed, most recently partition 1"),
-        "{found}"
-    );
+    assert!(found["verdict"]["detail"].as_str().unwrap().contains("partition 1 failed to load"), "{found}");
 
     let runbook = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/runbook.md")).unwrap();
     let section =
