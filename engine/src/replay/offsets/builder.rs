@@ -11,10 +11,11 @@ use parking_lot::Mutex;
 use super::candidates::{Event, OffsetCandidates};
 use super::map::OffsetCounts;
 use super::table::{Apply, Buffers, Table, Update};
-use super::transactions::{Open, Span, Transactions};
+use super::transactions::{Ended, Open, Span, Transactions};
 use crate::error::Error;
+use crate::log::LogListing;
 use crate::producer_state::ProducerHash;
-use crate::replay::scan::{MapBuilder, PartitionContext, Scanned};
+use crate::replay::scan::{Context, MapBuilder, PartitionContext, Scanned};
 
 const TABLES_PER_THREAD: usize = 4;
 const TABLES_MAX: usize = 64;
@@ -85,29 +86,6 @@ impl OffsetsBuilder {
         Ok(())
     }
 
-    /// Applies transactions whose markers were in later chunks.
-    fn commit(
-        &self,
-        partition: &PartitionContext<'_>,
-        committed: Vec<Open>,
-        found: &mut OffsetCandidates,
-    ) -> Result<(), Error> {
-        // Gathering small transactions lets their cache misses overlap.
-        let (mut updates, mut copied) = (Vec::new(), Vec::new());
-        for open in committed {
-            match u32::try_from(copied.len() + open.copied.len()) {
-                Ok(_) => {
-                    let moved =
-                        |update: &Update| Update { key_at: update.key_at + copied.len() as u32, ..*update };
-                    updates.extend(open.updates.iter().map(moved));
-                    copied.extend_from_slice(&open.copied);
-                }
-                Err(_) => self.update(partition, &open.updates, [&[], &open.copied], &mut found.by_table)?,
-            }
-        }
-        self.update(partition, &updates, [&[], &copied], &mut found.by_table)
-    }
-
     fn charge(&self, partition: &PartitionContext<'_>, held_bytes: usize) -> Result<usize, Error> {
         let (bytes, keys) =
             (self.bytes.load(Ordering::Relaxed) + held_bytes, self.keys.load(Ordering::Relaxed));
@@ -120,13 +98,21 @@ impl OffsetsBuilder {
     }
 
     fn transaction_too_large(&self, partition: &PartitionContext<'_>) -> Error {
-        self.allocation_failed(partition, &io::Error::other("one transaction has more than 4 GiB of offsets"))
+        self.allocation_failed(
+            partition,
+            &io::Error::other("open transactions have more than 4 GiB of offsets"),
+        )
     }
 }
 
 impl MapBuilder for OffsetsBuilder {
     type Candidates = OffsetCandidates;
     type Built = Built;
+
+    /// Mapping a segment again for each of its chunks would make the threads wait for each other.
+    fn keeps_mappings(log: &LogListing, context: &Context<'_>) -> bool {
+        context.threads > 1 && context.can_keep_mappings(log)
+    }
 
     fn new(partition: &PartitionContext<'_>) -> Result<Self, Error> {
         let PartitionContext { snapshot, context, charge, .. } = partition;
@@ -156,9 +142,11 @@ impl MapBuilder for OffsetsBuilder {
         found: &mut OffsetCandidates,
         scanned: Scanned<'_>,
     ) -> Result<(), Error> {
-        let OffsetCandidates { updates, group_updates, copied, events, group_records, by_table } = found;
+        let OffsetCandidates {
+            updates, group_updates, copied, events, group_records, ended, by_table, ..
+        } = found;
         let buffers = [scanned.window, &copied[..]];
-        let span = Span::of(scanned.addresses, self.producer_hash, events, updates, &buffers);
+        let span = Span::of(scanned.addresses, self.producer_hash, events, updates, &buffers, ended);
         updates.append(group_updates);
         self.update(partition, updates, buffers, by_table)?;
         let records =
@@ -167,21 +155,19 @@ impl MapBuilder for OffsetsBuilder {
         self.group_records.fetch_add(*group_records, Ordering::Relaxed);
 
         let mut transactions = self.transactions.lock();
-        let (committed, held_bytes) = (span.and_then(|span| transactions.add(span)), transactions.bytes());
+        ended.clear();
+        let (added, held_bytes) = (span.and_then(|span| transactions.add(span, ended)), transactions.bytes());
         drop(transactions);
-        self.commit(partition, committed.ok_or_else(|| self.transaction_too_large(partition))?, found)?;
+        added.ok_or_else(|| self.transaction_too_large(partition))?;
+        self.update(partition, &ended.copies.updates, ended.copies.buffers(), by_table)?;
         self.charge(partition, held_bytes).map(drop)
     }
 
     fn finish(mut self, partition: &PartitionContext<'_>) -> Result<Built, Error> {
-        let transactions =
-            std::mem::replace(self.transactions.get_mut(), Transactions::new(0, self.producer_hash));
-        let held_bytes = transactions.bytes();
-        let ended = transactions.finish().and_then(|(committed, mut open)| {
-            open.iter_mut().try_for_each(Open::remove_repeated).map(|()| (committed, open))
-        });
-        let (committed, open) = ended.ok_or_else(|| self.transaction_too_large(partition))?;
-        self.commit(partition, committed, &mut OffsetCandidates::default())?;
+        let (transactions, mut ended) = (self.transactions.get_mut(), Ended::default());
+        let (open, held_bytes) = (transactions.finish(&mut ended), transactions.bytes());
+        let open = open.ok_or_else(|| self.transaction_too_large(partition))?;
+        self.update(partition, &ended.copies.updates, ended.copies.buffers(), &mut Vec::new())?;
         let bytes = self.charge(partition, held_bytes)?;
         let counts = OffsetCounts {
             transactional_records: self.transactional_records.into_inner(),

@@ -11,33 +11,22 @@
 use std::ops::Range;
 
 use super::fast_path::ReadBatches;
+use super::shape::Shapes;
 use super::table::{Effect, Update};
+use super::transactions::Ended;
 use crate::batch::{Batch, BatchFrame, ControlRecord, Record};
 use crate::error::Reason;
-use crate::hash::{IdHasher, mix};
+use crate::hash::IdHasher;
 use crate::offsets_log::tables::group_record;
-use crate::offsets_log::{FormatError, GroupType, Key, OffsetCommit, OffsetKey, encode_group_key};
+use crate::offsets_log::{
+    ClassicGroup, FormatError, GroupType, Key, OffsetCommit, OffsetKey, encode_group_key,
+};
 use crate::replay::scan::{BatchFailure, Candidates, Group, Scan, ScanError, SegmentContext, UnknownKind};
 use crate::transaction_log::decode_utf8;
 use crate::types::{Offset, ProducerId};
 
 /// The record types of the members of consumer, share and streams groups.
 const MEMBER_RECORDS: [i16; 3] = [5, 10, 19];
-/// The bytes at the end of an offset commit's key that are not text.
-pub(super) const PARTITION_LEN: usize = 4;
-
-/// Completes the hash of a key without its last bytes. They are added separately, so that the pass that hashes the
-/// names also tells whether they are ASCII.
-#[inline(always)]
-pub(super) fn finish_hash(names: u64, last: [u8; PARTITION_LEN]) -> u64 {
-    mix(names ^ u64::from(u32::from_be_bytes(last)))
-}
-
-/// The hash of a key of the table.
-pub(super) fn hash(hasher: &IdHasher, key: &[u8]) -> u64 {
-    let (names, last) = key.split_last_chunk().unwrap_or((key, &[0; PARTITION_LEN]));
-    finish_hash(hasher.hash(names).position, *last)
-}
 
 /// A batch of a producer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,6 +39,7 @@ pub(super) enum Event {
 pub(super) struct DataBatch {
     pub(super) producer_id: ProducerId,
     pub(super) producer_epoch: i16,
+    pub(super) is_transactional: bool,
     pub(super) offset: Offset,
     pub(super) timestamp_ms: i64,
     /// Its offset values in [`OffsetCandidates::updates`], which may also include tombstones.
@@ -67,6 +57,9 @@ pub(crate) struct OffsetCandidates {
     /// In log order.
     pub(super) events: Vec<Event>,
     pub(super) group_records: u64,
+    pub(super) shapes: Shapes,
+    /// The transactions that the last chunk ended.
+    pub(super) ended: Ended,
     /// Scratch space for the updates of each table.
     pub(super) by_table: Vec<Vec<Update>>,
 }
@@ -80,6 +73,7 @@ impl OffsetCandidates {
             self.events.push(Event::Data(DataBatch {
                 producer_id: frame.producer_id(),
                 producer_epoch: frame.producer_epoch(),
+                is_transactional: frame.is_transactional(),
                 offset: frame.base_offset(),
                 timestamp_ms: frame.max_timestamp(),
                 updates: first..self.updates.len(),
@@ -104,7 +98,7 @@ impl OffsetCandidates {
             return Err(ScanError::Unsupported("more than 4 GiB of records in one batch".to_owned()));
         }
         Ok(Update {
-            hash: hash(hasher, &self.copied[key_at..value_at]),
+            hash: hasher.hash(&self.copied[key_at..value_at]).position,
             offset,
             key_at: key_at as u32,
             key_len: (value_at - key_at) as u32,
@@ -140,11 +134,16 @@ fn read_record(scan: &mut Scan<'_, OffsetCandidates>, record: &Record<'_>) -> Re
             found.updates.push(update);
         }
         Key::Group { record_type, group } => {
+            let group_type = GroupType::of_record(record_type);
             if let Some((key_table, value_table)) = group_record(record_type) {
                 key_table.visit(0, &stored[2..], &mut ()).map_err(bad_key)?;
-                value.map_or(Ok(()), |value| value_table.check_value(value)).map_err(bad_value)?;
+                let check = |value| match group_type {
+                    // The map decodes it later, and must not fail then.
+                    Some(GroupType::Classic) => ClassicGroup::parse(value).map(drop),
+                    _ => value_table.check_value(value),
+                };
+                value.map_or(Ok(()), check).map_err(bad_value)?;
             }
-            let group_type = GroupType::of_record(record_type);
             if value.is_some() || group_type.map(GroupType::main_record) == Some(record_type) {
                 let key = |out: &mut Vec<u8>| encode_group_key(decode_utf8(group).as_bytes(), out);
                 let classic = value.filter(|_| group_type == Some(GroupType::Classic)).unwrap_or_default();
@@ -171,6 +170,9 @@ fn read_record(scan: &mut Scan<'_, OffsetCandidates>, record: &Record<'_>) -> Re
 }
 
 impl Candidates for OffsetCandidates {
+    /// The records are read again when they are applied, so they should still be in the L2 cache.
+    const STEP_BYTES: usize = 256 << 10;
+
     fn read_group(
         scan: &mut Scan<'_, Self>,
         segment: &SegmentContext<'_>,

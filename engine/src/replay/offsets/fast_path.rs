@@ -1,18 +1,20 @@
 //! The fast path for what fills `__consumer_offsets`: uncompressed batches of offset commits and their tombstones, and
 //! transaction markers.
 //!
-//! It makes the checks of [`candidates`](super::candidates), but copies nothing and reports no errors. It stops at the
-//! first batch that it does not accept.
+//! It makes the checks of [`candidates`](super::candidates), but copies nothing, reports no errors, and compares
+//! records with [shapes](super::shape) instead of parsing them. It stops at the first batch that it does not accept.
 
 use std::ops::Range;
 
-use super::candidates::{Event, OffsetCandidates, PARTITION_LEN, finish_hash};
+use super::candidates::{Event, OffsetCandidates};
+use super::shape::View;
 use super::table::{Effect, Update};
-use crate::batch::{BatchFrame, Compression, ControlRecord, Records, has_valid_crc};
-use crate::hash::IdHasher;
-use crate::machine::cpu::{Cpu, Work};
+use crate::batch::{
+    BatchFrame, Compression, ControlRecord, HEADER_LEN, Records, has_valid_crc, short_varint,
+};
+use crate::hash::{IdHasher, short_hash};
+use crate::machine::cpu::{BLOCK, Cpu, Work};
 use crate::machine::prefetch::prefetch_far;
-use crate::offsets_log::{Key, OffsetCommit};
 use crate::replay::scan::{Group, OffsetTracker, Scan};
 use crate::types::Offset;
 
@@ -50,7 +52,10 @@ impl Work for ReadBatches<'_, '_> {
                 let Some(committed) = marker(&frame) else { break };
                 found.events.push(Event::Marker { producer_id: frame.producer_id(), committed });
                 stats.control_batches += 1;
-            } else if let Some(tombstones) = commits(cpu, hasher, window, &frame, &mut found.updates) {
+            } else if let Some(tombstones) = cpu.call(
+                #[inline(always)]
+                || commits(cpu, hasher, window, at, &frame, found),
+            ) {
                 found.end_batch(&frame, first);
                 stats.records += u64::from(frame.records_count().unsigned_abs());
                 stats.tombstones += tombstones;
@@ -77,44 +82,54 @@ fn marker(frame: &BatchFrame<'_>) -> Option<bool> {
     (frame.records_count() == 1 && record.offset == frame.base_offset()).then_some(end.committed)
 }
 
-/// Adds the updates of a batch, and returns how many are tombstones.
+/// Adds the updates of the batch at `start` in the window, and returns how many are tombstones.
 #[inline(always)]
 fn commits(
     cpu: impl Cpu,
     hasher: &IdHasher,
     window: &[u8],
+    start: usize,
     frame: &BatchFrame<'_>,
-    updates: &mut Vec<Update>,
+    OffsetCandidates { updates, shapes, .. }: &mut OffsetCandidates,
 ) -> Option<u64> {
-    let position = |part: &[u8]| part.as_ptr().addr() - window.as_ptr().addr();
-    let (mut expected, mut tombstones) = (frame.base_offset(), 0);
-    for record in Records::uncompressed(frame) {
-        let record =
-            record.ok().filter(|record| (expected..=frame.last_offset()).contains(&record.offset))?;
-        expected = record.offset.next();
-        let (key, key_at) = (record.key?, position(record.key?));
-        prefetch_far(window, key_at + AHEAD, 2);
-        let Ok(Key::Offset(names)) = Key::parse(key) else { return None };
-        let names_len = 6 + names.group.len() + names.topic.len();
-        if key[1] != 1 || key.len() != names_len + PARTITION_LEN {
-            return None;
+    let (mut at, end, keys) = (start + HEADER_LEN, start + frame.size(), hasher.short_keys()?);
+    let (first, base, count) = (updates.len(), frame.base_offset().0, frame.records_count() as usize);
+    // Deltas stay zigzag-encoded: 2n for n, and odd if negative.
+    let (mut next_delta, mut all_deltas, mut tombstones, mut done) = (0, 0, 0, 0);
+    // The count is not trusted until the records are read, and each of them has more than 16 bytes.
+    updates.resize(first + count.min(frame.size() / 16), Update::NONE);
+    let slots = &mut updates[first..];
+    while done < slots.len() {
+        let mut record: &View = window.get(at..)?.first_chunk()?;
+        let (shape, run_start) = (shapes.find(cpu, record)?, done);
+        let (key_at, key_len) = (usize::from(shape.update.key_at as u8), shape.update.key_len as usize);
+        // The records of one topic usually have one shape.
+        while let Some(slot) = slots.get_mut(done) {
+            prefetch_far(record, AHEAD, 2);
+            let (delta, _) = short_varint(record, shape.delta_at.into())?;
+            if delta < next_delta {
+                return None;
+            }
+            (next_delta, all_deltas) = (delta + 2, all_deltas | delta);
+            *slot = shape.update;
+            slot.hash = short_hash(cpu, keys, record[key_at..].first_chunk()?, key_len).0.position;
+            slot.offset = Offset(base.wrapping_add((delta / 2) as i64));
+            slot.key_at = (at + key_at) as u32;
+            (at, done) = (at + shape.size, done + 1);
+            record = window.get(at..at + size_of::<View>())?.first_chunk()?;
+            if !shape.matches(cpu, record) {
+                break;
+            }
         }
-        let (hash, is_ascii) = hasher.hash_prefix(cpu, &window[key_at..], names_len);
-        if !is_ascii && (str::from_utf8(names.group).is_err() || str::from_utf8(names.topic).is_err()) {
-            return None;
+        if key_len > BLOCK {
+            for slot in &mut slots[run_start..done] {
+                slot.hash = hasher.hash_prefix(cpu, &window[slot.key_at as usize..], key_len).0.position;
+            }
         }
-        record.value.map_or(Ok(()), OffsetCommit::check).ok()?;
-        tombstones += u64::from(record.value.is_none());
-        updates.push(Update {
-            hash: finish_hash(hash.position, names.partition.to_be_bytes()),
-            offset: record.offset,
-            key_at: key_at as u32,
-            key_len: key.len() as u32,
-            value_len: record.value.map_or(0, <[u8]>::len) as u32,
-            gap: record.value.map_or(0, |value| position(value) - key_at - key.len()) as u8,
-            is_copied: false,
-            effect: if record.value.is_some() { Effect::Commit } else { Effect::Delete },
-        });
+        if shape.update.effect == Effect::Delete {
+            tombstones += (done - run_start) as u64;
+        }
     }
-    Some(tombstones)
+    let is_ordered = all_deltas & 1 == 0 && next_delta as i64 / 2 <= i64::from(frame.last_offset_delta()) + 1;
+    (at == end && done == count && is_ordered).then_some(tombstones)
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::builder::{Built, table_of};
-use super::candidates::hash;
 use super::table::{Entry, Table};
 use super::transactions::Open;
 use crate::hash::IdHasher;
@@ -137,12 +136,15 @@ impl OffsetMap {
                 counts.live_bytes += (entry.key().len() + value.len()) as u64;
             }
         }
-        let mut open_transactions = Vec::from_iter(open.iter().map(|open| OpenTransaction {
-            producer_id: open.first.producer_id,
-            producer_epoch: open.producer_epoch,
-            first_offset: open.first.offset,
-            first_timestamp_ms: open.first.timestamp_ms,
-        }));
+        let mut open_transactions =
+            Vec::from_iter(open.iter().filter(|open| open.first.is_transactional).map(|open| {
+                OpenTransaction {
+                    producer_id: open.first.producer_id,
+                    producer_epoch: open.producer_epoch,
+                    first_offset: open.first.offset,
+                    first_timestamp_ms: open.first.timestamp_ms,
+                }
+            }));
         open_transactions.sort_unstable_by_key(|open| open.first_offset);
         Self { tables, hasher, open, open_transactions, counts }
     }
@@ -152,7 +154,7 @@ impl OffsetMap {
         let (key, mut bytes) =
             (OffsetKey { group: group.as_bytes(), topic: topic.as_bytes(), partition }, Vec::new());
         key.encode(&mut bytes).ok()?;
-        CommittedOffset::new(key, self.entry(hash(&self.hasher, &bytes), &bytes)?.live()?)
+        CommittedOffset::new(key, self.entry(self.hasher.hash(&bytes).position, &bytes)?.live()?)
     }
 
     fn entry(&self, hash: u64, key: &[u8]) -> Option<Entry<'_>> {
@@ -181,8 +183,8 @@ impl OffsetMap {
         }
         for open in &self.open {
             let (producer_id, producer_epoch) = (open.first.producer_id, open.producer_epoch);
-            let buffers = [&[], &open.copied[..]];
-            for update in &open.updates {
+            let buffers = open.held.buffers();
+            for update in &open.held.updates {
                 // A tombstone also removes the key from every open transaction.
                 let deleted = self.entry(update.hash, update.key(&buffers)).and_then(Entry::deleted);
                 if deleted < Some(update.offset)

@@ -8,9 +8,9 @@ use std::io;
 use std::sync::atomic::Ordering;
 
 use crate::machine::cpu::{BLOCK, Cpu, Work};
-use crate::machine::lines::{Line, Lines, WORDS};
+use crate::machine::lines::{Lines, WORDS};
 use crate::machine::pages::Pages;
-use crate::machine::prefetch::{prefetch, prefetch_at};
+use crate::machine::prefetch::prefetch_at;
 use crate::types::Offset;
 
 /// Positions in an entry's header. The first three are log offsets plus one, or 0 for none.
@@ -20,7 +20,7 @@ const DELETED: usize = 16;
 /// These are 32-bit numbers.
 const VALUES: usize = 24;
 const KEY_LEN: usize = 28;
-const VALUE_LEN: usize = 32;
+const VALUE_LEN: usize = KEY_LEN + 4;
 /// The size of the entry in lines.
 const LINES: usize = 36;
 const HEADER: usize = 40;
@@ -30,18 +30,22 @@ const MOVED: u32 = 0;
 /// The table doubles at this many keys for each bucket.
 const KEYS_PER_BUCKET: usize = 5;
 /// Updates whose cache misses overlap.
-const GROUP: usize = 32;
+const GROUP: usize = 16;
+/// The size of a view of an entry or record, in which one-byte lengths need no bounds checks.
+const VIEW: usize = 1024;
 
 /// What a record does to its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     /// A plain or committed value.
     Commit,
-    /// An aborted value, or one whose marker has not been found.
+    /// An aborted value, or one whose marker has not been found. It is only counted.
     Uncommitted,
     /// A value that was applied as uncommitted, and has now been committed.
     LateCommit,
     Delete,
+    /// Moved to its open transaction, and not to be applied now.
+    Held,
 }
 
 /// A record. Its value starts `gap` bytes after its key.
@@ -62,6 +66,18 @@ pub(super) struct Update {
 pub(super) type Buffers<'a> = [&'a [u8]; 2];
 
 impl Update {
+    /// A placeholder.
+    pub(super) const NONE: Self = Self {
+        hash: 0,
+        offset: Offset(0),
+        key_at: 0,
+        key_len: 0,
+        value_len: 0,
+        gap: 0,
+        is_copied: false,
+        effect: Effect::Commit,
+    };
+
     /// The bytes from the key to the end of its buffer.
     #[inline(always)]
     fn bytes<'a>(&self, buffers: &Buffers<'a>) -> &'a [u8] {
@@ -73,7 +89,11 @@ impl Update {
         &self.bytes(buffers)[..self.key_len as usize]
     }
 
-    #[inline(always)]
+    /// The position after the value.
+    pub(super) fn end(&self) -> usize {
+        self.key_at as usize + self.key_len as usize + usize::from(self.gap) + self.value_len as usize
+    }
+
     pub(super) fn value<'a>(&self, buffers: &Buffers<'a>) -> &'a [u8] {
         &self.bytes(buffers)[self.key_len as usize + usize::from(self.gap)..][..self.value_len as usize]
     }
@@ -90,12 +110,12 @@ impl<'a> Entry<'a> {
     }
 
     #[inline(always)]
-    fn rank(self, at: usize) -> u64 {
+    fn word(self, at: usize) -> u64 {
         u64::from_be_bytes(self.0[at..at + 8].as_chunks().0[0])
     }
 
     fn offset(self, at: usize) -> Option<Offset> {
-        self.rank(at).checked_sub(1).map(|offset| Offset(offset.cast_signed()))
+        self.word(at).checked_sub(1).map(|offset| Offset(offset.cast_signed()))
     }
 
     pub(super) fn key(self) -> &'a [u8] {
@@ -104,7 +124,7 @@ impl<'a> Entry<'a> {
 
     /// The committed value with its log offset, unless a tombstone follows it.
     pub(super) fn live(self) -> Option<(Offset, &'a [u8])> {
-        let offset = self.offset(COMMITTED).filter(|_| self.rank(COMMITTED) > self.rank(DELETED))?;
+        let offset = self.offset(COMMITTED).filter(|_| self.word(COMMITTED) > self.word(DELETED))?;
         Some((offset, &self.0[HEADER + self.number(KEY_LEN)..][..self.number(VALUE_LEN)]))
     }
 
@@ -133,7 +153,7 @@ fn set_number(entry: &mut [u8], at: usize, number: u32) {
 #[inline(always)]
 fn raise(entry: &mut [u8], at: usize, offset: Offset) -> bool {
     let rank = offset.0.cast_unsigned() + 1;
-    let is_higher = rank > Entry(entry).rank(at);
+    let is_higher = rank > Entry(entry).word(at);
     if is_higher {
         entry[at..at + 8].copy_from_slice(&rank.to_be_bytes());
     }
@@ -141,7 +161,6 @@ fn raise(entry: &mut [u8], at: usize, offset: Offset) -> bool {
 }
 
 /// Applies an update to the entry of its key, which has space for the value.
-#[inline(always)]
 fn update_entry(entry: &mut [u8], update: &Update, buffers: &Buffers<'_>) {
     if matches!(update.effect, Effect::Commit | Effect::Uncommitted) {
         set_number(entry, VALUES, (Entry(entry).number(VALUES) as u32).saturating_add(1));
@@ -155,6 +174,7 @@ fn update_entry(entry: &mut [u8], update: &Update, buffers: &Buffers<'_>) {
             }
         }
         Effect::Uncommitted => _ = raise(entry, UNCOMMITTED, update.offset),
+        Effect::Held => {}
         Effect::Delete => _ = raise(entry, DELETED, update.offset),
     }
 }
@@ -262,9 +282,8 @@ impl Table {
     fn allocate(&mut self, lines: usize) -> io::Result<usize> {
         let end = self.used + lines * BLOCK;
         u32::try_from(end / BLOCK).map_err(|_| io::ErrorKind::OutOfMemory)?;
-        // A vector comparison may read one block past an entry.
-        if end + BLOCK > self.entries.len() {
-            self.entries.grow((end + BLOCK).next_power_of_two())?;
+        if end + VIEW > self.entries.len() {
+            self.entries.grow((end + VIEW).next_power_of_two())?;
         }
         Ok(std::mem::replace(&mut self.used, end))
     }
@@ -276,12 +295,6 @@ impl Table {
             self.buckets.flat()[self.find(slot as u32, |_| false).0].store(slot, Ordering::Relaxed);
         }
         Ok(())
-    }
-
-    #[inline(always)]
-    fn home(&mut self, hash: u64) -> &mut Line {
-        let buckets = self.buckets.len();
-        &mut self.buckets[bucket(tag(hash), buckets)]
     }
 }
 
@@ -295,35 +308,81 @@ pub(super) struct Apply<'a> {
 impl Work for Apply<'_> {
     type Output = io::Result<()>;
 
-    /// For each group: prefetches the buckets of the next group, guesses each entry from the hash bits in its first
-    /// bucket and prefetches it, then updates the entries. A wrong guess goes to [`Table::apply_one`].
+    /// Works on three groups at a time, so that their cache misses overlap. It prefetches the buckets of the third. For the
+    /// second, it guesses each entry from the hash bits in its first bucket, and prefetches it. It updates the entries of
+    /// the first, and leaves wrong guesses and unusual updates to [`Table::apply_one`].
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> io::Result<()> {
         let Self { table, updates, buffers } = self;
-        let mut guesses = [0; GROUP];
-        for (number, group) in updates.chunks(GROUP).enumerate() {
-            for update in updates.iter().skip((number + 1) * GROUP).take(GROUP) {
-                prefetch(table.home(update.hash));
+        let group = |number: usize| updates.chunks(GROUP).nth(number).unwrap_or_default();
+        let mut guesses = [[0; GROUP]; 2];
+        for number in 0..updates.len().div_ceil(GROUP) + 2 {
+            let (buckets, entries) = (&mut table.buckets[..], &mut table.entries[..]);
+            for update in group(number) {
+                prefetch_at(buckets, bucket(tag(update.hash), buckets.len()));
             }
-            for (update, guess) in group.iter().zip(&mut guesses) {
-                let slots = table.home(update.hash).words();
+            let Some(second) = number.checked_sub(1) else { continue };
+            for (update, guess) in group(second).iter().zip(&mut guesses[second % 2]) {
+                let slots = buckets[bucket(tag(update.hash), buckets.len())].words();
                 let (equal, _) = cpu.probe(slots, u32::MAX, tag(update.hash));
-                *guess = position(slots[equal.trailing_zeros() as usize % WORDS]);
-                prefetch_at(&table.entries, *guess);
-                prefetch_at(&table.entries, *guess + BLOCK);
+                *guess = slots[equal.trailing_zeros() as usize % WORDS];
+                prefetch_at(entries, position(*guess));
+                prefetch_at(entries, position(*guess) + BLOCK);
             }
-            for (update, &guess) in group.iter().zip(&guesses) {
-                let (entry, key_len) = (&mut table.entries[guess..], update.key_len as usize);
-                if Entry(entry).number(KEY_LEN) == key_len
-                    && HEADER + key_len + update.value_len as usize <= Entry(entry).number(LINES) * BLOCK
-                    && cpu.is_same_start(&entry[HEADER..], update.bytes(&buffers), key_len)
-                {
-                    update_entry(entry, update, &buffers);
-                } else {
-                    table.apply_one(update, &buffers)?;
+            let Some(first) = number.checked_sub(2) else { continue };
+            let mut left = 0_u32;
+            for (index, (update, &guess)) in group(first).iter().zip(&guesses[first % 2]).enumerate() {
+                if overwrite(cpu, entries, position(guess), update, &buffers).is_none() {
+                    left |= 1 << index;
                 }
+            }
+            while left != 0 {
+                table.apply_one(&group(first)[left.trailing_zeros() as usize], &buffers)?;
+                left &= left - 1;
             }
         }
         Ok(())
     }
+}
+
+/// [`update_entry`] for the common case: a commit whose key is that of the entry at `at`, and whose key and value are
+/// short and have the lengths of the entry's. Otherwise it changes nothing and returns `None`.
+#[inline(always)]
+fn overwrite(
+    cpu: impl Cpu,
+    entries: &mut [u8],
+    at: usize,
+    update: &Update,
+    buffers: &Buffers<'_>,
+) -> Option<()> {
+    let entry: &mut [u8; VIEW] = entries.get_mut(at..at + VIEW)?.first_chunk_mut()?;
+    let from = update.key_at as usize;
+    let record: &[u8; VIEW] = buffers[usize::from(update.is_copied)].get(from..from + VIEW)?.first_chunk()?;
+    let lengths = u64::from(update.key_len) << 32 | u64::from(update.value_len);
+    let (key_len, len) = (usize::from(update.key_len as u8), usize::from(update.value_len as u8));
+    if update.effect != Effect::Commit
+        || Entry(entry).word(KEY_LEN) != lengths
+        || lengths & !0xff_0000_00ff != 0
+        || !cpu.is_same_start(&entry[HEADER..], record, key_len)
+    {
+        return None;
+    }
+    let values = (Entry(entry).number(VALUES) as u32).checked_add(1)?;
+    set_number(entry, VALUES, values);
+    if raise(entry, COMMITTED, update.offset) {
+        let (to, from) = (&mut entry[HEADER + key_len..], &record[key_len + usize::from(update.gap)..]);
+        match len {
+            32..=64 => copy_ends::<32>(to, from, len),
+            16..32 => copy_ends::<16>(to, from, len),
+            _ => to[..len].copy_from_slice(&from[..len]),
+        }
+    }
+    Some(())
+}
+
+/// Copies `N` to `2 * N` bytes with two overlapping moves, which is faster than a call.
+#[inline(always)]
+fn copy_ends<const N: usize>(to: &mut [u8], from: &[u8], len: usize) {
+    to[..N].copy_from_slice(&from[..N]);
+    to[len - N..][..N].copy_from_slice(&from[len - N..][..N]);
 }

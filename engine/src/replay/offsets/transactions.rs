@@ -14,55 +14,108 @@ use super::table::{Buffers, Effect, Update};
 use crate::producer_state::ProducerHash;
 use crate::types::ProducerId;
 
-/// Copies of the commits of a transaction whose marker has not been found.
+/// The number and size of the buffers that a thread keeps for reuse.
+const SPARE_MAX: usize = 1024;
+const SPARE_BYTES_MAX: usize = 4 << 10;
+
+/// Updates with their own copy of their keys and values, in the same order.
+#[derive(Debug, Default)]
+pub(super) struct Copies {
+    pub(super) updates: Vec<Update>,
+    bytes: Vec<u8>,
+}
+
+impl Copies {
+    pub(super) fn buffers(&self) -> Buffers<'_> {
+        [&[], &self.bytes]
+    }
+
+    fn clear(&mut self) {
+        self.updates.clear();
+        self.bytes.clear();
+    }
+
+    /// Adds updates that follow each other in one buffer, with the effects that `effect` gives them. `None` if the copies
+    /// would exceed 4 GiB.
+    fn add(
+        &mut self,
+        updates: &[Update],
+        buffers: &Buffers<'_>,
+        effect: impl Fn(Effect) -> Option<Effect>,
+    ) -> Option<()> {
+        let (Some(first), Some(last)) = (updates.first(), updates.last()) else { return Some(()) };
+        let bytes = &buffers[usize::from(first.is_copied)][first.key_at as usize..last.end()];
+        u32::try_from(self.bytes.len() + bytes.len()).ok()?;
+        let shift = (self.bytes.len() as u32).wrapping_sub(first.key_at);
+        self.bytes.extend_from_slice(bytes);
+        self.updates.reserve(updates.len());
+        self.updates.extend(updates.iter().filter_map(|update| {
+            let key_at = update.key_at.wrapping_add(shift);
+            Some(Update { key_at, is_copied: true, effect: effect(update.effect)?, ..*update })
+        }));
+        Some(())
+    }
+}
+
+/// One thread's updates from the transactions that it has found the end of.
+#[derive(Debug, Default)]
+pub(super) struct Ended {
+    pub(super) copies: Copies,
+    /// The emptied buffers of those transactions, for the next ones.
+    spare: Vec<Copies>,
+}
+
+impl Ended {
+    pub(super) fn clear(&mut self) {
+        self.copies.clear();
+    }
+
+    fn keep(&mut self, mut buffers: Copies) {
+        if self.spare.len() < SPARE_MAX && buffers.bytes.capacity() <= SPARE_BYTES_MAX {
+            buffers.clear();
+            self.spare.push(buffers);
+        }
+    }
+}
+
+/// A transaction whose marker has not been found.
 #[derive(Debug)]
 pub(super) struct Open {
     pub(super) first: DataBatch,
     /// The epoch of its last batch.
     pub(super) producer_epoch: i16,
-    pub(super) updates: Vec<Update>,
-    pub(super) copied: Vec<u8>,
+    /// Its values, with the effects that they have if it commits.
+    pub(super) held: Copies,
     /// The number of updates when repeated keys were last removed.
     distinct: usize,
 }
 
 impl Open {
-    fn new(first: &DataBatch) -> Self {
-        let (updates, copied, producer_epoch) = (Vec::new(), Vec::new(), first.producer_epoch);
-        Self { first: first.clone(), producer_epoch, updates, copied, distinct: 0 }
+    fn new(first: &DataBatch, held: Copies) -> Self {
+        Self { first: first.clone(), producer_epoch: first.producer_epoch, held, distinct: 0 }
     }
 
-    /// Copies the values among `updates`. `None` if the transaction then has more than 4 GiB of them.
-    fn hold(&mut self, updates: &[Update], buffers: &Buffers<'_>) -> Option<()> {
-        self.updates.reserve(updates.len());
-        self.copied.reserve(updates.iter().map(|update| (update.key_len + update.value_len) as usize).sum());
-        for update in updates.iter().filter(|update| update.effect != Effect::Delete) {
-            let key_at = u32::try_from(self.copied.len()).ok()?;
-            self.copied.extend_from_slice(update.key(buffers));
-            self.copied.extend_from_slice(update.value(buffers));
-            self.updates.push(Update {
-                key_at,
-                gap: 0,
-                is_copied: true,
-                effect: Effect::LateCommit,
-                ..*update
-            });
-        }
-        Some(())
+    /// Adds the updates for one outcome to `ended`.
+    fn end(&self, commits: bool, ended: &mut Ended) -> Option<()> {
+        let aborted = |effect| (effect == Effect::Commit).then_some(Effect::Uncommitted);
+        ended.copies.add(&self.held.updates, &self.held.buffers(), |effect| {
+            if commits { Some(effect) } else { aborted(effect) }
+        })
     }
 
-    /// Keeps only the last commit of each key.
-    pub(super) fn remove_repeated(&mut self) -> Option<()> {
-        let (mut updates, copied) = (std::mem::take(&mut self.updates), std::mem::take(&mut self.copied));
-        let buffers = [&[], &copied[..]];
+    /// Has all its values counted, and keeps only the last of each key.
+    fn remove_repeated(&mut self, ended: &mut Ended) -> Option<()> {
+        self.end(false, ended)?;
+        let Copies { mut updates, bytes } = std::mem::take(&mut self.held);
+        let buffers = [&[], &bytes[..]];
         updates.sort_unstable_by_key(|update| (update.hash, update.key(&buffers), Reverse(update.offset)));
         updates.dedup_by_key(|update| update.key(&buffers));
         self.distinct = updates.len();
-        self.hold(&updates, &buffers)
+        updates.chunks(1).try_for_each(|update| self.held.add(update, &buffers, |_| Some(Effect::LateCommit)))
     }
 
     fn bytes(&self) -> usize {
-        size_of::<Self>() + size_of_val(&self.updates[..]) + self.copied.len()
+        size_of::<Self>() + size_of_val(&self.held.updates[..]) + self.held.bytes.len()
     }
 }
 
@@ -87,13 +140,14 @@ impl Span {
         }
     }
 
-    /// Summarizes a chunk. Marks the values that it does not commit as [`Effect::Uncommitted`].
+    /// Summarizes a chunk. Marks its aborted values, and removes the undecided ones from `updates`.
     pub(super) fn of(
         addresses: Range<u64>,
         hash: ProducerHash,
         events: &[Event],
-        updates: &mut [Update],
+        updates: &mut Vec<Update>,
         buffers: &Buffers<'_>,
+        ended: &mut Ended,
     ) -> Option<Self> {
         let mut span = Self::new(addresses, hash);
         span.first_markers.reserve(events.len() / 2);
@@ -104,33 +158,39 @@ impl Span {
                 Event::Marker { producer_id, committed } => {
                     span.first_markers.insert(*producer_id, *committed);
                 }
-                Event::Data(batch) => {
-                    let committed = span.first_markers.get(&batch.producer_id);
-                    if committed != Some(&true) {
-                        let values = updates[batch.updates.clone()]
-                            .iter_mut()
-                            .filter(|update| update.effect == Effect::Commit);
-                        values.for_each(|update| update.effect = Effect::Uncommitted);
-                        undecided.extend(committed.is_none().then_some(batch));
-                    }
-                }
+                Event::Data(batch) => match span.first_markers.get(&batch.producer_id) {
+                    Some(true) => {}
+                    Some(false) => set_effect(&mut updates[batch.updates.clone()], Effect::Uncommitted),
+                    None => undecided.push(batch),
+                },
             }
         }
+        span.open.reserve(undecided.len());
+        let first_held = undecided.last().map_or(updates.len(), |batch| batch.updates.start);
         for batch in undecided.into_iter().rev() {
-            let open = span.open.entry(batch.producer_id).or_insert_with(|| Open::new(batch));
+            let open = span
+                .open
+                .entry(batch.producer_id)
+                .or_insert_with(|| Open::new(batch, ended.spare.pop().unwrap_or_default()));
             open.producer_epoch = batch.producer_epoch;
-            open.hold(&updates[batch.updates.clone()], buffers)?;
+            let updates = &mut updates[batch.updates.clone()];
+            open.held.add(updates, buffers, |effect| (effect == Effect::Commit).then_some(effect))?;
+            set_effect(updates, Effect::Held);
         }
+        updates.extract_if(first_held.., |update| update.effect == Effect::Held).for_each(drop);
         span.bytes = span.open.values().map(Open::bytes).sum();
         Some(span)
     }
 
-    /// Extends the span by a later one. Adds the transactions that this commits to `committed`.
-    fn join(&mut self, next: Self, is_first: bool, committed: &mut Vec<Open>) -> Option<()> {
+    /// Extends the span by a later one. Adds the updates that this decides to `ended`.
+    fn join(&mut self, next: Self, is_first: bool, ended: &mut Ended) -> Option<()> {
         self.addresses.end = next.addresses.end;
         for (producer_id, commits) in next.first_markers {
-            let ended = self.open.remove(&producer_id).inspect(|open| self.bytes -= open.bytes());
-            committed.extend(ended.filter(|_| commits));
+            if let Some(open) = self.open.remove(&producer_id) {
+                self.bytes -= open.bytes();
+                open.end(commits, ended)?;
+                ended.keep(open.held);
+            }
             // Nothing precedes the start of the log.
             if !is_first {
                 self.first_markers.entry(producer_id).or_insert(commits);
@@ -143,9 +203,9 @@ impl Span {
                     let open = entry.into_mut();
                     self.bytes -= open.bytes();
                     open.producer_epoch = later.producer_epoch;
-                    open.hold(&later.updates, &[&[], &later.copied])?;
-                    if open.updates.len() > 2 * open.distinct {
-                        open.remove_repeated()?;
+                    open.held.add(&later.held.updates, &later.held.buffers(), Some)?;
+                    if open.held.updates.len() > 2 * open.distinct {
+                        open.remove_repeated(ended)?;
                     }
                     open
                 }
@@ -154,6 +214,14 @@ impl Span {
         }
         Some(())
     }
+}
+
+/// Changes the effect of values, but not of tombstones, which never wait for a marker.
+fn set_effect(updates: &mut [Update], effect: Effect) {
+    updates
+        .iter_mut()
+        .filter(|update| update.effect == Effect::Commit)
+        .for_each(|update| update.effect = effect);
 }
 
 /// The spans of a partition so far.
@@ -170,32 +238,35 @@ impl Transactions {
         Self { first: Span::new(start..start, hash), later: BTreeMap::new() }
     }
 
-    /// Adds a span, and returns the transactions that are now known to be committed.
-    pub(super) fn add(&mut self, mut span: Span) -> Option<Vec<Open>> {
-        let (Range { start, end }, mut committed) = (span.addresses.clone(), Vec::new());
+    /// Adds a span, and the updates that it decides to `ended`.
+    pub(super) fn add(&mut self, mut span: Span, ended: &mut Ended) -> Option<()> {
+        let Range { start, end } = span.addresses;
         if start == end {
-            return Some(committed);
+            return Some(());
         }
         if let Some(next) = self.later.remove(&end) {
-            span.join(next, false, &mut committed)?;
+            span.join(next, false, ended)?;
         }
         match self.later.range_mut(..start).next_back() {
-            Some((_, before)) if before.addresses.end == start => before.join(span, false, &mut committed)?,
-            _ if self.first.addresses.end == start => self.first.join(span, true, &mut committed)?,
-            _ => drop(self.later.insert(start, span)),
+            Some((_, before)) if before.addresses.end == start => before.join(span, false, ended)?,
+            _ if self.first.addresses.end == start => self.first.join(span, true, ended)?,
+            _ => _ = self.later.insert(start, span),
         }
-        Some(committed)
+        Some(())
     }
 
-    /// Joins all spans, across any ranges that were not read. Returns the last committed transactions, and the open ones.
-    pub(super) fn finish(mut self) -> Option<(Vec<Open>, Vec<Open>)> {
-        let mut committed = Vec::new();
-        self.later.into_values().try_for_each(|span| self.first.join(span, true, &mut committed))?;
-        Some((committed, self.first.open.into_values().collect()))
+    /// Joins all spans, across any ranges that were not read, and takes out the open transactions, without repeated keys.
+    pub(super) fn finish(&mut self, ended: &mut Ended) -> Option<Vec<Open>> {
+        std::mem::take(&mut self.later)
+            .into_values()
+            .try_for_each(|span| self.first.join(span, true, ended))?;
+        self.first.open.drain().map(|(_, mut open)| open.remove_repeated(ended).map(|()| open)).collect()
     }
 
-    /// The memory of the held commits.
+    /// The memory of the held commits and markers.
     pub(super) fn bytes(&self) -> usize {
-        self.first.bytes + self.later.values().map(|span| span.bytes).sum::<usize>()
+        let bytes =
+            |span: &Span| span.bytes + span.first_markers.capacity() * size_of::<(ProducerId, bool)>();
+        self.later.values().chain([&self.first]).map(bytes).sum()
     }
 }

@@ -8,6 +8,12 @@ use super::progress::{Cancel, Totals};
 use super::scan::ScanConfig;
 use crate::hash::IdHasher;
 use crate::io::Storage;
+use crate::log::LogListing;
+
+/// Maximum segments of a partition that stay mapped.
+const MAPPED_SEGMENTS_MAX: usize = 256;
+/// The same for a whole load. Linux allows a process 65,530 mappings by default.
+const MAPPED_TOTAL_MAX: usize = 30_000;
 
 /// State shared by all partitions of a load.
 #[derive(Debug)]
@@ -31,6 +37,13 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
+    /// Whether all segments of a partition can stay mapped during the load.
+    pub(crate) fn can_keep_mappings(&self, log: &LogListing) -> bool {
+        self.io == IoUsed::Mmap
+            && log.segments.len() <= MAPPED_SEGMENTS_MAX
+            && self.segments <= MAPPED_TOTAL_MAX
+    }
+
     pub(crate) fn is_stopped(&self) -> bool {
         self.cancel.is_cancelled() || self.is_abandoned.load(Ordering::Relaxed)
     }

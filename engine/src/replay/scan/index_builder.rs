@@ -6,7 +6,6 @@ use parking_lot::RwLock;
 
 use super::context::Context;
 use super::id_candidates::IdCandidates;
-use super::io_mode::IoUsed;
 use super::kind::{MapBuilder, Scanned};
 use super::partition_scan::PartitionContext;
 use super::start::Start;
@@ -14,10 +13,6 @@ use crate::error::Error;
 use crate::log::LogListing;
 use crate::replay::index::{ApplyContext, Form, IdBytes, Index, Side};
 
-/// Maximum segments of a partition that stay mapped, so that keys can be compared in the log.
-const MAPPED_SEGMENTS_MAX: usize = 256;
-/// The same for a whole load. Linux allows a process 65,530 mappings by default.
-const MAPPED_TOTAL_MAX: usize = 30_000;
 /// The initial table has capacity for one id per this many bytes of log.
 const BYTES_PER_INITIAL_ID: u64 = 8 << 10;
 /// Maximum ratio of the estimated to the current number of ids.
@@ -117,10 +112,7 @@ fn expected(partition: &PartitionContext<'_>, ids: usize) -> usize {
 fn form(snapshot: &LogListing, context: &Context<'_>) -> Form {
     if context.hasher.is_identity() {
         Form::ByHash
-    } else if context.io == IoUsed::Mmap
-        && snapshot.segments.len() <= MAPPED_SEGMENTS_MAX
-        && context.segments <= MAPPED_TOTAL_MAX
-    {
+    } else if context.can_keep_mappings(snapshot) {
         Form::InLog
     } else {
         Form::Arena

@@ -15,6 +15,9 @@ use crate::log::LogListing;
 pub(crate) trait Candidates: Debug + Default {
     /// Bytes of copied records after which the candidates must be applied.
     const COPIED_BYTES_MAX: usize = 4 << 20;
+    /// The most that a single thread scans before it applies, if that is less than a chunk. Several threads take whole
+    /// chunks, because each waits until the previous chunk is scanned.
+    const STEP_BYTES: usize = usize::MAX;
 
     /// Reads batches that start within `positions` on the fast path, and counts them. `window` starts at byte
     /// `window_at` of the segment. Whatever this does not accept goes to [`read_batch`](Self::read_batch).

@@ -168,12 +168,12 @@ pub(crate) struct Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    pub(crate) fn open(
+    pub(crate) fn open<C: Candidates>(
         context: &Context<'_>,
         mappings: &Mappings<'_>,
         snapshot: &'a LogListing,
         number: usize,
-        worker: &mut Worker<'_, impl Candidates>,
+        worker: &mut Worker<'_, C>,
     ) -> Result<Self, Error> {
         let segment = &snapshot.segments[number];
         let SegmentInfo { path, base_offset, len, .. } = segment;
@@ -187,7 +187,9 @@ impl<'a> Source<'a> {
         if is_direct {
             worker.direct.begin(context.storage, number, segment)?;
         }
-        Ok(Self { chunk_bytes: context.chunk_bytes, reader, region, is_direct, segment })
+        let chunk_bytes =
+            context.chunk_bytes.min(if context.threads == 1 { C::STEP_BYTES } else { usize::MAX });
+        Ok(Self { chunk_bytes, reader, region, is_direct, segment })
     }
 
     /// Scans from a byte position until a batch starts at or after `until`, or for one chunk. Returns the window, where
