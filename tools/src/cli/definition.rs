@@ -82,7 +82,7 @@ pub enum Command {
     /// Dump log, index, snapshot and checkpoint files, as kafka-dump-log does
     #[command(after_help = EXIT_STATUS)]
     Dump(dump::DumpArgs),
-    /// Generate a reproducible transaction log of any size
+    /// Generate a reproducible transaction or offsets log of any size
     ///
     /// With --out, a failed or interrupted run leaves no files.
     #[command(after_help = EXIT_STATUS)]

@@ -13,6 +13,7 @@ use crate::commands::abort::AbortFlags;
 use crate::commands::describe::DescribeFlags;
 use crate::commands::dump::DumpFlags;
 use crate::commands::find_hanging::FindHangingFlags;
+use crate::commands::generate::GenerateFlags;
 use crate::commands::list::ListFlags;
 use crate::commands::profile::ProfileFlags;
 use crate::commands::read::ReadFlags;
@@ -69,6 +70,7 @@ pub(super) fn definition(root: Command) -> Command {
             "read" => add::<ReadFlags>(add::<PartitionFlags>(command)),
             "describe-producers" => add::<PartitionFlags>(command),
             "abort" => add::<AbortFlags>(add::<PartitionFlags>(command)),
+            "generate" => add::<GenerateFlags>(command),
             "recover" => add::<RecoverFlags>(command),
             // A checkpoint needs an exact replay of the whole log.
             "checkpoint" => ["lenient", "identity", "checkpoint"]

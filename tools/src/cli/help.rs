@@ -43,6 +43,7 @@ abort broker-1 orders-0 --producer-id 12 --coordinator broker-2 --in-place
 dump orders-0/00000000000000000000.log --print-data-log
 dump --files 00000000000000000000.log --transaction-log-decoder --format kafka
 generate update-heavy --ids 1,000,000 --out sample
+generate streams --coordinator group --ids 100,000 --out sample
 generate flink --bytes 4G --seed 7 --now 2026-12-01 --out sample
 profile /var/lib/kafka/data --broker-log server.log --out report
 profile --bootstrap-server localhost:9092 --broker-heap 6G --max-window 30s

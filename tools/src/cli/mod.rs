@@ -75,7 +75,7 @@ fn dispatch(root: &ArgMatches, console: &mut Console) -> Result<Status, Failure>
         Command::FindHanging(args) => find_hanging::run_with(args, &parsed(matches)?, console),
         Command::Dump(args) => run_dump(args, parsed(matches)?, console),
         Command::Abort(args) => abort::run_with(args, &parsed(matches)?, console),
-        Command::Generate(args) => generate::run(args, console),
+        Command::Generate(args) => generate::run_with(args, &parsed(matches)?, console),
         Command::Verify(args) => verify::run_with(args, &parsed(matches)?, console),
         Command::Recover(args) => recover::run_with(args, &parsed(matches)?, console),
         Command::Compact(args) => compact::run_with(args, &parsed(matches)?, console),

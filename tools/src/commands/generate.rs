@@ -1,7 +1,8 @@
-//! `redrive generate`: writes reproducible `__transaction_state` logs of any size.
+//! `redrive generate`: writes reproducible coordinator logs of any size.
 //!
 //! [`generate()`] creates a log directory from a [`Spec`], and [`generate_into`] replaces a stopped broker's
-//! transaction log. The output does not depend on the thread count.
+//! transaction log. [`generate_offsets`] and [`generate_offsets_into`] write `__consumer_offsets`. The output
+//! does not depend on the thread count.
 
 use std::io::{self, Write};
 use std::num::NonZero;
@@ -15,10 +16,12 @@ use serde::Serialize;
 
 use crate::failure::{Failure, Status};
 pub use crate::generator::{
-    EndShares, GenerateError, IdShape, Observer, PARTITIONS_MAX, PartitionSummary, Progress, Scenario, Spec,
-    Summary, ValueVersions, Volume, generate, generate_into,
+    EndShares, GenerateError, IdShape, Observer, OffsetsSpec, PARTITIONS_MAX, PartitionSummary, Progress,
+    Scenario, Spec, Summary, ValueVersions, Volume, generate, generate_into, generate_offsets,
+    generate_offsets_into,
 };
-use crate::generator::{SEGMENT_BYTES, TOPIC, partitions_of};
+use crate::generator::{SEGMENT_BYTES, partitions_of};
+use crate::input::coordinator::{Coordinator, Coordinators};
 use crate::input::load::{Format, cancel_on_interrupt};
 use crate::output::console::{Console, Paint, Style};
 use crate::output::json::write_line;
@@ -145,8 +148,98 @@ pub struct ContentArgs {
     pub empty: Option<f64>,
 }
 
+/// The options for `__consumer_offsets`.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(crate) struct GenerateFlags {
+    /// The coordinator whose log is written: transaction or group
+    ///
+    /// With group, the log is __consumer_offsets. --ids then counts keys (group, topic and partition)
+    /// and --transactions the commits of each key [default: 10, distinct 1]. streams commits in transactions, of which
+    /// --window are open in each partition [default: 64]. Of the other content options, only --seed, --now and --tombstones
+    /// apply [default: 0].
+    #[arg(long, value_enum, value_name = "KIND", default_value_t, hide_possible_values = true)]
+    coordinator: Coordinators,
+
+    /// Offset commits in each batch [default: 10, flink 100]
+    #[arg(long, value_name = "N", hide_short_help = true)]
+    batch_records: Option<NonZero<u32>>,
+
+    /// Share of offset batches that are transactions [default: 0, streams 1]
+    #[arg(long, value_name = "SHARE", hide_short_help = true)]
+    transactional: Option<f64>,
+
+    /// Keys of each group [default: 100]
+    #[arg(long, value_name = "N", hide_short_help = true)]
+    group_keys: Option<NonZero<u32>>,
+
+    /// Length of each offset commit's metadata [default: 0]
+    #[arg(long, value_name = "N", hide_short_help = true)]
+    metadata_bytes: Option<u16>,
+
+    /// Write offset commits without topic ids, as Kafka 4.0 and older do
+    #[arg(long, hide_short_help = true)]
+    no_topic_ids: bool,
+}
+
+impl GenerateFlags {
+    /// Refuses the options that the chosen log does not have.
+    fn coordinator(&self, content: &ContentArgs) -> Result<Coordinator, Failure> {
+        let &[coordinator] = self.coordinator.list() else {
+            return Err(Failure::Usage(
+                "generate writes one log; pass --coordinator transaction or group".to_owned(),
+            ));
+        };
+        let of_group = [
+            ("batch-records", self.batch_records.is_some()),
+            ("transactional", self.transactional.is_some()),
+            ("group-keys", self.group_keys.is_some()),
+            ("metadata-bytes", self.metadata_bytes.is_some()),
+            ("no-topic-ids", self.no_topic_ids),
+        ];
+        let of_transaction = [
+            ("value-version", content.value_version != ValueVersions::V1),
+            ("id-shape", content.id_shape.is_some()),
+            ("gaps", content.gaps.is_some()),
+            ("aborts", content.aborts.is_some()),
+            ("ongoing", content.ongoing.is_some()),
+            ("prepare-commit", content.prepare_commit.is_some()),
+            ("prepare-abort", content.prepare_abort.is_some()),
+            ("empty", content.empty.is_some()),
+        ];
+        let (foreign, other) =
+            coordinator.choose((&of_group[..], "group"), (&of_transaction[..], "transaction"));
+        match foreign.iter().find(|(_, is_given)| *is_given) {
+            Some((option, _)) => Err(Failure::Usage(format!("--{option} needs --coordinator {other}"))),
+            None => Ok(coordinator),
+        }
+    }
+}
+
+fn set<T>(field: &mut T, given: Option<T>) {
+    if let Some(given) = given {
+        *field = given;
+    }
+}
+
 impl GenerateArgs {
-    fn spec(&self) -> Result<Spec, Failure> {
+    /// Takes the options that both logs have from `common`.
+    fn offsets_spec(&self, flags: &GenerateFlags, common: &Spec) -> OffsetsSpec {
+        let mut spec = OffsetsSpec::new(self.scenario, common.seed, common.now_ms);
+        (spec.partitions, spec.segment_bytes, spec.threads) =
+            (common.partitions, common.segment_bytes, common.threads);
+        set(&mut spec.volume, self.size.bytes.or(self.size.ids).map(|_| common.volume));
+        set(&mut spec.commits, self.size.transactions);
+        set(&mut spec.window, self.content.window);
+        set(&mut spec.tombstones, self.content.tombstones);
+        set(&mut spec.batch_records, flags.batch_records);
+        set(&mut spec.transactional, flags.transactional);
+        set(&mut spec.group_keys, flags.group_keys);
+        set(&mut spec.metadata_bytes, flags.metadata_bytes);
+        spec.has_topic_ids = !flags.no_topic_ids;
+        spec
+    }
+
+    fn spec(&self, topic: &str) -> Result<Spec, Failure> {
         let (size, content) = (&self.size, &self.content);
         let mut spec = Spec::new(self.scenario, content.seed, content.now.unwrap_or_else(now_ms));
         spec.volume = match (size.ids, size.bytes) {
@@ -159,11 +252,6 @@ impl GenerateArgs {
         })?;
         spec.threads = threads_or_cores(size.threads);
         spec.value_versions = content.value_version;
-        fn set<T>(field: &mut T, given: Option<T>) {
-            if let Some(given) = given {
-                *field = given;
-            }
-        }
         set(&mut spec.transactions, size.transactions);
         set(&mut spec.partitions, size.partitions.and_then(NonZero::new));
         set(&mut spec.id_shape, content.id_shape);
@@ -176,7 +264,7 @@ impl GenerateArgs {
         set(&mut spec.ends.prepare_abort, content.prepare_abort);
         set(&mut spec.ends.empty, content.empty);
         if let (Some(broker_dir), None) = (&self.into, size.partitions) {
-            let found = partitions_of(broker_dir)?;
+            let found = partitions_of(broker_dir, topic)?;
             // A directory without any, or with too many, is refused with a better sentence later.
             set(&mut spec.partitions, u32::try_from(found).ok().and_then(NonZero::new));
         }
@@ -189,28 +277,43 @@ impl GenerateArgs {
 /// # Errors
 /// As [`generate`] and [`generate_into`].
 pub fn run(args: &GenerateArgs, console: &mut Console) -> Result<Status, Failure> {
+    run_with(args, &GenerateFlags::default(), console)
+}
+
+pub(crate) fn run_with(
+    args: &GenerateArgs,
+    flags: &GenerateFlags,
+    console: &mut Console,
+) -> Result<Status, Failure> {
     let cancel = cancel_on_interrupt()?;
-    let spec = args.spec()?;
+    let coordinator = flags.coordinator(&args.content)?;
+    let spec = args.spec(coordinator.topic())?;
+    let offsets = (coordinator == Coordinator::Group).then(|| args.offsets_spec(flags, &spec));
     let started = Instant::now();
-    let mut watch = Watch { bar: Bar::new(TOPIC, console.shows_progress), cancel, backup: None };
-    let result = match (&args.out, &args.into) {
-        (_, Some(broker_dir)) => generate_into(&spec, broker_dir, &mut watch),
-        (Some(out), None) => generate(&spec, out, &mut watch),
-        (None, None) => return Err(Failure::Usage("pass --out or --into".to_owned())),
+    let mut watch =
+        Watch { bar: Bar::new(coordinator.topic(), console.shows_progress), cancel, backup: None };
+    let result = match (&args.out, &args.into, &offsets) {
+        (_, Some(broker_dir), None) => generate_into(&spec, broker_dir, &mut watch),
+        (_, Some(broker_dir), Some(spec)) => generate_offsets_into(spec, broker_dir, &mut watch),
+        (Some(out), None, None) => generate(&spec, out, &mut watch),
+        (Some(out), None, Some(spec)) => generate_offsets(spec, out, &mut watch),
+        (None, None, _) => return Err(Failure::Usage("pass --out or --into".to_owned())),
     };
     drop(watch.bar);
     if let Some(backup) = watch.backup {
-        console.say(Style::Warning, format!("backup of the previous transaction log: {}", backup.display()));
+        let log = coordinator.choose("transaction", "offsets");
+        console.say(Style::Warning, format!("backup of the previous {log} log: {}", backup.display()));
     }
     let summary = result?;
     let elapsed = started.elapsed();
     let out = &mut *console.out;
     let written = match args.format {
-        Format::Text => write_text(out, &spec, &summary, elapsed, console.paint_out),
-        Format::Json => write_line(out, &GenerateJson::new(&spec, &summary, elapsed)),
-        Format::Ndjson => {
-            summary.partitions.iter().try_for_each(|part| write_line(out, &PartitionJson::new(part)))
-        }
+        Format::Text => write_text(out, coordinator, &spec, &summary, elapsed, console.paint_out),
+        Format::Json => write_line(out, &GenerateJson::new(coordinator, &spec, &summary, elapsed)),
+        Format::Ndjson => summary
+            .partitions
+            .iter()
+            .try_for_each(|part| write_line(out, &PartitionJson::new(coordinator, part))),
     };
     console.finish(written, Status::Fine)
 }
@@ -260,6 +363,7 @@ fn states(part: &PartitionSummary) -> impl Iterator<Item = (TransactionState, u6
 
 fn write_text(
     out: &mut dyn Write,
+    coordinator: Coordinator,
     spec: &Spec,
     summary: &Summary,
     elapsed: Duration,
@@ -271,7 +375,7 @@ fn write_text(
     writeln!(
         out,
         "  {}  {} · seed {} · {} {plural} · {} in {}",
-        paint.style(Style::Bold, TOPIC),
+        paint.style(Style::Bold, coordinator.topic()),
         spec.scenario.name(),
         spec.seed,
         count(partitions as u64),
@@ -280,13 +384,17 @@ fn write_text(
     )?;
     writeln!(
         out,
-        "\n  ids {}    records {}    tombstones {}    segments {}    offsets missing {}",
+        "\n  {} {}    records {}    tombstones {}    segments {}    offsets missing {}",
+        coordinator.choose("ids", "keys"),
         count(total.ids),
         count(total.records),
         count(total.tombstones),
         count(total.segments),
         count(total.gap_offsets),
     )?;
+    if coordinator == Coordinator::Group {
+        return Ok(());
+    }
     let states: Vec<String> = states(&total).map(|(state, ids)| format!("{state} {}", count(ids))).collect();
     writeln!(out, "  states  {}", if states.is_empty() { "none".to_owned() } else { states.join(" · ") })
 }
@@ -306,15 +414,15 @@ struct GenerateJson {
 }
 
 impl GenerateJson {
-    fn new(spec: &Spec, summary: &Summary, elapsed: Duration) -> Self {
+    fn new(coordinator: Coordinator, spec: &Spec, summary: &Summary, elapsed: Duration) -> Self {
         Self {
-            topic: TOPIC,
+            topic: coordinator.topic(),
             scenario: spec.scenario.name(),
             seed: spec.seed,
             now_ms: spec.now_ms,
             seconds: elapsed.as_secs_f64(),
-            total: CountsJson::new(&summary.total()),
-            partitions: summary.partitions.iter().map(PartitionJson::new).collect(),
+            total: CountsJson::new(coordinator, &summary.total()),
+            partitions: summary.partitions.iter().map(|part| PartitionJson::new(coordinator, part)).collect(),
         }
     }
 }
@@ -329,8 +437,8 @@ struct PartitionJson {
 }
 
 impl PartitionJson {
-    fn new(part: &PartitionSummary) -> Self {
-        let counts = CountsJson::new(part);
+    fn new(coordinator: Coordinator, part: &PartitionSummary) -> Self {
+        let counts = CountsJson::new(coordinator, part);
         Self { partition: part.partition, log_end_offset: part.log_end_offset, counts }
     }
 }
@@ -347,12 +455,15 @@ struct CountsJson {
     tombstones: u64,
     gaps: u64,
     gap_offsets: u64,
-    live_bytes: u64,
-    by_state: serde_json::Map<String, serde_json::Value>,
+    /// These two are only for `__transaction_state`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    live_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    by_state: Option<serde_json::Map<String, serde_json::Value>>,
 }
 
 impl CountsJson {
-    fn new(part: &PartitionSummary) -> Self {
+    fn new(coordinator: Coordinator, part: &PartitionSummary) -> Self {
         let by_state =
             TransactionState::ALL.into_iter().map(|s| (s.name().to_owned(), part.in_state(s).into()));
         Self {
@@ -364,8 +475,8 @@ impl CountsJson {
             tombstones: part.tombstones,
             gaps: part.gaps,
             gap_offsets: part.gap_offsets,
-            live_bytes: part.live_bytes,
-            by_state: by_state.collect(),
+            live_bytes: coordinator.choose(Some(part.live_bytes), None),
+            by_state: coordinator.choose(Some(by_state.collect()), None),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Replaces the transaction log of a stopped broker.
+//! Replaces a coordinator log of a stopped broker.
 //!
 //! A broker serves only partitions whose topic id the cluster knows, so the segments go into its existing directories. They
 //! are staged as `.cleaned`, which startup deletes. Once they are synced and the old log is backed up:
@@ -22,16 +22,19 @@ use redrive::log_dir::files::layout::{
 };
 use redrive::log_dir::files::{LeaderEpochCheckpoint, OffsetCheckpoint, PartitionMetadata};
 use redrive::log_dir::{LogDir, PartitionDir};
+use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use redrive::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 
 use super::backup::back_up;
 use super::error::GenerateError;
-use super::out::{TOPIC, end_offsets, finish_partition};
+use super::offsets::{OffsetsPlan, OffsetsSpec};
+use super::out::{end_offsets, finish_partition};
 use super::run::{Observer, Written, assign, summarize, write_all};
 use super::sample;
 use super::segments::{Destination, KINDS, sync, write_file};
 use super::spec::Spec;
 use super::summary::Summary;
+use super::workload::{Layout, Workload};
 use crate::input::preflight::preflight;
 
 /// Replaces all segments of `__transaction_state` in a stopped broker's log directory, holding the broker's lock.
@@ -52,9 +55,29 @@ pub fn generate_into(
     broker_dir: &Path,
     observer: &mut dyn Observer,
 ) -> Result<Summary, GenerateError> {
-    let plan = sample::plan(spec)?;
+    replace(&sample::plan(spec)?, broker_dir, observer)
+}
+
+/// [`generate_into`] for `__consumer_offsets`.
+///
+/// # Errors
+/// As [`generate_into`].
+pub fn generate_offsets_into(
+    spec: &OffsetsSpec,
+    broker_dir: &Path,
+    observer: &mut dyn Observer,
+) -> Result<Summary, GenerateError> {
+    replace(&OffsetsPlan::new(spec)?, broker_dir, observer)
+}
+
+fn replace(
+    workload: &impl Workload,
+    broker_dir: &Path,
+    observer: &mut dyn Observer,
+) -> Result<Summary, GenerateError> {
+    let layout = workload.layout();
     let dir = LogDir::open(Arc::new(FileSystem), broker_dir)?;
-    let partitions = find_partitions(&dir, spec)?;
+    let partitions = find_partitions(&dir, layout)?;
     let held = || GenerateError::Held { path: broker_dir.to_path_buf() };
     let storage = preflight(&dir, &partitions, false).map_err(|error| match error {
         redrive::Error::HeldByBroker { .. } => held(),
@@ -68,47 +91,48 @@ pub fn generate_into(
     let checkpoints = Checkpoints::read(dir.root())?;
     let old_files = partitions.iter().map(|path| Ok((*path, log_files(path)?)));
     let old_files = old_files.collect::<Result<Vec<_>, GenerateError>>()?;
-    let assignment = assign(&plan, observer)?;
+    let assignment = assign(workload, observer)?;
     let staged = Staged(&destinations);
-    let written = write_all(&plan, &assignment, &destinations, observer)?;
+    let written = write_all(workload, &assignment, &destinations, observer)?;
     let root = dir.root();
     let backup = back_up(root, &old_files)?;
-    tracing::info!(?backup, "backed up the transaction log");
+    tracing::info!(?backup, layout.topic, "backed up the log");
     observer.backed_up(&backup);
     // The staged files must survive any later failure.
     std::mem::forget(staged);
-    exchange(&*storage, root, &destinations, &written, checkpoints).map_err(|source| {
+    exchange(&*storage, root, layout.topic, &destinations, &written, checkpoints).map_err(|source| {
         GenerateError::HalfReplaced { path: root.to_path_buf(), source: Box::new(source) }
     })?;
     Ok(summarize(written))
 }
 
-/// Partitions of `__transaction_state` in a log directory.
+/// Partitions of a topic in a log directory.
 ///
 /// # Errors
 /// [`GenerateError::Engine`].
-pub(crate) fn partitions_of(broker_dir: &Path) -> Result<usize, GenerateError> {
+pub(crate) fn partitions_of(broker_dir: &Path, topic: &str) -> Result<usize, GenerateError> {
     let dir = LogDir::open(Arc::new(FileSystem), broker_dir)?;
-    Ok(dir.partitions().iter().filter(|directory| directory.topic_partition.topic == TOPIC).count())
+    Ok(dir.partitions().iter().filter(|directory| directory.topic_partition.topic == topic).count())
 }
 
 /// The directories of the topic, by partition.
-fn find_partitions<'a>(dir: &'a LogDir, spec: &Spec) -> Result<Vec<&'a Path>, GenerateError> {
+fn find_partitions(dir: &LogDir, layout: Layout) -> Result<Vec<&Path>, GenerateError> {
+    let topic = layout.topic;
     let directories: Vec<&PartitionDir> =
-        dir.partitions().iter().filter(|directory| directory.topic_partition.topic == TOPIC).collect();
+        dir.partitions().iter().filter(|directory| directory.topic_partition.topic == topic).collect();
     if directories.is_empty() {
+        let action =
+            if topic == CONSUMER_OFFSETS_TOPIC { "commit one offset" } else { "run one transaction" };
         return Err(unfit(
             dir.root(),
-            format!(
-                "it has no partition of {TOPIC}; run one transaction so that the broker creates the topic"
-            ),
+            format!("it has no partition of {topic}; {action} so that the broker creates the topic"),
         ));
     }
-    let wanted = spec.partitions.get();
+    let wanted = layout.partitions.get();
     let numbers = directories.iter().map(|directory| directory.topic_partition.partition.unsigned_abs());
     if !numbers.eq(0..wanted) {
         let reason = format!(
-            "it holds {} partitions of {TOPIC}, but needs exactly those from 0 to {}",
+            "it holds {} partitions of {topic}, but needs exactly those from 0 to {}",
             directories.len(),
             wanted - 1
         );
@@ -229,6 +253,7 @@ impl Checkpoints {
 fn exchange(
     storage: &dyn Storage,
     root: &Path,
+    topic: &'static str,
     destinations: &[Destination],
     written: &[Written],
     checkpoints: Checkpoints,
@@ -243,9 +268,9 @@ fn exchange(
         finish_partition(destination, written)?;
     }
     for (name, mut checkpoint) in checkpoints.files {
-        checkpoint.entries.retain(|(partition, _)| partition.topic != TOPIC);
+        checkpoint.entries.retain(|(partition, _)| partition.topic != topic);
         if matches!(name, RECOVERY_POINTS | HIGH_WATERMARKS) {
-            checkpoint.entries.extend(end_offsets(written));
+            checkpoint.entries.extend(end_offsets(topic, written));
         }
         write_file(storage, &root.join(name), checkpoint.encode())?;
     }

@@ -2,7 +2,7 @@
 //!
 //! [`generate()`] creates a log directory from a [`Spec`], and [`generate_into`] replaces a stopped broker's
 //! transaction log. Records follow a coordinator's state changes (KIP-98, KIP-890) and are written by the engine's
-//! batch and segment writers.
+//! batch and segment writers. [`generate_offsets`] and [`generate_offsets_into`] do the same for `__consumer_offsets`.
 //!
 //! Partitions share only the seed, so the output does not depend on the thread count.
 
@@ -13,6 +13,7 @@ mod ids;
 mod into;
 mod life;
 mod meter;
+mod offsets;
 mod out;
 mod plan;
 mod random;
@@ -23,12 +24,14 @@ mod segments;
 mod spec;
 mod summary;
 mod topics;
+mod workload;
 
 pub use error::GenerateError;
-pub use into::generate_into;
-pub use out::generate;
+pub use into::{generate_into, generate_offsets_into};
+pub use offsets::OffsetsSpec;
+pub use out::{generate, generate_offsets};
 pub use run::{Observer, Progress};
 pub use spec::{EndShares, IdShape, PARTITIONS_MAX, Scenario, Spec, ValueVersions, Volume};
 pub use summary::{PartitionSummary, Summary};
 
-pub(crate) use {into::partitions_of, out::TOPIC, spec::SEGMENT_BYTES};
+pub(crate) use {into::partitions_of, spec::SEGMENT_BYTES};

@@ -15,16 +15,16 @@ use redrive::log_dir::files::{
 use redrive::types::{Offset, TopicPartition};
 
 use super::error::GenerateError;
+use super::offsets::{OffsetsPlan, OffsetsSpec};
 use super::random::Random;
 use super::run::{Observer, Written, assign, summarize, write_all};
 use super::sample;
 use super::segments::{Destination, write_file, write_snapshots};
 use super::spec::Spec;
 use super::summary::Summary;
+use super::workload::{Layout, Workload};
 use crate::output::staging::Target;
 
-/// The topic.
-pub(crate) const TOPIC: &str = "__transaction_state";
 /// Stream of the seed that makes the topic's id.
 const STREAM: u64 = u64::MAX - 1;
 
@@ -40,16 +40,37 @@ const STREAM: u64 = u64::MAX - 1;
 /// [`GenerateError::Spec`], [`GenerateError::Occupied`], [`GenerateError::Io`], [`GenerateError::Engine`],
 /// [`GenerateError::Cancelled`].
 pub fn generate(spec: &Spec, out: &Path, observer: &mut dyn Observer) -> Result<Summary, GenerateError> {
-    let plan = sample::plan(spec)?;
+    create(&sample::plan(spec)?, out, observer)
+}
+
+/// [`generate`] for `__consumer_offsets`. In the summary, `ids` are keys, markers count only as batches, and the states and
+/// live bytes are 0.
+///
+/// # Errors
+/// As [`generate`].
+pub fn generate_offsets(
+    spec: &OffsetsSpec,
+    out: &Path,
+    observer: &mut dyn Observer,
+) -> Result<Summary, GenerateError> {
+    create(&OffsetsPlan::new(spec)?, out, observer)
+}
+
+fn create(
+    workload: &impl Workload,
+    out: &Path,
+    observer: &mut dyn Observer,
+) -> Result<Summary, GenerateError> {
+    let Layout { topic, seed, partitions, .. } = workload.layout();
     let target = Target::find(out)?;
-    let assignment = assign(&plan, observer)?;
+    let assignment = assign(workload, observer)?;
     let staging = target.stage("generating")?;
     let root = staging.directory();
 
-    let topic_id = topic_id(plan.seed);
+    let topic_id = topic_id(seed);
     let mut destinations = Vec::new();
-    for partition in 0..plan.partitions.get() {
-        let directory = root.join(format!("{TOPIC}-{partition}"));
+    for partition in 0..partitions.get() {
+        let directory = root.join(format!("{topic}-{partition}"));
         fs::create_dir(&directory).map_err(GenerateError::io("create", &directory))?;
         write_file(&FileSystem, &directory.join(PARTITION_METADATA), topic_id.encode())?;
         destinations.push(Destination {
@@ -59,11 +80,11 @@ pub fn generate(spec: &Spec, out: &Path, observer: &mut dyn Observer) -> Result<
             leader_epoch: 0,
         });
     }
-    let written = write_all(&plan, &assignment, &destinations, observer)?;
+    let written = write_all(workload, &assignment, &destinations, observer)?;
     for (destination, written) in destinations.iter().zip(&written) {
         finish_partition(destination, written)?;
     }
-    let ends = OffsetCheckpoint { entries: end_offsets(&written).collect(), repeated: Vec::new() };
+    let ends = OffsetCheckpoint { entries: end_offsets(topic, &written).collect(), repeated: Vec::new() };
     for (name, checkpoint) in [
         (RECOVERY_POINTS, &ends),
         (HIGH_WATERMARKS, &ends),
@@ -87,16 +108,19 @@ fn topic_id(seed: u64) -> PartitionMetadata {
 
 /// Writes a partition's snapshots and leader epochs.
 pub(super) fn finish_partition(destination: &Destination, written: &Written) -> Result<(), GenerateError> {
-    write_snapshots(destination, &written.bases, written.summary.log_end_offset)?;
+    write_snapshots(destination, &written.bases, written.summary.log_end_offset, &written.producers)?;
     let entry = LeaderEpochEntry { epoch: destination.leader_epoch, start_offset: Offset(0) };
     let epochs = LeaderEpochCheckpoint { entries: vec![entry], dropped: 0 };
     write_file(&*destination.storage, &destination.directory.join(LEADER_EPOCHS), epochs.encode())
 }
 
 /// The log end offset of every partition.
-pub(super) fn end_offsets(written: &[Written]) -> impl Iterator<Item = (TopicPartition, Offset)> {
-    written.iter().map(|written| {
+pub(super) fn end_offsets(
+    topic: &'static str,
+    written: &[Written],
+) -> impl Iterator<Item = (TopicPartition, Offset)> {
+    written.iter().map(move |written| {
         let summary = &written.summary;
-        (TopicPartition::new(TOPIC, summary.partition), Offset(summary.log_end_offset))
+        (TopicPartition::new(topic, summary.partition), Offset(summary.log_end_offset))
     })
 }

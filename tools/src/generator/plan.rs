@@ -11,6 +11,7 @@ use super::life::End;
 use super::random::{Chance, mix};
 use super::spec::{DAY_MS, Scenario, Spec, ValueVersions, Volume};
 use super::topics::TopicSets;
+use super::workload::{Layout, Workload};
 
 /// The partition that has most ids in [`Scenario::HotPartition`].
 const HOT_PARTITION: u32 = 0;
@@ -143,40 +144,56 @@ impl Plan {
     /// [`Scenario::HotPartition`], which skips most names.
     pub(super) fn assign(
         &self,
-        mut check_cancelled: impl FnMut() -> ControlFlow<()>,
+        check_cancelled: impl FnMut() -> ControlFlow<()>,
     ) -> Result<Assignment, GenerateError> {
-        let mut partitions = vec![Vec::new(); self.partitions.get() as usize];
-        // For each name of the hot partition there comes one of every other, and of all those only so many are taken.
-        let others = f64::from((self.partitions.get() - 1).max(1));
-        let is_hot = self.scenario == Scenario::HotPartition && self.partitions.get() > 1;
-        let kept = Chance::new(if is_hot { (1.0 - HOT_SHARE) / HOT_SHARE / others } else { 1.0 });
-        let mut id = Vec::new();
-        let mut taken = 0;
-        let mut numbers_end = 0;
-        while taken < self.ids {
-            if numbers_end % CANCEL_CHECK_INTERVAL == 0 && check_cancelled().is_break() {
-                return Err(GenerateError::Cancelled);
-            }
-            let Ok(number) = u32::try_from(numbers_end) else {
-                let sentence =
-                    format!("there are not enough names for {} ids with a hot partition", self.ids);
-                return Err(GenerateError::Spec(sentence));
-            };
-            numbers_end += 1;
-            id.clear();
-            self.names.write(number, &mut id);
-            let partition = partition_for(&id, self.partitions).unsigned_abs();
-            if is_hot && partition != HOT_PARTITION {
-                let random = mix(mix(u64::from(number)) ^ self.seed ^ 0x507);
-                if !kept.happens(random) {
-                    continue;
-                }
-            }
-            partitions[partition as usize].push(number);
-            taken += 1;
-        }
-        Ok(Assignment { partitions, numbers_end })
+        assign_names(
+            &self.layout(),
+            self.scenario,
+            self.ids,
+            |number, id| self.names.write(number, id),
+            check_cancelled,
+        )
     }
+}
+
+/// Assigns `count` of the names that `name` writes to their partitions.
+pub(super) fn assign_names(
+    layout: &Layout,
+    scenario: Scenario,
+    count: u64,
+    name: impl Fn(u32, &mut Vec<u8>),
+    mut check_cancelled: impl FnMut() -> ControlFlow<()>,
+) -> Result<Assignment, GenerateError> {
+    let mut partitions = vec![Vec::new(); layout.partitions.get() as usize];
+    // For each name of the hot partition there comes one of every other, and of all those only so many are taken.
+    let others = f64::from((layout.partitions.get() - 1).max(1));
+    let is_hot = scenario == Scenario::HotPartition && layout.partitions.get() > 1;
+    let kept = Chance::new(if is_hot { (1.0 - HOT_SHARE) / HOT_SHARE / others } else { 1.0 });
+    let mut id = Vec::new();
+    let mut taken = 0;
+    let mut numbers_end = 0;
+    while taken < count {
+        if numbers_end % CANCEL_CHECK_INTERVAL == 0 && check_cancelled().is_break() {
+            return Err(GenerateError::Cancelled);
+        }
+        let Ok(number) = u32::try_from(numbers_end) else {
+            let sentence = format!("there are not enough names for {count} ids with a hot partition");
+            return Err(GenerateError::Spec(sentence));
+        };
+        numbers_end += 1;
+        id.clear();
+        name(number, &mut id);
+        let partition = partition_for(&id, layout.partitions).unsigned_abs();
+        if is_hot && partition != HOT_PARTITION {
+            let random = mix(mix(u64::from(number)) ^ layout.seed ^ 0x507);
+            if !kept.happens(random) {
+                continue;
+            }
+        }
+        partitions[partition as usize].push(number);
+        taken += 1;
+    }
+    Ok(Assignment { partitions, numbers_end })
 }
 
 #[cfg(test)]

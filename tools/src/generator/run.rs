@@ -6,13 +6,14 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use redrive::internals::parallel_map;
+use redrive::producer_state::ProducerEntry;
 
 use super::error::GenerateError;
 use super::meter::Meter;
-use super::plan::{Assignment, Plan};
-use super::schedule::write_partition;
+use super::plan::Assignment;
 use super::segments::{Destination, LogWriter};
 use super::summary::{PartitionSummary, Summary};
+use super::workload::Workload;
 
 /// Progress of a generator run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,6 +58,7 @@ pub(super) struct Written {
     pub(super) summary: PartitionSummary,
     /// Base offsets of its segments.
     pub(super) bases: Vec<i64>,
+    pub(super) producers: Vec<ProducerEntry>,
 }
 
 /// The summaries without the rest.
@@ -67,14 +69,18 @@ pub(super) fn summarize(written: Vec<Written>) -> Summary {
 /// Finds the partition of every id, and asks the observer every now and then.
 ///
 /// # Errors
-/// As [`Plan::assign`].
-pub(super) fn assign(plan: &Plan, observer: &mut dyn Observer) -> Result<Assignment, GenerateError> {
+/// As [`Workload::assignment`].
+pub(super) fn assign(
+    workload: &impl Workload,
+    observer: &mut dyn Observer,
+) -> Result<Assignment, GenerateError> {
+    let plan = workload.layout();
     let progress = Progress {
         bytes_total: plan.bytes,
         partitions_total: plan.partitions.get() as usize,
         ..Progress::default()
     };
-    plan.assign(|| observer.progress(&progress))
+    workload.assignment(|| observer.progress(&progress))
 }
 
 /// Writes every partition to its destination, largest first. All files are on disk when this returns.
@@ -82,12 +88,12 @@ pub(super) fn assign(plan: &Plan, observer: &mut dyn Observer) -> Result<Assignm
 /// # Errors
 /// The error of the first failed partition; [`GenerateError::Cancelled`].
 pub(super) fn write_all(
-    plan: &Plan,
+    workload: &impl Workload,
     assignment: &Assignment,
     destinations: &[Destination],
     observer: &mut dyn Observer,
 ) -> Result<Vec<Written>, GenerateError> {
-    let meter = Meter::default();
+    let (plan, meter) = (workload.layout(), Meter::default());
     let started = Instant::now();
     let mut order: Vec<usize> = (0..destinations.len()).collect();
     order.sort_by_key(|&partition| std::cmp::Reverse(assignment.partitions[partition].len()));
@@ -104,11 +110,11 @@ pub(super) fn write_all(
         meter.check()?;
         let destination = &destinations[partition];
         let mut log = LogWriter::new(Some(destination.clone()), plan.segment_bytes)?;
-        let summary =
-            write_partition(plan, partition as u32, assignment, &mut log, destination.leader_epoch, &meter)?;
+        let (summary, producers) =
+            workload.write(partition as u32, assignment, &mut log, destination.leader_epoch, &meter)?;
         let bases = log.finish()?;
         meter.partitions.fetch_add(1, Ordering::Relaxed);
-        Ok(Written { summary, bases })
+        Ok(Written { summary, bases, producers })
     };
     let report = |done| {
         if done < destinations.len() && observer.progress(&progress()).is_break() {

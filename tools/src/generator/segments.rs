@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use redrive::internals::{BatchFacts, SegmentAppendError, SegmentConfig, SegmentWriter, replace_file};
 use redrive::io::Storage;
-use redrive::producer_state::ProducerSnapshot;
+use redrive::producer_state::{ProducerEntry, ProducerSnapshot};
 use redrive::types::Offset;
 
 use super::error::GenerateError;
@@ -119,13 +119,19 @@ impl LogWriter {
     }
 }
 
-/// Writes an empty producer snapshot at each roll and at the log end offset.
-pub(super) fn write_snapshots(to: &Destination, bases: &[i64], end_offset: i64) -> Result<(), GenerateError> {
-    let empty = ProducerSnapshot { entries: Vec::new() }.encode().expect("an empty snapshot encodes");
-    let offsets = bases.iter().copied().chain([end_offset]).filter(|&offset| offset > 0);
+/// Writes the producer snapshot at the log end offset. A log without producers also gets one at each roll.
+pub(super) fn write_snapshots(
+    to: &Destination,
+    bases: &[i64],
+    end_offset: i64,
+    producers: &[ProducerEntry],
+) -> Result<(), GenerateError> {
+    let snapshot = ProducerSnapshot { entries: producers.to_vec() }.encode().expect("the entries are valid");
+    let rolls = bases.iter().copied().filter(|_| producers.is_empty());
+    let offsets = rolls.chain([end_offset]).filter(|&offset| offset > 0);
     let files: Vec<_> = offsets.map(|offset| to.directory.join(format!("{offset:020}.snapshot"))).collect();
     for path in &files {
-        let written = to.storage.create_file(path).and_then(|file| file.write_at(0, &empty));
+        let written = to.storage.create_file(path).and_then(|file| file.write_at(0, &snapshot));
         written.map_err(GenerateError::io("write", path))?;
     }
     sync_files(&to.directory, &files)

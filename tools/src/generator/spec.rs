@@ -129,7 +129,7 @@ pub struct Spec {
 /// The default of [`Spec::segment_bytes`], Kafka's own.
 pub(crate) const SEGMENT_BYTES: u32 = 104_857_600;
 
-const fn some(number: u32) -> NonZero<u32> {
+pub(super) const fn some(number: u32) -> NonZero<u32> {
     NonZero::new(number).expect("not zero")
 }
 

@@ -91,3 +91,84 @@ fn an_interrupt_removes_the_partial_output() {
     assert_eq!(child.wait().unwrap().code(), Some(130));
     assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
 }
+
+/// Runs `generate --coordinator group` at a fixed time, and returns its JSON.
+fn generate_offsets(options: &str, target: [&str; 2]) -> serde_json::Value {
+    let common = ["generate", "--coordinator=group", "--now=1700000000000", "--format=json"];
+    redrive(common.into_iter().chain(options.split(' ')).chain(target)).expect(0).json()
+}
+
+#[test]
+fn generated_offsets_verify_and_equal_the_counts_of_a_replay() {
+    for (options, keys) in [
+        ("update-heavy --ids=1234 --tombstones=0.2 --segment-bytes=20k", 1234),
+        ("streams --ids=700 --transactions=3 --window=5 --no-topic-ids --segment-bytes=20k", 700),
+        ("flink --ids=3 --transactional=0.5 --metadata-bytes=200 --group-keys=2", 3),
+        ("distinct --ids=1", 1),
+    ] {
+        let root = scratch_dir().unwrap();
+        let out = root.path().join("out");
+        let summary =
+            generate_offsets(&format!("{options} --partitions=3"), ["--out", out.to_str().unwrap()]);
+        assert_eq!(summary["topic"], "__consumer_offsets");
+        assert_eq!(summary["ids"].as_u64().unwrap() + summary["tombstones"].as_u64().unwrap(), keys);
+        let loaded = redrive::replay(&out).unwrap().run_offsets().unwrap();
+        for (number, (found, written)) in
+            (0..).zip(loaded.partitions.iter().zip(summary["partitions"].as_array().unwrap()))
+        {
+            let (map, stats) = found.result.as_ref().unwrap();
+            let counts = [stats.bytes, stats.batches, stats.records, stats.tombstones, map.counts().offsets];
+            assert_eq!(
+                counts,
+                ["bytes", "batches", "records", "tombstones", "ids"]
+                    .map(|name| written[name].as_u64().unwrap())
+            );
+            assert!(map.open_transactions().is_empty());
+            assert!(!options.starts_with("streams") || map.counts().transactional_records == stats.records);
+            let home = |id: &str| redrive::offsets_log::partition_for(id.as_bytes(), 3.try_into().unwrap());
+            assert!(map.groups().all(|group| home(&group.id) == number));
+        }
+        redrive(["verify", out.to_str().unwrap()]).expect(0);
+    }
+}
+
+#[test]
+fn generated_offsets_have_the_requested_size_on_any_number_of_threads() {
+    let root = scratch_dir().unwrap();
+    let [one, three] = [1, 3].map(|threads| {
+        let out = root.path().join(format!("out-{threads}"));
+        let options = format!("streams --bytes=1000000 --partitions=4 --threads={threads}");
+        let bytes = generate_offsets(&options, ["--out", out.to_str().unwrap()])["bytes"].as_u64().unwrap();
+        assert!((970_000..1_030_000).contains(&bytes), "{bytes}");
+        Vec::from_iter(crate::common::files(&out).into_values())
+    });
+    assert!(one == three);
+}
+
+#[test]
+fn generating_offsets_into_a_broker_replaces_its_groups_and_keeps_a_backup() {
+    let root = scratch_dir().unwrap();
+    let data = redrive_tests::corpus::offsets_cases()[1].copy_to(root.path()).unwrap().remove(0);
+    let offsets = |dir| -> u64 {
+        let loaded = redrive::replay(dir).unwrap().run_offsets().unwrap();
+        loaded.maps().map(|map| map.counts().offsets).sum()
+    };
+    generate_offsets("streams --ids=500", ["--into", data.to_str().unwrap()]);
+    assert_eq!([data, root.path().join("data.redrive-backup.1")].map(offsets), [500, 286]);
+}
+
+#[test]
+fn an_option_of_the_other_log_is_refused() {
+    let root = scratch_dir().unwrap();
+    for (options, message) in [
+        ("--coordinator=group --aborts=0.1", "--aborts needs --coordinator transaction"),
+        ("--batch-records=5", "--batch-records needs --coordinator group"),
+        ("--coordinator=both", "generate writes one log"),
+        ("--coordinator=group --transactional=2", "a share must be from 0 to 1"),
+        ("--coordinator=group --batch-records=10001", "at most 10000 records"),
+    ] {
+        let common = ["generate", "streams", "--out", root.path().to_str().unwrap()];
+        let run = redrive(common.into_iter().chain(options.split(' '))).expect(2);
+        assert!(run.stderr.contains(message), "{}", run.stderr);
+    }
+}

@@ -1,0 +1,328 @@
+//! The records of a generated `__consumer_offsets`.
+//!
+//! Each batch is one commit request of one simple group. Every key is first committed once, group by group. The other
+//! commits go to random groups and keys, and the log ends with the tombstones.
+
+use std::collections::VecDeque;
+use std::io::Write;
+use std::num::NonZero;
+use std::ops::{ControlFlow, Range};
+
+use redrive::batch::{BatchBuilder, BatchFrame, EndTransactionMarker, NewRecord, TransactionMarker};
+use redrive::internals::{BatchFacts, MarkerBatches};
+use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, OffsetKey};
+use redrive::producer_state::{BatchMetadata, ProducerEntry};
+use redrive::types::{Offset, ProducerId};
+
+use super::error::GenerateError;
+use super::meter::Meter;
+use super::plan::{Assignment, assign_names};
+use super::random::{Chance, Random, mix};
+use super::segments::LogWriter;
+use super::spec::{DAY_MS, EndShares, Scenario, Spec, Volume, some};
+use super::summary::PartitionSummary;
+use super::workload::{Layout, Workload};
+
+/// The partitions of each topic that a group reads.
+const TOPIC_PARTITIONS: u64 = 10;
+const BATCH_RECORDS_MAX: u32 = 10_000;
+const METADATA_BYTES_MAX: u16 = 4096;
+/// The size of a record without metadata and topic id, and of a batch header.
+const RECORD_BYTES: f64 = 74.0;
+const HEADER_BYTES: f64 = 61.0;
+
+/// The `__consumer_offsets` to generate. Equal values give the same bytes, regardless of the thread count.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct OffsetsSpec {
+    /// The workload, which sets the defaults of the other fields. [`Scenario::HotPartition`] also puts nine of ten groups
+    /// in partition 0.
+    pub scenario: Scenario,
+    /// The random seed, which is also a part of the group ids.
+    pub seed: u64,
+    /// The number of keys (group, topic and partition), or a size that scales it.
+    pub volume: Volume,
+    /// The average number of commits of each key.
+    pub commits: NonZero<u32>,
+    /// The keys of each group.
+    pub group_keys: NonZero<u32>,
+    /// The commits in each batch, at most 10,000.
+    pub batch_records: NonZero<u32>,
+    /// The share of batches that are transactions. All of them commit.
+    pub transactional: f64,
+    /// Transactions open at once in each partition.
+    pub window: NonZero<u32>,
+    /// The share of keys that end in a tombstone.
+    pub tombstones: f64,
+    /// The length of each commit's metadata, at most 4,096.
+    pub metadata_bytes: u16,
+    /// Whether values have a topic id, as from Kafka 4.1. Otherwise they have version 3.
+    pub has_topic_ids: bool,
+    /// Partitions of the topic, at most [`PARTITIONS_MAX`](super::PARTITIONS_MAX).
+    pub partitions: NonZero<u32>,
+    /// Maximum segment size (`offsets.topic.segment.bytes`), from 1 to 2^31 − 1.
+    pub segment_bytes: u32,
+    /// Unix time in ms at which the log ends. It covers one day.
+    pub now_ms: i64,
+    /// Number of threads; at most one per partition is used.
+    pub threads: NonZero<usize>,
+}
+
+impl OffsetsSpec {
+    /// Returns the scenario's defaults: 50 partitions, one thread, and 100,000 keys in groups of 100.
+    ///
+    /// | scenario | commits of each key | batches |
+    /// |---|---|---|
+    /// | update-heavy, hot-partition | 10 | 10 commits |
+    /// | distinct | 1 | 10 commits |
+    /// | streams | 10 | transactions of 10 commits, 64 open at once |
+    /// | flink | 10 | 100 commits |
+    pub fn new(scenario: Scenario, seed: u64, now_ms: i64) -> Self {
+        let Spec { partitions, segment_bytes, threads, .. } = Spec::new(scenario, seed, now_ms);
+        Self {
+            scenario,
+            seed,
+            volume: Volume::Ids(100_000),
+            commits: some(if scenario == Scenario::Distinct { 1 } else { 10 }),
+            group_keys: some(100),
+            batch_records: some(if scenario == Scenario::Flink { 100 } else { 10 }),
+            transactional: f64::from(scenario == Scenario::Streams),
+            window: some(64),
+            tombstones: 0.0,
+            metadata_bytes: 0,
+            has_topic_ids: true,
+            partitions,
+            segment_bytes,
+            now_ms,
+            threads,
+        }
+    }
+}
+
+/// A checked specification with its number of keys.
+pub(super) struct OffsetsPlan<'a> {
+    spec: &'a OffsetsSpec,
+    keys: u64,
+    bytes: u64,
+}
+
+impl<'a> OffsetsPlan<'a> {
+    pub(super) fn new(spec: &'a OffsetsSpec) -> Result<Self, GenerateError> {
+        let OffsetsSpec { volume, partitions, segment_bytes, now_ms, batch_records, metadata_bytes, .. } =
+            *spec;
+        let ends = EndShares { tombstones: spec.tombstones, ..EndShares::COMPLETE };
+        let common = Spec::new(Scenario::UpdateHeavy, spec.seed, now_ms);
+        Spec { volume, partitions, segment_bytes, ends, aborts: spec.transactional, ..common }.check()?;
+        let refuse = |sentence: String| Err(GenerateError::Spec(sentence));
+        if batch_records.get() > BATCH_RECORDS_MAX {
+            return refuse(format!("at most {BATCH_RECORDS_MAX} records in a batch, not {batch_records}"));
+        }
+        if metadata_bytes > METADATA_BYTES_MAX {
+            return refuse(format!("at most {METADATA_BYTES_MAX} bytes of metadata, not {metadata_bytes}"));
+        }
+        let batch_bytes = HEADER_BYTES + spec.transactional * redrive::internals::MARKER_LEN as f64;
+        let commit_bytes = RECORD_BYTES
+            + f64::from(metadata_bytes + 18 * u16::from(spec.has_topic_ids))
+            + batch_bytes / f64::from(batch_records.min(spec.group_keys).get());
+        let key_bytes = commit_bytes * f64::from(spec.commits.get());
+        let keys = match volume {
+            Volume::Ids(keys) => keys,
+            Volume::Bytes(bytes) => (bytes as f64 / key_bytes).round().max(1.0) as u64,
+        };
+        if keys > u64::from(u32::MAX) {
+            return refuse(format!("that size takes more keys than {}", u32::MAX));
+        }
+        Ok(Self { spec, keys, bytes: (keys as f64 * key_bytes) as u64 })
+    }
+
+    fn name(&self, group: u32, out: &mut Vec<u8>) {
+        // Writing to a vector cannot fail.
+        let _ = write!(out, "consumers-{:03x}-{group:07}", self.spec.seed & 0xfff);
+    }
+}
+
+impl Workload for OffsetsPlan<'_> {
+    fn layout(&self) -> Layout {
+        let OffsetsSpec { seed, partitions, segment_bytes, threads, .. } = *self.spec;
+        Layout { topic: CONSUMER_OFFSETS_TOPIC, seed, partitions, segment_bytes, threads, bytes: self.bytes }
+    }
+
+    fn assignment(
+        &self,
+        check_cancelled: impl FnMut() -> ControlFlow<()>,
+    ) -> Result<Assignment, GenerateError> {
+        let groups = self.keys.div_ceil(self.spec.group_keys.get().into());
+        assign_names(
+            &self.layout(),
+            self.spec.scenario,
+            groups,
+            |group, out| self.name(group, out),
+            check_cancelled,
+        )
+    }
+
+    fn write(
+        &self,
+        partition: u32,
+        assignment: &Assignment,
+        log: &mut LogWriter,
+        leader_epoch: i32,
+        meter: &Meter,
+    ) -> Result<(PartitionSummary, Vec<ProducerEntry>), GenerateError> {
+        let (spec, groups) = (self.spec, &assignment.partitions[partition as usize]);
+        let (full, size) = (u64::from(spec.group_keys.get()), u64::from(spec.batch_records.get()));
+        // The last group has the keys that are left.
+        let keys_of = |group: u32| {
+            if u64::from(group) + 1 == assignment.numbers_end { (self.keys - 1) % full + 1 } else { full }
+        };
+        let keys: u64 = groups.iter().map(|group| keys_of(*group)).sum();
+        let mut writer = Writer {
+            plan: self,
+            log,
+            leader_epoch,
+            meter,
+            random: Random::new(spec.seed, partition.into()),
+            commits: keys * u64::from(spec.commits.get()),
+            summary: PartitionSummary { partition: partition.cast_signed(), ..PartitionSummary::default() },
+            reported: PartitionSummary::default(),
+            open: VecDeque::new(),
+            ended: VecDeque::new(),
+        };
+        let in_batches =
+            |keys: u64| (0..keys).step_by(size as usize).map(move |first| first..keys.min(first + size));
+        for &group in groups {
+            in_batches(keys_of(group)).try_for_each(|keys| writer.batch(group, keys, false))?;
+            writer.summary.ids += keys_of(group);
+        }
+        while writer.summary.records < writer.commits {
+            let group = groups[writer.random.below(groups.len())];
+            let (keys, left) = (keys_of(group), writer.commits - writer.summary.records);
+            let first = writer.random.below(keys as usize) as u64;
+            // A step of a large prime visits different keys that are not neighbours.
+            writer.batch(
+                group,
+                (0..size.min(keys).min(left)).map(|step| (first + step * 4_294_967_311) % keys),
+                false,
+            )?;
+        }
+        while !writer.open.is_empty() {
+            writer.commit_oldest()?;
+        }
+        let deleted = Chance::new(spec.tombstones);
+        for &group in groups.iter().filter(|_| !deleted.is_never()) {
+            let is_deleted = |key: &u64| deleted.happens(mix(mix(u64::from(group) << 32 | key) ^ spec.seed));
+            in_batches(keys_of(group))
+                .try_for_each(|keys: Range<u64>| writer.batch(group, keys.filter(is_deleted), true))?;
+        }
+        writer.summary.segments = writer.log.segments();
+        meter.report(&mut writer.reported, &writer.summary)?;
+        Ok((writer.summary, writer.ended.into()))
+    }
+}
+
+/// One partition while it is written.
+struct Writer<'a> {
+    plan: &'a OffsetsPlan<'a>,
+    log: &'a mut LogWriter,
+    leader_epoch: i32,
+    meter: &'a Meter,
+    random: Random,
+    /// The number of commits to write.
+    commits: u64,
+    summary: PartitionSummary,
+    reported: PartitionSummary,
+    /// The producers with an open transaction, oldest first, and the others.
+    open: VecDeque<ProducerEntry>,
+    ended: VecDeque<ProducerEntry>,
+}
+
+impl Writer<'_> {
+    fn now_ms(&self) -> i64 {
+        let left = 1.0 - (self.summary.records as f64 / self.commits as f64).min(1.0);
+        self.plan.spec.now_ms - (left * DAY_MS as f64) as i64
+    }
+
+    /// Writes commits or tombstones for some of a group's keys, which are numbered from 0.
+    fn batch(
+        &mut self,
+        group: u32,
+        keys: impl Iterator<Item = u64>,
+        deletes: bool,
+    ) -> Result<(), GenerateError> {
+        let (spec, timestamp, base) = (self.plan.spec, self.now_ms(), Offset(self.summary.log_end_offset));
+        let (mut name, mut topic, mut key, mut value) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        self.plan.name(group, &mut name);
+        let mut commit = OffsetCommit::new(0, timestamp);
+        (commit.leader_epoch, commit.metadata) = (0, "m".repeat(spec.metadata_bytes.into()));
+        let (mut builder, mut count) = (BatchBuilder::new(base), 0);
+        for number in keys {
+            [&mut topic, &mut key, &mut value].into_iter().for_each(Vec::clear);
+            let topic_number = number / TOPIC_PARTITIONS;
+            let _ = write!(topic, "events-{topic_number:04}");
+            commit.offset = base.0 + count;
+            commit.topic_id =
+                spec.has_topic_ids.then(|| (u128::from(mix(!topic_number)) << 64 | 1).to_be_bytes());
+            let partition = (number % TOPIC_PARTITIONS) as i32;
+            OffsetKey { group: &name, topic: &topic, partition }
+                .encode(&mut key)
+                .expect("the names are short");
+            commit.encode(&mut value).expect("the metadata is short");
+            let value = (!deletes).then_some(&value[..]);
+            builder
+                .push(&NewRecord { timestamp, key: Some(&key), value, headers: &[] })
+                .expect("a batch is small");
+            count += 1;
+        }
+        if count == 0 {
+            return Ok(());
+        }
+        // Kafka gives every batch sequence 0, with or without a producer.
+        builder.leader_epoch(self.leader_epoch).producer(ProducerId::NONE, -1, 0);
+        if !deletes && Chance::new(spec.transactional).happens(self.random.next()) {
+            let first_unused = i64::from(self.summary.partition) << 32 | self.open.len() as i64;
+            let earlier = self.ended.pop_front();
+            let producer_id = earlier.map_or(ProducerId(first_unused), |producer| producer.producer_id);
+            builder.producer(producer_id, 0, 0).transactional();
+            let (last_offset, offset_delta) = (Offset(base.0 + count - 1), count as i32 - 1);
+            self.open.push_back(ProducerEntry {
+                producer_id,
+                producer_epoch: 0,
+                last_batch: Some(BatchMetadata { last_sequence: offset_delta, last_offset, offset_delta }),
+                last_timestamp: timestamp,
+                coordinator_epoch: 0,
+                current_txn_first_offset: None,
+            });
+        }
+        self.summary.records += count.unsigned_abs();
+        if deletes {
+            self.summary.tombstones += count.unsigned_abs();
+            self.summary.tombstoned_ids += count.unsigned_abs();
+            self.summary.ids -= count.unsigned_abs();
+        }
+        self.append(&builder.build().expect("a batch is small"))?;
+        if self.open.len() >= spec.window.get() as usize { self.commit_oldest() } else { Ok(()) }
+    }
+
+    fn commit_oldest(&mut self) -> Result<(), GenerateError> {
+        let Some(producer) = self.open.pop_front() else { return Ok(()) };
+        let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
+        let mut marker = MarkerBatches::new(Offset(self.summary.log_end_offset), self.leader_epoch);
+        marker.push(
+            &TransactionMarker { producer_id: producer.producer_id, producer_epoch: 0, end },
+            self.now_ms(),
+        );
+        self.ended.push_back(ProducerEntry { last_timestamp: self.now_ms(), ..producer });
+        self.append(marker.bytes())
+    }
+
+    fn append(&mut self, batch: &[u8]) -> Result<(), GenerateError> {
+        let facts = BatchFacts::of(&BatchFrame::new(batch).expect("the batch was just built"));
+        self.summary.log_end_offset = facts.last_offset.next().0;
+        self.summary.bytes += batch.len() as u64;
+        self.summary.batches += 1;
+        if self.summary.bytes - self.reported.bytes >= 1 << 20 {
+            self.meter.report(&mut self.reported, &self.summary)?;
+        }
+        self.log.append(batch, facts)
+    }
+}

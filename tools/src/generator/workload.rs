@@ -1,0 +1,72 @@
+//! What the generator needs to know about a kind of log, and its implementation for `__transaction_state`.
+
+use std::num::NonZero;
+use std::ops::ControlFlow;
+
+use redrive::producer_state::ProducerEntry;
+use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
+
+use super::error::GenerateError;
+use super::meter::Meter;
+use super::plan::{Assignment, Plan};
+use super::schedule::write_partition;
+use super::segments::LogWriter;
+use super::summary::PartitionSummary;
+
+/// The settings that every kind of log has.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Layout {
+    pub(super) topic: &'static str,
+    pub(super) seed: u64,
+    pub(super) partitions: NonZero<u32>,
+    pub(super) segment_bytes: u32,
+    pub(super) threads: NonZero<usize>,
+    /// About the bytes of all log files.
+    pub(super) bytes: u64,
+}
+
+/// The records of a log.
+pub(super) trait Workload: Sync {
+    fn layout(&self) -> Layout;
+
+    /// Finds the partition of every transactional id or group, polling `check_cancelled`.
+    fn assignment(
+        &self,
+        check_cancelled: impl FnMut() -> ControlFlow<()>,
+    ) -> Result<Assignment, GenerateError>;
+
+    /// Writes one partition. Returns its counts, and its producers at the end.
+    fn write(
+        &self,
+        partition: u32,
+        assignment: &Assignment,
+        log: &mut LogWriter,
+        leader_epoch: i32,
+        meter: &Meter,
+    ) -> Result<(PartitionSummary, Vec<ProducerEntry>), GenerateError>;
+}
+
+impl Workload for Plan {
+    fn layout(&self) -> Layout {
+        let Self { seed, partitions, segment_bytes, threads, bytes, .. } = *self;
+        Layout { topic: TRANSACTION_STATE_TOPIC, seed, partitions, segment_bytes, threads, bytes }
+    }
+
+    fn assignment(
+        &self,
+        check_cancelled: impl FnMut() -> ControlFlow<()>,
+    ) -> Result<Assignment, GenerateError> {
+        self.assign(check_cancelled)
+    }
+
+    fn write(
+        &self,
+        partition: u32,
+        assignment: &Assignment,
+        log: &mut LogWriter,
+        leader_epoch: i32,
+        meter: &Meter,
+    ) -> Result<(PartitionSummary, Vec<ProducerEntry>), GenerateError> {
+        Ok((write_partition(self, partition, assignment, log, leader_epoch, meter)?, Vec::new()))
+    }
+}
