@@ -11,6 +11,7 @@ pub use crate::inspect::pool::{parallel_map, pool};
 pub use crate::inspect::producers::truncations;
 pub use crate::io::crash::Sabotage;
 pub use crate::io::storage::{ReplaceError, read_full_at, read_small, remove_if_there, replace_file};
+pub use crate::journal::parse_journal;
 pub use crate::log::append::CoordinatorRecord;
 pub use crate::log::core::LogOwner;
 pub use crate::log::validate::follower::{FollowerAppend, FollowerScan, StoredBatch};

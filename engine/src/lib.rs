@@ -76,6 +76,8 @@ pub mod producer_state;
 
 pub mod durability;
 
+mod journal;
+
 pub mod segment;
 
 pub mod log;

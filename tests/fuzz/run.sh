@@ -15,7 +15,7 @@ if ! cargo "+${NIGHTLY:-nightly}" fuzz --version >/dev/null 2>&1; then
   exit 0
 fi
 targets=("$@")
-if [ ${#targets[@]} -eq 0 ]; then targets=(batch checkpoint key_value files load request); fi
+if [ ${#targets[@]} -eq 0 ]; then targets=(batch checkpoint key_value files journal load request); fi
 # Memory is bounded by what the engine may take for inputs of this size; a target that needs more has found a fault.
 flags=(-max_len=32768 -rss_limit_mb=1024 -timeout=20 -verbosity=0 -print_final_stats=1)
 seeds=$(mktemp -d)

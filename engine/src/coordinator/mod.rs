@@ -70,6 +70,7 @@ pub use pattern::IdPattern;
 pub use producer_id_manager::{BlockResponse, ProducerIdBlocks, ProducerIdManager};
 pub use producer_ids::{ProducerIdFile, ProducerIds};
 pub use services::{Authorizer, Clock, CoordinatorObserver, Replication, SingleReplica, SystemClock};
+pub(crate) use shard::OrderedTransaction;
 pub use shard::{
     Answer, DecidedTransaction, IdleValues, Leadership, ListedTransaction, PendingAnswer, Reply, Shard,
     TransactionFilter, Truncated,

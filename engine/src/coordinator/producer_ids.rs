@@ -53,6 +53,12 @@ impl ProducerIdFile {
         Ok(Self { storage, path: path.to_path_buf(), left: Mutex::new(next..next) })
     }
 
+    /// Skips the ids below `next`, which an older copy of the file would issue again.
+    pub(crate) fn skip_to(&self, next: ProducerId) {
+        let mut left = self.left.lock();
+        *left = left.start.max(next.0)..left.end.max(next.0);
+    }
+
     pub(crate) fn try_next(&self) -> Result<Option<ProducerId>, Error> {
         let mut left = self.left.lock();
         if left.is_empty() {

@@ -207,6 +207,19 @@ pub enum Error {
     /// Other files in the log directory show that a partition has lost records.
     #[error(transparent)]
     MissingRecords(Box<MissingRecords>),
+    /// A [`Store`](crate::Store)'s directory lacks acknowledged data, or its files are from different moments. Nothing
+    /// was changed.
+    #[error(
+        "{} does not match the rest of the store: {reason}; restore the whole directory, or accept the loss with \
+         StoreOptions::accept_data_loss or `redrive recover --accept-data-loss`",
+        path.display()
+    )]
+    Inconsistent {
+        /// The partition directory or journal file.
+        path: PathBuf,
+        /// The mismatch.
+        reason: String,
+    },
     /// The log ends before its log start offset, so records are missing. A broker would empty the log.
     #[error("{partition} ends at {end}, below its log start offset {log_start}")]
     EndsBelowLogStart {
@@ -392,6 +405,7 @@ impl Error {
             Self::Closed { .. } => "closed",
             Self::ClusterMismatch { .. } => "cluster-mismatch",
             Self::MissingRecords(_) => "missing-records",
+            Self::Inconsistent { .. } => "inconsistent",
             Self::NotLoaded { .. } => "not-loaded",
         }
     }

@@ -221,56 +221,64 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<Option<Appended>, AppendError> {
-        self.append(|writer| {
-            self.check_epoch(leader_epoch)?;
-            let first_offset = self.log_end_offset();
-            // Taken out while the bytes are borrowed; an error loses no more than its memory.
-            let mut batches = std::mem::replace(
-                &mut writer.batches,
-                crate::batch::coordinator::CoordinatorBatches::new(first_offset, leader_epoch),
-            );
-            batches.restart(first_offset, leader_epoch);
-            writer.facts.clear();
-            let mut max_timestamp = -1;
-            for record in records {
-                if record.timestamp_ms < -1 {
-                    let invalid = InvalidBatch::Field { field: "baseTimestamp", value: record.timestamp_ms };
-                    return Err(AppendRejection::from(invalid).into());
-                }
-                let base_offset = batches.next_offset();
-                let size = batches.push(record.timestamp_ms, record.key, record.value)?.len();
-                if size > writer.config.max_message_bytes as usize {
-                    let most = writer.config.max_message_bytes;
-                    return Err(AppendRejection::BatchTooLarge { size, most }.into());
-                }
-                max_timestamp = max_timestamp.max(record.timestamp_ms);
-                let (last_offset, max_timestamp) = (base_offset, record.timestamp_ms);
-                writer.facts.push(BatchFacts { size: size as u32, base_offset, last_offset, max_timestamp });
+        self.append(|writer| self.write_records(writer, records, leader_epoch, now_ms))
+    }
+
+    pub(super) fn write_records<'r>(
+        &self,
+        writer: &mut Writer,
+        records: impl IntoIterator<Item = CoordinatorRecord<'r>>,
+        leader_epoch: i32,
+        now_ms: i64,
+    ) -> Result<Option<AppendInfo>, AppendError> {
+        self.check_epoch(leader_epoch)?;
+        let first_offset = self.log_end_offset();
+        // Taken out while the bytes are borrowed; an error loses no more than its memory.
+        let mut batches = std::mem::replace(
+            &mut writer.batches,
+            crate::batch::coordinator::CoordinatorBatches::new(first_offset, leader_epoch),
+        );
+        batches.restart(first_offset, leader_epoch);
+        writer.facts.clear();
+        let mut max_timestamp = -1;
+        for record in records {
+            if record.timestamp_ms < -1 {
+                let invalid = InvalidBatch::Field { field: "baseTimestamp", value: record.timestamp_ms };
+                return Err(AppendRejection::from(invalid).into());
             }
-            writer.set_append_epoch(leader_epoch);
-            let bytes = batches.bytes();
-            if bytes.is_empty() {
-                writer.batches = batches;
-                return Ok(None);
+            let base_offset = batches.next_offset();
+            let size = batches.push(record.timestamp_ms, record.key, record.value)?.len();
+            if size > writer.config.max_message_bytes as usize {
+                let most = writer.config.max_message_bytes;
+                return Err(AppendRejection::BatchTooLarge { size, most }.into());
             }
-            if bytes.len() > writer.config.segment_bytes as usize {
-                let most = writer.config.segment_bytes;
-                return Err(AppendRejection::AppendTooLarge { size: bytes.len(), most }.into());
-            }
-            let analysis = writer.producers.begin_append(ProducerAppendOrigin::Coordinator);
-            self.write(writer, bytes, now_ms, |producers, log_end| producers.apply(analysis, log_end))?;
-            let info = AppendInfo {
-                first_offset,
-                last_offset: Offset(batches.next_offset().0 - 1),
-                max_timestamp,
-                append_time_ms: None,
-                log_start_offset: self.log_start_offset(),
-                bytes: bytes.len(),
-                is_duplicate: false,
-            };
+            max_timestamp = max_timestamp.max(record.timestamp_ms);
+            let (last_offset, max_timestamp) = (base_offset, record.timestamp_ms);
+            writer.facts.push(BatchFacts { size: size as u32, base_offset, last_offset, max_timestamp });
+        }
+        writer.set_append_epoch(leader_epoch);
+        let bytes = batches.bytes();
+        if bytes.is_empty() {
             writer.batches = batches;
-            Ok(Some(info))
-        })
+            return Ok(None);
+        }
+        if bytes.len() > writer.config.segment_bytes as usize {
+            let most = writer.config.segment_bytes;
+            return Err(AppendRejection::AppendTooLarge { size: bytes.len(), most }.into());
+        }
+        let analysis = writer.producers.begin_append(ProducerAppendOrigin::Coordinator);
+        self.write(writer, bytes, now_ms, |producers, log_end| producers.apply(analysis, log_end))?;
+        let info = AppendInfo {
+            first_offset,
+            last_offset: Offset(batches.next_offset().0 - 1),
+            max_timestamp,
+            append_time_ms: None,
+            log_start_offset: self.log_start_offset(),
+            bytes: bytes.len(),
+            is_duplicate: false,
+        };
+        writer.batches = batches;
+        Ok(Some(info))
     }
 
     /// Appends the leader's batches unchanged. Returns `None` if there is no complete batch at or below
@@ -311,7 +319,7 @@ impl Log {
     }
 
     /// Runs an append, and syncs it in `EachAppend` mode.
-    fn append(
+    pub(super) fn append(
         &self,
         append: impl FnOnce(&mut Writer) -> Result<Option<AppendInfo>, AppendError>,
     ) -> Result<Option<Appended>, AppendError> {
@@ -467,9 +475,12 @@ impl Log {
         }
         let Some(active) = &mut writer.active else { return Ok(()) };
         writer.savepoints.before_append(&writer.producers, bytes.len());
-        active.coalesces = writer.coalesces && self.core.is_synced() && !self.core.syncs_each_append();
-        match active.append(bytes, &writer.facts) {
-            Ok(_) => Ok(self.publish_append(writer, last.last_offset.next(), apply)?),
+        active.coalesces = writer.coalesces
+            && self.core.is_synced()
+            && !self.core.syncs_each_append()
+            && self.core.journal.get().is_none();
+        match self.append_to(active, bytes, &writer.facts, writer.may_bypass) {
+            Ok(()) => Ok(self.publish_append(writer, last.last_offset.next(), apply)?),
             // Nothing was written. Spread the batches over as many segments as their index entries need.
             Err(
                 SegmentAppendError::Index(IndexRefusal::Full { .. }) | SegmentAppendError::OffsetOverflow(_),
@@ -525,7 +536,8 @@ impl Log {
                 self.roll_at(writer, base_offset, now_ms)?;
             }
             let (batch, after) = rest.split_at((size as usize).min(rest.len()));
-            writer.active().append(batch, &[facts]).map_err(|fault| self.append_fault(fault))?;
+            self.append_to(writer.active(), batch, &[facts], false)
+                .map_err(|fault| self.append_fault(fault))?;
             // The batches are already validated, so the follower rules suffice.
             let mut analysis = writer.producers.begin_append(ProducerAppendOrigin::Replication);
             if let Ok(frame) = BatchFrame::new(batch) {

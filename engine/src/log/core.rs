@@ -18,6 +18,7 @@ use crate::batch::Limits;
 use crate::durability::{Durability, Notification, Progress, SyncTarget, Syncer, Ticket, WhyNotDurable};
 use crate::error::Error;
 use crate::io::Storage;
+use crate::journal::JournaledLog;
 use crate::segment::SegmentFileKind;
 use crate::segment::segment::Segment;
 use crate::types::{Offset, TopicPartition};
@@ -114,6 +115,7 @@ pub(super) struct Core {
     /// Whether there are any, so that an append need not lock them.
     has_notifications: AtomicBool,
     group: Mutex<Group>,
+    pub(super) journal: OnceLock<JournaledLog>,
 }
 
 /// The cause of [`Error::Poisoned`].
@@ -194,6 +196,7 @@ impl Core {
             notifications: Mutex::default(),
             has_notifications: AtomicBool::new(false),
             group: Mutex::default(),
+            journal: OnceLock::new(),
         }
     }
 
@@ -244,6 +247,11 @@ impl Core {
                 Err(Error::Poisoned { partition: self.topic_partition.clone(), reason: Arc::clone(reason) })
             }
         }
+    }
+
+    /// Fails if syncs have stopped.
+    pub(super) fn check_not_lost(&self) -> Result<(), Error> {
+        if self.is_lost.load(Ordering::Acquire) { self.check() } else { Ok(()) }
     }
 
     /// Rejects further writes. Existing records can still become durable.
@@ -323,9 +331,10 @@ impl Core {
     }
 
     /// Syncs all batches.
-    pub(super) fn sync_locked(&self, _: &Syncing<'_>) -> Result<(), Error> {
-        if self.is_lost.load(Ordering::Acquire) {
-            return self.check();
+    pub(super) fn sync_locked(&self, syncing: &Syncing<'_>) -> Result<(), Error> {
+        self.check_not_lost()?;
+        if let Some(log) = self.journal.get() {
+            return self.sync_journaled(syncing, &log.journal);
         }
         // Most of the buffer first, so that this sync also completes the appends that arrive during that write.
         self.write_buffered(&self.view.load())?;
@@ -355,9 +364,7 @@ impl Core {
 
     /// Syncs batches and indexes up to an offset, and advances the recovery point to it.
     pub(super) fn flush_locked(&self, syncing: &Syncing<'_>, offset: Offset) -> Result<(), Error> {
-        if self.is_lost.load(Ordering::Acquire) {
-            return self.check();
-        }
+        self.check_not_lost()?;
         let end = offset.min(self.log_end_offset());
         let from = self.recovery_point();
         if end <= from {
@@ -432,7 +439,7 @@ impl Core {
         Ok(())
     }
 
-    fn set_durable(&self, offset: Offset) {
+    pub(super) fn set_durable(&self, offset: Offset) {
         self.durable.fetch_max(offset.0, Ordering::AcqRel);
         self.defer(self.progress.load().advance(offset));
     }
@@ -500,6 +507,14 @@ impl Core {
         self.syncs_each_append.store(durability == Durability::EachAppend, Ordering::Release);
         self.is_synced.store(durability.is_synced(), Ordering::Release);
         before
+    }
+
+    /// An append reaches its segment only at a flush, so in `PageCache` mode each append flushes, without a sync.
+    pub(super) fn set_journal(&self, journal: JournaledLog) {
+        if self.journal.set(journal).is_ok() && !self.is_synced() {
+            self.syncs_each_append.store(true, Ordering::Release);
+            self.is_synced.store(true, Ordering::Release);
+        }
     }
 
     /// Releases the syncer, to break the reference cycle through its queue.

@@ -89,7 +89,7 @@ impl Log {
     /// # Errors
     /// [`Error::Io`], which poisons the log if a sync failed; [`Error::Poisoned`].
     pub fn sync(&self) -> Result<(), Error> {
-        let synced = self.core.sync_to(self.log_end_offset());
+        let synced = self.core.sync_to(self.log_end_offset()).and_then(|()| self.sync_page_cache());
         self.core.notify();
         synced
     }
@@ -351,6 +351,7 @@ impl Log {
         let mut writer = self.lock();
         // Waits for a recovery checkpoint, which is written under the old name.
         drop(self.core.lock_syncs());
+        self.leave_journal()?;
         self.core.view.load().segments.iter().for_each(|segment| load_indexes(segment));
         self.core
             .storage
@@ -543,7 +544,7 @@ impl Log {
         writer.is_directory_dirty.store(true, Ordering::Release);
         self.publish(writer, segments);
         self.core.rolled();
-        Ok(())
+        self.journal_segments()
     }
 
     /// Syncs the batches and indexes below `offset`, and advances the recovery point to it. Appends can run

@@ -93,27 +93,39 @@ impl Log {
         now_ms: i64,
     ) -> Result<MarkersAppended, AppendError> {
         self.change(|writer| {
-            self.check_epoch(leader_epoch)?;
-            // No append is larger than a segment.
-            let count_max = markers.len().min(writer.config.segment_bytes as usize / MARKER_LEN).max(1);
-            // Not kept per log: with many logs, the allocator's last block is more likely to be in the CPU cache.
-            let mut batches = MarkerBatches::with_capacity(self.log_end_offset(), leader_epoch, count_max);
-            // Taken out while the writer is borrowed; an error loses no more than its memory.
-            let mut group = std::mem::take(&mut writer.markers);
-            let mut results = Vec::with_capacity(markers.len());
-            let mut bytes = 0;
-            while results.len() < markers.len() {
-                batches.restart(self.log_end_offset(), leader_epoch);
-                group.clear();
-                let next = &markers[results.len()..markers.len().min(results.len() + count_max)];
-                take(&writer.producers, next, now_ms, (&mut group, &mut batches), &mut results);
-                batches.set_crcs(0);
-                bytes += self.write_group(writer, &group, &batches, leader_epoch, now_ms)?;
-            }
-            writer.markers = group;
+            let (results, bytes) = self.write_marker_groups(writer, markers, leader_epoch, now_ms)?;
             let ticket = (bytes > 0).then(|| self.core.ticket(self.log_end_offset(), bytes));
             Ok(MarkersAppended { results, ticket })
         })
+    }
+
+    /// Returns each marker's result, and the bytes written.
+    pub(super) fn write_marker_groups(
+        &self,
+        writer: &mut Writer,
+        markers: &[MarkerRequest],
+        leader_epoch: i32,
+        now_ms: i64,
+    ) -> Result<(Vec<Result<Offset, ProducerRejection>>, usize), AppendError> {
+        self.check_epoch(leader_epoch)?;
+        // No append is larger than a segment.
+        let count_max = markers.len().min(writer.config.segment_bytes as usize / MARKER_LEN).max(1);
+        // Not kept per log: with many logs, the allocator's last block is more likely to be in the CPU cache.
+        let mut batches = MarkerBatches::with_capacity(self.log_end_offset(), leader_epoch, count_max);
+        // Taken out while the writer is borrowed; an error loses no more than its memory.
+        let mut group = std::mem::take(&mut writer.markers);
+        let mut results = Vec::with_capacity(markers.len());
+        let mut bytes = 0;
+        while results.len() < markers.len() {
+            batches.restart(self.log_end_offset(), leader_epoch);
+            group.clear();
+            let next = &markers[results.len()..markers.len().min(results.len() + count_max)];
+            take(&writer.producers, next, now_ms, (&mut group, &mut batches), &mut results);
+            batches.set_crcs(0);
+            bytes += self.write_group(writer, &group, &batches, leader_epoch, now_ms)?;
+        }
+        writer.markers = group;
+        Ok((results, bytes))
     }
 
     /// Writes a group; how many bytes.

@@ -42,6 +42,7 @@ pub mod config;
 pub(crate) mod core;
 pub mod epochs;
 mod fetch;
+mod journaled;
 pub(crate) mod leader_epoch_file;
 mod listing;
 mod log;
@@ -61,7 +62,10 @@ mod view;
 mod writer;
 
 pub(crate) use addresses::Addresses;
+pub(crate) use journaled::{BYPASS_BYTES_MIN, Verified};
+pub(crate) use recovery::{RECOVERY_CHECKPOINT, resume_point};
 pub(crate) use replace::LastRecord;
+pub(crate) use state_files::read_epochs;
 
 pub use append::{AppendError, AppendInfo, Appended, LeaderRequest};
 pub use config::{CleanupPolicy, LogConfig};

@@ -164,6 +164,7 @@ impl Log {
         let new_end = new.last().map_or(Ok(Offset(0)), |last| last.next_offset())?;
         let (before, after) = (&view.segments[..range.start], &view.segments[range.end..]);
         self.publish(writer, [before, new, after].concat());
+        self.journal_segments()?;
         let due_ms = now_ms.saturating_add(writer.config.file_delete_delay_ms);
         for segment in &view.segments[range] {
             load_indexes(segment);

@@ -130,6 +130,7 @@ impl Log {
         self.core.sync_names(&view)?;
         drop(syncing);
         self.publish(writer, view.segments[1..].to_vec());
+        self.journal_segments()?;
         writer.delete_segments(&*self.core.storage, std::slice::from_ref(first), now_ms)?;
         Ok(Some(Arc::clone(first)))
     }

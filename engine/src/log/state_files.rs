@@ -100,7 +100,7 @@ pub(super) fn write_epochs(
 ///
 /// # Errors
 /// [`Error::Io`], and [`Error::Checkpoint`] for a malformed file.
-pub(super) fn read_epochs(storage: &dyn Storage, directory: &Path) -> Result<LeaderEpochFileCache, Error> {
+pub(crate) fn read_epochs(storage: &dyn Storage, directory: &Path) -> Result<LeaderEpochFileCache, Error> {
     let path = directory.join(LEADER_EPOCHS);
     match read_small(storage, &path, LEADER_EPOCHS_BYTES_MAX) {
         Ok(bytes) => match LeaderEpochCheckpoint::parse(&bytes) {

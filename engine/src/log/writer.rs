@@ -35,6 +35,8 @@ pub(super) struct Writer {
     pub(super) active: Option<SegmentWriter>,
     /// Whether write coalescing is enabled.
     pub(super) coalesces: bool,
+    /// Whether a large append may bypass the journal.
+    pub(super) may_bypass: bool,
     pub(super) producers: ProducerStateManager,
     pub(super) savepoints: Savepoints,
     pub(super) recovery_checkpoint: CheckpointFile,

@@ -11,12 +11,15 @@
 
 mod compat;
 pub mod files;
+mod journal_recovery;
 mod manager;
 mod txn_markers;
 mod view;
 
 pub use crate::error::MissingRecords;
 pub use files::directory_name::{DirectoryName, DirectoryState};
+pub(crate) use journal_recovery::JournalRecovery;
+pub use journal_recovery::JournalStatus;
 pub use manager::{AddedMarkers, LogDirRecovery, LogManager, OpenOptions, StoppedLog, check_duplicates};
 pub use txn_markers::{EndedResult, EndedTransaction, LedLog, MarkerError, WrittenMarker, end_transactions};
 pub use view::{

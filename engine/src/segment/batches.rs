@@ -85,8 +85,8 @@ impl Segment {
     pub(crate) fn offset_after(&self, position: u64, size: u64) -> Result<Option<Offset>, Error> {
         let index = self.offset_index()?;
         let Some(offset) = index.upper_bound(position, size) else { return Ok(None) };
-        let at = u64::try_from(index.lookup(offset).position).unwrap_or(0);
-        let bytes = self.bytes()?;
+        let start = index.lookup(offset);
+        let (at, bytes) = (u64::try_from(start.position).unwrap_or(0), self.visible_bytes(start)?);
         let found = BatchCursor::new(&bytes, at).next();
         Ok(matches!(found, Ok(Some(found)) if found.frame.last_offset() == offset).then_some(offset))
     }

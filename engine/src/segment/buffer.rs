@@ -2,10 +2,15 @@
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
+use super::segment::Segment;
+use crate::error::Error;
 use crate::io::{WritableFile, clone_error};
+use crate::journal::{Journal, JournaledLog, SegmentSink};
+use crate::types::Offset;
 
 /// Larger appends gain nothing from sharing a system call.
 const APPEND_BYTES_MAX: usize = 16 << 10;
@@ -33,6 +38,8 @@ pub(super) struct WriteBuffer {
     bytes: Mutex<Vec<u8>>,
     /// Locked while the buffer is written out. A failure leaves a gap, so nothing is written after it.
     failure: Mutex<Option<io::Error>>,
+    /// If set, the buffered bytes are in its queue instead.
+    journal: OnceLock<Arc<Journal>>,
 }
 
 impl WriteBuffer {
@@ -42,6 +49,7 @@ impl WriteBuffer {
             appended: size.into(),
             bytes: Mutex::default(),
             failure: Mutex::default(),
+            journal: OnceLock::new(),
         }
     }
 
@@ -53,6 +61,10 @@ impl WriteBuffer {
     #[inline]
     pub(super) fn appended(&self) -> u64 {
         self.appended.load(Ordering::Acquire)
+    }
+
+    pub(super) fn is_journaled(&self) -> bool {
+        self.journal.get().is_some()
     }
 
     /// Appends whole batches. Unless `may_buffer` is set, they are in the file on return.
@@ -72,6 +84,12 @@ impl WriteBuffer {
     }
 
     fn write_buffered(&self, file: &dyn WritableFile) -> io::Result<()> {
+        if let Some(journal) = self.journal.get() {
+            return journal.flush().map_err(|error| match &error {
+                Error::Io { source, .. } => io::Error::new(source.kind(), error),
+                _ => io::Error::other(error),
+            });
+        }
         let mut failure = self.failure.lock();
         let bytes = std::mem::take(&mut *self.bytes.lock());
         if failure.is_none() && !bytes.is_empty() {
@@ -99,6 +117,21 @@ impl WriteBuffer {
         file.write_at(position, bytes).inspect_err(|_| _ = file.set_len(position))?;
         self.written.store(end, Ordering::Release);
         Ok(())
+    }
+}
+
+impl Segment {
+    /// Appends whole batches, which reach the file at the journal's next flush.
+    pub(super) fn queue(self: &Arc<Self>, log: &JournaledLog, bytes: &[u8], end_offset: Offset) {
+        self.buffer.journal.get_or_init(|| Arc::clone(&log.journal));
+        log.push(Arc::clone(self) as _, bytes, end_offset);
+        self.buffer.appended.fetch_add(bytes.len() as u64, Ordering::Release);
+    }
+}
+
+impl SegmentSink for Segment {
+    fn write(&self, batches: &[u8]) -> Result<(), Error> {
+        self.buffer.write(&*self.log, batches).map_err(|error| self.io("write to", error))
     }
 }
 

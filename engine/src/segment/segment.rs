@@ -224,6 +224,17 @@ impl Segment {
         self.log.region(0..self.size()).map_err(|e| self.io("map", e))
     }
 
+    /// Like [`bytes`](Self::bytes), for a search from `start`. Batches that wait in a journal are not durable, so a
+    /// reader neither needs them nor has to sync them.
+    pub(super) fn visible_bytes(&self, start: OffsetIndexEntry) -> Result<Region, Error> {
+        match self.buffer.written() {
+            written if self.buffer.is_journaled() && i64::from(start.position) < written.cast_signed() => {
+                self.log.region(0..written).map_err(|e| self.io("map", e))
+            }
+            _ => self.bytes(),
+        }
+    }
+
     /// Its `.log` file, which stays the same whatever name it has, and after it has none.
     pub(crate) fn file(&self) -> Arc<dyn StorageFile> {
         Arc::clone(&self.log) as Arc<dyn StorageFile>
@@ -410,8 +421,10 @@ impl Segment {
         if cached >> 32 == relative {
             return Ok(cached & u64::from(u32::MAX));
         }
-        let size = self.size();
-        let position = self.find(limit)?.map_or(size, |found| found.position);
+        let start = self.offset_index()?.lookup(limit);
+        let bytes = self.visible_bytes(start)?;
+        let position =
+            self.find_in(&bytes, start, limit)?.map_or(bytes.len() as u64, |found| found.at.position);
         if relative >> 32 == 0 {
             self.read_limit.store(relative << 32 | position, Ordering::Relaxed);
         }
@@ -482,7 +495,7 @@ impl Segment {
         at_least_one: bool,
     ) -> Result<Option<SegmentRead>, Error> {
         let entry = self.offset_index()?.lookup(start);
-        let bytes = self.bytes()?;
+        let bytes = self.visible_bytes(entry)?;
         let Some(Found { at, .. }) = self.find_in(&bytes, entry, start)? else { return Ok(None) };
         let mut most = u64::from(bytes_max);
         if at_least_one {

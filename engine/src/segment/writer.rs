@@ -13,6 +13,7 @@ use crate::batch::BatchFrame;
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::error::Error;
 use crate::io::Storage;
+use crate::journal::JournaledLog;
 use crate::types::Offset;
 
 /// The batch metadata that a segment needs for an append.
@@ -273,6 +274,16 @@ impl SegmentWriter {
     /// # Errors
     /// [`SegmentAppendError`]
     pub fn append(&mut self, bytes: &[u8], facts: &[BatchFacts]) -> Result<u64, SegmentAppendError> {
+        self.append_through(None, bytes, facts)
+    }
+
+    /// Like [`append`](Self::append), but queues the batches in `journal` if one is given.
+    pub(crate) fn append_through(
+        &mut self,
+        journal: Option<&JournaledLog>,
+        bytes: &[u8],
+        facts: &[BatchFacts],
+    ) -> Result<u64, SegmentAppendError> {
         let position = self.size();
         self.check(position, bytes, facts)?;
         if bytes.is_empty() {
@@ -284,7 +295,13 @@ impl SegmentWriter {
             self.pending_entries = 0;
         }
         let segment = &self.segment;
-        segment.buffer.append(&*segment.log, bytes, self.coalesces).map_err(|e| segment.io("write to", e))?;
+        match journal.zip(facts.last()) {
+            Some((journal, last)) => segment.queue(journal, bytes, last.last_offset.next()),
+            None => segment
+                .buffer
+                .append(&*segment.log, bytes, self.coalesces)
+                .map_err(|e| segment.io("write to", e))?,
+        }
         if position == 0 {
             self.roll_reference = facts.first().map(|first| first.max_timestamp);
         }

@@ -84,7 +84,8 @@ impl Broker {
         request: &InitProducerIdRequest,
     ) -> Result<ProducerIdAndEpoch> {
         if let Some(id) = id {
-            return self.requests.init(id, request).await;
+            let init = self.requests.init(id, request);
+            return Ok(super::holder::replace(self.engine.context(), id, init).await?.0);
         }
         self.engine.context().check()?;
         let fresh = self.engine.producer_ids.next().ok_or(CoordinatorError::CoordinatorLoadInProgress)?;

@@ -165,6 +165,9 @@ impl Catalog {
                 // Otherwise a failover would wait for two syncs per partition, one after the other.
                 log.defer_epochs();
             }
+            if let Some(journal) = &self.context.journal {
+                log.attach(journal, config.id.map_or([0; 16], |id| id.0))?;
+            }
             let partition = Partition::new(Arc::clone(&self.context), log);
             if partition.is_state() {
                 self.context

@@ -155,6 +155,7 @@ pub(super) struct Settings {
     pub(super) retention_interval_ms: i64,
     pub(super) checkpoint_interval_ms: i64,
     pub(super) transaction_bytes_max: usize,
+    pub(super) journal_file_bytes: u64,
     pub(super) recovery_threads: NonZero<usize>,
     pub(super) sync_threads: NonZero<usize>,
     pub(super) open_files_max: NonZero<usize>,
@@ -175,6 +176,7 @@ impl Default for Settings {
             checkpoint_interval_ms: 5_000,
             open_files_max: FileCache::default_limit(),
             transaction_bytes_max: 256 << 20,
+            journal_file_bytes: 4 << 20,
             recovery_threads: const { NonZero::new(8).unwrap() },
             sync_threads: const { NonZero::new(8).unwrap() },
         }
@@ -243,6 +245,7 @@ impl Settings {
             "redrive.checkpoint.io.max.bytes.per.second" => {
                 standby.io_max_bytes_per_second = within(value, 1.0, f64::INFINITY)?
             }
+            "redrive.journal.file.bytes" => self.journal_file_bytes = within(value, 1024, 256 << 20)?,
             "redrive.max.open.files" => self.open_files_max = parse(value)?,
             "redrive.hold.max.ms" => coordinator.states.hold_ms_max = parse(value)?,
             _ => return Err(UNKNOWN.to_owned()),

@@ -10,15 +10,23 @@ use parking_lot::{Mutex, RwLock};
 
 use super::config::Settings;
 use super::error::{Result, StoreError};
+use super::group::Groups;
+use super::holder::Holders;
 use super::options::StoreOptions;
 use super::task::{Executor, Promise};
 use crate::coordinator::{Durations, TransactionCoordinator};
+use crate::error::Error;
+use crate::journal::Journal;
 use crate::log::Log;
 
 pub(super) struct Context {
     pub(super) options: StoreOptions,
     pub(super) settings: Settings,
     pub(super) executor: Executor,
+    /// `None` in a replicated store, whose replication protocol has a log of its own, and in a read-only one.
+    pub(super) journal: Option<Arc<Journal>>,
+    pub(super) groups: Groups,
+    pub(super) holders: Holders,
     /// Weak, because the coordinator's services refer to this context.
     pub(super) coordinator: OnceLock<Weak<TransactionCoordinator>>,
     /// Shared by writes and exclusive for role changes, so that no write overlaps one.
@@ -38,11 +46,19 @@ pub(super) struct Context {
 }
 
 impl Context {
-    pub(super) fn new(options: StoreOptions, settings: Settings, executor: Executor) -> Self {
+    pub(super) fn new(
+        options: StoreOptions,
+        settings: Settings,
+        executor: Executor,
+        journal: Option<Journal>,
+    ) -> Self {
         Self {
             options,
             settings,
             executor,
+            journal: journal.map(Arc::new),
+            groups: Groups::default(),
+            holders: Holders::default(),
             coordinator: OnceLock::new(),
             roles: RwLock::default(),
             stopped: Promise::new(),
@@ -74,6 +90,16 @@ impl Context {
     pub(super) fn check_accepting(&self) -> Result<()> {
         self.check()?;
         if self.is_closing.load(Ordering::Acquire) { Err(StoreError::Closed) } else { Ok(()) }
+    }
+
+    /// Waits until the journal has space. The caller must not hold `roles`.
+    pub(super) fn admit(&self) -> Result<()> {
+        self.journal.as_ref().map_or(Ok(()), |journal| self.stop_on(journal.admit()))
+    }
+
+    /// Stops the store after a failure of its journal.
+    pub(super) fn stop_on(&self, result: Result<(), Error>) -> Result<()> {
+        result.map_err(StoreError::from).inspect_err(|error| self.stopped.set(error.clone()))
     }
 
     /// Stops the store if `log` has failed, because its transactions could never complete.

@@ -17,15 +17,17 @@ use super::config_file::ConfigFile;
 use super::context::Context;
 use super::error::{Result, StoreError};
 use super::options::StoreOptions;
+use super::recovery::Recovered;
 use super::requests::Requests;
 use super::services::services;
-use super::task::Executor;
-use super::{maintenance, recovery};
+use super::task::{Executor, block_on, until};
+use super::{maintenance, read_only, recovery};
 use crate::compaction::LogCleaner;
 use crate::coordinator::{ProducerIds, TransactionCoordinator};
 use crate::durability::{Durability, Syncer};
 use crate::error::{Error, panic_message};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::ProducerId;
 
 /// Owned by the public handles only, so that dropping the last one closes the store.
 pub(super) struct Engine {
@@ -53,7 +55,9 @@ impl Engine {
         let mut wanted = file.clone();
         wanted.properties.extend(options.properties.clone());
         let mut settings = Settings::parse(&wanted.properties)?;
-        let root = Arc::new(recovery::open_root(&path, &options, &settings, &wanted)?);
+        let Recovered { root, journal, next_producer_id } =
+            recovery::open_root(&path, &options, &settings, &wanted)?;
+        let root = Arc::new(root);
         // The first read was made without the directory's lock.
         if ConfigFile::read(&*storage, &path)? != file {
             return Err(StoreError::Locked(path));
@@ -67,7 +71,8 @@ impl Engine {
         let (executor, run_tasks) = Executor::new();
         file.update(&*storage, &path, |file| *file = wanted)?;
         let directory = Directory { root, file, syncer: Arc::clone(&syncer), has_deleted: false };
-        let engine = Self::new(Context::new(options, settings, executor), directory)?;
+        let engine =
+            Self::new(Context::new(options, settings, executor, journal), directory, next_producer_id)?;
         for (name, (config, logs)) in topics {
             engine.catalog().publish(&name, config, logs, &syncer)?;
         }
@@ -78,17 +83,23 @@ impl Engine {
                 false,
             )?;
         }
+        if let Some(journal) = &engine.context().journal {
+            journal.start()?;
+            let state = engine.catalog().state_partitions();
+            state.first().map_or(Ok(()), |first| journal.create_witness(&first.log().directory()))?;
+            engine.spawn("journal", |requests| run_checkpoints(&requests.catalog.context))?;
+        }
         engine.spawn("commit", move |_| run_tasks())?;
         engine.start()?;
         Ok(engine)
     }
 
-    fn new(context: Context, directory: Directory) -> Result<Self> {
+    fn new(context: Context, directory: Directory, next_producer_id: ProducerId) -> Result<Self> {
         let (context, root) = (Arc::new(context), Arc::clone(&directory.root));
         let (path, directory) = (root.path().to_owned(), Mutex::new(Some(directory)));
         let catalog =
             Arc::new(Catalog { context: Arc::clone(&context), topics: RwLock::default(), directory });
-        let services = services(&catalog, &path)?;
+        let services = services(&catalog, &path, next_producer_id)?;
         let (producer_ids, clock) = (Arc::clone(&services.producer_ids), Arc::clone(&services.clock));
         let coordinator = Arc::new(TransactionCoordinator::new(context.settings.coordinator, services));
         let _ = context.coordinator.set(Arc::downgrade(&coordinator));
@@ -185,6 +196,7 @@ impl Engine {
         context.stopped.set(StoreError::Closed);
         self.requests.coordinator.shut_down();
         context.executor.close();
+        context.journal.iter().for_each(|journal| _ = journal.due.notify(1));
         self.cleaner.stop();
         for thread in self.threads.lock().drain(..) {
             // A callback may have dropped the last handle.
@@ -201,7 +213,9 @@ impl Engine {
             tracing::warn!(%error, "cannot write checkpoints; the next startup will be slower");
         }
         let logs = root.logs();
-        let closed = Arc::into_inner(root).map_or(Ok(()), |root| root.close(-1));
+        // No clean shutdown may be marked while a log depends on the journal.
+        let closed = context.journal.as_ref().map_or(Ok(()), |journal| journal.close());
+        let closed = closed.and_then(|()| Arc::into_inner(root).map_or(Ok(()), |root| root.close(-1)));
         // Handles may outlive the store, and must not keep the directory locked or the sync threads alive.
         for log in logs {
             if closed.is_err() {
@@ -247,9 +261,21 @@ impl Engine {
 impl Drop for Engine {
     fn drop(&mut self) {
         if self.closed.get().is_none()
-            && let Err(error) = self.shut_down()
+            && let Err(error) = read_only::ignore(self.shut_down())
         {
             tracing::error!(path = ?self.path, %error, "the store closed with an error");
+        }
+    }
+}
+
+/// Checkpoints the journal whenever its file is full, until the store stops.
+fn run_checkpoints(context: &Context) {
+    let Some(journal) = &context.journal else { return };
+    while context.check().is_ok() {
+        let is_due = || (journal.is_due() || context.check().is_err()).then_some(());
+        block_on(until(&journal.due, is_due));
+        if context.check().is_ok() {
+            let _ = context.stop_on(journal.checkpoint(false));
         }
     }
 }

@@ -9,32 +9,38 @@
 //!
 //! # Crash safety
 //!
-//! A transaction spans several logs that are synced independently. Each step therefore starts only when the high
-//! watermark has passed the previous one, and concurrent transactions share the syncs.
+//! A transaction spans several logs, and no step may become durable before the previous one. A journal keeps that
+//! order with one sync, which concurrent commits share. With replicas, each step waits for the high watermark instead.
 //!
 //! | step | log | after a crash |
 //! |---|---|---|
 //! | Ongoing, with all partitions | `__transaction_state` | aborted |
 //! | records | each partition, in parallel | aborted |
 //! | PrepareCommit | `__transaction_state` | committed; the markers are written |
-//! | markers, then the commit returns | each partition, in parallel | committed; the markers are rewritten |
+//! | markers | each partition, in parallel | committed; the markers are rewritten |
 //! | CompleteCommit | `__transaction_state` | committed |
 
+mod append;
 mod backup;
 mod broker;
+mod buffer;
 mod catalog;
 mod commit;
 mod config;
 mod config_file;
+mod consistency;
 mod context;
 mod engine;
 mod error;
+mod group;
+mod holder;
 mod maintenance;
 mod metrics;
 mod offsets;
 mod options;
 mod partition;
 mod partitioner;
+mod positions;
 mod producer;
 mod read_only;
 mod recovery;
@@ -55,7 +61,7 @@ pub use error::{Result, StoreError};
 pub use offsets::{FetchedOffset, GroupPartition, OffsetsTransaction};
 pub use options::StoreOptions;
 pub use partition::{Ack, Partition};
-pub use producer::{Producer, Transaction};
+pub use producer::{CommittedOffsets, Producer, Transaction};
 pub use store::Store;
 pub use task::block_on;
 pub use topic::{Record, Records, Topic};

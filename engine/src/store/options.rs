@@ -26,6 +26,7 @@ pub struct StoreOptions {
     pub(super) keeps_open_transactions: bool,
     pub(super) is_replicated: bool,
     pub(super) is_read_only: bool,
+    pub(super) accepts_data_loss: bool,
     pub(super) on_append: Option<Arc<OnAppend>>,
     pub(super) producer_ids: Option<Arc<dyn ProducerIds>>,
     pub(super) markers: Option<Arc<dyn MarkerSender>>,
@@ -43,6 +44,7 @@ impl Default for StoreOptions {
             keeps_open_transactions: false,
             is_replicated: false,
             is_read_only: false,
+            accepts_data_loss: false,
             on_append: None,
             producer_ids: None,
             markers: None,
@@ -73,9 +75,19 @@ impl StoreOptions {
     }
 
     /// Replaces group commit with another mode. With [`Durability::PageCache`] and no replicas, a power loss can lose
-    /// commits or parts of them. [`Durability::OnFlush`] needs [`replicated`](Self::replicated).
+    /// the latest commits, or leave a directory that needs [`accept_data_loss`](Self::accept_data_loss).
+    /// [`Durability::OnFlush`] needs [`replicated`](Self::replicated). Without replicas, a commit requests its sync
+    /// at once, and the thresholds of [`GroupCommit`] delay only other appends.
     pub fn durability(mut self, durability: Durability) -> Self {
         self.durability = durability;
+        self
+    }
+
+    /// Opens a directory even if acknowledged records are missing or its files are from different moments. Each log
+    /// keeps its intact start, a missing partition is created empty, and transactions that the coordinator has lost are
+    /// aborted. A transaction may then be in only some of its partitions. Copy the directory first.
+    pub fn accept_data_loss(mut self) -> Self {
+        self.accepts_data_loss = true;
         self
     }
 

@@ -1,10 +1,10 @@
 //! One replica: its role, high watermark and waiters (Kafka's Partition).
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 
+use arc_swap::ArcSwap;
 use event_listener::Event;
 use parking_lot::Mutex;
 
@@ -15,7 +15,10 @@ use crate::batch::BatchFrame;
 use crate::coordinator::{CoordinatorError, Leadership};
 use crate::durability::Ticket;
 use crate::log::validate::{AppendOrigin, AppendRejection, InvalidBatch};
-use crate::log::{AppendError, AppendInfo, Fetch, FetchLimits, LeaderRequest, Log, LogOffsets};
+use crate::log::{
+    AppendError, AppendInfo, Appended, Fetch, FetchLimits, LeaderRequest, Log, LogConfig, LogOffsets,
+    Verified,
+};
 use crate::producer_state::{Isolation, VerificationGuard};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
@@ -37,10 +40,20 @@ pub(super) struct Replica {
     pub(super) changed: Event,
     /// The log end offset at the last `on_append` call.
     announced: AtomicI64,
-    /// The first offsets of the [`Producer`](super::Producer) commits in flight.
-    pub(super) committing: Mutex<BTreeSet<Offset>>,
+    /// The first offsets of the [`Producer`](super::Producer) commits that take several steps.
+    pub(super) committing: Mutex<Vec<FirstOffset>>,
     /// A copy of the batch size limit, to read without the log's lock.
     pub(super) batch_bytes_max: AtomicUsize,
+    /// The same for all settings.
+    pub(super) config: ArcSwap<LogConfig>,
+}
+
+/// Where a commit's records start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FirstOffset {
+    /// The first batch is being appended.
+    AtLeast(Offset),
+    At(Offset),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -134,6 +147,7 @@ impl Partition {
         guard: Option<VerificationGuard>,
     ) -> Result<Ack> {
         let context = &self.0.context;
+        context.admit()?;
         let _roles = context.roles.read();
         let (role, epoch) = (self.role(), self.check_writable()?);
         check_producer(batch)?;
@@ -148,9 +162,36 @@ impl Partition {
                 Ok(_) => CoordinatorError::InvalidRequest.into(),
             });
         };
+        Ok(self.appended(appended, role))
+    }
+
+    /// Appends a batch that this store has built.
+    pub(super) fn append_built(&self, batch: &mut [u8], verified: Verified) -> Result<Ack> {
+        let context = &self.0.context;
+        context.admit()?;
+        let _roles = context.roles.read();
+        let (role, epoch) = (self.role(), self.check_writable()?);
+        let appended = self.watch(self.log().append_built(batch, verified, epoch, context.now_ms()))?;
+        Ok(self.appended(appended.ok_or(CoordinatorError::InvalidRequest)?, role))
+    }
+
+    fn appended(&self, Appended { info, ticket }: Appended, role: Role) -> Ack {
         self.announce();
-        self.advance_after(appended.ticket);
-        Ok(Ack { info: appended.info, partition: self.clone(), role })
+        self.advance_after(ticket);
+        Ack { info, partition: self.clone(), role }
+    }
+
+    /// Queues such a batch in the journal. The caller holds `roles`, and must flush the journal and then
+    /// [`confirm`](Self::confirm).
+    pub(super) fn queue_built(&self, batch: &mut [u8], now_ms: i64) -> Result<AppendInfo> {
+        self.watch(self.log().queue_built(batch, self.check_writable()?, now_ms))
+    }
+
+    /// Raises the high watermark over queued records after their flush, without waking anyone.
+    pub(super) fn confirm(&self, end: Offset) {
+        self.announce();
+        self.log().confirm(end);
+        let _ = self.log().increment_high_watermark(end);
     }
 
     /// Starts leading, without I/O. On `__transaction_state` this elects the coordinator.
@@ -221,6 +262,7 @@ impl Partition {
         let replicated = Offset(if context.options.is_replicated { 0 } else { i64::MAX });
         let partition = Self(Arc::new(Replica {
             context,
+            config: ArcSwap::from_pointee(log.config()),
             log,
             role: Mutex::default(),
             replicated: Mutex::new(replicated),
@@ -236,8 +278,8 @@ impl Partition {
 
     pub(super) fn config_changed(&self) {
         let config = self.log().config();
-        let limit = config.max_message_bytes.min(config.segment_bytes);
-        self.0.batch_bytes_max.store(limit as usize, Ordering::Relaxed);
+        self.0.batch_bytes_max.store(config.batch_bytes_max(), Ordering::Relaxed);
+        self.0.config.store(Arc::new(config));
     }
 
     pub(super) fn is_state(&self) -> bool {
@@ -372,6 +414,38 @@ impl Partition {
 
     pub(super) async fn acknowledged(&self, role: Role, offset: Offset) -> Result<()> {
         self.wait_until(role, |offsets| offsets.high_watermark > offset).await
+    }
+
+    /// Waits until the last stable offset passes `offset`. Earlier commits end soon and are waited for. A broker
+    /// client's transaction may stay open for minutes, so it is not.
+    pub(super) async fn wait_visible(
+        &self,
+        role: Role,
+        offset: Offset,
+        check: impl Fn() -> Result<()>,
+    ) -> Result<()> {
+        if self.log().last_stable_offset() > offset && self.role() == role {
+            return Ok(());
+        }
+        let is_held = || {
+            // Read under the lock: a commit leaves the list only after it has released the offset.
+            let (committing, offsets) = (self.0.committing.lock(), self.offsets());
+            let stable = offsets.last_stable_offset;
+            stable <= offset
+                && committing.iter().any(|first| match *first {
+                    FirstOffset::AtLeast(first) => first <= stable,
+                    // Retention can raise the last stable offset into an open transaction.
+                    FirstOffset::At(first) => first.max(offsets.log_start_offset) == stable,
+                })
+        };
+        let mut checked = Ok(());
+        let wait = self.wait_until(role, |_| {
+            !is_held() || {
+                checked = check();
+                checked.is_err()
+            }
+        });
+        wait.await.and(checked)
     }
 
     pub(super) async fn wait_until(

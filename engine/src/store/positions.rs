@@ -35,7 +35,7 @@ impl Transaction {
     /// [`StoreError::InvalidName`] unless `reader` has 1 to 32,767 bytes; [`StoreError::InvalidConfig`] for a negative
     /// offset; those of [`send`](Self::send).
     pub fn set_position(&mut self, reader: &str, topic: &Topic, partition: i32, next: i64) -> Result<()> {
-        let engine = &topic.engine;
+        let engine = &self.producer.engine;
         check(engine, reader, topic, partition)?;
         if next < 0 {
             return Err(StoreError::InvalidConfig(format!("position {next} is negative; use 0 or more")));
@@ -49,13 +49,7 @@ impl Transaction {
             .and_then(|()| commit.encode(&mut value))
             .map_err(|error| StoreError::InvalidConfig(error.to_string()))?;
         let offsets = Offsets::partition(engine.catalog(), reader, true)?;
-        let state = engine.catalog().topic(CONSUMER_OFFSETS_TOPIC).ok_or(StoreError::Closed)?;
-        let number = offsets.topic_partition().partition;
-        self.send_record(
-            &Topic { engine: Arc::clone(engine), state },
-            number,
-            &NewRecord { key: Some(&key), value: Some(&value), ..NewRecord::default() },
-        )
+        self.push(offsets, &NewRecord { key: Some(&key), value: Some(&value), ..NewRecord::default() })
     }
 }
 

@@ -1,26 +1,23 @@
 //! Transactional producers.
 
+use std::collections::btree_map::Entry;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use parking_lot::Mutex;
-
-use super::commit::{self, Outcome, Write, Writes};
+use super::buffer::{Write, size_bound};
+use super::commit::{self, Placed, Writes};
 use super::engine::Engine;
 use super::error::{Result, StoreError};
+use super::holder::{self, Holder, Next};
+use super::partition::Partition;
 use super::requests::Requests;
-use super::task::{Promise, block_on};
+use super::task::{Promise, block_on, oneshot};
 use super::topic::Topic;
-use crate::batch::{BatchBuilder, HEADER_LEN, NewRecord};
+use crate::batch::NewRecord;
 use crate::coordinator::{ProducerIdAndEpoch, TransactionVersion};
-use crate::log::AppendError;
 use crate::transaction_log::STRING_BYTES_MAX;
-use crate::types::Offset;
-
-/// The maximum encoded size of a record's attributes, deltas and lengths.
-const RECORD_OVERHEAD: usize = 36;
-/// The maximum encoded size of a header's two lengths.
-const HEADER_OVERHEAD: usize = 10;
+use crate::types::TopicPartition;
 
 /// The holder of a transactional id, from [`Store::producer`](super::Store::producer).
 ///
@@ -28,10 +25,8 @@ const HEADER_OVERHEAD: usize = 10;
 /// commits share syncs.
 #[derive(Clone, Debug)]
 pub struct Producer {
-    engine: Arc<Engine>,
-    id: Arc<[u8]>,
-    /// The outcome of the latest commit, which the next one waits for.
-    latest: Arc<Mutex<Arc<Promise<Outcome>>>>,
+    pub(super) engine: Arc<Engine>,
+    holder: Arc<Holder>,
 }
 
 /// Records that are committed atomically. Dropping it aborts.
@@ -41,9 +36,32 @@ pub struct Producer {
 #[derive(Debug)]
 #[must_use = "dropping a transaction aborts it"]
 pub struct Transaction {
-    producer: Producer,
+    pub(super) producer: Producer,
     writes: Writes,
     bytes: usize,
+}
+
+/// The offsets of a transaction's records, from [`Transaction::commit_with_offsets`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CommittedOffsets(Vec<(TopicPartition, Range<i64>)>);
+
+impl CommittedOffsets {
+    /// The offsets of the records for one partition, in the order in which they were sent. Records of other producers
+    /// may lie between them.
+    pub fn get(&self, topic: &Topic, partition: i32) -> impl DoubleEndedIterator<Item = i64> {
+        let is_wanted =
+            move |name: &TopicPartition| name.partition == partition && name.topic == topic.name();
+        self.0.iter().filter(move |(name, _)| is_wanted(name)).flat_map(|(_, offsets)| offsets.clone())
+    }
+
+    fn new(placed: Placed) -> Self {
+        Self(
+            placed
+                .into_iter()
+                .map(|(partition, offsets)| (partition.topic_partition().clone(), offsets))
+                .collect(),
+        )
+    }
 }
 
 impl Producer {
@@ -54,10 +72,9 @@ impl Producer {
         if engine.context().settings.leadership.transaction_version != TransactionVersion::V2 {
             return Err(StoreError::InvalidConfig("a Producer needs transaction.version=2".to_owned()));
         }
-        let producer = commit::init(&engine.requests, id.as_bytes(), ProducerIdAndEpoch::NONE).await?;
-        let latest = Arc::new(Promise::new());
-        latest.set(Outcome { result: Ok(()), next: Ok(producer) });
-        Ok(Self { engine, id: id.as_bytes().into(), latest: Arc::new(Mutex::new(latest)) })
+        let init = commit::init(&engine.requests, id.as_bytes(), ProducerIdAndEpoch::NONE);
+        let holder = holder::take(engine.context(), id.as_bytes(), init).await?;
+        Ok(Self { engine, holder })
     }
 
     /// Starts a transaction.
@@ -66,16 +83,17 @@ impl Producer {
     /// The error that stopped the store or this producer.
     pub fn begin(&self) -> Result<Transaction> {
         self.engine.context().check()?;
-        self.latest.lock().get().map(|outcome| outcome.next).transpose()?;
+        self.holder.latest.lock().get().transpose()?;
         Ok(Transaction { producer: self.clone(), writes: Writes::new(), bytes: 0 })
     }
 }
 
 impl Transaction {
-    /// Adds a record with the current time.
+    /// Adds a record with the current time. The commit accepts every record that was added.
     ///
     /// # Errors
-    /// [`StoreError::UnknownPartition`] or [`StoreError::TooLarge`]. The transaction is unchanged and still usable.
+    /// [`StoreError::UnknownPartition`], [`StoreError::TooLarge`], or [`StoreError::Rejected`] if the topic's settings
+    /// forbid the record. The transaction is unchanged and still usable.
     pub fn send(
         &mut self,
         topic: &Topic,
@@ -94,36 +112,41 @@ impl Transaction {
 
     /// Like [`send`](Self::send), with headers, a null key or a timestamp. A timestamp of 0 or less means now.
     pub fn send_record(&mut self, topic: &Topic, partition: i32, record: &NewRecord<'_>) -> Result<()> {
-        let (partition, context) = (topic.partition(partition)?, self.producer.engine.context());
-        let name = || partition.topic_partition().clone();
+        let partition = topic.writable_partition(partition)?;
         if !Arc::ptr_eq(&topic.engine, &self.producer.engine) {
             return Err(StoreError::invalid_name(
                 topic.name(),
                 "the topic and the producer belong to different stores",
             ));
         }
+        self.push(partition, record)
+    }
+
+    pub(super) fn push(&mut self, partition: Partition, record: &NewRecord<'_>) -> Result<()> {
         partition.check_writable()?;
-        let (size, batch_max) = (size_bound(record), partition.0.batch_bytes_max.load(Ordering::Relaxed));
-        for (bytes, limit, property) in [
-            (HEADER_LEN + size, batch_max, "max.message.bytes and segment.bytes"),
-            (self.bytes + size, context.settings.transaction_bytes_max, "buffer.memory"),
-        ] {
-            if bytes > limit {
-                return Err(StoreError::TooLarge { partition: name(), bytes, limit, property });
+        let context = self.producer.engine.context();
+        let (bytes, limit) = (self.bytes + size_bound(record), context.settings.transaction_bytes_max);
+        // The buffers of all partitions together overshoot by about a sixteenth of the limit.
+        let (spare, now_ms) = (limit / 16 / (self.writes.len() + 1), context.now_ms());
+        let over_limit = (bytes > limit).then(|| {
+            let partition = partition.topic_partition().clone();
+            StoreError::TooLarge { partition, bytes, limit, property: "buffer.memory" }
+        });
+        match self.writes.entry(Arc::as_ptr(&partition.0).addr()) {
+            Entry::Occupied(write) => {
+                write.get().check_size(record)?;
+                over_limit.map_or(Ok(()), Err)?;
+                write.into_mut().push(record, now_ms, spare)?;
+            }
+            Entry::Vacant(entry) => {
+                let mut write = Write::new(partition);
+                write.check_size(record)?;
+                over_limit.map_or(Ok(()), Err)?;
+                write.push(record, now_ms, spare)?;
+                entry.insert(write);
             }
         }
-        let entry = self.writes.entry(Arc::as_ptr(&partition.0).addr());
-        let write = entry.or_insert(Write { partition, batches: Vec::new(), last_bytes: batch_max });
-        if write.last_bytes + size > batch_max {
-            write.batches.push((BatchBuilder::new(Offset(0)), 0));
-            write.last_bytes = HEADER_LEN;
-        }
-        let timestamp = if record.timestamp > 0 { record.timestamp } else { context.now_ms() };
-        let (batch, count) = write.batches.last_mut().expect("the first record starts a batch");
-        batch.push(&NewRecord { timestamp, ..*record }).map_err(AppendError::from)?;
-        *count += 1;
-        write.last_bytes += size;
-        self.bytes += size;
+        self.bytes = bytes;
         Ok(())
     }
 
@@ -131,54 +154,98 @@ impl Transaction {
     /// transaction that a [`Broker`](super::Broker) client keeps open can still hide them, as in Kafka.
     ///
     /// # Errors
-    /// After [`StoreError::Rejected`] or a [fenced](StoreError::is_fenced) error, nothing was committed. After any
-    /// other error the transaction is either committed or aborted as a whole; reopen the store to see which.
+    /// After [`StoreError::Rejected`], a [fenced](StoreError::is_fenced) error or
+    /// [`TransactionAbortable`](crate::CoordinatorError::TransactionAbortable), nothing was committed. After any other
+    /// error the transaction is either committed or aborted as a whole; reopen the store to see which.
     pub fn commit(self) -> Result<()> {
-        block_on(self.commit_async())
+        self.commit_here().map(drop)
+    }
+
+    /// Like [`commit`](Self::commit), and returns the offsets that the records were given.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let store = redrive::Store::open(&dir)?;
+    /// let orders = store.topic("orders", redrive::TopicConfig::partitions(1))?;
+    /// let mut txn = store.producer("outbox")?.begin()?;
+    /// txn.send(&orders, 0, "a", "1")?;
+    /// txn.send(&orders, 0, "b", "2")?;
+    /// assert!(txn.commit_with_offsets()?.get(&orders, 0).eq([0, 1]));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn commit_with_offsets(self) -> Result<CommittedOffsets> {
+        self.commit_here().map(CommittedOffsets::new)
     }
 
     /// Like [`commit`](Self::commit), as a future. The commit starts now and continues if the future is dropped.
     pub fn commit_async(self) -> impl Future<Output = Result<()>> + Send + 'static {
-        let Self { producer: Producer { engine, id, latest }, writes, .. } = self;
-        let (context, outcome) = (engine.context(), Arc::new(Promise::new()));
-        let previous = std::mem::replace(&mut *latest.lock(), Arc::clone(&outcome));
-        context.commits.fetch_add(1, Ordering::AcqRel);
-        let running = Running { requests: engine.requests.clone(), outcome: Arc::clone(&outcome) };
-        if context.check_accepting().is_ok() {
-            context.executor.spawn(async move {
-                running.outcome.set(match previous.wait().await.next {
-                    Ok(producer) => commit::commit(&running.requests, &id, producer, writes).await,
-                    Err(error) => Outcome::fatal(error),
-                });
-                drop(running);
-            });
-        }
-        async move {
-            let _keeps_store_open = engine;
-            outcome.wait().await.result
-        }
+        let commit = self.spawn();
+        async move { commit.await.map(drop) }
+    }
+
+    /// Like [`commit_async`](Self::commit_async), and returns the offsets that the records were given.
+    pub fn commit_with_offsets_async(
+        self,
+    ) -> impl Future<Output = Result<CommittedOffsets>> + Send + 'static {
+        let commit = self.spawn();
+        async move { commit.await.map(CommittedOffsets::new) }
     }
 
     /// Discards the records, as dropping the transaction does.
     pub fn abort(self) {}
+
+    fn commit_here(self) -> Result<Placed> {
+        let Self { producer: Producer { engine, holder }, writes, bytes } = self;
+        block_on(Running::new(holder)?.run(&engine.requests, (writes, bytes), true))
+    }
+
+    fn spawn(self) -> impl Future<Output = Result<Placed>> + Send + 'static {
+        let Self { producer: Producer { engine, holder }, writes, bytes } = self;
+        let ((sender, receiver), requests) = (oneshot(), engine.requests.clone());
+        let started = Running::new(holder).map(|running| {
+            let commit = async move { sender.send(running.run(&requests, (writes, bytes), false).await) };
+            engine.context().executor.spawn(commit)
+        });
+        async move {
+            started?;
+            receiver
+                .await
+                .unwrap_or_else(|| Err(engine.context().stopped.get().unwrap_or(StoreError::Closed)))
+        }
+    }
 }
 
-/// A commit in flight. It fails if it is dropped without an outcome.
+/// A commit in flight, which the id's next commit and a closing store wait for. It stops the producer if it is dropped
+/// without an outcome.
 struct Running {
-    requests: Requests,
-    outcome: Arc<Promise<Outcome>>,
+    holder: Arc<Holder>,
+    previous: Next,
+    next: Next,
+}
+
+impl Running {
+    fn new(holder: Arc<Holder>) -> Result<Self> {
+        let next = Arc::new(Promise::new());
+        let previous = std::mem::replace(&mut *holder.latest.lock(), Arc::clone(&next));
+        holder.context.commits.fetch_add(1, Ordering::AcqRel);
+        let running = Self { holder, previous, next };
+        running.holder.context.check_accepting().map(|()| running)
+    }
+
+    async fn run(self, requests: &Requests, writes: (Writes, usize), may_lead: bool) -> Result<Placed> {
+        let outcome = match self.previous.wait().await {
+            Ok(producer) => commit::commit(requests, &self.holder, producer, writes, may_lead).await,
+            Err(error) => commit::Outcome::fatal(error),
+        };
+        self.next.set(outcome.next);
+        outcome.result
+    }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let context = &self.requests.catalog.context;
-        self.outcome.set(Outcome::fatal(context.stopped.get().unwrap_or(StoreError::Closed)));
+        let context = &self.holder.context;
+        self.next.set(Err(context.stopped.get().unwrap_or(StoreError::Closed)));
         context.commits.fetch_sub(1, Ordering::AcqRel);
     }
-}
-
-fn size_bound(record: &NewRecord<'_>) -> usize {
-    let len = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
-    let headers = record.headers.iter().map(|(name, value)| HEADER_OVERHEAD + name.len() + len(*value));
-    RECORD_OVERHEAD + len(record.key) + len(record.value) + headers.sum::<usize>()
 }

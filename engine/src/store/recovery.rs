@@ -1,6 +1,6 @@
 //! Opens a log directory and ends the transactions that a crash left unfinished.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
 use std::num::NonZero;
 use std::path::Path;
@@ -11,21 +11,24 @@ use rayon::prelude::*;
 
 use super::config::{Settings, TopicConfig};
 use super::config_file::{self, ConfigFile};
+use super::consistency;
 use super::error::{Result, StoreError};
 use super::options::StoreOptions;
 use super::requests::Requests;
+use super::services::{PRODUCER_IDS, producer_id_file};
 use crate::coordinator::{Shard, TransactionFilter};
 use crate::error::Error;
 use crate::inspect::pool::pool;
 use crate::io::storage::read_small;
 use crate::io::{FileCache, Storage};
-use crate::log::Log;
+use crate::journal::Journal;
+use crate::log::{Log, read_epochs};
 use crate::log_dir::files::layout::PARTITION_METADATA;
 use crate::log_dir::files::{PartitionMetadata, Uuid};
-use crate::log_dir::{LogDir, LogManager, OpenOptions, PartitionDir};
+use crate::log_dir::{JournalRecovery, LogDir, LogManager, OpenOptions};
 use crate::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
 use crate::transaction_log::{TRANSACTION_STATE_TOPIC, decode_utf8};
-use crate::types::TopicPartition;
+use crate::types::{ProducerId, TopicPartition};
 
 /// Kafka's default for `transaction.state.log.num.partitions`.
 const KAFKA_STATE_PARTITIONS: i32 = 50;
@@ -43,40 +46,148 @@ pub(super) fn create_directory(storage: &dyn Storage, path: &Path) -> Result<(),
     }
 }
 
-/// Recovers every log. Fails if one is unreadable or has lost flushed records, because transactions span logs.
+pub(super) struct Recovered {
+    pub(super) root: LogManager,
+    /// Not started yet.
+    pub(super) journal: Option<Journal>,
+    /// No lower id is unused.
+    pub(super) next_producer_id: ProducerId,
+}
+
+/// Recovers every log. Transactions span logs, so it fails if one is unreadable or incomplete, and what can be known of
+/// that in advance is checked before any file is changed.
 pub(super) fn open_root(
     path: &Path,
     options: &StoreOptions,
     settings: &Settings,
     file: &ConfigFile,
-) -> Result<LogManager> {
+) -> Result<Recovered> {
     let config = |TopicPartition { topic, .. }: &TopicPartition| {
         let stored = file.topics.get(topic).and_then(|config| config.log_config(topic, settings).ok());
         stored.unwrap_or_else(|| settings.unmanaged(topic))
     };
-    // A replica gets missing records from its leader.
-    let found = (!options.is_replicated).then(|| LogDir::open(Arc::clone(&options.storage), path));
-    let check = |partition: &PartitionDir| {
-        let missing = found.iter().flatten().find_map(|found| found.missing_records(partition).ok()?);
-        let missing = missing.filter(|missing| !missing.may_be_unflushed);
-        missing.map_or(Ok(()), |missing| Err(Error::MissingRecords(Box::new(missing))))
+    let (accepts_loss, resumes) = (options.accepts_data_loss, settings.has_checkpoints());
+    // Under the lock, the directory would look like a running broker's, which is checked less strictly.
+    let unlocked = LogDir::open(Arc::clone(&options.storage), path).ok();
+    let mut plan = None;
+    let mut prepare = |dir: &LogDir| {
+        // A replica gets missing records from its leader.
+        if options.is_replicated {
+            return JournalRecovery::take_over(dir, accepts_loss);
+        }
+        let plan = plan.insert(JournalRecovery::plan(dir, resumes)?);
+        let dir = unlocked.as_ref().unwrap_or(dir);
+        match check_directory(dir, options, file, plan) {
+            Err(error) if accepts_loss && !matches!(error, Error::Io { .. } | Error::Checkpoint { .. }) => {
+                tracing::warn!(%error, "accepting data loss");
+                plan.distrust_logs(dir)?;
+                create_missing(dir, file)?;
+            }
+            checked => checked?,
+        }
+        plan.apply()
     };
     let open = OpenOptions {
         threads: settings.recovery_threads,
         config: &config,
-        may_reset: options.is_replicated,
+        may_reset: options.is_replicated || accepts_loss,
         now_ms: options.clock.now_ms(),
         progress: None,
     };
     let storage = Arc::new(FileCache::new(Arc::clone(&options.storage), settings.open_files_max));
-    let recover =
-        if settings.has_checkpoints() { LogManager::open_resuming } else { LogManager::open_checked };
-    let (root, _) = recover(storage, path, &open, &check)?;
-    let root = root.into_complete()?;
-    if options.durability.is_synced() {
+    let root =
+        LogManager::open_with(storage, path, &open, &|_| Ok(()), resumes, &mut prepare)?.0.into_complete()?;
+    if options.durability.is_synced() || !options.is_replicated {
         sync_recovered(root.logs(), settings.recovery_threads)?;
     }
-    Ok(root)
+    let Some(plan) = plan else {
+        return Ok(Recovered { root, journal: None, next_producer_id: ProducerId(0) });
+    };
+    let mut next_producer_id = plan.next_producer_id();
+    if !accepts_loss {
+        plan.check_recovered(|partition| root.log(partition).map(|log| log.log_end_offset()))?;
+    } else if coordinates_alone(options) && root.logs().iter().any(|log| is_state(log.topic_partition())) {
+        next_producer_id = next_producer_id.max(consistency::repair(&options.storage, &root, open.now_ms)?);
+    }
+    let journal = (!options.is_read_only).then(|| {
+        Journal::new(
+            plan.files,
+            options.durability.is_synced(),
+            settings.journal_file_bytes,
+            next_producer_id,
+        )
+    });
+    Ok(Recovered { root, journal, next_producer_id })
+}
+
+fn is_state(partition: &TopicPartition) -> bool {
+    partition.topic == TRANSACTION_STATE_TOPIC
+}
+
+/// Whether every transaction with one of the store's producer ids is this store's.
+fn coordinates_alone(options: &StoreOptions) -> bool {
+    options.markers.is_none() && options.producer_ids.is_none()
+}
+
+/// Refuses a directory that is incomplete. It only reads.
+fn check_directory(
+    dir: &LogDir,
+    options: &StoreOptions,
+    file: &ConfigFile,
+    plan: &mut JournalRecovery,
+) -> Result<(), Error> {
+    if let Some(partition) = missing_partitions(dir, file).first() {
+        return Err(missing_partition(dir.root(), partition));
+    }
+    for partition in dir.partitions() {
+        if let Ok(Some(missing)) = dir.missing_records(partition)
+            && !missing.may_be_unflushed
+        {
+            return Err(Error::MissingRecords(Box::new(missing)));
+        }
+        read_epochs(&**dir.storage(), &partition.path)?;
+    }
+    plan.refusal.take().map_or(Ok(()), Err)?;
+    if options.producer_ids.is_none() {
+        producer_id_file(options, dir.root())?;
+    }
+    let has_own_ids = dir.storage().resolve(&dir.root().join(PRODUCER_IDS)).is_ok();
+    if !plan.is_vouched && has_own_ids && coordinates_alone(options) {
+        consistency::check(dir)
+    } else {
+        Ok(())
+    }
+}
+
+/// The partitions of stored topics that have no directory, unless the topic was recreated elsewhere.
+fn missing_partitions(dir: &LogDir, file: &ConfigFile) -> Vec<TopicPartition> {
+    let found: HashMap<_, _> = dir.partitions().iter().map(|one| (&one.topic_partition, &one.path)).collect();
+    let mut missing = Vec::new();
+    for (name, stored) in &file.topics {
+        let names = (0..stored.partitions).map(|number| TopicPartition::new(&**name, number));
+        let (present, absent): (Vec<_>, Vec<_>) = names.partition(|partition| found.contains_key(partition));
+        let id = || topic_id(&**dir.storage(), found.get(present.first()?)?);
+        if !absent.is_empty() && id().zip(stored.id).is_none_or(|(found, stored)| found == stored) {
+            missing.extend(absent);
+        }
+    }
+    missing
+}
+
+fn missing_partition(root: &Path, partition: &TopicPartition) -> Error {
+    let (topic, file) = (&partition.topic, root.join(config_file::NAME));
+    let reason = format!(
+        "partition {partition} is missing; restore it, remove [{topic}] from {}, or open with accept_data_loss",
+        file.display()
+    );
+    Error::Config { reason }
+}
+
+fn create_missing(dir: &LogDir, file: &ConfigFile) -> Result<(), Error> {
+    let missing = missing_partitions(dir, file);
+    missing
+        .iter()
+        .try_for_each(|partition| create_directory(&**dir.storage(), &dir.root().join(partition.to_string())))
 }
 
 /// After a process crash, recovered records may be in the page cache only. Syncs their logs in parallel.
@@ -93,7 +204,7 @@ pub(super) fn find_topics(root: &LogManager, settings: &Settings, file: &mut Con
         let TopicPartition { topic, partition } = log.topic_partition();
         let (config, logs) = topics.entry(topic.clone()).or_insert((TopicConfig::partitions(0), Vec::new()));
         config.partitions = partition.saturating_add(1);
-        config.id = config.id.or_else(|| topic_id(&log));
+        config.id = config.id.or_else(|| topic_id(&*log.storage(), &log.directory()));
         logs.push(log);
     }
     for (name, stored) in std::mem::take(&mut file.topics) {
@@ -106,10 +217,7 @@ pub(super) fn find_topics(root: &LogManager, settings: &Settings, file: &mut Con
         }
         let mut expected = (0..stored.partitions).map(|number| TopicPartition::new(&*name, number));
         if let Some(missing) = expected.find(|partition| root.log(partition).is_none()) {
-            return Err(StoreError::InvalidConfig(format!(
-                "partition {missing} is missing; restore it, or remove [{name}] from {}",
-                root.path().join(config_file::NAME).display()
-            )));
+            return Err(missing_partition(root.path(), &missing).into());
         }
         topics.entry(name.clone()).and_modify(|(config, _)| config.properties = stored.properties.clone());
         file.topics.insert(name, stored);
@@ -117,8 +225,8 @@ pub(super) fn find_topics(root: &LogManager, settings: &Settings, file: &mut Con
     Ok(topics)
 }
 
-fn topic_id(log: &Log) -> Option<Uuid> {
-    let bytes = read_small(&*log.storage(), &log.directory().join(PARTITION_METADATA), 4096).ok()?;
+fn topic_id(storage: &dyn Storage, partition: &Path) -> Option<Uuid> {
+    let bytes = read_small(storage, &partition.join(PARTITION_METADATA), 4096).ok()?;
     Some(PartitionMetadata::parse(&bytes).ok()?.topic_id)
 }
 

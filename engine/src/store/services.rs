@@ -7,8 +7,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 
 use super::catalog::Catalog;
+use super::consistency::OWN_IDS_FROM;
 use super::context::Context;
 use super::error::{Result, StoreError};
+use super::options::StoreOptions;
 use super::partition::{Partition, Role};
 use crate::coordinator::{
     CoordinatorObserver, MarkerResponse, MarkerSender, PartitionLeader, ProducerIdFile, ProducerIds,
@@ -24,16 +26,28 @@ use crate::types::{Offset, ProducerId, TopicPartition};
 /// The coordinator keeps one marker request in flight per broker id. Rotating through several ids lets new markers
 /// join the next sync instead of waiting for the previous request.
 const MARKER_CHANNELS: u32 = 8;
+pub(super) const PRODUCER_IDS: &str = "redrive-producer-ids";
 
-pub(super) fn services(catalog: &Arc<Catalog>, directory: &Path) -> Result<Services> {
+/// Reads the file of producer ids.
+pub(super) fn producer_id_file(options: &StoreOptions, directory: &Path) -> Result<ProducerIdFile, Error> {
+    // Far above the ids of a Kafka controller, which counts from 0, and above those of a lost file.
+    let first = ProducerId((options.clock.now_ms().clamp(0, 1 << 50) << 10).max(OWN_IDS_FROM));
+    ProducerIdFile::open(Arc::clone(&options.storage), &directory.join(PRODUCER_IDS), first)
+}
+
+/// The ids below `next_producer_id` are in use, whatever the file says.
+pub(super) fn services(
+    catalog: &Arc<Catalog>,
+    directory: &Path,
+    next_producer_id: ProducerId,
+) -> Result<Services> {
     let (context, options) = (&catalog.context, catalog.context.options.clone());
     let local = Arc::new(Local { catalog: Arc::clone(catalog), requests: AtomicU32::new(0) });
     let producer_ids = match options.producer_ids {
         Some(producer_ids) => producer_ids,
         None => {
-            // Far above the ids of a Kafka controller, which counts from 0, and above those of a lost file.
-            let first = ProducerId(context.now_ms().clamp(1 << 30, 1 << 50) << 10);
-            let file = ProducerIdFile::open(options.storage, &directory.join("redrive-producer-ids"), first)?;
+            let file = producer_id_file(&context.options, directory)?;
+            file.skip_to(next_producer_id);
             Arc::new(LocalProducerIds(file, Arc::clone(context)))
         }
     };
@@ -51,12 +65,16 @@ struct LocalProducerIds(ProducerIdFile, Arc<Context>);
 
 impl ProducerIds for LocalProducerIds {
     fn next(&self) -> Option<ProducerId> {
-        self.0.try_next().unwrap_or_else(|error| {
+        let id = self.0.try_next().unwrap_or_else(|error| {
             if !error.is_transient() {
                 self.1.stopped.set(error.into());
             }
             None
-        })
+        })?;
+        if let Some(journal) = &self.1.journal {
+            journal.note_producer_id(ProducerId(id.0.saturating_add(1)));
+        }
+        Some(id)
     }
 }
 

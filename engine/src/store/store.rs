@@ -1,5 +1,6 @@
 //! The entry point.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -51,7 +52,10 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Locked`]; [`StoreError::InvalidConfig`]; [`StoreError::Storage`] or [`StoreError::Unavailable`]
-    /// if any partition is unreadable or incomplete.
+    /// if any partition is unreadable. If acknowledged data is missing or the files are from different moments, the
+    /// storage error is [`Inconsistent`](crate::Error::Inconsistent) or
+    /// [`MissingRecords`](crate::Error::MissingRecords), and nothing was changed; see
+    /// [`accept_data_loss`](StoreOptions::accept_data_loss).
     pub fn open(directory: impl AsRef<Path>) -> Result<Self> {
         Self::options().open(directory)
     }
@@ -93,7 +97,7 @@ impl Store {
         self.0.catalog().topics.read().values().map(|state| self.handle(state)).collect()
     }
 
-    /// Deletes a topic and its records. If a crash interrupts this, call it again.
+    /// Deletes a topic, its records and its readers' positions. If a crash interrupts this, call it again.
     ///
     /// It also works on a full disk, before or after reopening. The space is free once no [`Record`](super::Record) or
     /// [`Partition`](super::Partition) of the topic is left, or in a replicated store after `file.delete.delay.ms`.
@@ -101,7 +105,9 @@ impl Store {
     /// # Errors
     /// [`StoreError::UnknownPartition`] if there is no such topic; a storage error.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
-        self.0.catalog().delete(name)
+        self.0.catalog().delete(name)?;
+        self.delete_positions(name);
+        Ok(())
     }
 
     /// Returns a producer for a transactional id of 1 to 32,767 bytes, and fences the id's older producers.
@@ -117,6 +123,14 @@ impl Store {
         Producer::new(Arc::clone(&self.0), transactional_id).await
     }
 
+    /// Returns the [store properties](StoreOptions::set) that were set, now or in an earlier run.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`]
+    pub fn properties(&self) -> Result<BTreeMap<String, String>> {
+        Ok(self.0.catalog().directory()?.file.properties.clone())
+    }
+
     /// Returns the interface for broker authors.
     pub fn broker(&self) -> Broker {
         Broker::new(Arc::clone(&self.0))
@@ -128,12 +142,16 @@ impl Store {
         Metrics::collect(&self.0.requests, &self.0.cleaner)
     }
 
-    /// Syncs every log and checkpoints the high watermarks. The default durability does not need this.
+    /// Syncs every log, so that none depends on the journal, and checkpoints the high watermarks. The default
+    /// durability does not need this.
     ///
     /// # Errors
     /// A storage error.
     pub fn sync(&self) -> Result<()> {
         self.0.context().check()?;
+        if let Some(journal) = &self.0.context().journal {
+            self.0.context().stop_on(journal.checkpoint(true))?;
+        }
         let partitions = self.0.catalog().partitions();
         partitions.iter().for_each(|partition| partition.log().start_writeback());
         partitions.iter().try_for_each(|partition| partition.watch(partition.log().sync()))?;

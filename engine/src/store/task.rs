@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crossbeam::channel::{self, Sender};
+use crossbeam::channel;
 use event_listener::Event;
 use parking_lot::{Mutex, RwLock};
 
@@ -49,6 +49,44 @@ pub(super) async fn until<T>(event: &Event, mut check: impl FnMut() -> Option<T>
     }
 }
 
+/// Lets the other tasks of an executor run.
+pub(super) async fn yield_now() {
+    let mut has_yielded = false;
+    std::future::poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// The sending half of [`oneshot`].
+#[derive(Debug)]
+pub(super) struct Sender<T>(Arc<(Mutex<Option<T>>, Promise<()>)>);
+
+/// Passes one value to a future, which returns `None` if the sender is dropped instead.
+pub(super) fn oneshot<T>() -> (Sender<T>, impl Future<Output = Option<T>>) {
+    let shared = Arc::new((Mutex::new(None), Promise::new()));
+    (Sender(Arc::clone(&shared)), async move {
+        shared.1.wait().await;
+        shared.0.lock().take()
+    })
+}
+
+impl<T> Sender<T> {
+    pub(super) fn send(self, value: T) {
+        *self.0.0.lock() = Some(value);
+    }
+}
+
+impl<T> Drop for Sender<T> {
+    fn drop(&mut self) {
+        self.0.1.set(());
+    }
+}
+
 /// A value that is set once and can be awaited.
 #[derive(Debug)]
 pub(super) struct Promise<T> {
@@ -77,11 +115,11 @@ impl<T: Clone> Promise<T> {
 }
 
 /// Runs futures to completion on one thread, so that they do not depend on a caller polling them.
-pub(super) struct Executor(RwLock<Option<Sender<Arc<Task>>>>);
+pub(super) struct Executor(RwLock<Option<channel::Sender<Arc<Task>>>>);
 
 struct Task {
     future: Mutex<Option<BoxFuture<()>>>,
-    queue: Sender<Arc<Task>>,
+    queue: channel::Sender<Arc<Task>>,
 }
 
 impl Wake for Task {
@@ -109,11 +147,11 @@ impl Executor {
         (Self(RwLock::new(Some(queue))), run)
     }
 
-    /// Drops the future if the executor is closed.
-    pub(super) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
-        if let Some(queue) = self.0.read().clone() {
-            Arc::new(Task { future: Mutex::new(Some(Box::pin(future))), queue }).wake();
-        }
+    /// Drops the future and returns false if the executor is closed.
+    pub(super) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) -> bool {
+        let Some(queue) = self.0.read().clone() else { return false };
+        Arc::new(Task { future: Mutex::new(Some(Box::pin(future))), queue }).wake();
+        true
     }
 
     pub(super) fn close(&self) {

@@ -7,6 +7,7 @@ mod coordinator;
 mod harness;
 mod in_place;
 mod inspect;
+mod journal;
 mod loads;
 mod logs;
 mod markers;

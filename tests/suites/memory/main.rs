@@ -5,6 +5,7 @@ mod coordinator;
 mod producer;
 mod replay;
 mod segment;
+mod store;
 mod validate;
 
 use std::process::Command;

@@ -126,12 +126,14 @@ fn bad_input_gives_typed_errors_and_loses_nothing() -> Outcome {
     }
     txn.commit()?;
 
-    // The log rejects the second batch, which has no key, after the first was written.
-    store.topic("orders", TopicConfig::partitions(2).compacted().set("max.message.bytes", 120))?;
+    store.topic("orders", TopicConfig::partitions(2).compacted())?;
     let mut txn = producer.begin()?;
-    txn.send(&orders, 0, "other", "aborted")?;
-    txn.send_record(&orders, 0, &NewRecord::default())?;
-    assert!(matches!(txn.commit(), Err(StoreError::Rejected(_))));
+    for record in
+        [NewRecord::default(), NewRecord { key: Some(b"key"), timestamp: i64::MAX, ..NewRecord::default() }]
+    {
+        assert!(matches!(txn.send_record(&orders, 0, &record), Err(StoreError::Rejected(_))));
+    }
+    txn.commit()?;
     commit(&producer, &orders, "later")?;
     assert_eq!(values(&orders, 0), ["kept", "later"]);
     Ok(())

@@ -54,6 +54,7 @@ impl Bank {
             .set("log.flush.offset.checkpoint.interval.ms", 60)
             .set("redrive.checkpoint.min.bytes", 128)
             .set("redrive.max.open.files", 16)
+            .set("redrive.journal.file.bytes", 8192)
             .set("redrive.hold.max.ms", 60_000)
             .open(dir)?;
         let compacted = |count, bytes| {

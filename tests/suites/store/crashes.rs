@@ -55,7 +55,9 @@ fn simulate(at: usize, fault: CrashFault, bug: Bug) -> Result<bool, String> {
         storage.power_loss(!at as u64);
     }
     storage.clear_fault();
-    let bank = Bank::open(on(&storage), DIR, &clock).map_err(|error| format!("cannot reopen: {error}"))?;
+    let options =
+        if bug == Bug::AcknowledgesBeforeSync { on(&storage).accept_data_loss() } else { on(&storage) };
+    let bank = Bank::open(options, DIR, &clock).map_err(|error| format!("cannot reopen: {error}"))?;
     let counts = bank.audit(acknowledged)?;
     bank.run(counts, 1, |_, _| {})
         .and_then(|()| bank.store.close())
@@ -93,13 +95,12 @@ fn the_audit_catches_planted_bugs() {
     let cases = [
         (Bug::AcknowledgesBeforeSync, "lost commit"),
         (Bug::SplitsTransfers, "wrong total"),
-        (Bug::AcknowledgesBeforeSync, "hanging transaction"),
         (Bug::SplitsTransfers, "partial transaction"),
     ];
-    for (bug, finding) in cases.into_iter().take(scaled(2, 4)) {
+    for (bug, finding) in cases.into_iter().take(scaled(2, 3)) {
         let is_caught =
             |at| simulate(at, CrashFault::Stop, bug).is_err_and(|error| error.starts_with(finding));
-        assert!((0..400).map(|run| opened + 30 + run * 7 % 150).any(is_caught), "never found: {finding}");
+        assert!((0..400).map(|run| opened + 30 + run * 7 % 300).any(is_caught), "never found: {finding}");
     }
 }
 

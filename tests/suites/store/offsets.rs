@@ -307,11 +307,16 @@ fn an_undecodable_record_fails_offset_requests_but_not_the_store() -> Outcome {
     };
     let store = on(&storage).open(DIR)?;
     block_on(store.broker().commit_offsets("g", &entry(0, 7), None))?;
-    let (producer, topic) =
-        (store.producer("p")?, store.get_topic(CONSUMER_OFFSETS_TOPIC).ok_or("no topic")?);
-    let mut transaction = producer.begin()?;
-    transaction.send(&topic, 0, b"\0\x01\0\x09short", "v")?;
-    transaction.commit()?;
+    let (topic, mut batch) =
+        (store.get_topic(CONSUMER_OFFSETS_TOPIC).ok_or("no topic")?, BatchBuilder::new(Offset(0)));
+    assert!(matches!(topic.append(0, "key", "v"), Err(StoreError::InvalidName { .. })));
+    batch.push(&NewRecord {
+        timestamp: 1,
+        key: Some(b"\0\x01\0\x09short"),
+        value: Some(b"v"),
+        headers: &[],
+    })?;
+    block_on(topic.partition(0)?.append(&mut batch.build()?, None)?)?;
     check(store)?;
     check(on(&storage).open(DIR)?)
 }

@@ -143,7 +143,7 @@ impl Shard {
                 && let Some(appended) = inner.appended.pop_front()
             {
                 inner.late = inner.late.saturating_sub(1);
-                inner.acknowledged_to = appended.offset.next();
+                inner.acknowledged_to = inner.acknowledged_to.max(appended.offset.next());
                 count += match appended.record {
                     AppendedRecord::Change(_) | AppendedRecord::Tombstones(_) => 1,
                     AppendedRecord::Tombstone { .. } => ACKNOWLEDGED_AT_ONCE / DELETIONS_PER_CHUNK,

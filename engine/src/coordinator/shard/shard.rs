@@ -93,7 +93,7 @@ pub struct Shard {
     /// depend on it.
     pub(super) elected_at: Offset,
     pub(super) elected_ms: i64,
-    producer_ids: Arc<dyn ProducerIds>,
+    pub(super) producer_ids: Arc<dyn ProducerIds>,
     pub(super) inner: Mutex<Inner>,
     /// Held during appends, so that they are recorded in log order.
     pub(super) appending: Mutex<AppendQueue>,

@@ -64,6 +64,11 @@ impl TransactionStateMachine {
         ProducerIdAndEpoch { producer_id: self.producer_id, producer_epoch: self.producer_epoch }
     }
 
+    /// Whether ending a version 2 transaction needs a new producer id.
+    pub(crate) fn is_epoch_exhausted(&self) -> bool {
+        self.producer_epoch >= EPOCH_EXHAUSTED
+    }
+
     /// The epoch before the last bump, or −1. It identifies retries and is not persisted.
     pub fn last_producer_epoch(&self) -> i16 {
         self.last_producer_epoch

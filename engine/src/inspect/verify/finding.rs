@@ -456,6 +456,9 @@ pub enum FindingKind {
     /// tail of a former leader.
     #[error("{0}")]
     ReplicaDiverges(String),
+    /// A log lacks records that are in a crashed store's journal, or does not match that journal.
+    #[error("{0}")]
+    Journal(String),
 }
 
 fn or_none(epoch: Option<i32>) -> String {
@@ -550,6 +553,7 @@ impl FindingKind {
             Self::MissingRecords { .. } => "missing-records",
             Self::ReplicaLags(_) => "replica-lags",
             Self::ReplicaDiverges(_) => "replica-diverges",
+            Self::Journal(_) => "journal",
         }
     }
 

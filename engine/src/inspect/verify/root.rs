@@ -6,6 +6,7 @@ use std::path::Path;
 
 use super::finding::{FindingKind, Severity};
 use super::report::{Findings, Location};
+use crate::error::Error;
 use crate::inspect::assignment::METADATA_LOG;
 use crate::io::Storage;
 use crate::io::storage::read_small;
@@ -13,7 +14,7 @@ use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, META_PROPERTIES, RECOVERY_POINTS,
 };
 use crate::log_dir::files::{IdentityError, MetaProperties, OffsetCheckpoint};
-use crate::log_dir::{LogDir, NoticeKind};
+use crate::log_dir::{JournalStatus, LogDir, NoticeKind};
 use crate::types::{Offset, TopicPartition};
 
 /// Checkpoints whose offsets must not exceed the log end offset. The log start offset is checked separately.
@@ -49,6 +50,7 @@ impl RootOffsets {
             };
             findings.push(Location::file(&notice.path), kind);
         }
+        check_journal(dir, findings);
         let mut offsets = Self::default();
         for name in [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS, CLEANER_OFFSETS] {
             let path = dir.root().join(name);
@@ -123,6 +125,27 @@ impl RootOffsets {
             let location = Location { offset: Some(found), ..Location::file(&path) };
             findings.push(location, FindingKind::CheckpointBeyondLog { partition, found, end });
         }
+    }
+}
+
+fn check_journal(dir: &LogDir, findings: &mut Findings) {
+    let is_selected = |name: &TopicPartition| dir.partitions().iter().any(|one| one.topic_partition == *name);
+    match dir.journal_status() {
+        Ok(JournalStatus::Unapplied(partitions)) => {
+            for name in partitions.iter().filter(|name| !dir.is_single_partition() || is_selected(name)) {
+                let text = "its last records are only in the store's journal, which a broker ignores; open the store or \
+                            run `redrive recover`";
+                findings.push(
+                    Location::file(&dir.root().join(name.to_string())),
+                    FindingKind::Journal(text.to_owned()),
+                );
+            }
+        }
+        Ok(JournalStatus::Inconsistent(Error::Inconsistent { path, reason })) => {
+            findings.push(Location::file(&path), FindingKind::Journal(reason));
+        }
+        // An unreadable partition has its own finding, and the parent of a copied one may not be listable.
+        _ => {}
     }
 }
 

@@ -11,4 +11,5 @@ pub use loader::{LogRecovery, LogState, RecoveryReason, SegmentRecovery};
 pub use producer_state::ProducerReport;
 pub(super) use producer_state::{Extent, check_transaction_indexes, producers_at, rebuild_producers};
 pub(super) use recovery_checkpoint::{CheckpointFile, RecoveryCheckpoint};
+pub(crate) use recovery_checkpoint::{FILE as RECOVERY_CHECKPOINT, resume_point};
 pub(super) use temporary_files::remove_left_over;

@@ -49,6 +49,11 @@ pub(crate) enum CheckpointFile {
     At(ResumePoint),
 }
 
+/// The point in a partition directory's recovery checkpoint, if it has an intact one.
+pub(crate) fn resume_point(storage: &dyn Storage, directory: &Path) -> Option<ResumePoint> {
+    RecoveryCheckpoint::read(storage, directory).map(|checkpoint| checkpoint.point)
+}
+
 impl RecoveryCheckpoint {
     pub(crate) fn new(point: ResumePoint, producers: &ProducerStateManager) -> Self {
         Self { point, unreplicated: producers.unreplicated(), snapshot: producers.snapshot() }

@@ -17,6 +17,7 @@ use crate::io::storage::{read_small, remove_if_there, replace_file};
 use crate::io::{FileLock, Storage};
 use crate::log::core::LogOwner;
 use crate::log::{Log, LogConfig, LogRecovery, LogState};
+use crate::log_dir::JournalRecovery;
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
 use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
@@ -154,14 +155,14 @@ const CHECKPOINTS: [&str; 3] = [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS];
 impl LogManager {
     /// Opens or creates a log directory. Takes the lock, removes the clean-shutdown marker and recovers every
     /// partition. After an unclean shutdown, `-future`, `-stray` and `-delete` logs are also recovered, but not kept
-    /// open.
+    /// open. The journal of a crashed [`Store`](crate::Store) is applied first, and then removed.
     ///
     /// **Like a broker, this accepts a log that has lost segments, and overwrites the checkpoints that show the loss.**
     /// Use [`open_checked`](Self::open_checked) unless the log can be fetched again from a leader.
     ///
     /// # Errors
     /// [`Error::HeldByBroker`]; [`Error::NotALogDirectory`] for the parent of a log directory; [`Error::Checkpoint`]
-    /// for a malformed checkpoint, in which case the logs and the marker are unchanged; [`Error::Io`];
+    /// for a malformed checkpoint, in which case the logs and the marker are unchanged; [`Error::Inconsistent`]; [`Error::Io`];
     /// [`Error::Threads`].
     pub fn open(
         storage: Arc<dyn Storage>,
@@ -184,7 +185,9 @@ impl LogManager {
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
     ) -> Result<(Self, LogDirRecovery), Error> {
-        Self::open_with(storage, path, options, check, false)
+        Self::open_with(storage, path, options, check, false, &mut |dir| {
+            JournalRecovery::take_over(dir, false)
+        })
     }
 
     /// Like [`open_checked`](Self::open_checked), but crash recovery scans only the batches after each log's last
@@ -199,15 +202,19 @@ impl LogManager {
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
     ) -> Result<(Self, LogDirRecovery), Error> {
-        Self::open_with(storage, path, options, check, true)
+        Self::open_with(storage, path, options, check, true, &mut |dir| {
+            JournalRecovery::take_over(dir, false)
+        })
     }
 
-    fn open_with(
+    /// `prepare` runs under the lock, before anything is changed.
+    pub(crate) fn open_with(
         storage: Arc<dyn Storage>,
         path: &Path,
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
         resumes: bool,
+        prepare: &mut dyn FnMut(&LogDir) -> Result<(), Error>,
     ) -> Result<(Self, LogDirRecovery), Error> {
         match storage.create_dir(path) {
             Ok(()) => {}
@@ -220,6 +227,7 @@ impl LogManager {
         let read = |name| read_checkpoint(&*storage, &path.join(name));
         let (recovery_points, log_starts) = (read(RECOVERY_POINTS)?, read(LOG_STARTS)?);
         let (high_watermarks, mut cleaner_offsets) = (read(HIGH_WATERMARKS)?, read(CLEANER_OFFSETS)?);
+        prepare(&LogDir::open_root_for_writing(Arc::clone(&storage), &path)?)?;
         let found = LogDir::open_root_for_writing(Arc::clone(&storage), &path)?;
         let was_clean = found.is_clean_shutdown();
         let clean = path.join(CLEAN_SHUTDOWN);

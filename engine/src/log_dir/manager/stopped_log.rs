@@ -18,6 +18,7 @@ use crate::error::Error;
 use crate::io::storage::{read_small, remove_if_there};
 use crate::io::{FileLock, Overlay, Storage};
 use crate::log::{AppendError, Log, LogOffsets, MarkerRequest, ReadUpTo};
+use crate::log_dir::JournalRecovery;
 use crate::log_dir::files::layout::CLEAN_SHUTDOWN;
 use crate::log_dir::view::{LogCopy, LogDir, PartitionDir, lock_root, refuse_symlink};
 use crate::producer_state::ProducerRejection;
@@ -68,6 +69,9 @@ impl LogDir {
         if !now.is_clean_shutdown() {
             let reason = format!("it was not cleanly shut down, and so has no {CLEAN_SHUTDOWN}");
             return Err(needs_recovery(self.root(), &reason));
+        }
+        if !JournalRecovery::plan(&now, true)?.is_applied() {
+            return Err(needs_recovery(self.root(), "its logs lack records that are in a store's journal"));
         }
         let changes = Overlay::new(Arc::clone(&storage));
         let LogCopy { log, recovery, .. } = now.open_log_over(&changes, partition)?;

@@ -11,7 +11,9 @@ use redrive::io::{FileSystem, Storage};
 use redrive::log::{Log, LogConfig, LogRecovery};
 use redrive::log_dir::files::CleanShutdown;
 use redrive::log_dir::files::layout::CLEAN_SHUTDOWN;
-use redrive::log_dir::{LogManager, MissingRecords, Notice, NoticeKind, OpenOptions, PartitionDir};
+use redrive::log_dir::{
+    JournalStatus, LogDir, LogManager, MissingRecords, Notice, NoticeKind, OpenOptions, PartitionDir,
+};
 use redrive::segment::SegmentFileState;
 use redrive::types::{Offset, TopicPartition};
 
@@ -156,6 +158,13 @@ pub(super) fn recover(
         found.notices().iter().filter(|notice| notice.kind == NoticeKind::Future).map(|notice| &*notice.path);
     let paths: Vec<_> = found.partitions().iter().map(|one| &*one.path).chain(futures).collect();
     let storage = preflight(&found, &paths, settings.is_dry_run)?;
+    match found.journal_status() {
+        Ok(JournalStatus::Inconsistent(_)) if settings.accepts_loss => {
+            LogDir::open(Arc::clone(&storage), found.root())?.discard_journal()?
+        }
+        Ok(JournalStatus::Inconsistent(error)) => return Err(error.into()),
+        _ => {}
+    }
     // An unreadable partition is reported when it is opened.
     let find = |one: &PartitionDir| Some((one.topic_partition.clone(), found.missing_records(one).ok()??));
     let mut missing: BTreeMap<_, _> =

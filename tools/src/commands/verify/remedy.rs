@@ -45,6 +45,10 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Inputs) -
                 format!("ls -ld {}", word(path)),
             )]
         }
+        (Kind::Journal(_), _) => vec![Step::run(
+            "copy the directory, then add the journal's records to the logs; this refuses if any are lost",
+            format!("redrive recover {} --in-place", word(dir.root())),
+        )],
         (Kind::MaxTimestamp { .. }, _) => vec![Step::run(
             "only lookups by time and retention are affected; identify the producer",
             CommandLine::new("dump").path(path),

@@ -1,0 +1,161 @@
+//! Transactions whose steps follow each other without waiting, because a journal keeps all logs' appends in order.
+//!
+//! The id stays pending from the first step to the last, so no request, timeout or expiration can touch it. The steps
+//! run on a copy of its state, which replaces the original once all three records are durable.
+
+use std::sync::Arc;
+
+use super::shard::Shard;
+use crate::coordinator::state_machine::TransactionVersion::V2;
+use crate::coordinator::state_machine::{
+    AppendFailure, Completion, CoordinatorError, PartitionSet, ProducerIdAndEpoch, Step,
+    TransactionStateMachine, TransitMetadata, known,
+};
+use crate::error::kafka;
+use crate::log::append::CoordinatorRecord;
+use crate::log::{AppendError, MarkerRequest};
+use crate::transaction_log::encode_key;
+use crate::types::{Offset, ProducerId};
+
+/// More than a batch's framing, plus what a PrepareCommit record has over the Ongoing one.
+const RECORD_OVERHEAD: usize = 128;
+
+/// A transaction between [`Shard::begin_ordered`] and [`Shard::finish_ordered`].
+#[derive(Debug)]
+pub(crate) struct OrderedTransaction {
+    pub(crate) shard: Arc<Shard>,
+    slot: usize,
+    state: TransactionStateMachine,
+    /// The next producer id, if this transaction exhausts the epoch.
+    fresh: Option<ProducerId>,
+    completion: Option<Completion>,
+    /// The key and the value of the record for `state`.
+    record: Vec<u8>,
+    key_bytes: usize,
+    /// The offset of the last record that was queued.
+    offset: Offset,
+}
+
+impl Shard {
+    /// Starts a transaction, whose Ongoing record must be [queued](Self::queue_ordered) next. `bytes_max` is the log's
+    /// limit for a batch.
+    pub(crate) fn begin_ordered(
+        self: &Arc<Self>,
+        id: &[u8],
+        producer: ProducerIdAndEpoch,
+        partitions: &PartitionSet,
+        bytes_max: usize,
+        now_ms: i64,
+    ) -> Result<OrderedTransaction, CoordinatorError> {
+        self.with_id(id, |inner, slot| {
+            let (slot, known) = known(slot.and_then(|slot| Some((slot, inner.ids.get_mut(slot)?))))?;
+            let mut state = known.transaction.clone();
+            let transit = appended(state.add_partitions(producer, partitions, V2, now_ms)?)?;
+            let (pending, mut record) = (state.clone(), Vec::with_capacity(RECORD_OVERHEAD));
+            let too_large = CoordinatorError::from(AppendFailure::new(kafka::MESSAGE_TOO_LARGE));
+            encode_key(id, &mut record).map_err(|_| too_large)?;
+            let (shard, key_bytes, offset) = (Arc::clone(self), record.len(), Offset(-1));
+            let mut begun = OrderedTransaction {
+                shard,
+                slot,
+                state,
+                fresh: None,
+                completion: None,
+                record,
+                key_bytes,
+                offset,
+            };
+            begun.advance(transit, now_ms)?;
+            if begun.record.len() + RECORD_OVERHEAD > bytes_max {
+                return Err(too_large);
+            }
+            if begun.state.is_epoch_exhausted() {
+                begun.fresh =
+                    Some(self.producer_ids.next().ok_or(CoordinatorError::CoordinatorNotAvailable)?);
+            }
+            known.transaction = pending;
+            Ok(begun)
+        })?
+    }
+
+    /// Queues the current record of each transaction in the journal, in appends of at most `bytes_max`. Returns the
+    /// offset after the last one.
+    pub(crate) fn queue_ordered(
+        &self,
+        mut transactions: &mut [&mut OrderedTransaction],
+        bytes_max: usize,
+        now_ms: i64,
+    ) -> Result<Offset, AppendError> {
+        let (_appending, mut end) = (self.appending.lock(), Offset(0));
+        while !transactions.is_empty() {
+            let mut bytes = 0;
+            let fit = transactions.iter().take_while(|transaction| {
+                bytes += transaction.record.len() + RECORD_OVERHEAD;
+                bytes <= bytes_max
+            });
+            let count = fit.count().max(1);
+            let piece = transactions.split_off_mut(..count).unwrap_or_default();
+            let records = piece.iter().map(|transaction| {
+                let (key, value) = transaction.record.split_at(transaction.key_bytes);
+                CoordinatorRecord { timestamp_ms: now_ms, key, value: Some(value) }
+            });
+            let Some(info) = self.log.queue_records(records, self.leadership.epoch, now_ms)? else { break };
+            piece.iter_mut().zip(info.first_offset.0..).for_each(|(one, offset)| one.offset = Offset(offset));
+            end = info.last_offset.next();
+        }
+        Ok(end)
+    }
+
+    /// Publishes the final states, once the high watermark has passed their records.
+    pub(crate) fn finish_ordered(&self, transactions: &[&mut OrderedTransaction], now_ms: i64) {
+        self.acknowledge(now_ms);
+        let mut inner = self.inner.lock();
+        for OrderedTransaction { slot, state, offset, .. } in transactions.iter().map(|one| &**one) {
+            inner.acknowledged_to = inner.acknowledged_to.max(offset.next());
+            if let Some(known) = inner.ids.get_mut(*slot) {
+                (known.transaction, known.offset) = (state.clone(), *offset);
+            }
+        }
+    }
+}
+
+impl OrderedTransaction {
+    /// Moves to PrepareCommit or PrepareAbort, and returns the marker to write after that record.
+    pub(crate) fn decide(&mut self, committed: bool, now_ms: i64) -> Result<MarkerRequest, CoordinatorError> {
+        let transit = appended(self.state.end(self.state.producer(), committed, V2, self.fresh, now_ms)?)?;
+        self.advance(transit, now_ms)?;
+        let completion = self.completion.as_ref().ok_or(CoordinatorError::InvalidTxnState)?;
+        Ok(MarkerRequest {
+            marker: completion.marker(self.shard.leadership.epoch),
+            transaction_version: V2.level(),
+        })
+    }
+
+    /// Moves to CompleteCommit or CompleteAbort, once the markers are queued.
+    pub(crate) fn complete(&mut self, now_ms: i64) -> Result<(), CoordinatorError> {
+        self.state.partitions = PartitionSet::EMPTY;
+        let transit = self.completion.take().and_then(|completion| completion.transit(&self.state));
+        self.advance(transit.ok_or(CoordinatorError::InvalidTxnState)?, now_ms)
+    }
+
+    /// The current identity, which after completion is that of the next transaction.
+    pub(crate) fn producer(&self) -> ProducerIdAndEpoch {
+        self.state.producer()
+    }
+
+    fn advance(&mut self, transit: TransitMetadata, now_ms: i64) -> Result<(), CoordinatorError> {
+        let version = self.shard.leadership.transaction_version.value_version();
+        self.record.truncate(self.key_bytes);
+        let encoded = transit.target().encode(version, &mut self.record);
+        encoded.map_err(|_| AppendFailure::new(kafka::UNKNOWN_SERVER_ERROR))?;
+        self.completion = self.state.complete(transit, now_ms)?.completion;
+        Ok(())
+    }
+}
+
+fn appended(step: Step) -> Result<TransitMetadata, CoordinatorError> {
+    match step {
+        Step::Append(transit) => Ok(transit),
+        Step::Answer(_) | Step::AllocateProducerId => Err(CoordinatorError::InvalidTxnState),
+    }
+}

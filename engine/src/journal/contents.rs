@@ -1,0 +1,155 @@
+//! Reads a journal into what each log must contain.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+
+use super::files::JournalFiles;
+use super::format::{Entry, Frame, HEADER_BYTES, Header, LogEnd, LogEntry, Origin};
+use crate::error::Error;
+use crate::io::storage::read_small;
+use crate::types::ProducerId;
+
+/// Above twice the largest `redrive.journal.file.bytes`.
+const FILE_BYTES_MAX: usize = 1 << 30;
+
+/// The state of a log after the last frame.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Expected {
+    pub(crate) entry: LogEntry,
+    /// The last bytes of the active segment, as far as the journal has them.
+    pub(crate) tail: Vec<u8>,
+    /// The end without the last frame, which may not have been acknowledged.
+    pub(crate) confirmed: LogEnd,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Contents {
+    /// By slot.
+    pub(crate) logs: HashMap<u32, Expected>,
+    pub(crate) next_producer_id: i64,
+    /// Whether the store was closed, with all logs synced.
+    pub(crate) is_closed: bool,
+    /// Why frames are missing after those that were read.
+    pub(crate) damage: Option<String>,
+    /// The newest file.
+    pub(crate) path: PathBuf,
+    /// The position and bytes of the last frame.
+    last_frame: (u64, Vec<u8>),
+}
+
+impl Contents {
+    /// Returns `None` if there is no journal, and the newest file with the reason if that is unusable. Of the older
+    /// file, the intact start is used: if more is needed, a log will be found too short.
+    pub(crate) fn read(files: &JournalFiles) -> Result<Option<Result<Self, (PathBuf, String)>>, Error> {
+        let read = |number| {
+            let path = files.path(number);
+            read_small(files.storage(), &path, FILE_BYTES_MAX).map_err(Error::io("read", path))
+        };
+        let Some(&number) = files.numbers.last() else { return Ok(None) };
+        let (newest, path) = (read(number)?, files.path(number));
+        let header = match Header::parse(&newest) {
+            Ok(header) if header.number == number => header,
+            Ok(header) => {
+                return Ok(Some(Err((path, format!("it has the contents of file {}", header.number)))));
+            }
+            Err(reason) => return Ok(Some(Err((path, reason)))),
+        };
+        let older = number.checked_sub(1).filter(|older| files.numbers.contains(older));
+        let older = older.filter(|_| header.origin == Origin::Rotation).map(read).transpose()?;
+        Ok(Some(match Self::parse(older.as_deref(), &newest) {
+            Ok(contents) => Ok(Self { path, ..contents }),
+            Err(reason) => Err((path, reason)),
+        }))
+    }
+
+    pub(super) fn parse(older: Option<&[u8]>, newest: &[u8]) -> Result<Self, String> {
+        let header = Header::parse(newest)?;
+        let mut contents = Self { is_closed: header.origin == Origin::Close, ..Self::default() };
+        if let Some(older) = older
+            && let Ok(Header { number, salt, .. }) = Header::parse(older)
+            && number.checked_add(1) == Some(header.number)
+        {
+            let _ = frames(older, salt).try_for_each(|frame| contents.apply(&frame, usize::MAX));
+            contents.damage = None;
+        }
+        let mut frames: Vec<_> = frames(newest, header.salt).collect();
+        let (first, last) =
+            frames.first().copied().zip(frames.last().copied()).ok_or("its first frame is damaged")?;
+        if Frame::follows(newest, last.end(), header.salt) {
+            contents.damage =
+                Some(format!("the frame at byte {} is damaged, and it is not the last", last.end()));
+        } else if last.file_bytes > newest.len() as u64 {
+            contents.damage =
+                Some(format!("it was truncated from {} to {} bytes", last.file_bytes, newest.len()));
+        }
+        contents.last_frame =
+            (last.position as u64, newest[last.position..last.end().min(newest.len())].to_vec());
+        let mut last_entries = usize::MAX;
+        if let Some(Some(Entry::Abandoned(count))) = last.entries().next() {
+            frames.pop();
+            last_entries = count as usize;
+        }
+        // The first frame lists all logs.
+        let listed = first.entries().filter_map(|entry| match entry? {
+            Entry::Log(slot, _) => contents.logs.remove_entry(&slot),
+            _ => None,
+        });
+        contents.logs = listed.collect();
+        for (index, frame) in frames.iter().enumerate() {
+            let is_last = index + 1 == frames.len();
+            if is_last {
+                contents.logs.values_mut().for_each(|log| log.confirmed = log.entry.end);
+            }
+            contents.apply(frame, if is_last { last_entries } else { usize::MAX })?;
+        }
+        Ok(contents)
+    }
+
+    /// Makes the last frame durable before any of it reaches a log. It is rewritten, because its sync may have failed.
+    pub(crate) fn sync(&self, files: &JournalFiles) -> Result<(), Error> {
+        let (path, (position, bytes)) = (&self.path, &self.last_frame);
+        let file = files.storage().open_writable(path).map_err(Error::io("open", path))?;
+        file.write_at(*position, bytes).map_err(Error::io("write to", path))?;
+        file.sync_data().map_err(Error::sync(path))
+    }
+
+    /// Applies up to `count` entries.
+    fn apply(&mut self, frame: &Frame<'_>, count: usize) -> Result<(), String> {
+        let ProducerId(next_producer_id) = frame.next_producer_id;
+        self.next_producer_id = self.next_producer_id.max(next_producer_id);
+        let malformed = || format!("the frame at byte {} is malformed", frame.position);
+        for entry in frame.entries().take(count) {
+            match entry.ok_or_else(malformed)? {
+                Entry::Log(slot, entry) => match self.logs.get_mut(&slot) {
+                    Some(log) => {
+                        // The end moves without a write only after a sync of the segment.
+                        if log.entry.end != entry.end {
+                            log.tail.clear();
+                        }
+                        log.entry = entry;
+                    }
+                    None => {
+                        _ = self.logs.insert(slot, Expected { confirmed: entry.end, entry, tail: Vec::new() })
+                    }
+                },
+                Entry::Write(slot, end_offset, batches) => {
+                    let Expected { entry, tail, .. } = self.logs.get_mut(&slot).ok_or_else(malformed)?;
+                    entry.end.position += batches.len() as u64;
+                    (entry.end.offset, entry.is_open_ended) = (end_offset, false);
+                    tail.extend_from_slice(batches);
+                }
+                Entry::Deleted(slot) => _ = self.logs.remove(&slot),
+                Entry::Abandoned(_) => return Err(malformed()),
+                Entry::Continued => self.damage = Some("the file that follows it is missing".to_owned()),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The frames up to the first that is not intact.
+fn frames(file: &[u8], salt: u64) -> impl Iterator<Item = Frame<'_>> {
+    std::iter::successors(Frame::at(file, HEADER_BYTES, salt), move |frame| {
+        Frame::at(file, frame.end(), salt)
+    })
+}

@@ -1,0 +1,206 @@
+//! The journal's files. Two alternate, and each gets the next number when it is reused, so that a backup which is copied
+//! over the directory does not replace the newest.
+
+use std::hash::{BuildHasher, RandomState};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::format::{FrameBuilder, HEADER_BYTES, Header, Origin};
+use crate::error::Error;
+use crate::io::storage::remove_if_there;
+use crate::io::{Storage, WritableFile};
+use crate::types::ProducerId;
+
+const PREFIX: &str = "redrive-journal-";
+const SPARE: &str = "redrive-journal-spare";
+/// An empty file in a partition of `__transaction_state`. Kafka and every redrive release delete it when they open that
+/// log, so while it exists, the journal knows every writer.
+pub(crate) const WITNESS: &str = "09223372036854775807.index.deleted";
+
+/// The length of a new file.
+const BYTES_MIN: u64 = 64 << 10;
+/// A file grows when less than this is left, so that frames record a new length before they depend on it.
+const HEADROOM: u64 = 32 << 10;
+/// Always left for the frame that ends a file.
+const LAST_FRAME_BYTES: u64 = 64;
+const GROWTH_MAX: u64 = 1 << 20;
+/// Larger writes make larger folios in the page cache, and a sync visits every block of a dirty one.
+const ZEROS: [u8; 16 << 10] = [0; 16 << 10];
+
+/// The journal files in a directory.
+#[derive(Debug)]
+pub(crate) struct JournalFiles {
+    storage: Arc<dyn Storage>,
+    directory: PathBuf,
+    /// Ascending.
+    pub(super) numbers: Vec<u64>,
+    /// The partition directory that has the witness.
+    witnessed: Option<PathBuf>,
+}
+
+impl JournalFiles {
+    pub(crate) fn list(storage: &Arc<dyn Storage>, directory: &Path) -> Result<Self, Error> {
+        let entries = storage.list(directory).map_err(Error::io("list", directory))?;
+        let number = |name: &str| {
+            let digits = name.strip_prefix(PREFIX)?;
+            let number: i64 = digits.parse().ok()?;
+            u64::try_from(number).ok().filter(|number| number.to_string() == digits)
+        };
+        let mut numbers: Vec<_> = entries.iter().filter_map(|entry| number(entry.name.to_str()?)).collect();
+        numbers.sort_unstable();
+        Ok(Self { storage: Arc::clone(storage), directory: directory.to_owned(), numbers, witnessed: None })
+    }
+
+    pub(super) fn storage(&self) -> &dyn Storage {
+        &*self.storage
+    }
+
+    pub(super) fn path(&self, number: u64) -> PathBuf {
+        self.directory.join(format!("{PREFIX}{number}"))
+    }
+
+    pub(crate) fn exist(&self) -> bool {
+        !self.numbers.is_empty()
+    }
+
+    pub(super) fn create_witness(&mut self, partition: &Path) -> Result<(), Error> {
+        let path = self.witnessed.insert(partition.to_owned()).join(WITNESS);
+        self.storage.create_file(&path).map_err(Error::io("create", path))?;
+        self.storage.sync_directory(partition).map_err(Error::sync(partition))
+    }
+
+    pub(super) fn remove_witness(&self) -> Result<(), Error> {
+        let Some(partition) = &self.witnessed else { return Ok(()) };
+        remove_if_there(self.storage(), &partition.join(WITNESS))
+            .map_err(Error::io("remove", partition.join(WITNESS)))?;
+        self.storage.sync_directory(partition).map_err(Error::sync(partition))
+    }
+
+    /// Removes the files, the newest last.
+    pub(crate) fn remove(&self) -> Result<(), Error> {
+        let paths = self.numbers.iter().map(|number| self.path(*number));
+        for path in std::iter::once(self.directory.join(SPARE)).chain(paths) {
+            if remove_if_there(self.storage(), &path).map_err(Error::io("remove", &path))? {
+                self.sync_names()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn sync_names(&self) -> Result<(), Error> {
+        self.storage.sync_directory(&self.directory).map_err(Error::sync(&self.directory))
+    }
+
+    /// Opens the newest file, or the one before it, or else a spare. Removes any that are older still.
+    pub(super) fn take(&mut self) -> Result<JournalFile, Error> {
+        for number in self.numbers.drain(..self.numbers.len().saturating_sub(2)).collect::<Vec<_>>() {
+            let path = self.path(number);
+            self.storage.remove_file(&path).map_err(Error::io("remove", path))?;
+        }
+        let path = self.numbers.pop().map_or_else(|| self.directory.join(SPARE), |number| self.path(number));
+        let file = match self.storage.open_writable(&path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => self.storage.create_file(&path),
+            opened => opened,
+        };
+        let file = file.map_err(Error::io("open", &path))?;
+        let mut file = JournalFile { len: file.written(), file, path, position: 0, salt: 0 };
+        file.grow(BYTES_MIN)?;
+        Ok(file)
+    }
+
+    /// Makes `file` the newest, with `table` as its first frame. It gets its name only once that is durable.
+    pub(super) fn start(
+        &self,
+        file: &mut JournalFile,
+        (origin, number): (Origin, u64),
+        table: &mut FrameBuilder,
+        next_producer_id: ProducerId,
+    ) -> Result<(), Error> {
+        let header = Header { origin, number, salt: RandomState::new().hash_one(number) | 1 << 63 };
+        (file.salt, file.position) = (header.salt, HEADER_BYTES as u64);
+        file.write(0, &header.encode())?;
+        file.append(table, next_producer_id)?;
+        file.sync()?;
+        let path = self.path(number);
+        self.storage.rename(&file.path, &path).map_err(Error::io("rename", &file.path))?;
+        file.path = path;
+        self.sync_names()
+    }
+}
+
+/// An open file. Frames overwrite blocks that are already on disk, so syncing one writes no metadata.
+#[derive(Debug)]
+pub(super) struct JournalFile {
+    file: Arc<dyn WritableFile>,
+    path: PathBuf,
+    len: u64,
+    /// Where the next frame goes.
+    pub(super) position: u64,
+    salt: u64,
+}
+
+impl JournalFile {
+    /// Writes a frame, without a sync.
+    pub(super) fn append(
+        &mut self,
+        frame: &mut FrameBuilder,
+        next_producer_id: ProducerId,
+    ) -> Result<(), Error> {
+        let end = self.position + frame.bytes().len() as u64;
+        if end + HEADROOM > self.len {
+            let len = (end + HEADROOM + self.len.min(GROWTH_MAX) / 2).next_multiple_of(BYTES_MIN);
+            match self.grow(len) {
+                // The headroom lets a topic be deleted on a full disk.
+                Err(error) if error.is_disk_full() && end + LAST_FRAME_BYTES <= self.len => {}
+                grown => grown?,
+            }
+        }
+        self.append_last(frame, next_producer_id)
+    }
+
+    /// Like [`append`](Self::append), for a small frame that ends the file. It needs no disk space.
+    pub(super) fn append_last(
+        &mut self,
+        frame: &mut FrameBuilder,
+        next_producer_id: ProducerId,
+    ) -> Result<(), Error> {
+        let bytes = frame.seal(self.salt, self.len, next_producer_id);
+        self.write(self.position, bytes)?;
+        self.position += bytes.len() as u64;
+        Ok(())
+    }
+
+    pub(super) fn sync(&self) -> Result<(), Error> {
+        self.file.sync_data().map_err(|error| Error::sync(&self.path)(error))
+    }
+
+    /// Keeps a superseded file from passing for the newest if that one is lost.
+    pub(super) fn invalidate(&self) -> Result<(), Error> {
+        self.write(0, &ZEROS[..HEADER_BYTES]).and_then(|()| self.sync())
+    }
+
+    /// Frees the space of a file whose frames are obsolete.
+    pub(super) fn shrink(&mut self, len: u64) -> Result<(), Error> {
+        let len = len.max(BYTES_MIN);
+        if self.len > len {
+            self.file.set_len(len).map_err(Error::io("truncate", &self.path))?;
+            self.len = len;
+        }
+        Ok(())
+    }
+
+    fn grow(&mut self, len: u64) -> Result<(), Error> {
+        if len > self.len {
+            for position in (self.len..len).step_by(ZEROS.len()) {
+                self.write(position, &ZEROS[..ZEROS.len().min((len - position) as usize)])?;
+            }
+            self.sync()?;
+            self.len = len;
+        }
+        Ok(())
+    }
+
+    fn write(&self, position: u64, bytes: &[u8]) -> Result<(), Error> {
+        self.file.write_at(position, bytes).map_err(|error| Error::io("write to", &self.path)(error))
+    }
+}

@@ -1,0 +1,283 @@
+//! The bytes of a journal file, version 1. `docs/durability.md` has the layout.
+
+use bytes::{Buf, BufMut};
+
+use crate::machine::crc::crc32c;
+use crate::types::{Offset, ProducerId, TopicPartition};
+
+const MAGIC: &[u8; 8] = b"redriveJ";
+const VERSION: u32 = 1;
+pub(super) const HEADER_BYTES: usize = 40;
+pub(super) const FRAME_HEADER_BYTES: usize = 32;
+/// Frames start at multiples of this, which shortens the search for one.
+const ALIGN: usize = 8;
+const WRITE_HEADER_BYTES: usize = 17;
+
+const LOG: u8 = 1;
+const WRITE: u8 = 2;
+const DELETED: u8 = 3;
+const ABANDONED: u8 = 4;
+const CONTINUED: u8 = 5;
+
+/// Why a file was started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// The store opened. The logs are synced up to the first frame's ends.
+    Open = 1,
+    /// The previous file was full. Its appends may not be synced in their logs yet.
+    Rotation = 2,
+    /// The store closed. The logs are synced, and no frame follows the first.
+    Close = 3,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Header {
+    pub(super) origin: Origin,
+    /// The number in the file's name.
+    pub(super) number: u64,
+    /// Starts each frame. It is random, so neither an old frame nor a user's record can pass for one.
+    pub(super) salt: u64,
+}
+
+impl Header {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut bytes = MAGIC.to_vec();
+        bytes.put_u32(VERSION);
+        bytes.put_u32(self.origin as u32);
+        bytes.put_u64(self.number);
+        bytes.put_u64(self.salt);
+        bytes.put_u32(0);
+        bytes.put_u32(crc32c(&bytes));
+        bytes
+    }
+
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
+        let damaged = || "its header is damaged".to_owned();
+        let mut rest =
+            bytes.get(..HEADER_BYTES).and_then(|all| all.strip_prefix(MAGIC)).ok_or_else(damaged)?;
+        let (version, origin, number, salt) =
+            (rest.get_u32(), rest.get_u32(), rest.get_u64(), rest.get_u64());
+        if rest[4..] != crc32c(&bytes[..HEADER_BYTES - 4]).to_be_bytes() {
+            return Err(damaged());
+        }
+        if version != VERSION {
+            return Err(format!("it has version {version}, which needs a newer release"));
+        }
+        let origin =
+            [Origin::Open, Origin::Rotation, Origin::Close].into_iter().find(|o| *o as u32 == origin);
+        Ok(Self { origin: origin.ok_or_else(damaged)?, number, salt })
+    }
+}
+
+/// The end of a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LogEnd {
+    /// The base offset of the active segment.
+    pub(crate) segment: Offset,
+    /// The size of that segment in bytes.
+    pub(crate) position: u64,
+    pub(crate) offset: Offset,
+}
+
+/// What a log contains.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct LogEntry {
+    pub(crate) partition: TopicPartition,
+    /// All zeros if the topic has no id.
+    pub(crate) topic_id: [u8; 16],
+    /// The base offset of the first segment.
+    pub(crate) first: Offset,
+    /// The total size of the segments before the active one.
+    pub(crate) sealed_bytes: u64,
+    pub(crate) end: LogEnd,
+    /// Whether appends that bypass the journal may follow `end`.
+    pub(crate) is_open_ended: bool,
+}
+
+/// A log is named by a slot, which is unique until the store closes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Entry<'a> {
+    Log(u32, LogEntry),
+    /// Whole batches at the end of the log, and the log end offset after them.
+    Write(u32, Offset, &'a [u8]),
+    Deleted(u32),
+    /// Only this many entries of the previous frame reached their logs, and it was not acknowledged.
+    Abandoned(u32),
+    /// A newer file exists.
+    Continued,
+}
+
+impl<'a> Entry<'a> {
+    /// Returns `None` for a malformed entry.
+    fn parse(rest: &mut &'a [u8]) -> Option<Self> {
+        let offset = |rest: &mut &[u8]| rest.try_get_i64().ok().filter(|offset| *offset >= 0).map(Offset);
+        let size = |rest: &mut &[u8]| offset(rest).map(|size| size.0.unsigned_abs());
+        let (tag, number) = (rest.try_get_u8().ok()?, rest.try_get_u32().ok()?);
+        Some(match tag {
+            LOG => {
+                let (is_open_ended, first, sealed_bytes) =
+                    (rest.try_get_u8().ok()? != 0, offset(rest)?, size(rest)?);
+                let end = LogEnd { segment: offset(rest)?, position: size(rest)?, offset: offset(rest)? };
+                let topic_id = rest.split_off(..16)?.try_into().ok()?;
+                let (partition, len) = (rest.try_get_i32().ok()?, rest.try_get_u8().ok()?);
+                let topic = str::from_utf8(rest.split_off(..usize::from(len))?).ok()?;
+                let partition = TopicPartition::new(topic, partition);
+                Self::Log(number, LogEntry { partition, topic_id, first, sealed_bytes, end, is_open_ended })
+            }
+            WRITE => {
+                let (end, len) = (offset(rest)?, rest.try_get_u32().ok()?);
+                Self::Write(number, end, rest.split_off(..len as usize)?)
+            }
+            DELETED => Self::Deleted(number),
+            ABANDONED => Self::Abandoned(number),
+            CONTINUED => Self::Continued,
+            _ => return None,
+        })
+    }
+}
+
+/// A frame that is being filled.
+#[derive(Debug)]
+pub(super) struct FrameBuilder {
+    bytes: Vec<u8>,
+    entries: u32,
+    /// The slot and position of the last entry, if that is a write.
+    last_write: Option<(u32, usize)>,
+}
+
+impl Default for FrameBuilder {
+    fn default() -> Self {
+        Self { bytes: vec![0; FRAME_HEADER_BYTES], entries: 0, last_write: None }
+    }
+}
+
+impl FrameBuilder {
+    pub(super) fn of(entry: &Entry<'_>) -> Self {
+        let mut frame = Self::default();
+        frame.push(entry);
+        frame
+    }
+
+    pub(super) fn entries(&self) -> u32 {
+        self.entries
+    }
+
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.bytes.truncate(FRAME_HEADER_BYTES);
+        (self.entries, self.last_write) = (0, None);
+    }
+
+    /// Adds an entry. Consecutive writes to one log become one entry.
+    pub(super) fn push(&mut self, entry: &Entry<'_>) {
+        let (tag, number) = match *entry {
+            Entry::Log(slot, _) => (LOG, slot),
+            Entry::Write(slot, ..) => (WRITE, slot),
+            Entry::Deleted(slot) => (DELETED, slot),
+            Entry::Abandoned(count) => (ABANDONED, count),
+            Entry::Continued => (CONTINUED, 0),
+        };
+        let bytes = &mut self.bytes;
+        let start = match self.last_write.take() {
+            Some((slot, start)) if tag == WRITE && slot == number => start,
+            _ => {
+                self.entries += 1;
+                bytes.put_u8(tag);
+                bytes.put_u32(number);
+                bytes.len() - 5
+            }
+        };
+        match entry {
+            Entry::Log(_, LogEntry { partition, topic_id, first, sealed_bytes, end, is_open_ended }) => {
+                bytes.put_u8(u8::from(*is_open_ended));
+                bytes.put_i64(first.0);
+                bytes.put_u64(*sealed_bytes);
+                bytes.put_i64(end.segment.0);
+                bytes.put_u64(end.position);
+                bytes.put_i64(end.offset.0);
+                bytes.put_slice(topic_id);
+                bytes.put_i32(partition.partition);
+                // A topic name has at most 249 bytes.
+                bytes.put_u8(partition.topic.len() as u8);
+                bytes.put_slice(partition.topic.as_bytes());
+            }
+            Entry::Write(_, end, batches) => {
+                let data = start + WRITE_HEADER_BYTES;
+                bytes.resize(bytes.len().max(data), 0);
+                bytes.extend_from_slice(batches);
+                let len = (bytes.len() - data) as u32;
+                let mut fields = &mut bytes[start + 5..data];
+                fields.put_i64(end.0);
+                fields.put_u32(len);
+                self.last_write = Some((number, start));
+            }
+            Entry::Deleted(_) | Entry::Abandoned(_) | Entry::Continued => {}
+        }
+    }
+
+    /// Completes the frame. Only [`clear`](Self::clear) may follow.
+    pub(super) fn seal(&mut self, salt: u64, file_bytes: u64, next_producer_id: ProducerId) -> &[u8] {
+        let len = self.bytes.len();
+        let mut header = &mut self.bytes[..];
+        header.put_u64(salt);
+        header.put_u32(0);
+        header.put_u32((len - FRAME_HEADER_BYTES) as u32);
+        header.put_u64(file_bytes);
+        header.put_i64(next_producer_id.0);
+        let crc = crc32c(&self.bytes[12..]);
+        self.bytes[8..12].copy_from_slice(&crc.to_be_bytes());
+        self.bytes.resize(len.next_multiple_of(ALIGN), 0);
+        &self.bytes
+    }
+}
+
+/// A frame whose checksum is right.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Frame<'a> {
+    pub(super) position: usize,
+    /// The durable length of the file when the frame was written.
+    pub(super) file_bytes: u64,
+    pub(super) next_producer_id: ProducerId,
+    payload: &'a [u8],
+}
+
+impl<'a> Frame<'a> {
+    pub(super) fn at(file: &'a [u8], position: usize, salt: u64) -> Option<Self> {
+        let bytes = file.get(position..)?;
+        let (mut header, rest) = bytes.split_at_checked(FRAME_HEADER_BYTES)?;
+        if header.get_u64() != salt {
+            return None;
+        }
+        let (crc, payload) = (header.get_u32(), rest.get(..header.get_u32() as usize)?);
+        let (file_bytes, next_producer_id) = (header.get_u64(), ProducerId(header.get_i64()));
+        let is_intact = crc == crc32c(&bytes[12..FRAME_HEADER_BYTES + payload.len()]);
+        is_intact.then_some(Self { position, file_bytes, next_producer_id, payload })
+    }
+
+    /// Whether a frame starts after `position`. It was written once the one at `position` was synced, so even a torn
+    /// one shows that.
+    pub(super) fn follows(file: &[u8], position: usize, salt: u64) -> bool {
+        let later = file.get(position + ALIGN..).unwrap_or_default();
+        later.as_chunks().0.contains(&salt.to_be_bytes())
+    }
+
+    /// The position of the next frame.
+    pub(super) fn end(&self) -> usize {
+        (self.position + FRAME_HEADER_BYTES + self.payload.len()).next_multiple_of(ALIGN)
+    }
+
+    /// Yields `None` for a malformed entry, which is then the last.
+    pub(super) fn entries(&self) -> impl Iterator<Item = Option<Entry<'a>>> + use<'a> {
+        let mut rest = self.payload;
+        std::iter::from_fn(move || {
+            (!rest.is_empty()).then(|| {
+                let entry = Entry::parse(&mut rest);
+                rest = if entry.is_some() { rest } else { &[] };
+                entry
+            })
+        })
+    }
+}

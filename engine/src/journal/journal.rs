@@ -1,0 +1,462 @@
+//! The queue of appends, its flushes, and the checkpoints that bound the files.
+//!
+//! Locks, in order: `spare`, any log's locks, `writer`, `queue`. A flush takes no lock of a log, so it may be called
+//! under any of them.
+
+use std::collections::HashMap;
+use std::fmt::Debug;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+
+use event_listener::Event;
+use parking_lot::Mutex;
+
+use super::files::{JournalFile, JournalFiles};
+use super::format::{Entry, FrameBuilder, LogEnd, LogEntry, Origin};
+use crate::error::Error;
+use crate::io::clone_error;
+use crate::types::{Offset, ProducerId};
+
+/// A segment as the journal sees it.
+pub(crate) trait SegmentSink: Debug + Send + Sync {
+    /// Writes whole batches at the end of the file, or nothing.
+    fn write(&self, batches: &[u8]) -> Result<(), Error>;
+}
+
+/// A log as a checkpoint sees it.
+pub(crate) trait SyncedLog: Debug + Send + Sync {
+    /// Starts writing dirty pages without waiting.
+    fn start_writeback(&self);
+
+    /// Syncs what was written to its segments.
+    fn sync_segments(&self) -> Result<(), Error>;
+}
+
+/// The journal of an open store. After any failure it refuses all work.
+#[derive(Debug)]
+pub(crate) struct Journal {
+    /// Whether frames are synced. Without that, they still tell what a power loss has destroyed.
+    pub(crate) is_synced: bool,
+    /// The configured size of a file.
+    file_bytes: u64,
+    queue: Mutex<Queue>,
+    /// Held from taking a frame until its appends are in their segments.
+    writer: Mutex<Writer>,
+    /// The other file. Held during a checkpoint.
+    spare: Mutex<Option<JournalFile>>,
+    /// The bytes in the current file, and the number at which a checkpoint is due.
+    used: AtomicU64,
+    limit: AtomicU64,
+    next_producer_id: AtomicI64,
+    failure: OnceLock<Error>,
+    /// Notified when a checkpoint is due.
+    pub(crate) due: Event,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    pending: Pending,
+    /// The number of frames that were taken. Queued entries belong to the next.
+    taken: u64,
+    /// By slot, with the queued entries applied.
+    logs: HashMap<u32, Slot>,
+    next_slot: u32,
+}
+
+#[derive(Debug, Default)]
+struct Pending {
+    frame: FrameBuilder,
+    writes: Vec<Write>,
+    /// Whether the frame changes which files exist, and so is synced in every mode.
+    needs_sync: bool,
+}
+
+#[derive(Debug)]
+struct Write {
+    segment: Arc<dyn SegmentSink>,
+    /// The index of its entry, and its bytes in the frame.
+    entry: u32,
+    bytes: Range<usize>,
+}
+
+#[derive(Debug)]
+struct Slot {
+    entry: LogEntry,
+    log: Weak<dyn SyncedLog>,
+    /// Whether the current file has appends for it.
+    is_dirty: bool,
+}
+
+#[derive(Debug)]
+struct Writer {
+    files: JournalFiles,
+    /// `None` before the start and after the close.
+    file: Option<JournalFile>,
+    is_started: bool,
+    next_number: u64,
+    /// The number of frames whose appends are in their segments.
+    flushed: u64,
+    /// Swapped with the queue's, to keep the capacity of both.
+    pending: Pending,
+}
+
+impl Journal {
+    /// Creates a journal that writes nothing until it is [started](Self::start).
+    pub(crate) fn new(
+        files: JournalFiles,
+        is_synced: bool,
+        file_bytes: u64,
+        next_producer_id: ProducerId,
+    ) -> Self {
+        let next_number = files.numbers.last().map_or(0, |last| last + 1);
+        Self {
+            is_synced,
+            file_bytes,
+            queue: Mutex::default(),
+            writer: Mutex::new(Writer {
+                files,
+                file: None,
+                is_started: false,
+                next_number,
+                flushed: 0,
+                pending: Pending::default(),
+            }),
+            spare: Mutex::default(),
+            used: AtomicU64::new(0),
+            limit: AtomicU64::new(file_bytes),
+            next_producer_id: AtomicI64::new(next_producer_id.0),
+            failure: OnceLock::new(),
+            due: Event::new(),
+        }
+    }
+
+    /// Adds a log that is synced up to its end.
+    pub(crate) fn attach(self: &Arc<Self>, entry: LogEntry, log: Weak<dyn SyncedLog>) -> JournaledLog {
+        let mut queue = self.queue.lock();
+        let slot = queue.next_slot;
+        queue.next_slot = slot.wrapping_add(1);
+        queue.pending.frame.push(&Entry::Log(slot, entry.clone()));
+        queue.pending.needs_sync = true;
+        queue.logs.insert(slot, Slot { entry, log, is_dirty: false });
+        JournaledLog { journal: Arc::clone(self), slot, unsynced: Mutex::default() }
+    }
+
+    /// Supersedes the files of the previous run with one that lists the attached logs.
+    pub(crate) fn start(&self) -> Result<(), Error> {
+        let (mut spare, mut writer) = (self.spare.lock(), self.writer.lock());
+        self.guard(|| {
+            let previous = (!writer.files.numbers.is_empty()).then(|| writer.files.take()).transpose()?;
+            let mut file = writer.files.take()?;
+            let (mut table, _) = self.take(&mut writer, Queue::table);
+            writer.pending.frame.clear();
+            writer.flushed += 1;
+            self.start_file(&mut writer, &mut file, Origin::Open, &mut table)?;
+            let previous = previous.map_or_else(|| writer.files.take(), Ok)?;
+            previous.invalidate()?;
+            (writer.file, writer.is_started, *spare) = (Some(file), true, Some(previous));
+            Ok(())
+        })
+    }
+
+    /// Creates the [witness](super::WITNESS) in a partition directory.
+    pub(crate) fn create_witness(&self, partition: &Path) -> Result<(), Error> {
+        self.writer.lock().files.create_witness(partition)
+    }
+
+    /// Makes the queued appends durable with one sync, and writes them to their segments. Callers that arrive during a
+    /// flush share the next one.
+    pub(crate) fn flush(&self) -> Result<(), Error> {
+        let wanted = {
+            let queue = self.queue.lock();
+            queue.taken + u64::from(queue.pending.frame.entries() > 0)
+        };
+        let mut writer = self.writer.lock();
+        // Before the start only segments change, and the first frame will list them as they are then.
+        if writer.flushed >= wanted || !writer.is_started {
+            return Ok(());
+        }
+        self.guard(|| {
+            self.take(&mut writer, |_| ());
+            self.write(&mut writer)
+        })
+    }
+
+    /// Like [`flush`](Self::flush), but syncs in every mode.
+    pub(crate) fn sync(&self) -> Result<(), Error> {
+        self.flush()?;
+        if self.is_synced {
+            return Ok(());
+        }
+        let writer = self.writer.lock();
+        self.guard(|| writer.file.as_ref().map_or(Ok(()), JournalFile::sync))
+    }
+
+    /// Whether the current file is full.
+    pub(crate) fn is_due(&self) -> bool {
+        self.used.load(Ordering::Relaxed) >= self.limit.load(Ordering::Relaxed)
+    }
+
+    /// Waits for a checkpoint if those lag so far that the file has twice its size. The caller must hold no log's lock.
+    pub(crate) fn admit(&self) -> Result<(), Error> {
+        match self.used.load(Ordering::Relaxed) / 2 >= self.limit.load(Ordering::Relaxed) {
+            true => self.checkpoint(false),
+            false => Ok(()),
+        }
+    }
+
+    /// Switches files, if that is due or `is_forced`, and syncs the logs that the previous file has appends for.
+    /// Appends continue during those syncs. The caller must hold no log's lock.
+    pub(crate) fn checkpoint(&self, is_forced: bool) -> Result<(), Error> {
+        let mut spare = self.spare.lock();
+        match &mut *spare {
+            Some(spare) if self.is_due() || is_forced && self.is_dirty() => self.guard(|| {
+                spare.shrink(2 * self.limit.load(Ordering::Relaxed))?;
+                self.rotate(spare, Origin::Rotation)
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Syncs the logs and leaves a small file with their ends. No append may follow.
+    pub(crate) fn close(&self) -> Result<(), Error> {
+        let mut held = self.spare.lock();
+        let Some(mut spare) = held.take() else { return Ok(()) };
+        let closed = self.guard(|| {
+            self.flush()?;
+            let dirty = self.queue.lock().take_dirty();
+            sync_logs(&dirty)?;
+            spare.shrink(0)?;
+            self.rotate(&mut spare, Origin::Close)?;
+            spare.shrink(0)
+        });
+        self.writer.lock().file = None;
+        self.queue.lock().pending = Pending::default();
+        closed
+    }
+
+    /// Records that the ids below `next` were issued.
+    pub(crate) fn note_producer_id(&self, next: ProducerId) {
+        self.next_producer_id.fetch_max(next.0, Ordering::Relaxed);
+    }
+
+    fn next_producer_id(&self) -> ProducerId {
+        ProducerId(self.next_producer_id.load(Ordering::Relaxed))
+    }
+
+    fn is_dirty(&self) -> bool {
+        self.queue.lock().logs.values().any(|slot| slot.is_dirty)
+    }
+
+    fn rotate(&self, spare: &mut JournalFile, origin: Origin) -> Result<(), Error> {
+        let mut writer = self.writer.lock();
+        // Under the lock, so that no frame follows a failure.
+        let dirty = self.guard(|| {
+            let (mut table, dirty) = self.take(&mut writer, Queue::table);
+            self.write(&mut writer)?;
+            self.start_file(&mut writer, spare, origin, &mut table)?;
+            std::mem::swap(writer.file.as_mut().ok_or_else(closed)?, spare);
+            if origin == Origin::Rotation {
+                spare.append_last(&mut FrameBuilder::of(&Entry::Continued), self.next_producer_id())?;
+                spare.sync()?;
+            } else {
+                spare.invalidate()?;
+            }
+            Ok(dirty)
+        })?;
+        drop(writer);
+        sync_logs(&dirty)
+    }
+
+    fn start_file(
+        &self,
+        writer: &mut Writer,
+        file: &mut JournalFile,
+        origin: Origin,
+        table: &mut FrameBuilder,
+    ) -> Result<(), Error> {
+        writer.files.start(file, (origin, writer.next_number), table, self.next_producer_id())?;
+        writer.next_number += 1;
+        self.used.store(file.position, Ordering::Relaxed);
+        // With very many partitions, the table alone would fill a file.
+        self.limit.store(self.file_bytes.max(4 * file.position), Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Takes the queued entries, and calls `also` at the same instant.
+    fn take<T>(&self, writer: &mut Writer, also: impl FnOnce(&mut Queue) -> T) -> T {
+        let mut queue = self.queue.lock();
+        std::mem::swap(&mut queue.pending, &mut writer.pending);
+        queue.taken += 1;
+        also(&mut queue)
+    }
+
+    /// Writes the entries that were taken, first to the journal and then to their segments.
+    fn write(&self, writer: &mut Writer) -> Result<(), Error> {
+        let Writer { file, pending: Pending { frame, writes, needs_sync }, flushed, .. } = writer;
+        let writes = writes.drain(..);
+        if frame.entries() > 0 {
+            let file = file.as_mut().ok_or_else(closed)?;
+            file.append(frame, self.next_producer_id())?;
+            if std::mem::take(needs_sync) || self.is_synced {
+                file.sync()?;
+            }
+            for Write { segment, entry, bytes } in writes {
+                segment.write(&frame.bytes()[bytes]).inspect_err(|_| {
+                    // Otherwise recovery would repeat the write, and could not open the store on a full disk.
+                    let mut abandoned = FrameBuilder::of(&Entry::Abandoned(entry));
+                    let _ =
+                        file.append_last(&mut abandoned, self.next_producer_id()).and_then(|()| file.sync());
+                })?;
+            }
+            frame.clear();
+            self.used.store(file.position, Ordering::Relaxed);
+            if self.is_due() {
+                self.due.notify(1);
+            }
+        }
+        *flushed += 1;
+        Ok(())
+    }
+
+    /// Runs `work` unless the journal has failed, and keeps its error.
+    fn guard<T>(&self, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
+        match self.failure.get() {
+            Some(failure) => Err(copy(failure)),
+            None => work().map_err(|error| copy(self.failure.get_or_init(|| error))),
+        }
+    }
+}
+
+impl Queue {
+    /// Lists every log, and takes those that are dirty.
+    fn table(&mut self) -> (FrameBuilder, Vec<Weak<dyn SyncedLog>>) {
+        let mut table = FrameBuilder::default();
+        self.logs.iter().for_each(|(number, slot)| table.push(&Entry::Log(*number, slot.entry.clone())));
+        (table, self.take_dirty())
+    }
+
+    fn take_dirty(&mut self) -> Vec<Weak<dyn SyncedLog>> {
+        let take = |slot: &mut Slot| std::mem::take(&mut slot.is_dirty).then(|| Weak::clone(&slot.log));
+        self.logs.values_mut().filter_map(take).collect()
+    }
+}
+
+fn sync_logs(logs: &[Weak<dyn SyncedLog>]) -> Result<(), Error> {
+    logs.iter().filter_map(Weak::upgrade).for_each(|log| log.start_writeback());
+    logs.iter().filter_map(Weak::upgrade).try_for_each(|log| log.sync_segments())
+}
+
+fn closed() -> Error {
+    Error::Io {
+        operation: "write to",
+        path: "the journal".into(),
+        source: std::io::Error::other("it is closed"),
+    }
+}
+
+fn copy(error: &Error) -> Error {
+    match error {
+        Error::Io { operation, path, source } => {
+            Error::Io { operation, path: path.clone(), source: clone_error(source) }
+        }
+        other => Error::io("write to", "the journal")(std::io::Error::other(other.to_string())),
+    }
+}
+
+/// One log's access to the journal. Except for [`sync_bypassed`](Self::sync_bypassed), calls need the log's writer
+/// lock.
+#[derive(Debug)]
+pub(crate) struct JournaledLog {
+    pub(crate) journal: Arc<Journal>,
+    slot: u32,
+    /// The end of the appends that bypassed the journal, until they are synced.
+    unsynced: Mutex<Option<LogEnd>>,
+}
+
+impl JournaledLog {
+    /// Queues whole batches for the end of the active segment.
+    pub(crate) fn push(&self, segment: Arc<dyn SegmentSink>, batches: &[u8], end_offset: Offset) {
+        let queue = &mut *self.journal.queue.lock();
+        if let Some(Slot { entry, is_dirty, .. }) = queue.logs.get_mut(&self.slot) {
+            entry.end.position += batches.len() as u64;
+            (entry.end.offset, entry.is_open_ended, *is_dirty) = (end_offset, false, true);
+        }
+        let Pending { frame, writes, .. } = &mut queue.pending;
+        frame.push(&Entry::Write(self.slot, end_offset, batches));
+        let (entry, end) = (frame.entries() - 1, frame.bytes().len());
+        match writes.last_mut().filter(|last| last.entry == entry) {
+            Some(last) => last.bytes.end = end,
+            None => writes.push(Write { segment, entry, bytes: end - batches.len()..end }),
+        }
+    }
+
+    /// Durably records a change of the segments. An old segment may be deleted or replaced only after this.
+    pub(crate) fn set_segments(&self, first: Offset, sealed_bytes: u64, active: Offset) -> Result<(), Error> {
+        self.change(|entry| {
+            (entry.first, entry.sealed_bytes) = (first, sealed_bytes);
+            if entry.end.segment != active {
+                entry.end = LogEnd { segment: active, position: 0, offset: active };
+            }
+        });
+        self.journal.sync()
+    }
+
+    /// Whether a checkpoint may have to sync the log.
+    pub(crate) fn is_dirty(&self) -> bool {
+        self.journal.queue.lock().logs.get(&self.slot).is_some_and(|slot| slot.is_dirty)
+            || self.journal.spare.is_locked()
+    }
+
+    /// Durably records that the log no longer exists.
+    pub(crate) fn delete(&self) -> Result<(), Error> {
+        let mut queue = self.journal.queue.lock();
+        queue.logs.remove(&self.slot);
+        queue.pending.frame.push(&Entry::Deleted(self.slot));
+        queue.pending.needs_sync = true;
+        drop(queue);
+        // On a full disk the journal may have failed. Without the witness, recovery accepts a missing partition.
+        self.journal.flush().or_else(|_| {
+            self.journal.queue.lock().pending.writes.clear();
+            self.journal.writer.lock().files.remove_witness()
+        })
+    }
+
+    /// Lets `write` append to the active segment directly, after everything that was queued before.
+    pub(crate) fn bypass<E: From<Error>>(&self, write: impl FnOnce() -> Result<LogEnd, E>) -> Result<(), E> {
+        self.change(|entry| entry.is_open_ended = true);
+        self.journal.flush()?;
+        let end = write()?;
+        *self.unsynced.lock() = Some(end);
+        Ok(())
+    }
+
+    /// Whether [`sync_bypassed`](Self::sync_bypassed) must precede the next [`push`](Self::push).
+    pub(crate) fn has_bypassed(&self) -> bool {
+        self.unsynced.lock().is_some()
+    }
+
+    /// Calls `sync` if appends have bypassed the journal, and queues the new end. Calls must not overlap.
+    pub(crate) fn sync_bypassed(&self, sync: impl FnOnce() -> Result<(), Error>) -> Result<(), Error> {
+        let Some(end) = *self.unsynced.lock() else { return Ok(()) };
+        if self.journal.is_synced {
+            sync()?;
+        }
+        let mut unsynced = self.unsynced.lock();
+        self.change(|entry| entry.end = if entry.end.segment == end.segment { end } else { entry.end });
+        unsynced.take_if(|latest| *latest == end);
+        Ok(())
+    }
+
+    fn change(&self, change: impl FnOnce(&mut LogEntry)) {
+        let queue = &mut *self.journal.queue.lock();
+        let Some(Slot { entry, is_dirty, .. }) = queue.logs.get_mut(&self.slot) else { return };
+        let before = entry.clone();
+        change(entry);
+        if *entry != before {
+            *is_dirty = true;
+            queue.pending.frame.push(&Entry::Log(self.slot, entry.clone()));
+        }
+    }
+}

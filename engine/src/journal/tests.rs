@@ -1,0 +1,75 @@
+//! The parser against frames that no store would write. `tests/suites/store/journal.rs` tests whole directories.
+
+use super::Contents;
+use super::format::{Entry, FrameBuilder, Header, LogEnd, LogEntry, Origin};
+use crate::types::{Offset, ProducerId, TopicPartition};
+
+fn log() -> Entry<'static> {
+    let end = LogEnd { segment: Offset(0), position: 10, offset: Offset(1) };
+    let partition = TopicPartition::new("orders", 0);
+    Entry::Log(
+        7,
+        LogEntry {
+            partition,
+            topic_id: [1; 16],
+            first: Offset(0),
+            sealed_bytes: 0,
+            end,
+            is_open_ended: false,
+        },
+    )
+}
+
+/// Returns the file, and the position of its last frame.
+fn file(number: u64, frames: &[&[Entry<'_>]]) -> (Vec<u8>, usize) {
+    let salt = number | 1 << 63;
+    let (mut bytes, mut last) = (Header { origin: Origin::Rotation, number, salt }.encode(), 0);
+    for entries in frames {
+        let mut frame = FrameBuilder::default();
+        entries.iter().for_each(|entry| frame.push(entry));
+        last = bytes.len();
+        bytes.extend(frame.seal(salt, 1024, ProducerId(5)));
+    }
+    bytes.resize(1024, 0);
+    (bytes, last)
+}
+
+fn tail(older: Option<&[u8]>, newest: &[u8]) -> Result<Vec<u8>, String> {
+    let contents = Contents::parse(older, newest)?;
+    contents.damage.map_or_else(|| Ok(contents.logs[&7].tail.clone()), Err)
+}
+
+#[test]
+fn a_flipped_bit_is_refused_or_harmless_except_in_the_last_frame() {
+    let (bytes, last) =
+        file(1, &[&[log()], &[Entry::Write(7, Offset(2), b"ab")], &[Entry::Write(7, Offset(3), b"c")]]);
+    for bit in 0..bytes.len() * 8 {
+        let mut damaged = bytes.clone();
+        damaged[bit / 8] ^= 1 << (bit % 8);
+        if let Ok(tail) = tail(None, &damaged) {
+            assert!(tail == b"abc" || tail == b"ab" && bit / 8 >= last, "bit {bit}: {tail:?}");
+        }
+    }
+    assert!((0..bytes.len()).all(|len| tail(None, &bytes[..len]).is_err()));
+}
+
+#[test]
+fn an_abandoned_frame_counts_up_to_its_failed_entry() {
+    let writes = [Entry::Write(7, Offset(2), b"a"), Entry::Deleted(8), Entry::Write(7, Offset(3), b"b")];
+    assert_eq!(tail(None, &file(1, &[&[log()], &writes, &[Entry::Abandoned(2)]]).0), Ok(b"a".to_vec()));
+    assert_eq!(tail(None, &file(1, &[&[log()], &writes]).0), Ok(b"ab".to_vec()));
+}
+
+#[test]
+fn the_older_file_counts_only_if_it_leads_to_the_newer_one() {
+    let Entry::Log(_, mut later) = log() else { unreachable!() };
+    (later.end.position, later.end.offset) = (11, Offset(2));
+    let newest = file(2, &[&[Entry::Log(7, later)], &[Entry::Write(7, Offset(3), b"b")]]).0;
+    let older = |number, bytes| {
+        file(number, &[&[log()], &[Entry::Write(7, Offset(2), bytes)], &[Entry::Continued]]).0
+    };
+    assert_eq!(tail(Some(&older(1, b"a")), &newest), Ok(b"ab".to_vec()));
+    assert_eq!(tail(Some(&older(0, b"a")), &newest), Ok(b"b".to_vec()));
+    assert_eq!(tail(Some(&older(1, b"aa")), &newest), Ok(b"b".to_vec()));
+    assert_eq!(tail(None, &older(1, b"a")), Err("the file that follows it is missing".to_owned()));
+}

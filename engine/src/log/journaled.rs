@@ -1,0 +1,257 @@
+//! A log whose appends pass through a [`Journal`], and the appends of a store's own producers.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::append::{AppendError, AppendInfo, Appended, CoordinatorRecord};
+use super::core::{Core, Syncing};
+use super::log::Log;
+use super::markers::MarkerRequest;
+use super::validate::AppendRejection;
+use super::writer::Writer;
+use crate::batch::mutable::MutableBatch;
+use crate::batch::{BatchFrame, TimestampType};
+use crate::error::Error;
+use crate::journal::{Journal, LogEnd, LogEntry, SyncedLog};
+use crate::producer_state::rules::ProducerAppendOrigin;
+use crate::producer_state::{ProducerRejection, VerificationGuard};
+use crate::segment::writer::{BatchFacts, SegmentAppendError, SegmentWriter};
+use crate::types::Offset;
+
+/// An append of this size is written once, and synced in its own segment.
+pub(crate) const BYPASS_BYTES_MIN: usize = 64 << 10;
+
+/// The proof that a transactional batch belongs to an open transaction.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Verified {
+    /// As for a client: the transaction may have been aborted since.
+    By(Option<VerificationGuard>),
+    /// Nobody but the caller can end the transaction.
+    Exclusive,
+}
+
+impl Log {
+    /// Sends all later appends through `journal`. From now on a durable record may be durable only there.
+    pub(crate) fn attach(&self, journal: &Arc<Journal>, topic_id: [u8; 16]) -> Result<(), Error> {
+        self.sync()?;
+        self.change(|writer| {
+            let (first, sealed_bytes) = self.sealed_segments();
+            let active = writer.active();
+            let end = LogEnd {
+                segment: active.base_offset(),
+                position: active.size(),
+                offset: self.log_end_offset(),
+            };
+            let partition = self.topic_partition().clone();
+            let entry = LogEntry { partition, topic_id, first, sealed_bytes, end, is_open_ended: false };
+            self.core.set_journal(journal.attach(entry, Arc::downgrade(&self.core) as _));
+            Ok(())
+        })
+    }
+
+    /// Appends a batch that this process has built and validated, as the leader.
+    pub(crate) fn append_built(
+        &self,
+        batch: &mut [u8],
+        verified: Verified,
+        leader_epoch: i32,
+        now_ms: i64,
+    ) -> Result<Option<Appended>, AppendError> {
+        self.append(|writer| self.write_built(writer, batch, verified, leader_epoch, now_ms).map(Some))
+    }
+
+    /// Like [`append_built`](Self::append_built), but the batch is always queued in the journal, and no sync is
+    /// requested. The caller must flush the journal, and then [`confirm`](Self::confirm) the batch.
+    pub(crate) fn queue_built(
+        &self,
+        batch: &mut [u8],
+        leader_epoch: i32,
+        now_ms: i64,
+    ) -> Result<AppendInfo, AppendError> {
+        self.queue(|writer| self.write_built(writer, batch, Verified::Exclusive, leader_epoch, now_ms))
+    }
+
+    /// Like [`queue_built`](Self::queue_built), for a coordinator's records.
+    pub(crate) fn queue_records<'r>(
+        &self,
+        records: impl IntoIterator<Item = CoordinatorRecord<'r>>,
+        leader_epoch: i32,
+        now_ms: i64,
+    ) -> Result<Option<AppendInfo>, AppendError> {
+        self.queue(|writer| self.write_records(writer, records, leader_epoch, now_ms))
+    }
+
+    /// Like [`queue_built`](Self::queue_built), for markers.
+    pub(crate) fn queue_markers(
+        &self,
+        markers: &[MarkerRequest],
+        leader_epoch: i32,
+        now_ms: i64,
+    ) -> Result<Vec<Result<Offset, ProducerRejection>>, AppendError> {
+        self.queue(|writer| Ok(self.write_marker_groups(writer, markers, leader_epoch, now_ms)?.0))
+    }
+
+    /// Marks the records below `end` as durable. The last of them was queued, and the journal was flushed since.
+    pub(crate) fn confirm(&self, end: Offset) {
+        self.core.set_durable(end);
+        self.core.notify();
+    }
+
+    fn queue<T>(&self, append: impl FnOnce(&mut Writer) -> Result<T, AppendError>) -> Result<T, AppendError> {
+        self.change(|writer| {
+            writer.may_bypass = false;
+            let appended = append(writer);
+            writer.may_bypass = true;
+            appended
+        })
+    }
+
+    fn write_built(
+        &self,
+        writer: &mut Writer,
+        batch: &mut [u8],
+        verified: Verified,
+        leader_epoch: i32,
+        now_ms: i64,
+    ) -> Result<AppendInfo, AppendError> {
+        let refused = |fault| AppendRejection::Frame { position: 0, fault };
+        let is_append_time = writer.config.message_timestamp_type == TimestampType::LogAppendTime;
+        let mut header = MutableBatch::parse(batch).map_err(refused)?;
+        header.set_base_offset(self.log_end_offset()).set_partition_leader_epoch(leader_epoch);
+        if is_append_time {
+            header.set_max_timestamp(TimestampType::LogAppendTime, now_ms);
+        }
+        let frame = BatchFrame::new(batch).map_err(refused)?;
+        let (producer_id, epoch) = (frame.producer_id(), frame.producer_epoch());
+        let guard = match verified {
+            Verified::By(guard) => guard,
+            Verified::Exclusive if !frame.is_transactional() => None,
+            Verified::Exclusive => {
+                writer.producers.start_verification(producer_id, 0, epoch, true, now_ms)?
+            }
+        };
+        let mut analysis = writer.producers.begin_append(ProducerAppendOrigin::Client);
+        // Such a batch is never retried, so one that looks the same belongs to another transaction.
+        if writer.producers.analyze(&mut analysis, &frame, guard, 0)?.is_some() {
+            return Err(ProducerRejection::NotVerified { producer_id, offset: frame.base_offset() }.into());
+        }
+        let facts = BatchFacts::of(&frame);
+        writer.facts.clear();
+        writer.facts.push(facts);
+        writer.set_append_epoch(leader_epoch);
+        self.write(writer, batch, now_ms, |producers, log_end| producers.apply(analysis, log_end))?;
+        Ok(AppendInfo {
+            first_offset: facts.base_offset,
+            last_offset: facts.last_offset,
+            max_timestamp: facts.max_timestamp,
+            append_time_ms: is_append_time.then_some(now_ms),
+            log_start_offset: self.log_start_offset(),
+            bytes: batch.len(),
+            is_duplicate: false,
+        })
+    }
+
+    /// Appends to the active segment, through the journal if there is one.
+    pub(super) fn append_to(
+        &self,
+        active: &mut SegmentWriter,
+        bytes: &[u8],
+        facts: &[BatchFacts],
+        may_bypass: bool,
+    ) -> Result<(), SegmentAppendError> {
+        let (Some(journal), Some(last)) = (self.core.journal.get(), facts.last()) else {
+            return active.append(bytes, facts).map(drop);
+        };
+        // Recovery extends segments, but does not create them.
+        if active.size() == 0 {
+            let _syncing = self.core.lock_syncs();
+            self.core.sync_names(&self.core.view.load())?;
+        }
+        if may_bypass && bytes.len() >= BYPASS_BYTES_MIN {
+            return journal.bypass(|| {
+                active.append(bytes, facts)?;
+                Ok(LogEnd {
+                    segment: active.base_offset(),
+                    position: active.size(),
+                    offset: last.last_offset.next(),
+                })
+            });
+        }
+        if journal.has_bypassed() {
+            self.core.sync_bypassed(&self.core.lock_syncs())?;
+        }
+        active.append_through(Some(journal), bytes, facts).map(drop)
+    }
+
+    /// Makes the log independent of the journal and removes it from there, before its directory is renamed.
+    pub(super) fn leave_journal(&self) -> Result<(), Error> {
+        let Some(log) = self.core.journal.get() else { return Ok(()) };
+        // A crash before the rename keeps the log. A full disk must not prevent its deletion, though.
+        if log.journal.flush().is_ok() && log.is_dirty() && !self.is_poisoned() {
+            self.core.sync_active(&self.core.lock_syncs())?;
+        }
+        log.delete()
+    }
+
+    /// In `PageCache` mode a flush is not synced, so a sync on request has to cover the journal and the segment.
+    pub(super) fn sync_page_cache(&self) -> Result<(), Error> {
+        match self.core.journal.get().filter(|log| !log.journal.is_synced) {
+            Some(log) => log.journal.sync().and_then(|()| self.core.sync_active(&self.core.lock_syncs())),
+            None => Ok(()),
+        }
+    }
+
+    /// Tells the journal that the list of segments has changed, before any file of the old list goes.
+    pub(super) fn journal_segments(&self) -> Result<(), Error> {
+        let Some(journal) = self.core.journal.get() else { return Ok(()) };
+        let (first, sealed_bytes) = self.sealed_segments();
+        let active = self.core.view.load().segments.last().map_or(first, |active| active.base_offset());
+        journal.set_segments(first, sealed_bytes, active).inspect_err(|error| self.core.lose(error))
+    }
+
+    /// The base offset of the first segment, and the size of all but the last.
+    fn sealed_segments(&self) -> (Offset, u64) {
+        let segments = &self.core.view.load().segments;
+        let first = segments.first().map_or(Offset(0), |first| first.base_offset());
+        (first, segments.iter().rev().skip(1).map(|segment| segment.size()).sum())
+    }
+}
+
+impl Core {
+    /// Makes all appends durable, with a sync of the journal instead of the segment where that has them.
+    pub(super) fn sync_journaled(&self, syncing: &Syncing<'_>, journal: &Journal) -> Result<(), Error> {
+        let end = self.log_end_offset();
+        self.sync_bypassed(syncing)?;
+        journal.flush().inspect_err(|error| self.lose(error))?;
+        self.set_durable(end);
+        Ok(())
+    }
+
+    fn sync_bypassed(&self, syncing: &Syncing<'_>) -> Result<(), Error> {
+        self.journal.get().map_or(Ok(()), |journal| journal.sync_bypassed(|| self.sync_active(syncing)))
+    }
+
+    /// The other segments were synced when they were rolled.
+    fn sync_active(&self, _: &Syncing<'_>) -> Result<(), Error> {
+        self.check_not_lost()?;
+        self.syncs.fetch_add(1, Ordering::Relaxed);
+        let synced = self.view.load_full().segments.last().map_or(Ok(()), |active| active.sync_written());
+        synced.inspect_err(|error| self.fail_unless_transient(error))
+    }
+}
+
+impl SyncedLog for Core {
+    fn start_writeback(&self) {
+        self.view.load_full().segments.last().into_iter().for_each(|active| active.start_writeback());
+    }
+
+    fn sync_segments(&self) -> Result<(), Error> {
+        // A log without an owner was deleted.
+        let synced = self.sync_active(&self.lock_syncs()).or_else(|error| match *self.owner.lock() {
+            Some(_) => Err(error),
+            None => Ok(()),
+        });
+        self.notify();
+        synced
+    }
+}

@@ -1,0 +1,68 @@
+//! Appends outside transactions.
+
+use super::buffer::Write;
+use super::catalog::is_internal;
+use super::error::{Result, StoreError};
+use super::partition::Partition;
+use super::task::block_on;
+use super::topic::Topic;
+use crate::batch::NewRecord;
+use crate::coordinator::ProducerIdAndEpoch;
+use crate::log::{BYPASS_BYTES_MIN, Verified};
+
+impl Topic {
+    /// Appends one record with the current time, without a producer or a transaction, and returns its offset once it is
+    /// as durable and visible as a [commit](super::Transaction::commit). Concurrent calls share syncs.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let store = redrive::Store::open(&dir)?;
+    /// let clicks = store.topic("clicks", redrive::TopicConfig::partitions(1))?;
+    /// assert_eq!(clicks.append(0, "user-7", "/home")?, 0);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`send`](super::Transaction::send), after which nothing was appended. After a storage error the record
+    /// may or may not be in the log.
+    pub fn append(&self, partition: i32, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<i64> {
+        let (key, value) = (Some(key.as_ref()), Some(value.as_ref()));
+        self.append_record(partition, &NewRecord { key, value, ..NewRecord::default() })
+    }
+
+    /// Like [`append`](Self::append), with headers, a null key or value, or a timestamp. A timestamp of 0 or less means
+    /// now.
+    pub fn append_record(&self, partition: i32, record: &NewRecord<'_>) -> Result<i64> {
+        let (partition, context) = (self.writable_partition(partition)?, self.engine.context());
+        context.check_accepting()?;
+        let (mut write, now_ms, role) = (Write::new(partition.clone()), context.now_ms(), partition.role());
+        write.check_size(record)?;
+        write.push(record, now_ms, 0)?;
+        let batch = &mut write.seal(0, ProducerIdAndEpoch::NONE, 0).bytes;
+        let offset = match context.journal.as_ref().filter(|_| batch.len() < BYPASS_BYTES_MIN) {
+            Some(journal) => {
+                context.admit()?;
+                let roles = context.roles.read();
+                let offset = partition.queue_built(batch, now_ms)?.last_offset;
+                drop(roles);
+                context.stop_on(journal.flush())?;
+                partition.confirm(offset.next());
+                partition.notify();
+                offset
+            }
+            None => block_on(partition.append_built(batch, Verified::Exclusive)?)?.last_offset,
+        };
+        if partition.log().last_stable_offset() <= offset {
+            context.groups.wait();
+        }
+        block_on(partition.wait_visible(role, offset, || Ok(()))).map(|()| offset.0)
+    }
+
+    /// Returns a partition that takes a user's records.
+    pub(super) fn writable_partition(&self, partition: i32) -> Result<Partition> {
+        if is_internal(self.name()) {
+            return Err(StoreError::invalid_name(self.name(), "only the coordinator writes to this topic"));
+        }
+        self.partition(partition)
+    }
+}

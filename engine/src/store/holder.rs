@@ -1,0 +1,126 @@
+//! Which [`Producer`](super::Producer) of this process holds a transactional id. The coordinator fences older
+//! producers too, but forgets them when the id expires.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+
+use super::context::Context;
+use super::error::Result;
+use super::task::Promise;
+use crate::coordinator::{CoordinatorError, ProducerIdAndEpoch};
+
+/// The identity that a commit leaves for the next one, or why the producer cannot continue.
+pub(super) type Next = Arc<Promise<Result<ProducerIdAndEpoch>>>;
+
+/// The latest holder of each id, while it exists.
+pub(super) type Holders = Mutex<HashMap<Arc<[u8]>, Weak<Holder>>>;
+
+/// The state that a producer's clones share.
+pub(super) struct Holder {
+    pub(super) context: Arc<Context>,
+    pub(super) id: Arc<[u8]>,
+    /// The identity that it started with.
+    first: ProducerIdAndEpoch,
+    /// Of the latest commit.
+    pub(super) latest: Mutex<Next>,
+    is_replaced: AtomicBool,
+    /// Has one more reference for each request that is taking the id.
+    takers: Arc<()>,
+}
+
+/// Runs `init` for a new producer, and fences the previous holder for good. Returns once that one's commits have ended,
+/// and so are visible.
+pub(super) async fn take(
+    context: &Arc<Context>,
+    id: &[u8],
+    init: impl Future<Output = Result<ProducerIdAndEpoch>>,
+) -> Result<Arc<Holder>> {
+    let (first, previous) = replace(context, id, init).await?;
+    let latest = Arc::new(Promise::new());
+    latest.set(Ok(first));
+    let (is_replaced, takers) = (AtomicBool::new(false), Arc::default());
+    let holder = Holder {
+        context: Arc::clone(context),
+        id: id.into(),
+        first,
+        latest: Mutex::new(latest),
+        is_replaced,
+        takers,
+    };
+    let holder = Arc::new(holder);
+    let rival = {
+        let mut holders = context.holders.lock();
+        let rival = holders.get(id).and_then(Weak::upgrade);
+        // Concurrent calls can get here in another order than they got their epochs.
+        if rival.as_ref().is_some_and(|rival| !rival.fence_for(first)) {
+            holder.is_replaced.store(true, Ordering::Release);
+        } else {
+            holders.insert(Arc::clone(&holder.id), Arc::downgrade(&holder));
+        }
+        rival
+    };
+    drop(rival);
+    if let Some(latest) = previous.map(|previous| Arc::clone(&previous.latest.lock())) {
+        let _ = latest.wait().await;
+    }
+    Ok(holder)
+}
+
+/// Runs `init`, and if it succeeds fences and returns the id's holder.
+pub(super) async fn replace(
+    context: &Context,
+    id: &[u8],
+    init: impl Future<Output = Result<ProducerIdAndEpoch>>,
+) -> Result<(ProducerIdAndEpoch, Option<Arc<Holder>>)> {
+    let previous = context.holders.lock().get(id).and_then(Weak::upgrade);
+    let _taker = previous.as_ref().map(|previous| Arc::clone(&previous.takers));
+    let producer = init.await?;
+    Ok((producer, previous.filter(|previous| previous.fence_for(producer))))
+}
+
+impl Holder {
+    /// Fails once a newer producer has had the id.
+    pub(super) fn check(&self) -> Result<()> {
+        if self.is_replaced.load(Ordering::Acquire) {
+            Err(CoordinatorError::ProducerFenced.into())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Like [`check`](Self::check), but also fails while a newer producer is taking the id.
+    pub(super) fn check_unchallenged(&self) -> Result<()> {
+        if Arc::strong_count(&self.takers) > 1 {
+            Err(CoordinatorError::ProducerFenced.into())
+        } else {
+            self.check()
+        }
+    }
+
+    /// Fences this holder unless it is newer than `other`, and returns whether it did.
+    fn fence_for(&self, other: ProducerIdAndEpoch) -> bool {
+        let is_older =
+            self.first.producer_id != other.producer_id || self.first.producer_epoch < other.producer_epoch;
+        self.is_replaced.fetch_or(is_older, Ordering::AcqRel);
+        is_older
+    }
+}
+
+impl Drop for Holder {
+    fn drop(&mut self) {
+        let mut holders = self.context.holders.lock();
+        if holders.get(&self.id).is_some_and(|latest| latest.strong_count() == 0) {
+            holders.remove(&self.id);
+        }
+    }
+}
+
+impl fmt::Debug for Holder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        String::from_utf8_lossy(&self.id).fmt(f)
+    }
+}

@@ -1,0 +1,541 @@
+//! The journal: the cost of a commit, and that a directory opens complete or not at all.
+
+use std::num::NonZero;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::inspect::verify::Verify;
+use redrive::io::{FileSystem, Overlay};
+use redrive::log::{LeaderRequest, Log, LogConfig, LogState};
+use redrive::log_dir::{JournalStatus, LogDir, LogManager, OpenOptions};
+use redrive::testing::{CrashFault, CrashStorage, Operation};
+use redrive::{
+    Durability, GroupCommit, Offset, Store, StoreError, StoreOptions, Topic, TopicConfig, TopicPartition,
+    block_on,
+};
+use redrive_tests::corpus;
+use redrive_tests::scale::scaled;
+
+use super::image::{Image, capture, crash, is_journal, is_segment, restore, without_journal};
+use super::support::{DIR, Outcome, STATE, clock, commit, on, values, with_orders};
+
+const FIRST_SEGMENT: &str = "00000000000000000000.log";
+
+/// No background task writes, because the clock stands still.
+fn quiet(storage: &CrashStorage) -> StoreOptions {
+    on(storage).clock(clock())
+}
+
+fn numbers(count: usize) -> Vec<String> {
+    (0..count).map(|number| number.to_string()).collect()
+}
+
+fn commit_numbers(store: &Store, orders: &Topic, range: std::ops::Range<usize>) -> Result<(), StoreError> {
+    let producer = store.producer("p")?;
+    range.into_iter().try_for_each(|number| commit(&producer, orders, &number.to_string()))
+}
+
+/// A crashed directory with `count` commits on both partitions of `orders`.
+fn crashed(count: usize, power_loss: Option<u64>) -> Outcome<Image> {
+    let storage = CrashStorage::new(0);
+    let (store, orders) = with_orders(quiet(&storage))?;
+    commit_numbers(&store, &orders, 0..count)?;
+    crash(&storage, &store, power_loss);
+    Ok(capture(&storage))
+}
+
+/// The same after a power loss that left both partitions empty.
+fn only_in_journal(count: usize) -> Outcome<Image> {
+    let mut image = crashed(count, None)?;
+    image
+        .iter_mut()
+        .filter(|(path, _)| path.to_string_lossy().starts_with("orders") && is_segment(path))
+        .for_each(|(_, bytes)| bytes.clear());
+    Ok(image)
+}
+
+fn closed(count: usize) -> Outcome<Image> {
+    let storage = restore(&crashed(count, None)?);
+    quiet(&storage).open(DIR)?.close()?;
+    Ok(capture(&storage))
+}
+
+fn read_orders(store: &Store) -> Outcome<Vec<Vec<String>>> {
+    let (orders, mut partitions) = (store.get_topic("orders").ok_or("no topic")?, Vec::new());
+    for partition in 0..orders.partition_count() {
+        let records = orders.read_committed(partition, ..)?.collect::<Result<Vec<_>, _>>()?;
+        partitions.push(records.iter().map(|record| super::support::text(record.value())).collect());
+    }
+    Ok(partitions)
+}
+
+#[track_caller]
+fn assert_opens(image: &Image, count: usize) -> Outcome {
+    assert_eq!(read_orders(&quiet(&restore(image)).open(DIR)?)?, [numbers(count), numbers(count)]);
+    Ok(())
+}
+
+/// Checks that a refusal changed nothing, and that accepting the loss gives a store that works, also after a restart.
+fn check_refusal(storage: &CrashStorage, image: &Image, error: &StoreError) -> Outcome {
+    let mut after = capture(storage);
+    after.retain(|path, _| image.contains_key(path) || path != Path::new(".lock"));
+    if after != *image {
+        return Err(format!("the refusal changed the directory: {error}").into());
+    }
+    match error {
+        StoreError::Storage(error) if ["inconsistent", "missing-records"].contains(&error.kind()) => {}
+        StoreError::InvalidConfig(text) if text.contains("accept_data_loss") => {}
+        // These name a small file and how to repair it.
+        StoreError::InvalidConfig(text) if text.contains("redrive-store.conf") => return Ok(()),
+        StoreError::Storage(error) if error.kind() == "checkpoint" => return Ok(()),
+        other => return Err(format!("not a refusal: {other:?}").into()),
+    }
+    for options in [quiet(storage).accept_data_loss(), quiet(storage)] {
+        let (store, orders) = with_orders(options)?;
+        let before = read_orders(&store)?;
+        commit(&store.producer("p")?, &orders, "new")?;
+        assert_eq!(
+            read_orders(&store)?,
+            Vec::from_iter(before.into_iter().map(|old| [old, vec!["new".to_owned()]].concat()))
+        );
+        store.close()?;
+    }
+    Ok(())
+}
+
+#[track_caller]
+fn assert_refused(image: &Image, place: &str) -> Outcome {
+    let storage = restore(image);
+    let error = quiet(&storage).open(DIR).err().ok_or("the directory opened")?;
+    assert!(error.to_string().contains(place), "{error}");
+    check_refusal(&storage, image, &error)
+}
+
+fn open_manager(storage: &CrashStorage) -> Result<LogManager, redrive::Error> {
+    let config = &|_: &_| LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
+    let options =
+        OpenOptions { threads: NonZero::<usize>::MIN, config, may_reset: false, now_ms: 0, progress: None };
+    Ok(LogManager::open(Arc::new(storage.clone()), Path::new(DIR), &options)?.0)
+}
+
+/// Opens one log as a broker or an older release does, and appends a record if there is a value.
+fn open_elsewhere(storage: &CrashStorage, topic: &str, value: Option<&str>) -> Outcome {
+    let (name, config) =
+        (TopicPartition::new(topic, 0), LogConfig { segment_index_bytes: 1024, ..LogConfig::default() });
+    let path = Path::new(DIR).join(name.to_string());
+    let (log, _) = Log::open(Arc::new(storage.clone()), &path, name, config, &LogState::default())?;
+    if let Some(value) = value {
+        let mut batch = BatchBuilder::new(Offset(0));
+        batch.push(&NewRecord { value: Some(value.as_bytes()), ..NewRecord::default() })?;
+        log.append_as_leader(&mut batch.build()?, &LeaderRequest::new(0, 0))?;
+    }
+    Ok(log.close()?)
+}
+
+/// The syncs, and the writes to the journal and to segments, of `work`.
+fn cost(storage: &CrashStorage, work: impl FnOnce() -> Result<(), StoreError>) -> Outcome<[usize; 3]> {
+    let start = storage.operations();
+    work()?;
+    let mut counts = [0; 3];
+    for operation in &storage.trace()[start..] {
+        match operation {
+            Operation::Write { path, .. } => counts[1 + usize::from(is_segment(path))] += 1,
+            _ => counts[0] += 1,
+        }
+    }
+    Ok(counts)
+}
+
+#[test]
+fn a_commit_takes_one_sync_and_two_writes_per_partition() -> Outcome {
+    let delayed = GroupCommit {
+        appends: 1000,
+        interval: std::time::Duration::from_millis(1),
+        ..GroupCommit::default()
+    };
+    for (durability, syncs) in [
+        (Durability::Group(GroupCommit::default()), 1),
+        (Durability::Group(delayed), 1),
+        (Durability::EachAppend, 1),
+        (Durability::PageCache, 0),
+    ] {
+        let storage = CrashStorage::new(0);
+        let store = quiet(&storage).durability(durability).open(DIR)?;
+        let (wide, producer) = (store.topic("wide", TopicConfig::partitions(20))?, store.producer("p")?);
+        commit(&producer, &wide, "first")?;
+        assert_eq!(cost(&storage, || commit(&producer, &wide, "second"))?, [syncs, 1, 3 + 2 * 20]);
+        assert_eq!(cost(&storage, || wide.append(0, "key", "third").map(drop))?, [syncs, 1, 1]);
+    }
+    Ok(())
+}
+
+#[test]
+fn commits_that_wait_share_their_sync_and_writes() -> Outcome {
+    let (storage, gate) = (CrashStorage::new(0), Arc::new(std::sync::Mutex::new(())));
+    let held = Arc::clone(&gate);
+    let (store, orders) = with_orders(quiet(&storage).on_append(move |_| drop(held.lock())))?;
+    let producers = (0..20).map(|id| store.producer(&id.to_string())).collect::<Result<Vec<_>, _>>()?;
+    commit(&producers[0], &orders, "first")?;
+    let [syncs, _, writes] = cost(&storage, || {
+        // The first group stops in the callback.
+        let (closed, mut commits) = (gate.lock(), Vec::new());
+        for producer in &producers {
+            let mut txn = producer.begin()?;
+            txn.send(&orders, 0, "key", "value")?;
+            commits.push(txn.commit_async());
+        }
+        drop(closed);
+        commits.into_iter().try_for_each(block_on)
+    })?;
+    assert!(syncs <= 2 && writes <= 10, "{syncs} syncs, {writes} writes");
+    Ok(())
+}
+
+#[test]
+fn a_large_transaction_is_written_once_and_survives_power_loss_at_every_operation() -> Outcome {
+    let value = "x".repeat(200_000);
+    for at in (0..).step_by(scaled(3, 1)) {
+        let storage = CrashStorage::new(at as u64);
+        let (store, orders) = with_orders(quiet(&storage))?;
+        let (large, small) = (store.producer("large")?, store.producer("small")?);
+        let mut txn = large.begin()?;
+        (0..2).try_for_each(|partition| txn.send(&orders, partition, "key", &value))?;
+        storage.set_fault(storage.operations() + at, CrashFault::Stop);
+        let committing = txn.commit_async();
+        let results = [commit(&small, &orders, "small"), block_on(committing)];
+        crash(&storage, &store, Some(at as u64));
+        assert!(capture(&storage).iter().all(|(path, bytes)| !is_journal(path) || bytes.len() < value.len()));
+        let mut found = read_orders(&quiet(&storage).open(DIR)?)?;
+        found.iter_mut().for_each(|values| values.sort());
+        assert!(found[0] == found[1], "operation {at}");
+        for (result, value) in results.iter().zip(["small", &value]) {
+            assert!(result.is_err() || found[0].iter().any(|found| found == value), "operation {at}");
+        }
+        if results.iter().all(Result::is_ok) {
+            return Ok(());
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn the_journal_stays_within_its_bound_and_shrinks_at_close() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let (store, orders) = with_orders(quiet(&storage).set("redrive.journal.file.bytes", 32 << 10))?;
+    let sizes = || {
+        Vec::from_iter(
+            capture(&storage).iter().filter(|(path, _)| is_journal(path)).map(|(_, bytes)| bytes.len()),
+        )
+    };
+    let producer = store.producer("p")?;
+    for _ in 0..60 {
+        commit(&producer, &orders, &"x".repeat(5000))?;
+        assert!(sizes().len() <= 2 && sizes().iter().all(|size| *size <= 192 << 10), "{:?}", sizes());
+    }
+    store.close()?;
+    assert_eq!(sizes(), [64 << 10; 2]);
+    Ok(())
+}
+
+#[test]
+fn after_a_kill_at_any_operation_the_logs_alone_hold_whole_commits() -> Outcome {
+    for at in 0..30 {
+        let storage = CrashStorage::new(at as u64);
+        let (store, orders) = with_orders(quiet(&storage))?;
+        let producer = store.producer("p")?;
+        commit(&producer, &orders, "0")?;
+        storage.set_fault(storage.operations() + at, CrashFault::Stop);
+        let acknowledged =
+            1 + (1..5).take_while(|number| commit(&producer, &orders, &number.to_string()).is_ok()).count();
+        crash(&storage, &store, None);
+        let found = read_orders(&quiet(&restore(&without_journal(capture(&storage)))).open(DIR)?)?;
+        assert!(
+            (acknowledged..=acknowledged + 1).any(|count| found == [numbers(count), numbers(count)]),
+            "{at}: {found:?}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn each_damaged_file_of_a_crashed_directory_loses_nothing_or_is_refused() -> Outcome {
+    const ACKNOWLEDGED: usize = 40;
+    let (mut opened, mut refused) = (0, 0);
+    for seed in 0..scaled(2, 60) as u64 {
+        let mut state = seed;
+        let mut below = |limit: usize| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            (state >> 33) as usize % limit.max(1)
+        };
+        let storage = CrashStorage::new(seed);
+        let options = quiet(&storage)
+            .set("redrive.journal.file.bytes", [4 << 20, 6000][(seed + seed / 2) as usize % 2]);
+        let store = options
+            .set("transaction.state.log.segment.bytes", 8000)
+            .set("log.cleaner.threads", 0)
+            .open(DIR)?;
+        let orders = store.topic("orders", TopicConfig::partitions(2).set("segment.bytes", 2500))?;
+        let middle = 1 + below(ACKNOWLEDGED - 1);
+        commit_numbers(&store, &orders, 0..middle)?;
+        let earlier = capture(&storage);
+        // The last commit stands for the write that may be taken for a torn tail.
+        commit_numbers(&store, &orders, middle..ACKNOWLEDGED + 1)?;
+        crash(&storage, &store, (seed % 2 == 1).then_some(seed));
+        let mut image = capture(&storage);
+        image.remove(Path::new("redrive-reserve"));
+        // Without a second sync for each commit, nothing can show that such a directory had a later state.
+        let is_earlier = |(path, bytes): (&PathBuf, &Vec<u8>)| {
+            !is_segment(path)
+                || bytes.iter().rposition(|byte| *byte != 0).is_none_or(|last| {
+                    let len = earlier.get(path).map_or(0, Vec::len);
+                    last < len
+                        || redrive::batch::BatchFrame::parse(&bytes[len..])
+                            .map_or(true, |(frame, _)| frame.verify().is_err())
+                })
+        };
+        let logs_are_earlier = image.iter().all(is_earlier);
+        for (path, bytes) in &image {
+            let used = bytes.iter().rposition(|byte| *byte != 0).map_or(bytes.len(), |last| last + 1);
+            let mut flipped = bytes.clone();
+            flipped.get_mut(below(used)).into_iter().for_each(|byte| *byte ^= 1 << below(8));
+            let damages = [
+                ("flip", Some(flipped)),
+                ("truncate", Some(bytes[..below(used)].to_vec())),
+                ("delete", None),
+                ("roll back", earlier.get(path).cloned()),
+            ];
+            for (name, damaged) in damages.into_iter().filter(|(_, damaged)| damaged.as_ref() != Some(bytes))
+            {
+                let mut image = image.clone();
+                image.remove(path);
+                image.extend(damaged.map(|bytes| (path.clone(), bytes)));
+                let (storage, case) = (restore(&image), format!("seed {seed}, {name} {}", path.display()));
+                match quiet(&storage).open(DIR) {
+                    Ok(store) => {
+                        let found = read_orders(&store).map_err(|error| format!("{case}: {error}"))?;
+                        let least = if name == "roll back" && is_journal(path) && logs_are_earlier {
+                            middle
+                        } else {
+                            ACKNOWLEDGED
+                        };
+                        assert!(
+                            [least, ACKNOWLEDGED + 1]
+                                .iter()
+                                .any(|count| found == [numbers(*count), numbers(*count)]),
+                            "{case}: {found:?}"
+                        );
+                        opened += 1;
+                    }
+                    Err(error) => {
+                        check_refusal(&storage, &image, &error)
+                            .map_err(|failure| format!("{case}: {failure}"))?;
+                        refused += 1;
+                    }
+                }
+            }
+        }
+    }
+    println!("{opened} directories opened complete, {refused} were refused");
+    assert!(opened > 50 && refused > 30);
+    Ok(())
+}
+
+#[test]
+fn a_backup_that_is_copied_over_a_newer_directory_is_refused() -> Outcome {
+    let backup = closed(5)?;
+    for is_closed in [true, false] {
+        let storage = restore(&backup);
+        let (store, orders) = with_orders(quiet(&storage))?;
+        store.topic("orders", TopicConfig::partitions(2).set("segment.bytes", 1000))?;
+        commit_numbers(&store, &orders, 5..30)?;
+        if is_closed {
+            store.close()?
+        } else {
+            crash(&storage, &store, None)
+        }
+        let mut image = capture(&storage);
+        image.extend(backup.clone());
+        assert_refused(&image, "-0 ")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_data_log_that_is_ahead_of_the_transaction_log_is_refused_without_a_journal_too() -> Outcome {
+    let (older, state) =
+        (crashed(3, None)?, Path::new(STATE).with_file_name(format!("{STATE}-0/{FIRST_SEGMENT}")));
+    for open_bytes in [0, 78] {
+        let mut image = crashed(9, None)?;
+        image.insert(state.clone(), older[&state].clone());
+        // Without its last marker, the partition has an open transaction.
+        let segment = image.get_mut(&Path::new("orders-1").join(FIRST_SEGMENT)).ok_or("a segment")?;
+        segment.truncate(segment.len() - open_bytes);
+        assert_refused(&without_journal(image), "orders-0")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_power_loss_without_syncs_leaves_whole_commits_or_a_refusal() -> Outcome {
+    let mut outcomes = [0; 2];
+    for seed in 0..scaled(16, 300) as u64 {
+        let storage = CrashStorage::new(seed);
+        let (store, orders) = with_orders(quiet(&storage).durability(Durability::PageCache))?;
+        commit_numbers(&store, &orders, 0..12)?;
+        crash(&storage, &store, Some(seed));
+        let image = capture(&storage);
+        let opened = quiet(&storage).open(DIR);
+        outcomes[usize::from(opened.is_ok())] += 1;
+        match opened {
+            Ok(store) => assert!((0..=12).any(|count| {
+                read_orders(&store).is_ok_and(|found| found == [numbers(count), numbers(count)])
+            })),
+            Err(error) => check_refusal(&storage, &image, &error)?,
+        }
+    }
+    assert!(outcomes.iter().all(|count| *count > 0), "{outcomes:?}");
+    Ok(())
+}
+
+#[test]
+fn an_older_file_of_producer_ids_does_not_reuse_them() -> Outcome {
+    let (mut image, file) = (closed(1)?, PathBuf::from("redrive-producer-ids"));
+    let next: i64 = String::from_utf8_lossy(&image[&file]).trim().parse()?;
+    image.insert(file, format!("{}\n", next - 1000).into_bytes());
+    let store = quiet(&restore(&image)).open(DIR)?;
+    let id_of = |id: &str| {
+        store.producer(id).and_then(|_| block_on(store.broker().describe_transaction(id.as_bytes())))
+    };
+    assert_ne!(id_of("q")?.producer().producer_id, id_of("p")?.producer().producer_id);
+    Ok(())
+}
+
+#[test]
+fn other_writers_apply_the_journal_and_readers_report_it() -> Outcome {
+    let storage = restore(&only_in_journal(4)?);
+    let status =
+        || LogDir::open(Arc::new(storage.clone()), &Path::new(DIR).join("orders-1"))?.journal_status();
+    let journal_findings = || -> Outcome<usize> {
+        let report =
+            Verify::open(Arc::new(storage.clone()), [DIR])?.run(&AtomicBool::new(false), &mut |_| {})?;
+        Ok(report.all_findings().filter(|finding| finding.kind.name() == "journal").count())
+    };
+    assert!(matches!(status()?, JournalStatus::Unapplied(partitions) if partitions.len() == 2));
+    assert_eq!(journal_findings()?, 2);
+    assert_eq!(read_orders(&quiet(&storage).read_only().open(DIR)?)?[1], numbers(4));
+    open_manager(&storage)?.close(-1)?;
+    assert!(matches!(status()?, JournalStatus::Complete) && journal_findings()? == 0);
+    assert_eq!(without_journal(capture(&storage)), capture(&storage));
+    assert_opens(&capture(&storage), 4)?;
+
+    let mut image = only_in_journal(4)?;
+    image.retain(|path, _| !path.starts_with("orders-1"));
+    let storage = restore(&image);
+    assert!(
+        open_manager(&storage).is_err_and(|error| error.kind() == "inconsistent")
+            && capture(&storage) == image
+    );
+    LogDir::open(Arc::new(storage.clone()), Path::new(DIR))?.discard_journal()?;
+    assert_eq!(
+        open_manager(&storage)?.log(&TopicPartition::new("orders", 0)).ok_or("a log")?.log_end_offset(),
+        Offset(8)
+    );
+    Ok(())
+}
+
+#[test]
+fn a_program_that_ignores_the_journal_may_write_unless_records_were_only_there() -> Outcome {
+    for (image, is_complete) in [(closed(4)?, true), (crashed(4, None)?, true), (only_in_journal(4)?, false)]
+    {
+        let storage = restore(&image);
+        open_elsewhere(&storage, STATE, None)?;
+        open_elsewhere(&storage, "orders", None)?;
+        assert_opens(&capture(&storage), 4)?;
+        open_elsewhere(&storage, "orders", Some("4"))?;
+        match is_complete {
+            true => assert_eq!(read_orders(&quiet(&storage).open(DIR)?)?, [numbers(5), numbers(4)]),
+            false => assert_refused(&capture(&storage), "orders-0")?,
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_closed_directory_opens_after_direct_writes_and_changes_of_its_topics() -> Outcome {
+    let storage = restore(&closed(4)?);
+    open_elsewhere(&storage, "orders", Some("4"))?;
+    open_elsewhere(&storage, "copied", Some("in"))?;
+    let store = quiet(&storage).open(DIR)?;
+    assert_eq!(read_orders(&store)?, [numbers(5), numbers(4)]);
+    assert_eq!(values(&store.get_topic("copied").ok_or("a topic")?, 0), ["in"]);
+    store.close()?;
+
+    // An older release deletes the topic, and creates it again with the same id.
+    open_elsewhere(&storage, STATE, None)?;
+    let mut image = capture(&storage);
+    image.retain(|path, _| {
+        let name = path.to_string_lossy();
+        !name.ends_with("offset-checkpoint") && (!name.starts_with("orders") || name.ends_with("metadata"))
+    });
+    assert_opens(&image, 0)
+}
+
+#[test]
+fn a_topic_that_is_recreated_with_its_id_gets_nothing_from_the_journal() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let (store, orders) = with_orders(quiet(&storage))?;
+    commit_numbers(&store, &orders, 0..5)?;
+    let config = TopicConfig::partitions(2).id(orders.id().ok_or("an id")?);
+    store.delete_topic("orders")?;
+    commit_numbers(&store, &store.create_topic("orders", config)?, 0..1)?;
+    crash(&storage, &store, Some(1));
+    assert_opens(&capture(&storage), 1)
+}
+
+#[test]
+fn a_power_loss_during_a_deletion_leaves_each_partition_whole_or_gone() -> Outcome {
+    for at in 0..24 {
+        let storage = CrashStorage::new(at as u64);
+        let (store, orders) = with_orders(quiet(&storage))?;
+        commit_numbers(&store, &orders, 0..3)?;
+        storage.set_fault(storage.operations() + at, CrashFault::Stop);
+        drop(store.delete_topic("orders"));
+        crash(&storage, &store, Some(at as u64));
+        let store = quiet(&storage).open(DIR)?;
+        if store.get_topic("orders").is_some() {
+            assert!(read_orders(&store)?.iter().all(|found| *found == numbers(3)), "operation {at}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn accepting_the_loss_keeps_the_commits_before_the_damage_in_the_journal() -> Outcome {
+    let mut image = only_in_journal(20)?;
+    let journal = image.get_mut(Path::new("redrive-journal-0")).ok_or("a journal")?;
+    let used = journal.iter().rposition(|byte| *byte != 0).ok_or("a frame")?;
+    journal[used * 3 / 4..][..16].fill(0xff);
+    assert_refused(&image, "redrive-journal-0")?;
+    let found = read_orders(&quiet(&restore(&image)).accept_data_loss().open(DIR)?)?;
+    assert!((12..16).any(|count| found == [numbers(count), numbers(count)]), "{found:?}");
+    Ok(())
+}
+
+/// The fixture is a killed store whose segments were then emptied, so all its records are in the journal.
+#[test]
+fn version_1_is_read() -> Outcome {
+    let dir = corpus::fixtures().join("journal-v1");
+    let store = Store::options().storage(Arc::new(Overlay::new(Arc::new(FileSystem)))).open(&dir)?;
+    assert_eq!(read_orders(&store)?, [numbers(3), numbers(3)]);
+    let mut bytes = std::fs::read(dir.join("redrive-journal-0"))?;
+    bytes[11] = 2;
+    let crc = crc32c::crc32c(&bytes[..36]);
+    bytes[36..40].copy_from_slice(&crc.to_be_bytes());
+    assert_eq!(
+        redrive::internals::parse_journal(&bytes),
+        Err("it has version 2, which needs a newer release".to_owned())
+    );
+    Ok(())
+}

@@ -1,0 +1,221 @@
+//! What a producer can rely on: fencing, visibility, offsets, and that a commit accepts what was sent.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+
+use redrive::batch::{BatchBuilder, BatchFrame, NewRecord};
+use redrive::{Clock, CoordinatorError, Durability, Offset, ReadUpTo, StoreError, TopicConfig, block_on};
+
+use super::support::{
+    DAY_MS, DIR, Outcome, START_MS, clock, commit, eventually, in_memory, init, values, with_orders,
+};
+
+fn noise(len: usize, mut state: u64) -> Vec<u8> {
+    let byte = |_| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (state >> 56) as u8
+    };
+    (0..len).map(byte).collect()
+}
+
+#[test]
+fn a_replaced_producer_stays_fenced_after_its_id_expires() -> Outcome {
+    let clock = clock();
+    let (store, orders) = with_orders(in_memory().clock(clock.clone()))?;
+    let (old, new, before_client) = (store.producer("p")?, store.producer("p")?, store.producer("q")?);
+    init(&store.broker(), b"q")?;
+    eventually(|| {
+        clock.advance(8 * DAY_MS);
+        store.broker().coordinator().run_maintenance();
+        [b"p", b"q"].iter().all(|id| block_on(store.broker().describe_transaction(*id)).is_err())
+    });
+    for replaced in [&old, &before_client] {
+        assert!(commit(replaced, &orders, "old").is_err_and(|error| error.is_fenced()));
+    }
+    commit(&new, &orders, "new")?;
+    assert_eq!(values(&orders, 0), ["new"]);
+    Ok(())
+}
+
+/// Jumps by two hours, forwards or backwards, at every seventh reading.
+struct Jumping(AtomicI64);
+
+impl Clock for Jumping {
+    fn now_ms(&self) -> i64 {
+        START_MS + self.0.fetch_add(1, Ordering::Relaxed) / 7 % 2 * 7_200_000
+    }
+}
+
+#[test]
+fn steps_of_the_clock_fail_no_commit() -> Outcome {
+    let (store, orders) = with_orders(in_memory().clock(Arc::new(Jumping(AtomicI64::new(0)))))?;
+    for round in 0..40 {
+        let value = "x".repeat(if round % 10 == 0 { 200_000 } else { 1 });
+        commit(&store.producer("p")?, &orders, &value)?;
+    }
+    assert_eq!(values(&orders, 1).len(), 40);
+    Ok(())
+}
+
+#[test]
+fn a_replicated_commit_that_times_out_is_aborted_and_its_producer_continues() -> Outcome {
+    let clock = clock();
+    let (store, orders) =
+        with_orders(in_memory().replicated().durability(Durability::PageCache).clock(clock.clone()))?;
+    let (partitions, holds_data) = (store.broker().partitions(), AtomicBool::new(true));
+    partitions.iter().try_for_each(|partition| partition.become_leader(1))?;
+    std::thread::scope(|scope| {
+        let committing = scope.spawn(|| {
+            let producer = store.producer("p")?;
+            let timed_out = commit(&producer, &orders, "aborted");
+            assert!(
+                matches!(timed_out, Err(StoreError::Coordinator(CoordinatorError::TransactionAbortable))),
+                "{timed_out:?}"
+            );
+            commit(&producer, &orders, "kept")
+        });
+        eventually(|| {
+            match partitions[1].offsets().log_end_offset.0 {
+                0 => {}
+                1 => {
+                    if store
+                        .broker()
+                        .coordinator()
+                        .describe("", b"p")
+                        .is_ok_and(|id| id.pending_state().is_none())
+                    {
+                        clock.advance(61_000);
+                    }
+                    store.broker().coordinator().run_maintenance();
+                }
+                _ => holds_data.store(false, Ordering::Relaxed),
+            }
+            let first = if holds_data.load(Ordering::Relaxed) { 2 } else { 0 };
+            partitions[first..]
+                .iter()
+                .for_each(|partition| _ = partition.set_high_watermark(Offset(i64::MAX)));
+            committing.is_finished()
+        });
+        committing.join().expect("no panic")
+    })?;
+    assert_eq!(values(&orders, 0), ["kept"]);
+    Ok(())
+}
+
+#[test]
+fn commits_are_visible_on_return_beside_large_ones_and_retention() -> Outcome {
+    let store = in_memory().open(DIR)?;
+    let config = TopicConfig::partitions(2).set("segment.bytes", 70_000).set("retention.bytes", 1);
+    let orders = &store.topic("orders", config.set("file.delete.delay.ms", 0))?;
+    let is_visible = |partition, offset| {
+        orders.partition(partition).is_ok_and(|found| found.offsets().last_stable_offset.0 > offset)
+    };
+    std::thread::scope(|scope| {
+        let run = |id: &'static str, records, size, rounds| {
+            let producer = store.producer(id).expect("a producer");
+            scope.spawn(move || {
+                for _ in 0..rounds {
+                    let mut txn = producer.begin()?;
+                    (0..records).try_for_each(|number| txn.send(orders, number % 2, "key", vec![0; size]))?;
+                    let offsets = txn.commit_with_offsets()?;
+                    assert!((0..2).all(|partition| {
+                        offsets.get(orders, partition).all(|offset| is_visible(partition, offset))
+                    }));
+                    assert!(is_visible(0, orders.append(0, "key", "plain")?));
+                }
+                Ok(())
+            })
+        };
+        let threads = [run("large", 12, 66_000, 6), run("larger", 20, 66_000, 4), run("small", 2, 10, 60)];
+        threads
+            .into_iter()
+            .try_for_each(|thread| -> Result<(), StoreError> { thread.join().expect("no panic") })
+    })?;
+    Ok(())
+}
+
+#[test]
+fn a_new_producer_sees_the_last_transaction_of_its_id() -> Outcome {
+    let (store, orders) = with_orders(in_memory())?;
+    let (other, mut committed) = (store.producer("other")?, 0);
+    for _ in 0..10 {
+        let (mut large, mut small) = (other.begin()?, store.producer("p")?.begin()?);
+        (0..5).try_for_each(|_| large.send(&orders, 0, "key", [b'x'; 70_000]))?;
+        small.send(&orders, 0, "key", "small")?;
+        let commits = (large.commit_async(), small.commit_async());
+        store.producer("p")?;
+        let seen = values(&orders, 0).iter().filter(|value| *value == "small").count();
+        committed += usize::from(block_on(commits.1).is_ok());
+        assert_eq!(seen, committed);
+        block_on(commits.0)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_commit_returns_the_offsets_that_readers_see() -> Outcome {
+    let store = in_memory().open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(3).set("max.message.bytes", 200))?;
+    assert_eq!([orders.append(0, "key", "plain")?, orders.append_record(0, &NewRecord::default())?], [0, 1]);
+    let mut txn = store.producer("p")?.begin()?;
+    (0..20).try_for_each(|number| txn.send(&orders, number % 2, "key", "value"))?;
+    let offsets = block_on(txn.commit_with_offsets_async())?;
+    for (partition, skipped) in [(0, 2), (1, 0), (2, 0)] {
+        let read =
+            orders.read_committed(partition, ..)?.flatten().skip(skipped).map(|record| record.offset());
+        assert!(offsets.get(&orders, partition).eq(read));
+    }
+    assert_eq!(offsets.get(&orders, 1).count(), 10);
+    Ok(())
+}
+
+#[test]
+fn the_largest_incompressible_record_that_send_accepts_is_committed_with_any_codec() -> Outcome {
+    let clock = clock();
+    let store = in_memory().clock(clock.clone()).open(DIR)?;
+    for (number, codec) in (0..).zip(["uncompressed", "gzip", "snappy", "lz4", "zstd"]) {
+        let config = TopicConfig::partitions(1).set("compression.type", codec).set("max.message.bytes", 5000);
+        let (topic, mut txn) = (store.topic(codec, config)?, store.producer("p")?.begin()?);
+        let value = noise(5000, number);
+        let len = (0..5000).rfind(|len| txn.send(&topic, 0, "", &value[..*len]).is_ok()).ok_or("a length")?;
+        txn.send(&topic, 0, "", [0; 4000])?;
+        // Neither a later setting nor a step of the clock takes the acceptance back.
+        store.topic(codec, TopicConfig::partitions(1).set("max.message.bytes", 100))?;
+        clock.advance(-DAY_MS);
+        txn.commit()?;
+        let records = topic.read_committed(0, ..)?.collect::<Result<Vec<_>, _>>()?;
+        assert_eq!([records[0].value(), records[1].value()], [Some(&value[..len]), Some(&[0; 4000][..])]);
+        let stored = topic.partition(0)?.log().size();
+        assert_eq!(stored < 6000, codec != "uncompressed", "{codec}: {stored}");
+    }
+    Ok(())
+}
+
+#[test]
+fn batches_have_the_bytes_that_the_builder_gives_them() -> Outcome {
+    let (store, orders) = with_orders(in_memory().clock(clock()))?;
+    let (mut txn, mut expected) = (store.producer("p")?.begin()?, BatchBuilder::new(Offset(0)));
+    for number in 0..200 {
+        let (bytes, time) =
+            (noise(number * number % 300, number as u64), (number as i64).pow(5) * 7 % START_MS);
+        let headers = [(&bytes[..number % 3 * bytes.len() / 2], (number % 2 == 0).then_some(&bytes[..])); 3];
+        let (key, value) = ((number % 5 > 0).then_some(&bytes[..]), (number % 7 > 0).then_some(&bytes[..]));
+        let record = NewRecord {
+            timestamp: if number == 0 { 1 << 20 } else { 1 + time },
+            key,
+            value,
+            headers: &headers[..number % 4],
+        };
+        txn.send_record(&orders, 0, &record)?;
+        expected.push(&record)?;
+    }
+    txn.commit()?;
+    let read = orders.partition(0)?.log().read(Offset(0), 1, ReadUpTo::LogEnd, true)?;
+    let expected = expected
+        .producer(BatchFrame::parse(&read.bytes)?.0.producer_id(), 0, 0)
+        .transactional()
+        .leader_epoch(0)
+        .build()?;
+    assert!(read.bytes[..] == expected);
+    Ok(())
+}
