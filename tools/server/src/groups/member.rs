@@ -137,7 +137,9 @@ impl Member {
 
     /// Ends the requests that wait.
     pub(super) fn fail(&mut self, error: ResponseError) {
-        self.joining.take().map(|reply| reply.send(Err(error)));
+        if let Some(reply) = self.joining.take() {
+            drop(reply.send(Err(error)));
+        }
         self.finish_sync(Err(error));
     }
 
