@@ -73,6 +73,7 @@ fn a_mirror_gains_the_second_log_and_then_updates_both() {
         );
         assert_eq!(column(&groups["kafka"]["brokers"], "broker"), json!([1, 0]));
     }
+    session.run("verify copy").expect(0);
     mock.state().cluster_id = "other";
     session.says("mirror @ --out copy --coordinator group", 3, "was mirrored with cluster id mock");
 }

@@ -83,6 +83,7 @@ fn the_cleaner_continues_once_the_hanging_transaction_is_aborted() {
         closed(log);
     };
     let Some(mut trial) = start(&["log.cleaner.enable=false"], DIRECTORY, 9, fill) else { return };
+    commit_offsets(&trial.cluster, "a", &[1]);
     // A broker reads the producers of a planted log only after a crash.
     let broker = trial.cluster.broker(1);
     broker.kill();
