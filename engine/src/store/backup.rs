@@ -14,6 +14,7 @@ use std::sync::Arc;
 use super::config_file::{self, ConfigFile};
 use super::error::{Result, StoreError};
 use super::recovery::create_directory;
+use super::services::PRODUCER_IDS;
 use super::store::Store;
 use crate::error::Error;
 use crate::io::storage::{read_small, replace_file};
@@ -25,7 +26,6 @@ use crate::log_dir::{LogManager, OpenOptions};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::{Offset, TopicPartition};
 
-const PRODUCER_IDS: &str = "redrive-producer-ids";
 /// Few, because the store's own files may already take half of the process's descriptors.
 const OPEN_FILES_MAX: NonZero<usize> = NonZero::new(64).unwrap();
 

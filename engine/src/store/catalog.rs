@@ -117,6 +117,12 @@ impl Catalog {
         }
         let Directory { root, file, syncer, .. } = &mut *directory;
         let log_config = config.log_config(name, &self.context.settings)?;
+        // Not part of validation, so that a directory that has stored such a policy still opens.
+        if name == CONSUMER_OFFSETS_TOPIC && log_config.cleanup_policy.delete {
+            let reason =
+                format!("topic {name}: retention would delete positions; use cleanup.policy=compact");
+            return Err(StoreError::InvalidConfig(reason));
+        }
         let create = |number| {
             root.create(
                 &TopicPartition::new(name, number),

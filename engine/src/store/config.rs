@@ -14,6 +14,7 @@ use crate::log::config::CompressionType;
 use crate::log::{CleanupPolicy, LogConfig};
 use crate::log_dir::DirectoryName;
 use crate::log_dir::files::Uuid;
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::replay::Checkpoints;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 
@@ -90,7 +91,8 @@ impl TopicConfig {
             return Err(invalid(format!("{} partitions; use 1 to {PARTITIONS_MAX}", self.partitions)));
         }
         let is_state = name == TRANSACTION_STATE_TOPIC;
-        let cleanup_policy = if is_state { CleanupPolicy::COMPACT } else { CleanupPolicy::DELETE };
+        let is_compacted = is_state || name == CONSUMER_OFFSETS_TOPIC;
+        let cleanup_policy = if is_compacted { CleanupPolicy::COMPACT } else { CleanupPolicy::DELETE };
         let mut config = LogConfig { cleanup_policy, ..settings.unmanaged(name) };
         apply(&self.properties, |property, value| set_topic(&mut config, property, value))
             .map_err(invalid)?;

@@ -10,13 +10,14 @@ use super::store::Store;
 use super::task::block_on;
 use super::topic::Topic;
 use crate::batch::NewRecord;
-use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, Key, OffsetCommit, OffsetKey};
+use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, OffsetKey};
+use crate::replay::load_offsets;
 use crate::transaction_log::STRING_BYTES_MAX;
 use crate::types::TopicPartition;
 
 impl Transaction {
     /// Sets the offset at which `reader` resumes a partition, if this transaction commits (Kafka's
-    /// `sendOffsetsToTransaction`). `next` is the offset after the last record that was processed.
+    /// `sendOffsetsToTransaction`). `next` is usually [`Records::next_offset`](super::Records::next_offset).
     ///
     /// Positions never expire, and are deleted with their topic. The first call creates `__consumer_offsets`.
     ///
@@ -74,7 +75,7 @@ impl Store {
             match self.0.context().check() {
                 Ok(()) => {}
                 Err(StoreError::Closed) => return Err(StoreError::Closed),
-                Err(_) => break self.scan_position(reader, &name[0])?,
+                Err(_) => break self.replayed_position(reader, &name[0])?,
             }
             match broker.fetch_offsets(reader, Some(&name), true).await?.pop() {
                 Some((_, FetchedOffset::Committed(commit))) => break Some(commit),
@@ -98,22 +99,13 @@ impl Store {
     }
 
     /// A store that is read-only or has failed keeps no positions in memory.
-    fn scan_position(&self, reader: &str, name: &TopicPartition) -> Result<Option<OffsetCommit>> {
-        let Some(topic) = self.get_topic(CONSUMER_OFFSETS_TOPIC) else { return Ok(None) };
-        let partition = Offsets::partition(self.0.catalog(), reader, false)?;
-        let (group, offsets) = (reader.as_bytes(), partition.topic_partition());
-        let wanted = OffsetKey { group, topic: name.topic.as_bytes(), partition: name.partition };
-        let mut commit = None;
-        for record in topic.read_committed(offsets.partition, ..)? {
-            let record = record?;
-            let unreadable = |error| {
-                StoreError::Unavailable(format!("cannot read {offsets}: offset {}: {error}", record.offset()))
-            };
-            if Key::parse(record.key().unwrap_or_default()).map_err(unreadable)? == Key::Offset(wanted) {
-                commit = record.value().map(OffsetCommit::parse).transpose().map_err(unreadable)?;
-            }
+    fn replayed_position(&self, reader: &str, name: &TopicPartition) -> Result<Option<OffsetCommit>> {
+        if self.0.catalog().topic(CONSUMER_OFFSETS_TOPIC).is_none() {
+            return Ok(None);
         }
-        Ok(commit)
+        let partition = Offsets::partition(self.0.catalog(), reader, false)?;
+        let offsets = load_offsets(partition.log(), Some(partition.offsets().high_watermark))?;
+        Ok(offsets.get(reader, &name.topic, name.partition).map(|offset| offset.commit))
     }
 }
 

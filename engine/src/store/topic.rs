@@ -25,9 +25,11 @@ use crate::types::Offset;
 /// # fn follow(orders: &redrive::store::Topic) -> Result<(), redrive::StoreError> {
 /// let mut next = 0;
 /// while orders.wait(0, next, std::time::Duration::from_secs(60))? {
-///     for record in orders.read_committed(0, next..)? {
-///         next = record?.offset() + 1;
+///     let mut records = orders.read_committed(0, next..)?;
+///     for record in &mut records {
+///         println!("{:?}", record?);
 ///     }
+///     next = records.next_offset();
 /// }
 /// # Ok(()) }
 /// ```
@@ -118,7 +120,8 @@ impl Topic {
         };
         let removed = start.max(0)..end.min(records.log().offsets().log_start_offset.0);
         let removed = (offsets.start_bound() != Bound::Unbounded && !removed.is_empty()).then_some(removed);
-        Ok(Records { records: Some(records), end, removed })
+        let end = end.min(records.log().offsets().last_stable_offset.0);
+        Ok(Records { records: Some(records), peeked: None, next_offset: start, end, removed })
     }
 
     /// Blocks until a partition has a committed record at or after `offset`. Returns `false` after `timeout`.
@@ -191,15 +194,41 @@ impl Topic {
 #[derive(Debug)]
 pub struct Records {
     records: Option<LogRecords>,
+    peeked: Option<Result<Record>>,
+    next_offset: i64,
     end: i64,
     removed: Option<Range<i64>>,
 }
 
 impl Records {
     /// The requested offsets that retention or [`Topic::delete_records`] has removed, and that the iterator therefore
-    /// skips. A range without a start asks for none of them.
+    /// skips. A range without a start asks for none of them. They may have held only markers, so resume at
+    /// [`next_offset`](Self::next_offset), not at a record's offset plus one.
     pub fn removed(&self) -> Option<Range<i64>> {
         self.removed.clone()
+    }
+
+    /// Returns the offset at which to continue after the records so far. It skips the markers and aborted records that
+    /// follow them, so a reader that has caught up is at the end of the partition.
+    pub fn next_offset(&mut self) -> i64 {
+        if self.peeked.is_none() {
+            self.peeked = self.read();
+        }
+        match &self.peeked {
+            Some(Ok(record)) => record.offset,
+            _ => self.next_offset,
+        }
+    }
+
+    fn read(&mut self) -> Option<Result<Record>> {
+        let next = Record::read(self.records.as_mut()?);
+        let next = next.map(|record| record.filter(|record| record.offset < self.end)).transpose();
+        match &next {
+            Some(Ok(record)) => self.next_offset = record.offset + 1,
+            Some(Err(_)) => self.records = None,
+            None => (self.records, self.next_offset) = (None, self.next_offset.max(self.end)),
+        }
+        next
     }
 }
 
@@ -207,12 +236,7 @@ impl Iterator for Records {
     type Item = Result<Record>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let is_in_range = |record: &Record| record.offset < self.end;
-        let next = Record::read(self.records.as_mut()?).map(|record| record.filter(is_in_range)).transpose();
-        if !matches!(next, Some(Ok(_))) {
-            self.records = None;
-        }
-        next
+        self.peeked.take().or_else(|| self.read())
     }
 }
 

@@ -19,9 +19,11 @@ impl Store {
     /// let mut positions = [(orders, 0, 0), (orders, 1, 0), (refunds, 0, 0)];
     /// for ready in store.wait_any(&positions, Duration::from_secs(60))? {
     ///     let (topic, partition, next) = &mut positions[ready];
-    ///     for record in topic.read_committed(*partition, *next..)? {
-    ///         *next = record?.offset() + 1;
+    ///     let mut records = topic.read_committed(*partition, *next..)?;
+    ///     for record in &mut records {
+    ///         println!("{:?}", record?);
     ///     }
+    ///     *next = records.next_offset();
     /// }
     /// # Ok(()) }
     /// ```

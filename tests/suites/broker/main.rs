@@ -11,6 +11,7 @@ mod journal;
 mod loads;
 mod logs;
 mod markers;
+mod positions;
 mod shared;
 mod store;
 mod transactions;

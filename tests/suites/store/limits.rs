@@ -212,6 +212,7 @@ fn many_partitions_and_large_files_are_read_in_4_gib_of_address_space() -> Outco
     assert_eq!(held.iter().filter(|record| record.value() == Some(b"value")).count(), 40);
 
     let (cache, mut files) = (FileCache::new(Arc::new(FileSystem), FileCache::default_limit()), Vec::new());
+    let _unread = cache.create_file(&dir.path().join("unread"))?;
     for number in 0..8 {
         let file = cache.create_file(&dir.path().join(format!("sparse-{number}")))?;
         for len in [1 << 20, 1 << 29, 1 << 30] {
@@ -220,5 +221,7 @@ fn many_partitions_and_large_files_are_read_in_4_gib_of_address_space() -> Outco
         }
         files.push(file);
     }
+    // The last file, and the one that was never mapped.
+    assert_eq!(cache.open_files(), 2);
     Ok(())
 }

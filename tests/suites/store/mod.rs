@@ -10,6 +10,7 @@ mod image;
 mod journal;
 mod limits;
 mod offsets;
+mod positions;
 mod producers;
 mod services;
 mod support;

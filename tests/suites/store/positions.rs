@@ -56,8 +56,22 @@ fn bad_positions_are_refused_and_leave_the_transaction_usable() -> Outcome {
     txn.set_position(&longest, &orders, 0, 1)?;
     txn.commit()?;
     assert_eq!(store.position(&longest, &orders, 0)?, Some(1));
-    let grown = store.topic(CONSUMER_OFFSETS_TOPIC, TopicConfig::partitions(2));
-    assert!(matches!(grown, Err(StoreError::InvalidConfig(_))));
+    Ok(())
+}
+
+#[test]
+fn the_topic_of_positions_is_compacted_and_refuses_changes_that_would_lose_them() -> Outcome {
+    let (store, orders) = with_orders(in_memory())?;
+    let offsets =
+        store.topic(CONSUMER_OFFSETS_TOPIC, TopicConfig::partitions(1).set("segment.bytes", 4096))?;
+    let producer = store.producer("p")?;
+    commit_position(&producer, "a", &orders, 1)?;
+    offsets.compact()?;
+    for config in [TopicConfig::partitions(2), TopicConfig::partitions(1).set("cleanup.policy", "delete")] {
+        assert!(matches!(store.topic(CONSUMER_OFFSETS_TOPIC, config), Err(StoreError::InvalidConfig(_))));
+    }
+    assert!(matches!(producer.begin()?.send(&offsets, 0, "k", "v"), Err(StoreError::InvalidName { .. })));
+    assert_eq!(store.position("a", &orders, 1)?, Some(1));
     Ok(())
 }
 

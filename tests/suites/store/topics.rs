@@ -123,6 +123,14 @@ fn a_reader_learns_which_offsets_retention_removed() -> Outcome {
     let producer = store.producer("p")?;
     (0..2).try_for_each(|_| commit(&producer, &orders, "old"))?;
     assert_eq!(orders.read_committed(0, -5..)?.removed(), None);
+    let mut records = orders.read_committed(0, 0..)?;
+    let mut step =
+        || (records.next().map(|record| record.expect("a record").offset()), records.next_offset());
+    assert_eq!([step(), step(), step()], [(Some(0), 2), (Some(2), 4), (None, 4)]);
+    assert_eq!(
+        [orders.read_committed(0, 1..2)?.next_offset(), orders.read_committed(0, 9..)?.next_offset()],
+        [2, 9]
+    );
     clock.advance(2 * DAY_MS);
     eventually(|| orders.offsets(0).is_ok_and(|offsets| offsets.start == 4));
     commit(&producer, &orders, "new")?;

@@ -142,7 +142,7 @@ impl WritableFile for CachedFile {
             return Err(not_written());
         }
         match self.backing()? {
-            Backing::Open(file) => self.pool.region(&file, range),
+            Backing::Open(file) => self.pool.region(&self.slot, &file, range),
             Backing::Mapped { bytes, .. } => Ok(bytes.slice(range.start as usize..range.end as usize)),
         }
     }

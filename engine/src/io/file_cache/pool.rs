@@ -3,12 +3,12 @@
 //! Lock order: a slot's `state`, then `names`, then a slot's `path`. Nothing is locked under `clock`, and eviction only
 //! tries a slot's lock, so it can run under another slot's.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::{Bound, Deref, Range};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use nix::libc;
 use nix::sys::resource::{Resource, getrlimit};
@@ -25,8 +25,10 @@ const DIRTY_TURNS: u8 = 4;
 pub(super) struct Pool {
     pub(super) storage: Arc<dyn Storage>,
     pub(super) limit: usize,
-    /// A third of the address space limit, which leaves enough for the heap, the stacks and one more segment.
-    mapped_bytes_max: u64,
+    /// A third of the address space limit, if any. That leaves enough for the heap, the stacks and one more segment.
+    mapped_bytes_max: Option<u64>,
+    /// Under that limit, the open files that are mapped, oldest first. Nothing is locked under it.
+    mapped: Mutex<VecDeque<Weak<Slot>>>,
     next_number: AtomicU64,
     /// The slots of each path. Write-locked while one of these files is renamed or removed.
     names: RwLock<BTreeMap<PathBuf, Vec<Arc<Slot>>>>,
@@ -52,6 +54,8 @@ pub(super) struct Slot {
     pub(super) written: AtomicU64,
     reserved: OnceLock<u64>,
     pub(super) is_dirty: AtomicBool,
+    /// Whether it is in [`Pool::mapped`].
+    is_mapped: AtomicBool,
     /// The error of the sync before a close. The kernel would not report it to a new descriptor.
     pub(super) sync_error: OnceLock<io::Error>,
 }
@@ -88,9 +92,10 @@ impl Slot {
 
 impl Pool {
     pub(super) fn new(storage: Arc<dyn Storage>, limit: usize) -> Self {
-        let (next_number, names, clock) = Default::default();
-        let mapped_bytes_max = getrlimit(Resource::RLIMIT_AS).map_or(u64::MAX, |(soft, _)| soft / 3);
-        Self { storage, limit, mapped_bytes_max, next_number, names, clock }
+        let (mapped, next_number, names, clock) = Default::default();
+        let limits = getrlimit(Resource::RLIMIT_AS).ok().filter(|(soft, _)| *soft != libc::RLIM_INFINITY);
+        let mapped_bytes_max = limits.map(|(soft, _)| soft / 3);
+        Self { storage, limit, mapped_bytes_max, mapped, next_number, names, clock }
     }
 
     pub(super) fn open_files(&self) -> usize {
@@ -209,14 +214,41 @@ impl Pool {
         acquired.filter(|result| result.as_ref().err().is_none_or(is_out_of_descriptors)).collect()
     }
 
-    /// Borrows bytes of an open file. If that maps too much, it closes idle files, which unmaps them.
-    pub(super) fn region(&self, file: &OpenFile, range: Range<u64>) -> io::Result<Region> {
+    /// Borrows bytes of an open file, within the address space limit.
+    pub(super) fn region(&self, slot: &Arc<Slot>, file: &OpenFile, range: Range<u64>) -> io::Result<Region> {
+        let Some(bytes_max) = self.mapped_bytes_max else { return file.region(range) };
         let before = mapped_bytes();
-        let region = file.region(range);
-        if mapped_bytes() > before {
-            while mapped_bytes() > self.mapped_bytes_max && self.evict() {}
+        let region = match file.region(range.clone()) {
+            Err(e) if e.kind() == io::ErrorKind::OutOfMemory => {
+                self.unmap_down_to(0);
+                file.region(range.clone())
+            }
+            region => region,
+        }?;
+        if !range.is_empty() && !slot.is_mapped.swap(true, Ordering::Relaxed) {
+            let mut mapped = self.mapped.lock();
+            if mapped.len() == mapped.capacity() {
+                mapped.retain(|slot| slot.strong_count() > 0);
+            }
+            mapped.push_back(Arc::downgrade(slot));
         }
-        region
+        if mapped_bytes() > before {
+            self.unmap_down_to(bytes_max);
+        }
+        Ok(region)
+    }
+
+    /// Closes mapped files that are not in use. Regions keep their mappings, so this may not reach `bytes`.
+    fn unmap_down_to(&self, bytes: u64) {
+        let count = self.mapped.lock().len();
+        for _ in (0..count).take_while(|_| mapped_bytes() > bytes) {
+            let Some(slot) = self.mapped.lock().pop_front().and_then(|slot| slot.upgrade()) else { continue };
+            slot.is_mapped.store(false, Ordering::Relaxed);
+            let is_open = self.clock.lock().open.contains_key(&slot.number);
+            if is_open && !self.try_close(&slot) && !slot.is_mapped.swap(true, Ordering::Relaxed) {
+                self.mapped.lock().push_back(Arc::downgrade(&slot));
+            }
+        }
     }
 
     fn make_space(&self) {
