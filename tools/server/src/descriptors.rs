@@ -19,7 +19,7 @@ pub(crate) fn raise_limit() {
 /// Returns `--max-connections`, lowered so that clients cannot take the descriptors that the store needs.
 pub(crate) fn max_connections(config: &Config) -> io::Result<u32> {
     let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    let set = config.properties.iter().rfind(|(property, _)| property == "redrive.max.open.files");
+    let set = config.properties.iter().find(|(property, _)| property == "redrive.max.open.files");
     let files = set
         .and_then(|(_, value)| value.trim().parse().ok())
         .unwrap_or(FileCache::default_limit().get() as u64);

@@ -44,7 +44,6 @@ impl Server {
                 config.listen
             )));
         }
-        config.limits.max_connections = descriptors::max_connections(&config)?;
         let listener = bind(config.listen, config.allow_remote).await?;
         let metrics_listener = match config.metrics_listen {
             Some(address) => Some(bind(address, config.allow_remote).await?),
@@ -56,6 +55,9 @@ impl Server {
             config.properties.iter().fold(store, |store, (property, value)| store.set(property, value));
         let node = Node::start(&config.replication, &config.log_dir, store, advertised, config.allow_remote);
         let node = node.await.map_err(io::Error::other)?;
+        // Those of earlier runs still apply.
+        config.properties = node.store().properties().map_err(io::Error::other)?.into_iter().collect();
+        config.limits.max_connections = descriptors::max_connections(&config)?;
         let (context, mut timers) = (Arc::new(Context::new(config, node)), JoinSet::new());
         let shared = Arc::clone(&context);
         timers.spawn(async move { shared.groups.run().await });

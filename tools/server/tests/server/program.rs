@@ -150,6 +150,15 @@ fn connections_are_refused_before_the_store_runs_out_of_descriptors() {
 }
 
 #[test]
+fn a_property_of_an_earlier_run_is_described() {
+    let dir = tempfile::tempdir().unwrap();
+    redrive::Store::options().set("redrive.max.open.files", 77).open(&dir).unwrap().close().unwrap();
+    let (_process, [address, _]) = start(dir.path());
+    let described = Socket::connect(address).call(&describe_config(4, "0", "redrive.max.open.files"), 4);
+    assert_eq!(described.results[0].configs[0].value.as_deref(), Some("77"));
+}
+
+#[test]
 fn adopting_a_brokers_directory_is_reported_as_one_way() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(
