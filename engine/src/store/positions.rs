@@ -11,6 +11,7 @@ use super::task::block_on;
 use super::topic::Topic;
 use crate::batch::NewRecord;
 use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, OffsetKey};
+use crate::producer_state::Isolation::ReadUncommitted;
 use crate::replay::load_offsets;
 use crate::transaction_log::STRING_BYTES_MAX;
 use crate::types::TopicPartition;
@@ -77,9 +78,16 @@ impl Store {
                 Err(StoreError::Closed) => return Err(StoreError::Closed),
                 Err(_) => break self.replayed_position(reader, &name[0])?,
             }
+            let offsets = Offsets::partition(self.0.catalog(), reader, false).ok();
+            let seen = offsets.map(|offsets| (offsets.offsets().high_watermark, offsets));
             match broker.fetch_offsets(reader, Some(&name), true).await?.pop() {
                 Some((_, FetchedOffset::Committed(commit))) => break Some(commit),
-                Some((_, FetchedOffset::Unstable)) => broker.wait_for_stable_offsets(reader).await?,
+                Some((_, FetchedOffset::Unstable)) => {
+                    // Any marker may end the transaction. Those that set the reader's other positions do not matter.
+                    if let Some((end, offsets)) = seen {
+                        offsets.wait_for(end, ReadUncommitted).await?;
+                    }
+                }
                 _ => break None,
             }
         };

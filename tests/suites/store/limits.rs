@@ -107,10 +107,15 @@ impl WritableFile for DiskFile {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let free = self.0.1.saturating_sub(self.0.used(Path::new("/data")));
         let fits = (self.size()?.next_multiple_of(BLOCK) + free).saturating_sub(position) as usize;
+        let written = self.written();
         if fits > 0 {
             self.1.write_at(position, &bytes[..fits.min(bytes.len())])?;
         }
-        if fits < bytes.len() { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
+        if fits < bytes.len() {
+            self.set_written(written);
+            return Err(ErrorKind::StorageFull.into());
+        }
+        Ok(())
     }
 }
 
@@ -125,6 +130,7 @@ fn on_a_full_disk_the_store_reopens_and_deleting_a_topic_frees_space() -> Outcom
         commit(&producer, &kept, "kept")?;
         let error = (0..100).find_map(|_| commit(&producer, &big, &value).err());
         assert!(matches!(error, Some(StoreError::DiskFull(_))), "{error:?}");
+        // The first store's handles stay alive, and keep its files open.
         for round in 0..reopens {
             let _ = store.close();
             disk.fill(&format!("other-{round}"))?;

@@ -6,15 +6,19 @@ mod example;
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::ExitStatusExt;
+use std::pin::pin;
 use std::process::{Command, Stdio};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
-use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use redrive::coordinator::TransactionVersion;
+use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit};
 use redrive::store::{Producer, Store, StoreError, Topic, TopicConfig, block_on};
 use redrive::testing::{CrashFault, CrashStorage};
+use redrive::types::TopicPartition;
 use redrive_tests::scale::scaled;
 
-use super::support::{DAY_MS, DIR, Outcome, clock, eager, in_memory, on, values, with_orders};
+use super::support::{DAY_MS, DIR, Outcome, clock, eager, in_memory, init, on, values, with_orders};
 
 const CHILD: &str = "REDRIVE_EXACTLY_ONCE";
 
@@ -106,6 +110,25 @@ fn a_recreated_topic_has_no_positions() -> Outcome {
     assert_eq!(block_on(store.broker().fetch_offsets("a", None, true))?, []);
     late.commit()?;
     assert_eq!(store.position("a", &store.topic("orders", TopicConfig::partitions(2))?, 1)?, None);
+    Ok(())
+}
+
+#[test]
+fn a_position_waits_only_for_the_open_transaction_that_has_set_it() -> Outcome {
+    let (store, orders) = with_orders(in_memory())?;
+    let (broker, version) = (store.broker(), TransactionVersion::V2);
+    let begin = |id: &[u8], partition| -> Outcome<_> {
+        let producer = init(&broker, id)?;
+        let transaction = block_on(broker.verify_offsets(id, producer, "a", version))?;
+        let offsets = [(TopicPartition::new("orders", partition), OffsetCommit::new(5, 1))];
+        block_on(broker.commit_offsets("a", &offsets, Some(transaction)))?;
+        Ok(producer)
+    };
+    let (first, _stays_open) = (begin(b"first", 0)?, begin(b"second", 1)?);
+    let mut position = pin!(store.position_async("a", &orders, 0));
+    assert!(position.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    block_on(broker.end_transaction(b"first", first, true, version))?;
+    assert_eq!(block_on(position)?, Some(5));
     Ok(())
 }
 

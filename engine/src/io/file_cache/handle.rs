@@ -76,11 +76,11 @@ impl WritableFile for CachedFile {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let file = self.file()?;
         file.write_at(position, bytes).inspect_err(|error| {
-            // Otherwise recovery has to copy the file if this handle is still open then, for which there is no space.
+            // Otherwise recovery has to copy the file if another handle is open then, for which there is no space.
             if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
                 && position == self.written()
             {
-                let _ = self.try_truncate(position);
+                let _ = file.set_len(position);
             }
         })?;
         self.slot.is_dirty.store(true, Ordering::Release);
