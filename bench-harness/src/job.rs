@@ -397,7 +397,7 @@ fn found(elapsed: Duration, by_state: BTreeMap<&'static str, u64>, pending: usiz
 }
 
 /// `VmHWM` of this process.
-fn resident_bytes_peak() -> u64 {
+pub(crate) fn resident_bytes_peak() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or_default();
     let kilobytes = line.split_whitespace().next().and_then(|number| number.parse::<u64>().ok());

@@ -42,10 +42,18 @@ appender.out.layout.pattern = %d{ISO8601} %p %m (%c)%n
 rootLogger.level = info
 rootLogger.appenderRef.out.ref = out
 LOGGING
+# Kafka 3.x brings a second SLF4J binding, and the order of the jars decides which one is used.
+cat > "$dir/log4j.properties" <<LOGGING
+log4j.rootLogger = INFO, out
+log4j.appender.out = org.apache.log4j.ConsoleAppender
+log4j.appender.out.layout = org.apache.log4j.PatternLayout
+log4j.appender.out.layout.ConversionPattern = [%d] %p %m (%c)%n
+LOGGING
 
 # Short lives: the first compiler and the smallest collector start fastest.
 java=(java "-Xmx${BROKER_HEAP:-512m}" -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
-  -cp "$jars/*${BROKER_CLASSES:+:$BROKER_CLASSES}" "-Dlog4j2.configurationFile=$dir/log4j2.properties")
+  -cp "$jars/*${BROKER_CLASSES:+:$BROKER_CLASSES}" "-Dlog4j2.configurationFile=$dir/log4j2.properties"
+  "-Dlog4j.configuration=file:$dir/log4j.properties")
 # Started by root, the broker runs as the owner of DIR, who may have no access to JARS.
 if [ "$EUID" = 0 ] && [ ! -O "$dir" ]; then
   [ -e "$dir/jars" ] || cp -rL "$jars" "$dir/jars"

@@ -14,6 +14,9 @@ mod kafka_model;
 mod krabka;
 pub(crate) mod markers;
 mod mirror;
+mod offsets;
+mod offsets_logs;
+mod offsets_model;
 mod partitions;
 mod profile;
 pub(crate) mod queries;
@@ -39,6 +42,7 @@ macro_rules! registry {
 registry! {
     replay,
     updates,
+    offsets,
     scaling,
     checkpoints,
     shapes,
@@ -65,4 +69,5 @@ registry! {
     krabka,
     profile,
     kafka_model,
+    offsets_model,
 }

@@ -1,7 +1,7 @@
 //! Non-negative least squares.
 
 /// Returns the coefficients that minimise the squared relative error of `(terms, time)` samples, by coordinate descent.
-pub(super) fn fit<const N: usize>(samples: &[([f64; N], f64)]) -> [f64; N] {
+pub(in crate::scenarios) fn fit<const N: usize>(samples: &[([f64; N], f64)]) -> [f64; N] {
     let rows: Vec<_> = samples.iter().map(|(terms, time)| terms.map(|term| term / time)).collect();
     let mut coefficients = [0.0; N];
     for i in (0..N).cycle().take(10_000 * N) {

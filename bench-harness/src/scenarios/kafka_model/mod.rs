@@ -4,4 +4,5 @@ mod fit;
 mod scenario;
 mod shapes;
 
-pub(super) use scenario::BENCHMARK;
+pub(super) use fit::fit;
+pub(super) use scenario::{BENCHMARK, compare};

@@ -70,7 +70,7 @@ fn run(b: &mut Bench) -> Outcome {
     refit(b, &kafka)
 }
 
-fn compare(b: &mut Bench, name: &str, estimate: f64, times: Vec<f64>) {
+pub(in crate::scenarios) fn compare(b: &mut Bench, name: &str, estimate: f64, times: Vec<f64>) {
     let [estimated, observed] = ["estimate", "Kafka"].map(|side| format!("{name}, {side}"));
     for seconds in &times {
         b.record(&observed, Unit::Seconds, *seconds);

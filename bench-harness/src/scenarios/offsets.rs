@@ -1,0 +1,120 @@
+//! Replay of `__consumer_offsets`, compared with Kafka.
+
+use std::num::NonZero;
+use std::path::Path;
+
+use redrive::replay::CpuPath;
+use serde::{Deserialize, Serialize};
+
+use super::offsets_logs::{generate, kafka_load};
+use super::replay::{KAFKA, SINGLE};
+use crate::job::{resident_bytes_peak, resolve_cpu};
+use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, count, quantity};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "offsets",
+    "Replay of consumer offsets",
+    "A full load of one uncompacted partition of `__consumer_offsets` with CRC checks, in a fresh process with a warm \
+     page cache, until any offset can be answered. Each batch has 10 commits of one random group.",
+    run,
+)
+.gib([5, 5], [8, 8])
+.child(child);
+
+const COMMITS: &str = "update-heavy --transactions=100";
+
+/// One load in a fresh process.
+#[derive(Serialize, Deserialize)]
+struct Load {
+    seconds: f64,
+    bytes: u64,
+    records: u64,
+    offsets: u64,
+    map_bytes: u64,
+    resident_bytes: u64,
+}
+
+impl Load {
+    fn rate(&self) -> f64 {
+        self.bytes as f64 / self.seconds
+    }
+}
+
+fn run(b: &mut Bench) -> Outcome {
+    let keys = b.size(200, 100_000, 100_000);
+    let plain = generate(b, keys, COMMITS)?;
+    let transactional = generate(b, keys, &format!("{COMMITS} --transactional=1"))?;
+    let short = generate(b, keys, "update-heavy --transactions=10")?;
+    let compacted = generate(b, 10 * keys, "distinct")?;
+    let selected = [CpuPath::Auto, resolve_cpu(CpuPath::Auto)?];
+    for _ in b.rounds() {
+        let own = load(b, plain.path(), 1, CpuPath::Auto)?;
+        b.same_answer("offsets and records", (own.offsets, own.records), (keys, 100 * keys))?;
+        b.record(SINGLE, Unit::Seconds, own.seconds);
+        let (records, bytes) = (count(own.records as f64), quantity(own.bytes as f64, Unit::Bytes));
+        b.note(format!("The log has {records} commits over {} keys in {bytes}.", count(keys as f64)));
+
+        let other = load(b, transactional.path(), 1, CpuPath::Auto)?;
+        b.same_answer("offsets in transactions", other.offsets, keys)?;
+        b.pair(
+            ["every commit in a transaction", "plain commits"],
+            Unit::BytesPerSecond,
+            [other.rate(), own.rate()],
+        )
+        .required(0.6)
+        .goal(0.9);
+
+        let other = load(b, short.path(), 1, CpuPath::Auto)?;
+        for (name, [long, short]) in [
+            ("peak map size", [own.map_bytes, other.map_bytes]),
+            ("peak resident set", [own.resident_bytes, other.resident_bytes]),
+        ] {
+            let tenth = format!("{name}, a tenth of the records");
+            b.record(name, Unit::Bytes, long as f64);
+            b.record(&tenth, Unit::Bytes, short as f64);
+            b.cost(name, tenth).required(1.2).goal(1.0);
+        }
+
+        let all = load(b, plain.path(), b.threads().get(), CpuPath::Auto)?;
+        b.record("redrive, all threads", Unit::Seconds, all.seconds);
+        b.speedup("redrive, all threads", SINGLE);
+        for cpu in CpuPath::ALL.into_iter().filter(|cpu| cpu.is_supported() && !selected.contains(cpu)) {
+            let (case, other) = (format!("{SINGLE}, {cpu}"), load(b, plain.path(), 1, cpu)?);
+            b.record(&case, Unit::Seconds, other.seconds);
+            b.speedup(case, SINGLE);
+        }
+        let other = load(b, compacted.path(), 1, CpuPath::Auto)?;
+        b.record("keys of a compacted log, 1 thread", Unit::PerSecond, other.offsets as f64 / other.seconds);
+    }
+    b.note("64 transactions are open at once. The resident set includes one mapped segment of 100 MiB.");
+    b.speedup(SINGLE, KAFKA).required(15.0).goal(40.0);
+    drop((transactional, short, compacted));
+    if let Some(kafka) = b.kafka() {
+        let seconds = kafka_load(b, &kafka, plain.path())?;
+        b.record(KAFKA, Unit::Seconds, seconds);
+    }
+    Ok(())
+}
+
+fn load(b: &mut Bench, logs: &Path, threads: usize, cpu: CpuPath) -> Outcome<Load> {
+    b.cache(logs, Cache::Warm)?;
+    let path = logs.to_str().ok_or("the data directory's path is not UTF-8")?;
+    b.in_child(&[path, &threads.to_string(), cpu.name()])
+}
+
+fn child(arguments: &[String]) -> Outcome {
+    let [path, threads, cpu] = arguments else { return Err("expected three arguments".into()) };
+    let threads: NonZero<usize> = threads.parse()?;
+    let mut loaded = redrive::replay(path)?.threads(threads).cpu(cpu.parse()?).run_offsets()?;
+    let (map, stats) = loaded.partitions.remove(0).result?;
+    let load = Load {
+        seconds: loaded.elapsed.as_secs_f64(),
+        bytes: stats.bytes,
+        records: stats.records,
+        offsets: map.counts().offsets,
+        map_bytes: loaded.peak_map_bytes,
+        resident_bytes: resident_bytes_peak(),
+    };
+    println!("{}", serde_json::to_string(&load)?);
+    Ok(())
+}

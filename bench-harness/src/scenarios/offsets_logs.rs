@@ -1,0 +1,84 @@
+//! Generated logs of `__consumer_offsets`, and a real broker's load of them.
+
+use std::path::Path;
+use std::time::Duration;
+
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
+use kafka_protocol::messages::{GroupId, OffsetFetchRequest};
+use redrive_kafka::{Cluster, Controllers, Kafka, QUIET, wait_for};
+use tempfile::TempDir;
+
+use crate::suite::{Bench, Outcome, stdout_of};
+
+const LOAD_LIMIT: Duration = Duration::from_secs(300);
+/// The number of groups whose offsets are compared with the broker's.
+const GROUPS_CHECKED: usize = 1000;
+
+/// Writes a log of one partition with `redrive generate`. `options` start with the workload.
+pub(super) fn generate(b: &Bench, keys: u64, options: &str) -> Outcome<TempDir> {
+    let dir = b.temp_dir()?;
+    let common = ["--coordinator=group", "--partitions=1", &format!("--ids={keys}"), "--out"];
+    stdout_of(b.redrive().arg("generate").args(options.split_whitespace()).args(common).arg(dir.path()))?;
+    Ok(dir)
+}
+
+/// Has a new broker load a copy of a log of one partition, and checks its answers against a replay. Returns the seconds
+/// of the load, without the wait for the loader's thread.
+pub(super) fn kafka_load(b: &Bench, kafka: &Kafka, logs: &Path) -> Outcome<f64> {
+    let dir = b.temp_dir()?;
+    let settings = [&QUIET[..], &["offsets.topic.num.partitions=1", "log.cleaner.enable=false"]].concat();
+    let settings = |_| settings.iter().map(ToString::to_string).collect();
+    let mut cluster = Cluster::start(kafka, dir.path(), 1, Controllers::First, settings)?;
+    cluster.create_offsets_log(Some(logs))?;
+    let seconds =
+        cluster.broker(1).wait_for("the load", LOAD_LIMIT, |log| log.lines().find_map(load_seconds))?;
+
+    let loaded = redrive::replay(logs)?.run_offsets()?;
+    let groups = Vec::from_iter(loaded.maps().flat_map(|map| map.groups()).take(GROUPS_CHECKED));
+    let ask = |id: &String| {
+        OffsetFetchRequestGroup::default().with_group_id(GroupId(id.clone().into())).with_topics(None)
+    };
+    let request =
+        OffsetFetchRequest::default().with_groups(groups.iter().map(|group| ask(&group.id)).collect());
+    let answers = wait_for("OffsetFetch", LOAD_LIMIT, || {
+        Ok(Some(cluster.call(&request)?.groups)
+            .filter(|groups| groups.iter().all(|group| group.error_code == 0)))
+    })?;
+    b.same_answer("the number of groups", answers.len(), groups.len())?;
+    for (answer, group) in answers.iter().zip(&groups) {
+        let mut fetched = Vec::from_iter(answer.topics.iter().flat_map(|topic| {
+            topic
+                .partitions
+                .iter()
+                .map(|one| (topic.name.as_str(), one.partition_index, one.committed_offset))
+        }));
+        fetched.sort_unstable();
+        let own = group.offsets.iter().map(|one| (&one.topic[..], one.partition, one.commit.offset));
+        b.same_answer(format!("the offsets of {}", group.id), fetched, own.collect())?;
+    }
+    Ok(seconds)
+}
+
+/// Parses the line that ends a load, of Kafka 3.9 or 4.x.
+fn load_seconds(line: &str) -> Option<f64> {
+    let (_, rest) = line.split_once("Finished loading")?.1.split_once(" from __consumer_offsets-")?;
+    let number_after = |word| {
+        let digits = rest.split_once(word)?.1.split(|c: char| !c.is_ascii_digit()).next()?;
+        digits.parse::<f64>().ok()
+    };
+    Some((number_after(" in ")? - number_after(" where ").or_else(|| number_after(" of which "))?) / 1e3)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::load_seconds;
+
+    #[test]
+    fn the_load_time_excludes_the_wait_in_both_versions() {
+        let old = "INFO [GroupMetadataManager brokerId=1] Finished loading offsets and group metadata from \
+                   __consumer_offsets-0 in 8200 milliseconds for epoch 2, of which 200 milliseconds was spent in";
+        let new = "INFO [GroupCoordinator id=1] Finished loading of metadata from __consumer_offsets-0 with epoch 2 \
+                   in 9500ms where 500ms was spent in the scheduler. Loaded 7 records";
+        assert_eq!([old, new, "Scheduling loading"].map(load_seconds), [Some(8.0), Some(9.0), None]);
+    }
+}

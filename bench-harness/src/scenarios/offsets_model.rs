@@ -1,0 +1,121 @@
+//! Checks `redrive profile`'s model of the group coordinator's load time against brokers, and at the full size fits it
+//! again.
+
+use std::path::Path;
+
+use redrive_kafka::{Jvm, Kafka};
+use serde_json::Value;
+
+use super::kafka_model::{compare, fit};
+use super::offsets_logs::{generate, kafka_load};
+use crate::broker;
+use crate::suite::{Bench, Benchmark, Outcome, Unit, stdout_of};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "offsets-model",
+    "Estimate of Kafka's load time for consumer offsets",
+    "The uncalibrated estimates of `redrive profile` against both generations of the group coordinator, on three log \
+     shapes that were not used to fit the model.",
+    run,
+)
+.gib([2, 2], [6, 6]);
+
+const HEAP_MIB: u64 = 4096;
+/// The last release with the old group coordinator.
+const OLD_VERSION: &str = "3.9.1";
+/// The model's terms, as fields of `work`.
+const TERMS: [&str; 6] = ["records", "bytes", "batches", "transactionalRecords", "markers", "ids"];
+
+/// A name, the number of keys, and the options of `redrive generate`.
+type Shape = (&'static str, u64, &'static str);
+
+const FOR_VALIDATION: [Shape; 3] = [
+    ("Streams", 20_000, "streams --transactions=50 --batch-records=4 --group-keys=40 --window=16"),
+    ("large groups", 200_000, "flink --transactions=20 --group-keys=1000 --metadata-bytes=40"),
+    (
+        "mixed",
+        500_000,
+        "update-heavy --transactions=4 --batch-records=3 --transactional=0.3 --tombstones=0.1",
+    ),
+];
+
+/// Each shape stresses one or two terms of the model.
+const FOR_FITTING: [Shape; 8] = [
+    ("short", 10_000, "update-heavy --transactions=30"),
+    ("batches of 10", 100_000, "update-heavy --transactions=50"),
+    ("batches of 100", 1000, "flink --transactions=4000"),
+    ("batches of 1", 10_000, "update-heavy --transactions=300 --batch-records=1"),
+    ("long metadata", 10_000, "update-heavy --transactions=100 --metadata-bytes=600"),
+    ("compacted", 2_000_000, "distinct"),
+    ("transactions of 1", 10_000, "streams --transactions=30 --batch-records=1"),
+    ("transactions of 30", 100_000, "streams --transactions=10 --batch-records=30"),
+];
+
+fn run(b: &mut Bench) -> Outcome {
+    let new = b.kafka();
+    let old = new.as_ref().and_then(|_| {
+        broker::fetch(OLD_VERSION, &b.options.cache).map_err(|reason| b.skip("Kafka 3.9", reason)).ok()
+    });
+    for (generation, kafka) in [("4", new), ("3", old)] {
+        let kafka = kafka.map(|kafka| kafka.with_jvm(Jvm::Production { heap_mib: HEAP_MIB }));
+        for shape in FOR_VALIDATION {
+            let name = format!("{}, {generation}.x", shape.0);
+            let (estimate, seconds) = measure(b, shape, generation, kafka.as_ref())?;
+            let estimate = estimate["seconds"].as_f64().ok_or("profile gave no estimate")?;
+            b.record(format!("{name}, estimate"), Unit::Seconds, estimate);
+            seconds.inspect(|seconds| compare(b, &name, estimate, vec![*seconds]));
+        }
+        if let Some(kafka) = kafka.filter(|_| b.size(false, false, true)) {
+            refit(b, generation, &kafka)?;
+        }
+    }
+    b.note(format!(
+        "Each shape is the only partition of a newly started broker with a heap of {HEAP_MIB} MiB."
+    ));
+    Ok(())
+}
+
+/// Returns a shape's entry in the output of `redrive profile`, and the time of a broker's load.
+fn measure(
+    b: &Bench,
+    (_, keys, options): Shape,
+    generation: &str,
+    kafka: Option<&Kafka>,
+) -> Outcome<(Value, Option<f64>)> {
+    let options = format!("{options} {}", if generation == "3" { "--no-topic-ids" } else { "" });
+    let logs = generate(b, keys.div_ceil(b.size(1000, 1, 1)), &options)?;
+    Ok((
+        estimate(b, logs.path(), generation)?,
+        kafka.map(|kafka| kafka_load(b, kafka, logs.path())).transpose()?,
+    ))
+}
+
+fn estimate(b: &Bench, logs: &Path, generation: &str) -> Outcome<Value> {
+    const POINTER: &str = "/consumerOffsets/kafka/brokers/0/partitions/0";
+    let options =
+        ["profile", "--runs=0", "--format=json", "--coordinator=group", "--kafka-version", generation];
+    let stdout = stdout_of(b.redrive().args(options).arg(format!("--broker-heap={HEAP_MIB}M")).arg(logs))?;
+    Ok(serde_json::from_slice::<Value>(&stdout)?.pointer_mut(POINTER).ok_or(POINTER)?.take())
+}
+
+/// Measures the fitting shapes, and notes the coefficients for this machine.
+fn refit(b: &mut Bench, generation: &str, kafka: &Kafka) -> Outcome {
+    let mut samples = Vec::new();
+    for shape in FOR_FITTING {
+        let (estimate, Some(seconds)) = measure(b, shape, generation, Some(kafka))? else { continue };
+        b.record(format!("fitting: {}, {generation}.x", shape.0), Unit::Seconds, seconds);
+        // The last term is the JVM's warm-up.
+        let mut terms = [1.0; TERMS.len() + 1];
+        for (term, name) in terms.iter_mut().zip(TERMS) {
+            *term = estimate["work"][name].as_f64().ok_or(name)? / 1e9;
+        }
+        samples.push((terms, seconds));
+    }
+    let [nanos @ .., warm_up] = fit(&samples);
+    let terms: Vec<_> = TERMS.iter().zip(nanos).map(|(name, nanos)| format!("`{name}` {nanos:.1}")).collect();
+    b.note(format!(
+        "A fit to this run gives {warm_up:.2} s of warm-up for {generation}.x, and in ns: {}.",
+        terms.join(", ")
+    ));
+    Ok(())
+}
