@@ -55,6 +55,7 @@ fn a_mirror_gains_the_second_log_and_then_updates_both() {
     };
     assert_eq!(topics("--coordinator group"), json!(["__consumer_offsets", "__consumer_offsets"]));
     assert!(!session.path("copy/redrive-mirror.json").exists());
+    session.run("verify copy").expect(0);
     assert_eq!(topics("--coordinator transaction").as_array().unwrap().len(), 4);
     let mut log = OffsetsLog { end: 40, ..OffsetsLog::at(0) };
     log.commit("a", 1, 99);
@@ -73,7 +74,6 @@ fn a_mirror_gains_the_second_log_and_then_updates_both() {
         );
         assert_eq!(column(&groups["kafka"]["brokers"], "broker"), json!([1, 0]));
     }
-    session.run("verify copy").expect(0);
     mock.state().cluster_id = "other";
     session.says("mirror @ --out copy --coordinator group", 3, "was mirrored with cluster id mock");
 }
