@@ -48,11 +48,13 @@ fn the_checker_catches_an_application_that_is_only_at_least_once() {
 #[test]
 fn transactional_message_copier_copies_exactly_through_kills() {
     let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
-    let (input, output) = run(20, 1, |_, servers, _| {
+    let (input, output) = run(20, 1, |_, servers, _, is_last| {
+        // Small transactions keep it busy during the kills, and large ones then clear the backlog.
+        let size = if is_last { 500 } else { 3 };
         let arguments = format!(
             "org.apache.kafka.tools.TransactionalMessageCopier --broker-list {servers} --input-topic input \
              --input-partition 0 --output-topic output --consumer-group {GROUP} --transactional-id copier \
-             --transaction-size 3 --enable-random-aborts --group-mode --use-group-metadata"
+             --transaction-size {size} --enable-random-aborts --group-mode --use-group-metadata"
         );
         let mut java = kafka.java(&[]);
         java.args(arguments.split(' '));
@@ -92,7 +94,7 @@ fn word_count(kafka: &Kafka, guarantee: &str, kills: usize, instances: usize) ->
     let (jars, mut javac) = (jars.join("*"), Command::new("javac"));
     javac.args(["-Xlint:all", "-Werror", "-cp"]).arg(&jars).arg("-d").arg(classes.path());
     output(javac.arg(sources.join("clients/WordCount.java"))).unwrap();
-    run(kills, instances, |instance, servers, dir| {
+    run(kills, instances, |instance, servers, dir, _| {
         let mut java = kafka.java(&[classes.path(), &jars]);
         // RocksDB unpacks its library there at each start.
         java.arg(format!("-Djava.io.tmpdir={}", dir.display())).arg("WordCount").args([
@@ -112,10 +114,11 @@ fn word_count(kafka: &Kafka, guarantee: &str, kills: usize, instances: usize) ->
 }
 
 /// Feeds the topic `input`, and kills the leader and an instance in turn, each time after the group has progressed.
+/// `command` gets the instance, the servers, a directory, and whether the kills are over.
 fn run(
     kills: usize,
     instances: usize,
-    command: impl Fn(usize, &str, &Path) -> Command,
+    command: impl Fn(usize, &str, &Path, bool) -> Command,
 ) -> (Records, Records) {
     let (mut cluster, dir, mut rng) = (Cluster::running(&[]), TempDir::new().unwrap(), Rng::new(1));
     let addresses = cluster.addresses;
@@ -123,13 +126,14 @@ fn run(
         client(&addresses).create_topic(topic, 3, 3, &[]).unwrap();
     }
     let (servers, log) = (addresses.map(|address| address.to_string()).join(","), dir.path().join("log"));
+    let is_fed = AtomicBool::new(false);
     let start = |instance| {
         let file = File::options().create(true).append(true).open(&log).unwrap();
-        let mut command = command(instance, &servers, dir.path());
+        let mut command = command(instance, &servers, dir.path(), is_fed.load(Relaxed));
         Process(command.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap())
     };
     let mut processes = Vec::from_iter((0..instances).map(start));
-    // The copier exits whenever it has caught up.
+    // Restarts each instance that was killed or has exited.
     let until = |what: &str, processes: &mut [Process], is_done: &mut dyn FnMut() -> bool| {
         let waited = wait_for(what, WAIT_LIMIT, || {
             for (instance, process) in processes.iter_mut().enumerate() {
@@ -139,7 +143,10 @@ fn run(
             }
             Ok(is_done().then_some(()))
         });
-        waited.unwrap_or_else(|error| panic!("{error}\n{}", std::fs::read_to_string(&log).unwrap()));
+        waited.unwrap_or_else(|error| {
+            let printed = std::fs::read(&log).unwrap();
+            panic!("{error}\n{}", String::from_utf8_lossy(&printed[printed.len().saturating_sub(8000)..]))
+        });
     };
     let read = |topic| {
         PARTITIONS.map(|partition| {
@@ -148,7 +155,6 @@ fn run(
         })
     };
 
-    let is_fed = AtomicBool::new(false);
     thread::scope(|scope| {
         let _stop = SetOnDrop(&is_fed);
         scope.spawn(|| {
