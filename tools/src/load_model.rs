@@ -13,8 +13,11 @@ use serde::Serialize;
 
 /// Nanoseconds for each field of [`Work`], in order, for Kafka 4.4 on JDK 17 with G1.
 const NANOSECONDS: [f64; 5] = [1586.8, 0.9, 87.7, 2087.8, 27.1];
-/// Nanoseconds per record of `__consumer_offsets`, for Kafka 3.9 and 4.4.
-const GROUP_RECORD_NANOSECONDS: [f64; 2] = [770.0, 865.0];
+/// Nanoseconds for each record, byte, batch, transactional record, marker and live key of `__consumer_offsets`, for Kafka
+/// 3.9 and 4.4. The `offsets-model` benchmark prints a new fit in this order. The measurements behind these are in
+/// `bench-harness/src/scenarios/offsets_fitted.json`.
+const GROUP3_NANOSECONDS: [f64; 6] = [169.0, 3.0, 202.8, 1112.3, 0.0, 2960.0];
+const GROUP4_NANOSECONDS: [f64; 6] = [599.1, 2.4, 1050.2, 3303.9, 25_756.8, 826.7];
 /// The time for an empty partition.
 const PARTITION_SECONDS: f64 = 0.001;
 /// The additional time for a JVM's first load, however small.
@@ -27,6 +30,9 @@ const WARM_UP_SECONDS: f64 = 0.2;
 const IDLE_HEAP_BYTES: u64 = 185_000_000;
 const ID_HEAP_BYTES: u64 = 280;
 const PARTITION_HEAP_BYTES: u64 = 70;
+/// For each committed offset without metadata. The keys of a group share its id.
+const GROUP3_OFFSET_HEAP_BYTES: u64 = 250;
+const GROUP4_OFFSET_HEAP_BYTES: u64 = 280;
 /// Up to this share of the heap, live data does not slow a load.
 pub(crate) const EASY_OCCUPANCY: f64 = 0.6;
 /// From this share, the collector has no space to work in, and the load fails.
@@ -69,24 +75,30 @@ pub(crate) struct Work {
 impl Loader {
     /// The time that the records take in a warm JVM with enough heap.
     pub(crate) fn seconds(self, work: Work) -> f64 {
-        let nanos = match self {
+        let Work { records, bytes, ids, .. } = work;
+        let group = [records, bytes, work.batches, work.transactional_records, work.markers, ids];
+        let (counts, nanos): (&[u64], &[f64]) = match self {
             Self::Transaction => {
-                let counts =
-                    [work.records, work.bytes, work.topic_partitions, work.ids, work.live_topic_partitions];
-                counts.iter().zip(NANOSECONDS).map(|(count, nanos)| *count as f64 * nanos).sum()
+                (&[records, bytes, work.topic_partitions, ids, work.live_topic_partitions], &NANOSECONDS)
             }
-            Self::Group3 => work.records as f64 * GROUP_RECORD_NANOSECONDS[0],
-            Self::Group4 => work.records as f64 * GROUP_RECORD_NANOSECONDS[1],
+            Self::Group3 => (&group, &GROUP3_NANOSECONDS),
+            Self::Group4 => (&group, &GROUP4_NANOSECONDS),
         };
-        nanos / 1e9
+        counts.iter().zip(nanos).map(|(count, nanos)| *count as f64 * nanos).sum::<f64>() / 1e9
     }
 
     /// The live heap of an otherwise idle broker after the load.
     pub(crate) fn heap_bytes(self, work: Work) -> u64 {
         IDLE_HEAP_BYTES
-            + work.ids * ID_HEAP_BYTES
-            + work.id_bytes
-            + work.live_topic_partitions * PARTITION_HEAP_BYTES
+            + match self {
+                Self::Transaction => {
+                    work.ids * ID_HEAP_BYTES
+                        + work.id_bytes
+                        + work.live_topic_partitions * PARTITION_HEAP_BYTES
+                }
+                Self::Group3 => work.ids * GROUP3_OFFSET_HEAP_BYTES,
+                Self::Group4 => work.ids * GROUP4_OFFSET_HEAP_BYTES,
+            }
     }
 }
 

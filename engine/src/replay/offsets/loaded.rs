@@ -20,7 +20,7 @@ use crate::replay::scheduler::Scheduler;
 use crate::types::{Offset, TopicPartition};
 
 /// Loads an open partition of `__consumer_offsets` as it is now; with `until`, only the batches below that offset.
-/// Appends and compaction may continue meanwhile.
+/// Appends and compaction may continue concurrently.
 ///
 /// # Errors
 /// The reason for refusing the partition, such as [`Error::Corrupt`]; [`Error::Threads`].
