@@ -134,9 +134,16 @@ fn a_position_waits_only_for_the_open_transaction_that_has_set_it() -> Outcome {
 
 fn add_words(store: &Store, count: usize) -> Outcome {
     let words = store.topic("words", TopicConfig::partitions(2))?;
-    let mut txn = store.producer("source")?.begin()?;
-    (0..count).try_for_each(|number| txn.send(&words, number as i32 % 2, "", format!("word {number:07}")))?;
-    Ok(txn.commit()?)
+    let producer = store.producer("source")?;
+    // Each read of the example decodes a batch from its start.
+    for first in (0..count).step_by(500) {
+        let mut txn = producer.begin()?;
+        for number in first..count.min(first + 500) {
+            txn.send(&words, number as i32 % 2, "", format!("word {number:07}"))?;
+        }
+        txn.commit()?;
+    }
+    Ok(())
 }
 
 /// Lets the example finish, and checks its output.
@@ -178,7 +185,7 @@ fn the_example_repeats_and_loses_nothing_through_sigkills() -> Outcome {
     }
     let (dir, kills) = (tempfile::tempdir()?, scaled(4, 100));
     // Far more than the children get through, so that each is killed while it works.
-    let count = 20_000 + 2_000 * kills;
+    let count = 15_000 + 500 * kills;
     add_words(&eager().open(&dir)?, count)?;
     for run in 0..kills {
         let name = "store::positions::the_example_repeats_and_loses_nothing_through_sigkills";

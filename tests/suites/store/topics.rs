@@ -35,9 +35,9 @@ fn a_copied_configuration_gets_a_new_id_and_a_used_id_is_refused() -> Outcome {
     let (copy, id) = (store.create_topic("copy", orders.config())?, orders.id().ok_or("an id")?);
     assert_eq!((copy.config(), copy.partition_count()), (orders.config(), 3));
     assert!(copy.id().is_some_and(|other| other != id));
-    let refused = store.topic("twin", orders.config().id(id));
+    let refused = store.topic("other", orders.config().id(id));
     assert!(matches!(refused, Err(StoreError::InvalidConfig(text)) if text.contains("topic orders")));
-    assert!(store.get_topic("twin").is_none());
+    assert!(store.get_topic("other").is_none());
     assert_eq!(store.topic("orders", orders.config().id(id))?.id(), Some(id));
     Ok(())
 }
