@@ -19,6 +19,8 @@ use crate::error::Error;
 use crate::io::clone_error;
 use crate::types::{Offset, ProducerId};
 
+const QUEUE_BYTES_MAX: usize = 1 << 20;
+
 /// A segment as the journal sees it.
 pub(crate) trait SegmentSink: Debug + Send + Sync {
     /// Writes whole batches at the end of the file, or nothing.
@@ -198,8 +200,13 @@ impl Journal {
         self.used.load(Ordering::Relaxed) >= self.limit.load(Ordering::Relaxed)
     }
 
-    /// Waits for a checkpoint if those lag so far that the file has twice its size. The caller must hold no log's lock.
+    /// Makes room for an append: flushes a long queue, and waits for a checkpoint if those lag so far that the file has
+    /// twice its size. The caller must hold no log's lock.
     pub(crate) fn admit(&self) -> Result<(), Error> {
+        // Thresholds for group commit may postpone the flush for long.
+        if self.queue.lock().pending.frame.bytes().len() > QUEUE_BYTES_MAX {
+            self.flush()?;
+        }
         match self.used.load(Ordering::Relaxed) / 2 >= self.limit.load(Ordering::Relaxed) {
             true => self.checkpoint(false),
             false => Ok(()),

@@ -260,6 +260,33 @@ fn after_a_kill_at_any_operation_the_logs_alone_hold_whole_commits() -> Outcome 
 }
 
 #[test]
+fn a_failed_write_or_sync_stops_the_store_and_loses_no_commit() -> Outcome {
+    for (at, fault) in
+        (0..scaled(12, 120)).flat_map(|at| [(at, CrashFault::Io), (at, CrashFault::ShortWrite)])
+    {
+        let storage = CrashStorage::new(at as u64);
+        let (store, orders) = with_orders(quiet(&storage).set("redrive.journal.file.bytes", 3000))?;
+        let producer = store.producer("p")?;
+        commit(&producer, &orders, "0")?;
+        storage.set_fault(storage.operations() + at, fault);
+        let acknowledged =
+            1 + (1..12).take_while(|number| commit(&producer, &orders, &number.to_string()).is_ok()).count();
+        assert!(acknowledged == 12 || store.check().is_err());
+        drop(store.close());
+        storage.clear_fault();
+        let store = quiet(&storage).open(DIR)?;
+        let found = read_orders(&store)?;
+        assert!(
+            (acknowledged..=acknowledged + 1).any(|count| found == [numbers(count), numbers(count)]),
+            "{at}: {found:?}"
+        );
+        crash(&storage, &store, Some(at as u64));
+        assert_eq!(read_orders(&quiet(&storage).open(DIR)?)?, found, "{fault:?} at {at}");
+    }
+    Ok(())
+}
+
+#[test]
 fn each_damaged_file_of_a_crashed_directory_loses_nothing_or_is_refused() -> Outcome {
     const ACKNOWLEDGED: usize = 40;
     let (mut opened, mut refused) = (0, 0);
@@ -280,6 +307,13 @@ fn each_damaged_file_of_a_crashed_directory_loses_nothing_or_is_refused() -> Out
         let middle = 1 + below(ACKNOWLEDGED - 1);
         commit_numbers(&store, &orders, 0..middle)?;
         let earlier = capture(&storage);
+        // Some directories also have a batch that bypassed the journal, and a compacted segment.
+        if seed % 3 == 1 {
+            let other = store.topic("other", TopicConfig::partitions(1).compacted())?;
+            [70_000, 1].into_iter().try_for_each(|len| other.append(0, "key", vec![1; len]).map(drop))?;
+            other.compact()?;
+            other.append(0, "key", vec![1; 70_000])?;
+        }
         // The last commit stands for the write that may be taken for a torn tail.
         commit_numbers(&store, &orders, middle..ACKNOWLEDGED + 1)?;
         crash(&storage, &store, (seed % 2 == 1).then_some(seed));
@@ -325,6 +359,11 @@ fn each_damaged_file_of_a_crashed_directory_loses_nothing_or_is_refused() -> Out
                                 .iter()
                                 .any(|count| found == [numbers(*count), numbers(*count)]),
                             "{case}: {found:?}"
+                        );
+                        let other = store.get_topic("other").map(|other| values(&other, 0).len());
+                        assert!(
+                            other == (seed % 3 == 1).then_some(2) || least == middle,
+                            "{case}: {other:?}"
                         );
                         opened += 1;
                     }

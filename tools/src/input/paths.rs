@@ -15,18 +15,20 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::{fs, io};
 
 use redrive::internals::{java_properties, read_small};
 use redrive::io::FileSystem;
-use redrive::log_dir::DirectoryName;
 use redrive::log_dir::files::layout::{CLEAN_SHUTDOWN, LEADER_EPOCHS, META_PROPERTIES, PARTITION_METADATA};
+use redrive::log_dir::{DirectoryName, JournalStatus, LogDir};
 use redrive::segment::SegmentFileName;
 
 use crate::failure::Failure;
 use crate::input::manifest::check_complete;
 use crate::output::console::{Console, Style};
 use crate::output::shell::{CommandLine, shell_word};
+use crate::output::text::counted;
 
 /// The number of levels below an argument that are searched for log directories.
 const DEPTH_MAX: usize = 8;
@@ -82,7 +84,31 @@ pub(crate) fn resolve(
     resolved.retain(|path| seen.insert(canonical(path)));
     resolved.iter().try_for_each(|path| check_complete(&canonical(path)))?;
     tracing::debug!(?arguments, ?resolved, "resolved the input paths");
+    if access != Access::Write {
+        warn_about_journals(&resolved, console);
+    }
     Ok(resolved)
+}
+
+/// Reports each crashed store whose logs are not what it acknowledged. `paths` are log or partition directories.
+fn warn_about_journals(paths: &[PathBuf], console: &mut Console) {
+    let mut seen = HashSet::new();
+    let dirs = paths.iter().filter_map(|path| LogDir::open(Arc::new(FileSystem), path).ok());
+    for dir in dirs.filter(|dir| !dir.is_clean_shutdown() && seen.insert(dir.root().to_owned())) {
+        match dir.journal_status() {
+            Ok(JournalStatus::Unapplied(partitions)) => {
+                let (root, count) = (dir.root(), counted(partitions.len() as u64, "partition"));
+                let recover = CommandLine::new("recover").path(root);
+                let text = format!(
+                    "this output lacks the last records of {count}, which are only in the store's journal"
+                );
+                console
+                    .say(Style::Warning, format!("{}: {text}; run `{recover} --in-place`", root.display()));
+            }
+            Ok(JournalStatus::Inconsistent(error)) => console.say(Style::Warning, error),
+            _ => {}
+        }
+    }
 }
 
 /// Resolves the arguments of `dump`: a file is itself, and a directory or `server.properties` is all its segments.
@@ -91,6 +117,12 @@ pub(crate) fn resolve_files(arguments: &[PathBuf], console: &mut Console) -> Res
     let is_segment = |file: &PathBuf| file_name(file).ends_with(".log") && is_partition_file(file_name(file));
     let (paths, mut files) =
         (Vec::from_iter(arguments.iter().flat_map(|argument| split(argument))), Vec::new());
+    let mut partitions = Vec::from_iter(paths.iter().filter_map(|path| match path.is_dir() {
+        true => has_partition_name(path).then(|| path.clone()),
+        false => canonical(path).parent().filter(|parent| has_partition_name(parent)).map(Path::to_owned),
+    }));
+    partitions.dedup_by(|one, other| one.parent() == other.parent());
+    warn_about_journals(&partitions, console);
     for path in &paths {
         let is_config = file_name(path).ends_with(".properties") && !is_root_file(file_name(path));
         if !path.is_dir() && !is_config {

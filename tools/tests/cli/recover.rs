@@ -503,3 +503,42 @@ fn a_killed_recovery_can_be_rerun_with_the_same_result() {
     }
     assert!(interrupted > 0, "no recovery was interrupted");
 }
+
+#[test]
+fn records_that_are_only_in_a_stores_journal_are_reported_until_recovery_adds_them() {
+    let copy = |skipped: &str| {
+        let dir = tempfile::tempdir().expect("a directory");
+        let fixture = corpus::fixtures().join("journal-v1");
+        for name in
+            ["", "__transaction_state-0", "orders-0", "orders-1"].into_iter().filter(|name| *name != skipped)
+        {
+            fs::create_dir_all(dir.path().join(name)).expect("a directory");
+            for entry in fs::read_dir(fixture.join(name))
+                .expect("the fixture")
+                .flatten()
+                .filter(|entry| entry.path().is_file())
+            {
+                fs::copy(entry.path(), dir.path().join(name).join(entry.file_name())).expect("a copy");
+            }
+        }
+        dir
+    };
+    let dir = copy("nothing");
+    let on = |name: &str, path: &str| finish(command().arg(name).arg(dir.path().join(path)));
+    for (name, path) in
+        [("list", ""), ("replay", ""), ("read", "orders-0"), ("dump", "orders-0/00000000000000000000.log")]
+    {
+        let warned = on(name, path).stderr;
+        assert!(warned.contains("3 partitions, which are only in the store's journal"), "{name}: {warned}");
+    }
+    assert!(on("verify", "").expect(1).text().contains("redrive recover"));
+    assert_eq!(run(dir.path(), &["--in-place"]).status, 0);
+    let read = on("read", "orders-0").expect(0);
+    assert!(!read.stderr.contains("journal") && read.text().matches("key").count() >= 3, "{}", read.text());
+
+    let dir = copy("__transaction_state-0");
+    let refused = run(dir.path(), &["--in-place"]);
+    assert!(refused.status != 0 && refused.err.contains("--accept-data-loss"), "{refused:?}");
+    run(dir.path(), &["--in-place", "--accept-data-loss"]);
+    assert_eq!(run(dir.path(), &["--in-place"]).status, 0);
+}
