@@ -214,7 +214,9 @@ impl LogCleaner {
             let busy = shared.states.begin_when_idle(partition).ok_or(Error::Cancelled)?;
             let root = shared.roots.lock().iter().find(|root| root.log(partition).is_some()).cloned();
             let root = root.ok_or(Error::Cancelled)?;
-            let Some((truncations, LogToClean { range, .. })) = look(&root, log, (shared.clock)())? else {
+            let Some((truncations, LogToClean { range, .. })) =
+                cleanable_range(&root, log, (shared.clock)())?
+            else {
                 return Ok(());
             };
             if range.first_dirty_offset >= range.first_uncleanable_offset.min(end) {
@@ -315,7 +317,7 @@ impl Shared {
             if !self.states.is_free(&log, now_ms) {
                 continue;
             }
-            match look(&root, &log, now_ms) {
+            match cleanable_range(&root, &log, now_ms) {
                 Ok(Some((truncations, found))) => {
                     dirty_ratio = dirty_ratio.max(found.dirty_ratio());
                     delay_ms = delay_ms.max(found.compaction_delay_ms);
@@ -442,7 +444,7 @@ impl Shared {
 }
 
 /// Returns a compacted log's truncation count and cleanable range. Always resets an out-of-range checkpoint.
-fn look(root: &LogManager, log: &Log, now_ms: i64) -> Result<Option<(u64, LogToClean)>, Error> {
+fn cleanable_range(root: &LogManager, log: &Log, now_ms: i64) -> Result<Option<(u64, LogToClean)>, Error> {
     let config = log.config();
     if !config.cleanup_policy.compact {
         return Ok(None);

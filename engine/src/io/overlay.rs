@@ -128,7 +128,7 @@ impl Overlay {
     }
 
     /// Looks up a path. A regular file is registered on first use.
-    fn look(&self, state: &mut State, path: &Path) -> io::Result<Kind> {
+    fn lookup(&self, state: &mut State, path: &Path) -> io::Result<Kind> {
         match state.nodes.get(path) {
             Some(Node::Gone) => return Ok(Kind::Nothing),
             Some(Node::Directory) => return Ok(Kind::Directory),
@@ -209,7 +209,7 @@ impl Overlay {
     ) -> io::Result<()> {
         for entry in self.list_with(state, directory)? {
             let (path, relative) = (directory.join(&entry.name), under.join(&entry.name));
-            match self.look(state, &path)? {
+            match self.lookup(state, &path)? {
                 Kind::Nothing => {}
                 Kind::Directory => {
                     found.push((relative.clone(), Node::Directory));
@@ -259,7 +259,7 @@ impl Overlay {
         mut content: Content,
     ) -> io::Result<Arc<Inode>> {
         self.check_parent(state, path)?;
-        let Kind::Nothing = self.look(state, path)? else {
+        let Kind::Nothing = self.lookup(state, path)? else {
             return Err(io::ErrorKind::AlreadyExists.into());
         };
         content.touch();
@@ -328,7 +328,7 @@ impl Storage for Overlay {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        let kind = self.look(&mut self.state.lock(), path)?;
+        let kind = self.lookup(&mut self.state.lock(), path)?;
         match kind {
             Kind::File(inode) => Ok(Box::new(self.handle(inode)?)),
             Kind::Through(base, _) => self.base.open(&base),
@@ -344,7 +344,7 @@ impl Storage for Overlay {
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         self.check_parent(&state, path)?;
-        let Kind::Nothing = self.look(&mut state, path)? else {
+        let Kind::Nothing = self.lookup(&mut state, path)? else {
             return Err(io::ErrorKind::AlreadyExists.into());
         };
         state.nodes.insert(path.to_path_buf(), Node::Directory);
@@ -359,7 +359,7 @@ impl Storage for Overlay {
     /// Shares the base content without reading it.
     fn copy_start(&self, from: &Path, to: &Path, len: u64) -> io::Result<Arc<dyn WritableFile>> {
         let mut state = self.state.lock();
-        match self.look(&mut state, from)? {
+        match self.lookup(&mut state, from)? {
             Kind::File(inode) => {
                 let content = {
                     let content = inode.content.lock();
@@ -386,7 +386,7 @@ impl Storage for Overlay {
     }
 
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        let kind = self.look(&mut self.state.lock(), path)?;
+        let kind = self.lookup(&mut self.state.lock(), path)?;
         match kind {
             Kind::File(inode) => Ok(Arc::new(self.handle(inode)?)),
             Kind::Through(..) | Kind::Directory => Err(not_regular()),
@@ -397,7 +397,7 @@ impl Storage for Overlay {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let state = &mut *self.state.lock();
         self.check_parent(state, to)?;
-        let (moved, target) = (self.look(state, from)?, self.look(state, to)?);
+        let (moved, target) = (self.lookup(state, from)?, self.lookup(state, to)?);
         if from == to && !matches!(moved, Kind::Nothing) {
             return Ok(());
         }
@@ -434,7 +434,7 @@ impl Storage for Overlay {
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        match self.look(&mut state, path)? {
+        match self.lookup(&mut state, path)? {
             Kind::Nothing => Err(io::ErrorKind::NotFound.into()),
             Kind::Directory => Err(io::ErrorKind::IsADirectory.into()),
             Kind::File(_) | Kind::Through(..) => {
@@ -446,7 +446,7 @@ impl Storage for Overlay {
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        match self.look(&mut state, path)? {
+        match self.lookup(&mut state, path)? {
             Kind::Nothing => return Err(io::ErrorKind::NotFound.into()),
             Kind::File(_) | Kind::Through(..) => return Err(io::ErrorKind::NotADirectory.into()),
             Kind::Directory => {}
@@ -466,7 +466,7 @@ impl Storage for Overlay {
     /// Excludes only other users of this overlay. The base file's lock is checked but not taken.
     fn lock_file(&self, path: &Path) -> io::Result<FileLock> {
         let mut state = self.state.lock();
-        match self.look(&mut state, path)? {
+        match self.lookup(&mut state, path)? {
             Kind::File(_) => {}
             Kind::Nothing => drop(self.create(&mut state, path)?),
             Kind::Directory | Kind::Through(..) => return Err(not_regular()),

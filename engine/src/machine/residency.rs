@@ -129,12 +129,12 @@ mod tests {
             }
             let can_evict = crate::machine::kernel_probe::can_evict();
             if can_evict {
-                assert_eq!(self.look(BYTES), Cache::Cold);
+                assert_eq!(self.sample_cache(BYTES), Cache::Cold);
             }
             can_evict
         }
 
-        fn look(&self, samples: usize) -> Cache {
+        fn sample_cache(&self, samples: usize) -> Cache {
             residency(&self.1, BYTES as u64, samples)
         }
 
@@ -157,7 +157,7 @@ mod tests {
             return;
         }
         for samples in [BYTES / 4096, 64, 0, BYTES / 4096] {
-            assert_eq!(file.look(samples), Cache::Cold, "{samples} samples");
+            assert_eq!(file.sample_cache(samples), Cache::Cold, "{samples} samples");
         }
     }
 
@@ -169,12 +169,12 @@ mod tests {
             return;
         }
         file.read(BYTES as u64 - 1, 1);
-        assert_eq!(file.look(2), Cache::Mixed, "a page at one end");
+        assert_eq!(file.sample_cache(2), Cache::Mixed, "a page at one end");
         file.read(0, BYTES / 2);
-        assert_eq!(file.look(64), Cache::Mixed);
+        assert_eq!(file.sample_cache(64), Cache::Mixed);
         assert_eq!(residency(&file.1, BYTES as u64 / 2, 64), Cache::Warm);
         file.read(0, BYTES);
-        assert_eq!(file.look(BYTES), Cache::Warm);
+        assert_eq!(file.sample_cache(BYTES), Cache::Warm);
         assert_eq!(residency(&file.1, 2 * BYTES as u64, 64), Cache::Mixed, "shorter than it should be");
     }
 
@@ -197,7 +197,7 @@ mod tests {
         }
         let look = move || {
             nix::unistd::setfsuid(65_534.into());
-            let cache = file.look(64);
+            let cache = file.sample_cache(64);
             nix::unistd::setfsuid(0.into());
             cache
         };
