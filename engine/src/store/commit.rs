@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::future::ready;
 use std::ops::Range;
+use std::time::Instant;
 
 use super::buffer::Write;
 use super::error::{Result, StoreError};
@@ -29,8 +30,8 @@ const TIMEOUT_MS: i32 = 60_000;
 const LARGE_BYTES: usize = 256 << 10;
 /// The bytes that a transaction appends ahead of their acknowledgement. Other syncs may queue behind that many.
 const UNACKNOWLEDGED_BYTES_MAX: usize = 4 << 20;
-/// A step of the wall clock makes one request time out, which is no sign of a failure.
-const ATTEMPTS: usize = 3;
+/// Bounds the repetitions of a request that fails for a passing reason.
+const ATTEMPTS: usize = 32;
 
 /// A transaction's records, by the address of their partition.
 pub(super) type Writes = BTreeMap<usize, Write>;
@@ -56,12 +57,23 @@ impl Outcome {
     }
 }
 
-/// Repeats an idempotent request that timed out.
-async fn patiently<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Result<T> {
+/// Repeats an idempotent request that timed out. A step of the wall clock makes one time out at once, and a suspension
+/// makes one time out late, so only a second timeout that took its full time counts.
+async fn patiently<T, F: Future<Output = Result<T>>>(
+    requests: &Requests,
+    request: impl Fn() -> F,
+) -> Result<T> {
+    let mut timeouts = 0;
     for _ in 1..ATTEMPTS {
-        match request().await {
-            Err(StoreError::Coordinator(CoordinatorNotAvailable | ConcurrentTransactions)) => {}
-            result => return result,
+        let (started, result) = (Instant::now(), request().await);
+        timeouts += usize::from(started.elapsed() >= requests.retry_timeout);
+        if timeouts > 1
+            || !matches!(
+                result,
+                Err(StoreError::Coordinator(CoordinatorNotAvailable | ConcurrentTransactions))
+            )
+        {
+            return result;
         }
     }
     request().await
@@ -75,7 +87,7 @@ pub(super) async fn init(
     let timeout_ms =
         TIMEOUT_MS.min(requests.catalog.context.settings.leadership.config.transaction_timeout_ms_max);
     let request = InitProducerIdRequest { producer, ..InitProducerIdRequest::new(timeout_ms) };
-    patiently(|| requests.init(id, &request)).await
+    patiently(requests, || requests.init(id, &request)).await
 }
 
 /// Takes the id back after it has expired or its transaction has timed out. The coordinator has forgotten an expired
@@ -173,7 +185,7 @@ async fn until_idle(requests: &Requests, id: &[u8]) -> Result<()> {
             None => Ok(()),
         }))
     };
-    patiently(|| requests.retry(id, is_idle)).await
+    patiently(requests, || requests.retry(id, is_idle)).await
 }
 
 async fn commit_stepwise(
@@ -191,7 +203,7 @@ async fn commit_stepwise(
     let mut result = append(producer, writes.iter_mut().zip(guards), &mut placed, &mut written).await;
     let ended = match result.is_err() && is_fenced(requests, id, producer) {
         true => Err(ProducerFenced.into()),
-        false => patiently(|| requests.end(id, producer, result.is_ok(), V2)).await,
+        false => patiently(requests, || requests.end(id, producer, result.is_ok(), V2)).await,
     };
     let next = match ended {
         Ok(next) => Some(next),
@@ -242,9 +254,9 @@ async fn begin(
             Ok(Verified::By(guard.map_err(|_| ProducerFenced)?))
         };
         let added = match writes.iter().map(verify).collect::<Result<Vec<_>>>() {
-            Ok(guards) => {
-                patiently(|| requests.add(&holder.id, current, &partitions, V2)).await.map(|()| guards)
-            }
+            Ok(guards) => patiently(requests, || requests.add(&holder.id, current, &partitions, V2))
+                .await
+                .map(|()| guards),
             refused => refused,
         };
         match added {

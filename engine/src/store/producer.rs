@@ -123,7 +123,6 @@ impl Transaction {
     }
 
     pub(super) fn push(&mut self, partition: Partition, record: &NewRecord<'_>) -> Result<()> {
-        partition.check_writable()?;
         let context = self.producer.engine.context();
         let (bytes, limit) = (self.bytes + size_bound(record), context.settings.transaction_bytes_max);
         // The buffers of all partitions together overshoot by about a sixteenth of the limit.
@@ -139,6 +138,7 @@ impl Transaction {
                 write.into_mut().push(record, now_ms, spare)?;
             }
             Entry::Vacant(entry) => {
+                partition.check_writable()?;
                 let mut write = Write::new(partition);
                 write.check_size(record)?;
                 over_limit.map_or(Ok(()), Err)?;
