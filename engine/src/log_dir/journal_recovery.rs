@@ -290,9 +290,10 @@ impl JournalRecovery {
     }
 }
 
+/// A KRaft broker discards a log that has no topic id, so a new id always means a new log.
 fn is_recreated(dir: &LogDir, partition: &PartitionDir, expected: &Expected) -> bool {
     let metadata = dir.read_optional(&partition.path.join(PARTITION_METADATA), PartitionMetadata::parse);
-    metadata.is_some_and(|metadata| ![[0; 16], metadata.topic_id.0].contains(&expected.entry.topic_id))
+    metadata.is_some_and(|metadata| metadata.topic_id.0 != expected.entry.topic_id)
 }
 
 /// A log and what it must contain. Its checks return the reason to refuse it.
