@@ -12,6 +12,9 @@ use crate::types::ProducerId;
 /// Above twice the largest `redrive.journal.file.bytes`.
 const FILE_BYTES_MAX: usize = 1 << 30;
 
+/// A file, and what is wrong with it.
+type Unusable = (PathBuf, String);
+
 /// The state of a log after the last frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Expected {
@@ -40,7 +43,7 @@ pub(crate) struct Contents {
 impl Contents {
     /// Returns `None` if there is no journal, and the newest file with the reason if that is unusable. Of the older
     /// file, the intact start is used: if more is needed, a log will be found too short.
-    pub(crate) fn read(files: &JournalFiles) -> Result<Option<Result<Self, (PathBuf, String)>>, Error> {
+    pub(crate) fn read(files: &JournalFiles) -> Result<Option<Result<Self, Unusable>>, Error> {
         let read = |number| {
             let path = files.path(number);
             read_small(files.storage(), &path, FILE_BYTES_MAX).map_err(Error::io("read", path))

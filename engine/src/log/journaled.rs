@@ -26,7 +26,7 @@ pub(crate) const BYPASS_BYTES_MIN: usize = 64 << 10;
 pub(crate) enum Verified {
     /// As for a client: the transaction may have been aborted since.
     By(Option<VerificationGuard>),
-    /// Nobody but the caller can end the transaction.
+    /// Only the caller can end the transaction.
     Exclusive,
 }
 

@@ -268,8 +268,7 @@ impl JournalRecovery {
         for log in logs.iter().filter(|_| !is_witnessed) {
             is_overtaken |= log.has_other_batches()?;
         }
-        self.is_vouched =
-            !is_overtaken && logs.len() == contents.logs.len() && logs.len() == partitions.len();
+        self.is_vouched = !is_overtaken && logs.len() == contents.logs.len();
         let share = if is_exact { FULL_CHECK_BYTES / logs.len().max(1) as u64 } else { 0 };
         for log in logs {
             let fault = match is_overtaken {

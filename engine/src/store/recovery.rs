@@ -152,7 +152,8 @@ fn check_directory(
         producer_id_file(options, dir.root())?;
     }
     let has_own_ids = dir.storage().resolve(&dir.root().join(PRODUCER_IDS)).is_ok();
-    if !plan.is_vouched && has_own_ids && coordinates_alone(options) {
+    // Logs that still lack the journal's records may well disagree.
+    if !plan.is_vouched && plan.is_applied() && has_own_ids && coordinates_alone(options) {
         consistency::check(dir)
     } else {
         Ok(())

@@ -9,6 +9,7 @@ use redrive::store::{StoreError, TopicConfig};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive_tests::scale::scaled;
 
+use super::image::crash;
 use super::support::{DIR, Outcome, commit, eager, eventually, on, values, with_orders};
 
 #[test]
@@ -81,10 +82,7 @@ fn a_backup_that_a_power_loss_interrupts_is_complete_or_refused() -> Outcome {
         orders.delete_records(0, 1)?;
         storage.set_fault(storage.operations() + at, CrashFault::Stop);
         let is_finished = store.backup("/backup").is_ok();
-        storage.kill();
-        drop((store, orders, producer));
-        storage.power_loss(at as u64);
-        storage.clear_fault();
+        crash(&storage, &store, Some(at as u64));
         match on(&storage).open("/backup").map(|copy| copy.get_topic("orders")) {
             Ok(Some(copy)) => {
                 assert_eq!([values(&copy, 0).concat(), values(&copy, 1).concat()], ["kept", "deletedkept"])

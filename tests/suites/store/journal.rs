@@ -534,6 +534,16 @@ fn a_topic_that_is_recreated_with_its_id_gets_nothing_from_the_journal() -> Outc
 }
 
 #[test]
+fn a_partition_that_the_journal_does_not_list_yet_is_no_reason_to_refuse() -> Outcome {
+    let mut image = crashed(4, None)?;
+    image.insert(format!("{STATE}-0/{FIRST_SEGMENT}").into(), Vec::new());
+    let marked = image.get_mut(&Path::new("orders-0").join(FIRST_SEGMENT)).ok_or("a segment")?;
+    marked.truncate(marked.len() - 78);
+    image.insert(Path::new("created-0").join(FIRST_SEGMENT), Vec::new());
+    assert_opens(&image, 4)
+}
+
+#[test]
 fn a_power_loss_during_a_deletion_leaves_each_partition_whole_or_gone() -> Outcome {
     for at in 0..24 {
         let storage = CrashStorage::new(at as u64);

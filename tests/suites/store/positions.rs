@@ -18,6 +18,7 @@ use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::TopicPartition;
 use redrive_tests::scale::scaled;
 
+use super::image::crash;
 use super::support::{DAY_MS, DIR, Outcome, clock, eager, in_memory, init, on, values, with_orders};
 
 const CHILD: &str = "REDRIVE_EXACTLY_ONCE";
@@ -165,11 +166,12 @@ fn the_example_repeats_and_loses_nothing_after_a_power_loss_at_any_operation() -
         add_words(&store, 70)?;
         storage.set_fault(storage.operations() + at, CrashFault::Stop);
         let is_finished = example::process(&store).is_ok();
-        storage.kill();
-        drop(store);
-        storage.power_loss(at as u64);
-        storage.clear_fault();
-        assert_each_once(&on(&storage).open(DIR)?, 70).map_err(|error| format!("operation {at}: {error}"))?;
+        crash(&storage, &store, Some(at as u64));
+        on(&storage)
+            .open(DIR)
+            .map_err(Into::into)
+            .and_then(|store| assert_each_once(&store, 70))
+            .map_err(|error| format!("operation {at}: {error}"))?;
         if is_finished {
             assert!(at > 40, "only {at} operations");
             break;

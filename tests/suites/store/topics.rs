@@ -8,6 +8,7 @@ use redrive::coordinator::{PartitionSet, TransactionVersion};
 use redrive::store::{Store, StoreError, Topic, TopicConfig, block_on};
 use redrive::testing::CrashStorage;
 
+use super::image::crash;
 use super::support::{
     DAY_MS, DIR, Outcome, STATE, batch, clock, commit, eventually, in_memory, init, on, values, with_orders,
 };
@@ -67,9 +68,7 @@ fn a_recreated_topic_inherits_no_checkpoint_after_a_power_loss() -> Outcome {
     old.delete_records(0, 2)?;
     store.delete_topic("orders")?;
     store.topic("orders", TopicConfig::partitions(2))?;
-    storage.kill();
-    drop((store, old));
-    storage.power_loss(1);
+    crash(&storage, &store, Some(1));
     let new = with_orders(on(&storage))?.1;
     assert_eq!((new.offsets(0)?.start, values(&new, 0).len()), (0, 0));
     Ok(())
@@ -157,9 +156,7 @@ fn deleted_records_stay_deleted_after_a_power_loss() -> Outcome {
     let state = store.get_topic(STATE).ok_or("a topic")?;
     assert!(matches!(state.delete_records(0, 1), Err(StoreError::InvalidName { .. })));
     assert_eq!([orders.delete_records(0, 1)?, orders.delete_records(0, 0)?], [1, 1]);
-    storage.kill();
-    drop((store, orders, producer, state));
-    storage.power_loss(1);
+    crash(&storage, &store, Some(1));
     let orders = with_orders(on(&storage))?.1;
     assert_eq!([values(&orders, 0).concat(), values(&orders, 1).concat()], ["b", "ab"]);
     Ok(())
@@ -212,9 +209,7 @@ fn a_read_only_store_recovers_in_memory_and_refuses_writes() -> Outcome {
     let (store, orders) = with_orders(on(&storage))?;
     commit(&store.producer("p")?, &orders, "kept")?;
     assert!(matches!(on(&storage).read_only().open(DIR), Err(StoreError::Locked(_))));
-    storage.kill();
-    drop((store, orders));
-    storage.power_loss(1);
+    crash(&storage, &store, Some(1));
 
     let (operations, options) = (storage.operations(), Store::options().storage(Arc::new(storage.clone())));
     assert!(matches!(options.clone().read_only().open("/data/absent"), Err(StoreError::Storage(_))));
