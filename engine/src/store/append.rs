@@ -59,7 +59,7 @@ impl Topic {
     }
 
     /// Returns a partition that takes a user's records.
-    pub(super) fn writable_partition(&self, partition: i32) -> Result<Partition> {
+    fn writable_partition(&self, partition: i32) -> Result<Partition> {
         if is_internal(self.name()) {
             return Err(StoreError::invalid_name(self.name(), "only the coordinator writes to this topic"));
         }

@@ -112,7 +112,7 @@ impl Transaction {
 
     /// Like [`send`](Self::send), with headers, a null key or a timestamp. A timestamp of 0 or less means now.
     pub fn send_record(&mut self, topic: &Topic, partition: i32, record: &NewRecord<'_>) -> Result<()> {
-        let partition = topic.writable_partition(partition)?;
+        let partition = topic.partition(partition)?;
         if !Arc::ptr_eq(&topic.engine, &self.producer.engine) {
             return Err(StoreError::invalid_name(
                 topic.name(),

@@ -75,7 +75,9 @@ fn the_topic_of_positions_is_compacted_and_refuses_changes_that_would_lose_them(
     for config in [TopicConfig::partitions(2), TopicConfig::partitions(1).set("cleanup.policy", "delete")] {
         assert!(matches!(store.topic(CONSUMER_OFFSETS_TOPIC, config), Err(StoreError::InvalidConfig(_))));
     }
-    assert!(matches!(producer.begin()?.send(&offsets, 0, "k", "v"), Err(StoreError::InvalidName { .. })));
+    assert!(matches!(offsets.append(0, "k", "v"), Err(StoreError::InvalidName { .. })));
+    // `send` is released, and programs that keep their own offsets there depend on it.
+    producer.begin()?.send(&offsets, 0, "k", "v")?;
     assert_eq!(store.position("a", &orders, 1)?, Some(1));
     Ok(())
 }
