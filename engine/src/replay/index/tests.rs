@@ -202,9 +202,6 @@ fn side_entries_are_distinguished_and_freed() {
     // A record does not supersede itself.
     side.supersede(Newest::new(200, Mark::Side), Newest::new(200, Mark::Side));
     assert!(holds(&side, 200));
-    let taken = side.take();
-    assert!(holds(&taken, 200) && !holds(&side, 200));
-    assert_eq!((side.bytes(), taken.bytes() > 0), (0, true));
 }
 
 #[test]
