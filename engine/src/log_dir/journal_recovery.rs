@@ -268,9 +268,20 @@ impl JournalRecovery {
         for log in logs.iter().filter(|_| !is_witnessed) {
             is_overtaken |= log.has_other_batches()?;
         }
-        self.is_vouched = !is_overtaken && logs.len() == contents.logs.len();
+        // A closed journal cannot tell another program's appends from files of a later run.
+        let mut is_ahead = false;
+        for log in logs.iter().filter(|_| contents.is_closed) {
+            is_ahead |= !log.later().is_empty() || log.has_more()?;
+        }
+        self.is_vouched = !is_overtaken && !is_ahead && logs.len() == contents.logs.len();
         let share = if is_exact { FULL_CHECK_BYTES / logs.len().max(1) as u64 } else { 0 };
         for log in logs {
+            // Another program has rolled the log at its recorded end, and may have compacted it.
+            if contents.is_closed
+                && log.later().first().is_some_and(|next| next.base_offset == log.end().offset)
+            {
+                continue;
+            }
             let fault = match is_overtaken {
                 true => log.check_confirmed()?,
                 false => log.check_batches(resumes, log.listing.bytes() <= share)?,

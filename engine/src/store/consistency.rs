@@ -39,9 +39,10 @@ struct Stray {
     coordinator_epoch: i32,
 }
 
-/// Refuses such a directory. Logs that cannot be read are left for recovery to report.
-pub(super) fn check(dir: &LogDir) -> Result<(), Error> {
-    let Ok(known) = known_producers(dir.storage(), dir.root()) else { return Ok(()) };
+/// Refuses such a directory, or returns a producer id above those of all transactional ids. Logs that cannot be read
+/// are left for recovery to report.
+pub(super) fn check(dir: &LogDir) -> Result<ProducerId, Error> {
+    let Ok(known) = known_producers(dir.storage(), dir.root()) else { return Ok(ProducerId(0)) };
     for partition in
         dir.partitions().iter().filter(|one| one.topic_partition.topic != TRANSACTION_STATE_TOPIC)
     {
@@ -55,7 +56,7 @@ pub(super) fn check(dir: &LogDir) -> Result<(), Error> {
             return Err(Error::Inconsistent { path: partition.path.clone(), reason });
         }
     }
-    Ok(())
+    Ok(ProducerId(known.keys().max().map_or(0, |highest| highest.0.saturating_add(1))))
 }
 
 /// Aborts the open transactions of stray producers, and deletes their transactional ids, which then get new producer

@@ -69,7 +69,7 @@ pub(super) fn open_root(
     let (accepts_loss, resumes) = (options.accepts_data_loss, settings.has_checkpoints());
     // Under the lock, the directory would look like a running broker's, which is checked less strictly.
     let unlocked = LogDir::open(Arc::clone(&options.storage), path).ok();
-    let mut plan = None;
+    let (mut plan, mut unused_from) = (None, ProducerId(0));
     let mut prepare = |dir: &LogDir| {
         // A replica gets missing records from its leader.
         if options.is_replicated {
@@ -83,7 +83,7 @@ pub(super) fn open_root(
                 plan.distrust_logs(dir)?;
                 create_missing(dir, file)?;
             }
-            checked => checked?,
+            checked => unused_from = checked?,
         }
         plan.apply()
     };
@@ -103,7 +103,7 @@ pub(super) fn open_root(
     let Some(plan) = plan else {
         return Ok(Recovered { root, journal: None, next_producer_id: ProducerId(0) });
     };
-    let mut next_producer_id = plan.next_producer_id();
+    let mut next_producer_id = plan.next_producer_id().max(unused_from);
     if !accepts_loss {
         plan.check_recovered(|partition| root.log(partition).map(|log| log.log_end_offset()))?;
     } else if coordinates_alone(options) && root.logs().iter().any(|log| is_state(log.topic_partition())) {
@@ -129,13 +129,13 @@ fn coordinates_alone(options: &StoreOptions) -> bool {
     options.markers.is_none() && options.producer_ids.is_none()
 }
 
-/// Refuses a directory that is incomplete. It only reads.
+/// Refuses a directory that is incomplete, or returns a lower bound for new producer ids. It only reads.
 fn check_directory(
     dir: &LogDir,
     options: &StoreOptions,
     file: &ConfigFile,
     plan: &mut JournalRecovery,
-) -> Result<(), Error> {
+) -> Result<ProducerId, Error> {
     if let Some(partition) = missing_partitions(dir, file).first() {
         return Err(missing_partition(dir.root(), partition));
     }
@@ -156,7 +156,7 @@ fn check_directory(
     if !plan.is_vouched && plan.is_applied() && has_own_ids && coordinates_alone(options) {
         consistency::check(dir)
     } else {
-        Ok(())
+        Ok(ProducerId(0))
     }
 }
 

@@ -402,6 +402,35 @@ fn a_backup_that_is_copied_over_a_newer_directory_is_refused() -> Outcome {
 }
 
 #[test]
+fn a_closed_directory_with_a_partition_from_a_later_run_is_refused() -> Outcome {
+    let mut image = closed(5)?;
+    let storage = restore(&image);
+    let (store, orders) = with_orders(quiet(&storage))?;
+    commit_numbers(&store, &orders, 5..9)?;
+    store.close()?;
+    image.extend(capture(&storage).into_iter().filter(|(path, _)| path.starts_with("orders-0")));
+    assert_refused(&image, "orders-0")
+}
+
+#[test]
+fn a_closed_directory_opens_after_another_program_compacted_a_partition() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let store = quiet(&storage).open(DIR)?;
+    let prices = store.topic("prices", TopicConfig::partitions(1).compacted())?;
+    ["old", "new"].into_iter().try_for_each(|value| prices.append(0, "key", value).map(drop))?;
+    store.close()?;
+    let mut image = capture(&storage);
+    let store = quiet(&storage).open(DIR)?;
+    store.get_topic("prices").ok_or("a topic")?.compact()?;
+    store.close()?;
+    image.retain(|path, _| !path.starts_with("prices-0"));
+    image.extend(capture(&storage).into_iter().filter(|(path, _)| path.starts_with("prices-0")));
+    let store = quiet(&restore(&image)).open(DIR)?;
+    assert_eq!(values(&store.get_topic("prices").ok_or("a topic")?, 0), ["new"]);
+    Ok(())
+}
+
+#[test]
 fn a_data_log_that_is_ahead_of_the_transaction_log_is_refused_without_a_journal_too() -> Outcome {
     let (older, state) =
         (crashed(3, None)?, Path::new(STATE).with_file_name(format!("{STATE}-0/{FIRST_SEGMENT}")));
@@ -440,14 +469,16 @@ fn a_power_loss_without_syncs_leaves_whole_commits_or_a_refusal() -> Outcome {
 
 #[test]
 fn an_older_file_of_producer_ids_does_not_reuse_them() -> Outcome {
-    let (mut image, file) = (closed(1)?, PathBuf::from("redrive-producer-ids"));
-    let next: i64 = String::from_utf8_lossy(&image[&file]).trim().parse()?;
-    image.insert(file, format!("{}\n", next - 1000).into_bytes());
-    let store = quiet(&restore(&image)).open(DIR)?;
-    let id_of = |id: &str| {
-        store.producer(id).and_then(|_| block_on(store.broker().describe_transaction(id.as_bytes())))
-    };
-    assert_ne!(id_of("q")?.producer().producer_id, id_of("p")?.producer().producer_id);
+    for mut image in [closed(1)?, without_journal(closed(1)?)] {
+        let file = PathBuf::from("redrive-producer-ids");
+        let next: i64 = String::from_utf8_lossy(&image[&file]).trim().parse()?;
+        image.insert(file, format!("{}\n", next - 1000).into_bytes());
+        let store = quiet(&restore(&image)).open(DIR)?;
+        let id_of = |id: &str| {
+            store.producer(id).and_then(|_| block_on(store.broker().describe_transaction(id.as_bytes())))
+        };
+        assert_ne!(id_of("q")?.producer().producer_id, id_of("p")?.producer().producer_id);
+    }
     Ok(())
 }
 
