@@ -501,6 +501,7 @@ fn completions_and_man_pages_are_generated() {
         "list",
         "man",
         "mirror",
+        "offsets",
         "probe",
         "profile",
         "read",
