@@ -37,5 +37,7 @@ pub use commands::{
 };
 pub use input::{load, partition};
 #[doc(hidden)]
+pub use load_model::scattered_updates;
+#[doc(hidden)]
 pub use output::html;
 pub use output::{console, json, row, text};

@@ -13,11 +13,14 @@ use serde::Serialize;
 
 /// Nanoseconds for each field of [`Work`], in order, for Kafka 4.4 on JDK 17 with G1.
 const NANOSECONDS: [f64; 5] = [1586.8, 0.9, 87.7, 2087.8, 27.1];
-/// Nanoseconds for each record, byte, batch, transactional record, marker and live key of `__consumer_offsets`, for Kafka
-/// 3.9 and 4.4. The `offsets-model` benchmark prints a new fit in this order. The measurements behind these are in
+/// Nanoseconds for each record, byte, batch, transactional record, marker, live key and [scattered
+/// update](scattered_updates) of `__consumer_offsets`, for Kafka 3.9 and 4.4.
+/// The `offsets-model` benchmark prints a new fit in this order. The measurements behind these are in
 /// `bench-harness/src/scenarios/offsets_fitted.json`.
-const GROUP3_NANOSECONDS: [f64; 6] = [169.0, 3.0, 202.8, 1112.3, 0.0, 2960.0];
-const GROUP4_NANOSECONDS: [f64; 6] = [599.1, 2.4, 1050.2, 3303.9, 25_756.8, 826.7];
+const GROUP3_NANOSECONDS: [f64; 7] = [169.5, 4.3, 338.7, 0.0, 0.0, 4293.4, 1522.3];
+const GROUP4_NANOSECONDS: [f64; 7] = [0.0, 3.6, 0.0, 4902.0, 15_206.9, 1067.1, 1780.3];
+/// With this many live keys, half of the updates count as scattered. It is assumed, not fitted.
+const HALF_SCATTERED_KEYS: f64 = 30_000.0;
 /// The time for an empty partition.
 const PARTITION_SECONDS: f64 = 0.001;
 /// The additional time for a JVM's first load, however small.
@@ -72,11 +75,19 @@ pub(crate) struct Work {
     pub(crate) groups: u64,
 }
 
+/// Weights the superseded offset commits by the size of the map. In a large one, an update misses the CPU's caches, and its
+/// value lives long enough for the collector to copy it.
+pub fn scattered_updates(records: u64, markers: u64, keys: u64) -> u64 {
+    let updates = records.saturating_sub(markers).saturating_sub(keys);
+    (updates as f64 * keys as f64 / (keys as f64 + HALF_SCATTERED_KEYS)) as u64
+}
+
 impl Loader {
     /// The time that the records take in a warm JVM with enough heap.
     pub(crate) fn seconds(self, work: Work) -> f64 {
         let Work { records, bytes, ids, .. } = work;
-        let group = [records, bytes, work.batches, work.transactional_records, work.markers, ids];
+        let scattered = scattered_updates(records, work.markers, ids);
+        let group = [records, bytes, work.batches, work.transactional_records, work.markers, ids, scattered];
         let (counts, nanos): (&[u64], &[f64]) = match self {
             Self::Transaction => {
                 (&[records, bytes, work.topic_partitions, ids, work.live_topic_partitions], &NANOSECONDS)

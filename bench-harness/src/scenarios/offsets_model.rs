@@ -23,8 +23,9 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 const HEAP_MIB: u64 = 4096;
 /// The last release with the old group coordinator.
 const OLD_VERSION: &str = "3.9.1";
-/// The model's terms, as fields of `work`.
-const TERMS: [&str; 6] = ["records", "bytes", "batches", "transactionalRecords", "markers", "ids"];
+/// The model's terms. All but the last are fields of `work`.
+const TERMS: [&str; 7] = ["records", "bytes", "batches", "transactionalRecords", "markers", "ids", SCATTERED];
+const SCATTERED: &str = "scattered updates";
 
 /// A name, the number of keys, and the options of `redrive generate`.
 type Shape = (&'static str, u64, &'static str);
@@ -104,10 +105,17 @@ fn refit(b: &mut Bench, generation: &str, kafka: &Kafka) -> Outcome {
     for shape in FOR_FITTING {
         let (estimate, Some(seconds)) = measure(b, shape, generation, Some(kafka))? else { continue };
         b.record(format!("fitting: {}, {generation}.x", shape.0), Unit::Seconds, seconds);
+        let work = |name: &'static str| estimate["work"][name].as_u64().ok_or(name);
         // The last term is the JVM's warm-up.
         let mut terms = [1.0; TERMS.len() + 1];
         for (term, name) in terms.iter_mut().zip(TERMS) {
-            *term = estimate["work"][name].as_f64().ok_or(name)? / 1e9;
+            let count = match name {
+                SCATTERED => {
+                    redrive_tools::scattered_updates(work("records")?, work("markers")?, work("ids")?)
+                }
+                _ => work(name)?,
+            };
+            *term = count as f64 / 1e9;
         }
         samples.push((terms, seconds));
     }
