@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use redrive::store::StoreOptions;
 use tokio::net::TcpListener;
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -37,7 +38,11 @@ impl Server {
     ///
     /// # Errors
     /// An address or setting is not usable, or the log directory cannot be opened.
-    pub async fn start(mut config: Config, store: StoreOptions) -> io::Result<Self> {
+    pub async fn start(config: Config, store: StoreOptions) -> io::Result<Self> {
+        boxed::start(config, store).await
+    }
+
+    async fn open(mut config: Config, store: StoreOptions) -> io::Result<Self> {
         if config.allow_remote && config.listen.ip().is_unspecified() && config.advertise.is_none() {
             return Err(io::Error::other(format!(
                 "clients cannot connect to {}; add --advertise HOST:PORT",
@@ -80,7 +85,7 @@ impl Server {
     /// # Errors
     /// Any for which the server closes a connection. [`io::ErrorKind::InvalidData`] means that the request is at fault.
     pub async fn respond(&self, request: Bytes) -> io::Result<Bytes> {
-        Ok(api::respond(&self.context, self.address.ip(), request, None).await?.frame)
+        boxed::respond(self, request).await
     }
 
     /// Serves clients until `stop` completes, then finishes the requests in flight and closes the store.
@@ -88,10 +93,20 @@ impl Server {
     /// # Errors
     /// Storage or replication failed.
     pub async fn run(self, stop: impl Future<Output = ()>) -> io::Result<()> {
+        let (running, stopped) = oneshot::channel();
+        let mut serving = boxed::serve(self, stopped);
+        tokio::select! {
+            outcome = &mut serving => return outcome,
+            () = stop => drop(running),
+        }
+        serving.await
+    }
+
+    async fn serve(self, stopped: oneshot::Receiver<()>) -> io::Result<()> {
         let Self { context, listener, metrics_listener, mut timers, .. } = self;
         let mut connections = JoinSet::new();
         let outcome = tokio::select! {
-            () = stop => Ok(()),
+            _ = stopped => Ok(()),
             error = context.node.failed() => Err(error),
             never = accept_clients(listener, &context, &mut connections) => never,
             Some(Err(panic)) = timers.join_next() => std::panic::resume_unwind(panic.into_panic()),
@@ -103,6 +118,28 @@ impl Server {
         connections.shutdown().await;
         timers.shutdown().await;
         outcome.and(context.node.shutdown().await).map_err(io::Error::other)
+    }
+}
+
+/// An `async fn` is compiled in every crate that awaits it. These functions compile the server once, in this crate.
+mod boxed {
+    use futures_util::future::BoxFuture;
+
+    use super::{Bytes, Config, Server, StoreOptions, api, io, oneshot};
+
+    pub(super) fn start(config: Config, store: StoreOptions) -> BoxFuture<'static, io::Result<Server>> {
+        Box::pin(Server::open(config, store))
+    }
+
+    pub(super) fn respond(server: &Server, request: Bytes) -> BoxFuture<'_, io::Result<Bytes>> {
+        Box::pin(async { Ok(api::respond(&server.context, server.address.ip(), request, None).await?.frame) })
+    }
+
+    pub(super) fn serve(
+        server: Server,
+        stopped: oneshot::Receiver<()>,
+    ) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(server.serve(stopped))
     }
 }
 
