@@ -1,9 +1,14 @@
 # shellcheck shell=bash
-# The stage runner and helpers of .ci/run and .ci/deep.
+# The stage runner and helpers of the scripts in .ci.
 
 export CARGO_TERM_COLOR=never RUST_BACKTRACE=0 CARGO_INCREMENTAL=0
 # A missing tool fails its stage instead of skipping it.
 export REDRIVE_REQUIRE=broker,browser,runbook,miri,fuzz${REDRIVE_REQUIRE:+,$REDRIVE_REQUIRE}
+# shellcheck disable=SC2034 # The scripts use them.
+{
+  target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+  version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+}
 
 # run_stages "ALL STAGES" [STAGE...]: calls stage_NAME for each chosen stage and prints its minutes.
 run_stages() {
@@ -60,12 +65,18 @@ readme() {
   bash -c "${line%%#*}"' "$@"' bash "$@"
 }
 
+# need_target ARCHITECTURE: installs the C compiler and Rust's standard library for x86_64 or aarch64.
+need_target() {
+  local -A debian=([x86_64]=amd64 [aarch64]=arm64)
+  need "$1-linux-gnu-gcc" "gcc-${1/_/-}-linux-gnu" "libc6-dev-${debian[$1]}-cross"
+  rustup target add "$1-unknown-linux-gnu"
+}
+
 # Runs `cargo test` under qemu, which has no io_uring.
 aarch64_tests() {
-  need aarch64-linux-gnu-gcc gcc-aarch64-linux-gnu libc6-dev-arm64-cross
-  need qemu-aarch64 qemu-user
-  rustup target add aarch64-unknown-linux-gnu
+  need_target aarch64
+  need qemu-aarch64-static qemu-user-static
   CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
-    CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64 -L /usr/aarch64-linux-gnu" \
+    CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64-static -L /usr/aarch64-linux-gnu" \
     REDRIVE_REQUIRE='' cargo test --target aarch64-unknown-linux-gnu "$@"
 }

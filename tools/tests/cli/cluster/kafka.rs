@@ -1,5 +1,6 @@
 //! Three real brokers. The scenarios share one cluster, because startup dominates their cost.
 
+mod archives;
 mod groups;
 mod restart;
 
