@@ -1,7 +1,7 @@
 //! Transaction markers: control batches of 78 bytes that end a transaction on a partition (EndTransactionMarker).
 
 use super::{CRC_START, EndTransactionMarker};
-use crate::machine::crc::Crc;
+use crate::machine::cpu::{Cpu, CpuKind, Work};
 use crate::types::{Offset, ProducerId};
 
 /// The marker that ends a transaction on a partition.
@@ -41,11 +41,11 @@ const TEMPLATE: [u8; MARKER_LEN] = {
 
 /// Encodes consecutive markers, with the same output as [`BatchBuilder`](super::BatchBuilder).
 ///
-/// Each costs a template copy, six stores and the CRC. The buffer is reused.
+/// Each costs a template copy, five stores and the CRC. The buffer is reused.
 #[derive(Clone, Debug)]
 pub struct MarkerBatches {
     markers: Vec<[u8; MARKER_LEN]>,
-    crc: Crc,
+    cpu: CpuKind,
     next_offset: Offset,
     leader_epoch: i32,
 }
@@ -53,7 +53,7 @@ pub struct MarkerBatches {
 impl MarkerBatches {
     /// An empty buffer whose first marker gets `base_offset`, all of them `leader_epoch` (−1 = none).
     pub fn new(base_offset: Offset, leader_epoch: i32) -> Self {
-        Self { markers: Vec::new(), crc: Crc::detect(), next_offset: base_offset, leader_epoch }
+        Self { markers: Vec::new(), cpu: CpuKind::detect(), next_offset: base_offset, leader_epoch }
     }
 
     /// Like [`new`](Self::new), with space for `count` markers.
@@ -70,37 +70,34 @@ impl MarkerBatches {
     /// Appends a marker with a Unix time in ms, and returns its offset.
     #[inline]
     pub fn push(&mut self, marker: &TransactionMarker, timestamp_ms: i64) -> Offset {
-        let offset = self.push_without_crc(marker, timestamp_ms);
-        self.set_crcs(self.markers.len() - 1);
+        let offset = self.next_offset;
+        self.extend(std::iter::once(marker), timestamp_ms);
         offset
     }
 
-    /// Like [`push`](Self::push), for a caller that finishes with [`set_crcs`](Self::set_crcs). Reading the fields back
-    /// right after storing them would stall the CPU's store forwarding.
-    #[inline]
-    pub(crate) fn push_without_crc(&mut self, marker: &TransactionMarker, timestamp_ms: i64) -> Offset {
-        let (offset, number) = (self.next_offset, self.markers.len());
-        self.markers.push(TEMPLATE);
-        let bytes = &mut self.markers[number];
-        bytes[..8].copy_from_slice(&offset.0.to_be_bytes());
-        bytes[12..16].copy_from_slice(&self.leader_epoch.to_be_bytes());
-        bytes[27..35].copy_from_slice(&timestamp_ms.to_be_bytes());
-        bytes[35..43].copy_from_slice(&timestamp_ms.to_be_bytes());
-        bytes[43..51].copy_from_slice(&marker.producer_id.0.to_be_bytes());
-        bytes[51..53].copy_from_slice(&marker.producer_epoch.to_be_bytes());
-        bytes[69] = u8::from(marker.end.committed);
-        bytes[73..77].copy_from_slice(&marker.end.coordinator_epoch.to_be_bytes());
-        self.next_offset = offset.next();
-        offset
-    }
-
-    /// Computes the CRCs of the markers from number `first` on.
-    #[inline]
-    pub(crate) fn set_crcs(&mut self, first: usize) {
-        for bytes in &mut self.markers[first..] {
-            let crc = self.crc.of(&bytes[CRC_START..]);
-            bytes[17..CRC_START].copy_from_slice(&crc.to_be_bytes());
+    /// Like [`push`](Self::push) for each.
+    pub(crate) fn extend<'m>(
+        &mut self,
+        markers: impl ExactSizeIterator<Item = &'m TransactionMarker>,
+        timestamp_ms: i64,
+    ) {
+        let (mut template, first) = (TEMPLATE, self.markers.len());
+        template[12..16].copy_from_slice(&self.leader_epoch.to_be_bytes());
+        template[27..35].copy_from_slice(&timestamp_ms.to_be_bytes());
+        template[35..43].copy_from_slice(&timestamp_ms.to_be_bytes());
+        self.markers.resize(first + markers.len(), template);
+        let mut offset = self.next_offset;
+        for (bytes, marker) in self.markers[first..].iter_mut().zip(markers) {
+            bytes[..8].copy_from_slice(&offset.0.to_be_bytes());
+            bytes[43..51].copy_from_slice(&marker.producer_id.0.to_be_bytes());
+            bytes[51..53].copy_from_slice(&marker.producer_epoch.to_be_bytes());
+            bytes[69] = u8::from(marker.end.committed);
+            bytes[73..77].copy_from_slice(&marker.end.coordinator_epoch.to_be_bytes());
+            offset = offset.next();
         }
+        self.next_offset = offset;
+        // Reading the fields back right after storing them would stall the CPU's store forwarding.
+        self.cpu.run(SetCrcs(&mut self.markers[first..]));
     }
 
     /// All markers, ready to be written.
@@ -121,6 +118,21 @@ impl MarkerBatches {
     /// Offset that the next marker gets.
     pub fn next_offset(&self) -> Offset {
         self.next_offset
+    }
+}
+
+/// The length is a constant, so the CRC needs no loop.
+struct SetCrcs<'a>(&'a mut [[u8; MARKER_LEN]]);
+
+impl Work for SetCrcs<'_> {
+    type Output = ();
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) {
+        for bytes in self.0 {
+            let crc = cpu.crc32c(&bytes[CRC_START..]);
+            bytes[17..CRC_START].copy_from_slice(&crc.to_be_bytes());
+        }
     }
 }
 

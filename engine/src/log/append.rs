@@ -440,6 +440,18 @@ impl Log {
         now_ms: i64,
         apply: impl FnOnce(&mut ProducerStateManager, Offset) -> Vec<CompletedTransaction>,
     ) -> Result<(), AppendError> {
+        self.write_run(writer, bytes, None, now_ms, apply)
+    }
+
+    /// Like [`write`](Self::write). With `batch_size`, `facts` has one entry for all batches, which are markers of that size.
+    pub(super) fn write_run(
+        &self,
+        writer: &mut Writer,
+        bytes: &[u8],
+        batch_size: Option<u32>,
+        now_ms: i64,
+        apply: impl FnOnce(&mut ProducerStateManager, Offset) -> Vec<CompletedTransaction>,
+    ) -> Result<(), AppendError> {
         let (Some(first), Some(last)) = (writer.facts.first().copied(), writer.facts.last().copied()) else {
             return Ok(());
         };
@@ -474,6 +486,9 @@ impl Log {
                 .inspect_err(|_| _ = writer.epochs.truncate_from_end(self.log_end_offset().next()))?;
         }
         let Some(active) = &mut writer.active else { return Ok(()) };
+        if let Some(size) = batch_size {
+            active.split_run(&mut writer.facts, size);
+        }
         writer.savepoints.before_append(&writer.producers, bytes.len());
         active.coalesces = writer.coalesces
             && self.core.is_synced()
@@ -485,6 +500,11 @@ impl Log {
             Err(
                 SegmentAppendError::Index(IndexRefusal::Full { .. }) | SegmentAppendError::OffsetOverflow(_),
             ) if writer.facts.len() > 1 => {
+                if let Some(size) = batch_size {
+                    let each =
+                        |offset| BatchFacts { size, base_offset: offset, last_offset: offset, ..first };
+                    writer.facts = (first.base_offset.0..=last.last_offset.0).map(Offset).map(each).collect();
+                }
                 self.write_one_by_one(writer, bytes, now_ms).inspect_err(|error| {
                     if let Some(error) = error.of_storage()
                         && error.is_transient()
@@ -510,14 +530,16 @@ impl Log {
         let result = if aborted.is_empty() {
             Ok(())
         } else {
-            let is_first = writer.active().segment().transactions_count()? == 0;
-            let appended = writer.active().append_aborted(&aborted);
-            // The first entry creates the index file.
-            writer.is_directory_dirty.fetch_or(is_first, Ordering::Release);
-            appended
+            writer.active().segment().transactions_count().and_then(|count| {
+                let appended = writer.active().append_aborted(&aborted);
+                // The first entry creates the index file.
+                writer.is_directory_dirty.fetch_or(count == 0, Ordering::Release);
+                appended
+            })
         };
-        if result.is_ok() {
-            writer.producers.complete_all(&completed);
+        match result {
+            Ok(()) => writer.producers.complete_all(&completed),
+            Err(_) => writer.producers.leave_undecided(&completed),
         }
         // If the index write failed, the marker is still in the log, but readers see its transaction as undecided
         // until recovery rebuilds the index.

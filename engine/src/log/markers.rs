@@ -28,36 +28,29 @@ pub struct MarkersAppended {
     pub ticket: Option<Ticket>,
 }
 
-/// Markers whose producers are looked up together, so that their cache misses overlap.
-const LOOKUPS: usize = 32;
-
 /// Validates and encodes markers from the front, until one has to wait for the next group.
 fn take(
     producers: &ProducerStateManager,
-    markers: &[MarkerRequest],
+    mut markers: &[MarkerRequest],
     now_ms: i64,
     (group, batches): (&mut MarkerGroup, &mut MarkerBatches),
     results: &mut Vec<Result<Offset, ProducerRejection>>,
 ) {
-    let mut slots = [None; LOOKUPS];
-    for chunk in markers.chunks(LOOKUPS) {
-        for (slot, request) in slots.iter_mut().zip(chunk) {
-            *slot = producers.slot(request.marker.producer_id);
-        }
-        for (MarkerRequest { marker, transaction_version }, slot) in chunk.iter().zip(slots) {
-            match producers.check_marker(
-                group,
-                marker,
-                slot,
-                *transaction_version,
-                batches.next_offset(),
-                now_ms,
-            ) {
-                Ok(()) => results.push(Ok(batches.push_without_crc(marker, now_ms))),
-                Err(NotTaken::Rejected(rejection)) => results.push(Err(rejection)),
-                Err(NotTaken::IsThere) => return,
-            }
-        }
+    loop {
+        let (before, first) = (group.len(), batches.next_offset());
+        let rest = producers.check_markers(
+            group,
+            markers,
+            |request| (&request.marker, request.transaction_version),
+            first,
+            now_ms,
+        );
+        let (taken, after) = markers.split_at(group.len() - before);
+        batches.extend(taken.iter().map(|request| &request.marker), now_ms);
+        results.extend((0..taken.len() as i64).map(|number| Ok(Offset(first.0.saturating_add(number)))));
+        let Err(NotTaken::Rejected(rejection)) = rest else { return };
+        results.push(Err(rejection));
+        markers = &after[1..];
     }
 }
 
@@ -119,20 +112,22 @@ impl Log {
         while results.len() < markers.len() {
             batches.restart(self.log_end_offset(), leader_epoch);
             group.clear();
-            let next = &markers[results.len()..markers.len().min(results.len() + count_max)];
+            let first = results.len();
+            let next = &markers[first..markers.len().min(first + count_max)];
             take(&writer.producers, next, now_ms, (&mut group, &mut batches), &mut results);
-            batches.set_crcs(0);
-            bytes += self.write_group(writer, &group, &batches, leader_epoch, now_ms)?;
+            let taken = next.iter().zip(&results[first..]).filter(|(_, result)| result.is_ok());
+            let taken = taken.map(|(request, _)| &request.marker);
+            bytes += self.write_group(writer, (&group, taken), &batches, leader_epoch, now_ms)?;
         }
         writer.markers = group;
         Ok((results, bytes))
     }
 
     /// Writes a group; how many bytes.
-    fn write_group(
+    fn write_group<'m>(
         &self,
         writer: &mut Writer,
-        group: &MarkerGroup,
+        (group, markers): (&MarkerGroup, impl Iterator<Item = &'m TransactionMarker>),
         batches: &MarkerBatches,
         leader_epoch: i32,
         now_ms: i64,
@@ -143,14 +138,17 @@ impl Log {
         }
         let first = batches.next_offset().0 - batches.len() as i64;
         writer.facts.clear();
-        writer.facts.extend((first..batches.next_offset().0).map(Offset).map(|offset| BatchFacts {
-            size: MARKER_LEN as u32,
-            base_offset: offset,
-            last_offset: offset,
+        let (base_offset, last_offset) = (Offset(first), Offset(batches.next_offset().0 - 1));
+        writer.facts.push(BatchFacts {
+            size: bytes.len() as u32,
+            base_offset,
+            last_offset,
             max_timestamp: now_ms,
-        }));
+        });
         writer.set_append_epoch(leader_epoch);
-        self.write(writer, bytes, now_ms, |producers, log_end| producers.apply_markers(group, log_end))?;
+        self.write_run(writer, bytes, Some(MARKER_LEN as u32), now_ms, |producers, log_end| {
+            producers.apply_markers(group, markers, now_ms, log_end)
+        })?;
         Ok(bytes.len())
     }
 }

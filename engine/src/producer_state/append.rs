@@ -176,6 +176,18 @@ impl ProducerStateManager {
         number: u32,
         marker: &Marker,
     ) -> Option<CompletedTransaction> {
+        let first = self.record_marker(producer_id, number, marker)?;
+        Some(self.transactions.end(producer_id, first, marker.offset, marker.is_aborted))
+    }
+
+    /// Updates the producer's entry, and returns the first offset of the transaction that the caller must end.
+    #[inline(always)]
+    pub(super) fn record_marker(
+        &mut self,
+        producer_id: ProducerId,
+        number: u32,
+        marker: &Marker,
+    ) -> Option<Offset> {
         let entry = self.producers.at_mut(number);
         let open = entry.current_txn_first_offset();
         entry.set_producer_epoch(marker.producer_epoch);
@@ -185,7 +197,7 @@ impl ProducerStateManager {
         if marker.is_transactional {
             self.verifications.on_transactional_batch(producer_id, marker.producer_epoch, true);
         }
-        open.map(|first| self.transactions.end(producer_id, first, marker.offset, marker.is_aborted))
+        open
     }
 
     /// Completes a transaction returned by [`apply`](Self::apply). An aborted one must already be in the
@@ -201,6 +213,11 @@ impl ProducerStateManager {
     #[inline]
     pub(crate) fn complete_all(&mut self, transactions: &[CompletedTransaction]) {
         self.transactions.complete_all(transactions);
+    }
+
+    /// Keeps transactions that have just ended undecided, instead of completing them.
+    pub(crate) fn leave_undecided(&mut self, transactions: &[CompletedTransaction]) {
+        self.transactions.leave_undecided(transactions);
     }
 
     /// Applies a batch that is already in the log, during loading, truncation or recovery. Returns the

@@ -193,6 +193,11 @@ impl Table {
         self.numbers.len()
     }
 
+    /// All slot numbers are below this.
+    pub(super) fn slots(&self) -> usize {
+        self.slots.len()
+    }
+
     /// Its hash keys, which are cheaper to copy than to generate.
     pub(super) fn hasher(&self) -> ProducerHash {
         *self.numbers.hasher()

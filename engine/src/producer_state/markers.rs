@@ -11,14 +11,18 @@ use crate::batch::TransactionMarker;
 use crate::machine::prefetch::prefetch;
 use crate::types::{Offset, ProducerId};
 
-/// Validated markers waiting to be written. At most one per producer, so they are independent.
+/// The slot number of a producer that has no state yet.
+const UNKNOWN: u32 = u32::MAX;
+/// Markers whose producers are looked up together, so that their cache misses overlap.
+const LOOKUPS: usize = 64;
+
+/// The producers of validated markers that wait to be written. Each has at most one, so the markers are independent.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MarkerGroup {
-    /// Each marker with its producer's slot number, if the producer is known.
-    markers: Vec<(ProducerId, Option<u32>, Marker)>,
-    /// Bitset of those slot numbers.
-    known: Vec<u64>,
-    /// Producers without a slot.
+    /// Their slot numbers, in the order of the markers.
+    numbers: Vec<u32>,
+    /// By slot number, whether the producer is in the group.
+    known: Vec<bool>,
     unknown: HashSet<ProducerId, ProducerHash>,
 }
 
@@ -32,99 +36,113 @@ pub(crate) enum NotTaken {
 }
 
 impl MarkerGroup {
+    pub(crate) fn len(&self) -> usize {
+        self.numbers.len()
+    }
+
     pub(crate) fn clear(&mut self) {
-        for (_, number, _) in self.markers.drain(..) {
-            if let Some(number) = number {
-                self.known[number as usize / 64] = 0;
-            }
+        for number in self.numbers.drain(..) {
+            self.known.get_mut(number as usize).into_iter().for_each(|is_there| *is_there = false);
         }
         self.unknown.clear();
     }
+}
 
-    #[inline]
-    fn has(&self, producer_id: ProducerId, number: Option<u32>) -> bool {
-        match number {
-            Some(number) => {
-                let word = self.known.get(number as usize / 64);
-                word.is_some_and(|word| word >> (number % 64) & 1 == 1)
-            }
-            None => self.unknown.contains(&producer_id),
-        }
-    }
+#[inline(always)]
+fn content(marker: &TransactionMarker, offset: Offset, timestamp: i64) -> Marker {
+    let TransactionMarker { producer_epoch, end, .. } = *marker;
+    let (coordinator_epoch, is_aborted) = (end.coordinator_epoch, !end.committed);
+    Marker { producer_epoch, coordinator_epoch, offset, timestamp, is_aborted, is_transactional: true }
+}
 
-    #[inline]
-    fn push(&mut self, producer_id: ProducerId, number: Option<u32>, marker: Marker) {
-        match number {
-            Some(number) => {
-                let word = number as usize / 64;
-                if word >= self.known.len() {
-                    self.known.resize((word + 1).next_power_of_two(), 0);
-                }
-                self.known[word] |= 1 << (number % 64);
-            }
-            None => drop(self.unknown.insert(producer_id)),
-        }
-        self.markers.push((producer_id, number, marker));
+#[inline(always)]
+fn check(
+    marker: &TransactionMarker,
+    content: &Marker,
+    known: &Known,
+    version: i16,
+) -> Result<(), ProducerRejection> {
+    rules::check_marker(marker.producer_id, content, known, version)?;
+    let invalid = |field, value| Err(ProducerRejection::MarkerField { field, value });
+    match (marker.producer_id.0, marker.producer_epoch, content.timestamp) {
+        (id @ ..0, _, _) => invalid("producerId", id),
+        (_, epoch @ ..0, _) => invalid("producerEpoch", epoch.into()),
+        (_, _, timestamp @ ..-1) => invalid("timestamp", timestamp),
+        _ => Ok(()),
     }
 }
 
 impl ProducerStateManager {
-    /// Looks up a producer's slot number for [`check_marker`](Self::check_marker), and prefetches its state.
-    #[inline]
-    pub(crate) fn slot(&self, producer_id: ProducerId) -> Option<u32> {
-        self.producers.number(producer_id).inspect(|number| prefetch(self.producers.at(*number)))
-    }
-
-    /// Validates a marker for `offset` and adds it to the group. `number` is its producer's [slot](Self::slot), and
-    /// `transaction_version` is the producer's: 0, 1 or 2.
-    #[inline]
-    pub(crate) fn check_marker(
+    /// Validates markers for the offsets from `first` on, and adds them to the group until one cannot be added. `parts` gives
+    /// a request's marker and its producer's transaction version: 0, 1 or 2.
+    pub(crate) fn check_markers<R>(
         &self,
         group: &mut MarkerGroup,
-        marker: &TransactionMarker,
-        number: Option<u32>,
-        transaction_version: i16,
-        offset: Offset,
+        requests: &[R],
+        parts: impl Fn(&R) -> (&TransactionMarker, i16),
+        first: Offset,
         timestamp: i64,
     ) -> Result<(), NotTaken> {
-        let TransactionMarker { producer_id, producer_epoch, end } = *marker;
-        if group.has(producer_id, number) {
-            return Err(NotTaken::IsThere);
-        }
-        let known = number.map_or(Known::NOTHING, |number| Known::of(self.producers.at(number)));
-        let marker = Marker {
-            producer_epoch,
-            coordinator_epoch: end.coordinator_epoch,
-            offset,
-            timestamp,
-            is_aborted: !end.committed,
-            is_transactional: true,
-        };
-        rules::check_marker(producer_id, &marker, &known, transaction_version).map_err(NotTaken::Rejected)?;
-        let invalid = |field, value| Err(NotTaken::Rejected(ProducerRejection::MarkerField { field, value }));
-        match (producer_id.0, producer_epoch, timestamp) {
-            (..0, _, _) => return invalid("producerId", producer_id.0),
-            (_, ..0, _) => return invalid("producerEpoch", producer_epoch.into()),
-            (_, _, ..-1) => return invalid("timestamp", timestamp),
-            _ => group.push(producer_id, number, marker),
+        let MarkerGroup { numbers, known, unknown } = group;
+        known.resize(self.producers.slots(), false);
+        let (known, mut offset, mut rest, mut lookups) = (&mut known[..], first, requests, 2);
+        while let Some(chunk) = rest.split_off(..lookups.min(rest.len())).filter(|chunk| !chunk.is_empty()) {
+            // Small at first, because the lookups after a rejected marker are repeated.
+            lookups = LOOKUPS.min(4 * lookups);
+            let start = numbers.len();
+            numbers.extend(chunk.iter().map(|request| {
+                let number = self.producers.number(parts(request).0.producer_id);
+                number.inspect(|number| prefetch(self.producers.at(*number))).unwrap_or(UNKNOWN)
+            }));
+            for (index, (request, &number)) in chunk.iter().zip(&numbers[start..]).enumerate() {
+                let (marker, version) = parts(request);
+                let content = content(marker, offset, timestamp);
+                let taken = match known.get_mut(number as usize) {
+                    Some(true) => Err(NotTaken::IsThere),
+                    Some(is_there) => check(marker, &content, &Known::of(self.producers.at(number)), version)
+                        .map(|()| *is_there = true)
+                        .map_err(NotTaken::Rejected),
+                    None if unknown.contains(&marker.producer_id) => Err(NotTaken::IsThere),
+                    None => check(marker, &content, &Known::NOTHING, version)
+                        .map(|()| _ = unknown.insert(marker.producer_id))
+                        .map_err(NotTaken::Rejected),
+                };
+                if let Err(reason) = taken {
+                    numbers.truncate(start + index);
+                    return Err(reason);
+                }
+                offset = offset.next();
+            }
         }
         Ok(())
     }
 
-    /// Like [`apply`](Self::apply), for a group that has been written. The state must not have changed since
-    /// the markers were validated.
-    pub(crate) fn apply_markers(
+    /// Like [`apply`](Self::apply), for the markers of a group that has been written. The state must not have changed since
+    /// they were validated.
+    pub(crate) fn apply_markers<'m>(
         &mut self,
         group: &MarkerGroup,
+        markers: impl Iterator<Item = &'m TransactionMarker>,
+        timestamp: i64,
         log_end_offset: Offset,
     ) -> Vec<CompletedTransaction> {
-        let mut completed = Vec::with_capacity(group.markers.len());
-        for (producer_id, number, marker) in &group.markers {
-            let number = number.unwrap_or_else(|| self.producers.insert(*producer_id));
-            if let Some(ended) = self.apply_marker(*producer_id, number, marker) {
-                completed.push(ended);
+        let mut completed = Vec::with_capacity(group.len());
+        let offsets = (log_end_offset.0 - group.len() as i64..log_end_offset.0).map(Offset);
+        for ((&number, offset), marker) in group.numbers.iter().zip(offsets).zip(markers) {
+            let (producer_id, content) = (marker.producer_id, content(marker, offset, timestamp));
+            let number = if number == UNKNOWN { self.producers.insert(producer_id) } else { number };
+            if let Some(first_offset) = self.record_marker(producer_id, number, &content) {
+                let (last_offset, is_aborted, last_stable_offset) = (offset, content.is_aborted, offset);
+                completed.push(CompletedTransaction {
+                    producer_id,
+                    first_offset,
+                    last_offset,
+                    is_aborted,
+                    last_stable_offset,
+                });
             }
         }
+        self.transactions.end_all(&mut completed);
         self.map_end_offset = log_end_offset;
         completed
     }

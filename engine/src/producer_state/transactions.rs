@@ -116,10 +116,42 @@ impl Transactions {
         }
     }
 
+    /// Like [`end`](Self::end) for each. Sets their last stable offsets. The next call must be
+    /// [`complete_all`](Self::complete_all) or [`leave_undecided`](Self::leave_undecided), because they are added to `ended` only
+    /// if that has others.
+    pub(super) fn end_all(&mut self, transactions: &mut [CompletedTransaction]) {
+        let OpenTransactions { queue, gaps } = &mut self.open;
+        let (mut open, mut count) =
+            (queue.range(..if *gaps == 0 { queue.len() } else { 0 }).map(|(first, _)| *first), 0);
+        // Fast path: the oldest ones end, in order.
+        let mut oldest = open.next();
+        while let Some(ended) = transactions.get_mut(count).filter(|ended| oldest == Some(ended.first_offset))
+        {
+            oldest = open.next();
+            ended.last_stable_offset = oldest.unwrap_or(ended.last_offset.next());
+            count += 1;
+        }
+        queue.drain(..count);
+        for ended in &mut transactions[count..] {
+            self.open.end(ended.first_offset);
+            ended.last_stable_offset = self.open.first_offset().unwrap_or(ended.last_offset.next());
+        }
+        if !self.ended.is_empty() {
+            self.ended.extend(transactions.iter().map(|ended| ended.first_offset));
+        }
+    }
+
+    /// For transactions that have just ended and cannot be completed.
+    pub(super) fn leave_undecided(&mut self, transactions: &[CompletedTransaction]) {
+        if self.ended.is_empty() {
+            self.ended.extend(transactions.iter().map(|ended| ended.first_offset));
+        }
+    }
+
     /// False if it did not end before, or was completed already.
     #[inline(always)]
     pub(super) fn complete(&mut self, transaction: &CompletedTransaction) -> bool {
-        let CompletedTransaction { first_offset, last_offset, .. } = *transaction;
+        let first_offset = transaction.first_offset;
         if self.ended.front() == Some(&first_offset) {
             self.ended.pop_front();
         } else if let Some(number) = self.ended.iter().position(|ended| *ended == first_offset) {
@@ -127,25 +159,34 @@ impl Transactions {
         } else {
             return false;
         }
+        self.add_unreplicated(transaction);
+        true
+    }
+
+    #[inline(always)]
+    fn add_unreplicated(
+        &mut self,
+        &CompletedTransaction { first_offset, last_offset, .. }: &CompletedTransaction,
+    ) {
         while self.unreplicated.back().is_some_and(|(_, first)| *first > first_offset) {
             self.unreplicated.pop_back();
         }
         self.unreplicated.push_back((last_offset, first_offset));
-        true
     }
 
-    /// Like [`complete`](Self::complete) for each.
+    /// Like [`complete`](Self::complete) for each of the transactions that have just ended.
     #[inline]
     pub(super) fn complete_all(&mut self, transactions: &[CompletedTransaction]) {
-        let Some((first, rest)) = transactions.split_first() else { return };
-        let first_offsets = || transactions.iter().map(|transaction| transaction.first_offset);
-        // Fast path: nothing else awaits completion, and none of them is nested in another.
-        if first_offsets().is_sorted() && self.ended.make_contiguous().iter().copied().eq(first_offsets()) {
-            self.complete(first);
-            self.ended.clear();
-            self.unreplicated.extend(rest.iter().map(|ended| (ended.last_offset, ended.first_offset)));
-        } else {
-            transactions.iter().for_each(|transaction| _ = self.complete(transaction));
+        match transactions {
+            _ if !self.ended.is_empty() => {
+                transactions.iter().for_each(|transaction| _ = self.complete(transaction))
+            }
+            // Fast path: none of them is nested in another.
+            [first, rest @ ..] if transactions.is_sorted_by_key(|ended| ended.first_offset) => {
+                self.add_unreplicated(first);
+                self.unreplicated.extend(rest.iter().map(|ended| (ended.last_offset, ended.first_offset)));
+            }
+            _ => transactions.iter().for_each(|transaction| self.add_unreplicated(transaction)),
         }
     }
 

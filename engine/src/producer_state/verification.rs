@@ -74,9 +74,13 @@ impl Verifications {
     /// the entry's epoch ends the previous transaction, so the entry is kept for the next one.
     #[inline]
     pub(super) fn on_transactional_batch(&mut self, producer_id: ProducerId, epoch: i16, is_marker: bool) {
-        if self.entries.is_empty() {
-            return;
+        if !self.entries.is_empty() {
+            self.remove_unless_next(producer_id, epoch, is_marker);
         }
+    }
+
+    #[inline(never)]
+    fn remove_unless_next(&mut self, producer_id: ProducerId, epoch: i16, is_marker: bool) {
         let is_of_next =
             |entry: &VerificationStateEntry| is_marker && entry.supports_epoch_bump && entry.epoch == epoch;
         if !self.get(producer_id).is_some_and(is_of_next) {

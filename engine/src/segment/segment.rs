@@ -365,9 +365,9 @@ impl Segment {
         Ok(self.transactions()?.len())
     }
 
-    pub(super) fn push_transaction(&self, entry: AbortedTransaction) -> Result<(), Error> {
+    pub(super) fn push_transactions(&self, new: &[AbortedTransaction]) -> Result<(), Error> {
         if let AbortedTransactions::Written(entries) = &*self.transactions()? {
-            entries.push(entry);
+            new.iter().for_each(|entry| entries.push(*entry));
         }
         Ok(())
     }

@@ -346,6 +346,24 @@ impl SegmentWriter {
         }
     }
 
+    /// Replaces the facts of one run of batches, each with `size` bytes, one offset and the same timestamp, with the fewest
+    /// that are indexed like those batches: the first, each that gets an index entry, and the runs between them.
+    pub(crate) fn split_run(&self, facts: &mut Vec<BatchFacts>, size: u32) {
+        let Some(all) = facts.pop() else { return };
+        let (interval, mut since) = (u64::from(self.config.index_interval_bytes), self.bytes_since_entry);
+        let (mut base_offset, mut left, mut is_first) = (all.base_offset, all.size / size, true);
+        while left > 0 {
+            let count = match interval.checked_sub(since) {
+                Some(space) if !is_first => (space / u64::from(size) + 1).min(left.into()) as u32,
+                _ => 1,
+            };
+            let last_offset = Offset(base_offset.0 + i64::from(count - 1));
+            facts.push(BatchFacts { size: count * size, base_offset, last_offset, ..all });
+            since = if since > interval { 0 } else { since } + u64::from(count * size);
+            (base_offset, left, is_first) = (last_offset.next(), left - count, false);
+        }
+    }
+
     /// Whether all of that can be appended and indexed.
     fn check(&self, position: u64, bytes: &[u8], facts: &[BatchFacts]) -> Result<(), SegmentAppendError> {
         let (given, described) = (bytes.len() as u64, facts.iter().map(|batch| u64::from(batch.size)).sum());
@@ -434,7 +452,7 @@ impl SegmentWriter {
             }
         }
         let number = segment.transactions_count()?;
-        entries.iter().try_for_each(|entry| segment.push_transaction(*entry))?;
+        segment.push_transactions(entries)?;
         segment.write_buffered()?;
         segment.files.lock().append_transactions(&*segment.storage, &segment.location(), number, entries)
     }

@@ -4,6 +4,7 @@ use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::log::validate::AppendOrigin;
 use redrive::log::{AppendError, LeaderRequest, Log, LogConfig, MarkerRequest};
 use redrive::producer_state::ProducerRejection;
+use redrive::testing::Fault;
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::log::{
     NOW, batches_from, every_batch, lead, memory, produced, producers, request, transactional,
@@ -93,6 +94,63 @@ fn appending_markers_together_matches_appending_them_one_by_one() {
         aborted += index(&fast).len();
     }
     assert!(accepted > 2000 && refused > 2000 && aborted > 150, "{accepted}, {refused}, {aborted}");
+}
+
+fn end(producer: i64, committed: bool) -> MarkerRequest {
+    let end = EndTransactionMarker { committed, coordinator_epoch: 0 };
+    MarkerRequest {
+        marker: TransactionMarker { producer_id: ProducerId(producer), producer_epoch: 0, end },
+        transaction_version: 0,
+    }
+}
+
+#[test]
+fn many_markers_in_one_call_give_the_files_of_one_call_each() {
+    // With the small index, a call has to continue in the next segment.
+    for (index_interval_bytes, segment_index_bytes) in
+        [0, 77, 78, 156, 4096].map(|bytes| (bytes, 1 << 20)).into_iter().chain([(78, 240)])
+    {
+        let [together, each] = [200, 1].map(|count| {
+            let fixture = memory().0;
+            let log = fixture.open(&LogConfig {
+                index_interval_bytes,
+                segment_index_bytes,
+                ..LogConfig::default()
+            });
+            for round in 0..3 {
+                for producer in 0..200 {
+                    lead(&log, &transactional(produced(0, 1, producer, 0, round as i32)));
+                }
+                // In the order in which they began, and then in two other orders.
+                let markers: Vec<_> =
+                    (0..200).map(|number| end(number * [1, 7, 199][round] % 200, number % 3 > 0)).collect();
+                for markers in markers.chunks(count) {
+                    let appended = log.append_markers(markers, 0, NOW + 1 + round as i64).expect("an append");
+                    assert!(appended.results.iter().all(Result::is_ok));
+                }
+            }
+            log.update_high_watermark(Offset(1100)).expect("an offset");
+            let offsets = log.offsets();
+            log.close().expect("a close");
+            (offsets, fixture.files())
+        });
+        assert!(together == each, "an entry every {index_interval_bytes} bytes, in {segment_index_bytes}");
+    }
+}
+
+#[test]
+fn aborts_that_cannot_be_indexed_stay_undecided() {
+    let (fixture, storage) = memory();
+    storage.inject("/log/t-0/00000000000000000000.txnindex", Fault::WriteAt(0));
+    let log = fixture.open(&LogConfig::default());
+    for producer in 0..3 {
+        lead(&log, &transactional(produced(0, 1, producer, 0, 0)));
+    }
+    log.append_markers(&[end(0, false), end(1, false)], 0, NOW).expect_err("a failed write");
+    assert_eq!(
+        (log.log_end_offset(), log.producer_state().first_undecided_offset()),
+        (Offset(5), Some(Offset(0)))
+    );
 }
 
 #[test]

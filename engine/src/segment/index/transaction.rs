@@ -27,11 +27,13 @@ impl AbortedTransaction {
 
     /// Appends the entry to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&VERSION.to_be_bytes());
-        out.extend_from_slice(&self.producer_id.0.to_be_bytes());
-        for offset in [self.first_offset, self.last_offset, self.last_stable_offset] {
-            out.extend_from_slice(&offset.0.to_be_bytes());
-        }
+        let mut bytes = [0; Self::BYTES];
+        let (version, fields) = bytes.split_at_mut(2);
+        version.copy_from_slice(&VERSION.to_be_bytes());
+        let numbers =
+            [self.producer_id.0, self.first_offset.0, self.last_offset.0, self.last_stable_offset.0];
+        fields.copy_from_slice(numbers.map(i64::to_be_bytes).as_flattened());
+        out.extend_from_slice(&bytes);
     }
 }
 
