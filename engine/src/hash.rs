@@ -5,12 +5,14 @@
 //! Where the ids themselves are compared, a collision only costs time. The hash is then [`Cpu::nh32`] over the id's
 //! 64-byte blocks and its length, followed by a fixed mixing step.
 //!
-//! Where the hash replaces the id, the position and the identity are two stronger hashes with independent keys:
+//! Where a hash replaces the id, it is a *digest*, which is stronger and has keys of its own:
 //!
 //! 1. [`Cpu::nh`] reduces the length and the blocks to 128 bits. Two different ids give the same bits with probability
 //!    at most 2⁻⁶³. The bits depend on the CPU path.
 //! 2. With those bits as words m and 128-bit keys k, the hash is the upper half of `(k₀ + k₁·m₁ + k₂·m₂) mod 2¹²⁸`.
 //!    This is strongly universal: any j bits collide with probability 2⁻ʲ.
+//!
+//! A hasher with digests also ends the quick hash with step 2, so that a position in a table adds to their bound.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -18,15 +20,6 @@ use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, padded_block};
 
 /// Number of blocks whose keys are stored. The keys of later blocks are derived on each use.
 const STORED_BLOCKS: usize = if cfg!(miri) { 2 } else { 16 };
-
-/// The hash of an id.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct IdHash {
-    /// Determines the position in a table.
-    pub(crate) position: u64,
-    /// Replaces the id where ids are compared by hash; otherwise 0.
-    pub(crate) identity: u64,
-}
 
 /// The keys of one hash function.
 #[derive(Debug)]
@@ -73,7 +66,7 @@ impl Keys {
     }
 
     #[inline(always)]
-    fn quick(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> (u64, bool) {
+    fn quick_sum(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> (u64, bool) {
         let mut sum = len as u64;
         let is_ascii = self.all_blocks(
             bytes,
@@ -85,13 +78,13 @@ impl Keys {
                 is_ascii
             },
         );
-        (mix(sum), is_ascii)
+        (sum, is_ascii)
     }
 
     #[inline(always)]
-    fn strong(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> (u64, bool) {
+    fn digest(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> u64 {
         let mut sum = len as u128;
-        let is_ascii = self.all_blocks(
+        self.all_blocks(
             bytes,
             len,
             #[inline(always)]
@@ -101,9 +94,14 @@ impl Keys {
                 is_ascii
             },
         );
+        self.universal(sum)
+    }
+
+    #[inline(always)]
+    fn universal(&self, sum: u128) -> u64 {
         let [constant, low, high] = self.last;
         let products = low.wrapping_mul(u128::from(sum as u64)).wrapping_add(high.wrapping_mul(sum >> 64));
-        ((constant.wrapping_add(products) >> 64) as u64, is_ascii)
+        (constant.wrapping_add(products) >> 64) as u64
     }
 }
 
@@ -115,9 +113,9 @@ pub(crate) fn mix(sum: u64) -> u64 {
 
 /// [`IdHasher::hash_prefix`] for an id of at most one block.
 #[inline(always)]
-pub(crate) fn short_hash(cpu: impl Cpu, keys: &[u64; 8], block: &[u8; BLOCK], len: usize) -> (IdHash, bool) {
+pub(crate) fn short_hash(cpu: impl Cpu, keys: &[u64; 8], block: &[u8; BLOCK], len: usize) -> (u64, bool) {
     let (sum, is_ascii) = cpu.nh32(block, len, keys);
-    (IdHash { position: mix(sum.wrapping_add(len as u64)), identity: 0 }, is_ascii)
+    (mix(sum.wrapping_add(len as u64)), is_ascii)
 }
 
 /// The keys of a block, from the standard library's keyed hash of their numbers.
@@ -130,18 +128,17 @@ fn derive(source: &RandomState, block: usize) -> [u64; 8] {
 #[derive(Debug)]
 pub(crate) struct IdHasher {
     position: Keys,
-    identity: Option<Keys>,
+    digest: Option<Keys>,
     cpu: CpuKind,
 }
 
 impl IdHasher {
-    pub(crate) fn new(is_identity: bool, cpu: CpuKind) -> Self {
-        Self { position: Keys::new(), identity: is_identity.then(Keys::new), cpu }
+    pub(crate) fn new(has_digests: bool, cpu: CpuKind) -> Self {
+        Self { position: Keys::new(), digest: has_digests.then(Keys::new), cpu }
     }
 
-    /// Whether [`IdHash::identity`] is computed.
-    pub(crate) fn is_identity(&self) -> bool {
-        self.identity.is_some()
+    pub(crate) fn has_digests(&self) -> bool {
+        self.digest.is_some()
     }
 
     /// The CPU path that the hasher was created for.
@@ -152,21 +149,39 @@ impl IdHasher {
     /// The hash of the first `len` bytes, and whether they are ASCII. More bytes after them save a copy. `cpu` must be
     /// the hasher's own path.
     #[inline(always)]
-    pub(crate) fn hash_prefix(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> (IdHash, bool) {
-        let ((position, is_ascii), identity) = match &self.identity {
-            Some(keys) => (self.position.strong(cpu, bytes, len), keys.strong(cpu, bytes, len).0),
-            None => (self.position.quick(cpu, bytes, len), 0),
-        };
-        (IdHash { position, identity }, is_ascii)
+    pub(crate) fn hash_prefix(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> (u64, bool) {
+        let (sum, is_ascii) = self.position.quick_sum(cpu, bytes, len);
+        (if self.has_digests() { self.position.universal(sum.into()) } else { mix(sum) }, is_ascii)
     }
 
-    /// The keys for [`short_hash`], unless the hasher computes identities.
+    /// The digest of the first `len` bytes; 0 if the hasher has none.
+    #[inline(always)]
+    pub(crate) fn digest(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> u64 {
+        match &self.digest {
+            Some(keys) => keys.digest(cpu, bytes, len),
+            None => 0,
+        }
+    }
+
+    /// Two independent digests. They replace [`hash_prefix`](Self::hash_prefix) and must not be used along with it.
+    #[inline(always)]
+    pub(crate) fn two_digests(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> [u64; 2] {
+        [self.position.digest(cpu, bytes, len), self.digest(cpu, bytes, len)]
+    }
+
+    /// The keys for [`short_hash`], unless the hasher has digests.
     pub(crate) fn short_keys(&self) -> Option<&[u64; 8]> {
-        self.identity.is_none().then(|| &self.position.blocks[0])
+        self.digest.is_none().then(|| &self.position.blocks[0])
+    }
+
+    /// [`two_digests`](Self::two_digests) for callers outside a [`Work`].
+    pub(crate) fn two_digests_of(&self, id: &[u8]) -> [u64; 2] {
+        let bytes = if id.len() < BLOCK { &padded_block(id) } else { id };
+        self.cpu.run(TwoDigests(self, bytes, id.len()))
     }
 
     /// The hash of an id, for callers outside a [`Work`].
-    pub(crate) fn hash(&self, id: &[u8]) -> IdHash {
+    pub(crate) fn hash(&self, id: &[u8]) -> u64 {
         // Padding once keeps a short id off the multi-block path.
         let bytes = if id.len() < BLOCK { &padded_block(id) } else { id };
         self.cpu.run(HashPrefix(self, bytes, id.len())).0
@@ -176,11 +191,22 @@ impl IdHasher {
 struct HashPrefix<'a>(&'a IdHasher, &'a [u8], usize);
 
 impl Work for HashPrefix<'_> {
-    type Output = (IdHash, bool);
+    type Output = (u64, bool);
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> Self::Output {
         self.0.hash_prefix(cpu, self.1, self.2)
+    }
+}
+
+struct TwoDigests<'a>(&'a IdHasher, &'a [u8], usize);
+
+impl Work for TwoDigests<'_> {
+    type Output = [u64; 2];
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) -> Self::Output {
+        self.0.two_digests(cpu, self.1, self.2)
     }
 }
 
@@ -197,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_portable_hash_follows_its_formula() {
+    fn the_portable_digest_follows_its_formula() {
         let hasher = IdHasher::new(true, CpuKind::select(CpuPath::Portable).unwrap());
         let Keys { last, source, .. } = &hasher.position;
         for len in LENS {
@@ -212,19 +238,23 @@ mod tests {
             let sum = products.fold(len as u128, u128::wrapping_add);
             let terms = [last[0], last[1].wrapping_mul(sum % (1 << 64)), last[2].wrapping_mul(sum >> 64)];
             let position = (terms.into_iter().fold(0, u128::wrapping_add) >> 64) as u64;
-            assert_eq!(hasher.hash(&id).position, position, "{len} bytes");
+            assert_eq!(hasher.two_digests_of(&id)[0], position, "{len} bytes");
         }
     }
 
     #[test]
     fn bytes_after_the_id_do_not_count() {
-        for (cpu, is_identity) in CpuKind::all().into_iter().flat_map(|cpu| [(cpu, false), (cpu, true)]) {
-            let hasher = IdHasher::new(is_identity, cpu);
+        for (cpu, has_digests) in CpuKind::all().into_iter().flat_map(|cpu| [(cpu, false), (cpu, true)]) {
+            let hasher = IdHasher::new(has_digests, cpu);
             for len in LENS {
                 let followed = [id_of(len), vec![0xff; 70]].concat();
                 let hash = hasher.hash(&followed[..len]);
                 assert_eq!(cpu.run(HashPrefix(&hasher, &followed, len)), (hash, true), "{len} bytes");
-                assert_eq!(hash.identity != 0, is_identity);
+                let digests = cpu.run(TwoDigests(&hasher, &followed, len));
+                assert_eq!(
+                    (digests, digests[1] != 0),
+                    (hasher.two_digests_of(&followed[..len]), has_digests)
+                );
                 assert!(!cpu.run(HashPrefix(&hasher, &followed, len + 1)).1, "{len} bytes");
             }
         }
@@ -238,11 +268,12 @@ mod tests {
             let exact = IdHasher::new(false, cpu);
             for len in LENS.into_iter().filter(|len| *len < 1000) {
                 let id = id_of(len);
-                let hash = hasher.hash(&id);
+                let hash = hasher.two_digests_of(&id);
                 let differs = |changed: &[u8]| {
                     assert_ne!(exact.hash(changed), exact.hash(&id));
-                    let changed = hasher.hash(changed);
-                    changed.position != hash.position && changed.identity != hash.identity
+                    assert_ne!(hasher.hash(changed), hasher.hash(&id));
+                    let changed = hasher.two_digests_of(changed);
+                    changed[0] != hash[0] && changed[1] != hash[1]
                 };
                 // Fewer cases under Miri.
                 for at in (0..len).step_by(if cfg!(miri) { 13 } else { 1 }) {
@@ -254,7 +285,7 @@ mod tests {
                 for more in [0, 0x80] {
                     assert!(differs(&[&id[..], &[more]].concat()), "{len} bytes and {more}");
                 }
-                assert_ne!(other.hash(&id), hash, "keys are fresh");
+                assert_ne!(other.two_digests_of(&id), hash, "keys are fresh");
             }
         }
     }

@@ -56,8 +56,8 @@ pub(crate) use records::RecordsCursor;
 pub use records::{Header, Headers, Record, RecordError, RecordErrorKind, Records, RecordsError};
 pub use sequence::{decrement_sequence, increment_sequence};
 pub(crate) use single::{
-    SINGLE_BYTES_MAX, SINGLE_HEADER, SingleRecord, first_key_position, has_valid_crc, only_record,
-    short_varint, single_header, single_header_on, single_record,
+    SINGLE_HEADER, SingleRecord, first_key_position, has_valid_crc, only_record, short_varint, single_header,
+    single_header_on, single_record,
 };
 pub(crate) use varint::{read_varint, read_varlong};
 

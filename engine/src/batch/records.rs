@@ -211,6 +211,18 @@ impl<'a> Records<'a> {
         Some(self.at.offset(read_varint(&mut bytes)?))
     }
 
+    /// The key of the next record, without checking what follows it.
+    #[inline(always)]
+    pub(crate) fn peek_key(&self) -> Option<&'a [u8]> {
+        let mut bytes = self.bytes;
+        read_varint(&mut bytes)?;
+        bytes = bytes.get(1..)?;
+        read_varlong(&mut bytes)?;
+        read_varint(&mut bytes)?;
+        let len = usize::try_from(read_varint(&mut bytes)?).ok()?;
+        bytes.get(..len)
+    }
+
     #[inline(always)]
     fn read(&mut self) -> Result<Record<'a>, RecordErrorKind> {
         let before = self.bytes.len();

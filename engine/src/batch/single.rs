@@ -125,7 +125,7 @@ pub(crate) fn only_record(batch: &[u8]) -> Option<(Span, Option<Span>)> {
 }
 
 /// The largest batch whose record length fits in two bytes.
-pub(crate) const SINGLE_BYTES_MAX: usize = HEADER_LEN + 2 + 8191;
+const SINGLE_BYTES_MAX: usize = HEADER_LEN + 2 + 8191;
 
 /// The position of the first record's key in an uncompressed batch that was validated earlier. `None` if a varint
 /// before the key is unusually wide.

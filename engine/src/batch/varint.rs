@@ -5,14 +5,14 @@
 //! writers emit the shortest form.
 
 /// Takes a zigzag 32-bit integer off the front of `bytes`; `None` if the bytes end or a fifth byte has the continuation bit.
-#[inline]
+#[inline(always)]
 pub(crate) fn read_varint(bytes: &mut &[u8]) -> Option<i32> {
     let raw = read_unsigned::<5>(bytes)? as u32;
     Some((raw >> 1) as i32 ^ -((raw & 1) as i32))
 }
 
 /// Takes a zigzag 64-bit integer off the front of `bytes`; `None` if the bytes end or a tenth byte has the continuation bit.
-#[inline]
+#[inline(always)]
 pub(crate) fn read_varlong(bytes: &mut &[u8]) -> Option<i64> {
     let raw = read_unsigned::<10>(bytes)?;
     Some((raw >> 1) as i64 ^ -((raw & 1) as i64))
@@ -26,12 +26,23 @@ fn read_unsigned<const BYTES_MAX: usize>(bytes: &mut &[u8]) -> Option<u64> {
         *bytes = rest;
         return Some(u64::from(first));
     }
+    // Most others take two: the length of a record or a value.
+    if let [second @ ..0x80, rest @ ..] = rest {
+        *bytes = rest;
+        return Some(u64::from(first & 0x7f) | u64::from(*second) << 7);
+    }
+    let (value, len) = read_long::<BYTES_MAX>(bytes)?;
+    *bytes = &bytes[len..];
+    Some(value)
+}
+
+#[inline]
+fn read_long<const BYTES_MAX: usize>(bytes: &[u8]) -> Option<(u64, usize)> {
     let mut value = 0u64;
     for (i, &byte) in bytes.iter().take(BYTES_MAX).enumerate() {
         value |= u64::from(byte & 0x7f) << (7 * i);
         if byte < 0x80 {
-            *bytes = &bytes[i + 1..];
-            return Some(value);
+            return Some((value, i + 1));
         }
     }
     None

@@ -105,27 +105,33 @@ impl Work for Singles<'_> {
         if single_header_on(bytes, cpu).is_none() {
             return 0;
         }
-        let (mut queue, mut end) = (Vec::with_capacity(QUEUE), 0);
-        while queue.len() < QUEUE
+        let (mut keys, mut starts, mut len, mut end) = ([(0, 0); QUEUE], [0; QUEUE + 1], 0, 0);
+        let (first_dirty, mut old) = (check.range.first_dirty_offset.0, 0);
+        let records = |batch| Records::uncompressed(&BatchFrame::already_parsed(batch));
+        while len < QUEUE
             && let Some((size, last_offset)) = single_header_on(&bytes[end..], cpu)
-            && let Ok(frame) = BatchFrame::unchecked_fields(&bytes[end..])
-            && let Some(Ok(Record { offset, timestamp, key: Some(key), value, .. })) =
-                Records::uncompressed(&frame).next()
+            // The old records come first.
+            && (last_offset >= first_dirty || old == len)
+            && let Some(key) = records(&bytes[end..end + size]).peek_key()
         {
             prefetch_ahead(bytes, end + AHEAD);
-            let own = Some(*number).filter(|_| last_offset >= check.range.first_dirty_offset.0);
-            *number += usize::from(own.is_some());
-            // With the bytes after it, the key is hashed without a copy.
-            let from_key = &bytes[key.as_ptr().addr() - bytes.as_ptr().addr()..];
-            let hash = check.map.hash_ahead(cpu, from_key, key.len());
-            queue.push((own, hash, KeyAndValue { offset, timestamp, key: Some(key), value }));
-            end += size;
+            old += usize::from(last_offset < first_dirty);
+            keys[len] = (key.as_ptr().addr() - bytes.as_ptr().addr(), key.len());
+            (len, end) = (len + 1, end + size);
+            starts[len] = end;
         }
-        for (own, hash, record) in &queue {
-            if check.is_unmapped(*own) || is_newest(*own, check.map.newest_of(*hash)) {
-                sum.add(record);
+        let hashes = check.map.hash_all(cpu, bytes, &keys[..len]);
+        for (index, hash) in hashes[..len].iter().enumerate() {
+            let own = index.checked_sub(old).map(|index| *number + index);
+            // Every record was parsed whole when it got its marks.
+            if (check.is_unmapped(own) || is_newest(own, check.map.newest_of(*hash)))
+                && let Some(Ok(Record { offset, timestamp, key, value, .. })) =
+                    records(&bytes[starts[index]..starts[index + 1]]).next()
+            {
+                sum.add(&KeyAndValue { offset, timestamp, key, value });
             }
         }
+        *number += len - old;
         end
     }
 }

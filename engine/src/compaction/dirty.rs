@@ -2,22 +2,20 @@
 
 use std::ops::ControlFlow;
 
-use super::key_map::{KeyMap, RECORDS_MAX};
+use super::key_map::{KeyMap, QUEUE, RECORDS_MAX};
 use super::marks::Marks;
 use super::records::{AHEAD, KeyAndValue, Reader, visit_runs};
 use super::transactions::{CleanedTransactions, Role};
 use super::{CleaningRange, Pace};
-use crate::batch::{SingleRecord, single_record};
+use crate::batch::{SingleRecord, single_header_on, single_record};
 use crate::error::Error;
 use crate::log::LogView;
 use crate::machine::cpu::{Cpu, Work};
-use crate::machine::prefetch::prefetch_ahead;
+use crate::machine::prefetch::{fault_ahead, prefetch_ahead};
 use crate::types::Offset;
 
 /// Bytes processed on the fast path between throttle checks.
 const RUN: usize = 64 << 10;
-/// Bytes mapped per system call. That is cheaper than page faults, and only mapped pages can be prefetched.
-const MAPPED_AHEAD: u64 = 1 << 20;
 /// The number of records whose batch sizes are kept, in 16 MiB.
 const SIZES_MAX: usize = 1 << 23;
 
@@ -78,13 +76,7 @@ pub(super) fn find_keys(
         }
         dirty.starts.push((segment.base_offset(), dirty.marks.len()));
         transactions.add_aborted(log.aborted_between(segment.base_offset().max(first_dirty_offset), next)?);
-        let mut mapped_to = 0;
         visit_runs(segment, first_dirty_offset.max(segment.base_offset()), |found, after| {
-            if found.position + RUN as u64 >= mapped_to {
-                let from = found.position.max(mapped_to);
-                mapped_to = from + MAPPED_AHEAD;
-                segment.populate(from..mapped_to);
-            }
             pace.spend(found.size)?;
             let batch = reader.check(segment, found)?;
             let role = batch.role(&mut transactions)?;
@@ -152,27 +144,36 @@ impl Work for Run<'_> {
     fn run<C: Cpu>(self, cpu: C) -> usize {
         let Self { bytes, map, dirty } = self;
         let (mut at, mut previous_size) = (0, 0);
+        fault_ahead(bytes, 0);
+        if single_header_on(bytes, cpu).is_none() {
+            return 0;
+        }
         while at < bytes.len().min(RUN) {
-            let rest = &bytes[at..];
-            prefetch_ahead(rest, AHEAD);
-            let Some(SingleRecord { size, offset, key, value }) = single_record(rest, cpu) else { break };
-            let number = dirty.marks.len();
-            if offset < dirty.end_offset.0
-                || number >= RECORDS_MAX
-                || !map.put_inline(cpu, &rest[key.0..], key.1, number, &mut dirty.marks)
+            fault_ahead(bytes, at);
+            let first = dirty.marks.len();
+            let (mut keys, mut count) = ([(0, 0); QUEUE], 0);
+            let room = map.room(&mut dirty.marks).min(RECORDS_MAX.saturating_sub(first));
+            while count < room
+                && let Some(SingleRecord { size, offset, key, value }) = single_record(&bytes[at..], cpu)
+                && offset >= dirty.end_offset.0
             {
+                prefetch_ahead(bytes, at + AHEAD);
+                let number = dirty.marks.push(false, value.is_none());
+                (dirty.end_offset, keys[count]) = (Offset(offset).next(), (at + key.0, key.1));
+                if previous_size > 0 && number <= SIZES_MAX {
+                    if dirty.sizes.len() < number - 1 {
+                        dirty.sizes.resize(number - 1, 0);
+                    }
+                    dirty.sizes.push(previous_size);
+                }
+                previous_size = u16::try_from(size).ok().filter(|_| at > 0 && value.is_some()).unwrap_or(0);
+                (at, count) = (at + size, count + 1);
+            }
+            if count == 0 {
                 break;
             }
-            dirty.marks.push(false, value.is_none());
-            (dirty.end_offset, dirty.known_end) = (Offset(offset).next(), number + 1);
-            if previous_size > 0 && number <= SIZES_MAX {
-                if dirty.sizes.len() < number - 1 {
-                    dirty.sizes.resize(number - 1, 0);
-                }
-                dirty.sizes.push(previous_size);
-            }
-            previous_size = u16::try_from(size).ok().filter(|_| at > 0 && value.is_some()).unwrap_or(0);
-            at += size;
+            map.put_all(cpu, bytes, &keys[..count], first, &mut dirty.marks);
+            dirty.known_end = first + count;
         }
         at
     }

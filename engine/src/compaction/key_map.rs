@@ -11,10 +11,10 @@ use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 
 use crate::error::Error;
-use crate::hash::{IdHash, IdHasher};
+use crate::hash::IdHasher;
 use crate::machine::cpu::{Cpu, CpuKind};
 use crate::machine::lines::{Line, Lines, WORDS};
-use crate::machine::prefetch::prefetch_at;
+use crate::machine::prefetch::{prefetch_at, prefetch_far};
 
 use super::marks::Marks;
 
@@ -29,10 +29,15 @@ const _: () = assert!(WORDS == NUMBERS_AT + IN_LINE.div_ceil(2));
 pub(super) const RECORDS_MAX: usize = 1 << 27;
 /// Operations per prefetch batch.
 pub(super) const QUEUE: usize = 64;
+/// The distance in a typical log from the keys of one batch of operations to those of the next.
+const NEXT_RUN: usize = 12 << 10;
 /// Initial table size.
 const SLOTS_MIN: usize = 4096;
 /// The table grows at this load while memory allows, because probes get long above it.
 const GROWTH_LOAD: f64 = 0.7;
+
+/// The position and length of a key.
+pub(super) type KeySpan = (usize, usize);
 
 #[derive(Debug)]
 pub(super) struct KeyMap {
@@ -112,6 +117,7 @@ impl KeyMap {
         }
     }
 
+    #[inline(always)]
     fn lines_used(&self) -> &[Line] {
         &self.lines[..self.slots.div_ceil(IN_LINE)]
     }
@@ -169,47 +175,64 @@ impl KeyMap {
     /// Inserts a key and marks its previous record dead. Returns `false`, changing nothing, if the map is full.
     #[inline]
     pub(super) fn put(&mut self, key: &[u8], number: usize, marks: &mut Marks) -> bool {
-        self.put_hash(words(self.hasher.hash(key)), number, marks)
-    }
-
-    /// Like `put`, for the first `len` bytes. `cpu` must match [`cpu`](Self::cpu).
-    #[inline(always)]
-    pub(super) fn put_inline(
-        &mut self,
-        cpu: impl Cpu,
-        bytes: &[u8],
-        len: usize,
-        number: usize,
-        marks: &mut Marks,
-    ) -> bool {
-        let (hash, _) = self.hasher.hash_prefix(cpu, bytes, len);
-        self.put_hash(words(hash), number, marks)
-    }
-
-    #[inline(always)]
-    fn put_hash(&mut self, own: [u64; 2], number: usize, marks: &mut Marks) -> bool {
         if self.len + self.queue.len() >= self.usable && !self.make_room(marks) {
             return false;
         }
-        if self.ask(own, number) {
+        if self.ask(self.hasher.two_digests_of(key), number) {
             self.finish_puts(marks);
         }
         true
     }
 
+    /// How many keys [`put_all`](Self::put_all) can take now, at most [`QUEUE`]. Grows the table if necessary.
+    pub(super) fn room(&mut self, marks: &mut Marks) -> usize {
+        if self.len + self.queue.len() + QUEUE > self.usable || !self.queue.is_empty() {
+            self.make_room(marks);
+        }
+        self.usable.saturating_sub(self.len).min(QUEUE)
+    }
+
+    /// Like `put` for the records from number `first` on, which have their marks. `cpu` must match [`cpu`](Self::cpu).
     #[inline(always)]
-    fn ask(&mut self, own: [u64; 2], number: usize) -> bool {
-        self.prefetch(own);
-        self.queue.push((own, number));
-        self.queue.len() == QUEUE
+    pub(super) fn put_all(
+        &mut self,
+        cpu: impl Cpu,
+        bytes: &[u8],
+        keys: &[KeySpan],
+        first: usize,
+        marks: &mut Marks,
+    ) {
+        let hashes = self.hash_all(cpu, bytes, keys);
+        self.len += cpu.call(
+            #[inline(always)]
+            || put(self.lines_used(), hashes.into_iter().zip(first..first + keys.len()), marks),
+        );
+    }
+
+    /// Hashes up to [`QUEUE`] keys, and prefetches their slots. `cpu` must match [`cpu`](Self::cpu).
+    #[inline(always)]
+    pub(super) fn hash_all(&self, cpu: impl Cpu, bytes: &[u8], keys: &[KeySpan]) -> [[u64; 2]; QUEUE] {
+        cpu.call(
+            #[inline(always)]
+            || {
+                let (mut hashes, lines) = ([[0; 2]; QUEUE], self.lines_used());
+                for (hash, &(at, len)) in hashes.iter_mut().zip(keys) {
+                    // With the bytes after it, a key is hashed without a copy.
+                    *hash = self.hasher.two_digests(cpu, &bytes[at..], len);
+                    prefetch(lines, *hash);
+                    // The memory bus would be idle otherwise.
+                    prefetch_far(bytes, at + NEXT_RUN, 3);
+                }
+                hashes
+            },
+        )
     }
 
     #[inline(always)]
-    fn prefetch(&self, own: [u64; 2]) {
-        let line = home(own, self.slots.div_ceil(IN_LINE));
-        prefetch_at(&self.lines, line);
-        // In a nearly full table, many probes reach the next line.
-        prefetch_at(&self.lines, line + 1);
+    fn ask(&mut self, own: [u64; 2], number: usize) -> bool {
+        prefetch(self.lines_used(), own);
+        self.queue.push((own, number));
+        self.queue.len() == QUEUE
     }
 
     #[cold]
@@ -224,23 +247,14 @@ impl KeyMap {
 
     /// Applies the queued inserts.
     pub(super) fn finish_puts(&mut self, marks: &mut Marks) {
-        let (lines, mut added) = (self.lines_used(), 0);
-        for (own, number) in &self.queue {
-            let at = find(lines, *own);
-            match number_of(slot(lines, at)) {
-                None => added += 1,
-                Some(before) => marks.kill(before),
-            }
-            set(lines, at, (*own, *number as u32 + 1));
-        }
-        self.len += added;
+        self.len += put(self.lines_used(), self.queue.iter().copied(), marks);
         self.queue.clear();
     }
 
     /// Marks a record dead if the map has its key.
     #[inline]
     pub(super) fn look_up(&mut self, key: &[u8], number: usize, marks: &mut Marks) {
-        if self.ask(words(self.hasher.hash(key)), number) {
+        if self.ask(self.hasher.two_digests_of(key), number) {
             self.finish_look_ups(marks);
         }
     }
@@ -257,22 +271,36 @@ impl KeyMap {
 
     /// Returns the index of a key's latest record, without prefetching.
     pub(super) fn newest(&self, key: &[u8]) -> Option<usize> {
-        self.newest_of(self.hasher.hash(key))
+        self.newest_of(self.hasher.two_digests_of(key))
     }
 
-    /// Hashes the first `len` bytes for [`newest_of`](Self::newest_of), and prefetches their slot. `cpu` must match
-    /// [`cpu`](Self::cpu).
+    /// Like [`newest`](Self::newest), for a result of [`hash_all`](Self::hash_all).
     #[inline(always)]
-    pub(super) fn hash_ahead(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> IdHash {
-        let (hash, _) = self.hasher.hash_prefix(cpu, bytes, len);
-        self.prefetch(words(hash));
-        hash
+    pub(super) fn newest_of(&self, hash: [u64; 2]) -> Option<usize> {
+        number_of(slot(&self.lines, find(self.lines_used(), hash)))
     }
+}
 
-    #[inline(always)]
-    pub(super) fn newest_of(&self, hash: IdHash) -> Option<usize> {
-        number_of(slot(&self.lines, find(self.lines_used(), words(hash))))
+#[inline(always)]
+fn prefetch(lines: &[Line], own: [u64; 2]) {
+    prefetch_at(lines, home(own, lines.len()));
+    // In a nearly full table, many probes reach the next line.
+    prefetch_at(lines, home(own, lines.len()) + 1);
+}
+
+/// Inserts hashes with their record indexes, and returns how many were new.
+#[inline(always)]
+fn put(lines: &[Line], records: impl Iterator<Item = ([u64; 2], usize)>, marks: &mut Marks) -> usize {
+    let mut added = 0;
+    for (own, number) in records {
+        let at = find(lines, own);
+        match number_of(slot(lines, at)) {
+            None => added += 1,
+            Some(before) => marks.kill(before),
+        }
+        set(lines, at, (own, number as u32 + 1));
     }
+    added
 }
 
 /// Returns the slot with this hash, or the free slot for it. It branches once per line, which predicts well.
@@ -290,11 +318,6 @@ fn find(lines: &[Line], own: [u64; 2]) -> usize {
         }
         line = if line + 1 == lines.len() { 0 } else { line + 1 };
     }
-}
-
-#[inline(always)]
-fn words(hash: IdHash) -> [u64; 2] {
-    [hash.position, hash.identity]
 }
 
 /// Maps a hash to its first line, preserving order.

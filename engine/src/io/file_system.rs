@@ -1,3 +1,4 @@
+use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::ops::Range;
@@ -26,19 +27,33 @@ pub struct FileSystem;
 
 impl Storage for FileSystem {
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
+        self.list_some_lengths(directory, &|_| true)
+    }
+
+    fn list_some_lengths(
+        &self,
+        directory: &Path,
+        needs_len: &dyn Fn(&OsStr) -> bool,
+    ) -> io::Result<Vec<Entry>> {
         let mut entries = Vec::new();
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
+            let name = entry.file_name();
+            // Most file systems list the types, so only a length needs a `stat`.
+            let found = entry.file_type().and_then(|kind| match kind.is_file() && needs_len(&name) {
+                true => entry.metadata().map(|metadata| (metadata.file_type(), metadata.len())),
+                false => Ok((kind, 0)),
+            });
             // A running broker may rename or remove a file between the listing and the `stat`.
-            let kind = match entry.metadata() {
-                Ok(metadata) if metadata.is_file() => EntryKind::File { len: metadata.len() },
-                Ok(metadata) if metadata.is_dir() => EntryKind::Directory,
-                Ok(metadata) if metadata.is_symlink() => EntryKind::Link,
+            let kind = match found {
+                Ok((kind, len)) if kind.is_file() => EntryKind::File { len },
+                Ok((kind, _)) if kind.is_dir() => EntryKind::Directory,
+                Ok((kind, _)) if kind.is_symlink() => EntryKind::Link,
                 Ok(_) => EntryKind::Other,
                 Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
                 Err(e) => return Err(e),
             };
-            entries.push(Entry { name: entry.file_name(), kind });
+            entries.push(Entry { name, kind });
         }
         Ok(entries)
     }

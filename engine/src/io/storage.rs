@@ -1,6 +1,6 @@
 //! The storage traits, and helpers that work on any storage.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fmt::Debug;
 use std::io;
 use std::ops::Range;
@@ -41,6 +41,16 @@ pub trait Storage: Debug + Send + Sync {
     /// # Errors
     /// Any I/O error, including a path that is not a directory.
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>>;
+
+    /// Like [`list`](Self::list), but the length may be 0 for files that `needs_len` rejects.
+    #[doc(hidden)]
+    fn list_some_lengths(
+        &self,
+        directory: &Path,
+        _needs_len: &dyn Fn(&OsStr) -> bool,
+    ) -> io::Result<Vec<Entry>> {
+        self.list(directory)
+    }
 
     /// Returns the absolute path with all symbolic links resolved.
     ///

@@ -317,7 +317,7 @@ struct Comparison<'a> {
 
 impl<'a> Comparison<'a> {
     fn new(dir: &'a LogDir, partition: &PartitionDir, expected: &'a Expected) -> Result<Self, Error> {
-        let (listing, ..) = dir.list_segments(partition)?;
+        let (listing, ..) = dir.list_segments(partition, super::Lengths::OfLogs)?;
         let active =
             listing.segments.partition_point(|segment| segment.base_offset < expected.entry.end.segment);
         Ok(Self { storage: &**dir.storage(), expected, listing, active })

@@ -22,6 +22,7 @@ pub(crate) use journal_recovery::JournalRecovery;
 pub use journal_recovery::JournalStatus;
 pub use manager::{AddedMarkers, LogDirRecovery, LogManager, OpenOptions, StoppedLog, check_duplicates};
 pub use txn_markers::{EndedResult, EndedTransaction, LedLog, MarkerError, WrittenMarker, end_transactions};
+pub(crate) use view::Lengths;
 pub use view::{
     Cluster, Completion, Completions, EPOCH_FOR_EACH_TRANSACTION, LogCopy, LogDir, Notice, NoticeKind,
     PartitionDir, PinnedLog, Replica,

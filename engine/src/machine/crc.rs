@@ -139,8 +139,8 @@ const SHORT_MAX: usize = 511;
 
 /// `START[n]` is `ones · x^(8n - 32) mod P`: what the start value adds to the *block* that ends after n bytes; and
 /// `START[n + 4]` what it adds to the *sum* after n bytes.
-static START: [u32; SHORT_MAX + 5] = {
-    let mut table = [0; SHORT_MAX + 5];
+static START: [u32; SHORT_MAX + 6] = {
+    let mut table = [0; SHORT_MAX + 6];
     let mut value = u32::MAX;
     let mut step = 0;
     while step < 32 {
@@ -207,6 +207,28 @@ pub(super) mod x86 {
                 sum = _mm512_xor_si512(sum, multiply(_mm512_loadu_si512(block.as_ptr().cast()), factors));
             }
             !(finish(sum) as u32 ^ START[bytes.len() + 4])
+        }
+    }
+
+    /// [`inlined`] for the bytes from `padding` < 32 to the end of `blocks` 32-byte blocks.
+    ///
+    /// # Safety
+    /// The CPU has the features of [`kernel`].
+    #[inline(always)]
+    pub(crate) unsafe fn padded(bytes: &[u8; 512], padding: usize, blocks: usize) -> u32 {
+        let bytes = &bytes[..32 * blocks.clamp(1, 16)];
+        let (first, rest) = bytes.split_at(64 - bytes.len() % 64);
+        let rest = rest.as_chunks::<64>().0;
+        // SAFETY: the caller guarantees the features. The masked load reads the end of `first`, after the padding. Its
+        // address is computed with wrapping, since it may lie before the allocation.
+        unsafe {
+            let (present, block) =
+                (u64::MAX << (64 - first.len() + padding % 32), first.as_ptr_range().end.wrapping_sub(64));
+            let mut sum = multiply(_mm512_maskz_loadu_epi8(present, block.cast()), &LAST[rest.len()]);
+            for (block, factors) in rest.iter().rev().zip(&LAST) {
+                sum = _mm512_xor_si512(sum, multiply(_mm512_loadu_si512(block.as_ptr().cast()), factors));
+            }
+            !(finish(sum) as u32 ^ START[bytes.len() - padding % 32 + 4])
         }
     }
 
@@ -309,14 +331,11 @@ pub(super) mod x86 {
     }
 }
 
-/// A buffer, and the number of bytes in it before the message: fewer than 32.
-pub(crate) type Padded<'a> = (&'a [u8; 512], usize);
-
 /// The kernel on CRC instructions, eight bytes each.
 pub(super) mod scalar {
     use std::hint::select_unpredictable;
 
-    use super::{Padded, START, times, word, x_to};
+    use super::{START, times, word, x_to};
 
     /// Bytes in each of three interleaved streams. The instruction takes three cycles, and one can start per cycle.
     const STREAM: usize = 128;
@@ -395,30 +414,33 @@ pub(super) mod scalar {
     /// # Safety
     /// The CPU has CRC instructions.
     #[inline(always)]
-    pub(crate) unsafe fn padded(messages: [Padded<'_>; 3], blocks: usize) -> [u32; 3] {
-        static EDGE: [[u8; 32]; 2] = [[0; 32], [0xff; 32]];
-        let mut sums = [0; 3];
+    pub(crate) unsafe fn padded(bytes: &[u8; 512], padding: usize, blocks: usize) -> u32 {
+        /// By padding: the masks of the first four words, and what the start value adds after them.
+        static FIRST: [[u64; 8]; 32] = {
+            let (mut table, mut at) = ([[0; 8]; 32], 0);
+            while at < 32 * 32 {
+                let (padding, byte) = (at / 32, at % 32);
+                table[padding][byte / 8] |= if byte >= padding { 0xff << (byte % 8 * 8) } else { 0 };
+                table[padding][4] = START[36 - padding] as u64;
+                at += 1;
+            }
+            table
+        };
+        let (words, first, mut sum) = (bytes.as_chunks().0, &FIRST[padding], 0);
         // SAFETY: guaranteed by the caller.
         unsafe {
             // Leading zeros do not change a sum that starts at 0, so the start value is added after the first block.
             for at in 0..4 {
-                for (sum, (bytes, padding)) in sums.iter_mut().zip(&messages) {
-                    let mask = EDGE.as_flattened()[32 - padding..].as_chunks().0[at];
-                    *sum = step(*sum, word(bytes.as_chunks().0[at]) & word(mask));
-                }
+                sum = step(sum, word(words[at]) & first[at]);
             }
-            for (sum, (_, padding)) in sums.iter_mut().zip(&messages) {
-                *sum ^= u64::from(START[36 - padding]);
-            }
+            sum ^= first[4];
             for block in 1..blocks.min(16) {
                 for at in 0..4 {
-                    for (sum, (bytes, _)) in sums.iter_mut().zip(&messages) {
-                        *sum = step(*sum, word(bytes.as_chunks().0[4 * block + at]));
-                    }
+                    sum = step(sum, word(words[4 * block + at]));
                 }
             }
         }
-        [!sums[0] as u32, !sums[1] as u32, !sums[2] as u32]
+        !(sum as u32)
     }
 
     #[cfg_attr(target_arch = "x86_64", target_feature(enable = "sse4.2"))]

@@ -2,10 +2,10 @@
 #![expect(unsafe_code, reason = "a mapping is bytes; seeing it as words takes a cast")]
 
 use std::io;
-use std::ops::{Deref, DerefMut};
+use std::ops::{Deref, DerefMut, Range};
 use std::sync::atomic::AtomicU64;
 
-use memmap2::{MmapMut, MmapRaw};
+use memmap2::{MmapMut, MmapRaw, RemapOptions};
 
 /// Words of a line.
 pub(crate) const WORDS: usize = 8;
@@ -61,12 +61,33 @@ impl Lines {
     /// written would otherwise fault twice.
     pub(crate) fn populated(count: usize) -> io::Result<Self> {
         let lines = Self::zeroed(count)?;
-        #[cfg(not(miri))]
-        if let Some(mapping) = &lines.mapping {
-            // Kernels before 5.14 refuse this, and fault the pages in on use.
-            let _ = mapping.advise(memmap2::Advice::PopulateWrite);
-        }
+        lines.populate(0..count);
         Ok(lines)
+    }
+
+    /// Faults in the pages of some lines.
+    pub(crate) fn populate(&self, lines: Range<usize>) {
+        if let Some(mapping) = self.mapping.as_ref().filter(|_| !cfg!(miri) && lines.end <= self.count) {
+            // Kernels before 5.14 refuse this, and fault the pages in on use.
+            let [start, len] = [lines.start, lines.len()].map(|count| count * size_of::<Line>());
+            let _ = mapping.advise_range(memmap2::Advice::PopulateWrite, start, len);
+        }
+    }
+
+    /// Adds zeroed lines at the end, up to `count`, without copying.
+    ///
+    /// # Errors
+    /// The allocation failed. The lines are unchanged.
+    pub(crate) fn grow(&mut self, count: usize) -> io::Result<()> {
+        let bytes = count.max(self.count).checked_mul(size_of::<Line>()).ok_or(io::ErrorKind::OutOfMemory)?;
+        let Some(mapping) = &mut self.mapping else { return Self::zeroed(count).map(|lines| *self = lines) };
+        // SAFETY: the mapping is anonymous, so all of its new size is backed by memory. `&mut self` proves that nothing
+        // refers to its old address.
+        unsafe { mapping.remap(bytes, RemapOptions::new().may_move(true))? };
+        #[cfg(not(miri))]
+        let _ = mapping.advise(memmap2::Advice::HugePage);
+        self.count = count.max(self.count);
+        Ok(())
     }
 
     /// The words of all lines.

@@ -13,6 +13,19 @@ pub(crate) fn prefetch_at<T>(slice: &[T], at: usize) {
     hint::<false>(slice.as_ptr().wrapping_add(at).cast());
 }
 
+/// Like [`prefetch_at`], for a line that will be written. If another core has it, this saves a second request.
+#[inline(always)]
+pub(crate) fn prefetch_for_write<T>(slice: &[T], at: usize) {
+    #[cfg(all(target_arch = "x86_64", not(miri)))]
+    // SAFETY: it changes nothing that the program can see, and does not fault. Older x86-64 CPUs take it as a no-op.
+    unsafe {
+        let address = slice.as_ptr().wrapping_add(at);
+        std::arch::asm!("prefetchw [{}]", in(reg) address, options(nostack, preserves_flags, readonly));
+    }
+    #[cfg(not(all(target_arch = "x86_64", not(miri))))]
+    prefetch_at(slice, at);
+}
+
 /// Prefetches four cache lines from byte `ahead`.
 #[inline(always)]
 pub(crate) fn prefetch_ahead(bytes: &[u8], ahead: usize) {
@@ -27,6 +40,18 @@ pub(crate) fn prefetch_far(bytes: &[u8], ahead: usize, lines: usize) {
     for line in 0..lines {
         hint::<true>(bytes.as_ptr().wrapping_add(ahead + 64 * line));
     }
+}
+
+/// Takes the page faults of a mapped file ahead of byte `at`, because a prefetch of an unmapped page is dropped. Call it at
+/// least every 64 KiB, which is the least that one fault maps.
+#[inline(always)]
+pub(crate) fn fault_ahead(bytes: &[u8], at: usize) {
+    const FAULT_BYTES: usize = 64 << 10;
+    // The same byte for a whole block, so that it misses the cache at most once.
+    let start = bytes.as_ptr().addr();
+    let ahead = (start + at + 2 * FAULT_BYTES).next_multiple_of(FAULT_BYTES) - start;
+    std::hint::black_box(bytes.get(ahead).copied());
+    prefetch_far(bytes, ahead + FAULT_BYTES, 1);
 }
 
 #[cfg(all(target_arch = "x86_64", not(miri)))]

@@ -15,7 +15,7 @@ use crate::batch::Limits;
 use crate::error::{Error, Reason};
 use crate::io::Storage;
 use crate::log::{Addresses, LogListing, SegmentInfo};
-use crate::log_dir::{LogDir, Notice, PartitionDir};
+use crate::log_dir::{Lengths, LogDir, Notice, PartitionDir};
 use crate::segment::{Access, Next, SegmentReader};
 use crate::types::{Offset, TopicPartition};
 
@@ -69,7 +69,8 @@ impl<'a> Job<'a> {
         let mut storage = origin.storage();
         let listed = notices.and_then(|notices| match origin {
             Origin::Directory { log_dir, is_own, durable_only } => {
-                let mut pinned = log_dir.pin_with(partition, log_dir.is_held() && !is_own)?;
+                let mut pinned =
+                    log_dir.pin_with(partition, log_dir.is_held() && !is_own, Lengths::OfLogs)?;
                 storage = pinned.storage;
                 if let Some(end) = log_dir.durable_offset(&pinned.snapshot).filter(|_| durable_only) {
                     truncate(&*storage, &mut pinned.snapshot, end)?;

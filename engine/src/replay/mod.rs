@@ -33,6 +33,7 @@ mod scan;
 mod scheduler;
 #[cfg(test)]
 mod tests;
+mod threads;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
 pub use checkpoint::{CheckpointStatus, Checkpoints};

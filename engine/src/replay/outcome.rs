@@ -8,7 +8,7 @@ use super::partition_map::PartitionMap;
 use super::query::Layer;
 use super::replayed_partition::ReplayedPartition;
 use super::scan::{Finished, IndexBuilder, MapBuilder, PartitionStats};
-use super::scheduler::Scheduler;
+use super::scheduler::{Counting, Scheduler};
 use crate::error::Error;
 use crate::log::LogListing;
 use crate::types::TopicPartition;
@@ -29,7 +29,7 @@ pub(super) trait Outcome: Send + Sized {
         scheduler: &Scheduler<'_, Self>,
     ) -> Result<(Self::Map, PartitionStats), Error>;
 
-    fn new(job: &Job<'_>, result: Result<(Self::Map, PartitionStats), Error>) -> Self;
+    fn new(job: &Job<'_>, result: Result<(Self::Map, PartitionStats), Error>, counting: Counting) -> Self;
 
     /// The partition, with its live keys and statistics or the reason for refusing it.
     fn summary(&self) -> (&TopicPartition, Result<(usize, &PartitionStats), &Error>);
@@ -59,20 +59,21 @@ impl Outcome for Arc<ReplayedPartition> {
             layer.remember_unfinished();
         }
         let map = PartitionMap { stack: Stack::new(job.base.clone(), layer, context.budget.limit()) };
-        if scheduler.counts_states || !job.base.end.is_resumed() {
+        if scheduler.counting.states || !job.base.end.is_resumed() {
             stats.by_state = map.try_by_state()?;
         }
         stats.map_bytes = map.bytes() as u64;
         Ok((map, stats))
     }
 
-    fn new(job: &Job<'_>, result: Result<(PartitionMap, PartitionStats), Error>) -> Self {
+    fn new(job: &Job<'_>, result: Result<(PartitionMap, PartitionStats), Error>, counting: Counting) -> Self {
         Self::from(ReplayedPartition {
             topic_partition: job.topic_partition.clone(),
             directory: job.directory.clone(),
             notices: job.notices.clone(),
             result,
             decoded: OnceLock::new(),
+            counts_on_use: counting.live_bytes_on_use,
             storage: job.origin.storage(),
         })
     }

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::checkpoint::{Location, is_final};
-use super::incremental::Stack;
+use super::incremental::{Stack, Unfinished};
 use super::query::{
     Cursor, EntryRef, LogRecords, SortedEntries, TransactionEntry, callers_threads, canonical,
     map_on_callers_pool,
@@ -102,10 +102,10 @@ impl PartitionMap {
         states: &[TransactionState],
         mut visit: impl FnMut(EntryRef<'_>) -> ControlFlow<()>,
     ) -> Result<(), Error> {
-        let Some(entries) = self.unfinished(&|state| states.contains(&state)) else {
+        let Some(mut entries) = self.unfinished(&|state| states.contains(&state)) else {
             return self.stack.whole()?.for_each(states, &mut visit);
         };
-        let _ = entries.iter().try_for_each(|entry| visit(entry.as_ref()));
+        let _ = entries.try_for_each(|entry| visit(entry.as_ref()));
         Ok(())
     }
 
@@ -141,8 +141,8 @@ impl PartitionMap {
             |source| Error::io("sort the ids of", &self.stack.top.records().snapshot.directory)(source);
         if let Some(entries) = self.unfinished(&|state| states.contains(&state)) {
             let mut part = SortedEntries::default();
-            let mut kept = entries.iter().map(TransactionEntry::as_ref).filter(|entry| keep(*entry));
-            kept.try_for_each(|entry| part.push(entry)).map_err(failed)?;
+            let mut kept = entries.filter(|entry| keep(entry.as_ref()));
+            kept.try_for_each(|entry| part.push(entry.as_ref())).map_err(failed)?;
             return Ok(SortedEntries::sort(vec![part]));
         }
         let layer = self.stack.whole()?;
@@ -173,7 +173,7 @@ impl PartitionMap {
 
     pub(crate) fn entries(&self, keep: impl Fn(TransactionState) -> bool) -> Entries {
         if let Some(entries) = self.unfinished(&keep) {
-            return Box::new(entries.into_iter().map(Ok));
+            return Box::new(entries.map(Ok));
         }
         match self.stack.whole() {
             Ok(layer) => {
@@ -185,7 +185,7 @@ impl PartitionMap {
     }
 
     /// The entries in the accepted states, if the map has several layers and they can supply them.
-    fn unfinished(&self, keep: &dyn Fn(TransactionState) -> bool) -> Option<Vec<TransactionEntry>> {
+    fn unfinished(&self, keep: &dyn Fn(TransactionState) -> bool) -> Option<Unfinished> {
         let states: Vec<_> = TransactionState::ALL.into_iter().filter(|state| keep(*state)).collect();
         if states.iter().copied().any(is_final) { None } else { self.stack.unfinished(&states) }
     }

@@ -2,14 +2,13 @@ use std::collections::BTreeSet;
 use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Barrier};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam::channel::{self, RecvTimeoutError};
-use rayon::prelude::*;
-use rayon::{ThreadBuilder, ThreadPool, ThreadPoolBuilder};
+use rayon::ThreadPool;
 
 use super::checkpoint::Checkpoints;
 use super::job::{Job, Origin};
@@ -19,7 +18,8 @@ use super::outcome::Outcome;
 use super::query::OpenLog;
 use super::replayed_partition::{Identity, Loaded, ReplayedPartition};
 use super::scan::{Budget, Cancel, Context, IoChoice, ScanConfig, Totals, io_mode};
-use super::scheduler::Scheduler;
+use super::scheduler::{Counting, Scheduler};
+use super::threads::{map_on_threads, with_pool};
 use crate::batch::Limits;
 use crate::error::Error;
 use crate::hash::IdHasher;
@@ -81,7 +81,8 @@ pub struct Replay {
     is_own: bool,
     limits: Limits,
     chunk_bytes: usize,
-    counts_live_bytes: bool,
+    /// `None` to count on first use.
+    counts_live_bytes: Option<bool>,
     counts_states: bool,
     progress_interval: Duration,
     checkpoints: Checkpoints,
@@ -124,7 +125,7 @@ impl Replay {
             is_own: false,
             limits: Limits::default(),
             chunk_bytes: CHUNK_BYTES,
-            counts_live_bytes: true,
+            counts_live_bytes: None,
             counts_states: true,
             progress_interval: Duration::from_millis(100),
             checkpoints: Checkpoints::Off,
@@ -213,7 +214,7 @@ impl Replay {
     }
 
     /// Sets whether a load from a checkpoint counts the ids by state before it publishes a map, which costs a lookup
-    /// for each id after the checkpoint. If not, the map counts them on first use. Default true.
+    /// for each id after the checkpoint. If not, the map counts them on first use, and [`PartitionStats::by_state`](super::PartitionStats::by_state) is zero. Default true.
     pub fn counts_states(mut self, counts: bool) -> Self {
         self.counts_states = counts;
         self
@@ -261,15 +262,16 @@ impl Replay {
         self
     }
 
-    /// Sets whether [`ReplayedPartition::live_bytes`] is computed after all maps are published. Default true.
+    /// Sets whether [`ReplayedPartition::live_bytes`] is computed as part of the load, on all its threads and after all
+    /// maps are published, or never. By default it is computed on first use, which is slower if it is needed.
     pub fn counts_live_bytes(mut self, counts: bool) -> Self {
-        self.counts_live_bytes = counts;
+        self.counts_live_bytes = Some(counts);
         self
     }
 
-    /// Sets the bytes that a thread scans between table updates, which is also the size of a positioned read; at least
-    /// 61. The buffer grows for a larger batch. An io_uring read is four times as large, from 4 KiB to 1 MiB. Default 1
-    /// MiB.
+    /// Sets the bytes that a thread scans between table updates; at least 61. A positioned read has about that size, but at most
+    /// 226 KiB for the transaction log, and grows for a larger batch. An io_uring read is four times as large, from 4 KiB to
+    /// 1 MiB. Default 1 MiB.
     pub fn chunk_bytes(mut self, bytes: usize) -> Self {
         self.chunk_bytes = bytes.max(CHUNK_BYTES_MIN);
         self
@@ -291,10 +293,12 @@ impl Replay {
 
     /// Runs the load with an observer and a cancellation flag.
     ///
-    /// A published map takes 10 to 20 bytes per id, deleted ids included, in every I/O mode; twice that with
-    /// [`Identity::Hash`]. A compressed or multi-record batch with a live record adds about 56 bytes, and 8 per id; an
-    /// uncompressed batch of tombstones only 8. While a partition loads without mmap, or has more than 256 segments,
-    /// each id also takes 8 bytes and a copy.
+    /// A published map takes 10 to 20 bytes per id, deleted ids included. A compressed or multi-record batch with a live
+    /// record adds about 56 bytes, and 8 per id; an uncompressed batch of tombstones only 8.
+    ///
+    /// While a partition loads without mmap, or has more than 256 segments, its table is twice as large, and with
+    /// [`Identity::Exact`] each id is also copied. Without a [`memory_budget`](Self::memory_budget), so is a mapped partition
+    /// whose records are mostly updates, as long as the copies keep it below 128 MiB.
     ///
     /// Each thread uses about 10 MiB, or enough for the largest batch, and at most two descriptors (four with
     /// io_uring). Each partition keeps at most 256 mappings until the load ends.
@@ -376,6 +380,8 @@ impl Replay {
         cancel: &Cancel,
     ) -> Result<(Loaded, Vec<O>), Error> {
         let (started, topic) = (Instant::now(), self.topic.as_deref().unwrap_or(O::TOPIC));
+        // `bench` simulates more cores from the trace spans of a load.
+        let mut preparing = Some(tracing::trace_span!("prepare").entered());
         let cpu = CpuKind::select(self.cpu).map_err(|reason| Error::Config { reason })?;
         // A broker may have been started or stopped since the directories were opened.
         let directories = self.directories()?;
@@ -395,9 +401,10 @@ impl Replay {
         let cache = self.cache(&mut jobs);
         let bytes_total = jobs.iter().filter_map(|job| Some(job.snapshot.as_ref()?.bytes())).sum();
         // At most one thread per chunk.
-        let chunks = usize::try_from(jobs.iter().map(Job::bytes).sum::<u64>() / self.chunk_bytes as u64)
-            .unwrap_or(usize::MAX);
-        let threads = self.threads.get().min(chunks.saturating_add(jobs.len()));
+        let replayed = jobs.iter().map(Job::bytes).sum::<u64>();
+        let chunks = usize::try_from(replayed / self.chunk_bytes as u64).unwrap_or(usize::MAX);
+        let is_covered = replayed == 0 && jobs.iter().all(|job| job.base.end.is_resumed());
+        let threads = if is_covered { 1 } else { self.threads.get().min(chunks.saturating_add(jobs.len())) };
         let storage: &dyn Storage = self.open_log.as_ref().map_or(&*self.storage, |log| &log.files);
         let paths = jobs.iter().flat_map(Job::segments).map(|segment| segment.path.as_path());
         let io = io_mode::choose(self.io, cache, locked.is_some(), storage, paths, threads)?;
@@ -420,7 +427,9 @@ impl Replay {
             totals: &totals,
         };
         let contexts: Vec<_> = jobs.iter().map(|job| job.context(&context)).collect();
-        let scheduler = Scheduler::<O>::new(&jobs, &context, &contexts, &hasher, started, self.counts_states);
+        let counting =
+            Counting { states: self.counts_states, live_bytes_on_use: self.counts_live_bytes.is_none() };
+        let scheduler = Scheduler::<O>::new(&jobs, &context, &contexts, &hasher, started, counting);
         if self.open_log.is_none() {
             tracing::info!(partitions = jobs.len(), bytes = bytes_total, threads, io = io.name(), cpu = %cpu.path(), "loading");
         }
@@ -442,9 +451,14 @@ impl Replay {
                 let _abandon = SetOnDrop(&is_abandoned);
                 // The channel closes when the last worker is done.
                 let ((outcomes, published), scheduler) = (channel::unbounded(), &scheduler);
-                for outcomes in std::iter::repeat_n(outcomes, threads) {
-                    scope.spawn(move |_| scheduler.load(&outcomes));
-                }
+                // A thread that helps with a table must not start a second loop. A broadcast cannot be stolen, and the barrier
+                // lets each thread take its own before there is anything to help with.
+                let all_running = Barrier::new(threads);
+                scope.spawn_broadcast(move |_, _| {
+                    all_running.wait();
+                    scheduler.load(&outcomes);
+                });
+                preparing.take();
                 let mut reported = Instant::now();
                 loop {
                     match published.recv_timeout(self.progress_interval.saturating_sub(reported.elapsed())) {
@@ -468,7 +482,7 @@ impl Replay {
                 return Err(Error::Cancelled);
             }
             observer.progress(&progress(partitions.len()));
-            if self.counts_live_bytes {
+            if self.counts_live_bytes == Some(true) {
                 workers.install(|| scheduler.count_live_bytes());
                 if cancel.is_cancelled() {
                     return Err(Error::Cancelled);
@@ -476,22 +490,28 @@ impl Replay {
             }
             Ok(())
         };
-        // Starting a thread takes longer than a short tail.
-        if self.open_log.is_some() && threads == 1 {
+        // Starting a pool takes longer than a short tail.
+        if threads == 1 && (self.open_log.is_some() || is_covered) && self.counts_live_bytes != Some(true) {
             let (outcomes, published) = channel::unbounded();
-            scheduler.load(&outcomes);
+            let loops = if is_covered { self.listing_threads(jobs.len()) } else { 1 };
+            map_on_threads(&vec![(); loops], loops, |()| scheduler.load(&outcomes));
             if cancel.is_cancelled() {
                 return Err(Error::Cancelled);
             }
             elapsed = started.elapsed();
             partitions.extend(published.try_iter());
+            partitions.iter().filter(|_| self.open_log.is_none()).for_each(log_outcome);
             partitions.iter().filter_map(O::transactions).for_each(|outcome| observer.partition(outcome));
-            observer.progress(&progress(1));
+            observer.progress(&progress(partitions.len()));
         } else {
             with_pool(threads, run)??;
         }
         drop(scheduler);
         partitions.sort_by(|a, b| a.summary().0.cmp(b.summary().0));
+        let mut is_moving = locked.is_some();
+        for directory in directories.iter().filter(|_| !self.is_own) {
+            is_moving = is_moving || directory.is_held_now()?;
+        }
         let loaded = Loaded {
             topic: topic.to_owned(),
             partitions: Vec::new(),
@@ -503,7 +523,7 @@ impl Replay {
             crc: cpu.crc_name(),
             cpu: cpu.path(),
             peak_map_bytes: budget.peak(),
-            is_moving: locked.is_some() || !self.is_own && self.directories()?.iter().any(LogDir::is_held),
+            is_moving,
             lenient: self.lenient,
             elapsed,
             decoding: started.elapsed().saturating_sub(elapsed),
@@ -555,6 +575,11 @@ impl Replay {
         job
     }
 
+    /// Listing dominates the load of many small partitions, but a few do not pay for a thread.
+    fn listing_threads(&self, partitions: usize) -> usize {
+        self.threads.get().min(partitions / 8).max(1)
+    }
+
     /// The partitions to load, in order.
     fn jobs<'a>(
         &self,
@@ -579,6 +604,7 @@ impl Replay {
             });
         }
         let list = |name| {
+            let _span = tracing::trace_span!("list").entered();
             let begun = Instant::now();
             let ((log_dir, partition), notices) = match cluster.authoritative(name) {
                 Ok(replica) => ((replica.dir, replica.partition), Ok(replica.notices)),
@@ -587,11 +613,7 @@ impl Replay {
             let origin = Origin::Directory { log_dir, is_own: self.is_own, durable_only: self.durable_only };
             self.resume(Job::list(origin, partition, notices, begun), cancel)
         };
-        // Listing dominates the load of many small partitions, but a few do not pay for a thread.
-        let mut jobs: Vec<_> = match self.threads.get().min(found.len() / 8) {
-            0 | 1 => found.into_iter().map(list).collect(),
-            threads => with_pool(threads, |pool| pool.install(|| found.into_par_iter().map(list).collect()))?,
-        };
+        let mut jobs = map_on_threads(&found, self.listing_threads(found.len()), |name| list(*name));
         match (self.order, &self.partitions) {
             (Order::LargestFirst, _) => jobs.sort_by_key(|job| std::cmp::Reverse(job.bytes())),
             (Order::SmallestFirst, _) => jobs.sort_by_key(Job::bytes),
@@ -601,15 +623,6 @@ impl Replay {
         }
         Ok(jobs)
     }
-}
-
-/// Calls `run` with a pool whose threads end before this returns.
-fn with_pool<T>(threads: usize, run: impl FnOnce(&ThreadPool) -> T) -> Result<T, Error> {
-    ThreadPoolBuilder::new()
-        .num_threads(threads)
-        .thread_name(|number| format!("redrive-load-{number}"))
-        .build_scoped(ThreadBuilder::run, run)
-        .map_err(|error| Error::Threads { threads, source: std::io::Error::other(error) })
 }
 
 fn log_outcome(outcome: &impl Outcome) {

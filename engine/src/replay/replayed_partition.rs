@@ -1,14 +1,13 @@
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::checkpoint::{CheckpointStatus, Checkpoints};
 use super::incremental::base_checkpoint;
-use super::index::Index;
 use super::partition_map::PartitionMap;
 use super::query::{Layer, TransactionEntry};
-use super::scan::{IoUsed, PartitionStats};
+use super::scan::{IoUsed, Mappings, PartitionStats};
 use crate::compaction::types::LivePosition;
 use crate::error::Error;
 use crate::io::{Cache, Storage};
@@ -29,6 +28,7 @@ pub struct ReplayedPartition {
     /// The complete map, or the reason for refusing the partition.
     pub result: Result<(PartitionMap, PartitionStats), Error>,
     pub(super) decoded: OnceLock<Decoded>,
+    pub(super) counts_on_use: bool,
     /// Where checkpoints are written.
     pub(super) storage: Arc<dyn Storage>,
 }
@@ -40,7 +40,30 @@ pub(super) struct Decoded {
     pub(super) elapsed: Duration,
 }
 
+impl Decoded {
+    /// `mapped` is the log as it was loaded.
+    pub(super) fn count(
+        map: &PartitionMap,
+        mapped: Option<&Mappings<'_>>,
+        is_stopped: impl Fn() -> bool,
+    ) -> Self {
+        let begun = Instant::now();
+        let live_bytes = map.stack.summary().and_then(|summary| match summary.live_bytes {
+            Some(bytes) => Ok(bytes),
+            None => map.stack.whole()?.live_bytes(mapped, is_stopped),
+        });
+        Self { live_bytes, elapsed: begun.elapsed() }
+    }
+}
+
 impl ReplayedPartition {
+    fn decoded(&self) -> Option<&Decoded> {
+        match self.map().filter(|_| self.counts_on_use) {
+            Some(map) => Some(self.decoded.get_or_init(|| Decoded::count(map, None, || false))),
+            None => self.decoded.get(),
+        }
+    }
+
     /// The map, if the partition was loaded.
     pub fn map(&self) -> Option<&PartitionMap> {
         self.result.as_ref().ok().map(|(map, _)| map)
@@ -51,11 +74,14 @@ impl ReplayedPartition {
         self.result.as_ref().ok().map(|(_, stats)| stats)
     }
 
-    /// Total size of the newest records: the bytes that a perfect compaction would keep. `None` until the whole load
-    /// has ended, for a refused partition, if [`Replay::counts_live_bytes`](super::Replay::counts_live_bytes) is off,
-    /// or if the log could not be read again.
+    /// Total size of the newest records: the bytes that a perfect compaction would keep. The first call reads
+    /// those records, and its result is kept. If a broker may compact the log before that, turn
+    /// [`Replay::counts_live_bytes`](super::Replay::counts_live_bytes) on.
+    ///
+    /// `None` for a refused partition, or if the log could not be read again. With that setting on, also until the whole
+    /// load has ended; with it off, always.
     pub fn live_bytes(&self) -> Option<u64> {
-        self.decoded.get().and_then(|decoded| decoded.live_bytes.as_ref().ok().copied())
+        self.decoded().and_then(|decoded| decoded.live_bytes.as_ref().ok().copied())
     }
 
     /// The position of each id's newest record, including tombstones, in log order: the input of
@@ -68,12 +94,10 @@ impl ReplayedPartition {
     #[doc(hidden)]
     pub fn live_positions(&self) -> Result<Vec<LivePosition>, Error> {
         let (map, _) = self.complete()?;
-        match map.index {
-            Index::ByHash(_) => {
-                Err(self.unknown("ids were compared by their hashes; load with exact identity"))
-            }
-            _ => map.live_positions(),
+        if map.is_by_hash() {
+            return Err(self.unknown("ids were compared by their hashes; load with exact identity"));
         }
+        map.live_positions()
     }
 
     /// Whether a checkpoint was used, and whether the part of the log that it covers has been checked.
@@ -132,14 +156,14 @@ impl ReplayedPartition {
         Error::Config { reason: format!("cannot determine the live records of {partition}: {reason}") }
     }
 
-    /// Time spent computing [`live_bytes`](Self::live_bytes), after publication.
+    /// Time spent computing [`live_bytes`](Self::live_bytes), which this does first if necessary.
     pub fn decode_time(&self) -> Option<Duration> {
-        self.decoded.get().map(|decoded| decoded.elapsed)
+        self.decoded().map(|decoded| decoded.elapsed)
     }
 
-    /// The error from computing [`live_bytes`](Self::live_bytes), if any.
+    /// The error from computing [`live_bytes`](Self::live_bytes), which this does first if necessary.
     pub fn decode_error(&self) -> Option<&Error> {
-        self.decoded.get().and_then(|decoded| decoded.live_bytes.as_ref().err())
+        self.decoded().and_then(|decoded| decoded.live_bytes.as_ref().err())
     }
 
     /// Why the partition was refused, if it was.
@@ -178,7 +202,7 @@ pub struct Loaded {
     pub lenient: bool,
     /// Time from opening the first directory until the last map was published and every id could be queried.
     pub elapsed: Duration,
-    /// Time spent after that, counting live bytes.
+    /// Time spent after that: releasing the log, and counting live bytes if that was requested.
     pub decoding: Duration,
 }
 
@@ -188,8 +212,8 @@ pub enum Identity {
     /// By their text.
     #[default]
     Exact,
-    /// By 78 bits of a hash with fresh keys for each load, and the table position. This avoids reading the older
-    /// record. Two ids of a partition collide with probability at most 2⁻⁸².
+    /// By 78 bits of a hash with fresh keys for each load, and the table position. This avoids copying ids, and reading the
+    /// older record more than once. Two ids of a partition collide with a probability of about 2⁻⁸².
     Hash,
 }
 

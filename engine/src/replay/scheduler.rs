@@ -20,6 +20,13 @@ use crate::log_dir::PartitionDir;
 /// A started partition, with its start time.
 type Run<'a, O> = (PartitionScan<'a, <O as Outcome>::Builder>, Instant);
 
+/// Which statistics a load's outcomes get.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Counting {
+    pub(super) states: bool,
+    pub(super) live_bytes_on_use: bool,
+}
+
 /// The work queue of a load.
 pub(super) struct Scheduler<'a, O: Outcome> {
     jobs: &'a [Job<'a>],
@@ -30,7 +37,7 @@ pub(super) struct Scheduler<'a, O: Outcome> {
     contexts: &'a [Context<'a>],
     pub(super) hasher: &'a Arc<IdHasher>,
     started: Instant,
-    pub(super) counts_states: bool,
+    pub(super) counting: Counting,
     /// Outcomes with a map of transactional ids, and the numbers of their runs unless they were reloaded.
     published: Mutex<Vec<(Option<usize>, Arc<ReplayedPartition>)>>,
 }
@@ -42,7 +49,7 @@ impl<'a, O: Outcome> Scheduler<'a, O> {
         contexts: &'a [Context<'a>],
         hasher: &'a Arc<IdHasher>,
         started: Instant,
-        counts_states: bool,
+        counting: Counting,
     ) -> Self {
         let runs = jobs.iter().map(|_| OnceLock::new()).collect();
         Self {
@@ -53,7 +60,7 @@ impl<'a, O: Outcome> Scheduler<'a, O> {
             contexts,
             hasher,
             started,
-            counts_states,
+            counting,
             published: Mutex::default(),
         }
     }
@@ -95,12 +102,13 @@ impl<'a, O: Outcome> Scheduler<'a, O> {
     /// Opens a partition once. If that fails, the opening thread reports the refusal.
     fn opened(&self, job: &'a Job<'a>, number: usize, outcomes: &Sender<O>) -> Option<&Run<'a, O>> {
         let open = || {
+            let _span = tracing::trace_span!("open", partition = job.topic_partition.partition).entered();
             let begun = Instant::now();
             job.start(&self.contexts[number])
                 .map(|run| (run, begun))
                 .map_err(|error| {
                     // The receiver may be gone.
-                    let _ = outcomes.send(O::new(job, Err(error)));
+                    let _ = outcomes.send(O::new(job, Err(error), self.counting));
                 })
                 .ok()
         };
@@ -115,6 +123,7 @@ impl<'a, O: Outcome> Scheduler<'a, O> {
         begun: Instant,
         outcomes: &Sender<O>,
     ) {
+        let _span = tracing::trace_span!("finish", partition = job.topic_partition.partition).entered();
         let mut result = self.finish(job, run, begun);
         // Corruption in a tail may only mean that the checkpoint is stale, and may not be the first in the log.
         let is_doubtful = |error: &Error| job.base.end.is_resumed() && matches!(error, Error::Corrupt(_));
@@ -123,7 +132,7 @@ impl<'a, O: Outcome> Scheduler<'a, O> {
         if let Some(reason) = reason.map(Error::to_string) {
             result = retry_if_changed(|| self.reload(job, &reason, begun));
         }
-        let outcome = O::new(job, result);
+        let outcome = O::new(job, result, self.counting);
         if let (_, Ok((keys, _))) = outcome.summary() {
             run.published(keys);
             let number = self.jobs.iter().position(|other| std::ptr::eq(other, job)).filter(|_| !is_outdated);
@@ -177,12 +186,7 @@ impl<'a, O: Outcome> Scheduler<'a, O> {
         self.published.lock().par_iter().for_each(|(number, outcome)| {
             let Some(map) = outcome.map() else { return };
             let mapped = number.and_then(|number| Some(self.runs[number].get()?.as_ref()?.0.mappings()));
-            let begun = Instant::now();
-            let live_bytes = map.stack.summary().and_then(|summary| match summary.live_bytes {
-                Some(bytes) => Ok(bytes),
-                None => map.stack.whole()?.live_bytes(mapped, || self.context.cancel.is_cancelled()),
-            });
-            let _ = outcome.decoded.set(Decoded { live_bytes, elapsed: begun.elapsed() });
+            let _ = outcome.decoded.set(Decoded::count(map, mapped, || self.context.cancel.is_cancelled()));
         });
     }
 

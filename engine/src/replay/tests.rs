@@ -378,3 +378,86 @@ fn an_entry_whose_value_does_not_decode_is_corrupt() {
     assert!(matches!(found.reason, Reason::Value { offset: Offset(7), .. }), "{found}");
     assert_eq!(found.transactional_id.as_deref(), Some(&b"a"[..]));
 }
+
+/// Loads 40 segments, in which record `n` has the id `id_of(n)`, in every mode on one thread and on eight. Compares with the last
+/// offset of each id, and returns the peak memory of the default mode.
+fn check_many_records(records: i64, id_of: impl Fn(i64) -> i64) -> u64 {
+    let (storage, mut expected) = (MemoryStorage::new(), std::collections::BTreeMap::new());
+    for base in (0..40).map(|number| number * records / 40) {
+        let batches = (base..base + records / 40).map(|offset| {
+            let id = format!("{:0width$}", id_of(offset), width = 20 + id_of(offset) as usize % 60);
+            expected.insert(id.clone(), Offset(offset));
+            batch(offset, &[(&id, Some(CompleteCommit))])
+        });
+        segment(&storage, 0, base, &batches.collect::<Vec<_>>());
+    }
+    let modes = [IoChoice::Pread, IoChoice::Mmap]
+        .map(|io| [Identity::Hash, Identity::Exact].map(|identity| (io, identity)));
+    let mut peak = 0;
+    for (&(io, identity), threads) in modes.as_flattened().iter().flat_map(|mode| [(mode, 8), (mode, 1)]) {
+        let replay = Replay::open(Arc::new(storage.clone()), [ROOT])
+            .expect("a log directory")
+            .io(io)
+            .identity(identity);
+        let loaded = replay
+            .chunk_bytes(32 << 10)
+            .threads(NonZero::new(threads).expect("threads"))
+            .run()
+            .expect("a load");
+        let map = loaded.maps().next().expect("a map");
+        let found =
+            map.sorted().expect("entries").into_iter().map(|entry| (entry.id().into_owned(), entry.offset()));
+        assert!(found.eq(expected.clone()), "{io:?}, {identity:?}, {threads} threads");
+        assert_eq!(map.len(), expected.len());
+        peak = loaded.peak_map_bytes;
+    }
+    peak
+}
+
+#[test]
+#[cfg_attr(miri, ignore = "megabytes")]
+fn threads_that_grow_a_table_together_lose_no_id() {
+    assert!(
+        check_many_records(20_000, |offset| offset) < 20_000 * 30,
+        "a compacted log needs no copies of ids"
+    );
+}
+
+#[test]
+#[cfg_attr(miri, ignore = "megabytes")]
+fn ids_that_are_only_updated_after_the_start_are_copied_during_a_mapped_load() {
+    assert!(check_many_records(20_000, |offset| offset * 7 % 2_000) > 2_000 * 50);
+}
+
+#[test]
+#[cfg_attr(miri, ignore = "megabytes")]
+fn a_batch_of_very_many_records_keeps_the_last_of_each_id() {
+    let (storage, ids) = (MemoryStorage::new(), ["a", "b", "c"]);
+    let records: Vec<_> = (0..100_000)
+        .map(|number| (if number == 5 { "early" } else { ids[number % 3] }, Some(Empty)))
+        .collect();
+    segment(&storage, 0, 0, &[batch(0, &records)]);
+    let loaded = load(&storage, IoChoice::Mmap);
+    let offset = |id| loaded.get(id).expect("a lookup").expect("an entry").offset().0;
+    assert_eq!(["early", "a", "b", "c"].map(offset), [5, 99_999, 99_997, 99_998]);
+}
+
+#[test]
+fn live_bytes_are_counted_on_first_use_unless_the_load_is_told_to_count_them() {
+    let (storage, live) = (MemoryStorage::new(), batch(1, &[("a", Some(Ongoing))]));
+    let path = segment(&storage, 0, 0, &[batch(0, &[("a", Some(Empty))]), live.clone()]);
+    let replay = Replay::open(Arc::new(storage.clone()), [ROOT]).expect("a log directory");
+    let replays = [
+        replay.clone(),
+        replay.clone(),
+        replay.clone().counts_live_bytes(true),
+        replay.counts_live_bytes(false),
+    ];
+    let [early, late, counted, never] =
+        replays.map(|replay| replay.run().expect("a load").partitions.remove(0));
+    let expected = Some(live.len() as u64);
+    assert_eq!((early.live_bytes(), never.live_bytes()), (expected, None));
+    storage.remove(path);
+    assert_eq!((early.live_bytes(), counted.live_bytes(), late.live_bytes()), (expected, expected, None));
+    assert!(late.decode_error().is_some());
+}

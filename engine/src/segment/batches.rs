@@ -1,6 +1,6 @@
 //! Iteration over the batches of an open segment.
 
-use std::ops::{ControlFlow, Range};
+use std::ops::ControlFlow;
 
 use super::SegmentFileState;
 use super::segment::Segment;
@@ -124,11 +124,6 @@ impl Segment {
             next = next.max(found.frame.last_offset().next());
         }
         Ok(next)
-    }
-
-    /// Maps the pages of a byte range ahead of a scan.
-    pub(crate) fn populate(&self, range: Range<u64>) {
-        self.log.populate(range);
     }
 
     /// The state suffix of the segment's file names.

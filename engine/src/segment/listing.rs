@@ -5,7 +5,7 @@
 //! [`FileChanged`].
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -57,7 +57,8 @@ impl Listing {
             Some(((name.offset, name.kind, name.state.suffix()), is_sealed.then_some(entry.kind)))
         };
         let outlines = |entries: &[Entry]| entries.iter().filter_map(outline).collect::<BTreeMap<_, _>>();
-        if outlines(entries) != outlines(&storage.list(directory)?) {
+        let is_sealed = |name: &OsStr| logs.get(name).is_some_and(|log| !log.is_active);
+        if outlines(entries) != outlines(&storage.list_some_lengths(directory, &is_sealed)?) {
             return Err(FileChanged::error());
         }
         let entries = entries.iter().map(|entry| (entry.name.clone(), entry.kind)).collect();

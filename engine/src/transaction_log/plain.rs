@@ -68,21 +68,43 @@ fn compact_length(value: &[u8], at: usize) -> Option<(usize, usize)> {
     (1..1 << 14).contains(&stored).then(|| (stored - 1, after))
 }
 
+/// By length, the mask and expected bits of the common tagged fields. The default matches nothing.
+static COMMON_TAGS: [(u128, u128); 16] = {
+    let mut patterns = [(0, 1); 16];
+    patterns[1] = (0xff, 0);
+    patterns[5] = (0xff_ffff_ffff, 0x01_0202_0002);
+    patterns[11] = (0xff_ffff << 64, 0x01_0008 << 64);
+    patterns[15] = (0xff_ffff << 96 | 0xffff_ffff, 0x02_0008 << 96 | 0x0202_0002);
+    patterns
+};
+
 /// Whether the last `len` bytes of a value are one of the four common sets of tagged fields: with or without the
 /// previous producer id (tag 0), and with or without client transaction version 2 (tag 2). They alternate unpredictably,
 /// so their length selects a pattern instead of a branch.
 #[inline(always)]
-pub(crate) fn is_common_tags(end: [u8; 16], len: usize) -> bool {
+fn is_common_tags(end: [u8; 16], len: usize) -> bool {
+    COMMON_TAGS.get(len).is_some_and(|(mask, expected)| u128::from_be_bytes(end) & mask == *expected)
+}
+
+/// [`is_common_tags`] for the first `len` bytes, which a zero must follow, as the header count of a record does.
+#[inline(always)]
+#[expect(clippy::little_endian_bytes, reason = "bytes that are only masked and compared")]
+pub(crate) fn is_common_tags_then_zero(bytes: &[u8; 16], len: usize) -> bool {
     /// Mask and expected bits. The default matches nothing.
-    static PATTERNS: [(u128, u128); 16] = {
-        let mut patterns = [(0, 1); 16];
-        patterns[1] = (0xff, 0);
-        patterns[5] = (0xff_ffff_ffff, 0x01_0202_0002);
-        patterns[11] = (0xff_ffff << 64, 0x01_0008 << 64);
-        patterns[15] = (0xff_ffff << 96 | 0xffff_ffff, 0x02_0008 << 96 | 0x0202_0002);
+    static PATTERNS: [[u128; 2]; 16] = {
+        let (mut patterns, mut len) = ([[0, 1]; 16], 0);
+        while len < 16 {
+            let (mask, expected) = COMMON_TAGS[len];
+            if mask != 0 {
+                let shift = 8 * (15 - len);
+                patterns[len] =
+                    [((mask << 8 | 0xff) << shift).swap_bytes(), (expected << 8 << shift).swap_bytes()];
+            }
+            len += 1;
+        }
         patterns
     };
-    PATTERNS.get(len).is_some_and(|(mask, expected)| u128::from_be_bytes(end) & mask == *expected)
+    PATTERNS.get(len).is_some_and(|[mask, expected]| u128::from_le_bytes(*bytes) & mask == *expected)
 }
 
 /// Whether these are the tagged fields of a value and nothing else, all of them known and in order.

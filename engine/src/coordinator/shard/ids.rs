@@ -49,7 +49,7 @@ pub(super) struct SlotHasher(Arc<IdHasher>);
 
 impl SlotHasher {
     pub(super) fn hash(&self, id: &[u8]) -> u32 {
-        self.0.hash(id).position as u32
+        self.0.hash(id) as u32
     }
 }
 

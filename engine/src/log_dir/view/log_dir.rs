@@ -128,6 +128,13 @@ impl StoredOffsets {
     }
 }
 
+/// The files whose lengths a listing needs. Each costs a system call.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Lengths {
+    All,
+    OfLogs,
+}
+
 /// A partition directory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PartitionDir {
@@ -256,26 +263,13 @@ impl LogDir {
 
     /// Reads the top-level files by name, because the parent of a copied partition may not be listable.
     fn with_root_files(storage: Arc<dyn Storage>, root: PathBuf) -> Result<Self, Error> {
-        let has = |name: &str| -> Result<bool, Error> {
-            let path = root.join(name);
-            match storage.resolve(&path) {
-                Ok(_) => Ok(true),
-                Err(e) if e.kind() == ErrorKind::NotFound => Ok(false),
-                // Treating an inaccessible file as absent would make a load tolerate too much.
-                Err(e) => Err(Error::io("look for", path)(e)),
-            }
-        };
-        let lock = root.join(LOCK);
-        let is_held =
-            has(LOCK)? && storage.is_locked(&lock).map_err(Error::io("check the lock on", lock.as_path()))?;
+        let is_held = is_held(&*storage, &root)?;
         let mut notices = Vec::new();
         let mut checkpoint = |name: &str| -> Result<StoredOffsets, Error> {
-            if !has(name)? {
-                return Ok(StoredOffsets::Absent);
-            }
             let path = root.join(name);
+            let Some(target) = find_file(&*storage, &path)? else { return Ok(StoredOffsets::Absent) };
             let mut take = |kind| notices.push(Notice { path: path.clone(), kind });
-            if !is_within(&*storage, &root, &path) {
+            if !target.starts_with(&root) {
                 take(NoticeKind::Link);
                 return Ok(StoredOffsets::Unreadable);
             }
@@ -295,7 +289,7 @@ impl LogDir {
         };
         let recovery_points = checkpoint(RECOVERY_POINTS)?;
         let log_starts = checkpoint(LOG_STARTS)?;
-        let clean_shutdown = has(CLEAN_SHUTDOWN)?;
+        let clean_shutdown = find_file(&*storage, &root.join(CLEAN_SHUTDOWN))?.is_some();
         let mut dir = Self {
             storage,
             root,
@@ -400,6 +394,11 @@ impl LogDir {
         self.is_held
     }
 
+    /// [`is_held`](Self::is_held) as of now.
+    pub(crate) fn is_held_now(&self) -> Result<bool, Error> {
+        is_held(&*self.storage, &self.root)
+    }
+
     /// Whether the directory has a clean-shutdown marker.
     pub fn is_clean_shutdown(&self) -> bool {
         self.clean_shutdown
@@ -419,12 +418,19 @@ impl LogDir {
     pub(crate) fn list_segments(
         &self,
         partition: &PartitionDir,
+        lengths: Lengths,
     ) -> Result<(LogListing, Vec<Notice>, Listing), Error> {
         let not_read = |path: &Path, kind: &NoticeKind| Error::NotRead {
             path: path.to_path_buf(),
             reason: kind.to_string(),
         };
-        let entries = self.storage.list(&partition.path).map_err(Error::io("list", &partition.path))?;
+        let is_log =
+            |name: &OsStr| name.as_encoded_bytes().get(20..).is_some_and(|end| end.starts_with(b".log"));
+        let entries = match lengths {
+            Lengths::All => self.storage.list(&partition.path),
+            Lengths::OfLogs => self.storage.list_some_lengths(&partition.path, &is_log),
+        };
+        let entries = entries.map_err(Error::io("list", &partition.path))?;
         if layout::is_log_directory(&entries) && !layout::has_log_files(&entries) {
             return Err(layout::too_high(&self.root));
         }
@@ -498,4 +504,20 @@ pub(crate) fn refuse_symlink(storage: &dyn Storage, partition: &Path) -> Result<
 /// Whether a path resolves to something inside `root`.
 fn is_within(storage: &dyn Storage, root: &Path, path: &Path) -> bool {
     storage.resolve(path).is_ok_and(|target| target.starts_with(root))
+}
+
+/// The resolved path of a file that exists.
+fn find_file(storage: &dyn Storage, path: &Path) -> Result<Option<PathBuf>, Error> {
+    match storage.resolve(path) {
+        Ok(target) => Ok(Some(target)),
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
+        // Treating an inaccessible file as absent would make a load tolerate too much.
+        Err(e) => Err(Error::io("look for", path)(e)),
+    }
+}
+
+fn is_held(storage: &dyn Storage, root: &Path) -> Result<bool, Error> {
+    let lock = root.join(LOCK);
+    Ok(find_file(storage, &lock)?.is_some()
+        && storage.is_locked(&lock).map_err(Error::io("check the lock on", lock.as_path()))?)
 }

@@ -11,6 +11,7 @@ mod segments;
 pub use cluster::{Cluster, Replica};
 pub use completion::{Completion, Completions, EPOCH_FOR_EACH_TRANSACTION};
 pub use log_copy::LogCopy;
+pub(crate) use log_dir::Lengths;
 pub use log_dir::{LogDir, Notice, NoticeKind, PartitionDir};
 pub(super) use log_dir::{lock_root, refuse_symlink};
 pub use pinned_log::PinnedLog;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::log_dir::{LogDir, Notice, PartitionDir};
+use super::log_dir::{Lengths, LogDir, Notice, PartitionDir};
 use super::segments::open_at_tail;
 use crate::batch::LOG_OVERHEAD;
 use crate::error::Error;
@@ -37,14 +37,19 @@ impl LogDir {
     /// # Errors
     /// Same as [`listing`](Self::listing), and [`Error::Changed`] if the directory changes during every attempt.
     pub fn pin(&self, partition: &PartitionDir) -> Result<PinnedLog, Error> {
-        self.pin_with(partition, self.is_held())
+        self.pin_with(partition, self.is_held(), Lengths::All)
     }
 
     /// `is_live` says whether an append or a swap can be in flight.
-    pub(crate) fn pin_with(&self, partition: &PartitionDir, is_live: bool) -> Result<PinnedLog, Error> {
+    pub(crate) fn pin_with(
+        &self,
+        partition: &PartitionDir,
+        is_live: bool,
+        lengths: Lengths,
+    ) -> Result<PinnedLog, Error> {
         let mut attempts = 0;
         retry_if_changed(|| {
-            let (mut snapshot, notices, mut listing) = self.list_segments(partition)?;
+            let (mut snapshot, notices, mut listing) = self.list_segments(partition, lengths)?;
             let recovery = snapshot.recovery;
             let mut is_settled = !listing.has_swaps();
             if let Some(active) = snapshot.segments.last_mut()

@@ -1,11 +1,13 @@
 //! The path for x86-64 with AVX2: Intel since Haswell, AMD since Zen.
 #![expect(unsafe_code, reason = "instructions that the build's baseline lacks")]
 
+use std::arch::asm;
 use std::arch::x86_64::*;
 use std::mem::transmute;
+use std::sync::atomic::AtomicU64;
 
 use super::ops::{BLOCK, Cpu, prefix_mask};
-use crate::machine::crc::{self, Padded};
+use crate::machine::crc;
 
 /// Proof that the CPU has the features that [`Avx2::call`] enables.
 #[derive(Clone, Copy, Debug)]
@@ -55,9 +57,9 @@ impl Cpu for Avx2 {
     }
 
     #[inline(always)]
-    fn crc32c_padded(self, messages: [Padded<'_>; 3], blocks: usize) -> [u32; 3] {
+    fn crc32c_padded(self, bytes: &[u8; 512], padding: usize, blocks: usize) -> u32 {
         // SAFETY: `self` proves SSE4.2.
-        unsafe { crc::scalar::padded(messages, blocks) }
+        unsafe { crc::scalar::padded(bytes, padding, blocks) }
     }
 
     #[inline(always)]
@@ -105,6 +107,24 @@ impl Cpu for Avx2 {
             let two = _mm_add_epi64(_mm256_castsi256_si128(four), _mm256_extracti128_si256::<1>(four));
             (_mm_cvtsi128_si64(_mm_add_epi64(two, _mm_unpackhi_epi64(two, two))).cast_unsigned(), is_ascii)
         }
+    }
+
+    #[cfg(not(miri))]
+    #[inline(always)]
+    fn load_shared(self, words: &[AtomicU64; 8]) -> [u8; BLOCK] {
+        #[inline]
+        #[target_feature(enable = "avx2")]
+        fn load(words: &[AtomicU64; 8]) -> [__m256i; 2] {
+            let (low, high);
+            // SAFETY: it reads the 64 bytes of `words`. x86 does not tear an aligned word of a vector load, so this is one of
+            // the results that eight relaxed loads permit.
+            unsafe {
+                asm!("vmovdqu {0}, [{2}]", "vmovdqu {1}, [{2} + 32]", out(ymm_reg) low, out(ymm_reg) high, in(reg) words, options(nostack, preserves_flags, readonly));
+            }
+            [low, high]
+        }
+        // SAFETY: `self` proves AVX2. Both types are 64 bytes, and every bit pattern is valid.
+        unsafe { transmute::<[__m256i; 2], [u8; BLOCK]>(load(words)) }
     }
 
     #[inline(always)]

@@ -1,8 +1,10 @@
 //! The path for x86-64 with AVX-512 and VPCLMULQDQ: Intel servers since Ice Lake, AMD since Zen 4.
 #![expect(unsafe_code, reason = "instructions that the build's baseline lacks")]
 
+use std::arch::asm;
 use std::arch::x86_64::*;
 use std::mem::transmute;
+use std::sync::atomic::AtomicU64;
 
 use super::avx2::Avx2;
 use super::ops::{BLOCK, Cpu};
@@ -50,8 +52,14 @@ impl Cpu for Avx512 {
 
     #[inline(always)]
     fn crc32c(self, bytes: &[u8]) -> u32 {
+        // SAFETY: `self` proves every feature of both kernels.
+        unsafe { if bytes.len() < BLOCK { crc::scalar::inlined(bytes) } else { crc::x86::inlined(bytes) } }
+    }
+
+    #[inline(always)]
+    fn crc32c_padded(self, bytes: &[u8; 512], padding: usize, blocks: usize) -> u32 {
         // SAFETY: `self` proves every feature of the kernel.
-        unsafe { crc::x86::inlined(bytes) }
+        unsafe { crc::x86::padded(bytes, padding, blocks) }
     }
 
     #[inline(always)]
@@ -82,6 +90,24 @@ impl Cpu for Avx512 {
             let sum = _mm512_reduce_add_epi64(_mm512_mul_epu32(factors, _mm512_srli_epi64::<32>(factors)));
             (sum.cast_unsigned(), _mm512_movepi8_mask(block) == 0)
         }
+    }
+
+    #[cfg(not(miri))]
+    #[inline(always)]
+    fn load_shared(self, words: &[AtomicU64; 8]) -> [u8; BLOCK] {
+        #[inline]
+        #[target_feature(enable = "avx512f")]
+        fn load(words: &[AtomicU64; 8]) -> __m512i {
+            let block;
+            // SAFETY: it reads the 64 bytes of `words`. x86 does not tear an aligned word of a vector load, so this is one of
+            // the results that eight relaxed loads permit.
+            unsafe {
+                asm!("vmovdqu64 {}, [{}]", out(zmm_reg) block, in(reg) words, options(nostack, preserves_flags, readonly))
+            };
+            block
+        }
+        // SAFETY: `self` proves AVX-512F. Both types are 64 bytes, and every bit pattern is valid.
+        unsafe { transmute::<__m512i, [u8; BLOCK]>(load(words)) }
     }
 
     #[inline(always)]

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::OnceLock;
 
 #[cfg(target_arch = "aarch64")]
 use super::neon::Neon;
@@ -84,7 +85,8 @@ pub(crate) enum CpuKind {
 impl CpuKind {
     /// The fastest supported path.
     pub(crate) fn detect() -> Self {
-        Self::all()[0]
+        static KIND: OnceLock<CpuKind> = OnceLock::new();
+        *KIND.get_or_init(|| Self::all()[0])
     }
 
     /// Every supported path, fastest first.

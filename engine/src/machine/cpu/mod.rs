@@ -12,10 +12,15 @@ mod dispatch;
 mod neon;
 mod ops;
 mod portable;
+/// Marks the calling branch as unlikely. `std::hint::cold_path` needs Rust 1.95.
+#[cold]
+#[inline(always)]
+pub(crate) fn cold_path() {}
+
 #[cfg(test)]
 mod tests;
 
 pub(crate) use dispatch::CpuKind;
 pub use dispatch::{CpuPath, ParseCpuPathError};
-pub(crate) use ops::{BLOCK, Cpu, Work, padded_block, prefix_mask, words};
+pub(crate) use ops::{BLOCK, Cpu, Work, padded_block, prefix_mask};
 pub(crate) use portable::is_like;

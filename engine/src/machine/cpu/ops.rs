@@ -1,6 +1,6 @@
 //! The operations that each CPU path implements.
 
-use crate::machine::crc::Padded;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A loop that is compiled for every CPU path. `run` and everything in its inner loop must be `#[inline(always)]`:
 /// only inlined code gets the path's instructions.
@@ -22,15 +22,12 @@ pub(crate) trait Cpu: Copy {
     /// CRC-32C of `bytes`.
     fn crc32c(self, bytes: &[u8]) -> u32;
 
-    /// CRC-32C of three messages that each end after `blocks` 32-byte blocks, 1 to 16. The branches depend
-    /// only on the number of blocks, so a caller can make them predictable by sorting its input.
+    /// CRC-32C of the message that starts after fewer than 32 bytes of `padding`, and ends after `blocks` 32-byte blocks,
+    /// 1 to 16. The branches depend only on the number of blocks, so a caller can make them predictable by sorting its
+    /// input.
     #[inline(always)]
-    fn crc32c_padded(self, messages: [Padded<'_>; 3], blocks: usize) -> [u32; 3] {
-        let mut sums = [0; 3];
-        for (sum, (bytes, padding)) in sums.iter_mut().zip(messages) {
-            *sum = self.crc32c(&bytes[padding..32 * blocks]);
-        }
-        sums
+    fn crc32c_padded(self, bytes: &[u8; 512], padding: usize, blocks: usize) -> u32 {
+        self.crc32c(&bytes[padding..32 * blocks])
     }
 
     /// Whether `bytes` has the bits of `expected` where `mask` is set.
@@ -53,6 +50,17 @@ pub(crate) trait Cpu: Copy {
             (sum, all) = (sum.wrapping_add(half(0) * half(32)), all | word);
         }
         (sum, all & 0x8080_8080_8080_8080 == 0)
+    }
+
+    /// Eight relaxed loads, as bytes in memory order.
+    #[inline(always)]
+    #[expect(clippy::host_endian_bytes, reason = "bytes that are stored as words")]
+    fn load_shared(self, words: &[AtomicU64; 8]) -> [u8; BLOCK] {
+        let mut block = [0; BLOCK];
+        for (bytes, word) in block.as_chunks_mut().0.iter_mut().zip(words) {
+            *bytes = word.load(Ordering::Relaxed).to_ne_bytes();
+        }
+        block
     }
 
     /// Searches the low 32 bits of eight words. Returns two bit sets: the words that equal `value` under `mask`, and

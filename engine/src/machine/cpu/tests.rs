@@ -34,11 +34,14 @@ impl Work for CheckBytes {
         let one: Vec<u8> = (0..530).map(|at| (at * 29 + 3) as u8 & 0x7f).collect();
         for len in (0..=260_usize).filter(|len| !cfg!(miri) || [0, 9, 40, 64, 65, 257].contains(len)) {
             assert_eq!(cpu.crc32c(&one[..len]), crc32c::crc32c(&one[..len]), "{len} bytes");
-            let (three, blocks) =
-                ([0, 5, 18].map(|at| (one[at..].first_chunk().unwrap(), (len + at) % 32)), 1 + len / 17);
-            let expected =
-                three.map(|(bytes, padding): (&[u8; 512], _)| crc32c::crc32c(&bytes[padding..32 * blocks]));
-            assert_eq!(cpu.crc32c_padded(three, blocks), expected, "{blocks} blocks");
+            for (padding, blocks) in [0, 5, 18].map(|at| ((len + at) % 32, 1 + len / 17)) {
+                let sum = cpu.crc32c_padded(one.first_chunk().unwrap(), padding, blocks);
+                assert_eq!(sum, crc32c::crc32c(&one[padding..32 * blocks]), "{blocks} blocks");
+            }
+            #[expect(clippy::host_endian_bytes, reason = "bytes that are stored as words")]
+            let shared =
+                std::array::from_fn(|word| u64::from_ne_bytes(one[len..].as_chunks().0[word]).into());
+            assert_eq!(cpu.load_shared(&shared), one[len..][..BLOCK]);
             for changed in [0, len / 2, len.saturating_sub(1), len, 63] {
                 let what = format!("{}, {len} bytes, byte {changed} changed", self.0);
                 let mut other = one.clone();

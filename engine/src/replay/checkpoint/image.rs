@@ -51,6 +51,21 @@ impl<'a> StoredRecord<'a> {
     }
 }
 
+/// Valid records of a checkpoint.
+#[derive(Debug, Default)]
+pub(crate) struct StoredRecords {
+    bytes: Vec<u8>,
+    /// In log order, with their positions in `bytes`.
+    records: Vec<(Offset, TransactionState, usize)>,
+}
+
+impl StoredRecords {
+    pub(crate) fn get(&self, number: usize) -> Option<(TransactionState, StoredRecord<'_>)> {
+        let &(_, state, at) = self.records.get(number)?;
+        Some((state, StoredRecord::parse(&mut &self.bytes[at..]).ok()?))
+    }
+}
+
 /// A checkpoint whose header is valid. The other parts are checked when they are read.
 #[derive(Debug)]
 pub(crate) struct Image {
@@ -69,7 +84,7 @@ impl Image {
             file => file?,
         };
         let (len, crc) = Header::parse_prefix(&read(&*file, 0, PREFIX_LEN)?)?;
-        let header = Header::parse(&checked(read(&*file, PREFIX_LEN, len)?, crc)?)?;
+        let header = Header::parse(checked(&read(&*file, PREFIX_LEN, len)?, crc)?)?;
         let sections_at = PREFIX_LEN + len;
         let sections: u64 = header.sections.iter().map(|(len, _)| len).sum();
         let table_at = (sections_at + sections).next_multiple_of(BLOCK_LEN as u64);
@@ -107,20 +122,25 @@ impl Image {
         self.header.layout.candidates(id, |number| self.block(number))
     }
 
-    /// Visits the records of a non-final state, in log order.
-    pub(crate) fn stored(
-        &self,
-        state: TransactionState,
-        visit: &mut dyn FnMut(StoredRecord<'_>),
-    ) -> Result<(), Mismatch> {
-        let sections = &self.header.sections;
-        let before: u64 = sections[..state as usize].iter().map(|(len, _)| len).sum();
-        let (len, crc) = sections[state as usize];
-        let mut rest = &checked(read(&*self.file, self.sections_at + before, len)?, crc)?[..];
-        while !rest.is_empty() {
-            visit(StoredRecord::parse(&mut rest)?);
+    /// The records of some non-final states.
+    pub(crate) fn stored(&self, states: &[TransactionState]) -> Result<StoredRecords, Mismatch> {
+        let numbers = states.iter().map(|state| *state as usize);
+        let Some((first, last)) = numbers.clone().min().zip(numbers.max()) else {
+            return Ok(StoredRecords::default());
+        };
+        let start = |number: usize| self.header.sections[..number].iter().map(|(len, _)| len).sum::<u64>();
+        let bytes = read(&*self.file, self.sections_at + start(first), start(last + 1) - start(first))?;
+        let mut records = Vec::new();
+        for &state in states {
+            let [at, end] = [0, 1].map(|next| (start(state as usize + next) - start(first)) as usize);
+            let mut rest = checked(&bytes[at..end], self.header.sections[state as usize].1)?;
+            while !rest.is_empty() {
+                let at = end - rest.len();
+                records.push((StoredRecord::parse(&mut rest)?.offset, state, at));
+            }
         }
-        Ok(())
+        records.sort_by_key(|(offset, ..)| *offset);
+        Ok(StoredRecords { bytes, records })
     }
 
     /// Checks every checksum of the file.
@@ -131,7 +151,7 @@ impl Image {
                 return Err(Error::Cancelled.into());
             }
         }
-        TransactionState::ALL.into_iter().try_for_each(|state| self.stored(state, &mut |_| {}))
+        TransactionState::ALL.into_iter().try_for_each(|state| self.stored(&[state]).map(drop))
     }
 
     fn block(&self, number: u32) -> Result<Block, Mismatch> {
@@ -151,6 +171,6 @@ fn read(file: &dyn StorageFile, position: u64, len: u64) -> Result<Vec<u8>, Mism
     if read_full_at(file, position, &mut bytes)? == bytes.len() { Ok(bytes) } else { Err(TRUNCATED) }
 }
 
-fn checked(bytes: Vec<u8>, crc: u32) -> Result<Vec<u8>, Mismatch> {
-    if crc32c(&bytes) == crc { Ok(bytes) } else { Err(Mismatch::Corrupt("a checksum is wrong")) }
+fn checked(bytes: &[u8], crc: u32) -> Result<&[u8], Mismatch> {
+    if crc32c(bytes) == crc { Ok(bytes) } else { Err(Mismatch::Corrupt("a checksum is wrong")) }
 }

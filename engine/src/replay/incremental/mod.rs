@@ -4,4 +4,4 @@ pub(super) mod base_checkpoint;
 mod stack;
 
 pub(super) use base_checkpoint::OpenCheckpoint;
-pub(super) use stack::{Base, Stack};
+pub(super) use stack::{Base, Stack, Unfinished};

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::base_checkpoint::OpenCheckpoint;
 use crate::error::{Corruption, Error};
 use crate::log::LogListing;
-use crate::replay::checkpoint::{CheckpointStatus, Mismatch, Pace, StoredRecord};
+use crate::replay::checkpoint::{CheckpointStatus, Mismatch, Pace, StoredRecord, StoredRecords};
 use crate::replay::query::{Cursor, EntryRef, Layer, REPLACED, TransactionEntry, canonical};
 use crate::replay::scan::{
     Budget, Cancel, Context, IndexBuilder, IoUsed, PartitionScan, ScanConfig, Start, StateCounts, Totals,
@@ -216,22 +216,16 @@ impl Stack {
     }
 
     /// The entries in some non-final states, in log order; `None` if [`whole`](Self::whole) must find them.
-    pub(crate) fn unfinished(&self, states: &[TransactionState]) -> Option<Vec<TransactionEntry>> {
+    pub(crate) fn unfinished(&self, states: &[TransactionState]) -> Option<Unfinished> {
         self.layered(|| {
-            let (mut entries, cursor) = (Vec::new(), &mut Cursor::default());
-            if let Some(checkpoint) = self.checkpoint() {
-                for &state in states {
-                    checkpoint.image.stored(
-                        state,
-                        &mut |StoredRecord { offset, stored_bytes, id, value }| {
-                            entries.push(EntryRef { offset, state, stored_bytes, id, value }.to_entry());
-                        },
-                    )?;
-                }
-                entries.sort_by_key(TransactionEntry::offset);
-            }
-            for layer in self.layers() {
-                for entry in std::mem::take(&mut entries) {
+            let stored = self.checkpoint().map(|checkpoint| checkpoint.image.stored(states)).transpose()?;
+            let (mut found, cursor) = (
+                Unfinished { stored: stored.unwrap_or_default(), ..Unfinished::default() },
+                &mut Cursor::default(),
+            );
+            for layer in self.layers().filter(|layer| layer.index.len() > 0) {
+                let mut entries = Vec::new();
+                for entry in std::mem::take(&mut found) {
                     if layer.newest(&canonical(entry.stored_id()), cursor)?.is_none() {
                         entries.push(entry);
                     }
@@ -240,8 +234,9 @@ impl Stack {
                     entries.push(entry.to_entry());
                     ControlFlow::Continue(())
                 })?;
+                found.entries = entries.into_iter();
             }
-            Ok(entries)
+            Ok(found)
         })
     }
 
@@ -263,12 +258,20 @@ impl Stack {
         let upper = || self.layers().filter(|layer| layer.start.is_resumed());
         let lookups = upper().map(|layer| layer.index.len() as u64).sum::<u64>();
         let adjust = || {
-            let (mut summary, mut ids) = (self.bottom_summary(), Vec::new());
-            upper().try_for_each(|layer| layer.collect_ids(&mut ids))?;
-            let (mut seen, mut cursors) = (HashSet::with_capacity(ids.len()), <[Cursor; 2]>::default());
-            for id in ids.iter().filter(|id| seen.insert(*id)) {
-                summary.add(self.get_layered(id, &mut cursors)?, 1);
-                summary.add(self.get_bottom(id, &mut cursors[1])?, -1);
+            let (mut summary, mut seen, cursor) =
+                (self.bottom_summary(), HashSet::new(), &mut Cursor::default());
+            for layer in upper().rev() {
+                // Entries first, since the deleted ids may include ids that have one.
+                layer.for_each(&TransactionState::ALL, &mut |entry| {
+                    if seen.insert(Box::<[u8]>::from(canonical(entry.stored_id()))) {
+                        summary.add(entry, 1);
+                    }
+                    ControlFlow::Continue(())
+                })?;
+                layer.deleted_ids(&mut |id| _ = seen.insert(id.into()))?;
+            }
+            for id in &seen {
+                self.get_bottom(id, cursor)?.inspect(|entry| summary.add(entry.as_ref(), -1));
             }
             Ok(*self.summary.get_or_init(|| summary))
         };
@@ -300,9 +303,29 @@ impl Stack {
     }
 }
 
+/// Entries in log order: a checkpoint's, which are copied one at a time, or those of all layers.
+#[derive(Debug, Default)]
+pub(crate) struct Unfinished {
+    stored: StoredRecords,
+    next: usize,
+    entries: std::vec::IntoIter<TransactionEntry>,
+}
+
+impl Iterator for Unfinished {
+    type Item = TransactionEntry;
+
+    fn next(&mut self) -> Option<TransactionEntry> {
+        let Some((state, StoredRecord { offset, stored_bytes, id, value })) = self.stored.get(self.next)
+        else {
+            return self.entries.next();
+        };
+        self.next += 1;
+        Some(EntryRef { offset, state, stored_bytes, id, value }.to_entry())
+    }
+}
+
 impl Summary {
-    fn add(&mut self, entry: Option<TransactionEntry>, sign: i64) {
-        let Some(entry) = entry else { return };
+    fn add(&mut self, entry: EntryRef<'_>, sign: i64) {
         let count = &mut self.counts.0[entry.state() as usize];
         *count = count.saturating_add_signed(sign);
         let bytes = sign * i64::from(entry.stored_bytes());

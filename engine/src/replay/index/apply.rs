@@ -1,119 +1,181 @@
 //! The loop that applies candidates to a table.
 //!
 //! A plain upsert waits for two cache misses in a row: the table line, then the older key. Order does not matter here,
-//! so each group of candidates takes four short passes: prefetch the lines; probe them and insert new ids; prefetch the
-//! key of each matching tag; compare those keys and update the slots. A slot never changes its id, so the comparison is
-//! valid even if the slot was updated in between.
+//! so a run of candidates takes short loops, each of which prefetches for itself or the next: probe the lines and insert the
+//! new ids; compare the keys of the matching tags, and update the slots. A slot never changes its id, so the comparison
+//! is valid even if the slot was updated in between. Each loop is a function, and so has all registers.
 
-use std::io;
-
-use super::entry::Candidate;
+use super::candidate::Candidate;
+use super::entry::Newest;
 use super::identity::Identity;
 use super::side::Side;
 use super::table::{Found, Probe, Shape, Words};
+use crate::machine::cpu::cold_path;
 use crate::machine::cpu::{Cpu, Work};
 
-const GROUP: usize = 64;
-/// A table with no more entries stays in the L2 cache, and needs no prefetching.
-const CACHED_ENTRIES: usize = 8192;
+/// The prefetch distance, in candidates.
+const AHEAD: usize = 32;
+/// Candidates between updates of the number of entries, which all threads share.
+const RUN: usize = 256;
+
+/// By [`Mark::code`](super::Mark::code), the change in the number of entries. It wraps below zero.
+pub(super) type Changes = [usize; 16];
 
 /// Returns how many candidates were applied before the table became full. Some later ones may have been applied too;
 /// applying a candidate twice changes nothing.
-pub(super) struct Apply<'a, const SLOTS: usize, W, I> {
-    pub(super) shape: Shape<SLOTS>,
+pub(super) struct Apply<'a, W, I> {
+    pub(super) shape: Shape,
     pub(super) words: W,
     pub(super) candidates: &'a [Candidate],
     pub(super) side: &'a Side,
     pub(super) identity: I,
+    pub(super) changes: &'a mut Changes,
 }
 
-impl<const SLOTS: usize, W: Words, I: Identity> Work for Apply<'_, SLOTS, W, I> {
-    type Output = io::Result<usize>;
+/// Candidates of a run, each with a slot.
+struct Probed<'a> {
+    items: [(&'a Candidate, Found); RUN],
+    len: usize,
+}
+
+impl<W: Words, I: Identity> Work for Apply<'_, W, I> {
+    type Output = usize;
 
     #[inline(always)]
-    fn run<C: Cpu>(mut self, cpu: C) -> io::Result<usize> {
+    fn run<C: Cpu>(mut self, cpu: C) -> usize {
         let Self { shape, candidates, .. } = self;
-        let Some(first) = candidates.first() else { return Ok(0) };
-        let mut matches = [(first, Found::default(), I::Location::default()); GROUP];
-        let (mut left, mut done) = ([first; GROUP], 0);
-        for group in candidates.chunks(GROUP) {
-            if shape.is_full(self.words.len() + group.len()) {
+        let Some(first) = candidates.first() else { return 0 };
+        let (mut matches, mut left, mut done) =
+            (Probed { items: [(first, Found::default()); RUN], len: 0 }, Vec::new(), 0);
+        candidates.iter().take(AHEAD).for_each(|candidate| self.prefetch(candidate));
+        while done < candidates.len() {
+            let (rest, space) = (&candidates[done..], shape.capacity().saturating_sub(self.words.len()));
+            if space < rest.len().min(RUN / 4) {
                 break;
             }
-            if self.words.len() > CACHED_ENTRIES {
-                for candidate in candidates[done..].iter().take(2 * GROUP).skip(done.min(GROUP)) {
-                    self.words.prefetch(shape.home(candidate.hash));
-                }
+            let len = rest.len().min(space).min(RUN);
+            // Moving the state in and out lets a loop keep it in registers.
+            self = cpu.call(
+                #[inline(always)]
+                || self.probe_all(cpu, rest, len, &mut matches, &mut left),
+            );
+            self.words.count(len - matches.len - left.len());
+            self = cpu.call(
+                #[inline(always)]
+                || self.update_all(cpu, &matches.items[..matches.len], &mut left),
+            );
+            if self.upsert_all(cpu, &mut left).is_none() {
+                break;
             }
-            let (mut matched, mut deferred) = (0, 0);
-            for candidate in group {
-                match shape.probe(cpu, &mut self.words, candidate.hash, |_| true) {
-                    Probe::Found(found) => {
-                        (matches[matched % GROUP].0, matches[matched % GROUP].1) = (candidate, found);
-                        matched += 1;
-                    }
-                    Probe::Vacant(slot) if self.insert(slot, candidate)? => {}
-                    _ => (left[deferred % GROUP], deferred) = (candidate, deferred + 1),
-                }
-            }
-            self.words.count(group.len() - matched - deferred);
-            for (candidate, found, location) in &mut matches[..matched] {
-                *location = self.identity.locate(found.content(), candidate);
-            }
-            for &(candidate, found, location) in &matches[..matched] {
-                if self.identity.is_common_key(cpu, candidate, location)
-                    || self.identity.is_key(cpu, candidate, found.content())
-                {
-                    self.update(candidate, found, location);
-                } else {
-                    (left[deferred % GROUP], deferred) = (candidate, deferred + 1);
-                }
-            }
-            for candidate in &left[..deferred] {
-                if !self.upsert(cpu, candidate)? {
-                    return Ok(done);
-                }
-            }
-            done += group.len();
+            done += len;
         }
-        Ok(done)
+        done
     }
 }
 
-impl<const SLOTS: usize, W: Words, I: Identity> Apply<'_, SLOTS, W, I> {
-    /// False if another thread took the slot.
+impl<'a, W: Words, I: Identity> Apply<'a, W, I> {
+    /// Probes for the first `len` candidates, and inserts the new ids.
     #[inline(always)]
-    fn insert(&mut self, slot: Found, candidate: &Candidate) -> io::Result<bool> {
-        let content = self.identity.make(candidate)?;
-        Ok(self.shape.insert(&mut self.words, slot, candidate.hash, content))
+    fn probe_all(
+        mut self,
+        cpu: impl Cpu,
+        candidates: &'a [Candidate],
+        len: usize,
+        matches: &mut Probed<'a>,
+        left: &mut Vec<&'a Candidate>,
+    ) -> Self {
+        let (mut matched, mut later) = (0, candidates.get(AHEAD..).unwrap_or_default().iter());
+        for candidate in &candidates[..len] {
+            if let Some(later) = later.next() {
+                self.prefetch(later);
+            }
+            match self.shape.probe(cpu, &mut self.words, candidate.hash, |_| true) {
+                Probe::Found(slot) => {
+                    (matches.items[matched % RUN], matched) = ((candidate, slot), matched + 1)
+                }
+                Probe::Vacant(slot) if self.insert(cpu, slot, candidate) == Some(true) => {}
+                _ => {
+                    cold_path();
+                    left.push(candidate);
+                }
+            }
+        }
+        matches.len = matched;
+        self
     }
 
     #[inline(always)]
-    fn update(&mut self, candidate: &Candidate, found: Found, location: I::Location) {
-        let older = I::raise(&mut self.words, found, location, candidate.newest);
+    fn update_all(
+        mut self,
+        cpu: impl Cpu,
+        matches: &[(&'a Candidate, Found)],
+        left: &mut Vec<&'a Candidate>,
+    ) -> Self {
+        let mut locations = [I::Location::default(); AHEAD];
+        for (location, (candidate, slot)) in locations.iter_mut().zip(matches) {
+            *location = self.identity.locate(*slot, candidate);
+        }
+        for (number, &(candidate, slot)) in matches.iter().enumerate() {
+            let location = locations[number % AHEAD];
+            if let Some((candidate, slot)) = matches.get(number + AHEAD) {
+                locations[number % AHEAD] = self.identity.locate(*slot, candidate);
+            }
+            if self.identity.is_common_key(cpu, candidate, location) {
+                self.update(candidate, slot);
+            } else {
+                cold_path();
+                left.push(candidate);
+            }
+        }
+        self
+    }
+
+    #[inline(always)]
+    fn prefetch(&self, candidate: &Candidate) {
+        let line = self.shape.home(candidate.hash);
+        self.words.prefetch(line);
+        self.identity.prefetch(line);
+    }
+
+    /// False if another thread took the slot, and `None` if the arena must grow.
+    #[inline(always)]
+    fn insert(&mut self, cpu: impl Cpu, slot: Found, candidate: &Candidate) -> Option<bool> {
+        let Self { shape, words, identity, changes, .. } = self;
+        let is_inserted =
+            identity.insert(cpu, candidate, slot, || shape.insert(words, slot, candidate.newest.0))?;
+        let count = &mut changes[candidate.newest.code()];
+        *count = count.wrapping_add(is_inserted.into());
+        Some(is_inserted)
+    }
+
+    #[inline(always)]
+    fn update(&mut self, candidate: &Candidate, slot: Found) {
+        let older = Newest(slot.raise(&mut self.words, candidate.newest.0));
         self.side.supersede(older, candidate.newest);
+        for (entry, change) in [(older, -1), (older.max(candidate.newest), 1)] {
+            self.changes[entry.code()] = self.changes[entry.code()].wrapping_add_signed(change);
+        }
     }
 
-    /// The plain upsert, for a tag collision or a lost race. False if the table is full.
+    /// Plain upserts, for long ids, tag collisions and lost races. `None` if the table or the arena must grow.
     #[inline(always)]
-    fn upsert(&mut self, cpu: impl Cpu, candidate: &Candidate) -> io::Result<bool> {
-        loop {
-            let identity = &self.identity;
+    fn upsert_all(&mut self, cpu: impl Cpu, candidates: &mut Vec<&Candidate>) -> Option<()> {
+        while let Some(&candidate) = candidates.last() {
+            let identity = &mut self.identity;
             match self.shape.probe(
                 cpu,
                 &mut self.words,
                 candidate.hash,
                 #[inline(always)]
-                |content| identity.is_key(cpu, candidate, content),
+                |slot| identity.is_key(cpu, candidate, slot),
             ) {
-                Probe::Found(found) => {
-                    self.update(candidate, found, identity.locate(found.content(), candidate))
-                }
-                Probe::Vacant(slot) if self.insert(slot, candidate)? => self.words.count(1),
+                Probe::Found(slot) => self.update(candidate, slot),
+                Probe::Vacant(slot) if self.insert(cpu, slot, candidate)? => self.words.count(1),
                 Probe::Vacant(_) => continue,
-                Probe::Full => return Ok(false),
+                Probe::Full => return None,
             }
-            return Ok(true);
+            candidates.pop();
         }
+        Some(())
     }
 }

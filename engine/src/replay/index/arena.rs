@@ -1,36 +1,31 @@
 //! Copies of ids, for loads that do not keep the log mapped.
 //!
-//! ```text
-//! entry: │ content 44 bits │ id length 20 │ id, zero-padded to 8-byte words │ …
-//! ```
-//!
-//! The first word only increases; the others are immutable once their slot is published. An entry's address is the
-//! index of its first word. Blocks double in size, so an address gives its block without a search.
+//! An entry is an id, padded to 8-byte words, and immutable once it is published. Its *note* has the index of its
+//! first word and the length of the id.
 
 use std::io;
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use super::table::CONTENT_SHIFT;
-use crate::machine::cpu::{BLOCK, padded_block, words};
+use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
 use crate::machine::lines::{Lines, WORDS};
+use crate::machine::prefetch::prefetch_at;
 
-/// The id length in an entry's first word.
-const LEN_MASK: u64 = (1 << CONTENT_SHIFT) - 1;
+/// The low bits of a note: the length of the id plus one, so that a note is never 0.
+const LEN_BITS: u32 = 20;
 
-/// Words of the first block: 64 KiB.
-const FIRST_WORDS: usize = 1 << 13;
-/// Blocks that an arena can have; the last would hold 16 TiB.
-const BLOCKS: usize = 28;
+/// The first size: 256 KiB.
+const FIRST_LINES: usize = if cfg!(test) { 1 << 8 } else { 1 << 12 };
 /// Words that a worker takes at once.
 const EXTENT_WORDS: usize = 1 << 10;
 
-/// Ids with their newest records.
-#[derive(Debug)]
+/// Copies of ids.
+#[derive(Debug, Default)]
 pub(crate) struct Arena {
-    blocks: [OnceLock<Lines>; BLOCKS],
+    lines: Lines,
     /// Words allocated.
     used: AtomicUsize,
+    /// Whether a request was refused since it last grew.
+    is_full: AtomicBool,
 }
 
 /// The unused part of a worker's allocation.
@@ -40,123 +35,92 @@ pub(crate) struct Extent {
     end: usize,
 }
 
-impl Default for Arena {
-    fn default() -> Self {
-        Self { blocks: [const { OnceLock::new() }; BLOCKS], used: AtomicUsize::new(0) }
-    }
-}
-
 impl Arena {
-    /// Bytes allocated to extents. The rest of a new block is untouched and not resident.
+    /// Bytes allocated to extents. The rest is untouched and not resident.
     pub(crate) fn bytes(&self) -> usize {
         self.used.load(Ordering::Relaxed) * 8
     }
 
     /// Removes all entries and keeps the memory.
     pub(crate) fn clear(&mut self) {
-        *self.used.get_mut() = 0;
+        (*self.used.get_mut(), *self.is_full.get_mut()) = (0, false);
     }
 
-    /// Adds an entry for the first `len` bytes of `id` and returns its address.
-    ///
-    /// # Errors
-    /// The system has no memory.
-    #[inline(always)]
-    pub(super) fn add(&self, extent: &mut Extent, content: u64, id: &[u8], len: usize) -> io::Result<u64> {
-        // Ids are written and compared in whole blocks, which may extend past the entry but not past the extent.
-        let count = 1 + len.div_ceil(8);
-        if extent.end - extent.next < count + WORDS {
-            *extent = self.take(EXTENT_WORDS.max(count + WORDS))?;
-        }
-        let address = extent.next as u64;
-        extent.next += count;
-        let entry = self.entry(address);
-        entry[0].store(content << CONTENT_SHIFT | len as u64, Ordering::Relaxed);
-        for block in 0..len.div_ceil(BLOCK) {
-            let stored = &entry[1 + block * WORDS..][..WORDS];
-            stored
-                .iter()
-                .zip(id_words(id, len, block))
-                .for_each(|(to, word)| to.store(word, Ordering::Relaxed));
-        }
-        Ok(address)
+    /// Bytes of address space.
+    pub(super) fn reserved(&self) -> usize {
+        self.lines.bytes()
     }
 
-    /// Allocates `count` words in one block.
+    pub(super) fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::Relaxed)
+    }
+
+    /// Doubles the address space. Entries and extents stay valid.
+    pub(super) fn grow(&mut self) -> io::Result<()> {
+        self.lines.grow(FIRST_LINES.max(2 * self.lines.len())).map(|()| *self.is_full.get_mut() = false)
+    }
+
+    pub(super) fn writer<'a>(&'a self, extent: &'a mut Extent) -> Writer<'a> {
+        Writer { words: self.lines.flat(), arena: self, extent }
+    }
+
+    /// Allocates `count` words, unless the arena must grow.
     #[cold]
-    fn take(&self, count: usize) -> io::Result<Extent> {
-        loop {
-            let next = self.used.fetch_add(count, Ordering::Relaxed);
-            let (first, last) = (locate(next).0, locate(next + count - 1).0);
-            let Some(blocks) = self.blocks.get(first..=last) else {
-                return Err(io::ErrorKind::OutOfMemory.into());
-            };
-            for (block, number) in blocks.iter().zip(first..) {
-                if block.get().is_none() {
-                    let lines = Lines::zeroed((FIRST_WORDS << number) / WORDS)?;
-                    // If another thread won the race, its block is used.
-                    let _ = block.set(lines);
-                }
-            }
-            // An extent must not span two blocks, so one that does is discarded.
-            if first == last {
-                return Ok(Extent { next, end: next + count });
-            }
-        }
+    fn take(&self, count: usize) -> Option<Extent> {
+        let add = |used: usize| Some(used + count).filter(|end| *end <= self.lines.flat().len());
+        let next = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let next = next.inspect_err(|_| self.is_full.store(true, Ordering::Relaxed)).ok()?;
+        Some(Extent { next, end: next + count })
     }
+}
 
-    /// The words from an address that [`add`](Self::add) returned: at least nine.
+/// One thread's access to an arena.
+pub(super) struct Writer<'a> {
+    words: &'a [AtomicU64],
+    arena: &'a Arena,
+    extent: &'a mut Extent,
+}
+
+impl<'a> Writer<'a> {
+    /// Adds an entry for the first `len` bytes of `id`, which has whole blocks, and returns its note. `None` if the arena
+    /// must grow.
     #[inline(always)]
-    pub(super) fn entry(&self, address: u64) -> &[AtomicU64] {
-        let (block, at) = locate(address as usize);
-        self.blocks[block].get().map_or(&[], |lines| &lines.flat()[at..])
-    }
-}
-
-/// Raises the content of an entry to at least `content` and returns the previous one.
-#[inline(always)]
-pub(super) fn raise(entry: &[AtomicU64], content: u64, is_shared: bool) -> u64 {
-    let word = entry[0].load(Ordering::Relaxed);
-    let raised = content << CONTENT_SHIFT | word & LEN_MASK;
-    if is_shared {
-        return entry[0].fetch_max(raised, Ordering::Relaxed) >> CONTENT_SHIFT;
-    }
-    entry[0].store(word.max(raised), Ordering::Relaxed);
-    word >> CONTENT_SHIFT
-}
-
-/// Whether an entry's id is the first `len` bytes of `id`.
-#[inline(always)]
-pub(super) fn has_id(entry: &[AtomicU64], id: &[u8], len: usize) -> bool {
-    if entry[0].load(Ordering::Relaxed) & LEN_MASK != len as u64 {
-        return false;
-    }
-    let mut different = 0;
-    for block in 0..len.div_ceil(BLOCK) {
-        let stored = &entry[1 + block * WORDS..][..WORDS];
-        let (id, mask) = (id_words(id, len, block), words(&[0xff; BLOCK], len - block * BLOCK));
-        for at in 0..WORDS {
-            different |= (stored[at].load(Ordering::Relaxed) & mask[at]) ^ id[at];
+    #[expect(clippy::host_endian_bytes, reason = "bytes that are stored as words")]
+    pub(super) fn add(&mut self, id: &[u8], len: usize) -> Option<u64> {
+        // Ids are written and compared in whole blocks, which may extend past the entry but not past the extent.
+        let count = len.div_ceil(8);
+        if self.extent.next + count + WORDS > self.extent.end {
+            *self.extent = self.arena.take(EXTENT_WORDS.max(count + WORDS))?;
         }
+        let (at, mut done) = (self.extent.next, 0);
+        self.extent.next += count;
+        prefetch_at(self.words, at + 8 * WORDS);
+        while done < count {
+            let (stored, block) = (&self.words[at + done..at + done + WORDS], &id[8 * done..][..BLOCK]);
+            for (to, word) in stored.iter().zip(block.as_chunks().0) {
+                to.store(u64::from_ne_bytes(*word), Ordering::Relaxed);
+            }
+            done += WORDS;
+        }
+        Some((at as u64) << LEN_BITS | (len as u64 + 1))
     }
-    different == 0
+
+    /// The words from the entry of a note on: at least eight.
+    #[inline(always)]
+    pub(super) fn entry(&self, note: u64) -> &'a [AtomicU64] {
+        &self.words[(note >> LEN_BITS) as usize..]
+    }
 }
 
-/// One block of the first `len` bytes of `id`.
+/// Whether an entry's id is the first `len` bytes of `id`, which has whole blocks.
 #[inline(always)]
-fn id_words(id: &[u8], len: usize, block: usize) -> [u64; WORDS] {
-    let (rest, len) = (&id[block * BLOCK..], len - block * BLOCK);
-    match rest.first_chunk() {
-        Some(block) => words(block, len),
-        None => words(&padded_block(rest), len),
-    }
+pub(super) fn has_id(cpu: impl Cpu, note: u64, entry: &[AtomicU64], id: &[u8], len: usize) -> bool {
+    let mut blocks = entry.as_chunks().0.iter().zip(id.as_chunks().0).zip((0..len).step_by(BLOCK));
+    has_len(note, len)
+        && blocks.all(|((stored, id), at)| cpu.is_like(&cpu.load_shared(stored), id, prefix_mask(len - at)))
 }
 
-/// The block of a word, and its number there.
 #[inline(always)]
-fn locate(number: usize) -> (usize, usize) {
-    // Block b begins at FIRST_WORDS * (2^b − 1).
-    let shifted = number + FIRST_WORDS;
-    let block = (shifted / FIRST_WORDS).ilog2() as usize;
-    (block, shifted - (FIRST_WORDS << block))
+pub(super) fn has_len(note: u64, len: usize) -> bool {
+    note % (1 << LEN_BITS) == len as u64 + 1
 }

@@ -1,7 +1,6 @@
 //! The values that go into the index.
 
 use super::table::CONTENT_BITS;
-use crate::hash::IdHash;
 use crate::transaction_log::TransactionState;
 
 /// Bits of an address.
@@ -45,10 +44,17 @@ impl Newest {
         Self(address << MARK_BITS | mark.code() as u64)
     }
 
-    /// [`new`](Self::new) for the status byte of a valid value.
+    /// Packs a position below 2²⁸ and a status byte, for [`at`](Self::at).
     #[inline(always)]
-    pub(crate) fn with_status(address: u64, status: u8) -> Self {
-        Self(address << MARK_BITS | (u64::from(status) + 1))
+    pub(crate) fn relative(position: usize, status: u8) -> u32 {
+        ((position as u32) << MARK_BITS) + u32::from(status)
+    }
+
+    /// The record at a [`relative`](Self::relative) position from `base`, which may have wrapped below zero. Its status must be
+    /// that of a valid value, or the code of a tombstone minus one.
+    #[inline(always)]
+    pub(crate) fn at(base: u64, relative: u32) -> Self {
+        Self(((base << MARK_BITS) + 1).wrapping_add(relative.into()))
     }
 
     #[inline(always)]
@@ -96,55 +102,5 @@ pub(crate) fn sort_by_address(entries: &mut Vec<Newest>) {
             next[digit(entry)] += 1;
         }
         std::mem::swap(entries, &mut sorted);
-    }
-}
-
-/// A record that may be the newest of its id.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Candidate {
-    pub(crate) hash: IdHash,
-    pub(crate) newest: Newest,
-    /// Position of the id in its [`IdBytes`].
-    pub(crate) id_at: u32,
-    pub(crate) id: IdShape,
-}
-
-/// The length of an id, and whether it is in [`IdBytes::extra`].
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct IdShape(pub(super) u32);
-
-impl IdShape {
-    #[inline(always)]
-    pub(crate) fn new(len: usize, is_extra: bool) -> Self {
-        Self(len as u32 | u32::from(is_extra) << 31)
-    }
-
-    /// Length in bytes. Replacement characters can make a malformed id three times as long as its key.
-    #[inline(always)]
-    pub(crate) fn len(self) -> usize {
-        (self.0 << 1 >> 1) as usize
-    }
-}
-
-/// The buffers that hold the ids of candidates.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct IdBytes<'a> {
-    /// The scanned part of the log.
-    pub(crate) window: &'a [u8],
-    /// Ids that the slow path copied, such as compressed or malformed ones.
-    pub(crate) extra: &'a [u8],
-}
-
-impl<'a> IdBytes<'a> {
-    /// The bytes from the start of an id to the end of its buffer.
-    #[inline(always)]
-    pub(super) fn from(&self, candidate: &Candidate) -> &'a [u8] {
-        let bytes = if candidate.id.0 >> 31 == 1 { self.extra } else { self.window };
-        &bytes[candidate.id_at as usize..]
-    }
-
-    #[inline(always)]
-    pub(crate) fn id(&self, candidate: &Candidate) -> &'a [u8] {
-        &self.from(candidate)[..candidate.id.len()]
     }
 }

@@ -4,35 +4,39 @@
 //! largest address, so any number of threads can apply records in any order. Entries are never removed: a tombstone is
 //! stored like any other record, and readers skip it.
 //!
-//! The index has three forms, which differ in what an id is compared with:
+//! While it loads, the index has one of three [forms](Form), which differ in what an id is compared with:
 //!
 //! | form | compared with | bytes per id |
 //! |---|---|---|
-//! | [`Index::InLog`] | the key of the older record, in the log | 10 to 20 |
-//! | [`Index::Arena`] | a copy of the id, until [`Index::drop_keys`] | 8 more, plus the id rounded up to 8 |
-//! | [`Index::ByHash`] | 78 bits of a keyed hash, and the table position | 20 to 40 |
+//! | `InLog` | the key of the older record, in the log | 10 to 20 |
+//! | `Arena` | a copy of the id | 20 to 40, plus the id rounded up to 8 |
+//! | `ByHash` | 63 bits of a keyed digest, 15 hash bits and the table position | 20 to 40 |
 //!
-//! A table has at least 32 lines, so two ids collide in the last form with probability at most 2⁻⁸²: about 10⁻¹¹ for a
+//! The last two keep a *note* for each slot: the position of the copy, or the digest. A loaded index has the first form.
+//!
+//! A table has at least 32 lines, so two ids collide in the last form with a probability of about 2⁻⁸²: 10⁻¹¹ for a
 //! partition of 10 million ids. Each load has fresh keys, so a client cannot choose colliding ids.
 
 mod apply;
 mod arena;
+mod candidate;
 mod entry;
 mod generations;
 mod identity;
 mod index;
-mod recent;
+mod pieces;
 mod side;
 mod table;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use arena::{Arena, Extent};
-pub(crate) use entry::{ADDRESS_BITS, Candidate, IdBytes, IdShape, Mark, Newest, sort_by_address};
+pub(crate) use candidate::{Candidate, CandidateList};
+pub(crate) use entry::{ADDRESS_BITS, Mark, Newest, sort_by_address};
 pub(crate) use generations::Generations;
 pub(crate) use identity::{BatchHead, Keys};
 pub(crate) use index::{ApplyContext, Form, Index};
-pub(crate) use recent::{MergeRecent, RecentIds};
+pub(crate) use pieces::{Threads, read_while_helping};
 pub(crate) use side::{Side, SideRecord};
 pub(crate) use table::GrowError;
 

@@ -1,9 +1,8 @@
 //! The hash table of the index: cache-line buckets, no removal, and growth without rehashing keys.
 //!
 //! ```text
-//! line, exact:     │ slot 0 │ slot 1 │ … │ slot 7 │               8 × 8 bytes
-//! line, identity:  │ slot 0 │ … │ slot 3 │ hash 0 │ … │ hash 3 │  4 × (8 + 8) bytes
-//! slot:            │ content 44 bits │ displacement 5 │ tag 15 │  0 = empty; content is never 0
+//! line: │ slot 0 │ slot 1 │ … │ slot 7 │                8 × 8 bytes
+//! slot: │ content 44 bits │ displacement 5 │ tag 15 │   0 = empty; content is never 0
 //! ```
 //!
 //! An entry is in its home line, which the hash selects, or is displaced to one of the next 31. Lines fill from slot 0
@@ -12,18 +11,18 @@
 //! of a content must not all be 0.
 //!
 //! A table of 2^b lines takes the home from b hash bits. The bits that the initial table used follow from an entry's
-//! position and displacement. Each doubling takes one more from the tag or the stored hash, so growth is one sequential
-//! scan of the table.
+//! position and displacement. Each doubling takes one more from the tag, so growth is one sequential scan of the table.
 //!
 //! The same probe runs on plain words for a single thread ([`Exclusive`]) and on atomics for several ([`Shared`]).
 
 use std::io;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use crate::hash::IdHash;
+use super::pieces::Threads;
 use crate::machine::cpu::{Cpu, CpuKind, Work};
 use crate::machine::lines::{Line, Lines, WORDS};
-use crate::machine::prefetch::prefetch_at;
+use crate::machine::prefetch::{prefetch_at, prefetch_for_write};
 
 /// Payload bits of a slot.
 pub(crate) const CONTENT_BITS: u32 = 44;
@@ -36,10 +35,8 @@ pub(super) const CONTENT_SHIFT: u32 = TAG_BITS + DISPLACEMENT_BITS;
 /// Displacement and tag of a slot.
 pub(super) const PROBE_MASK: u64 = (1 << CONTENT_SHIFT) - 1;
 
-/// Slots of a line in a table whose entries are compared by their keys.
-pub(crate) const EXACT: usize = 8;
-/// Slots of a line in a table whose entries are compared by hash.
-pub(crate) const BY_HASH: usize = 4;
+/// Lines that one thread moves at a time.
+const PIECE_LINES: usize = if cfg!(test) { 16 } else { 1 << 10 };
 
 /// Log2 of the minimum number of lines: enough for the largest displacement.
 const BITS_MIN: u32 = DISPLACEMENT_BITS;
@@ -49,17 +46,18 @@ const BITS_MAX: u32 = 40;
 /// The maximum load factor, in sixteenths. Up to here, longer probes cost less than faulting in twice the memory.
 const FULL_SIXTEENTHS: usize = 13;
 
-/// A table with `SLOTS` slots a line: [`EXACT`] or [`BY_HASH`].
 #[derive(Debug)]
-pub(crate) struct Table<const SLOTS: usize> {
+pub(crate) struct Table {
     lines: Lines,
-    shape: Shape<SLOTS>,
+    /// A word for each slot, which moves with its entry. Empty unless the index uses notes.
+    notes: Lines,
+    shape: Shape,
     entries: AtomicUsize,
 }
 
 /// Maps hashes to lines and tags.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shape<const SLOTS: usize> {
+pub(crate) struct Shape {
     /// The table has 2^bits lines.
     bits: u32,
     /// The initial value of `bits`.
@@ -70,7 +68,7 @@ pub(crate) struct Shape<const SLOTS: usize> {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Found {
     /// Index of the slot among all words.
-    at: usize,
+    pub(super) at: usize,
     word: u64,
 }
 
@@ -210,7 +208,7 @@ impl Words for Shared<'_> {
 
     #[inline(always)]
     fn prefetch(&self, line: usize) {
-        prefetch_at(self.lines, line);
+        prefetch_for_write(self.lines, line);
     }
 
     #[inline(always)]
@@ -234,65 +232,46 @@ impl Words for Shared<'_> {
     }
 }
 
-impl<const SLOTS: usize> Shape<SLOTS> {
-    /// Whether `entries` would exceed the maximum load factor.
+impl Shape {
+    /// The entries at the maximum load factor.
     #[inline(always)]
-    pub(crate) fn is_full(self, entries: usize) -> bool {
-        entries > ((1usize << self.bits) * SLOTS / 16) * FULL_SIXTEENTHS
+    pub(crate) fn capacity(self) -> usize {
+        ((1usize << self.bits) * WORDS / 16) * FULL_SIXTEENTHS
     }
 
-    /// The line where the search for a key begins.
+    /// The line where the search for a key begins. The tag is the bits after the first ones, and a table never outgrows it.
     #[inline(always)]
-    pub(crate) fn home(self, hash: IdHash) -> usize {
-        let bits = match SLOTS {
-            BY_HASH => hash.position & mask(self.first_bits) | hash.identity >> 1 << self.first_bits,
-            // The tag is the bits after the first ones, and a table never outgrows it.
-            _ => hash.position,
-        };
-        (bits & mask(self.bits)) as usize
+    pub(crate) fn home(self, hash: u64) -> usize {
+        (hash & mask(self.bits)) as usize
     }
 
     #[inline(always)]
-    fn tag(self, hash: IdHash) -> u64 {
-        hash.position >> self.first_bits & TAG_MASK
+    fn tag(self, hash: u64) -> u64 {
+        hash >> self.first_bits & TAG_MASK
     }
 
-    /// Searches from the key's home to the first empty slot. `is_key` decides on each content whose tag matches.
+    /// Searches from the key's home to the first empty slot. `is_key` decides on each slot whose tag matches.
     #[inline(always)]
     pub(crate) fn probe<W: Words>(
         self,
         cpu: impl Cpu,
         words: &mut W,
-        hash: IdHash,
-        mut is_key: impl FnMut(u64) -> bool,
+        hash: u64,
+        mut is_key: impl FnMut(Found) -> bool,
     ) -> Probe {
         let (mut line, mut probe) = (self.home(hash), self.tag(hash));
         loop {
-            let (equal, empty) = if SLOTS == BY_HASH {
-                let (equal, empty) = cpu.probe(&words.line(line), u32::MAX, hash.identity as u32 | 1);
-                (equal >> SLOTS, empty >> SLOTS)
-            } else {
-                cpu.probe(&words.line(line), PROBE_MASK as u32, probe as u32)
-            };
+            let (equal, empty) = cpu.probe(&words.line(line), PROBE_MASK as u32, probe as u32);
             // An empty slot looks like tag 0 in its home.
             let mut matches = equal & !empty;
             while matches != 0 {
-                let slot = matches.trailing_zeros() as usize % SLOTS;
+                let slot = matches.trailing_zeros() as usize % WORDS;
                 matches &= matches - 1;
                 let mut word = words.word(line, slot);
-                if SLOTS == BY_HASH {
-                    // The thread that claimed the hash may not have written the slot yet.
-                    while word == 0 {
-                        std::hint::spin_loop();
-                        word = words.word(line, slot);
-                    }
-                    if word & PROBE_MASK != probe || words.word(line, SLOTS + slot) != hash.identity | 1 {
-                        continue;
-                    }
-                }
                 loop {
-                    if is_key(word >> CONTENT_SHIFT) {
-                        return Probe::Found(Found { at: line * WORDS + slot, word });
+                    let found = Found { at: line * WORDS + slot, word };
+                    if is_key(found) {
+                        return Probe::Found(found);
                     }
                     // Another thread may have superseded the content and released its key.
                     if !W::IS_SHARED || std::mem::replace(&mut word, words.word(line, slot)) == word {
@@ -302,7 +281,7 @@ impl<const SLOTS: usize> Shape<SLOTS> {
             }
             if empty != 0 {
                 return Probe::Vacant(Found {
-                    at: line * WORDS + empty.trailing_zeros() as usize % SLOTS,
+                    at: line * WORDS + empty.trailing_zeros() as usize % WORDS,
                     word: probe,
                 });
             }
@@ -315,39 +294,37 @@ impl<const SLOTS: usize> Shape<SLOTS> {
 
     /// Fills a vacant slot; false if another thread took it first. The caller counts the entry.
     #[inline(always)]
-    pub(crate) fn insert(self, words: &mut impl Words, vacant: Found, hash: IdHash, content: u64) -> bool {
-        if SLOTS == EXACT {
-            return words.claim(vacant.at / WORDS, vacant.at % WORDS, content << CONTENT_SHIFT | vacant.word);
-        }
-        let is_claimed = words.claim(vacant.at / WORDS, SLOTS + vacant.at % WORDS, hash.identity | 1);
-        if is_claimed {
-            vacant.raise(words, content);
-        }
-        is_claimed
+    pub(crate) fn insert(self, words: &mut impl Words, vacant: Found, content: u64) -> bool {
+        words.claim(vacant.at / WORDS, vacant.at % WORDS, content << CONTENT_SHIFT | vacant.word)
     }
 }
 
-struct Find<'t, const SLOTS: usize, F>(&'t Table<SLOTS>, IdHash, F);
+struct Find<'t, F>(&'t Table, u64, F);
 
-impl<const SLOTS: usize, F: FnMut(u64) -> bool> Work for Find<'_, SLOTS, F> {
+impl<F: FnMut(Found) -> bool> Work for Find<'_, F> {
     type Output = Probe;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> Probe {
         let Self(table, hash, is_key) = self;
-        table.shape.probe(cpu, &mut table.shared(), hash, is_key)
+        table.shape.probe(cpu, &mut table.shared().0, hash, is_key)
     }
 }
 
-impl<const SLOTS: usize> Table<SLOTS> {
+impl Table {
     /// An empty table with capacity for `entries`.
     pub(crate) fn with_capacity(
         entries: usize,
         allocate: impl FnOnce(usize) -> io::Result<Lines>,
     ) -> Result<Self, GrowError> {
-        let bits = bits_for::<SLOTS>(entries);
+        let bits = bits_for(entries);
         let shape = Shape { bits, first_bits: bits };
-        Ok(Self { lines: lines(bits, allocate)?, shape, entries: AtomicUsize::new(0) })
+        Ok(Self {
+            lines: lines(bits, allocate)?,
+            notes: Lines::default(),
+            shape,
+            entries: AtomicUsize::new(0),
+        })
     }
 
     /// Number of entries.
@@ -362,26 +339,31 @@ impl<const SLOTS: usize> Table<SLOTS> {
 
     /// Memory use in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.lines.bytes()
+        self.lines.bytes() + self.notes.bytes()
+    }
+
+    /// Replaces the notes, with no lines or with as many zeroed ones as the table has. Returns the old ones.
+    pub(crate) fn replace_notes(&mut self, notes: Lines) -> Lines {
+        std::mem::replace(&mut self.notes, notes)
     }
 
     /// The mapping from hashes to lines.
-    pub(crate) fn shape(&self) -> Shape<SLOTS> {
+    pub(crate) fn shape(&self) -> Shape {
         self.shape
     }
 
-    /// Exclusive access.
-    pub(crate) fn exclusive(&mut self) -> Exclusive<'_> {
-        Exclusive { lines: &mut self.lines, entries: self.entries.get_mut() }
+    /// Exclusive access, and the notes.
+    pub(crate) fn exclusive(&mut self) -> (Exclusive<'_>, &[AtomicU64]) {
+        (Exclusive { lines: &mut self.lines, entries: self.entries.get_mut() }, self.notes.flat())
     }
 
-    /// Concurrent access.
-    pub(crate) fn shared(&self) -> Shared<'_> {
-        Shared { lines: &self.lines, entries: &self.entries }
+    /// Concurrent access, and the notes.
+    pub(crate) fn shared(&self) -> (Shared<'_>, &[AtomicU64]) {
+        (Shared { lines: &self.lines, entries: &self.entries }, self.notes.flat())
     }
 
     /// The slot of a key.
-    pub(crate) fn find(&self, cpu: CpuKind, hash: IdHash, is_key: impl FnMut(u64) -> bool) -> Option<Found> {
+    pub(crate) fn find(&self, cpu: CpuKind, hash: u64, is_key: impl FnMut(Found) -> bool) -> Option<Found> {
         match cpu.run(Find(self, hash, is_key)) {
             Probe::Found(found) => Some(found),
             Probe::Vacant(_) | Probe::Full => None,
@@ -392,107 +374,110 @@ impl<const SLOTS: usize> Table<SLOTS> {
     #[inline(always)]
     pub(crate) fn for_each_line(&self, mut visit: impl FnMut(&[AtomicU64])) {
         for line in self.lines.iter() {
-            visit(&line.0[..SLOTS]);
+            visit(&line.0);
         }
     }
 
     /// Moves the entries to the smallest table that holds them, and returns the old lines. This can drop hash bits, so
     /// the table must not grow afterwards.
-    pub(crate) fn shrink(&mut self, mut allocate: impl FnMut(usize) -> io::Result<Lines>) -> Option<Lines> {
-        let bits = Some(bits_for::<SLOTS>(self.len())).filter(|bits| *bits < self.shape.bits)?;
-        let resized = self.resized(bits, &mut allocate).ok()??;
+    pub(crate) fn shrink(
+        &mut self,
+        threads: Threads,
+        mut allocate: impl FnMut(usize) -> io::Result<Lines>,
+    ) -> Option<Lines> {
+        let bits = Some(bits_for(self.len())).filter(|bits| *bits < self.shape.bits)?;
+        let resized = self.resized(bits, threads, &mut allocate).ok()??;
         Some(std::mem::replace(self, resized).lines)
     }
 
-    /// Number of lines that [`grow`](Self::grow) would allocate.
-    pub(crate) fn lines_to_grow(&self, entries: usize) -> usize {
-        1 << self.bits_to_grow(entries)
+    /// Bytes that [`grow`](Self::grow) would allocate.
+    pub(crate) fn bytes_to_grow(&self, entries: usize) -> usize {
+        self.bytes() << (self.bits_to_grow(entries) - self.shape.bits)
     }
 
     fn bits_to_grow(&self, entries: usize) -> u32 {
-        bits_for::<SLOTS>(entries).max(self.shape.bits + 1).min(BITS_MAX)
+        bits_for(entries).max(self.shape.bits + 1).min(BITS_MAX)
     }
 
-    /// Grows to hold `entries`, and at least doubles, in one pass. Returns the old lines.
+    /// Grows to hold `entries`, and at least doubles, in one pass. Returns the old lines and notes.
     ///
     /// # Errors
     /// [`GrowError`]. The table is then unchanged.
     pub(crate) fn grow(
         &mut self,
         entries: usize,
+        threads: Threads,
         mut allocate: impl FnMut(usize) -> io::Result<Lines>,
-    ) -> Result<Lines, GrowError> {
-        let mut bits = self.bits_to_grow(entries).min(self.shape.first_bits + Self::STORED_BITS);
-        while bits > self.shape.bits && bits <= BITS_MAX {
-            // Very rarely an entry exceeds the maximum displacement, and the table must double again.
-            if let Some(resized) = self.resized(bits, &mut allocate)? {
-                return Ok(std::mem::replace(self, resized).lines);
-            }
-            bits += 1;
-            if bits > self.shape.first_bits + Self::STORED_BITS {
-                break;
+    ) -> Result<[Lines; 2], GrowError> {
+        let bits_max = BITS_MAX.min(self.shape.first_bits + TAG_BITS);
+        // Very rarely an entry exceeds the maximum displacement, and the table must double again.
+        for bits in self.bits_to_grow(entries).min(bits_max).max(self.shape.bits + 1)..=bits_max {
+            if let Some(resized) = self.resized(bits, threads, &mut allocate)? {
+                let Self { lines, notes, .. } = std::mem::replace(self, resized);
+                return Ok([lines, notes]);
             }
         }
         Err(GrowError::Exhausted(self.shape.bits - self.shape.first_bits))
     }
 
-    /// Hash bits available for growth.
-    const STORED_BITS: u32 = if SLOTS == BY_HASH { u64::BITS - 1 } else { TAG_BITS };
-
     /// The same entries in 2^bits lines; `None` if one exceeds the maximum displacement.
     fn resized(
         &self,
         bits: u32,
+        threads: Threads,
         allocate: &mut impl FnMut(usize) -> io::Result<Lines>,
     ) -> Result<Option<Self>, GrowError> {
-        let Shape { bits: old_bits, first_bits } = self.shape;
-        let shape = Shape { bits, first_bits };
-        let mut resized =
-            Self { lines: lines(bits, allocate)?, shape, entries: AtomicUsize::new(self.len()) };
-        let mut words = self.shared();
-        let mut into = resized.exclusive();
-        for number in 0..self.lines.len() {
-            let line = words.line(number);
-            for slot in 0..SLOTS {
-                let word = line[slot];
-                if word == 0 {
-                    break;
-                }
-                let displacement = word >> TAG_BITS & DISPLACEMENT_MAX;
-                let old_home = (number as u64).wrapping_sub(displacement) & mask(old_bits);
-                let identity = if SLOTS == BY_HASH { line[SLOTS + slot] } else { 0 };
-                let more = if SLOTS == BY_HASH { identity >> 1 } else { word & TAG_MASK };
-                let home = (old_home & mask(first_bits) | more << first_bits) & mask(bits);
-                if !reinsert(&mut into, shape, home, word, identity) {
-                    return Ok(None);
+        let shape = Shape { bits, ..self.shape };
+        let notes = if self.notes.is_empty() { Lines::default() } else { lines(bits, &mut *allocate)? };
+        let mut resized = Self { lines: lines(bits, allocate)?, notes, shape, entries: self.len().into() };
+        let count = self.lines.len();
+        let fits = match threads {
+            Threads::Pool if count > 4 * PIECE_LINES => {
+                threads.all(count, PIECE_LINES, &|piece| self.move_lines(piece, shape, resized.shared()))
+            }
+            _ => self.move_lines(0..count, shape, resized.exclusive()),
+        };
+        Ok(fits.then_some(resized))
+    }
+
+    /// Copies the entries of some lines to a table of another shape.
+    fn move_lines(
+        &self,
+        numbers: Range<usize>,
+        to: Shape,
+        (mut into, notes): (impl Words, &[AtomicU64]),
+    ) -> bool {
+        let (Shape { bits, first_bits }, (mut words, old_notes)) = (self.shape, self.shared());
+        for number in numbers {
+            for (slot, word) in words.line(number).into_iter().take_while(|word| *word != 0).enumerate() {
+                let old_home = (number as u64).wrapping_sub(word >> TAG_BITS & DISPLACEMENT_MAX) & mask(bits);
+                let hash = old_home & mask(first_bits) | (word & TAG_MASK) << first_bits;
+                let Some(at) = reinsert(&mut into, to, hash, word) else { return false };
+                if let Some(note) = old_notes.get(number * WORDS + slot) {
+                    notes[at].store(note.load(Ordering::Relaxed), Ordering::Relaxed);
                 }
             }
         }
-        Ok(Some(resized))
+        true
     }
 }
 
-/// Puts a word into the first empty slot from a line on.
-fn reinsert<const SLOTS: usize>(
-    into: &mut Exclusive<'_>,
-    shape: Shape<SLOTS>,
-    home: u64,
-    word: u64,
-    identity: u64,
-) -> bool {
-    for displacement in 0..=DISPLACEMENT_MAX {
-        let line = into.lines[((home + displacement) & mask(shape.bits)) as usize].words();
-        // Lines fill from slot 0, so counting finds the first empty slot without a branch.
-        let slot = line[..SLOTS].iter().filter(|word| **word != 0).count();
-        if slot < SLOTS {
-            line[slot] = word & !(DISPLACEMENT_MAX << TAG_BITS) | displacement << TAG_BITS;
-            if SLOTS == BY_HASH {
-                line[SLOTS + slot] = identity;
-            }
-            return true;
+/// Puts a word into the first empty slot from its home on, and returns that slot.
+#[inline(always)]
+fn reinsert(into: &mut impl Words, shape: Shape, hash: u64, word: u64) -> Option<usize> {
+    let mut displacement = 0;
+    while displacement <= DISPLACEMENT_MAX {
+        let line = shape.home(hash + displacement);
+        // Lines fill from slot 0, so the first empty slot is found without a branch.
+        let used = (0..WORDS).fold(0_u32, |used, slot| used | u32::from(into.word(line, slot) != 0) << slot);
+        let slot = used.trailing_ones() as usize;
+        if slot == WORDS {
+            displacement += 1;
+        } else if into.claim(line, slot, word & !(DISPLACEMENT_MAX << TAG_BITS) | displacement << TAG_BITS) {
+            return Some(line * WORDS + slot);
         }
     }
-    false
+    None
 }
 
 const fn mask(bits: u32) -> u64 {
@@ -500,8 +485,8 @@ const fn mask(bits: u32) -> u64 {
 }
 
 /// Log2 of the number of lines needed for `entries`.
-fn bits_for<const SLOTS: usize>(entries: usize) -> u32 {
-    let lines = entries.saturating_mul(16).div_ceil(SLOTS * FULL_SIXTEENTHS).next_power_of_two();
+fn bits_for(entries: usize) -> u32 {
+    let lines = entries.saturating_mul(16).div_ceil(WORDS * FULL_SIXTEENTHS).next_power_of_two();
     lines.trailing_zeros().clamp(BITS_MIN, BITS_MAX)
 }
 

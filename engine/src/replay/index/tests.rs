@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{io, thread};
 
-use super::table::{BY_HASH, EXACT, Probe, Table};
+use super::table::{Probe, Table};
 use super::*;
-use crate::hash::{IdHash, IdHasher};
+use crate::hash::IdHasher;
 use crate::machine::cpu::{CpuKind, CpuPath};
 use crate::machine::lines::Lines;
 use crate::transaction_log::TransactionState::{self, CompleteCommit, Ongoing};
@@ -51,21 +51,27 @@ fn log(records: usize, ids: usize, seed: u64) -> Log {
     Log { ids: (0..records).map(|_| id(numbers.below(ids))).collect() }
 }
 
-/// Every record as a candidate whose id is in the extra buffer.
+/// Every record as a candidate, and the long ids.
 fn candidates(log: &Log, hasher: &IdHasher) -> (Vec<Candidate>, Vec<u8>) {
-    let mut extra = Vec::new();
-    let candidates = log.ids.iter().enumerate().map(|(address, id)| {
-        let id_at = extra.len() as u32;
-        extra.extend_from_slice(id);
+    let mut list = CandidateList::default();
+    for (address, id) in log.ids.iter().enumerate() {
         let state = if address % 3 == 0 { Ongoing } else { CompleteCommit };
-        Candidate {
-            hash: hasher.hash(id),
-            newest: Newest::new(address as u64, Mark::State(state)),
-            id_at,
-            id: IdShape::new(id.len(), true),
-        }
-    });
-    (candidates.collect(), extra)
+        list.push(id, id.len(), hasher.hash(id), Newest::new(address as u64, Mark::State(state)))
+            .expect("space");
+    }
+    (list.candidates().to_vec(), list.long_ids)
+}
+
+fn start_notes(index: &mut Index, form: Form) {
+    if form != Form::InLog {
+        index.start_notes(form, lines(index.lines()).expect("memory"), Arena::default);
+    }
+}
+
+fn index(form: Form, capacity: usize) -> Index {
+    let mut index = Index::new(capacity, lines).expect("memory");
+    start_notes(&mut index, form);
+    index
 }
 
 fn newest(log: &Log) -> HashMap<&[u8], u64> {
@@ -79,12 +85,12 @@ fn get(index: &Index, hasher: &IdHasher, id: &[u8], keys: &impl Keys) -> Option<
 }
 
 #[track_caller]
-fn assert_is(index: Index, log: &Log, hasher: &IdHasher) {
+fn assert_is(mut index: Index, log: &Log, hasher: &IdHasher) {
     let expected = newest(log);
-    let index = &mut index.drop_keys(drop);
-    index.shrink(lines);
-    let most = if hasher.is_identity() { 43 } else { 22 };
-    assert!(index.bytes() <= (most * expected.len()).max(2048), "{} bytes", index.bytes());
+    let index = &mut index;
+    index.end_notes();
+    index.shrink(Threads::One, lines);
+    assert!(index.bytes() <= (22 * expected.len()).max(2048), "{} bytes", index.bytes());
     assert_eq!(index.len(), expected.len());
     for (id, address) in &expected {
         let found = get(index, hasher, id, &log).expect("every id is there");
@@ -104,23 +110,51 @@ fn assert_is(index: Index, log: &Log, hasher: &IdHasher) {
         ongoing.iter().map(|entry| entry.address()).eq(all.into_iter().filter(|address| address % 3 == 0))
     );
     assert_eq!(index.counts()[Mark::State(Ongoing).code()], ongoing.len());
+    assert_eq!(index.counts()[Mark::State(CompleteCommit).code()], index.len() - ongoing.len());
     for absent in [&b"absent"[..], b"id-", &[0; 91]] {
         assert!(get(index, hasher, absent, &log).is_none());
     }
 }
 
-fn apply_all(index: &mut Index, candidates: &[Candidate], extra: &[u8], log: &Log, expected: usize) {
+/// A large table grows on all threads of the current pool.
+fn apply_all(
+    index: &mut Index,
+    candidates: &[Candidate],
+    long_ids: &[u8],
+    log: &Log,
+    hasher: &IdHasher,
+    expected: usize,
+) {
     let (side, mut extent) = (Side::default(), Extent::default());
     let mut left = candidates;
     while !left.is_empty() {
-        let ids = IdBytes { window: &[], extra };
-        let cpu = CpuKind::detect();
-        let with = ApplyContext { cpu, ids, keys: &log, side: &side, extent: &mut extent };
-        let applied = index.apply_exclusive(left, with).expect("memory");
-        left = &left[applied..];
-        if !left.is_empty() {
-            index.grow(expected, lines).expect("capacity");
+        let with = ApplyContext { hasher, long_ids, keys: &log, side: &side, extent: &mut extent };
+        left = &left[index.apply_exclusive(left, with)..];
+        if index.is_arena_full() {
+            index.grow_arena().expect("memory");
+        } else if !left.is_empty() {
+            index
+                .grow(expected, if cfg!(miri) { Threads::One } else { Threads::Pool }, lines)
+                .expect("capacity");
         }
+    }
+}
+
+#[test]
+fn notes_that_begin_during_a_load_find_the_earlier_ids() {
+    let (records, ids) = if cfg!(miri) { (40, 9) } else { (20_000, 3_000) };
+    for (form, cpu) in FORMS[1..].iter().flat_map(|form| CpuKind::all().into_iter().map(|cpu| (*form, cpu))) {
+        let (hasher, log) = (IdHasher::new(form == Form::ByHash, cpu), log(records, ids, 3));
+        let (candidates, long_ids) = candidates(&log, &hasher);
+        let (early, late) = candidates.split_at(ids / 2);
+        let mut index = index(Form::InLog, 0);
+        apply_all(&mut index, early, &long_ids, &log, &hasher, 0);
+        start_notes(&mut index, form);
+        apply_all(&mut index, late, &long_ids, &log, &hasher, 0);
+        // Every id has a note after one more round, so the log is no longer needed.
+        apply_all(&mut index, &candidates, &long_ids, &log, &hasher, 0);
+        apply_all(&mut index, &candidates, &long_ids, &Log { ids: Vec::new() }, &hasher, 0);
+        assert_is(index, &log, &hasher);
     }
 }
 
@@ -140,8 +174,8 @@ fn every_form_keeps_the_newest_record_of_each_id_in_any_order() {
             }
             // From the smallest table, by doublings; and with a guess that is right at once.
             for expected in [0, ids] {
-                let mut index = Index::new(form, 0, lines).expect("memory");
-                apply_all(&mut index, &candidates, &extra, &log, expected);
+                let mut index = index(form, 0);
+                apply_all(&mut index, &candidates, &extra, &log, &hasher, expected);
                 assert_is(index, &log, &hasher);
             }
         }
@@ -158,7 +192,8 @@ fn threads_that_insert_the_same_ids_leave_one_entry_each() {
             let log = log(records, ids, round);
             let (candidates, extra) = candidates(&log, &hasher);
             // Enough capacity that the table never grows.
-            let index = Index::new(form, 2 * ids, lines).expect("memory");
+            let mut index = index(form, 2 * ids);
+            (0..7).for_each(|_| index.grow_arena().expect("memory"));
             let side = Side::default();
             let next = AtomicUsize::new(0);
             let chunks: Vec<&[Candidate]> = candidates.chunks(10).collect();
@@ -167,12 +202,10 @@ fn threads_that_insert_the_same_ids_leave_one_entry_each() {
                     scope.spawn(|| {
                         let mut extent = Extent::default();
                         while let Some(chunk) = chunks.get(next.fetch_add(1, Ordering::Relaxed)) {
-                            let ids = IdBytes { window: &[], extra: &extra };
-                            let cpu = CpuKind::detect();
+                            let (hasher, long_ids, keys) = (&hasher, &extra[..], &&log);
                             let with =
-                                ApplyContext { cpu, ids, keys: &&log, side: &side, extent: &mut extent };
-                            let applied = index.apply_shared(chunk, with).expect("memory");
-                            assert_eq!(applied, chunk.len());
+                                ApplyContext { hasher, long_ids, keys, side: &side, extent: &mut extent };
+                            assert_eq!(index.apply_shared(chunk, with), chunk.len());
                         }
                     });
                 }
@@ -226,72 +259,64 @@ fn newest_keeps_address_and_mark_and_sorts_by_address() {
 /// With chosen hashes: entries survive each doubling, and growth fails when the stored bits run out.
 #[test]
 fn a_table_grows_until_its_bits_run_out() {
-    fn grow<const SLOTS: usize>(doublings: u32) -> Result<(), GrowError> {
-        let mut table = Table::<SLOTS>::with_capacity(1, lines).expect("memory");
+    fn grow(doublings: u32) -> Result<(), GrowError> {
+        let mut table = Table::with_capacity(1, lines).expect("memory");
         let mut numbers = Numbers(7);
         let mut number = || (numbers.below(1 << 30) as u64) << 34 | (numbers.below(1 << 30) as u64) << 4;
-        let hashes: Vec<IdHash> =
-            (0..40).map(|_| IdHash { position: number(), identity: number() }).collect();
+        let hashes: Vec<u64> = (0..40).map(|_| number()).collect();
         for (content, hash) in hashes.iter().enumerate() {
             let shape = table.shape();
-            let is_key = |found: u64| found == content as u64 + 1;
+            let is_key = |found: table::Found| found.content() == content as u64 + 1;
             let Ok(CpuKind::Portable(cpu)) = CpuKind::select(CpuPath::Portable) else {
                 panic!("no portable path")
             };
-            let Probe::Vacant(slot) = shape.probe(cpu, &mut table.exclusive(), *hash, is_key) else {
+            let Probe::Vacant(slot) = shape.probe(cpu, &mut table.exclusive().0, *hash, is_key) else {
                 panic!("no slot")
             };
-            assert!(shape.insert(&mut table.exclusive(), slot, *hash, content as u64 + 1));
+            assert!(shape.insert(&mut table.exclusive().0, slot, content as u64 + 1));
         }
         for _ in 0..doublings {
             let lines_before = table.bytes();
-            table.grow(0, lines)?;
+            table.grow(0, Threads::One, lines)?;
             assert_eq!(table.bytes(), 2 * lines_before);
             for (content, hash) in hashes.iter().enumerate() {
-                let found = table
-                    .find(CpuKind::detect(), *hash, |found| SLOTS == BY_HASH || found == content as u64 + 1);
+                let found =
+                    table.find(CpuKind::detect(), *hash, |found| found.content() == content as u64 + 1);
                 assert_eq!(found.expect("still there").content(), content as u64 + 1);
             }
         }
         Ok(())
     }
     let doublings = if cfg!(miri) { 2 } else { 12 };
-    grow::<EXACT>(doublings).expect("bits are left");
-    grow::<BY_HASH>(doublings).expect("bits are left");
+    grow(doublings).expect("bits are left");
     if !cfg!(miri) {
-        assert!(matches!(grow::<EXACT>(16), Err(GrowError::Exhausted(15))));
+        assert!(matches!(grow(16), Err(GrowError::Exhausted(15))));
     }
-    let mut table = Table::<EXACT>::with_capacity(1, lines).expect("memory");
+    let mut table = Table::with_capacity(1, lines).expect("memory");
     let refuses = |_| Err(io::ErrorKind::OutOfMemory.into());
-    assert!(matches!(table.grow(0, refuses), Err(GrowError::Memory { .. })));
+    assert!(matches!(table.grow(0, Threads::One, refuses), Err(GrowError::Memory { .. })));
     assert_eq!(table.len(), 0, "as it was");
 }
 
-/// Hashes that differ only in the tag are different ids, whether they are applied together or separately.
 #[test]
-fn ids_with_equal_identity_hashes_and_different_tags_stay_distinct() {
-    let hash = |tag: u64| IdHash { position: tag << 40 | 3, identity: 77 };
-    let hashes =
-        [hash(0), IdHash { position: 1 << 12 | 3, ..hash(0) }, IdHash { position: 2 << 12 | 3, ..hash(0) }];
-    let candidate = |address: usize| Candidate {
-        hash: hashes[address],
-        newest: Newest::new(address as u64, Mark::Tombstone),
-        id_at: 0,
-        id: IdShape::new(0, true),
-    };
-    let mut index = Index::new(Form::ByHash, 0, lines).expect("memory");
-    let (side, mut extent) = (Side::default(), Extent::default());
-    for candidates in [vec![candidate(0), candidate(1)], vec![candidate(2)], vec![candidate(0), candidate(1)]]
+fn different_ids_with_equal_hashes_stay_distinct_in_every_form() {
+    let ids = [0, 1, 8, 63, 64, 65, 128, 129]
+        .into_iter()
+        .flat_map(|len| [vec![0; len], [vec![0; len], vec![1]].concat()]);
+    let mut ids: Vec<_> = ids.collect();
+    ids.extend_from_within(..);
+    let log = Log { ids };
+    for (form, cpu) in
+        FORMS.into_iter().flat_map(|form| CpuKind::all().into_iter().map(move |cpu| (form, cpu)))
     {
-        let (cpu, ids) = (CpuKind::detect(), IdBytes { window: &[], extra: &[] });
-        let with =
-            ApplyContext { cpu, ids, keys: &&Log { ids: Vec::new() }, side: &side, extent: &mut extent };
-        assert_eq!(index.apply_exclusive(&candidates, with).expect("memory"), candidates.len());
-    }
-    assert_eq!(index.len(), 3);
-    for (address, hash) in hashes.into_iter().enumerate() {
-        let found = index.find(CpuKind::detect(), hash, &mut |_| true).expect("each is there");
-        assert_eq!(found.address(), address as u64);
+        let (hasher, mut index) = (IdHasher::new(form == Form::ByHash, cpu), index(form, 0));
+        let (mut candidates, long_ids) = candidates(&log, &hasher);
+        candidates.iter_mut().for_each(|candidate| candidate.hash = 7);
+        apply_all(&mut index, &candidates, &long_ids, &log, &hasher, 0);
+        let mut addresses = Vec::new();
+        index.for_each(|newest| addresses.push(newest.address()));
+        addresses.sort_unstable();
+        assert!(addresses.into_iter().eq(16..32), "{form:?}");
     }
 }
 
@@ -316,20 +341,19 @@ fn entries_move_while_newer_records_are_applied() {
         for appended in &mut candidates[records / 2..] {
             appended.newest = Newest::new(2 * TURN + appended.newest.address(), appended.newest.mark());
         }
-        let mut index = Index::new(form, records, lines).expect("memory");
-        apply_all(&mut index, &candidates[..records / 2], &extra, &log, ids);
-        let (index, appended) = (&index.drop_keys(drop), &candidates[records / 2..]);
+        let mut index = index(form, records);
+        apply_all(&mut index, &candidates[..records / 2], &extra, &log, &hasher, ids);
+        index.end_notes();
+        let (index, appended) = (&index, &candidates[records / 2..]);
         let (keys, side) = (&Turns(&log), &Side::default());
-        let (extra, left) = (&extra, &AtomicUsize::new(3));
+        let (hasher, long_ids, left) = (&hasher, &extra[..], &AtomicUsize::new(3));
         thread::scope(|scope| {
             for first in 0..3 {
                 scope.spawn(move || {
                     let mut extent = Extent::default();
                     for some in appended.chunks(50).skip(first).step_by(3) {
-                        let ids = IdBytes { window: &[], extra };
-                        let with =
-                            ApplyContext { cpu: CpuKind::detect(), ids, keys, side, extent: &mut extent };
-                        assert_eq!(index.apply_shared(some, with).expect("memory"), some.len());
+                        let with = ApplyContext { hasher, long_ids, keys, side, extent: &mut extent };
+                        assert_eq!(index.apply_shared(some, with), some.len());
                     }
                     left.fetch_sub(1, Ordering::Relaxed);
                 });
@@ -348,7 +372,7 @@ fn entries_move_while_newer_records_are_applied() {
         let expected = newest(&log);
         assert_eq!(index.len(), expected.len(), "{form:?}");
         for (id, address) in expected {
-            let found = get(index, &hasher, id, keys).expect("every id is there");
+            let found = get(index, hasher, id, keys).expect("every id is there");
             assert_eq!(found.address() % TURN, address, "{form:?}");
         }
     }

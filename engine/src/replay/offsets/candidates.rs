@@ -21,7 +21,9 @@ use crate::offsets_log::tables::group_record;
 use crate::offsets_log::{
     ClassicGroup, FormatError, GroupType, Key, OffsetCommit, OffsetKey, encode_group_key,
 };
-use crate::replay::scan::{BatchFailure, Candidates, Group, Scan, ScanError, SegmentContext, UnknownKind};
+use crate::replay::scan::{
+    BatchFailure, Candidates, Group, Scan, ScanError, SegmentContext, UnknownKind, Window,
+};
 use crate::transaction_log::decode_utf8;
 use crate::types::{Offset, ProducerId};
 
@@ -98,7 +100,7 @@ impl OffsetCandidates {
             return Err(ScanError::Unsupported("more than 4 GiB of records in one batch".to_owned()));
         }
         Ok(Update {
-            hash: hasher.hash(&self.copied[key_at..value_at]).position,
+            hash: hasher.hash(&self.copied[key_at..value_at]),
             offset,
             key_at: key_at as u32,
             key_len: (value_at - key_at) as u32,
@@ -176,12 +178,11 @@ impl Candidates for OffsetCandidates {
     fn read_group(
         scan: &mut Scan<'_, Self>,
         segment: &SegmentContext<'_>,
-        window: &[u8],
-        _: u64,
+        window: Window<'_>,
         positions: Range<usize>,
     ) -> Group {
         let last_offset = Offset(segment.base_offset.0.saturating_add(i32::MAX.into()));
-        scan.rules.cpu.run(ReadBatches { scan, window, positions, last_offset })
+        scan.rules.cpu.run(ReadBatches { scan, window: window.log(), positions, last_offset })
     }
 
     fn read_batch(

@@ -112,7 +112,7 @@ fn commits(
             }
             (next_delta, all_deltas) = (delta + 2, all_deltas | delta);
             *slot = shape.update;
-            slot.hash = short_hash(cpu, keys, record[key_at..].first_chunk()?, key_len).0.position;
+            slot.hash = short_hash(cpu, keys, record[key_at..].first_chunk()?, key_len).0;
             slot.offset = Offset(base.wrapping_add((delta / 2) as i64));
             slot.key_at = (at + key_at) as u32;
             (at, done) = (at + shape.size, done + 1);
@@ -123,7 +123,7 @@ fn commits(
         }
         if key_len > BLOCK {
             for slot in &mut slots[run_start..done] {
-                slot.hash = hasher.hash_prefix(cpu, &window[slot.key_at as usize..], key_len).0.position;
+                slot.hash = hasher.hash_prefix(cpu, &window[slot.key_at as usize..], key_len).0;
             }
         }
         if shape.update.effect == Effect::Delete {

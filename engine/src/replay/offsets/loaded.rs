@@ -16,7 +16,7 @@ use crate::replay::Replay;
 use crate::replay::job::Job;
 use crate::replay::outcome::Outcome;
 use crate::replay::scan::{Finished, IoUsed, PartitionStats};
-use crate::replay::scheduler::Scheduler;
+use crate::replay::scheduler::{Counting, Scheduler};
 use crate::types::{Offset, TopicPartition};
 
 /// Loads an open partition of `__consumer_offsets` as it is now; with `until`, only the batches below that offset.
@@ -76,7 +76,7 @@ impl Outcome for OffsetsPartition {
         Ok((OffsetMap::new(built, scheduler.hasher.clone()), stats))
     }
 
-    fn new(job: &Job<'_>, result: Result<(OffsetMap, PartitionStats), Error>) -> Self {
+    fn new(job: &Job<'_>, result: Result<(OffsetMap, PartitionStats), Error>, _: Counting) -> Self {
         let (topic_partition, directory) = (job.topic_partition.clone(), job.directory.clone());
         Self { topic_partition, directory, notices: job.notices.clone(), result }
     }

@@ -154,7 +154,7 @@ impl OffsetMap {
         let (key, mut bytes) =
             (OffsetKey { group: group.as_bytes(), topic: topic.as_bytes(), partition }, Vec::new());
         key.encode(&mut bytes).ok()?;
-        CommittedOffset::new(key, self.entry(self.hasher.hash(&bytes).position, &bytes)?.live()?)
+        CommittedOffset::new(key, self.entry(self.hasher.hash(&bytes), &bytes)?.live()?)
     }
 
     fn entry(&self, hash: u64, key: &[u8]) -> Option<Entry<'_>> {

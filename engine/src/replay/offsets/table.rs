@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use crate::machine::cpu::{BLOCK, Cpu, Work};
 use crate::machine::lines::{Lines, WORDS};
 use crate::machine::pages::Pages;
-use crate::machine::prefetch::prefetch_at;
+use crate::machine::prefetch::{prefetch_at, prefetch_for_write};
 use crate::types::Offset;
 
 /// Positions in an entry's header. The first three are log offsets plus one, or 0 for none.
@@ -326,8 +326,8 @@ impl Work for Apply<'_> {
                 let slots = buckets[bucket(tag(update.hash), buckets.len())].words();
                 let (equal, _) = cpu.probe(slots, u32::MAX, tag(update.hash));
                 *guess = slots[equal.trailing_zeros() as usize % WORDS];
-                prefetch_at(entries, position(*guess));
-                prefetch_at(entries, position(*guess) + BLOCK);
+                prefetch_for_write(entries, position(*guess));
+                prefetch_for_write(entries, position(*guess) + BLOCK);
             }
             let Some(first) = number.checked_sub(2) else { continue };
             let mut left = 0_u32;

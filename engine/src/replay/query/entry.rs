@@ -110,7 +110,10 @@ impl<'a> EntryRef<'a> {
     /// An owned copy.
     pub fn to_entry(self) -> TransactionEntry {
         let Self { offset, state, stored_bytes, id, value } = self;
-        TransactionEntry { offset, state, stored_bytes, bytes: [id, value].concat().into(), id_len: id.len() }
+        let mut bytes = Vec::with_capacity(id.len() + value.len());
+        bytes.extend_from_slice(id);
+        bytes.extend_from_slice(value);
+        TransactionEntry { offset, state, stored_bytes, bytes: bytes.into(), id_len: id.len() }
     }
 
     /// The id as text. Malformed UTF-8 becomes U+FFFD.

@@ -66,7 +66,7 @@ impl Layer {
     }
 
     pub(crate) fn is_by_hash(&self) -> bool {
-        self.hasher.is_identity()
+        self.hasher.has_digests()
     }
 
     /// The segments as of the load or the last compaction pass.
@@ -155,15 +155,19 @@ impl Layer {
         Ok(is_deleted.then_some(None))
     }
 
-    /// Adds the canonical ids of an upper layer, deleted ones included. May add duplicates and other ids of the log.
-    pub(crate) fn collect_ids(&self, ids: &mut Vec<Box<[u8]>>) -> Result<(), Error> {
-        let (mut batches, records, cursor) = (Vec::new(), self.records(), &mut Cursor::default());
-        self.index.for_each(|slot| batches.extend(self.side.batch(slot)));
+    /// Visits the canonical ids that an upper layer deletes. May repeat them, and add ids that have an entry in it.
+    pub(crate) fn deleted_ids(&self, visit: &mut dyn FnMut(&[u8])) -> Result<(), Error> {
+        let (records, cursor) = (self.records(), &mut Cursor::default());
+        let slots = self.index.with_marks([Mark::Tombstone, Mark::BatchedTombstone, Mark::Side]);
+        let mut batches: Vec<_> = slots.into_iter().filter_map(|slot| self.side.batch(slot)).collect();
         batches.sort_unstable();
         batches.dedup();
         batches.into_iter().try_for_each(|batch| {
             records.read_batch(cursor, batch, |record, _, _| {
-                ids.extend(id_of(&record).map(|id| canonical(id).into()))
+                id_of(&record)
+                    .filter(|_| record.value.is_none())
+                    .into_iter()
+                    .for_each(|id| visit(&canonical(id)));
             })
         })
     }

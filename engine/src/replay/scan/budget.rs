@@ -7,11 +7,13 @@ use parking_lot::Mutex;
 
 use crate::error::Error;
 use crate::machine::lines::{Line, Lines};
-use crate::replay::index::{Arena, Form, GrowError, Index, Side};
+use crate::replay::index::{Arena, Form, GrowError, Index, Side, Threads};
 use crate::types::TopicPartition;
 
 /// Maximum number of tables kept for reuse.
 const SPARE_MAX: usize = 64;
+/// The lines of a huge page.
+const HUGE_PAGE_LINES: usize = 1 << 15;
 /// An id takes at most 40 bytes of a table, so a guess takes at most 1 % of the free budget.
 const FREE_BYTES_PER_GUESSED_ID: u64 = 4000;
 
@@ -70,7 +72,7 @@ impl Budget {
     }
 
     /// Zeroed lines, from `spare` if possible.
-    fn lines(&self, count: usize) -> io::Result<Lines> {
+    fn lines(&self, count: usize, threads: Threads) -> io::Result<Lines> {
         let found = {
             let mut spare = self.spare.lock();
             let at = spare.iter().position(|lines| lines.len() == count);
@@ -83,7 +85,12 @@ impl Budget {
                 lines.clear();
                 Ok(lines)
             }
-            None => Lines::populated(count),
+            None => Lines::zeroed(count).inspect(|lines| {
+                threads.all(count, HUGE_PAGE_LINES, &|piece| {
+                    lines.populate(piece);
+                    true
+                });
+            }),
         }
     }
 
@@ -91,7 +98,7 @@ impl Budget {
     fn keep(&self, lines: Lines) {
         let bytes = lines.bytes() as u64;
         // Outside the lock, since `take` may empty `spare`.
-        if self.take(bytes).is_err() {
+        if bytes == 0 || self.take(bytes).is_err() {
             return;
         }
         let mut spare = self.spare.lock();
@@ -135,6 +142,7 @@ impl Budget {
 pub(crate) struct Charge<'a> {
     budget: &'a Budget,
     partition: &'a TopicPartition,
+    threads: Threads,
     charged: Mutex<u64>,
 }
 
@@ -145,8 +153,8 @@ impl Drop for Charge<'_> {
 }
 
 impl<'a> Charge<'a> {
-    pub(crate) fn new(budget: &'a Budget, partition: &'a TopicPartition) -> Self {
-        Self { budget, partition, charged: Mutex::new(0) }
+    pub(crate) fn new(budget: &'a Budget, partition: &'a TopicPartition, threads: Threads) -> Self {
+        Self { budget, partition, threads, charged: Mutex::new(0) }
     }
 
     /// Releases the current share and allocates an empty index.
@@ -158,18 +166,32 @@ impl<'a> Charge<'a> {
         // Populating a table above the budget could get the process killed before `set` refuses it.
         let allocate = |count: usize| {
             let free = self.budget.limit.saturating_sub(self.budget.used.load(Ordering::Relaxed));
-            if (count * size_of::<Line>()) as u64 > free {
+            if (count * size_of::<Line>()) as u64 > free || capacity == 0 {
                 Lines::zeroed(count)
             } else {
-                self.budget.lines(count)
+                self.budget.lines(count, self.threads)
             }
         };
-        let mut index = Index::new(form, capacity, allocate).map_err(|fault| self.fault(0, fault))?;
-        if let Index::Arena(_, arena) = &mut index {
-            **arena = self.budget.arenas.lock().pop().unwrap_or_default();
-        }
+        let mut index = Index::new(capacity, allocate).map_err(|fault| self.fault(0, fault))?;
         self.set(&index, &Side::default())?;
+        if form != Form::InLog {
+            self.start_notes(&mut index, form)?;
+        }
         Ok(index)
+    }
+
+    /// Gives an index a form with notes.
+    ///
+    /// # Errors
+    /// [`Error::Memory`]. The index is then unchanged.
+    pub(crate) fn start_notes(&self, index: &mut Index, form: Form) -> Result<(), Error> {
+        let bytes = (index.lines() * size_of::<Line>()) as u64;
+        self.budget.take(bytes).map_err(|needed| self.refused(needed, index.len()))?;
+        *self.charged.lock() += bytes;
+        let notes = self.budget.lines(index.lines(), self.threads);
+        let notes = notes.map_err(|source| self.allocation_failed(index.len(), &source))?;
+        index.start_notes(form, notes, || self.budget.arenas.lock().pop().unwrap_or_default());
+        Ok(())
     }
 
     /// Grows an index to hold `ids`, and at least doubles it.
@@ -188,22 +210,29 @@ impl<'a> Charge<'a> {
         result
     }
 
+    /// # Errors
+    /// [`Error::Memory`].
+    pub(crate) fn grow_arena(&self, index: &mut Index) -> Result<(), Error> {
+        index.grow_arena().map_err(|source| self.allocation_failed(index.len(), &source))
+    }
+
     /// Leaves the bytes charged until the load ends, since a published map can outlive its charge.
     pub(crate) fn detach(&self) {
         *self.charged.lock() = 0;
     }
 
     fn grow_to(&self, index: &mut Index, ids: usize) -> Result<(), Error> {
-        let bytes = (index.lines_to_grow(ids) * size_of::<Line>()) as u64;
+        let bytes = index.bytes_to_grow(ids) as u64;
         self.budget.take(bytes).map_err(|needed| self.refused(needed, index.len()))?;
-        match index.grow(ids, |count| self.budget.lines(count)) {
+        match index.grow(ids, self.threads, |count| self.budget.lines(count, self.threads)) {
             Ok(old) => {
                 // The new lines replace the old ones in the share.
-                self.budget.release(old.bytes() as u64);
+                let old_bytes = old.iter().map(Lines::bytes).sum::<usize>() as u64;
+                self.budget.release(old_bytes);
                 let mut charged = self.charged.lock();
-                *charged = (*charged + bytes).saturating_sub(old.bytes() as u64);
+                *charged = (*charged + bytes).saturating_sub(old_bytes);
                 drop(charged);
-                self.budget.keep(old);
+                old.into_iter().for_each(|lines| self.budget.keep(lines));
                 Ok(())
             }
             Err(fault) => {
@@ -217,20 +246,20 @@ impl<'a> Charge<'a> {
     ///
     /// # Errors
     /// [`Error::Memory`].
-    pub(crate) fn trim(&self, index: Index, side: &mut Side) -> Result<Index, Error> {
-        let mut index = index.drop_keys(|mut arena| {
-            if arena.bytes() as u64 <= self.budget.limit / 64 {
-                arena.clear();
-                self.budget.arenas.lock().push(*arena);
-            }
-        });
+    pub(crate) fn trim(&self, mut index: Index, side: &mut Side) -> Result<Index, Error> {
+        let (notes, arena) = index.end_notes();
+        if let Some(mut arena) = arena.filter(|arena| arena.bytes() as u64 <= self.budget.limit / 64) {
+            arena.clear();
+            self.budget.arenas.lock().push(arena);
+        }
         side.drop_keys();
         self.set(&index, side)?;
-        let old = index.shrink(|count| {
+        self.budget.keep(notes);
+        let old = index.shrink(self.threads, |count| {
             let bytes = (count * size_of::<Line>()) as u64;
             self.budget.take(bytes).map_err(|_| io::ErrorKind::OutOfMemory)?;
             *self.charged.lock() += bytes;
-            self.budget.lines(count)
+            self.budget.lines(count, self.threads)
         });
         self.set(&index, side)?;
         old.into_iter().for_each(|lines| self.budget.keep(lines));
@@ -294,7 +323,7 @@ mod tests {
     #[test]
     fn a_published_map_stays_charged() {
         let (partition, budget) = (TopicPartition::new("t", 0), Budget::new(None));
-        let charge = Charge::new(&budget, &partition);
+        let charge = Charge::new(&budget, &partition, Threads::One);
         let index = charge.renew(Form::InLog, 1).unwrap();
         charge.detach();
         drop(charge);
@@ -329,7 +358,7 @@ mod tests {
         budget.release(361);
         assert_eq!((budget.used.load(Ordering::Relaxed), budget.peak()), (0, 640));
         budget.keep(lines(10));
-        let again = budget.lines(10).unwrap();
+        let again = budget.lines(10, Threads::One).unwrap();
         assert_eq!(
             (again.bytes(), budget.used.load(Ordering::Relaxed)),
             (640, 0),
@@ -351,7 +380,7 @@ mod tests {
     fn a_grown_table_stays_charged() {
         let partition = TopicPartition { topic: "t".to_owned(), partition: 0 };
         let budget = Budget::new(Some(100_000));
-        let charge = Charge::new(&budget, &partition);
+        let charge = Charge::new(&budget, &partition, Threads::One);
         let mut index = charge.renew(Form::ByHash, 1).unwrap();
         let mut bytes = index.bytes() as u64;
         assert_eq!(budget.used.load(Ordering::Relaxed), bytes);
@@ -377,7 +406,8 @@ mod tests {
     fn a_first_table_above_the_budget_is_never_resident() {
         let partition = TopicPartition { topic: "t".to_owned(), partition: 0 };
         let budget = Budget::new(Some(1000));
-        let refused = Charge::new(&budget, &partition).renew(Form::InLog, 100_000_000).map(drop);
+        let refused =
+            Charge::new(&budget, &partition, Threads::One).renew(Form::InLog, 100_000_000).map(drop);
         assert!(matches!(refused, Err(Error::Memory { needed: 0x4000_0000, .. })), "{refused:?}");
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let peak_kib = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1).unwrap();

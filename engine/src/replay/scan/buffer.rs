@@ -1,7 +1,10 @@
 //! A buffer for positioned reads.
 
+use super::framing::View;
+use super::scan::Window;
 use crate::io::StorageFile;
 use crate::io::storage::read_full_at;
+use crate::machine::cpu::BLOCK;
 
 /// A buffered range of a file, which grows at its end.
 #[derive(Debug, Default)]
@@ -9,13 +12,36 @@ pub(crate) struct ReadBuffer {
     /// Byte position of the first byte.
     pub(crate) start: u64,
     bytes: Vec<u8>,
+    /// Where the data starts in `bytes`: at a cache line, since the kernel copies faster to one.
+    skip: usize,
     filled: usize,
 }
 
 impl ReadBuffer {
     /// The buffered bytes.
     pub(crate) fn bytes(&self) -> &[u8] {
-        &self.bytes[..self.filled]
+        &self.bytes[self.skip..][..self.filled]
+    }
+
+    /// Like [`fill`](Self::fill). The result has the slack that lets the fast path read it in place.
+    pub(super) fn fill_window(
+        &mut self,
+        file: &dyn StorageFile,
+        count: usize,
+    ) -> std::io::Result<Window<'_>> {
+        self.reserve(count + size_of::<View>());
+        self.fill(file, count)?;
+        Ok(Window { bytes: &self.bytes[self.skip..], len: self.filled, at: self.start })
+    }
+
+    fn reserve(&mut self, count: usize) {
+        if self.bytes.len() < self.skip + count {
+            // Successive requests differ by a few bytes.
+            let mut bytes = vec![0; BLOCK + count + count / 32];
+            let skip = bytes.as_ptr().addr().wrapping_neg() % BLOCK;
+            bytes[skip..][..self.filled].copy_from_slice(self.bytes());
+            (self.bytes, self.skip) = (bytes, skip);
+        }
     }
 
     /// Empties the buffer and moves it to a position.
@@ -28,11 +54,10 @@ impl ReadBuffer {
     /// # Errors
     /// Any read error. An early end of file is not one.
     pub(crate) fn fill(&mut self, file: &dyn StorageFile, count: usize) -> std::io::Result<()> {
-        if self.bytes.len() < count {
-            self.bytes.resize(count, 0);
-        }
+        self.reserve(count);
         let from = self.filled.min(count);
-        self.filled = from + read_full_at(file, self.start + from as u64, &mut self.bytes[from..count])?;
+        self.filled =
+            from + read_full_at(file, self.start + from as u64, &mut self.bytes[self.skip..][from..count])?;
         Ok(())
     }
 }

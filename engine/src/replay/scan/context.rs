@@ -9,6 +9,7 @@ use super::scan::ScanConfig;
 use crate::hash::IdHasher;
 use crate::io::Storage;
 use crate::log::LogListing;
+use crate::replay::index::Threads;
 
 /// Maximum segments of a partition that stay mapped.
 const MAPPED_SEGMENTS_MAX: usize = 256;
@@ -42,6 +43,11 @@ impl Context<'_> {
         self.io == IoUsed::Mmap
             && log.segments.len() <= MAPPED_SEGMENTS_MAX
             && self.segments <= MAPPED_TOTAL_MAX
+    }
+
+    /// The threads that may work on one table.
+    pub(crate) fn pool(&self) -> Threads {
+        if self.threads > 1 { Threads::Pool } else { Threads::One }
     }
 
     pub(crate) fn is_stopped(&self) -> bool {

@@ -4,7 +4,7 @@ use std::io;
 
 use super::io_mode::unavailable;
 use super::kind::Candidates;
-use super::scan::{Scan, SegmentContext, Stop};
+use super::scan::{Scan, SegmentContext, Stop, Window};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::log::SegmentInfo;
@@ -117,7 +117,7 @@ impl Direct {
                 if keep > 0 {
                     let at = bytes.len() - keep;
                     let boundary = (until.min(end) - position) as usize;
-                    let (stopped, stop) = scan.run(segment, bytes, position, at, boundary);
+                    let (stopped, stop) = scan.run(segment, Window::exact(bytes, position), at, boundary);
                     match stop {
                         Stop::NeedsBytes if stopped > at => {
                             return Ok((position + stopped as u64, Stop::Full));

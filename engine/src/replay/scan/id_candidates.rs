@@ -4,16 +4,19 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::error::ScanError;
-use super::fast_path::{Group, Input, ReadGroup, ReadTombstones, Scratch};
+use super::fast_path::{Group, Input, ReadGroup, Scratch};
 use super::kind::Candidates;
-use super::scan::{BatchFailure, OffsetTracker, Scan, SegmentContext};
+use super::scan::{BatchFailure, OffsetTracker, Scan, SegmentContext, Window};
 use super::stats::UnknownKind;
+use super::tombstones::ReadTombstones;
 use crate::batch::{Batch, Compression, Record};
 use crate::error::Reason;
-use crate::replay::index::{Candidate, Extent, IdBytes, IdShape, Mark, Newest, Side, SideRecord};
+use crate::replay::index::{CandidateList, Extent, Mark, Newest, Side, SideRecord};
 use crate::transaction_log::{Key, Value, decode_utf8};
 use crate::types::Offset;
 
+/// Candidates after which they must be applied: more than a default chunk has.
+const CANDIDATES_MAX: usize = 1 << 15;
 /// The range of the temporary record numbers.
 const NUMBER_MASK: u64 = (1 << 33) - 1;
 
@@ -23,14 +26,13 @@ type SideBatch = (u64, Vec<SideRecord>, Vec<Box<[u8]>>);
 /// The records that may be the newest of their transactional ids.
 #[derive(Debug, Default)]
 pub(crate) struct IdCandidates {
-    pub(super) candidates: Vec<Candidate>,
-    /// Copies of the ids that are not in the window.
-    pub(super) extra: Vec<u8>,
+    pub(super) list: CandidateList,
     /// This thread's part of the index's arena.
     pub(super) extent: Extent,
     side: Vec<SideBatch>,
     tombstone_batches: Vec<u64>,
-    scratch: Box<Scratch>,
+    /// Allocated on first use, since a load from checkpoints may have nothing to scan.
+    scratch: Option<Box<Scratch>>,
 }
 
 impl IdCandidates {
@@ -44,17 +46,24 @@ impl IdCandidates {
 }
 
 impl Candidates for IdCandidates {
+    const NEEDS_WINDOW: bool = false;
+
     fn read_group(
         scan: &mut Scan<'_, Self>,
         segment: &SegmentContext<'_>,
-        window: &[u8],
-        window_at: u64,
+        Window { bytes: window, at: window_at, len }: Window<'_>,
         positions: Range<usize>,
     ) -> Group {
-        let Scan { rules, hasher, found: Self { candidates, scratch, .. }, stats, tracker, .. } = scan;
-        let input = Input { window, address: segment.address + window_at, hasher, candidates };
+        let Scan { rules, hasher, found: Self { list, scratch, .. }, stats, tracker, .. } = scan;
+        let input = Input { window, address: segment.address + window_at, hasher, list };
         let offsets = tracker.expected.0..=segment.base_offset.0.saturating_add(1 << 31) - 1;
-        let group = rules.cpu.run(ReadGroup { input, positions, offsets, scratch });
+        let group = rules.cpu.run(ReadGroup {
+            input,
+            len,
+            positions,
+            offsets,
+            scratch: scratch.get_or_insert_default(),
+        });
         if group.batches > 0 && !group.is_rejected {
             let ([expected, expected_before], batches) =
                 (group.next_offsets.map(Offset), group.batches as u64);
@@ -82,8 +91,8 @@ impl Candidates for IdCandidates {
             return Ok(());
         }
         if let Some((window, at)) = in_window.filter(|_| frame.records_count() > 1) {
-            let (hasher, candidates) = (scan.hasher, &mut scan.found.candidates);
-            let input = Input { window, address: address - at as u64, hasher, candidates };
+            let (hasher, list) = (scan.hasher, &mut scan.found.list);
+            let input = Input { window, address: address - at as u64, hasher, list };
             if scan.rules.cpu.run(ReadTombstones { input, frame, at }) {
                 let records = u64::from(frame.records_count().unsigned_abs());
                 scan.stats.records += records;
@@ -92,19 +101,26 @@ impl Candidates for IdCandidates {
                 return Ok(());
             }
         }
-        let (first, copied) = (scan.found.candidates.len(), scan.found.extra.len());
+        let before = scan.found.list.used();
         let number_before = scan.stats.records & NUMBER_MASK;
         let is_alone = frame.records_count() == 1 && frame.compression() == Ok(Compression::None);
+        let (mut limit, mut is_refused) = (before.0 + CANDIDATES_MAX, false);
         scan.each_record(batch, segment, position, |scan, record| {
             let Some((id, mark)) = scan.record(record)? else { return Ok(()) };
+            // A compressed batch may have millions of records. If it has too many ids, it is refused below.
+            if scan.found.list.len >= limit {
+                let ids = keep_last_of_each_id(&mut scan.found.list, before.0);
+                limit = before.0 + CANDIDATES_MAX.max(2 * ids);
+                is_refused |= ids > frame.size();
+            }
+            if is_refused {
+                return Ok(());
+            }
             // Until the batch is done, the address is the number of the record.
             scan.push(id, Newest::new((scan.stats.records - 1) & NUMBER_MASK, mark))
         })
-        .and_then(|()| scan.assign_addresses(first, address, number_before, is_alone, frame.size()))
-        .inspect_err(|_| {
-            scan.found.candidates.truncate(first);
-            scan.found.extra.truncate(copied);
-        })
+        .and_then(|()| scan.assign_addresses(before.0, address, number_before, is_alone, frame.size()))
+        .inspect_err(|_| scan.found.list.truncate(before))
     }
 
     fn transactional_id(key: &[u8]) -> Option<&[u8]> {
@@ -115,16 +131,16 @@ impl Candidates for IdCandidates {
     }
 
     fn len(&self) -> usize {
-        self.candidates.len()
+        self.list.len
     }
 
     fn is_full(&self) -> bool {
-        self.extra.len() >= Self::COPIED_BYTES_MAX
+        self.list.len >= CANDIDATES_MAX || self.list.long_ids.len() >= Self::COPIED_BYTES_MAX
     }
 
     fn clear(&mut self) {
-        self.candidates.clear();
-        self.extra.clear();
+        self.list.clear();
+        self.scratch.iter_mut().for_each(|scratch| scratch.forget_window());
         self.side.clear();
         self.tombstone_batches.clear();
     }
@@ -132,6 +148,19 @@ impl Candidates for IdCandidates {
     fn leave(&mut self) {
         self.extent = Extent::default();
     }
+}
+
+/// Drops the candidates from `first` on that a later one supersedes, and returns the number of the others.
+fn keep_last_of_each_id(list: &mut CandidateList, first: usize) -> usize {
+    let mut last = BTreeMap::new();
+    for (number, candidate) in list.candidates().iter().enumerate().skip(first) {
+        last.insert(candidate.id(&list.long_ids), number);
+    }
+    let mut last: Vec<usize> = last.into_values().collect();
+    last.sort_unstable();
+    last.iter().enumerate().for_each(|(rank, number)| list.slots[first + rank] = list.slots[*number]);
+    list.len = first + last.len();
+    last.len()
 }
 
 impl Scan<'_, IdCandidates> {
@@ -144,36 +173,27 @@ impl Scan<'_, IdCandidates> {
         is_alone: bool,
         size: usize,
     ) -> Result<(), BatchFailure> {
+        let list = &mut self.found.list;
         if is_alone {
-            for candidate in &mut self.found.candidates[first..] {
+            for candidate in &mut list.slots[first..list.len] {
                 candidate.newest = Newest::new(address, candidate.newest.mark());
             }
             return Ok(());
         }
-        let ids = IdBytes { window: &[], extra: &self.found.extra };
-        let mut last: BTreeMap<&[u8], usize> = BTreeMap::new();
-        for (number, candidate) in self.found.candidates.iter().enumerate().skip(first) {
-            last.insert(ids.id(candidate), number);
-        }
-        let mut last: Vec<usize> = last.into_values().collect();
-        last.sort_unstable();
-        if last.len() > size {
+        let count = keep_last_of_each_id(list, first);
+        if count > size {
             let reason = format!(
-                "the batch has {} ids in {size} bytes; at most one id per stored byte is supported",
-                last.len()
+                "the batch has at least {count} ids in {size} bytes; at most one id per stored byte is supported"
             );
             return Err((ScanError::Unsupported(reason), None));
         }
-        let (mut records, mut copies) = (Vec::with_capacity(last.len()), Vec::with_capacity(last.len()));
-        for (rank, &number) in last.iter().enumerate() {
-            let candidate = self.found.candidates[number];
+        let (mut records, mut copies) = (Vec::with_capacity(count), Vec::with_capacity(count));
+        for (rank, candidate) in list.slots[first..list.len].iter_mut().enumerate() {
             let ordinal = candidate.newest.address().wrapping_sub(number_before) & NUMBER_MASK;
             records.push(SideRecord { ordinal: ordinal as u32, mark: candidate.newest.mark() });
-            copies.push(ids.id(&candidate).into());
-            let newest = Newest::new(address + rank as u64, Mark::Side);
-            self.found.candidates[first + rank] = Candidate { newest, ..candidate };
+            copies.push(candidate.id(&list.long_ids).into());
+            candidate.newest = Newest::new(address + rank as u64, Mark::Side);
         }
-        self.found.candidates.truncate(first + last.len());
         if !records.is_empty() {
             self.found.side.push((address, records, copies));
         }
@@ -213,13 +233,11 @@ impl Scan<'_, IdCandidates> {
     /// Adds a candidate with a copy of its id, decoded as Kafka does.
     fn push(&mut self, id: &[u8], newest: Newest) -> Result<(), BatchFailure> {
         let text = decode_utf8(id);
-        let id_at = u32::try_from(self.found.extra.len()).map_err(|_| {
-            (ScanError::Unsupported("more than 4 GiB of transactional ids in one batch".to_owned()), None)
-        })?;
-        self.found.extra.extend_from_slice(text.as_bytes());
-        let id = IdShape::new(text.len(), true);
-        let hash = self.hasher.hash(text.as_bytes());
-        self.found.candidates.push(Candidate { hash, newest, id_at, id });
-        Ok(())
+        self.found
+            .list
+            .push(text.as_bytes(), text.len(), self.hasher.hash(text.as_bytes()), newest)
+            .ok_or_else(|| {
+                (ScanError::Unsupported("more than 4 GiB of transactional ids in one batch".to_owned()), None)
+            })
     }
 }

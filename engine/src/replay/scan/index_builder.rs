@@ -1,8 +1,8 @@
 //! Fills the index of transactional ids, and decides its form and size.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use super::context::Context;
 use super::id_candidates::IdCandidates;
@@ -11,18 +11,29 @@ use super::partition_scan::PartitionContext;
 use super::start::Start;
 use crate::error::Error;
 use crate::log::LogListing;
-use crate::replay::index::{ApplyContext, Form, IdBytes, Index, Side};
+use crate::replay::index::{ApplyContext, Form, Index, Side, read_while_helping};
 
 /// The initial table has capacity for one id per this many bytes of log.
 const BYTES_PER_INITIAL_ID: u64 = 8 << 10;
 /// Maximum ratio of the estimated to the current number of ids.
 const GROWTH_MAX: usize = 8;
+/// Fewer candidates do not pay for changing the form.
+const NOTES_FROM: usize = 1 << 10;
+/// The limits of an index with optional copies of ids. Larger ones would miss the cache and the TLB as the log does.
+const COPIED_IDS_MAX: usize = 1 << 20;
+const COPIED_BYTES_MAX: usize = 128 << 20;
 
 /// The index of a partition of `__transaction_state` while it loads.
 #[derive(Debug)]
 pub(crate) struct IndexBuilder {
     index: RwLock<Index>,
     side: Side,
+    /// Candidates so far.
+    applied: AtomicUsize,
+    /// Whether optional notes were too large, or could not be allocated.
+    has_given_up: AtomicBool,
+    /// Held by the thread that is about to change the table. The others help it instead of queueing for the write lock.
+    changing: Mutex<()>,
 }
 
 impl MapBuilder for IndexBuilder {
@@ -30,15 +41,27 @@ impl MapBuilder for IndexBuilder {
     type Built = (Index, Side);
 
     fn keeps_mappings(log: &LogListing, context: &Context<'_>) -> bool {
-        form(log, context) == Form::InLog
+        context.can_keep_mappings(log)
     }
 
     fn new(partition: &PartitionContext<'_>) -> Result<Self, Error> {
         let PartitionContext { snapshot, context, start, .. } = *partition;
         let capacity =
             initial_capacity(snapshot, start).max(context.budget.likely_ids(start.remaining(snapshot)));
-        let index = partition.charge.renew(form(snapshot, context), capacity)?;
-        Ok(Self { index: RwLock::new(index), side: Side::default() })
+        let is_empty = start.remaining(snapshot) == 0;
+        let form = if is_empty || context.can_keep_mappings(snapshot) {
+            Form::InLog
+        } else {
+            form_with_notes(context)
+        };
+        let index = partition.charge.renew(form, capacity)?;
+        Ok(Self {
+            index: RwLock::new(index),
+            side: Side::default(),
+            applied: AtomicUsize::new(0),
+            has_given_up: AtomicBool::new(false),
+            changing: Mutex::new(()),
+        })
     }
 
     /// Grows the table as needed.
@@ -50,38 +73,93 @@ impl MapBuilder for IndexBuilder {
     ) -> Result<(), Error> {
         found.flush_side_entries(&self.side);
         let PartitionContext { context, charge, mappings, .. } = partition;
-        let ids = IdBytes { window: scanned.window, extra: &found.extra };
-        let (mut left, cpu) = (&found.candidates[..], context.rules.cpu);
+        let read = || read_while_helping(&self.index, context.pool());
+        let (mut left, long_ids) = (found.list.candidates(), &found.list.long_ids[..]);
+        let candidates = self.applied.fetch_add(left.len(), Ordering::Relaxed);
         while !left.is_empty() {
-            let with = ApplyContext { cpu, ids, keys: mappings, side: &self.side, extent: &mut found.extent };
-            let (applied, lines) = if scanned.is_alone {
-                let mut index = self.index.write();
-                (index.apply_exclusive(left, with), index.lines())
-            } else {
-                let index = self.index.read();
-                (index.apply_shared(left, with), index.lines())
+            let with = ApplyContext {
+                hasher: context.hasher,
+                long_ids,
+                keys: mappings,
+                side: &self.side,
+                extent: &mut found.extent,
             };
-            let applied =
-                applied.map_err(|source| charge.allocation_failed(self.index.read().len(), &source))?;
+            let (applied, size) = if scanned.is_alone {
+                let mut index = self.index.write();
+                (index.apply_exclusive(left, with), index.size())
+            } else {
+                let index = read();
+                (index.apply_shared(left, with), index.size())
+            };
             left = &left[applied..];
             if !left.is_empty() {
-                let mut index = self.index.write();
                 // Another thread may have grown the table already.
-                if index.lines() == lines {
-                    let expected = expected(partition, index.len());
-                    charge.grow(&mut index, expected)?;
-                }
+                self.change(partition, |index| match index.size() == size {
+                    true if index.is_arena_full() => charge.grow_arena(index),
+                    true => charge.grow(index, expected(partition, index.len())),
+                    false => Ok(()),
+                })?;
             }
         }
-        let index = self.index.read();
+        let index = read();
         partition.ids.store(index.len(), Ordering::Relaxed);
-        charge.set(&index, &self.side)
+        charge.set(&index, &self.side)?;
+        let wants_notes = self.wants_notes(&index, candidates, context);
+        let has_notes = |index: &Index| index.form() != Form::InLog;
+        if !mappings.are_kept() || wants_notes == has_notes(&index) && !index.is_arena_full() {
+            return Ok(());
+        }
+        drop(index);
+        self.change(partition, |index| {
+            match (self.wants_notes(index, candidates, context), has_notes(index)) {
+                (true, false) => charge.start_notes(index, form_with_notes(context)),
+                (true, true) if index.is_arena_full() => charge.grow_arena(index),
+                (false, true) => self.give_up_notes(index, partition),
+                _ => Ok(()),
+            }
+        })
     }
 
     fn finish(mut self, partition: &PartitionContext<'_>) -> Result<(Index, Side), Error> {
         let index = partition.charge.trim(self.index.into_inner(), &mut self.side)?;
         partition.context.budget.loaded(index.len(), partition.start.remaining(partition.snapshot));
         Ok((index, self.side))
+    }
+}
+
+impl IndexBuilder {
+    /// Whether an index whose log is mapped should have notes. They are faster than keys in the log if most candidates are
+    /// updates, but optional, so they take no memory from a budget.
+    fn wants_notes(&self, index: &Index, candidates: usize, context: &Context<'_>) -> bool {
+        let is_useful = index.form() != Form::InLog || candidates > NOTES_FROM.max(2 * index.len());
+        let is_small = index.len() <= COPIED_IDS_MAX && index.bytes() <= COPIED_BYTES_MAX;
+        is_useful
+            && (is_small || context.hasher.has_digests())
+            && context.budget.limit().is_none()
+            && !self.has_given_up.load(Ordering::Relaxed)
+    }
+
+    fn give_up_notes(&self, index: &mut Index, partition: &PartitionContext<'_>) -> Result<(), Error> {
+        self.has_given_up.store(true, Ordering::Relaxed);
+        index.end_notes();
+        partition.charge.set(index, &self.side)
+    }
+
+    /// Changes the table, unless another thread is about to. If that fails, it first does without optional notes.
+    fn change(
+        &self,
+        partition: &PartitionContext<'_>,
+        change: impl FnOnce(&mut Index) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let Some(_changing) = self.changing.try_lock() else {
+            std::thread::yield_now();
+            return Ok(());
+        };
+        let mut index = tracing::trace_span!("wait").in_scope(|| self.index.write());
+        let _span = tracing::trace_span!("grow").entered();
+        let may_give_up = partition.mappings.are_kept() && !self.has_given_up.load(Ordering::Relaxed);
+        change(&mut index)
+            .or_else(|error| if may_give_up { self.give_up_notes(&mut index, partition) } else { Err(error) })
     }
 }
 
@@ -108,15 +186,8 @@ fn expected(partition: &PartitionContext<'_>, ids: usize) -> usize {
     ids.saturating_add(more as usize).min(ids.saturating_mul(GROWTH_MAX))
 }
 
-/// Chooses how the partition's ids are compared.
-fn form(snapshot: &LogListing, context: &Context<'_>) -> Form {
-    if context.hasher.is_identity() {
-        Form::ByHash
-    } else if context.can_keep_mappings(snapshot) {
-        Form::InLog
-    } else {
-        Form::Arena
-    }
+fn form_with_notes(context: &Context<'_>) -> Form {
+    if context.hasher.has_digests() { Form::ByHash } else { Form::Arena }
 }
 
 /// The minimum initial capacity in ids. It is low: a fully compacted log grows the table several times.

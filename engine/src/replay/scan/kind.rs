@@ -6,7 +6,7 @@ use std::ops::Range;
 use super::context::Context;
 use super::fast_path::Group;
 use super::partition_scan::PartitionContext;
-use super::scan::{BatchFailure, Scan, SegmentContext};
+use super::scan::{BatchFailure, Scan, SegmentContext, Window};
 use crate::batch::Batch;
 use crate::error::Error;
 use crate::log::LogListing;
@@ -18,14 +18,15 @@ pub(crate) trait Candidates: Debug + Default {
     /// The most that a single thread scans before it applies, if that is less than a chunk. Several threads take whole
     /// chunks, because each waits until the previous chunk is scanned.
     const STEP_BYTES: usize = usize::MAX;
+    /// Whether the candidates refer to the scanned bytes. If not, a chunk can be read in pieces.
+    const NEEDS_WINDOW: bool = true;
 
-    /// Reads batches that start within `positions` on the fast path, and counts them. `window` starts at byte
-    /// `window_at` of the segment. Whatever this does not accept goes to [`read_batch`](Self::read_batch).
+    /// Reads batches that start within `positions` on the fast path, and counts them. Whatever this does not
+    /// accept goes to [`read_batch`](Self::read_batch).
     fn read_group(
         scan: &mut Scan<'_, Self>,
         segment: &SegmentContext<'_>,
-        window: &[u8],
-        window_at: u64,
+        window: Window<'_>,
         positions: Range<usize>,
     ) -> Group;
 

@@ -9,11 +9,13 @@
 
 mod budget;
 mod buffer;
+mod checksums;
 mod context;
 mod corruption;
 mod direct;
 mod error;
 mod fast_path;
+mod framing;
 mod id_candidates;
 mod index_builder;
 mod intact_batches;
@@ -21,11 +23,14 @@ pub(super) mod io_mode;
 mod kind;
 mod partition_scan;
 mod progress;
+mod recent;
 mod scan;
 mod slow_path;
 mod source;
 mod start;
 mod stats;
+mod tombstones;
+mod values;
 
 pub(super) use budget::Budget;
 pub(super) use buffer::ReadBuffer;
@@ -38,8 +43,8 @@ pub(super) use kind::{Candidates, MapBuilder, Scanned};
 pub(super) use partition_scan::{Finished, PartitionContext, PartitionScan};
 pub use progress::Cancel;
 pub(super) use progress::Totals;
-pub(super) use scan::{BatchFailure, OffsetTracker, Scan, ScanConfig, SegmentContext};
-pub(super) use source::Worker;
+pub(super) use scan::{BatchFailure, OffsetTracker, Scan, ScanConfig, SegmentContext, Window};
+pub(super) use source::{Mappings, Worker};
 pub(super) use start::Start;
 pub use stats::{
     PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind, UnknownRecord,

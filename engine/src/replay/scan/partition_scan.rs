@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
+use tracing::trace_span;
 
 use super::budget::Charge;
 use super::context::Context;
@@ -26,14 +27,13 @@ use super::stats::{PartitionStats, Phases, SkippedRange};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::storage::read_small;
 use crate::log::{Addresses, LogListing, SegmentInfo};
-use crate::segment::index::OffsetIndex;
+use crate::segment::index::OffsetIndexEntry;
 use crate::types::Offset;
 
 /// Largest offset index that is read for hints; Kafka's default size is 10 MiB.
 const INDEX_BYTES_MAX: usize = 64 << 20;
-/// Polls of the previous chunk, and spins between them, before a thread sleeps: about 50 µs.
-const POLLS: usize = if cfg!(miri) { 1 } else { 100 };
-const SPINS: usize = 50;
+/// Polls of the previous chunk before a thread sleeps: about 50 µs.
+const POLLS: usize = if cfg!(miri) { 1 } else { 4000 };
 
 /// The log, settings and counters of a partition while it is loaded.
 #[derive(Debug)]
@@ -72,6 +72,8 @@ pub(crate) struct PartitionScan<'a, B> {
     /// Active workers. A single one updates the table without atomics.
     workers: AtomicUsize,
     state: Mutex<State>,
+    /// By segment, the chunk whose turn it is. It changes under `state`, and is polled without that lock.
+    turns: Vec<AtomicUsize>,
     /// Notified when a segment advances.
     turn: Condvar,
     open: Duration,
@@ -102,8 +104,6 @@ struct Chunk {
 /// How far a segment has been applied.
 #[derive(Debug)]
 struct Segment {
-    /// The chunk whose turn it is.
-    turn: usize,
     /// Where the applied batches end.
     proven: u64,
     tracker: OffsetTracker,
@@ -178,7 +178,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                 addresses,
                 B::keeps_mappings(snapshot, context),
             ),
-            charge: Charge::new(context.budget, &snapshot.topic_partition),
+            charge: Charge::new(context.budget, &snapshot.topic_partition, context.pool()),
             ids: AtomicUsize::new(0),
             walked: AtomicU64::new(0),
             id_counts: Mutex::default(),
@@ -189,7 +189,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         for (number, segment) in snapshot.segments.iter().enumerate() {
             let (proven, offset) = start.entry(snapshot, number);
             let (stats, tracker) = (PartitionStats::default(), OffsetTracker::from(offset));
-            state.segments.push(Segment { turn: 0, proven, tracker, stats, end: End::Open });
+            state.segments.push(Segment { proven, tracker, stats, end: End::Open });
             let is_covered = number < start.segment || proven > 0 && proven == segment.len;
             if !is_covered && !is_below(snapshot, number, log_start) {
                 let boundaries = boundaries(segment, proven, context);
@@ -210,6 +210,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             log_start,
             workers: AtomicUsize::new(0),
             state: Mutex::new(state),
+            turns: snapshot.segments.iter().map(|_| AtomicUsize::new(0)).collect(),
             turn: Condvar::new(),
             open: begun.elapsed(),
             scan_nanos: AtomicU64::new(0),
@@ -261,25 +262,22 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             state.done += usize::from(is_empty);
             is_empty
         };
-        let mut ahead = None;
+        let (mut ahead, mut source) = (None, None);
         while let Some(chunk) = ahead.take().or_else(|| self.take()) {
             let guard = CloseOnPanic { run: self, segment: chunk.segment };
-            let result = self.chunk(chunk, worker, &mut ahead);
+            let result = self.chunk(chunk, worker, &mut source, &mut ahead);
             drop(guard);
             worker.direct.end();
-            let mut state = self.state.lock();
+            // Errors in earlier chunks take priority.
+            let mut state = if result.is_err() { self.await_turn(chunk) } else { self.state.lock() };
             if let Err(error) = result {
-                // Errors in earlier chunks take priority.
-                state = self.await_turn(state, chunk);
                 state.close(chunk.segment, End::Failed(error));
             }
-            let turn = &mut state.segments[chunk.segment].turn;
-            *turn = (*turn).max(chunk.number + 1);
+            self.pass_turn(&state, chunk);
             state.done += 1;
             is_last |= state.done == state.chunks.len();
-            drop(state);
-            self.turn.notify_all();
         }
+        drop(source);
         worker.leave();
         self.workers.fetch_sub(1, Ordering::AcqRel);
         is_last
@@ -294,38 +292,42 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
 
     /// Waits for the earlier chunks of the segment. They were claimed first and never wait for later ones, so this
     /// cannot deadlock.
-    fn await_turn<'g>(&'g self, mut state: MutexGuard<'g, State>, chunk: Chunk) -> MutexGuard<'g, State> {
-        let is_waiting = |state: &State| {
-            state.segments[chunk.segment].turn < chunk.number && !state.is_over(chunk.segment)
-        };
+    fn await_turn(&self, chunk: Chunk) -> MutexGuard<'_, State> {
+        let _span = trace_span!("turn").entered();
+        let is_early = || self.turns[chunk.segment].load(Ordering::Relaxed) < chunk.number;
         // The previous chunk is usually almost done, so spinning is faster than sleeping.
-        for _ in 0..POLLS {
-            if !is_waiting(&state) {
-                return state;
-            }
-            drop(state);
-            (0..SPINS).for_each(|_| std::hint::spin_loop());
-            state = self.state.lock();
-        }
-        while is_waiting(&state) {
-            self.turn.wait(&mut state);
-        }
+        (0..POLLS).take_while(|_| is_early()).for_each(|_| std::hint::spin_loop());
+        let mut state = self.state.lock();
+        self.turn.wait_while(&mut state, |state| is_early() && !state.is_over(chunk.segment));
         state
     }
 
-    /// Scans and applies one chunk. With io_uring, it claims the next chunk early to keep reads in flight.
+    fn pass_turn(&self, _locked: &MutexGuard<'_, State>, chunk: Chunk) {
+        self.turns[chunk.segment].fetch_max(chunk.number + 1, Ordering::Relaxed);
+        self.turn.notify_all();
+    }
+
+    /// Scans and applies one chunk. With io_uring, it claims the next chunk early to keep reads in flight. `open` is the
+    /// segment of the worker's last chunk, with its number.
     fn chunk(
         &self,
         chunk: Chunk,
         worker: &mut Worker<'_, B::Candidates>,
+        open: &mut Option<(usize, Source<'a>)>,
         ahead: &mut Option<Chunk>,
     ) -> Result<(), Error> {
         let PartitionContext { snapshot, context, addresses, start, .. } = self.partition;
         if self.state.lock().is_over(chunk.segment) {
             return Ok(());
         }
+        let partition = snapshot.topic_partition.partition;
+        let _span = trace_span!("chunk", partition, segment = chunk.segment, number = chunk.number).entered();
         let segment_context = SegmentContext::new(snapshot, addresses, chunk.segment, self.log_start);
-        let mut source = Source::open(context, &self.partition.mappings, snapshot, chunk.segment, worker)?;
+        let source = match open.take().filter(|(segment, _)| *segment == chunk.segment) {
+            Some((_, source)) => source,
+            None => Source::open(context, &self.partition.mappings, snapshot, chunk.segment, worker)?,
+        };
+        let source = &mut open.insert((chunk.segment, source)).1;
         let mut from = chunk.from;
         // The first chunk starts with a batch. Every other boundary must be verified.
         let mut is_proven = chunk.number == 0;
@@ -343,10 +345,11 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                 }
             }
             let begun = Instant::now();
-            let (window, end, stop) = source.scan(&segment_context, worker, from, chunk.until)?;
+            let (window, end, stop) =
+                trace_span!("scan").in_scope(|| source.scan(&segment_context, worker, from, chunk.until))?;
             add_nanos(&self.scan_nanos, begun);
 
-            let mut state = self.await_turn(self.state.lock(), chunk);
+            let mut state = self.await_turn(chunk);
             if state.is_over(chunk.segment) {
                 return Ok(());
             }
@@ -369,8 +372,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             segment.proven = end;
             if end >= chunk.until {
                 // The next chunk need not wait until this one is applied.
-                segment.turn = segment.turn.max(chunk.number + 1);
-                self.turn.notify_all();
+                self.pass_turn(&state, chunk);
             }
             if stop == Stop::Problem {
                 state.close(chunk.segment, End::Problem);
@@ -384,7 +386,8 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                     addresses: segment_context.address + from..segment_context.address + end,
                     is_alone: self.workers.load(Ordering::Acquire) == 1,
                 };
-                builder.apply(&self.partition, &mut worker.scan.found, scanned)?;
+                trace_span!("apply")
+                    .in_scope(|| builder.apply(&self.partition, &mut worker.scan.found, scanned))?;
             }
             add_nanos(&self.index_nanos, begun);
             let walked = self.partition.walked.fetch_add(end - from, Ordering::Relaxed) + end - from;
@@ -548,11 +551,13 @@ fn boundaries(segment: &SegmentInfo, from: u64, context: &Context<'_>) -> Vec<u6
     // An index that cannot be read gives no hints.
     let path = segment.path.with_extension("index");
     let Ok(file) = read_small(context.storage, &path, INDEX_BYTES_MAX) else { return boundaries };
-    for entry in OffsetIndex::new(segment.base_offset, &file).entries_used(segment.len) {
-        let last = boundaries.last().copied().unwrap_or(0);
-        if let Ok(position) = u64::try_from(entry.position)
-            && position >= last.saturating_add(chunk_bytes)
-        {
+    // About 16 entries for each chunk are enough. An entry is a relative offset and a position.
+    let entries = file.as_chunks::<{ OffsetIndexEntry::BYTES }>().0;
+    let step = entries.len() as u64 / (16 * (segment.len / chunk_bytes));
+    for [_, _, _, _, position @ ..] in entries.iter().step_by(step.max(1) as usize) {
+        let (position, last) =
+            (u64::from(u32::from_be_bytes(*position)), boundaries.last().copied().unwrap_or(0));
+        if (last.saturating_add(chunk_bytes)..segment.len).contains(&position) {
             boundaries.push(position);
         }
     }

@@ -45,6 +45,27 @@ impl<'a> SegmentContext<'a> {
     }
 }
 
+/// Bytes of a segment in memory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Window<'a> {
+    /// Those after the first `len` are arbitrary. They let the fast path read ahead without a copy.
+    pub(crate) bytes: &'a [u8],
+    pub(crate) len: usize,
+    /// The position of the first byte in the segment.
+    pub(crate) at: u64,
+}
+
+impl<'a> Window<'a> {
+    pub(crate) fn exact(bytes: &'a [u8], at: u64) -> Self {
+        Self { bytes, len: bytes.len(), at }
+    }
+
+    /// The bytes that belong to the segment.
+    pub(crate) fn log(self) -> &'a [u8] {
+        &self.bytes[..self.len]
+    }
+}
+
 /// Tracks offsets, to check their order and count gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OffsetTracker {
@@ -135,13 +156,11 @@ impl<'a, C: Candidates> Scan<'a, C> {
         self.stats = PartitionStats::default();
     }
 
-    /// Scans `window`, which starts at byte `window_at` of the segment, from `from` until a batch starts at or after
-    /// `until`. Returns where it stopped, and why.
+    /// Scans `window` from `from` until a batch starts at or after `until`. Returns where it stopped, and why.
     pub(crate) fn run(
         &mut self,
         segment: &SegmentContext<'_>,
-        window: &[u8],
-        window_at: u64,
+        window: Window<'_>,
         from: usize,
         until: usize,
     ) -> (usize, Stop) {
@@ -150,7 +169,7 @@ impl<'a, C: Candidates> Scan<'a, C> {
             // The slow path takes the first batch, so that the start of the next gap is known.
             let OffsetTracker { expected, end, .. } = self.tracker;
             if at >= slow_until && end == Some(expected) && expected >= segment.log_start.max(Offset(0)) {
-                let group = C::read_group(self, segment, window, window_at, at..until);
+                let group = C::read_group(self, segment, window, at..until);
                 if group.is_rejected {
                     slow_until = group.end;
                 } else if group.batches > 0 {
@@ -158,7 +177,7 @@ impl<'a, C: Candidates> Scan<'a, C> {
                     continue;
                 }
             }
-            match self.next_batch(segment, window, at, window_at + at as u64) {
+            match self.next_batch(segment, window.log(), at, window.at + at as u64) {
                 Ok(size) => at += size,
                 Err(stop) => return (at, stop),
             }

@@ -8,7 +8,7 @@ use super::context::Context;
 use super::direct::Direct;
 use super::io_mode::IoUsed;
 use super::kind::Candidates;
-use super::scan::{Scan, SegmentContext, Stop};
+use super::scan::{Scan, SegmentContext, Stop, Window};
 use crate::batch::{FramePrefix, HEADER_LEN, read_varint, read_varlong};
 use crate::error::Error;
 use crate::io::{Region, Storage};
@@ -21,6 +21,10 @@ use crate::transaction_log::{Key, decode_utf8};
 const UNBUFFERED: Access = Access::Positioned { buffer_bytes: 0 };
 
 const STRIDE: u64 = 1 << 20;
+/// The size of a positioned read, if a chunk can be read in pieces. The buffer then stays in the L2 cache.
+const PIECE_BYTES: u64 = 226 << 10;
+/// Bytes read past the end of a chunk, for the batch that crosses it.
+const OVERLAP: u64 = 1 << 10;
 
 /// A partition's segments, each mapped on first use.
 #[derive(Debug)]
@@ -45,6 +49,11 @@ impl<'a> Mappings<'a> {
         let strides =
             vec![OnceLock::new(); if are_kept { snapshot.bytes().div_ceil(STRIDE) as usize } else { 0 }];
         Self { storage, snapshot, addresses, kept, strides }
+    }
+
+    /// Whether keys can be compared in the log.
+    pub(crate) fn are_kept(&self) -> bool {
+        !self.kept.is_empty()
     }
 
     /// Opens a segment and maps its listed length.
@@ -137,7 +146,7 @@ impl<'a, C: Candidates> Worker<'a, C> {
 
 /// Where the bytes of a scan are.
 #[derive(Debug)]
-pub(crate) enum Window {
+pub(crate) enum Bytes {
     /// A mapped segment.
     Mapped(Region),
     /// The worker's buffer.
@@ -146,7 +155,7 @@ pub(crate) enum Window {
     Direct,
 }
 
-impl Window {
+impl Bytes {
     pub(crate) fn bytes<'w>(&'w self, buffer: &'w ReadBuffer, direct: &'w Direct) -> &'w [u8] {
         match self {
             Self::Mapped(region) => region,
@@ -194,19 +203,26 @@ impl<'a> Source<'a> {
 
     /// Scans from a byte position until a batch starts at or after `until`, or for one chunk. Returns the window, where
     /// the scan stopped, and why.
-    pub(crate) fn scan(
+    pub(crate) fn scan<C: Candidates>(
         &mut self,
         segment: &SegmentContext<'_>,
-        worker: &mut Worker<'_, impl Candidates>,
+        worker: &mut Worker<'_, C>,
         from: u64,
         until: u64,
-    ) -> Result<(Window, u64, Stop), Error> {
+    ) -> Result<(Bytes, u64, Stop), Error> {
         let Worker { scan, buffer, direct, .. } = worker;
         scan.clear();
-        let until = until.min(from.saturating_add(self.chunk_bytes as u64)).max(from);
+        // A chunk ends at an index entry, a little after its nominal size. Scanning that rest separately would make the next
+        // chunk wait until this one is applied.
+        let step = self.chunk_bytes as u64;
+        let until = if until.saturating_sub(from) <= step.saturating_add(step / 4) {
+            until.max(from)
+        } else {
+            from + step
+        };
         if let Some(region) = &self.region {
-            let (end, stop) = scan.run(segment, region, 0, from as usize, until as usize);
-            return Ok((Window::Mapped(region.clone()), end as u64, stop));
+            let (end, stop) = scan.run(segment, Window::exact(region, 0), from as usize, until as usize);
+            return Ok((Bytes::Mapped(region.clone()), end as u64, stop));
         }
         if self.is_direct {
             let scanned =
@@ -214,30 +230,44 @@ impl<'a> Source<'a> {
                     ErrorKind::UnexpectedEof => self.reader.shrunk(fault.position),
                     _ => Error::io("read", &self.segment.path)(fault.source),
                 });
-            return scanned.map(|(end, stop)| (Window::Direct, end, stop));
+            return scanned.map(|(end, stop)| (Bytes::Direct, end, stop));
         }
-        buffer.begin(from);
-        let mut wanted = (until - from) as usize;
+        let (mut end, piece_bytes) = (from, if C::NEEDS_WINDOW { u64::MAX } else { PIECE_BYTES });
+        // Where the buffer must reach to hold the next batch, if that is known.
+        let mut needed = 0;
         loop {
-            buffer.fill(self.reader.file(), wanted).map_err(Error::io("read", &self.segment.path))?;
-            if buffer.bytes().len() < wanted {
-                return Err(self.reader.shrunk(from + buffer.bytes().len() as u64));
+            let filled = (until + OVERLAP.min(step / 4))
+                .min(segment.len)
+                .min(end.saturating_add(piece_bytes))
+                .max(needed)
+                .max(end);
+            // The fast path may read a few bytes before a batch.
+            let start = end.saturating_sub(16) & !63;
+            buffer.begin(start);
+            let window = buffer.fill_window(self.reader.file(), (filled - start) as usize);
+            let window = window.map_err(Error::io("read", &self.segment.path))?;
+            if start + (window.len as u64) < filled {
+                return Err(self.reader.shrunk(start + window.len as u64));
             }
-            let (end, stop) = scan.run(segment, buffer.bytes(), from, 0, (until - from) as usize);
-            if stop != Stop::NeedsBytes {
-                return Ok((Window::ReadBuffer, from + end as u64, stop));
-            }
-            if end > 0 {
+            let (at, boundary) = ((end - start) as usize, (until.min(filled) - start) as usize);
+            let (stopped, stop) = scan.run(segment, window, at, boundary);
+            end = start + stopped as u64;
+            match stop {
+                // A batch larger than the buffer.
+                Stop::NeedsBytes if stopped == at => {
+                    let left = segment.len - end;
+                    let prefix = FramePrefix::parse(&buffer.bytes()[at..], left);
+                    needed = (end + prefix.map_or(left.min(HEADER_LEN as u64), |prefix| prefix.size))
+                        .max(filled + 1);
+                    if needed > segment.len {
+                        return Ok((Bytes::ReadBuffer, end, Stop::Problem));
+                    }
+                }
                 // The batch at the end of the buffer begins the next one.
-                return Ok((Window::ReadBuffer, from + end as u64, Stop::Full));
-            }
-            // A batch larger than a buffer.
-            let left = segment.len - from;
-            let least = left.min(HEADER_LEN as u64);
-            let size = FramePrefix::parse(buffer.bytes(), left).map_or(least, |prefix| prefix.size);
-            wanted = size.clamp(wanted as u64 + 1, left.max(wanted as u64 + 1)) as usize;
-            if wanted as u64 > left {
-                return Ok((Window::ReadBuffer, from, Stop::Problem));
+                Stop::NeedsBytes if C::NEEDS_WINDOW => return Ok((Bytes::ReadBuffer, end, Stop::Full)),
+                Stop::NeedsBytes => {}
+                Stop::Boundary if end < until => {}
+                _ => return Ok((Bytes::ReadBuffer, end, stop)),
             }
         }
     }
@@ -252,34 +282,26 @@ impl<'a> Source<'a> {
 mod tests {
     use super::*;
     use crate::batch::{BatchBuilder, NewRecord};
-    use crate::hash::IdHash;
+    use crate::hash::IdHasher;
     use crate::io::memory::MemoryStorage;
     use crate::log::RecoveryState;
     use crate::machine::cpu::CpuKind;
     use crate::machine::lines::Lines;
-    use crate::replay::index::{
-        ApplyContext, Candidate, Extent, Form, IdBytes, IdShape, Index, Mark, Newest, Side,
-    };
+    use crate::replay::index::{ApplyContext, CandidateList, Extent, Index, Mark, Newest, Side};
     use crate::transaction_log::encode_key;
     use crate::types::{Offset, TopicPartition};
 
     /// Whether the index finds the ids at `address` and in `batch` equal when their hashes collide.
     fn is_same_id(cpu: CpuKind, keys: &Mappings<'_>, address: u64, batch: &[u8]) -> bool {
         let (window, len) = only_id(batch).unwrap();
-        let candidates = [address, 1 << 30].map(|address| Candidate {
-            hash: IdHash { position: 0, identity: 0 },
-            newest: Newest::new(address, Mark::Tombstone),
-            id_at: 0,
-            id: IdShape::new(len, false),
-        });
-        let mut index = Index::new(Form::InLog, 0, Lines::zeroed).unwrap();
-        let (ids, side) = (IdBytes { window, extra: &[] }, &Side::default());
-        index
-            .apply_exclusive(
-                &candidates,
-                ApplyContext { cpu, ids, keys, side, extent: &mut Extent::default() },
-            )
-            .unwrap();
+        let mut list = CandidateList::default();
+        for address in [address, 1 << 30] {
+            list.push(window, len, 0, Newest::new(address, Mark::Tombstone)).unwrap();
+        }
+        let (mut index, hasher) = (Index::new(0, Lines::zeroed).unwrap(), &IdHasher::new(false, cpu));
+        let (side, extent) = (&Side::default(), &mut Extent::default());
+        let with = ApplyContext { hasher, long_ids: &list.long_ids, keys, side, extent };
+        assert_eq!(index.apply_exclusive(list.candidates(), with), 2);
         index.len() == 1
     }
 

@@ -1,0 +1,88 @@
+//! The records that a thread has read and not yet applied, with copies of their ids.
+//!
+//! The copies are dense, so they stay in the CPU cache, and they let a reader reuse its buffer.
+
+use super::entry::Newest;
+use crate::machine::cpu::{BLOCK, padded_block};
+
+/// A record that may be the newest of its id.
+#[derive(Clone, Copy, Debug)]
+#[repr(C, align(32))]
+pub(crate) struct Candidate {
+    /// The start of the id. Any bytes after its end are arbitrary.
+    pub(crate) head: [u8; BLOCK],
+    pub(crate) hash: u64,
+    pub(crate) newest: Newest,
+    /// Replacement characters can make a malformed id three times as long as its key.
+    pub(crate) id_len: u32,
+    /// The position in [`CandidateList::long_ids`] of an id that is longer than the head.
+    long_at: u32,
+}
+
+impl Candidate {
+    const NONE: Self = Self { head: [0; _], hash: 0, newest: Newest(0), id_len: 0, long_at: 0 };
+
+    /// The id and at least the rest of its last block.
+    #[inline(always)]
+    pub(crate) fn blocks<'a>(&'a self, long_ids: &'a [u8]) -> &'a [u8] {
+        if self.id_len as usize <= BLOCK { &self.head } else { &long_ids[self.long_at as usize..] }
+    }
+
+    #[inline(always)]
+    pub(crate) fn id<'a>(&'a self, long_ids: &'a [u8]) -> &'a [u8] {
+        &self.blocks(long_ids)[..self.id_len as usize]
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct CandidateList {
+    /// It only grows, so that the fast path can write past `len` without initializing a slot first.
+    pub(crate) slots: Vec<Candidate>,
+    pub(crate) len: usize,
+    pub(crate) long_ids: Vec<u8>,
+}
+
+impl CandidateList {
+    pub(crate) fn candidates(&self) -> &[Candidate] {
+        &self.slots[..self.len]
+    }
+
+    /// The state to which [`truncate`](Self::truncate) returns.
+    pub(crate) fn used(&self) -> (usize, usize) {
+        (self.len, self.long_ids.len())
+    }
+
+    pub(crate) fn truncate(&mut self, (len, long_bytes): (usize, usize)) {
+        self.len = len;
+        self.long_ids.truncate(long_bytes);
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.truncate((0, 0));
+    }
+
+    /// Makes space for more candidates.
+    #[inline(always)]
+    pub(crate) fn reserve(&mut self, more: usize) {
+        if self.slots.len() < self.len + more {
+            self.slots.resize(self.len + more, Candidate::NONE);
+        }
+    }
+
+    /// Adds a candidate whose id is the first `len` bytes. More bytes after them save a copy. `None` if the long ids would
+    /// exceed 4 GiB.
+    #[inline(always)]
+    pub(crate) fn push(&mut self, bytes: &[u8], len: usize, hash: u64, newest: Newest) -> Option<()> {
+        let (long_at, head) =
+            (self.long_ids.len(), bytes.first_chunk().copied().unwrap_or_else(|| padded_block(bytes)));
+        if len > BLOCK {
+            let end = u32::try_from(long_at + len.next_multiple_of(BLOCK)).ok()?;
+            self.long_ids.extend_from_slice(&bytes[..len.next_multiple_of(BLOCK).min(bytes.len())]);
+            self.long_ids.resize(end as usize, 0);
+        }
+        self.reserve(1);
+        self.slots[self.len] = Candidate { head, hash, newest, id_len: len as u32, long_at: long_at as u32 };
+        self.len += 1;
+        Some(())
+    }
+}

@@ -1,0 +1,47 @@
+//! Spreading the work on a large table, such as growing it, over the threads that would otherwise wait for it.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use parking_lot::{RwLock, RwLockReadGuard};
+use rayon::prelude::*;
+
+/// The threads that may work on a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Threads {
+    One,
+    /// Those of the current rayon pool, which must belong to the load.
+    Pool,
+}
+
+impl Threads {
+    /// Calls `work` with ranges of `piece` numbers that cover `0..len`, and returns whether all calls returned true.
+    /// `work` must take no lock, since any waiting thread may run it.
+    pub(crate) fn all(self, len: usize, piece: usize, work: &(dyn Fn(Range<usize>) -> bool + Sync)) -> bool {
+        if self == Self::One || len <= piece {
+            return work(0..len);
+        }
+        let parent = tracing::trace_span!("pieces").entered();
+        let parent = parent.id();
+        (0..len.div_ceil(piece)).into_par_iter().with_max_len(1).all(|number| {
+            let _span = tracing::trace_span!(parent: parent.clone(), "piece").entered();
+            work(number * piece..len.min((number + 1) * piece))
+        })
+    }
+}
+
+/// Takes a read lock, and until then runs the pieces that its writer hands out.
+pub(crate) fn read_while_helping<T>(lock: &RwLock<T>, threads: Threads) -> RwLockReadGuard<'_, T> {
+    if threads == Threads::One {
+        return lock.read();
+    }
+    lock.try_read().unwrap_or_else(|| {
+        let _span = tracing::trace_span!("wait").entered();
+        loop {
+            while rayon::yield_now() == Some(rayon::Yield::Executed) {}
+            if let Some(guard) = lock.try_read_for(Duration::from_micros(20)) {
+                return guard;
+            }
+        }
+    })
+}

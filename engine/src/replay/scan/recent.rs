@@ -1,0 +1,239 @@
+//! A small cache of recent ids in front of the index.
+//!
+//! The records of a transaction are close together in the log. Merging their candidates while both ids are in the CPU
+//! cache costs about a third of an index update.
+
+use super::framing::{Ahead, Single, View, bytes};
+use crate::hash::{IdHasher, short_hash};
+use crate::machine::cpu::cold_path;
+use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
+use crate::replay::index::{Candidate, CandidateList, Newest};
+
+/// The position in a value of the lower half of the producer id, which the records of one transaction share.
+const PRODUCER_ID_AT: usize = 6;
+const SLOT_BITS: u32 = 12;
+/// Records after which the hit rate is evaluated.
+const SAMPLE: usize = 8192;
+/// Records that bypass the cache after a sample with few hits, as in a compacted log.
+const PAUSE: usize = 32 * SAMPLE;
+
+/// By the top bits of a hash of the producer id: its 16 low bits, and the index of a candidate. A stale index only costs a
+/// comparison.
+type Cache = [u32; 1 << SLOT_BITS];
+
+#[derive(Debug)]
+pub(crate) struct RecentIds {
+    cache: Cache,
+    sampled: usize,
+    merged: usize,
+    paused_for: usize,
+}
+
+impl Default for RecentIds {
+    fn default() -> Self {
+        Self { cache: [0; _], sampled: 0, merged: 0, paused_for: 0 }
+    }
+}
+
+/// The valid records of a group.
+#[derive(Clone, Copy)]
+pub(super) struct Records<'a> {
+    pub(super) view: &'a View,
+    /// The address of the view.
+    pub(super) address: u64,
+    pub(super) singles: &'a [Single],
+    pub(super) hasher: &'a IdHasher,
+    pub(super) ahead: Ahead,
+}
+
+impl RecentIds {
+    /// Adds records to a list. One replaces an earlier candidate with its id if the cache finds that. `None` if an id is not
+    /// valid UTF-8.
+    #[inline(always)]
+    pub(super) fn add(
+        &mut self,
+        cpu: impl Cpu,
+        mut records: Records<'_>,
+        list: &mut CandidateList,
+    ) -> Option<()> {
+        let (before, count) = (list.len, records.singles.len());
+        let merges = self.paused_for == 0 && before + count <= usize::from(u16::MAX);
+        if merges && before <= 1 {
+            self.cache.fill(u32::MAX);
+        }
+        list.reserve(count);
+        while !records.singles.is_empty() {
+            let cache = &mut self.cache;
+            records = match merges {
+                true => cpu.call(
+                    #[inline(always)]
+                    || records.add_short::<true>(cpu, cache, list),
+                ),
+                false => cpu.call(
+                    #[inline(always)]
+                    || records.add_short::<false>(cpu, cache, list),
+                ),
+            };
+            while let Some((single, rest)) = records.singles.split_first()
+                && usize::from(single.id_len) > BLOCK
+            {
+                records.ahead.step(records.view);
+                records.add_long(cpu, single, Some(&mut *cache).filter(|_| merges), list)?;
+                records.singles = rest;
+            }
+        }
+        self.paused_for = self.paused_for.saturating_sub(count);
+        if merges {
+            (self.sampled, self.merged) = (self.sampled + count, self.merged + count - (list.len - before));
+        }
+        if self.sampled >= SAMPLE {
+            self.paused_for = if 3 * self.merged < self.sampled { PAUSE } else { 0 };
+            (self.sampled, self.merged) = (0, 0);
+        }
+        let CandidateList { slots, len, long_ids } = list;
+        cpu.call(
+            #[inline(always)]
+            || hash_all(cpu, records.hasher, &mut slots[before..*len], long_ids),
+        )
+    }
+}
+
+impl<'a> Records<'a> {
+    #[inline(always)]
+    fn newest(self, single: &Single) -> Newest {
+        Newest::at(self.address, single.newest)
+    }
+
+    /// A record's slot in the cache, and the bits that it has above the index if it is the record's.
+    #[inline(always)]
+    fn slot<'c>(self, single: &Single, cache: &'c mut Cache) -> (&'c mut u32, u32) {
+        let producer_id =
+            u32::from_be_bytes(*bytes(self.view, usize::from(single.value_at) + PRODUCER_ID_AT));
+        let hash = producer_id.wrapping_mul(0x9e37_79b9);
+        (&mut cache[hash as usize >> (32 - SLOT_BITS)], hash << 16)
+    }
+
+    /// Adds the records before the first long id, without hashes, and returns the others.
+    #[inline(always)]
+    fn add_short<const MERGES: bool>(
+        mut self,
+        cpu: impl Cpu,
+        cache: &mut Cache,
+        list: &mut CandidateList,
+    ) -> Self {
+        let (slots, mut next, mut rest) = (&mut list.slots[..], list.len, self.singles.iter());
+        while let Some(single) = rest.as_slice().first()
+            && let len @ ..=BLOCK = usize::from(single.id_len)
+        {
+            rest.next();
+            self.ahead.step(self.view);
+            let (head, slots) = (*bytes(self.view, single.id_at.into()), &mut slots[..=next]);
+            (slots[next].head, slots[next].id_len) = (head, len as u32);
+            if MERGES {
+                // Hits are unpredictable, so a miss is merged with itself. Only a wrong hit takes a branch.
+                let (slot, tag) = self.slot(single, cache);
+                let at = next.min((*slot ^ tag) as usize);
+                let old = &mut slots[at];
+                if old.id_len as usize == len && cpu.is_like(&old.head, &head, prefix_mask(len)) {
+                    (*slot, old.newest) = (tag | at as u32, self.newest(single));
+                    next += usize::from(at >= next);
+                    continue;
+                }
+                cold_path();
+                *slot = tag | next as u32;
+            }
+            slots[next].newest = self.newest(single);
+            next += 1;
+        }
+        list.len = next;
+        Self { singles: rest.as_slice(), ..self }
+    }
+
+    #[inline(always)]
+    fn add_long(
+        self,
+        cpu: impl Cpu,
+        single: &Single,
+        cache: Option<&mut Cache>,
+        list: &mut CandidateList,
+    ) -> Option<()> {
+        let (id, len) = (&self.view[single.id_at.into()..], usize::from(single.id_len));
+        if let Some((slot, tag)) = cache.map(|cache| self.slot(single, cache)) {
+            if let Some(old) = list.slots[..list.len].get_mut((*slot ^ tag) as usize)
+                && old.id_len as usize == len
+                && cpu.is_same_start(old.blocks(&list.long_ids), id, len)
+            {
+                old.newest = self.newest(single);
+                return Some(());
+            }
+            *slot = tag | list.len as u32;
+        }
+        list.push(id, len, 0, self.newest(single))
+    }
+}
+
+/// `None` if an id is not valid UTF-8.
+#[inline(always)]
+fn hash_all(cpu: impl Cpu, hasher: &IdHasher, candidates: &mut [Candidate], long_ids: &[u8]) -> Option<()> {
+    let short_keys = hasher.short_keys().copied();
+    for candidate in candidates {
+        let len = candidate.id_len as usize;
+        candidate.hash = if let (Some(keys), ..=BLOCK) = (&short_keys, len)
+            && let (hash, true) = short_hash(cpu, keys, &candidate.head, len)
+        {
+            hash
+        } else {
+            hash_text(cpu, hasher, candidate.blocks(long_ids), len)?
+        };
+    }
+    Some(())
+}
+
+/// The hash of the first `len` bytes. `None` for invalid UTF-8.
+#[inline(always)]
+pub(super) fn hash_text(cpu: impl Cpu, hasher: &IdHasher, bytes: &[u8], len: usize) -> Option<u64> {
+    #[cold]
+    fn is_utf8(bytes: &[u8], len: usize) -> bool {
+        str::from_utf8(&bytes[..len]).is_ok()
+    }
+    let (hash, is_ascii) = hasher.hash_prefix(cpu, bytes, len);
+    (is_ascii || is_utf8(bytes, len)).then_some(hash)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::cpu::{CpuKind, Work};
+
+    struct Add<'a>(Records<'a>, &'a mut CandidateList);
+
+    impl Work for Add<'_> {
+        type Output = Option<()>;
+
+        #[inline(always)]
+        fn run<C: Cpu>(self, cpu: C) -> Option<()> {
+            RecentIds::default().add(cpu, self.0, self.1)
+        }
+    }
+
+    #[test]
+    fn only_equal_ids_are_merged_when_all_producer_ids_are_equal() {
+        for (cpu, len) in CpuKind::all().into_iter().flat_map(|cpu| [3, 64, 65, 130].map(|len| (cpu, len))) {
+            let mut view: Vec<u8> =
+                b"aaabb".iter().flat_map(|last| [vec![b'x'; len - 1], vec![*last]].concat()).collect();
+            view.resize(size_of::<View>(), 0);
+            let single = |(number, id_len): (usize, usize)| Single {
+                newest: Newest::relative(number, 0),
+                id_at: (number * len) as u16,
+                id_len: id_len as u16,
+                value_at: 0,
+            };
+            let singles = &[(0, len), (1, len), (2, len), (3, len), (4, len - 1)].map(single);
+            let (hasher, mut list) = (&IdHasher::new(false, cpu), CandidateList::default());
+            let records =
+                Records { view: bytes(&view, 0), address: 0, singles, hasher, ahead: Ahead::new(0) };
+            cpu.run(Add(records, &mut list)).expect("ASCII");
+            assert!(list.candidates().iter().map(|kept| kept.newest.address()).eq([2, 3, 4]), "{len} bytes");
+        }
+    }
+}

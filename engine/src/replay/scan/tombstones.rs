@@ -1,0 +1,63 @@
+//! The fast path for the batches that id expiry writes.
+
+use super::fast_path::Input;
+use super::framing::id_len;
+use super::recent::hash_text;
+use crate::batch::{BatchFrame, Compression, HEADER_LEN, read_varint, read_varlong, short_varint};
+use crate::machine::cpu::{Cpu, Work};
+use crate::machine::prefetch::prefetch_at;
+use crate::replay::index::{Mark, Newest};
+
+/// Reads the records of a verified batch if all are tombstones, as id expiry writes them. Otherwise returns false and
+/// adds no candidate.
+pub(crate) struct ReadTombstones<'a> {
+    pub(crate) input: Input<'a>,
+    pub(crate) frame: &'a BatchFrame<'a>,
+    /// Position of the batch in the window.
+    pub(crate) at: usize,
+}
+
+impl Work for ReadTombstones<'_> {
+    type Output = bool;
+
+    #[inline(always)]
+    fn run<C: Cpu>(mut self, cpu: C) -> bool {
+        let before = self.input.list.used();
+        let is_read = self.frame.compression() == Ok(Compression::None) && self.records(cpu).is_some();
+        if !is_read {
+            self.input.list.truncate(before);
+        }
+        is_read
+    }
+}
+
+impl ReadTombstones<'_> {
+    #[inline(always)]
+    fn records(&mut self, cpu: impl Cpu) -> Option<()> {
+        let bytes = self.input.window.get(..self.at + self.frame.size())?;
+        let last_delta = self.frame.last_offset().0.checked_sub(self.frame.base_offset().0)?;
+        let (mut at, mut next_delta) = (self.at + HEADER_LEN, 0);
+        for _ in 0..self.frame.records_count() {
+            prefetch_at(bytes, at + self.frame.size());
+            let (record_len, body_at) = short_varint(bytes, at)?;
+            // Any attributes and timestamp delta are valid.
+            let mut rest = bytes.get(body_at + 1..)?;
+            read_varlong(&mut rest)?;
+            let delta = i64::from(read_varint(&mut rest)?);
+            let (key_len, key_at) = short_varint(bytes, bytes.len() - rest.len())?;
+            let end = body_at + record_len / 2;
+            // Zigzag-encoded lengths of at most two bytes; then a null value and no headers.
+            if (record_len | key_len) & !0x3ffe != 0
+                || !(next_delta..=last_delta).contains(&delta)
+                || bytes.get(key_at + key_len / 2..end)? != [1, 0]
+            {
+                return None;
+            }
+            let newest = Newest::new(self.input.address + (at - HEADER_LEN) as u64, Mark::BatchedTombstone);
+            let (id, len) = (self.input.window.get(key_at + 4..)?, id_len(bytes, key_at, key_len / 2)?);
+            self.input.list.push(id, len, hash_text(cpu, self.input.hasher, id, len)?, newest)?;
+            (at, next_delta) = (end, delta + 1);
+        }
+        (at == bytes.len()).then_some(())
+    }
+}
