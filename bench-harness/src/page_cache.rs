@@ -2,17 +2,14 @@
 
 use std::fs::File;
 use std::path::PathBuf;
-use std::process::Command;
 
 use clap::ValueEnum;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use redrive::io::{self, FileSystem, Storage};
 use serde::{Deserialize, Serialize};
 
 use crate::error::BenchError;
 use crate::read;
-
-/// Bytes that `fincore` counts a page as.
-const PAGE_BYTES: u64 = 4096;
 
 /// Attempts to reach a state. A busy machine may evict pages while others are read.
 const TRIES: usize = 3;
@@ -67,44 +64,27 @@ pub fn bring(files: &[PathBuf], cache: Cache) -> Result<(), BenchError> {
 
 /// Checks that every page of the files is in the given state.
 ///
-/// Uses `fincore` from util-linux. Its `mincore` call touches no page and is accurate for files that the caller owns.
+/// Uses `mincore`, which touches no page and is accurate for files that the caller owns.
 pub fn check(files: &[PathBuf], cache: Cache) -> Result<(), String> {
-    let (mut present, mut all) = (0, 0);
-    // A command line has a limited length.
-    for files in files.chunks(1000) {
-        let pages = resident(files)?;
-        (present, all) = (present + pages.0, all + pages.1);
+    let expected = match cache {
+        Cache::Warm => io::Cache::Warm,
+        Cache::Cold => io::Cache::Cold,
+    };
+    for path in files {
+        let failed = |error| format!("cannot check the page cache of {}: {error}", path.display());
+        let file = FileSystem.open(path).map_err(failed)?;
+        let len = file.size().map_err(failed)?;
+        let found = if len == 0 { expected } else { file.cached(len, usize::MAX) };
+        if found != expected {
+            return Err(format!(
+                "the page cache of {} was {}, not {}",
+                path.display(),
+                found.name(),
+                expected.name()
+            ));
+        }
     }
-    match cache {
-        Cache::Warm if present == all => Ok(()),
-        Cache::Cold if present == 0 => Ok(()),
-        Cache::Warm => Err(format!("{} of {all} pages were not in the cache", all - present)),
-        Cache::Cold => Err(format!("{present} of {all} pages were in the cache")),
-    }
-}
-
-/// Pages in the cache, and all pages.
-fn resident(files: &[PathBuf]) -> Result<(u64, u64), String> {
-    let output = Command::new("fincore")
-        .args(["--bytes", "--noheadings", "--output", "PAGES,SIZE"])
-        .args(files)
-        .output()
-        .map_err(|e| format!("cannot check the page cache with fincore: {e}; install util-linux"))?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    let mut lines = 0;
-    let (mut present, mut all) = (0, 0);
-    for line in text.lines() {
-        let numbers: Vec<u64> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-        let [pages, bytes] = numbers[..] else { return Err(format!("unexpected fincore output {line:?}")) };
-        lines += 1;
-        present += pages;
-        all += bytes.div_ceil(PAGE_BYTES);
-    }
-    if !output.status.success() || lines != files.len() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        return Err(format!("fincore checked only {lines} of {} files: {}", files.len(), said.trim()));
-    }
-    Ok((present, all))
+    Ok(())
 }
 
 #[cfg(test)]
@@ -117,11 +97,6 @@ mod tests {
         let files = [dir.path().join("a"), dir.path().join("b")];
         for file in &files {
             std::fs::write(file, vec![1; 300_000]).expect("written");
-        }
-        if resident(&files).is_err() {
-            // Without fincore, no state can be verified.
-            assert!(check(&files, Cache::Warm).is_err() && check(&files, Cache::Cold).is_err());
-            return;
         }
         bring(&files, Cache::Warm).expect("read");
         assert_eq!(check(&files, Cache::Warm), Ok(()));

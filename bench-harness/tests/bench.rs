@@ -182,14 +182,9 @@ fn each_cpu_path_is_named_in_the_result_or_refused() {
 fn shapes_and_queries_are_compared_with_their_first_row() {
     let scratch = scratch_dir();
     let dir = scratch.path().to_str().expect("UTF-8");
-    let has_fincore = Command::new("fincore").arg("--version").output().is_ok();
     for (command, size, count) in [("shapes", "--ids=100", 7), ("queries", "load/smoke", 4)] {
         let output = bench(&[command, size, "--repeats=2", "--data", dir, "--out", dir]);
-        assert_eq!(output.status.success(), has_fincore, "{}", text(&output.stderr));
-        if !has_fincore {
-            assert!(text(&output.stderr).contains("install util-linux"));
-            continue;
-        }
+        assert!(output.status.success(), "{}", text(&output.stderr));
         let result: StoreResult =
             serde_json::from_value(json(&scratch.path().join(format!("{command}.json")))).expect("rows");
         assert_eq!(result.rows.len(), count);
