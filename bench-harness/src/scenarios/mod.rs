@@ -12,6 +12,7 @@ mod failover;
 pub(crate) mod kafka_markers;
 mod kafka_model;
 mod krabka;
+mod many_cores;
 pub(crate) mod markers;
 mod mirror;
 mod offsets;
@@ -44,6 +45,7 @@ registry! {
     updates,
     offsets,
     scaling,
+    many_cores,
     checkpoints,
     shapes,
     queries,

@@ -1,0 +1,106 @@
+//! A simulation of replay on more cores than the machine has.
+
+mod simulation;
+mod trace;
+
+use std::fs;
+use std::num::NonZero;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::data::files_below;
+use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, Writer, timed};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "many-cores",
+    "Replay on many cores (simulated)",
+    "A compacted log is loaded by as many threads as there are simulated cores, and the CPU time of each task is traced. \
+     The simulation runs those tasks by the rules of the engine's scheduler and locks, until the last map is published. \
+     The ideal is their total divided by the cores. Memory bandwidth, and contention for cache lines and in the kernel, count \
+     only as far as this machine has them.",
+    run,
+)
+.gib([1, 7], [2, 8])
+.child(load);
+
+/// Seconds of one traced load.
+#[derive(Serialize, Deserialize)]
+struct Times {
+    measured: f64,
+    simulated: f64,
+    /// The total of all tasks.
+    work: f64,
+}
+
+fn run(b: &mut Bench) -> Outcome {
+    let ids = b.size(2_000, 2_000_000, 10_000_000);
+    let skewed = b.temp_dir()?;
+    link(&b.dataset(Writer::Distinct, ids / 2, 49)?.root, skewed.path(), None)?;
+    link(&b.dataset(Writer::Distinct, ids / 2, 1)?.root, skewed.path(), Some(49))?;
+    let shapes = [
+        ("50 even partitions", b.dataset(Writer::Distinct, ids, 50)?.root),
+        ("one partition", b.dataset(Writer::Distinct, ids, 1)?.root),
+        ("one partition with half the bytes", skewed.path().to_owned()),
+    ];
+    for (shape, root) in &shapes {
+        for _ in b.rounds() {
+            b.cache(root, Cache::Warm)?;
+            let load = |b: &Bench, threads: usize| {
+                b.in_child::<Times>(&[&root.to_string_lossy(), &threads.to_string()])
+            };
+            let (one, real) = (load(b, 1)?, load(b, b.threads().get())?);
+            let [simulated, measured] =
+                ["simulated", "measured"].map(|how| format!("{shape}, this machine, {how}"));
+            b.record(&simulated, Unit::Seconds, real.simulated);
+            b.record(&measured, Unit::Seconds, real.measured);
+            b.cost(measured, simulated).required(1.15).goal(1.05);
+            b.record(format!("{shape}, work of one thread"), Unit::Seconds, one.work);
+            for cores in [16, 64] {
+                let Times { simulated, work, .. } = load(b, cores)?;
+                let [case, ideal, total] =
+                    ["", ", ideal", ", work"].map(|what| format!("{shape}, {cores} cores{what}"));
+                let efficiency = b.pair([case, ideal], Unit::Seconds, [simulated, work / cores as f64]);
+                if cores == 16 {
+                    efficiency.required(0.7).goal(0.9);
+                }
+                b.record(&total, Unit::Seconds, work);
+                b.speedup(format!("{shape}, {cores} cores"), format!("{shape}, work of one thread"));
+                b.cost(total, format!("{shape}, work of one thread"));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Links the partitions of a dataset into `to`; with `number`, its only partition under that number.
+fn link(from: &Path, to: &Path, number: Option<u32>) -> Outcome {
+    for file in files_below(from)? {
+        let Some((partition, name)) = file.strip_prefix(from)?.to_str().and_then(|path| path.split_once('/'))
+        else {
+            continue;
+        };
+        let partition =
+            to.join(number.map_or(partition.to_owned(), |number| format!("__transaction_state-{number}")));
+        fs::create_dir_all(&partition)?;
+        fs::hard_link(&file, partition.join(name))?;
+    }
+    Ok(())
+}
+
+/// The traced process.
+fn load(arguments: &[String]) -> Outcome {
+    let [root, threads] = arguments else {
+        return Err("expected a log directory and a number of threads".into());
+    };
+    let (replay, opening) = timed(|| redrive::replay(root));
+    let (replay, trace) = (replay?.threads(threads.parse::<NonZero<usize>>()?), trace::start()?);
+    let loaded = replay.run()?;
+    if let Some(error) = loaded.refused().find_map(|outcome| outcome.error()) {
+        return Err(error.to_string().into());
+    }
+    let load = trace.load(opening)?;
+    let measured = opening + loaded.elapsed.as_secs_f64();
+    let times = Times { measured, simulated: load.seconds_on(loaded.threads), work: load.seconds_on(1) };
+    Ok(serde_json::to_writer(std::io::stdout(), &times)?)
+}
