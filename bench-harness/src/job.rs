@@ -321,7 +321,6 @@ fn redrive_once(
         .identity(identity.into())
         .io(io.into())
         .cpu(cpu)
-        .counts_live_bytes(false)
         .run()
         .map_err(failed)?;
     let mut by_state = BTreeMap::new();

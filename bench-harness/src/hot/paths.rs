@@ -125,7 +125,7 @@ impl HotPath {
 fn load(dir: &Path, checkpoints: Checkpoints, sections: &mut Vec<Section>) -> Outcome {
     let loaded = section(sections, || {
         let replay = redrive::replay(dir)?.threads(ONE_THREAD).io(IoChoice::Mmap).checkpoints(checkpoints);
-        let loaded = replay.counts_states(false).counts_live_bytes(false).run()?;
+        let loaded = replay.counts_states(false).run()?;
         loaded.pending_completion().try_for_each(|entry| entry.map(drop))?;
         Outcome::Ok(loaded)
     })?;

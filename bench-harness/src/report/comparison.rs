@@ -108,4 +108,20 @@ mod tests {
         let comparison = Comparison::measured(&results, &results.ratios[0]).expect("rounds");
         assert_eq!(comparison.to_string(), "2× slower (0.5–8)");
     }
+
+    #[test]
+    fn the_range_covers_a_baseline_with_fewer_rounds() {
+        for is_cost in [false, true] {
+            let mut bench = Bench::standalone(Path::new("."), NonZero::<u32>::MIN);
+            for (case, samples) in [("a", &[1.0, 2.0, 2.0, 4.0][..]), ("b", &[8.0, 16.0, 64.0])] {
+                for seconds in samples {
+                    bench.record(case, Unit::Seconds, *seconds);
+                }
+            }
+            bench.speedup("a", "b").is_cost = is_cost;
+            let results = bench.finish();
+            let comparison = Comparison::measured(&results, &results.ratios[0]).expect("rounds");
+            assert_eq!(comparison.to_string(), "8× faster (2–64)");
+        }
+    }
 }

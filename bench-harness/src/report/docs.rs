@@ -31,12 +31,12 @@ pub fn generated_files(repository: &Path) -> Outcome<Vec<(PathBuf, String)>> {
     let set = ResultSet::read(&repository.join(RESULTS))?;
     let tables: BTreeMap<String, Figures> = toml::from_str(include_str!("figures.toml"))?;
     let mut files = vec![(repository.join("docs/images/load-time.svg"), set.load_chart().svg(760)?)];
-    for (page, has_ranges) in [("docs/performance.md", true), ("README.md", false)] {
+    for page in ["docs/performance.md", "README.md"] {
         let path = repository.join(page);
         let old = fs::read_to_string(&path).map_err(BenchError::io("read", &path))?;
         let new = replace_blocks(&old, |name| match name {
             "conditions" => Some(conditions(&set)),
-            _ => Some(markdown(&set, tables.get(name)?, has_ranges)),
+            _ => Some(markdown(&set, tables.get(name)?)),
         });
         files.push((path, new.map_err(|reason| format!("{page}: {reason}"))?));
     }
@@ -58,11 +58,11 @@ fn conditions(set: &ResultSet) -> String {
     set.conditions() + &kafka.unwrap_or_default()
 }
 
-fn markdown(set: &ResultSet, Figures { columns, rows }: &Figures, has_ranges: bool) -> String {
+fn markdown(set: &ResultSet, Figures { columns, rows }: &Figures) -> String {
     let line = |cells: &[String]| format!("| {} |", cells.join(" | "));
     let mut lines = vec![line(columns), "|---".repeat(columns.len()) + "|"];
     for row in rows {
-        let values = cells(set, &row[1..], has_ranges).unwrap_or_else(|| vec!["not measured".to_owned()]);
+        let values = cells(set, &row[1..]).unwrap_or_else(|| vec!["not measured".to_owned()]);
         let mut cells = [&row[..1], &values].concat();
         cells.resize(columns.len(), String::new());
         lines.push(line(&cells));
@@ -71,7 +71,7 @@ fn markdown(set: &ResultSet, Figures { columns, rows }: &Figures, has_ranges: bo
 }
 
 /// Returns a case's median, and its baseline's median and their ratio if the row names a baseline.
-fn cells(set: &ResultSet, row: &[String], has_ranges: bool) -> Option<Vec<String>> {
+fn cells(set: &ResultSet, row: &[String]) -> Option<Vec<String>> {
     let [scenario, case, rest @ ..] = row else { return None };
     let results = set.get(scenario)?;
     let median = |name| results.case(name).and_then(|case| Some(quantity(case.spread()?.median, case.unit)));
@@ -87,11 +87,7 @@ fn cells(set: &ResultSet, row: &[String], has_ranges: bool) -> Option<Vec<String
         goal: None,
     });
     let comparison = Comparison::measured(results, &ratio)?;
-    Some(vec![
-        median(case)?,
-        [label, &[median(baseline)?]].concat().join(": "),
-        if has_ranges { comparison.to_string() } else { comparison.median() },
-    ])
+    Some(vec![median(case)?, [label, &[median(baseline)?]].concat().join(": "), comparison.to_string()])
 }
 
 #[cfg(test)]

@@ -90,8 +90,10 @@ fn run(b: &mut Bench) -> Outcome {
     b.speedup(SINGLE, KAFKA).required(15.0).goal(40.0);
     drop((transactional, short, compacted));
     if let Some(kafka) = b.kafka() {
-        let seconds = kafka_load(b, &kafka, plain.path())?;
-        b.record(KAFKA, Unit::Seconds, seconds);
+        for _ in 0..b.kafka_rounds() {
+            let seconds = kafka_load(b, &kafka, plain.path())?;
+            b.record(KAFKA, Unit::Seconds, seconds);
+        }
     }
     Ok(())
 }

@@ -58,7 +58,9 @@ pub(super) fn compare(b: &mut Bench, data: &Dataset) -> Outcome {
     for peer in [KAFKA, KAFKA_WARM, PLAIN] {
         b.speedup(SINGLE, peer);
     }
-    b.rounds().try_for_each(|_| thread_scaling(b, data).and_then(|()| other_cpu_paths(b, data)))?;
+    b.rounds().try_for_each(|_| {
+        thread_scaling(b, data).and_then(|()| other_cpu_paths(b, data)).and_then(|()| other_modes(b, data))
+    })?;
 
     let job = |work| Job { root: data.root.clone(), work, answer: true }.run_in(&b.options.program);
     let own = job(load(b.threads(), IoName::Auto))?;
@@ -71,7 +73,7 @@ pub(super) fn compare(b: &mut Bench, data: &Dataset) -> Outcome {
         Err(error) if b.options.log_dir.is_some() => b.skip(PLAIN, error),
         Err(error) => return Err(error.into()),
     }
-    if let Some(kafka) = b.kafka_load(data)? {
+    for kafka in b.kafka_loads(data)? {
         b.record(KAFKA, Unit::Seconds, kafka.first);
         b.record(KAFKA_WARM, Unit::Seconds, kafka.warm);
     }
@@ -85,6 +87,22 @@ fn other_cpu_paths(b: &mut Bench, data: &Dataset) -> Outcome {
         let (case, once) = (format!("{SINGLE}, {cpu}"), b.replay_on(cpu, data, ONE_THREAD, Cache::Warm)?);
         b.record(&case, Unit::Seconds, once.seconds);
         b.speedup(case, SINGLE);
+    }
+    Ok(())
+}
+
+/// Runs one round with each option that replaces a default.
+fn other_modes(b: &mut Bench, data: &Dataset) -> Outcome {
+    for (name, identity, io) in
+        [("pread", IdentityName::Exact, IoName::Pread), ("by hash", IdentityName::Hash, IoName::Auto)]
+    {
+        b.cache(&data.root, Cache::Warm)?;
+        let work = Work::Redrive { threads: ONE_THREAD, identity, io, loads: 1 };
+        let once =
+            Job { root: data.root.clone(), work, answer: false }.run_in(&b.options.program)?.times.remove(0);
+        b.same_answer(format!("the ids with {name}"), once.ids, data.ids)?;
+        b.record(format!("{SINGLE}, {name}"), Unit::Seconds, once.seconds);
+        b.cost(format!("{SINGLE}, {name}"), SINGLE);
     }
     Ok(())
 }

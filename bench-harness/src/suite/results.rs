@@ -191,9 +191,21 @@ impl Results {
         case.valid().filter_map(of_round).filter(|ratio: &f64| ratio.is_finite()).collect()
     }
 
-    /// Returns the spread of a ratio over the valid rounds.
+    /// Returns the spread of a ratio over the valid rounds. If the baseline has another number of rounds, the range
+    /// covers every pair of samples.
     pub fn spread(&self, ratio: &Ratio) -> Option<Spread> {
-        Spread::of(self.ratio_by_round(ratio))
+        let spread = Spread::of(self.ratio_by_round(ratio))?;
+        let (case, baseline) = (self.case(&ratio.case)?, self.case(&ratio.baseline)?);
+        if case.samples.len() == baseline.samples.len() {
+            return Some(spread);
+        }
+        let base = baseline.spread()?;
+        let [low, high] = match ratio.is_cost || case.unit.is_rate() {
+            true => [base.median / base.max, base.median / base.min],
+            false => [base.min / base.median, base.max / base.median],
+        };
+        let widen = |end: f64, factor: f64| if factor.is_finite() { end * factor } else { end };
+        Some(Spread { min: widen(spread.min, low), max: widen(spread.max, high), ..spread })
     }
 
     /// Converts the result of a single-scenario subcommand, which does not name its scenario or size.

@@ -119,9 +119,19 @@ impl Bench {
         Some(kafka)
     }
 
-    /// Returns Kafka's load times for a dataset, which are measured once per run.
+    /// Returns the first of Kafka's loads of a dataset, which are measured once per run.
     pub fn kafka_load(&mut self, data: &Dataset) -> Outcome<Option<KafkaLoad>> {
-        let Some(kafka) = self.kafka() else { return Ok(None) };
+        Ok(self.kafka_loads(data)?.first().copied())
+    }
+
+    /// Returns how many new brokers load a log.
+    pub(crate) fn kafka_rounds(&self) -> usize {
+        self.size(1, 1, 3)
+    }
+
+    /// Returns Kafka's loads of a dataset, or none if Kafka is skipped. They are measured once per run.
+    pub(crate) fn kafka_loads(&mut self, data: &Dataset) -> Outcome<Vec<KafkaLoad>> {
+        let Some(kafka) = self.kafka() else { return Ok(Vec::new()) };
         let path =
             self.options.shared.join(data::hex(&Sha256::digest(data.root.as_os_str().as_encoded_bytes())));
         if let Ok(json) = fs::read(&path) {
@@ -129,14 +139,17 @@ impl Bench {
         }
         if facts::free_bytes(&self.options.scratch) < data.bytes + data.bytes / 10 {
             self.skip("Kafka", "there is no disk space under --data for its copy of the log");
-            return Ok(None);
+            return Ok(Vec::new());
         }
-        let ([first, warm], uncached) = broker::load(&kafka, &data.root, self.temp_dir()?.path())?;
-        if let Some(reason) = uncached {
-            self.note(format!("Kafka's page cache was not fully warm: {reason}."));
+        let mut loads = Vec::new();
+        for _ in 0..self.kafka_rounds() {
+            let ([first, warm], uncached) = broker::load(&kafka, &data.root, self.temp_dir()?.path())?;
+            if let Some(reason) = uncached {
+                self.note(format!("Kafka's page cache was not fully warm: {reason}."));
+            }
+            loads.push(KafkaLoad { first, warm });
         }
-        let load = KafkaLoad { first, warm };
-        fs::write(&path, serde_json::to_vec(&load)?).map_err(BenchError::io("write", &path))?;
-        Ok(Some(load))
+        fs::write(&path, serde_json::to_vec(&loads)?).map_err(BenchError::io("write", &path))?;
+        Ok(loads)
     }
 }
