@@ -4,8 +4,10 @@ use std::collections::VecDeque;
 
 /// Seconds after which a waiting core looks again.
 const POLL: f64 = 5e-6;
-/// A core sleeps after waiting this long for its turn, and then takes as long to wake up.
-const SLEEP: f64 = 50e-6;
+/// A core sleeps after waiting this long for its turn, as in the engine.
+const SLEEP: f64 = 2e-3;
+/// The assumed time that it then takes to wake up.
+const WAKE_UP: f64 = 50e-6;
 /// Partitions for each thread that lists them, as in the engine.
 const LISTINGS_PER_THREAD: usize = 8;
 
@@ -135,7 +137,7 @@ impl Simulation<'_> {
                     return;
                 }
                 if std::mem::take(&mut core.waited) > SLEEP {
-                    core.now += SLEEP;
+                    core.now += WAKE_UP;
                     return;
                 }
                 progress.turns[chunk] = true;

@@ -32,8 +32,11 @@ use crate::types::Offset;
 
 /// Largest offset index that is read for hints; Kafka's default size is 10 MiB.
 const INDEX_BYTES_MAX: usize = 64 << 20;
-/// Polls of the previous chunk before a thread sleeps: about 50 µs.
+/// Polls of the previous chunk before a thread yields: about 50 µs.
 const POLLS: usize = if cfg!(miri) { 1 } else { 4000 };
+/// How long it yields before it sleeps. This exceeds the scan of a cached chunk: a thread that must wake up to pass its
+/// turn on makes the next one sleep too, and then every chunk costs a wake-up.
+const YIELDING: Duration = Duration::from_millis(if cfg!(miri) { 0 } else { 2 });
 
 /// The log, settings and counters of a partition while it is loaded.
 #[derive(Debug)]
@@ -297,6 +300,12 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         let is_early = || self.turns[chunk.segment].load(Ordering::Relaxed) < chunk.number;
         // The previous chunk is usually almost done, so spinning is faster than sleeping.
         (0..POLLS).take_while(|_| is_early()).for_each(|_| std::hint::spin_loop());
+        if is_early() {
+            let begun = Instant::now();
+            while is_early() && begun.elapsed() < YIELDING {
+                std::thread::yield_now();
+            }
+        }
         let mut state = self.state.lock();
         self.turn.wait_while(&mut state, |state| is_early() && !state.is_over(chunk.segment));
         state
