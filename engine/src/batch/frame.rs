@@ -149,7 +149,7 @@ impl<'a> BatchFrame<'a> {
     ///
     /// # Errors
     /// [`FrameError`] for bytes that are not one batch and for a header field outside its range.
-    #[inline]
+    #[inline(always)]
     pub fn new(bytes: &'a [u8]) -> Result<Self, FrameError> {
         let frame = Self::unchecked_fields(bytes)?;
         frame.check_fields()?;

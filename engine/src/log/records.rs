@@ -88,7 +88,7 @@ impl LogRecords {
     }
 
     /// Returns the fetched bytes that hold the next record.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn next_region(&mut self) -> Result<Option<&Region>, Error> {
         loop {
             if let Some((records, position)) = &mut self.fetched {
