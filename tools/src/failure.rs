@@ -90,7 +90,17 @@ impl fmt::Display for Failure {
             Self::Usage(sentence) | Self::Input(sentence) => f.write_str(sentence),
             Self::Engine(Error::Cancelled) | Self::Interrupted => f.write_str("interrupted"),
             Self::Engine(error) | Self::Damaged(error) => error.fmt(f),
-            Self::Output { to, source } => write!(f, "cannot write {to}: {source}"),
+            Self::Output { to, source } => {
+                let remedy = match source.kind() {
+                    io::ErrorKind::NotFound => "; create the missing directory",
+                    io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
+                        "; choose a location that this user can write to"
+                    }
+                    io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "; free some space",
+                    _ => "",
+                };
+                write!(f, "cannot write {to}: {source}{remedy}")
+            }
         }
     }
 }

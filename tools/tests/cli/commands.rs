@@ -435,7 +435,11 @@ fn unwritable_output_exits_with_3() {
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(3), "{stderr}");
         assert!(stderr.starts_with("redrive: cannot write to standard output: "), "{stderr}");
+        assert!(stderr.ends_with("; free some space\n"), "{stderr}");
     }
+    let parent = tempfile::tempdir().unwrap();
+    let run = redrive(&["profile", &dir, "--out", parent.path().join("no/such").to_str().unwrap()]).expect(3);
+    assert!(run.stderr.ends_with("; create the missing directory\n"), "{}", run.stderr);
 }
 
 #[test]
