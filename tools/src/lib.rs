@@ -13,7 +13,7 @@
 //! | 0 | no problem found; a torn tail is tolerated, since a broker truncates it |
 //! | 1 | problem found: a refused partition, corruption, a hanging transaction, an unknown id |
 //! | 2 | invalid usage |
-//! | 3 | the input could not be read, or the output could not be written |
+//! | 3 | the input could not be read or is not enough for an answer, or the output could not be written |
 //! | 130 | interrupted |
 
 #![deny(unsafe_code)]

@@ -112,8 +112,8 @@ pub enum Command {
     Recover(recover::RecoverArgs),
     /// Estimate the gain from compaction, or write a compacted copy
     ///
-    /// Keeps the newest record of each key. Unlike Kafka's cleaner, it also compacts the active segment, unless that has an
-    /// open transaction or unreplicated records. The copy has only the selected partitions, whose directories can replace
+    /// Keeps the newest record of each key. Unlike Kafka's cleaner, it also compacts the active segment, up to its first
+    /// open transaction or unreplicated record. The copy has only the selected partitions, whose directories can replace
     /// those of a stopped broker. LOG_DIR is never changed.
     #[command(after_help = compact::EXIT_STATUS)]
     Compact(compact::CompactArgs),

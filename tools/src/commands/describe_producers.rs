@@ -10,7 +10,7 @@ use crate::input::load::{Format, end_on_interrupt};
 use crate::input::partition::{OpenPartition, PartitionArgs};
 use crate::output::console::Console;
 use crate::output::json::{Elements, write_line};
-use crate::output::text::{aligned, count, utc};
+use crate::output::text::{aligned, count, counted, utc};
 
 /// Options of `redrive describe-producers`.
 #[derive(Clone, Debug, clap::Args)]
@@ -103,7 +103,7 @@ fn write_table(out: &mut dyn Write, producers: &[ProducerJson], of: usize) -> io
     if !producers.is_empty() {
         writeln!(out, "{}\n", aligned(&COLUMNS, &[COLUMNS[TIMESTAMP]], producers.iter().map(cells)))?;
     }
-    writeln!(out, "{} of {} producers", count(producers.len() as u64), count(of as u64))
+    writeln!(out, "{} of {}", count(producers.len() as u64), counted(of as u64, "producer"))
 }
 
 fn cells(producer: &ProducerJson) -> [String; COLUMNS.len()] {

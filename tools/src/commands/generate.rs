@@ -40,9 +40,9 @@ pub struct GenerateArgs {
     #[arg(long, value_name = "DIR", required_unless_present = "into")]
     pub out: Option<PathBuf>,
 
-    /// Replace a stopped broker's transaction log, keeping a backup
+    /// Replace a stopped broker's transaction or offsets log, keeping a backup
     ///
-    /// BROKER_DIR is an entry of log.dirs that has all partitions of __transaction_state. The topic id and the latest
+    /// BROKER_DIR is an entry of log.dirs that has all partitions of that topic. The topic id and the latest
     /// leader epochs are kept. The path of the backup is printed.
     #[arg(long, value_name = "BROKER_DIR", conflicts_with = "out")]
     pub into: Option<PathBuf>,
@@ -156,7 +156,7 @@ pub(crate) struct GenerateFlags {
     /// With group, the log is __consumer_offsets. --ids then counts keys (group, topic and partition)
     /// and --transactions the commits of each key [default: 10, distinct 1]. streams commits in transactions, of which
     /// --window are open in each partition [default: 64]. Of the other content options, only --seed, --now and --tombstones
-    /// apply [default: 0].
+    /// (0 by default) apply.
     #[arg(long, value_enum, value_name = "KIND", default_value_t, hide_possible_values = true)]
     coordinator: Coordinators,
 

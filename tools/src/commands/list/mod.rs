@@ -18,7 +18,7 @@ use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, LoadArgs, QueryFlags};
 use crate::output::console::{Console, Style};
-use crate::output::text::count;
+use crate::output::text::{count, counted};
 
 /// Options of `redrive list`.
 #[derive(Clone, Debug, clap::Args)]
@@ -109,7 +109,7 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
         }
         let (rows, ids) = (write_rows(out)?, load.loaded.maps().map(|map| map.len() as u64).sum());
         match args.format {
-            Format::Text => writeln!(out, "{} of {} ids", count(rows as u64), count(ids)),
+            Format::Text => writeln!(out, "{} of {}", count(rows as u64), counted(ids, "id")),
             Format::Json => writeln!(out, "]}}"),
             Format::Ndjson => Ok(()),
         }
