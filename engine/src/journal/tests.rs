@@ -43,14 +43,15 @@ fn tail(older: Option<&[u8]>, newest: &[u8]) -> Result<Vec<u8>, String> {
 fn a_flipped_bit_is_refused_or_harmless_except_in_the_last_frame() {
     let (bytes, last) =
         file(1, &[&[log()], &[Entry::Write(7, Offset(2), b"ab")], &[Entry::Write(7, Offset(3), b"c")]]);
-    for bit in 0..bytes.len() * 8 {
+    let step = if cfg!(miri) { 101 } else { 1 };
+    for bit in (0..bytes.len() * 8).step_by(step) {
         let mut damaged = bytes.clone();
         damaged[bit / 8] ^= 1 << (bit % 8);
         if let Ok(tail) = tail(None, &damaged) {
             assert!(tail == b"abc" || tail == b"ab" && bit / 8 >= last, "bit {bit}: {tail:?}");
         }
     }
-    assert!((0..bytes.len()).all(|len| tail(None, &bytes[..len]).is_err()));
+    assert!((0..bytes.len()).step_by(step).all(|len| tail(None, &bytes[..len]).is_err()));
 }
 
 #[test]
