@@ -87,7 +87,8 @@ fn an_output_that_is_occupied_or_inside_the_input_is_refused() {
 
 #[test]
 fn a_bind_mount_of_the_input_is_refused_and_other_mounts_are_accepted() {
-    let may_mount = Command::new("unshare").args(["--map-root-user", "--mount", "true"]).output();
+    let probe = "--map-root-user --mount mount -t tmpfs none /tmp";
+    let may_mount = Command::new("unshare").args(probe.split(' ')).output();
     if !may_mount.is_ok_and(|run| run.status.success()) {
         eprintln!("skipped: nothing can be mounted here");
         return;
