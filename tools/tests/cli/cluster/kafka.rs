@@ -281,7 +281,7 @@ fn broker_settings(session: &Session, port: u16) -> Vec<String> {
          listener.name.sasl_ssl.scram-sha-256.sasl.jaas.config={security}.scram.ScramLoginModule required;
          listener.name.sasl_ssl.scram-sha-512.sasl.jaas.config={security}.scram.ScramLoginModule required;
          authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer
-         super.users=User:ANONYMOUS;User:admin;User:CN=node",
+         super.users=User:ANONYMOUS;User:admin;User:CN=node,O=redrive",
         port + 1
     );
     settings.lines().chain(QUIET).map(|line| line.trim().to_owned()).collect()
