@@ -22,6 +22,8 @@ pub(crate) struct Checker {
     failures: Vec<String>,
     /// Kafka's log lines about markers that it dropped (KAFKA-20734). Those transactions really hang.
     pub(crate) dropped_markers: BTreeSet<String>,
+    /// The partition directories whose last records a kill really left only in the journal.
+    pub(crate) behind_journal: BTreeSet<PathBuf>,
     rng: Rng,
 }
 
@@ -32,6 +34,7 @@ impl Checker {
             counts: BTreeMap::new(),
             failures: Vec::new(),
             dropped_markers: BTreeSet::new(),
+            behind_journal: BTreeSet::new(),
             rng: Rng::new(crate::seed()),
         }
     }
@@ -62,12 +65,22 @@ impl Checker {
     fn verify(&mut self, image: &Image, roots: &[PathBuf]) -> (VerifyReport, bool) {
         let inspector = Inspector::open(image.storage(), roots).unwrap().threads(NonZero::<usize>::MIN);
         let (report, cross_check) = inspector.verify(None, &mut |_| {}).unwrap();
+        let errors = report.all_findings().filter(|finding| finding.severity == Severity::Error);
+        let is_behind_journal = |finding: &&Finding| {
+            matches!(finding.kind, FindingKind::Journal(_)) && self.behind_journal.contains(&finding.path)
+        };
+        let (behind, errors): (Vec<_>, Vec<_>) = errors.partition(is_behind_journal);
+        if behind.len() != self.behind_journal.len() {
+            self.fail(
+                image,
+                &format!("not all of {:?} were reported as behind the journal", self.behind_journal),
+            );
+        }
         // A Kafka follower really writes wrong transaction indexes when it fetches several transactions at once.
         let is_kafka_bug = |finding: &&Finding| {
             self.writer == "Kafka" && matches!(finding.kind, FindingKind::StableOffsetTooLarge { .. })
         };
-        let errors = report.all_findings().filter(|finding| finding.severity == Severity::Error);
-        let (real, errors): (Vec<_>, Vec<_>) = errors.partition(is_kafka_bug);
+        let (real, errors): (Vec<_>, Vec<_>) = errors.into_iter().partition(is_kafka_bug);
         if roots.len() == 1 && !real.is_empty() {
             self.count("directories in which a follower hid an abort", true);
         }

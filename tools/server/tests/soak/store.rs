@@ -8,6 +8,7 @@ use std::time::Duration;
 use redrive::coordinator::{
     Clock, InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, SystemClock, TransactionVersion,
 };
+use redrive::log_dir::LogDir;
 use redrive::store::block_on;
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, ProducerId};
@@ -150,7 +151,28 @@ fn run(seed: u64, starts: u64, checker: &mut Checker) {
         drop(writer);
         storage.kill();
         checker.count("kills", is_killed);
-        checker.check(&Image::read(&storage, &[PathBuf::from(ROOT)]));
+        let image = Image::read(&storage, &[PathBuf::from(ROOT)]);
+        if is_killed {
+            check_killed(&image, checker);
+        } else {
+            checker.check(&image);
+        }
+    }
+}
+
+/// A kill between the journal's sync and the logs' writes is an error in exactly the logs that the journal extends.
+fn check_killed(image: &Image, checker: &mut Checker) {
+    let copy = image.storage();
+    LogDir::open(copy.clone(), ROOT.as_ref()).unwrap().discard_journal().unwrap();
+    let applied = Image::read(&*copy, &image.roots);
+    let segments = applied.files.iter().filter(|(path, _)| path.extension().is_some_and(|own| own == "log"));
+    let extended = segments.filter(|(path, bytes)| bytes.len() > image.files.get(*path).map_or(0, Vec::len));
+    checker.behind_journal = extended.map(|(path, _)| path.parent().unwrap().to_owned()).collect();
+    checker.check(image);
+    let was_behind = !std::mem::take(&mut checker.behind_journal).is_empty();
+    checker.count("records only in the journal", was_behind);
+    if was_behind {
+        checker.check(&applied);
     }
 }
 
@@ -162,5 +184,6 @@ fn directories_of_a_store_have_no_errors() {
     let (mut checker, runs, starts) = (Checker::new("Store"), 10, 30);
     (0..runs).for_each(|number| run(crate::seed() * 1000 + number, starts, &mut checker));
     let floors = ["kills", "clean shutdowns", "unfinished deletions or swaps", "log start inside a segment"];
-    checker.finish(runs * starts, &floors.map(|event| (event, 20)));
+    let floors = [&floors.map(|event| (event, 20))[..], &[("records only in the journal", 5)]].concat();
+    checker.finish(runs * starts, &floors);
 }
