@@ -47,6 +47,17 @@ fn main() {
     for name in vectors::list("directory_names") {
         seed("files", &[&[7], name["name"].as_str().expect("a name").as_bytes()].concat());
     }
+    let journal = include_bytes!("../fixtures/journal-v1/redrive-journal-0");
+    let (salt, mut end, mut frames) = (&journal[24..32], 40, Vec::new());
+    while journal[end..].starts_with(salt) {
+        let len = u32::from_be_bytes(journal[end + 12..end + 16].try_into().expect("a length")) as usize;
+        frames.push(&journal[end + 32..][..len]);
+        end = (end + 32 + len).next_multiple_of(8);
+    }
+    assert!(frames.len() > 1, "the fixture has several frames");
+    seed("journal", &journal[..end]);
+    // The target frames what is between these bytes.
+    seed("journal", &frames.join(&0xfe));
     for (number, shape) in (0..40).map(|number| (number, Shape::default())) {
         for segment in random_log(number, &shape).segments {
             // Small inputs go further in the same time.
