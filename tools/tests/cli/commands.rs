@@ -438,7 +438,7 @@ fn unwritable_output_exits_with_3() {
         assert!(stderr.ends_with("; free some space\n"), "{stderr}");
     }
     let parent = tempfile::tempdir().unwrap();
-    let run = redrive(&["profile", &dir, "--out", parent.path().join("no/such").to_str().unwrap()]).expect(3);
+    let run = redrive(["profile", &dir, "--out", parent.path().join("no/such").to_str().unwrap()]).expect(3);
     assert!(run.stderr.ends_with("; create the missing directory\n"), "{}", run.stderr);
 }
 
