@@ -239,6 +239,21 @@ fn a_failed_scenario_loses_no_result() {
 }
 
 #[test]
+fn a_scenario_that_only_skips_its_peer_keeps_the_earlier_result() {
+    let dir = scratch_dir();
+    let path = dir.path().join("out/mirror.json");
+    let mut earlier = Results::read(&in_harness("results/mirror.json")).expect("a result");
+    earlier.size = "smoke".into();
+    fs::create_dir(dir.path().join("out")).expect("a directory");
+    earlier.write(&path).expect("a copy");
+    let bytes = fs::read(&path).expect("the copy");
+
+    let (code, output) = smoke(dir.path(), &["--only=mirror"]);
+    assert!(code == Some(0) && output.contains("Skipped Kafka") && output.contains("keeping"), "{output}");
+    assert_eq!(fs::read(path).expect("the copy"), bytes);
+}
+
+#[test]
 fn a_smaller_or_empty_run_is_refused() {
     let dir = scratch_dir();
     let (published, copy) = (in_harness("results/append.json"), dir.path().join("out/append.json"));

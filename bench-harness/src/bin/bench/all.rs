@@ -160,9 +160,11 @@ fn check_replaceable(out: &Path, benchmark: &Benchmark, size: &str) -> Outcome {
     }
 }
 
+/// Saves a result, unless it failed or has no case and the earlier one is good.
 fn save(results: &Results, out: &Path) -> Outcome {
     let path = out.join(&results.scenario).with_extension("json");
-    if results.error.is_some() && Results::read(&path).is_ok_and(|earlier| earlier.error.is_none()) {
+    let is_good = |results: &Results| results.error.is_none() && !results.cases.is_empty();
+    if !is_good(results) && Results::read(&path).is_ok_and(|earlier| is_good(&earlier)) {
         eprintln!("keeping the earlier {}", path.display());
         return Ok(());
     }
