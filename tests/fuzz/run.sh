@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# run.sh EXECUTIONS [TARGET...]: gives each fuzz target that many inputs (`load` and `checkpoint`, which start threads,
-# a twentieth of them) and says how many were run. Needs cargo-fuzz and a nightly toolchain, which NIGHTLY names.
+# run.sh EXECUTIONS [TARGET...]: gives each fuzz target that many inputs, and says how many were run. The slow targets
+# get fewer: `load` and `checkpoint` a twentieth, `request` a fifth. Needs cargo-fuzz and nightly, which NIGHTLY names.
 # A crash ends it with a failure and the input under tests/fuzz/artifacts.
 set -euo pipefail
 cd "$(dirname "$0")"
@@ -35,6 +35,7 @@ for target in "${targets[@]}"; do
     # The checks for leaks run while threads of the last load are still being torn down, and take their memory for lost.
     leaks=0
   elif [ "$target" = request ]; then
+    runs=$((executions / 5))
     # The server keeps its state between inputs.
     leaks=0
   fi
