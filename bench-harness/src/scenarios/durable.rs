@@ -95,9 +95,9 @@ fn round(b: &mut Bench, dir: &Path, time: Duration) -> Outcome {
     let log = open("coalesced-0", group);
     log.set_write_coalescing(true);
     b.record(COALESCED, Unit::Seconds, closed_loop(&log, THREADS, OUTSTANDING / THREADS, time));
-    let syncs = syncs_of(OUTSTANDING, dir, 1, time)?;
-    let records = (syncs.len() * OUTSTANDING) as f64;
-    b.record(DISK_ONLY, Unit::Seconds, syncs.iter().sum::<Duration>().as_secs_f64() / records);
+    let batched = syncs_of(OUTSTANDING, dir, 1, time)?;
+    let records = (batched.len() * OUTSTANDING) as f64;
+    b.record(DISK_ONLY, Unit::Seconds, batched.iter().sum::<Duration>().as_secs_f64() / records);
     let log = open("group-0", group);
     let outstanding = closed_loop(&log, THREADS, OUTSTANDING / THREADS, time);
     baseline()?;
