@@ -38,11 +38,13 @@ fn intact_from(image: &Image, log: &PartitionReport) -> Option<i64> {
 }
 
 fn flip_a_bit_in_a_batch(image: &mut Image, log: &PartitionReport, rng: &mut Rng) -> Option<()> {
+    const MAX_TIMESTAMP: usize = 35;
     let mut sealed = image.list(&log.path, "log");
     sealed.pop();
-    // A low byte of the first batch's max timestamp.
-    let at = 37 + rng.below(6) as usize;
-    *image.files.get_mut(&choose(sealed, rng)?)?.get_mut(at)? ^= 1 << rng.below(8);
+    let bytes = image.files.get_mut(&choose(sealed, rng)?)?;
+    // An empty batch may have -1 here. A value below that is reported as a bad frame, before the CRC is checked.
+    let timestamp = bytes.get_mut(MAX_TIMESTAMP..MAX_TIMESTAMP + 8).filter(|field| int64(field, 0) >= 0)?;
+    timestamp[2 + rng.below(6) as usize] ^= 1 << rng.below(8);
     Some(())
 }
 
