@@ -286,9 +286,11 @@ impl<'a> Snapshots<'a> {
         if self.loaded_at > Offset(0) {
             forget_expired(&mut stored, &known);
         }
-        // Recovery finds no open transaction once compaction has removed its aborted records.
-        if stored.current_txn_first_offset.is_none() {
-            known.current_txn_first_offset.take_if(|first| *first < self.intact_from);
+        // Once compaction has removed a transaction's first records, recovery starts it at the next that remains, if any.
+        if let Some(first) = known.current_txn_first_offset.filter(|first| *first < self.intact_from)
+            && stored.current_txn_first_offset.is_none_or(|later| later > first)
+        {
+            known.current_txn_first_offset = stored.current_txn_first_offset;
         }
         let mut pairs = fields(&stored).into_iter().zip(fields(&known));
         let differs = if self.has_gaps {

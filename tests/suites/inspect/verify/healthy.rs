@@ -98,6 +98,20 @@ fn a_rebuilt_snapshot_may_lack_a_transaction_whose_records_compaction_removed() 
     assert!(differs((9, 0, 0, 2, 0, TIME, -1, -1)), "this transaction's records are still there");
 }
 
+#[test]
+fn a_rebuilt_snapshot_may_start_a_transaction_after_the_records_that_compaction_removed() {
+    let other = (8, 0, 0, 0, 0, TIME, -1, 0);
+    let differs = |batches: &[BatchSpec], first| {
+        let (open, rebuilt) = ((7, 0, 0, 1, 0, TIME, -1, 1), (7, 0, 0, 2, 0, TIME, -1, first));
+        errors(&partition(batches, &[(2, &[open, other]), (3, &[rebuilt, other])]))
+    };
+    let compacted = [data(0, 8, 1), data(2, 7, 1)];
+    assert_eq!(differs(&compacted, 1), NONE);
+    assert_eq!(differs(&compacted, 2), NONE);
+    assert_eq!(differs(&compacted, 0), ["snapshot-differs"]);
+    assert_eq!(differs(&[data(0, 8, 1), data(1, 7, 1), data(2, 7, 1)], 2), ["snapshot-differs"]);
+}
+
 /// Retention trims the leader epochs first. After a kill at that point, they stay trimmed.
 #[test]
 fn leader_epochs_may_start_after_the_first_batch() {
