@@ -242,7 +242,7 @@ fn a_failed_scenario_loses_no_result() {
 fn a_scenario_that_only_skips_its_peer_keeps_the_earlier_result() {
     let dir = scratch_dir();
     let path = dir.path().join("out/mirror.json");
-    let mut earlier = Results::read(&in_harness("results/mirror.json")).expect("a result");
+    let mut earlier = Results::read(in_harness("results/mirror.json").as_ref()).expect("a result");
     earlier.size = "smoke".into();
     fs::create_dir(dir.path().join("out")).expect("a directory");
     earlier.write(&path).expect("a copy");
