@@ -236,12 +236,12 @@ impl Log {
         let mut writer = self.lock();
         let view = self.core.view.load_full();
         let first = view.segments.partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
-        let (before, segments) = view.segments.split_at(first);
+        let segments = &view.segments[first..];
         let end = segments.first().map_or(Offset(0), |segment| segment.base_offset());
         let mut producers = ProducerStateManager::new(writer.config.producer_id_expiration_ms);
         let log_start = self.log_start_offset();
         let extent = Extent { log_start, end, snapshot_max: end };
-        producers_at(&*self.core.storage, &writer.directory, &mut producers, before, extent, 0)?;
+        producers_at(&*self.core.storage, &writer.directory, &mut producers, &view.segments, extent, 0)?;
         let mut active = writer.active.as_mut().filter(|_| !self.core.is_poisoned());
         let wrong = check_transaction_indexes(&mut producers, segments, log_start, |segment, entries| {
             match &mut active {

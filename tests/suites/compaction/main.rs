@@ -12,6 +12,7 @@ mod harness;
 mod log_selection;
 mod offset_map;
 mod reference_model;
+mod removed_markers;
 mod retained_records;
 mod retained_records_cases;
 mod segments;

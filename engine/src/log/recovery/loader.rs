@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
+use super::cleaned_transactions::forget_cleaned;
 use super::overlap::{self, Repair};
 use super::producer_state::{self, Extent, ProducerReport, rebuild_producers};
 use super::recovery_checkpoint::{self, CheckpointFile, RecoveryCheckpoint};
@@ -448,12 +449,13 @@ impl LogLoader {
         if self.writer.producers.map_end_offset() == base_offset && number > 0 {
             producers = self.writer.producers.clone();
         } else {
-            let before = &self.segments[..number];
+            // Searching the later segments is worth its cost only if the state goes into snapshots.
+            let segments = if is_unclean { &self.segments } else { &self.segments[..number] };
             producer_state::producers_at(
                 &*self.storage,
                 &self.directory,
                 &mut producers,
-                before,
+                segments,
                 Extent { log_start, end: base_offset, snapshot_max: base_offset },
                 self.state.now_ms,
             )?;
@@ -482,7 +484,12 @@ impl LogLoader {
             && let Some(producers) = self.writer.savepoints.newest()
             && let Some(scanned) = segment.scanned_to(&point, &self.segment_config)?
         {
-            (Some(point), scanned, producers.clone())
+            let mut producers = producers.clone();
+            // The cleaner removes no markers from the active segment.
+            if number + 1 < self.segments.len() {
+                forget_cleaned(&mut producers, &self.segments)?;
+            }
+            (Some(point), scanned, producers)
         } else {
             (None, segment.unscanned(&self.segment_config), self.producers_before(number, is_unclean)?)
         };

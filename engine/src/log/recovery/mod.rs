@@ -1,5 +1,6 @@
 //! Opening a log, and repairing what a crash left. `loader` has the steps.
 
+mod cleaned_transactions;
 mod loader;
 mod overlap;
 mod producer_state;

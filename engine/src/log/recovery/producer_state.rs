@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
+use super::cleaned_transactions::forget_cleaned;
 use crate::batch::BatchFrame;
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Storage;
@@ -11,7 +12,7 @@ use crate::log::state_files::{list_snapshots, read_snapshot, remove_snapshot, wr
 use crate::log::writer::Writer;
 use crate::producer_state::reload::{Reload, gets_snapshot_on_rebuild, stray_snapshots};
 use crate::producer_state::transactions::CompletedTransaction;
-use crate::producer_state::{OngoingTransaction, ProducerRejection, ProducerStateManager};
+use crate::producer_state::{ProducerRejection, ProducerStateManager};
 use crate::segment::index::AbortedTransaction;
 use crate::segment::segment::Segment;
 use crate::segment::{Frame, SegmentFileKind};
@@ -51,13 +52,13 @@ pub(crate) fn rebuild_producers(
     for offset in &reload.outside {
         remove_snapshot(storage, directory, *offset)?;
     }
-    let mut report = load(storage, directory, producers, segments, &reload, extent, now_ms)?;
+    let mut report = load(storage, directory, producers, &reload, extent, now_ms)?;
     if let Some(savepoint) = savepoints.newest()
         && (producers.map_end_offset().next()..=extent.end).contains(&savepoint.map_end_offset())
     {
         producers.restore(savepoint);
-        forget_cleaned(producers, segments)?;
     }
+    forget_cleaned(producers, segments)?;
     for (offset, _) in &report.unusable {
         remove_snapshot(storage, directory, *offset)?;
     }
@@ -75,7 +76,8 @@ pub(crate) fn rebuild_producers(
     Ok(report)
 }
 
-/// Rebuilds the producer state for a part of a log, and changes no file.
+/// Rebuilds the producer state for a part of a log, and changes no file. Segments after that part are only searched for
+/// signs of compaction.
 pub(crate) fn producers_at(
     storage: &dyn Storage,
     directory: &Path,
@@ -85,8 +87,10 @@ pub(crate) fn producers_at(
     now_ms: i64,
 ) -> Result<(), Error> {
     let reload = producers.begin_reload(&list_snapshots(storage, directory)?, extent.log_start, extent.end);
-    load(storage, directory, producers, segments, &reload, extent, now_ms)?;
-    replay(producers, segments, &reload, |_, _| Ok(()))?;
+    load(storage, directory, producers, &reload, extent, now_ms)?;
+    forget_cleaned(producers, segments)?;
+    let before = segments.partition_point(|segment| segment.base_offset() < extent.end);
+    replay(producers, &segments[..before], &reload, |_, _| Ok(()))?;
     Ok(())
 }
 
@@ -95,7 +99,6 @@ fn load(
     storage: &dyn Storage,
     directory: &Path,
     producers: &mut ProducerStateManager,
-    segments: &[Arc<Segment>],
     reload: &Reload,
     extent: Extent,
     now_ms: i64,
@@ -105,7 +108,6 @@ fn load(
         match read_snapshot(storage, directory, offset)? {
             Ok(snapshot) => {
                 producers.load_snapshot(&snapshot, offset, now_ms);
-                forget_cleaned(producers, segments)?;
                 report.snapshot = Some(offset);
                 break;
             }
@@ -113,38 +115,6 @@ fn load(
         }
     }
     Ok(report)
-}
-
-/// Drops a snapshot's open transactions whose records were compacted away. The cleaner never touches an open
-/// transaction, so these have ended, and their markers may be gone too. A transaction whose segments were deleted
-/// stays open, as in Kafka.
-fn forget_cleaned(producers: &mut ProducerStateManager, segments: &[Arc<Segment>]) -> Result<(), Error> {
-    let start = segments.first().map_or(Offset(i64::MAX), |segment| segment.base_offset());
-    let end = producers.map_end_offset();
-    let open: Vec<_> = producers.ongoing_transactions().filter(|open| open.first_offset >= start).collect();
-    for OngoingTransaction { producer_id, first_offset, .. } in open {
-        let (mut is_left, mut is_over) = (false, false);
-        let first =
-            segments.partition_point(|segment| segment.base_offset() <= first_offset).saturating_sub(1);
-        for segment in &segments[first..] {
-            if is_left || is_over {
-                break;
-            }
-            // Mostly the first batch is there.
-            segment.visit_from(first_offset, |found| {
-                is_over = found.frame.base_offset() >= end;
-                is_left = matches!(&found.frame, Frame::Batch(frame) if !is_over
-                    && frame.producer_id() == producer_id
-                    && frame.is_transactional()
-                    && !frame.is_control());
-                Ok(if is_left || is_over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-            })?;
-        }
-        if !is_left {
-            producers.forget_transaction(producer_id);
-        }
-    }
-    Ok(())
 }
 
 /// Replays the batches after the snapshot and returns their number. Calls `begin` before each segment that is

@@ -31,7 +31,7 @@ const TOPIC_SETTINGS: [(&str, &str); 5] = [
     ("segment.ms", "2000"),
     ("index.interval.bytes", "200"),
     ("file.delete.delay.ms", "300"),
-    // Longer than the checkpoint interval, or recovery could reopen a transaction whose marker is gone.
+    // Longer than the checkpoint interval, or Kafka could reopen a transaction whose marker is gone.
     ("delete.retention.ms", "4000"),
     ("min.cleanable.dirty.ratio", "0.1"),
 ];

@@ -1,0 +1,119 @@
+//! Recovery from checkpoints and snapshots that are older than the removal of a transaction's marker.
+
+use std::sync::Arc;
+
+use redrive::log::{Log, LogConfig};
+use redrive::log_dir::{LogManager, OpenOptions};
+use redrive::types::Offset;
+use redrive_tests::harness::log::{Fixture, NOW, log_name, memory};
+
+use crate::harness::log_dir::partition;
+use crate::harness::notation::{NotationWriter, clean, compacted, records, with_map_for};
+
+/// Two segments that each have a [`large`] batch are not merged, so their snapshots stay.
+fn config() -> LogConfig {
+    LogConfig { segment_bytes: 300, ..compacted() }
+}
+
+fn large(key: &str) -> String {
+    format!("n {}", key.repeat(100))
+}
+
+fn open(dir: &Fixture, resumes: bool) -> (LogManager, Arc<Log>) {
+    let threads = 1.try_into().expect("one");
+    let options =
+        OpenOptions { threads, config: &|_| config(), may_reset: false, now_ms: NOW, progress: None };
+    let open = if resumes { LogManager::open_resuming } else { LogManager::open_checked };
+    let root = dir.directory.parent().expect("a log directory");
+    let (manager, _) = open(Arc::clone(&dir.storage), root, &options, &|_| Ok(())).expect("opened");
+    let log = manager.create(&partition(0), None, config(), NOW).expect("a log");
+    (manager, log)
+}
+
+fn delete_first_segment(log: &Log) {
+    log.increment_log_start_offset(Offset(1)).expect("an offset");
+    assert_eq!(log.delete_old_segments(NOW).expect("deleted").count(), 1);
+}
+
+/// Writes producer 1's transaction at offset 0, large batches at 1 and 2, and `tail`. Checkpoints before the tail.
+fn write(manager: &LogManager, log: &Log, tail: &str) {
+    let mut writer = NotationWriter::default();
+    writer.append(log, &format!("p1 {} | {} | {}", "k".repeat(100), large("a"), large("b")));
+    log.flush(log.log_end_offset()).expect("flushed");
+    manager.checkpoint().expect("written");
+    assert!(log.checkpoint_recovery(0).expect("written"));
+    writer.append(log, tail);
+}
+
+fn open_transactions(log: &Log) -> Vec<i64> {
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    log.ongoing_transactions().iter().map(|open| open.first_offset.0).collect()
+}
+
+#[test]
+fn a_transaction_whose_marker_was_removed_is_not_reopened_after_retention() {
+    let (c, d) = (large("c"), large("d"));
+    // The marker leaves a gap at the start of a segment, a gap at its end, or an empty batch.
+    let tails = [
+        (format!("| A1; {c} | {d} |"), vec![1, 2, 4, 5]),
+        (format!("| {c}; A1 | {d} |"), vec![1, 2, 3, 5]),
+        (format!("| {c}; A1 |"), vec![1, 2, 3]),
+    ];
+    for (tail, retained) in tails {
+        for (resumes, deletes_early) in [(false, false), (false, true), (true, false), (true, true)] {
+            let context = format!("{retained:?}, resumes {resumes}, deletes early {deletes_early}");
+            let dir = memory().0;
+            let (manager, log) = open(&dir, resumes);
+            write(&manager, &log, &tail);
+            if deletes_early {
+                delete_first_segment(&log);
+            }
+            log.remove_expired_producers(i64::MAX);
+            for pass in 0..3 {
+                clean(&log, &with_map_for(10), log.log_start_offset().0, NOW + pass * 50_000)
+                    .expect("a pass");
+            }
+            assert_eq!(records(&log), retained, "{context}");
+            drop((manager, log));
+
+            let (manager, log) = open(&dir, resumes);
+            assert_eq!(open_transactions(&log), [0; 0], "{context}");
+            // The next start loads a snapshot that this recovery wrote.
+            log.increment_log_start_offset(Offset(2)).expect("an offset");
+            log.delete_old_segments(NOW).expect("deleted");
+            drop(log);
+            manager.close(1).expect("closed");
+            let (_manager, log) = open(&dir, resumes);
+            assert_eq!(open_transactions(&log), [0; 0], "{context}");
+            assert_eq!(log.last_stable_offset(), log.log_end_offset(), "{context}");
+        }
+    }
+}
+
+#[test]
+fn a_transaction_that_only_lost_its_records_to_retention_stays_open() {
+    for resumes in [false, true] {
+        for tail in ["", "| n c | n d", "| n c; p1 k | n d", "| n c; p1 k | gap 5"] {
+            let dir = memory().0;
+            let (manager, log) = open(&dir, resumes);
+            write(&manager, &log, tail);
+            delete_first_segment(&log);
+            drop((manager, log));
+            assert_eq!(open_transactions(&open(&dir, resumes).1), [0], "{tail}, resumes {resumes}");
+        }
+    }
+}
+
+#[test]
+fn a_torn_segment_is_not_taken_for_a_compacted_one() {
+    for resumes in [false, true] {
+        let dir = memory().0;
+        let (manager, log) = open(&dir, resumes);
+        write(&manager, &log, "| n c; n d | n e");
+        delete_first_segment(&log);
+        drop((manager, log));
+        dir.edit(log_name(3), |bytes| _ = bytes.pop());
+        let (_manager, log) = open(&dir, resumes);
+        assert_eq!((records(&log), open_transactions(&log)), (vec![1, 2, 3], vec![0]), "resumes {resumes}");
+    }
+}
