@@ -1,9 +1,11 @@
 //! The path for x86-64 with AVX-512 and VPCLMULQDQ: Intel servers since Ice Lake, AMD since Zen 4.
 #![expect(unsafe_code, reason = "instructions that the build's baseline lacks")]
 
+#[cfg(not(miri))]
 use std::arch::asm;
 use std::arch::x86_64::*;
 use std::mem::transmute;
+#[cfg(not(miri))]
 use std::sync::atomic::AtomicU64;
 
 use super::avx2::Avx2;
