@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use super::format::{FrameBuilder, HEADER_BYTES, Header, Origin};
 use crate::error::Error;
-use crate::io::storage::remove_if_there;
-use crate::io::{Storage, WritableFile};
+use crate::io::storage::{read_full_at, remove_if_there};
+use crate::io::{EntryKind, Storage, WritableFile};
 use crate::types::ProducerId;
 
 const PREFIX: &str = "redrive-journal-";
@@ -16,6 +16,9 @@ const SPARE: &str = "redrive-journal-spare";
 /// An empty file in a partition of `__transaction_state`. Kafka and every redrive release delete it when they open that
 /// log, so while it exists, the journal knows every writer.
 pub(crate) const WITNESS: &str = "09223372036854775807.index.deleted";
+
+/// No partition has a number this high.
+const ABOVE_PARTITIONS: u64 = 1 << 31;
 
 /// The length of a new file.
 const BYTES_MIN: u64 = 64 << 10;
@@ -34,6 +37,8 @@ pub(crate) struct JournalFiles {
     directory: PathBuf,
     /// Ascending.
     pub(super) numbers: Vec<u64>,
+    /// The lowest number for a new file.
+    number_min: u64,
     /// The partition directory that has the witness.
     witnessed: Option<PathBuf>,
 }
@@ -46,9 +51,24 @@ impl JournalFiles {
             let number: i64 = digits.parse().ok()?;
             u64::try_from(number).ok().filter(|number| number.to_string() == digits)
         };
-        let mut numbers: Vec<_> = entries.iter().filter_map(|entry| number(entry.name.to_str()?)).collect();
+        let mut numbers = Vec::new();
+        let mut number_min = 0;
+        for entry in &entries {
+            match entry.name.to_str().and_then(number) {
+                // A partition of a topic named `redrive-journal`, which an earlier release allowed.
+                Some(_) if entry.kind == EntryKind::Directory => number_min = ABOVE_PARTITIONS,
+                Some(number) => numbers.push(number),
+                None => {}
+            }
+        }
         numbers.sort_unstable();
-        Ok(Self { storage: Arc::clone(storage), directory: directory.to_owned(), numbers, witnessed: None })
+        let storage = Arc::clone(storage);
+        Ok(Self { storage, directory: directory.to_owned(), numbers, number_min, witnessed: None })
+    }
+
+    /// The number for the first file of this run.
+    pub(super) fn next_number(&self) -> u64 {
+        self.numbers.last().map_or(0, |last| last + 1).max(self.number_min)
     }
 
     pub(super) fn storage(&self) -> &dyn Storage {
@@ -76,13 +96,12 @@ impl JournalFiles {
         self.storage.sync_directory(partition).map_err(Error::sync(partition))
     }
 
-    /// Removes the files, the newest last.
+    /// Removes the files, the newest last. The first sync also covers what an earlier, failed call has removed.
     pub(crate) fn remove(&self) -> Result<(), Error> {
         let paths = self.numbers.iter().map(|number| self.path(*number));
         for path in std::iter::once(self.directory.join(SPARE)).chain(paths) {
-            if remove_if_there(self.storage(), &path).map_err(Error::io("remove", &path))? {
-                self.sync_names()?;
-            }
+            remove_if_there(self.storage(), &path).map_err(Error::io("remove", &path))?;
+            self.sync_names()?;
         }
         Ok(())
     }
@@ -104,6 +123,7 @@ impl JournalFiles {
         };
         let file = file.map_err(Error::io("open", &path))?;
         let mut file = JournalFile { len: file.written(), file, path, position: 0, salt: 0 };
+        file.rewrite_last_byte()?;
         file.grow(BYTES_MIN)?;
         Ok(file)
     }
@@ -187,6 +207,15 @@ impl JournalFile {
             self.len = len;
         }
         Ok(())
+    }
+
+    /// Makes the next sync cover the length, which frames record. If the sync that was to grow the file has failed, only
+    /// the page cache has it.
+    fn rewrite_last_byte(&self) -> Result<(), Error> {
+        let Some(position) = self.len.checked_sub(1) else { return Ok(()) };
+        let mut byte = [0];
+        read_full_at(&*self.file, position, &mut byte).map_err(Error::io("read", &self.path))?;
+        self.write(position, &byte)
     }
 
     fn grow(&mut self, len: u64) -> Result<(), Error> {

@@ -3,7 +3,7 @@
 //! Locks, in order: `spare`, any log's locks, `writer`, `queue`. A flush takes no lock of a log, so it may be called
 //! under any of them.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::Range;
 use std::path::Path;
@@ -62,8 +62,8 @@ struct Queue {
     pending: Pending,
     /// The number of frames that were taken. Queued entries belong to the next.
     taken: u64,
-    /// By slot, with the queued entries applied.
-    logs: HashMap<u32, Slot>,
+    /// By slot, with the queued entries applied. Ordered, so that the same history causes the same I/O.
+    logs: BTreeMap<u32, Slot>,
     next_slot: u32,
 }
 
@@ -112,7 +112,7 @@ impl Journal {
         file_bytes: u64,
         next_producer_id: ProducerId,
     ) -> Self {
-        let next_number = files.numbers.last().map_or(0, |last| last + 1);
+        let next_number = files.next_number();
         Self {
             is_synced,
             file_bytes,

@@ -263,7 +263,8 @@ impl Core {
     }
 
     /// Poisons the log. After a failed sync the page cache may hold data that never reaches the disk, so syncs stop
-    /// too, and a marker file makes the next recovery rewrite the data.
+    /// too, and a marker file makes the next recovery rewrite the data. After a failed sync of a segment, call it before
+    /// the sync lock is released: another thread's sync of that file would report success.
     pub(super) fn fail(&self, error: &Error) {
         if !error.is_failed_sync() {
             return self.poison(error);
@@ -271,9 +272,7 @@ impl Core {
         let mut cause = Poison::from(error);
         let directory = self.view.load().directory.clone();
         if let Err(unnoted) = state_files::note_failed_sync(&*self.storage, &directory) {
-            cause.reason = format!(
-                "{error} (the failure could not be recorded for recovery, so restart the machine first: {unnoted})"
-            ).into();
+            cause.reason = state_files::with_reboot_advice(error, &unnoted).into();
         }
         self.lose(cause);
     }

@@ -177,6 +177,12 @@ impl Log {
         self.core.is_poisoned()
     }
 
+    /// # Errors
+    /// [`Error::Poisoned`], with the cause.
+    pub(crate) fn check_not_poisoned(&self) -> Result<(), Error> {
+        self.core.check()
+    }
+
     /// Whether the log was poisoned by a full disk or quota.
     pub(crate) fn is_disk_full(&self) -> bool {
         self.core.poison.get().is_some_and(|poison| poison.is_disk_full)
@@ -347,26 +353,38 @@ impl Log {
     /// # Errors
     /// [`Error::Io`]
     pub fn rename_directory(&self, to: &Path) -> Result<(), Error> {
+        self.close_unflushed(Some(to))
+    }
+
+    /// Like [`rename_directory`](Self::rename_directory), for a directory that cannot be renamed and is deleted in place.
+    #[allow(dead_code)]
+    pub(crate) fn close_for_deletion(&self) -> Result<(), Error> {
+        self.close_unflushed(None)
+    }
+
+    fn close_unflushed(&self, new_directory: Option<&Path>) -> Result<(), Error> {
         self.compaction.close();
         let mut writer = self.lock();
         // Waits for a recovery checkpoint, which is written under the old name.
         drop(self.core.lock_syncs());
         self.leave_journal()?;
-        self.core.view.load().segments.iter().for_each(|segment| load_indexes(segment));
-        self.core
-            .storage
-            .rename(&writer.directory, to)
-            .inspect_err(|_| self.compaction.reopen())
-            .map_err(Error::io("rename", &writer.directory))?;
+        let segments = self.core.view.load().segments.clone();
+        segments.iter().for_each(|segment| load_indexes(segment));
+        if let Some(to) = new_directory {
+            self.core
+                .storage
+                .rename(&writer.directory, to)
+                .inspect_err(|_| self.compaction.reopen())
+                .map_err(Error::io("rename", &writer.directory))?;
+            writer.directory = to.to_path_buf();
+            for segment in segments.iter().chain(writer.deleted.iter().map(|(segment, _)| segment)) {
+                segment.set_directory(to);
+            }
+        }
         writer.active = None;
         // Remaining handles to this log must not keep the log directory locked.
         self.core.owner.lock().take();
         self.core.end();
-        writer.directory = to.to_path_buf();
-        let segments = self.core.view.load().segments.clone();
-        for segment in segments.iter().chain(writer.deleted.iter().map(|(segment, _)| segment)) {
-            segment.set_directory(to);
-        }
         self.publish(&writer, segments);
         drop(writer);
         self.core.notify();
@@ -520,13 +538,13 @@ impl Log {
             if self.core.recovery_point() >= base_offset {
                 // Recovery will skip this segment, so its closing index entries must be durable.
                 let syncing = self.core.lock_syncs();
-                sealed.flush()?;
+                sealed.flush().inspect_err(|error| self.core.fail_unless_transient(error))?;
                 let view = self.core.view.load();
                 self.core.note_aborts(&syncing, &view, sealed.base_offset(), view.segments.len())?;
             } else if self.core.is_synced() || self.core.durable_offset() >= base_offset {
                 // If the new segment became durable before this one, a power loss could leave a gap.
                 let _syncing = self.core.lock_syncs();
-                sealed.sync()?;
+                sealed.sync().inspect_err(|error| self.core.fail_unless_transient(error))?;
             }
             writer.producers.set_map_end_offset(base_offset);
             writer.take_snapshot(&*self.core.storage)?;
@@ -612,7 +630,7 @@ impl Log {
             }
             self.core.flush_locked(&syncing, end)?;
             if let Some(active) = writer.active.take() {
-                let last = active.close()?;
+                let last = active.close().inspect_err(|error| self.core.fail(error))?;
                 let view = self.core.view.load();
                 self.core.note_aborts(&syncing, &view, last.base_offset(), view.segments.len())?;
             }

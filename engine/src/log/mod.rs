@@ -65,7 +65,7 @@ pub(crate) use addresses::Addresses;
 pub(crate) use journaled::{BYPASS_BYTES_MIN, Verified};
 pub(crate) use recovery::{RECOVERY_CHECKPOINT, resume_point};
 pub(crate) use replace::LastRecord;
-pub(crate) use state_files::read_epochs;
+pub(crate) use state_files::{note_if_failed_sync, read_epochs};
 
 pub use append::{AppendError, AppendInfo, Appended, LeaderRequest};
 pub use config::{CleanupPolicy, LogConfig};

@@ -1,5 +1,6 @@
 //! The small files of a partition directory that a log writes: producer snapshots and leader epochs.
 
+use std::fmt::Display;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -33,6 +34,27 @@ pub(super) fn note_failed_sync(storage: &dyn Storage, directory: &Path) -> Resul
         Err(e) if e.kind() == ErrorKind::AlreadyExists => Ok(()),
         Err(e) => Err(Error::io("create", path)(e)),
     }
+}
+
+/// Creates the marker if `error` is a failed sync. Returns the error, with a remedy if the marker cannot be created.
+pub(crate) fn note_if_failed_sync(storage: &dyn Storage, directory: &Path, error: Error) -> Error {
+    if !error.is_failed_sync() || error.is_transient() {
+        return error;
+    }
+    match (note_failed_sync(storage, directory), error) {
+        (Err(unnoted), Error::Io { operation, path, source }) => {
+            let source = std::io::Error::new(source.kind(), with_reboot_advice(&source, &unnoted));
+            Error::Io { operation, path, source }
+        }
+        (_, error) => error,
+    }
+}
+
+/// The message for a failed sync whose marker could not be created.
+pub(super) fn with_reboot_advice(failure: &dyn Display, unnoted: &Error) -> String {
+    format!(
+        "{failure} (the failure could not be recorded for recovery, so restart the machine first: {unnoted})"
+    )
 }
 
 /// Whether the failed sync marker exists.

@@ -9,8 +9,13 @@
 //! | crashed | is gone: a broker or an older release has opened the directory | the same, or have every confirmed frame by themselves |
 //! | closed | exists | reach the recorded ends |
 //! | closed | is gone | nothing |
+//!
+//! A failed sync leaves pages that look written but are not durable, and later syncs skip them. Recovery therefore
+//! removes the witness before it syncs any segment. Without the witness, the next attempt writes all of the journal's
+//! bytes again, even those that a segment seems to have.
 
 use std::collections::HashMap;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -22,9 +27,9 @@ use super::view::{LogDir, PartitionDir, lock_root, refuse_symlink};
 use crate::batch::cursor::BatchCursor;
 use crate::error::Error;
 use crate::io::storage::{read_full_at, remove_if_there};
-use crate::io::{Region, Storage};
+use crate::io::{Region, SYNC_FAILED, Storage};
 use crate::journal::{Contents, Expected, JournalFiles, LogEnd, WITNESS};
-use crate::log::{LogListing, RECOVERY_CHECKPOINT, SegmentInfo, resume_point};
+use crate::log::{LogListing, RECOVERY_CHECKPOINT, SegmentInfo, note_if_failed_sync, resume_point};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
@@ -53,6 +58,8 @@ pub(crate) struct JournalRecovery {
     /// `None` if there is no journal or it is unreadable.
     contents: Option<Contents>,
     witnesses: Vec<PathBuf>,
+    /// The partition directory in which a store creates the witness.
+    witness_directory: Option<PathBuf>,
     patches: Vec<Patch>,
     /// The offsets that the logs must reach.
     ends: Vec<(TopicPartition, Offset)>,
@@ -66,10 +73,15 @@ pub(crate) struct JournalRecovery {
 #[derive(Debug)]
 struct Patch {
     partition: TopicPartition,
+    directory: PathBuf,
     path: PathBuf,
     position: u64,
-    /// Empty if the file has them all, perhaps in the page cache only.
-    bytes: Vec<u8>,
+    /// Bytes from `position` on that the file has, but which a failed sync may have left in the page cache only.
+    suspect: Vec<u8>,
+    /// The bytes after those, which the file lacks. If both are empty, it has them all, perhaps in dirty pages.
+    missing: Vec<u8>,
+    /// Whether the partition has the marker of a failed sync.
+    has_failed_sync: bool,
 }
 
 impl LogDir {
@@ -111,25 +123,39 @@ impl LogDir {
 impl JournalRecovery {
     /// With `resumes`, crash recovery is going to start at the recovery checkpoints.
     pub(crate) fn plan(dir: &LogDir, resumes: bool) -> Result<Self, Error> {
-        let (storage, root) = (Arc::clone(dir.storage()), dir.root().to_owned());
+        Self::plan_without(dir, resumes, &[])
+    }
+
+    /// Like [`plan`](Self::plan), but expects nothing of the `ignored` partitions, which are being deleted.
+    pub(crate) fn plan_without(
+        dir: &LogDir,
+        resumes: bool,
+        ignored: &[TopicPartition],
+    ) -> Result<Self, Error> {
+        let storage = Arc::clone(dir.storage());
+        let root = dir.root().to_owned();
         let files = JournalFiles::list(&storage, &root)?;
         let state =
             dir.partitions().iter().filter(|one| one.topic_partition.topic == TRANSACTION_STATE_TOPIC);
+        let first_state = state.clone().min_by_key(|one| one.topic_partition.partition);
         let witnesses = state.map(|one| one.path.join(WITNESS)).filter(|path| storage.resolve(path).is_ok());
-        let (witnesses, contents) = (witnesses.collect(), Contents::read(&files)?);
+        let witnesses = witnesses.collect();
+        let contents = Contents::read(&files)?;
         let mut plan = Self {
             storage,
             root,
             files,
             contents: None,
             witnesses,
+            witness_directory: first_state.map(|one| one.path.clone()),
             patches: Vec::new(),
             ends: Vec::new(),
             is_vouched: false,
             refusal: None,
         };
         match contents {
-            Some(Ok(contents)) => {
+            Some(Ok(mut contents)) => {
+                contents.logs.retain(|_, expected| !ignored.contains(&expected.entry.partition));
                 contents.damage.iter().for_each(|reason| plan.refuse(contents.path.clone(), reason.clone()));
                 plan.compare(dir, &contents, resumes)?;
                 plan.contents = Some(contents);
@@ -158,12 +184,15 @@ impl JournalRecovery {
             plan.distrust_logs(dir)?;
         }
         plan.apply()?;
-        for Patch { path, .. } in plan.patches.iter().filter(|patch| patch.bytes.is_empty()) {
-            plan.storage
-                .open_writable(path)
-                .map_err(Error::io("open", path))?
-                .sync_data()
-                .map_err(Error::sync(path))?;
+        // A store keeps the journal until crash recovery has synced the logs, but here it goes first.
+        for patch in &plan.patches {
+            if patch.has_failed_sync {
+                // `apply` skips bytes that a reader holds.
+                plan.write(patch, patch.position, &patch.suspect)?;
+            }
+            if patch.has_failed_sync || !patch.is_written() {
+                plan.sync(patch)?;
+            }
         }
         plan.files.remove()
     }
@@ -195,15 +224,38 @@ impl JournalRecovery {
             contents.sync(&self.files)?;
             self.remove(&self.root.join(CLEAN_SHUTDOWN))?;
         }
-        for Patch { partition, path, position, bytes } in self.missing() {
-            refuse_symlink(&*self.storage, path)?;
-            let file = self.storage.open_writable(path).map_err(Error::io("open", path))?;
-            file.write_at(*position, bytes).map_err(Error::io("write to", path))?;
-            file.sync_data().map_err(Error::sync(path))?;
-            tracing::info!(%partition, bytes = bytes.len(), "completed a log from the journal");
+        for patch in &self.patches {
+            match self.write(patch, patch.position, &patch.suspect) {
+                // A reader in this process still holds those bytes. If their sync has failed, the partition has a marker,
+                // and crash recovery copies the file.
+                Err(Error::Io { source, .. }) if source.kind() == ErrorKind::InvalidInput => {}
+                written => written?,
+            }
+            self.write(patch, patch.position + patch.suspect.len() as u64, &patch.missing)?;
         }
-        // Recovery changes the segments without telling the journal.
-        self.remove_witnesses()
+        // Before any sync of a segment, and because crash recovery changes the segments without telling the journal.
+        self.remove_witnesses()?;
+        self.patches.iter().filter(|patch| patch.is_written()).try_for_each(|patch| self.sync(patch))?;
+        for Patch { partition, missing, .. } in self.missing() {
+            tracing::info!(%partition, bytes = missing.len(), "completed a log from the journal");
+        }
+        Ok(())
+    }
+
+    fn write(&self, Patch { path, .. }: &Patch, position: u64, bytes: &[u8]) -> Result<(), Error> {
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        refuse_symlink(&*self.storage, path)?;
+        let file = self.storage.open_writable(path).map_err(Error::io("open", path))?;
+        file.write_at(position, bytes).map_err(Error::io("write to", path))
+    }
+
+    fn sync(&self, Patch { directory, path, .. }: &Patch) -> Result<(), Error> {
+        let file = self.storage.open_writable(path).map_err(Error::io("open", path))?;
+        // The file may also have batches that bypassed the journal, which only crash recovery can rewrite.
+        file.sync_data()
+            .map_err(|error| note_if_failed_sync(&*self.storage, directory, Error::sync(path)(error)))
     }
 
     /// Makes crash recovery scan every log from its start, truncate it at the first bad batch, and rebuild
@@ -223,18 +275,24 @@ impl JournalRecovery {
     }
 
     fn missing(&self) -> impl Iterator<Item = &Patch> {
-        self.patches.iter().filter(|patch| !patch.bytes.is_empty())
+        self.patches.iter().filter(|patch| !patch.missing.is_empty())
     }
 
     fn remove_witnesses(&self) -> Result<(), Error> {
-        self.witnesses.iter().try_for_each(|path| self.remove(path))
+        match &self.witness_directory {
+            // An earlier attempt may have failed to sync the removal.
+            Some(directory) if self.witnesses.is_empty() && self.files.exist() => {
+                self.storage.sync_directory(directory).map_err(Error::sync(directory))
+            }
+            _ => self.witnesses.iter().try_for_each(|path| self.remove(path)),
+        }
     }
 
+    /// Syncs even if the file is absent, because an earlier attempt may have failed to.
     fn remove(&self, path: &Path) -> Result<(), Error> {
-        match (remove_if_there(&*self.storage, path).map_err(Error::io("remove", path))?, path.parent()) {
-            (true, Some(parent)) => self.storage.sync_directory(parent).map_err(Error::sync(parent)),
-            _ => Ok(()),
-        }
+        remove_if_there(&*self.storage, path).map_err(Error::io("remove", path))?;
+        let Some(parent) = path.parent() else { return Ok(()) };
+        self.storage.sync_directory(parent).map_err(Error::sync(parent))
     }
 
     fn refuse(&mut self, path: PathBuf, reason: String) {
@@ -292,11 +350,18 @@ impl JournalRecovery {
                 if is_witnessed && let Some(reason) = log.check_extent(is_exact)? {
                     self.refuse(log.listing.directory.clone(), reason);
                 }
-                self.patches.extend(log.patch()?);
+                self.patches.extend(log.patch(is_witnessed)?);
                 self.ends.push((log.listing.topic_partition.clone(), log.end().offset));
             }
         }
         Ok(())
+    }
+}
+
+impl Patch {
+    /// Whether [`JournalRecovery::apply`] writes and syncs the file.
+    fn is_written(&self) -> bool {
+        !self.suspect.is_empty() || !self.missing.is_empty()
     }
 }
 
@@ -452,10 +517,13 @@ impl<'a> Comparison<'a> {
         let bytes = self.bytes(self.active())?;
         let (from, (to, _)) = (self.tail_position(), walk(&bytes, self.tail_position(), self.end().segment));
         let found = bytes.get(from as usize..to as usize).unwrap_or_default();
-        let is_rolled = self
-            .later()
-            .first()
-            .is_some_and(|next| next.base_offset != self.end().offset || self.active().is_none());
+        // The store itself rolls after batches that bypassed the journal, and records that only afterwards.
+        let ends_with_bypass = self.expected.entry.is_open_ended && to > self.end().position;
+        let is_own_roll = |next: &SegmentInfo| {
+            next.base_offset == self.end().offset || ends_with_bypass && next.base_offset > self.end().offset
+        };
+        let is_rolled =
+            self.later().first().is_some_and(|next| !is_own_roll(next) || self.active().is_none());
         Ok(is_rolled
             || !self.expected.tail.starts_with(&found[..found.len().min(self.expected.tail.len())])
             || !self.expected.entry.is_open_ended && self.has_more()?)
@@ -480,7 +548,7 @@ impl<'a> Comparison<'a> {
         }))
     }
 
-    fn patch(&self) -> Result<Option<Patch>, Error> {
+    fn patch(&self, is_witnessed: bool) -> Result<Option<Patch>, Error> {
         let (tail, start) = (&self.expected.tail, self.tail_position());
         let Some(active) = self.active().filter(|_| !tail.is_empty()) else { return Ok(None) };
         let bytes = self.bytes(Some(active))?;
@@ -490,8 +558,18 @@ impl<'a> Comparison<'a> {
         } else {
             found.iter().zip(tail).take_while(|(a, b)| a == b).count()
         };
-        let (partition, path) = (self.listing.topic_partition.clone(), active.path.clone());
-        Ok(Some(Patch { partition, path, position: start + same as u64, bytes: tail[same..].to_vec() }))
+        let directory = self.listing.directory.clone();
+        let has_failed_sync = self.storage.resolve(&directory.join(SYNC_FAILED)).is_ok();
+        let trusted = if is_witnessed && !has_failed_sync { same } else { 0 };
+        Ok(Some(Patch {
+            partition: self.listing.topic_partition.clone(),
+            directory,
+            path: active.path.clone(),
+            position: start + trusted as u64,
+            suspect: tail[trusted..same].to_vec(),
+            missing: tail[same..].to_vec(),
+            has_failed_sync,
+        }))
     }
 }
 

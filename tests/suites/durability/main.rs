@@ -2,9 +2,11 @@
 
 mod group_commit;
 mod io_errors;
+mod journal_recovery;
 mod kills;
 mod modes;
 mod power_loss;
+mod retries;
 mod simulation;
 #[path = "../store/mod.rs"]
 mod store;

@@ -26,8 +26,8 @@ use crate::io::{EntryKind, Storage};
 use crate::log::abort_counts::AbortCounts;
 use crate::log::core::{Core, SegmentList};
 use crate::log::state_files::{
-    forget_failed_sync, is_failed_sync_noted, list_snapshots, note_failed_sync, read_epochs, remove_snapshot,
-    write_epochs, write_snapshot,
+    forget_failed_sync, is_failed_sync_noted, list_snapshots, note_if_failed_sync, read_epochs,
+    remove_snapshot, write_epochs, write_snapshot,
 };
 use crate::log::validate::leader::LogValidator;
 use crate::log::writer::{Writer, jitter, segment_config};
@@ -165,33 +165,29 @@ impl Log {
         resumes: bool,
     ) -> Result<(Self, LogRecovery), Error> {
         config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
-        let is_new = match storage.create_dir(directory) {
-            Ok(()) => true,
-            Err(e) if e.kind() == ErrorKind::AlreadyExists => false,
+        match storage.create_dir(directory) {
+            Ok(()) => {}
+            Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
             Err(e) => return Err(Error::io("create", directory)(e)),
-        };
-        // The process that created the directory may have crashed before this sync.
-        if let Some(root) = directory.parent().filter(|_| is_new || !(state.clean_shutdown || resumes)) {
-            storage.sync_directory(root).map_err(Error::sync(root))?;
         }
         // Kafka checkpoints the log start offset of every tiered partition.
         let may_be_tiered =
             state.log_start_offset.is_some() && topic_partition.topic != TRANSACTION_STATE_TOPIC;
-        let open = || {
-            let mut opening = LogLoader::new(Arc::clone(&storage), directory, config, *state, may_be_tiered)?;
-            opening.load_segments()?;
-            if resumes {
-                opening.load_recovery_checkpoint()?;
-            }
-            opening.recover()?;
-            opening.finish(topic_partition)
-        };
-        open().inspect_err(|error: &Error| {
-            if error.is_failed_sync() {
-                // If this fails too, the original error matters more.
-                let _ = note_failed_sync(&*storage, directory);
-            }
-        })
+        let note = |error| note_if_failed_sync(&*storage, directory, error);
+        let mut opening =
+            LogLoader::new(Arc::clone(&storage), directory, config, *state, may_be_tiered).map_err(note)?;
+        opening.load_segments()?;
+        // The first segment is created after this sync. Without one, the directory is new, or the call that created it
+        // has failed here. After a crash, the process that created it may have been another program.
+        let may_be_unsynced = opening.segments.is_empty() || !(state.clean_shutdown || resumes);
+        if let Some(root) = directory.parent().filter(|_| may_be_unsynced) {
+            storage.sync_directory(root).map_err(Error::sync(root))?;
+        }
+        if resumes {
+            opening.load_recovery_checkpoint()?;
+        }
+        opening.recover().map_err(note)?;
+        opening.finish(topic_partition).map_err(note)
     }
 }
 

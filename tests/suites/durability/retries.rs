@@ -1,0 +1,115 @@
+//! Calls that are repeated after a failed sync, or that run while another thread handles one.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
+
+use redrive::durability::Durability;
+use redrive::io::{Entry, Storage, StorageFile, WritableFile};
+use redrive::testing::{CrashFault, CrashStorage, Operation};
+use redrive::types::Offset;
+use redrive_tests::harness::log::{Fixture, NOW, state};
+
+use crate::support::{append, config, crash_storage, done, open};
+
+#[test]
+fn a_partition_that_is_created_again_after_a_failed_sync_survives_a_power_loss() {
+    for seed in 0..16 {
+        let storage = crash_storage();
+        let dir = Fixture::on(Arc::new(storage.clone()), "/log/t-0");
+        storage.set_fault(1, CrashFault::Io);
+        dir.try_open(&config(), &state(true)).expect_err("a failed sync");
+        assert_eq!(storage.trace()[1], Operation::SyncDirectory("/log".into()));
+
+        let log = dir.open(&config());
+        log.set_durability(Durability::EachAppend, None).expect("a mode");
+        append(&log);
+        drop(log);
+        storage.power_loss(seed);
+        assert_eq!(open(&storage, &state(false)).0.log_end_offset(), Offset(1), "seed {seed}");
+    }
+}
+
+/// Pauses the thread that records a failed sync, until it is resumed or 50 ms have passed.
+#[derive(Debug)]
+struct PausingStorage {
+    inner: CrashStorage,
+    paused: mpsc::Sender<()>,
+    resumed: Mutex<mpsc::Receiver<()>>,
+}
+
+impl Storage for PausingStorage {
+    fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
+        if path.ends_with("redrive-sync-failed") && self.paused.send(()).is_ok() {
+            // A correct log makes the other thread wait for this one, so the timeout is the normal case.
+            let _ = self.resumed.lock().expect("a lock").recv_timeout(Duration::from_millis(50));
+        }
+        self.inner.create_file(path)
+    }
+
+    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
+        self.inner.list(directory)
+    }
+
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        self.inner.resolve(path)
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
+        self.inner.open(path)
+    }
+
+    fn is_locked(&self, path: &Path) -> io::Result<bool> {
+        self.inner.is_locked(path)
+    }
+
+    fn create_dir(&self, path: &Path) -> io::Result<()> {
+        self.inner.create_dir(path)
+    }
+
+    fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
+        self.inner.open_writable(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.inner.rename(from, to)
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.inner.remove_file(path)
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        self.inner.sync_directory(path)
+    }
+}
+
+/// The second sync would report success, because the first marked the pages clean.
+#[test]
+fn a_sync_that_races_with_the_failed_sync_of_a_roll_completes_no_ticket() {
+    let is_segment_sync = |operation: &Operation| matches!(operation, Operation::SyncData(path) if path.ends_with("00000000000000000000.log"));
+    let start = |storage: Arc<dyn Storage>| {
+        let log = Fixture::on(storage, "/log/t-0").open(&config());
+        log.set_durability(Durability::OnFlush, None).expect("a mode");
+        let appended = append(&log);
+        (log, appended)
+    };
+    let undisturbed = crash_storage();
+    start(Arc::new(undisturbed.clone())).0.roll(NOW).expect("a roll");
+    let at = undisturbed.trace().iter().rposition(is_segment_sync).expect("a sync");
+
+    let inner = crash_storage();
+    inner.set_fault(at, CrashFault::Io);
+    let (paused, is_paused) = mpsc::channel();
+    let (resume, resumed) = mpsc::channel();
+    let (log, appended) = start(Arc::new(PausingStorage { inner, paused, resumed: Mutex::new(resumed) }));
+    std::thread::scope(|scope| {
+        scope.spawn(|| log.roll(NOW).expect_err("a failed sync"));
+        is_paused.recv().expect("a failure");
+        let synced = log.sync();
+        drop(resume);
+        assert!(synced.is_err());
+    });
+    assert_eq!(done(&appended), Some(false));
+}
