@@ -53,7 +53,7 @@ impl Cleaner {
     ///   offset or not at a segment boundary.
     /// - [`Error::Corrupt`] for a corrupt batch, which is never rewritten with a valid CRC.
     /// - [`Error::Unsupported`] for a missing codec or a batch over the log's [limits](Log::set_limits).
-    /// - [`Error::CleaningDiffers`] or [`Error::Io`].
+    /// - [`Error::CleaningDiffers`], [`Error::Poisoned`] or [`Error::Io`].
     pub fn clean(
         &mut self,
         log: &Log,
@@ -156,6 +156,10 @@ impl Cleaner {
         let _running = log.compaction.enter()?;
         let ask = |bytes| if log.compaction.is_closed() { ControlFlow::Break(()) } else { pace(bytes) };
         let mut pace = Pace { ask: &ask, spent: 0 };
+        if !is_plan {
+            // Its segments may be those of a swap that failed, so even a pass that changes nothing has not succeeded.
+            log.check_not_poisoned()?;
+        }
         let dirty = self.find_keys(&task, &mut pace).and_then(|dirty| {
             // Newer records must be durable before the ones they supersede are deleted.
             if is_plan { Ok(dirty) } else { log.sync().map(|()| dirty) }

@@ -7,7 +7,11 @@
 //! | 3 | `.swap` | their own, then `.deleted` | continues with step 4 |
 //! | 4 | their own | `.deleted` | removes the old ones |
 //!
-//! The directory is synced between the steps, so that a power loss cannot reorder them.
+//! The directory is synced between the steps, so that a power loss cannot reorder them. Recovery discards the `.swap`
+//! files at or after any `.cleaned` file, which in step 3 are the only copy of their records. So:
+//!
+//! - A failure from step 2 on poisons the log, and only recovery touches the files again.
+//! - A `.cleaned` file is created only in a log that is not poisoned, and after earlier renames are durable.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -49,14 +53,17 @@ impl Log {
     /// Creates a `.cleaned` segment to replace all or part of `old`. Returns `None` if `old` is no longer in the log.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// [`Error::Io`]; [`Error::Poisoned`]; [`Error::Closed`]
     pub(crate) fn create_cleaned(
         &self,
         old: &[Arc<Segment>],
         base_offset: Offset,
     ) -> Result<Option<SegmentWriter>, Error> {
+        // The previous process may have been killed between the last rename of a swap and its sync.
+        self.sync_names()?;
         // Locked: a truncation uses the same names for what it makes.
         let writer = self.lock();
+        self.check_writable(&writer)?;
         if range_of(&self.core.view.load(), old, &[]).is_none() {
             return Ok(None);
         }
@@ -87,7 +94,7 @@ impl Log {
     /// concurrently. Deletion by retention is tolerated.
     ///
     /// # Errors
-    /// [`Error::Io`]; the log is poisoned if its files are half replaced. The next recovery then finishes that.
+    /// [`Error::Io`]; the log is poisoned if a file was renamed. The next recovery then finishes or undoes the swap.
     pub(crate) fn replace_segments(
         &self,
         old: &[Arc<Segment>],
@@ -99,27 +106,22 @@ impl Log {
             let view = self.core.view.load_full();
             let Some(range) = range_of(&view, old, after) else { return Ok(Ok(false)) };
             self.core.check_descriptors(2)?;
-            let fail = |error: &Error| {
-                if error.is_transient() {
-                    self.core.poison(error);
-                }
-            };
             let syncing = self.core.lock_syncs();
-            if let Err(error) = self.rename_to_swap(&syncing, writer, &view, new) {
-                if error.is_failed_sync() && !error.is_transient() {
-                    return Err(error);
-                }
-                // Nothing was replaced yet.
-                self.discard_swaps(writer, new).inspect_err(fail)?;
-                return Ok(Err(error));
+            match self.prepare_swap(&syncing, writer, &view, new) {
+                Ok(()) => {}
+                Err(error) if error.is_failed_sync() => return Err(error),
+                // No file was renamed yet, so the log stays usable.
+                Err(error) => return Ok(Err(error)),
             }
-            self.swap_in(&syncing, writer, &view, range, new, now_ms).inspect_err(fail)?;
-            Ok::<_, Error>(Ok(true))
+            self.rename_to_swap(writer, new)
+                .and_then(|()| self.swap_in(&syncing, writer, &view, range, new, now_ms))
+                .inspect_err(|error| self.core.fail(error))?;
+            Ok(Ok(true))
         })?
     }
 
-    /// Steps 1 and 2.
-    fn rename_to_swap(
+    /// Step 1.
+    fn prepare_swap(
         &self,
         syncing: &Syncing<'_>,
         writer: &Writer,
@@ -136,15 +138,14 @@ impl Log {
         self.core.note_abort_counts(syncing, view, counts.collect::<Result<Vec<_>, Error>>()?)?;
         let bases: Vec<Offset> = new.iter().map(|segment| segment.base_offset()).collect();
         remove_left_over(&*self.core.storage, &writer.directory, &bases)?;
-        self.sync_directory(writer)?;
-        new.iter().rev().try_for_each(|segment| segment.rename(SegmentFileState::Swap))?;
         self.sync_directory(writer)
     }
 
-    /// Undoes a failed step 2. Recovery ignores the `.swap` files as long as one `.cleaned` file exists.
-    fn discard_swaps(&self, writer: &Writer, new: &[Arc<Segment>]) -> Result<(), Error> {
-        for state in [SegmentFileState::Swap, SegmentFileState::Cleaned] {
-            new.iter().rev().try_for_each(|segment| segment.delete_named(state))?;
+    /// Step 2. Recovery would accept an earlier `.swap` segment without the later ones, so each is synced before the
+    /// one that precedes it is renamed.
+    fn rename_to_swap(&self, writer: &Writer, new: &[Arc<Segment>]) -> Result<(), Error> {
+        for segment in new.iter().rev() {
+            segment.rename(SegmentFileState::Swap)?;
             self.sync_directory(writer)?;
         }
         Ok(())
@@ -180,8 +181,11 @@ impl Log {
             }
         }
         self.sync_directory(writer)?;
-        new.iter().try_for_each(|segment| segment.rename(SegmentFileState::Live))?;
-        self.sync_directory(writer)?;
+        // One at a time, because recovery deletes a live segment that is between two `.swap` segments.
+        for segment in new {
+            segment.rename(SegmentFileState::Live)?;
+            self.sync_directory(writer)?;
+        }
         let counts = new.iter().map(|segment| Ok((segment.base_offset(), segment.transactions_count()?)));
         let counts = counts.collect::<Result<Vec<_>, Error>>()?;
         self.core.note_abort_counts(syncing, &self.core.view.load(), counts)

@@ -136,7 +136,7 @@ impl Log {
     }
 
     /// Syncs the directory if it is dirty.
-    fn sync_names(&self) -> Result<(), Error> {
+    pub(super) fn sync_names(&self) -> Result<(), Error> {
         let syncing = self.core.lock_syncs();
         let synced = self
             .core

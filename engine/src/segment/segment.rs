@@ -682,13 +682,6 @@ impl Segment {
         location.directory = directory.to_path_buf();
     }
 
-    /// Removes its files in the given state, after an interrupted rename.
-    pub(crate) fn delete_named(&self, state: SegmentFileState) -> Result<(), Error> {
-        let location = Location { state, ..self.location() };
-        self.files.lock().close();
-        remove_files(&*self.storage, &location)
-    }
-
     /// Removes the files that exist. Regions stay valid. Does nothing if a truncation has replaced this segment.
     ///
     /// # Errors

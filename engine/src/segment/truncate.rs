@@ -147,6 +147,8 @@ pub(super) fn truncate_log_file(
     let copy_path =
         Location { state: SegmentFileState::Cleaned, ..location.clone() }.path(SegmentFileKind::Log);
     let storage = &*segment.storage;
+    // It would also discard a `.swap` file that a power loss brings back, so earlier renames must be durable.
+    storage.sync_directory(&location.directory).map_err(Error::sync(&location.directory))?;
     remove_if_there(storage, &copy_path).map_err(Error::io("remove", &copy_path))?;
     let copy = storage.copy_start(&path, &copy_path, kept).map_err(Error::io("copy the start of", &path))?;
     copy.sync_data().map_err(Error::sync(&copy_path))?;

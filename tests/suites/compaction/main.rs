@@ -16,3 +16,4 @@ mod removed_markers;
 mod retained_records;
 mod retained_records_cases;
 mod segments;
+mod swap_failures;

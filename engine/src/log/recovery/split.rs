@@ -15,8 +15,8 @@ use crate::types::Offset;
 const COPY_BYTES: u64 = 1 << 20;
 
 /// Replaces a segment with parts whose relative offsets fit in 31 bits, and returns their base offsets. The parts are
-/// renamed from `.cleaned` to `.swap` to `.log`, so a crash leaves either the old or the new files. They have no
-/// indexes yet.
+/// renamed from `.cleaned` to `.swap` to `.log`, one at a time as in a compaction, so a crash leaves either the old or
+/// the new files. They have no indexes yet.
 ///
 /// # Errors
 /// [`Error::Io`]; [`Error::Corrupt`] if a batch cannot be read, or one ends below the base offset.
@@ -29,6 +29,9 @@ pub(crate) fn split(
     let path = |base_offset: Offset, state| {
         directory.join(SegmentFileName { offset: base_offset, kind: SegmentFileKind::Log, state }.to_string())
     };
+    let sync = || storage.sync_directory(directory).map_err(Error::sync(directory));
+    // A `.cleaned` file would invalidate a `.swap` file that a power loss brings back.
+    sync()?;
     let bytes = segment.bytes()?;
     for (base_offset, range) in &parts {
         let cleaned = path(*base_offset, SegmentFileState::Cleaned);
@@ -40,7 +43,6 @@ pub(crate) fn split(
         }
         file.sync_data().map_err(Error::sync(&cleaned))?;
     }
-    let sync = || storage.sync_directory(directory).map_err(Error::sync(directory));
     sync()?;
     let rename = |base_offset: Offset, from, to| {
         let from = path(base_offset, from);
@@ -48,14 +50,14 @@ pub(crate) fn split(
     };
     for (base_offset, _) in parts.iter().rev() {
         rename(*base_offset, SegmentFileState::Cleaned, SegmentFileState::Swap)?;
+        sync()?;
     }
-    sync()?;
     segment.rename(SegmentFileState::Deleted)?;
     sync()?;
     for (base_offset, _) in &parts {
         rename(*base_offset, SegmentFileState::Swap, SegmentFileState::Live)?;
+        sync()?;
     }
-    sync()?;
     segment.delete()?;
     Ok(parts.into_iter().map(|(base_offset, _)| base_offset).collect())
 }

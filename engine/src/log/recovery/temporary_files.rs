@@ -24,6 +24,10 @@ pub(crate) fn tidy_up(
 ) -> Result<(Vec<String>, bool), Error> {
     let mut tidied = Vec::new();
     let files = list(&**storage, directory)?;
+    if files.iter().any(|name| name.state != Live) {
+        // These names justify deletions. After a kill or a failed sync, a power loss could still undo them.
+        sync(&**storage, directory)?;
+    }
     let epochs_changed = !may_be_tiered && drop_deleted_epochs(&**storage, directory, &files)?;
     let (mut swaps, obsolete) = resolve_swaps(&files, |swap| {
         Segment::open(Arc::clone(storage), directory, swap.offset, swap.state)?.end_by_walk()
@@ -49,6 +53,10 @@ pub(crate) fn tidy_up(
         let from = directory.join(swap.to_string());
         storage.rename(&from, &directory.join(live.to_string())).map_err(Error::io("rename", from))?;
         tidied.push(swap.to_string());
+        if swap.kind == SegmentFileKind::Log {
+            // The next recovery would delete a live segment that is between two `.swap` files.
+            sync(&**storage, directory)?;
+        }
     }
     if !tidied.is_empty() {
         sync(&**storage, directory)?;

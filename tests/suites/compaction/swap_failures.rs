@@ -1,0 +1,185 @@
+//! A failure at each step of a segment swap, followed by a retry, a restart or a power loss.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+
+use redrive::compaction::Cleaner;
+use redrive::io::Storage;
+use redrive::log::{Log, LogConfig};
+use redrive::testing::{CrashFault, CrashStorage, Operation};
+use redrive::types::TopicPartition;
+use redrive_tests::harness::log::{Fixture, NOW, bounds, every_batch, log_name, range, state};
+use redrive_tests::logs::{BatchSpec, TransactionValue, encode_key};
+
+use crate::harness::notation::{
+    self, NotationWriter, append, clean, committed, compacted, records, with_map_for,
+};
+
+const DIRECTORY: &str = "/log/t-0";
+
+/// A log whose first segment loses only its first record.
+const LOG: &str = "n a; n b; n c; n d; n e; n f; n g; n h; n i; n j; n k; n a | n z";
+const LIVE: [i64; 12] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12];
+
+fn empty_directory(seed: u64) -> (CrashStorage, Fixture) {
+    let storage = CrashStorage::new(seed);
+    storage.create_dir(Path::new("/log")).expect("a directory");
+    storage.sync_directory(Path::new("/")).expect("synced");
+    let dir = Fixture::on(Arc::new(storage.clone()), DIRECTORY);
+    (storage, dir)
+}
+
+/// Writes [`LOG`] durably. With `has_parts`, its indexes are then made too small for one compacted segment.
+fn prepared(seed: u64, has_parts: bool) -> (CrashStorage, Fixture, Log) {
+    let (storage, dir) = empty_directory(seed);
+    let log = dir.open(&compacted());
+    NotationWriter::default().append(&log, LOG);
+    log.flush(log.log_end_offset()).expect("flushed");
+    if has_parts {
+        log.set_config(LogConfig { segment_index_bytes: 36, ..compacted() }).expect("valid settings");
+    }
+    (storage, dir, log)
+}
+
+fn pass(log: &Log) -> Result<usize, redrive::Error> {
+    clean(log, &with_map_for(100), 0, NOW).map(|report| report.written)
+}
+
+/// The numbers of the operations of a pass from its first rename on, counted from the start of the pass.
+fn swap_steps(has_parts: bool) -> std::ops::Range<usize> {
+    let (storage, _, log) = prepared(0, has_parts);
+    let start = storage.operations();
+    let written = pass(&log).expect("a pass");
+    assert!(if has_parts { written >= 3 } else { written == 1 }, "{written} segments");
+    let trace = storage.trace().split_off(start);
+    let first = trace.iter().position(|operation| matches!(operation, Operation::Rename { .. }));
+    first.expect("a rename")..trace.len()
+}
+
+#[track_caller]
+fn assert_nothing_is_lost(dir: &Fixture, context: &str) {
+    let (log, _) = dir.open_unclean(&compacted());
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    let mut found = committed(&log);
+    found.retain(|offset| *offset != 0);
+    assert_eq!(found, LIVE, "{context}");
+}
+
+#[test]
+fn a_pass_that_is_retried_after_an_io_error_in_the_swap_loses_nothing() {
+    for has_parts in [false, true] {
+        for at in swap_steps(has_parts) {
+            for seed in 0..4 {
+                let (storage, dir, log) = prepared(seed, has_parts);
+                storage.set_fault(storage.operations() + at, CrashFault::Io);
+                // The cleaner's thread goes on after either result, and so does the removal of deleted files.
+                let _ = pass(&log);
+                let _ = pass(&log);
+                let _ = log.remove_deleted(i64::MAX);
+                drop(log);
+                match seed {
+                    0 => storage.kill(),
+                    _ => storage.power_loss(seed),
+                }
+                assert_nothing_is_lost(&dir, &format!("parts {has_parts}, operation {at}, seed {seed}"));
+            }
+        }
+    }
+}
+
+/// The indexed pass of a `Store` falls back to a pass by key, which would merge the segments that it has just compacted.
+#[test]
+fn an_io_error_in_a_swap_of_the_transaction_log_loses_no_id() {
+    const IDS: &[u8] = b"axxxbxxxcxxx";
+    let batch = |offset: usize| {
+        let value = TransactionValue::default().encode();
+        BatchSpec::single(offset as i64, encode_key(0, &IDS[offset..=offset]), Some(value))
+    };
+    let config = LogConfig { segment_bytes: 4 * batch(0).encode().len() as u32, ..compacted() };
+    let open = |storage: &CrashStorage| {
+        let partition = TopicPartition::new("__transaction_state", 0);
+        let directory = Path::new("/log").join(partition.to_string());
+        let opened =
+            Log::open(Arc::new(storage.clone()), &directory, partition, config.clone(), &state(false));
+        opened.expect("a log that opens").0
+    };
+    for at in 0.. {
+        let (storage, _) = empty_directory(0);
+        let log = open(&storage);
+        (0..IDS.len()).for_each(|offset| append(&log, &batch(offset)));
+        log.roll(NOW).expect("a roll");
+        log.update_high_watermark(log.log_end_offset()).expect("an offset");
+        log.flush(log.log_end_offset()).expect("flushed");
+        let fault_at = storage.operations() + at;
+        storage.set_fault(fault_at, CrashFault::Io);
+        let mut cleaner = Cleaner::new(&with_map_for(100)).expect("a cleaner");
+        let range = notation::range(&log, 0);
+        let result = cleaner.clean_indexed(&log, range, NOW, &|_| ControlFlow::Continue(()));
+        if storage.operations() <= fault_at {
+            assert_eq!(result.expect("a pass").written, 3);
+            break;
+        }
+        drop(log);
+        storage.kill();
+        let mut found = records(&open(&storage));
+        found.retain(|offset| [0, 4, 8, 11].contains(offset));
+        assert_eq!(found, [0, 4, 8, 11], "operation {at}");
+    }
+}
+
+#[test]
+fn a_power_loss_while_several_segments_replace_one_loses_nothing() {
+    for at in swap_steps(true) {
+        for seed in 0..48 {
+            let (storage, dir, log) = prepared(seed, true);
+            storage.set_fault(storage.operations() + at, CrashFault::Stop);
+            let _ = pass(&log);
+            drop(log);
+            storage.power_loss(seed << 8 | at as u64);
+            assert_nothing_is_lost(&dir, &format!("operation {at}, seed {seed}"));
+        }
+    }
+}
+
+/// After a kill, recovery sees renames that a power loss can still undo.
+#[test]
+fn a_power_loss_while_recovery_completes_a_swap_loses_nothing() {
+    /// Enough for recovery to deal with all temporary files.
+    const RECOVERY_STEPS: usize = 16;
+    for has_parts in [false, true] {
+        for at in swap_steps(has_parts) {
+            for seed in 0..2 * RECOVERY_STEPS {
+                let (storage, dir, log) = prepared(seed as u64, has_parts);
+                storage.set_fault(storage.operations() + at, CrashFault::Stop);
+                let _ = pass(&log);
+                drop(log);
+                storage.kill();
+                storage.set_fault(seed % RECOVERY_STEPS, CrashFault::Stop);
+                drop(dir.try_open(&compacted(), &state(false)));
+                storage.power_loss((seed << 8 | at) as u64);
+                assert_nothing_is_lost(&dir, &format!("parts {has_parts}, operation {at}, seed {seed}"));
+            }
+        }
+    }
+}
+
+/// Recovery splits a segment whose offsets are too far apart, with the same renames as a swap.
+#[test]
+fn a_power_loss_while_recovery_splits_a_segment_loses_nothing() {
+    const OFFSETS: [i64; 3] = [0, 3_000_000_000, 6_000_000_000];
+    for at in 12..28 {
+        for seed in 0..96 {
+            let (storage, dir) = empty_directory(seed);
+            dir.put(log_name(0), &OFFSETS.map(|offset| range(offset, offset).encode()).concat());
+            storage.open_writable(&dir.path(log_name(0))).and_then(|file| file.sync_data()).expect("synced");
+            storage.sync_directory(Path::new("/log")).expect("synced");
+            storage.sync_directory(Path::new(DIRECTORY)).expect("synced");
+            storage.set_fault(storage.operations() + at, CrashFault::Stop);
+            dir.try_open(&every_batch(), &state(false)).expect_err("stopped");
+            storage.power_loss(seed << 8 | at as u64);
+            let (log, _) = dir.open_unclean(&every_batch());
+            assert_eq!(bounds(&log), OFFSETS.map(|offset| (offset, offset)), "operation {at}, seed {seed}");
+        }
+    }
+}
