@@ -63,6 +63,10 @@ impl Savepoints {
         self.states.back()
     }
 
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut ProducerStateManager> {
+        self.states.iter_mut()
+    }
+
     pub(super) fn clear(&mut self) {
         self.states.clear();
     }

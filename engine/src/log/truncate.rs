@@ -6,11 +6,12 @@ use std::sync::Arc;
 use super::core::Syncing;
 use super::log::{Failure, Log, check_offset};
 use super::offsets::LogOffsets;
-use super::recovery::{Extent, rebuild_producers};
+use super::recovery::{Extent, forget_cleaned, forget_cleaned_in_snapshots, rebuild_producers};
 use super::state_files::{list_snapshots, remove_snapshot};
 use super::writer::{SEGMENT_DESCRIPTORS, Writer, jitter, segment_config};
 use crate::error::Error;
 use crate::segment::SegmentFileState;
+use crate::segment::segment::Segment;
 use crate::segment::writer::SegmentWriter;
 use crate::types::Offset;
 
@@ -35,20 +36,26 @@ impl Log {
                 return Ok(false);
             }
             self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
-            self.truncate_segments(writer, offset, now_ms).inspect_err(|error| self.lose(error))?;
+            let syncing = self.core.lock_syncs();
+            self.truncate_segments(&syncing, writer, offset, now_ms).inspect_err(|error| self.lose(error))?;
             Ok(true)
         })
     }
 
-    fn truncate_segments(&self, writer: &mut Writer, offset: Offset, now_ms: i64) -> Result<(), Error> {
+    fn truncate_segments(
+        &self,
+        syncing: &Syncing<'_>,
+        writer: &mut Writer,
+        offset: Offset,
+        now_ms: i64,
+    ) -> Result<(), Error> {
         // Below the high watermark, compaction may have deleted earlier records in favour of the truncated ones.
         count_truncation(writer, if offset < self.high_watermark() { Offset(0) } else { offset });
         let view = self.core.view.load_full();
-        let syncing = self.core.lock_syncs();
         let Some(last) =
             view.segments.partition_point(|segment| segment.base_offset() <= offset).checked_sub(1)
         else {
-            return self.restart_locked(&syncing, writer, offset, offset, now_ms);
+            return self.restart_locked(syncing, writer, offset, offset, now_ms);
         };
         writer.recovery_checkpoint.truncate(&*self.core.storage, &writer.directory, offset)?;
         if let Some(active) = view.segments.last() {
@@ -57,6 +64,7 @@ impl Log {
         let mut segments = view.segments[..=last].to_vec();
         let gone = &view.segments[last + 1..];
         if !gone.is_empty() {
+            self.keep_transactions_ended(writer, &view.segments, offset)?;
             // Removing markers makes aborted transactions look committed, so nothing is stable until the producer
             // state is rebuilt.
             let offsets = self.offsets();
@@ -92,10 +100,10 @@ impl Log {
         if data_end < log_start {
             // The batch that held the log start is gone. What is left can no longer be read, and recovery would find
             // that the log ends below its start.
-            return self.restart_locked(&syncing, writer, offset, log_start, now_ms);
+            return self.restart_locked(syncing, writer, offset, log_start, now_ms);
         }
-        self.core.sync_locked(&syncing)?;
-        self.core.truncated(&syncing, offset, true);
+        self.core.sync_locked(syncing)?;
+        self.core.truncated(syncing, offset, true);
 
         if writer.epochs.truncate_from_end(offset) {
             writer.write_epochs(&*self.core.storage)?;
@@ -108,6 +116,21 @@ impl Log {
         writer.take_snapshot(&*self.core.storage)?;
         self.store_high_watermark(writer, high_watermark);
         Ok(())
+    }
+
+    /// Corrects the old producer states that survive a truncation into the sealed, possibly compacted segments. They may
+    /// list a transaction as open whose marker the cleaner has removed, and no leader would send that marker again.
+    fn keep_transactions_ended(
+        &self,
+        writer: &mut Writer,
+        segments: &[Arc<Segment>],
+        offset: Offset,
+    ) -> Result<(), Error> {
+        let storage = &*self.core.storage;
+        forget_cleaned_in_snapshots(storage, &writer.directory, segments, offset)?;
+        writer.savepoints.iter_mut().try_for_each(|state| forget_cleaned(state, segments))?;
+        // It is only a cache, so it is removed instead.
+        writer.recovery_checkpoint.truncate(storage, &writer.directory, Offset(0))
     }
 
     /// Lowers the recovery point and cleaner checkpoint before a truncation.

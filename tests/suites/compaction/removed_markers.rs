@@ -90,6 +90,55 @@ fn a_transaction_whose_marker_was_removed_is_not_reopened_after_retention() {
     }
 }
 
+/// The truncation removes the gap that shows that the cleaner has passed the transaction.
+#[test]
+fn a_transaction_whose_marker_was_removed_is_not_reopened_by_a_truncation() {
+    let tail = format!("| {}; A1 | {} |", large("c"), large("d"));
+    // The marker was at offset 4.
+    for offset in [2, 3, 4, 5] {
+        for (resumes, deletes_early) in [(false, false), (false, true), (true, false), (true, true)] {
+            let context = format!("truncated to {offset}, resumes {resumes}, deletes early {deletes_early}");
+            let dir = memory().0;
+            let (manager, log) = open(&dir, resumes);
+            write(&manager, &log, &tail);
+            if deletes_early {
+                delete_first_segment(&log);
+            }
+            log.remove_expired_producers(i64::MAX);
+            for pass in 0..3 {
+                clean(&log, &with_map_for(10), log.log_start_offset().0, NOW + pass * 50_000)
+                    .expect("a pass");
+            }
+            assert_eq!(records(&log), [1, 2, 3, 5], "{context}");
+
+            assert!(log.truncate_to(Offset(offset), NOW).expect("truncated"));
+            assert_eq!(open_transactions(&log), [0; 0], "{context}");
+            // Also without the segment that had the transaction's records.
+            log.increment_log_start_offset(Offset(2)).expect("an offset");
+            log.delete_old_segments(NOW).expect("deleted");
+            drop((manager, log));
+
+            let (_manager, log) = open(&dir, resumes);
+            assert_eq!(open_transactions(&log), [0; 0], "after a restart, {context}");
+            assert_eq!(log.last_stable_offset(), log.log_end_offset(), "{context}");
+        }
+    }
+}
+
+#[test]
+fn a_truncation_that_removes_a_marker_reopens_its_transaction() {
+    for deletes in [false, true] {
+        let dir = memory().0;
+        let (manager, log) = open(&dir, false);
+        write(&manager, &log, "| n c; A1 | n d |");
+        if deletes {
+            delete_first_segment(&log);
+        }
+        assert!(log.truncate_to(Offset(3), NOW).expect("truncated"));
+        assert_eq!(open_transactions(&log), [0], "deletes {deletes}");
+    }
+}
+
 #[test]
 fn a_transaction_that_only_lost_its_records_to_retention_stays_open() {
     for resumes in [false, true] {

@@ -8,6 +8,7 @@ mod recovery_checkpoint;
 mod split;
 mod temporary_files;
 
+pub(super) use cleaned_transactions::{forget_cleaned, forget_cleaned_in_snapshots};
 pub use loader::{LogRecovery, LogState, RecoveryReason, SegmentRecovery};
 pub use producer_state::ProducerReport;
 pub(super) use producer_state::{Extent, check_transaction_indexes, producers_at, rebuild_producers};
