@@ -357,7 +357,6 @@ impl Log {
     }
 
     /// Like [`rename_directory`](Self::rename_directory), for a directory that cannot be renamed and is deleted in place.
-    #[allow(dead_code)]
     pub(crate) fn close_for_deletion(&self) -> Result<(), Error> {
         self.close_unflushed(None)
     }

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::{Mutex, ReentrantMutex, RwLock};
 use rayon::prelude::*;
 
+use super::directories::create_directory;
 use crate::error::Error;
 use crate::io::storage::{read_small, remove_if_there, replace_file};
 use crate::io::{FileLock, Storage};
@@ -80,7 +81,8 @@ pub struct LogManager {
     pub(crate) deleted: Mutex<BTreeMap<OsString, (i64, i64)>>,
     failed: BTreeMap<TopicPartition, Error>,
     notices: Vec<Notice>,
-    /// Checkpoint entries of partitions that are not open, which are written back unchanged.
+    /// The recovery points, log start offsets and high watermarks of partitions that are not open, which are written
+    /// back unchanged.
     kept: Mutex<[BTreeMap<TopicPartition, Offset>; 3]>,
     /// Deleted partitions that the checkpoint files may still name.
     pub(super) stale: Mutex<BTreeSet<TopicPartition>>,
@@ -98,19 +100,37 @@ pub struct LogManager {
 pub(crate) struct OffsetCheckpoints {
     storage: Arc<dyn Storage>,
     path: PathBuf,
-    /// In the order of [`CHECKPOINTS`]. Files are written by one thread at a time.
-    files: Mutex<[BTreeMap<TopicPartition, Offset>; 3]>,
+    /// Also held while the log start offsets and high watermarks are written.
+    recovery_points: Mutex<CheckpointFile>,
     /// The first dirty offset of each partition, open or not.
-    cleaner_offsets: Mutex<BTreeMap<TopicPartition, Offset>>,
+    cleaner_offsets: Mutex<CheckpointFile>,
     _lock: FileLock,
+}
+
+#[derive(Debug, Default)]
+struct CheckpointFile {
+    entries: BTreeMap<TopicPartition, Offset>,
+    /// Whether the file may have other entries. It stays set after a failed write, so that a retry writes again.
+    is_outdated: bool,
 }
 
 impl OffsetCheckpoints {
     /// Keeps new partitions from inheriting the offsets of deleted ones.
     pub(crate) fn forget_cleaner_offsets(&self, partitions: &[TopicPartition]) -> Result<(), Error> {
-        let mut offsets = self.cleaner_offsets.lock();
-        let removed = partitions.iter().filter_map(|partition| offsets.remove(partition)).count();
-        if removed > 0 { self.write(CLEANER_OFFSETS, &offsets) } else { Ok(()) }
+        let mut file = self.cleaner_offsets.lock();
+        for partition in partitions {
+            file.is_outdated |= file.entries.remove(partition).is_some();
+        }
+        self.update(CLEANER_OFFSETS, &mut file)
+    }
+
+    /// Writes a file if it is outdated.
+    fn update(&self, name: &str, file: &mut CheckpointFile) -> Result<(), Error> {
+        if file.is_outdated {
+            self.write(name, &file.entries)?;
+            file.is_outdated = false;
+        }
+        Ok(())
     }
 
     fn write(&self, name: &str, entries: &BTreeMap<TopicPartition, Offset>) -> Result<(), Error> {
@@ -123,13 +143,15 @@ impl OffsetCheckpoints {
 
 impl LogOwner for OffsetCheckpoints {
     fn lower_recovery_point(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
-        let mut files = self.files.lock();
-        if lower(&mut files[0], partition, offset) { self.write(RECOVERY_POINTS, &files[0]) } else { Ok(()) }
+        let mut file = self.recovery_points.lock();
+        file.is_outdated |= lower(&mut file.entries, partition, offset);
+        self.update(RECOVERY_POINTS, &mut file)
     }
 
     fn lower_cleaner_offset(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
-        let mut offsets = self.cleaner_offsets.lock();
-        if lower(&mut offsets, partition, offset) { self.write(CLEANER_OFFSETS, &offsets) } else { Ok(()) }
+        let mut file = self.cleaner_offsets.lock();
+        file.is_outdated |= lower(&mut file.entries, partition, offset);
+        self.update(CLEANER_OFFSETS, &mut file)
     }
 }
 
@@ -149,8 +171,6 @@ pub struct LogDirRecovery {
 
 /// Size limit for `partition.metadata`, which normally has 43 bytes.
 const PARTITION_METADATA_BYTES_MAX: usize = 4096;
-/// The checkpoint files of a log directory, in the order of [`LogManager::kept`].
-const CHECKPOINTS: [&str; 3] = [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS];
 
 impl LogManager {
     /// Opens or creates a log directory. Takes the lock, removes the clean-shutdown marker and recovers every
@@ -216,18 +236,20 @@ impl LogManager {
         resumes: bool,
         prepare: &mut dyn FnMut(&LogDir) -> Result<(), Error>,
     ) -> Result<(Self, LogDirRecovery), Error> {
-        match storage.create_dir(path) {
-            Ok(()) => {}
-            Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
-            Err(e) => return Err(Error::io("create", path)(e)),
-        }
+        create_directory(&*storage, path)?;
         let path = storage.resolve(path).map_err(Error::io("open", path))?;
         layout::check_level(&*storage, &path, &storage.list(&path).map_err(Error::io("list", &path))?)?;
         let lock = lock_root(&*storage, &path)?;
         let read = |name| read_checkpoint(&*storage, &path.join(name));
-        let (recovery_points, log_starts) = (read(RECOVERY_POINTS)?, read(LOG_STARTS)?);
-        let (high_watermarks, mut cleaner_offsets) = (read(HIGH_WATERMARKS)?, read(CLEANER_OFFSETS)?);
+        // A malformed checkpoint is refused before anything changes. They are read again, because `prepare` may remove some.
+        for name in [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS, CLEANER_OFFSETS] {
+            read(name)?;
+        }
         prepare(&LogDir::open_root_for_writing(Arc::clone(&storage), &path)?)?;
+        let recovery_points = read(RECOVERY_POINTS)?;
+        let log_starts = read(LOG_STARTS)?;
+        let high_watermarks = read(HIGH_WATERMARKS)?;
+        let mut cleaner_offsets = read(CLEANER_OFFSETS)?;
         let found = LogDir::open_root_for_writing(Arc::clone(&storage), &path)?;
         let was_clean = found.is_clean_shutdown();
         let clean = path.join(CLEAN_SHUTDOWN);
@@ -307,17 +329,15 @@ impl LogManager {
         cleaner_offsets.retain(|partition, offset| {
             logs.get(partition).is_none_or(|log: &Arc<Log>| *offset <= log.log_end_offset())
         });
-        let is_corrected = cleaner_offsets.len() < known;
+        let is_outdated = cleaner_offsets.len() < known;
         let points = OffsetCheckpoints {
             storage: Arc::clone(&storage),
             path: path.clone(),
-            files: Mutex::default(),
-            cleaner_offsets: Mutex::new(cleaner_offsets),
+            recovery_points: Mutex::default(),
+            cleaner_offsets: Mutex::new(CheckpointFile { entries: cleaner_offsets, is_outdated }),
             _lock: lock,
         };
-        if is_corrected {
-            points.write(CLEANER_OFFSETS, &points.cleaner_offsets.lock())?;
-        }
+        points.update(CLEANER_OFFSETS, &mut points.cleaner_offsets.lock())?;
         let root = Self {
             storage,
             path,
@@ -405,11 +425,10 @@ impl LogManager {
             };
             return Err(Error::NotRead { path, reason });
         }
-        let is_known = {
-            let mut kept = self.kept.lock();
-            kept.iter_mut().filter_map(|entries| entries.remove(partition)).count() > 0
-        };
-        if is_known || self.stale.lock().contains(partition) {
+        if self.kept.lock().iter_mut().filter_map(|entries| entries.remove(partition)).count() > 0 {
+            self.stale.lock().insert(partition.clone());
+        }
+        if self.stale.lock().contains(partition) {
             // Drops the entries of an earlier partition with this name.
             self.write_checkpoints(&logs)?;
         }
@@ -495,12 +514,26 @@ impl LogManager {
         self.write_checkpoints(&logs)
     }
 
+    /// Drops the checkpoint entries of partitions that are not open and were deleted, which would pass for lost ones.
+    pub(crate) fn forget_deleted(&self, is_deleted: impl Fn(&TopicPartition) -> bool) -> Result<(), Error> {
+        let mut forgotten = Vec::new();
+        for entries in self.kept.lock().iter_mut() {
+            forgotten.extend(entries.keys().filter(|partition| is_deleted(partition)).cloned());
+            entries.retain(|partition, _| !is_deleted(partition));
+        }
+        if forgotten.is_empty() {
+            return Ok(());
+        }
+        self.points.forget_cleaner_offsets(&forgotten)?;
+        self.checkpoint()
+    }
+
     fn write_checkpoints(&self, logs: &BTreeMap<TopicPartition, Arc<Log>>) -> Result<(), Error> {
         for log in logs.values().filter(|log| log.log_start_offset() > log.recovery_point()) {
             // A log must not end before its start after a power failure. A failed flush poisons the log.
             let _ = log.flush(log.log_start_offset());
         }
-        let mut written = self.points.files.lock();
+        let mut recovery_file = self.points.recovery_points.lock();
         let mut files = self.kept.lock().clone();
         for (partition, log) in logs {
             files[0].insert(partition.clone(), log.recovery_point());
@@ -514,10 +547,11 @@ impl LogManager {
             }
             files[2].insert(partition.clone(), log.high_watermark());
         }
-        for (name, entries) in CHECKPOINTS.iter().zip(&files) {
-            self.points.write(name, entries)?;
-        }
-        *written = files;
+        let [recovery_points, log_starts, high_watermarks] = files;
+        *recovery_file = CheckpointFile { entries: recovery_points, is_outdated: true };
+        self.points.update(RECOVERY_POINTS, &mut recovery_file)?;
+        self.points.write(LOG_STARTS, &log_starts)?;
+        self.points.write(HIGH_WATERMARKS, &high_watermarks)?;
         self.stale.lock().retain(|partition| logs.contains_key(partition));
         Ok(())
     }
@@ -525,7 +559,7 @@ impl LogManager {
     /// The first dirty offset in `cleaner-offset-checkpoint`, or `None` if the partition was never compacted. It may be
     /// below the log start offset.
     pub fn cleaner_offset(&self, partition: &TopicPartition) -> Option<Offset> {
-        self.points.cleaner_offsets.lock().get(partition).copied()
+        self.points.cleaner_offsets.lock().entries.get(partition).copied()
     }
 
     /// Durably stores the first dirty offset. Returns `false` if the log was closed or deleted, or its [truncation
@@ -537,10 +571,11 @@ impl LogManager {
         offset: Offset,
     ) -> Result<bool, Error> {
         // A later truncation waits for this lock, then lowers the offset.
-        let offsets = log.unless_truncated(truncations, || self.points.cleaner_offsets.lock());
-        let Some(mut offsets) = offsets else { return Ok(false) };
-        offsets.insert(log.topic_partition().clone(), offset);
-        self.points.write(CLEANER_OFFSETS, &offsets)?;
+        let file = log.unless_truncated(truncations, || self.points.cleaner_offsets.lock());
+        let Some(mut file) = file else { return Ok(false) };
+        file.entries.insert(log.topic_partition().clone(), offset);
+        file.is_outdated = true;
+        self.points.update(CLEANER_OFFSETS, &mut file)?;
         Ok(true)
     }
 

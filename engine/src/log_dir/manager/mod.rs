@@ -1,8 +1,10 @@
 //! Writing to a log directory while holding its lock.
 
+mod directories;
 mod log_manager;
 mod retention;
 mod stopped_log;
 
+pub(crate) use directories::{create_directory, discard_partition, remove_tree};
 pub use log_manager::{LogDirRecovery, LogManager, OpenOptions, check_duplicates};
 pub use stopped_log::{AddedMarkers, StoppedLog};

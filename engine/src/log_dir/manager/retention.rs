@@ -1,14 +1,13 @@
 //! Retention and partition deletion.
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
-use std::path::Path;
+use std::ffi::OsString;
 use std::sync::Arc;
 
+use super::directories::{is_immovable, remove_in_place, remove_tree};
 use super::log_manager::LogManager;
 use crate::error::Error;
 use crate::io::EntryKind;
-use crate::io::storage::remove_if_there;
 use crate::log::DeletedSegments;
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState, deleted_name};
 use crate::types::TopicPartition;
@@ -41,10 +40,13 @@ impl LogManager {
     /// the directory to `-delete`. [`remove_deleted`](Self::remove_deleted) removes it later. Bytes that readers hold
     /// stay valid.
     ///
+    /// A directory that cannot be renamed, as in a lower layer of overlayfs, is removed at once. A crash or an error may
+    /// then leave a part of the partition; call this again.
+    ///
     /// # Errors
     /// [`Error::Io`]
     pub fn delete(&self, partition: &TopicPartition, now_ms: i64) -> Result<bool, Error> {
-        if self.rename_deleted(partition, now_ms)?.is_none() {
+        if !self.delete_log(partition, false, now_ms)? {
             return Ok(false);
         }
         self.points.forget_cleaner_offsets(std::slice::from_ref(partition))?;
@@ -60,41 +62,51 @@ impl LogManager {
         now_ms: i64,
     ) -> Result<(), Error> {
         for partition in partitions {
-            if let Some(name) = self.rename_deleted(partition, now_ms)?.filter(|_| frees_now) {
-                let mut deleted = self.deleted.lock();
-                self.remove_directory(&self.path.join(&name))?;
-                deleted.remove(OsStr::new(&name));
-            }
+            self.delete_log(partition, frees_now, now_ms)?;
         }
         self.points.forget_cleaner_offsets(partitions)
     }
 
-    /// Durably renames a partition's directory, if it exists, and returns the new name.
-    fn rename_deleted(&self, partition: &TopicPartition, now_ms: i64) -> Result<Option<String>, Error> {
+    /// Durably frees a partition's name, and returns whether it existed.
+    fn delete_log(&self, partition: &TopicPartition, frees_now: bool, now_ms: i64) -> Result<bool, Error> {
         // Waits before taking the lock, so that other partitions stay available.
         if let Some(log) = self.log(partition) {
             log.compaction.close();
         }
-        let _reopening = self.reopening.lock();
+        let reopening = self.reopening.lock();
         let mut logs = self.logs.write();
-        let Some(log) = logs.get(partition).cloned() else { return Ok(None) };
-        let name = deleted_name(partition);
-        let delay_ms = log.config().file_delete_delay_ms;
-        let due = (now_ms.saturating_add(delay_ms), delay_ms);
-        // Registered first, because an unknown `-delete` directory is removed immediately.
-        self.deleted.lock().insert(name.clone().into(), due);
-        // The lock keeps the name from being reused. If the rename fails, the log stays open.
-        log.rename_directory(&self.path.join(&name))?;
+        let Some(log) = logs.get(partition).cloned() else { return Ok(false) };
+        let name = OsString::from(deleted_name(partition));
+        let renamed = self.path.join(&name);
+        let delay_ms = if frees_now { 0 } else { log.config().file_delete_delay_ms };
+        // Locked first, because an unknown `-delete` directory is removed immediately.
+        let mut deleted = self.deleted.lock();
+        // The lock on `logs` keeps the name from being reused. If the rename fails, the log stays open.
+        match log.rename_directory(&renamed) {
+            Ok(()) => _ = deleted.insert(name.clone(), (now_ms.saturating_add(delay_ms), delay_ms)),
+            Err(error) if is_immovable(&error) => {
+                log.close_for_deletion()?;
+                remove_in_place(&*self.storage, &log.directory())?;
+            }
+            Err(error) => return Err(error),
+        }
         logs.remove(partition);
         self.remote_starts.lock().remove(partition);
         self.stale.lock().insert(partition.clone());
         drop(logs);
+        drop(reopening);
+        // No file may be removed while a power loss can still bring the old name back.
         self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))?;
-        Ok(Some(name))
+        // A directory that is still in use is left to `remove_deleted`.
+        if frees_now && deleted.contains_key(&name) && remove_tree(&*self.storage, &renamed)? {
+            deleted.remove(&name);
+        }
+        Ok(true)
     }
 
     /// Removes partitions that were deleted, or found deleted at open, at least `file.delete.delay.ms` ago, and returns
-    /// their number. Also calls [`Log::remove_deleted`](crate::log::Log::remove_deleted) on every log.
+    /// their number. On NFS, one with open files is left for a later call. Also calls
+    /// [`Log::remove_deleted`](crate::log::Log::remove_deleted) on every log.
     ///
     /// # Errors
     /// The first failure, after everything was tried.
@@ -115,8 +127,9 @@ impl LogManager {
                     *due_ms <= now_ms
                 })
             {
-                match self.remove_directory(&self.path.join(&entry.name)) {
-                    Ok(()) => {
+                match remove_tree(&*self.storage, &self.path.join(&entry.name)) {
+                    Ok(false) => {}
+                    Ok(true) => {
                         removed += 1;
                         deleted.remove(&entry.name);
                     }
@@ -130,13 +143,5 @@ impl LogManager {
             self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))?;
         }
         Ok(removed)
-    }
-
-    fn remove_directory(&self, directory: &Path) -> Result<(), Error> {
-        for file in self.storage.list(directory).map_err(Error::io("list", directory))? {
-            let path = directory.join(&file.name);
-            remove_if_there(&*self.storage, &path).map_err(Error::io("remove", path))?;
-        }
-        self.storage.remove_dir(directory).map_err(Error::io("remove", directory))
     }
 }

@@ -1,0 +1,86 @@
+//! Creates and removes directories, also on file systems that cannot rename them or remove them while files are open.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use crate::error::Error;
+use crate::io::storage::remove_if_there;
+use crate::io::{EntryKind, Storage};
+use crate::log_dir::files::directory_name::deleted_name;
+use crate::types::TopicPartition;
+
+/// Durably creates a directory in an existing one, unless it is there.
+pub(crate) fn create_directory(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
+    let is_new = match storage.create_dir(path) {
+        Ok(()) => true,
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => false,
+        Err(error) => return Err(Error::io("create", path)(error)),
+    };
+    // An empty directory may be from a call whose sync failed.
+    if !is_new && !storage.list(path).map_err(Error::io("list", path))?.is_empty() {
+        return Ok(());
+    }
+    let resolved = storage.resolve(path).map_err(Error::io("open", path))?;
+    let Some(parent) = resolved.parent() else { return Ok(()) };
+    // Then an administrator has created the directory, for example as a mount point.
+    let is_out_of_reach = |kind| {
+        matches!(kind, ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::ReadOnlyFilesystem)
+    };
+    match storage.sync_directory(parent) {
+        Err(error) if !is_new && is_out_of_reach(error.kind()) => Ok(()),
+        synced => synced.map_err(Error::sync(parent)),
+    }
+}
+
+/// Removes a partition that is not open. Only a sync of `root` makes that durable.
+pub(crate) fn discard_partition(
+    storage: &dyn Storage,
+    root: &Path,
+    partition: &TopicPartition,
+) -> Result<(), Error> {
+    let path = root.join(partition.to_string());
+    let renamed = root.join(deleted_name(partition));
+    match storage.rename(&path, &renamed).map_err(Error::io("rename", &path)) {
+        Ok(()) => remove_tree(storage, &renamed).map(drop),
+        Err(error) if is_immovable(&error) => remove_in_place(storage, &path),
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether a rename failed because the directory is in a lower layer of overlayfs, or is a mount point.
+pub(super) fn is_immovable(error: &Error) -> bool {
+    matches!(error, Error::Io { source, .. } if matches!(source.kind(), ErrorKind::CrossesDevices | ErrorKind::ResourceBusy))
+}
+
+/// Removes a partition under its own name. A mount point is only emptied.
+pub(super) fn remove_in_place(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
+    if remove_tree(storage, path)? {
+        return Ok(());
+    }
+    tracing::warn!(?path, "the directory is in use; remove it, or it will be opened as an empty partition");
+    storage.sync_directory(path).map_err(Error::sync(path))
+}
+
+/// Removes a directory with its contents. Returns `false` if it is still in use: NFS keeps a removed file that is open
+/// under another name, which cannot be removed.
+pub(crate) fn remove_tree(storage: &dyn Storage, directory: &Path) -> Result<bool, Error> {
+    let is_in_use = |kind| matches!(kind, ErrorKind::DirectoryNotEmpty | ErrorKind::ResourceBusy);
+    let mut entries = storage.list(directory).map_err(Error::io("list", directory))?;
+    // The oldest segments are removed first, as in retention, and the topic id after all of them.
+    entries.sort_by(|one, other| one.name.cmp(&other.name));
+    for entry in entries {
+        let path = directory.join(&entry.name);
+        if entry.kind == EntryKind::Directory {
+            remove_tree(storage, &path)?;
+        } else if let Err(error) = remove_if_there(storage, &path)
+            && !is_in_use(error.kind())
+        {
+            return Err(Error::io("remove", path)(error));
+        }
+    }
+    match storage.remove_dir(directory) {
+        Ok(()) => Ok(true),
+        Err(error) if is_in_use(error.kind()) => Ok(false),
+        Err(error) => Err(Error::io("remove", directory)(error)),
+    }
+}
