@@ -42,6 +42,7 @@ pub use offsets::{
     CommittedOffset, Group, LoadedOffsets, OffsetCounts, OffsetMap, OffsetsPartition, OpenTransaction,
     PendingOffset, load_offsets,
 };
+pub(crate) use offsets::{awaits_marker, check_offsets_record, replaces_group};
 pub use partition_map::PartitionMap;
 pub(crate) use query::canonical;
 pub use query::{EntryRef, SortedEntries, TransactionEntry};

@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard, RwLock};
 
+use super::change_file::{self, Action, Change};
+use super::commit_gate::CommitGate;
 use super::config::TopicConfig;
 use super::config_file::ConfigFile;
 use super::context::Context;
@@ -13,25 +16,37 @@ use super::error::{Result, StoreError};
 use super::partition::Partition;
 use super::reserve;
 use crate::durability::Syncer;
-use crate::log::Log;
+use crate::journal::JournalFiles;
+use crate::log::{Log, LogConfig};
 use crate::log_dir::LogManager;
 use crate::log_dir::files::Uuid;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 
+/// Its partitions would have the names of the journal's files.
+const JOURNAL_TOPIC: &str = "redrive-journal";
+/// A coordinator could not write its records to a topic with a lower limit on batches, and transactions would never end.
+const INTERNAL_BATCH_BYTES_MIN: usize = 256;
+
 pub(super) struct Catalog {
     pub(super) context: Arc<Context>,
     pub(super) topics: RwLock<BTreeMap<String, Arc<TopicState>>>,
-    /// `None` once the store is closed. The lock serialises topic changes.
+    /// Held for the whole of a topic change, also while a deletion waits for commits. Taken before `directory`.
+    pub(super) changing: Mutex<()>,
+    /// `None` once the store is closed.
     pub(super) directory: Mutex<Option<Directory>>,
 }
 
 pub(super) struct Directory {
     pub(super) root: Arc<LogManager>,
     pub(super) file: ConfigFile,
+    /// The topic changes that have begun and not ended.
+    pub(super) changes: Vec<Change>,
     pub(super) syncer: Arc<Syncer>,
     pub(super) has_deleted: bool,
+    /// Whether the caller has taken the reserve's space, so that topic changes must not fill it again.
+    pub(super) is_reserve_released: bool,
 }
 
 #[derive(Debug)]
@@ -40,6 +55,40 @@ pub(super) struct TopicState {
     pub(super) config: RwLock<TopicConfig>,
     /// A broker's directory may hold only some of the partitions.
     pub(super) partitions: RwLock<BTreeMap<i32, Partition>>,
+    /// The commits that set positions in this topic.
+    pub(super) position_commits: Arc<CommitGate>,
+    /// Whether a write to `__consumer_offsets` has chosen its partition by the count. Set under `directory`.
+    pub(super) is_count_fixed: AtomicBool,
+}
+
+impl Directory {
+    /// Durably records changes, before any of their files is touched.
+    fn begin_changes(&mut self, context: &Context, changes: Vec<Change>) -> Result<()> {
+        if changes.is_empty() {
+            return Ok(());
+        }
+        self.changes.extend(changes);
+        self.store_changes(context)
+    }
+
+    /// Drops the record of a topic's changes, if it has one.
+    pub(super) fn end_change(&mut self, context: &Context, topic: &str) -> Result<()> {
+        let count = self.changes.len();
+        self.changes.retain(|change| change.topic != topic);
+        if self.changes.len() < count { self.store_changes(context) } else { Ok(()) }
+    }
+
+    pub(super) fn store_changes(&self, context: &Context) -> Result<()> {
+        let storage = &*context.options.storage;
+        let path = self.root.path();
+        reserve::retry(storage, path, || Ok(change_file::write(storage, path, &self.changes)?))
+    }
+
+    pub(super) fn fill_reserve(&self, context: &Context) {
+        if !self.is_reserve_released {
+            reserve::fill(&*context.options.storage, &self.root);
+        }
+    }
 }
 
 impl TopicState {
@@ -47,7 +96,7 @@ impl TopicState {
         self.partitions.read().get(&number).cloned().ok_or_else(|| unknown(&self.name, number))
     }
 
-    fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.partitions.read().values().all(|partition| partition.log().log_end_offset().0 == 0)
     }
 }
@@ -80,8 +129,7 @@ impl Catalog {
         topic.map(|topic| topic.partitions.read().values().cloned().collect()).unwrap_or_default()
     }
 
-    /// Creates, grows or reconfigures a topic. The configuration is stored last, so a crash leaves at most some empty
-    /// partitions, which repeating the call completes.
+    /// Creates, grows or reconfigures a topic, atomically.
     pub(super) fn configure(
         &self,
         name: &str,
@@ -89,9 +137,27 @@ impl Catalog {
         must_be_new: bool,
     ) -> Result<Arc<TopicState>> {
         config.validate(name)?;
+        let _changing = self.changing.lock();
         let mut directory = self.directory()?;
         self.context.check()?;
+        let config = self.resolve(&directory, name, config, must_be_new)?;
+        let log_config = config.log_config(name, &self.context.settings)?;
+        self.check_internal(&directory, name, &config, &log_config)?;
+        // Only recovery can tell what a failed write left in the directory.
+        self.apply(&mut directory, name, config, &log_config)
+            .inspect_err(|error| self.context.stopped.set(error.clone()))
+    }
+
+    /// Returns the settings that a topic has after `config` is applied to it.
+    fn resolve(
+        &self,
+        directory: &Directory,
+        name: &str,
+        config: TopicConfig,
+        must_be_new: bool,
+    ) -> Result<TopicConfig> {
         let known = self.topic(name);
+        // An older release could crash between a topic's partitions and its settings.
         let is_unfinished =
             |topic: &Arc<TopicState>| !directory.file.topics.contains_key(name) && topic.is_empty();
         let is_new = known.as_ref().is_none_or(is_unfinished);
@@ -107,7 +173,8 @@ impl Catalog {
         }
         let mut config = match known {
             Some(known) => {
-                let may_grow = name != TRANSACTION_STATE_TOPIC && (!is_internal(name) || known.is_empty());
+                let is_unused = || known.is_empty() && !known.is_count_fixed.load(Ordering::Relaxed);
+                let may_grow = name != TRANSACTION_STATE_TOPIC && (!is_internal(name) || is_unused());
                 merge(name, known.config.read().clone(), config, may_grow)?
             }
             None => config,
@@ -115,35 +182,71 @@ impl Catalog {
         if is_new && name != TRANSACTION_STATE_TOPIC {
             config.id.get_or_insert_with(random_id);
         }
-        let Directory { root, file, syncer, .. } = &mut *directory;
-        let log_config = config.log_config(name, &self.context.settings)?;
-        // Not part of validation, so that a directory that has stored such a policy still opens.
+        Ok(config)
+    }
+
+    /// Refuses what would harm the store's own data. This is not part of validation, so that a directory that already
+    /// has such a topic still opens.
+    fn check_internal(
+        &self,
+        directory: &Directory,
+        name: &str,
+        config: &TopicConfig,
+        log_config: &LogConfig,
+    ) -> Result<()> {
+        let invalid = |reason: &str| Err(StoreError::InvalidConfig(format!("topic {name}: {reason}")));
         if name == CONSUMER_OFFSETS_TOPIC && log_config.cleanup_policy.delete {
-            let reason =
-                format!("topic {name}: retention would delete positions; use cleanup.policy=compact");
-            return Err(StoreError::InvalidConfig(reason));
+            return invalid("retention would delete positions; use cleanup.policy=compact");
         }
-        let create = |number| {
-            root.create(
-                &TopicPartition::new(name, number),
-                config.id,
-                log_config.clone(),
-                self.context.now_ms(),
-            )
-        };
-        let logs =
-            (0..config.partitions).map(create).collect::<Result<Vec<_>, _>>().map_err(StoreError::from);
-        let storage = &*self.context.options.storage;
-        let logs = logs
-            .and_then(|logs| file.set_topic(storage, root.path(), name, Some(&config)).map(|()| logs))
-            // Only recovery can tell what a failed write left in the directory.
-            .inspect_err(|error| self.context.stopped.set(error.clone()))?;
+        if is_internal(name) && log_config.batch_bytes_max() < INTERNAL_BATCH_BYTES_MIN {
+            return invalid(&format!(
+                "its records would not fit; set max.message.bytes and segment.bytes to {INTERNAL_BATCH_BYTES_MIN} or more"
+            ));
+        }
+        let has_journal = self.context.journal.is_some();
+        if name == JOURNAL_TOPIC && has_journal && !new_partitions(directory, name, config).is_empty() {
+            return Err(StoreError::invalid_name(name, "the journal's files have that name; choose another"));
+        }
+        Ok(())
+    }
+
+    /// The settings file decides the change. Until it is replaced, the next open removes what was created.
+    fn apply(
+        &self,
+        directory: &mut Directory,
+        name: &str,
+        config: TopicConfig,
+        log_config: &LogConfig,
+    ) -> Result<Arc<TopicState>> {
+        let context = &*self.context;
+        let storage = &context.options.storage;
+        let root = Arc::clone(&directory.root);
+        if name == JOURNAL_TOPIC && context.journal.is_none() {
+            // The files of an earlier run without replicas. Opening has made them obsolete.
+            JournalFiles::list(storage, root.path())?.remove()?;
+        }
+        let change = |action| Change { topic: name.to_owned(), id: config.id, action };
+        let numbers = new_partitions(directory, name, &config);
+        let gets_id = self.topic(name).is_some_and(|known| known.config.read().id != config.id);
+        let mut changes = Vec::new();
+        changes.extend((!numbers.is_empty()).then(|| change(Action::Create(numbers))));
+        changes.extend(gets_id.then(|| change(Action::AssignId)));
+        directory.begin_changes(context, changes)?;
+
+        let mut logs = Vec::new();
+        for number in 0..config.partitions {
+            let partition = TopicPartition::new(name, number);
+            logs.push(root.create(&partition, config.id, log_config.clone(), context.now_ms())?);
+        }
+        directory.file.set_topic(&**storage, root.path(), name, Some(&config))?;
+        directory.end_change(context, name)?;
+
         for log in &logs {
             log.set_config(log_config.clone())
                 .map_err(|error| StoreError::InvalidConfig(error.to_string()))?;
         }
-        reserve::fill(storage, root);
-        self.publish(name, config, logs, syncer)
+        directory.fill_reserve(context);
+        self.publish(name, config, logs, &directory.syncer)
     }
 
     /// Makes a topic and its logs available.
@@ -155,8 +258,13 @@ impl Catalog {
         syncer: &Arc<Syncer>,
     ) -> Result<Arc<TopicState>> {
         let topic = self.topic(name).unwrap_or_else(|| {
-            let config = RwLock::new(config.clone());
-            Arc::new(TopicState { name: name.to_owned(), config, partitions: RwLock::default() })
+            Arc::new(TopicState {
+                name: name.to_owned(),
+                config: RwLock::new(config.clone()),
+                partitions: RwLock::default(),
+                position_commits: Arc::default(),
+                is_count_fixed: AtomicBool::new(false),
+            })
         });
         for log in logs {
             let number = log.topic_partition().partition;
@@ -190,34 +298,59 @@ impl Catalog {
         Ok(topic)
     }
 
-    pub(super) fn delete(&self, name: &str) -> Result<()> {
+    /// The first three steps of a [deletion](super::deletion). The caller holds `changing`.
+    pub(super) fn delete(&self, name: &str) -> Result<Arc<TopicState>> {
         if name == TRANSACTION_STATE_TOPIC {
             return Err(StoreError::invalid_name(name, "the coordinator's topic cannot be deleted"));
         }
-        let Directory { root, file, has_deleted, .. } = &mut *self.directory()?;
+        let mut directory = self.directory()?;
         match self.context.check() {
             Ok(()) | Err(StoreError::DiskFull(_)) => {}
             Err(error) => return Err(error),
         }
-        let (topic, options) = (self.topic(name).ok_or_else(|| unknown(name, 0))?, &self.context.options);
-        let storage = &*options.storage;
-        reserve::retry(storage, root.path(), || file.set_topic(storage, root.path(), name, None))?;
-        *has_deleted = true;
-        // Markers wait for a follower but skip an unknown partition, so the topic stays known until it is fully deleted.
-        let mut names = Vec::new();
-        for partition in topic.partitions.read().values().rev() {
-            partition.resign();
-            names.push(partition.topic_partition().clone());
-        }
+        let topic = self.topic(name).ok_or_else(|| unknown(name, 0))?;
+        // Only recovery can tell whether a failed write has decided the deletion.
+        self.remove(&mut directory, &topic).inspect_err(|error| self.context.stopped.set(error.clone()))?;
+        Ok(topic)
+    }
+
+    fn remove(&self, directory: &mut Directory, topic: &TopicState) -> Result<()> {
+        let context = &*self.context;
+        let storage = &*context.options.storage;
+        let root = Arc::clone(&directory.root);
+        let name = &topic.name;
+        let change = Change { topic: name.clone(), id: topic.config.read().id, action: Action::Delete };
+        directory.begin_changes(context, vec![change])?;
+        reserve::retry(storage, root.path(), || directory.file.set_topic(storage, root.path(), name, None))?;
+        directory.has_deleted = true;
+
+        let names = self.withdraw(topic);
         // Freeing large files is slow, and a replica's caller also has a replication log to apply.
-        let delete = || Ok(root.delete_all(&names, !options.is_replicated, self.context.now_ms())?);
-        reserve::retry(storage, root.path(), delete)
-            .inspect_err(|error| self.context.stopped.set(error.clone()))?;
-        topic.partitions.write().clear();
-        self.topics.write().remove(name);
-        reserve::fill(storage, root);
+        let frees_now = !context.options.is_replicated;
+        reserve::retry(storage, root.path(), || Ok(root.delete_all(&names, frees_now, context.now_ms())?))?;
+        // Where every topic has settings, recovery knows the checkpoint entries of a deleted one by their absence.
+        if directory.file.topics.len() < self.topics.read().len() {
+            reserve::retry(storage, root.path(), || Ok(root.checkpoint()?))?;
+        }
+        directory.fill_reserve(context);
         Ok(())
     }
+
+    /// Makes a topic unknown and ends its waits, at one moment for all writers. Returns the names of its partitions.
+    fn withdraw(&self, topic: &TopicState) -> Vec<TopicPartition> {
+        let _roles = self.context.roles.write();
+        topic.position_commits.close();
+        self.topics.write().remove(&topic.name);
+        let partitions = std::mem::take(&mut *topic.partitions.write());
+        partitions.values().for_each(Partition::mark_deleted);
+        partitions.values().rev().map(|partition| partition.topic_partition().clone()).collect()
+    }
+}
+
+/// The partitions that a topic lacks to have the count of `config`.
+fn new_partitions(directory: &Directory, name: &str, config: &TopicConfig) -> Vec<i32> {
+    let is_new = |number: &i32| directory.root.log(&TopicPartition::new(name, *number)).is_none();
+    (0..config.partitions).filter(is_new).collect()
 }
 
 /// Whether a coordinator keeps its state in this topic, and finds a key's partition by the partition count.

@@ -52,6 +52,18 @@ impl ConfigFile {
         }
     }
 
+    /// Whether the directory still has these settings.
+    pub(super) fn is_stored(&self, storage: &dyn Storage, directory: &Path) -> Result<bool, Error> {
+        let path = directory.join(NAME);
+        match read_small(storage, &path, BYTES_MAX) {
+            Ok(bytes) => {
+                Ok(Self::parse(&String::from_utf8_lossy(&bytes)).is_ok_and(|stored| stored == *self))
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(*self == Self::default()),
+            Err(error) => Err(Error::io("read", path)(error)),
+        }
+    }
+
     fn parse(text: &str) -> Result<Self, String> {
         if text.lines().next() != Some(HEADER) {
             return Err(format!("line 1 is not {HEADER}, so it is damaged or needs a newer release"));

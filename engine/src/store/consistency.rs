@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::io::Storage;
 use crate::log::append::CoordinatorRecord;
 use crate::log::{Log, MarkerRequest};
-use crate::log_dir::{LogDir, LogManager};
+use crate::log_dir::{LogDir, LogManager, PartitionDir};
 use crate::replay::Replay;
 use crate::transaction_log::TransactionState::{self, Ongoing};
 use crate::transaction_log::{TRANSACTION_STATE_TOPIC, encode_key};
@@ -41,11 +41,9 @@ struct Stray {
 
 /// Refuses such a directory, or returns a producer id above those of all transactional ids. Logs that cannot be read
 /// are left for recovery to report.
-pub(super) fn check(dir: &LogDir) -> Result<ProducerId, Error> {
+pub(super) fn check(dir: &LogDir, partitions: &[PartitionDir]) -> Result<ProducerId, Error> {
     let Ok(known) = known_producers(dir.storage(), dir.root()) else { return Ok(ProducerId(0)) };
-    for partition in
-        dir.partitions().iter().filter(|one| one.topic_partition.topic != TRANSACTION_STATE_TOPIC)
-    {
+    for partition in partitions.iter().filter(|one| one.topic_partition.topic != TRANSACTION_STATE_TOPIC) {
         if let Ok(copy) = dir.open_log(partition)
             && let Some(Stray { producer_id, epoch, .. }) = strays(&copy.log, &known).first()
         {

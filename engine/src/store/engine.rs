@@ -21,7 +21,7 @@ use super::recovery::Recovered;
 use super::requests::Requests;
 use super::services::services;
 use super::task::{Executor, block_on, until};
-use super::{maintenance, read_only, recovery};
+use super::{change_file, maintenance, read_only, recovery};
 use crate::compaction::LogCleaner;
 use crate::coordinator::{ProducerIds, TransactionCoordinator};
 use crate::durability::{Durability, Syncer};
@@ -55,14 +55,11 @@ impl Engine {
         let mut wanted = file.clone();
         wanted.properties.extend(options.properties.clone());
         let mut settings = Settings::parse(&wanted.properties)?;
-        let Recovered { root, journal, next_producer_id } =
-            recovery::open_root(&path, &options, &settings, &wanted)?;
+        let Recovered { root, journal, next_producer_id, interrupted } =
+            recovery::open_root(&path, &options, &settings, &file)?;
         let root = Arc::new(root);
-        // The first read was made without the directory's lock.
-        if ConfigFile::read(&*storage, &path)? != file {
-            return Err(StoreError::Locked(path));
-        }
         let mut topics = recovery::find_topics(&root, &settings, &mut wanted)?;
+        recovery::forget_deleted(&root, &topics, &wanted, &interrupted)?;
         let (count, is_new) = recovery::state_partitions(&mut topics, &settings, &wanted)?;
         settings.coordinator.partition_count =
             NonZero::new(count.unsigned_abs()).unwrap_or(NonZero::<u32>::MIN);
@@ -70,7 +67,18 @@ impl Engine {
         let syncer = Syncer::start(settings.sync_threads)?;
         let (executor, run_tasks) = Executor::new();
         file.update(&*storage, &path, |file| *file = wanted)?;
-        let directory = Directory { root, file, syncer: Arc::clone(&syncer), has_deleted: false };
+        if interrupted.is_recorded {
+            // Only the positions of deleted topics are left, and they need a running store.
+            change_file::write(&*storage, root.path(), &interrupted.deletions)?;
+        }
+        let directory = Directory {
+            root,
+            file,
+            changes: interrupted.deletions,
+            syncer: Arc::clone(&syncer),
+            has_deleted: false,
+            is_reserve_released: false,
+        };
         let engine =
             Self::new(Context::new(options, settings, executor, journal), directory, next_producer_id)?;
         for (name, (config, logs)) in topics {
@@ -97,8 +105,12 @@ impl Engine {
     fn new(context: Context, directory: Directory, next_producer_id: ProducerId) -> Result<Self> {
         let (context, root) = (Arc::new(context), Arc::clone(&directory.root));
         let (path, directory) = (root.path().to_owned(), Mutex::new(Some(directory)));
-        let catalog =
-            Arc::new(Catalog { context: Arc::clone(&context), topics: RwLock::default(), directory });
+        let catalog = Arc::new(Catalog {
+            context: Arc::clone(&context),
+            topics: RwLock::default(),
+            changing: Mutex::default(),
+            directory,
+        });
         let services = services(&catalog, &path, next_producer_id)?;
         let (producer_ids, clock) = (Arc::clone(&services.producer_ids), Arc::clone(&services.clock));
         let coordinator = Arc::new(TransactionCoordinator::new(context.settings.coordinator, services));

@@ -25,15 +25,19 @@ mod backup;
 mod broker;
 mod buffer;
 mod catalog;
+mod change_file;
 mod commit;
+mod commit_gate;
 mod config;
 mod config_file;
 mod consistency;
 mod context;
+mod deletion;
 mod engine;
 mod error;
 mod group;
 mod holder;
+mod interrupted;
 mod maintenance;
 mod metrics;
 mod offsets;
@@ -52,6 +56,7 @@ mod task;
 #[cfg(test)]
 mod tests;
 mod topic;
+mod user_records;
 mod wait;
 
 pub use self::metrics::Metrics;

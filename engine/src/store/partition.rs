@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use super::context::Context;
 use super::error::{Result, StoreError};
 use super::task::{BoxFuture, until};
+use super::user_records;
 use crate::batch::BatchFrame;
 use crate::coordinator::{CoordinatorError, Leadership};
 use crate::durability::Ticket;
@@ -19,6 +20,7 @@ use crate::log::{
     AppendError, AppendInfo, Appended, Fetch, FetchLimits, LeaderRequest, Log, LogConfig, LogOffsets,
     Verified,
 };
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::producer_state::{Isolation, VerificationGuard};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
@@ -61,10 +63,13 @@ pub(super) struct Role {
     pub(super) leader_epoch: Option<i32>,
     /// Distinguishes two leaderships with the same epoch, between which offsets may have been reused.
     changes: u64,
+    /// Whether the topic is deleted, which is the last role.
+    is_deleted: bool,
 }
 
 /// An append that is written but not yet acknowledged. Await it to wait until the high watermark has passed it.
-/// That fails with [`StoreError::NotLeader`] if the partition's role has changed.
+/// That fails with [`StoreError::NotLeader`] if the partition's role has changed, and with
+/// [`StoreError::UnknownPartition`] if its topic was deleted.
 #[derive(Debug)]
 #[must_use = "the batch can be lost until this has been awaited"]
 pub struct Ack {
@@ -122,7 +127,8 @@ impl Partition {
     /// Waits until `offset` can be fetched, for long polling. Drop the future to cancel the wait.
     ///
     /// # Errors
-    /// [`StoreError::NotLeader`] if the role changes.
+    /// [`StoreError::NotLeader`] if the role changes; [`StoreError::UnknownPartition`] if the topic is deleted; the error
+    /// that stopped the store.
     pub async fn wait_for(&self, offset: Offset, isolation: Isolation) -> Result<()> {
         self.wait_until(self.role(), |offsets| match isolation {
             Isolation::ReadCommitted => offsets.last_stable_offset > offset,
@@ -135,8 +141,12 @@ impl Partition {
     /// broker's coordinator. With a local coordinator, use [`Broker::append`](super::Broker::append).
     ///
     /// # Errors
-    /// [`StoreError::NotLeader`]; [`StoreError::Rejected`], also if the batch starts a transaction without a guard.
+    /// [`StoreError::NotLeader`]; [`StoreError::Rejected`], also if the batch starts a transaction without a guard;
+    /// [`StoreError::InvalidName`] for `__transaction_state`, and for a malformed offset or group in `__consumer_offsets`.
     pub fn append(&self, batch: &mut [u8], guard: Option<VerificationGuard>) -> Result<Ack> {
+        if self.topic_partition().topic == CONSUMER_OFFSETS_TOPIC {
+            user_records::check_batch(batch, &self.log().limits())?;
+        }
         self.append_from(AppendOrigin::Client, batch, guard)
     }
 
@@ -297,7 +307,9 @@ impl Partition {
     pub(super) fn lead(&self, epoch: i32) -> Result<()> {
         let context = &self.0.context;
         let _roles = context.roles.write();
-        let (name, latest) = (self.topic_partition(), self.latest_epoch());
+        self.check_exists(self.role())?;
+        let name = self.topic_partition();
+        let latest = self.latest_epoch();
         if epoch < latest {
             return Err(StoreError::InvalidConfig(format!(
                 "leader epoch {epoch} of {name} is stale; use {latest} or more"
@@ -321,10 +333,26 @@ impl Partition {
         self.set_role(None);
     }
 
+    /// Ends all writes and waits for good. The caller holds `roles` exclusively.
+    pub(super) fn mark_deleted(&self) {
+        let mut role = self.0.role.lock();
+        *role = Role { leader_epoch: None, changes: role.changes + 1, is_deleted: true };
+        drop(role);
+        self.notify();
+    }
+
+    fn check_exists(&self, role: Role) -> Result<()> {
+        if role.is_deleted {
+            Err(StoreError::UnknownPartition(self.topic_partition().clone()))
+        } else {
+            Ok(())
+        }
+    }
+
     fn set_role(&self, leader_epoch: Option<i32>) {
         let mut role = self.0.role.lock();
         if role.leader_epoch != leader_epoch {
-            *role = Role { leader_epoch, changes: role.changes + 1 };
+            *role = Role { leader_epoch, changes: role.changes + 1, ..*role };
             self.0.announced.store(-1, Ordering::Relaxed);
         }
         drop(role);
@@ -340,7 +368,9 @@ impl Partition {
                 "only the coordinator writes to this topic",
             ));
         }
-        self.leader_epoch().ok_or_else(|| StoreError::NotLeader(self.topic_partition().clone()))
+        let role = self.role();
+        self.check_exists(role)?;
+        role.leader_epoch.ok_or_else(|| StoreError::NotLeader(self.topic_partition().clone()))
     }
 
     fn check_replicated(&self) -> Result<()> {
@@ -445,7 +475,11 @@ impl Partition {
                 checked.is_err()
             }
         });
-        wait.await.and(checked)
+        match wait.await {
+            // The records were written, and then deleted with their topic.
+            Err(StoreError::UnknownPartition(_)) => Ok(()),
+            waited => waited.and(checked),
+        }
     }
 
     pub(super) async fn wait_until(
@@ -456,7 +490,11 @@ impl Partition {
         until(&self.0.changed, || {
             // Read first: the offsets count only if the role is still the same afterwards.
             let is_done = is_done(self.offsets());
-            if self.role() != role {
+            let current = self.role();
+            if let Err(deleted) = self.check_exists(current) {
+                return Some(Err(deleted));
+            }
+            if current != role {
                 return Some(Err(StoreError::NotLeader(self.topic_partition().clone())));
             }
             if is_done { Some(Ok(())) } else { self.0.context.stopped.get().map(Err) }

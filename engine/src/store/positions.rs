@@ -5,14 +5,12 @@ use std::sync::Arc;
 use super::engine::Engine;
 use super::error::{Result, StoreError};
 use super::offsets::{FetchedOffset, Offsets};
-use super::producer::Transaction;
+use super::producer::{Position, Transaction};
 use super::store::Store;
 use super::task::block_on;
 use super::topic::Topic;
-use crate::batch::NewRecord;
 use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, OffsetKey};
 use crate::producer_state::Isolation::ReadUncommitted;
-use crate::replay::load_offsets;
 use crate::transaction_log::STRING_BYTES_MAX;
 use crate::types::TopicPartition;
 
@@ -20,7 +18,8 @@ impl Transaction {
     /// Sets the offset at which `reader` resumes a partition, if this transaction commits (Kafka's
     /// `sendOffsetsToTransaction`). `next` is usually [`Records::next_offset`](super::Records::next_offset).
     ///
-    /// Positions never expire, and are deleted with their topic. The first call creates `__consumer_offsets`.
+    /// Positions never expire, and are deleted with their topic, even if that happens before the commit. The first call
+    /// creates `__consumer_offsets`.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -50,8 +49,13 @@ impl Transaction {
             .encode(&mut key)
             .and_then(|()| commit.encode(&mut value))
             .map_err(|error| StoreError::InvalidConfig(error.to_string()))?;
-        let offsets = Offsets::partition(engine.catalog(), reader, true)?;
-        self.push(offsets, &NewRecord { key: Some(&key), value: Some(&value), ..NewRecord::default() })
+        let partition = Offsets::partition(engine.catalog(), reader, true)?;
+        self.push_position(Position {
+            gate: Arc::clone(&topic.state.position_commits),
+            partition,
+            key,
+            value,
+        })
     }
 }
 
@@ -72,6 +76,7 @@ impl Store {
     pub async fn position_async(&self, reader: &str, topic: &Topic, partition: i32) -> Result<Option<i64>> {
         check(&self.0, reader, topic, partition)?;
         let (broker, name) = (self.broker(), [TopicPartition::new(topic.name(), partition)]);
+        let mut may_wait = true;
         let commit = loop {
             match self.0.context().check() {
                 Ok(()) => {}
@@ -80,40 +85,36 @@ impl Store {
             }
             let offsets = Offsets::partition(self.0.catalog(), reader, false).ok();
             let seen = offsets.map(|offsets| (offsets.offsets().high_watermark, offsets));
-            match broker.fetch_offsets(reader, Some(&name), true).await?.pop() {
+            match broker.fetch_offsets(reader, Some(&name), may_wait).await?.pop() {
                 Some((_, FetchedOffset::Committed(commit))) => break Some(commit),
                 Some((_, FetchedOffset::Unstable)) => {
-                    // Any marker may end the transaction. Those that set the reader's other positions do not matter.
-                    if let Some((end, offsets)) = seen {
+                    let Some((end, offsets)) = seen else { continue };
+                    let now = offsets.offsets();
+                    // With no transaction open, the offset is from an idempotent producer, and no marker will come.
+                    may_wait = now.high_watermark != end || now.last_stable_offset != end;
+                    if may_wait {
+                        // Any marker may end the transaction. Those that set the reader's other positions do not matter.
                         offsets.wait_for(end, ReadUncommitted).await?;
                     }
                 }
                 _ => break None,
             }
         };
+        // The answer may be about a later topic with the same name.
+        topic.partition(partition)?;
         let is_of_topic =
             |commit: &OffsetCommit| commit.topic_id.zip(topic.id()).is_none_or(|(a, b)| a == b.0);
         // A Kafka client commits -1 for no position.
         Ok(commit.filter(is_of_topic).map(|commit| commit.offset).filter(|offset| *offset >= 0))
     }
 
-    /// A failure, as on a full disk, leaves positions that carry the id of the deleted topic and match no other.
-    pub(super) fn delete_positions(&self, topic: &str) {
-        if !self.0.context().options.is_replicated
-            && let Err(error) = block_on(self.broker().delete_topic_offsets(topic))
-        {
-            tracing::warn!(topic, %error, "cannot delete the positions of a deleted topic");
-        }
-    }
-
-    /// A store that is read-only or has failed keeps no positions in memory.
+    /// For a store that is read-only or has failed.
     fn replayed_position(&self, reader: &str, name: &TopicPartition) -> Result<Option<OffsetCommit>> {
         if self.0.catalog().topic(CONSUMER_OFFSETS_TOPIC).is_none() {
             return Ok(None);
         }
         let partition = Offsets::partition(self.0.catalog(), reader, false)?;
-        let offsets = load_offsets(partition.log(), Some(partition.offsets().high_watermark))?;
-        Ok(offsets.get(reader, &name.topic, name.partition).map(|offset| offset.commit))
+        self.0.requests.offsets.committed_after_stop(&partition, reader, name)
     }
 }
 

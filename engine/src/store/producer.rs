@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use super::buffer::{Write, size_bound};
 use super::commit::{self, Placed, Writes};
+use super::commit_gate::{CommitGate, Pass};
 use super::engine::Engine;
 use super::error::{Result, StoreError};
 use super::holder::{self, Holder, Next};
@@ -14,8 +15,10 @@ use super::partition::Partition;
 use super::requests::Requests;
 use super::task::{Promise, block_on, oneshot};
 use super::topic::Topic;
+use super::user_records;
 use crate::batch::NewRecord;
 use crate::coordinator::{ProducerIdAndEpoch, TransactionVersion};
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::transaction_log::STRING_BYTES_MAX;
 use crate::types::TopicPartition;
 
@@ -38,7 +41,25 @@ pub struct Producer {
 pub struct Transaction {
     pub(super) producer: Producer,
     writes: Writes,
+    /// Kept apart until the commit, which leaves out those whose topic was deleted.
+    positions: Vec<Position>,
     bytes: usize,
+}
+
+/// A record for `__consumer_offsets`.
+#[derive(Debug)]
+pub(super) struct Position {
+    /// Of the topic that is read.
+    pub(super) gate: Arc<CommitGate>,
+    pub(super) partition: Partition,
+    pub(super) key: Vec<u8>,
+    pub(super) value: Vec<u8>,
+}
+
+impl Position {
+    fn record(&self) -> NewRecord<'_> {
+        NewRecord { key: Some(&self.key), value: Some(&self.value), ..NewRecord::default() }
+    }
 }
 
 /// The offsets of a transaction's records, from [`Transaction::commit_with_offsets`].
@@ -49,18 +70,19 @@ impl CommittedOffsets {
     /// The offsets of the records for one partition, in the order in which they were sent. Records of other producers
     /// may lie between them.
     pub fn get(&self, topic: &Topic, partition: i32) -> impl DoubleEndedIterator<Item = i64> {
-        let is_wanted =
-            move |name: &TopicPartition| name.partition == partition && name.topic == topic.name();
-        self.0.iter().filter(move |(name, _)| is_wanted(name)).flat_map(|(_, offsets)| offsets.clone())
+        let order = |name: &TopicPartition| (&*name.topic, name.partition).cmp(&(topic.name(), partition));
+        let first = self.0.partition_point(|(name, _)| order(name).is_lt());
+        let end = self.0.partition_point(|(name, _)| order(name).is_le());
+        self.0[first..end].iter().flat_map(|(_, offsets)| offsets.clone())
     }
 
     fn new(placed: Placed) -> Self {
-        Self(
-            placed
-                .into_iter()
-                .map(|(partition, offsets)| (partition.topic_partition().clone(), offsets))
-                .collect(),
-        )
+        let named =
+            placed.into_iter().map(|(partition, offsets)| (partition.topic_partition().clone(), offsets));
+        let mut batches = Vec::from_iter(named);
+        // Stable, so that the batches of a partition stay in order.
+        batches.sort_by(|(one, _), (other, _)| one.cmp(other));
+        Self(batches)
     }
 }
 
@@ -84,7 +106,7 @@ impl Producer {
     pub fn begin(&self) -> Result<Transaction> {
         self.engine.context().check()?;
         self.holder.latest.lock().get().transpose()?;
-        Ok(Transaction { producer: self.clone(), writes: Writes::new(), bytes: 0 })
+        Ok(Transaction { producer: self.clone(), writes: Writes::new(), positions: Vec::new(), bytes: 0 })
     }
 }
 
@@ -93,7 +115,8 @@ impl Transaction {
     ///
     /// # Errors
     /// [`StoreError::UnknownPartition`], [`StoreError::TooLarge`], or [`StoreError::Rejected`] if the topic's settings
-    /// forbid the record. The transaction is unchanged and still usable.
+    /// forbid the record; [`StoreError::InvalidName`] for `__transaction_state`, and for a malformed offset or group in
+    /// `__consumer_offsets`. The transaction is unchanged and still usable.
     pub fn send(
         &mut self,
         topic: &Topic,
@@ -119,42 +142,78 @@ impl Transaction {
                 "the topic and the producer belong to different stores",
             ));
         }
+        if topic.name() == CONSUMER_OFFSETS_TOPIC {
+            user_records::check_record(record.key, record.value)?;
+        }
         self.push(partition, record)
     }
 
-    pub(super) fn push(&mut self, partition: Partition, record: &NewRecord<'_>) -> Result<()> {
+    fn push(&mut self, partition: Partition, record: &NewRecord<'_>) -> Result<()> {
         let context = self.producer.engine.context();
-        let (bytes, limit) = (self.bytes + size_bound(record), context.settings.transaction_bytes_max);
+        let bytes = self.bytes_with(&partition, record);
         // The buffers of all partitions together overshoot by about a sixteenth of the limit.
-        let (spare, now_ms) = (limit / 16 / (self.writes.len() + 1), context.now_ms());
-        let over_limit = (bytes > limit).then(|| {
-            let partition = partition.topic_partition().clone();
-            StoreError::TooLarge { partition, bytes, limit, property: "buffer.memory" }
-        });
+        let spare = context.settings.transaction_bytes_max / 16 / (self.writes.len() + 1);
+        let now_ms = context.now_ms();
         match self.writes.entry(Arc::as_ptr(&partition.0).addr()) {
             Entry::Occupied(write) => {
                 write.get().check_size(record)?;
-                over_limit.map_or(Ok(()), Err)?;
+                let bytes = bytes?;
                 write.into_mut().push(record, now_ms, spare)?;
+                self.bytes = bytes;
             }
             Entry::Vacant(entry) => {
                 partition.check_writable()?;
                 let mut write = Write::new(partition);
                 write.check_size(record)?;
-                over_limit.map_or(Ok(()), Err)?;
+                let bytes = bytes?;
                 write.push(record, now_ms, spare)?;
                 entry.insert(write);
+                self.bytes = bytes;
             }
         }
-        self.bytes = bytes;
         Ok(())
+    }
+
+    pub(super) fn push_position(&mut self, position: Position) -> Result<()> {
+        let record = position.record();
+        position.partition.check_writable()?;
+        Write::new(position.partition.clone()).check_size(&record)?;
+        self.bytes = self.bytes_with(&position.partition, &record)?;
+        self.positions.push(position);
+        Ok(())
+    }
+
+    /// The size with one more record, unless that exceeds the limit.
+    fn bytes_with(&self, partition: &Partition, record: &NewRecord<'_>) -> Result<usize> {
+        let bytes = self.bytes + size_bound(record);
+        let limit = self.producer.engine.context().settings.transaction_bytes_max;
+        if bytes > limit {
+            let partition = partition.topic_partition().clone();
+            return Err(StoreError::TooLarge { partition, bytes, limit, property: "buffer.memory" });
+        }
+        Ok(bytes)
+    }
+
+    /// Adds the positions whose topics still exist to the writes. Their deletion waits until the result is dropped.
+    fn admit_positions(&mut self) -> Result<Vec<Pass>> {
+        let mut passes = Vec::with_capacity(self.positions.len());
+        for position in std::mem::take(&mut self.positions) {
+            let record = position.record();
+            // It was counted when it was set, and `push` counts it again.
+            self.bytes -= size_bound(&record);
+            if let Some(pass) = position.gate.enter() {
+                passes.push(pass);
+                self.push(position.partition.clone(), &record)?;
+            }
+        }
+        Ok(passes)
     }
 
     /// Commits, and returns when the records are durable and visible on all their partitions. Only an earlier
     /// transaction that a [`Broker`](super::Broker) client keeps open can still hide them, as in Kafka.
     ///
     /// # Errors
-    /// After [`StoreError::Rejected`], a [fenced](StoreError::is_fenced) error or
+    /// After [`StoreError::Rejected`], [`StoreError::UnknownPartition`], a [fenced](StoreError::is_fenced) error or
     /// [`TransactionAbortable`](crate::CoordinatorError::TransactionAbortable), nothing was committed. After any other
     /// error the transaction is either committed or aborted as a whole; reopen the store to see which.
     pub fn commit(self) -> Result<()> {
@@ -194,15 +253,18 @@ impl Transaction {
     /// Discards the records, as dropping the transaction does.
     pub fn abort(self) {}
 
-    fn commit_here(self) -> Result<Placed> {
-        let Self { producer: Producer { engine, holder }, writes, bytes } = self;
-        block_on(Running::new(holder)?.run(&engine.requests, (writes, bytes), true))
+    fn commit_here(mut self) -> Result<Placed> {
+        let passes = self.admit_positions()?;
+        let Self { producer: Producer { engine, holder }, writes, bytes, .. } = self;
+        block_on(Running::new(holder, passes)?.run(&engine.requests, (writes, bytes), true))
     }
 
-    fn spawn(self) -> impl Future<Output = Result<Placed>> + Send + 'static {
-        let Self { producer: Producer { engine, holder }, writes, bytes } = self;
-        let ((sender, receiver), requests) = (oneshot(), engine.requests.clone());
-        let started = Running::new(holder).map(|running| {
+    fn spawn(mut self) -> impl Future<Output = Result<Placed>> + Send + 'static {
+        let passes = self.admit_positions();
+        let Self { producer: Producer { engine, holder }, writes, bytes, .. } = self;
+        let (sender, receiver) = oneshot();
+        let requests = engine.requests.clone();
+        let started = passes.and_then(|passes| Running::new(holder, passes)).map(|running| {
             let commit = async move { sender.send(running.run(&requests, (writes, bytes), false).await) };
             engine.context().executor.spawn(commit)
         });
@@ -221,14 +283,15 @@ struct Running {
     holder: Arc<Holder>,
     previous: Next,
     next: Next,
+    _passes: Vec<Pass>,
 }
 
 impl Running {
-    fn new(holder: Arc<Holder>) -> Result<Self> {
+    fn new(holder: Arc<Holder>, passes: Vec<Pass>) -> Result<Self> {
         let next = Arc::new(Promise::new());
         let previous = std::mem::replace(&mut *holder.latest.lock(), Arc::clone(&next));
         holder.context.commits.fetch_add(1, Ordering::AcqRel);
-        let running = Self { holder, previous, next };
+        let running = Self { holder, previous, next, _passes: passes };
         running.holder.context.check_accepting().map(|()| running)
     }
 

@@ -13,19 +13,17 @@ use super::config::{Settings, TopicConfig};
 use super::config_file::{self, ConfigFile};
 use super::consistency;
 use super::error::{Result, StoreError};
+use super::interrupted::{Interrupted, topic_id};
 use super::options::StoreOptions;
 use super::requests::Requests;
 use super::services::{PRODUCER_IDS, producer_id_file};
 use crate::coordinator::{Shard, TransactionFilter};
 use crate::error::Error;
 use crate::inspect::pool::pool;
-use crate::io::storage::read_small;
 use crate::io::{FileCache, Storage};
 use crate::journal::Journal;
 use crate::log::{Log, read_epochs};
-use crate::log_dir::files::layout::PARTITION_METADATA;
-use crate::log_dir::files::{PartitionMetadata, Uuid};
-use crate::log_dir::{JournalRecovery, LogDir, LogManager, OpenOptions};
+use crate::log_dir::{self, JournalRecovery, LogDir, LogManager, OpenOptions};
 use crate::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
 use crate::transaction_log::{TRANSACTION_STATE_TOPIC, decode_utf8};
 use crate::types::{ProducerId, TopicPartition};
@@ -38,12 +36,14 @@ pub(super) type Topics = BTreeMap<String, (TopicConfig, Vec<Arc<Log>>)>;
 
 /// Creates a directory and its parents durably.
 pub(super) fn create_directory(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
-    let Some(parent) = path.parent().filter(|_| storage.resolve(path).is_err()) else { return Ok(()) };
-    create_directory(storage, parent)?;
-    match storage.create_dir(path) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(Error::io("create", path)(error)),
-        _ => storage.sync_directory(parent).map_err(Error::sync(parent)),
+    match (storage.resolve(path), path.parent()) {
+        (Err(error), Some(parent)) if error.kind() == ErrorKind::NotFound => {
+            create_directory(storage, parent)?
+        }
+        (_, None) => return Ok(()),
+        _ => {}
     }
+    log_dir::create_directory(storage, path)
 }
 
 pub(super) struct Recovered {
@@ -52,6 +52,8 @@ pub(super) struct Recovered {
     pub(super) journal: Option<Journal>,
     /// No lower id is unused.
     pub(super) next_producer_id: ProducerId,
+    /// Their partitions are removed.
+    pub(super) interrupted: Interrupted,
 }
 
 /// Recovers every log. Transactions span logs, so it fails if one is unreadable or incomplete, and what can be known of
@@ -69,15 +71,22 @@ pub(super) fn open_root(
     let (accepts_loss, resumes) = (options.accepts_data_loss, settings.has_checkpoints());
     // Under the lock, the directory would look like a running broker's, which is checked less strictly.
     let unlocked = LogDir::open(Arc::clone(&options.storage), path).ok();
-    let (mut plan, mut unused_from) = (None, ProducerId(0));
+    let mut plan = None;
+    let mut unused_from = ProducerId(0);
+    let mut interrupted = Interrupted::default();
     let mut prepare = |dir: &LogDir| {
+        // `file` was read without the directory's lock.
+        if !file.is_stored(&**dir.storage(), dir.root())? {
+            return Err(Error::HeldByBroker { path: path.to_owned() });
+        }
+        interrupted = Interrupted::find(dir, file)?;
         // A replica gets missing records from its leader.
         if options.is_replicated {
-            return JournalRecovery::take_over(dir, accepts_loss);
+            JournalRecovery::take_over(dir, accepts_loss)?;
+            return interrupted.remove(dir);
         }
-        let plan = plan.insert(JournalRecovery::plan(dir, resumes)?);
-        let dir = unlocked.as_ref().unwrap_or(dir);
-        match check_directory(dir, options, file, plan) {
+        let plan = plan.insert(JournalRecovery::plan_without(dir, resumes, &interrupted.partitions)?);
+        match check_directory(unlocked.as_ref().unwrap_or(dir), options, file, &interrupted, plan) {
             Err(error) if accepts_loss && !matches!(error, Error::Io { .. } | Error::Checkpoint { .. }) => {
                 tracing::warn!(%error, "accepting data loss");
                 plan.distrust_logs(dir)?;
@@ -85,7 +94,8 @@ pub(super) fn open_root(
             }
             checked => unused_from = checked?,
         }
-        plan.apply()
+        plan.apply()?;
+        interrupted.remove(dir)
     };
     let open = OpenOptions {
         threads: settings.recovery_threads,
@@ -101,7 +111,7 @@ pub(super) fn open_root(
         sync_recovered(root.logs(), settings.recovery_threads)?;
     }
     let Some(plan) = plan else {
-        return Ok(Recovered { root, journal: None, next_producer_id: ProducerId(0) });
+        return Ok(Recovered { root, journal: None, next_producer_id: ProducerId(0), interrupted });
     };
     let mut next_producer_id = plan.next_producer_id().max(unused_from);
     if !accepts_loss {
@@ -117,7 +127,7 @@ pub(super) fn open_root(
             next_producer_id,
         )
     });
-    Ok(Recovered { root, journal, next_producer_id })
+    Ok(Recovered { root, journal, next_producer_id, interrupted })
 }
 
 fn is_state(partition: &TopicPartition) -> bool {
@@ -134,16 +144,22 @@ fn check_directory(
     dir: &LogDir,
     options: &StoreOptions,
     file: &ConfigFile,
+    interrupted: &Interrupted,
     plan: &mut JournalRecovery,
 ) -> Result<ProducerId, Error> {
-    if let Some(partition) = missing_partitions(dir, file).first() {
+    if let Some(partition) = missing_partitions(dir, file)?.first() {
         return Err(missing_partition(dir.root(), partition));
     }
-    for partition in dir.partitions() {
-        if let Ok(Some(missing)) = dir.missing_records(partition)
-            && !missing.may_be_unflushed
-        {
-            return Err(Error::MissingRecords(Box::new(missing)));
+    let mut partitions = dir.partitions().to_vec();
+    partitions.retain(|partition| !interrupted.has(&partition.topic_partition));
+    for partition in &partitions {
+        match dir.missing_records(partition) {
+            Ok(Some(missing)) if !missing.may_be_unflushed => {
+                return Err(Error::MissingRecords(Box::new(missing)));
+            }
+            // Recovery overwrites the evidence of a loss, so an error that may not recur must not skip this check.
+            Err(error @ Error::Io { .. }) => return Err(error),
+            _ => {}
         }
         read_epochs(&**dir.storage(), &partition.path)?;
     }
@@ -154,25 +170,31 @@ fn check_directory(
     let has_own_ids = dir.storage().resolve(&dir.root().join(PRODUCER_IDS)).is_ok();
     // Logs that still lack the journal's records may well disagree.
     if !plan.is_vouched && plan.is_applied() && has_own_ids && coordinates_alone(options) {
-        consistency::check(dir)
+        consistency::check(dir, &partitions)
     } else {
         Ok(ProducerId(0))
     }
 }
 
 /// The partitions of stored topics that have no directory, unless the topic was recreated elsewhere.
-fn missing_partitions(dir: &LogDir, file: &ConfigFile) -> Vec<TopicPartition> {
+fn missing_partitions(dir: &LogDir, file: &ConfigFile) -> Result<Vec<TopicPartition>, Error> {
     let found: HashMap<_, _> = dir.partitions().iter().map(|one| (&one.topic_partition, &one.path)).collect();
     let mut missing = Vec::new();
     for (name, stored) in &file.topics {
         let names = (0..stored.partitions).map(|number| TopicPartition::new(&**name, number));
         let (present, absent): (Vec<_>, Vec<_>) = names.partition(|partition| found.contains_key(partition));
-        let id = || topic_id(&**dir.storage(), found.get(present.first()?)?);
-        if !absent.is_empty() && id().zip(stored.id).is_none_or(|(found, stored)| found == stored) {
+        if absent.is_empty() {
+            continue;
+        }
+        let id = match present.first() {
+            Some(partition) => topic_id(&**dir.storage(), found[partition])?,
+            None => None,
+        };
+        if id.zip(stored.id).is_none_or(|(found, stored)| found == stored) {
             missing.extend(absent);
         }
     }
-    missing
+    Ok(missing)
 }
 
 fn missing_partition(root: &Path, partition: &TopicPartition) -> Error {
@@ -185,7 +207,7 @@ fn missing_partition(root: &Path, partition: &TopicPartition) -> Error {
 }
 
 fn create_missing(dir: &LogDir, file: &ConfigFile) -> Result<(), Error> {
-    let missing = missing_partitions(dir, file);
+    let missing = missing_partitions(dir, file)?;
     missing
         .iter()
         .try_for_each(|partition| create_directory(&**dir.storage(), &dir.root().join(partition.to_string())))
@@ -205,7 +227,9 @@ pub(super) fn find_topics(root: &LogManager, settings: &Settings, file: &mut Con
         let TopicPartition { topic, partition } = log.topic_partition();
         let (config, logs) = topics.entry(topic.clone()).or_insert((TopicConfig::partitions(0), Vec::new()));
         config.partitions = partition.saturating_add(1);
-        config.id = config.id.or_else(|| topic_id(&*log.storage(), &log.directory()));
+        if config.id.is_none() {
+            config.id = topic_id(&*log.storage(), &log.directory())?;
+        }
         logs.push(log);
     }
     for (name, stored) in std::mem::take(&mut file.topics) {
@@ -226,9 +250,21 @@ pub(super) fn find_topics(root: &LogManager, settings: &Settings, file: &mut Con
     Ok(topics)
 }
 
-fn topic_id(storage: &dyn Storage, partition: &Path) -> Option<Uuid> {
-    let bytes = read_small(storage, &partition.join(PARTITION_METADATA), 4096).ok()?;
-    Some(PartitionMetadata::parse(&bytes).ok()?.topic_id)
+/// Drops the checkpoint entries that deleted topics have left.
+pub(super) fn forget_deleted(
+    root: &LogManager,
+    topics: &Topics,
+    file: &ConfigFile,
+    interrupted: &Interrupted,
+) -> Result<()> {
+    // In a directory that is not wholly a store's, such an entry may be the only sign of a lost topic.
+    let has_all_settings = !topics.is_empty() && file.topics.len() == topics.len();
+    let is_deleted = |partition: &TopicPartition| {
+        interrupted.has(partition)
+            || interrupted.deletions.iter().any(|deletion| deletion.topic == partition.topic)
+            || has_all_settings && !topics.contains_key(&partition.topic)
+    };
+    Ok(root.forget_deleted(is_deleted)?)
 }
 
 /// Settles the partition count of `__transaction_state`, and returns it with whether the topic must be created.

@@ -5,7 +5,9 @@
 use std::path::Path;
 
 use super::error::{Result, StoreError};
+use crate::error::Error;
 use crate::io::Storage;
+use crate::io::storage::remove_if_there;
 use crate::log_dir::LogManager;
 
 const NAME: &str = "redrive-reserve";
@@ -28,6 +30,12 @@ pub(super) fn fill(storage: &dyn Storage, root: &LogManager) {
     if let Err(error) = filled {
         tracing::warn!(?path, %error, "cannot reserve disk space for recovery");
     }
+}
+
+pub(super) fn release(storage: &dyn Storage, directory: &Path) -> Result<()> {
+    let path = directory.join(NAME);
+    remove_if_there(storage, &path).map_err(Error::io("remove", path))?;
+    Ok(())
 }
 
 /// Runs `operation`. If the disk is full, it releases the reserve and runs it again.

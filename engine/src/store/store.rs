@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use parking_lot::MappedMutexGuard;
+
 use super::broker::Broker;
-use super::catalog::TopicState;
+use super::catalog::{Directory, TopicState};
 use super::config::TopicConfig;
 use super::engine::Engine;
 use super::error::{Result, StoreError};
@@ -37,9 +39,12 @@ impl StoreOptions {
         if self.is_read_only {
             return Ok(Store(Arc::new(read_only::open(directory, self)?)));
         }
-        let engine = reserve::retry(&*self.storage, directory, || Engine::open(directory, self.clone()))?;
-        reserve::fill(&*self.storage, &engine.catalog().directory()?.root);
-        Ok(Store(Arc::new(engine)))
+        let store = reserve::retry(&*self.storage, directory, || {
+            let store = Store(Arc::new(Engine::open(directory, self.clone())?));
+            store.finish_deletions().map(|()| store)
+        })?;
+        store.0.catalog().directory()?.fill_reserve(store.0.context());
+        Ok(store)
     }
 }
 
@@ -66,10 +71,11 @@ impl Store {
     }
 
     /// Returns a topic, after durably creating it or applying `config` to it. Stored properties that `config` does
-    /// not mention are kept, and the partition count can only grow.
+    /// not mention are kept, and the partition count can only grow. The change is atomic.
     ///
     /// # Errors
-    /// [`StoreError::InvalidName`]; [`StoreError::InvalidConfig`]; a storage error.
+    /// [`StoreError::InvalidName`]; [`StoreError::InvalidConfig`]; a storage error, which stops the store. After
+    /// reopening, the change has happened wholly or not at all.
     pub fn topic(&self, name: &str, config: TopicConfig) -> Result<Topic> {
         Ok(self.handle(&self.0.catalog().configure(name, config, false)?))
     }
@@ -95,19 +101,6 @@ impl Store {
     /// Returns all topics by name, including `__transaction_state`.
     pub fn topics(&self) -> Vec<Topic> {
         self.0.catalog().topics.read().values().map(|state| self.handle(state)).collect()
-    }
-
-    /// Deletes a topic, its records and its readers' positions. If a crash interrupts this, call it again.
-    ///
-    /// It also works on a full disk, before or after reopening. The space is free once no [`Record`](super::Record) or
-    /// [`Partition`](super::Partition) of the topic is left, or in a replicated store after `file.delete.delay.ms`.
-    ///
-    /// # Errors
-    /// [`StoreError::UnknownPartition`] if there is no such topic; a storage error.
-    pub fn delete_topic(&self, name: &str) -> Result<()> {
-        self.0.catalog().delete(name)?;
-        self.delete_positions(name);
-        Ok(())
     }
 
     /// Returns a producer for a transactional id of 1 to 32,767 bytes, and fences the id's older producers.
@@ -158,6 +151,37 @@ impl Store {
         maintenance::checkpoint(self.0.catalog())
     }
 
+    /// Deletes `redrive-reserve`, for a caller that needs the space of a full disk for its own files, such as a
+    /// replication log. It is not written again until [`restore_reserve`](Self::restore_reserve) or the next open.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`], [`StoreError::ReadOnly`] or a storage error.
+    pub fn release_reserve(&self) -> Result<()> {
+        let mut directory = self.writable_directory()?;
+        directory.is_reserve_released = true;
+        reserve::release(&*self.0.context().options.storage, directory.root.path())
+    }
+
+    /// Writes `redrive-reserve` again, as far as the disk allows.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`] or [`StoreError::ReadOnly`].
+    pub fn restore_reserve(&self) -> Result<()> {
+        let mut directory = self.writable_directory()?;
+        directory.is_reserve_released = false;
+        directory.fill_reserve(self.0.context());
+        Ok(())
+    }
+
+    /// Frees the space of deleted topics and segments now, instead of after `file.delete.delay.ms`.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`], [`StoreError::ReadOnly`] or a storage error.
+    pub fn remove_deleted(&self) -> Result<()> {
+        self.writable_directory()?.root.remove_deleted(i64::MAX)?;
+        Ok(())
+    }
+
     /// Checks the store's health.
     ///
     /// # Errors
@@ -179,6 +203,14 @@ impl Store {
     /// Those of [`check`](Self::check), or a storage error. The store is closed anyway.
     pub fn close(&self) -> Result<()> {
         read_only::ignore(self.0.close())
+    }
+
+    /// Also for a store that has failed, as on a full disk.
+    fn writable_directory(&self) -> Result<MappedMutexGuard<'_, Directory>> {
+        if self.0.context().options.is_read_only {
+            return Err(StoreError::ReadOnly);
+        }
+        self.0.catalog().directory()
     }
 
     fn handle(&self, state: &Arc<TopicState>) -> Topic {

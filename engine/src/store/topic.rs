@@ -127,7 +127,7 @@ impl Topic {
     /// Blocks until a partition has a committed record at or after `offset`. Returns `false` after `timeout`.
     ///
     /// # Errors
-    /// [`StoreError::UnknownPartition`], or the error that stopped the store.
+    /// [`StoreError::UnknownPartition`], also if the topic is deleted during the wait; the error that stopped the store.
     pub fn wait(&self, partition: i32, offset: i64, timeout: Duration) -> Result<bool> {
         Ok(block_for(self.wait_async(partition, offset), timeout).transpose()?.is_some())
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::ProducerIdAndEpoch;
 use redrive::coordinator::TransactionVersion::{self, V0, V2};
+use redrive::log::LeaderRequest;
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, ClassicGroup, OffsetCommit};
 use redrive::store::{Broker, FetchedOffset, Store, StoreError, TopicConfig, block_on};
 use redrive::testing::CrashStorage;
@@ -316,6 +317,11 @@ fn an_undecodable_record_fails_offset_requests_but_not_the_store() -> Outcome {
         value: Some(b"v"),
         headers: &[],
     })?;
+    // The store would refuse it, but an older release did not.
+    topic.partition(0)?.log().append_as_leader(&mut batch.build()?, &LeaderRequest::new(0, 1))?;
+    // This raises the high watermark over both records.
+    batch = BatchBuilder::new(Offset(0));
+    batch.push(&NewRecord { timestamp: 1, key: Some(b"key"), ..NewRecord::default() })?;
     block_on(topic.partition(0)?.append(&mut batch.build()?, None)?)?;
     check(store)?;
     check(on(&storage).open(DIR)?)

@@ -1,10 +1,12 @@
 //! Helpers for the `Store` tests.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::{InitProducerIdRequest, ProducerIdAndEpoch};
+use redrive::inspect::verify::Verify;
 use redrive::store::{Broker, Producer, Store, StoreError, StoreOptions, Topic, TopicConfig, block_on};
 use redrive::testing::{CrashStorage, ManualClock};
 use redrive::types::Offset;
@@ -80,5 +82,15 @@ pub(super) fn eventually(mut is_true: impl FnMut() -> bool) {
     while !is_true() {
         assert!(started.elapsed() < Duration::from_secs(60), "the condition never became true");
         std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Fails with the findings if `verify` reports an error.
+pub(super) fn assert_verifies(storage: &CrashStorage, path: &str) -> Outcome {
+    let report =
+        Verify::open(Arc::new(storage.clone()), [path])?.run(&AtomicBool::new(false), &mut |_| {})?;
+    match report.errors() {
+        0 => Ok(()),
+        _ => Err(format!("{path}: {:?}", Vec::from_iter(report.all_findings())).into()),
     }
 }

@@ -66,12 +66,23 @@ pub(crate) struct OffsetCandidates {
     pub(super) by_table: Vec<Vec<Update>>,
 }
 
+/// Whether a batch's offsets wait for a marker. Like Kafka 4.x, this goes by the producer id and ignores the
+/// transactional flag.
+#[inline(always)]
+pub(crate) fn awaits_marker(frame: &BatchFrame<'_>) -> bool {
+    frame.producer_id().is_some()
+}
+
+/// Whether a record about a group decides its type or deletes it, and so replaces any classic metadata.
+pub(crate) fn replaces_group(record_type: i16, value: Option<&[u8]>) -> bool {
+    value.is_some() || GroupType::of_record(record_type).map(GroupType::main_record) == Some(record_type)
+}
+
 impl OffsetCandidates {
-    /// Notes that the updates from `first` on come from this batch. Like Kafka 4.x, this goes by the producer id and
-    /// ignores the transactional flag.
+    /// Notes that the updates from `first` on come from this batch.
     #[inline(always)]
     pub(super) fn end_batch(&mut self, frame: &BatchFrame<'_>, first: usize) {
-        if frame.producer_id().is_some() {
+        if awaits_marker(frame) {
             self.events.push(Event::Data(DataBatch {
                 producer_id: frame.producer_id(),
                 producer_epoch: frame.producer_epoch(),
@@ -121,14 +132,36 @@ fn undecodable(offset: Offset, part: &'static str, fault: FormatError) -> ScanEr
     }
 }
 
+/// Checks a record whose key is `stored`, parsed as `key`. An error names the part that a load cannot read.
+pub(crate) fn check_record(
+    key: Key<'_>,
+    stored: &[u8],
+    value: Option<&[u8]>,
+) -> Result<(), (&'static str, FormatError)> {
+    let bad_value = |fault| ("value", fault);
+    match key {
+        Key::Offset(_) => value.map_or(Ok(()), OffsetCommit::check).map_err(bad_value),
+        Key::Group { record_type, .. } => {
+            let Some((key_table, value_table)) = group_record(record_type) else { return Ok(()) };
+            key_table.visit(0, &stored[2..], &mut ()).map_err(|fault| ("key", fault))?;
+            let check = |value| match GroupType::of_record(record_type) {
+                // The map decodes it later, and must not fail then.
+                Some(GroupType::Classic) => ClassicGroup::parse(value).map(drop),
+                _ => value_table.check_value(value),
+            };
+            value.map_or(Ok(()), check).map_err(bad_value)
+        }
+        Key::Unknown { .. } => Ok(()),
+    }
+}
+
 fn read_record(scan: &mut Scan<'_, OffsetCandidates>, record: &Record<'_>) -> Result<(), ScanError> {
     let (offset, value, found) = (record.offset, record.value, &mut scan.found);
     let stored = record.key.ok_or(Reason::NullKey(offset))?;
-    let bad_key = |fault| undecodable(offset, "key", fault);
-    let bad_value = |fault| undecodable(offset, "value", fault);
-    match Key::parse(stored).map_err(bad_key)? {
+    let key = Key::parse(stored).map_err(|fault| undecodable(offset, "key", fault))?;
+    check_record(key, stored, value).map_err(|(part, fault)| undecodable(offset, part, fault))?;
+    match key {
         Key::Offset(OffsetKey { group, topic, partition }) => {
-            value.map_or(Ok(()), OffsetCommit::check).map_err(bad_value)?;
             let (group, topic) = (decode_utf8(group), decode_utf8(topic));
             let key = OffsetKey { group: group.as_bytes(), topic: topic.as_bytes(), partition };
             let update =
@@ -137,16 +170,7 @@ fn read_record(scan: &mut Scan<'_, OffsetCandidates>, record: &Record<'_>) -> Re
         }
         Key::Group { record_type, group } => {
             let group_type = GroupType::of_record(record_type);
-            if let Some((key_table, value_table)) = group_record(record_type) {
-                key_table.visit(0, &stored[2..], &mut ()).map_err(bad_key)?;
-                let check = |value| match group_type {
-                    // The map decodes it later, and must not fail then.
-                    Some(GroupType::Classic) => ClassicGroup::parse(value).map(drop),
-                    _ => value_table.check_value(value),
-                };
-                value.map_or(Ok(()), check).map_err(bad_value)?;
-            }
-            if value.is_some() || group_type.map(GroupType::main_record) == Some(record_type) {
+            if replaces_group(record_type, value) {
                 let key = |out: &mut Vec<u8>| encode_group_key(decode_utf8(group).as_bytes(), out);
                 let classic = value.filter(|_| group_type == Some(GroupType::Classic)).unwrap_or_default();
                 let update = found.copy(scan.hasher, offset, key, value.map(|_| [&stored[..2], classic]))?;

@@ -6,7 +6,9 @@ use std::error::Error;
 use crate::batch::ControlRecord;
 use crate::offsets_log::{ClassicGroup, Key, OffsetCommit};
 use crate::producer_state::ConsumedRecord;
-use crate::replay::{CommittedOffset, OffsetMap};
+use crate::replay::{CommittedOffset, OffsetMap, awaits_marker, check_offsets_record, replaces_group};
+use crate::store::user_records::is_untyped;
+use crate::transaction_log::decode_utf8;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 const CLASSIC_GROUP_TYPE: i16 = 2;
@@ -60,7 +62,7 @@ impl Group {
 /// A group exists while it has metadata or an offset.
 #[derive(Default)]
 pub(super) struct Groups {
-    pub(super) by_id: HashMap<String, Group>,
+    pub(super) by_id: BTreeMap<String, Group>,
     /// The groups in each open transaction.
     transactions: HashMap<ProducerId, BTreeSet<String>>,
     /// About the memory of all offsets.
@@ -89,26 +91,36 @@ impl Groups {
     }
 
     pub(super) fn apply(&mut self, record: &ConsumedRecord<'_>) -> Result<(), Box<dyn Error>> {
-        let (producer, text) = (record.batch.producer_id(), String::from_utf8_lossy);
+        let producer = record.batch.producer_id();
         if record.batch.is_control() {
             if let Some(marker) = ControlRecord::parse(record)?.marker {
                 self.complete(producer, marker.committed);
             }
             return Ok(());
         }
-        match Key::parse(record.key.unwrap_or_default())? {
+        let stored = record.key.unwrap_or_default();
+        if is_untyped(stored) {
+            return Ok(());
+        }
+        let key = Key::parse(stored)?;
+        if let Key::Group { .. } = key {
+            // Most of these are not kept, but a load would refuse a malformed one.
+            check_offsets_record(key, stored, record.value)
+                .map_err(|(part, fault)| format!("{part}: {fault}"))?;
+        }
+        match key {
             Key::Offset(key) => {
-                let partition = TopicPartition::new(text(key.topic), key.partition);
-                let producer = record.batch.is_transactional().then_some(producer);
+                let group = decode_utf8(key.group);
+                let partition = TopicPartition::new(decode_utf8(key.topic), key.partition);
+                let producer = awaits_marker(&record.batch).then_some(producer);
                 match record.value.map(OffsetCommit::parse).transpose()? {
-                    Some(commit) => {
-                        self.insert(&text(key.group), producer, partition, (record.offset, commit))
-                    }
-                    None => self.remove(&text(key.group), &partition),
+                    Some(commit) => self.insert(&group, producer, partition, (record.offset, commit)),
+                    None => self.remove(&group, &partition),
                 }
             }
-            Key::Group { record_type: CLASSIC_GROUP_TYPE, group } => {
-                self.set_metadata(&text(group), record.value.map(ClassicGroup::parse).transpose()?);
+            Key::Group { record_type, group } if replaces_group(record_type, record.value) => {
+                let classic = record.value.filter(|_| record_type == CLASSIC_GROUP_TYPE);
+                self.set_metadata(&decode_utf8(group), classic.map(ClassicGroup::parse).transpose()?);
             }
             _ => {}
         }

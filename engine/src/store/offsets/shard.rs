@@ -1,9 +1,11 @@
 //! Loads the partitions of `__consumer_offsets` that this store leads, and keeps them current.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
 use std::num::NonZero;
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 use std::time::Duration;
@@ -12,13 +14,13 @@ use event_listener::Event;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::groups::Groups;
-use crate::error::Error;
+use crate::error::{Error, Reason};
 use crate::log::LogView;
-use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, partition_for};
+use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, partition_for};
 use crate::producer_state::{ConsumeOptions, Isolation};
 use crate::replay::load_offsets;
 use crate::segment::segment::Segment;
-use crate::store::catalog::Catalog;
+use crate::store::catalog::{Catalog, TopicState};
 use crate::store::config::TopicConfig;
 use crate::store::error::{Result, StoreError};
 use crate::store::partition::{Partition, Role};
@@ -43,26 +45,17 @@ pub(in crate::store) struct Offsets {
     shards: Mutex<BTreeMap<i32, Arc<Shard>>>,
     /// Notified when a shard needs a load.
     added: Event,
+    /// The shards of a store that is read-only or has failed. Callers load them, because no thread does.
+    stopped_shards: Mutex<BTreeMap<i32, Arc<Shard>>>,
 }
 
 impl Offsets {
     /// Returns the partition that holds a group. `create` creates the topic if it is missing.
     pub(in crate::store) fn partition(catalog: &Catalog, group: &str, create: bool) -> Result<Partition> {
-        let topic = catalog.topic(CONSUMER_OFFSETS_TOPIC);
-        let count = topic.as_ref().map_or(1, |topic| {
-            let count = topic.config.read().partitions;
-            // Gaps mean that this is one broker's share of a cluster.
-            if topic.partitions.read().len() == count as usize { count } else { count.max(KAFKA_PARTITIONS) }
-        });
-        // A crash during the creation leaves empty partitions without their properties.
-        let is_new = topic.is_none_or(|topic| {
-            let is_empty = |partition: &Partition| partition.log().log_end_offset().0 == 0;
-            let has_properties = !topic.config.read().properties.is_empty();
-            !has_properties && topic.partitions.read().values().all(is_empty)
-        });
-        if create && is_new && !catalog.context.options.is_replicated {
-            catalog.configure(CONSUMER_OFFSETS_TOPIC, TopicConfig::consumer_offsets(count), false)?;
+        if create && !catalog.context.options.is_replicated {
+            prepare_for_writes(catalog)?;
         }
+        let count = partition_count(catalog.topic(CONSUMER_OFFSETS_TOPIC).as_deref());
         let count = NonZero::new(count.unsigned_abs()).unwrap_or(NonZero::<u32>::MIN);
         catalog.partition(CONSUMER_OFFSETS_TOPIC, partition_for(group.as_bytes(), count))
     }
@@ -88,6 +81,27 @@ impl Offsets {
         self.shards.lock().clear();
     }
 
+    /// Returns a committed offset from a store that has stopped. Only the first call for a partition loads it.
+    pub(in crate::store) fn committed_after_stop(
+        &self,
+        partition: &Partition,
+        group: &str,
+        name: &TopicPartition,
+    ) -> Result<Option<OffsetCommit>> {
+        let mut shards = self.stopped_shards.lock();
+        let shard = match shards.entry(partition.topic_partition().partition) {
+            Entry::Occupied(loaded) => loaded.into_mut(),
+            Entry::Vacant(entry) => {
+                let mut shard = Shard::new(partition);
+                shard.state = OnceLock::from(Ok(Mutex::new(shard.load()?)));
+                entry.insert(Arc::new(shard))
+            }
+        };
+        let state = shard.lock()?;
+        let entry = state.groups.by_id.get(group).and_then(|group| group.committed.get(name));
+        Ok(entry.map(|(_, commit)| commit.clone()))
+    }
+
     pub(super) fn led(&self, catalog: &Catalog) -> Vec<Arc<Shard>> {
         let Some(topic) = catalog.topic(CONSUMER_OFFSETS_TOPIC) else { return Vec::new() };
         let partitions = topic.partitions.read().clone();
@@ -100,13 +114,36 @@ impl Offsets {
         if let Some(shard) = shards.get(&name.partition).filter(|shard| shard.check().is_ok()) {
             return Ok(Arc::clone(shard));
         }
-        let role = partition.role();
-        role.leader_epoch.ok_or_else(|| StoreError::NotLeader(name.clone()))?;
-        let shard = Arc::new(Shard { partition: partition.clone(), role, state: OnceLock::new() });
+        let shard = Arc::new(Shard::new(partition));
+        shard.role.leader_epoch.ok_or_else(|| StoreError::NotLeader(name.clone()))?;
         shards.insert(name.partition, Arc::clone(&shard));
         self.added.notify(1);
         Ok(shard)
     }
+}
+
+fn partition_count(topic: Option<&TopicState>) -> i32 {
+    let Some(topic) = topic else { return 1 };
+    let count = topic.config.read().partitions;
+    // Gaps mean that this is one broker's share of a cluster.
+    if topic.partitions.read().len() == count as usize { count } else { count.max(KAFKA_PARTITIONS) }
+}
+
+/// Creates the topic if it is missing, and keeps it from growing, which would move groups to other partitions.
+fn prepare_for_writes(catalog: &Catalog) -> Result<()> {
+    // An older release could crash after it had created the partitions, and before it had stored their properties.
+    let is_unfinished = |topic: &TopicState| topic.config.read().properties.is_empty() && topic.is_empty();
+    let topic = match catalog.topic(CONSUMER_OFFSETS_TOPIC) {
+        Some(topic) if topic.is_count_fixed.load(Ordering::Acquire) => return Ok(()),
+        Some(topic) if !is_unfinished(&topic) => topic,
+        found => {
+            let config = TopicConfig::consumer_offsets(partition_count(found.as_deref()));
+            catalog.configure(CONSUMER_OFFSETS_TOPIC, config, false)?
+        }
+    };
+    let _directory = catalog.directory()?;
+    topic.is_count_fixed.store(true, Ordering::Release);
+    Ok(())
 }
 
 /// One partition during one leadership, in which its log only grows or is compacted.
@@ -126,6 +163,10 @@ pub(super) struct State {
 }
 
 impl Shard {
+    fn new(partition: &Partition) -> Self {
+        Self { partition: partition.clone(), role: partition.role(), state: OnceLock::new() }
+    }
+
     pub(super) fn name(&self) -> &TopicPartition {
         self.partition.topic_partition()
     }
@@ -178,13 +219,27 @@ impl Shard {
     }
 
     fn load(&self) -> Result<State> {
-        let (log, view) = (self.partition.log(), self.partition.log().view());
-        let next = view.offsets().high_watermark;
-        let groups = match next {
-            Offset(0) => Groups::default(),
-            _ => Groups::new(&load_offsets(log, Some(next)).map_err(|error| self.explain(error))?),
+        let log = self.partition.log();
+        let view = log.view();
+        let end = view.offsets().high_watermark;
+        let mut state = State {
+            groups: Groups::default(),
+            committing: HashMap::new(),
+            next: Offset(0),
+            segment: segment_of(&view, end),
         };
-        Ok(State { groups, committing: HashMap::new(), next, segment: segment_of(&view, next) })
+        if end == Offset(0) {
+            return Ok(state);
+        }
+        match load_offsets(log, Some(end)) {
+            Ok(map) => Ok(State { groups: Groups::new(&map), next: end, ..state }),
+            // Replay refuses a key without a record type, as Kafka does. Following the log is slower, and skips it.
+            Err(error) if is_bad_key(&error) => {
+                tracing::warn!(%error, "reading the offsets record by record");
+                self.apply(&mut state, view).map(|()| state)
+            }
+            Err(error) => Err(self.explain(error)),
+        }
     }
 
     fn follow(&self, state: &mut State) -> Result<()> {
@@ -224,6 +279,12 @@ impl Shard {
     fn refusal(&self, reason: &dyn std::fmt::Display) -> StoreError {
         StoreError::Unavailable(format!("cannot read {}: {reason}; run `redrive verify`", self.name()))
     }
+}
+
+/// Whether an intact record has a key that cannot be decoded.
+fn is_bad_key(error: &Error) -> bool {
+    let Error::Corrupt(corruption) = error else { return false };
+    matches!(corruption.reason, Reason::NullKey(_) | Reason::GroupRecord { part: "key", .. })
 }
 
 fn segment_of(view: &LogView, offset: Offset) -> Weak<Segment> {

@@ -1,0 +1,104 @@
+//! `redrive-topic-change`, in the log directory: the topic changes that have begun. It exists only during one, or after
+//! one was interrupted. Brokers ignore it. It is replaced atomically.
+//!
+//! A change touches many files, but is decided by one: it has happened if and only if `redrive-store.conf` shows it.
+//! This file is durable before any other is touched, and tells recovery what to undo or to complete.
+//!
+//! ```text
+//! version=1
+//! create orders AAECAwQFBgcICQoLDA0ODw 2,3     a topic, its id or "-", and its new partitions
+//! assign-id orders AAECAwQFBgcICQoLDA0ODw      partitions that exist get an id
+//! delete clicks -
+//! ```
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use crate::error::Error;
+use crate::io::Storage;
+use crate::io::storage::{read_small, remove_if_there, replace_file};
+use crate::log_dir::files::Uuid;
+
+const NAME: &str = "redrive-topic-change";
+const HEADER: &str = "version=1";
+/// The longest line, with 100,000 partitions, has 600 KB.
+const BYTES_MAX: usize = 64 << 20;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Change {
+    pub(super) topic: String,
+    pub(super) id: Option<Uuid>,
+    pub(super) action: Action,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    Create(Vec<i32>),
+    AssignId,
+    Delete,
+}
+
+/// Returns `None` if there is no file.
+pub(super) fn read(storage: &dyn Storage, directory: &Path) -> Result<Option<Vec<Change>>, Error> {
+    let path = directory.join(NAME);
+    match read_small(storage, &path, BYTES_MAX) {
+        Ok(bytes) => parse(&String::from_utf8_lossy(&bytes)).map(Some).map_err(|reason| {
+            let remedy = "remove the file, and then repeat the last creation or deletion of a topic";
+            Error::Config { reason: format!("{}: {reason}; {remedy}", path.display()) }
+        }),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Error::io("read", path)(error)),
+    }
+}
+
+/// Durably replaces the file, or removes it if there are no changes.
+pub(super) fn write(storage: &dyn Storage, directory: &Path, changes: &[Change]) -> Result<(), Error> {
+    let path = directory.join(NAME);
+    if changes.is_empty() {
+        remove_if_there(storage, &path).map_err(Error::io("remove", path))?;
+        return storage.sync_directory(directory).map_err(Error::sync(directory));
+    }
+    let mut text = format!("{HEADER}\n");
+    text.extend(changes.iter().map(encode_line));
+    replace_file(storage, &path, text.as_bytes()).map_err(Error::replace(path))
+}
+
+fn encode_line(Change { topic, id, action }: &Change) -> String {
+    let id = id.map_or("-".to_owned(), |id| id.to_string());
+    match action {
+        Action::Create(numbers) => {
+            let numbers = Vec::from_iter(numbers.iter().map(i32::to_string)).join(",");
+            format!("create {topic} {id} {numbers}\n")
+        }
+        Action::AssignId => format!("assign-id {topic} {id}\n"),
+        Action::Delete => format!("delete {topic} {id}\n"),
+    }
+}
+
+fn parse(text: &str) -> Result<Vec<Change>, String> {
+    if text.lines().next() != Some(HEADER) {
+        return Err(format!("line 1 is not {HEADER}, so it is damaged or needs a newer release"));
+    }
+    if !text.ends_with('\n') {
+        return Err("the last line is incomplete".to_owned());
+    }
+    let lines = (1..).zip(text.lines()).skip(1);
+    lines
+        .map(|(number, line)| parse_line(line).ok_or_else(|| format!("line {number} is not a change")))
+        .collect()
+}
+
+fn parse_line(line: &str) -> Option<Change> {
+    let words = Vec::from_iter(line.split(' '));
+    let [verb, topic, id, arguments @ ..] = &words[..] else { return None };
+    let action = match (*verb, arguments) {
+        ("create", [numbers]) => {
+            Action::Create(numbers.split(',').map(|number| number.parse().ok()).collect::<Option<_>>()?)
+        }
+        ("assign-id", []) => Action::AssignId,
+        ("delete", []) => Action::Delete,
+        _ => return None,
+    };
+    let id = if *id == "-" { None } else { Some(id.parse().ok()?) };
+    Some(Change { topic: (*topic).to_owned(), id, action })
+}

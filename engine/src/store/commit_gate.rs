@@ -1,0 +1,53 @@
+//! Keeps the commits that set positions in a topic apart from its deletion.
+
+use std::sync::Arc;
+
+use event_listener::Event;
+use parking_lot::Mutex;
+
+use super::task::until;
+
+/// A commit either enters before the deletion, which then waits for it, or learns that the topic is deleted.
+#[derive(Debug, Default)]
+pub(super) struct CommitGate {
+    state: Mutex<State>,
+    left: Event,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    is_closed: bool,
+    passes: usize,
+}
+
+/// Held until a commit has ended.
+#[derive(Debug)]
+pub(super) struct Pass(Arc<CommitGate>);
+
+impl CommitGate {
+    /// Returns `None` if the topic is deleted.
+    pub(super) fn enter(self: &Arc<Self>) -> Option<Pass> {
+        let mut state = self.state.lock();
+        if state.is_closed {
+            return None;
+        }
+        state.passes += 1;
+        Some(Pass(Arc::clone(self)))
+    }
+
+    pub(super) fn close(&self) {
+        self.state.lock().is_closed = true;
+    }
+
+    /// Waits for the commits that have entered.
+    pub(super) async fn drained(&self) {
+        until(&self.left, || (self.state.lock().passes == 0).then_some(())).await;
+    }
+}
+
+impl Drop for Pass {
+    fn drop(&mut self) {
+        self.0.state.lock().passes -= 1;
+        self.0.left.notify(usize::MAX);
+    }
+}

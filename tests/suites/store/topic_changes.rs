@@ -1,0 +1,401 @@
+//! Creating, growing, reconfiguring and deleting a topic are atomic, on any file system.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::io::Storage;
+use redrive::log::{LeaderRequest, Log, LogConfig, LogState};
+use redrive::log_dir::files::Uuid;
+use redrive::store::{Store, StoreError, StoreOptions, TopicConfig, block_on};
+use redrive::testing::{CrashFault, CrashStorage};
+use redrive::types::{Offset, TopicPartition};
+use redrive_tests::scale::scaled;
+
+use super::hooked::hooked;
+use super::image::crash;
+use super::support::{
+    DAY_MS, DIR, Outcome, assert_verifies, clock, commit, eventually, on, values, with_orders,
+};
+
+type Change = fn(&Store) -> Result<(), StoreError>;
+type Options = fn(&CrashStorage) -> StoreOptions;
+
+/// How a change is interrupted, and whether the power fails before the next open.
+const FAULTS: [(CrashFault, bool); 5] = [
+    (CrashFault::Stop, false),
+    (CrashFault::Stop, true),
+    (CrashFault::Io, false),
+    (CrashFault::Io, true),
+    (CrashFault::DiskFull, false),
+];
+
+const ORDERS: &str = "orders 01 {} [\"ab\", \"ab\", \"ab\"]; positions of 3 partitions";
+
+/// No background task writes, because the clock stands still.
+fn quiet(disk: &CrashStorage) -> StoreOptions {
+    on(disk).clock(clock())
+}
+
+/// A directory of a lower layer cannot be renamed.
+fn overlayfs(disk: &CrashStorage) -> StoreOptions {
+    let inner = disk.clone();
+    let hook = move |call, path: &Path| match call == "rename" && inner.list(path).is_ok() {
+        true => Err(ErrorKind::CrossesDevices.into()),
+        false => Ok(()),
+    };
+    hooked(disk, hook).clock(clock())
+}
+
+/// Opens a store whose topic `orders` has two commits, with positions, that are still in the journal.
+fn prepare(options: StoreOptions) -> Outcome<Store> {
+    let store = options.open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(3).id(Uuid([1; 16])))?;
+    let producer = store.producer("p")?;
+    commit(&producer, &orders, "a")?;
+    store.sync()?;
+    let mut txn = producer.begin()?;
+    for partition in 0..3 {
+        txn.send(&orders, partition, "key", "b")?;
+        txn.set_position("reader", &orders, partition, 2)?;
+    }
+    txn.commit()?;
+    Ok(store)
+}
+
+/// Each user topic with the first byte of its id, its properties and its records, and then the positions.
+fn describe(store: &Store) -> Outcome<String> {
+    let mut text = String::new();
+    for topic in store.topics().iter().filter(|topic| !topic.name().starts_with("__")) {
+        let id = topic.id().ok_or("a topic has no id")?.0[0];
+        let records = Vec::from_iter((0..topic.partition_count()).map(|at| values(topic, at).concat()));
+        text += &format!("{} {id:02} {:?} {records:?}; ", topic.name(), topic.config().properties());
+    }
+    let positions = block_on(store.broker().fetch_offsets("reader", None, true))?;
+    Ok(format!("{text}positions of {} partitions", positions.len()))
+}
+
+/// Opens the store, and checks that it is healthy and stays as it is through a power loss.
+fn settled(disk: &CrashStorage, options: Options) -> Outcome<String> {
+    let store = options(disk).open(DIR)?;
+    let found = describe(&store)?;
+    crash(disk, &store, Some(1));
+    let store = options(disk).open(DIR)?;
+    assert_eq!(describe(&store)?, found);
+    store.close()?;
+    assert_verifies(disk, DIR)?;
+    Ok(found)
+}
+
+/// Runs `change` with a fault at its operation `at`. Returns whether it succeeded, and whether it reached the fault.
+fn interrupt(
+    disk: &CrashStorage,
+    options: Options,
+    change: Change,
+    at: usize,
+    (fault, loses_power): (CrashFault, bool),
+) -> Outcome<(bool, bool)> {
+    let store = prepare(options(disk))?;
+    let faulty = disk.operations() + at;
+    disk.set_fault(faulty, fault);
+    let is_done = change(&store).is_ok();
+    let is_reached = disk.operations() > faulty;
+    if fault == CrashFault::Stop {
+        crash(disk, &store, loses_power.then_some(at as u64));
+        return Ok((is_done, is_reached));
+    }
+    disk.clear_fault();
+    drop(store.close());
+    if loses_power {
+        disk.power_loss(at as u64);
+    }
+    Ok((is_done, is_reached))
+}
+
+fn assert_atomic(options: Options, change: Change, after: &str) -> Outcome {
+    let step = scaled(FAULTS.len(), 1);
+    for (number, fault) in FAULTS.into_iter().enumerate() {
+        for at in (number % step..).step_by(step) {
+            let disk = CrashStorage::new(at as u64);
+            let (is_done, is_reached) = interrupt(&disk, options, change, at, fault)?;
+            let case = format!("{fault:?} at {at}");
+            let found = settled(&disk, options).map_err(|error| format!("{case}: {error}"))?;
+            assert!(found == after || found == ORDERS && !is_done, "{case}: {found}");
+            if !is_reached {
+                assert!(is_done, "{case}");
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn create(store: &Store) -> Result<(), StoreError> {
+    store.create_topic("new", TopicConfig::partitions(4).compacted().id(Uuid([2; 16]))).map(drop)
+}
+
+const CREATED: &str = "new 02 {\"cleanup.policy\": \"compact\"} [\"\", \"\", \"\", \"\"]; \
+                       orders 01 {} [\"ab\", \"ab\", \"ab\"]; positions of 3 partitions";
+
+fn delete(store: &Store) -> Result<(), StoreError> {
+    store.delete_topic("orders")
+}
+
+const DELETED: &str = "positions of 0 partitions";
+
+#[test]
+fn an_interrupted_creation_leaves_the_whole_topic_or_none() -> Outcome {
+    assert_atomic(quiet, create, CREATED)
+}
+
+#[test]
+fn an_interrupted_growth_leaves_the_old_or_the_new_partitions_and_properties() -> Outcome {
+    let grow: Change =
+        |store| store.topic("orders", TopicConfig::partitions(5).set("segment.ms", 9999)).map(drop);
+    let grown = "orders 01 {\"segment.ms\": \"9999\"} [\"ab\", \"ab\", \"ab\", \"\", \"\"]; positions of 3 partitions";
+    assert_atomic(quiet, grow, grown)
+}
+
+#[test]
+fn an_interrupted_reconfiguration_leaves_the_old_or_the_new_properties() -> Outcome {
+    let change: Change =
+        |store| store.topic("orders", TopicConfig::partitions(3).set("segment.ms", 9999)).map(drop);
+    let changed = "orders 01 {\"segment.ms\": \"9999\"} [\"ab\", \"ab\", \"ab\"]; positions of 3 partitions";
+    assert_atomic(quiet, change, changed)
+}
+
+#[test]
+fn an_interrupted_deletion_leaves_the_whole_topic_with_its_positions_or_nothing() -> Outcome {
+    assert_atomic(quiet, delete, DELETED)
+}
+
+#[test]
+fn a_deletion_is_atomic_if_directories_cannot_be_renamed() -> Outcome {
+    assert_atomic(overlayfs, delete, DELETED)
+}
+
+/// Unlike the faults of `CrashStorage`, this one also hits reads.
+#[test]
+fn an_error_at_any_call_while_a_change_is_recovered_does_not_split_it() -> Outcome {
+    for (change, at, after) in [(create as Change, 30, ORDERS), (delete, 22, DELETED)] {
+        for failing in (0..).step_by(scaled(17, 1)) {
+            let disk = CrashStorage::new(0);
+            interrupt(&disk, quiet, change, at, (CrashFault::Stop, false))?;
+            let calls = Arc::new(AtomicUsize::new(0));
+            let counted = Arc::clone(&calls);
+            let fail_once = move |_, _: &Path| match counted.fetch_add(1, Ordering::SeqCst) == failing {
+                true => Err(io::Error::other("an injected error")),
+                false => Ok(()),
+            };
+            let opened = hooked(&disk, fail_once).clock(clock()).open(DIR);
+            let is_reached = calls.fetch_add(failing + 1, Ordering::SeqCst) > failing;
+            if let Ok(store) = opened {
+                // The error may have hit a background task, and stopped the store.
+                assert!(describe(&store).ok().is_none_or(|found| found == after), "call {failing}");
+                drop(store.close());
+            }
+            if failing % 2 == 1 {
+                disk.power_loss(failing as u64);
+            }
+            let found = settled(&disk, quiet).map_err(|error| format!("call {failing}: {error}"))?;
+            assert_eq!(found, after, "call {failing}");
+            if !is_reached {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_read_only_store_sees_nothing_of_a_half_deleted_topic() -> Outcome {
+    let disk = CrashStorage::new(0);
+    interrupt(&disk, quiet, delete, 22, (CrashFault::Stop, false))?;
+    assert!(disk.list(&Path::new(DIR).join("orders-0")).is_ok());
+    assert!(quiet(&disk).read_only().open(DIR)?.get_topic("orders").is_none());
+    assert_eq!(disk.trace(), []);
+    Ok(())
+}
+
+#[test]
+fn an_unreadable_topic_id_fails_the_open_instead_of_being_dropped() -> Outcome {
+    let disk = CrashStorage::new(0);
+    quiet(&disk).open(DIR)?.topic("single", TopicConfig::partitions(1).id(Uuid([3; 16])))?;
+    for failing in 0..4 {
+        let reads = AtomicUsize::new(0);
+        let hook = move |call, path: &Path| {
+            let is_read = call == "open" && path.ends_with("single-0/partition.metadata");
+            match is_read && reads.fetch_add(1, Ordering::SeqCst) == failing {
+                true => Err(io::Error::other("an injected error")),
+                false => Ok(()),
+            }
+        };
+        if let Ok(store) = hooked(&disk, hook).open(DIR) {
+            assert_eq!(store.get_topic("single").ok_or("a topic")?.id(), Some(Uuid([3; 16])));
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_new_directory_is_durable_although_its_first_sync_failed() -> Outcome {
+    for at in 0..4 {
+        let disk = CrashStorage::new(0);
+        disk.set_fault(at, CrashFault::Io);
+        assert!(quiet(&disk).open(DIR).is_err());
+        let (store, orders) = with_orders(quiet(&disk))?;
+        commit(&store.producer("p")?, &orders, "kept")?;
+        // With this seed, no unsynced name survives.
+        crash(&disk, &store, Some(6));
+        assert_eq!(values(&with_orders(quiet(&disk))?.1, 0), ["kept"], "operation {at}");
+    }
+    Ok(())
+}
+
+/// NFS renames a removed file that is still open, and its directory is then not empty.
+#[test]
+fn a_directory_that_cannot_be_removed_yet_does_not_fail_the_deletion() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let clock = clock();
+    let is_open = Arc::new(AtomicBool::new(true));
+    let has_open_files = Arc::clone(&is_open);
+    let nfs = move |call, _: &Path| match call == "remove_dir" && has_open_files.load(Ordering::SeqCst) {
+        true => Err(ErrorKind::DirectoryNotEmpty.into()),
+        false => Ok(()),
+    };
+    let store = prepare(hooked(&disk, nfs).clock(clock.clone()))?;
+    delete(&store)?;
+    let orders = store.create_topic("orders", TopicConfig::partitions(1).set("retention.ms", 1))?;
+    commit(&store.producer("p")?, &orders, "expires")?;
+    // Retention runs with the removal of directories.
+    eventually(|| {
+        clock.advance(DAY_MS);
+        values(&orders, 0).is_empty()
+    });
+    store.sync()?;
+    store.check()?;
+    is_open.store(false, Ordering::SeqCst);
+    eventually(|| {
+        clock.advance(DAY_MS);
+        let entries = disk.list(Path::new(DIR)).expect("a directory");
+        !entries.iter().any(|entry| entry.name.to_string_lossy().ends_with("-delete"))
+    });
+    Ok(store.close()?)
+}
+
+#[test]
+fn a_partition_with_a_subdirectory_is_deleted() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let store = prepare(quiet(&disk))?;
+    let inner = Path::new(DIR).join("orders-1/copy");
+    disk.create_dir(&inner)?;
+    disk.create_file(&inner.join("file"))?;
+    delete(&store)?;
+    assert!(disk.list(Path::new(DIR))?.iter().all(|entry| !entry.name.to_string_lossy().contains("orders")));
+    Ok(store.close()?)
+}
+
+#[test]
+fn version_1_of_the_record_of_changes_is_written_and_read() -> Outcome {
+    let path = Path::new(DIR).join("redrive-topic-change");
+    let fixture = include_str!("../../fixtures/store-v1/redrive-topic-change");
+    let disk = CrashStorage::new(0);
+    let lines = Vec::from_iter(fixture.split_inclusive('\n'));
+    for (change, line) in [(create as Change, lines[1]), (delete, lines[2])] {
+        let disk = CrashStorage::new(0);
+        interrupt(&disk, quiet, change, 7, (CrashFault::Stop, false))?;
+        assert_eq!(disk.content(&path), Some([lines[0], line].concat().into_bytes()));
+    }
+
+    // `orders` is still in the settings file, so its deletion was not decided.
+    interrupt(&disk, quiet, create, 30, (CrashFault::Stop, false))?;
+    let store_file = |text: &str| {
+        disk.remove_file(&path)?;
+        disk.create_file(&path)?.write_at(0, text.as_bytes())
+    };
+    for damaged in ["", &fixture.replace("=1", "=2"), &fixture.replace("0,1", "0;1"), fixture.trim_end()] {
+        store_file(damaged)?;
+        let refused = quiet(&disk).open(DIR);
+        assert!(
+            matches!(refused, Err(StoreError::InvalidConfig(text)) if text.contains("redrive-topic-change"))
+        );
+    }
+    store_file(fixture)?;
+    assert_eq!(settled(&disk, quiet)?, ORDERS);
+    assert_eq!(disk.content(&path), None);
+    Ok(())
+}
+
+/// Appends to a partition as a broker or an older release does, which ignore the record of changes.
+fn append_elsewhere(disk: &CrashStorage, topic: &str) -> Outcome {
+    let name = TopicPartition::new(topic, 0);
+    let path = Path::new(DIR).join(name.to_string());
+    let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
+    let (log, _) = Log::open(Arc::new(disk.clone()), &path, name, config, &LogState::default())?;
+    let mut batch = BatchBuilder::new(Offset(0));
+    batch.push(&NewRecord { value: Some(b"kept"), ..NewRecord::default() })?;
+    log.append_as_leader(&mut batch.build()?, &LeaderRequest::new(0, 0))?;
+    Ok(log.close()?)
+}
+
+#[test]
+fn a_half_created_topic_that_another_program_has_written_to_is_kept() -> Outcome {
+    let disk = CrashStorage::new(0);
+    interrupt(&disk, quiet, create, 30, (CrashFault::Stop, false))?;
+    append_elsewhere(&disk, "new")?;
+    assert_eq!(values(&quiet(&disk).open(DIR)?.get_topic("new").ok_or("a topic")?, 0), ["kept"]);
+    Ok(())
+}
+
+#[test]
+fn a_topic_without_settings_is_changed_and_deleted_atomically() -> Outcome {
+    let adopt: Change = |store| store.topic("plain", TopicConfig::partitions(2).id(Uuid([4; 16]))).map(drop);
+    let remove: Change = |store| store.delete_topic("plain");
+    let before = Some((None, 1, 1));
+    for (change, after) in [(adopt, Some((Some(Uuid([4; 16])), 2, 1))), (remove, None)] {
+        for at in (0..).step_by(scaled(3, 1)) {
+            let disk = CrashStorage::new(at as u64);
+            quiet(&disk).open(DIR)?.close()?;
+            append_elsewhere(&disk, "plain")?;
+            let store = quiet(&disk).open(DIR)?;
+            disk.set_fault(disk.operations() + at, CrashFault::Stop);
+            let is_done = change(&store).is_ok();
+            crash(&disk, &store, Some(at as u64));
+            let store = quiet(&disk).open(DIR)?;
+            let topic = store.get_topic("plain");
+            let found = topic.map(|topic| (topic.id(), topic.partition_count(), values(&topic, 0).len()));
+            assert!(found == after || found == before && !is_done, "operation {at}: {found:?}");
+            store.close()?;
+            assert_verifies(&disk, DIR)?;
+            if is_done {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_released_reserve_stays_free_until_it_is_restored() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let (store, _) = with_orders(quiet(&disk).replicated())?;
+    let has = |suffix: &str| {
+        let entries = disk.list(Path::new(DIR)).expect("a directory");
+        entries.iter().any(|entry| entry.name.to_string_lossy().ends_with(suffix))
+    };
+    store.release_reserve()?;
+    create(&store)?;
+    delete(&store)?;
+    assert!(!has("redrive-reserve") && has("-delete"));
+    store.remove_deleted()?;
+    store.restore_reserve()?;
+    assert!(has("redrive-reserve") && !has("-delete"));
+    store.close()?;
+    let store = quiet(&disk).read_only().open(DIR)?;
+    for refused in [store.release_reserve(), store.restore_reserve(), store.remove_deleted()] {
+        assert!(matches!(refused, Err(StoreError::ReadOnly)));
+    }
+    Ok(())
+}
