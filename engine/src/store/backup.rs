@@ -3,7 +3,8 @@
 //! 1. With writes excluded, it takes a view of every log. Together they are a state that a crash could have left.
 //! 2. It copies the batches of those views, which retention and compaction cannot take away.
 //! 3. Crash recovery of the copy checks every CRC and builds the indexes and producer snapshots.
-//! 4. The settings file replaces the placeholder that has kept stores from opening the copy.
+//! 4. A closed journal records the logs' sizes, so that a loss in the copy shows as it does in a closed store.
+//! 5. The settings file replaces the placeholder that has kept stores from opening the copy.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -18,13 +19,15 @@ use super::services::PRODUCER_IDS;
 use super::store::Store;
 use crate::error::Error;
 use crate::io::storage::{read_small, replace_file};
-use crate::io::{FileCache, Storage};
+use crate::io::{Entry, EntryKind, FileCache, Storage};
+use crate::journal::{Journal, JournalFiles};
 use crate::log::{Log, LogView};
 use crate::log_dir::files::layout::{CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, PARTITION_METADATA};
 use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, Uuid};
-use crate::log_dir::{LogManager, OpenOptions};
+use crate::log_dir::{LogDir, LogManager, OpenOptions, PartitionDir};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::types::{Offset, TopicPartition};
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// Few, because the store's own files may already take half of the process's descriptors.
 const OPEN_FILES_MAX: NonZero<usize> = NonZero::new(64).unwrap();
@@ -38,9 +41,10 @@ struct Source {
 }
 
 impl Store {
-    /// Writes a durable copy of the store to a new or empty directory, while commits continue. The copy has every commit
-    /// that returned before the call, and no part of any transaction without the rest. To restore it, open it, or copy
-    /// it to an empty directory. An unfinished copy cannot be opened.
+    /// Writes a durable copy of the store to a new or empty directory, which may have a `lost+found`, while commits
+    /// continue. The copy has every commit that returned before the call, and no part of any transaction without the
+    /// rest. To restore it, open it, or copy it to an empty directory. A copy that is unfinished, or has lost records
+    /// since, cannot be opened.
     ///
     /// Cost: writes every segment and reads it back. Segments that are deleted during the call keep their disk space.
     ///
@@ -69,15 +73,25 @@ impl Store {
         check_target(storage, &self.0.path, target)?;
         create_directory(storage, target).map_err(failed)?;
         write(storage, &target.join(config_file::NAME), config_file::UNFINISHED_BACKUP).map_err(failed)?;
-        let (settings, sources) = self.sources()?;
+        let (settings, mut sources) = self.sources()?;
         // A copy must not have commits that the store itself could still lose.
-        sources.iter().try_for_each(|source| source.log.sync())?;
+        for source in &sources {
+            match source.log.sync() {
+                // Its topic was deleted since.
+                Err(Error::Closed { .. }) if context.check().is_ok() => {}
+                synced => synced?,
+            }
+        }
         self.copy(&sources, target).map_err(failed)?;
+        explain_gaps(&context.options.storage, &mut sources, target).map_err(failed)?;
         write(storage, &target.join(config_file::NAME), settings.encode()).map_err(failed)
     }
 
     fn sources(&self) -> Result<(ConfigFile, Vec<Source>)> {
-        let (catalog, mut logs) = (self.0.catalog(), Vec::new());
+        let catalog = self.0.catalog();
+        let mut logs = Vec::new();
+        // A deletion must not have removed a topic and not yet its positions.
+        let _changing = catalog.changing.lock();
         let directory = catalog.directory()?;
         for log in directory.root.logs() {
             let name = log.topic_partition();
@@ -102,16 +116,16 @@ impl Store {
         let (context, from) = (self.0.context(), self.0.path.join(PRODUCER_IDS));
         let storage = FileCache::new(Arc::clone(&context.options.storage), OPEN_FILES_MAX);
         sources.iter().try_for_each(|source| source.copy(&storage, target))?;
+        let mut next_producer_id = ProducerId(0);
         match read_small(&storage, &from, 4096) {
-            Ok(bytes) => write(&storage, &target.join(PRODUCER_IDS), bytes)?,
+            Ok(bytes) => {
+                next_producer_id = ProducerId(String::from_utf8_lossy(&bytes).trim().parse().unwrap_or(0));
+                write(&storage, &target.join(PRODUCER_IDS), bytes)?;
+            }
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(Error::io("read", from)(error)),
         }
-        let checkpoint = |name, offset: fn(&Source) -> Option<Offset>| {
-            let entries = sources.iter().filter_map(|source| Some((source.name().clone(), offset(source)?)));
-            let checkpoint = OffsetCheckpoint { entries: entries.collect(), repeated: Vec::new() };
-            write(&storage, &target.join(name), checkpoint.encode())
-        };
+        let checkpoint = |name, offset| write_checkpoint(&storage, &target.join(name), sources, offset);
         checkpoint(LOG_STARTS, Source::raised_log_start)?;
         checkpoint(HIGH_WATERMARKS, |source| Some(source.view.offsets().log_end_offset))?;
         checkpoint(CLEANER_OFFSETS, |source| source.first_dirty)?;
@@ -131,8 +145,60 @@ impl Store {
                 io::Error::new(ErrorKind::InvalidData, "it has a corrupt batch; run `redrive verify`");
             return Err(Error::io("back up", self.0.path.join(name.to_string()))(cause));
         }
+        let files = JournalFiles::list(&context.options.storage, root.path())?;
+        let journal = Journal::new(files, true, context.settings.journal_file_bytes, next_producer_id);
+        record_sizes(&Arc::new(journal), &root, sources)?;
         root.close(-1)
     }
+}
+
+/// Opens and closes a journal, as a store does.
+fn record_sizes(journal: &Arc<Journal>, root: &LogManager, sources: &[Source]) -> Result<(), Error> {
+    for source in sources {
+        if let Some(log) = root.log(source.name()) {
+            log.attach(journal, source.topic_id.map_or([0; 16], |id| id.0))?;
+        }
+    }
+    journal.start()?;
+    if let Some(state) = root.logs().iter().find(|log| log.topic_partition().topic == TRANSACTION_STATE_TOPIC)
+    {
+        journal.create_witness(&state.directory())?;
+    }
+    journal.close()
+}
+
+/// A compaction pass stores its progress only at its end, so in a view from its middle, a segment that it has shortened
+/// looks as if the next one were lost. The pass goes through a log in order, so all before such a gap is clean.
+fn explain_gaps(storage: &Arc<dyn Storage>, sources: &mut [Source], target: &Path) -> Result<(), Error> {
+    let mut suspects = Vec::from_iter(0..sources.len());
+    loop {
+        let copy = LogDir::open(Arc::clone(storage), target)?;
+        for index in std::mem::take(&mut suspects) {
+            let source = &mut sources[index];
+            let path = copy.root().join(source.name().to_string());
+            let partition = PartitionDir { topic_partition: source.name().clone(), path };
+            let Some(missing) = copy.missing_records(&partition)? else { continue };
+            if source.first_dirty >= Some(missing.offsets.end) {
+                return Err(Error::MissingRecords(Box::new(missing)));
+            }
+            source.first_dirty = Some(missing.offsets.end);
+            suspects.push(index);
+        }
+        if suspects.is_empty() {
+            return Ok(());
+        }
+        write_checkpoint(&**storage, &target.join(CLEANER_OFFSETS), sources, |source| source.first_dirty)?;
+    }
+}
+
+fn write_checkpoint(
+    storage: &dyn Storage,
+    path: &Path,
+    sources: &[Source],
+    offset: fn(&Source) -> Option<Offset>,
+) -> Result<(), Error> {
+    let entries = sources.iter().filter_map(|source| Some((source.name().clone(), offset(source)?)));
+    write(storage, path, OffsetCheckpoint { entries: entries.collect(), repeated: Vec::new() }.encode())
 }
 
 impl Source {
@@ -174,9 +240,11 @@ impl Source {
 
 fn check_target(storage: &dyn Storage, store: &Path, target: &Path) -> Result<()> {
     let existing = target.ancestors().find_map(|path| storage.resolve(path).ok());
+    // A new ext4 volume has that.
+    let is_lost_and_found = |entry: &Entry| entry.name == "lost+found" && entry.kind == EntryKind::Directory;
     let fault = match storage.list(target) {
         _ if existing.is_some_and(|path| path.starts_with(store)) => "is inside the store",
-        Ok(entries) if !entries.is_empty() => "is not empty",
+        Ok(entries) if !entries.iter().all(is_lost_and_found) => "is not empty",
         Err(error) if error.kind() != ErrorKind::NotFound => {
             return Err(Error::io("list", target)(error).into());
         }

@@ -1,16 +1,18 @@
 //! Online backups.
 
 use std::fs;
-use std::sync::Arc;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
-use redrive::inspect::verify::Verify;
-use redrive::store::{StoreError, TopicConfig};
+use redrive::io::Storage;
+use redrive::store::{Store, StoreError, TopicConfig};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive_tests::scale::scaled;
 
-use super::image::crash;
-use super::support::{DIR, Outcome, commit, eager, eventually, on, values, with_orders};
+use super::hooked::hooked;
+use super::image::{capture, crash, is_segment, restore};
+use super::support::{DIR, Outcome, assert_verifies, commit, eager, eventually, on, values, with_orders};
 
 #[test]
 fn a_backup_during_commits_and_compaction_has_whole_transactions() -> Outcome {
@@ -64,9 +66,7 @@ fn a_backup_during_commits_and_compaction_has_whole_transactions() -> Outcome {
         assert_eq!(sorted("latest", 0), Vec::from_iter(last));
         commit(&copy.producer("a")?, &copied, "restored")?;
         copy.close()?;
-        let verify = Verify::open(Arc::new(storage.clone()), [&path])?;
-        let report = verify.run(&AtomicBool::new(false), &mut |_| {})?;
-        assert_eq!(report.errors(), 0, "{:?}", report.all_findings().collect::<Vec<_>>());
+        assert_verifies(&storage, &path)?;
     }
     Ok(())
 }
@@ -122,4 +122,91 @@ fn a_bad_target_or_a_corrupt_batch_fails_the_backup_but_not_the_store() -> Outco
     assert!(store.backup(&backup).is_err_and(|error| error.to_string().contains("orders-0")));
     assert!(eager().open(&backup).is_err());
     Ok(commit(&producer, &orders, "value")?)
+}
+
+#[test]
+fn a_backup_that_has_lost_a_segment_or_the_end_of_one_is_refused() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let store = on(&storage).set("log.cleaner.threads", 0).open("/source")?;
+    let small = TopicConfig::partitions(1).set("segment.bytes", 400);
+    let producer = store.producer("p")?;
+    for (name, config) in [("plain", small.clone()), ("latest", small.compacted())] {
+        let topic = store.topic(name, config)?;
+        for key in 0..8 {
+            let mut txn = producer.begin()?;
+            txn.send(&topic, 0, (key % 7).to_string(), "value")?;
+            txn.commit()?;
+        }
+    }
+    store.get_topic("latest").ok_or("a topic")?.compact()?;
+    store.backup(DIR)?;
+    let image = capture(&storage);
+    let mut accepted = Vec::new();
+    for (segment, bytes) in image.iter().filter(|(path, bytes)| is_segment(path) && !bytes.is_empty()) {
+        let mut lost = image.clone();
+        lost.retain(|path, _| path.with_extension("log") != *segment);
+        let mut shortened = image.clone();
+        shortened.insert(segment.clone(), bytes[..bytes.len() - 78].to_vec());
+        for (damage, image) in [("lost", lost), ("shortened", shortened)] {
+            if on(&restore(&image)).read_only().open(DIR).is_ok() {
+                accepted.push(format!("{} {damage}", segment.display()));
+            }
+        }
+    }
+    assert_eq!(accepted, [""; 0]);
+    assert_eq!(values(&on(&restore(&image)).open(DIR)?.get_topic("plain").ok_or("a topic")?, 0).len(), 8);
+    Ok(())
+}
+
+#[test]
+fn a_backup_from_the_middle_of_a_compaction_pass_verifies_and_opens() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let running = Arc::new(Mutex::new(None::<Store>));
+    let backups = Arc::new(Mutex::new(Vec::new()));
+    let source = Arc::clone(&running);
+    let paths = Arc::clone(&backups);
+    let back_up = move |call, path: &Path| {
+        if call == "write_at" && path.starts_with(DIR) && path.to_string_lossy().ends_with(".log.cleaned") {
+            let mut paths = paths.lock().expect("no panic");
+            let target = format!("/backups/{}", paths.len());
+            source
+                .lock()
+                .expect("no panic")
+                .iter()
+                .for_each(|store| store.backup(&target).expect("a backup"));
+            paths.push(target);
+        }
+        Ok(())
+    };
+    let store = hooked(&storage, back_up).set("log.cleaner.threads", 0).open(DIR)?;
+    // Each segment has 20 records, and loses the last 8.
+    let latest =
+        store.topic("latest", TopicConfig::partitions(1).compacted().set("segment.bytes", 20 * 73))?;
+    for number in 0..80 {
+        latest.append(0, format!("{:04}", if number % 20 < 12 { number } else { 9999 }), "v")?;
+    }
+    *running.lock().expect("no panic") = Some(store.clone());
+    latest.compact()?;
+    running.lock().expect("no panic").take();
+    let backups = backups.lock().expect("no panic");
+    assert!(backups.len() >= 4, "{backups:?}");
+    for path in backups.iter() {
+        assert_verifies(&storage, path)?;
+        let copied = on(&storage).open(path)?.get_topic("latest").ok_or("a topic")?;
+        copied.compact()?;
+        assert_eq!(values(&copied, 0).len(), 49, "{path}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_new_volume_is_a_valid_target_despite_its_lost_and_found() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let (store, orders) = with_orders(on(&storage))?;
+    commit(&store.producer("p")?, &orders, "kept")?;
+    ["/volume", "/volume/lost+found"].iter().try_for_each(|path| storage.create_dir(Path::new(path)))?;
+    store.backup("/volume")?;
+    assert_verifies(&storage, "/volume")?;
+    assert_eq!(values(&on(&storage).open("/volume")?.get_topic("orders").ok_or("a topic")?, 1), ["kept"]);
+    Ok(())
 }
