@@ -5,6 +5,7 @@ mod backup;
 mod bank;
 mod broker;
 mod config;
+mod costs;
 mod crashes;
 mod deleted_topics;
 mod hooked;

@@ -1,0 +1,64 @@
+//! Costs that must not grow with the square of the data.
+
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, Wake};
+
+use redrive::store::TopicConfig;
+use redrive::testing::CrashStorage;
+
+use super::hooked::hooked;
+use super::support::{DIR, Outcome, in_memory, on};
+
+#[test]
+fn a_read_only_store_loads_its_positions_once() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let store = on(&disk).open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1))?;
+    let mut txn = store.producer("p")?.begin()?;
+    (0..20).try_for_each(|reader| txn.set_position(&reader.to_string(), &orders, 0, reader))?;
+    txn.commit()?;
+    store.close()?;
+
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&calls);
+    let count = move |_, path: &Path| {
+        counted.fetch_add(path.to_string_lossy().contains("__consumer_offsets").into(), Ordering::SeqCst);
+        Ok(())
+    };
+    let store = hooked(&disk, count).read_only().open(DIR)?;
+    let orders = store.get_topic("orders").ok_or("a topic")?;
+    assert_eq!(store.position("0", &orders, 0)?, Some(0));
+    let after_first = calls.load(Ordering::SeqCst);
+    for reader in 1..20 {
+        assert_eq!(store.position(&reader.to_string(), &orders, 0)?, Some(reader));
+    }
+    assert_eq!(calls.load(Ordering::SeqCst), after_first);
+    Ok(())
+}
+
+struct Task;
+
+impl Wake for Task {
+    fn wake(self: Arc<Self>) {}
+}
+
+/// A wait that is polled keeps a reference to its waker, so the references to a new waker count the polls.
+#[test]
+fn a_wait_on_many_partitions_polls_only_the_one_that_changed() -> Outcome {
+    let store = in_memory().open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(50))?;
+    let positions = Vec::from_iter((0..50).map(|partition| (&orders, partition, 1)));
+    let mut wait = pin!(store.wait_any_async(&positions));
+    let mut poll = |task: &Arc<Task>| wait.as_mut().poll(&mut Context::from_waker(&Arc::clone(task).into()));
+    assert!(poll(&Arc::new(Task)).is_pending());
+    orders.append(7, "key", "below the position")?;
+    let task = Arc::new(Task);
+    assert!(poll(&task).is_pending());
+    assert!(Arc::strong_count(&task) <= 2, "{} references", Arc::strong_count(&task));
+    orders.append(7, "key", "at the position")?;
+    assert!(matches!(poll(&task), Poll::Ready(Ok(ready)) if ready == [7]));
+    Ok(())
+}
