@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
+use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -63,11 +64,13 @@ pub(super) struct TopicState {
 
 impl Directory {
     /// Durably records changes, before any of their files is touched.
-    fn begin_changes(&mut self, context: &Context, changes: Vec<Change>) -> Result<()> {
+    fn begin_changes(&mut self, context: &Context, changes: &[Change]) -> Result<()> {
         if changes.is_empty() {
             return Ok(());
         }
-        self.changes.extend(changes);
+        // On a full disk, a deletion is repeated.
+        self.changes.retain(|begun| !changes.contains(begun));
+        self.changes.extend_from_slice(changes);
         self.store_changes(context)
     }
 
@@ -78,10 +81,8 @@ impl Directory {
         if self.changes.len() < count { self.store_changes(context) } else { Ok(()) }
     }
 
-    pub(super) fn store_changes(&self, context: &Context) -> Result<()> {
-        let storage = &*context.options.storage;
-        let path = self.root.path();
-        reserve::retry(storage, path, || Ok(change_file::write(storage, path, &self.changes)?))
+    fn store_changes(&self, context: &Context) -> Result<()> {
+        Ok(change_file::write(&*context.options.storage, self.root.path(), &self.changes)?)
     }
 
     pub(super) fn fill_reserve(&self, context: &Context) {
@@ -231,7 +232,7 @@ impl Catalog {
         let mut changes = Vec::new();
         changes.extend((!numbers.is_empty()).then(|| change(Action::Create(numbers))));
         changes.extend(gets_id.then(|| change(Action::AssignId)));
-        directory.begin_changes(context, changes)?;
+        directory.begin_changes(context, &changes)?;
 
         let mut logs = Vec::new();
         for number in 0..config.partitions {
@@ -320,7 +321,7 @@ impl Catalog {
         let root = Arc::clone(&directory.root);
         let name = &topic.name;
         let change = Change { topic: name.clone(), id: topic.config.read().id, action: Action::Delete };
-        directory.begin_changes(context, vec![change])?;
+        reserve::retry(storage, root.path(), || directory.begin_changes(context, slice::from_ref(&change)))?;
         reserve::retry(storage, root.path(), || directory.file.set_topic(storage, root.path(), name, None))?;
         directory.has_deleted = true;
 

@@ -117,3 +117,18 @@ fn deleting_a_partition_cancels_its_compaction_and_waits() {
         assert!(deletion.into_inner().unwrap().join().unwrap());
     });
 }
+
+#[test]
+fn a_creation_that_is_retried_inherits_no_checkpoint_entry() {
+    for name in ["cleaner-offset-checkpoint", "recovery-point-offset-checkpoint"] {
+        let (memory, storage) = memory_storage();
+        let path = Path::new(LOG_DIR).join(name);
+        memory.write(&path, "0\n1\nt 0 30\n");
+        let (manager, _) = opened(&storage);
+        memory.refuse_from(memory.operations().len(), ErrorKind::Other);
+        manager.create(&partition(0), None, config(&partition(0)), NOW).expect_err("refused");
+        memory.refuse_from(usize::MAX, ErrorKind::Other);
+        create(&manager, 0);
+        assert_eq!(memory.content(&path), Some(b"0\n0\n".to_vec()), "{name}");
+    }
+}

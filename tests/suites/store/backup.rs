@@ -210,3 +210,24 @@ fn a_new_volume_is_a_valid_target_despite_its_lost_and_found() -> Outcome {
     assert_eq!(values(&on(&storage).open("/volume")?.get_topic("orders").ok_or("a topic")?, 1), ["kept"]);
     Ok(())
 }
+
+#[test]
+fn a_topic_that_is_deleted_during_a_backup_is_whole_in_the_copy() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let running = Arc::new(Mutex::new(None::<Store>));
+    let source = Arc::clone(&running);
+    let delete = move |call, path: &Path| {
+        if call == "create_dir" && path == Path::new("/backup/orders-0") {
+            let store = source.lock().expect("no panic").take();
+            store.into_iter().for_each(|store| store.delete_topic("orders").expect("deleted"));
+        }
+        Ok(())
+    };
+    let (store, orders) = with_orders(hooked(&storage, delete))?;
+    commit(&store.producer("p")?, &orders, "kept")?;
+    *running.lock().expect("no panic") = Some(store.clone());
+    store.backup("/backup")?;
+    assert!(store.get_topic("orders").is_none());
+    assert_eq!(values(&on(&storage).open("/backup")?.get_topic("orders").ok_or("a topic")?, 1), ["kept"]);
+    Ok(())
+}

@@ -178,6 +178,20 @@ fn a_store_that_opens_on_a_full_disk_writes_again_after_deleting_a_topic() -> Ou
 }
 
 #[test]
+fn a_creation_on_a_full_disk_leaves_the_reserve_to_a_deletion() -> Outcome {
+    let disk = Disk::new(24 << 20);
+    let store = disk.open_store()?;
+    let big = store.topic("big", TopicConfig::partitions(1))?;
+    commit(&store.producer("p")?, &big, &"x".repeat(900_000))?;
+    disk.fill("other")?;
+    assert!(matches!(store.topic("new", TopicConfig::partitions(100)), Err(StoreError::DiskFull(_))));
+    store.delete_topic("big")?;
+    let _ = store.close();
+    assert_eq!(disk.open_store()?.topics().len(), 1);
+    Ok(())
+}
+
+#[test]
 fn commits_continue_while_a_topic_is_created() -> Outcome {
     let disk = Disk::new(1 << 30);
     let store = disk.open_store()?;
