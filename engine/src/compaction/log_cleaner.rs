@@ -357,7 +357,10 @@ impl Shared {
             }
             busy.wait(left.min(STEP))
         };
-        let cleaning = AssertUnwindSafe(|| clean(&log, range, (self.clock)(), &pace));
+        let cleaning = AssertUnwindSafe(|| {
+            log.mark_compacting(range.first_uncleanable_offset)?;
+            clean(&log, range, (self.clock)(), &pace)
+        });
         let result = catch_unwind(cleaning).unwrap_or_else(|panic| {
             Err(Error::Panicked { partition: log.topic_partition().clone(), reason: panic_message(&*panic) })
         });
@@ -371,7 +374,9 @@ impl Shared {
                 );
                 return Err(Error::Config { reason });
             }
-            root.set_cleaner_offset(&log, truncations, report.end_offset)?;
+            if root.set_cleaner_offset(&log, truncations, report.end_offset)? {
+                log.unmark_compacting(report.end_offset)?;
+            }
             Ok(report)
         });
         match &result {

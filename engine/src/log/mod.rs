@@ -37,6 +37,7 @@ mod abort_counts;
 mod addresses;
 pub(crate) mod append;
 mod compaction_gate;
+mod compaction_marker;
 mod compat;
 pub mod config;
 pub(crate) mod core;
@@ -62,6 +63,7 @@ mod view;
 mod writer;
 
 pub(crate) use addresses::Addresses;
+pub(crate) use compaction_marker::compacting_below;
 pub(crate) use journaled::{BYPASS_BYTES_MIN, Verified};
 pub(crate) use recovery::{RECOVERY_CHECKPOINT, resume_point};
 pub(crate) use replace::LastRecord;

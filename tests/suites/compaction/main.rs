@@ -9,6 +9,7 @@ mod corpus;
 mod crashes;
 mod crashes_random;
 mod harness;
+mod interrupted_pass;
 mod log_selection;
 mod offset_map;
 mod reference_model;

@@ -11,6 +11,7 @@ use redrive::testing::{CrashFault, CrashStorage, Operation};
 use redrive::types::TopicPartition;
 use redrive_tests::harness::log::{Fixture, NOW, bounds, every_batch, log_name, range, state};
 use redrive_tests::logs::{BatchSpec, TransactionValue, encode_key};
+use redrive_tests::scale::{is_deep, scaled};
 
 use crate::harness::notation::{
     self, NotationWriter, append, clean, committed, compacted, records, with_map_for,
@@ -46,15 +47,28 @@ fn pass(log: &Log) -> Result<usize, redrive::Error> {
     clean(log, &with_map_for(100), 0, NOW).map(|report| report.written)
 }
 
-/// The numbers of the operations of a pass from its first rename on, counted from the start of the pass.
-fn swap_steps(has_parts: bool) -> std::ops::Range<usize> {
+/// The operations of a pass from its first rename on, each with its number, counted from the start of the pass.
+fn swap_operations(has_parts: bool) -> Vec<(usize, Operation)> {
     let (storage, _, log) = prepared(0, has_parts);
     let start = storage.operations();
     let written = pass(&log).expect("a pass");
     assert!(if has_parts { written >= 3 } else { written == 1 }, "{written} segments");
-    let trace = storage.trace().split_off(start);
-    let first = trace.iter().position(|operation| matches!(operation, Operation::Rename { .. }));
-    first.expect("a rename")..trace.len()
+    let trace = storage.trace().split_off(start).into_iter().enumerate();
+    trace.skip_while(|(_, operation)| !matches!(operation, Operation::Rename { .. })).collect()
+}
+
+fn swap_steps(has_parts: bool) -> Vec<usize> {
+    swap_operations(has_parts).into_iter().map(|(at, _)| at).collect()
+}
+
+/// The steps for a test of power losses. A short run takes only the syncs, before which the most renames are at stake.
+fn power_loss_steps(has_parts: bool) -> Vec<usize> {
+    let is_wanted = |operation: &Operation| is_deep() || matches!(operation, Operation::SyncDirectory(_));
+    swap_operations(has_parts)
+        .into_iter()
+        .filter(|(_, operation)| is_wanted(operation))
+        .map(|(at, _)| at)
+        .collect()
 }
 
 #[track_caller]
@@ -70,7 +84,7 @@ fn assert_nothing_is_lost(dir: &Fixture, context: &str) {
 fn a_pass_that_is_retried_after_an_io_error_in_the_swap_loses_nothing() {
     for has_parts in [false, true] {
         for at in swap_steps(has_parts) {
-            for seed in 0..4 {
+            for seed in 0..scaled(2, 4) {
                 let (storage, dir, log) = prepared(seed, has_parts);
                 storage.set_fault(storage.operations() + at, CrashFault::Io);
                 // The cleaner's thread goes on after either result, and so does the removal of deleted files.
@@ -130,7 +144,7 @@ fn an_io_error_in_a_swap_of_the_transaction_log_loses_no_id() {
 
 #[test]
 fn a_power_loss_while_several_segments_replace_one_loses_nothing() {
-    for at in swap_steps(true) {
+    for at in power_loss_steps(true) {
         for seed in 0..48 {
             let (storage, dir, log) = prepared(seed, true);
             storage.set_fault(storage.operations() + at, CrashFault::Stop);
@@ -148,7 +162,7 @@ fn a_power_loss_while_recovery_completes_a_swap_loses_nothing() {
     /// Enough for recovery to deal with all temporary files.
     const RECOVERY_STEPS: usize = 16;
     for has_parts in [false, true] {
-        for at in swap_steps(has_parts) {
+        for at in power_loss_steps(has_parts) {
             for seed in 0..2 * RECOVERY_STEPS {
                 let (storage, dir, log) = prepared(seed as u64, has_parts);
                 storage.set_fault(storage.operations() + at, CrashFault::Stop);
@@ -168,7 +182,8 @@ fn a_power_loss_while_recovery_completes_a_swap_loses_nothing() {
 #[test]
 fn a_power_loss_while_recovery_splits_a_segment_loses_nothing() {
     const OFFSETS: [i64; 3] = [0, 3_000_000_000, 6_000_000_000];
-    for at in 12..28 {
+    // The renames and their syncs.
+    for at in scaled(16..20, 12..32) {
         for seed in 0..96 {
             let (storage, dir) = empty_directory(seed);
             dir.put(log_name(0), &OFFSETS.map(|offset| range(offset, offset).encode()).concat());

@@ -19,7 +19,7 @@ use super::segments::{SegmentEnd, is_contiguous};
 use crate::error::{Error, MissingRecords};
 use crate::io::storage::read_full_at;
 use crate::io::{Entry, Storage};
-use crate::log::{LeaderEpochEntry, LogListing};
+use crate::log::{LeaderEpochEntry, LogListing, compacting_below};
 use crate::log_dir::files::layout::{CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, RECOVERY_POINTS};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -95,6 +95,8 @@ struct Evidence<'a> {
     /// Sorted by offset.
     files: Vec<SegmentFileName>,
     epochs: Vec<LeaderEpochEntry>,
+    /// The end of a compaction pass that has not reached the cleaner checkpoint, or 0.
+    compacting_below: Offset,
 }
 
 impl<'a> Evidence<'a> {
@@ -102,7 +104,8 @@ impl<'a> Evidence<'a> {
         let mut files: Vec<_> =
             entries.iter().filter_map(|entry| SegmentFileName::parse(entry.name.to_str()?)).collect();
         files.sort_by_key(|name| (name.offset, name.kind));
-        Self { dir, partition, files, epochs: dir.leader_epochs(partition) }
+        let compacting_below = compacting_below(entries).unwrap_or_default();
+        Self { dir, partition, files, epochs: dir.leader_epochs(partition), compacting_below }
     }
 
     fn check(
@@ -184,6 +187,9 @@ impl<'a> Evidence<'a> {
         let snapshots: Vec<_> = self.live(SegmentFileKind::Snapshot).collect();
         for (number, next) in log.segments.iter().enumerate().skip(first) {
             if !is_current || next.base_offset <= first_dirty.max(log.log_start_offset()) {
+                continue;
+            }
+            if next.base_offset <= self.compacting_below {
                 continue;
             }
             // Without a cleaner checkpoint, only the snapshot that was taken when the lost segment began is evidence.

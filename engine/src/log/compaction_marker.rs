@@ -1,0 +1,57 @@
+//! `redrive-compacting-N`: an empty file which says that the cleaner may have removed records below offset N.
+//!
+//! The cleaner checkpoint is written after the last swap of a pass. Without this file, the gaps that an interrupted pass
+//! leaves above the checkpoint would look like lost segments. Brokers ignore the file.
+
+use std::path::{Path, PathBuf};
+
+use super::log::Log;
+use crate::error::Error;
+use crate::io::Entry;
+use crate::types::Offset;
+
+const PREFIX: &str = "redrive-compacting-";
+
+/// The offset of the marker among the entries of a partition directory.
+pub(crate) fn compacting_below(entries: &[Entry]) -> Option<Offset> {
+    let offset = |entry: &Entry| {
+        let digits = entry.name.to_str()?.strip_prefix(PREFIX)?;
+        digits.parse().ok().map(Offset).filter(|offset| offset.to_string() == digits)
+    };
+    entries.iter().filter_map(offset).max()
+}
+
+fn marker_path(directory: &Path, offset: Offset) -> PathBuf {
+    directory.join(format!("{PREFIX}{offset}"))
+}
+
+impl Log {
+    /// Creates or raises the marker before a pass that ends at `end`. The first swap syncs it.
+    pub(crate) fn mark_compacting(&self, end: Offset) -> Result<(), Error> {
+        // Keeps the directory from being renamed.
+        let _running = self.compaction.enter()?;
+        let storage = &*self.core.storage;
+        let directory = self.directory();
+        let entries = storage.list(&directory).map_err(Error::io("list", &directory))?;
+        let path = marker_path(&directory, end);
+        match compacting_below(&entries) {
+            None => storage.create_file(&path).map(drop).map_err(Error::io("create", path)),
+            Some(earlier) if earlier < end => {
+                let earlier = marker_path(&directory, earlier);
+                storage.rename(&earlier, &path).map_err(Error::io("rename", earlier))
+            }
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// Removes the marker if the cleaner checkpoint, which is durable at `first_dirty`, has reached it.
+    pub(crate) fn unmark_compacting(&self, first_dirty: Offset) -> Result<(), Error> {
+        let Ok(_running) = self.compaction.enter() else { return Ok(()) };
+        let storage = &*self.core.storage;
+        let directory = self.directory();
+        let entries = storage.list(&directory).map_err(Error::io("list", &directory))?;
+        let Some(end) = compacting_below(&entries).filter(|end| *end <= first_dirty) else { return Ok(()) };
+        let path = marker_path(&directory, end);
+        storage.remove_file(&path).map_err(Error::io("remove", path))
+    }
+}

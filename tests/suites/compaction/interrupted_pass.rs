@@ -1,0 +1,115 @@
+//! A pass that ends between two swaps leaves offset gaps above the cleaner checkpoint.
+
+use std::num::NonZero;
+use std::path::Path;
+use std::sync::Arc;
+
+use redrive::compaction::{Cleaner, LogCleaner, LogCleanerConfig};
+use redrive::io::Storage;
+use redrive::log::LogConfig;
+use redrive::log_dir::{LogDir, LogManager, OpenOptions};
+use redrive::testing::{CrashFault, CrashStorage};
+use redrive_tests::harness::log::NOW;
+
+use crate::harness::log_dir::{CHECKPOINT, partition};
+use crate::harness::notation::{NotationWriter, compacted, with_map_for};
+
+const ROOT: &str = "/d";
+
+/// Each segment is a group of its own.
+fn config() -> LogConfig {
+    LogConfig { segment_bytes: 1000, ..compacted() }
+}
+
+fn open(storage: &CrashStorage) -> Arc<LogManager> {
+    let threads = NonZero::<usize>::MIN;
+    let options =
+        OpenOptions { threads, config: &|_| config(), may_reset: false, now_ms: NOW, progress: None };
+    Arc::new(LogManager::open(Arc::new(storage.clone()), Path::new(ROOT), &options).expect("opened").0)
+}
+
+/// Writes `segments` of 12 records. Compaction removes the last three of each, so the rest looks like an uncompacted segment
+/// that is followed by a lost one.
+fn write(root: &LogManager, segments: std::ops::Range<usize>) {
+    let log = root.create(&partition(0), None, config(), NOW).expect("a log");
+    for segment in segments {
+        let unique: String = (0..9).map(|number| format!("n k{segment}{number}; ")).collect();
+        NotationWriter::default().append(&log, &format!("{unique}n hot; n hot; n hot |"));
+    }
+    log.flush(log.log_end_offset()).expect("flushed");
+}
+
+fn prepared() -> (CrashStorage, Arc<LogManager>) {
+    let storage = CrashStorage::new(0);
+    let root = open(&storage);
+    let checkpoint = storage.create_file(&Path::new(ROOT).join(CHECKPOINT)).expect("a file");
+    checkpoint.write_at(0, b"0\n0\n").expect("written");
+    write(&root, 0..3);
+    (storage, root)
+}
+
+/// Returns whether the pass succeeded.
+fn pass(root: &Arc<LogManager>) -> bool {
+    let config = LogCleanerConfig { threads: 0, ..LogCleanerConfig::default() };
+    let service = LogCleaner::start(vec![Arc::clone(root)], config, || NOW).expect("a service");
+    let outcome = service.clean_next(&mut Cleaner::new(&with_map_for(100)).expect("a cleaner"));
+    outcome.is_some_and(|(_, result)| result.is_ok())
+}
+
+fn missing_offsets(storage: &CrashStorage) -> Option<(i64, i64)> {
+    let dir = LogDir::open(Arc::new(storage.clone()), Path::new(ROOT)).expect("a log directory");
+    let missing = dir.missing_records(&dir.partitions()[0]).expect("a check")?;
+    Some((missing.offsets.start.0, missing.offsets.end.0))
+}
+
+fn names(storage: &CrashStorage) -> Vec<String> {
+    let entries = storage.list(Path::new("/d/t-0")).expect("a directory");
+    entries.into_iter().map(|entry| entry.name.into_string().expect("ASCII")).collect()
+}
+
+#[test]
+fn a_pass_that_is_interrupted_at_any_operation_does_not_look_like_a_lost_segment() {
+    for at in 0.. {
+        let (storage, root) = prepared();
+        storage.set_fault(storage.operations() + at, CrashFault::Stop);
+        let is_complete = pass(&root);
+        drop(root);
+        storage.kill();
+        // Startup removes the temporary files, which would explain the gaps.
+        drop(open(&storage));
+        assert_eq!(missing_offsets(&storage), None, "operation {at}");
+        if is_complete {
+            assert!(at > 40, "{at} operations");
+            break;
+        }
+    }
+}
+
+#[test]
+fn a_segment_that_is_lost_after_an_interrupted_pass_is_reported() {
+    let (storage, root) = prepared();
+    storage.set_fault(storage.operations() + 5, CrashFault::Io);
+    assert!(!pass(&root));
+    write(&root, 3..6);
+    drop(root);
+    for name in names(&storage).iter().filter(|name| name.starts_with("00000000000000000048")) {
+        storage.remove_file(&Path::new("/d/t-0").join(name)).expect("removed");
+    }
+    assert_eq!(missing_offsets(&storage), Some((48, 60)));
+}
+
+#[test]
+fn a_complete_pass_removes_the_markers_of_earlier_passes() {
+    let markers = |storage: &CrashStorage| -> Vec<String> {
+        names(storage).into_iter().filter(|name| name.starts_with("redrive-compacting")).collect()
+    };
+    let (storage, root) = prepared();
+    for (segments, marker) in [(3..3, "redrive-compacting-36"), (3..4, "redrive-compacting-48")] {
+        write(&root, segments);
+        storage.set_fault(storage.operations() + 5, CrashFault::Io);
+        assert!(!pass(&root));
+        assert_eq!(markers(&storage), [marker]);
+    }
+    assert!(pass(&root));
+    assert_eq!(markers(&storage), [""; 0]);
+}
