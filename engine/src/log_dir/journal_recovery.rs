@@ -29,7 +29,9 @@ use crate::error::Error;
 use crate::io::storage::{read_full_at, remove_if_there};
 use crate::io::{Region, SYNC_FAILED, Storage};
 use crate::journal::{Contents, Expected, JournalFiles, LogEnd, WITNESS};
-use crate::log::{LogListing, RECOVERY_CHECKPOINT, SegmentInfo, note_if_failed_sync, resume_point};
+use crate::log::{
+    LogListing, RECOVERY_CHECKPOINT, SegmentInfo, note_if_failed_sync, read_epochs, resume_point,
+};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
@@ -482,8 +484,7 @@ impl<'a> Comparison<'a> {
         let sealed = &self.listing.segments[..self.active];
         let found: u64 = sealed.iter().filter(|one| one.base_offset >= entry.first).map(|one| one.len).sum();
         // After a close, retention may have run elsewhere.
-        let is_trimmed =
-            !is_exact && self.listing.segments.first().is_some_and(|one| one.base_offset > entry.first);
+        let is_trimmed = !is_exact && self.is_trimmed();
         if found == entry.sealed_bytes || is_trimmed {
             return Ok(None);
         }
@@ -494,6 +495,16 @@ impl<'a> Comparison<'a> {
             let (first, last, bytes) = (entry.first, entry.end.segment, entry.sealed_bytes);
             format!("the segments from offset {first} up to {last} have {found} bytes instead of {bytes}")
         }))
+    }
+
+    /// Whether retention has deleted the first segment that the journal knows. It raises the first leader epoch's start
+    /// offset beforehand, which a lost segment does not.
+    fn is_trimmed(&self) -> bool {
+        let Some(first) = self.listing.segments.first().map(|first| first.base_offset) else { return false };
+        // A malformed file is refused elsewhere.
+        let epochs = read_epochs(self.storage, &self.listing.directory).unwrap_or_default();
+        first > self.expected.entry.first
+            && epochs.entries().first().is_none_or(|epoch| epoch.start_offset >= first)
     }
 
     /// Whether an intact batch follows the journal's end.
