@@ -130,7 +130,9 @@ fn a_backup_that_has_lost_a_segment_or_the_end_of_one_is_refused() -> Outcome {
     let store = on(&storage).set("log.cleaner.threads", 0).open("/source")?;
     let small = TopicConfig::partitions(1).set("segment.bytes", 400);
     let producer = store.producer("p")?;
-    for (name, config) in [("plain", small.clone()), ("latest", small.compacted())] {
+    for (name, config) in
+        [("plain", small.clone()), ("trimmed", small.clone()), ("latest", small.compacted())]
+    {
         let topic = store.topic(name, config)?;
         for key in 0..8 {
             let mut txn = producer.begin()?;
@@ -138,6 +140,7 @@ fn a_backup_that_has_lost_a_segment_or_the_end_of_one_is_refused() -> Outcome {
             txn.commit()?;
         }
     }
+    store.get_topic("trimmed").ok_or("a topic")?.delete_records(0, 1)?;
     store.get_topic("latest").ok_or("a topic")?.compact()?;
     store.backup(DIR)?;
     let image = capture(&storage);
