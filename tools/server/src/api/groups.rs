@@ -3,7 +3,9 @@
 use std::collections::HashSet;
 
 use futures_util::future::join_all;
-use kafka_protocol::ResponseError::{self, GroupIdNotFound, NotCoordinator, UnknownMemberId};
+use kafka_protocol::ResponseError::{
+    self, CoordinatorLoadInProgress, GroupIdNotFound, NotCoordinator, RebalanceInProgress, UnknownMemberId,
+};
 use kafka_protocol::messages::delete_groups_response::DeletableGroupResult;
 use kafka_protocol::messages::describe_groups_response::DescribedGroup;
 use kafka_protocol::messages::leave_group_request::MemberIdentity;
@@ -50,6 +52,9 @@ pub(super) async fn sync(
         true => context.groups.sync(&request).await,
         false => Err(ResponseError::InconsistentGroupProtocol),
     };
+    // Clients do not expect a load here. The rebalance was lost with the previous coordinator, so they must rejoin.
+    let waiting =
+        waiting.map_err(|error| if error == CoordinatorLoadInProgress { RebalanceInProgress } else { error });
     async move {
         let failed = |error: ResponseError| SyncGroupResponse::default().with_error_code(error.code());
         response(context, waiting).await.unwrap_or_else(failed)
@@ -71,7 +76,12 @@ pub(super) async fn heartbeat(context: &Context, request: HeartbeatRequest) -> H
     let result = context
         .groups
         .member_request(&request.group_id, |group| group.heartbeat(identity, request.generation_id));
-    HeartbeatResponse::default().with_error_code(code(result.await))
+    let result = match result.await {
+        // As in Kafka, the member keeps its partitions. Its session starts again after the load, and commits are fenced.
+        Err(CoordinatorLoadInProgress) => Ok(()),
+        result => result,
+    };
+    HeartbeatResponse::default().with_error_code(code(result))
 }
 
 pub(super) async fn leave(context: &Context, request: LeaveGroupRequest, version: i16) -> LeaveGroupResponse {

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError::{self, *};
@@ -25,6 +25,9 @@ use redrive::types::TopicPartition;
 
 use super::coordinator::{group_error, now_ms};
 use super::member::{ENTRY_BYTES, Identity, Member, Reply};
+
+/// The longest that an empty group's rebalance waits for pending members: Kafka's `group.initial.rebalance.delay.ms`.
+const INITIAL_DELAY_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
@@ -214,6 +217,7 @@ impl Group {
     /// Handles LeaveGroup for one member. An administrator can remove a static member by its instance id alone.
     pub(crate) fn leave(&mut self, identity: Identity<'_>) -> Result<(), ResponseError> {
         if self.pending.remove(identity.member_id).is_some() {
+            self.complete_join();
             return Ok(());
         }
         let id = match identity {
@@ -251,6 +255,7 @@ impl Group {
 
     /// Removes the members whose session or rebalance timeout has passed.
     pub(super) fn check_timeouts(&mut self, now: Instant) {
+        let pending = self.pending.len();
         self.pending.retain(|_, deadline| now <= *deadline);
         let is_due = self.deadline.take_if(|deadline| now > *deadline).is_some();
         let (is_joining, count) = (self.state == State::PreparingRebalance, self.members.len());
@@ -271,6 +276,8 @@ impl Group {
             self.start_generation();
         } else if self.members.len() < count {
             self.rebalance();
+        } else if self.pending.len() < pending {
+            self.complete_join();
         }
     }
 
@@ -328,11 +335,23 @@ impl Group {
 
     /// Asks all members to rejoin, and starts the next generation once they have.
     fn rebalance(&mut self) {
+        let was_empty = self.state == State::Empty;
         if self.state != State::PreparingRebalance {
             self.members.values_mut().for_each(|member| member.finish_sync(Err(RebalanceInProgress)));
             self.enter(State::PreparingRebalance);
         }
-        if self.members.values().all(|member| member.joining.is_some()) {
+        if was_empty {
+            self.deadline = self.deadline.min(Some(Instant::now() + INITIAL_DELAY_MAX));
+        }
+        self.complete_join();
+    }
+
+    /// Starts the next generation if no member is missing. A pending one would otherwise cause another rebalance at once.
+    fn complete_join(&mut self) {
+        let have_joined = self.members.values().all(|member| member.joining.is_some());
+        // Without members, no request waits for the generation, and there is no deadline to end the wait.
+        let awaits_pending = !self.pending.is_empty() && !self.members.is_empty();
+        if self.state == State::PreparingRebalance && have_joined && !awaits_pending {
             self.start_generation();
         }
     }

@@ -7,7 +7,7 @@ use redrive_kafka::{Kafka, Process, Signal, output};
 use redrive_tests::scale::scaled;
 use redrive_wire::Protocol;
 
-use crate::harness::{TestServer, eventually, send_signal};
+use crate::harness::{TestServer, eventually, has_kcat, send_signal};
 use crate::requests::list_offsets;
 
 /// Starts a server for each transaction protocol that the Java client should use.
@@ -113,10 +113,8 @@ fn the_transactions_tool_lists_describes_and_aborts() {
 
 #[test]
 fn librdkafka_commits_aborts_is_fenced_and_reads_committed() {
-    if let Err(error) = output(Command::new("kcat").arg("-V")) {
-        let required = std::env::var("REDRIVE_REQUIRE").unwrap_or_default();
-        assert!(!required.split(',').any(|suite| suite == "broker"), "install kcat: {error}");
-        return eprintln!("skipped: kcat is not installed");
+    if !has_kcat() {
+        return;
     }
     let server = TestServer::start(&[]);
     let kcat = |arguments: &str| {

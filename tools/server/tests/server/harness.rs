@@ -2,6 +2,7 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use clap::Parser;
 use kafka_protocol::protocol::Request;
 use redrive::Store;
 use redrive::store::StoreOptions;
-use redrive_kafka::{Process, Signal};
+use redrive_kafka::{Process, Signal, output};
 use redrive_server::{Config, Server};
 use redrive_wire::{Client, Producer, Protocol, connect_tcp, decode_response};
 use tempfile::TempDir;
@@ -37,6 +38,19 @@ pub(crate) fn send_signal(process: &Process, signal: Signal) {
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(process.0.id() as i32), signal).unwrap();
 }
 
+/// Says why a test is skipped, or fails it if `REDRIVE_REQUIRE` names its suite.
+pub(crate) fn skip(suite: &str, reason: &str) {
+    let required = std::env::var("REDRIVE_REQUIRE").unwrap_or_default();
+    assert!(!required.split(',').any(|name| name == suite), "{reason}");
+    eprintln!("skipped: {reason}");
+}
+
+/// Returns false, after [skipping](skip) the test, unless kcat is installed.
+pub(crate) fn has_kcat() -> bool {
+    let version = output(Command::new("kcat").arg("-V"));
+    version.inspect_err(|error| skip("broker", &format!("install kcat: {error}"))).is_ok()
+}
+
 pub(crate) struct TestServer {
     pub(crate) address: SocketAddr,
     stop: Option<oneshot::Sender<()>>,
@@ -52,8 +66,17 @@ impl TestServer {
     }
 
     pub(crate) fn with_store(store: StoreOptions, flags: &[&str]) -> Self {
-        let (dir, runtime, (stop, stopped)) =
-            (TempDir::new().unwrap(), Runtime::new().unwrap(), oneshot::channel());
+        Self::in_dir(TempDir::new().unwrap(), store, flags)
+    }
+
+    /// Shuts down, and returns the directory.
+    pub(crate) fn stop(mut self) -> TempDir {
+        std::mem::replace(&mut self.dir, TempDir::new().unwrap())
+    }
+
+    pub(crate) fn in_dir(dir: TempDir, store: StoreOptions, flags: &[&str]) -> Self {
+        let runtime = Runtime::new().unwrap();
+        let (stop, stopped) = oneshot::channel();
         let server = runtime.block_on(Server::start(config(&dir, flags), store)).unwrap();
         let create = requests::frame(&requests::create_topic("orders", 2, 1, ("retention.ms", "-1")), 6);
         runtime.block_on(server.respond(create.slice(4..))).unwrap();

@@ -8,6 +8,7 @@ mod harness;
 mod limits;
 mod loading;
 mod program;
+mod programs;
 mod protocol;
 mod released;
 mod requests;

@@ -1,13 +1,16 @@
 //! Unmodified consumers that subscribe with their default settings.
 
+use std::convert::identity;
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use kafka_protocol::messages::JoinGroupRequest;
 use redrive_kafka::{Kafka, Process, output};
 
-use crate::harness::{TestServer, eventually};
+use crate::harness::{TestServer, eventually, has_kcat, skip};
+use crate::programs::Program;
 use crate::requests::groups::Member;
 use crate::requests::produce;
 
@@ -62,12 +65,32 @@ fn kafkas_console_tools_produce_consume_and_describe() {
 
 #[test]
 fn kcat_subscribes_commits_and_leaves() {
-    if let Err(error) = output(Command::new("kcat").arg("-V")) {
-        return skip("broker", &error.to_string());
+    if !has_kcat() {
+        return;
     }
     let server = TestServer::start(&[]);
     let arguments = format!("-F /dev/null -b {} -c 1 -G kcat orders", server.address);
     consume(&server, "kcat", Command::new("kcat").args(arguments.split(' ')));
+}
+
+#[test]
+fn kcats_rebalance_waits_for_a_member_that_was_just_given_its_id() {
+    if !has_kcat() {
+        return;
+    }
+    let server = TestServer::start(&[]);
+    let mut socket = server.connect();
+    let mut leading = server.connect();
+    let leader = leading.form(Member::new("g"), identity);
+    let mut late = Member::new("g");
+    assert_eq!(late.joined(&socket.call(&late.join(), 9)), 79);
+    let _kcat = Program::kcat(&[server.address], "-G g orders");
+    socket.until_state(&leader, "PreparingRebalance", 2);
+    leading.send(&leader.join(), 9);
+    assert!(leading.is_waiting());
+    assert_eq!(late.joined(&socket.call(&late.join(), 9)), 0);
+    let joined = leading.receive::<JoinGroupRequest>(9);
+    assert_eq!((joined.generation_id, joined.members.len()), (2, 3));
 }
 
 #[test]
@@ -90,10 +113,4 @@ fn python_go_and_javascript_clients_subscribe_commit_and_leave() {
             Command::new(&program[0]).args(&program[1..]).args([group, &server.address.to_string()]),
         );
     }
-}
-
-fn skip(suite: &str, reason: &str) {
-    let required = std::env::var("REDRIVE_REQUIRE").unwrap_or_default();
-    assert!(!required.split(',').any(|name| name == suite), "{reason}");
-    eprintln!("skipped: {reason}");
 }

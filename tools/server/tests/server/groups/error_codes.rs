@@ -39,7 +39,7 @@ fn a_real_broker_answers_as_written() {
 /// Runs the parts on their own threads, so that one failure does not hide another.
 fn run(address: SocketAddr) {
     std::thread::scope(|scope| {
-        for part in [unknown_groups, offsets, rebalances, static_members, transactions] {
+        for part in [unknown_groups, offsets, rebalances, pending_members, static_members, transactions] {
             scope.spawn(move || part(Socket::connect(address), Socket::connect(address)));
         }
     });
@@ -113,6 +113,26 @@ fn offsets(mut socket: Socket, _: Socket) {
     assert_eq!(socket.committed(&simple), Ok(-1));
     assert_eq!([(); 2].map(|()| socket.call(&simple.delete(), 2).results[0].error_code), [0, 69]);
     assert_eq!(socket.call(&simple.fetch_all(), 9).groups[0].topics, []);
+}
+
+/// A member is pending from MEMBER_ID_REQUIRED until its next JoinGroup.
+fn pending_members(mut a: Socket, mut b: Socket) {
+    for (group, members) in [("pending-joins", 2), ("pending-leaves", 1)] {
+        let first = a.form(Member::new(group), identity);
+        let mut pending = Member::new(group);
+        assert_eq!(pending.joined(&b.call(&pending.join(), 9)), 79);
+        // The leader's JoinGroup starts a rebalance.
+        a.send(&first.join(), 9);
+        eventually("the rebalance", || b.group_state(&first).0 != "Stable");
+        assert_eq!(b.group_state(&first), ("PreparingRebalance".to_owned(), 1));
+        if members == 2 {
+            assert_eq!(pending.joined(&b.call(&pending.join(), 9)), 0);
+        } else {
+            assert_eq!(b.leave(&pending), [0, 0]);
+        }
+        let joined = a.receive::<JoinGroupRequest>(9);
+        assert_eq!((joined.error_code, joined.generation_id, joined.members.len()), (0, 2, members));
+    }
 }
 
 fn rebalances(mut a: Socket, mut b: Socket) {

@@ -36,6 +36,27 @@ fn the_rebalance_timeout_removes_late_members_except_static_ones() {
 }
 
 #[test]
+fn a_rebalance_waits_for_a_pending_member_only_until_either_timeout() {
+    let server = TestServer::start(&["--min-session-timeout-ms=1"]);
+    for (group, session_ms, rebalance_ms) in [("session", 300, 600_000), ("rebalance", 600_000, 300)] {
+        let mut socket = server.connect();
+        let member = socket.form(Member::new(group), identity);
+        let abandoned = Member::new(group).join().with_session_timeout_ms(session_ms);
+        assert_eq!(socket.call(&abandoned, 9).error_code, 79);
+        let joined = socket.call(&member.join().with_rebalance_timeout_ms(rebalance_ms), 9);
+        assert_eq!((joined.error_code, joined.generation_id), (0, 2), "{group}");
+    }
+}
+
+#[test]
+fn an_abandoned_member_id_delays_a_new_group_for_less_than_either_timeout() {
+    let server = TestServer::start(&[]);
+    let mut socket = server.connect();
+    assert_eq!(socket.call(&Member::new("g").join(), 9).error_code, 79);
+    assert_eq!(socket.form(Member::new("g"), identity).generation, 1);
+}
+
+#[test]
 fn a_leader_that_never_syncs_is_removed() {
     let server = TestServer::start(&[]);
     let (mut socket, mut leader) = (server.connect(), Member::new("g"));

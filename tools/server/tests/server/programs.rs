@@ -1,0 +1,67 @@
+//! Real clients that keep running while a test injects a fault.
+
+use std::fs;
+use std::io::Write;
+use std::net::SocketAddr;
+use std::process::{Command, Stdio};
+
+use redrive_kafka::{Kafka, Process};
+use tempfile::NamedTempFile;
+
+use crate::harness::eventually;
+
+pub(crate) struct Program {
+    process: Process,
+    /// Standard output and standard error.
+    printed: NamedTempFile,
+}
+
+impl Program {
+    pub(crate) fn kcat(bootstrap: &[SocketAddr], arguments: &str) -> Self {
+        let mut kcat = Command::new("kcat");
+        kcat.args(["-F", "/dev/null", "-m", "60", "-u", "-b", &join(bootstrap)]);
+        Self::spawn(kcat.args(arguments.split(' ')))
+    }
+
+    /// Runs a class of `org.apache.kafka.tools`, which is the first of the arguments.
+    pub(crate) fn java(kafka: &Kafka, bootstrap: &[SocketAddr], arguments: &str) -> Self {
+        let arguments = format!("org.apache.kafka.tools.{arguments} --bootstrap-server {}", join(bootstrap));
+        Self::spawn(kafka.java(&[]).args(arguments.split(' ')))
+    }
+
+    fn spawn(command: &mut Command) -> Self {
+        let printed = NamedTempFile::new().unwrap();
+        let file = printed.reopen().unwrap();
+        command.stdin(Stdio::piped()).stdout(file.try_clone().unwrap()).stderr(file);
+        Self { process: Process(command.spawn().unwrap()), printed }
+    }
+
+    /// A program that has exited takes no input, which [`finish`](Self::finish) then shows.
+    pub(crate) fn write(&mut self, input: &str) -> &mut Self {
+        let _ = self.process.0.stdin.as_mut().unwrap().write_all(input.as_bytes());
+        self
+    }
+
+    pub(crate) fn end_input(&mut self) {
+        self.process.0.stdin = None;
+    }
+
+    pub(crate) fn printed(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.printed).unwrap()).into_owned()
+    }
+
+    pub(crate) fn is_running(&mut self) -> bool {
+        self.process.0.try_wait().unwrap().is_none()
+    }
+
+    /// Ends the input and waits. Returns what the program printed, as an error if it failed.
+    pub(crate) fn finish(&mut self) -> Result<String, String> {
+        self.end_input();
+        eventually("a client to exit", || !self.is_running());
+        if self.process.0.wait().unwrap().success() { Ok(self.printed()) } else { Err(self.printed()) }
+    }
+}
+
+fn join(addresses: &[SocketAddr]) -> String {
+    Vec::from_iter(addresses.iter().map(SocketAddr::to_string)).join(",")
+}
