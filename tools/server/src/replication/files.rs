@@ -11,9 +11,11 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crc32c::{crc32c, crc32c_append};
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use nix::sys::statvfs::statvfs;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::error::{Error, Result};
@@ -30,6 +32,33 @@ pub(super) const DOWNLOAD: &str = "redrive-raft-download-";
 pub(super) const MAGIC: &[u8; 8] = b"RDRAFT\0\x02";
 const MAGIC_V1: &[u8; 8] = b"RDRAFT\0\x01";
 const HEADER_BYTES: usize = 12;
+/// An optional write leaves this much disk space, because the store stops if one of its own writes finds none.
+const HEADROOM_BYTES: u64 = 128 << 10;
+
+/// The bytes of a file system.
+pub(super) struct Volume {
+    pub size: u64,
+    /// For a user without privileges.
+    pub available: u64,
+}
+
+impl Volume {
+    /// A file system that does not report its size counts as unlimited.
+    pub(super) fn of(path: &Path) -> Self {
+        match statvfs(path) {
+            Ok(stats) if stats.blocks() > 0 => Self {
+                size: stats.blocks().saturating_mul(stats.fragment_size()),
+                available: stats.blocks_available().saturating_mul(stats.fragment_size()),
+            },
+            _ => Self { size: u64::MAX, available: u64::MAX },
+        }
+    }
+
+    /// Whether a write that could be left out should go ahead.
+    pub(super) fn can_spare(&self, bytes: u64) -> bool {
+        self.available >= bytes + HEADROOM_BYTES
+    }
+}
 
 pub(super) struct FrameWriter {
     pub file: File,
@@ -108,20 +137,66 @@ pub(super) fn check_tail(file: &[u8], position: u64) -> io::Result<()> {
 
 /// Atomically and durably replaces a file with one frame.
 pub(super) fn replace(path: &Path, value: &impl Serialize) -> io::Result<FrameWriter> {
-    replace_with(path, |file| {
-        let mut writer = FrameWriter::new(file.try_clone()?)?;
-        writer.write(value).map(|()| writer)
-    })
+    replace_with(path, |file| write_one_frame(file, value))
+}
+
+pub(super) fn write_one_frame(file: &File, value: &impl Serialize) -> io::Result<FrameWriter> {
+    let mut writer = FrameWriter::new(file.try_clone()?)?;
+    writer.write(value)?;
+    Ok(writer)
 }
 
 pub(super) fn replace_with<T>(path: &Path, write: impl FnOnce(&File) -> io::Result<T>) -> io::Result<T> {
-    let temporary = path.with_extension("tmp");
-    let file = File::create(&temporary)?;
-    let written = write(&file)?;
-    file.sync_data()?;
-    fs::rename(temporary, path)?;
-    sync_parent(path)?;
+    let written = write_temporary(path, write)?;
+    rename_temporary(path)?;
     Ok(written)
+}
+
+/// Like [`replace_with`], but changes nothing and returns `None` if the disk has no space for that many bytes.
+pub(super) fn replace_if_it_fits<T>(
+    path: &Path,
+    bytes: u64,
+    write: impl FnOnce(&File) -> io::Result<T>,
+) -> io::Result<Option<T>> {
+    // A crash may have left one, which holds the space that is needed now.
+    let _ = fs::remove_file(temporary(path));
+    if !Volume::of(path).can_spare(bytes) {
+        return Ok(None);
+    }
+    let written = match write_temporary(path, write) {
+        Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            return Ok(None);
+        }
+        written => written?,
+    };
+    rename_temporary(path)?;
+    Ok(Some(written))
+}
+
+fn temporary(path: &Path) -> PathBuf {
+    path.with_extension("tmp")
+}
+
+fn write_temporary<T>(path: &Path, write: impl FnOnce(&File) -> io::Result<T>) -> io::Result<T> {
+    let file = File::create(temporary(path))?;
+    let written = write(&file).and_then(|written| file.sync_data().map(|()| written));
+    if written.is_err() {
+        // The disk may be full.
+        let _ = fs::remove_file(temporary(path));
+    }
+    written
+}
+
+fn rename_temporary(path: &Path) -> io::Result<()> {
+    fs::rename(temporary(path), path)?;
+    sync_parent(path)
+}
+
+/// Drops a file from the page cache, so that the next read returns what the disk holds.
+pub(super) fn evict(file: &File) -> io::Result<()> {
+    // Only clean pages are dropped.
+    file.sync_all()?;
+    Ok(posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
 }
 
 /// Reads from a file, if it exists.

@@ -1,8 +1,8 @@
-//! The Raft log and vote: held in memory, and journalled to one file that each purge rewrites.
+//! The Raft log and vote: held in memory, and journalled to one file that each start and purge rewrites.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Seek, SeekFrom};
+use std::io::{self, Seek, SeekFrom, Write};
 use std::ops::RangeBounds;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -17,12 +17,14 @@ use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize};
 
 use super::error::{Error, Result};
-use super::files::{self, FrameReader, FrameWriter};
+use super::files::{self, FrameReader, FrameWriter, Volume};
 use super::latency::LatencyWarning;
 use super::types::{Entry, LogId, Types, Vote};
 
 /// Zeros are written this far ahead, so that most syncs change no file metadata.
 const PREALLOCATION_BYTES: usize = 256 << 10;
+/// With less free disk space, the zeros would take what the partitions and the state file need.
+const PREALLOCATION_FREE_BYTES: u64 = 1 << 20;
 /// The target size of an AppendEntries request.
 const REQUEST_BYTES: u64 = 1 << 20;
 
@@ -101,9 +103,9 @@ impl RaftLog {
         if std::mem::take(&mut contents.is_vote_deferred) {
             records.splice(..0, contents.vote.map(Record::Vote));
         }
-        let records = if replaces { contents.records() } else { records };
+        let replacement = replaces.then(|| contents.records());
         self.jobs
-            .send(Job { records, replaces, done })
+            .send(Job { records, replacement, done })
             .map_err(|_| io::Error::other("the Raft log is closed"))
     }
 
@@ -251,29 +253,57 @@ fn size(entry: &Entry) -> u64 {
     (size_of::<Entry>() + postcard::serialize_with_flavor(entry, Size::default()).unwrap_or(0)) as u64
 }
 
+/// Returns only records that are durable.
+///
+/// After a failed sync, the page cache can hold a frame that the disk lacks, and later syncs succeed without writing
+/// it. Frames appended after it would follow a hole once the cache is gone. A process can die before it has recorded
+/// such a failure, so the file is never trusted: its frames are copied to a new one.
 fn recover(path: &Path) -> io::Result<(Contents, FrameWriter)> {
     let bytes = fs::read(path)?;
-    let (mut reader, mut contents) = (FrameReader::new(&bytes[..])?, Contents::default());
+    let (contents, end) = parse(&bytes)?;
+    let copy = files::replace_if_it_fits(path, end, |file| {
+        // Version 1 frames are valid in version 2.
+        let mut writer = FrameWriter::new(file.try_clone()?)?;
+        writer.file.write_all(&bytes[files::MAGIC.len()..end as usize])?;
+        writer.position = end;
+        Ok(writer)
+    })?;
+    match copy {
+        Some(writer) => Ok((contents, writer)),
+        None => recover_in_place(path),
+    }
+}
+
+/// Needs no disk space. It reads past the page cache, where a frame whose sync failed is a torn tail.
+fn recover_in_place(path: &Path) -> io::Result<(Contents, FrameWriter)> {
+    let mut file = File::options().write(true).open(path)?;
+    files::evict(&file)?;
+    let (contents, end) = parse(&fs::read(path)?)?;
+    file.write_all_at(files::MAGIC, 0)?;
+    file.set_len(end)?;
+    file.sync_all()?;
+    let position = file.seek(SeekFrom::End(0))?;
+    Ok((contents, FrameWriter { file, position }))
+}
+
+/// Also returns the end of the last valid frame.
+fn parse(bytes: &[u8]) -> io::Result<(Contents, u64)> {
+    let mut reader = FrameReader::new(bytes)?;
+    let mut contents = Contents::default();
     // The first frame was written atomically, so it cannot be torn.
     let mut frame: Option<Vec<Record>> = Some(reader.require()?);
     while let Some(records) = frame {
         records.into_iter().for_each(|record| contents.apply(record));
         frame = reader.next()?;
     }
-    files::check_tail(&bytes, reader.position)?;
-    let mut file = File::options().write(true).open(path)?;
-    // Version 1 frames are valid in version 2.
-    file.write_all_at(files::MAGIC, 0)?;
-    file.set_len(reader.position)?;
-    file.sync_all()?;
-    let position = file.seek(SeekFrom::End(0))?;
-    Ok((contents, FrameWriter { file, position }))
+    files::check_tail(bytes, reader.position)?;
+    Ok((contents, reader.position))
 }
 
 struct Job {
     records: Vec<Record>,
-    /// Whether the records supersede the whole file.
-    replaces: bool,
+    /// After a purge, the whole log. It supersedes the file, with the records of this and all earlier jobs.
+    replacement: Option<Vec<Record>>,
     done: IOFlushed<Types>,
 }
 
@@ -297,14 +327,15 @@ impl Journal {
     }
 
     fn write(&mut self, jobs: &[Job]) -> io::Result<()> {
-        let replacement = jobs.iter().rposition(|job| job.replaces);
-        let records: Vec<_> = jobs[replacement.unwrap_or(0)..].iter().flat_map(|job| &job.records).collect();
-        if replacement.is_some() {
-            (self.writer, self.allocated) = (files::replace(&self.path, &records)?, 0);
+        if let Some(writer) = self.replace(jobs)? {
+            self.writer = writer;
+            self.allocated = 0;
             return Ok(());
         }
+        let records: Vec<_> = jobs.iter().flat_map(|job| &job.records).collect();
         self.writer.write(&records)?;
-        if self.writer.position > self.allocated {
+        if self.writer.position > self.allocated && Volume::of(&self.path).can_spare(PREALLOCATION_FREE_BYTES)
+        {
             self.writer.file.write_all_at(&vec![0; PREALLOCATION_BYTES], self.writer.position)?;
             self.allocated = self.writer.position + PREALLOCATION_BYTES as u64;
         }
@@ -314,5 +345,14 @@ impl Journal {
         self.writer.file.sync_data()?;
         self.slow_sync.get().inspect(|warning| warning.check(started.elapsed()));
         Ok(())
+    }
+
+    /// Rewrites the file if a job is a purge. Without space for that, the purge is appended like any other record.
+    fn replace(&self, jobs: &[Job]) -> io::Result<Option<FrameWriter>> {
+        let Some(last) = jobs.iter().rposition(|job| job.replacement.is_some()) else { return Ok(None) };
+        let later = jobs[last + 1..].iter().flat_map(|job| &job.records);
+        let records: Vec<_> = jobs[last].replacement.iter().flatten().chain(later).collect();
+        let bytes = postcard::serialize_with_flavor(&records, Size::default()).map_err(io::Error::other)?;
+        files::replace_if_it_fits(&self.path, bytes as u64, |file| files::write_one_frame(file, &records))
     }
 }
