@@ -25,7 +25,10 @@ pub(crate) async fn serve(context: Arc<Context>, stream: TcpStream, peer: Socket
     if let Err(error) = serve_requests(&context, peer.ip(), &mut stream).await
         && !matches!(
             error.kind(),
-            ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe
+            ErrorKind::UnexpectedEof
+                | ErrorKind::ConnectionReset
+                | ErrorKind::ConnectionAborted
+                | ErrorKind::BrokenPipe
         )
     {
         context.metrics.connection_errors.fetch_add(1, Relaxed);
@@ -40,11 +43,13 @@ async fn serve_requests(
 ) -> io::Result<()> {
     stream.get_ref().set_nodelay(true)?;
     let mut stopped = pin!(context.stopped());
+    let mut cut_off = pin!(context.node.cut_off());
     loop {
         let mut prefix = [0; 4];
         let read = tokio::select! {
             biased;
             () = &mut stopped => return Ok(()),
+            () = &mut cut_off => return Ok(()),
             read = timeout(IDLE_TIMEOUT, stream.read_exact(&mut prefix)) => read,
         };
         let Ok(read) = read else { return Ok(()) };

@@ -1,5 +1,6 @@
 //! State and checks that the request handlers share.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,6 @@ use redrive::StoreError;
 use redrive::producer_state::Isolation;
 use redrive::store::{Broker, Partition};
 use tokio::sync::{Mutex, watch};
-use tokio::time::timeout;
 
 use super::id_limits::IdCount;
 use crate::budget::Budget;
@@ -72,9 +72,19 @@ impl Context {
     }
 
     /// Holds the request during an election, which ends sooner than a client's backoff.
-    pub(super) async fn view(&self) -> View {
-        let _ = timeout(self.broker.max_hold(), self.node.leader_known()).await;
-        self.node.view()
+    ///
+    /// An error closes the connection. Any response would be believed, and would keep the client on this node.
+    pub(super) async fn view(&self) -> io::Result<View> {
+        let behind =
+            || io::Error::new(io::ErrorKind::ConnectionAborted, "this node has not caught up with a leader");
+        self.node.current_view().await.ok_or_else(behind)
+    }
+
+    /// Waits until the store has every topic change that was acknowledged before the call. Fails as [`view`](Self::view).
+    pub(super) async fn catch_up(&self) -> io::Result<()> {
+        self.view().await?;
+        self.node.settled().await;
+        Ok(())
     }
 
     /// Returns a partition if this node leads it in `client_epoch`. A negative epoch matches any (KIP-320).
@@ -109,6 +119,13 @@ impl ApiError {
         // A message may quote the request, and must fit a 16-bit length.
         let message: String = message.to_string().chars().take(500).collect();
         Self { code: error.code(), message: Some(message.into()) }
+    }
+
+    pub(super) fn disk_full() -> Self {
+        Self::new(
+            ResponseError::KafkaStorageError,
+            "a node's disk is almost full; delete a topic or records, or add space",
+        )
     }
 }
 

@@ -89,13 +89,20 @@ struct Call<'a> {
 impl<'a> Call<'a> {
     async fn handle(&mut self, api: ApiKey, reservation: Reservation<'a>) -> io::Result<Response<'a>> {
         let Self { context, version, .. } = *self;
+        // Any node answers these from its own store.
+        if matches!(
+            api,
+            ApiKey::CreateTopics | ApiKey::CreatePartitions | ApiKey::DeleteTopics | ApiKey::DescribeConfigs
+        ) {
+            Box::pin(context.catch_up()).await?;
+        }
         match api {
             ApiKey::Produce => self.produce(self.decode()?).await,
             ApiKey::Fetch => self.fetch(self.decode()?, reservation).await,
             ApiKey::ListOffsets => self.reply(list_offsets::list(context, self.decode()?, version)).await,
-            ApiKey::Metadata => self.reply(metadata::metadata(context, self.decode()?, version).await).await,
+            ApiKey::Metadata => self.reply(metadata::metadata(context, self.decode()?, version).await?).await,
             ApiKey::FindCoordinator => {
-                self.reply(metadata::find_coordinator(context, self.decode()?, version).await).await
+                self.reply(metadata::find_coordinator(context, self.decode()?, version).await?).await
             }
             ApiKey::ApiVersions => self.reply(versions::api_versions(context, self.decode()?, version)).await,
             ApiKey::CreateTopics => self.reply(topics::create_topics(context, self.decode()?).await).await,
@@ -106,7 +113,7 @@ impl<'a> Call<'a> {
             ApiKey::DeleteRecords => self.reply(delete_records::delete(context, self.decode()?).await).await,
             ApiKey::OffsetForLeaderEpoch => self.reply(epochs::end_offsets(context, self.decode()?)).await,
             ApiKey::DescribeCluster => {
-                self.reply(metadata::describe_cluster(context, self.decode()?).await).await
+                self.reply(metadata::describe_cluster(context, self.decode()?).await?).await
             }
             ApiKey::DescribeConfigs => {
                 let _listing = context.listing.lock().await;

@@ -1,8 +1,10 @@
-//! Limits the length and number of new transactional ids. Ids that already exist always keep working.
+//! Limits the length and number of new transactional ids. Ids that already exist keep working, unless the disk is full.
 
 use std::time::{Duration, Instant};
 
-use kafka_protocol::ResponseError::{TransactionalIdAuthorizationFailed, TransactionalIdNotFound};
+use kafka_protocol::ResponseError::{
+    CoordinatorNotAvailable, TransactionalIdAuthorizationFailed, TransactionalIdNotFound,
+};
 use kafka_protocol::messages::ApiKey;
 use redrive::Store;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -48,6 +50,9 @@ fn records(store: &Store) -> u64 {
 /// Returns the error code for an InitProducerId that must not proceed. Those in flight are not counted.
 pub(super) async fn admit(context: &Context, id: Option<&[u8]>) -> Result<(), i16> {
     let (Some(id), limits, store) = (id, &context.config.limits, context.node.store()) else { return Ok(()) };
+    if context.node.is_leader() && !context.node.disk().admits_coordinator_records() {
+        return Err(CoordinatorNotAvailable.code());
+    }
     let is_too_long = id.len() > limits.max_transactional_id_bytes.into();
     // An existing id must not wait for a count.
     let has_space = |count: MutexGuard<'_, IdCount>| !count.may_reach(limits.max_transactional_ids, store);

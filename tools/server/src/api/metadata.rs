@@ -1,6 +1,7 @@
 //! Metadata, DescribeCluster and FindCoordinator. One node leads every partition, so it is also every id's coordinator.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 
 use kafka_protocol::ResponseError::{
     CoordinatorNotAvailable, InvalidRequest, LeaderNotAvailable, MismatchedEndpointType, UnknownTopicId,
@@ -18,7 +19,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use redrive::store::Topic;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::context::{Context, text};
@@ -30,11 +31,22 @@ const CONTROLLER_ENDPOINT: i8 = 2;
 const GROUP_KEY: i8 = 0;
 const TRANSACTION_KEY: i8 = 1;
 
-pub(super) async fn metadata(context: &Context, request: MetadataRequest, version: i16) -> MetadataResponse {
-    let view = context.view().await;
+pub(super) async fn metadata(
+    context: &Context,
+    request: MetadataRequest,
+    version: i16,
+) -> io::Result<MetadataResponse> {
+    let mut view = context.view().await?;
     // Version 0 has no null array, and asks for all topics with an empty one.
-    let topics = match request.topics.filter(|topics| version > 0 || !topics.is_empty()) {
-        None => context.node.store().topics().iter().map(|topic| describe(&view, topic)).collect(),
+    let wanted = request.topics.filter(|topics| version > 0 || !topics.is_empty());
+    // Creating thousands of partitions takes seconds, which must not delay the clients of other topics.
+    if needs_unsettled_topic(&view, wanted.as_deref())
+        && timeout(context.broker.max_hold(), context.node.settled()).await.is_ok()
+    {
+        view.unsettled_topics.clear();
+    }
+    let topics = match wanted {
+        None => all(context, &view),
         // As in Kafka, a request with any id is a request by id.
         Some(wanted) if version >= 12 && wanted.iter().any(|topic| !topic.topic_id.is_nil()) => by_id(
             context,
@@ -49,17 +61,41 @@ pub(super) async fn metadata(context: &Context, request: MetadataRequest, versio
             .with_host(text(host))
             .with_port((*port).into())
     });
-    MetadataResponse::default()
+    Ok(MetadataResponse::default()
         .with_brokers(brokers.collect())
         .with_cluster_id(Some(view.cluster_id.into()))
         .with_controller_id(BrokerId(view.leader.unwrap_or(-1)))
-        .with_topics(topics)
+        .with_topics(topics))
+}
+
+fn needs_unsettled_topic(view: &View, wanted: Option<&[MetadataRequestTopic]>) -> bool {
+    // An id may belong to any of them.
+    let may_be_unsettled = |topic: &MetadataRequestTopic| {
+        !topic.topic_id.is_nil()
+            || topic.name.as_ref().is_some_and(|name| view.unsettled_topics.contains(name.as_str()))
+    };
+    !view.unsettled_topics.is_empty() && wanted.is_none_or(|topics| topics.iter().any(may_be_unsettled))
+}
+
+fn all(context: &Context, view: &View) -> Vec<MetadataResponseTopic> {
+    let topics = context.node.store().topics();
+    let settled = topics.iter().filter(|topic| !view.unsettled_topics.contains(topic.name()));
+    let unsettled = view.unsettled_topics.iter().map(|name| unavailable(name));
+    settled.map(|topic| describe(view, topic)).chain(unsettled).collect()
+}
+
+/// An entry without partitions, which clients ask for again.
+fn unavailable(name: &str) -> MetadataResponseTopic {
+    MetadataResponseTopic::default()
+        .with_name(Some(text(name).into()))
+        .with_error_code(LeaderNotAvailable.code())
 }
 
 fn by_id(context: &Context, view: &View, ids: BTreeSet<Uuid>) -> Vec<MetadataResponseTopic> {
     let known: BTreeMap<_, _> =
         context.node.store().topics().into_iter().map(|topic| (id_of(&topic), topic)).collect();
-    let unknown = MetadataResponseTopic::default().with_name(None).with_error_code(UnknownTopicId.code());
+    let error = if view.unsettled_topics.is_empty() { UnknownTopicId } else { LeaderNotAvailable };
+    let unknown = MetadataResponseTopic::default().with_name(None).with_error_code(error.code());
     let find =
         |id| known.get(&id).map_or_else(|| unknown.clone().with_topic_id(id), |topic| describe(view, topic));
     ids.into_iter().map(find).collect()
@@ -76,7 +112,9 @@ async fn by_name(
     for name in names {
         let found = match context.node.store().get_topic(&name) {
             Some(topic) => Ok(topic),
-            None if view.leader.is_none() => Err(LeaderNotAvailable.into()),
+            None if view.leader.is_none() || view.unsettled_topics.contains(name.as_str()) => {
+                Err(LeaderNotAvailable.into())
+            }
             None if may_create && !is_internal(&name) => auto_create(context, &name, deadline).await,
             None => Err(unknown_topic(&name)),
         };
@@ -89,6 +127,9 @@ async fn by_name(
 }
 
 fn describe(view: &View, topic: &Topic) -> MetadataResponseTopic {
+    if view.unsettled_topics.contains(topic.name()) {
+        return unavailable(topic.name()).with_topic_id(id_of(topic));
+    }
     MetadataResponseTopic::default()
         .with_name(Some(text(topic.name()).into()))
         .with_topic_id(id_of(topic))
@@ -109,44 +150,44 @@ fn partition(view: &View, index: i32) -> MetadataResponsePartition {
 pub(super) async fn describe_cluster(
     context: &Context,
     request: DescribeClusterRequest,
-) -> DescribeClusterResponse {
+) -> io::Result<DescribeClusterResponse> {
     let response = DescribeClusterResponse::default().with_error_message(None);
     match request.endpoint_type {
         BROKER_ENDPOINT => {}
-        CONTROLLER_ENDPOINT => return response.with_error_code(MismatchedEndpointType.code()),
-        _ => return response.with_error_code(UnsupportedEndpointType.code()),
+        CONTROLLER_ENDPOINT => return Ok(response.with_error_code(MismatchedEndpointType.code())),
+        _ => return Ok(response.with_error_code(UnsupportedEndpointType.code())),
     }
-    let view = context.view().await;
+    let view = context.view().await?;
     let brokers = view.brokers.iter().map(|(id, host, port)| {
         DescribeClusterBroker::default()
             .with_broker_id(BrokerId(*id))
             .with_host(text(host))
             .with_port((*port).into())
     });
-    response
+    Ok(response
         .with_brokers(brokers.collect())
         .with_cluster_id(view.cluster_id.into())
-        .with_controller_id(BrokerId(view.leader.unwrap_or(-1)))
+        .with_controller_id(BrokerId(view.leader.unwrap_or(-1))))
 }
 
 pub(super) async fn find_coordinator(
     context: &Context,
     request: FindCoordinatorRequest,
     version: i16,
-) -> FindCoordinatorResponse {
-    let view = context.view().await;
+) -> io::Result<FindCoordinatorResponse> {
+    let view = context.view().await?;
     let find = |key| coordinator(&view, request.key_type, key);
     if version >= 4 {
-        return FindCoordinatorResponse::default()
-            .with_coordinators(request.coordinator_keys.into_iter().map(find).collect());
+        let coordinators = request.coordinator_keys.into_iter().map(find).collect();
+        return Ok(FindCoordinatorResponse::default().with_coordinators(coordinators));
     }
     let Coordinator { error_code, node_id, host, port, .. } = find(request.key);
-    FindCoordinatorResponse::default()
+    Ok(FindCoordinatorResponse::default()
         .with_error_code(error_code)
         .with_error_message(None)
         .with_node_id(node_id)
         .with_host(host)
-        .with_port(port)
+        .with_port(port))
 }
 
 fn coordinator(view: &View, key_type: i8, key: StrBytes) -> Coordinator {

@@ -111,7 +111,11 @@ fn batches<'a>(context: &Context, request: &'a ProduceRequest) -> Vec<Result<Bat
                 "a transactional batch needs a transactional id",
             ));
         }
-        Ok(Batch { partition: context.led_partition(topic, data.index, -1)?, bytes, producer })
+        let partition = context.led_partition(topic, data.index, -1)?;
+        if !context.node.disk().admits_batch(bytes.len()) {
+            return Err(ApiError::disk_full());
+        }
+        Ok(Batch { partition, bytes, producer })
     });
     batches.collect()
 }

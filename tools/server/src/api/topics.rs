@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use kafka_protocol::ResponseError::{
     InvalidConfig, InvalidPartitions, InvalidReplicaAssignment, InvalidReplicationFactor, InvalidRequest,
-    InvalidTopicException, LeaderNotAvailable, PolicyViolation, RequestTimedOut, UnknownServerError,
-    UnknownTopicId, UnknownTopicOrPartition,
+    InvalidTopicException, KafkaStorageError, LeaderNotAvailable, PolicyViolation, RequestTimedOut,
+    UnknownServerError, UnknownTopicId, UnknownTopicOrPartition,
 };
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
@@ -20,6 +20,7 @@ use kafka_protocol::messages::{
 };
 use redrive::log_dir::files;
 use redrive::store::Topic;
+use redrive::types::TopicPartition;
 use redrive::{StoreError, TopicConfig};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
@@ -122,7 +123,7 @@ pub(super) async fn delete_topics(context: &Context, request: DeleteTopicsReques
     let deleted = context.node.delete_topics(&partitions).await.map_err(ApiError::from);
     for topic in partitions.iter().filter(|_| deleted.is_ok()).map(|first| &first.topic_partition().topic) {
         // Offsets that remain have the old topic's id, so they are never returned, and expire.
-        if let Err(error) = context.broker.delete_topic_offsets(topic).await {
+        if let Err(error) = delete_offsets(context, topic).await {
             tracing::warn!(topic, %error, "cannot delete the topic's offsets");
         }
     }
@@ -131,6 +132,20 @@ pub(super) async fn delete_topics(context: &Context, request: DeleteTopicsReques
         Err(error) => result.with_error_code(error.code).with_error_message(error.message),
     });
     DeleteTopicsResponse::default().with_responses(results.collect())
+}
+
+/// Deletes every group's offsets for a deleted topic, unless another client has already recreated it.
+async fn delete_offsets(context: &Context, topic: &str) -> Result<(), StoreError> {
+    for partition in context.broker.group_partitions().await? {
+        partition.acknowledged().await?;
+        // This runs under the partition's lock, so a commit for a later topic is appended after the tombstones.
+        let is_deleted =
+            |name: &TopicPartition| name.topic == topic && context.node.store().get_topic(topic).is_none();
+        if let Some(ack) = partition.delete_offsets(None, is_deleted)? {
+            ack.await?;
+        }
+    }
+    Ok(())
 }
 
 fn find(context: &Context, name: Option<TopicName>, id: Uuid) -> Result<Topic, ApiError> {
@@ -200,7 +215,8 @@ pub(super) async fn auto_create(context: &Context, name: &str, deadline: Instant
     // Another client may have created it first.
     match (context.node.store().get_topic(name), created) {
         (Some(topic), _) => Ok(topic),
-        (None, Ok(Err(error))) => Err(error),
+        // Clients do not retry a storage error in Metadata.
+        (None, Ok(Err(error))) if error.code != KafkaStorageError.code() => Err(error),
         (None, _) => Err(LeaderNotAvailable.into()),
     }
 }
@@ -285,6 +301,9 @@ fn check_partition_count(context: &Context, count: i32) -> Result<(), ApiError> 
                 "the server would have {total} partitions, above its limit of {limit}; raise --max-partitions"
             ),
         ));
+    }
+    if !context.node.disk().admits_partitions(count.unsigned_abs()) {
+        return Err(ApiError::disk_full());
     }
     Ok(())
 }

@@ -242,7 +242,11 @@ impl Coordinator {
         if id.len() > NAME_BYTES_MAX {
             return Err(InvalidGroupId);
         }
-        if let Some(storage) = self.storage(id).await? {
+        let storage = self.storage(id).await?;
+        if !self.node.disk().admits_coordinator_records() {
+            return Err(CoordinatorNotAvailable);
+        }
+        if let Some(storage) = storage {
             return Ok(storage);
         }
         let properties = TopicConfig::consumer_offsets(1).properties().clone().into_iter().collect();

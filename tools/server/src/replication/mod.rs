@@ -5,8 +5,10 @@
 //! Raft log is synced on that path. See `docs/replication.md`.
 
 mod batches;
+mod disk_space;
 mod error;
 mod files;
+mod freshness;
 mod latency;
 mod leader;
 mod node;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use futures_util::future::{OptionFuture, join, join_all};
+use futures_util::future::{OptionFuture, join_all, join3};
 use openraft::LogIdOptionExt;
 use parking_lot::Mutex;
 use redrive::coordinator::{BlockResponse, ProducerIdBlocks, ProducerIdManager, StandbyStatus, SystemClock};
@@ -19,7 +19,9 @@ use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{sleep, timeout};
 
+use super::disk_space::DiskSpace;
 use super::error::{Error, Result};
+use super::freshness::Freshness;
 use super::latency::LatencyWarning;
 use super::leader::{Leadership, RETRY_BACKOFF, until};
 use super::options::Options;
@@ -34,6 +36,8 @@ const FORWARDS_MAX: usize = 4;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Enough to create or delete thousands of partitions.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(100);
+/// On a full disk, a lower limit for the Raft log would only cause a snapshot after every few entries.
+const FULL_DISK_LOG_BYTES: u64 = 64 << 10;
 
 /// The cluster as one node sees it. One node leads all partitions and coordinators.
 pub(crate) struct View {
@@ -43,6 +47,8 @@ pub(crate) struct View {
     /// The id, host and port of each live node.
     pub brokers: Vec<(i32, String, u16)>,
     pub cluster_id: String,
+    /// The topics that this node's store is still creating, growing or deleting.
+    pub unsettled_topics: BTreeSet<String>,
 }
 
 #[derive(Clone)]
@@ -52,6 +58,8 @@ struct Shared {
     raft: Raft,
     machine: Arc<StateMachine>,
     peers: Arc<Peers>,
+    freshness: Arc<Freshness>,
+    disk: Arc<DiskSpace>,
     forwards: Semaphore,
     tasks: Mutex<JoinSet<()>>,
     failure: watch::Sender<Option<String>>,
@@ -79,20 +87,30 @@ impl Node {
             .durability(Durability::PageCache)
             .on_append(move |_| notify.notify_one())
             .producer_ids(Arc::new(producer_ids));
-        let (machine, log) =
-            block_in_place(|| StateMachine::open(store.open(log_dir)?, log_dir, options.node_id, voters))?;
-        let node = Self::new(options, machine.clone(), log.clone()).await?;
+        let store = block_in_place(|| store.open(log_dir))?;
+        let disk = block_in_place(|| {
+            DiskSpace::open(store.clone(), log_dir, voters.len(), options.election_timeout())
+        })?;
+        let (machine, log) = block_in_place(|| StateMachine::open(store, log_dir, options.node_id, voters))?;
+        let node = Self::new(options, machine.clone(), log.clone(), Arc::new(disk)).await?;
         block_in_place(|| machine.settle())?;
 
-        let Shared { raft, peers, .. } = &*node.0;
+        let Shared { raft, peers, freshness, disk, .. } = &*node.0;
         node.spawn(settle(machine.clone()));
         if let Some(listener) = listener {
-            node.spawn(
-                Service { raft: raft.clone(), machine: machine.clone(), peers: peers.clone() }.run(listener),
-            );
+            let service = Service {
+                raft: raft.clone(),
+                machine: machine.clone(),
+                peers: peers.clone(),
+                freshness: freshness.clone(),
+                disk: disk.clone(),
+            };
+            node.spawn(service.run(listener));
         }
+        node.spawn(freshness.clone().run());
+        node.spawn(disk.clone().run());
         node.spawn(Leadership { raft: raft.clone(), machine, options: options.clone(), appended }.run());
-        node.spawn(purge(raft.clone(), log, peers.clone(), options.raft_log_bytes));
+        node.spawn(purge(raft.clone(), log, peers.clone(), disk.clone(), options.raft_log_bytes));
         node.spawn(check_peers(peers.clone()));
         node.spawn(report_warm(node.store().clone()));
         node.spawn(node.clone().stay_registered(advertised.clone()));
@@ -102,14 +120,19 @@ impl Node {
             let is_ready =
                 |status: &Status| status.leader.and_then(|id| status.brokers.get(&id)) == Some(&advertised);
             tokio::select! {
-                _ = join(node.until_status(is_ready), granted.notified()) => {}
+                _ = join3(node.until_status(is_ready), granted.notified(), freshness.confirm()) => {}
                 error = node.failed() => return Err(error),
             }
         }
         Ok(node)
     }
 
-    async fn new(options: &Options, machine: Arc<StateMachine>, log: RaftLog) -> Result<Self> {
+    async fn new(
+        options: &Options,
+        machine: Arc<StateMachine>,
+        log: RaftLog,
+        disk: Arc<DiskSpace>,
+    ) -> Result<Self> {
         let peers = Arc::new(Peers {
             node_id: options.node_id,
             seed: machine.seed.clone(),
@@ -133,10 +156,13 @@ impl Node {
         if !raft.is_initialized().await.map_err(Error::stopped)? {
             raft.initialize(machine.seed.voters.clone()).await.map_err(Error::stopped)?;
         }
+        let freshness = Arc::new(Freshness::new(raft.clone(), machine.clone(), peers.clone(), disk.clone()));
         Ok(Self(Arc::new(Shared {
             raft,
             machine,
             peers,
+            freshness,
+            disk,
             forwards: Semaphore::new(FORWARDS_MAX),
             tasks: Mutex::default(),
             failure: watch::Sender::new(None),
@@ -145,6 +171,10 @@ impl Node {
 
     pub(crate) fn store(&self) -> &Store {
         &self.0.machine.store
+    }
+
+    pub(crate) fn disk(&self) -> &DiskSpace {
+        &self.0.disk
     }
 
     pub(crate) fn id(&self) -> i32 {
@@ -159,6 +189,7 @@ impl Node {
         self.0.machine.status.borrow().leader == Some(self.0.peers.node_id)
     }
 
+    /// The view may be out of date. Clients get the [current one](Self::current_view).
     pub(crate) fn view(&self) -> View {
         let (status, seed) = (self.0.machine.status.borrow(), &self.0.machine.seed);
         View {
@@ -171,7 +202,30 @@ impl Node {
                 .map(|(id, (host, port))| (*id as i32, host.clone(), *port))
                 .collect(),
             cluster_id: Uuid(status.cluster_id.unwrap_or_default()).to_string(),
+            unsettled_topics: status.unsettled_topics.clone(),
         }
+    }
+
+    /// Returns a view with every change that any node acknowledged before the call. It waits for an election, and
+    /// returns `None` if this node cannot catch up with a leader in time.
+    pub(crate) async fn current_view(&self) -> Option<View> {
+        let current = async {
+            self.0.freshness.confirm().await;
+            self.leader_known().await;
+        };
+        timeout(self.0.freshness.limit, current).await.ok()?;
+        Some(self.view())
+    }
+
+    /// Waits until the store reflects the changes that this node applied before the call.
+    pub(crate) async fn settled(&self) {
+        let end = self.0.machine.status.borrow().changed_end;
+        self.until_status(|status| status.settled_end >= end).await;
+    }
+
+    /// Waits until this node has been unable to catch up with a leader for so long that clients should use another.
+    pub(crate) async fn cut_off(&self) {
+        self.0.freshness.cut_off().await;
     }
 
     /// Waits until the view has a leader.
@@ -387,10 +441,12 @@ impl ProducerIdBlocks for BlockRequests {
 /// Bounds the Raft log. Raft purges only what a snapshot covers, and taking a snapshot syncs the store.
 ///
 /// Raft postpones a purge while it is sending those entries. A follower may delay it until the log is twice the limit.
-async fn purge(raft: Raft, log: RaftLog, peers: Arc<Peers>, limit: u64) -> Result {
+async fn purge(raft: Raft, log: RaftLog, peers: Arc<Peers>, disk: Arc<DiskSpace>, bytes_max: u64) -> Result {
     let mut scheduled_end = 0;
     loop {
         sleep(Duration::from_millis(50)).await;
+        // On a filling disk, the log makes way for the partitions while there is still space to rewrite it.
+        let limit = bytes_max.min(disk.available_bytes().max(FULL_DISK_LOG_BYTES));
         let Some(target) = log.purge_target(limit) else { continue };
         let (applied, mut snapshot, purged) =
             until(&raft, |metrics| Some((metrics.last_applied, metrics.snapshot, metrics.purged))).await?;

@@ -10,7 +10,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinSet, block_in_place, spawn_blocking};
 use tokio::time::timeout;
 
+use super::disk_space::DiskSpace;
 use super::error::Result;
+use super::freshness::Freshness;
 use super::snapshot::{Download, Piece, Snapshot, SnapshotData};
 use super::state_machine::{Raft, StateMachine};
 use super::transport::{Channel, MAX_FRAME_BYTES, Peers, Request};
@@ -25,6 +27,8 @@ pub(super) struct Service {
     pub raft: Raft,
     pub machine: Arc<StateMachine>,
     pub peers: Arc<Peers>,
+    pub freshness: Arc<Freshness>,
+    pub disk: Arc<DiskSpace>,
 }
 
 impl Service {
@@ -59,6 +63,12 @@ impl Service {
                 Request::Vote(request) => respond(channel, raft.vote(request).await).await,
                 Request::TransferLeader(request) => {
                     respond(channel, raft.handle_transfer_leader(request).await).await
+                }
+                Request::ReadIndex { spare_bytes } => {
+                    self.disk.report(hello.node_id, spare_bytes);
+                    // A node that has just won an election starts to lead in a moment.
+                    let end = timeout(self.peers.election_timeout, self.freshness.read_index()).await;
+                    channel.send(&end.ok()).await
                 }
                 Request::Snapshot(vote, state) => self.receive_snapshot(channel, vote, state).await,
                 Request::Forward(Command::Append { .. }) => Err(io::Error::other("only the leader appends")),

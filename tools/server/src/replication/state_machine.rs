@@ -33,8 +33,12 @@ pub(super) struct Status {
     pub term: u64,
     pub cluster_id: Option<ClusterId>,
     pub brokers: BTreeMap<NodeId, (String, u16)>,
+    /// The index after the latest change, which is an applied entry other than an append, or a snapshot.
+    pub changed_end: u64,
     /// The store reflects all commands below this index.
     pub settled_end: u64,
+    /// The topics for which the store does not reflect the applied commands yet.
+    pub unsettled_topics: BTreeSet<String>,
 }
 
 pub(super) struct StateMachine {
@@ -76,6 +80,7 @@ impl StateMachine {
         let status = watch::Sender::new(Status {
             brokers: replica.state.brokers.clone(),
             cluster_id: replica.state.cluster_id,
+            changed_end: replica.state.meta.last_log_id.next_index(),
             ..Status::default()
         });
         let machine = Self {
@@ -120,7 +125,12 @@ impl StateMachine {
                 partition.log().increment_log_start_offset(Offset(slot.start))?;
             }
         }
-        self.status.send_modify(|status| status.settled_end = state.meta.last_log_id.next_index());
+        // Locked until the status is sent, or that could hide a topic which a later entry has changed.
+        let replica = self.replica.lock();
+        self.status.send_modify(|status| {
+            status.settled_end = state.meta.last_log_id.next_index();
+            status.unsettled_topics = replica.state.unsettled_topics();
+        });
         Ok(())
     }
 
@@ -180,6 +190,8 @@ impl StateMachine {
         self.status.send_modify(|status| {
             status.brokers.clone_from(&replica.state.brokers);
             status.cluster_id = replica.state.cluster_id;
+            status.changed_end = replica.state.meta.last_log_id.next_index();
+            status.unsettled_topics = replica.state.unsettled_topics();
         });
         self.unsettled.notify_one();
     }
@@ -278,7 +290,8 @@ fn finish_install(store: &Store, dir: &Path, saved: &mut Saved) -> Result<Replic
 fn remove_downloads(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with(files::DOWNLOAD) {
+        // A topic's name, and so a partition's directory, can have the same prefix.
+        if entry.file_name().to_string_lossy().starts_with(files::DOWNLOAD) && entry.file_type()?.is_file() {
             fs::remove_file(entry.path())?;
         }
     }

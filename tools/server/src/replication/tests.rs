@@ -178,6 +178,16 @@ async fn the_commit_file_counts_only_for_entries_of_its_leader() {
     assert_eq!(open().read_committed().await.unwrap(), None);
 }
 
+#[tokio::test]
+async fn a_start_removes_the_partial_copy_of_a_crashed_one() {
+    let dir = tempdir().unwrap();
+    write_log(dir.path()).await;
+    let copy = dir.path().join(files::LOG).with_extension("tmp");
+    fs::write(&copy, [7; 4096]).unwrap();
+    assert_eq!(terms(&mut RaftLog::open(dir.path()).unwrap()).await, [1, 1, 2]);
+    assert!(!copy.exists());
+}
+
 #[test]
 fn a_new_term_discards_the_old_leaders_tail_and_proposals() {
     let dir = tempdir().unwrap();
@@ -290,6 +300,11 @@ fn version_2_messages_are_stable() {
         (AppendEntriesResponse::<Types>::HigherVote(vote), VoteResponse::<Types>::new(vote, None, true));
     let bytes = postcard::to_stdvec(&(hello, requests, responses)).unwrap();
     assert_eq!(bytes, fs::read(fixture("raft-v2/messages")).unwrap());
+}
+
+#[test]
+fn the_read_index_request_is_stable() {
+    assert_eq!(postcard::to_stdvec(&Request::ReadIndex { spare_bytes: 300 }).unwrap(), [7, 0xac, 2]);
 }
 
 /// Deletes `t`, and creates it again with one record.

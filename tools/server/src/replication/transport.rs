@@ -46,6 +46,11 @@ pub(super) enum Request {
     Forward(Command),
     /// An append without entries, whose success says only that the follower is alive.
     Heartbeat(AppendEntriesRequest<Types>),
+    /// Answered with the index after the latest change, or with `None` unless the node leads. It also reports the disk
+    /// space that the caller has for new records. Version 0.2.0 does not know it.
+    ReadIndex {
+        spare_bytes: u64,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -169,7 +174,7 @@ impl RaftNetworkFactory<Types> for Arc<Peers> {
 
 pub(super) struct PeerClient {
     peers: Arc<Peers>,
-    target: NodeId,
+    pub target: NodeId,
     /// Taken during a call, so that cancelling the call closes the connection.
     channel: Option<Channel>,
     is_heartbeat: bool,

@@ -160,6 +160,12 @@ impl State {
         self.slots.iter().map(|(id, slot)| (*id, slot.end)).collect()
     }
 
+    /// The topics that this node's store has yet to create, grow or delete.
+    pub(super) fn unsettled_topics(&self) -> BTreeSet<String> {
+        let missing = self.slots.values().filter(|slot| slot.partition.is_none()).map(|slot| &slot.topic);
+        missing.chain(&self.deleted).cloned().collect()
+    }
+
     pub(super) fn term(&self) -> u64 {
         self.meta.last_log_id.map_or(0, |id| id.leader_id.term)
     }

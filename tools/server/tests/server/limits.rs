@@ -171,7 +171,7 @@ fn growing_a_topic_counts_towards_the_partition_limit_and_deleting_it_frees_them
 }
 
 #[test]
-fn writes_continue_while_a_topic_is_created() {
+fn writes_and_metadata_continue_while_a_topic_is_created() {
     let server = TestServer::start(&[]);
     let (mut admin, mut socket) = (server.connect(), server.connect());
     // An attempt proves nothing if the creation happens to finish first.
@@ -179,10 +179,13 @@ fn writes_continue_while_a_topic_is_created() {
         admin.send(&create_topic(name, 150, 1, ("retention.ms", "-1")), 7);
         eventually("the first partition", || server.dir.path().join(format!("{name}-0")).exists());
         assert!(socket.produce(&produce(None, b""), 12).is_ok());
-        let topic =
-            socket.call(&metadata(&[name]).with_allow_auto_topic_creation(false), 12).topics.remove(0);
+        assert_eq!(socket.call(&metadata(&["orders"]), 12).topics[0].partitions.len(), 2);
+        let has_overtaken = !server.dir.path().join(format!("{name}-149")).exists();
+        // Metadata for the new topic waits for all of its partitions.
+        let new = metadata(&[name]).with_allow_auto_topic_creation(false);
+        assert_eq!(socket.call(&new, 12).topics[0].partitions.len(), 150);
         admin.receive_frame();
-        topic.partitions.is_empty()
+        has_overtaken
     });
     assert!(has_overtaken);
 }

@@ -2,6 +2,7 @@
 
 mod clients;
 mod differential;
+mod disk_faults;
 mod failover;
 mod groups;
 mod harness;
@@ -12,3 +13,4 @@ mod programs;
 mod protocol;
 mod released;
 mod requests;
+mod volume;

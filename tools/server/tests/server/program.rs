@@ -26,12 +26,19 @@ pub(crate) fn start(dir: &Path) -> (Process, [SocketAddr; 2]) {
     start_command(command(dir))
 }
 
-fn start_command(mut command: Command) -> (Process, [SocketAddr; 2]) {
+pub(crate) fn start_command(mut command: Command) -> (Process, [SocketAddr; 2]) {
     let flags = ["--listen=127.0.0.1:0", "--metrics-listen=127.0.0.1:0", "--set=redrive.hold.max.ms=60000"];
     let mut process = Process(command.args(flags).stdout(Stdio::piped()).spawn().unwrap());
     let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines().map(Result::unwrap);
     let addresses = ["listening on ", "metrics on http://"].map(|prefix| {
-        lines.next().unwrap().strip_prefix(prefix).unwrap().trim_end_matches("/metrics").parse().unwrap()
+        lines
+            .next()
+            .expect("the server starts")
+            .strip_prefix(prefix)
+            .unwrap()
+            .trim_end_matches("/metrics")
+            .parse()
+            .unwrap()
     });
     (process, addresses)
 }
@@ -62,6 +69,16 @@ fn an_open_transaction_survives_a_restart() {
     }
     assert_eq!(Client::new(&[address]).read_committed("orders", 0).unwrap(), ["SIGTERM", "SIGKILL"]);
     stop_and_verify(process, dir.path());
+}
+
+#[test]
+fn a_topic_named_like_a_snapshot_download_survives_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let (process, [address, _]) = start(dir.path());
+    Client::new(&[address]).create_topic("redrive-raft-download", 1, 1, &[]).unwrap();
+    drop(process);
+    let (_process, [address, _]) = start(dir.path());
+    assert_eq!(Socket::connect(address).call(&metadata(&[]), 0).topics.len(), 2);
 }
 
 /// A restart after SIGKILL applies the Raft log as a follower does.

@@ -10,6 +10,8 @@ use tempfile::NamedTempFile;
 
 use crate::harness::eventually;
 
+pub(crate) const SERVER: &str = env!("CARGO_BIN_EXE_redrive-server");
+
 pub(crate) struct Program {
     process: Process,
     /// Standard output and standard error.
@@ -64,4 +66,12 @@ impl Program {
 
 fn join(addresses: &[SocketAddr]) -> String {
     Vec::from_iter(addresses.iter().map(SocketAddr::to_string)).join(",")
+}
+
+/// Writes records of 64 KiB until that many MiB are acknowledged, or one is refused.
+pub(crate) fn produce_mib(bootstrap: &[SocketAddr], topic: &str, mib: usize) -> Result<String, String> {
+    let arguments =
+        format!("-P -t {topic} -p 0 -X retries=0 -X batch.size=262144 -X message.timeout.ms=30000");
+    let record = "x".repeat((64 << 10) - 1) + "\n";
+    Program::kcat(bootstrap, &arguments).write(&record.repeat(16 * mib)).finish()
 }

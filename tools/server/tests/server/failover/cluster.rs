@@ -1,19 +1,21 @@
 //! Starts, signals and disconnects the nodes.
 
+use std::ffi::OsString;
 use std::fs::{self, File};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kafka_protocol::messages::MetadataRequest;
+use kafka_protocol::messages::{MetadataRequest, MetadataResponse};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use redrive_wire::Client;
 use tempfile::TempDir;
 
 use super::proxy::{Link, Proxy};
+use crate::programs::SERVER;
 
 pub(super) const NODES: [usize; 3] = [0, 1, 2];
 pub(super) const TOPIC: &str = "orders";
@@ -25,6 +27,8 @@ const WAIT_LIMIT: Duration = Duration::from_secs(60);
 pub(super) struct Cluster {
     pub addresses: [SocketAddr; 3],
     pub peer_addresses: [SocketAddr; 3],
+    /// The program, and any arguments before the server's flags, for each node's next start.
+    pub commands: [Vec<OsString>; 3],
     /// Indexed by caller, then callee.
     proxies: [[Proxy; 3]; 3],
     processes: [Option<Child>; 3],
@@ -41,6 +45,7 @@ impl Cluster {
         Self {
             addresses,
             peer_addresses,
+            commands: NODES.map(|_| vec![SERVER.into()]),
             proxies,
             processes: Default::default(),
             flags,
@@ -64,7 +69,8 @@ impl Cluster {
         let peers = NODES.map(|peer| format!("{peer}={}", address(peer))).join(",");
         let output =
             File::options().create(true).append(true).open(self.dir(node).with_extension("out")).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_redrive-server"));
+        let mut command = Command::new(&self.commands[node][0]);
+        command.args(&self.commands[node][1..]);
         command.arg("--log-dir").arg(self.dir(node)).args(["--listen", &self.addresses[node].to_string()]);
         command.args(["--node-id", &node.to_string(), "--peers", &peers]).args(self.flags);
         command.args(["--election-timeout-ms=500", "--set=transaction.state.log.num.partitions=2"]);
@@ -88,10 +94,8 @@ impl Cluster {
     }
 
     pub(super) fn stop(&mut self, node: usize) {
-        // A node that answers has installed its signal handler.
-        until("a node answers", || {
-            redrive_wire::Connection::connect(self.addresses[node], WAIT_LIMIT).is_ok()
-        });
+        // A node that listens has installed its signal handler.
+        until("a node listens", || TcpStream::connect(self.addresses[node]).is_ok());
         self.signal(node, Signal::SIGTERM);
         assert!(self.wait(node).success());
     }
@@ -129,12 +133,30 @@ impl Cluster {
         self.addresses.iter().position(|address| *address == named[0]).unwrap()
     }
 
+    /// Restarts leaders until this node is elected.
+    pub(super) fn elect(&mut self, node: usize) {
+        until("the node leads", || {
+            let leader = self.leader();
+            if leader != node {
+                // The third node falls behind, so that the leader does not choose it as its successor.
+                let third = 3 - leader - node;
+                *self.link(leader, third) = Link::Cut;
+                self.stop(leader);
+                self.heal();
+            }
+            leader == node
+        });
+    }
+
     /// Waits until a node's metadata lists that many brokers.
     pub(super) fn until_brokers(&self, node: usize, count: usize) {
-        let mut connection = redrive_wire::Connection::connect(self.addresses[node], WAIT_LIMIT).unwrap();
-        until("the metadata is current", || {
-            connection.call(&MetadataRequest::default()).unwrap().brokers.len() == count
-        });
+        until("the metadata is current", || self.metadata(node).is_some_and(|it| it.brokers.len() == count));
+    }
+
+    /// Returns a node's metadata for all topics, unless the node refuses clients.
+    pub(super) fn metadata(&self, node: usize) -> Option<MetadataResponse> {
+        let mut connection = redrive_wire::Connection::connect(self.addresses[node], WAIT_LIMIT).ok()?;
+        connection.call(&MetadataRequest::default().with_topics(None)).ok()
     }
 
     pub(super) fn until_in_sync(&self) {

@@ -75,10 +75,6 @@ fn a_recreated_topic_has_no_offsets_whichever_node_deleted_it() {
             );
             let delete = DeleteTopicsRequest::default().with_topic_names(vec![text(TOPIC)]);
             assert_eq!(Socket::connect(cluster.addresses[node]).call(&delete, 5).responses[0].error_code, 0);
-            // A follower can answer first, and the leader would then say that the topic exists.
-            if node != leader {
-                until("the leader has deleted the topic", || socket.committed(&member) == Ok(-1));
-            }
             client(&[cluster.addresses[leader]]).create_topic(TOPIC, 1, 3, &[]).unwrap();
             assert_eq!(socket.committed(&member), Ok(-1));
             assert_eq!(socket.call(&member.fetch_all(), 9).groups[0].topics, []);

@@ -3,7 +3,9 @@
 mod checker;
 mod cluster;
 mod exactly_once;
+mod full_disks;
 mod groups;
+mod isolation;
 mod proxy;
 mod scenarios;
 mod workload;

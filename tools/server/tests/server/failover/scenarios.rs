@@ -232,10 +232,11 @@ fn topic_changes_and_epochs_survive_a_leader_kill() {
     let mut socket = Socket::connect(cluster.addresses[cluster.leader()]);
     assert_eq!(socket.call(&list_offsets(-2), 7).topics[0].partitions[0].offset, 3);
     assert_eq!(socket.call(&epoch_end(0, -1, epoch), 4).topics[0].partitions[0].end_offset, 4);
-    for address in cluster.addresses {
+    for node in NODES {
         until("every node has the changes", || {
-            let topics = Socket::connect(address).call(&metadata(&[]), 0).topics;
-            topics.iter().map(|topic| topic.partitions.len()).eq([2, 4])
+            cluster
+                .metadata(node)
+                .is_some_and(|it| it.topics.iter().map(|topic| topic.partitions.len()).eq([2, 4]))
         });
     }
 }

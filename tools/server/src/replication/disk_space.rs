@@ -1,0 +1,173 @@
+//! Keeps enough disk space for the Raft log to commit the deletion of a topic.
+//!
+//! A node exits when a write fails, and its clients would fill any space that a restart finds. So the leader refuses
+//! their writes before its own disk is full, or those of the followers that it needs for a majority. Another program
+//! can still fill the disk. The next start then takes the space of the store's reserve.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use redrive::Store;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::error::{Error, Result};
+use super::files::Volume;
+use super::types::NodeId;
+
+/// Below this much free space, the coordinators refuse writes too, and a starting node releases the store's reserve.
+const FULL_BYTES: u64 = 1 << 20;
+/// Records and new partitions leave a sixteenth of the volume free, within these bounds. The maximum covers the largest
+/// entry and batch, in both the Raft log and a partition.
+const MARGIN_BYTES_MIN: u64 = 2 << 20;
+const MARGIN_BYTES_MAX: u64 = 64 << 20;
+/// An empty partition's files, and its share of the store's reserve.
+const PARTITION_BYTES: u64 = 48 << 10;
+const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
+/// After this time, a silent follower no longer limits the writes.
+const REPORT_LIFETIME: Duration = Duration::from_secs(60);
+
+pub(crate) struct DiskSpace {
+    store: Store,
+    dir: PathBuf,
+    majority: usize,
+    /// A follower that has not reported for this long may be down.
+    silence_max: Duration,
+    /// The free bytes at the last measurement, and those of them above the margin.
+    available: AtomicU64,
+    spare: AtomicU64,
+    /// The disk bytes that all writes so far have asked for. Counting them spares each write a system call.
+    requested: AtomicU64,
+    /// Writes are refused while `requested` is above this.
+    requested_max: AtomicU64,
+    reports: Mutex<BTreeMap<NodeId, Report>>,
+    /// Whether less than twice the margin is free, so that large batches may already be refused.
+    is_low: AtomicBool,
+    is_reserve_released: AtomicBool,
+}
+
+struct Report {
+    /// The value of `requested` at which the follower's spare bytes are used up.
+    requested_max: u64,
+    at: Instant,
+}
+
+impl DiskSpace {
+    /// Must run before any Raft file is written, because opening the store gives the last free bytes to its reserve.
+    pub(super) fn open(store: Store, dir: &Path, voters: usize, election_timeout: Duration) -> Result<Self> {
+        let is_full = Volume::of(dir).available < FULL_BYTES;
+        if is_full {
+            store.release_reserve()?;
+        }
+        let disk = Self {
+            store,
+            dir: dir.to_owned(),
+            majority: voters / 2 + 1,
+            silence_max: election_timeout * 2,
+            available: 0.into(),
+            spare: 0.into(),
+            requested: 0.into(),
+            requested_max: 0.into(),
+            reports: Mutex::default(),
+            is_low: false.into(),
+            is_reserve_released: is_full.into(),
+        };
+        disk.maintain()?;
+        Ok(disk)
+    }
+
+    /// Whether there is space for a batch, which is written to the Raft log and to its partition.
+    pub(crate) fn admits_batch(&self, bytes: usize) -> bool {
+        self.admits(2 * bytes as u64)
+    }
+
+    pub(crate) fn admits_partitions(&self, count: u32) -> bool {
+        self.admits(PARTITION_BYTES * u64::from(count))
+    }
+
+    /// Whether there is space for a coordinator's small records. They may use the margin, so that consumers continue.
+    pub(crate) fn admits_coordinator_records(&self) -> bool {
+        self.available_bytes() >= FULL_BYTES
+    }
+
+    /// A refused write counts too, so that a producer's later and smaller batch does not overtake it at once.
+    fn admits(&self, bytes: u64) -> bool {
+        self.requested.fetch_add(bytes, Relaxed) + bytes <= self.requested_max.load(Relaxed)
+    }
+
+    pub(super) fn available_bytes(&self) -> u64 {
+        self.available.load(Relaxed)
+    }
+
+    pub(super) fn spare_bytes(&self) -> u64 {
+        self.spare.load(Relaxed)
+    }
+
+    /// Records a follower's [`spare_bytes`](Self::spare_bytes).
+    pub(super) fn report(&self, node: NodeId, spare_bytes: u64) {
+        let requested_max = self.requested.load(Relaxed).saturating_add(spare_bytes);
+        self.reports.lock().insert(node, Report { requested_max, at: Instant::now() });
+    }
+
+    pub(super) async fn run(self: Arc<Self>) -> Result {
+        loop {
+            sleep(MEASURE_INTERVAL).await;
+            let disk = self.clone();
+            spawn_blocking(move || disk.maintain()).await.map_err(Error::stopped)??;
+        }
+    }
+
+    fn maintain(&self) -> Result {
+        self.measure();
+        if self.is_low.load(Relaxed) {
+            // The store retries a failure after the usual delay, and reports it then.
+            let _ = self.store.remove_deleted();
+            self.measure();
+        }
+        if self.is_reserve_released.load(Relaxed)
+            && self.spare_bytes() > PARTITION_BYTES * self.store.broker().partitions().len() as u64
+        {
+            self.store.restore_reserve()?;
+            self.is_reserve_released.store(false, Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Updates the limit for writes.
+    fn measure(&self) {
+        // Read first, so that a write during the measurement counts twice instead of not at all.
+        let requested = self.requested.load(Relaxed);
+        let volume = Volume::of(&self.dir);
+        let margin = (volume.size / 16).clamp(MARGIN_BYTES_MIN, MARGIN_BYTES_MAX);
+        let spare = volume.available.saturating_sub(margin);
+        self.available.store(volume.available, Relaxed);
+        self.spare.store(spare, Relaxed);
+        let requested_max = self.majority_limit(requested.saturating_add(spare));
+        self.requested_max.store(requested_max, Relaxed);
+
+        let is_low = spare < margin;
+        if !self.is_low.swap(is_low, Relaxed) && is_low {
+            tracing::warn!(
+                dir = ?self.dir,
+                free_bytes = volume.available,
+                "the disk is almost full, so writes may be refused; delete a topic or records, or add space"
+            );
+        }
+    }
+
+    /// The highest limit that suits this node and enough followers for a majority. The other followers may fill up.
+    fn majority_limit(&self, own: u64) -> u64 {
+        let mut reports = self.reports.lock();
+        reports.retain(|_, report| report.at.elapsed() < REPORT_LIFETIME);
+        // A silent follower's space counts only if the others are too few, because it may not be there to use it.
+        let rank = |report: &Report| (report.at.elapsed() < self.silence_max, report.requested_max);
+        let mut ranked: Vec<_> = reports.values().map(rank).collect();
+        ranked.sort_unstable();
+        let needed = ranked.into_iter().rev().take(self.majority - 1);
+        needed.map(|(_, requested_max)| requested_max).fold(own, u64::min)
+    }
+}

@@ -1,0 +1,29 @@
+//! Followers whose disks are smaller than the leader's.
+
+use super::cluster::{Cluster, TOPIC, client, until};
+use crate::harness::{Socket, has_kcat};
+use crate::programs::produce_mib;
+use crate::requests::delete_topics;
+use crate::volume::Volume;
+
+#[test]
+fn a_leader_refuses_records_before_the_followers_that_it_needs_are_full() {
+    let mut cluster = Cluster::new(&[]);
+    let mut volumes = Vec::new();
+    for node in [1, 2] {
+        let Some(volume) = Volume::tmpfs(&cluster.dir(node), 16).filter(|_| has_kcat()) else { return };
+        cluster.commands[node] = volume.server();
+        volumes.push(volume);
+    }
+    cluster.heal();
+    cluster.elect(0);
+    client(&cluster.addresses).create_topic(TOPIC, 1, 3, &[]).unwrap();
+    let printed = produce_mib(&cluster.addresses, TOPIC, 20).unwrap_err();
+    assert!(printed.contains("Disk error"), "{printed}");
+
+    let deleted = Socket::connect(cluster.addresses[cluster.leader()]).call(&delete_topics(&[TOPIC]), 5);
+    assert_eq!(deleted.responses[0].error_code, 0);
+    until("there is space again", || produce_mib(&cluster.addresses, "later", 1).is_ok());
+    // This also checks that no node has exited.
+    cluster.heal();
+}

@@ -1,0 +1,112 @@
+//! Nodes that lose their peers, or fall behind them, while clients can still connect.
+
+use std::collections::BTreeMap;
+
+use redrive_kafka::Kafka;
+
+use super::cluster::{Cluster, NODES, TOPIC, client, others, until};
+use super::proxy::Link;
+use crate::harness::{Socket, has_kcat};
+use crate::programs::Program;
+use crate::requests::{create_partitions, metadata};
+
+/// With this, a node refuses clients after three election timeouts.
+const SHORT_HOLD: &[&str] = &["--set=redrive.hold.max.ms=1000"];
+
+/// Each client knows only the leader's address at first, and has no reason to connect to another node.
+#[test]
+fn clients_leave_a_leader_that_has_lost_its_peers() {
+    let Some(kafka) = Kafka::for_test().filter(|_| has_kcat()) else { return };
+    let cluster = Cluster::running(SHORT_HOLD);
+    cluster.until_brokers(cluster.leader(), 3);
+    let leader = cluster.leader();
+    let bootstrap = [cluster.addresses[leader]];
+    let mut java = Program::java(&kafka, &bootstrap, &format!("ConsoleProducer --topic {TOPIC} --sync"));
+    let mut kcat = Program::kcat(&bootstrap, &format!("-P -t {TOPIC}"));
+    let consumer = Program::kcat(&bootstrap, &format!("-C -t {TOPIC} -q"));
+    // kcat reads its input in blocks of 1,024 bytes.
+    let mut send = |word: &str| {
+        java.write(&format!("java-{word}\n"));
+        kcat.write(&format!("{:1023}\n", format!("kcat-{word}")));
+    };
+    send("before");
+    until("the first records are consumed", || consumer.printed().matches("-before").count() == 2);
+
+    // A spurious election may have moved the clients.
+    let leader = cluster.leader();
+    let step_downs = || cluster.output(leader).matches("stopped leading").count();
+    let before = step_downs();
+    cluster.isolate(leader);
+    until("the leader steps down", || step_downs() > before);
+    send("after");
+    until("librdkafka produces and consumes again", || consumer.printed().contains("kcat-after"));
+    until("the Java client produces again", || consumer.printed().contains("java-after"));
+    java.finish().unwrap();
+    kcat.finish().unwrap();
+
+    cluster.reconnect();
+    until("the old leader accepts clients again", || cluster.metadata(leader).is_some());
+}
+
+#[test]
+fn a_node_that_is_behind_does_not_send_keys_to_the_wrong_partitions() {
+    if !has_kcat() {
+        return;
+    }
+    let mut cluster = Cluster::running(SHORT_HOLD);
+    let leader = cluster.leader();
+    let behind = others(leader)[0];
+    // Its own requests still arrive, so the node knows who leads.
+    others(behind).into_iter().for_each(|from| *cluster.link(from, behind) = Link::Cut);
+    let grown = Socket::connect(cluster.addresses[leader]).call(&create_partitions(TOPIC, 7), 3);
+    assert_eq!(grown.results[0].error_code, 0);
+
+    let records = String::from_iter((0..20).map(|key| format!("key-{key}:value\n")));
+    let produce = |cluster: &Cluster, node: usize| {
+        let mut kcat =
+            Program::kcat(&[cluster.addresses[node]], &format!("-P -E -t {TOPIC} -K : -d topic,broker"));
+        kcat.write(&records).end_input();
+        // Either it has got a partition count, or the node has refused to give one.
+        until("kcat has asked the node", || {
+            let printed = kcat.printed();
+            printed.contains("partition count changed") || printed.contains("Disconnected")
+        });
+        kcat
+    };
+    let while_running = produce(&cluster, behind);
+    cluster.kill(behind);
+    cluster.start(behind);
+    let after_restart = produce(&cluster, behind);
+    cluster.reconnect();
+    for mut kcat in [while_running, after_restart, produce(&cluster, leader)] {
+        kcat.finish().unwrap();
+    }
+
+    let arguments = format!("-C -t {TOPIC} -e -q -X fetch.wait.max.ms=10 -f %k=%p\\n");
+    let printed = Program::kcat(&cluster.addresses, &arguments).finish().unwrap();
+    let mut partitions = BTreeMap::<_, Vec<_>>::new();
+    for (key, partition) in printed.lines().filter_map(|line| line.strip_prefix("key-")?.split_once('=')) {
+        partitions.entry(key).or_default().push(partition);
+    }
+    assert_eq!(partitions.len(), 20);
+    // A producer's retry can add a duplicate.
+    let is_in_one_partition = |found: &Vec<&str>| found.len() >= 3 && found.iter().all(|it| *it == found[0]);
+    assert!(partitions.values().all(is_in_one_partition), "{partitions:?}");
+}
+
+#[test]
+fn every_node_describes_a_change_that_another_has_acknowledged() {
+    let cluster = Cluster::running(&[]);
+    let leader = cluster.leader();
+    *cluster.link(leader, others(leader)[0]) = Link::Delay(100);
+    let mut sockets = cluster.addresses.map(Socket::connect);
+    for (node, count) in NODES.into_iter().zip(4..) {
+        assert_eq!(sockets[node].call(&create_partitions(TOPIC, count), 3).results[0].error_code, 0);
+        for socket in &mut sockets {
+            assert_eq!(socket.call(&metadata(&[TOPIC]), 12).topics[0].partitions.len(), count as usize);
+        }
+    }
+    // Without the topic, the slow node would answer UNKNOWN_TOPIC_OR_PARTITION.
+    client(&[cluster.addresses[leader]]).create_topic("new", 1, 3, &[]).unwrap();
+    assert_eq!(sockets[others(leader)[0]].call(&create_partitions("new", 2), 3).results[0].error_code, 0);
+}
