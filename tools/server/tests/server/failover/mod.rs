@@ -8,4 +8,5 @@ mod groups;
 mod isolation;
 mod proxy;
 mod scenarios;
+mod upgrade;
 mod workload;
