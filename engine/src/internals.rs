@@ -18,6 +18,7 @@ pub use crate::log::validate::follower::{FollowerAppend, FollowerScan, StoredBat
 pub use crate::log::validate::leader::{LeaderAppend, LogValidator, ValidatedBatch};
 pub use crate::log_dir::files::identity::java_properties;
 pub use crate::machine::memory::memory_limit;
+pub use crate::offsets_log::load_check::{LoadCheck, LoadFailure};
 pub use crate::offsets_log::schema::{Message, Token, Visitor};
 pub use crate::offsets_log::tables::{group_record, kraft_record};
 pub use crate::producer_state::append::{AppendAnalysis, DuplicateBatch};

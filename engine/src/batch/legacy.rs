@@ -13,11 +13,15 @@
 //!
 //! A compressed message holds a stream of inner messages as its value. Inner offsets are absolute in magic 0 and
 //! relative to the last inner one in magic 1. These formats have no producers, so they cannot be part of a
-//! transaction: the coordinator's log refuses them, other logs skip them by size and CRC.
+//! transaction. The transaction log refuses them, a load of `__consumer_offsets` converts them to batches, and other logs
+//! skip them by size and CRC.
 
 mod compat;
 
-use super::{Compression, CompressionError, CrcMismatch, Decompressor, FrameError, FramePrefix, Limits};
+use super::{
+    BatchBuilder, BuildError, Compression, CompressionError, CrcMismatch, Decompressor, FrameError,
+    FramePrefix, Limits, NewRecord,
+};
 use crate::types::Offset;
 
 #[doc(hidden)]
@@ -47,6 +51,12 @@ pub enum LegacyError {
     /// The inner messages are missing, compressed, or of a different magic than the wrapper.
     #[error("a wrapper of magic {0} with inner messages that are nested, absent or of another magic")]
     Nesting(i8),
+    /// An inner message has a wrong CRC.
+    #[error("the CRC of the inner message at offset {0} is wrong")]
+    InnerCrc(Offset),
+    /// The inner offsets do not increase, or the records do not fit one batch.
+    #[error(transparent)]
+    Conversion(BuildError),
 }
 
 impl LegacyError {
@@ -213,6 +223,21 @@ impl<'a> LegacyMessage<'a> {
             .iter()
             .map(|message| message.record(Offset(message.offset().0.wrapping_add(shift)), append_time))
             .collect()
+    }
+
+    /// Encodes the records as an uncompressed magic 2 batch without a producer. The caller checks the outer CRC.
+    pub(crate) fn to_batch(self, limits: &Limits) -> Result<Vec<u8>, LegacyError> {
+        let mut decompressor = Decompressor::new();
+        let records = self.records(&mut decompressor, limits)?;
+        let mut builder = BatchBuilder::new(records.first().map_or(self.offset(), |first| first.offset));
+        for LegacyRecord { offset, timestamp, key, value, is_valid, .. } in records {
+            if !is_valid {
+                return Err(LegacyError::InnerCrc(offset));
+            }
+            let record = NewRecord { timestamp, key, value, headers: &[] };
+            builder.push_at(offset, &record).map_err(LegacyError::Conversion)?;
+        }
+        builder.build().map_err(LegacyError::Conversion)
     }
 }
 

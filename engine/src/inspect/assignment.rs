@@ -12,6 +12,7 @@
 //! Replicas are a compact array: the count plus one as a varint, then one i32 broker id each.
 
 use std::collections::{BTreeMap, HashMap};
+use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -93,6 +94,11 @@ impl Assignments {
         self.topics.get(&topic_id)?.replicas.get(&partition).map(Vec::as_slice)
     }
 
+    /// The number of partitions of a topic; `None` if the cluster does not have it.
+    pub(super) fn partition_count(&self, topic_id: Uuid) -> Option<NonZero<u32>> {
+        NonZero::new(u32::try_from(self.topics.get(&topic_id)?.replicas.len()).ok()?)
+    }
+
     /// The partitions that a broker hosts, in arbitrary order.
     pub fn hosted_by(&self, broker: i32) -> impl Iterator<Item = TopicPartition> {
         self.topics.values().flat_map(move |topic| {
@@ -150,12 +156,23 @@ impl Assignments {
 /// End offset and contents of the latest snapshot, named `OFFSET-EPOCH.checkpoint`.
 fn newest_snapshot(storage: &dyn Storage, directory: &Path) -> Option<(Offset, Vec<u8>)> {
     let names = storage.list(directory).ok()?.into_iter().filter_map(|entry| entry.name.into_string().ok());
-    let snapshots = names.filter_map(|name| {
-        let (offset, epoch) = name.strip_suffix(".checkpoint")?.split_once('-')?;
-        Some((offset.parse::<i64>().ok()?, epoch.parse::<i32>().ok()?, name.clone()))
-    });
-    let (offset, _, name) = snapshots.max()?;
-    Some((Offset(offset), read_small(storage, &directory.join(name), i32::MAX as usize).ok()?))
+    let ((end, _), name) = names.filter_map(|name| Some((snapshot_id(&name)?, name))).max()?;
+    Some((end, read_small(storage, &directory.join(name), i32::MAX as usize).ok()?))
+}
+
+/// The end offset and the epoch in the name of a snapshot.
+pub(super) fn snapshot_id(name: &str) -> Option<(Offset, i32)> {
+    let (offset, epoch) = name.strip_suffix(".checkpoint")?.split_once('-')?;
+    Some((Offset(offset.parse().ok()?), epoch.parse().ok()?))
+}
+
+/// Checks the frame of a record's value. Its type and fields depend on the Kafka version, so they are not checked.
+pub(super) fn check_metadata_record(value: Option<&[u8]>) -> Result<(), &'static str> {
+    let mut value = value.ok_or("a metadata record has no value")?;
+    match [varint(&mut value), varint(&mut value), varint(&mut value)] {
+        [Some(1), Some(_type), Some(_version)] => Ok(()),
+        _ => Err("a metadata record does not begin with frame version 1, its type and its version"),
+    }
 }
 
 fn brokers(bytes: &mut &[u8]) -> Option<Vec<i32>> {

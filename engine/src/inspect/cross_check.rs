@@ -1,6 +1,6 @@
 //! Checks coordinator state against the data partitions.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::num::NonZero;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -191,6 +191,24 @@ fn may_be_lag(open: &Diagnosis, producers: &Producers<'_>, stopped_ms: i64) -> b
     !is_late && stopped_ms.saturating_sub(updated_ms.max(open.transaction.last_timestamp)) < LAG_MS
 }
 
+/// The completed decisions whose markers are missing. The producer state suggests them, and the logs confirm them.
+fn without_marker(watch: &Watch<'_>, coordinator: &Coordinator<'_>) -> BTreeMap<Offset, Decision> {
+    let mut decisions = coordinator.evidence.skipped.clone();
+    let names: BTreeSet<_> = coordinator.evidence.skipped.values().flat_map(|one| &one.partitions).collect();
+    for name in names {
+        let Producers { dir, partition, .. } = watch.data[name];
+        let Ok(log) = dir.open_log(partition).map(|log| log.completions()) else { continue };
+        for decision in decisions.values_mut().filter(|decision| decision.partitions.contains(name)) {
+            let marker = log.marker_since(decision.producer_id, decision.producer_epoch, decision.start_ms);
+            if matches!(marker, Ok(Some(_))) {
+                decision.partitions.retain(|other| other != name);
+            }
+        }
+    }
+    decisions.retain(|_, decision| !decision.partitions.is_empty());
+    decisions
+}
+
 /// Reports why a `__transaction_state` partition cannot be loaded, where the file checks cannot see the cause.
 fn report_refusal(files: &mut VerifyReport, name: &TopicPartition, error: &Error) {
     for report in files.partitions.iter_mut().filter(|report| report.topic_partition == *name) {
@@ -287,8 +305,8 @@ impl CrossCheck {
     }
 
     fn transactions(&mut self, watch: &Watch<'_>, coordinator: &Coordinator<'_>) {
-        let skipped = coordinator.evidence.skipped.iter().map(|(offset, decision)| {
-            (Severity::Note, Some(*offset), InconsistencyKind::CompletedWithoutMarker(decision.clone()))
+        let skipped = without_marker(watch, coordinator).into_iter().map(|(offset, decision)| {
+            (Severity::Note, Some(offset), InconsistencyKind::CompletedWithoutMarker(decision))
         });
         self.add(coordinator.partition, skipped);
         let ongoing =

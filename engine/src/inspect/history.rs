@@ -2,10 +2,12 @@
 
 use std::path::Path;
 
+use crate::batch::legacy::LegacyMessage;
 use crate::batch::{BatchFrame, Decompressor, Limits, Record};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Storage;
 use crate::log::LogListing;
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::replay::{Cancel, ReplayedPartition, Tail};
 use crate::segment::{Access, Frame, Next, SegmentReader};
 use crate::transaction_log::{Key, TransactionView, Value, decode_utf8};
@@ -149,7 +151,7 @@ impl<'a> IdHistory<'a> {
         mut visit: impl FnMut(&BatchFrame<'_>, &Record<'_>, &Path, u64) -> Result<(), E>,
     ) -> Result<(), E> {
         let (start, mut decompressor) = (self.log.log_start_offset(), Decompressor::new());
-        each_batch(self.storage, self.log, start, self.end, |frame, path, position| {
+        each_batch(self.storage, self.log, start, self.end, &self.limits, |frame, path, position| {
             if self.cancel.is_cancelled() {
                 return Err(Error::Cancelled.into());
             }
@@ -174,12 +176,14 @@ impl<'a> IdHistory<'a> {
     }
 }
 
-/// Visits the CRC-checked batches from offset `start` up to the segment and byte position `end`.
+/// Visits the CRC-checked batches from offset `start` up to the segment and byte position `end`. In
+/// `__consumer_offsets`, a message of format 0 or 1 is converted to a batch.
 pub(super) fn each_batch<E: From<Error>>(
     storage: &dyn Storage,
     log: &LogListing,
     start: Offset,
     end: Option<(&Path, u64)>,
+    limits: &Limits,
     mut visit: impl FnMut(&BatchFrame<'_>, &Path, u64) -> Result<(), E>,
 ) -> Result<(), E> {
     let first = log.segments.partition_point(|segment| segment.base_offset <= start).saturating_sub(1);
@@ -191,11 +195,17 @@ pub(super) fn each_batch<E: From<Error>>(
             if end.is_some_and(|end| end.1 == position && end.0 == path) {
                 return Ok(());
             }
+            let converted;
             let frame = match reader.next()? {
                 Next::End => break,
                 Next::Bad(fault) => Err(Reason::Frame(fault)),
                 Next::Frame(at) => match at.frame {
                     Frame::Batch(frame) => frame.verify().map(|_| frame).map_err(Reason::Crc),
+                    Frame::Legacy(message) if log.topic_partition.topic == CONSUMER_OFFSETS_TOPIC => {
+                        converted = convert(message, limits)
+                            .map_err(|reason| corrupt(path, position, offset, reason))?;
+                        BatchFrame::new(&converted).map_err(Reason::Frame)
+                    }
                     Frame::Legacy(message) => Err(Reason::LegacyFormat(message.magic())),
                 },
             };
@@ -207,6 +217,11 @@ pub(super) fn each_batch<E: From<Error>>(
         }
     }
     Ok(())
+}
+
+fn convert(message: LegacyMessage<'_>, limits: &Limits) -> Result<Vec<u8>, Reason> {
+    message.verify().map_err(Reason::Crc)?;
+    message.to_batch(limits).map_err(|fault| Reason::Records(fault.to_string()))
 }
 
 pub(super) fn corrupt(path: &Path, position: u64, offset: Offset, reason: Reason) -> Error {

@@ -23,6 +23,8 @@ pub struct Decision {
     pub state: TransactionState,
     /// The partitions that lack the marker.
     pub partitions: Vec<TopicPartition>,
+    /// Unix time in ms at which the transaction began.
+    pub(super) start_ms: i64,
 }
 
 /// The data partitions that a scan checks the transaction log against.
@@ -161,8 +163,15 @@ impl<'a> Scan<'a> {
                 );
                 partitions.retain(|name| watch.lacks_marker(name, fields));
                 if !partitions.is_empty() {
-                    let decision =
-                        Decision { id: id.to_vec(), producer_id, producer_epoch, state, partitions };
+                    let start_ms = fields.start_timestamp_ms;
+                    let decision = Decision {
+                        id: id.to_vec(),
+                        producer_id,
+                        producer_epoch,
+                        state,
+                        partitions,
+                        start_ms,
+                    };
                     self.prepared.insert(producer_id, (offset, decision));
                 }
             }

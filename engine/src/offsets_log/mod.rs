@@ -46,6 +46,7 @@
 mod classic_group;
 mod commit;
 mod key;
+pub(crate) mod load_check;
 pub(crate) mod schema;
 pub(crate) mod tables;
 mod wire;

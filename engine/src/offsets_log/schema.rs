@@ -79,11 +79,13 @@ pub struct Message {
     /// First version with varint lengths and tagged fields.
     pub(super) flexible_since: i16,
     pub(super) fields: &'static [Field],
+    /// The incompatible layout that a preview release wrote under the same version.
+    preview: Option<&'static Message>,
 }
 
 /// A message that has only version 0 and is not flexible.
 pub(super) const fn message(fields: &'static [Field]) -> Message {
-    Message { version_max: 0, flexible_since: i16::MAX, fields }
+    Message { version_max: 0, flexible_since: i16::MAX, fields, preview: None }
 }
 
 impl Message {
@@ -93,6 +95,10 @@ impl Message {
 
     pub(super) const fn flexible_since(self, flexible_since: i16) -> Self {
         Self { flexible_since, ..self }
+    }
+
+    pub(super) const fn or_preview(self, preview: &'static Message) -> Self {
+        Self { preview: Some(preview), ..self }
     }
 }
 
@@ -151,8 +157,16 @@ impl Message {
         self.decoder(version, bytes).fields(self.fields, out)
     }
 
-    /// Validates a value, which starts with its version.
+    /// Validates a value, which starts with its version. It may have the layout of a preview release.
     pub(crate) fn check_value(&self, value: &[u8]) -> Result<(), FormatError> {
+        let is_preview = || self.preview.is_some_and(|preview| preview.check_current_value(value).is_ok());
+        match self.check_current_value(value) {
+            Err(_) if is_preview() => Ok(()),
+            result => result,
+        }
+    }
+
+    pub(super) fn check_current_value(&self, value: &[u8]) -> Result<(), FormatError> {
         let (version, _) = Reader::of_value(value, self.version_max, self.flexible_since)?;
         self.visit(version, &value[2..], &mut ())
     }

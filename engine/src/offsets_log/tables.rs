@@ -18,12 +18,12 @@ pub fn group_record(record_type: i16) -> Option<(&'static Message, &'static Mess
         4 => (&GROUP_ID_KEY, &CONSUMER_GROUP_PARTITION_METADATA_VALUE),
         5 => (&GROUP_AND_MEMBER_KEY, &CONSUMER_GROUP_MEMBER_METADATA_VALUE),
         6 => (&GROUP_ID_KEY, &TARGET_ASSIGNMENT_METADATA_VALUE),
-        7 => (&GROUP_AND_MEMBER_KEY, &TARGET_ASSIGNMENT_MEMBER_VALUE),
+        7 => (&GROUP_AND_MEMBER_KEY, &CONSUMER_GROUP_TARGET_ASSIGNMENT_MEMBER_VALUE),
         8 => (&GROUP_AND_MEMBER_KEY, &CONSUMER_GROUP_CURRENT_MEMBER_ASSIGNMENT_VALUE),
         10 => (&GROUP_AND_MEMBER_KEY, &SHARE_GROUP_MEMBER_METADATA_VALUE),
         11 => (&GROUP_ID_KEY, &SHARE_GROUP_METADATA_VALUE),
         12 => (&GROUP_ID_KEY, &TARGET_ASSIGNMENT_METADATA_VALUE),
-        13 => (&GROUP_AND_MEMBER_KEY, &TARGET_ASSIGNMENT_MEMBER_VALUE),
+        13 => (&GROUP_AND_MEMBER_KEY, &SHARE_GROUP_TARGET_ASSIGNMENT_MEMBER_VALUE),
         14 => (&GROUP_AND_MEMBER_KEY, &SHARE_GROUP_CURRENT_MEMBER_ASSIGNMENT_VALUE),
         15 => (&GROUP_ID_KEY, &SHARE_GROUP_STATE_PARTITION_METADATA_VALUE),
         16 => (&CONSUMER_GROUP_REGULAR_EXPRESSION_KEY, &CONSUMER_GROUP_REGULAR_EXPRESSION_VALUE),
@@ -210,7 +210,9 @@ static CONSUMER_GROUP_METADATA_VALUE: Message =
     message(&[field("epoch", Int32), field("metadataHash", Int64).tagged(0, "0")]).flexible_since(0);
 
 static CONSUMER_GROUP_PARTITION_METADATA_VALUE: Message =
-    message(&[field("topics", Array(&Struct(TOPIC_METADATA)))]).flexible_since(0);
+    message(&[field("topics", Array(&Struct(TOPIC_METADATA)))])
+        .flexible_since(0)
+        .or_preview(&PREVIEW_PARTITION_METADATA);
 
 static GROUP_AND_MEMBER_KEY: Message = message(&[field("groupId", Str), field("memberId", Str)]);
 
@@ -227,13 +229,19 @@ static CONSUMER_GROUP_MEMBER_METADATA_VALUE: Message = message(&[
         .nullable()
         .tagged(0, "{\"sessionTimeoutMs\":0,\"supportedProtocols\":[]}"),
 ])
-.flexible_since(0);
+.flexible_since(0)
+.or_preview(&PREVIEW_MEMBER_METADATA);
 
 static TARGET_ASSIGNMENT_METADATA_VALUE: Message =
     message(&[field("assignmentEpoch", Int32), field("assignmentTimestamp", Int64).tagged(0, "0")])
         .flexible_since(0);
 
-static TARGET_ASSIGNMENT_MEMBER_VALUE: Message =
+static CONSUMER_GROUP_TARGET_ASSIGNMENT_MEMBER_VALUE: Message =
+    message(&[field("topicPartitions", Array(&Struct(ASSIGNED_TOPIC)))])
+        .flexible_since(0)
+        .or_preview(&PREVIEW_TARGET_ASSIGNMENT_MEMBER);
+
+static SHARE_GROUP_TARGET_ASSIGNMENT_MEMBER_VALUE: Message =
     message(&[field("topicPartitions", Array(&Struct(ASSIGNED_TOPIC)))]).flexible_since(0);
 
 static CONSUMER_GROUP_CURRENT_MEMBER_ASSIGNMENT_VALUE: Message = message(&[
@@ -243,7 +251,8 @@ static CONSUMER_GROUP_CURRENT_MEMBER_ASSIGNMENT_VALUE: Message = message(&[
     field("assignedPartitions", Array(&Struct(ASSIGNED_TOPIC_WITH_EPOCHS))),
     field("partitionsPendingRevocation", Array(&Struct(ASSIGNED_TOPIC_WITH_EPOCHS))),
 ])
-.flexible_since(0);
+.flexible_since(0)
+.or_preview(&PREVIEW_CURRENT_MEMBER_ASSIGNMENT);
 
 static SHARE_GROUP_MEMBER_METADATA_VALUE: Message = message(&[
     field("rackId", Str).nullable(),
@@ -253,8 +262,9 @@ static SHARE_GROUP_MEMBER_METADATA_VALUE: Message = message(&[
 ])
 .flexible_since(0);
 
-static SHARE_GROUP_METADATA_VALUE: Message =
-    message(&[field("epoch", Int32), field("metadataHash", Int64)]).flexible_since(0);
+static SHARE_GROUP_METADATA_VALUE: Message = message(&[field("epoch", Int32), field("metadataHash", Int64)])
+    .flexible_since(0)
+    .or_preview(&PREVIEW_SHARE_GROUP_METADATA);
 
 static SHARE_GROUP_CURRENT_MEMBER_ASSIGNMENT_VALUE: Message = message(&[
     field("memberEpoch", Int32),
@@ -269,7 +279,8 @@ static SHARE_GROUP_STATE_PARTITION_METADATA_VALUE: Message = message(&[
     field("initializedTopics", Array(&Struct(TOPIC_PARTITIONS_INFO))),
     field("deletingTopics", Array(&Struct(TOPIC_INFO))),
 ])
-.flexible_since(0);
+.flexible_since(0)
+.or_preview(&PREVIEW_SHARE_GROUP_STATE);
 
 static CONSUMER_GROUP_REGULAR_EXPRESSION_KEY: Message =
     message(&[field("groupId", Str), field("regularExpression", Str)]);
@@ -323,3 +334,61 @@ static STREAMS_GROUP_CURRENT_MEMBER_ASSIGNMENT_VALUE: Message = message(&[
 
 static STREAMS_GROUP_TOPOLOGY_VALUE: Message =
     message(&[field("epoch", Int32), field("subtopologies", Array(&Struct(SUBTOPOLOGY)))]).flexible_since(0);
+
+// The consumer group preview of Kafka 3.7.
+
+const PREVIEW_ASSIGNOR: &[Field] = &[
+    field("name", Str),
+    field("minimumVersion", Int16),
+    field("maximumVersion", Int16),
+    field("reason", Int8),
+    field("version", Int16),
+    field("metadata", Bytes),
+];
+
+static PREVIEW_PARTITION_METADATA: Message =
+    message(&[field("epoch", Int32), field("topics", Array(&Struct(TOPIC_METADATA)))]).flexible_since(0);
+
+static PREVIEW_MEMBER_METADATA: Message = message(&[
+    field("instanceId", Str).nullable(),
+    field("rackId", Str).nullable(),
+    field("clientId", Str),
+    field("clientHost", Str),
+    field("subscribedTopicNames", Array(&Str)),
+    field("subscribedTopicRegex", Str).nullable(),
+    field("rebalanceTimeoutMs", Int32),
+    field("serverAssignor", Str).nullable(),
+    field("assignors", Array(&Struct(PREVIEW_ASSIGNOR))),
+])
+.flexible_since(0);
+
+static PREVIEW_TARGET_ASSIGNMENT_MEMBER: Message = message(&[
+    field("error", Int8),
+    field("topicPartitions", Array(&Struct(ASSIGNED_TOPIC))),
+    field("metadataVersion", Int16),
+    field("metadataBytes", Bytes),
+])
+.flexible_since(0);
+
+static PREVIEW_CURRENT_MEMBER_ASSIGNMENT: Message = message(&[
+    field("memberEpoch", Int32),
+    field("previousMemberEpoch", Int32),
+    field("targetMemberEpoch", Int32),
+    field("assignedPartitions", Array(&Struct(ASSIGNED_TOPIC))),
+    field("partitionsPendingRevocation", Array(&Struct(ASSIGNED_TOPIC))),
+    field("partitionsPendingAssignment", Array(&Struct(ASSIGNED_TOPIC))),
+    field("error", Int8),
+    field("metadataVersion", Int16),
+    field("metadataBytes", Bytes),
+])
+.flexible_since(0);
+
+// The share group preview of Kafka 4.0.
+
+static PREVIEW_SHARE_GROUP_METADATA: Message = message(&[field("epoch", Int32)]).flexible_since(0);
+
+static PREVIEW_SHARE_GROUP_STATE: Message = message(&[
+    field("initializedTopics", Array(&Struct(TOPIC_PARTITIONS_INFO))),
+    field("deletingTopics", Array(&Struct(TOPIC_INFO))),
+])
+.flexible_since(0);

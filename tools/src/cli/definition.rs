@@ -96,8 +96,8 @@ pub enum Command {
     Profile(profile::ProfileArgs),
     /// Check whether a broker will start with all its data
     ///
-    /// Checks CRCs, records, offsets, leader epochs, indexes, snapshots, checkpoints and identity files,
-    /// compares replicas, and prints a remedy for each error. Notes do not affect the exit status, except that
+    /// Checks CRCs, records, offsets, leader epochs, indexes, snapshots, checkpoints, identity files, KRaft's files and
+    /// whether the group coordinator can load, compares replicas, and prints a remedy for each error. Notes do not affect the exit status, except that
     /// records that could not be checked give status 3. Nothing is modified.
     ///
     /// If no broker is running and no filter is given, coordinator state is also checked against the data:

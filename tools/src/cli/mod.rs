@@ -76,7 +76,10 @@ fn dispatch(root: &ArgMatches, console: &mut Console) -> Result<Status, Failure>
         Command::Dump(args) => run_dump(args, parsed(matches)?, console),
         Command::Abort(args) => abort::run_with(args, &parsed(matches)?, console),
         Command::Generate(args) => generate::run_with(args, &parsed(matches)?, console),
-        Command::Verify(args) => verify::run_with(args, &parsed(matches)?, console),
+        Command::Verify(args) => {
+            let arguments = Vec::from_iter(matches.get_many("directories").into_iter().flatten().cloned());
+            verify::run_with(args, &arguments, &parsed(matches)?, console)
+        }
         Command::Recover(args) => recover::run_with(args, &parsed(matches)?, console),
         Command::Compact(args) => compact::run_with(args, &parsed(matches)?, console),
         Command::Completions(args) => manual::completions(args, console),

@@ -10,7 +10,7 @@
 //! | a segment on its own | itself, for the commands that can read one |
 //! | an archive, or anything else | an error with advice |
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -192,7 +192,7 @@ fn listed(paths: &[PathBuf]) -> String {
     }
 }
 
-fn canonical(path: &Path) -> PathBuf {
+pub(crate) fn canonical(path: &Path) -> PathBuf {
     fs::canonicalize(path).unwrap_or_else(|_| path.to_owned())
 }
 
@@ -200,7 +200,8 @@ fn file_name(path: &Path) -> &str {
     path.file_name().and_then(OsStr::to_str).unwrap_or_default()
 }
 
-fn split(argument: &Path) -> Vec<PathBuf> {
+/// Splits a comma-separated list, unless a file has that name.
+pub(crate) fn split(argument: &Path) -> Vec<PathBuf> {
     let parts = argument.as_os_str().as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
     let parts: Vec<_> =
         parts.filter(|part| !part.is_empty()).map(|part| OsStr::from_bytes(part).into()).collect();
@@ -215,17 +216,24 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
     Failure::Input(format!("cannot open {}: {error}; {advice}", path.display()))
 }
 
-/// Returns the log directories of a broker configuration file, and nothing for any other path.
-fn configured_dirs(path: &Path) -> Result<Vec<PathBuf>, Failure> {
+/// Returns the settings in a broker configuration file, and nothing for any other path.
+pub(crate) fn broker_settings(path: &Path) -> Result<HashMap<String, String>, Failure> {
     if !path.is_file() || is_partition_file(file_name(path)) || unpack_advice(path).is_some() {
-        return Ok(Vec::new());
+        return Ok(HashMap::new());
     }
     fs::File::open(path).map_err(|error| unreadable(path, &error))?;
-    let bytes = read_small(&FileSystem, path, PROPERTIES_BYTES_MAX).unwrap_or_default();
-    let settings = java_properties(&bytes);
+    Ok(java_properties(&read_small(&FileSystem, path, PROPERTIES_BYTES_MAX).unwrap_or_default()))
+}
+
+/// The entries of `log.dirs`, or else of `log.dir`.
+pub(crate) fn log_dirs(settings: &HashMap<String, String>) -> Vec<PathBuf> {
     let list = settings.get("log.dirs").or(settings.get("log.dir")).map_or("", String::as_str);
-    let dirs: Vec<PathBuf> =
-        list.split(',').map(str::trim).filter(|dir| !dir.is_empty()).map(Into::into).collect();
+    list.split(',').map(str::trim).filter(|dir| !dir.is_empty()).map(Into::into).collect()
+}
+
+/// Returns the log directories of a broker configuration file, and nothing for any other path.
+fn configured_dirs(path: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let dirs = log_dirs(&broker_settings(path)?);
     match dirs.iter().find(|dir| matches!(dir.try_exists(), Ok(false))) {
         None => Ok(dirs),
         Some(missing) => Err(Failure::Input(format!(

@@ -37,6 +37,7 @@ mod profile_kafka;
 mod read;
 mod recover;
 mod refusals;
+mod startup;
 mod verify;
 mod verify_advice;
 mod verify_coordinators;

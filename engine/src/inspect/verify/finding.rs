@@ -45,6 +45,36 @@ pub struct Finding {
     pub kind: FindingKind,
 }
 
+impl Finding {
+    /// Whether a broker is likely to exit at startup because of it, or to take the log directory offline.
+    #[doc(hidden)]
+    pub fn stops_startup(&self) -> bool {
+        if self.severity == Severity::Note || self.is_repaired_at_start {
+            return false;
+        }
+        match self.kind {
+            // A partition without its topic id is discarded instead.
+            FindingKind::MissingFile => self.topic_partition.is_none(),
+            // Outside a partition, this is `bootstrap.checkpoint`.
+            FindingKind::Records(_) => self.topic_partition.is_none(),
+            FindingKind::ForeignName
+            | FindingKind::MisleadingName
+            | FindingKind::Identity(_)
+            | FindingKind::Checkpoint(_)
+            | FindingKind::DuplicatePartition { .. }
+            | FindingKind::LongerThanData { .. }
+            | FindingKind::SegmentTooLarge { .. }
+            | FindingKind::TransactionIndexVersion(_)
+            | FindingKind::Producer(_)
+            | FindingKind::MissingMetadataSnapshot { .. }
+            | FindingKind::QuorumState(_)
+            | FindingKind::NodeConflict(_)
+            | FindingKind::InactiveReplica(_) => true,
+            _ => false,
+        }
+    }
+}
+
 /// Formats the location and the reason on one line.
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -459,6 +489,45 @@ pub enum FindingKind {
     /// A log lacks records that are in a crashed store's journal, or does not match that journal.
     #[error("{0}")]
     Journal(String),
+
+    // ---- the group coordinator ----
+    /// Kafka 4.4's load of a `__consumer_offsets` partition fails at this record.
+    #[error("the group coordinator cannot load this partition: {0}")]
+    GroupLoad(String),
+    /// A group has offsets in a partition other than the one that its id selects.
+    #[error(
+        "group {group:.100} belongs in partition {expected} of {partition_count}, so its coordinator will not find these offsets"
+    )]
+    MisplacedGroup {
+        /// The group id.
+        group: String,
+        /// The partition in which a coordinator looks for it.
+        expected: i32,
+        /// The partition count in the cluster metadata.
+        partition_count: u32,
+    },
+    /// Some group records have a layout that only the release that wrote them can load.
+    #[error(
+        "has records of the consumer group preview in Kafka 3.7 or the share group preview in 4.0, which later releases cannot load"
+    )]
+    PreviewRecords,
+
+    // ---- KRaft and the node ----
+    /// The metadata log has lost its first records, and no snapshot replaces them.
+    #[error("the metadata log starts at offset {log_start}, but no snapshot reaches that far")]
+    MissingMetadataSnapshot {
+        /// Base offset of the first segment.
+        log_start: Offset,
+    },
+    /// `quorum-state` is malformed.
+    #[error("cannot read the quorum state: {0}")]
+    QuorumState(String),
+    /// A file contradicts another log directory of its node, or the node's configuration.
+    #[error("{0}")]
+    NodeConflict(String),
+    /// A `-stray`, `-future` or `-delete` directory has a fault that stops a broker, which loads those too.
+    #[error("a broker also loads this inactive replica, and fails: {0}")]
+    InactiveReplica(String),
 }
 
 fn or_none(epoch: Option<i32>) -> String {
@@ -554,6 +623,13 @@ impl FindingKind {
             Self::ReplicaLags(_) => "replica-lags",
             Self::ReplicaDiverges(_) => "replica-diverges",
             Self::Journal(_) => "journal",
+            Self::GroupLoad(_) => "group-load",
+            Self::MisplacedGroup { .. } => "misplaced-group",
+            Self::PreviewRecords => "preview-records",
+            Self::MissingMetadataSnapshot { .. } => "missing-metadata-snapshot",
+            Self::QuorumState(_) => "quorum-state",
+            Self::NodeConflict(_) => "node-conflict",
+            Self::InactiveReplica(_) => "inactive-replica",
         }
     }
 
@@ -574,6 +650,7 @@ impl FindingKind {
             | Self::NoSegment
             | Self::ReplicaLags(_)
             | Self::PassedOver(_)
+            | Self::PreviewRecords
             | Self::Changed(_) => Severity::Note,
             _ => Severity::Error,
         }

@@ -10,16 +10,20 @@
 //! | `.snapshot` | format, CRC and offset range; producer state matches a replay of the log |
 //! | `leader-epoch-checkpoint` | format and order; epochs match the batches |
 //! | `partition.metadata`, `meta.properties`, offset checkpoints | format; offsets are within the logs |
-//! | `__cluster_metadata-0` | as any partition, plus the CRCs of its snapshots |
+//! | `__cluster_metadata-0`, `bootstrap.checkpoint` | as any partition; a complete snapshot covers the log start; `quorum-state` |
+//! | `__consumer_offsets` | Kafka can load the records; each group is in the partition that its id selects |
+//! | the log directories of one node | one metadata log; distinct directory ids |
 //! | whole partitions | no segment is missing; replicas agree |
 //! | file names | unknown names and leftovers of interrupted operations |
 //!
 //! Offset and time indexes are sparse, so missing entries are not reported.
 
+mod contents;
 mod endings;
 mod fast;
 mod finding;
 mod indexes;
+mod kraft;
 mod partition;
 mod report;
 mod root;

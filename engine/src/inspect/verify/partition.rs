@@ -5,15 +5,16 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 
+use super::contents::Contents;
 use super::finding::{Finding, FindingKind, Severity};
 use super::indexes::{Indexes, Presence};
+use super::kraft::{check_metadata_log, is_raft_file};
 use super::report::{Findings, Location, PartitionReport, VerifyCounts};
 use super::root::RootOffsets;
 use super::snapshots::Snapshots;
 use super::walk::{LogWalk, SegmentFacts, Shared, kind_of};
 use crate::error::Error;
 use crate::inspect::assignment::METADATA_LOG;
-use crate::inspect::history::each_batch;
 use crate::inspect::inspector::RETRY_PAUSES;
 use crate::inspect::origin::is_installing_snapshot;
 use crate::inspect::scan::Scan;
@@ -25,6 +26,7 @@ use crate::log::{
 use crate::log_dir::files::PartitionMetadata;
 use crate::log_dir::files::layout::{LEADER_EPOCHS, PARTITION_METADATA};
 use crate::log_dir::{LogDir, Notice, NoticeKind, PartitionDir, PinnedLog};
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
 
@@ -100,9 +102,9 @@ fn verify_once(
             if is_metadata {
                 // KRaft recovers its log at every startup.
                 snapshot.recovery = RecoveryState::default();
-                notices.retain(|notice| {
-                    !check_raft_file(shared.storage, &snapshot, &notice.path, &mut findings)
-                });
+                let raft_files = notices.extract_if(.., |notice| is_raft_file(&notice.path));
+                let raft_files: Vec<_> = raft_files.map(|notice| notice.path).collect();
+                check_metadata_log(shared.storage, &snapshot, &raft_files, &mut findings);
             }
             let files = names(shared.storage, &partition.path, &notices, &mut findings);
             let end = log(shared, dir, &snapshot, files, scan, &mut report, &mut findings)?;
@@ -133,25 +135,6 @@ fn verify_once(
         .findings
         .retain(|finding| !(is_metadata && matches!(finding.kind, FindingKind::Preallocated { .. })));
     Ok(report)
-}
-
-/// Returns whether a file belongs to KRaft, and checks the CRCs if it is a metadata snapshot.
-fn check_raft_file(storage: &dyn Storage, log: &LogListing, path: &Path, findings: &mut Findings) -> bool {
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    if name.ends_with(".checkpoint") {
-        let len = storage.open(path).and_then(|file| file.size()).unwrap_or(0);
-        let segments = vec![SegmentInfo { base_offset: Offset(0), path: path.into(), len, has_index: false }];
-        match each_batch(storage, &LogListing { segments, ..log.clone() }, Offset(0), None, |_, _, _| Ok(()))
-        {
-            Ok(()) => {}
-            Err(Error::Corrupt(at)) => findings.push(
-                Location::at(path, at.position, at.offset),
-                FindingKind::Records(at.reason.to_string()),
-            ),
-            Err(error) => findings.push(Location::file(path), kind_of(&error, false)),
-        }
-    }
-    name == "quorum-state" || name.contains(".checkpoint")
 }
 
 /// The files of a partition other than its `.log` files.
@@ -289,8 +272,22 @@ fn log(
     let snapshots = Snapshots::new(storage, std::mem::take(&mut files.snapshots), first_base, start);
     // A clean shutdown checkpoints the start offset, so consumers can read every record from there on.
     let aborts_from = if log.recovery.clean_shutdown { log_start } else { start };
-    let mut walk =
-        LogWalk::new(shared, dir.is_held(), (start, aborts_from), epochs.clone(), snapshots, first_base);
+    let contents = if is_metadata {
+        Contents::Metadata
+    } else if log.topic_partition.topic == CONSUMER_OFFSETS_TOPIC {
+        Contents::groups(log.topic_partition.partition, shared.group_partitions, log_start)
+    } else {
+        Contents::Opaque
+    };
+    let mut walk = LogWalk::new(
+        shared,
+        dir.is_held(),
+        (start, aborts_from),
+        epochs.clone(),
+        snapshots,
+        contents,
+        first_base,
+    );
     let (is_clean, recovery_point) = (log.recovery.clean_shutdown, log.recovery.recovery_point.as_broker());
     let flushed_below = match log.recovery.recovery_point {
         // Without a usable recovery point, no torn tail is tolerated.
@@ -330,7 +327,7 @@ fn log(
             findings.push(location, FindingKind::MissingIndexes { count, suffix: kind.suffix() });
         }
     }
-    let (end, counts) = walk.finish(findings);
+    let (end, counts) = walk.finish(&log.directory, findings);
     if let Some(start) = log.log_start_checkpoint
         && start > end
         && !log.segments.is_empty()

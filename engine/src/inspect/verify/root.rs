@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use super::finding::{FindingKind, Severity};
+use super::kraft::{BOOTSTRAP, check_snapshot};
 use super::report::{Findings, Location};
 use crate::error::Error;
 use crate::inspect::assignment::METADATA_LOG;
@@ -19,7 +20,6 @@ use crate::types::{Offset, TopicPartition};
 
 /// Checkpoints whose offsets must not exceed the log end offset. The log start offset is checked separately.
 const BOUNDED: [&str; 3] = [RECOVERY_POINTS, HIGH_WATERMARKS, CLEANER_OFFSETS];
-const BOOTSTRAP: &str = "bootstrap.checkpoint";
 const META_BYTES_MAX: usize = 1 << 20;
 
 /// Checkpointed offsets of a log directory, by file name.
@@ -89,6 +89,10 @@ impl RootOffsets {
                 .and_then(|meta| meta.node_id.ok_or(IdentityError::Missing("node.id")))
         {
             findings.push(Location::file(&path), FindingKind::Identity(fault));
+        }
+        // Only the copy next to the metadata log is read.
+        if !dir.is_single_partition() && has(METADATA_LOG) && has(BOOTSTRAP) {
+            check_snapshot(storage, &dir.root().join(BOOTSTRAP), Severity::Error, findings);
         }
         // These files mark a broker's own directory. A copy of selected partitions may lack anything.
         if !dir.is_single_partition() && (has(METADATA_LOG) || has(BOOTSTRAP)) {

@@ -1,4 +1,5 @@
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,20 +8,22 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::finding::{FindingKind, Severity};
+use super::kraft::check_disks;
 use super::partition::verify_partition;
 use super::report::{Findings, Location, PartitionReport, VerifyReport};
 use super::root::RootOffsets;
 use super::walk::Shared;
 use crate::batch::Limits;
 use crate::error::Error;
-use crate::inspect::assignment::METADATA_LOG;
+use crate::inspect::assignment::{Assignments, METADATA_LOG};
 use crate::inspect::origin::Origin;
 use crate::inspect::pool::parallel_map;
 use crate::inspect::scan::{Scan, Watch};
 use crate::io::Storage;
 use crate::log::LeaderEpochCheckpoint;
 use crate::log_dir::files::layout::LEADER_EPOCHS;
-use crate::log_dir::{Cluster, LogDir, NoticeKind, PartitionDir};
+use crate::log_dir::{Cluster, DirectoryName, LogDir, NoticeKind, PartitionDir};
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 
@@ -50,6 +53,8 @@ pub struct Verify {
     dirs: Vec<LogDir>,
     /// Selected partitions, each with its index into `dirs`.
     partitions: Vec<(usize, PartitionDir)>,
+    /// Whether a topic or partitions were chosen.
+    is_filtered: bool,
     threads: NonZero<usize>,
 }
 
@@ -84,18 +89,20 @@ impl Verify {
         partitions.sort_by(|(_, a), (_, b)| a.cmp(b));
         partitions.dedup_by(|(_, a), (_, b)| a.path == b.path);
         let threads = thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN);
-        Self { limits: Limits::default(), dirs, partitions, threads }
+        Self { limits: Limits::default(), dirs, partitions, is_filtered: false, threads }
     }
 
     /// Checks only this topic.
     pub fn topic(mut self, topic: &str) -> Self {
         self.partitions.retain(|(_, partition)| partition.topic_partition.topic == topic);
+        self.is_filtered = true;
         self
     }
 
     /// Checks only these partition numbers.
     pub fn partitions(mut self, numbers: &[i32]) -> Self {
         self.partitions.retain(|(_, partition)| numbers.contains(&partition.topic_partition.partition));
+        self.is_filtered = true;
         self
     }
 
@@ -142,11 +149,18 @@ impl Verify {
         // A partition directory and its log directory may both have been given.
         let mut roots: BTreeMap<&Path, RootOffsets> = BTreeMap::new();
         let (single, whole): (Vec<_>, Vec<_>) = self.dirs.iter().partition(|dir| dir.is_single_partition());
+        let mut disks = Vec::new();
         for dir in whole.into_iter().chain(single) {
-            roots
-                .entry(dir.root())
-                .or_insert_with(|| RootOffsets::read(&**dir.storage(), dir, &mut findings));
+            if let Entry::Vacant(entry) = roots.entry(dir.root()) {
+                entry.insert(RootOffsets::read(&**dir.storage(), dir, &mut findings));
+                disks.extend(Some(dir).filter(|dir| !dir.is_single_partition()));
+            }
         }
+        check_disks(&disks, &mut findings);
+        for dir in disks.iter().filter(|dir| !self.is_filtered && !dir.is_held()) {
+            self.check_inactive_replicas(dir, cancel, &mut findings)?;
+        }
+        let group_partitions = self.group_partitions();
         let (order, bytes_total) = self.order();
         let bytes = AtomicU64::new(0);
         let report_progress = |partitions| {
@@ -162,7 +176,13 @@ impl Verify {
         let reports = parallel_map(&order, self.threads, report_progress, |&number| {
             let (dir, partition) = &self.partitions[number];
             let dir = &self.dirs[*dir];
-            let shared = Shared { storage: &**dir.storage(), limits: &self.limits, cancel, bytes: &bytes };
+            let shared = Shared {
+                storage: &**dir.storage(),
+                limits: &self.limits,
+                cancel,
+                bytes: &bytes,
+                group_partitions,
+            };
             let name = &partition.topic_partition;
             let watch = watch.filter(|_| name.topic == TRANSACTION_STATE_TOPIC);
             let mut scan = watch.map(|watch| Scan::new(watch, name.partition));
@@ -182,6 +202,49 @@ impl Verify {
         let report = VerifyReport { partitions: reports, findings, left_out, is_moving };
         tracing::info!(bytes = bytes_total, errors = report.errors(), elapsed = ?began.elapsed(), "verified log directories");
         Ok((report, scans.into_iter().flatten().collect()))
+    }
+
+    /// The partition count of `__consumer_offsets`. It can only grow, so the highest that any node knows is the newest.
+    fn group_partitions(&self) -> Option<NonZero<u32>> {
+        let mut partitions =
+            self.partitions.iter().filter(|(_, one)| one.topic_partition.topic == CONSUMER_OFFSETS_TOPIC);
+        let topic_id =
+            partitions.find_map(|(dir, partition)| Assignments::topic_id(&self.dirs[*dir], partition))?;
+        // Several partition directories of one log directory share its metadata log.
+        let roots: BTreeMap<_, _> = self.dirs.iter().map(|dir| (dir.root(), dir)).collect();
+        roots.values().filter_map(|dir| Assignments::read(dir).ok()??.partition_count(topic_id)).max()
+    }
+
+    /// Reports the faults in `-stray`, `-future` and `-delete` directories that stop a broker. Others do not matter,
+    /// because no client reads such a replica.
+    fn check_inactive_replicas(
+        &self,
+        dir: &LogDir,
+        cancel: &AtomicBool,
+        findings: &mut Findings,
+    ) -> Result<(), Error> {
+        let bytes = AtomicU64::new(0);
+        let shared = Shared {
+            storage: &**dir.storage(),
+            limits: &self.limits,
+            cancel,
+            bytes: &bytes,
+            group_partitions: None,
+        };
+        for notice in dir.notices() {
+            if !matches!(notice.kind, NoticeKind::Stray | NoticeKind::Future | NoticeKind::DeleteMarked) {
+                continue;
+            }
+            let name = notice.path.file_name().and_then(|name| DirectoryName::parse(name.to_str()?));
+            let Some(DirectoryName { topic_partition, .. }) = name else { continue };
+            let partition = PartitionDir { topic_partition, path: notice.path.clone() };
+            let report = verify_partition(shared, dir, &partition, &RootOffsets::default(), None)?;
+            if let Some(finding) = report.findings.iter().find(|finding| finding.stops_startup()) {
+                findings
+                    .push(Location::file(&notice.path), FindingKind::InactiveReplica(finding.to_string()));
+            }
+        }
+        Ok(())
     }
 
     /// Orders the partitions largest first to balance the threads, and sums their sizes.

@@ -7,6 +7,7 @@
 //! | a producer expires | its entry is absent; if it writes again, the entry has no coordinator epoch or no last batch |
 //! | the state is rebuilt from an older snapshot | expired entries return |
 //! | the state is rebuilt from the log start offset | it lacks the effect of earlier batches |
+//! | Kafka 2.3 or older wrote it | after a marker, the timestamp is still that of the last data batch |
 //! | compaction, retention | it shows batches that the log no longer has |
 
 use std::collections::{HashMap, VecDeque};
@@ -18,7 +19,9 @@ use crate::batch::BatchFrame;
 use crate::io::Storage;
 use crate::io::storage::read_small;
 use crate::producer_state::transactions::CompletedTransaction;
-use crate::producer_state::{ProducerEntry, ProducerRejection, ProducerSnapshot, ProducerStateManager};
+use crate::producer_state::{
+    ProducerEntry, ProducerRejection, ProducerSnapshot, ProducerStateEntry, ProducerStateManager,
+};
 use crate::types::{Offset, ProducerId};
 
 /// Maximum snapshot size in bytes, about 5.8 million producers.
@@ -236,8 +239,8 @@ impl<'a> Snapshots<'a> {
         let mut is_right = true;
         for entry in &snapshot.entries {
             let producer_id = entry.producer_id;
-            let wrong = match self.producers.entry(producer_id).map(|known| known.to_snapshot()) {
-                Some(known) => self.difference(*entry, known),
+            let wrong = match self.producers.entry(producer_id) {
+                Some(known) => self.difference(*entry, expected_entry(&known, entry)),
                 None if self.has_gaps || self.may_have_expired(entry) => None,
                 None => {
                     let last_offset = entry.last_batch.map(|batch| batch.last_offset);
@@ -308,6 +311,15 @@ impl<'a> Snapshots<'a> {
             log,
         })
     }
+}
+
+/// The entry that the log implies, with the timestamp of an old broker if the stored entry has that.
+fn expected_entry(known: &ProducerStateEntry<'_>, stored: &ProducerEntry) -> ProducerEntry {
+    let mut expected = known.to_snapshot();
+    if stored.last_timestamp == known.last_batch().map_or(-1, |batch| batch.timestamp) {
+        expected.last_timestamp = stored.last_timestamp;
+    }
+    expected
 }
 
 /// A field with a value that no producer can have in a snapshot of this offset.

@@ -1,8 +1,10 @@
 //! The sequential scan that checks each batch against its predecessor, the indexes and the snapshots.
 
+use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use super::contents::Contents;
 use super::endings::Endings;
 use super::fast::FastRun;
 use super::finding::{FindingKind, Severity};
@@ -34,6 +36,8 @@ pub(super) struct Shared<'a> {
     pub(super) limits: &'a Limits,
     pub(super) cancel: &'a AtomicBool,
     pub(super) bytes: &'a AtomicU64,
+    /// The partition count of `__consumer_offsets`, if the cluster metadata has it.
+    pub(super) group_partitions: Option<NonZero<u32>>,
 }
 
 impl Shared<'_> {
@@ -70,6 +74,7 @@ pub(super) struct LogWalk<'a> {
     /// `None` if there is no checkpoint that can be read.
     epochs: Option<LeaderEpochFileCache>,
     snapshots: Snapshots<'a>,
+    contents: Contents,
     endings: Endings,
     stable_offsets: StableOffsets,
     decompressor: Decompressor,
@@ -107,6 +112,7 @@ impl<'a> LogWalk<'a> {
         (log_start, aborts_from): (Offset, Offset),
         epochs: Option<LeaderEpochFileCache>,
         snapshots: Snapshots<'a>,
+        contents: Contents,
         first_base: Offset,
     ) -> Self {
         Self {
@@ -115,6 +121,7 @@ impl<'a> LogWalk<'a> {
             log_start,
             epochs,
             snapshots,
+            contents,
             endings: Endings::new(aborts_from),
             stable_offsets: StableOffsets::default(),
             decompressor: Decompressor::new(),
@@ -129,7 +136,8 @@ impl<'a> LogWalk<'a> {
     }
 
     /// Checks the remaining snapshots, and returns the log end offset and the counts.
-    pub(super) fn finish(mut self, findings: &mut Findings) -> (Offset, VerifyCounts) {
+    pub(super) fn finish(mut self, directory: &Path, findings: &mut Findings) -> (Offset, VerifyCounts) {
+        self.contents.finish(directory, findings);
         self.snapshots.finish(self.end, &mut self.counts, findings);
         self.stable_offsets.report(findings);
         (self.end, self.counts)
@@ -189,7 +197,7 @@ impl<'a> LogWalk<'a> {
                             self.end = self.end.max(self.expected);
                             let is_above = batch.base_offset >= highest || batch.position == 0;
                             indexes.observe(&batch, is_above, findings);
-                            if is_above && is_single {
+                            if is_above && is_single && matches!(self.contents, Contents::Opaque) {
                                 self.fast_run(segment, &mut reader, &mut indexes, scan.as_deref_mut());
                             }
                             highest = highest.max(self.expected);
@@ -219,11 +227,16 @@ impl<'a> LogWalk<'a> {
             }
             self.shared.bytes.fetch_add(reader.position() - position, Ordering::Relaxed);
             self.snapshots.lose_track();
+            self.contents.lose_track();
             is_whole = false;
         };
         if data_end < len {
             self.shared.bytes.fetch_add(len - data_end, Ordering::Relaxed);
             self.snapshots.lose_track();
+            // A torn tail has no records after it.
+            if !segment.is_last {
+                self.contents.lose_track();
+            }
         }
         let is_preallocated = segment.is_recovered_at_start || segment.is_last && !segment.is_clean;
         if self.is_held && segment.is_last {
@@ -273,6 +286,7 @@ impl<'a> LogWalk<'a> {
     /// A file that cannot be read to its end.
     fn failed(&mut self, path: &Path, error: &Error, findings: &mut Findings) {
         self.snapshots.lose_track();
+        self.contents.lose_track();
         findings.push(Location::file(path), kind_of(error, self.is_held));
     }
 
@@ -368,8 +382,13 @@ impl<'a> LogWalk<'a> {
         let location = Location::at(&segment.path, position, batch.base_offset);
         self.leader_epoch(segment, frame, location, findings);
         check_header(frame, location, findings);
-        self.counts.records +=
-            check_records(frame, location, &mut self.decompressor, self.shared.limits, scan, findings);
+        let Self { decompressor, contents, .. } = self;
+        let records =
+            check_records(frame, location, decompressor, self.shared.limits, scan, contents, findings);
+        if records < u64::from(frame.records_count().unsigned_abs()) {
+            self.contents.lose_track();
+        }
+        self.counts.records += records;
         let completed = self.snapshots.observe(frame, &segment.path, position, &mut self.counts, findings);
         self.endings.observe(frame, completed.as_ref(), self.snapshots.exact_from());
         Ok(batch)
@@ -407,6 +426,8 @@ impl<'a> LogWalk<'a> {
                             FindingKind::Records(format!("CRC of the record at offset {found}")),
                         );
                     }
+                    let at = Location { offset: Some(found), ..location };
+                    self.contents.record(at, record.key, record.value, findings);
                     expected = found.next();
                 }
             }
@@ -519,6 +540,7 @@ fn check_records(
     decompressor: &mut Decompressor,
     limits: &Limits,
     mut scan: Option<&mut Scan<'_>>,
+    contents: &mut Contents,
     findings: &mut Findings,
 ) -> u64 {
     let payload = frame.size() - HEADER_LEN;
@@ -566,6 +588,9 @@ fn check_records(
         }
         if let Some(scan) = scan.as_deref_mut().filter(|_| !frame.is_control()) {
             scan.record(record.offset, record.timestamp, record.key, record.value);
+        }
+        if !frame.is_control() {
+            contents.record(at, record.key, record.value, findings);
         }
         expected = record.offset.next();
         max_timestamp = max_timestamp.max(record.timestamp);

@@ -125,7 +125,8 @@ pub struct CleanShutdown {
 impl CleanShutdown {
     /// Parses the file. Unreadable content gives an unknown epoch.
     pub fn parse(file: &[u8]) -> Self {
-        Self { broker_epoch: str::from_utf8(file).ok().and_then(|text| json_integer(text, "brokerEpoch")) }
+        let epoch = str::from_utf8(file).ok().and_then(|text| json_member(text, "brokerEpoch"));
+        Self { broker_epoch: epoch.and_then(|epoch| epoch.parse().ok()) }
     }
 
     /// The file as Kafka writes it since 3.7.
@@ -134,9 +135,9 @@ impl CleanShutdown {
     }
 }
 
-/// The integer member `name` of the JSON object that is all of `text`. Other members are skipped by their brackets
+/// The text of the member `name` of the JSON object that is all of `text`. Values are skipped by their brackets
 /// and quotes without validation. `None` where there is no such member or the object does not end.
-fn json_integer(text: &str, name: &str) -> Option<i64> {
+pub(crate) fn json_member<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     let mut rest = text.trim().strip_prefix('{')?.trim_start();
     let mut found = None;
     loop {
@@ -146,7 +147,7 @@ fn json_integer(text: &str, name: &str) -> Option<i64> {
         let value_bytes = json_value_bytes(rest)?;
         let (value, after) = rest.split_at(value_bytes);
         if key == name {
-            found = value.trim_end().parse().ok();
+            found = Some(value.trim_end());
         }
         rest = match after.strip_prefix(',') {
             Some(next) => next.trim_start(),

@@ -56,13 +56,33 @@ impl Completions {
         if let Some(first_offset) = producer.current_txn_first_offset() {
             return Ok(Completion::Open(first_offset));
         }
-        let is_its_own = transaction.client_transaction_version >= EPOCH_FOR_EACH_TRANSACTION
-            || producer.last_timestamp() >= transaction.start_timestamp_ms;
         let has_marker = producer.coordinator_epoch() >= 0;
-        if !has_marker || producer.producer_epoch() < transaction.producer_epoch || !is_its_own {
+        if !has_marker || producer.producer_epoch() < transaction.producer_epoch {
             return Ok(Completion::Missing);
         }
-        Ok(Completion::Written(self.find(&producer)?))
+        let is_its_own = transaction.client_transaction_version >= EPOCH_FOR_EACH_TRANSACTION
+            || producer.last_timestamp() >= transaction.start_timestamp_ms;
+        if is_its_own {
+            return Ok(Completion::Written(self.find(&producer)?));
+        }
+        let TransactionMetadata { producer_id, producer_epoch, start_timestamp_ms, .. } = *transaction;
+        let marker = self.marker_since(producer_id, producer_epoch, start_timestamp_ms)?;
+        Ok(marker.map_or(Completion::Missing, |marker| Completion::Written(Some(marker))))
+    }
+
+    /// Searches the log for a marker of at least this epoch and time. The producer state cannot rule one out: a snapshot
+    /// of Kafka 2.3 or older has the time of the last data batch, which the client set.
+    pub(crate) fn marker_since(
+        &self,
+        producer_id: ProducerId,
+        epoch: i16,
+        since_ms: i64,
+    ) -> Result<Option<WrittenMarker>, Error> {
+        self.search(since_ms, |frame| {
+            frame.producer_id() == producer_id
+                && frame.producer_epoch() >= epoch
+                && frame.max_timestamp() >= since_ms
+        })
     }
 
     /// Returns the marker of the producer's last transaction, or `None` if one is open or the marker was removed.
@@ -80,6 +100,17 @@ impl Completions {
     /// The marker is the producer's last batch, so it has the producer's last timestamp.
     fn find(&self, producer: &ProducerStateEntry<'_>) -> Result<Option<WrittenMarker>, Error> {
         let timestamp = producer.last_timestamp();
+        self.search(timestamp, |frame| {
+            frame.producer_id() == producer.producer_id() && frame.max_timestamp() == timestamp
+        })
+    }
+
+    /// The first control batch that `is_wanted` accepts, from the first record at or after `timestamp`.
+    fn search(
+        &self,
+        timestamp: i64,
+        is_wanted: impl Fn(&BatchFrame<'_>) -> bool,
+    ) -> Result<Option<WrittenMarker>, Error> {
         let first = self.log.find_by_timestamp(timestamp, ReadUpTo::LogEnd, &self.log.limits)?;
         let Some(first) = first else { return Ok(None) };
         let segments = self.log.segments();
@@ -88,10 +119,7 @@ impl Completions {
         for segment in &segments[holds_first.saturating_sub(1)..] {
             segment.visit_from(first.offset, |at| {
                 let Frame::Batch(frame) = &at.frame else { return Ok(ControlFlow::Continue(())) };
-                let is_it = frame.is_control()
-                    && frame.producer_id() == producer.producer_id()
-                    && frame.max_timestamp() == timestamp;
-                if !is_it {
+                if !frame.is_control() || !is_wanted(frame) {
                     return Ok(ControlFlow::Continue(()));
                 }
                 found = marker_of(frame);

@@ -47,6 +47,7 @@ impl IdCandidates {
 
 impl Candidates for IdCandidates {
     const NEEDS_WINDOW: bool = false;
+    const ACCEPTS_LEGACY: bool = false;
 
     fn read_group(
         scan: &mut Scan<'_, Self>,

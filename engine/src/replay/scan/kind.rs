@@ -20,6 +20,8 @@ pub(crate) trait Candidates: Debug + Default {
     const STEP_BYTES: usize = usize::MAX;
     /// Whether the candidates refer to the scanned bytes. If not, a chunk can be read in pieces.
     const NEEDS_WINDOW: bool = true;
+    /// Whether the log can be older than message format 2. The slow path converts such messages to batches.
+    const ACCEPTS_LEGACY: bool = true;
 
     /// Reads batches that start within `positions` on the fast path, and counts them. Whatever this does not
     /// accept goes to [`read_batch`](Self::read_batch).

@@ -13,6 +13,8 @@ use super::partition_scan::PartitionContext;
 use super::progress::Meter;
 use super::scan::{OffsetTracker, Scan, SegmentContext};
 use super::stats::PartitionStats;
+use crate::batch::BatchFrame;
+use crate::batch::legacy::LegacyMessage;
 use crate::error::{Error, Reason};
 use crate::log::LogListing;
 use crate::segment::{Access, Frame, FrameAt, Next, SegmentReader};
@@ -125,12 +127,17 @@ impl<B: MapBuilder> SlowPath<'_, B> {
                     }
                 }
                 Next::Frame(FrameAt { frame: Frame::Legacy(message), position, size }) => {
-                    let fault = match message.verify() {
-                        Ok(()) => ScanError::Corrupt(Reason::LegacyFormat(message.magic())),
-                        Err(mismatch) => mismatch.into(),
-                    };
-                    let offset = message.offset();
-                    Problem { fault, offset, position, size: Some(size), transactional_id: None }
+                    let records = self.scan.stats.records;
+                    match self.legacy(message, &segment_context, position) {
+                        Ok(()) => {
+                            self.meter.add(size, self.scan.stats.records - records);
+                            continue;
+                        }
+                        Err(fault) => {
+                            let offset = message.offset();
+                            Problem { fault, offset, position, size: Some(size), transactional_id: None }
+                        }
+                    }
                 }
                 Next::Bad(fault) => Problem {
                     fault: fault.into(),
@@ -151,6 +158,27 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         }
         self.scan.stats.bytes += reader.position();
         reader.check_not_shrunk()
+    }
+
+    /// Scans a message of format 0 or 1.
+    fn legacy(
+        &mut self,
+        message: LegacyMessage<'_>,
+        segment: &SegmentContext<'_>,
+        position: u64,
+    ) -> Result<(), ScanError> {
+        message.verify()?;
+        if !B::Candidates::ACCEPTS_LEGACY {
+            return Err(Reason::LegacyFormat(message.magic()).into());
+        }
+        let batch = message.to_batch(&self.context.rules.limits).map_err(|fault| {
+            if fault.is_unsupported() {
+                ScanError::Unsupported(fault.to_string())
+            } else {
+                Reason::Records(fault.to_string()).into()
+            }
+        })?;
+        self.scan.batch(&BatchFrame::new(&batch)?, segment, position, None).map_err(|(fault, _)| fault)
     }
 
     /// Applies the candidates.

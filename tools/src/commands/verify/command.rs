@@ -6,13 +6,16 @@ use redrive::inspect::Inspector;
 use redrive::inspect::verify::{FindingKind, Verify, VerifyProgress};
 use redrive::io::FileSystem;
 
+use super::checks::Coverage;
+use super::configuration::Configuration;
 use super::inputs::Inputs;
 use super::report::Report;
-use super::startup::Startup;
+use super::startup::Prediction;
 use super::{json, text};
 use crate::commands::find_hanging::nothing_checked;
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, RUNNING_BROKER, cancel_on_interrupt};
+use crate::input::paths::canonical;
 use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
 use crate::parallel::threads_or_cores;
@@ -21,7 +24,7 @@ use crate::progress::Bar;
 /// Options of `redrive verify`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct VerifyArgs {
-    /// Log directories of one or more brokers, or partitions
+    /// Log directories or server.properties of one or more brokers, or partitions
     #[arg(value_name = "LOG_DIR", required = true)]
     pub directories: Vec<PathBuf>,
 
@@ -57,15 +60,25 @@ pub struct VerifyArgs {
 /// [`Failure::Engine`] if the inputs are not log directories of one cluster; [`Failure::Input`] if no
 /// partition is selected; [`Failure::Output`]. Corrupt files are reported in the status.
 pub fn run(args: &VerifyArgs, console: &mut Console) -> Result<Status, Failure> {
-    run_with(args, &LimitFlags::default(), console)
+    run_with(args, &[], &LimitFlags::default(), console)
 }
 
+/// `arguments` are the paths as they were given, which may be configuration files.
 pub(crate) fn run_with(
     args: &VerifyArgs,
+    arguments: &[PathBuf],
     flags: &LimitFlags,
     console: &mut Console,
 ) -> Result<Status, Failure> {
-    let report = check(args, flags, Bar::new("verify", console.shows_progress))?;
+    let configurations = Configuration::read_all(arguments)?;
+    let mut args = args.clone();
+    // Unlike other commands, this one also needs `metadata.log.dir`.
+    for dir in configurations.iter().filter_map(|configuration| configuration.metadata_dir.as_ref()) {
+        if !args.directories.iter().any(|given| canonical(given) == *dir) {
+            args.directories.push(dir.clone());
+        }
+    }
+    let report = check(&args, &configurations, flags, Bar::new("verify", console.shows_progress))?;
     if report.files.is_moving {
         console.say(Style::Warning, RUNNING_BROKER);
     }
@@ -77,7 +90,12 @@ pub(crate) fn run_with(
     console.finish(written, status(&report))
 }
 
-fn check(args: &VerifyArgs, flags: &LimitFlags, bar: Bar) -> Result<Report, Failure> {
+fn check(
+    args: &VerifyArgs,
+    configurations: &[Configuration],
+    flags: &LimitFlags,
+    bar: Bar,
+) -> Result<Report, Failure> {
     let (cancel, threads, bar) = (cancel_on_interrupt()?, threads_or_cores(args.threads), Arc::new(bar));
     let progress = &mut |progress: &VerifyProgress| {
         bar.bytes(progress.bytes, progress.bytes_total);
@@ -86,7 +104,7 @@ fn check(args: &VerifyArgs, flags: &LimitFlags, bar: Bar) -> Result<Report, Fail
     let inspector = Inspector::open(Arc::new(FileSystem), &args.directories)?;
     let dirs = inspector.directories().to_vec();
     let is_filtered = args.topic.is_some() || !args.partition.is_empty();
-    let (files, transactions) = if !is_filtered {
+    let (mut files, transactions) = if !is_filtered {
         let skipped = match inspector.is_live() {
             true => "a broker is running; use find-hanging",
             false => "no partition of __transaction_state is in these directories",
@@ -113,11 +131,17 @@ fn check(args: &VerifyArgs, flags: &LimitFlags, bar: Bar) -> Result<Report, Fail
     if files.counts().segments + files.errors() == 0 {
         return Err(nothing_checked("log segment", args.topic.as_deref(), &[]));
     }
+    files.findings.extend(configurations.iter().flat_map(|configuration| configuration.conflicts(&dirs)));
+    let has_configuration = dirs.iter().all(|dir| configurations.iter().any(|one| one.names(dir)));
     let inputs = Inputs::new(dirs);
-    let startup = Startup::of(&files, &inputs, is_filtered);
+    let has_cross_check = transactions.is_ok();
+    let checks =
+        Coverage { files: &files, inputs: &inputs, is_filtered, has_cross_check, has_configuration }.checks();
+    let prediction = Prediction::new(&files, transactions.as_ref().ok(), &inputs.dirs, &checks);
     Ok(Report {
         inputs,
-        startup,
+        checks,
+        prediction,
         files,
         transactions,
         has_partition_count: args.transaction_partitions.is_some(),

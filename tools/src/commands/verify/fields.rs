@@ -99,6 +99,10 @@ pub(super) fn fields(kind: &Kind) -> Value {
             "endOffset": offsets.end.0,
             "evidence": path_text(evidence.as_os_str()),
         }),
+        Kind::MisplacedGroup { group, expected, partition_count } => {
+            json!({ "group": group, "expectedPartition": expected, "partitionCount": partition_count })
+        }
+        Kind::MissingMetadataSnapshot { log_start } => json!({ "logStartOffset": log_start.0 }),
         _ => json!({}),
     }
 }

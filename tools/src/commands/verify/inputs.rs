@@ -3,6 +3,8 @@
 use redrive::inspect::{Assignments, Origin};
 use redrive::log_dir::{LogDir, PartitionDir};
 
+pub(super) const METADATA_TOPIC: &str = "__cluster_metadata";
+
 #[derive(Debug)]
 pub(super) struct Inputs {
     pub(super) dirs: Vec<LogDir>,

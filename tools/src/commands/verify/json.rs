@@ -149,7 +149,9 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
     )?;
     write_json(out, &CountsJson::from(&files.counts()))?;
     out.write_all(b",\"startup\":")?;
-    write_json(out, &report.startup.0)?;
+    write_json(out, &report.prediction.startup)?;
+    out.write_all(b",\"checks\":")?;
+    write_json(out, &report.checks)?;
     let open = transactions.as_ref().ok().map(|found| (found.open, found.undecided)).unzip();
     out.write_all(b",\"openTransactions\":")?;
     write_json(out, &open.0)?;

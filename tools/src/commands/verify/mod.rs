@@ -1,6 +1,8 @@
 //! `redrive verify`: checks whether a broker will start on its log directories with all its data.
 
+mod checks;
 mod command;
+mod configuration;
 mod fields;
 mod inputs;
 mod json;

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 
 use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, Severity, VerifyReport};
 use redrive::inspect::{Assignments, Diagnosis, Origin};
+use redrive::log_dir::files::layout::META_PROPERTIES;
 use redrive::log_dir::{LogDir, PartitionDir};
 
-use super::inputs::Inputs;
-use super::startup::{METADATA_TOPIC, is_log_damaged};
+use super::inputs::{Inputs, METADATA_TOPIC};
+use super::startup::is_log_damaged;
 use crate::commands::find_hanging::{Step, advice};
 use crate::output::console::shell_word;
 use crate::output::shell::CommandLine;
@@ -53,7 +54,29 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Inputs) -
             "only lookups by time and retention are affected; identify the producer",
             CommandLine::new("dump").path(path),
         )],
-        (Kind::ForeignName | Kind::MisleadingName, _) => {
+        (Kind::GroupLoad(_), _) => vec![
+            Step::run(
+                "every replica has this record, so another leader fails too; save the partition's offsets",
+                format!("{} > offsets.csv", export(path.parent().unwrap_or(path)).arg("--lenient")),
+            ),
+            Step::new("then follow \"Group coordinator cannot load\" in the runbook"),
+        ],
+        (Kind::MisplacedGroup { group, .. }, _) => vec![
+            Step::run(
+                "the partition count must never change; save the group's offsets",
+                format!("{} > offsets.csv", export(path).option("--group", group)),
+            ),
+            Step::run(
+                "if the group has not committed since the change, stop it and restore them; the old ones stay until \
+                 they expire",
+                format!(
+                    "kafka-consumer-groups.sh --bootstrap-server HOST:PORT --group={} --reset-offsets --from-file \
+                     offsets.csv --execute",
+                    shell_word(group.as_ref())
+                ),
+            ),
+        ],
+        (Kind::ForeignName | Kind::MisleadingName | Kind::InactiveReplica(_), _) => {
             vec![Step::run(
                 "before the next startup, move it out of the log directory",
                 remedy.move_out(&word(path)),
@@ -93,6 +116,18 @@ impl Remedy<'_> {
         let Finding { path, kind, .. } = self.finding;
         let (partition, topic) = (word(&report.path), &report.topic_partition.topic);
         match kind {
+            Kind::QuorumState(_) => vec![
+                Step::run(
+                    "unless this is the only controller, confirm that the quorum has a leader; a voter forgets its last \
+                     vote with this file",
+                    "kafka-metadata-quorum.sh --bootstrap-server HOST:PORT describe --status",
+                ),
+                self.offline("move it away; a new one is written at startup", self.move_out(&word(path))),
+            ],
+            // The file is written again with the fixed topic id.
+            Kind::Identity(_) | Kind::NodeConflict(_) if topic == METADATA_TOPIC && path.parent() == Some(&report.path) => {
+                vec![self.offline("move it away; a new one is written at startup", self.move_out(&word(path)))]
+            }
             _ if topic == METADATA_TOPIC => vec![
                 Step::run(
                     "confirm that the quorum has a leader and that this node is not one of its voters; a voter that \
@@ -151,6 +186,16 @@ impl Remedy<'_> {
                     "printf 'version=1\\nnode.id=%s\\ncluster.id=%s\\n%s\\n' \"${{NODE_ID:?}}\" \"${{CLUSTER_ID:?}}\" \"${{DIRECTORY_ID:+directory.id=$DIRECTORY_ID}}\" > {}",
                     word(path)
                 ),
+            )],
+            Kind::NodeConflict(_) => vec![Step::run(
+                "if a disk is mounted in the wrong place, was cloned, or is listed in the wrong order in log.dirs, correct \
+                 that before the next startup; delete nothing until you know which copy is current",
+                format!("ls -ld {} && cat {}", word(path), word(&self.dir.root().join(META_PROPERTIES))),
+            )],
+            // This is `bootstrap.checkpoint`.
+            Kind::Records(_) => vec![self.offline(
+                "move it away; only a new cluster needs it",
+                self.move_out(&word(path)),
             )],
             Kind::Checkpoint(_) if path.ends_with("log-start-offset-checkpoint") => vec![self.offline(
                 "move it away; after the next startup, records removed by DeleteRecords may reappear",
@@ -244,6 +289,10 @@ fn offset_index(file: &Path) -> PathBuf {
 
 fn partition_dir(report: &PartitionReport) -> PartitionDir {
     PartitionDir { topic_partition: report.topic_partition.clone(), path: report.path.clone() }
+}
+
+fn export(partition: &Path) -> CommandLine {
+    CommandLine::new("offsets").path(partition).option("--format", "csv")
 }
 
 fn describe(topic: &str) -> String {

@@ -7,10 +7,11 @@ use redrive::inspect::{CrossCheck, Decision, Inconsistency, InconsistencyKind};
 use redrive::types::{Offset, TopicPartition};
 use serde_json::{Value, json};
 
+use super::checks::Check;
 use super::fields::fields;
 use super::inputs::Inputs;
 use super::remedy::{hanging_remedy, remedy};
-use super::startup::Startup;
+use super::startup::Prediction;
 use crate::commands::find_hanging::{Step, reason, shown_id, state_of};
 use crate::output::shell::CommandLine;
 use crate::output::text::{count, cut};
@@ -18,7 +19,8 @@ use crate::output::text::{count, cut};
 #[derive(Debug)]
 pub(super) struct Report {
     pub(super) inputs: Inputs,
-    pub(super) startup: (Startup, String),
+    pub(super) checks: Vec<Check>,
+    pub(super) prediction: Prediction,
     pub(super) files: VerifyReport,
     /// The cross-check, or why it was skipped.
     pub(super) transactions: Result<CrossCheck, &'static str>,

@@ -1,5 +1,6 @@
 //! Text output.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 
 use redrive::inspect::CrossCheck;
@@ -68,7 +69,15 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::R
         }
         Err(reason) => writeln!(out, "  transactions not checked against the coordinators: {reason}")?,
     }
-    writeln!(out, "  {}", sanitize(&report.startup.1))?;
+    let sentence = &report.prediction.sentence;
+    let mut listed = BTreeSet::new();
+    for reason in report.checks.iter().filter_map(|check| check.reason.as_ref()) {
+        // Several checks can lack the same input, and the prediction may name it.
+        if listed.insert(reason) && !sentence.ends_with(reason) {
+            writeln!(out, "  not checked: {}", sanitize(reason))?;
+        }
+    }
+    writeln!(out, "  {}", sanitize(sentence))?;
     let verdict = match errors {
         0 if report.has_unchecked_records() => paint.style(Style::Warning, "not fully checked"),
         0 => paint.style(Style::Good, "no errors"),

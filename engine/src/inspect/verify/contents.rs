@@ -1,0 +1,118 @@
+//! Checks of the keys and values that a broker decodes itself: those of the group coordinator and of KRaft.
+
+use std::collections::{BTreeMap, HashSet};
+use std::num::NonZero;
+use std::path::Path;
+
+use super::finding::FindingKind;
+use super::report::{Findings, Location};
+use crate::inspect::assignment::check_metadata_record;
+use crate::offsets_log::load_check::LoadCheck;
+use crate::offsets_log::{Key, partition_for};
+use crate::transaction_log::decode_utf8;
+use crate::types::Offset;
+
+/// The check that a partition's records get.
+#[derive(Debug)]
+pub(super) enum Contents {
+    /// A broker does not look into them, or they are checked with the transactions.
+    Opaque,
+    Groups(Box<GroupLog>),
+    Metadata,
+}
+
+/// One partition of `__consumer_offsets`.
+#[derive(Debug)]
+pub(super) struct GroupLog {
+    partition: i32,
+    /// The topic's partition count, if the cluster metadata has it.
+    partition_count: Option<NonZero<u32>>,
+    log_start: Offset,
+    /// `None` once the load has failed, or records could not be read.
+    load: Option<LoadCheck>,
+    /// The committed topic partitions of each group that belongs in another partition.
+    misplaced: BTreeMap<Vec<u8>, HashSet<(Vec<u8>, i32)>>,
+}
+
+impl Contents {
+    pub(super) fn groups(partition: i32, partition_count: Option<NonZero<u32>>, log_start: Offset) -> Self {
+        let load = Some(LoadCheck::default());
+        let misplaced = BTreeMap::new();
+        Self::Groups(Box::new(GroupLog { partition, partition_count, log_start, load, misplaced }))
+    }
+
+    /// Checks a record that is not a control record.
+    pub(super) fn record(
+        &mut self,
+        location: Location<'_>,
+        key: Option<&[u8]>,
+        value: Option<&[u8]>,
+        findings: &mut Findings,
+    ) {
+        match self {
+            Self::Opaque => {}
+            Self::Groups(log) => log.record(location, key, value, findings),
+            Self::Metadata => {
+                if let Err(reason) = check_metadata_record(value) {
+                    findings.push(location, FindingKind::Records(reason.to_owned()));
+                }
+            }
+        }
+    }
+
+    /// Stops the checks that need every record, after some were skipped.
+    pub(super) fn lose_track(&mut self) {
+        if let Self::Groups(log) = self {
+            log.load = None;
+        }
+    }
+
+    /// Reports what only the end of the log shows.
+    pub(super) fn finish(self, directory: &Path, findings: &mut Findings) {
+        let Self::Groups(log) = self else { return };
+        let Some(load) = log.load else { return };
+        if load.has_preview_records() {
+            findings.push(Location::file(directory), FindingKind::PreviewRecords);
+        }
+        let Some(count) = log.partition_count else { return };
+        for (id, _) in log.misplaced.iter().filter(|(_, offsets)| !offsets.is_empty()) {
+            let kind = FindingKind::MisplacedGroup {
+                group: decode_utf8(id).into_owned(),
+                expected: partition_for(id, count),
+                partition_count: count.get(),
+            };
+            findings.push(Location::file(directory), kind);
+        }
+    }
+}
+
+impl GroupLog {
+    fn record(
+        &mut self,
+        location: Location<'_>,
+        key: Option<&[u8]>,
+        value: Option<&[u8]>,
+        findings: &mut Findings,
+    ) {
+        let Some(load) = &mut self.load else { return };
+        if location.offset < Some(self.log_start) {
+            return;
+        }
+        if let Err(failure) = load.apply(key, value) {
+            findings.push(location, FindingKind::GroupLoad(failure.to_string()));
+            self.load = None;
+            return;
+        }
+        if let Some(count) = self.partition_count
+            && let Some(Ok(Key::Offset(key))) = key.map(Key::parse)
+            && partition_for(key.group, count) != self.partition
+        {
+            let offsets = self.misplaced.entry(key.group.to_vec()).or_default();
+            let position = (key.topic.to_vec(), key.partition);
+            match value {
+                Some(_) => offsets.insert(position),
+                None => offsets.remove(&position),
+            };
+        }
+    }
+}

@@ -1,0 +1,284 @@
+//! Predicts whether Kafka 4.4's group coordinator can load a sequence of records (GroupMetadataManager.replay).
+//!
+//! Every record must decode. In addition, the coordinator refuses a record that contradicts the state so far:
+//!
+//! | record | refused if |
+//! |---|---|
+//! | any record of a consumer, share or streams group | the id belongs to a group of another type |
+//! | a member's tombstone | the member still has a current or a target assignment |
+//! | the tombstone of the target assignment | a member still has a target assignment |
+//! | the group's tombstone | it still has members or a target assignment |
+//! | a classic group | two members have the same instance id |
+//!
+//! A *simple* group has no protocol type and no members, and an offset commit creates one. A consumer or streams group
+//! may replace it. Tombstones of unknown groups and members are ignored, because compaction leaves those behind.
+
+use std::collections::{HashMap, HashSet};
+
+use super::classic_group::ClassicGroup;
+use super::commit::OffsetCommit;
+use super::key::{GroupType, Key};
+use super::tables::group_record;
+use super::wire::{FormatError, Reader};
+use crate::transaction_log::decode_utf8;
+
+/// The member epoch or assignment epoch that a tombstone leaves.
+const DELETED_EPOCH: i32 = -1;
+/// Longer ids are truncated in messages.
+const ID_CHARS_MAX: usize = 100;
+
+/// Why Kafka's group coordinator fails to load a partition.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LoadFailure {
+    /// The record has no key.
+    #[error("the record has no key")]
+    NullKey,
+    /// The key is malformed.
+    #[error("cannot decode the key: {0}")]
+    Key(FormatError),
+    /// The value is malformed, or has an unknown version.
+    #[error("cannot decode the value: {0}")]
+    Value(FormatError),
+    /// The record contradicts earlier ones.
+    #[error("group {group:?} {conflict}")]
+    Conflict {
+        /// The start of the group id.
+        group: String,
+        /// The rest of the sentence.
+        conflict: String,
+    },
+}
+
+/// The part of a coordinator's state that decides whether it accepts the next record. Its memory grows with the groups
+/// and members, not with the offsets.
+#[derive(Debug, Default)]
+pub struct LoadCheck {
+    groups: HashMap<Box<[u8]>, Group>,
+    has_preview_records: bool,
+}
+
+#[derive(Debug)]
+enum Group {
+    Simple,
+    Classic,
+    Modern(Box<ModernGroup>),
+}
+
+/// A consumer, share or streams group.
+#[derive(Debug)]
+struct ModernGroup {
+    group_type: GroupType,
+    member_epochs: HashMap<Box<[u8]>, i32>,
+    /// The members that have a target assignment.
+    targets: HashSet<Box<[u8]>>,
+    assignment_epoch: i32,
+}
+
+/// The part of a [`ModernGroup`] that a record describes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Part {
+    Group,
+    Member,
+    CurrentAssignment,
+    TargetAssignment,
+    MemberTarget,
+    /// Subscriptions and topologies, on which no other record depends.
+    Other,
+}
+
+impl Part {
+    fn of(record_type: i16) -> Self {
+        match record_type {
+            3 | 11 | 17 => Self::Group,
+            5 | 10 | 19 => Self::Member,
+            8 | 14 | 22 => Self::CurrentAssignment,
+            6 | 12 | 20 => Self::TargetAssignment,
+            7 | 13 | 21 => Self::MemberTarget,
+            _ => Self::Other,
+        }
+    }
+}
+
+impl LoadCheck {
+    /// Applies the next record that is not a control record.
+    ///
+    /// # Errors
+    /// The reason why Kafka's load ends at this record. Later records may then be refused for no fault of their own.
+    pub fn apply(&mut self, key: Option<&[u8]>, value: Option<&[u8]>) -> Result<(), LoadFailure> {
+        let key = key.ok_or(LoadFailure::NullKey)?;
+        match Key::parse(key).map_err(LoadFailure::Key)? {
+            Key::Offset(offset) => value.map_or(Ok(()), |value| self.commit(key, offset.group, value)),
+            Key::Group { record_type, group } => match GroupType::of_record(record_type) {
+                Some(GroupType::Classic) => self.classic(group, value),
+                Some(group_type) => self.modern(group_type, record_type, key, value),
+                None => Ok(()),
+            },
+            Key::Unknown { .. } => Ok(()),
+        }
+    }
+
+    /// Whether a value had the layout of the consumer group preview in Kafka 3.7, or of the share group preview in 4.0.
+    /// Such records count as valid, although later releases cannot load them.
+    pub fn has_preview_records(&self) -> bool {
+        self.has_preview_records
+    }
+
+    fn commit(&mut self, key: &[u8], id: &[u8], value: &[u8]) -> Result<(), LoadFailure> {
+        // Record type 0 has a schema of its own, with only the first version (LegacyOffsetCommitValue).
+        if key.starts_with(&[0, 0]) {
+            Reader::of_value(value, 0, 4).map_err(LoadFailure::Value)?;
+        }
+        OffsetCommit::check(value).map_err(LoadFailure::Value)?;
+        if !self.groups.contains_key(id) {
+            self.groups.insert(id.into(), Group::Simple);
+        }
+        Ok(())
+    }
+
+    /// A classic group's record replaces or deletes a group of any type.
+    fn classic(&mut self, id: &[u8], value: Option<&[u8]>) -> Result<(), LoadFailure> {
+        let Some(value) = value else {
+            self.groups.remove(id);
+            return Ok(());
+        };
+        let group = ClassicGroup::parse(value).map_err(LoadFailure::Value)?;
+        let mut instances = HashSet::new();
+        let mut instance_ids = group.members.iter().filter_map(|member| member.instance_id.as_ref());
+        if !instance_ids.all(|instance_id| instances.insert(instance_id)) {
+            return Err(conflict(id, "has two members with the same instance id"));
+        }
+        let is_simple = group.protocol_type.is_empty() && group.members.is_empty();
+        self.groups.insert(id.into(), if is_simple { Group::Simple } else { Group::Classic });
+        Ok(())
+    }
+
+    fn modern(
+        &mut self,
+        group_type: GroupType,
+        record_type: i16,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<(), LoadFailure> {
+        self.decode(record_type, key, value)?;
+        // The key is its type, the group id, and for some types a member id.
+        let mut fields = Reader::new(&key[2..], false);
+        let id = fields.sized(true, "group").map_err(LoadFailure::Key)?;
+        let member = fields.sized(true, "member").unwrap_or_default();
+
+        let is_created = match self.groups.get(id) {
+            None if value.is_none() => return Ok(()),
+            None => true,
+            Some(Group::Simple) if group_type != GroupType::Share => true,
+            Some(Group::Modern(group)) if group.group_type == group_type => false,
+            Some(other) => {
+                let existing = other.group_type().name();
+                let text =
+                    format!("is a {existing} group, but this is a {} group's record", group_type.name());
+                return Err(conflict(id, &text));
+            }
+        };
+        if is_created {
+            self.groups.insert(id.into(), Group::Modern(Box::new(ModernGroup::new(group_type))));
+        }
+        let Some(Group::Modern(group)) = self.groups.get_mut(id) else { return Ok(()) };
+        let part = Part::of(record_type);
+        match value {
+            Some(value) => group.update(part, member, value),
+            None => group.delete(part, member).map_err(|text| conflict(id, text))?,
+        }
+        if part == Part::Group && value.is_none() {
+            self.groups.remove(id);
+        }
+        Ok(())
+    }
+
+    fn decode(&mut self, record_type: i16, key: &[u8], value: Option<&[u8]>) -> Result<(), LoadFailure> {
+        let Some((key_table, value_table)) = group_record(record_type) else { return Ok(()) };
+        key_table.visit(0, &key[2..], &mut ()).map_err(LoadFailure::Key)?;
+        if let Some(value) = value
+            && value_table.check_current_value(value).is_err()
+        {
+            value_table.check_value(value).map_err(LoadFailure::Value)?;
+            self.has_preview_records = true;
+        }
+        Ok(())
+    }
+}
+
+impl Group {
+    fn group_type(&self) -> GroupType {
+        match self {
+            Self::Simple | Self::Classic => GroupType::Classic,
+            Self::Modern(group) => group.group_type,
+        }
+    }
+}
+
+impl ModernGroup {
+    fn new(group_type: GroupType) -> Self {
+        Self { group_type, member_epochs: HashMap::new(), targets: HashSet::new(), assignment_epoch: 0 }
+    }
+
+    /// Applies a value that is known to decode.
+    fn update(&mut self, part: Part, member: &[u8], value: &[u8]) {
+        // The values that have an epoch begin with it, after their version.
+        let epoch = value[2..].first_chunk().map_or(0, |bytes| i32::from_be_bytes(*bytes));
+        match part {
+            Part::Member => {
+                self.member_epochs.entry(member.into()).or_insert(0);
+            }
+            Part::CurrentAssignment => {
+                self.member_epochs.insert(member.into(), epoch);
+            }
+            Part::MemberTarget => {
+                self.targets.insert(member.into());
+            }
+            Part::TargetAssignment => self.assignment_epoch = epoch,
+            Part::Group | Part::Other => {}
+        }
+    }
+
+    /// Applies a tombstone. The error continues a sentence about the group.
+    fn delete(&mut self, part: Part, member: &[u8]) -> Result<(), &'static str> {
+        match part {
+            Part::Member => {
+                let Some(epoch) = self.member_epochs.remove(member) else { return Ok(()) };
+                if epoch != DELETED_EPOCH {
+                    return Err("loses a member before the tombstone of its current assignment");
+                }
+                if self.targets.contains(member) {
+                    return Err("loses a member before the tombstone of its target assignment");
+                }
+            }
+            Part::CurrentAssignment => {
+                if let Some(epoch) = self.member_epochs.get_mut(member) {
+                    *epoch = DELETED_EPOCH;
+                }
+            }
+            Part::MemberTarget => {
+                self.targets.remove(member);
+            }
+            Part::TargetAssignment if !self.targets.is_empty() => {
+                return Err("loses its target assignment while that still has members");
+            }
+            Part::TargetAssignment => self.assignment_epoch = DELETED_EPOCH,
+            Part::Group if !self.member_epochs.is_empty() => {
+                return Err("is deleted while it still has members");
+            }
+            Part::Group => {
+                // Kafka does not look at the members' targets when it deletes a streams group.
+                let has_targets = !self.targets.is_empty() && self.group_type != GroupType::Streams;
+                if has_targets || self.assignment_epoch != DELETED_EPOCH {
+                    return Err("is deleted before the tombstone of its target assignment");
+                }
+            }
+            Part::Other => {}
+        }
+        Ok(())
+    }
+}
+
+fn conflict(id: &[u8], conflict: &str) -> LoadFailure {
+    let group = decode_utf8(id).chars().take(ID_CHARS_MAX).collect();
+    LoadFailure::Conflict { group, conflict: conflict.to_owned() }
+}

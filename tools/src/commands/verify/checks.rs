@@ -1,0 +1,226 @@
+//! What a broker reads between its start and serving both coordinators, and whether each item was checked.
+//!
+//! A good verdict needs all of these checks to have run. The absence of findings is not enough.
+
+use std::collections::BTreeSet;
+
+use redrive::inspect::verify::{Finding, FindingKind as Kind, VerifyReport};
+use redrive::inspect::{Assignments, Origin};
+use redrive::log_dir::LogDir;
+use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
+use serde::Serialize;
+
+use super::inputs::{Inputs, METADATA_TOPIC, node_id};
+use crate::input::load::shown_path;
+
+const SHARE_STATE_TOPIC: &str = "__share_group_state";
+
+/// One thing that a broker reads.
+#[derive(Debug, Serialize)]
+pub(super) struct Check {
+    name: &'static str,
+    checked: bool,
+    /// Whether the prediction depends on it.
+    pub(super) required: bool,
+    /// Why it was not checked, or not completely.
+    pub(super) reason: Option<String>,
+}
+
+impl Check {
+    fn required(name: &'static str, reason: Option<String>) -> Self {
+        Self { name, checked: reason.is_none(), required: true, reason }
+    }
+
+    fn optional(name: &'static str, reason: Option<String>) -> Self {
+        Self { required: false, ..Self::required(name, reason) }
+    }
+}
+
+/// The scope of a verification.
+pub(super) struct Coverage<'a> {
+    pub(super) files: &'a VerifyReport,
+    pub(super) inputs: &'a Inputs,
+    /// Whether `--topic` or `--partition` was given.
+    pub(super) is_filtered: bool,
+    /// Whether the transaction log was loaded and compared with the data.
+    pub(super) has_cross_check: bool,
+    /// Whether every directory was named by a `server.properties`.
+    pub(super) has_configuration: bool,
+}
+
+impl Coverage<'_> {
+    pub(super) fn checks(&self) -> Vec<Check> {
+        let configuration = "server.properties was not given; pass it in place of the directories";
+        let share_log = format!("the records of {SHARE_STATE_TOPIC} are not decoded");
+        vec![
+            Check::required("directories", self.directories()),
+            Check::required("identity", self.identity()),
+            Check::required("logs", self.logs()),
+            Check::required("cluster-metadata", self.brokers().find_map(|broker| self.metadata(broker))),
+            Check::required("assignments", self.brokers().find_map(|broker| self.assignments(broker))),
+            Check::required("transaction-log", self.transaction_log()),
+            Check::required("group-log", self.group_log()),
+            Check::optional("share-log", self.has_topic(SHARE_STATE_TOPIC).then_some(share_log)),
+            Check::optional("configuration", (!self.has_configuration).then(|| configuration.to_owned())),
+        ]
+    }
+
+    /// The node ids. A directory without one stands for an unknown broker.
+    fn brokers(&self) -> impl Iterator<Item = Option<i32>> {
+        self.inputs.dirs.iter().map(node_id).collect::<BTreeSet<_>>().into_iter()
+    }
+
+    fn dirs_of(&self, broker: Option<i32>) -> impl Iterator<Item = &LogDir> {
+        self.inputs.dirs.iter().filter(move |dir| node_id(dir) == broker)
+    }
+
+    fn has_topic(&self, topic: &str) -> bool {
+        let mut partitions = self.inputs.dirs.iter().flat_map(LogDir::partitions);
+        partitions.any(|partition| partition.topic_partition.topic == topic)
+    }
+
+    fn is_partial(&self) -> bool {
+        self.is_filtered || self.inputs.dirs.iter().any(LogDir::is_single_partition)
+    }
+
+    /// Whether the inputs are whole log directories that only a broker has written.
+    fn directories(&self) -> Option<String> {
+        let other_writer = self.inputs.dirs.iter().find_map(other_writer);
+        other_writer.or_else(|| self.is_partial().then(only_some))
+    }
+
+    fn identity(&self) -> Option<String> {
+        let dir = self.inputs.dirs.iter().find(|dir| dir.meta_properties().is_none())?;
+        Some(format!("{} has no meta.properties, which a broker needs", shown_path(dir.root())))
+    }
+
+    fn logs(&self) -> Option<String> {
+        if self.files.all_findings().any(is_skipped) {
+            return Some("some files or batches were not checked".to_owned());
+        }
+        if self.is_partial() {
+            return Some(only_some());
+        }
+        let mut absent = self.inputs.dirs.iter().flat_map(LogDir::absent_partitions);
+        if let Some((name, _)) = absent.next() {
+            let count = absent.count() + 1;
+            return Some(format!("checkpointed partitions are absent ({count} in total, such as {name})"));
+        }
+        let is_beyond_log = |finding: &&Finding| {
+            matches!(
+                finding.kind,
+                Kind::SnapshotBeyondLog { .. } | Kind::EpochBeyondLog { .. } | Kind::IndexBeyondLog { .. }
+            )
+        };
+        let name = self.files.all_findings().find(is_beyond_log)?.topic_partition.as_ref()?;
+        Some(format!("the last records of {name} were lost in a crash, or were being truncated"))
+    }
+
+    fn metadata(&self, broker: Option<i32>) -> Option<String> {
+        if self.is_partial() {
+            return Some(only_some());
+        }
+        let Some(id) = broker else {
+            return Some("the cluster metadata was not checked without a node id".to_owned());
+        };
+        if self.inputs.assignments_of(id).is_some() {
+            return None;
+        }
+        let uses_zookeeper = |dir: &LogDir| dir.meta_properties().is_some_and(|meta| meta.version == 0);
+        Some(if self.dirs_of(broker).all(uses_zookeeper) {
+            format!("broker {id} keeps its topic ids and assignments in ZooKeeper, which is not read")
+        } else {
+            format!("topic ids and assignments were not checked without {METADATA_TOPIC}-0 of broker {id}")
+        })
+    }
+
+    /// Compares a broker's partitions with those that the cluster metadata assigns to it.
+    fn assignments(&self, broker: Option<i32>) -> Option<String> {
+        if let Some(reason) = self.metadata(broker) {
+            return Some(reason);
+        }
+        let id = broker?;
+        let assignments = self.inputs.assignments_of(id)?;
+        let mut absent = BTreeSet::from_iter(assignments.hosted_by(id));
+        let mut stray = Vec::new();
+        for dir in self.dirs_of(broker) {
+            for partition in dir.partitions() {
+                let name = &partition.topic_partition;
+                let is_assigned = |topic_id| {
+                    assignments.replicas(topic_id, name.partition).is_some_and(|all| all.contains(&id))
+                };
+                // Only an empty partition may lack its topic id without an error.
+                if !(absent.remove(name) && Assignments::topic_id(dir, partition).is_none_or(is_assigned)) {
+                    stray.push(name);
+                }
+            }
+        }
+        if let Some(name) = stray.first() {
+            return Some(format!(
+                "broker {id} will rename partitions that are not assigned to it to -stray ({} in total, such as {name})",
+                stray.len()
+            ));
+        }
+        let name = absent.first()?;
+        Some(format!(
+            "partitions assigned to broker {id} are absent ({} in total, such as {name}); pass all of its log.dirs",
+            absent.len()
+        ))
+    }
+
+    fn transaction_log(&self) -> Option<String> {
+        if self.is_partial() {
+            return Some(only_some());
+        }
+        if self.has_topic(TRANSACTION_STATE_TOPIC) && !self.has_cross_check {
+            return Some(format!(
+                "{TRANSACTION_STATE_TOPIC} is not loaded under a running broker; run redrive replay"
+            ));
+        }
+        self.skipped_in(TRANSACTION_STATE_TOPIC)
+    }
+
+    fn group_log(&self) -> Option<String> {
+        if !self.has_topic(CONSUMER_OFFSETS_TOPIC) {
+            return self.is_partial().then(only_some);
+        }
+        if self.files.all_findings().any(|finding| finding.kind == Kind::PreviewRecords) {
+            return Some(format!("only the release that wrote {CONSUMER_OFFSETS_TOPIC} can load it"));
+        }
+        // The placement of groups depends on the partition count in the cluster metadata.
+        let metadata = || self.brokers().find_map(|broker| self.metadata(broker));
+        self.skipped_in(CONSUMER_OFFSETS_TOPIC).or_else(metadata)
+    }
+
+    fn skipped_in(&self, topic: &str) -> Option<String> {
+        let skipped = self.files.all_findings().filter(|finding| is_skipped(finding));
+        let name = skipped
+            .filter_map(|finding| finding.topic_partition.as_ref())
+            .find(|name| name.topic == topic)?;
+        Some(format!("some records of {name} were not checked"))
+    }
+}
+
+fn only_some() -> String {
+    "only some partitions were checked".to_owned()
+}
+
+fn is_skipped(finding: &Finding) -> bool {
+    matches!(finding.kind, Kind::NotChecked(_) | Kind::Unreadable(_) | Kind::Changed(_))
+}
+
+/// Says which program other than a broker has written to a directory.
+pub(super) fn other_writer(dir: &LogDir) -> Option<String> {
+    let root = shown_path(dir.root());
+    let writer = match Origin::of(dir) {
+        Origin::Broker => return None,
+        Origin::Mirror => return Some(format!("{root} is a mirror, not a broker's log directory")),
+        Origin::Server => "redrive-server",
+        _ => "a redrive Store",
+    };
+    Some(format!(
+        "{writer} has written to {root}; Kafka renames partitions that it did not create to -stray, and its \
+         transaction markers can be fenced, which leaves commits unreadable"
+    ))
+}

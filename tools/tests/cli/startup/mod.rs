@@ -1,0 +1,8 @@
+//! Whether a KRaft node starts and both its coordinators load: the predictions of `verify`, and Kafka's answers.
+
+mod broker;
+mod mutations;
+pub(crate) mod node;
+mod oracle;
+pub(crate) mod records;
+mod verdicts;

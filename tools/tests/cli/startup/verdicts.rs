@@ -1,0 +1,209 @@
+//! The findings, checks and remedies behind a prediction.
+
+use std::fs;
+use std::process::Command;
+
+use redrive::producer_state::ProducerSnapshot;
+use redrive_tests::logs::{BatchSpec, TransactionValue, encode_key};
+use serde_json::{Value, json};
+
+use super::node::{METADATA_LOG, Node, SNAPSHOT, segment};
+use super::records::{classic_group, commit, group_record};
+use crate::common::{data, finish, hold, redrive, value, write_log, write_topic};
+
+fn errors(node: &Node) -> Vec<Value> {
+    let findings = node.run("verify --format ndjson").lines().into_iter();
+    findings.filter(|finding| finding["severity"] == "error").collect()
+}
+
+fn unchecked(report: &Value) -> Vec<&str> {
+    let checks = report["checks"].as_array().unwrap().iter();
+    checks.filter(|check| check["checked"] == false).map(|check| check["name"].as_str().unwrap()).collect()
+}
+
+#[test]
+fn a_healthy_node_gets_a_plain_yes_and_names_what_was_not_given() {
+    let node = Node::healthy();
+    let report = node.verify();
+    assert_eq!(report["startup"], "ok");
+    assert_eq!(unchecked(&report), ["configuration"]);
+    let run = node.run("verify").expect(0);
+    assert!(run.text().contains("\n  a broker will start with all its data\n"), "{}", run.text());
+    assert!(run.text().contains("not checked: server.properties"));
+}
+
+#[test]
+fn a_prediction_without_the_metadata_log_names_every_check_that_needs_it() {
+    let node = Node::healthy();
+    fs::remove_dir_all(node.path(METADATA_LOG)).unwrap();
+    let report = node.verify();
+    assert_eq!(report["startup"], "unknown");
+    assert_eq!(unchecked(&report), ["cluster-metadata", "assignments", "group-log", "configuration"]);
+
+    node.write("disk2/orders-1/00000000000000000000.index", [0, 0, 0, 5, 0, 0, 0, 1]);
+    let run = node.run("verify").expect(1);
+    assert!(
+        run.text().contains("may answer wrongly") && !run.text().contains("will start"),
+        "{}",
+        run.text()
+    );
+}
+
+#[test]
+fn the_transaction_log_is_unchecked_under_a_running_broker() {
+    let node = Node::healthy();
+    write_log(&node.path("disk1"), 0, &[]);
+    assert!(!unchecked(&node.verify()).contains(&"transaction-log"));
+    let _lock = hold(&node.path("disk1"));
+    assert!(unchecked(&node.verify()).contains(&"transaction-log"));
+}
+
+#[test]
+fn a_zookeeper_broker_is_not_asked_for_a_metadata_log() {
+    let node = Node::healthy();
+    fs::remove_dir_all(node.path(METADATA_LOG)).unwrap();
+    for disk in ["disk1", "disk2"] {
+        node.write(&format!("{disk}/meta.properties"), "version=0\nbroker.id=1\n");
+    }
+    let run = node.run("verify").expect(0);
+    assert!(
+        run.text().contains("in ZooKeeper") && !run.text().contains("__cluster_metadata"),
+        "{}",
+        run.text()
+    );
+}
+
+#[test]
+fn a_group_log_that_cannot_load_is_located_and_can_be_exported() {
+    let (key, value) = commit("billing", 0, 31);
+    let undecodable = vec![(key, value.map(|value| value[..12].to_vec()))];
+    let conflicting = vec![classic_group("billing", "consumer", &[]), group_record(3, "billing")];
+    for (tail, reason) in [(undecodable, "ends inside leaderEpoch"), (conflicting, "is a classic group")] {
+        let node = Node::with_tail(&tail);
+        assert_eq!(node.verify()["startup"], "loses-data");
+        let [error] = &errors(&node)[..] else { panic!("{:?}", errors(&node)) };
+        assert_eq!(
+            json!([error["kind"], error["partition"], error["offset"]]),
+            json!(["group-load", 1, tail.len()])
+        );
+        assert!(error["message"].as_str().unwrap().contains(reason), "{error}");
+
+        let export = error["remedy"][0]["command"].as_str().unwrap();
+        let script = format!("redrive() {{ \"$0\" \"$@\"; }}; {export}");
+        finish(
+            Command::new("sh").args(["-c", &script, env!("CARGO_BIN_EXE_redrive")]).current_dir(node.root()),
+        );
+        assert_eq!(node.read("offsets.csv"), b"billing,orders,0,30\n");
+    }
+}
+
+#[test]
+fn a_group_is_misplaced_until_its_offsets_are_deleted() {
+    let (key, value) = commit("shipping", 3, 5);
+    let stranded = (key.clone(), value);
+    let [error] = &errors(&Node::with_tail(std::slice::from_ref(&stranded)))[..] else {
+        panic!("not one error")
+    };
+    assert_eq!(
+        json!([error["kind"], error["group"], error["expectedPartition"], error["partitionCount"]]),
+        json!(["misplaced-group", "shipping", 0, 2])
+    );
+    assert_eq!(Node::with_tail(&[stranded, (key, None)]).verify()["startup"], "ok");
+}
+
+#[test]
+fn records_of_preview_releases_are_read_but_get_no_all_clear() {
+    // Kafka 4.0's share group has no metadata hash. Kafka 3.7's current assignment has three epochs and three lists.
+    let share_group = (group_record(11, "workers").0, Some(vec![0, 0, 0, 0, 0, 1, 0]));
+    let assignment = [&[0, 0][..], &[0, 0, 0, 5].repeat(3), &[1, 1, 1], &[0, 0, 0, 1, 0]].concat();
+    for record in [share_group, (group_record(8, "billing").0, Some(assignment))] {
+        let node = Node::with_tail(&[record]);
+        assert_eq!(node.run("offsets --group billing --format csv").expect(0).text(), "orders,0,30\n");
+        assert!(node.run("verify").expect(0).text().contains("[preview-records]"));
+        assert_eq!(node.verify()["startup"], "unknown");
+    }
+}
+
+#[test]
+fn faults_in_kraft_files_have_their_own_kinds() {
+    let cases: [(&str, fn(&Node)); 3] = [
+        ("missing-metadata-snapshot", |node| fs::remove_file(node.path(SNAPSHOT)).unwrap()),
+        ("quorum-state", |node| node.write(&format!("{METADATA_LOG}/quorum-state"), [])),
+        ("node-conflict", |node| node.copy_dir(METADATA_LOG, "disk2/__cluster_metadata-0")),
+    ];
+    for (kind, damage) in cases {
+        let node = Node::healthy();
+        damage(&node);
+        assert_eq!(node.run("verify --format json").expect(1).json()["startup"], "fails", "{kind}");
+        let [error] = &errors(&node)[..] else { panic!("{:?}", errors(&node)) };
+        assert!(error["kind"] == kind && error["remedy"][0]["command"].is_string(), "{error}");
+    }
+}
+
+#[test]
+fn server_properties_must_agree_with_the_disks() {
+    let node = Node::healthy();
+    let root = node.root().display();
+    for (settings, startup) in [
+        (format!("node.id=1\nlog.dirs={root}/disk1,{root}/disk2"), "ok"),
+        (format!("node.id=1\nlog.dirs={root}/disk2\nmetadata.log.dir={root}/disk1"), "ok"),
+        (format!("node.id=2\nlog.dirs={root}/disk1,{root}/disk2"), "fails"),
+        (format!("node.id=1\nlog.dirs={root}/disk2,{root}/disk1"), "fails"),
+    ] {
+        node.write("server.properties", format!("process.roles=broker,controller\n{settings}"));
+        let path = node.path("server.properties");
+        let report = redrive(["verify", "--format", "json", path.to_str().unwrap()]).json();
+        assert_eq!(report["startup"], startup, "{settings}");
+        assert_eq!(unchecked(&report), [""; 0], "{settings}");
+    }
+}
+
+/// Kafka 2.3 stores the time of a producer's last data batch, which can be before the transaction began.
+#[test]
+fn producer_snapshots_of_kafka_2_3_cause_no_findings() {
+    const BEGIN_MS: i64 = 1_700_000_000_000;
+    let node = Node::healthy();
+    let root = node.path("old");
+    let state = |(status, offset): (i8, i64)| {
+        let value = TransactionValue {
+            producer_id: 7,
+            producer_epoch: 0,
+            start_timestamp_ms: BEGIN_MS,
+            ..value(status)
+        };
+        BatchSpec {
+            base_timestamp: BEGIN_MS,
+            ..BatchSpec::single(offset, encode_key(0, b"a"), Some(value.encode()))
+        }
+    };
+    write_log(&root, 0, &Vec::from_iter([1, 2, 4].into_iter().zip(0..).map(state)));
+    let record = BatchSpec { base_timestamp: BEGIN_MS - 90, ..data(0, 7, &["x"]) };
+    let marker = BatchSpec { base_timestamp: BEGIN_MS + 2, ..BatchSpec::marker(1, 7, 0, true, 0) };
+    // A later producer's marker shows that this copy is not older than the transaction log.
+    let later = BatchSpec { base_timestamp: BEGIN_MS + 9, ..BatchSpec::marker(2, 8, 0, true, 0) };
+    write_topic(&root, "orders-0", &[record, marker, later]);
+    // Producer id, epoch, last sequence, last offset, offset delta, timestamp, coordinator epoch, open transaction.
+    let entry =
+        [&7_i64.to_be_bytes()[..], &[0; 18], &(BEGIN_MS - 90).to_be_bytes(), &[0; 4], &[0xff; 8]].concat();
+    let mut snapshot = [&[0, 1, 0, 0, 0, 0, 0, 0, 0, 1][..], &entry].concat();
+    // A batch's CRC has the same algorithm, and starts at byte 17.
+    let mut sealed = [&[0; 15][..], &snapshot].concat();
+    redrive_tests::logs::reseal(&mut sealed);
+    snapshot[2..6].copy_from_slice(&sealed[17..21]);
+    assert_eq!(ProducerSnapshot::parse(&snapshot).unwrap().entries.len(), 1);
+    node.write("old/orders-0/00000000000000000002.snapshot", snapshot);
+
+    let run = redrive(["verify", root.to_str().unwrap()]).expect(0);
+    assert!(run.text().contains("1 compared with the log"), "{}", run.text());
+    assert!(!run.text().contains("completed-without-marker"), "{}", run.text());
+}
+
+#[test]
+fn records_below_the_log_start_offset_are_not_loaded() {
+    let node = Node::healthy();
+    let records = [(b"?".to_vec(), None), commit("billing", 0, 30)];
+    node.write("disk2/__consumer_offsets-1/00000000000000000000.log", segment(0, &records));
+    assert_eq!(errors(&node).len(), 1);
+    node.write("disk2/log-start-offset-checkpoint", "0\n1\n__consumer_offsets 1 1\n");
+    assert_eq!(node.verify()["startup"], "ok");
+}
