@@ -8,6 +8,7 @@
 //! | 3, PartitionRecord | partition (i32), topic id (16 bytes), replicas |
 //! | 5, PartitionChangeRecord | partition, topic id, tagged fields (count, then tag, length and bytes); tag 2 is replicas |
 //! | 9, RemoveTopicRecord | topic id |
+//! | 12, FeatureLevelRecord | name, level (i16) |
 //!
 //! Replicas are a compact array: the count plus one as a varint, then one i32 broker id each.
 
@@ -31,6 +32,7 @@ const TOPIC_RECORD: u64 = 2;
 const PARTITION_RECORD: u64 = 3;
 const PARTITION_CHANGE_RECORD: u64 = 5;
 const REMOVE_TOPIC_RECORD: u64 = 9;
+const FEATURE_LEVEL_RECORD: u64 = 12;
 const REPLICAS_TAG: u64 = 2;
 
 /// Returns the ids of the brokers that host `partition`, according to the metadata log in `dir`.
@@ -51,6 +53,7 @@ pub struct Assignments {
     topics: HashMap<Uuid, Topic>,
     /// Unix time in ms of the last record. An idle controller writes two each second, so this is when the node stopped.
     newest_ms: i64,
+    metadata_version: Option<i16>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -95,8 +98,13 @@ impl Assignments {
     }
 
     /// The number of partitions of a topic; `None` if the cluster does not have it.
-    pub(super) fn partition_count(&self, topic_id: Uuid) -> Option<NonZero<u32>> {
+    pub fn partition_count(&self, topic_id: Uuid) -> Option<NonZero<u32>> {
         NonZero::new(u32::try_from(self.topics.get(&topic_id)?.replicas.len()).ok()?)
+    }
+
+    /// The level of the feature `metadata.version`. Every broker is at least as new as the release that added it.
+    pub fn metadata_version(&self) -> Option<i16> {
+        self.metadata_version
     }
 
     /// The partitions that a broker hosts, in arbitrary order.
@@ -136,9 +144,13 @@ impl Assignments {
         let [1, kind, _version] = [varint(message)?, varint(message)?, varint(message)?] else { return None };
         match kind {
             TOPIC_RECORD => {
-                let length = usize::try_from(varint(message)?.checked_sub(1)?).ok()?;
-                let name = String::from_utf8_lossy(message.split_off(..length)?).into_owned();
+                let name = String::from_utf8_lossy(string(message)?).into_owned();
                 self.topics.entry(uuid(message)?).or_default().name = name;
+            }
+            FEATURE_LEVEL_RECORD => {
+                if string(message)? == b"metadata.version" {
+                    self.metadata_version = Some(i16::from_be_bytes(*message.first_chunk()?));
+                }
             }
             REMOVE_TOPIC_RECORD => drop(self.topics.remove(&uuid(message)?)),
             PARTITION_RECORD | PARTITION_CHANGE_RECORD => {
@@ -189,6 +201,11 @@ fn changed_brokers(bytes: &mut &[u8]) -> Option<Vec<i32>> {
         }
     }
     None
+}
+
+fn string<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::try_from(varint(bytes)?.checked_sub(1)?).ok()?;
+    bytes.split_off(..length)
 }
 
 fn uuid(bytes: &mut &[u8]) -> Option<Uuid> {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kafka_protocol::messages::ApiVersionsRequest;
 use kafka_protocol::protocol::Request;
 use parking_lot::Mutex;
 use redrive::replay::Cancel;
@@ -173,6 +174,13 @@ impl Broker<'_> {
     ) -> Result<R::Response, ClusterError> {
         self.try_call(request, versions)
             .map_err(|error| error.map(|text| format!("{}: {text}", self.address)))
+    }
+
+    /// Whether the broker has any version of an API.
+    pub(crate) fn supports<R: Request>(&mut self) -> Result<bool, ClusterError> {
+        // This opens the connection, which learns the versions.
+        self.call(&ApiVersionsRequest::default(), 0..=0)?;
+        Ok(self.session.as_ref().is_some_and(|session| session.connection.version::<R>(0..=i16::MAX).is_ok()))
     }
 
     fn try_call<R: Request>(

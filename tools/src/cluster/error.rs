@@ -42,6 +42,11 @@ impl ClusterError {
         self.map(|text| format!("broker {broker}, advertised as {text}"))
     }
 
+    /// Names the broker that gave the answer.
+    pub(super) fn at(self, address: &str) -> Self {
+        self.map(|text| format!("{address}: {text}"))
+    }
+
     /// Rewrites the message.
     pub(crate) fn map(self, rewrite: impl FnOnce(String) -> String) -> Self {
         match self {

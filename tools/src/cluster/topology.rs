@@ -73,17 +73,95 @@ pub(crate) fn broker_addresses(metadata: &MetadataResponse) -> BTreeMap<i32, Str
     addresses.collect()
 }
 
+/// Sends a request of the kind that a command needs for a coordinator, and returns its error code. Any broker will do,
+/// because Kafka checks the ACLs before it checks who leads.
+pub(crate) type AccessTest<'a> = &'a dyn Fn(&mut Broker<'_>, Coordinator) -> Result<i16, ClusterError>;
+
+/// A topology, and the warning about the coordinator that it lacks.
+pub(crate) type Discovered = (Topology, Option<String>);
+
+fn fetch_metadata(
+    broker: &mut Broker<'_>,
+    coordinators: &[Coordinator],
+) -> Result<MetadataResponse, ClusterError> {
+    let topics =
+        coordinators.iter().map(|&of| MetadataRequestTopic::default().with_name(Some(topic_name(of))));
+    let request =
+        MetadataRequest::default().with_topics(Some(topics.collect())).with_allow_auto_topic_creation(false);
+    let response = broker.call(&request, 9..=12)?;
+    broker.throttle(response.throttle_time_ms);
+    Ok(response)
+}
+
+fn topic_code(response: &MetadataResponse, of: Coordinator) -> i16 {
+    let topic = response.topics.iter().find(|topic| topic.name == Some(topic_name(of)));
+    topic.map_or(ResponseError::UnknownTopicOrPartition.code(), |topic| topic.error_code)
+}
+
+fn is_denial(code: i16) -> bool {
+    use ResponseError::{
+        GroupAuthorizationFailed, TopicAuthorizationFailed, TransactionalIdAuthorizationFailed,
+    };
+    matches!(
+        ResponseError::try_from_code(code),
+        Some(TopicAuthorizationFailed | GroupAuthorizationFailed | TransactionalIdAuthorizationFailed)
+    )
+}
+
+fn denied(of: Coordinator, code: i16) -> ClusterError {
+    let reason = ClusterError::check(code).err().map(|error| error.to_string());
+    ClusterError::Fatal(format!("{}: {}", of.topic(), reason.unwrap_or_default()))
+}
+
+fn absent(of: Coordinator) -> ClusterError {
+    let client = of.choose("transactional producer", "consumer group");
+    ClusterError::Retriable(format!(
+        "the cluster has no {}, or hides it as some managed services do; Kafka creates it for the first {client}",
+        of.topic()
+    ))
+}
+
 impl Topology {
     pub(crate) fn fetch(broker: &mut Broker<'_>, coordinators: &[Coordinator]) -> Result<Self, ClusterError> {
-        let topics =
-            coordinators.iter().map(|&of| MetadataRequestTopic::default().with_name(Some(topic_name(of))));
-        let request = MetadataRequest::default()
-            .with_topics(Some(topics.collect()))
-            .with_allow_auto_topic_creation(false);
-        let response = broker.call(&request, 9..=12)?;
-        broker.throttle(response.throttle_time_ms);
-        Self::parse(response, coordinators)
-            .map_err(|error| error.map(|text| format!("{}: {text}", broker.address())))
+        let response = fetch_metadata(broker, coordinators)?;
+        Self::parse(response, coordinators).map_err(|error| error.at(broker.address()))
+    }
+
+    /// Like [`Self::fetch`] for both coordinators, but leaves out one whose topic is absent or denied, and says why.
+    fn discover(broker: &mut Broker<'_>, test: AccessTest<'_>) -> Result<Discovered, ClusterError> {
+        let response = fetch_metadata(broker, &Coordinator::ALL)?;
+        let mut usable = Vec::new();
+        let mut obstacles = Vec::new();
+        for of in Coordinator::ALL {
+            match topic_code(&response, of) {
+                code if code == ResponseError::UnknownTopicOrPartition.code() => {
+                    obstacles.push((of, absent(of)))
+                }
+                code if is_denial(code) => obstacles.push((of, denied(of, code))),
+                _ => usable.push(of),
+            }
+        }
+        // With one topic there is nothing to fall back on, and the command reports a denial itself.
+        if obstacles.is_empty() {
+            for of in Coordinator::ALL {
+                let code = test(broker, of)?;
+                if is_denial(code) {
+                    usable.retain(|other| *other != of);
+                    obstacles.push((of, denied(of, code)));
+                }
+            }
+        }
+        if usable.is_empty() {
+            let reasons = obstacles.iter().map(|(_, error)| error.to_string()).collect::<Vec<_>>().join(". ");
+            let is_denied = obstacles.iter().any(|(_, error)| matches!(error, ClusterError::Fatal(_)));
+            let error =
+                if is_denied { ClusterError::Fatal(reasons) } else { ClusterError::Retriable(reasons) };
+            return Err(error.at(broker.address()));
+        }
+        let omission =
+            obstacles.pop().map(|(of, error)| format!("left out the {} coordinator: {error}", of.name()));
+        let topology = Self::parse(response, &usable).map_err(|error| error.at(broker.address()))?;
+        Ok((topology, omission))
     }
 
     /// The partitions of each topic in turn.
@@ -94,9 +172,16 @@ impl Topology {
     }
 
     fn parse(mut response: MetadataResponse, coordinators: &[Coordinator]) -> Result<Self, ClusterError> {
-        let (mut topics, mut partitions) = (Vec::new(), Vec::new());
+        let mut topics = Vec::new();
+        let mut partitions = Vec::new();
+        let visible: Vec<_> = coordinators.iter().filter(|of| topic_code(&response, **of) == 0).collect();
         for &coordinator in coordinators {
-            let (id, found) = take_topic(&mut response, coordinator)?;
+            let (id, found) = take_topic(&mut response, coordinator).map_err(|error| match visible[..] {
+                [other] if *other != coordinator => error.map(|text| {
+                    format!("{text}; for the other log alone, pass --coordinator {}", other.name())
+                }),
+                _ => error,
+            })?;
             topics.push(Topic { coordinator, id, partitions: found.len() });
             partitions.extend(found);
         }
@@ -121,12 +206,10 @@ fn take_topic(
     response: &mut MetadataResponse,
     coordinator: Coordinator,
 ) -> Result<(Uuid, Vec<MetadataResponsePartition>), ClusterError> {
-    let (name, exists) = (coordinator.topic(), |code| code != ResponseError::UnknownTopicOrPartition.code());
+    let name = coordinator.topic();
     let topic = response.topics.iter_mut().find(|topic| topic.name == Some(topic_name(coordinator)));
-    let topic = topic.filter(|topic| exists(topic.error_code)).ok_or_else(|| {
-        let client = coordinator.choose("transactional producer", "consumer group");
-        ClusterError::Retriable(format!("the cluster has no {name}; Kafka creates it for the first {client}"))
-    })?;
+    let topic = topic.filter(|topic| topic.error_code != ResponseError::UnknownTopicOrPartition.code());
+    let topic = topic.ok_or_else(|| absent(coordinator))?;
     ClusterError::check(topic.error_code).map_err(|error| error.map(|text| format!("{name}: {text}")))?;
     let mut partitions = std::mem::take(&mut topic.partitions);
     partitions.sort_by_key(|partition| partition.partition_index);
@@ -165,6 +248,14 @@ impl<'a> Bootstrap<'a> {
         let coordinators = self.coordinators.clone();
         self.ask_any(|broker| Topology::fetch(broker, &coordinators))
             .inspect(|topology| self.add_brokers(topology))
+    }
+
+    /// Finds the coordinators that the cluster has and that the user may access. Later topologies have the same ones.
+    pub(crate) fn discover(&mut self, test: AccessTest<'_>) -> Result<Discovered, ClusterError> {
+        let (topology, omission) = self.ask_any(|broker| Topology::discover(broker, test))?;
+        self.coordinators = topology.topics.iter().map(|topic| topic.coordinator).collect();
+        self.add_brokers(&topology);
+        Ok((topology, omission))
     }
 
     /// Asks the known brokers in turn until one answers.

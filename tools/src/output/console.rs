@@ -7,6 +7,7 @@ use std::io::{self, BufWriter, IsTerminal, Write};
 use crate::failure::{Failure, Status};
 pub use crate::output::shell::shell_word;
 use crate::output::text::sanitize;
+use crate::output::wrap::Wrap;
 
 /// When to use colours.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -127,10 +128,16 @@ impl Console {
     /// Prints a message on standard error, prefixed with the program name and with control characters escaped.
     pub fn say(&mut self, style: Style, sentence: impl fmt::Display) {
         let name = self.paint_err.style(style, "redrive:");
-        // One write, so that a second interrupt cannot split the line.
-        let line = format!("{name} {}\n", sanitize(&sentence.to_string()));
+        let wrap = Wrap::of(io::stderr().is_terminal());
+        // One write, so that a second interrupt cannot split the message.
+        let line = wrap.lines(&format!("{name} "), 2, &sanitize(&sentence.to_string())).join("\n") + "\n";
         // There is nowhere to report this error.
         let _ = self.err.write_all(line.as_bytes());
+    }
+
+    /// The width of sentences in `out`.
+    pub(crate) fn wrap(&self) -> Wrap {
+        Wrap::of(self.out_is_terminal)
     }
 
     /// Flushes the output and returns `status`. A closed pipe is not an error.

@@ -8,3 +8,4 @@ pub mod row;
 pub(crate) mod shell;
 pub(crate) mod staging;
 pub mod text;
+pub(crate) mod wrap;

@@ -159,15 +159,24 @@ fn a_truncated_line_is_counted_and_the_share_coordinator_is_ignored() {
 }
 
 #[test]
-fn group_loads_fail_only_a_gate_that_selects_them() {
+fn the_loads_of_both_coordinators_are_gated_unless_one_is_selected() {
     let transactions = "[Transaction State Manager 1]: Finished loading 9 transaction metadata from __transaction_state-0 in 5 milliseconds.";
     let entries = [(1, transactions), (50, &finished(2, 40_000))];
-    let found = run(&entries, "--max-window=30s").expect(0).json();
+    let found = run(&entries, "--max-window=30s").expect(1).json();
     assert_eq!(
         (column(&found["observedWindows"], "ids"), &found["verdict"]["longerWindow"]),
         (json!([9]), &json!("__consumer_offsets"))
     );
-    run(&entries, "--max-window=30s --coordinator=both").expect(1);
-    run(&entries[1..], "--max-window=50s").expect(3);
+    run(&entries, "--max-window=30s --coordinator=transaction").expect(0);
+    run(&entries[1..], "--max-window=50s").expect(0);
     run(&entries[..1], "--max-window=30s --coordinator=both").expect(3);
+}
+
+#[test]
+fn a_load_that_stops_before_the_resignation_is_logged_locks_nothing_out() {
+    let stopped = "4 Failed to load metadata from @ with epoch 2 due to Stopped loading records from @ because the \
+                   partition is not online or is no longer the leader..";
+    let entries =
+        [(1, &*format!("{SCHEDULED} 2")), (3, stopped), (4, "4 Scheduling unloading of metadata for @")];
+    assert_eq!(windows(&entries, 0), json!([[2.0, ["interrupted"]]]));
 }

@@ -197,7 +197,8 @@ fn nothing_is_written_into_a_log_directory_or_over_a_file() {
     assert_eq!(listing(root.path()), before);
     // A directory that is there is used, once.
     fs::create_dir(&out).unwrap();
-    let args = ["profile".as_ref(), logs.as_os_str(), "--runs".as_ref(), "0".as_ref(), "--out".as_ref()];
+    let args =
+        ["profile".as_ref(), logs.as_os_str(), "--runs=0".as_ref(), "--details".as_ref(), "--out".as_ref()];
     let run = redrive(args.into_iter().chain([out.as_os_str()])).expect(0);
     assert!(run.text().contains("profile.json") && run.text().contains("load.hlog"), "{}", run.text());
     redrive(args.into_iter().chain([out.as_os_str()])).expect(3);
@@ -272,7 +273,7 @@ fn hostile_ids_stay_harmless() {
         let run = redrive(["profile", path, "--runs", "0", "--format", format]).expect(0);
         assert!(!run.text().contains(['\u{1b}', '\u{202e}']), "{format}");
     }
-    let text = redrive(["profile", path, "--runs", "0"]).expect(0);
+    let text = redrive(["profile", path, "--runs", "0", "--details"]).expect(0);
     assert_eq!(text.text().matches(r"\u{1b}[31m\u{202e}\u{a}").count(), 2, "{}", text.text());
     let found = redrive(["profile", path, "--runs", "0", "--format", "json"]).expect(0).json();
     let bad =

@@ -68,11 +68,11 @@ fn counts_equal_those_that_the_broker_logged_and_listed() {
 }
 
 #[test]
-fn both_logs_are_reported_and_only_the_selected_one_is_gated() {
+fn both_logs_are_gated_unless_one_is_selected() {
     let dir = tempfile::tempdir().unwrap();
     write_both(dir.path());
     let run = |args: &str, code| profile(dir.path(), &format!("data --max-window=40ms {args}")).expect(code);
-    let found = run("--format=json --out=report", 0).json();
+    let found = run("--format=json --out=report", 1).json();
     assert_eq!(
         (&found["topic"], &found["ids"], &found["consumerOffsets"]["ids"]),
         (&json!("__transaction_state"), &json!(1), &json!(10))
@@ -80,62 +80,41 @@ fn both_logs_are_reported_and_only_the_selected_one_is_gated() {
     let verdict = &found["verdict"];
     assert_eq!(
         (&verdict["longerWindow"], &verdict["maxWindowExceeded"]),
-        (&json!("__consumer_offsets"), &json!(false))
+        (&json!("__consumer_offsets"), &json!(true))
     );
-    assert!(
-        verdict["headline"].as_str().unwrap().starts_with("__consumer_offsets has the longer load window")
-    );
-    assert!(
-        verdict["detail"].as_str().unwrap().contains("--max-window was not applied to __consumer_offsets")
-    );
+    assert!(verdict["detail"].as_str().unwrap().starts_with("__consumer_offsets has the longer load window"));
     let html = fs::read_to_string(dir.path().join("report/report.html")).unwrap();
     assert!(html.contains("the group coordinator") && html.contains("the transaction coordinator"));
     assert!(html.contains("&lt;b&gt;app") && !html.contains("<b>"));
-    assert!(!fs::read_to_string(dir.path().join("report/load.hlog")).unwrap().contains("offsets-load"));
-    assert_eq!(column(&json!(run("--format=ndjson", 0).lines()), "topic"), json!(["__transaction_state"]));
+    assert!(fs::read_to_string(dir.path().join("report/load.hlog")).unwrap().contains("Tag=offsets-load"));
+    let topics = column(&json!(run("--format=ndjson", 1).lines()), "topic");
+    assert_eq!(topics, json!(["__transaction_state", "__consumer_offsets"]));
 
     for selection in ["--coordinator=group", "--coordinator=both", "--topic=__consumer_offsets"] {
         assert!(run(selection, 1).stderr.contains("exceeded: Kafka's load window for __consumer_offsets"));
     }
-    assert_eq!(run("--coordinator=both --format=ndjson --out=both", 1).lines().len(), 2);
-    assert!(fs::read_to_string(dir.path().join("both/load.hlog")).unwrap().contains("Tag=offsets-load"));
     assert!(!run("--coordinator=transaction", 0).text().contains("__consumer_offsets"));
 }
 
 #[test]
-fn a_refused_offsets_log_changes_the_exit_status_only_if_it_is_selected() {
+fn a_refused_offsets_log_fails_the_profile_unless_it_is_left_out() {
     let dir = tempfile::tempdir().unwrap();
     write_both(dir.path()).append([(key("app", 0), Some(vec![0, 99]))]).write(&dir.path().join("data"), 0);
-    let found = profile(dir.path(), "data --format=json").expect(0).json();
-    assert_eq!(
-        (&found["verdict"]["level"], &found["consumerOffsets"]["verdict"]["level"]),
-        (&json!("warning"), &json!("bad"))
-    );
-    assert!(
-        found["verdict"]["headline"]
-            .as_str()
-            .unwrap()
-            .contains("part of __consumer_offsets could not be read")
-    );
-    assert_eq!(found["verdict"]["longerWindow"], Value::Null);
-    profile(dir.path(), "data --coordinator=both").expect(1);
-    OffsetsLog::at(START_MS).write(&dir.path().join("data"), 0);
-    assert_eq!(profile(dir.path(), "data --format=json").expect(0).json()["verdict"]["level"], "good");
+    let verdict = profile(dir.path(), "data --format=json").expect(1).json()["verdict"].take();
+    assert!(verdict["headline"].as_str().unwrap().contains("part of __consumer_offsets could not be read"));
+    assert_eq!((&verdict["level"], &verdict["longerWindow"]), (&json!("bad"), &Value::Null));
+    profile(dir.path(), "data --coordinator=transaction").expect(0);
 }
 
 #[test]
-fn a_gate_does_not_pass_without_its_log() {
+fn a_gate_names_the_log_that_it_has_not_seen_and_needs_one_that_is_selected() {
     let dir = tempfile::tempdir().unwrap();
     OffsetsLog::at(START_MS).commit("app", 1, 1).write(dir.path(), 0);
     assert!(profile(dir.path(), ".").expect(0).text().contains("The log is healthy."));
-    assert!(profile(dir.path(), ". --max-window=1h").expect(3).stderr.contains("add --coordinator group"));
-    assert!(
-        profile(dir.path(), ". --max-window=1h --coordinator=both")
-            .expect(3)
-            .stderr
-            .contains("__transaction_state")
-    );
-    profile(dir.path(), ". --max-window=1h --coordinator=group").expect(0);
+    let found = profile(dir.path(), ". --max-window=1h --format=json").expect(0).json();
+    assert!(found["verdict"]["detail"].as_str().unwrap().ends_with("nothing of __transaction_state."));
+    let both = profile(dir.path(), ". --max-window=1h --coordinator=both").expect(3);
+    assert!(both.stderr.contains("__transaction_state"));
 }
 
 #[test]

@@ -19,7 +19,7 @@ const HOUR: i64 = 3_600_000;
 type Record = (String, TransactionValue);
 
 pub(crate) fn profile(dir: &Path, args: &str) -> Run {
-    finish(command().current_dir(dir).args(["profile", "--runs=0"]).args(args.split(' ')))
+    finish(command().current_dir(dir).args(["profile", "--runs=0", "--details"]).args(args.split(' ')))
 }
 
 fn write(root: &Path, partition: i32, segments: &[&[Record]]) {
@@ -76,9 +76,10 @@ fn each_cause_is_found_in_its_own_log() {
     assert_causes(dir, 1, &["activeSegment"], "999 superseded records");
     write(dir, 0, &[&commits(1200, 1200)]);
     assert_causes(dir, 0, &["idExplosion"], "sink-* (1,200 ids)");
-    let topic = TopicPartitions { topic: b"t".to_vec(), partition_ids: (0..500).collect(), tags: Vec::new() };
+    let topic =
+        TopicPartitions { topic: b"t".to_vec(), partition_ids: (0..50_000).collect(), tags: Vec::new() };
     write(dir, 0, &[&[("fan-out".into(), TransactionValue { partitions: Some(vec![topic]), ..value(1) })]]);
-    assert_causes(dir, 0, &["wideTransactions"], "lists 500 and belongs to fan-out");
+    assert_causes(dir, 0, &["wideTransactions"], "lists 50,000 and belongs to fan-out");
     write(dir, 0, &[&[commits(100, 100), vec![("open".into(), value(1))]].concat()]);
     assert_causes(dir, 7 * 24, &[], "");
     assert_causes(dir, 8 * 24, &["expiredIds"], "holds 100 ids");

@@ -235,7 +235,7 @@ fn a_partition_is_selected_by_name_or_by_path() {
     let run = read(root.path(), &["my-orders-12", "--from", "0", "--format", "ndjson"]).expect(0);
     assert_eq!(offsets(&run), [3, 5, 6, 7]);
     assert!(
-        run.stderr.starts_with("redrive: offset 0 was deleted; reading from the log start offset, 3\n"),
+        run.stderr.starts_with("redrive: offset 0 was deleted or, in a tiered topic, moved to remote storage; reading from the first local offset, 3\n"),
         "{}",
         run.stderr
     );

@@ -14,6 +14,7 @@ use crate::cluster::{Client, ClusterFlags};
 use crate::output::console::shell_word;
 use crate::output::shell::CommandLine;
 use crate::output::text::{counted, cut, sanitize};
+use crate::output::wrap::Wrap;
 
 /// The precondition and effect of Kafka's abort command.
 const ABORT_TERMS: &str = "needs ALTER on the cluster; takes effect once the marker is replicated";
@@ -41,10 +42,11 @@ impl Step {
         self.command.as_deref()
     }
 
-    pub(crate) fn write(&self, out: &mut dyn Write, indent: &str) -> io::Result<()> {
-        let command =
-            self.command.as_ref().map_or_else(String::new, |command| format!(":\n{indent}  {command}"));
-        writeln!(out, "{indent}{}{command}", sanitize(&self.action))
+    pub(crate) fn write(&self, out: &mut dyn Write, indent: usize, wrap: Wrap) -> io::Result<()> {
+        let action = sanitize(&self.action);
+        let Some(command) = &self.command else { return wrap.paragraph(out, indent, &action) };
+        wrap.paragraph(out, indent, &format!("{action}:"))?;
+        writeln!(out, "{:indent$}  {command}", "")
     }
 }
 

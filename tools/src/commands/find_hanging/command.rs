@@ -108,8 +108,9 @@ pub(crate) fn run_with(
         Some(_) => live::check(args, &flags.cluster, console)?,
         None => read(args, &flags.limit, console)?,
     };
+    let wrap = console.wrap();
     let written = match args.format {
-        Format::Text => text::write(&mut *console.out, &report, console.paint_out),
+        Format::Text => text::write(&mut *console.out, &report, console.paint_out, wrap),
         Format::Json => json::write_document(&mut *console.out, &report),
         Format::Ndjson => json::write_lines(&mut *console.out, &report),
     };

@@ -6,9 +6,10 @@ use std::time::Duration;
 use super::report::{Kind, Report};
 use crate::output::console::{Paint, Style};
 use crate::output::text::{count, counted, cut, duration, sanitize};
+use crate::output::wrap::Wrap;
 
 /// Writes the findings by partition, then a summary.
-pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
+pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
     for findings in report.findings.chunk_by(|a, b| a.partition == b.partition) {
         let offsets = findings[0].offsets.map(|(stable, end)| {
             let lag = count(u64::try_from(end - stable).unwrap_or(0));
@@ -22,17 +23,17 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::R
             let idle = report
                 .idle_ms(open)
                 .map(|ms| format!(", last record {} ago", duration(Duration::from_millis(ms))));
-            writeln!(
-                out,
-                "  {}  producer {} epoch {}, open since offset {}{}\n      {}",
-                paint.style(style, format_args!("{}-transaction", kind.name())),
+            let label = paint.style(style, format_args!("{}-transaction", kind.name()));
+            let facts = format!(
+                "producer {} epoch {}, open since offset {}{}",
                 open.transaction.producer_id,
                 open.transaction.producer_epoch,
                 open.transaction.first_offset,
                 idle.unwrap_or_default(),
-                sanitize(&open.reason)
-            )?;
-            open.remedy.iter().try_for_each(|step| step.write(out, "      "))?;
+            );
+            wrap.write(out, &format!("  {label}  "), 6, &facts)?;
+            wrap.paragraph(out, 6, &sanitize(&open.reason))?;
+            open.remedy.iter().try_for_each(|step| step.write(out, 6, wrap))?;
         }
         writeln!(out)?;
     }

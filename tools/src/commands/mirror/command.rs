@@ -61,7 +61,7 @@ struct MirroredPartition {
 
 pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Failure> {
     let client = args.cluster.service_client(console)?;
-    let scope = Scope { coordinators: args.coordinator.map_or(&[], Coordinators::list), groups: &[] };
+    let scope = Scope { coordinators: args.coordinator.map_or(&[], Coordinators::list), ..Scope::default() };
     let done = mirror(&client, args.cluster.timeout(), &args.out, scope, args.copy, console)?;
     let out = &mut *console.out;
     let written = match args.format {

@@ -23,6 +23,7 @@ use redrive::types::Offset;
 use super::replica::{FetchContext, Replica};
 use crate::cluster::{Broker, Client, ClusterError, topic_name};
 use crate::failure::Failure;
+use crate::input::coordinator::Coordinator;
 use crate::output::text::now_ms;
 use crate::progress::Bar;
 
@@ -202,6 +203,16 @@ fn has_compacted_tail(
         })?;
     }
     Ok(is_compacted)
+}
+
+/// Returns the error code of the smallest Fetch from a coordinator's topic.
+pub(super) fn test_read(broker: &mut Broker<'_>, of: Coordinator) -> Result<i16, ClusterError> {
+    let partition = FetchPartition::default().with_partition_max_bytes(1);
+    let topic = FetchTopic::default().with_topic(topic_name(of)).with_partitions(vec![partition]);
+    let request = FetchRequest::default().with_max_bytes(1).with_topics(vec![topic]);
+    let response = broker.call(&request, FETCH_VERSION..=FETCH_VERSION)?;
+    broker.throttle(response.throttle_time_ms);
+    Ok(partitions(&response).next().map_or(response.error_code, |data| data.error_code))
 }
 
 /// Compares each copy with the leader's log once per leader epoch (KIP-320), and removes those that fail or diverge.

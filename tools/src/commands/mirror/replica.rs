@@ -9,6 +9,7 @@ use std::time::Instant;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::fetch_response::PartitionData;
 use redrive::batch::BatchFrame;
+use redrive::batch::legacy::LegacyMessage;
 use redrive::log::{AppendError, Log};
 use redrive::types::Offset;
 
@@ -117,9 +118,10 @@ impl Replica {
         }
         let (records, position) = (data.records.as_deref().unwrap_or_default(), self.log.log_end_offset().0);
         let ends_in_gap = context.ends_in_gap;
+        let is_compacted = ends_in_gap || has_gap(records, position);
         if self.log.size() == 0 {
             self.state.as_of_ms = if self.state.complete { self.state.as_of_ms } else { context.sent_ms };
-        } else if self.is_stale(context.delete_retention_ms) && (ends_in_gap || has_gap(records, position)) {
+        } else if self.is_stale(context.delete_retention_ms) && is_compacted {
             self.invalidate(
                 "the cleaner may have removed tombstones that were not copied yet (delete.retention.ms)",
             );
@@ -128,6 +130,11 @@ impl Replica {
         self.append(records)?;
         let reached = if ends_in_gap { data.high_watermark } else { self.log.log_end_offset().0 };
         let latest = (data.high_watermark, context.sent_ms);
+        // The cleaner may have removed a key's record in favour of one beyond the target. That one is below the present
+        // high watermark, so the copy has every key once it gets there without another gap.
+        if is_compacted && self.target.is_some_and(|(offset, _)| offset < latest.0) {
+            self.target = Some(latest);
+        }
         match self.target {
             Some((offset, as_of_ms)) if reached >= offset => {
                 self.state.as_of_ms = if reached >= latest.0 { latest.1 } else { as_of_ms };
@@ -227,5 +234,6 @@ fn has_gap(mut records: &[u8], mut next: i64) -> bool {
         }
         records = rest;
     }
-    false
+    // Messages of format 0 or 1 are not counted, so they may hide one.
+    LegacyMessage::parse(records).is_ok()
 }

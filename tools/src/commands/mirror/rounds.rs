@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use redrive::transaction_log::partition_for;
 
 use super::directory::{Directory, read_manifests};
-use super::fetcher::Fetcher;
+use super::fetcher::{Fetcher, test_read};
 use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Topology};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
@@ -47,6 +47,8 @@ pub(crate) struct Scope<'a> {
     pub(crate) coordinators: &'a [Coordinator],
     /// If there are any, only their partitions are fetched, and the others stay incomplete.
     pub(crate) groups: &'a [String],
+    /// Whether to copy each log that the cluster has and the user may read, instead of `coordinators`.
+    pub(crate) takes_all_readable: bool,
 }
 
 pub(super) struct Mirror<'a> {
@@ -65,7 +67,7 @@ impl<'a> Mirror<'a> {
         out: &std::path::Path,
         scope: Scope<'_>,
         flags: CopyFlags,
-        console: &Console,
+        console: &mut Console,
     ) -> Result<Self, Failure> {
         let held = read_manifests(out)?;
         let mut coordinators = Coordinator::ALL.to_vec();
@@ -73,7 +75,11 @@ impl<'a> Mirror<'a> {
         if coordinators.is_empty() {
             coordinators.push(Coordinator::Transaction);
         }
-        let (bootstrap, topology) = Bootstrap::connect(client, &coordinators)?;
+        let (bootstrap, topology) = if scope.takes_all_readable {
+            discover(client, console)?
+        } else {
+            Bootstrap::connect(client, &coordinators)?
+        };
         let fetcher = Fetcher {
             client,
             follow: flags.follow,
@@ -221,6 +227,16 @@ impl<'a> Mirror<'a> {
             }
         }
     }
+}
+
+fn discover<'a>(client: &'a Client, console: &mut Console) -> Result<(Bootstrap<'a>, Topology), Failure> {
+    let mut bootstrap = Bootstrap::new(client, &Coordinator::ALL);
+    let (topology, omission) = match bootstrap.discover(&test_read) {
+        Err(_) if client.cancel.is_cancelled() => return Err(Failure::Interrupted),
+        discovered => discovered?,
+    };
+    omission.iter().for_each(|omission| console.say(Style::Warning, omission));
+    Ok((bootstrap, topology))
 }
 
 fn parse_rate(text: &str) -> Result<NonZero<u64>, String> {

@@ -5,9 +5,11 @@ use std::num::NonZero;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, partition_for};
+use redrive::log_dir::LogDir;
+use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, GroupType, partition_for};
 use redrive::replay::{Checkpoints, CommittedOffset, Group, LoadedOffsets};
 
+use super::coverage;
 use super::rows::{self, Format, Selected};
 use crate::cluster::ClusterFlags;
 use crate::commands::mirror::{self, Scope};
@@ -90,7 +92,7 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
             "--identity and --checkpoint are only for the transaction log".to_owned(),
         ));
     }
-    let loaded = load(args, console)?;
+    let (loaded, dirs) = load(args, console)?;
     let view = LoadView::from(&loaded);
     warn_about_load(&view, console);
     if loaded.refused().next().is_some() && !args.load.lenient {
@@ -111,7 +113,13 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
             .extend(found.map(|group| Selected { group, log_partition: outcome.topic_partition.partition }));
     }
     groups.sort_by(|a, b| a.group.id.cmp(&b.group.id));
-    let mut problems = problems(&groups, &named);
+    if named.is_empty() && args.load.partition.is_empty() && !dirs.iter().any(LogDir::is_single_partition) {
+        coverage::gaps(&dirs, &groups).iter().for_each(|gap| console.say(Style::Warning, gap));
+    }
+    if !args.list_groups {
+        warn_about_share_groups(&groups, console);
+    }
+    let mut problems = problems(&groups, &named, args.cluster.bootstrap_server.is_some());
     problems.extend(args.narrow(&mut groups));
     let has_group = named.len() != 1;
     if args.format == Format::Csv && has_group || args.list_groups && args.format == Format::Text {
@@ -123,6 +131,7 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
     }
     if args.format == Format::Csv {
         problems.extend(prepare_reset(&mut groups, !named.is_empty(), view.is_complete, console));
+        warn_about_formulas(&groups, has_group, console);
     }
 
     let out = &mut *console.out;
@@ -143,9 +152,10 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
     Ok(status)
 }
 
-fn load(args: &OffsetsArgs, console: &mut Console) -> Result<LoadedOffsets, Failure> {
+/// Also returns the directories, unless they are a temporary mirror, which has every partition.
+fn load(args: &OffsetsArgs, console: &mut Console) -> Result<(LoadedOffsets, Vec<LogDir>), Failure> {
     let directories = resolve(&args.directories, Access::Records, console)?;
-    let scope = Scope { coordinators: &[Coordinator::Group], groups: &args.groups };
+    let scope = Scope { coordinators: &[Coordinator::Group], groups: &args.groups, ..Scope::default() };
     let mirror = TemporaryMirror::of(&args.cluster, scope, console)?;
     let mut loader = temporary_mirror::open(mirror.as_ref(), &directories, &args.load, &args.query, console)?;
     let leaders = mirror.as_ref().and_then(|mirror| mirror::leaders(&mirror.path, Coordinator::Group));
@@ -155,18 +165,52 @@ fn load(args: &OffsetsArgs, console: &mut Console) -> Result<LoadedOffsets, Fail
         let fetched: BTreeSet<_> = args.groups.iter().map(|id| partition_for(id.as_bytes(), count)).collect();
         loader.replay = loader.replay.partitions(fetched);
     }
-    loader.run_offsets(console)
+    let loaded = loader.run_offsets(console)?;
+    Ok((loaded, if mirror.is_some() { Vec::new() } else { loader.replay.directories()? }))
+}
+
+fn warn_about_share_groups(groups: &[Selected], console: &mut Console) {
+    let mut ids = groups
+        .iter()
+        .map(|selected| &selected.group)
+        .filter(|group| group.group_type == Some(GroupType::Share));
+    if let Some(first) = ids.next() {
+        let share_groups = counted(ids.count() as u64 + 1, "share group");
+        let text = format!(
+            "left out the positions of {share_groups}, such as {}, which are in __share_group_state; run \
+             kafka-share-groups.sh --describe",
+            cut(&first.id, NAME_CHARS_MAX)
+        );
+        console.say(Style::Warning, text);
+    }
+}
+
+/// Kafka's tool needs the exact names, so they cannot be escaped. A spreadsheet ignores the quotes around them.
+fn warn_about_formulas(groups: &[Selected], has_group: bool, console: &mut Console) {
+    let rows = groups
+        .iter()
+        .flat_map(|Selected { group, .. }| group.offsets.iter().map(move |offset| (group, offset)));
+    let mut names =
+        rows.flat_map(|(group, offset)| has_group.then_some(&group.id).into_iter().chain([&offset.topic]));
+    if let Some(name) = names.find(|name| name.trim_start().starts_with(['=', '+', '-', '@'])) {
+        let name = cut(name, NAME_CHARS_MAX);
+        let text = format!(
+            "a spreadsheet would run the name {name} as a formula; import the file as text, or use ndjson"
+        );
+        console.say(Style::Warning, text);
+    }
 }
 
 /// Describes the named groups that are absent, and a group that is in two partitions. `groups` is sorted.
-fn problems(groups: &[Selected], named: &BTreeSet<&String>) -> Vec<String> {
+fn problems(groups: &[Selected], named: &BTreeSet<&String>, is_live: bool) -> Vec<String> {
     let absent = named.iter().filter(|id| groups.binary_search_by(|it| it.group.id.cmp(id)).is_err());
-    let absent = absent.map(|id| {
-        format!(
-            "found no group {}; check its id, and that the input has its partition",
-            cut(id, NAME_CHARS_MAX)
-        )
-    });
+    let advice = match is_live {
+        true => {
+            "check its id, or omit --group to search every partition in case the partition count has changed"
+        }
+        false => "check its id, and that the input has its partition",
+    };
+    let absent = absent.map(|id| format!("found no group {}; {advice}", cut(id, NAME_CHARS_MAX)));
     let repeated = groups.windows(2).find(|pair| pair[0].group.id == pair[1].group.id).map(|pair| {
         format!(
             "group {} is in partitions {} and {}, as after a change of the partition count; choose one with --partition, or on a live cluster name it with --group",
@@ -201,7 +245,14 @@ fn prepare_reset(
         console.say(Style::Warning, risk);
     }
     let empty = groups.iter().filter(|it| is_named && it.group.offsets.is_empty());
-    empty.map(|it| format!("group {} has no offset to export", cut(&it.group.id, NAME_CHARS_MAX))).collect()
+    empty
+        .map(|it| {
+            format!(
+                "group {} has no offset to export; its application may keep its positions elsewhere",
+                cut(&it.group.id, NAME_CHARS_MAX)
+            )
+        })
+        .collect()
 }
 
 impl OffsetsArgs {

@@ -14,6 +14,7 @@ use serde::Serialize;
 
 use super::gate::{Gate, Goal};
 use super::poller::{LinkId, Poller};
+use super::question::test_access;
 use super::windows::{Report, Window};
 use super::{formats, http};
 use crate::cluster::{Bootstrap, Client, ClusterError, ClusterFlags, Topology};
@@ -41,9 +42,9 @@ pub(crate) struct ProbeArgs {
     #[command(flatten)]
     cluster: ClusterFlags,
 
-    /// Which coordinators to probe
-    #[arg(long, value_enum, default_value_t)]
-    coordinator: Coordinators,
+    /// Which coordinators to probe [default: each that the cluster has and the ACLs allow]
+    #[arg(long, value_enum)]
+    coordinator: Option<Coordinators>,
 
     /// Stop after this time [default: at Ctrl-C or SIGTERM]
     #[arg(long, value_parser = parse_duration)]
@@ -162,10 +163,15 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
 
 /// Fetches the first metadata. A gate keeps trying, because its bootstrap server may be the one that restarts.
 fn connect(args: &ProbeArgs, client: &Client, console: &mut Console) -> Result<Topology, Failure> {
-    let (mut bootstrap, started, mut has_warned) =
-        (Bootstrap::new(client, args.coordinator.list()), Instant::now(), false);
+    let mut bootstrap = Bootstrap::new(client, args.coordinator.unwrap_or(Coordinators::Both).list());
+    let started = Instant::now();
+    let mut has_warned = false;
     loop {
-        match bootstrap.topology() {
+        let discovered = match args.coordinator {
+            Some(_) => bootstrap.topology().map(|topology| (topology, None)),
+            None => bootstrap.discover(&|broker, of| test_access(broker, of, &args.id_prefix)),
+        };
+        match discovered {
             Err(_) if client.cancel.is_cancelled() => return Err(Failure::Interrupted),
             Err(ClusterError::Retriable(error))
                 if args.wait_for.is_some() && started.elapsed() < args.cluster.timeout() =>
@@ -175,7 +181,11 @@ fn connect(args: &ProbeArgs, client: &Client, console: &mut Console) -> Result<T
                 }
                 client.sleep(GATE_INTERVAL);
             }
-            topology => return Ok(topology?),
+            discovered => {
+                let (topology, omission) = discovered?;
+                omission.iter().for_each(|omission| console.say(Style::Warning, omission));
+                return Ok(topology);
+            }
         }
     }
 }
@@ -195,7 +205,7 @@ impl Probe<'_> {
         while !client.cancel.is_cancelled() {
             let mut state = poller.state.lock();
             state.fatal.take().map_or(Ok(()), Err)?;
-            let links = |&id: &i32| args.coordinator.list().iter().map(move |&coordinator| (id, coordinator));
+            let links = |&id: &i32| poller.coordinators.iter().map(move |&coordinator| (id, coordinator));
             let mut new = state.topology.brokers.keys().flat_map(links).filter(|&link| running.insert(link));
             new.try_for_each(&spawn).map_err(no_thread)?;
             state.observe_silent_brokers();

@@ -39,13 +39,15 @@ fn headline(report: &Report) -> String {
     let all = counted(report.partitions.len() as u64, "partition");
     let period = time(report.end_ms - report.start_ms);
     let affected = report.partitions.iter().filter(|partition| partition.windows > 0).count();
-    match report.partitions.iter().map(|partition| partition.windows).sum() {
-        0 => format!("{all} stayed available for {period}"),
-        windows => format!(
-            "{} on {affected} of {all} in {period}; the longest lasted {}",
-            counted(windows, "window"),
-            time(report.longest_ms())
-        ),
+    let windows = report.partitions.iter().map(|partition| partition.windows).sum();
+    if windows == 0 {
+        return format!("{all} stayed available for {period}");
+    }
+    let totals = format!("{} on {affected} of {all} in {period}", counted(windows, "window"));
+    let longest = time(report.longest_ms());
+    match report.partitions.iter().filter(|partition| partition.open.is_some()).count() {
+        0 => format!("{totals}; the longest lasted {longest}"),
+        open => format!("{totals}, {open} still open; the longest lasted at least {longest}"),
     }
 }
 

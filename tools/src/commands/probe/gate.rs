@@ -57,7 +57,11 @@ impl Gate {
         }
         let in_sync = if self.goal >= Goal::InSync { ", and every replica is in sync" } else { "" };
         let failback = pending_failback(state).unwrap_or_else(|| "no failback is pending".to_owned());
-        Some(format!("ready: every coordinator answers{in_sync}; {failback}"))
+        let covered = match &state.topology.topics[..] {
+            [only] => format!("{} coordinator", only.coordinator.name()),
+            _ => "coordinator".to_owned(),
+        };
+        Some(format!("ready: every {covered} answers{in_sync}; {failback}"))
     }
 
     fn find_obstacle(&self, state: &State) -> Option<String> {

@@ -30,7 +30,7 @@ pub(super) struct Poller<'a> {
     interval: Duration,
     /// Whether every poll also fetches the metadata.
     watches_replicas: bool,
-    coordinators: Vec<Coordinator>,
+    pub(super) coordinators: Vec<Coordinator>,
     /// By partition.
     ids: Vec<StrBytes>,
     pub(super) state: Mutex<State>,

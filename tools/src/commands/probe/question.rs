@@ -51,6 +51,16 @@ pub(super) fn ask(
     Ok(Answer { throttle_time_ms, codes })
 }
 
+/// Returns the error code for one id with this prefix.
+pub(super) fn test_access(
+    broker: &mut Broker<'_>,
+    of: Coordinator,
+    prefix: &str,
+) -> Result<i16, ClusterError> {
+    let answer = ask(broker, of, probe_ids(prefix, 1).into_iter())?;
+    Ok(answer.codes.into_values().next().unwrap_or(0))
+}
+
 impl Answer {
     /// Returns `None` if the coordinator of `id` is serving.
     pub(super) fn cause(&self, id: &StrBytes) -> Result<Option<Cause>, ClusterError> {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::commits::{ABANDONED_AFTER, OpenCommit};
+use super::groups::Group;
 use super::settings::Settings;
 use crate::input::coordinator::Coordinator;
 use crate::output::shell::{CommandLine, shell_word};
@@ -23,6 +24,9 @@ const DELETE_RETENTION_MS: u64 = 3_600_000;
 /// The default of `transaction.state.log.segment.bytes` and `offsets.topic.segment.bytes`.
 pub(super) const SEGMENT_BYTES: u64 = 100 << 20;
 
+/// Depending on the release, the cleaner's death is in either file. Its cause is on the next line.
+const CLEANER_ERRORS: &str =
+    "grep -E -A1 'log-cleaner-thread.*(Error|uncleanable)' server.log* log-cleaner.log*";
 const CLEANER_RUNS: &str = "The log cleaner is running on every broker.";
 const REPLICAS_KEEP_UP: &str = "No replica or mirror is more than an hour behind, or it can miss tombstones and transaction markers, and keep a wrong state.";
 const COMMITS_IN_TIME: &str = "The commit interval stays well below the producers' transaction.timeout.ms.";
@@ -124,7 +128,7 @@ impl Advisor<'_> {
         if changes.is_empty() {
             let text = "The topic's compaction settings are already right. If the log does not shrink, look for the \
                         cleaner's errors in each broker's application logs.";
-            return step(text, "grep -E 'ERROR|uncleanable' log-cleaner.log");
+            return step(text, CLEANER_ERRORS);
         }
         let text = match reach {
             Reach::ClosedSegments => "Have the cleaner compact the topic sooner.",
@@ -168,10 +172,7 @@ impl Advisor<'_> {
             );
         }
         let steps = [
-            step(
-                "Look for the cleaner's error in the broker's application logs.",
-                "grep -E 'ERROR|uncleanable' log-cleaner.log",
-            ),
+            step("Look for the cleaner's error in the broker's application logs.", CLEANER_ERRORS),
             step("Check for corruption, and apply the remedy.", verify.option("--topic", self.topic)),
             self.compact_closed(),
             Step {
@@ -249,12 +250,16 @@ impl Advisor<'_> {
         )
     }
 
-    pub(super) fn id_explosion(&self, example: &str, expiration: Duration) -> Action {
+    pub(super) fn id_explosion(&self, group: &Group, expiration: Duration) -> Action {
         let flink = "In Flink, the checkpoint interval plus the longest restart stays well below transaction.timeout.ms, \
                      which transaction.max.timeout.ms limits. Otherwise Kafka aborts the pending transactions, and their \
                      data is lost.";
+        let find = match group.example_has_topics {
+            true => "Find the application from the topics that it writes.",
+            false => "Find the application from its ids' names and times; no remaining record lists a topic.",
+        };
         let steps = [
-            step("Find the application from the topics that it writes.", self.history(example)),
+            step(find, self.history(&group.example)),
             note(
                 "Give each producer a stable transactional.id. For Flink, use the Kafka sink's POOLING naming \
                  strategy, or checkpoint less often within the precondition above.",

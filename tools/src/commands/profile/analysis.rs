@@ -7,7 +7,7 @@ use redrive::log_dir::LogDir;
 use serde::Serialize;
 
 use super::advice::Advisor;
-use super::broker_log::Window;
+use super::broker_log::{CleanerFaults, Window};
 use super::calibration::Calibration;
 use super::diagnosis::{Diagnosis, Finding};
 use super::estimate::{Brokers, Estimate};
@@ -25,6 +25,7 @@ pub(super) struct Cluster<'a> {
     pub(super) topic: &'a str,
     pub(super) leaders: Option<&'a BTreeMap<i32, i32>>,
     pub(super) observed: &'a [Window],
+    pub(super) cleaner: &'a CleanerFaults,
     pub(super) heap: Option<u64>,
     pub(super) id_expiration: Duration,
     pub(super) max_window: Option<Duration>,
@@ -68,7 +69,9 @@ impl Analysis {
             id_expiration,
             now_ms: clock.now_ms,
             advisor: cluster.advisor,
+            cleaner: cluster.cleaner,
             is_unblocked: false,
+            is_cleaner_repaired: false,
         };
         let findings = diagnosis.findings(is_long);
         Self { kafka, findings, now_ms: clock.now_ms, clock, is_long }

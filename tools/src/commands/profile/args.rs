@@ -60,10 +60,16 @@ pub(crate) struct ProfileFlags {
 
     /// Whose log to profile, and to check against --max-window and --broker-heap
     ///
-    /// Without this option, a live cluster is asked only for __transaction_state. Other inputs get a report for each
-    /// log that they have, but the limits and the exit status are about the transaction coordinator.
+    /// The default is each log that the input has and, on a live cluster, that the user may read. A log that is named
+    /// here must be present.
     #[arg(long, value_enum)]
     pub(super) coordinator: Option<Coordinators>,
+
+    /// Print every cause with all its steps, the estimate per broker, and redrive's own load times
+    ///
+    /// --cold, and --runs with a number above 0, imply it.
+    #[arg(long)]
+    pub(super) details: bool,
 
     /// Show and calibrate to the loads in a server.log
     ///
@@ -91,7 +97,8 @@ pub(crate) struct ProfileFlags {
 
     /// The brokers' version, such as 3.9 or 4, for the group coordinator's estimate
     ///
-    /// By default it is taken from --broker-log, or else from the records, where 4.0 can look like 3.9.
+    /// By default it is taken from --broker-log, a live cluster, the metadata log or the records. If those leave 3.9
+    /// and 4.0 possible, the clearly slower one is assumed.
     #[arg(long, value_name = "VERSION", value_parser = parse_version, hide_short_help = true)]
     pub(super) kafka_version: Option<Loader>,
 

@@ -1,13 +1,15 @@
 //! Scales the model to the hardware that wrote a broker log.
 //!
 //! A load in the broker log read the partition as it was then, and Kafka logs at most its number of ids or records. Loads are
-//! therefore used only where the partition appears to be much the same now.
+//! therefore used only where the partition appears to be much the same now. The same ids can have far more or far fewer
+//! records, so a load without a record count is also checked against the log's timestamps and signs of compaction.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::RangeInclusive;
 
 use serde::Serialize;
 
-use super::broker_log::{Outcome, Size, Window};
+use super::broker_log::{ObservedLoad, Outcome, Size, Window};
 use super::scan::Scan;
 use crate::load_model::Model;
 use crate::output::text::counted;
@@ -16,6 +18,16 @@ use crate::output::text::counted;
 const RECENT_MS: u64 = 86_400_000;
 /// Shorter loads are mostly noise.
 const SECONDS_MIN: f64 = 0.5;
+
+/// A partition is similar if its size differs by at most this share.
+const CHANGE_MAX: f64 = 0.25;
+/// The largest offset of a time zone from UTC.
+const ZONE_MS_MAX: i64 = 14 * 3_600_000;
+/// The most that hardware explains: the model's error on a log that may have been compacted since, a disk or a busy
+/// machine on one that has only grown, and the same for a load that is not recent.
+const COMPACTED_FACTOR_MAX: f64 = 5.0;
+const FACTOR_MAX: f64 = 50.0;
+const OLD_FACTOR_MAX: f64 = 20.0;
 
 /// The result of comparing the model with observed loads.
 #[derive(Clone, Debug, Serialize)]
@@ -27,73 +39,128 @@ pub(super) struct Calibration {
     pub(super) note: String,
 }
 
-/// Observed seconds, modelled seconds and whether the load is recent, by partition.
-type Loads = HashMap<i32, (f64, f64, bool)>;
+/// One load, or the sum of a broker's loads.
+#[derive(Clone, Copy)]
+struct Comparison {
+    observed_seconds: f64,
+    modelled_seconds: f64,
+    is_recent: bool,
+    /// Whether the log may have been much smaller at the time.
+    may_have_grown: bool,
+    /// Whether it may have been much larger.
+    may_have_shrunk: bool,
+}
 
-fn total(loads: &Loads) -> (f64, f64, bool) {
-    loads.values().fold((0.0, 0.0, true), |sum, load| (sum.0 + load.0, sum.1 + load.1, sum.2 && load.2))
+impl Comparison {
+    fn new(
+        load: &ObservedLoad,
+        start_ms: Option<i64>,
+        is_recent: bool,
+        scan: &Scan,
+        modelled_seconds: f64,
+    ) -> Self {
+        let has_size = matches!(load.size, Size::Records(Some(_)));
+        let earliest_ms = start_ms.map(|ms| ms.saturating_sub(ZONE_MS_MAX));
+        Self {
+            observed_seconds: load.seconds,
+            modelled_seconds,
+            is_recent: is_recent && !matches!(load.size, Size::Records(None)),
+            may_have_grown: !has_size
+                && earliest_ms.is_none_or(|ms| scan.history.share_after(ms) > CHANGE_MAX),
+            may_have_shrunk: !has_size && scan.history.last_gap > 0,
+        }
+    }
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            observed_seconds: self.observed_seconds + other.observed_seconds,
+            modelled_seconds: self.modelled_seconds + other.modelled_seconds,
+            is_recent: self.is_recent && other.is_recent,
+            may_have_grown: self.may_have_grown || other.may_have_grown,
+            may_have_shrunk: self.may_have_shrunk || other.may_have_shrunk,
+        }
+    }
+
+    /// `None` if the times are mostly noise.
+    fn factor(&self) -> Option<f64> {
+        let is_long_enough = self.observed_seconds.max(self.modelled_seconds) >= SECONDS_MIN;
+        is_long_enough.then(|| self.observed_seconds / self.modelled_seconds)
+    }
+
+    /// The factors that hardware can explain, as opposed to a change of the log.
+    fn plausible_factors(&self) -> RangeInclusive<f64> {
+        let (min, max) = if self.is_recent { (0.2, FACTOR_MAX) } else { (0.4, OLD_FACTOR_MAX) };
+        let min = if self.may_have_grown { 1.0 } else { min };
+        let max = if self.may_have_shrunk { COMPACTED_FACTOR_MAX } else { max };
+        min..=max
+    }
+}
+
+/// Whether a load read a partition much like today's.
+fn is_similar(load: &ObservedLoad, start_ms: Option<i64>, is_recent: bool, scan: &Scan) -> bool {
+    let is_near = |then: u64, now: u64| then.abs_diff(now) as f64 <= CHANGE_MAX * now as f64;
+    let has_grown = || start_ms.is_some_and(|ms| scan.history.share_after(ms) > CHANGE_MAX);
+    let has_same_size = match load.size {
+        Size::Records(Some(records)) => is_near(records, scan.work.records),
+        Size::Ids(ids) => is_near(ids, scan.work.ids) && !has_grown(),
+        Size::Records(None) => is_recent && !has_grown(),
+    };
+    !load.failed
+        && load.outcome == Outcome::Finished
+        && has_same_size
+        && (is_recent || scan.stalled.is_none())
 }
 
 impl Calibration {
     /// Compares the last comparable load of each partition with an uncalibrated model, on the slowest broker.
     pub(super) fn new(model: Model, scans: &[Scan], windows: &[Window], now_ms: i64) -> Self {
         let scans: HashMap<_, _> = scans.iter().map(|scan| (scan.partition, scan)).collect();
-        let mut brokers: BTreeMap<_, Loads> = BTreeMap::new();
-        for window in windows {
-            let recent = window.start_ms.is_some_and(|ms| ms.abs_diff(now_ms) <= RECENT_MS);
-            let known = window.partitions.iter().filter_map(|load| Some((load, scans.get(&load.partition)?)));
-            let similar = known.filter(|(load, scan)| {
-                !load.failed
-                    && load.outcome == Outcome::Finished
-                    && match load.size {
-                        Size::Ids(ids) => ids.abs_diff(scan.work.ids) <= scan.work.ids / 4,
-                        Size::Records(Some(records)) => {
-                            records.abs_diff(scan.work.records) <= scan.work.records / 4
-                        }
-                        Size::Records(None) => recent,
-                    }
-                    && (recent || scan.stalled.is_none())
-            });
-            for ((load, _), modelled) in similar.clone().zip(model.loads(similar.map(|(_, scan)| scan.work)))
-            {
-                brokers.entry(window.broker).or_default().insert(
-                    load.partition,
-                    (load.seconds, modelled, recent && !matches!(load.size, Size::Records(None))),
-                );
+        let mut brokers: BTreeMap<_, BTreeMap<i32, Comparison>> = BTreeMap::new();
+        for Window { broker, start_ms, partitions, .. } in windows {
+            let is_recent = start_ms.is_some_and(|ms| ms.abs_diff(now_ms) <= RECENT_MS);
+            let known = partitions.iter().filter_map(|load| Some((load, *scans.get(&load.partition)?)));
+            let similar: Vec<_> =
+                known.filter(|(load, scan)| is_similar(load, *start_ms, is_recent, scan)).collect();
+            let modelled = model.loads(similar.iter().map(|(_, scan)| scan.work));
+            for ((load, scan), seconds) in similar.iter().zip(modelled) {
+                let comparison = Comparison::new(load, *start_ms, is_recent, scan, seconds);
+                brokers.entry(*broker).or_default().insert(load.partition, comparison);
             }
         }
-        let slowness = |loads: &Loads| {
-            let (observed, modelled, _) = total(loads);
-            if observed.max(modelled) < SECONDS_MIN { 0.0 } else { observed / modelled }
+        let totals = brokers
+            .values()
+            .filter_map(|loads| Some((loads.values().copied().reduce(Comparison::add)?, loads.len())));
+        let slowness = |(total, _): &(Comparison, usize)| total.factor().unwrap_or(0.0);
+        let Some((total, count)) = totals.max_by(|a, b| slowness(a).total_cmp(&slowness(b))) else {
+            return Self::refused("no load in the broker log is of a partition similar to today's");
         };
-        let last =
-            brokers.into_values().max_by(|a, b| slowness(a).total_cmp(&slowness(b))).unwrap_or_default();
-        let (observed, modelled, recent) = total(&last);
-        let factor = observed / modelled;
-        let loads = counted(last.len() as u64, "partition load");
+        let Some(factor) = total.factor() else {
+            return Self::refused("the loads in the broker log are too short to compare");
+        };
+        let loads = counted(count as u64, "partition load");
         let comparison = format!("{loads} in the broker log took {factor:.2} times the modelled time");
-        let refusal = if last.is_empty() {
-            "no load in the broker log is of a partition similar to today's".to_owned()
-        } else if f64::max(observed, modelled) < SECONDS_MIN {
-            "the loads in the broker log are too short to compare".to_owned()
-        } else if !(if recent { 0.2..=f64::MAX } else { 0.4..=20.0 }).contains(&factor) {
-            format!("{comparison}, so the log probably had a different size then")
-        } else {
-            let caveat = if recent {
-                ""
-            } else {
-                " They are undated, over a day old or of unknown size, so the log may have changed."
-            };
-            return Self { factor: Some(factor), recent, note: format!("Calibrated: {comparison}.{caveat}") };
+        if !total.plausible_factors().contains(&factor) {
+            return Self::refused(&format!("{comparison}, so the log may have had a different size then"));
+        }
+        let caveat = match total.is_recent {
+            true => "",
+            false => " They are undated, over a day old or of unknown size, so the log may have changed.",
         };
-        Self { factor: None, recent: false, note: format!("Not calibrated: {refusal}.") }
+        Self {
+            factor: Some(factor),
+            recent: total.is_recent,
+            note: format!("Calibrated: {comparison}.{caveat}"),
+        }
+    }
+
+    fn refused(reason: &str) -> Self {
+        Self { factor: None, recent: false, note: format!("Not calibrated: {reason}.") }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::profile::broker_log::ObservedLoad;
     use crate::input::coordinator::Coordinator;
     use crate::load_model::{Loader, Work};
 
@@ -126,6 +193,27 @@ mod tests {
             Calibration::new(model, &[Scan { work, ..Scan::default() }], &windows, 0).factor,
             Some(4.0)
         );
+    }
+
+    #[test]
+    fn a_fast_load_does_not_lower_the_estimate_of_a_log_that_may_have_grown() {
+        const HOUR_MS: i64 = 3_600_000;
+        let load = ObservedLoad {
+            partition: 0,
+            size: Size::Ids(0),
+            start_seconds: 0.0,
+            wait_seconds: 0.0,
+            seconds: 1.0,
+            failed: false,
+            outcome: Outcome::Finished,
+        };
+        // A broker log's time zone is unknown, so a record from shortly before the load can be from after it.
+        for (written_ms, lowers) in [(-20 * HOUR_MS, true), (-HOUR_MS, false)] {
+            let mut scan = Scan::default();
+            scan.history.sampled_ms = vec![written_ms];
+            let comparison = Comparison::new(&load, Some(0), true, &scan, 2.0);
+            assert_eq!(comparison.plausible_factors().contains(&0.5), lowers);
+        }
     }
 
     #[test]

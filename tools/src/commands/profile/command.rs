@@ -6,10 +6,9 @@ use super::args::{ProfileArgs, ProfileFlags};
 use super::broker_log::{self, BrokerLog};
 use super::measure::Input;
 use super::out::Out;
-use super::report::Report;
 use super::summary::Profile;
-use super::text;
 use super::verdict::{Section, unparsed};
+use super::{screen, text};
 use crate::commands::mirror::Scope;
 use crate::commands::temporary_mirror::TemporaryMirror;
 use crate::failure::{Failure, Status};
@@ -34,45 +33,54 @@ pub(crate) fn run_with(
     let selected = selection(args, flags)?;
     let out = args.out.as_ref().map(|dir| Out::prepare(dir, &args.directories)).transpose()?;
     let logs = broker_log::read(&flags.broker_log)?;
-    let scope = Scope { coordinators: selected.unwrap_or_default(), groups: &[] };
+    let scope = Scope {
+        coordinators: selected.unwrap_or_default(),
+        takes_all_readable: selected.is_none(),
+        groups: &[],
+    };
     let mirror = TemporaryMirror::of(&flags.cluster, scope, console)?;
     let directories = mirror.as_ref().map_or(&args.directories[..], |mirror| slice::from_ref(&mirror.path));
     let has_input = !directories.is_empty() || flags.broker_log.is_empty();
-    let input = Input { directories, client: mirror.as_ref().map(|mirror| &mirror.client), args, flags };
-    let reports = if has_input { measure(&input, selected, &logs, console)? } else { [None, None] };
 
-    let has_window = |of: Coordinator| match has_input {
-        true => reports[of as usize].is_some(),
-        false => !logs[of as usize].windows.is_empty(),
+    let shows_details = flags.details || args.cold || !flags.has_default_runs && args.runs > 0;
+    // One screen has no load times, so the loads that only measure them are skipped.
+    let shows_runs = shows_details || args.format != Format::Text || out.is_some();
+    let args = &ProfileArgs { runs: if shows_runs { args.runs } else { 0 }, ..args.clone() };
+    let input = Input { directories, client: mirror.as_ref().map(|mirror| &mirror.client), args, flags };
+    let mut reports = [None, None];
+    if has_input {
+        for of in selected.map_or_else(|| or_transaction(input.coordinators()), <[_]>::to_vec) {
+            reports[of as usize] = Some(input.measure(of, &logs[of as usize], console)?);
+        }
+    }
+
+    let is_found = |of: &Coordinator| {
+        let log = &logs[*of as usize];
+        reports[*of as usize].is_some() || !log.windows.is_empty() || log.unparsed_lines > 0
     };
-    let has_only_groups = has_window(Coordinator::Group) && !has_window(Coordinator::Transaction);
-    let gated = selected
-        .unwrap_or(if has_only_groups { Coordinators::Group } else { Coordinators::Transaction }.list());
+    let found = Coordinator::ALL.into_iter().filter(is_found).collect();
+    let covered = selected.map_or_else(|| or_transaction(found), <[_]>::to_vec);
+    let has_loads = covered.iter().any(|of| !logs[*of as usize].windows.is_empty());
     for &of in
-        gated.iter().filter(|of| logs[**of as usize].is_given && logs[**of as usize].windows.is_empty())
+        covered.iter().filter(|of| logs[**of as usize].is_given && logs[**of as usize].windows.is_empty())
     {
         let message = no_loads(of, &logs[of as usize]);
-        if !has_input && (flags.max_window.is_some() || !gated.iter().copied().any(has_window)) {
+        if !has_input && (flags.max_window.is_some() || !has_loads) {
             return Err(Failure::Input(message));
         }
         console.say(Style::Warning, message);
     }
-    // A gate that was written for the transaction coordinator must not pass on the other one.
-    let is_misdirected = selected.is_none() && has_only_groups && flags.max_window.is_some();
-    let max_window = flags.max_window.filter(|_| !is_misdirected);
-    let sections = Coordinator::ALL.into_iter().zip(reports).zip(logs).filter_map(|((of, report), log)| {
-        let is_gated = gated.contains(&of);
-        let is_found = report.is_some() || !log.windows.is_empty() || log.unparsed_lines > 0;
-        (is_gated || is_found && selected.is_none())
-            .then(|| Section::new(of, report, log, is_gated, max_window))
-    });
-    let status = print(&Profile::new(sections.collect(), max_window), out, args.format, console)?;
-    if is_misdirected {
-        let reason = "--max-window is for the transaction coordinator, and the input has only the group coordinator's \
-                      log or loads; add --coordinator group";
-        return Err(Failure::Input(reason.to_owned()));
-    }
-    Ok(status)
+    let all = Coordinator::ALL.into_iter().zip(reports).zip(logs);
+    let sections = all.filter(|((of, _), _)| covered.contains(of));
+    let sections = sections.map(|((of, report), log)| Section::new(of, report, log, flags.max_window));
+    // A gate that passes must say that it has seen only one of the logs.
+    let names_other_log = selected.is_none() && flags.max_window.is_some();
+    print(&Profile::new(sections.collect(), names_other_log), out, args.format, shows_details, console)
+}
+
+/// Without either log, the attempt to read the transaction log explains what is missing.
+fn or_transaction(found: Vec<Coordinator>) -> Vec<Coordinator> {
+    if found.is_empty() { vec![Coordinator::Transaction] } else { found }
 }
 
 /// The coordinators that `--coordinator` or `--topic` names.
@@ -86,31 +94,6 @@ fn selection(args: &ProfileArgs, flags: &ProfileFlags) -> Result<Option<&'static
         return Err(Failure::Usage("--topic and --coordinator name different logs; omit one".to_owned()));
     }
     Ok(flags.coordinator.or(by_topic).map(Coordinators::list))
-}
-
-/// Profiles the selected logs, or else those that the input has. By coordinator.
-fn measure(
-    input: &Input<'_>,
-    selected: Option<&[Coordinator]>,
-    logs: &[BrokerLog; 2],
-    console: &mut Console,
-) -> Result<[Option<Report>; 2], Failure> {
-    let found = input.coordinators();
-    let required =
-        selected.unwrap_or(if found == [Coordinator::Group] { &found } else { &[Coordinator::Transaction] });
-    let mut reports = [None, None];
-    for of in Coordinator::ALL {
-        let is_required = required.contains(&of);
-        if is_required || selected.is_none() && found.contains(&of) {
-            match input.measure(of, &logs[of as usize], is_required, console) {
-                Err(failure) if !is_required && failure.code() != Failure::Interrupted.code() => {
-                    console.say(Style::Warning, format!("cannot profile {}: {failure}", of.topic()));
-                }
-                report => reports[of as usize] = Some(report?),
-            }
-        }
-    }
-    Ok(reports)
 }
 
 fn no_loads(of: Coordinator, log: &BrokerLog) -> String {
@@ -128,21 +111,25 @@ fn print(
     profile: &Profile,
     files: Option<Out>,
     format: Format,
+    shows_details: bool,
     console: &mut Console,
 ) -> Result<Status, Failure> {
     let files = files.map(|files| files.write(profile)).transpose()?.unwrap_or_default();
-    let (paint, out) = (console.paint_out, &mut *console.out);
+    let paint = console.paint_out;
+    let wrap = console.wrap();
+    let out = &mut *console.out;
     let written = match format {
-        Format::Text => text::write(out, profile, &files, paint),
+        Format::Text if shows_details => text::write(out, profile, &files, paint, wrap),
+        Format::Text => screen::write(out, profile, &files, paint, wrap),
         Format::Json => write_line(out, profile),
-        Format::Ndjson => profile.gated().try_for_each(|section| match &section.report {
+        Format::Ndjson => profile.sections.iter().try_for_each(|section| match &section.report {
             Some(report) => report.partitions.iter().try_for_each(|row| write_line(out, row)),
             None => section.log.windows.iter().try_for_each(|row| write_line(out, row)),
         }),
     };
     let status =
         console.finish(written, if profile.verdict.is_bad() { Status::FoundWrong } else { Status::Fine })?;
-    for Section { verdict, .. } in profile.gated() {
+    for Section { verdict, .. } in &profile.sections {
         if format == Format::Ndjson {
             verdict.log_warnings.iter().for_each(|warning| console.say(Style::Warning, warning));
         }

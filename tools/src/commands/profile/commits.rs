@@ -10,6 +10,7 @@ use hashbrown::HashMap;
 use redrive::Error;
 use redrive::batch::{BatchFrame, Record};
 use redrive::inspect::IdHistory;
+use redrive::internals::LoadCheck;
 use redrive::offsets_log::{GroupType, Key};
 use redrive::replay::OffsetMap;
 use redrive::types::Offset;
@@ -21,7 +22,7 @@ use super::latest::Context;
 use super::scan::Scan;
 use crate::commands::offsets::idle_since;
 use crate::load_model::Work;
-use crate::output::text::age;
+use crate::output::text::{age, sanitize};
 
 /// A group without members is abandoned after this time without a commit.
 pub(super) const ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
@@ -52,6 +53,8 @@ pub(super) struct Commits {
     pub(super) blocked: Work,
     /// Whether it has records that Kafka 3.9 does not write by default.
     pub(super) is_kafka4: bool,
+    /// Why Kafka 4.x cannot load the partition, safe for a terminal.
+    pub(super) load_failure: Option<String>,
 }
 
 /// A group with many commits.
@@ -117,6 +120,7 @@ struct Pass<'a> {
     uncleanable_keys: u64,
     /// The last offset of the last batch that was counted.
     counted_batch: Option<Offset>,
+    load_check: LoadCheck,
 }
 
 /// Fills in `latest`, `history` and `commits` of the scan.
@@ -155,7 +159,16 @@ pub(super) fn read(
     let cursor;
     (cursor, scan.history) = Cursor::new(layout);
     let (live, metadata) = (live.into_iter().peekable(), HashMap::new());
-    let mut pass = Pass { scan, cursor, live, groups, metadata, uncleanable_keys: 0, counted_batch: None };
+    let mut pass = Pass {
+        scan,
+        cursor,
+        live,
+        groups,
+        metadata,
+        uncleanable_keys: 0,
+        counted_batch: None,
+        load_check: LoadCheck::default(),
+    };
     log.each_record_of(
         |batch| batch.base_offset() < layout.end,
         |batch, record, _, position| {
@@ -214,6 +227,13 @@ impl Pass<'_> {
         let key = record.key.unwrap_or_default();
         let live_work = Work { ids: 1, id_bytes: key.len() as u64, ..work };
         let parsed = Key::parse(key).ok().filter(|_| !batch.is_control());
+        if !batch.is_control()
+            && self.scan.commits.load_failure.is_none()
+            && let Err(failure) = self.load_check.apply(record.key, record.value)
+        {
+            self.scan.commits.load_failure =
+                Some(sanitize(&format!("at offset {}, {failure}", record.offset)));
+        }
         if let Some(Key::Group { record_type, .. }) = parsed {
             self.scan.commits.is_kafka4 |= GroupType::of_record(record_type) != Some(GroupType::Classic);
             let previous = match record.value {

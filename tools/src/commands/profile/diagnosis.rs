@@ -1,4 +1,5 @@
-//! Ranks the causes of a long window. Each saving comes from running the model on the log without that cause.
+//! Ranks the causes of a long window by what their actions achieve. Each prediction comes from running the model on the
+//! log that the action leaves. An action has no effect on a partition whose cleaner is blocked or down.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -6,6 +7,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::advice::{Action, Advisor, SEGMENT_MS};
+use super::broker_log::CleanerFaults;
 use super::commits::{ABANDONED_AFTER, FREQUENT_MS};
 use super::estimate::{Brokers, Estimate, broker_name};
 use super::groups::Group;
@@ -14,10 +16,13 @@ use super::latest::{NARROW, WIDE};
 use super::scan::Scan;
 use crate::input::coordinator::Coordinator;
 use crate::load_model::{EASY_OCCUPANCY, Model, Work};
+use crate::output::row::ranges;
 use crate::output::text::{count, counted, cut, duration, percent, size};
 
 /// A cause is reported if it accounts for this share of the time that depends on the log's content.
 const SHARE_MIN: f64 = 0.1;
+/// Advice is left out if it saves less than this share of the window.
+const SAVING_MIN: f64 = 0.01;
 /// The number of idle ids from which a group counts as an id explosion.
 const EXPLOSION_IDS: u64 = 1000;
 /// A partition is skewed if it takes this many times as long as the median.
@@ -33,10 +38,21 @@ pub(super) struct Finding {
     pub(super) evidence: String,
     #[serde(flatten)]
     pub(super) action: Action,
-    /// The reduction of the longest window. Causes overlap, so savings do not add up.
+    /// The reduction of the longest window by the action. Actions overlap, so savings do not add up.
     pub(super) saving_seconds: f64,
     /// The longest window once the action has taken effect. An action can also remove other causes.
     pub(super) predicted_seconds: f64,
+}
+
+/// A cause before it is ranked.
+struct Candidate {
+    cause: &'static str,
+    title: &'static str,
+    evidence: String,
+    action: Action,
+    /// The part of the window that this cause alone accounts for.
+    own_seconds: f64,
+    predicted_seconds: f64,
 }
 
 /// The inputs of a diagnosis.
@@ -49,16 +65,20 @@ pub(super) struct Diagnosis<'a> {
     pub(super) id_expiration: Duration,
     pub(super) now_ms: i64,
     pub(super) advisor: Advisor<'a>,
+    pub(super) cleaner: &'a CleanerFaults,
     /// Whether to assume that no transaction stops the cleaner.
     pub(super) is_unblocked: bool,
+    /// Whether to assume that the cleaner runs.
+    pub(super) is_cleaner_repaired: bool,
 }
 
 impl Diagnosis<'_> {
-    /// Returns the causes by descending saving. If the window is not long, only faults are reported.
+    /// Returns the causes by ascending predicted window. If the window is not long, only faults are reported.
     pub(super) fn findings(mut self, is_long: bool) -> Vec<Finding> {
         self.advisor.segment_ms = self.segment_ms();
-        let threshold = SHARE_MIN * self.saving(|scan| scan.work);
-        type Cause<'a> = fn(&Diagnosis<'a>) -> Option<Finding>;
+        let window = self.estimate.window.seconds;
+        let own_min = SHARE_MIN * self.saving(|scan| scan.work);
+        type Cause<'a> = fn(&Diagnosis<'a>) -> Option<Candidate>;
         let (own, fault): (&[Cause<'_>], Cause<'_>) = match self.advisor.coordinator {
             Coordinator::Transaction => {
                 (&[Self::expired, Self::explosion, Self::skew, Self::wide], Self::small_segments)
@@ -67,23 +87,56 @@ impl Diagnosis<'_> {
         };
         let shared: [Cause<'_>; 3] = [Self::lagging_cleaner, Self::active_segment, Self::tombstones];
         let causes = shared.iter().chain(own).filter(|_| is_long).filter_map(|cause| cause(&self));
-        let mut findings: Vec<_> = causes.filter(|finding| finding.saving_seconds > threshold).collect();
-        findings.extend([self.stalled_cleaner(), fault(&self), self.heap()].into_iter().flatten());
-        let is_fatal = |finding: &Finding| finding.cause == "heap" && self.estimate.is_heap_exceeded();
-        findings.sort_by(|a, b| {
-            is_fatal(b).cmp(&is_fatal(a)).then(b.saving_seconds.total_cmp(&a.saving_seconds))
+        let is_worthwhile = |found: &Candidate| {
+            found.own_seconds > own_min && window - found.predicted_seconds >= SAVING_MIN * window
+        };
+        let mut found: Vec<_> = causes.filter(is_worthwhile).collect();
+        found.extend([self.stalled_cleaner(), fault(&self), self.heap()].into_iter().flatten());
+        // A load that cannot finish comes first, then a cleaner that is known to be down: the log keeps growing.
+        let urgency = |found: &Candidate| match found.cause {
+            "heap" if self.estimate.is_heap_exceeded() => 0,
+            "cleanerStalled" if self.cleaner_fault().is_some() => 1,
+            _ => 2,
+        };
+        found.sort_by(|a, b| {
+            let by_prediction = a.predicted_seconds.total_cmp(&b.predicted_seconds);
+            urgency(a).cmp(&urgency(b)).then(by_prediction).then(b.own_seconds.total_cmp(&a.own_seconds))
         });
-        findings
+        let finding = |Candidate { cause, title, evidence, action, predicted_seconds, .. }| {
+            let predicted_seconds = predicted_seconds.min(window);
+            Finding {
+                cause,
+                title,
+                evidence,
+                action,
+                saving_seconds: window - predicted_seconds,
+                predicted_seconds,
+            }
+        };
+        found.into_iter().map(finding).collect()
     }
 
     fn saving(&self, removed: impl Fn(&Scan) -> Work) -> f64 {
         self.estimate.window.seconds - self.brokers.window(|scan| scan.work - removed(scan))
     }
 
+    /// The window once the cleaner has left `remaining` of each partition in which it can work freely.
+    fn after_compaction(&self, remaining: impl Fn(&Scan) -> Work) -> f64 {
+        self.brokers.window(|scan| {
+            if self.is_stalled(scan) {
+                scan.work
+            } else if self.is_blocked(scan) {
+                scan.work - scan.history.cleanable
+            } else {
+                remaining(scan)
+            }
+        })
+    }
+
     /// The window after a compaction pass. The advice for a mirror also rolls the segments.
     fn cleaned(&self) -> f64 {
         match self.advisor.has_directories {
-            true => self.brokers.window(|scan| scan.work - scan.history.cleanable),
+            true => self.after_compaction(|scan| scan.work - scan.history.cleanable),
             false => self.compacted(|_| Work::default()),
         }
     }
@@ -91,7 +144,7 @@ impl Diagnosis<'_> {
     /// The window after a roll and a compaction pass, and without `removed`.
     fn compacted(&self, removed: impl Fn(&Scan) -> Work) -> f64 {
         let rolled = |scan: &Scan| self.rolled(scan, self.advisor.segment_ms);
-        self.brokers.window(|scan| scan.work - scan.history.cleanable - rolled(scan) - removed(scan))
+        self.after_compaction(|scan| scan.work - scan.history.cleanable - rolled(scan) - removed(scan))
     }
 
     /// The superseded records that the active segment would not hold with this `segment.ms`, at its past write rate.
@@ -107,6 +160,29 @@ impl Diagnosis<'_> {
 
     fn is_blocked(&self, scan: &Scan) -> bool {
         scan.commits.blocked_segment.is_some() && !self.is_unblocked
+    }
+
+    fn is_stalled(&self, scan: &Scan) -> bool {
+        let is_down = self.advisor.settings.is_cleaner_off() == Some(true) || self.cleaner.is_dead;
+        let is_given_up = self.cleaner.uncleanable.contains(&scan.partition);
+        (is_down || is_given_up || scan.stalled.is_some()) && !self.is_cleaner_repaired
+    }
+
+    /// The title and evidence of a fault that the settings or the broker log prove.
+    fn cleaner_fault(&self) -> Option<(&'static str, String)> {
+        if self.advisor.settings.is_cleaner_off() == Some(true) {
+            let evidence = "A broker has log.cleaner.enable=false or log.cleaner.threads=0.";
+            return Some(("The log cleaner is off", evidence.to_owned()));
+        }
+        if self.cleaner.is_dead {
+            let evidence =
+                "The broker log shows that a cleaner thread ended with an error, and no later start.";
+            return Some(("The log cleaner has died", evidence.to_owned()));
+        }
+        let partitions = Some(&self.cleaner.uncleanable).filter(|partitions| !partitions.is_empty())?;
+        let evidence =
+            format!("The broker log shows that it marked these as uncleanable: {}.", ranges(partitions));
+        Some(("The log cleaner has given up on some partitions", evidence))
     }
 
     fn applied_segment_ms(&self) -> Option<u64> {
@@ -142,35 +218,34 @@ impl Diagnosis<'_> {
         }
     }
 
-    fn stalled_cleaner(&self) -> Option<Finding> {
-        let is_off = self.advisor.settings.is_cleaner_off() == Some(true);
-        let removed = |scan: &Scan| {
-            if is_off || scan.stalled.is_some() { scan.history.cleanable } else { Work::default() }
-        };
-        let stalled = self.scans.iter().filter_map(|scan| Some((scan.stalled?, scan.partition)));
-        let evidence = match stalled.clone().max() {
-            _ if is_off => "A broker has log.cleaner.enable=false or log.cleaner.threads=0.".to_owned(),
-            None => return None,
-            Some((overdue, partition)) => format!(
+    fn stalled_cleaner(&self) -> Option<Candidate> {
+        let removed =
+            |scan: &Scan| if self.is_stalled(scan) { scan.history.cleanable } else { Work::default() };
+        let overdue = || {
+            let stalled = self.scans.iter().filter_map(|scan| Some((scan.stalled?, scan.partition)));
+            let (overdue, partition) = stalled.clone().max()?;
+            let evidence = format!(
                 "Compaction is overdue in {}, by {} in partition {partition}. Closed segments hold {}.",
                 counted(stalled.count() as u64, "partition"),
                 duration(overdue),
                 self.superseded(removed)?,
-            ),
+            );
+            Some(("The log cleaner appears to be dead or stuck", evidence))
         };
-        Some(Finding {
+        let (title, evidence) = self.cleaner_fault().or_else(overdue)?;
+        Some(Candidate {
             cause: "cleanerStalled",
-            title: "The log cleaner appears to be dead or stuck",
+            title,
             evidence,
             action: self.advisor.stalled_cleaner(),
-            saving_seconds: self.saving(removed),
-            predicted_seconds: self.cleaned(),
+            own_seconds: self.saving(removed),
+            predicted_seconds: Self { is_cleaner_repaired: true, ..*self }.cleaned(),
         })
     }
 
-    fn small_segments(&self) -> Option<Finding> {
+    fn small_segments(&self) -> Option<Candidate> {
         let (segment, append, setting) = self.advisor.settings.oversized_append()?;
-        Some(Finding {
+        Some(Candidate {
             cause: "segmentTooSmall",
             title: "Segments are too small for Kafka's own writes",
             evidence: format!(
@@ -178,12 +253,12 @@ impl Diagnosis<'_> {
                  and a follower can fail to rejoin the ISR."
             ),
             action: self.advisor.small_segments(append),
-            saving_seconds: self.saving(|scan| scan.latest.expired),
+            own_seconds: self.saving(|scan| scan.latest.expired),
             predicted_seconds: self.without_ids(|scan| scan.latest.expired),
         })
     }
 
-    fn tombstones(&self) -> Option<Finding> {
+    fn tombstones(&self) -> Option<Candidate> {
         let (tombstones, all) = (self.total(|scan| scan.history.tombstones), self.total(|scan| scan.work));
         let of = self.advisor.coordinator;
         let removed =
@@ -192,7 +267,7 @@ impl Diagnosis<'_> {
             0 => String::new(),
             markers => format!(" and {}", counted(markers, "marker")),
         };
-        (tombstones.records > 0).then(|| Finding {
+        (tombstones.records > 0).then(|| Candidate {
             cause: "tombstones",
             title: of.choose("Tombstones of expired ids remain in the log", "Tombstones and transaction markers remain in the log"),
             evidence: format!(
@@ -203,17 +278,14 @@ impl Diagnosis<'_> {
                 counted(all.ids, of.choose("live id", "live key")),
             ),
             action: self.advisor.tombstones(),
-            saving_seconds: self.saving(removed),
+            own_seconds: self.saving(removed),
             predicted_seconds: self.without_ids(|_| Work::default()),
         })
     }
 
     /// The window once the `removed` ids and all tombstones are gone. That takes long enough for every segment to roll.
     fn without_ids(&self, removed: impl Fn(&Scan) -> Work) -> f64 {
-        self.brokers.window(|scan| {
-            if self.is_blocked(scan) {
-                return scan.work - scan.history.cleanable;
-            }
+        self.after_compaction(|scan| {
             let gone = removed(scan);
             let share = if scan.work.ids == 0 { 0.0 } else { 1.0 - gone.ids as f64 / scan.work.ids as f64 };
             let active = (scan.history.active - self.rolled(scan, self.advisor.segment_ms)).scaled(share);
@@ -221,29 +293,24 @@ impl Diagnosis<'_> {
         })
     }
 
-    fn lagging_cleaner(&self) -> Option<Finding> {
-        let removed = |scan: &Scan| {
-            if scan.stalled.is_none() && self.advisor.settings.is_cleaner_off() != Some(true) {
-                scan.history.cleanable
-            } else {
-                Work::default()
-            }
-        };
-        Some(Finding {
+    fn lagging_cleaner(&self) -> Option<Candidate> {
+        let removed =
+            |scan: &Scan| if self.is_stalled(scan) { Work::default() } else { scan.history.cleanable };
+        Some(Candidate {
             cause: "cleanerLagging",
             title: "Compaction is lagging",
             evidence: format!("Closed segments hold {}.{}", self.superseded(removed)?, self.mirror_caveat()),
             action: self.advisor.lagging_cleaner(),
-            saving_seconds: self.saving(removed),
+            own_seconds: self.saving(removed),
             predicted_seconds: self.cleaned(),
         })
     }
 
-    fn active_segment(&self) -> Option<Finding> {
+    fn active_segment(&self) -> Option<Candidate> {
         let records = self.superseded(|scan| scan.history.active)?;
         let bytes = |scan: &Scan| scan.active_bytes.unwrap_or(scan.history.active.bytes);
         let largest = self.scans.iter().max_by_key(|scan| bytes(scan))?;
-        Some(Finding {
+        Some(Candidate {
             cause: "activeSegment",
             title: "Large active segments cannot be compacted",
             evidence: format!(
@@ -253,12 +320,12 @@ impl Diagnosis<'_> {
                 self.mirror_caveat(),
             ),
             action: self.advisor.active_segment(),
-            saving_seconds: self.saving(|scan| self.rolled(scan, self.advisor.segment_ms)),
+            own_seconds: self.saving(|scan| self.rolled(scan, self.advisor.segment_ms)),
             predicted_seconds: self.compacted(|_| Work::default()),
         })
     }
 
-    fn explosion(&self) -> Option<Finding> {
+    fn explosion(&self) -> Option<Candidate> {
         let large: Vec<_> = self.groups.iter().filter(|group| group.idle.ids >= EXPLOSION_IDS).collect();
         let patterns: HashSet<_> = large.iter().map(|group| &group.pattern).collect();
         let removed = |scan: &Scan| {
@@ -273,7 +340,7 @@ impl Diagnosis<'_> {
         let describe =
             |group: &&Group| format!("{} ({} ids)", cut(&group.pattern, ID_CHARS_MAX), count(group.ids));
         let (idle, ids) = (self.total(removed).ids, self.total(|scan| scan.work).ids);
-        (idle > 0).then(|| Finding {
+        (idle > 0).then(|| Candidate {
             cause: "idExplosion",
             title: "Applications create too many transactional ids",
             evidence: format!(
@@ -284,15 +351,15 @@ impl Diagnosis<'_> {
                 large.iter().take(3).map(describe).collect::<Vec<_>>().join(", "),
                 if large.len() > 3 { " and others" } else { "" },
             ),
-            action: self.advisor.id_explosion(&large[0].example, self.id_expiration),
-            saving_seconds: self.saving(removed),
+            action: self.advisor.id_explosion(large[0], self.id_expiration),
+            own_seconds: self.saving(removed),
             predicted_seconds: self.without_ids(removed),
         })
     }
 
-    fn expired(&self) -> Option<Finding> {
+    fn expired(&self) -> Option<Candidate> {
         let ids = self.total(|scan| scan.latest.expired).ids;
-        (ids > 0).then(|| Finding {
+        (ids > 0).then(|| Candidate {
             cause: "expiredIds",
             title: "Ids remain past their expiry",
             evidence: format!(
@@ -302,19 +369,19 @@ impl Diagnosis<'_> {
                 duration(self.id_expiration),
             ),
             action: self.advisor.expired_ids(self.id_expiration),
-            saving_seconds: self.saving(|scan| scan.latest.expired),
+            own_seconds: self.saving(|scan| scan.latest.expired),
             predicted_seconds: self.without_ids(|scan| scan.latest.expired),
         })
     }
 
-    fn skew(&self) -> Option<Finding> {
+    fn skew(&self) -> Option<Candidate> {
         let mut scans: Vec<_> = self.scans.iter().collect();
         let seconds = |work| self.brokers.model.loader.seconds(work);
         scans.sort_by(|a, b| seconds(b.work).total_cmp(&seconds(a.work)));
         let (largest, median) = (scans.first()?, scans[scans.len() / 2].work);
         let is_skewed = |scan: &Scan| seconds(scan.work) > SKEW * seconds(median);
         let busiest = largest.history.busiest.first().filter(|_| is_skewed(largest))?;
-        Some(Finding {
+        Some(Candidate {
             cause: "partitionSkew",
             title: "The load is concentrated in a few partitions",
             evidence: format!(
@@ -328,7 +395,7 @@ impl Diagnosis<'_> {
                 counted(busiest.records, "record"),
             ),
             action: self.advisor.partition_skew(&busiest.transactional_id),
-            saving_seconds: self
+            own_seconds: self
                 .saving(|scan| if is_skewed(scan) { scan.work - median } else { Work::default() }),
             predicted_seconds: self.without_ids(|scan| {
                 if is_skewed(scan) { scan.latest.work - median } else { Work::default() }
@@ -336,10 +403,10 @@ impl Diagnosis<'_> {
         })
     }
 
-    fn wide(&self) -> Option<Finding> {
+    fn wide(&self) -> Option<Candidate> {
         let all = self.scans.iter().flat_map(|scan| [&scan.latest.wide, &scan.history.wide]);
         let (width, id) = all.clone().map(|wide| &wide.widest).max().filter(|(width, _)| *width > 0)?;
-        Some(Finding {
+        Some(Candidate {
             cause: "wideTransactions",
             title: "Transactions span very many partitions",
             evidence: format!(
@@ -349,12 +416,12 @@ impl Diagnosis<'_> {
                 cut(id, ID_CHARS_MAX),
             ),
             action: self.advisor.wide_transactions(id, NARROW),
-            saving_seconds: self.saving(|scan| scan.latest.wide.excess + scan.history.wide.excess),
+            own_seconds: self.saving(|scan| scan.latest.wide.excess + scan.history.wide.excess),
             predicted_seconds: self.compacted(|scan| scan.latest.wide.excess),
         })
     }
 
-    fn blocked_cleaner(&self) -> Option<Finding> {
+    fn blocked_cleaner(&self) -> Option<Candidate> {
         let overdue = self.scans.iter().flat_map(|scan| &scan.commits.open).filter(|open| open.overdue);
         let (oldest, mut unblocked) =
             (top(overdue.clone(), |open| open.age_ms), Self { is_unblocked: true, ..*self });
@@ -364,7 +431,7 @@ impl Diagnosis<'_> {
             false => Work::default(),
         };
         let first = oldest.first()?;
-        Some(Finding {
+        Some(Candidate {
             cause: "cleanerBlocked",
             title: "An open transaction blocks compaction",
             evidence: format!(
@@ -383,12 +450,12 @@ impl Diagnosis<'_> {
                 },
             ),
             action: unblocked.advisor.blocked_cleaner(&oldest),
-            saving_seconds: self.saving(removed),
+            own_seconds: self.saving(removed),
             predicted_seconds: unblocked.compacted(|scan| scan.commits.blocked),
         })
     }
 
-    fn frequent_commits(&self) -> Option<Finding> {
+    fn frequent_commits(&self) -> Option<Candidate> {
         let busy = self.scans.iter().flat_map(|scan| &scan.commits.busiest);
         let frequent =
             top(busy.filter(|group| group.interval_ms.is_some_and(|ms| ms < FREQUENT_MS)), |group| {
@@ -405,7 +472,7 @@ impl Diagnosis<'_> {
                 counted(group.commits, "commit")
             )
         });
-        Some(Finding {
+        Some(Candidate {
             cause: "frequentCommits",
             title: "Groups commit very often",
             evidence: format!(
@@ -418,18 +485,18 @@ impl Diagnosis<'_> {
                 ),
             ),
             action: self.advisor.frequent_commits(&frequent.first()?.group),
-            saving_seconds: self.saving(|scan| superseded(scan).scaled(share(scan))),
+            own_seconds: self.saving(|scan| superseded(scan).scaled(share(scan))),
             predicted_seconds: self.compacted(|scan| kept(scan).scaled(share(scan))),
         })
     }
 
-    fn abandoned_groups(&self) -> Option<Finding> {
+    fn abandoned_groups(&self) -> Option<Candidate> {
         let abandoned = self.total(|scan| scan.latest.expired);
         let removed = |scan: &Scan| if self.is_blocked(scan) { Work::default() } else { scan.latest.expired };
         let describe = |group: &Group| {
             format!("{} ({})", cut(&group.pattern, ID_CHARS_MAX), counted(group.ids, "group"))
         };
-        (abandoned.groups > 0).then(|| Finding {
+        (abandoned.groups > 0).then(|| Candidate {
             cause: "abandonedGroups",
             title: "Abandoned groups keep their offsets",
             evidence: format!(
@@ -443,18 +510,18 @@ impl Diagnosis<'_> {
             action: self.advisor.abandoned_groups(
                 self.scans.iter().fold(1, |bytes, scan| scan.commits.deletion_bytes_max.max(bytes)),
             ),
-            saving_seconds: self.saving(removed),
+            own_seconds: self.saving(removed),
             predicted_seconds: self.without_ids(removed),
         })
     }
 
-    fn heap(&self) -> Option<Finding> {
+    fn heap(&self) -> Option<Candidate> {
         let (heap, fullest) = (self.brokers.model.heap?, self.estimate.fullest()?);
         let live = fullest.heap_bytes;
         let mut unlimited = self.brokers.clone();
         unlimited.model = Model { heap: None, ..unlimited.model };
         let predicted_seconds = unlimited.window(|scan| scan.work);
-        (live as f64 > EASY_OCCUPANCY * heap as f64).then(|| Finding {
+        (live as f64 > EASY_OCCUPANCY * heap as f64).then(|| Candidate {
             cause: "heap",
             title: "The broker's heap is too small",
             evidence: format!(
@@ -464,7 +531,7 @@ impl Diagnosis<'_> {
                 size(heap)
             ),
             action: self.advisor.heap((2 * live).div_ceil(1 << 30)),
-            saving_seconds: self.estimate.window.seconds - predicted_seconds,
+            own_seconds: self.estimate.window.seconds - predicted_seconds,
             predicted_seconds,
         })
     }

@@ -17,6 +17,9 @@ const OTHER: &[u8] = b"(other patterns)";
 pub(super) struct Group {
     pub(super) pattern: String,
     pub(super) example: String,
+    /// Whether a record of the example lists a topic.
+    #[serde(skip)]
+    pub(super) example_has_topics: bool,
     pub(super) ids: u64,
     /// All records of these ids.
     pub(super) records: u64,
@@ -24,6 +27,16 @@ pub(super) struct Group {
     /// The latest records of the ids without an open transaction.
     #[serde(skip)]
     pub(super) idle: Work,
+}
+
+impl Group {
+    /// Takes an id with a record that lists a topic as the example, unless there already is one.
+    pub(super) fn offer_example(&mut self, id: &[u8]) {
+        if !self.example_has_topics && id.len() <= ID_BYTES_MAX {
+            self.example = String::from_utf8_lossy(id).into_owned();
+            self.example_has_topics = true;
+        }
+    }
 }
 
 /// The groups of one partition.
@@ -60,6 +73,9 @@ pub(super) fn merge<'a>(groups: impl Iterator<Item = &'a Group>) -> Vec<Group> {
             sum.records += group.records;
             sum.live_bytes += group.live_bytes;
             sum.idle += group.idle;
+            if group.example_has_topics {
+                sum.offer_example(group.example.as_bytes());
+            }
         };
         merged.entry(&group.pattern).and_modify(add).or_insert_with(|| group.clone());
     }

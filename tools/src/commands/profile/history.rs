@@ -8,13 +8,15 @@ use redrive::Error;
 use redrive::batch::{HEADER_LEN, Record};
 use redrive::inspect::IdHistory;
 use redrive::log::SegmentInfo;
-use redrive::transaction_log::{Key, Value, decode_utf8};
+use redrive::transaction_log::{Key, TransactionState, Value, decode_utf8};
 use redrive::types::Offset;
 
 use super::counters::Counters;
 use super::ids::{BusiestId, IDS_MAX, rank};
 use super::latest::{Latest, Wide};
 use crate::load_model::Work;
+
+const SAMPLE_RECORDS: u64 = 256;
 
 /// The parts of a log.
 pub(super) struct Layout<'a> {
@@ -40,11 +42,19 @@ pub(super) struct History {
     pub(super) last_gap: i64,
     /// The first timestamp of each segment that has records.
     pub(super) first_ms: Vec<Option<i64>>,
+    /// The timestamp of one record in every [`SAMPLE_RECORDS`].
+    pub(super) sampled_ms: Vec<i64>,
     pub(super) wide: Wide,
     pub(super) busiest: Vec<BusiestId>,
 }
 
 impl History {
+    /// The share of the records that were written after a time.
+    pub(super) fn share_after(&self, ms: i64) -> f64 {
+        self.sampled_ms.iter().filter(|sample| **sample > ms).count() as f64
+            / self.sampled_ms.len().max(1) as f64
+    }
+
     /// The cleaner does not read the active segment, so it keeps one record of each key that continues there.
     pub(super) fn keep_cleanable(&mut self, keys: u64) {
         let kept = self.cleanable.scaled((keys as f64 / self.cleanable.records.max(1) as f64).min(1.0));
@@ -73,7 +83,12 @@ impl History {
             while live.next_if(|(offset, _)| *offset < record.offset).is_some() {}
             if let Some((_, group)) = live.next_if(|(offset, _)| *offset == record.offset) {
                 let superseded = pass.counters.take(&id);
-                latest.groups.all[usize::from(group)].records += superseded;
+                let group = &mut latest.groups.all[usize::from(group)];
+                group.records += superseded;
+                // The record before a completed transaction's is its decision, which lists the topics.
+                if superseded > 0 && !group.example_has_topics && is_completed(record) {
+                    group.offer_example(id.as_bytes());
+                }
                 pass.rank(&id, superseded + 1);
             } else {
                 pass.add_superseded(&id, record);
@@ -82,6 +97,12 @@ impl History {
         })?;
         Ok(pass.finish())
     }
+}
+
+fn is_completed(record: &Record<'_>) -> bool {
+    let Some(Ok(Value::Known(fields))) = record.value.map(Value::parse) else { return false };
+    let completed = [TransactionState::CompleteCommit, TransactionState::CompleteAbort];
+    fields.transaction().is_ok_and(|transaction| completed.contains(&transaction.state()))
 }
 
 struct Pass<'a> {
@@ -98,13 +119,24 @@ pub(super) struct Cursor<'a> {
     /// The size of the segments before `segment`.
     bytes_before: u64,
     next_offset: Offset,
+    records: u64,
     pub(super) is_in_active: bool,
 }
 
 impl<'a> Cursor<'a> {
     pub(super) fn new(layout: &'a Layout<'a>) -> (Self, History) {
         let history = History { first_ms: vec![None; layout.segments.len()], ..History::default() };
-        (Self { layout, segment: 0, bytes_before: 0, next_offset: Offset(0), is_in_active: false }, history)
+        (
+            Self {
+                layout,
+                segment: 0,
+                bytes_before: 0,
+                next_offset: Offset(0),
+                records: 0,
+                is_in_active: false,
+            },
+            history,
+        )
     }
 
     /// Moves to a record. Returns whether it is the first of the active segment.
@@ -116,6 +148,10 @@ impl<'a> Cursor<'a> {
             self.segment += 1;
         }
         history.first_ms[self.segment].get_or_insert(record.timestamp);
+        self.records += 1;
+        if self.records.is_multiple_of(SAMPLE_RECORDS) {
+            history.sampled_ms.push(record.timestamp);
+        }
         if mem::replace(&mut self.next_offset, record.offset.next()) != record.offset {
             (history.last_gap, history.active_since_ms) = (record.offset.0, None);
         }

@@ -118,6 +118,9 @@ impl Latest {
         group.ids += 1;
         group.records += 1;
         group.live_bytes += work.bytes;
+        if width > 0 {
+            group.offer_example(id);
+        }
         if state == TransactionState::Ongoing || state.is_pending_completion() {
             self.add_open(partition, entry, view.fields(), now_ms);
         } else {

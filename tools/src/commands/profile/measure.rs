@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redrive::inspect::Assignments;
 use redrive::io::FileSystem;
 use redrive::log_dir::{LogDir, PinnedLog};
 use redrive::replay::Checkpoints;
@@ -40,6 +41,11 @@ const TRANSACTION_TIMEOUT_MS_MAX: u64 = 900_000;
 /// Above this size, repeated loads would dominate the command's time.
 const REPEATED_BYTES_MAX: u64 = 256_000_000;
 
+/// The level of 4.0-IV0.
+const KAFKA_4_METADATA_VERSION: i16 = 22;
+/// A smaller difference between two models changes no decision.
+const CLEARLY_SLOWER_SECONDS: f64 = 1.0;
+
 /// The directories to profile.
 pub(super) struct Input<'a> {
     pub(super) directories: &'a [PathBuf],
@@ -64,7 +70,6 @@ impl Input<'_> {
         &self,
         of: Coordinator,
         log: &BrokerLog,
-        is_gated: bool,
         console: &mut Console,
     ) -> Result<Report, Failure> {
         let (&Self { args, flags, .. }, begun_ms) = (self, now_ms());
@@ -98,7 +103,8 @@ impl Input<'_> {
             observed: &log.windows,
             heap: flags.broker_heap,
             id_expiration: flags.id_expiration.or(settings.id_expiration()).unwrap_or(ID_EXPIRATION),
-            max_window: flags.max_window.filter(|_| is_gated),
+            max_window: flags.max_window,
+            cleaner: &log.cleaner,
             clock: if flags.now.is_none() && self.client.is_some() {
                 Clock::wall()
             } else {
@@ -137,12 +143,8 @@ impl Input<'_> {
                 let view = LoadView::from(&loaded);
                 let logs = self.prepare_scan(&view, &replay.directories()?, console)?;
                 let scans = scanner(&view).offsets(&loaded, &logs)?;
-                let is_kafka4 = scans.iter().any(|scan| scan.commits.is_kafka4);
-                let model = flags.kafka_version.or(log.loader).unwrap_or(if is_kafka4 {
-                    Loader::Group4
-                } else {
-                    Loader::Group3
-                });
+                let known = flags.kafka_version.or(log.loader).or(settings.group_loader());
+                let model = known.unwrap_or_else(|| infer_group_loader(&scans, &dirs));
                 let content = Content::offsets(model, &scans);
                 (logs, report(&view, scans, model, content))
             }
@@ -179,6 +181,23 @@ impl Input<'_> {
         }
         warn_about_load(view, console);
         Ok(view.pin_logs(dirs))
+    }
+}
+
+/// Kafka 4.0 has the new loader, but writes the same commits as 3.9.
+fn infer_group_loader(scans: &[Scan], dirs: &[LogDir]) -> Loader {
+    let metadata_version =
+        || dirs.iter().filter_map(|dir| Assignments::read(dir).ok()??.metadata_version()).max();
+    if scans.iter().any(|scan| scan.commits.is_kafka4) || metadata_version() >= Some(KAFKA_4_METADATA_VERSION)
+    {
+        return Loader::Group4;
+    }
+    // Both are possible, and a gate must not pass on the faster one.
+    let seconds = |loader: Loader| scans.iter().map(|scan| loader.seconds(scan.work)).sum::<f64>();
+    if seconds(Loader::Group4) - seconds(Loader::Group3) > CLEARLY_SLOWER_SECONDS {
+        Loader::Group4
+    } else {
+        Loader::Group3
     }
 }
 

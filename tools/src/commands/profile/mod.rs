@@ -6,7 +6,7 @@
 //! | load and scan a log | `measure`, `scan`, `history`, `groups`, `ids`; `latest`, `counters` for transactions; `commits` for offsets |
 //! | estimate and explain Kafka's window | `analysis`, `estimate`, `broker_log`, `calibration`, `diagnosis`, `settings`, `advice` |
 //! | time further loads | `runs`, `last` |
-//! | present | `report`, `content`, `partition`, `verdict`, `summary`, `text`, `html`, `histograms`, `out` |
+//! | present | `report`, `content`, `partition`, `verdict`, `summary`, `screen`, `text`, `html`, `histograms`, `out` |
 
 mod advice;
 mod analysis;
@@ -32,6 +32,7 @@ mod partition;
 mod report;
 mod runs;
 mod scan;
+mod screen;
 mod settings;
 mod summary;
 mod text;

@@ -55,7 +55,7 @@ impl Out {
     pub(super) fn write(mut self, profile: &Profile) -> Result<Vec<PathBuf>, Failure> {
         self.file(HTML, |out| out.write_all(html::render(profile)?.as_bytes()))?;
         self.file(PROFILE, |out| write_line(out, profile))?;
-        let reports = profile.gated().filter_map(|section| section.report.as_ref());
+        let reports = profile.sections.iter().filter_map(|section| section.report.as_ref());
         let runs: Vec<_> = reports.map(|report| (report.coordinator, &report.runs[..])).collect();
         if !runs.is_empty() {
             self.file(HISTOGRAMS, |out| histograms::write(out, &runs))?;

@@ -62,6 +62,9 @@ pub(super) struct Report {
     /// Whether every record was loaded and scanned.
     #[serde(skip)]
     pub(super) is_complete: bool,
+    /// The first partition that redrive can read but Kafka cannot load, and why.
+    #[serde(skip)]
+    pub(super) load_failure: Option<(i32, String)>,
     /// The errors of refused partitions and failed scans.
     #[serde(skip)]
     pub(super) errors: Vec<String>,
@@ -79,6 +82,8 @@ impl Report {
         let refusals =
             loaded.partitions.iter().filter_map(|outcome| outcome.result.err().map(ToString::to_string));
         let errors: Vec<_> = refusals.chain(scans.iter().filter_map(|scan| scan.error.clone())).collect();
+        let load_failure =
+            scans.iter().find_map(|scan| Some((scan.partition, scan.commits.load_failure.clone()?)));
         let partition = |(stats, scan)| Partition::new(coordinator, loaded.topic, stats, scan);
         let partitions: Vec<_> = loaded.stats().zip(scans).map(partition).collect();
         Self {
@@ -110,6 +115,7 @@ impl Report {
             refused: loaded.refused_json(),
             analysis,
             is_complete: loaded.is_complete && errors.is_empty(),
+            load_failure,
             errors,
         }
     }

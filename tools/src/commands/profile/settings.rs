@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::cluster::{Bootstrap, Client, Configs};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
+use crate::load_model::Loader;
 use crate::output::console::{Console, Style};
 
 /// The effective configuration. It is empty for a log directory, and where the ACLs deny it.
@@ -45,6 +46,21 @@ impl Settings {
 
     pub(super) fn id_expiration(&self) -> Option<Duration> {
         self.broker("transactional.id.expiration.ms").map(Duration::from_millis)
+    }
+
+    /// The group loader of a live cluster. Kafka 4.0 removed ZooKeeper's settings, which 3.x lists even under KRaft.
+    pub(super) fn group_loader(&self) -> Option<Loader> {
+        let has = |configs: &Configs, name| configs.contains_key(name);
+        let is_kafka4 = |configs| {
+            has(configs, "group.coordinator.threads") && !has(configs, "zookeeper.session.timeout.ms")
+        };
+        if self.brokers.iter().any(is_kafka4) {
+            return Some(Loader::Group4);
+        }
+        self.brokers
+            .iter()
+            .any(|configs| has(configs, "zookeeper.session.timeout.ms"))
+            .then_some(Loader::Group3)
     }
 
     /// Whether any broker runs no cleaner. `None` if that is unknown.

@@ -1,7 +1,5 @@
 //! The whole result of the command, with one verdict on both coordinators.
 
-use std::time::Duration;
-
 use serde::{Serialize, Serializer};
 
 use super::broker_log::{BrokerLog, longest};
@@ -44,22 +42,34 @@ impl Serialize for Profile {
 }
 
 impl Profile {
-    /// `sections` must not be empty.
-    pub(super) fn new(sections: Vec<Section>, max_window: Option<Duration>) -> Self {
-        let (verdict, lead) = match &sections[..] {
-            [first, second] => combine([first, second], max_window),
-            _ => (sections[0].verdict.clone(), sections[0].verdict.detail.clone()),
-        };
-        Self { verdict, lead, sections }
+    /// `sections` must not be empty. With `names_other_log`, a single one says which log was not found.
+    pub(super) fn new(sections: Vec<Section>, names_other_log: bool) -> Self {
+        if let [first, second] = &sections[..] {
+            let (verdict, lead) = combine([first, second]);
+            return Self { verdict, lead, sections };
+        }
+        let mut verdict = sections[0].verdict.clone();
+        if names_other_log {
+            let other = sections[0].coordinator.choose(Coordinator::Group, Coordinator::Transaction);
+            verdict.detail += &format!(" The input has nothing of {}.", other.topic());
+        }
+        Self { lead: verdict.detail.clone(), verdict, sections }
     }
 
-    /// The sections that decide the exit status, and whose rows and histograms are written.
-    pub(super) fn gated(&self) -> impl Iterator<Item = &Section> {
-        self.sections.iter().filter(|section| section.is_gated)
+    /// The section whose first cause is shown: the worst verdict, then one that has a cause, then the longer window.
+    pub(super) fn main_section(&self) -> &Section {
+        let rank = |section: &Section| {
+            let has_cause =
+                section.report.as_ref().is_some_and(|report| !report.analysis.findings.is_empty());
+            (section.verdict.is_bad(), has_cause)
+        };
+        let worst =
+            self.sections.iter().max_by(|a, b| rank(a).cmp(&rank(b)).then(a.seconds.total_cmp(&b.seconds)));
+        worst.unwrap_or(&self.sections[0])
     }
 }
 
-fn combine(sections: [&Section; 2], max_window: Option<Duration>) -> (Verdict, String) {
+fn combine(sections: [&Section; 2]) -> (Verdict, String) {
     let [first, second] = sections;
     let [longer, shorter] = if second.seconds > first.seconds { [second, first] } else { sections };
     let comparison = format!(
@@ -70,13 +80,14 @@ fn combine(sections: [&Section; 2], max_window: Option<Duration>) -> (Verdict, S
         shorter.coordinator.topic()
     );
     let level = match () {
-        () if sections.iter().any(|section| section.is_gated && section.verdict.is_bad()) => Tone::Bad,
+        () if sections.iter().any(|section| section.verdict.is_bad()) => Tone::Bad,
         () if sections.iter().all(|section| section.verdict.level == Tone::Good) => Tone::Good,
         () => Tone::Warning,
     };
     // A failure matters more than the comparison.
-    let exceeded = sections.iter().find(|section| section.is_gated && section.verdict.is_bad());
-    let (headline, comparison) = match exceeded.or(sections.iter().find(|section| section.is_open_ended)) {
+    let exceeded = [longer, shorter].into_iter().find(|section| section.verdict.is_bad());
+    let (headline, comparison) = match exceeded.or(sections.into_iter().find(|section| section.is_open_ended))
+    {
         Some(bad) => {
             (bad.verdict.headline.clone(), (!shorter.is_open_ended).then(|| format!("{comparison}.")))
         }
@@ -84,11 +95,7 @@ fn combine(sections: [&Section; 2], max_window: Option<Duration>) -> (Verdict, S
     };
     let details =
         sections.map(|section| format!("{}: {}", section.coordinator.topic(), section.verdict.detail));
-    let ungated = sections.iter().find(|section| !section.is_gated && max_window.is_some());
-    let ungated = ungated.map(|section| {
-        format!("--max-window was not applied to {}; add --coordinator both.", section.coordinator.topic())
-    });
-    let lead: Vec<_> = comparison.into_iter().chain(ungated).collect();
+    let lead: Vec<_> = comparison.into_iter().collect();
     let verdict = Verdict {
         level,
         headline,

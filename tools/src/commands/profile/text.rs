@@ -1,4 +1,4 @@
-//! The text output of `redrive profile`.
+//! The output of `redrive profile --details`.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -17,8 +17,8 @@ use super::verdict::{
 };
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
-use crate::output::html::Tone;
 use crate::output::text::{aligned, count, counted, cut, duration, percent, sanitize, size};
+use crate::output::wrap::Wrap;
 
 /// Width of the column of names.
 const NAME: usize = 20;
@@ -36,12 +36,14 @@ pub(super) fn write(
     profile: &Profile,
     files: &[PathBuf],
     paint: Paint,
+    wrap: Wrap,
 ) -> io::Result<()> {
+    let wrap = wrap.at_most(LINE_CHARS_MAX);
     let (Profile { verdict, lead, sections }, mut reports) =
         (profile, profile.sections.iter().flat_map(|of| &of.report));
-    headline(out, verdict, paint)?;
+    headline(out, verdict, paint, wrap)?;
     if !lead.is_empty() {
-        paragraph(out, 2, lead)?;
+        wrap.paragraph(out, 2, lead)?;
     }
     if let Some(cluster) = reports.find_map(Report::cluster) {
         writeln!(out, "  {}", paint.style(Style::Dim, cluster))?;
@@ -50,10 +52,10 @@ pub(super) fn write(
         if sections.len() > 1 {
             let title = format!("{}: the {} coordinator", of.coordinator.topic(), of.coordinator.name());
             writeln!(out, "\n{}", paint.style(Style::Bold, title))?;
-            headline(out, &of.verdict, paint)?;
-            paragraph(out, 2, &of.verdict.detail)?;
+            headline(out, &of.verdict, paint, wrap)?;
+            wrap.paragraph(out, 2, &of.verdict.detail)?;
         }
-        section(out, of, paint)?;
+        section(out, of, paint, wrap)?;
     }
     for (i, path) in files.iter().enumerate() {
         let (gap, name) = if i == 0 { ("\n", "written") } else { ("", "") };
@@ -67,22 +69,18 @@ pub(super) fn write(
     Ok(())
 }
 
-fn headline(out: &mut dyn Write, verdict: &Verdict, paint: Paint) -> io::Result<()> {
-    let style = match verdict.level {
-        Tone::Good => Style::Good,
-        Tone::Warning => Style::Warning,
-        Tone::Bad => Style::Bad,
-    };
-    writeln!(out, "  {}", paint.style(style, &verdict.headline))
+fn headline(out: &mut dyn Write, verdict: &Verdict, paint: Paint, wrap: Wrap) -> io::Result<()> {
+    wrap.paragraph(out, 2, &paint.style(verdict.style(), &verdict.headline))
 }
 
 fn section(
     out: &mut dyn Write,
     Section { coordinator, report, log, .. }: &Section,
     paint: Paint,
+    wrap: Wrap,
 ) -> io::Result<()> {
     if let Some(report) = report {
-        kafka(out, report, paint)?;
+        kafka(out, report, paint, wrap)?;
     }
     if !log.windows.is_empty() {
         writeln!(out)?;
@@ -101,28 +99,25 @@ fn section(
     }
     if let Some(report) = report {
         writeln!(out)?;
-        Text { report, paint }.write(out)?;
+        Text { report, paint, wrap }.write(out)?;
     }
     Ok(())
 }
 
 /// Writes the causes and the estimate of each broker.
-fn kafka(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
+fn kafka(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
     let analysis = &report.analysis;
     for (finding, rank) in analysis.findings.iter().zip(1..) {
-        writeln!(
-            out,
-            "\n  {rank}. {} (the fix {})",
-            paint.style(Style::Bold, finding.title),
-            saving(finding)
-        )?;
-        paragraph(out, 5, &finding.evidence)?;
-        paragraph(out, 5, &format!("Preconditions: {}", finding.action.preconditions))?;
+        writeln!(out)?;
+        let title = format!("{} (the fix {})", paint.style(Style::Bold, finding.title), saving(finding));
+        wrap.write(out, &format!("  {rank}. "), 5, &title)?;
+        wrap.paragraph(out, 5, &finding.evidence)?;
+        wrap.paragraph(out, 5, &format!("Preconditions: {}", finding.action.preconditions))?;
         for step in &finding.action.steps {
-            paragraph(out, 5, &format!("Action: {}", step.text))?;
+            wrap.paragraph(out, 5, &format!("Action: {}", step.text))?;
             step.command.iter().try_for_each(|command| writeln!(out, "       {command}"))?;
         }
-        paragraph(out, 5, &format!("Takes effect: {}", effect(finding)))?;
+        wrap.paragraph(out, 5, &format!("Takes effect: {}", effect(finding)))?;
     }
     writeln!(out)?;
     let names =
@@ -132,24 +127,15 @@ fn kafka(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
         let mut partitions: Vec<_> = slowest.partitions.iter().collect();
         partitions.sort_by(|a, b| b.load.seconds.total_cmp(&a.load.seconds));
         let loads = partitions.iter().take(5).map(|p| format!("{} ({})", p.partition, time(p.load.seconds)));
-        writeln!(out, "  Slowest partitions: {}", loads.collect::<Vec<_>>().join(", "))?;
+        wrap.write(out, "  Slowest partitions: ", 4, &loads.collect::<Vec<_>>().join(", "))?;
     }
-    assumptions(report).iter().try_for_each(|sentence| paragraph(out, 2, sentence))
-}
-
-fn paragraph(out: &mut dyn Write, indent: usize, mut text: &str) -> io::Result<()> {
-    while let Some((end, _)) = text.char_indices().nth(LINE_CHARS_MAX - indent)
-        && let Some(space) = text[..end].rfind(' ').or_else(|| text.find(' '))
-    {
-        writeln!(out, "{:indent$}{}", "", &text[..space])?;
-        text = &text[space + 1..];
-    }
-    writeln!(out, "{:indent$}{text}", "")
+    assumptions(report).iter().try_for_each(|sentence| wrap.paragraph(out, 2, sentence))
 }
 
 struct Text<'a> {
     report: &'a Report,
     paint: Paint,
+    wrap: Wrap,
 }
 
 impl Text<'_> {
@@ -167,7 +153,8 @@ impl Text<'_> {
 
     fn named(&self, out: &mut dyn Write, name: &str, text: impl Display) -> io::Result<()> {
         // Padded before it is painted: the codes have no width.
-        writeln!(out, "  {}{text}", self.paint.style(Style::Bold, format_args!("{name:<NAME$}")))
+        let name = self.paint.style(Style::Bold, format_args!("{name:<NAME$}"));
+        self.wrap.write(out, &format!("  {name}"), NAME + 2, &text.to_string())
     }
 
     fn head(&self, out: &mut dyn Write) -> io::Result<()> {

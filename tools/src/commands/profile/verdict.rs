@@ -13,6 +13,7 @@ use super::estimate::{BrokerEstimate, Time, broker_name};
 use super::groups::Group;
 use super::report::Report;
 use crate::input::coordinator::Coordinator;
+use crate::output::console::Style;
 use crate::output::html::Tone;
 use crate::output::text::{count, counted, cut, duration, size};
 
@@ -25,9 +26,6 @@ pub(super) const ROWS_MAX: usize = 10;
 pub(super) struct Section {
     #[serde(skip)]
     pub(super) coordinator: Coordinator,
-    /// Whether it decides the exit status.
-    #[serde(skip)]
-    pub(super) is_gated: bool,
     /// The estimated window, or else the longest observed one.
     #[serde(skip)]
     pub(super) seconds: f64,
@@ -65,6 +63,14 @@ impl Verdict {
     pub(super) fn is_bad(&self) -> bool {
         self.level == Tone::Bad
     }
+
+    pub(super) fn style(&self) -> Style {
+        match self.level {
+            Tone::Good => Style::Good,
+            Tone::Warning => Style::Warning,
+            Tone::Bad => Style::Bad,
+        }
+    }
 }
 
 impl Section {
@@ -72,12 +78,10 @@ impl Section {
         coordinator: Coordinator,
         report: Option<Report>,
         log: BrokerLog,
-        is_gated: bool,
         max_window: Option<Duration>,
     ) -> Self {
-        let max_window = max_window.filter(|_| is_gated);
         let (seconds, mut level, mut headline, detail) = match &report {
-            Some(report) => estimated(report, is_gated),
+            Some(report) => estimated(report),
             None => observed(coordinator, &log.windows, max_window),
         };
         let (failed, lockout) = match coordinator {
@@ -107,7 +111,12 @@ impl Section {
         let past = longest(&log.windows, 1).pop().filter(|_| report.is_some());
         let was_long = past.is_some_and(|window| is_long(window.seconds, max_window));
         let past = past.map(|window| format!("The longest window in the broker log was {}.", length(window)));
-        if level == Tone::Good && (was_long || failed.is_some() || !gaps.is_empty()) {
+        // With a report, this is its first cause.
+        let dead_cleaner = (report.is_none() && log.cleaner.is_dead).then(|| {
+            "A log cleaner thread has died, so the log grows until that broker restarts.".to_owned()
+        });
+        if level == Tone::Good && (was_long || failed.is_some() || dead_cleaner.is_some() || !gaps.is_empty())
+        {
             level = Tone::Warning;
         }
         let max_window_exceeded = is_over(seconds, max_window);
@@ -122,7 +131,7 @@ impl Section {
         }
         let no_loads =
             (log.is_given && log.windows.is_empty()).then(|| "The broker log shows no load.".to_owned());
-        if level == Tone::Good && no_loads.is_some() && is_gated {
+        if level == Tone::Good && no_loads.is_some() {
             level = Tone::Warning;
         }
         let log_warnings = gaps.iter().chain(&failed).cloned().collect();
@@ -130,11 +139,10 @@ impl Section {
         let sentences = limit
             .into_iter()
             .chain(gaps)
-            .chain([healthy, detail, past, failed, no_loads].into_iter().flatten());
+            .chain([healthy, dead_cleaner, detail, past, failed, no_loads].into_iter().flatten());
         let detail = sentences.collect::<Vec<_>>().join(" ");
         Self {
             coordinator,
-            is_gated,
             is_open_ended,
             seconds,
             verdict: Verdict {
@@ -211,7 +219,7 @@ pub(super) fn length(window: &Window) -> String {
 }
 
 /// Returns the window in seconds, the level, the headline and the detail.
-fn estimated(report: &Report, is_gated: bool) -> (f64, Tone, String, Option<String>) {
+fn estimated(report: &Report) -> (f64, Tone, String, Option<String>) {
     let (analysis, window) = (&report.analysis, report.analysis.kafka.window);
     let (of, noun) = (report.coordinator, report.noun());
     let log = of.choose("this log", of.topic());
@@ -226,6 +234,10 @@ fn estimated(report: &Report, is_gated: bool) -> (f64, Tone, String, Option<Stri
             format!("Kafka would run out of heap while loading {log}"),
             Some(detail),
         );
+    }
+    if let Some((partition, failure)) = &report.load_failure {
+        let detail = format!("In that partition, {failure}. Run redrive verify for the remedy.");
+        return (window.seconds, Tone::Bad, format!("Kafka 4.x cannot load {log}-{partition}"), Some(detail));
     }
     if !report.is_complete {
         let detail = format!(
@@ -243,7 +255,7 @@ fn estimated(report: &Report, is_gated: bool) -> (f64, Tone, String, Option<Stri
         None if analysis.is_long => {
             Some("No single cause stands out. More brokers would each load fewer partitions.".to_owned())
         }
-        None if report.records == 0 && is_gated => Some(format!(
+        None if report.records == 0 => Some(format!(
             "The log is empty. If the cluster uses {}, check the input.",
             of.choose("transactions", "consumer groups")
         )),

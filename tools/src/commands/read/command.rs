@@ -181,7 +181,10 @@ fn start(from: Option<Start>, partition: &OpenPartition, console: &mut Console) 
     if offset < log_start {
         console.say(
             Style::Warning,
-            format!("offset {offset} was deleted; reading from the log start offset, {log_start}"),
+            format!(
+                "offset {offset} was deleted or, in a tiered topic, moved to remote storage; reading from the first \
+                 local offset, {log_start}"
+            ),
         );
     }
     Ok(offset)

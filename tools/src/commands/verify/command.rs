@@ -82,8 +82,9 @@ pub(crate) fn run_with(
     if report.files.is_moving {
         console.say(Style::Warning, RUNNING_BROKER);
     }
+    let wrap = console.wrap();
     let written = match args.format {
-        Format::Text => text::write(&mut *console.out, &report, console.paint_out),
+        Format::Text => text::write(&mut *console.out, &report, console.paint_out, wrap),
         Format::Json => json::write_document(&mut *console.out, &report),
         Format::Ndjson => json::write_lines(&mut *console.out, &report),
     };

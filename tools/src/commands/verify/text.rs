@@ -10,16 +10,20 @@ use super::report::{Report, Row};
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
 use crate::output::text::{count, counted, numbered, sanitize, size};
+use crate::output::wrap::Wrap;
+
+/// The width of the column of severities.
+const INDENT: usize = 7;
 
 /// Writes the findings, then a summary.
-pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
+pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
     let Report { files, transactions, .. } = report;
     let mut rows = report.rows(files.all_findings()).peekable();
     while let Some(row) = rows.next() {
-        write_row(out, &row, paint)?;
+        write_row(out, &row, paint, wrap)?;
         // Consecutive findings with the same remedy share it.
         if rows.peek().is_none_or(|next| next.remedy != row.remedy) {
-            row.remedy.iter().try_for_each(|step| step.write(out, "       "))?;
+            row.remedy.iter().try_for_each(|step| step.write(out, INDENT, wrap))?;
         }
     }
     for LeftOut { path, errors, notes } in report.left_out(files.all_left_out()) {
@@ -67,17 +71,19 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::R
             let open = counted(*open as u64, "open transaction");
             writeln!(out, "  {open} checked against the coordinators{undecided}")?;
         }
-        Err(reason) => writeln!(out, "  transactions not checked against the coordinators: {reason}")?,
+        Err(reason) => {
+            wrap.write(out, "  ", 4, &format!("transactions not checked against the coordinators: {reason}"))?
+        }
     }
     let sentence = &report.prediction.sentence;
     let mut listed = BTreeSet::new();
     for reason in report.checks.iter().filter_map(|check| check.reason.as_ref()) {
         // Several checks can lack the same input, and the prediction may name it.
         if listed.insert(reason) && !sentence.ends_with(reason) {
-            writeln!(out, "  not checked: {}", sanitize(reason))?;
+            wrap.write(out, "  not checked: ", 4, &sanitize(reason))?;
         }
     }
-    writeln!(out, "  {}", sanitize(sentence))?;
+    wrap.paragraph(out, 2, &sanitize(sentence))?;
     let verdict = match errors {
         0 if report.has_unchecked_records() => paint.style(Style::Warning, "not fully checked"),
         0 => paint.style(Style::Good, "no errors"),
@@ -86,19 +92,24 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::R
     writeln!(out, "  {verdict}, {}", counted(notes, "note"))
 }
 
-fn write_row(out: &mut dyn Write, row: &Row<'_>, paint: Paint) -> io::Result<()> {
+fn write_row(out: &mut dyn Write, row: &Row<'_>, paint: Paint, wrap: Wrap) -> io::Result<()> {
     let style = if row.severity == Severity::Error { Style::Bad } else { Style::Warning };
     // Pad first: colour codes have no width.
     let severity = paint.style(style, format_args!("{:<5}", row.severity.name()));
-    write!(out, "{severity}  {}", shown_path(row.path))?;
+    let mut place = shown_path(row.path);
     if let Some(offset) = row.offset {
-        write!(out, " at offset {offset}")?;
+        place += &format!(" at offset {offset}");
     }
     if let Some(position) = row.position {
-        write!(out, "{} byte {position}", if row.offset.is_some() { "," } else { " at" })?;
+        place += &format!("{} byte {position}", if row.offset.is_some() { "," } else { " at" });
     }
     let is_repaired = row.is_repaired_at_start && row.severity == Severity::Error;
     let repaired = if is_repaired { "; a broker repairs this at startup" } else { "" };
     let kind = paint.style(Style::Dim, format_args!("[{}]", row.kind));
-    writeln!(out, ": {}{repaired} {kind}", sanitize(&row.message))
+    wrap.write(
+        out,
+        &format!("{severity}  "),
+        INDENT,
+        &format!("{place}: {}{repaired} {kind}", sanitize(&row.message)),
+    )
 }

@@ -75,6 +75,8 @@ fn malformed_responses_are_refused() {
     session.says(MIRROR, 3, "no usable version of Metadata");
     mock.state().tamper = None;
     mock.state().partitions.clear();
+    session.says(MIRROR, 3, "has no __transaction_state");
+    mock.state().lists_empty_topics = true;
     session.says(MIRROR, 3, "invalid metadata");
 }
 

@@ -30,18 +30,80 @@ fn start() -> (Mock, Session) {
     (mock, session)
 }
 
+const GATE: &str = "probe @ --interval 10ms --stable-for 50ms --wait-for serving";
+
+/// The topics that a default profile covers, and its warnings.
+fn profiled(session: &Session) -> (Value, String) {
+    let run = session.run("profile @ --runs 0 --max-window 30s --format json").expect(0);
+    (json!([run.json()["topic"], run.json()["consumerOffsets"]["topic"]]), run.stderr)
+}
+
 #[test]
-fn without_the_option_no_command_reads_the_offsets() {
+fn profile_and_probe_cover_both_logs_by_default_but_mirror_and_list_do_not() {
     let (mock, session) = start();
-    mock.state().offsets.iter_mut().for_each(|partition| partition.error = 29);
-    for line in ["mirror @ --out copy", "probe @ --duration 0s", "profile @ --runs 0", "list @"] {
+    assert_eq!(profiled(&session).0, json!(["__transaction_state", "__consumer_offsets"]));
+    session.says(GATE, 0, "ready: every coordinator answers");
+    for error in [14, 16] {
+        mock.state().offsets[1].error = error;
+        session.says(&format!("{GATE} --timeout 1s"), 1, "partition __consumer_offsets-1");
+    }
+    session.says(
+        &format!("{GATE} --coordinator transaction"),
+        0,
+        "ready: every transaction coordinator answers",
+    );
+    for line in ["mirror @ --out copy", "list @"] {
         assert!(!session.run(line).expect(0).text().contains("__consumer_offsets"));
     }
-    assert_eq!(mock.requests(0, OffsetFetch), 0);
-    assert!(!session.run("probe @ --duration 0s --format openmetrics").text().contains("topic="));
+}
+
+#[test]
+fn a_log_that_the_acls_deny_is_left_out_with_a_warning() {
+    let (mock, session) = start();
+    mock.state().offsets.iter_mut().for_each(|partition| partition.error = 29);
+    let (topics, warnings) = profiled(&session);
+    assert_eq!(topics, json!(["__transaction_state", null]));
+    assert!(
+        warnings.contains("left out the group coordinator") && warnings.contains("add an ACL"),
+        "{warnings}"
+    );
     session.says("offsets @", 3, "add an ACL on the topic");
+
+    mock.state().offsets.iter_mut().for_each(|partition| partition.error = 30);
+    session.says(GATE, 0, "left out the group coordinator");
+    assert!(!session.run("probe @ --duration 0s --format openmetrics").expect(0).text().contains("topic="));
+    session.says("probe @ --coordinator both", 3, "DESCRIBE ACL on these groups");
+    session.says("probe @ --id-prefix other-", 3, "DESCRIBE ACL on these transactional ids");
+}
+
+#[test]
+fn a_cluster_with_one_log_needs_no_option_and_refuses_a_request_for_both() {
+    let (mock, session) = start();
+    mock.state().partitions.clear();
+    assert_eq!(profiled(&session).0, json!([null, "__consumer_offsets"]));
+    session.says(GATE, 0, "ready: every group coordinator answers");
+    for command in ["profile", "probe"] {
+        session.says(&format!("{command} @ --coordinator both"), 3, "pass --coordinator group");
+    }
     mock.state().offsets.clear();
-    session.says("probe @ --coordinator both", 3, "the cluster has no __consumer_offsets");
+    for command in ["profile", "probe", "offsets"] {
+        session.says(&format!("{command} @"), 3, "has no __consumer_offsets, or hides it");
+    }
+}
+
+#[test]
+fn an_outage_that_outlasts_the_probe_is_reported_as_open() {
+    let (mock, session) = start();
+    mock.state().offsets[1].error = 16;
+    let run = session.run("probe @ --duration 200ms").expect(0);
+    assert!(run.text().contains("1 still open; the longest lasted at least"), "{}", run.text());
+}
+
+#[test]
+fn a_live_group_that_is_not_found_may_predate_added_partitions() {
+    let (mock, session) = start();
+    mock.state().offsets.swap(0, 1);
+    session.says("offsets @ --group a", 1, "in case the partition count has changed");
 }
 
 #[test]
@@ -135,11 +197,6 @@ fn a_load_of_the_group_coordinator_is_a_window_of_its_topic_alone() {
     );
     let metric = r#"redrive_probe_available{topic="__consumer_offsets",partition="1"} 1"#;
     assert!(session.read("report/probe.prom").contains(metric));
-
-    mock.state().offsets[1].error = 14;
-    let gate = "probe @ --interval 10ms --stable-for 50ms --wait-for serving";
-    session.says(&format!("{gate} --coordinator both --timeout 1s"), 1, "partition __consumer_offsets-1");
-    session.run(gate).expect(0);
 }
 
 #[test]

@@ -40,6 +40,10 @@ struct Script {
     /// The error of the coordinator partition of `app`, which ListTransactions then omits.
     coordinator_error: i16,
     hides_topics: bool,
+    /// The error of DescribeAcls.
+    acls_error: i16,
+    /// An ACL names `app` or a prefix of it, with this pattern type, and does not allow the user to describe it.
+    denying_acl: Option<(&'static str, i8)>,
     /// Runs before each request, with the number of earlier requests of that API.
     before: Option<fn(&mut Self, ApiKey, usize)>,
     requests: Vec<ApiKey>,
@@ -112,8 +116,20 @@ impl Script {
                 assert_eq!(request.producer_id_filters, [ProducerId(7)]);
                 let app = list_transactions_response::TransactionState::default()
                     .with_transactional_id(TransactionalId("app".into()));
-                let listed = self.owner.filter(|_| self.coordinator_error == 0).map(|_| app);
+                let is_listed = self.coordinator_error == 0 && self.denying_acl.is_none();
+                let listed = self.owner.filter(|_| is_listed).map(|_| app);
                 ListTransactionsResponse::default().with_transaction_states(listed.into_iter().collect())
+            }),
+            ApiKey::DescribeAcls => answer(header, body, |_: DescribeAclsRequest| {
+                let resources =
+                    self.denying_acl.filter(|_| self.acls_error == 0).map(|(name, pattern_type)| {
+                        describe_acls_response::DescribeAclsResource::default()
+                            .with_resource_name(name.into())
+                            .with_pattern_type(pattern_type)
+                    });
+                DescribeAclsResponse::default()
+                    .with_error_code(self.acls_error)
+                    .with_resources(resources.into_iter().collect())
             }),
             _ => panic!("{key:?} is not known to be read-only"),
         }
@@ -181,6 +197,9 @@ impl Script {
         let number = |id: &str| partition_for(id.as_bytes(), NonZero::new(2).unwrap());
         let states = request.transactional_ids.into_iter().map(|id| {
             match self.owner.filter(|_| id.as_str() == "app") {
+                _ if self.denying_acl.is_some_and(|(name, _)| id.starts_with(name)) => {
+                    TransactionState::default().with_error_code(53)
+                }
                 _ if self.coordinator_error != 0 && number(&id) == number("app") => {
                     TransactionState::default().with_error_code(self.coordinator_error)
                 }
@@ -338,6 +357,25 @@ fn an_id_that_may_be_missing_from_the_listing_is_undecided() {
     }
     let hidden = "undecided-transaction its transactional id may be one that the user may not describe";
     check(|script| script.coordinator_error = 53, 3, hidden, "");
+}
+
+#[test]
+fn an_id_that_another_users_acl_hides_is_not_called_hanging() {
+    let hidden = "undecided-transaction its transactional id may be one that the user may not describe";
+    for literal_or_prefixed in [("app", 3), ("ap", 4)] {
+        check(|script| script.denying_acl = Some(literal_or_prefixed), 3, hidden, "");
+    }
+    let unreadable =
+        "undecided-transaction its transactional id may be hidden by an ACL that the user cannot read";
+    let edit = |acls_error| {
+        move |script: &mut Script| {
+            script.owner = None;
+            script.acls_error = acls_error;
+        }
+    };
+    check(edit(31), 3, unreadable, "");
+    // The cluster has no authorizer.
+    check(edit(54), 1, "hanging-transaction no transactional id has its producer id", "");
 }
 
 #[test]

@@ -96,6 +96,24 @@ fn a_compacted_tail_completes_the_mirror() {
 }
 
 #[test]
+fn a_key_whose_record_is_replaced_during_the_copy_is_not_missed() {
+    let (mock, session) = Mock::start();
+    mock.state().partitions[0].stops_at = Some(2);
+    let mirror = session.spawn(MIRROR);
+    mock.wait_for(0, ApiKey::Fetch);
+    let mut state = mock.state();
+    let partition = &mut state.partitions[0];
+    // The new record is several fetches beyond the offset that the mirror set out to reach.
+    (0..40).for_each(|_| partition.append("id-0-0", Some(4)));
+    partition.append("id-0-5", Some(4));
+    partition.batches.remove(5);
+    partition.stops_at = None;
+    drop(state);
+    mirror.finish().expect(0);
+    assert_eq!(ids(&session), 40);
+}
+
+#[test]
 fn an_unreachable_leader_is_named_with_its_advertised_address() {
     let (mock, session) = Mock::start();
     // The local end of our own connection is a port on which nothing can listen.

@@ -40,8 +40,10 @@ pub(super) struct Mock(Arc<Mutex<State>>);
 pub(super) struct State {
     pub(super) cluster_id: &'static str,
     pub(super) ports: [u16; 2],
-    /// Of `__transaction_state`.
+    /// Of `__transaction_state`, which is absent if there are none.
     pub(super) partitions: Vec<Partition>,
+    /// Whether a topic without partitions is reported as present instead.
+    pub(super) lists_empty_topics: bool,
     /// Of `__consumer_offsets`, which is absent if there are none.
     pub(super) offsets: Vec<Partition>,
     pub(super) topic_error: i16,
@@ -277,7 +279,7 @@ impl State {
         let topics = request.topics.iter().flatten().flat_map(|topic| &topic.name).map(|name| {
             MetadataResponseTopic::default()
                 .with_name(Some(name.clone()))
-                .with_error_code(if name.as_str() == "__consumer_offsets" && self.offsets.is_empty() {
+                .with_error_code(if self.topic(name).is_empty() && !self.lists_empty_topics {
                     3
                 } else {
                     self.topic_error
@@ -343,6 +345,8 @@ impl State {
             let mut data = PartitionData::default().with_partition_index(asked.partition);
             let epoch_end = partition.epoch_end(asked.last_fetched_epoch);
             match partition.error_for(id, asked.current_leader_epoch) {
+                // Kafka checks the ACLs before the leadership.
+                _ if partition.error == 29 => data.error_code = 29,
                 0 if self.redirects && version >= 11 => data.preferred_read_replica = BrokerId(1 - id),
                 0 if !(partition.start..=partition.end).contains(&asked.fetch_offset) => data.error_code = 1,
                 0 if partition.stops_at == Some(asked.fetch_offset) => data.error_code = 6,

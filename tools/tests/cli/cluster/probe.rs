@@ -256,7 +256,7 @@ fn the_gate_opens_after_the_load_the_isr_and_the_failback() {
     );
     mock.state().partitions[1].error = 0;
     gate.wait_for("waiting: broker 1 does not answer");
-    session.says(&format!("{GATE} serving"), 0, "ready: every coordinator answers; failback");
+    session.says(&format!("{GATE} serving"), 0, "ready: every transaction coordinator answers; failback");
     mock.state().down = None;
     gate.wait_for("waiting: broker 1 is not in the ISR of 2 partitions");
     mock.state().lagging = None;

@@ -179,6 +179,14 @@ impl Check<'_> {
                 remedy.push(Step::new("add a DESCRIBE ACL on the transactional id '*'"));
                 (Kind::Undecided, "its transactional id may be one that the user may not describe".to_owned())
             }
+            None if coordinators.hides_acls => {
+                remedy
+                    .push(Step::new("add a DESCRIBE ACL on the cluster, which lets the user read the ACLs"));
+                (
+                    Kind::Undecided,
+                    "its transactional id may be hidden by an ACL that the user cannot read".to_owned(),
+                )
+            }
             None => (Kind::Hanging, NO_OWNER.to_owned()),
         };
         let owner = owner

@@ -1,20 +1,30 @@
 //! The transactional ids that have certain producer ids.
 //!
 //! ListTransactions silently omits the partitions that a broker has not started to load, and the ids that the user may
-//! not describe. Describing an unused id of each partition, before and after, reveals both.
+//! not describe. Describing an unused id of each partition, before and after, reveals the former, and a user who may
+//! describe only some ids. An id that has ACLs of its own can still be hidden, so those are tried too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 
-use kafka_protocol::ResponseError::{TransactionalIdAuthorizationFailed, TransactionalIdNotFound};
+use kafka_protocol::ResponseError::{
+    SecurityDisabled, TransactionalIdAuthorizationFailed, TransactionalIdNotFound,
+};
 use kafka_protocol::messages::describe_transactions_response::TransactionState;
-use kafka_protocol::messages::{DescribeTransactionsRequest, ListTransactionsRequest, TransactionalId};
+use kafka_protocol::messages::{
+    DescribeAclsRequest, DescribeTransactionsRequest, ListTransactionsRequest, TransactionalId,
+};
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
 use redrive::types::TopicPartition;
 
 use super::leaders::{Answer, Answers, Leaders, Led, retriable};
 use crate::cluster::{Broker, ClusterError};
 use crate::failure::Failure;
+
+/// Codes in ACL filters: a resource type, a pattern type, and the wildcard of every enumeration.
+const TRANSACTIONAL_ID_RESOURCE: i8 = 5;
+const PREFIXED: i8 = 4;
+const ANY: i8 = 1;
 
 #[derive(Default)]
 pub(super) struct Coordinators {
@@ -23,6 +33,8 @@ pub(super) struct Coordinators {
     pub(super) unavailable: BTreeMap<TopicPartition, ClusterError>,
     /// The user may not describe every transactional id.
     pub(super) hides_ids: bool,
+    /// The user may not read the ACLs, so it is unknown whether they hide an id.
+    pub(super) hides_acls: bool,
 }
 
 #[derive(Default)]
@@ -56,8 +68,43 @@ impl Coordinators {
                 Err(error) => drop(all.unavailable.insert(name, error)),
             }
         }
+        if !all.hides_ids && producer_ids.iter().any(|id| !all.owners.contains_key(id)) {
+            match leaders.bootstrap.ask_any(has_denied_id) {
+                Ok(Some(is_denied)) => all.hides_ids = is_denied,
+                Ok(None) | Err(_) => all.hides_acls = true,
+            }
+        }
         Ok(all)
     }
+}
+
+/// Whether an ACL on a name or prefix keeps the user from describing some id. `None` if the ACLs cannot be read.
+fn has_denied_id(broker: &mut Broker<'_>) -> Answer<Option<bool>> {
+    // A server without this API has no ACLs.
+    if !broker.supports::<DescribeAclsRequest>()? {
+        return Ok(Some(false));
+    }
+    let request = DescribeAclsRequest::default()
+        .with_resource_type_filter(TRANSACTIONAL_ID_RESOURCE)
+        .with_resource_name_filter(None)
+        .with_principal_filter(None)
+        .with_host_filter(None)
+        .with_pattern_type_filter(ANY)
+        .with_operation(ANY)
+        .with_permission_type(ANY);
+    let response = broker.call(&request, 1..=3)?;
+    match response.error_code {
+        0 => {}
+        code if code == SecurityDisabled.code() => return Ok(Some(false)),
+        _ => return Ok(None),
+    }
+    let ids = response.resources.iter().map(|resource| {
+        let suffix = if resource.pattern_type == PREFIXED { "unused-by-redrive" } else { "" };
+        TransactionalId(format!("{}{suffix}", resource.resource_name).into())
+    });
+    // Kafka checks the ACLs first, so this broker need not be their coordinator.
+    let states = describe(broker, BTreeSet::from_iter(ids).into_iter().collect())?;
+    Ok(Some(states.iter().any(|state| state.error_code == TransactionalIdAuthorizationFailed.code())))
 }
 
 struct Query<'a> {

@@ -77,6 +77,8 @@ pub(super) enum Step {
         records: Option<u64>,
     },
     Failed,
+    /// The broker lost the partition or shut down. This can be logged before the resignation.
+    Stopped,
 }
 
 /// A message about a load that has none of the known forms.

@@ -24,6 +24,8 @@ const TOPIC: &str = "__consumer_offsets-";
 /// The two forms name their subject like this.
 const SUBJECTS: [(&str, Loader); 2] =
     [("offsets and group metadata from ", Loader::Group3), ("of metadata from ", Loader::Group4)];
+/// The reasons of a "Failed to load" message that are no fault of the log.
+const STOPS: [&str; 2] = ["Stopped loading records from", "Coordinator loader is closed"];
 const SKIPS: [&str; 5] = [
     " is already active",
     " is already loading",
@@ -56,7 +58,7 @@ pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
         } else if let Some(loader) = loader("Finished loading ") {
             finished(text, loader).ok_or(Unparsed)?
         } else if has(&GROUP_FAILURES) {
-            Step::Failed
+            if has(&STOPS) { Step::Stopped } else { Step::Failed }
         } else if starts("Scheduling load") || starts("Finished load") {
             return Err(Unparsed);
         } else if has(&SKIPS) && partition.is_some() {

@@ -53,7 +53,7 @@ fn apply(event: GroupEvent, now: Option<Time>, queue: &mut Vec<Scheduled>, loads
         Step::Scheduled(_) => return queue.push(Scheduled { epoch, at: now, stopped: None }),
         Step::Skipped => return queue.truncate(queue.len().saturating_sub(1)),
         Step::Finished { times_ms, records, .. } => (times_ms, records),
-        Step::Failed => (None, None),
+        Step::Failed | Step::Stopped => (None, None),
     };
     // The loader takes the elections in order, so this ends every one up to its epoch, or else the first.
     let count = epoch.map_or(queue.len().min(1), |_| queue.iter().take_while(|it| it.epoch <= epoch).count());
@@ -70,7 +70,7 @@ fn apply(event: GroupEvent, now: Option<Time>, queue: &mut Vec<Scheduled>, loads
         (None, None) if load.failed => {}
         (None, None) => load.outcome = Outcome::Unfinished,
     }
-    if own.is_some_and(|own| own.stopped.is_some()) {
+    if step == Step::Stopped || own.is_some_and(|own| own.stopped.is_some()) {
         load.outcome = Outcome::Interrupted;
     }
     loads.push(load);

@@ -1,5 +1,6 @@
 //! Reads the load windows that happened from brokers' `server.log` files: entries, then events, loads and windows.
 
+mod cleaner;
 mod events;
 mod group_events;
 mod group_loads;
@@ -8,10 +9,9 @@ mod loads;
 mod read;
 mod windows;
 
+pub(super) use cleaner::CleanerFaults;
 pub(super) use events::FAILURE;
 pub(super) use group_events::GROUP_FAILURES;
 pub(super) use loads::Outcome;
 pub(super) use read::{BrokerLog, read};
-#[cfg(test)]
-pub(super) use windows::ObservedLoad;
-pub(super) use windows::{Lockout, Size, Window, longest};
+pub(super) use windows::{Lockout, ObservedLoad, Size, Window, longest};

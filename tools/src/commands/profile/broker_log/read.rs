@@ -6,6 +6,7 @@ use std::{io, mem};
 
 use serde::Serialize;
 
+use super::cleaner::{CleanerFaults, CleanerLog};
 use super::events::{self, Event, GroupEvent, Step, Unparsed};
 use super::lines::{self, Time};
 use super::loads::{Timed, loads};
@@ -34,6 +35,8 @@ pub(crate) struct BrokerLog {
     /// The code of the group coordinator's last load.
     #[serde(skip)]
     pub(crate) loader: Option<Loader>,
+    #[serde(skip)]
+    pub(crate) cleaner: CleanerFaults,
 }
 
 /// The latest time in a file up to an entry. It keeps the file's order even if the clock steps back.
@@ -59,8 +62,9 @@ struct Reader {
 /// Returns the result for each of [`Coordinator::ALL`].
 pub(crate) fn read(paths: &[PathBuf]) -> Result<[BrokerLog; 2], Failure> {
     let mut readers = Coordinator::ALL.map(|coordinator| Reader { coordinator, ..Reader::default() });
+    let mut cleaner = CleanerLog::default();
     for path in paths {
-        read_file(path, &mut readers).map_err(|error| {
+        read_file(path, &mut readers, &mut cleaner).map_err(|error| {
             Failure::Input(format!(
                 "cannot read {}: {error}; --broker-log takes a broker's server.log, as text or gzip",
                 path.display()
@@ -68,16 +72,20 @@ pub(crate) fn read(paths: &[PathBuf]) -> Result<[BrokerLog; 2], Failure> {
         })?;
         tracing::debug!(?path, events = readers[0].count + readers[1].count, "read a broker log");
     }
-    Ok(readers.map(|reader| BrokerLog { is_given: !paths.is_empty(), ..reader.finish() }))
+    Ok(readers.map(|reader| {
+        let cleaner = cleaner.faults(reader.coordinator);
+        BrokerLog { is_given: !paths.is_empty(), cleaner, ..reader.finish() }
+    }))
 }
 
-fn read_file(path: &Path, readers: &mut [Reader]) -> io::Result<()> {
+fn read_file(path: &Path, readers: &mut [Reader], cleaner: &mut CleanerLog) -> io::Result<()> {
     let (mut time, mut order) = (None, None);
     lines::each_entry(&mut lines::open(path)?, |text, line| {
         // An entry without a time continues the previous one.
         let previous = time;
         time = lines::time(text).or(time);
         order = time.max(order);
+        cleaner.add(text, order);
         // This is the first line of a process, and log recovery can take long before the coordinator starts.
         let is_first = text.contains("kafka:type=kafka.Log4jController");
         for reader in &mut *readers {
@@ -108,6 +116,8 @@ fn read_file(path: &Path, readers: &mut [Reader]) -> io::Result<()> {
         }
         Ok(())
     })?;
+    let brokers: BTreeSet<_> = readers.iter().flat_map(|reader| &reader.brokers).flatten().collect();
+    cleaner.end_file(brokers.first().filter(|_| brokers.len() == 1).map(|broker| **broker));
     readers.iter_mut().try_for_each(|reader| reader.end_file(order, time))
 }
 

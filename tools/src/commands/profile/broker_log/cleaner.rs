@@ -1,0 +1,97 @@
+//! The messages that show a log cleaner thread's death, or a partition that it has given up on:
+//!
+//! ```text
+//! [kafka-log-cleaner-thread-0]: Error due to
+//! [kafka-log-cleaner-thread-0]: Unexpected exception thrown when cleaning log LOG. Marking its partition
+//!     (__consumer_offsets-7) as uncleanable
+//! [kafka-log-cleaner-thread-0]: Starting
+//! ```
+//!
+//! Both faults last until the broker restarts. The messages name no broker, so they count for the broker of their file.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::events::says;
+use super::lines::Time;
+use crate::input::coordinator::Coordinator;
+
+const THREAD: &str = "[kafka-log-cleaner-thread-";
+
+/// The faults that no later start has ended.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct CleanerFaults {
+    pub(crate) is_dead: bool,
+    /// Partitions of one coordinator's topic.
+    pub(crate) uncleanable: BTreeSet<i32>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Event {
+    Started,
+    Died,
+    Uncleanable(Coordinator, i32),
+}
+
+/// The time in ms of an entry if it has one, then its position among all entries.
+type Position = (Option<i64>, u64);
+
+/// The last occurrence of each event.
+#[derive(Default)]
+pub(super) struct CleanerLog {
+    by_broker: BTreeMap<(Option<i32>, Event), Position>,
+    in_file: BTreeMap<Event, Position>,
+    count: u64,
+}
+
+impl CleanerLog {
+    pub(super) fn add(&mut self, text: &str, time: Option<Time>) {
+        if let Some(event) = parse(text) {
+            self.count += 1;
+            self.in_file.insert(event, (time.map(|time| time.ms), self.count));
+        }
+    }
+
+    /// `broker` is the only one that the file names, if there is such a broker.
+    pub(super) fn end_file(&mut self, broker: Option<i32>) {
+        for (event, position) in std::mem::take(&mut self.in_file) {
+            let last = self.by_broker.entry((broker, event)).or_insert(position);
+            *last = position.max(*last);
+        }
+    }
+
+    pub(super) fn faults(&self, of: Coordinator) -> CleanerFaults {
+        let starts: Vec<_> =
+            self.by_broker.iter().filter(|((_, event), _)| *event == Event::Started).collect();
+        let mut faults = CleanerFaults::default();
+        for (&(broker, event), position) in &self.by_broker {
+            let may_be_same = |other: Option<i32>| broker.zip(other).is_none_or(|(a, b)| a == b);
+            if starts.iter().any(|((other, _), start)| may_be_same(*other) && *start > position) {
+                continue;
+            }
+            match event {
+                Event::Died => faults.is_dead = true,
+                Event::Uncleanable(topic, partition) if topic == of => {
+                    faults.uncleanable.insert(partition);
+                }
+                _ => {}
+            }
+        }
+        faults
+    }
+}
+
+fn parse(text: &str) -> Option<Event> {
+    if !text.contains(THREAD) {
+        return None;
+    }
+    if says(text, THREAD, "Starting") {
+        return Some(Event::Started);
+    }
+    if says(text, THREAD, "Error due to") {
+        return Some(Event::Died);
+    }
+    let (_, rest) = text.split_once("Marking its partition (")?;
+    let (topic, partition) = rest.split_once(") as uncleanable")?.0.rsplit_once('-')?;
+    let coordinator = Coordinator::ALL.into_iter().find(|of| of.topic() == topic)?;
+    Some(Event::Uncleanable(coordinator, partition.parse().ok()?))
+}
