@@ -365,6 +365,11 @@ fn an_id_that_another_users_acl_hides_is_not_called_hanging() {
     for literal_or_prefixed in [("app", 3), ("ap", 4)] {
         check(|script| script.denying_acl = Some(literal_or_prefixed), 3, hidden, "");
     }
+    let (script, session) = start();
+    script.lock().denying_acl = Some(("app", 3));
+    let run = session.run("find-hanging @").expect(3);
+    assert!(run.text().contains("first ACL locks out every other user"), "{}", run.text());
+
     let unreadable =
         "undecided-transaction its transactional id may be hidden by an ACL that the user cannot read";
     let edit = |acls_error| {

@@ -176,12 +176,11 @@ impl Check<'_> {
                 (Kind::Undecided, format!("its transactional id may be in {cause}"))
             }
             None if coordinators.hides_ids => {
-                remedy.push(Step::new("add a DESCRIBE ACL on the transactional id '*'"));
+                remedy.push(Step::new(grant("a DESCRIBE ACL on the transactional id '*'")));
                 (Kind::Undecided, "its transactional id may be one that the user may not describe".to_owned())
             }
             None if coordinators.hides_acls => {
-                remedy
-                    .push(Step::new("add a DESCRIBE ACL on the cluster, which lets the user read the ACLs"));
+                remedy.push(Step::new(grant("a DESCRIBE ACL on the cluster, to read the ACLs")));
                 (
                     Kind::Undecided,
                     "its transactional id may be hidden by an ACL that the user cannot read".to_owned(),
@@ -229,7 +228,18 @@ fn warn(failed: &BTreeMap<TopicPartition, ClusterError>, hides_topics: bool, con
     if hides_topics {
         console.say(
             Style::Bad,
-            "the user may not see every topic; add a READ ACL on the topic '*', or pass --topic",
+            format!(
+                "the user may not see every topic; pass --topic, {}",
+                grant("a READ ACL on the topic '*'")
+            ),
         );
     }
+}
+
+/// Advises an ACL on a resource that all users share.
+fn grant(acl: &str) -> String {
+    format!(
+        "check as a super user, or add {acl}; under allow.everyone.if.no.acl.found, a resource's first ACL locks out \
+         every other user"
+    )
 }
