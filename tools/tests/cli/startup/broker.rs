@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use kafka_protocol::ResponseError;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
-use kafka_protocol::messages::{FetchRequest, GroupId, OffsetFetchRequest, TopicName};
+use kafka_protocol::messages::{
+    DescribeTransactionsRequest, FetchRequest, GroupId, OffsetFetchRequest, TopicName, TransactionalId,
+};
 use redrive_kafka::{Broker, Kafka, QUIET, wait_for};
 use redrive_wire::Connection;
 
@@ -78,4 +81,28 @@ pub(super) fn observe_loads(kafka: &Kafka, node: &Node, partitions: usize) -> Ve
         Ok((0..partitions).map(outcome).collect())
     });
     outcomes.unwrap()
+}
+
+/// Returns `loads` or `fails` for each partition of `__transaction_state`, given an id in each.
+pub(super) fn observe_transaction_loads(kafka: &Kafka, node: &Node, ids: &[String]) -> Vec<&'static str> {
+    let mut broker = start(kafka, node).expect("a broker starts even if its coordinator cannot load");
+    let address = broker.address();
+    // The log cannot tell: an interrupted load ends with the same message as a complete one.
+    broker.wait_for("the loads", LOADING_LIMIT, |_| has_loaded(&address, ids)).unwrap();
+    let log = broker.log().unwrap();
+    let outcome = |partition| {
+        let error =
+            format!("Error loading transactions from transaction log __transaction_state-{partition} ");
+        if log.contains(&error) { "fails" } else { "loads" }
+    };
+    (0..ids.len()).map(outcome).collect()
+}
+
+/// `Some` once the coordinator of each id answers.
+fn has_loaded(address: &str, ids: &[String]) -> Option<()> {
+    let ids = ids.iter().map(|id| TransactionalId(id.clone().into())).collect();
+    let request = DescribeTransactionsRequest::default().with_transactional_ids(ids);
+    let response = Connection::connect(address, SERVING_LIMIT).ok()?.call_at(&request, 0).ok()?;
+    let answers = [0, ResponseError::TransactionalIdNotFound.code()];
+    response.transaction_states.iter().all(|state| answers.contains(&state.error_code)).then_some(())
 }

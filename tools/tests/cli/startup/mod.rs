@@ -5,4 +5,5 @@ mod mutations;
 pub(crate) mod node;
 mod oracle;
 pub(crate) mod records;
+mod transactions;
 mod verdicts;

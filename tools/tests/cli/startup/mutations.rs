@@ -5,7 +5,7 @@ use std::fs;
 use redrive_tests::logs::Codec;
 
 use super::node::{
-    GROUPS, METADATA_LOG, Node, SNAPSHOT, id, metadata_batch, segment, snapshot, snapshot_footer,
+    Change, GROUPS, METADATA_LOG, Node, SNAPSHOT, id, metadata_batch, segment, snapshot, snapshot_footer,
     snapshot_header,
 };
 use super::records::{commit, messages};
@@ -39,7 +39,7 @@ const FILES: [&str; 17] = [
 ];
 
 /// Valid files whose contents or places Kafka may reject.
-const OTHERS: [(&str, fn(&Node)); 23] = [
+const OTHERS: [(&str, Change); 23] = [
     ("nothing is changed", |_| {}),
     ("the metadata log is on both disks", |node| node.copy_dir(METADATA_LOG, "disk2/__cluster_metadata-0")),
     ("a partition is on both disks", |node| node.copy_dir("disk1/orders-0", "disk2/orders-0")),

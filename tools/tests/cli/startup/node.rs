@@ -19,9 +19,13 @@ pub(crate) const SNAPSHOT: &str = "disk1/__cluster_metadata-0/000000000000000001
 pub(crate) const GROUPS: [(&str, i64); 2] = [("shipping", 11), ("billing", 30)];
 
 const OFFSETS: &str = "__consumer_offsets";
+const TRANSACTIONS: &str = "__transaction_state";
 const TIME_MS: i64 = 1_700_000_000_000;
 /// `metadata.version` 3.9-IV0.
 const METADATA_VERSION: i16 = 21;
+
+/// Changes a node's files.
+pub(crate) type Change = fn(&Node);
 
 /// Node 1. Partition 0 of each topic is on `disk1` with the metadata log, and the others are on `disk2`.
 pub(crate) struct Node(TempDir);
@@ -40,13 +44,22 @@ impl Node {
 
     /// Has a partition of `__consumer_offsets` for each segment.
     pub(crate) fn with_group_logs(segments: &[Vec<u8>]) -> Self {
+        Self::with_logs(OFFSETS, segments)
+    }
+
+    /// Has a partition of `__transaction_state` for each segment, and no `__consumer_offsets`.
+    pub(crate) fn with_transaction_logs(segments: &[Vec<u8>]) -> Self {
+        Self::with_logs(TRANSACTIONS, segments)
+    }
+
+    fn with_logs(topic: &str, segments: &[Vec<u8>]) -> Self {
         let node = Self(scratch_dir().unwrap());
         node.write_disk("disk1");
         node.write_disk("disk2");
-        node.write_metadata(segments.len());
+        node.write_metadata(topic, segments.len());
         let disk = |partition: usize| if partition == 0 { "disk1" } else { "disk2" };
         for (partition, log) in segments.iter().enumerate() {
-            node.write_partition(&format!("{}/{OFFSETS}-{partition}", disk(partition)), id(OFFSETS), 0, log);
+            node.write_partition(&format!("{}/{topic}-{partition}", disk(partition)), id(topic), 0, log);
         }
         for partition in 0..2 {
             node.write_orders(disk(partition), partition);
@@ -127,11 +140,11 @@ impl Node {
         }
     }
 
-    fn write_metadata(&self, group_partitions: usize) {
+    fn write_metadata(&self, internal_topic: &str, internal_partitions: usize) {
         let feature = metadata_record(12, &[&compact("metadata.version"), &METADATA_VERSION.to_be_bytes()]);
         self.write("disk1/bootstrap.checkpoint", snapshot(std::slice::from_ref(&feature)));
         let mut state = vec![feature];
-        for (topic, partitions) in [(OFFSETS, group_partitions), ("orders", 2)] {
+        for (topic, partitions) in [(internal_topic, internal_partitions), ("orders", 2)] {
             state.push(metadata_record(2, &[&compact(topic), &id(topic).0]));
             state.extend((0..partitions as i32).map(|partition| partition_record(topic, partition)));
         }

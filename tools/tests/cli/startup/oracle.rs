@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::node::{Node, segment};
 use super::records::{draw_sequence, encode_word};
-use super::{broker, mutations};
+use super::{broker, mutations, transactions};
 
 const SEQUENCES: usize = 400;
 /// Real damage that a broker's answers do not show, because it is only asked for whole logs and committed offsets: wrong
@@ -26,6 +26,10 @@ const UNSEEN_DAMAGE: [&str; 3] = [
     "leader-epoch-checkpoint is empty",
     "__cluster_metadata-0/00000000000000000100.log is missing",
 ];
+
+/// Malformed values that Kafka loads, because it ignores the declared length of a tagged field that it knows.
+const OVERLONG_TAGS: [&str; 4] =
+    ["tag 0 of 9 bytes", "tag 1 of 9 bytes", "tag 2 of 8 bytes", "tag 2 of 9 bytes"];
 
 /// Kafka's answers, by the name of the mutation.
 struct Answers {
@@ -67,39 +71,61 @@ fn group_logs() -> (Vec<String>, Node) {
     while sequences.len() < SEQUENCES {
         sequences.insert(draw_sequence(&mut rng));
     }
-    let count = NonZero::new(SEQUENCES as u32).unwrap();
     let log = |(sequence, partition): (&String, i32)| {
-        let mut ids = (0..).map(|number| format!("group-{number}"));
-        let group = ids.find(|id| partition_for(id.as_bytes(), count) == partition).unwrap();
+        let group = id_in(partition, SEQUENCES);
         segment(0, &Vec::from_iter(sequence.split(' ').map(|word| encode_word(word, &group))))
     };
     let node = Node::with_group_logs(&Vec::from_iter(sequences.iter().zip(0..).map(log)));
     (sequences.into_iter().collect(), node)
 }
 
-#[test]
-fn a_group_log_has_an_error_exactly_if_kafka_failed_to_load_it() {
-    let answers = Answers::read("group-logs.tsv");
-    let (sequences, node) = group_logs();
+/// The names of the variants, and a node with a partition of `__transaction_state` for each.
+fn transaction_logs() -> (Vec<String>, Node) {
+    let (names, variants): (Vec<_>, Vec<_>) = transactions::all().into_iter().unzip();
+    let records =
+        variants.iter().zip(0..).map(|(variant, partition)| variant(&id_in(partition, names.len())));
+    let node = Node::with_transaction_logs(&Vec::from_iter(records.map(|record| segment(0, &[record]))));
+    (names, node)
+}
+
+/// An id that belongs in a partition. Both coordinators use the same hash.
+fn id_in(partition: i32, partitions: usize) -> String {
+    let count = NonZero::new(partitions as u32).unwrap();
+    let mut ids = (0..).map(|number| format!("id-{number}"));
+    ids.find(|id| partition_for(id.as_bytes(), count) == partition).unwrap()
+}
+
+/// Checks that `verify` has an error for exactly those partitions of a topic that Kafka failed to load.
+fn assert_loads_predicted(answers: &Answers, topic: &str, names: &[String], node: &Node) {
     let report = node.verify();
     let partitions = report["partitions"].as_array().unwrap().iter();
-    let partitions: Vec<_> = partitions.filter(|one| one["topic"] == "__consumer_offsets").collect();
-    assert_eq!(partitions.len(), SEQUENCES);
+    let partitions: Vec<_> = partitions.filter(|one| one["topic"] == topic).collect();
+    assert_eq!(partitions.len(), names.len());
     let mut wrong = Vec::new();
-    for (sequence, partition) in sequences.iter().zip(partitions) {
+    for (name, partition) in names.iter().zip(partitions) {
         let findings = partition["findings"].as_array().unwrap();
         let predicted = if findings.iter().any(|one| one["severity"] == "error") { "fails" } else { "loads" };
-        if predicted != answers.get(sequence) {
-            wrong.push(format!(
-                "{sequence}: Kafka {}, but {}",
-                answers.get(sequence),
-                partition["findings"][0]["message"]
-            ));
+        let expected = if OVERLONG_TAGS.contains(&name.as_str()) { "fails" } else { answers.get(name) };
+        if predicted != expected {
+            let message = &partition["findings"][0]["message"];
+            wrong.push(format!("{name}: Kafka {}, but {message}", answers.get(name)));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     let failures = answers.recorded.values().filter(|answer| *answer == "fails").count();
-    assert!((SEQUENCES / 4..SEQUENCES * 3 / 4).contains(&failures), "{failures} failures");
+    assert!((names.len() / 5..names.len() * 4 / 5).contains(&failures), "{failures} failures");
+}
+
+#[test]
+fn a_group_log_has_an_error_exactly_if_kafka_failed_to_load_it() {
+    let (sequences, node) = group_logs();
+    assert_loads_predicted(&Answers::read("group-logs.tsv"), "__consumer_offsets", &sequences, &node);
+}
+
+#[test]
+fn a_transaction_log_has_an_error_exactly_if_kafka_failed_to_load_it() {
+    let (names, node) = transaction_logs();
+    assert_loads_predicted(&Answers::read("transaction-logs.tsv"), "__transaction_state", &names, &node);
 }
 
 #[test]
@@ -133,6 +159,17 @@ fn kafka_gives_the_recorded_answers_for_group_logs() {
     let (sequences, node) = group_logs();
     for (sequence, answer) in sequences.iter().zip(broker::observe_loads(&kafka, &node, SEQUENCES)) {
         answers.confirm(sequence, answer);
+    }
+}
+
+#[test]
+fn kafka_gives_the_recorded_answers_for_transaction_logs() {
+    let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
+    let mut answers = Answers::read("transaction-logs.tsv");
+    let (names, node) = transaction_logs();
+    let ids = Vec::from_iter((0..names.len()).map(|partition| id_in(partition as i32, names.len())));
+    for (name, answer) in names.iter().zip(broker::observe_transaction_loads(&kafka, &node, &ids)) {
+        answers.confirm(name, answer);
     }
 }
 

@@ -7,7 +7,7 @@ use redrive::producer_state::ProducerSnapshot;
 use redrive_tests::logs::{BatchSpec, TransactionValue, encode_key};
 use serde_json::{Value, json};
 
-use super::node::{METADATA_LOG, Node, SNAPSHOT, segment};
+use super::node::{Change, METADATA_LOG, Node, SNAPSHOT, segment};
 use super::records::{classic_group, commit, group_record};
 use crate::common::{data, finish, hold, redrive, value, write_log, write_topic};
 
@@ -126,7 +126,7 @@ fn records_of_preview_releases_are_read_but_get_no_all_clear() {
 
 #[test]
 fn faults_in_kraft_files_have_their_own_kinds() {
-    let cases: [(&str, fn(&Node)); 3] = [
+    let cases: [(&str, Change); 3] = [
         ("missing-metadata-snapshot", |node| fs::remove_file(node.path(SNAPSHOT)).unwrap()),
         ("quorum-state", |node| node.write(&format!("{METADATA_LOG}/quorum-state"), [])),
         ("node-conflict", |node| node.copy_dir(METADATA_LOG, "disk2/__cluster_metadata-0")),
