@@ -38,6 +38,16 @@ pub trait LogOwner: Debug + Send + Sync {
     /// # Errors
     /// Any error fails the truncation.
     fn lower_cleaner_offset(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error>;
+
+    /// Durably lowers the checkpointed log start offset to at most `offset`. Called before a truncation during or after
+    /// which the log ends below its present start. The default does nothing.
+    ///
+    /// # Errors
+    /// Any error fails the truncation.
+    fn lower_log_start(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
+        let _ = (partition, offset);
+        Ok(())
+    }
 }
 
 /// The segments at one moment.

@@ -37,7 +37,8 @@ impl Log {
             }
             self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
             let syncing = self.core.lock_syncs();
-            self.truncate_segments(&syncing, writer, offset, now_ms).inspect_err(|error| self.lose(error))?;
+            self.truncate_segments(&syncing, writer, offset, now_ms)
+                .inspect_err(|error| self.lose(writer, error))?;
             Ok(true)
         })
     }
@@ -57,6 +58,11 @@ impl Log {
         else {
             return self.restart_locked(syncing, writer, offset, offset, now_ms);
         };
+        if loses_start(&view.segments[last], self.log_start_offset().min(offset), offset)? {
+            self.lower_log_start(view.segments[0].base_offset())?;
+        } else if offset < self.log_start_offset() {
+            self.lower_log_start(offset)?;
+        }
         writer.recovery_checkpoint.truncate(&*self.core.storage, &writer.directory, offset)?;
         if let Some(active) = view.segments.last() {
             writer.savepoints.before_truncation(&writer.producers, active, offset);
@@ -100,7 +106,8 @@ impl Log {
         if data_end < log_start {
             // The batch that held the log start is gone. What is left can no longer be read, and recovery would find
             // that the log ends below its start.
-            return self.restart_locked(syncing, writer, offset, log_start, now_ms);
+            self.restart_locked(syncing, writer, offset, log_start, now_ms)?;
+            return self.cover_log_start(writer, now_ms);
         }
         self.core.sync_locked(syncing)?;
         self.core.truncated(syncing, offset, true);
@@ -118,6 +125,22 @@ impl Log {
         Ok(())
     }
 
+    /// Adds an empty segment at the log start if the first segment begins above it. A read there would find nothing.
+    fn cover_log_start(&self, writer: &mut Writer, now_ms: i64) -> Result<(), Error> {
+        let log_start = self.log_start_offset();
+        let active = Arc::clone(writer.active().segment());
+        if active.base_offset() <= log_start {
+            return Ok(());
+        }
+        let storage = Arc::clone(&self.core.storage);
+        let directory = &writer.directory;
+        let config = segment_config(&writer.config, 0);
+        let empty = SegmentWriter::create(storage, directory, log_start, config, now_ms)?.close()?;
+        self.core.storage.sync_directory(directory).map_err(Error::sync(directory))?;
+        self.publish(writer, vec![empty, active]);
+        Ok(())
+    }
+
     /// Corrects the old producer states that survive a truncation into the sealed, possibly compacted segments. They may
     /// list a transaction as open whose marker the cleaner has removed, and no leader would send that marker again.
     fn keep_transactions_ended(
@@ -131,6 +154,14 @@ impl Log {
         writer.savepoints.iter_mut().try_for_each(|state| forget_cleaned(state, segments))?;
         // It is only a cache, so it is removed instead.
         writer.recovery_checkpoint.truncate(storage, &writer.directory, Offset(0))
+    }
+
+    /// Makes a restart take the log start to be at most `offset`, because recovery refuses a log that ends below its start.
+    /// Neither a checkpoint nor a reopened log gets a start above the recovery point, so that is lowered too.
+    fn lower_log_start(&self, offset: Offset) -> Result<(), Error> {
+        self.core.set_recovery_point(self.recovery_point().min(offset));
+        let owner = self.core.owner.lock().clone();
+        owner.map_or(Ok(()), |owner| owner.lower_log_start(&self.core.topic_partition, offset))
     }
 
     /// Lowers the recovery point and cleaner checkpoint before a truncation.
@@ -180,7 +211,9 @@ impl Log {
     }
 
     /// Poisons the log after a failed truncation, which leaves its content unknown.
-    fn lose(&self, error: &Error) {
+    fn lose(&self, writer: &mut Writer, error: &Error) {
+        // Recovery removes the `.deleted` files instead. They tell it to drop the leader epochs of their segments.
+        writer.deleted.clear();
         if let Some(error) = error.of_storage() {
             self.core.fail(error);
             self.core.lose(error);
@@ -213,7 +246,7 @@ impl Log {
     ) -> Result<(), Error> {
         self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
         self.restart_locked(&self.core.lock_syncs(), writer, offset, log_start, now_ms)
-            .inspect_err(|error| self.lose(error))
+            .inspect_err(|error| self.lose(writer, error))
     }
 
     fn restart_locked(
@@ -228,6 +261,10 @@ impl Log {
         writer.truncations += 1;
         count_truncation(writer, Offset(0));
         self.lower_checkpoints(offset, offset)?;
+        let recovery_point = self.recovery_point();
+        // The segments go from the end, so the log passes below its start.
+        let first = view.segments.first().map_or(offset, |segment| segment.base_offset());
+        self.lower_log_start(first.min(offset))?;
         writer.recovery_checkpoint.truncate(&*self.core.storage, &writer.directory, Offset(0))?;
         writer.active = None;
         let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
@@ -244,7 +281,6 @@ impl Log {
         };
         // Create the new segment first, so that the log does not restart at 0 after a crash, unless it would overlap
         // an old one.
-        let first = view.segments.first().map_or(offset, |segment| segment.base_offset());
         let is_inside = (first..self.log_end_offset()).contains(&offset)
             || view.segments.iter().any(|segment| segment.base_offset() == offset);
         let early = if is_inside { None } else { Some(create(&writer.directory)?) };
@@ -278,9 +314,19 @@ impl Log {
         });
         self.publish(writer, segments);
         self.store_high_watermark(writer, offset);
+        self.core.set_recovery_point(recovery_point);
         self.core.truncated(syncing, offset, false);
         Ok(())
     }
+}
+
+/// Whether a truncation to `offset` leaves `segment`, the last one, ending below `log_start`.
+fn loses_start(segment: &Segment, log_start: Offset, offset: Offset) -> Result<bool, Error> {
+    if segment.base_offset() >= log_start {
+        return Ok(false);
+    }
+    let reaching_start = segment.find(Offset(log_start.0 - 1))?;
+    Ok(reaching_start.is_none_or(|batch| batch.last_offset >= offset))
 }
 
 fn count_truncation(writer: &mut Writer, offset: Offset) {

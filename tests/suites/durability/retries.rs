@@ -1,15 +1,17 @@
 //! Calls that are repeated after a failed sync, or that run while another thread handles one.
 
 use std::io;
+use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use redrive::durability::Durability;
 use redrive::io::{Entry, Storage, StorageFile, WritableFile};
+use redrive::log_dir::{LogDir, LogManager, OpenOptions};
 use redrive::testing::{CrashFault, CrashStorage, Operation};
-use redrive::types::Offset;
-use redrive_tests::harness::log::{Fixture, NOW, state};
+use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::log::{Fixture, NOW, bases, epochs, lead, range, state};
 
 use crate::support::{append, config, crash_storage, done, open};
 
@@ -28,6 +30,68 @@ fn a_partition_that_is_created_again_after_a_failed_sync_survives_a_power_loss()
         drop(log);
         storage.power_loss(seed);
         assert_eq!(open(&storage, &state(false)).0.log_end_offset(), Offset(1), "seed {seed}");
+    }
+}
+
+/// An epoch that starts below the first segment is evidence of a lost segment.
+#[test]
+fn a_full_truncation_that_fails_leaves_no_leader_epoch_below_the_first_segment() {
+    for at in 0.. {
+        let storage = crash_storage();
+        let (log, _) = open(&storage, &state(true));
+        append(&log);
+        storage.set_fault(storage.operations() + at, CrashFault::Io);
+        let result = log.truncate_fully_and_start_at(Offset(5), None, NOW);
+        storage.clear_fault();
+        log.remove_deleted(i64::MAX).expect("removed");
+        drop(log);
+        let (log, _) = open(&storage, &state(false));
+        assert!(epochs(&log).iter().all(|entry| entry[1] >= bases(&log)[0]), "operation {at}");
+        if result.is_ok() && at > 20 {
+            break;
+        }
+    }
+}
+
+/// Such a truncation empties the log, so for a moment it ends below its start.
+#[test]
+fn a_log_opens_after_an_io_error_in_a_truncation_of_the_batch_that_holds_its_start() {
+    let open_root = |storage: &CrashStorage| {
+        let threads = NonZero::<usize>::MIN;
+        let options =
+            OpenOptions { threads, config: &|_| config(), may_reset: false, now_ms: NOW, progress: None };
+        let (root, _) =
+            LogManager::open(Arc::new(storage.clone()), Path::new("/log"), &options).expect("opened");
+        assert!(root.failed().is_empty(), "{:?}", root.failed());
+        root
+    };
+    let partition = TopicPartition::new("t", 0);
+    for reopens in [false, true] {
+        for at in 0.. {
+            let storage = crash_storage();
+            let root = open_root(&storage);
+            let log = root.create(&partition, None, config(), NOW).expect("a log");
+            lead(&log, &range(0, 4));
+            log.update_high_watermark(Offset(5)).expect("an offset");
+            log.increment_log_start_offset(Offset(2)).expect("raised");
+            root.checkpoint().expect("written");
+            let fault_at = storage.operations() + at;
+            storage.set_fault(fault_at, CrashFault::Io);
+            let _ = log.truncate_to(Offset(4), NOW);
+            if storage.operations() <= fault_at {
+                break;
+            }
+            if reopens {
+                root.reopen(&partition, NOW).unwrap_or_else(|error| panic!("operation {at}: {error}"));
+                root.checkpoint().expect("written");
+            }
+            drop((root, log));
+            storage.kill();
+            drop(open_root(&storage));
+            let dir = LogDir::open(Arc::new(storage.clone()), Path::new("/log")).expect("a log directory");
+            dir.check_complete(&dir.partitions()[0])
+                .unwrap_or_else(|error| panic!("operation {at}: {error}"));
+        }
     }
 }
 

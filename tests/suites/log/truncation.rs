@@ -224,6 +224,17 @@ fn a_log_truncated_inside_the_batch_that_contains_its_start_reopens() {
 }
 
 #[test]
+fn a_log_truncated_inside_the_batch_that_contains_its_start_is_readable_from_its_start() {
+    let log = memory().0.open(&small_segments());
+    lead(&log, &range(0, 4));
+    log.update_high_watermark(Offset(5)).expect("an offset");
+    log.increment_log_start_offset(Offset(2)).expect("raised");
+    log.truncate_to(Offset(4), NOW).expect("truncated");
+    lead(&log, &range(0, 1));
+    assert_eq!((log.log_start_offset(), bounds(&log)), (Offset(2), vec![(4, 5)]));
+}
+
+#[test]
 fn truncation_after_a_restart_deletes_later_segments() {
     for dir in places() {
         let log = dir.open(&segments_of(10));

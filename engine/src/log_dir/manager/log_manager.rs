@@ -153,6 +153,14 @@ impl LogOwner for OffsetCheckpoints {
         file.is_outdated |= lower(&mut file.entries, partition, offset);
         self.update(CLEANER_OFFSETS, &mut file)
     }
+
+    fn lower_log_start(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
+        let _writing = self.recovery_points.lock();
+        let mut entries = read_checkpoint(&*self.storage, &self.path.join(LOG_STARTS))?;
+        lower(&mut entries, partition, offset);
+        // Also if it is low enough, because the attempt that lowered it may have failed to sync.
+        if entries.contains_key(partition) { self.write(LOG_STARTS, &entries) } else { Ok(()) }
+    }
 }
 
 /// Returns whether the entry changed.
