@@ -4,12 +4,13 @@
 //! - [`rows`]: data of table-driven tests.
 //! - [`vectors`]: small inputs with results from Kafka's own classes.
 //! - [`naive`]: the reference loader.
-//! - [`models`]: reference models of producer state, transactional reads and compaction.
+//! - [`models`]: reference models of a partition, producer state and compaction.
 //! - [`harness`]: helpers that drive the engine.
+//! - [`workload`]: random operations on a log and its model.
 //! - [`logs`]: an independent writer of batches and random transaction logs.
 //! - [`scale`], [`kernel_probe`]: run sizes and skip conditions.
 //!
-//! Only `harness` uses the engine, so a bug in it cannot also hide in the oracle. For the same reason, `naive` and
+//! Only `harness` and `workload` use the engine, so a bug in it cannot also hide in the oracle. For the same reason, `naive` and
 //! `logs` share no code with each other.
 
 #![deny(unsafe_code)]
@@ -24,6 +25,7 @@ pub use redrive_naive as naive;
 pub mod rows;
 pub mod scale;
 pub mod vectors;
+pub mod workload;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]

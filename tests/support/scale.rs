@@ -1,5 +1,6 @@
 //! Run sizes. Tests are short by default; `REDRIVE_DEEP=1` selects the long runs.
 
+use std::ops::Range;
 use std::{env, io};
 
 use nix::sys::statvfs::statvfs;
@@ -13,6 +14,17 @@ pub fn is_deep() -> bool {
 /// Returns `quick` by default and `deep` in a long run.
 pub fn scaled<T>(quick: T, deep: T) -> T {
     if is_deep() { deep } else { quick }
+}
+
+/// Returns the number in an environment variable, if that is set.
+pub fn setting(name: &str) -> Option<u64> {
+    env::var(name).ok().map(|text| text.parse().expect("a number"))
+}
+
+/// Returns the seeds of a random test. `REDRIVE_FIRST_SEED` and `REDRIVE_SEEDS` override the arguments.
+pub fn seeds(first: u64, count: u64) -> Range<u64> {
+    let first = setting("REDRIVE_FIRST_SEED").unwrap_or(first);
+    first..first + setting("REDRIVE_SEEDS").unwrap_or(count)
 }
 
 /// Creates a temporary directory for a test that syncs or replaces many files. A short run uses tmpfs if it has 2 GiB

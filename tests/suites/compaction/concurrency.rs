@@ -14,37 +14,42 @@ use redrive::producer_state::Isolation;
 use redrive::replay::Replay;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::{Offset, TopicPartition};
-use redrive_tests::harness::log::{self as harness, Fixture, memory};
+use redrive_tests::harness::log::{self as harness, Fixture, cleanable_from, memory};
 use redrive_tests::logs::{Rng, TransactionValue, encode_key};
+use redrive_tests::models::partition::Shown;
 use redrive_tests::scale::scaled;
+use redrive_tests::workload::{Operation, Workload, consumed};
 
 use crate::harness::log_dir::TestLogDir;
 use crate::harness::notation;
 use crate::harness::notation::with_map_for;
-use crate::harness::random_log::{Consumed, RandomWriter, random_config, range_from, segments, view};
+use crate::harness::random_log::{WRITES, random_config, random_workload, segments, view};
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
 
 /// A log of several MiB, because the throttle is called once per MiB.
-fn large(seed: u64) -> (Fixture, Log, RandomWriter) {
-    let mut writer = RandomWriter::new(seed);
-    let config =
-        LogConfig { segment_bytes: 1 << 20, segment_index_bytes: 4096, ..random_config(&mut writer.rng) };
+fn large(seed: u64) -> (Fixture, Log, Workload) {
+    let mut workload = random_workload(seed);
+    let config = LogConfig {
+        segment_bytes: 1 << 20,
+        segment_index_bytes: 4096,
+        ..random_config(&mut workload.generator.rng)
+    };
     let dir = memory().0;
     let log = dir.open(&config);
-    writer.padding = 150_000;
-    writer.write(&log, 60);
-    writer.settle(&log);
-    (dir, log, writer)
+    workload.generator.shape.padding = 150_000..=150_000;
+    workload.run_some(&log, &WRITES, 60);
+    workload.settle(&log);
+    (dir, log, workload)
 }
 
 fn clean(log: &Log, now_ms: i64, throttle: &dyn Fn(u64) -> ControlFlow<()>) -> Result<CleaningReport, Error> {
     let start = log.log_start_offset().0;
-    Cleaner::new(&with_map_for(1000))?.clean(log, range_from(log, start), now_ms, throttle)
+    Cleaner::new(&with_map_for(1000))?.clean(log, cleanable_from(log, start), now_ms, throttle)
 }
 
 /// Returns the newest record of each key that is not deleted. Tombstones may be removed.
-fn newest(consumed: &[Consumed]) -> BTreeMap<&[u8], &Consumed> {
+fn newest(consumed: &[Shown]) -> BTreeMap<&[u8], &Shown> {
     let mut newest = BTreeMap::new();
     for record in consumed {
         let Some(key) = &record.1 else { continue };
@@ -59,18 +64,10 @@ fn fetch(log: &Log, from: i64) -> Fetch {
     log.fetch(Offset(from), &limits, COMMITTED).expect("a fetch")
 }
 
-fn rest(records: &mut redrive::log::LogRecords) -> Vec<Consumed> {
-    let mut consumed = Vec::new();
-    while let Some(record) = records.next().expect("a record") {
-        consumed.push((record.offset.0, record.key.map(<[u8]>::to_vec), record.value.map(<[u8]>::to_vec)));
-    }
-    consumed
-}
-
 #[test]
 fn open_readers_fetches_and_snapshots_keep_their_data_during_a_pass() {
     for seed in 0..scaled(1, 3) {
-        let (dir, log, writer) = large(seed);
+        let (dir, log, workload) = large(seed);
         let (all, bytes) = (view(&log, 0, COMMITTED), segments(&log));
         let readers = RefCell::new(Vec::new());
         let hold = |_| {
@@ -83,10 +80,10 @@ fn open_readers_fetches_and_snapshots_keep_their_data_during_a_pass() {
             ControlFlow::Continue(())
         };
         assert!(hold(0).is_continue());
-        let report = clean(&log, writer.now_ms, &hold).expect("a pass");
+        let report = clean(&log, workload.generator.now_ms, &hold).expect("a pass");
         assert!(report.replaced > 3, "{report:?}");
         // Delete the replaced files as well.
-        log.remove_deleted(writer.now_ms).expect("removed");
+        log.remove_deleted(workload.generator.now_ms).expect("removed");
         assert_eq!(dir.with_suffix(".deleted"), Vec::<String>::new());
         let readers = readers.into_inner();
         assert!(readers.len() > 3, "{} throttle calls", readers.len());
@@ -95,7 +92,7 @@ fn open_readers_fetches_and_snapshots_keep_their_data_during_a_pass() {
         assert!(of_first.iter().zip(&bytes).all(|(readers, (_, before))| **readers == **before));
         assert_eq!(readers[0].1, all);
         for (mut records, expected, copy, fetched, _) in readers {
-            assert_eq!(rest(&mut records), expected[1..]);
+            assert_eq!(consumed(&mut records), expected[1..]);
             assert_eq!(fetched.bytes[..], copy);
         }
     }
@@ -104,15 +101,16 @@ fn open_readers_fetches_and_snapshots_keep_their_data_during_a_pass() {
 #[test]
 fn appends_during_passes_keep_the_newest_record_of_each_key() {
     for seed in 0..scaled(1, 3) {
-        let (dir, log, mut writer) = large(seed);
-        let (is_over, passes, now_ms) = (AtomicBool::new(false), AtomicUsize::new(0), writer.now_ms);
-        writer.padding = 3000;
+        let (dir, log, mut workload) = large(seed);
+        let (is_over, passes, now_ms) =
+            (AtomicBool::new(false), AtomicUsize::new(0), workload.generator.now_ms);
+        workload.generator.shape.padding = 3000..=3000;
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let mut written = 0;
                 while written < 30 || passes.load(Ordering::Acquire) < 2 {
-                    writer.write(&log, 10);
-                    writer.settle(&log);
+                    workload.run_some(&log, &WRITES, 10);
+                    workload.settle(&log);
                     written += 1;
                 }
                 is_over.store(true, Ordering::Release);
@@ -123,8 +121,11 @@ fn appends_during_passes_keep_the_newest_record_of_each_key() {
             }
         });
         let uncleaned = memory().0.open(&log.config());
-        for batch in &writer.sent {
-            uncleaned.append_as_follower(batch, i32::MAX, now_ms).expect("an append").expect("a batch");
+        for batch in &workload.model.uncompacted {
+            uncleaned
+                .append_as_follower(batch.bytes(), i32::MAX, now_ms)
+                .expect("an append")
+                .expect("a batch");
         }
         uncleaned.update_high_watermark(uncleaned.log_end_offset()).expect("an offset");
         let all = view(&uncleaned, 0, COMMITTED);
@@ -149,17 +150,17 @@ fn a_truncation_into_the_range_cancels_the_pass_and_loses_nothing() {
     let (mut cancelled, mut completed) = (0, 0);
     for seed in 0..scaled(2, 4) {
         for moment in (0..).step_by(scaled(5, 1)) {
-            let (_dir, log, writer) = large(seed);
-            let (now_ms, writer) = (writer.now_ms, RefCell::new(writer));
+            let (_dir, log, workload) = large(seed);
+            let (now_ms, workload) = (workload.generator.now_ms, RefCell::new(workload));
             let (calls, after) = (Cell::new(0), RefCell::new(Vec::new()));
-            let uncleanable = range_from(&log, 0).first_uncleanable_offset.0;
+            let uncleanable = cleanable_from(&log, 0).first_uncleanable_offset.0;
             let to = Rng::new(seed << 8 | moment).below(uncleanable as u64 * 9 / 8) as i64;
             let result = clean(&log, now_ms, &|_| {
                 if calls.replace(calls.get() + 1) == moment {
-                    log.truncate_to(Offset(to), now_ms).expect("a truncation");
-                    let mut writer = writer.borrow_mut();
-                    writer.write(&log, 5);
-                    writer.settle(&log);
+                    let mut workload = workload.borrow_mut();
+                    workload.run(&log, &Operation::Truncate(to));
+                    workload.run_some(&log, &WRITES, 5);
+                    workload.settle(&log);
                     *after.borrow_mut() = view(&log, 0, COMMITTED);
                 }
                 ControlFlow::Continue(())
@@ -200,7 +201,7 @@ fn a_range_chosen_before_a_truncation_cancels_the_pass() {
     let log = memory().0.open(&notation::compacted());
     let mut writer = notation::NotationWriter::default();
     writer.append(&log, "n a | n b | n c |");
-    let range = range_from(&log, 0);
+    let range = cleanable_from(&log, 0);
     log.truncate_to(Offset(0), 0).expect("a truncation");
     writer.append(&log, "n a | n a | n d |");
     log.update_high_watermark(Offset(1)).expect("an offset");
@@ -215,7 +216,7 @@ fn a_range_that_ends_inside_a_rewritten_segment_cancels_the_pass() {
     let log = memory().0.open(&notation::compacted());
     let mut writer = notation::NotationWriter::default();
     writer.append(&log, "n a | n b |");
-    let range = range_from(&log, 0);
+    let range = cleanable_from(&log, 0);
     log.truncate_to(Offset(1), 0).expect("a truncation");
     writer.append(&log, "n b; n b; n a |");
     log.update_high_watermark(Offset(3)).expect("an offset");
@@ -227,8 +228,9 @@ fn a_range_that_ends_inside_a_rewritten_segment_cancels_the_pass() {
 
 #[test]
 fn the_check_before_a_replacement_is_throttled_too() {
-    let [unchecked, checked] = [false, true].map(|checks_all| {
-        let (_dir, log, writer) = large(0);
+    // Only segments that are replaced are checked, so the seed must give a log in which all are.
+    let pass = |seed, checks_all| {
+        let (_dir, log, workload) = large(seed);
         let reported = Cell::new(0);
         let throttle = |bytes| {
             reported.set(reported.get() + bytes);
@@ -236,10 +238,14 @@ fn the_check_before_a_replacement_is_throttled_too() {
         };
         let mut cleaner =
             Cleaner::new(&CleanerConfig { checks_all, ..with_map_for(1000) }).expect("a cleaner");
-        let report = cleaner.clean(&log, range_from(&log, 0), writer.now_ms, &throttle).expect("a pass");
-        assert_eq!(report.replaced, report.segments, "{report:?}");
-        (reported.get(), report.bytes_before + report.bytes_after)
-    });
+        let report = cleaner
+            .clean(&log, cleanable_from(&log, 0), workload.generator.now_ms, &throttle)
+            .expect("a pass");
+        (report.replaced == report.segments)
+            .then(|| (reported.get(), report.bytes_before + report.bytes_after))
+    };
+    let (unchecked, checked) =
+        (1..20).find_map(|seed| Some((pass(seed, false)?, pass(seed, true)?))).expect("a seed");
     // A final part of less than 1 MiB is not reported.
     assert!(checked.0 + (1 << 20) > unchecked.0 + checked.1, "{checked:?} {unchecked:?}");
 }

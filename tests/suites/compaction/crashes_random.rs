@@ -16,18 +16,15 @@ use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::Offset;
-use redrive_tests::harness::log::{self as harness, Fixture, epochs, state};
+use redrive_tests::harness::log::{self as harness, Fixture, cleanable_from, epochs, state};
 use redrive_tests::models::compaction::{ParsedBatch, parse};
-use redrive_tests::scale::scaled;
+use redrive_tests::models::partition::Shown;
+use redrive_tests::scale::{scaled, seeds};
 
 use crate::harness::notation::with_map_for;
-use crate::harness::random_log::{Consumed, RandomWriter, random_config, range_from, segments, view};
+use crate::harness::random_log::{WRITES, random_config, random_workload, segments, view};
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
-
-fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
-}
 
 /// The event after the injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,29 +69,29 @@ impl Scenario {
         storage.sync_directory(Path::new("/")).expect("synced");
         storage.kill();
         let dir = Fixture::on(Arc::new(storage.clone()), "/d/t-0");
-        let mut writer = RandomWriter::new(seed);
-        let config = random_config(&mut writer.rng);
+        let mut workload = random_workload(seed);
+        let config = random_config(&mut workload.generator.rng);
         let log = dir.open(&config);
-        writer.write(&log, 30);
-        writer.settle(&log);
+        workload.run_some(&log, &WRITES, 34);
+        workload.settle(&log);
         let mut first_dirty_offset = 0;
         if seed.is_multiple_of(3) {
             // Start from a log that was compacted before.
             first_dirty_offset =
-                clean(&log, range_from(&log, 0), writer.now_ms).expect("a pass").end_offset.0;
-            writer.now_ms += 60_000;
-            writer.write(&log, 15);
-            writer.settle(&log);
+                clean(&log, cleanable_from(&log, 0), workload.generator.now_ms).expect("a pass").end_offset.0;
+            workload.generator.now_ms += 60_000;
+            workload.run_some(&log, &WRITES, 17);
+            workload.settle(&log);
         }
         log.flush(log.log_end_offset()).expect("flushed");
-        log.remove_deleted(writer.now_ms).expect("removed");
+        log.remove_deleted(workload.generator.now_ms).expect("removed");
         if seed % 2 == 1 {
             // Leftovers of a failed pass that could not delete its output.
             dir.put("00000000000000000001.log.cleaned", b"");
         }
         storage.sync_directory(&dir.directory).expect("synced");
-        let (range, before) = (range_from(&log, first_dirty_offset), segments(&log));
-        Self { storage, dir, log, now_ms: writer.now_ms, range, before }
+        let (range, before) = (cleanable_from(&log, first_dirty_offset), segments(&log));
+        Self { storage, dir, log, now_ms: workload.generator.now_ms, range, before }
     }
 
     fn clean(&self) -> Result<CleaningReport, Error> {
@@ -147,7 +144,7 @@ fn check_groups(found: &Bytes, before: &Bytes, cleaned: &Bytes) -> Result<usize,
 }
 
 /// Returns the data batches without timestamps. Delete horizons depend on when and how often a log was compacted.
-fn data(log: &Log) -> Vec<(i64, i64, Vec<Consumed>)> {
+fn data(log: &Log) -> Vec<(i64, i64, Vec<Shown>)> {
     let batches = segments(log).into_iter().flat_map(|(_, bytes)| parse(&bytes));
     let records = |batch: &ParsedBatch| {
         let records = batch.records.iter();
@@ -204,7 +201,7 @@ fn run(seed: u64, at: usize, fault: CrashFault, ending: Ending, baseline: &Basel
     expect(log.log_end_offset() == log_end, "the log end")?;
     expect(epochs(log) == baseline.epochs, "leader epochs")?;
     expect(producers(log) == states, &format!("{:?}\nnot {states:?}", producers(log)))?;
-    let consumed: BTreeSet<Consumed> = view(log, 0, COMMITTED).into_iter().collect();
+    let consumed: BTreeSet<Shown> = view(log, 0, COMMITTED).into_iter().collect();
     expect(consumed.is_subset(&baseline.consumed_before), "consumers see new records")?;
     expect(consumed.is_superset(&baseline.consumed_after), "consumers miss records")?;
     scenario.clean().map_err(|error| format!("the next pass: {error}"))?;
@@ -227,10 +224,10 @@ struct Baseline {
     changes: usize,
     cleaned: Bytes,
     epochs: Vec<Vec<i64>>,
-    consumed_before: BTreeSet<Consumed>,
-    consumed_after: BTreeSet<Consumed>,
+    consumed_before: BTreeSet<Shown>,
+    consumed_after: BTreeSet<Shown>,
     /// The data after a second pass.
-    data: Vec<(i64, i64, Vec<Consumed>)>,
+    data: Vec<(i64, i64, Vec<Shown>)>,
 }
 
 impl Baseline {
@@ -250,9 +247,9 @@ impl Baseline {
 
 #[test]
 fn a_fault_at_any_operation_leaves_each_group_unchanged_or_compacted() {
-    let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 0), setting("REDRIVE_SEEDS", scaled(1, 3)));
+    let seeds = seeds(0, scaled(1, 3));
     let (mut runs, mut changes, mut completed) = (0, 0, 0);
-    for seed in first..first + seeds {
+    for seed in seeds.clone() {
         let baseline = Baseline::new(seed);
         changes += baseline.changes;
         for at in 0..baseline.changes {
@@ -270,8 +267,8 @@ fn a_fault_at_any_operation_leaves_each_group_unchanged_or_compacted() {
             }
         }
     }
-    println!("seeds {first}..{}: {changes} changes, {runs} runs, {completed} completed", first + seeds);
-    assert!(changes as u64 > 50 * seeds, "{changes} changes");
+    println!("seeds {seeds:?}: {changes} changes, {runs} runs, {completed} completed");
+    assert!(changes as u64 > 50 * (seeds.end - seeds.start), "{changes} changes");
 }
 
 #[test]

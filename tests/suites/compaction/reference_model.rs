@@ -5,31 +5,27 @@
 //! reference_model:: -- --nocapture`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
 
-use redrive::compaction::Cleaner;
 use redrive::log::{Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, epochs, memory, state};
 use redrive_tests::models::compaction::{AbortEntry, ParsedBatch, PassInput, clean, parse};
+use redrive_tests::models::partition::Shown;
+use redrive_tests::scale::seeds;
+use redrive_tests::workload::{Kind, Operation, Outcome, Workload};
 
-use crate::harness::notation::with_map_for;
 use crate::harness::random_log::{
-    Consumed, RandomWriter, aborted, difference, pass_input, random_config, range_from, segments, view,
+    WRITES, aborted, difference, pass_input, random_config, random_workload, segments, view,
 };
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
-
-fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
-}
 
 /// Invariants that any cleaner must preserve.
 struct Before {
     offsets: [i64; 4],
     epochs: Vec<Vec<i64>>,
-    consumed: Vec<Consumed>,
+    consumed: Vec<Shown>,
     producers: BTreeMap<i64, ProducerPosition>,
 }
 
@@ -83,7 +79,7 @@ impl Before {
             assert!(key.is_none() || is_due || has_successor(), "{record:?} is gone");
         }
         for from in self.offsets[0]..=self.offsets[3] {
-            let expected: Vec<Consumed> =
+            let expected: Vec<Shown> =
                 consumed.iter().filter(|(offset, ..)| *offset >= from).cloned().collect();
             assert_eq!(view(log, from, COMMITTED), expected, "from {from}");
         }
@@ -149,17 +145,16 @@ fn copy_of(dir: &Fixture, without: &[&str]) -> Fixture {
 struct Run {
     dir: Fixture,
     log: Log,
-    writer: RandomWriter,
-    first_dirty: i64,
+    workload: Workload,
     counts: BTreeMap<&'static str, usize>,
 }
 
 impl Run {
     fn new(seed: u64) -> Self {
-        let mut writer = RandomWriter::new(seed);
-        let (dir, config) = (memory().0, random_config(&mut writer.rng));
+        let mut workload = random_workload(seed);
+        let (dir, config) = (memory().0, random_config(&mut workload.generator.rng));
         let log = dir.open(&config);
-        Self { dir, log, writer, first_dirty: 0, counts: BTreeMap::new() }
+        Self { dir, log, workload, counts: BTreeMap::new() }
     }
 
     fn config(&self) -> LogConfig {
@@ -170,55 +165,42 @@ impl Run {
         *self.counts.entry(context).or_default() += usize::from(happened);
     }
 
+    /// Draws and runs an operation.
+    fn perform(&mut self, kind: Kind) -> Outcome {
+        let operation = self.workload.draw_kind(&self.log, kind).expect("an operation");
+        self.workload.run(&self.log, &operation)
+    }
+
     /// Simulates the activity between two passes.
     fn write_and_advance(&mut self) {
-        let batches = *self.writer.rng.pick(&[0, 10, 40]);
-        self.writer.write(&self.log, batches);
-        let (high_watermark, end) = (self.log.high_watermark().0, self.log.log_end_offset().0);
-        let rng = &mut self.writer.rng;
-        match rng.below(4) {
-            0 => {
-                let to = high_watermark + rng.below((end - high_watermark + 1) as u64) as i64;
-                self.log.update_high_watermark(Offset(to)).expect("an offset");
-            }
-            1 => {
-                self.log.update_high_watermark(Offset(end)).expect("an offset");
-            }
-            _ => self.writer.settle(&self.log),
+        let writes = *self.workload.generator.rng.pick(&[0, 11, 45]);
+        self.workload.run_some(&self.log, &WRITES, writes);
+        match self.workload.generator.rng.below(4) {
+            0 => _ = self.perform(Kind::RaiseHighWatermark),
+            1 => _ = self.perform(Kind::Replicate),
+            _ => self.workload.settle(&self.log),
         }
-        let rng = &mut self.writer.rng;
-        self.writer.now_ms += *rng.pick(&[0, 1000, 30_000, 50_000, 90_000]);
-        let expired = rng.once_in(3) && self.log.remove_expired_producers(self.writer.now_ms) > 0;
-        let starts_inside = rng.once_in(6);
+        self.perform(Kind::AdvanceClock);
+        let expired = self.workload.generator.rng.once_in(3)
+            && matches!(self.perform(Kind::ExpireProducers), Outcome::Expired(1..));
+        let starts_inside = self.workload.generator.rng.once_in(6);
         if starts_inside {
-            let (start, stable) = (self.log.log_start_offset().0, self.log.last_stable_offset().0);
-            let to = start + rng.below(((stable - start) / 3 + 1) as u64) as i64;
-            self.log.increment_log_start_offset(Offset(to)).expect("an offset");
-            if rng.once_in(2) {
-                self.log.delete_old_segments(self.writer.now_ms).expect("deleted");
-            }
+            self.perform(Kind::DeleteStable);
         }
         self.count("producers expired", expired);
         self.count("log start moved", starts_inside);
     }
 
     fn pass(&mut self) {
-        let start = self.log.log_start_offset().0;
-        let rng = &mut self.writer.rng;
-        // A checkpoint may be lost.
-        let dirty =
-            if rng.once_in(6) { rng.below(self.first_dirty as u64 + 1) as i64 } else { self.first_dirty };
-        let range = range_from(&self.log, dirty.max(start));
-        if range.first_dirty_offset >= range.first_uncleanable_offset {
-            return;
-        }
-        let keys_max = *rng.pick(&[1, 2, 5, 10, 1000, 1000]);
-        let now_ms = self.writer.now_ms;
+        let drawn = self.workload.draw_kind(&self.log, Kind::Compact);
+        let Some(operation @ Operation::Compact { range, keys_max }) = drawn else { return };
+        let now_ms = self.workload.generator.now_ms;
         let pass = pass_input(&self.log, range, now_ms, keys_max);
         let before = Before::new(&self.log);
         let expected = clean(&pass);
-        let mut cleaner = Cleaner::new(&with_map_for(keys_max)).expect("a cleaner");
-        let report = cleaner.clean(&self.log, range, now_ms, &|_| ControlFlow::Continue(())).expect("a pass");
+        let Outcome::Compacted(report) = self.workload.run(&self.log, &operation) else {
+            panic!("no report")
+        };
         if let Some(difference) = difference(&self.log, &expected.batches) {
             panic!("{difference}\n{range:?}, {keys_max} keys, now {now_ms}, {:?}", pass.last_records);
         }
@@ -241,10 +223,9 @@ impl Run {
         assert_eq!(entries.collect::<Vec<_>>(), expected.aborted);
         assert!(spared < 3, "{spared} entries of transactions without data");
         before.check(&self.log, &pass, expected.end_offset);
-        if self.writer.rng.once_in(3) {
+        if self.workload.generator.rng.once_in(3) {
             before.check_rebuilt(&self.dir, &self.log);
         }
-        self.first_dirty = expected.end_offset;
         let bytes: usize = pass.segments.iter().map(|(_, bytes)| bytes.len()).sum();
         let retained: usize = segments(&self.log).iter().map(|(_, bytes)| bytes.len()).sum();
         self.count("passes", true);
@@ -263,9 +244,9 @@ impl Run {
 
 #[test]
 fn every_pass_on_a_random_log_matches_the_model() {
-    let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 0), setting("REDRIVE_SEEDS", 60));
+    let seeds = seeds(0, 60);
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    for seed in first..first + seeds {
+    for seed in seeds.clone() {
         let _seed = SeedOnPanic(seed);
         let mut run = Run::new(seed);
         for _ in 0..6 {
@@ -275,8 +256,8 @@ fn every_pass_on_a_random_log_matches_the_model() {
         assert!(run.config().check().is_ok());
         run.counts.iter().for_each(|(context, count)| *counts.entry(context).or_default() += count);
     }
-    println!("seeds {first}..{}: {counts:?}", first + seeds);
-    assert!(counts.values().all(|count| *count as u64 * 10 > seeds), "{counts:?}");
+    println!("seeds {seeds:?}: {counts:?}");
+    assert!(counts.values().all(|count| *count as u64 * 10 > seeds.end - seeds.start), "{counts:?}");
 }
 
 /// Prints the seed if the test panics.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::BatchFrame;
+use redrive::compaction::{CleanerConfig, CleaningRange};
 use redrive::internals::{read_small, remove_if_there};
 use redrive::io::{FileSystem, Storage};
 use redrive::log::validate::AppendOrigin;
@@ -290,4 +291,18 @@ pub fn producers(log: &Log) -> Vec<redrive::producer_state::ProducerEntry> {
 /// Offsets of the producer snapshots in the directory.
 pub fn snapshots(dir: &Fixture) -> Vec<i64> {
     dir.with_suffix(".snapshot").iter().map(|name| name[..20].parse().expect("an offset")).collect()
+}
+
+/// Returns cleaner settings whose offset map holds exactly this many keys.
+pub fn with_map_for(keys: usize) -> CleanerConfig {
+    // Three slots take 64 bytes, and one stays free.
+    CleanerConfig { dedupe_buffer_bytes: (64 * (keys + 1)).div_ceil(3), load_factor: 1.0, checks_all: true }
+}
+
+/// Returns the range from an offset to the segment that holds the last stable offset.
+pub fn cleanable_from(log: &Log, first_dirty_offset: i64) -> CleaningRange {
+    let bases = log.segment_base_offsets();
+    let stable = log.last_stable_offset();
+    let first_uncleanable_offset = *bases.iter().rfind(|base| **base <= stable).unwrap_or(&bases[0]);
+    CleaningRange { first_dirty_offset: Offset(first_dirty_offset), first_uncleanable_offset }
 }

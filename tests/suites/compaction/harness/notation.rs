@@ -19,11 +19,12 @@ use std::ops::ControlFlow;
 
 use redrive::Error;
 use redrive::batch::{BatchFrame, Decompressor, Limits};
-use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
+use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport};
 use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, NOW, every_batch, producers, state};
+pub(crate) use redrive_tests::harness::log::{cleanable_from as range, with_map_for};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL};
 use redrive_tests::vectors::hex;
 use serde_json::{Value, json};
@@ -109,7 +110,7 @@ pub(crate) fn append(log: &Log, spec: &BatchSpec) {
     log.append_as_follower(&spec.encode(), 0, NOW).expect("an append").expect("a batch");
 }
 
-/// Runs one pass over [`range`].
+/// Runs one pass from an offset to the segment that holds the last stable offset.
 pub(crate) fn clean(
     log: &Log,
     config: &CleanerConfig,
@@ -117,20 +118,6 @@ pub(crate) fn clean(
     now_ms: i64,
 ) -> Result<CleaningReport, Error> {
     Cleaner::new(config)?.clean(log, range(log, first_dirty_offset), now_ms, &|_| ControlFlow::Continue(()))
-}
-
-/// Returns the range from an offset to the segment that holds the last stable offset.
-pub(crate) fn range(log: &Log, first_dirty_offset: i64) -> CleaningRange {
-    let bases = log.segment_base_offsets();
-    let stable = log.last_stable_offset();
-    let end = *bases.iter().rfind(|base| **base <= stable).expect("a segment");
-    CleaningRange { first_dirty_offset: Offset(first_dirty_offset), first_uncleanable_offset: end }
-}
-
-/// Returns a configuration whose offset map holds exactly this many keys.
-pub(crate) fn with_map_for(keys: usize) -> CleanerConfig {
-    // Three slots take 64 bytes, and one stays free.
-    CleanerConfig { dedupe_buffer_bytes: (64 * (keys + 1)).div_ceil(3), load_factor: 1.0, checks_all: true }
 }
 
 /// Offset, key, value.

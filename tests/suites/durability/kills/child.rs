@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use redrive::Error;
 use redrive::durability::{Durability, GroupCommit, Syncer, WhyNotDurable};
-use redrive::internals::CoordinatorRecord;
 use redrive::io::FileSystem;
-use redrive::log::validate::AppendOrigin;
-use redrive::log::{AppendInfo, Appended, LeaderRequest, Log, LogConfig};
+use redrive::log::{AppendInfo, Appended, Log, LogConfig};
 use redrive::log_dir::files::Uuid;
 use redrive::log_dir::{LogDirRecovery, LogManager, OpenOptions};
-use redrive::types::{Offset, ProducerId, TopicPartition};
-use redrive_tests::logs::{BatchSpec, RecordSpec, Rng, TRANSACTIONAL};
-
-use redrive_tests::harness::log::{NOW, request};
+use redrive::types::{ProducerId, TopicPartition};
+use redrive_tests::harness::log::NOW;
+use redrive_tests::logs::{BatchSpec, Rng, TRANSACTIONAL};
+use redrive_tests::models::partition::{Batch, Partition};
+use redrive_tests::scale::setting;
+use redrive_tests::workload::{Generator, Kind, Operation, Outcome, Shape};
 
 /// Environment variables of the child: the log directory, the seed, and the number of the run on that directory.
 pub(crate) const ROOT: &str = "REDRIVE_KILLS_ROOT";
@@ -32,7 +32,23 @@ const COORDINATORS: usize = 0;
 pub(crate) const KEEPS_ALL: usize = 1;
 
 /// Maximum records in a batch.
-pub(crate) const RECORDS_MAX: i64 = 6;
+const RECORDS_MAX: i64 = 6;
+
+/// The operations of the thread that does not append.
+const MAINTENANCE: [(Kind, u64); 8] = [
+    (Kind::Flush, 4),
+    (Kind::Sync, 4),
+    (Kind::CheckpointOffsets, 2),
+    (Kind::Roll, 1),
+    (Kind::RemoveDeleted, 1),
+    (Kind::TruncateTail, 2),
+    (Kind::Replicate, 3),
+    (Kind::DeleteMost, 2),
+];
+
+fn shape(value_bytes_max: i64) -> Shape {
+    Shape { records_max: RECORDS_MAX, padding: 0..=value_bytes_max, tail: 40, ..Shape::default() }
+}
 
 pub(crate) fn partition(number: usize) -> TopicPartition {
     match number {
@@ -50,10 +66,6 @@ fn config(partition: &TopicPartition) -> LogConfig {
         producer_id_expiration_ms: i64::from(i32::MAX),
         ..LogConfig::default()
     }
-}
-
-pub(crate) fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
 
 /// Whether this run writes batches so long that a kill is likely to tear one.
@@ -79,7 +91,7 @@ pub(crate) fn log(root: &LogManager, number: usize) -> Arc<Log> {
 
 /// The parameters that determine a batch's bytes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Batch {
+pub(crate) struct Announced {
     pub(crate) partition: usize,
     /// The run number, then a 20-bit counter. It is also the batch's timestamp, by which the parent identifies it.
     pub(crate) id: i64,
@@ -87,39 +99,39 @@ pub(crate) struct Batch {
     pub(crate) producer_id: i64,
     /// −1 for a marker.
     pub(crate) sequence: i64,
-    pub(crate) records: i64,
 }
 
-impl Batch {
-    fn is_marker(&self) -> bool {
-        self.producer_id >= 0 && self.sequence < 0
-    }
-
+impl Announced {
+    /// The batch at offset 0, with the run number as its leader epoch.
     pub(crate) fn spec(&self) -> BatchSpec {
-        let Self { id, producer_id, sequence, .. } = *self;
-        let (base_timestamp, rng) = (NOW + id, &mut Rng::new(id as u64));
-        if self.is_marker() {
-            return BatchSpec { base_timestamp, ..BatchSpec::marker(0, producer_id, 0, rng.once_in(2), 0) };
-        }
-        let words = if self.partition == 2 && has_long_batches(id >> 20) { 20_000 } else { 30 };
-        let records = (0..self.records).map(|delta| {
-            let value = (0..rng.below(words)).flat_map(|_| rng.draw().to_be_bytes()).collect();
-            RecordSpec::new(delta as i32, id.to_be_bytes().to_vec(), Some(value))
-        });
-        let batch = BatchSpec { base_timestamp, records: records.collect(), ..BatchSpec::default() };
+        let Self { partition, id, producer_id, sequence } = *self;
+        let run = id >> 20;
+        let is_long = partition == 2 && has_long_batches(run);
+        let mut generator = Generator::new(id as u64, shape(if is_long { 160_000 } else { 240 }));
+        generator.now_ms = NOW + id;
+        generator.leader_epoch = run as i32;
         if producer_id < 0 {
-            return batch;
+            return generator.single(0);
+        }
+        if sequence < 0 {
+            return generator.marker(0, producer_id, 0);
         }
         let attributes = if producer_id % 2 == 1 { TRANSACTIONAL } else { 0 };
-        BatchSpec { attributes, producer_id, producer_epoch: 0, base_sequence: sequence as i32, ..batch }
+        BatchSpec {
+            attributes,
+            producer_id,
+            producer_epoch: 0,
+            base_sequence: sequence as i32,
+            ..generator.data(0)
+        }
     }
+}
 
-    /// Appends the batch with the run number as the leader epoch.
-    pub(crate) fn lead(&self, log: &Log, run: i64) -> Appended {
-        let origin = if self.is_marker() { AppendOrigin::Coordinator } else { AppendOrigin::Client };
-        let request = LeaderRequest { origin, ..request(run as i32, NOW + self.id) };
-        let appended = log.append_as_leader(&mut self.spec().encode(), &request);
-        appended.unwrap_or_else(|error| panic!("{self:?}: {error}")).expect("a batch")
+/// Performs an append, which must succeed.
+pub(crate) fn append(log: &Log, operation: &Operation, now_ms: i64) -> Appended {
+    match operation.perform(log, now_ms) {
+        Ok(Outcome::Appended(appended)) => appended,
+        other => panic!("{operation:?}: {other:?}"),
     }
 }
 
@@ -134,7 +146,6 @@ struct Child {
     /// Truncation is exclusive. Otherwise an append reported after it might or might not have been truncated.
     truncations: [RwLock<()>; PARTITIONS],
     next_id: AtomicI64,
-    run: i64,
 }
 
 /// The child's main function. Returns at once in any other process.
@@ -146,7 +157,8 @@ pub(crate) fn main() {
         report(panic);
         std::process::exit(101);
     }));
-    let (seed, run) = (setting(SEED, 0), setting(RUN, 0) as i64);
+    let seed = setting(SEED).expect("a seed");
+    let run = setting(RUN).expect("a run") as i64;
     report_line("\nbegins\n");
     let (root, _) = open(Path::new(&path), run).expect("a root");
     let logs: Vec<_> = (0..PARTITIONS).map(|number| log(&root, number)).collect();
@@ -163,41 +175,51 @@ pub(crate) fn main() {
         log.set_durability(durability, syncer).expect("set");
     }
     report_line("open\n");
-    let child = Child { logs, truncations: Default::default(), next_id: AtomicI64::new(run << 20), run };
+    let child = Child { logs, truncations: Default::default(), next_id: AtomicI64::new(run << 20) };
     std::thread::scope(|scope| {
         for (number, thread) in (0..PARTITIONS).flat_map(|number| [(number, 0), (number, 1)]) {
             let (child, rng) = (&child, Rng::new(seed << 8 | (number * 2 + thread) as u64));
             scope.spawn(move || child.append(number, thread as i64, rng));
         }
-        child.maintain(&root, Rng::new(seed));
+        child.maintain(&root, Generator::new(seed, shape(0)));
     });
 }
 
 impl Child {
-    fn announce(&self, batches: &[Batch]) {
-        let line = |batch: &Batch| {
-            let Batch { partition, id, producer_id, sequence, records } = batch;
-            format!("will {partition} {id} {producer_id} {sequence} {records}\n")
+    /// Announces batches, appends them, and reports the result and later the ticket. Returns the operation and its offset.
+    fn send(&self, announced: &[Announced]) -> (Operation, i64) {
+        let line = |Announced { partition, id, producer_id, sequence }: &Announced| {
+            format!("will {partition} {id} {producer_id} {sequence}\n")
         };
-        report_line(&batches.iter().map(line).collect::<String>());
-    }
-
-    fn acknowledge(&self, batches: &[Batch], appended: Appended) {
-        let (number, AppendInfo { first_offset, bytes, .. }) = (batches[0].partition, appended.info);
-        let ids: String = batches.iter().map(|batch| format!(" {}", batch.id)).collect();
+        report_line(&announced.iter().map(line).collect::<String>());
+        let number = announced[0].partition;
+        let mut batches: Vec<Batch> = announced.iter().map(|batch| Batch::new(batch.spec())).collect();
+        let operation = if number == COORDINATORS {
+            Operation::Coordinate(batches)
+        } else {
+            Operation::Lead(batches.remove(0))
+        };
+        let appended = append(&self.logs[number], &operation, self.now_ms());
+        let AppendInfo { first_offset, bytes, .. } = appended.info;
+        let ids: String = announced.iter().map(|batch| format!(" {}", batch.id)).collect();
         report_line(&format!("did {number} {bytes} {first_offset}{ids}\n"));
         let end = appended.ticket.offset();
         appended.ticket.on_done(move |result| match result {
             Ok(()) => report_line(&format!("done {number} {end}\n")),
             Err(error) => assert!(matches!(error.reason, WhyNotDurable::Truncated(_)), "{error}"),
         });
+        (operation, first_offset.0)
+    }
+
+    fn now_ms(&self) -> i64 {
+        NOW + self.next_id.load(Ordering::Relaxed)
     }
 
     fn append(&self, number: usize, thread: i64, mut rng: Rng) {
-        let (log, rng) = (&self.logs[number], &mut rng);
-        let new = |producer_id, sequence, records| {
+        let log = &self.logs[number];
+        let new = |producer_id, sequence| {
             let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-            Batch { partition: number, id, producer_id, sequence, records }
+            Announced { partition: number, id, producer_id, sequence }
         };
         loop {
             if rng.once_in(64) {
@@ -206,70 +228,59 @@ impl Child {
             }
             let _no_truncation = self.truncations[number].read().unwrap_or_else(PoisonError::into_inner);
             if number == COORDINATORS {
-                let batches: Vec<Batch> = (0..1 + rng.below(4)).map(|_| new(-1, -1, 1)).collect();
-                self.announce(&batches);
-                let specs: Vec<BatchSpec> = batches.iter().map(Batch::spec).collect();
-                let records = specs.iter().map(|spec| CoordinatorRecord {
-                    timestamp_ms: spec.base_timestamp,
-                    key: spec.records[0].key.as_deref().expect("a key"),
-                    value: spec.records[0].value.as_deref(),
-                });
-                let appended = log.append_coordinator_records(records, self.run as i32, NOW + batches[0].id);
-                self.acknowledge(&batches, appended.expect("an append").expect("records"));
+                self.send(&(0..1 + rng.below(4)).map(|_| new(-1, -1)).collect::<Vec<_>>());
                 continue;
             }
             let producer_id = thread * 2 + rng.below(2) as i64;
-            let is_marker = producer_id % 2 == 1 && rng.once_in(4);
+            if producer_id % 2 == 1 && rng.once_in(4) {
+                self.send(&[new(producer_id, -1)]);
+                continue;
+            }
             let producers = log.producer_state();
             let last = producers.entry(ProducerId(producer_id)).and_then(|entry| entry.last_batch().copied());
             let sequence = last.map_or(0, |last| i64::from(last.metadata.last_sequence) + 1);
-            let records = 1 + rng.below(RECORDS_MAX as u64) as i64;
-            let batch = if is_marker { new(producer_id, -1, 1) } else { new(producer_id, sequence, records) };
-            self.announce(&[batch]);
-            let appended = batch.lead(log, self.run);
-            let first_offset = appended.first_offset;
-            self.acknowledge(&[batch], appended);
-            if !is_marker && rng.once_in(8) {
-                let again = batch.lead(log, self.run);
-                assert!(again.is_duplicate && again.first_offset == first_offset, "{batch:?}: {again:?}");
+            let (operation, first_offset) = self.send(&[new(producer_id, sequence)]);
+            if rng.once_in(8) {
+                let again = append(log, &operation, self.now_ms());
+                assert!(
+                    again.is_duplicate && again.first_offset.0 == first_offset,
+                    "{operation:?}: {again:?}"
+                );
             }
         }
     }
 
     /// Flushes, rolls, truncates and deletes at random.
-    fn maintain(&self, root: &LogManager, mut rng: Rng) {
+    fn maintain(&self, root: &LogManager, mut generator: Generator) {
         loop {
-            std::thread::sleep(Duration::from_micros(rng.below(3000)));
-            let number = rng.below(PARTITIONS as u64) as usize;
-            let (log, now_ms) = (&self.logs[number], NOW + self.next_id.load(Ordering::Relaxed));
-            let end = log.log_end_offset();
-            match rng.below(16) {
-                0..4 => log.flush(Offset(end.0 - rng.below(20) as i64)).expect("flushed"),
-                4..8 => log.sync().expect("synced"),
-                8..10 => root.checkpoint().expect("written"),
-                10 => drop(log.roll(now_ms).expect("rolled")),
-                11 => drop(log.remove_deleted(now_ms).expect("removed")),
-                12 | 13 => {
-                    let _exclusive = self.truncations[number].write().unwrap_or_else(PoisonError::into_inner);
-                    let end = log.log_end_offset();
-                    let at = end.0 - 1 - rng.below(40) as i64;
-                    // Not inside the batch that holds the log start: a log may not end below that.
-                    if at >= log.log_start_offset().0 + RECORDS_MAX {
-                        report_line(&format!("truncating {number} {at}\n"));
-                        log.truncate_to(Offset(at), now_ms).expect("truncated");
-                        report_line(&format!("truncated {number} {at}\n"));
-                    }
+            std::thread::sleep(Duration::from_micros(generator.rng.below(3000)));
+            let number = generator.rng.below(PARTITIONS as u64) as usize;
+            let log = &self.logs[number];
+            generator.now_ms = self.now_ms();
+            let kind = generator.kind(&MAINTENANCE);
+            let _exclusive = (kind == Kind::TruncateTail)
+                .then(|| self.truncations[number].write().unwrap_or_else(PoisonError::into_inner));
+            // The parent has the batches. These operations need only the offsets.
+            let mut offsets = Partition::starting_at(log.log_start_offset().0);
+            offsets.high_watermark = log.high_watermark().0;
+            offsets.end = log.log_end_offset().0;
+            let operation = generator.operation(kind, &offsets, log).expect("an operation");
+            let perform = || _ = operation.perform(log, generator.now_ms).expect("no failure");
+            match operation {
+                Operation::CheckpointOffsets => root.checkpoint().expect("written"),
+                // Not inside the batch that holds the log start: a log may not end below that.
+                Operation::Truncate(at) if at < offsets.start + RECORDS_MAX => {}
+                Operation::Truncate(at) => {
+                    report_line(&format!("truncating {number} {at}\n"));
+                    perform();
+                    report_line(&format!("truncated {number} {at}\n"));
                 }
-                _ if number != KEEPS_ALL => {
-                    log.increment_high_watermark(end).expect("an offset");
-                    let start = log.high_watermark().0 - rng.below(200) as i64;
-                    if start > 0 {
-                        report_line(&format!("deletes {number} {start}\n"));
-                        log.increment_log_start_offset(Offset(start)).expect("raised");
-                        log.delete_old_segments(now_ms).expect("deleted");
-                    }
+                Operation::Delete { .. } if number == KEEPS_ALL => {}
+                Operation::Delete { start, .. } => {
+                    report_line(&format!("deletes {number} {start}\n"));
+                    perform();
                 }
-                _ => drop(log.increment_high_watermark(end).expect("an offset")),
+                _ => perform(),
             }
         }
     }

@@ -5,26 +5,60 @@
 //! redrive-tests --test durability -- --nocapture kills::`. A failure keeps the directory.
 
 mod child;
-mod journal;
+mod history;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use child::{KEEPS_ALL, PARTITIONS, ROOT, RUN, SEED, has_long_batches, log, open, partition, setting};
-use journal::{Checked, Files, Journal, Violation, files, open_failed, put, violation};
+use child::{KEEPS_ALL, PARTITIONS, ROOT, RUN, SEED, append, has_long_batches, log, open, partition};
+use history::History;
 use redrive::batch::BatchFrame;
 use redrive::inspect::verify::{Finding, Severity, Verify};
 use redrive::io::FileSystem;
 use redrive::producer_state::ProducerSnapshot;
+use redrive_tests::harness::log::NOW;
 use redrive_tests::logs::{BatchSpec, Rng, reseal};
+use redrive_tests::models::partition::{Batch, Invariant, Violation, violated};
+use redrive_tests::scale::setting;
+use redrive_tests::workload::Operation;
 use tempfile::TempDir;
+
+type Checked = Result<(), Violation>;
+type Files = BTreeMap<PathBuf, Vec<u8>>;
+
+fn open_failed(error: impl ToString) -> Violation {
+    Violation { invariant: Invariant::Opens, what: error.to_string() }
+}
+
+/// Every file below a directory.
+fn files(dir: &Path) -> Files {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(dir).expect("a directory") {
+        let path = entry.expect("an entry").path();
+        let name = PathBuf::from(path.file_name().expect("a name"));
+        if path.is_dir() {
+            files.extend(self::files(&path).into_iter().map(|(inside, bytes)| (name.join(inside), bytes)));
+        } else {
+            files.insert(name, fs::read(&path).expect("a file"));
+        }
+    }
+    files
+}
+
+fn put(dir: &Path, files: &Files) {
+    for (name, bytes) in files {
+        let path = dir.join(name);
+        fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
+        fs::write(path, bytes).expect("written");
+    }
+}
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Counts {
@@ -52,7 +86,7 @@ fn child_that_is_killed() {
 /// A log directory on which child processes run in turn.
 struct Fixture {
     dir: TempDir,
-    journal: [Journal; PARTITIONS],
+    histories: [History; PARTITIONS],
     run: i64,
     /// The duration of the last startup.
     start: Duration,
@@ -77,8 +111,8 @@ impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         fs::create_dir(dir.path().join("root")).expect("a directory");
-        let (journal, start) = (Default::default(), Duration::from_millis(20));
-        Self { dir, journal, run: 0, start, after_kill: Files::new() }
+        let start = Duration::from_millis(20);
+        Self { dir, histories: Default::default(), run: 0, start, after_kill: Files::new() }
     }
 
     fn root(&self) -> PathBuf {
@@ -140,7 +174,9 @@ impl Fixture {
             let numbers: Vec<i64> = words.map(|number| number.parse().expect("a number")).collect();
             let (partition, numbers) = numbers.split_first().expect("a partition");
             let partition = *partition as usize;
-            self.journal[partition].record(partition, word, numbers);
+            self.histories[partition]
+                .record(partition, word, numbers)
+                .unwrap_or_else(|violation| panic!("seed {seed}: {violation:?}"));
             if word == "did" {
                 counts.appends += 1;
                 counts.batches += numbers.len() as u64 - 2;
@@ -157,11 +193,14 @@ impl Fixture {
         let (root, recovery) = open(&self.root(), self.run).map_err(open_failed)?;
         counts.torn += recovery.partitions.values().filter(|log| log.lost_records()).count() as u64;
         let mut unacknowledged = Vec::new();
-        for (number, journal) in self.journal.iter_mut().enumerate() {
+        for (number, history) in self.histories.iter_mut().enumerate() {
             let log = log(&root, number);
-            let without = journal.batches.values().filter(|(_, offset)| offset.is_none());
-            unacknowledged.extend(without.map(|(batch, _)| *batch).filter(|batch| batch.sequence >= 0));
-            journal.check(&log)?;
+            let in_flight = history.in_flight.clone();
+            history.check(&log)?;
+            let unwritten = std::mem::take(&mut history.in_flight);
+            for (id, spec) in in_flight.into_iter().filter(|(_, spec)| spec.base_sequence >= 0) {
+                unacknowledged.push((number, spec, !unwritten.contains_key(&id)));
+            }
             // The next startup takes its producers from the newest snapshot.
             log.increment_high_watermark(log.log_end_offset()).map_err(open_failed)?;
         }
@@ -170,15 +209,19 @@ impl Fixture {
             return self.check_clean_restart();
         }
         // No clean shutdown: the next startup recovers the same data, plus these retries.
-        for batch in unacknowledged {
-            let again = batch.lead(&log(&root, batch.partition), self.run);
-            let batches = &mut self.journal[batch.partition].batches;
-            let is_written = batches.contains_key(&batch.id);
+        for (number, spec, is_written) in unacknowledged {
+            let operation = Operation::Lead(Batch::new(spec.clone()));
+            let again = append(&log(&root, number), &operation, spec.base_timestamp);
             if again.is_duplicate != is_written {
-                return violation(Violation::WrongOffset, format!("{batch:?} was sent again: {again:?}"));
+                return violated(Invariant::InPlace, format!("{operation:?} was sent again: {again:?}"));
             }
-            *if is_written { &mut counts.written } else { &mut counts.unwritten } += 1;
-            batches.insert(batch.id, (batch, Some(again.first_offset.0)));
+            if is_written {
+                counts.written += 1;
+            } else {
+                counts.unwritten += 1;
+                let base_offset = again.first_offset.0;
+                self.histories[number].model.append(Batch::new(BatchSpec { base_offset, ..spec }));
+            }
         }
         Ok(())
     }
@@ -190,7 +233,7 @@ impl Fixture {
         // Deleted batches can reappear if no checkpoint records the deletion, but their leader epochs cannot.
         let is_violation = |finding: &&Finding| {
             let number = (0..PARTITIONS).find(|number| finding.topic_partition == Some(partition(*number)));
-            let deleted = number.map_or(0, |number| self.journal[number].deleted);
+            let deleted = number.map_or(0, |number| self.histories[number].model.deleted);
             let is_deleted = finding.offset.is_some_and(|offset| offset.0 < deleted);
             if finding.kind.name() == "epoch-mismatch" {
                 !is_deleted
@@ -199,15 +242,15 @@ impl Fixture {
             }
         };
         if let Some(finding) = report.all_findings().find(is_violation) {
-            return violation(Violation::Files, format!("{finding:?}"));
+            return violated(Invariant::Verified, format!("{finding:?}"));
         }
         let before = files(&path);
         let (root, recovery) = open(&path, self.run).map_err(open_failed)?;
         if !recovery.was_clean || recovery.partitions.values().any(|log| !log.segments.is_empty()) {
-            return violation(Violation::Restarted, format!("{recovery:?}"));
+            return violated(Invariant::Idempotent, format!("{recovery:?}"));
         }
-        for (number, journal) in self.journal.iter_mut().enumerate() {
-            journal.check(&log(&root, number))?;
+        for (number, history) in self.histories.iter_mut().enumerate() {
+            history.check(&log(&root, number))?;
         }
         root.close(1).map_err(open_failed)?;
         let after = files(&path);
@@ -216,7 +259,7 @@ impl Fixture {
             before.get(*name) != after.get(*name) && name.extension().is_none_or(|kind| kind != "deleted")
         };
         match before.keys().chain(after.keys()).find(changed) {
-            Some(name) => violation(Violation::Restarted, format!("{} changed", name.display())),
+            Some(name) => violated(Invariant::Idempotent, format!("{} changed", name.display())),
             None => Ok(()),
         }
     }
@@ -224,7 +267,8 @@ impl Fixture {
 
 #[test]
 fn acknowledged_batches_survive_sigkill() {
-    let (first, kills) = (setting("REDRIVE_FIRST_SEED", 1), setting("REDRIVE_KILLS", 8));
+    let first = setting("REDRIVE_FIRST_SEED").unwrap_or(1);
+    let kills = setting("REDRIVE_KILLS").unwrap_or(8);
     let (begin, counts) = (Instant::now(), &mut Counts::default());
     let mut fixture = Fixture::new();
     for seed in first..first + kills {
@@ -233,8 +277,8 @@ fn acknowledged_batches_survive_sigkill() {
             fixture = Fixture::new();
         }
         fixture.run_child(seed, counts);
-        if let Err((violation, what)) = fixture.check_recovery(seed, counts) {
-            panic!("seed {seed}, run {}: {violation:?}: {what}", fixture.run);
+        if let Err(violation) = fixture.check_recovery(seed, counts) {
+            panic!("seed {seed}, run {}: {violation:?}", fixture.run);
         }
     }
     let Counts { starts, appends, batches, bytes, tickets, truncations, torn, written, unwritten } = *counts;
@@ -279,25 +323,25 @@ fn last_batch(log: &[u8]) -> usize {
 
 type Plant = fn(&mut Fixture);
 
-const PLANTS: [(Violation, Plant); 11] = [
-    (Violation::OpenFailed, |fixture| {
+const PLANTS: [(Invariant, Plant); 11] = [
+    (Invariant::Opens, |fixture| {
         fs::write(fixture.root().join("recovery-point-offset-checkpoint"), "0\n7\n").expect("written");
     }),
-    (Violation::Lost, |fixture| fixture.edit("log", |log| log.truncate(last_batch(log)))),
-    (Violation::Lost, |fixture| {
-        let journal = &mut fixture.journal[KEEPS_ALL];
-        journal.record(KEEPS_ALL, "done", &[journal.end() + 1]);
+    (Invariant::Kept, |fixture| fixture.edit("log", |log| log.truncate(last_batch(log)))),
+    (Invariant::Kept, |fixture| {
+        let history = &mut fixture.histories[KEEPS_ALL];
+        history.record(KEEPS_ALL, "done", &[history.model.end + 1]).expect("an event");
     }),
-    (Violation::Unknown, |fixture| {
-        let unknown = BatchSpec::single(fixture.journal[KEEPS_ALL].end(), b"key".to_vec(), None);
+    (Invariant::NothingElse, |fixture| {
+        let unknown = BatchSpec::single(fixture.histories[KEEPS_ALL].model.end, b"key".to_vec(), None);
         fixture.edit("log", |log| log.extend(unknown.encode()));
     }),
     // A truncated batch reappears.
-    (Violation::Unknown, |fixture| {
-        let journal = &mut fixture.journal[KEEPS_ALL];
-        journal.record(KEEPS_ALL, "truncated", &[journal.end() - 1]);
+    (Invariant::NothingElse, |fixture| {
+        let history = &mut fixture.histories[KEEPS_ALL];
+        history.record(KEEPS_ALL, "truncated", &[history.model.end - 1]).expect("an event");
     }),
-    (Violation::Changed, |fixture| {
+    (Invariant::Unchanged, |fixture| {
         fixture.edit("log", |log| {
             // Only the header count follows this byte.
             let (last, byte) = (last_batch(log), log.len() - 2);
@@ -305,31 +349,35 @@ const PLANTS: [(Violation, Plant); 11] = [
             reseal(&mut log[last..]);
         });
     }),
-    (Violation::WrongOffset, |fixture| {
-        let end = fixture.journal[KEEPS_ALL].end();
+    (Invariant::InPlace, |fixture| {
+        let end = fixture.histories[KEEPS_ALL].model.end;
         fixture.edit("log", |log| {
             let (last, again) = (last_batch(log), log.len());
             log.extend_from_within(last..);
             log[again..again + 8].copy_from_slice(&end.to_be_bytes());
         });
     }),
-    (Violation::Gap, |fixture| {
-        let end = fixture.journal[KEEPS_ALL].end();
-        fixture.journal[KEEPS_ALL].batches.values_mut().for_each(|(_, offset)| *offset = None);
+    (Invariant::NoGap, |fixture| {
+        let end = fixture.histories[KEEPS_ALL].model.end;
+        // The last batch was never acknowledged, and is stored too late.
+        let History { model, in_flight, .. } = &mut fixture.histories[KEEPS_ALL];
+        let last = model.batches.last().expect("a batch").spec().clone();
+        model.truncate(last.base_offset);
+        in_flight.insert(last.base_timestamp - NOW, last);
         fixture.edit("log", |log| {
             let last = last_batch(log);
             log[last..last + 8].copy_from_slice(&end.to_be_bytes());
         });
     }),
-    (Violation::Producers, |fixture| {
+    (Invariant::Producers, |fixture| {
         fixture.edit("snapshot", |bytes| {
             let mut snapshot = ProducerSnapshot::parse(bytes).expect("a snapshot");
             snapshot.entries[0].producer_epoch += 1;
             *bytes = snapshot.encode().expect("encoded");
         });
     }),
-    (Violation::Files, |fixture| fixture.edit("index", |index| index[7] ^= 1)),
-    (Violation::Restarted, |fixture| fs::remove_file(fixture.root().join(CLEAN)).expect("removed")),
+    (Invariant::Verified, |fixture| fixture.edit("index", |index| index[7] ^= 1)),
+    (Invariant::Idempotent, |fixture| fs::remove_file(fixture.root().join(CLEAN)).expect("removed")),
 ];
 
 #[test]
@@ -347,14 +395,15 @@ fn the_checks_detect_every_planted_violation() {
     let mut found = BTreeSet::new();
     for (expected, plant) in PLANTS {
         let mut other = Fixture::new();
-        (other.journal, other.run) = (fixture.journal.clone(), fixture.run);
+        other.histories = fixture.histories.clone();
+        other.run = fixture.run;
         put(&other.root(), &left);
         plant(&mut other);
         let result = match expected {
-            Violation::Files | Violation::Restarted => other.check_clean_restart(),
+            Invariant::Verified | Invariant::Idempotent => other.check_clean_restart(),
             _ => other.check_recovery(1, counts),
         };
-        assert_eq!(result.as_ref().map_err(|(violation, _)| *violation), Err(expected), "{result:?}");
+        assert_eq!(result.as_ref().map_err(|violation| violation.invariant), Err(expected), "{result:?}");
         found.insert(expected);
     }
     assert_eq!(found.len(), 9, "every kind of violation is detected: {found:?}");

@@ -1,37 +1,34 @@
-//! Crash simulation. Seeded scripts run on two partitions, with a fault or a crash at each storage operation in turn.
-//! After the restart every invariant must hold.
+//! Crash simulation. Seeded workloads run on two partitions, with a fault or a crash at each storage operation in turn,
+//! or with one I/O error after another. After each restart every invariant must hold.
 //!
 //! The normal run is bounded. A long one: `REDRIVE_SEEDS=2000 REDRIVE_FIRST_SEED=100 cargo test --release -p
-//! redrive-tests --test durability -- --nocapture simulation::`. A seed that fails is run alone by `REDRIVE_SEEDS=1`.
+//! redrive-tests --test durability -- --nocapture simulation::`. A seed that fails is run alone by `REDRIVE_SEEDS=1`, and
+//! one of its storage operations by `REDRIVE_FAULT`.
 
-mod model;
 mod runner;
-mod script;
+mod scenario;
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
-use std::time::Instant;
 
-use model::{Ending, Invariant, Violation};
 use redrive::internals::Sabotage;
 use redrive::testing::CrashFault;
-use redrive_tests::scale::scaled;
-use runner::{Counts, Plant, Scenario, durability, run};
-use script::{Step, script, script_with_checkpoints};
+use redrive_tests::models::partition::Invariant;
+use redrive_tests::scale::{scaled, seeds, setting};
+use runner::{Failure, Totals, run};
+use scenario::{COMPACTION, Ending, Faults, Mix, Plant, Scenario};
 
 const STEPS: usize = 40;
 
-fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
-}
+/// A fault, and what follows it.
+type Fault = (CrashFault, Ending);
 
-/// The faults to inject, each with the way in which the process then ends.
-const FAULTS: [Fault; 9] = [
+const FAULTS: [Fault; 10] = [
     (CrashFault::Stop, Ending::PowerLoss),
     (CrashFault::Stop, Ending::Kill),
     (CrashFault::Io, Ending::PowerLoss),
     (CrashFault::Io, Ending::Kill),
     (CrashFault::Io, Ending::Reopen),
+    (CrashFault::Io, Ending::Continue),
     (CrashFault::ShortWrite, Ending::Kill),
     (CrashFault::DiskFull, Ending::Reopen),
     // If even the failure cannot be recorded, only a reboot is safe.
@@ -39,140 +36,124 @@ const FAULTS: [Fault; 9] = [
     (CrashFault::ReadOnly, Ending::PowerLoss),
 ];
 
-fn describe(steps: &[Step], scenario: &Scenario, violation: &Violation) -> String {
-    let Violation { invariant, what, traces } = violation;
-    let mut text = format!("{invariant:?}: {what}\n{scenario:?}\n{steps:?}\n");
-    for (number, trace) in traces.iter().enumerate() {
-        for (at, operation) in trace.iter().enumerate() {
-            let _ = writeln!(text, "{number}.{at:03} {operation:?}");
-        }
-    }
-    text
+/// Returns the number of storage operations before the crash.
+#[track_caller]
+fn assert_holds(scenario: Scenario, totals: &mut Totals) -> usize {
+    run(scenario, totals).unwrap_or_else(|Failure { violation, history }| {
+        panic!("{}\n{violation:?}\n{scenario:?}", history.join("\n"))
+    })
 }
 
 #[test]
 fn invariants_hold_after_a_fault_at_any_operation() {
-    fail_every_operation(false);
+    fail_every_operation(Mix::Ordinary, STEPS);
 }
 
 #[test]
 fn invariants_hold_with_a_file_cache_coalescing_and_resumed_recovery() {
-    fail_every_operation(true);
+    fail_every_operation(Mix::Checkpoints, scaled(23, 53));
 }
 
-fn fail_every_operation(is_tuned: bool) {
-    let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 1), setting("REDRIVE_SEEDS", scaled(4, 8)));
+fn fail_every_operation(mix: Mix, steps: usize) {
+    let seeds = seeds(1, scaled(4, 8));
     // A short run injects one of the faults at each operation, in rotation.
-    let stride = if std::env::var_os("REDRIVE_SEEDS").is_some() { 1 } else { scaled(FAULTS.len(), 1) };
-    let begin = Instant::now();
-    let counts = &mut Counts::default();
-    for seed in first..first + seeds {
-        let steps =
-            if is_tuned { script_with_checkpoints(seed, scaled(18, STEPS)) } else { script(seed, STEPS) };
-        let baseline = Scenario {
-            seed,
-            durability: durability(seed),
-            fault: None,
-            ending: Ending::Kill,
-            plant: None,
-            is_tuned,
-            verifies: true,
-        };
-        let operations = run(&steps, baseline, counts)
-            .unwrap_or_else(|violation| panic!("{}", describe(&steps, &baseline, &violation)));
-        let one = std::env::var("REDRIVE_FAULT").ok().map(|text| text.parse::<usize>().expect("a number"));
-        for at in (0..operations).filter(|at| one.is_none_or(|one| one == *at)) {
+    let stride = if setting("REDRIVE_SEEDS").is_some() { 1 } else { scaled(FAULTS.len(), 1) };
+    let only = setting("REDRIVE_FAULT");
+    let totals = &mut Totals::default();
+    for seed in seeds.clone() {
+        let baseline = Scenario::new(seed, mix, steps);
+        let operations = assert_holds(baseline, totals);
+        for at in (0..operations).filter(|at| only.is_none_or(|only| only == *at as u64)) {
             for (number, (fault, ending)) in FAULTS.into_iter().enumerate().skip(at % stride).step_by(stride)
             {
                 let verifies = (at + number) % 16 == 0;
-                let scenario = Scenario { fault: Some((at, fault)), ending, verifies, ..baseline };
-                if let Err(violation) = run(&steps, scenario, counts) {
-                    panic!("{}", describe(&steps, &scenario, &violation));
-                }
+                assert_holds(
+                    Scenario { faults: Faults::At(at, fault), ending, verifies, ..baseline },
+                    totals,
+                );
             }
         }
     }
-    let Counts { scenarios, crashes, operations, appends, starts, recovery_crashes, rewritten } = *counts;
-    println!(
-        "seeds {first}..{}: {scenarios} scenarios, {crashes} crashes, {operations} operations, {appends} appends, {starts} \
-         starts, {recovery_crashes} of them crashed, {rewritten} logs written again after a failed sync; {:.1} s",
-        first + seeds,
-        begin.elapsed().as_secs_f64()
-    );
+    println!("seeds {seeds:?}: {totals:?}");
     // Guards against a workload that does nothing.
-    let at_least = |per_seed: u64| seeds * per_seed / stride as u64;
-    assert!(scenarios > at_least(500) && appends > at_least(1000), "{counts:?}");
-    assert!(recovery_crashes > at_least(20) && rewritten > at_least(1), "{counts:?}");
+    let at_least = |per_seed: u64| (seeds.end - seeds.start) * per_seed / stride as u64;
+    assert!(totals.scenarios > at_least(560) && totals.appends > at_least(1120), "{totals:?}");
+    assert!(totals.recovery_crashes > at_least(23) && totals.rewritten > at_least(2), "{totals:?}");
 }
 
-type Fault = (CrashFault, Ending);
+#[test]
+fn invariants_hold_while_compaction_and_truncation_go_on_after_io_errors() {
+    // Seeds 27 and 41 truncate a log where only the removed offsets show that a transaction has ended.
+    let seeds = seeds(24, scaled(20, 400));
+    let totals = &mut Totals::default();
+    for seed in seeds.clone() {
+        let baseline = Scenario::new(seed, Mix::Compaction, 200);
+        let is_tuned = seed % 8 >= 4;
+        assert_holds(
+            Scenario { faults: Faults::Repeated(150), ending: Ending::Continue, is_tuned, ..baseline },
+            totals,
+        );
+    }
+    println!("seeds {seeds:?}: {totals:?}");
+    let count = seeds.end - seeds.start;
+    totals.kinds.assert_at_least(count / 8, &COMPACTION);
+    assert!(totals.survived_passes >= count && totals.survived_truncations >= count / 4, "{totals:?}");
+}
 
 /// Returns the invariants that a planted bug violates, searching until `wanted` is among them.
-fn found(plant: Plant, faults: &[Fault], wanted: Invariant) -> BTreeSet<Invariant> {
+fn violated_by(plant: Plant, (fault, ending): Fault, wanted: Invariant) -> BTreeSet<Invariant> {
     let mut found = BTreeSet::new();
-    let counts = &mut Counts::default();
-    for seed in 1..9 {
-        let steps = script(seed, STEPS);
-        let baseline = Scenario {
-            seed,
-            durability: durability(seed),
-            fault: None,
-            ending: Ending::Kill,
-            plant: Some(plant),
-            is_tuned: false,
-            verifies: true,
-        };
-        let operations = match run(&steps, baseline, counts) {
-            Ok(operations) => operations,
-            Err(violation) => {
-                found.insert(violation.invariant);
-                continue;
-            }
-        };
+    let totals = &mut Totals::default();
+    // Seed 4 does not sync, so most bugs show there soonest.
+    for seed in [4, 1, 2, 3, 5, 6, 7, 8] {
+        let baseline = Scenario { plant: Some(plant), ..Scenario::new(seed, Mix::Ordinary, STEPS) };
+        let operations = run(baseline, totals).unwrap_or_else(|failure| {
+            found.insert(failure.violation.invariant);
+            0
+        });
         for at in (0..operations).step_by(scaled(7, 3)) {
             if found.contains(&wanted) {
-                return found;
+                break;
             }
-            for (fault, ending) in faults {
-                let scenario = Scenario { fault: Some((at, *fault)), ending: *ending, ..baseline };
-                if let Err(violation) = run(&steps, scenario, counts) {
-                    found.insert(violation.invariant);
-                }
-            }
+            let scenario = Scenario { faults: Faults::At(at, fault), ending, ..baseline };
+            found.extend(run(scenario, totals).err().map(|failure| failure.violation.invariant));
+        }
+        if found.contains(&wanted) {
+            break;
         }
     }
     found
 }
 
-const POWER: [Fault; 1] = [(CrashFault::Stop, Ending::PowerLoss)];
-const IN_PLACE: [Fault; 1] = [(CrashFault::Io, Ending::Reopen)];
-const FULL: [Fault; 1] = [(CrashFault::DiskFull, Ending::Reopen)];
+const POWER: Fault = (CrashFault::Stop, Ending::PowerLoss);
+const IN_PLACE: Fault = (CrashFault::Io, Ending::Reopen);
+const FULL: Fault = (CrashFault::DiskFull, Ending::Reopen);
 
+/// The suite of real kills has the bugs for `Unchanged`, `InPlace` and `NoGap`.
 #[test]
 fn planted_bugs_violate_every_invariant() {
-    let plants: [(Plant, &[Fault], Invariant); 12] = [
-        (Plant::Sabotage(Sabotage::NoSync), &POWER, Invariant::Kept),
-        (Plant::Sabotage(Sabotage::NoDirectorySync), &POWER, Invariant::Kept),
-        (Plant::Sabotage(Sabotage::Rot(".log")), &POWER, Invariant::Kept),
-        (Plant::PromisesEarly, &POWER, Invariant::Kept),
-        (Plant::Sabotage(Sabotage::KeepsOldBytes(".log")), &POWER, Invariant::NothingElse),
-        (Plant::DamagedCheckpoint, &POWER, Invariant::Opens),
-        (Plant::NoCleanShutdown, &POWER, Invariant::Idempotent),
-        (Plant::WrongSnapshot, &POWER, Invariant::Producers),
-        (Plant::ShowsUnsynced, &POWER, Invariant::Seen),
-        (Plant::Sabotage(Sabotage::Forget("redrive-sync-failed")), &IN_PLACE, Invariant::Durable),
-        (Plant::Unpoisoned, &IN_PLACE, Invariant::Poisoned),
-        (Plant::WrongIndex, &POWER, Invariant::Verified),
+    let plants = [
+        (Plant::Sabotage(Sabotage::NoSync), POWER, Invariant::Kept),
+        (Plant::Sabotage(Sabotage::NoDirectorySync), POWER, Invariant::Kept),
+        (Plant::Sabotage(Sabotage::Rot(".log")), POWER, Invariant::Kept),
+        (Plant::PromisesEarly, POWER, Invariant::Kept),
+        (Plant::Sabotage(Sabotage::KeepsOldBytes(".log")), POWER, Invariant::NothingElse),
+        (Plant::Sabotage(Sabotage::KeepsOldBytes(".log")), FULL, Invariant::FailedIsAbsent),
+        (Plant::DamagedCheckpoint, POWER, Invariant::Opens),
+        (Plant::NoCleanShutdown, POWER, Invariant::Idempotent),
+        (Plant::WrongSnapshot, POWER, Invariant::Producers),
+        (Plant::ShowsUnsynced, POWER, Invariant::Seen),
+        (Plant::Sabotage(Sabotage::Forget("redrive-sync-failed")), IN_PLACE, Invariant::Kept),
+        (Plant::ReportsDurableEarly, POWER, Invariant::Durable),
+        (Plant::Unpoisoned, IN_PLACE, Invariant::Poisoned),
+        (Plant::WrongIndex, POWER, Invariant::Verified),
+        (Plant::ExtraAppend, POWER, Invariant::Answers),
+        (Plant::ReopensTransactions, POWER, Invariant::StaysEnded),
     ];
-    let mut fired = BTreeSet::new();
-    for (plant, faults, invariant) in plants {
-        let found = found(plant, faults, invariant);
-        println!("{plant:?}: {found:?}");
+    for (plant, fault, invariant) in plants {
+        let found = violated_by(plant, fault, invariant);
         assert!(found.contains(&invariant), "{plant:?} led to {found:?}");
-        fired.insert(invariant);
     }
-    let found = found(Plant::Sabotage(Sabotage::KeepsOldBytes(".log")), &FULL, Invariant::FailedIsAbsent);
-    assert!(found.contains(&Invariant::FailedIsAbsent), "{found:?}");
-    fired.insert(Invariant::FailedIsAbsent);
-    assert_eq!(fired, BTreeSet::from(Invariant::ALL), "every invariant was violated");
+    let fired = BTreeSet::from(plants.map(|(_, _, invariant)| invariant));
+    assert_eq!(fired.len(), 12, "every invariant of the simulation was violated");
 }

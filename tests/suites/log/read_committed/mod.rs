@@ -7,6 +7,6 @@ mod corpus;
 mod index_file;
 mod last_stable_offset;
 mod random;
+mod restarts;
 mod support;
 mod transaction_index;
-mod workload;

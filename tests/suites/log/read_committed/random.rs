@@ -3,19 +3,60 @@
 //! each step, the last stable offset and reads from every offset must match.
 //!
 //! The normal run is bounded. A long one: `REDRIVE_SEEDS=2000 REDRIVE_FIRST_SEED=100 cargo test --release -p
-//! redrive-tests
-//! --test log read_committed::random::reads -- --nocapture`.
+//! redrive-tests --test log read_committed::random::reads -- --nocapture`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use redrive::log::{Fetch, FetchLimits, LogConfig};
 use redrive::producer_state::{ConsumeOptions, Isolation};
 use redrive::types::Offset;
 use redrive_tests::harness::log::every_batch;
-use redrive_tests::models::read_committed::Shown;
+use redrive_tests::models::partition::{Partition, Shown};
+use redrive_tests::scale::seeds;
+use redrive_tests::workload::{Counts, Kind, Shape, consumed};
 
+use super::restarts::{Bug, Run};
 use super::support::{COMMITTED, UNCOMMITTED, bounds};
-use super::workload::{Bug, Run};
+
+const WEIGHTS: [(Kind, u64); 16] = [
+    (Kind::Transactional, 16),
+    (Kind::Plain, 2),
+    (Kind::Idempotent, 4),
+    (Kind::Marker, 10),
+    (Kind::SpareMarker, 2),
+    (Kind::Retry, 2),
+    (Kind::Fenced, 2),
+    (Kind::Follow, 6),
+    (Kind::Roll, 2),
+    (Kind::Flush, 2),
+    (Kind::RaiseHighWatermark, 6),
+    (Kind::TruncateAtBoundary, 2),
+    (Kind::DeleteSome, 2),
+    (Kind::CleanRestart, 1),
+    (Kind::UncleanRestart, 1),
+    (Kind::CompactElsewhere, 4),
+];
+
+fn shape() -> Shape {
+    Shape {
+        transactional_ids: 24,
+        idempotent_ids: 6,
+        batches_max: 4,
+        padding: 0..=2,
+        compresses: true,
+        ..Shape::default()
+    }
+}
+
+/// Totals over all runs.
+#[derive(Debug, Default)]
+struct Totals {
+    kinds: Counts,
+    losses: u64,
+    /// Checks at which the model knew the last stable offset, and those at which it knew only a range.
+    exact: u64,
+    bounded: u64,
+}
 
 /// The properties that must hold after every step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +80,10 @@ enum Invariant {
 type Violation = (Invariant, String);
 
 impl Run {
+    fn model(&self) -> &Partition {
+        &self.workload.model
+    }
+
     fn fetch(&self, from: i64, bytes_max: u32, isolation: Isolation) -> Fetch {
         let limits = FetchLimits { bytes_max, at_least_one: true };
         let fetch = |isolation| self.log().fetch(Offset(from), &limits, isolation).expect("a fetch");
@@ -65,7 +110,8 @@ impl Run {
         match self.bug {
             Some(Bug::EarlyMarkers) => {
                 let open = self.log().producer_state().first_undecided_offset();
-                open.map_or(self.high_watermark, |open| open.0.clamp(self.start, self.high_watermark))
+                let Partition { start, high_watermark, .. } = *self.model();
+                open.map_or(high_watermark, |open| open.0.clamp(start, high_watermark))
             }
             _ => self.log().last_stable_offset().0,
         }
@@ -84,18 +130,19 @@ impl Run {
         if found.iter().any(|(_, last)| *last >= limit) {
             return Err((Invariant::Limit, format!("{found:?} {}", context())));
         }
-        let readable = self.model.readable(from, limit);
+        let readable = self.model().readable(from, limit);
         let skipped = usize::from(self.bug == Some(Bug::SkipsBatch) && found.len() > 1);
-        let fetched: Vec<usize> = readable.iter().copied().take(found.len()).collect();
-        let expected = fetched.iter().map(|number| &self.model.batches[*number]);
+        let fetched = readable.clone().take(found.len());
+        let expected = fetched.clone().map(|number| &self.model().batches[number]);
         let expected = expected.map(|batch| (batch.base_offset, batch.last_offset()));
         if !expected.eq(found[skipped..].iter().copied()) || found.is_empty() != readable.is_empty() {
             return Err((Invariant::Batches, format!("{found:?} {}", context())));
         }
-        let (mut records, mut delivered) = (fetch.records(), Vec::new());
+        let mut records = fetch.records();
         if self.bug == Some(Bug::Markers) {
             records = records.options(ConsumeOptions { control_records: true, ..ConsumeOptions::default() });
         }
+        let mut delivered = Vec::new();
         while let Some(record) = records.next().expect("a record") {
             delivered.push((
                 record.offset.0,
@@ -103,8 +150,8 @@ impl Run {
                 record.value.map(<[u8]>::to_vec),
             ));
         }
-        let shown = |number: &usize| self.model.shown(*number, isolation == COMMITTED, from);
-        check_records(&delivered, &fetched.iter().flat_map(shown).collect::<Vec<_>>(), &context())?;
+        let shown = |number: usize| self.model().shown(number, isolation == COMMITTED, from);
+        check_records(&delivered, &fetched.flat_map(shown).collect::<Vec<_>>(), &context)?;
         let next = match self.bug {
             Some(Bug::LastRecord) => delivered.last().map_or(from, |(offset, ..)| offset + 1),
             _ => records.next_offset().0,
@@ -116,31 +163,25 @@ impl Run {
     }
 
     /// Checks every invariant: from every offset if `is_thorough`, otherwise from the last few.
-    fn check(&mut self, is_thorough: bool) -> Result<(), Violation> {
+    fn check(&self, is_thorough: bool, totals: &mut Totals) -> Result<(), Violation> {
+        let model = self.model();
         let stable = self.stable();
-        let min = self.uncleaned.last_stable(self.start, self.high_watermark, 0);
-        let max = self.model.last_stable(self.start, self.high_watermark, self.known_from);
+        let min = model.last_stable_uncompacted();
+        let max = model.last_stable(self.known_from);
         if !(min..=max).contains(&stable) {
             return Err((Invariant::Stable, format!("{stable}, not {min} to {max}")));
         }
-        self.count(if min == max { "stable offset is known" } else { "stable offset is one of two" });
+        *if min == max { &mut totals.exact } else { &mut totals.bounded } += 1;
         if self.lacks_indexes && self.bug != Some(Bug::LostIndex) {
             self.log().check_transaction_indexes(Offset(0)).expect("a check");
         }
-        let (start, end, log) = (self.start, self.end, self.log());
-        for (isolation, limit) in [(UNCOMMITTED, self.high_watermark), (COMMITTED, stable)] {
-            let (mut records, mut delivered) = (log.records(Offset(start), isolation), Vec::new());
-            while let Some(record) = records.next().expect("a record") {
-                delivered.push((
-                    record.offset.0,
-                    record.key.map(<[u8]>::to_vec),
-                    record.value.map(<[u8]>::to_vec),
-                ));
-            }
-            let numbers = self.model.readable(start, limit);
-            let shown = |number: &usize| self.model.shown(*number, isolation == COMMITTED, start);
-            let expected: Vec<Shown> = numbers.iter().flat_map(shown).collect();
-            check_records(&delivered, &expected, &format!("all, {isolation:?}, limit {limit}"))?;
+        let Partition { start, high_watermark, end, .. } = *model;
+        let log = self.log();
+        for (isolation, limit) in [(UNCOMMITTED, high_watermark), (COMMITTED, stable)] {
+            let delivered = consumed(&mut log.records(Offset(start), isolation));
+            let shown = |number: usize| model.shown(number, isolation == COMMITTED, start);
+            let expected: Vec<Shown> = model.readable(start, limit).flat_map(shown).collect();
+            check_records(&delivered, &expected, &|| format!("all, {isolation:?}, limit {limit}"))?;
             let from = if is_thorough { start } else { end.max(start + 8) - 8 };
             for from in from..=end {
                 for bytes_max in [1, 250, 700] {
@@ -159,9 +200,17 @@ impl Run {
     }
 }
 
-fn check_records(delivered: &[Shown], expected: &[Shown], context: &str) -> Result<(), Violation> {
-    let (delivered, expected): (BTreeSet<_>, BTreeSet<_>) =
-        (delivered.iter().collect(), expected.iter().collect());
+fn check_records(
+    delivered: &[Shown],
+    expected: &[Shown],
+    context: &dyn Fn() -> String,
+) -> Result<(), Violation> {
+    if delivered == expected {
+        return Ok(());
+    }
+    let context = context();
+    let delivered: BTreeSet<_> = delivered.iter().collect();
+    let expected: BTreeSet<_> = expected.iter().collect();
     if let Some((offset, ..)) = delivered.difference(&expected).next() {
         return Err((Invariant::NothingElse, format!("{offset} {context}")));
     }
@@ -182,40 +231,37 @@ fn configs() -> [LogConfig; 3] {
 
 const STEPS: usize = 160;
 
-fn run(seed: u64, config: &LogConfig, bug: Option<Bug>) -> Result<Run, (Invariant, String)> {
-    let mut run = Run::new(seed, config.clone(), bug);
+fn run(seed: u64, config: &LogConfig, bug: Option<Bug>, totals: &mut Totals) -> Result<(), Violation> {
+    let mut run = Run::new(seed, shape(), config.clone(), bug);
     for step in 0..STEPS {
-        let before = run.counts.clone();
-        run.step();
-        run.check(step % 16 == 15).map_err(|(invariant, what)| {
-            let did: Vec<_> =
-                run.counts.iter().filter(|(did, count)| before.get(*did) != Some(count)).collect();
-            (invariant, format!("{what}; seed {seed}, step {step}, {did:?}, {} bytes", config.segment_bytes))
+        let operation = run.step(&WEIGHTS);
+        run.check(step % 16 == 15, totals).map_err(|(invariant, what)| {
+            (
+                invariant,
+                format!("{what}; seed {seed}, step {step}, {operation:?}, {} bytes", config.segment_bytes),
+            )
         })?;
     }
-    Ok(run)
-}
-
-fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
+    totals.kinds.add(&run.workload.counts);
+    totals.losses += run.losses;
+    Ok(())
 }
 
 #[test]
 fn reads_match_the_model_after_every_random_step() {
-    let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 0), setting("REDRIVE_SEEDS", 12));
-    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    for seed in first..first + seeds {
+    let seeds = seeds(0, 12);
+    let totals = &mut Totals::default();
+    for seed in seeds.clone() {
         for config in &configs() {
-            let run =
-                run(seed, config, None).unwrap_or_else(|(invariant, what)| panic!("{invariant:?}: {what}"));
-            run.counts.iter().for_each(|(step, count)| *counts.entry(step).or_default() += count);
+            run(seed, config, None, totals)
+                .unwrap_or_else(|(invariant, what)| panic!("{invariant:?}: {what}"));
         }
     }
-    println!("seeds {first}..{}: {counts:?}", first + seeds);
-    // Every kind of step must have occurred.
-    assert_eq!(counts.len(), 19, "{counts:?}");
-    assert!(counts.values().all(|count| *count as u64 >= seeds), "{counts:?}");
-    assert!(counts["stable offset is known"] > 3 * counts["stable offset is one of two"], "{counts:?}");
+    println!("seeds {seeds:?}: {totals:?}");
+    let count = seeds.end - seeds.start;
+    totals.kinds.assert_at_least(count, &WEIGHTS);
+    assert!(totals.losses >= count && totals.bounded >= count, "{totals:?}");
+    assert!(totals.exact > 3 * totals.bounded, "{totals:?}");
 }
 
 #[test]
@@ -234,7 +280,8 @@ fn each_injected_bug_violates_the_expected_invariant() {
     let invariants: BTreeSet<Invariant> = bugs.iter().map(|(_, invariant)| *invariant).collect();
     assert_eq!(invariants.len(), 7, "every invariant is covered");
     for (bug, invariant) in bugs {
-        let found = (0..30).find_map(|seed| run(seed, &configs()[0], Some(bug)).err());
+        let found =
+            (0..30).find_map(|seed| run(seed, &configs()[0], Some(bug), &mut Totals::default()).err());
         let (found, what) = found.unwrap_or_else(|| panic!("{bug:?} is not found"));
         assert_eq!(found, invariant, "{bug:?}: {what}");
     }

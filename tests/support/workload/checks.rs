@@ -1,0 +1,168 @@
+//! Reads a log for its model, and checks its producer state.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use redrive::batch::BatchFrame;
+use redrive::log::{Log, LogRecords, LogState, ReadUpTo};
+use redrive::producer_state::{AbortedTransaction, ProducerEntry};
+use redrive::testing::MemoryStorage;
+use redrive::types::Offset;
+
+use crate::harness::log::{log_name, producers, state};
+use crate::models::partition::{Found, Invariant, Partition, Shown, Violation, violated};
+
+/// Splits bytes into batches with valid checksums.
+fn split(mut bytes: &[u8], batches: &mut Vec<Vec<u8>>) -> Result<(), Violation> {
+    while !bytes.is_empty() {
+        let parsed = BatchFrame::parse(bytes).ok().filter(|(frame, _)| frame.verify().is_ok());
+        let Some((frame, rest)) = parsed else {
+            return violated(Invariant::NothingElse, format!("no batch after the first {}", batches.len()));
+        };
+        batches.push(frame.bytes().to_vec());
+        bytes = rest;
+    }
+    Ok(())
+}
+
+fn last_offset(batch: &[u8]) -> Offset {
+    BatchFrame::new(batch).expect("a batch").last_offset()
+}
+
+fn unreadable(error: impl ToString) -> Violation {
+    Violation { invariant: Invariant::Opens, what: error.to_string() }
+}
+
+/// Every batch that reads from the log start return.
+///
+/// # Errors
+/// A read fails, or returns something other than batches.
+pub fn read_all(log: &Log) -> Result<Vec<Vec<u8>>, Violation> {
+    let mut batches = Vec::new();
+    let mut at = log.log_start_offset();
+    loop {
+        let read = log.read(at, 1 << 20, ReadUpTo::LogEnd, true).map_err(unreadable)?;
+        if read.bytes.is_empty() {
+            return Ok(batches);
+        }
+        split(&read.bytes, &mut batches)?;
+        at = last_offset(&batches[batches.len() - 1]).next();
+    }
+}
+
+/// The content of a log's segments.
+///
+/// # Errors
+/// The segments cannot be read, or reads return other batches than they have.
+pub fn found(log: &Log) -> Result<Found, Violation> {
+    let view = log.view();
+    let mut batches = Vec::new();
+    for segment in view.segments() {
+        split(&segment.bytes().map_err(unreadable)?, &mut batches)?;
+    }
+    let offsets = log.offsets();
+    // In the synced modes, reads end at the durable offset.
+    let limit = if log.durability().is_synced() { log.durable_offset() } else { offsets.log_end_offset };
+    let is_readable = |bytes: &&Vec<u8>| (offsets.log_start_offset..limit).contains(&last_offset(bytes));
+    let read = read_all(log)?;
+    if !batches.iter().filter(is_readable).eq(&read) {
+        let ends = |batches: &[Vec<u8>]| batches.iter().map(|bytes| last_offset(bytes).0).collect::<Vec<_>>();
+        let what = format!("reads return batches {:?} of {:?}, {offsets:?}", ends(&read), ends(&batches));
+        return violated(Invariant::Kept, what);
+    }
+    Ok(Found {
+        first_segment: view.segments()[0].base_offset().0,
+        start: offsets.log_start_offset.0,
+        high_watermark: offsets.high_watermark.0,
+        end: offsets.log_end_offset.0,
+        batches,
+    })
+}
+
+/// The remaining records of a consumer.
+pub fn consumed(records: &mut LogRecords) -> Vec<Shown> {
+    let mut consumed = Vec::new();
+    while let Some(record) = records.next().expect("a record") {
+        consumed.push((record.offset.0, record.key.map(<[u8]>::to_vec), record.value.map(<[u8]>::to_vec)));
+    }
+    consumed
+}
+
+/// Checks that no transaction is open whose marker compaction has removed. Nothing would ever end it.
+///
+/// # Errors
+/// [`Invariant::StaysEnded`]
+pub fn check_stays_ended(log: &Log, model: &Partition) -> Result<(), Violation> {
+    let open = log.ongoing_transactions();
+    match open.iter().find(|open| model.ended_for_good.contains(&open.first_offset.0)) {
+        Some(open) => violated(Invariant::StaysEnded, format!("{open:?}")),
+        None => Ok(()),
+    }
+}
+
+/// Checks producers and transactions against those of a log that is rebuilt from the `.log` files alone.
+///
+/// # Errors
+/// The first violation.
+pub fn check_producers(log: &Log, model: &Partition) -> Result<(), Violation> {
+    check_stays_ended(log, model)?;
+    let rebuilt = rebuild(log)?;
+    let differs = |own: &dyn std::fmt::Debug, expected: &dyn std::fmt::Debug| {
+        violated(Invariant::Producers, format!("{own:?} instead of {expected:?}"))
+    };
+    let own = producers(log);
+    if model.is_compacted() {
+        // Snapshots remember epochs, timestamps and first offsets whose batches are gone.
+        let is_open =
+            |id| own.iter().any(|own| own.producer_id == id && own.current_txn_first_offset.is_some());
+        let open = rebuilt.ongoing_transactions();
+        let is_same =
+            open.iter().all(|open| open.first_offset.0 < model.deleted || is_open(open.producer_id));
+        return if is_same { Ok(()) } else { differs(&own, &open) };
+    }
+    if model.deleted == 0 {
+        let own = (own, log.ongoing_transactions(), aborted(log)?);
+        let expected = (producers(&rebuilt), rebuilt.ongoing_transactions(), aborted(&rebuilt)?);
+        return if own == expected { Ok(()) } else { differs(&own, &expected) };
+    }
+    for mut expected in producers(&rebuilt) {
+        let found = own.iter().find(|own| own.producer_id == expected.producer_id);
+        if let Some(found) = found {
+            // Snapshots also cover deleted markers, transaction starts and data batches.
+            expected.coordinator_epoch = found.coordinator_epoch;
+            expected.current_txn_first_offset = found.current_txn_first_offset;
+            let last = |entry: &ProducerEntry| entry.last_batch.map(|batch| batch.last_offset);
+            if last(found) > last(&expected) {
+                expected.last_batch = found.last_batch;
+            }
+        }
+        if found != Some(&expected) {
+            return differs(&found, &expected);
+        }
+    }
+    Ok(())
+}
+
+fn rebuild(log: &Log) -> Result<Log, Violation> {
+    let memory = MemoryStorage::new();
+    let directory = Path::new("/bare").join(log.topic_partition().to_string());
+    for segment in log.view().segments() {
+        let bytes = segment.bytes().map_err(unreadable)?;
+        memory.write(directory.join(log_name(segment.base_offset().0)), bytes.to_vec());
+    }
+    let state = LogState {
+        log_start_offset: Some(log.log_start_offset()),
+        high_watermark: Some(log.high_watermark()),
+        ..state(false)
+    };
+    let opened = Log::open(Arc::new(memory), &directory, log.topic_partition().clone(), log.config(), &state);
+    Ok(opened.map_err(|error| unreadable(format!("a copy of the segments: {error}")))?.0)
+}
+
+fn aborted(log: &Log) -> Result<Vec<AbortedTransaction>, Violation> {
+    let mut aborted = Vec::new();
+    for segment in log.view().segments() {
+        aborted.extend(segment.aborted_transactions().map_err(unreadable)?);
+    }
+    Ok(aborted)
+}
