@@ -264,6 +264,13 @@ impl Generator {
     /// Where a producer continues on a leader.
     fn position(&self, model: &Partition, log: &Log, producer_id: i64) -> Position {
         let mut position = Position::in_model(model, producer_id);
+        let is_data = |batch: &&Batch| batch.producer_id == producer_id && !batch.is_control();
+        let is_deleted =
+            model.uncompacted.iter().rfind(is_data).is_some_and(|data| data.base_offset < model.start);
+        if !self.shape.asks_log && is_deleted && !position.is_open && position.sequence > 0 {
+            // The log may know only a later marker, and then expects sequence 0. A new epoch is right in both cases.
+            return Position { epoch: position.epoch + 1, sequence: 0, is_open: false };
+        }
         if self.shape.asks_log
             && let Some(known) = log.producer_state().entry(ProducerId(producer_id))
         {
