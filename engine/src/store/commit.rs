@@ -33,7 +33,7 @@ const UNACKNOWLEDGED_BYTES_MAX: usize = 4 << 20;
 /// Bounds the repetitions of a request that fails for a passing reason.
 const ATTEMPTS: usize = 32;
 
-/// A transaction's records, by the address of their partition.
+/// A transaction's records, by the serial number of their partition.
 pub(super) type Writes = BTreeMap<usize, Write>;
 
 /// The offsets of each batch that was appended.

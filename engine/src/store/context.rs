@@ -35,6 +35,8 @@ pub(super) struct Context {
     pub(super) stopped: Promise<StoreError>,
     /// Background tasks whose last run failed.
     pub(super) failures: Mutex<BTreeMap<&'static str, String>>,
+    /// The serial number of the next partition.
+    pub(super) partitions_opened: AtomicUsize,
     /// The number of commits in flight.
     pub(super) commits: AtomicUsize,
     /// Whether new transactions are refused, so that those in flight can drain.
@@ -63,6 +65,7 @@ impl Context {
             roles: RwLock::default(),
             stopped: Promise::new(),
             failures: Mutex::default(),
+            partitions_opened: AtomicUsize::new(0),
             commits: AtomicUsize::new(0),
             is_closing: AtomicBool::new(false),
             has_refused: AtomicBool::new(false),

@@ -194,9 +194,9 @@ impl<'a> Group<'a> {
         // Each write of the begun commits, by partition.
         let mut writes = Vec::with_capacity(jobs.len());
         for (number, job) in jobs.iter().enumerate().filter(|(_, job)| job.is_begun()) {
-            let address = |write: &Write| Arc::as_ptr(&write.partition.0).addr();
-            writes
-                .extend(job.writes.iter().enumerate().map(|(index, write)| (address(write), number, index)));
+            writes.extend(
+                job.writes.iter().enumerate().map(|(index, write)| (write.partition.0.serial, number, index)),
+            );
         }
         writes.sort_unstable();
         for &(_, number, index) in &writes {

@@ -34,6 +34,8 @@ pub struct Partition(pub(super) Arc<Replica>);
 
 pub(super) struct Replica {
     pub(super) context: Arc<Context>,
+    /// Unique in the store, unlike the name, which a later topic can have too. Commits order their writes by it.
+    pub(super) serial: usize,
     log: Arc<Log>,
     role: Mutex<Role>,
     /// The offset that the high watermark advances to, as far as the log is durable.
@@ -271,6 +273,7 @@ impl Partition {
     pub(super) fn new(context: Arc<Context>, log: Arc<Log>) -> Self {
         let replicated = Offset(if context.options.is_replicated { 0 } else { i64::MAX });
         let partition = Self(Arc::new(Replica {
+            serial: context.partitions_opened.fetch_add(1, Ordering::Relaxed),
             context,
             config: ArcSwap::from_pointee(log.config()),
             log,

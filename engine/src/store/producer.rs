@@ -154,7 +154,7 @@ impl Transaction {
         // The buffers of all partitions together overshoot by about a sixteenth of the limit.
         let spare = context.settings.transaction_bytes_max / 16 / (self.writes.len() + 1);
         let now_ms = context.now_ms();
-        match self.writes.entry(Arc::as_ptr(&partition.0).addr()) {
+        match self.writes.entry(partition.0.serial) {
             Entry::Occupied(write) => {
                 write.get().check_size(record)?;
                 let bytes = bytes?;
