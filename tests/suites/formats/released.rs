@@ -169,6 +169,30 @@ fn a_store_opens_with_its_records_transactions_settings_and_checkpoints()
 }
 
 #[test]
+fn a_store_with_a_journal_and_its_backup_open_with_their_records_and_positions()
+-> Result<(), Box<dyn std::error::Error>> {
+    for name in ["store-clean", "store-killed", "backup"] {
+        let dir = copy(&format!("released-8f83a6d/{name}"));
+        let store = Store::open(&dir)?;
+        let orders = store.get_topic("orders").ok_or("no topic")?;
+        let values = |partition| -> Result<Vec<_>, StoreError> {
+            let text = |record: redrive::store::Record| {
+                String::from_utf8_lossy(record.value().unwrap_or_default()).into_owned()
+            };
+            orders.read_committed(partition, ..)?.map(|record| record.map(text)).collect()
+        };
+        assert_eq!(values(0)?, ["0 apples", "1 apples", "2 apples", "3 apples"], "{name}");
+        assert_eq!(values(1)?, ["0 pears", "1 pears", "2 pears", "3 pears", "4 pears"], "{name}");
+        assert_eq!(store.position("shipping", &orders, 0)?, Some(3), "{name}");
+        assert_eq!(orders.config().properties()["segment.bytes"], "400", "{name}");
+        let billing = block_on(store.broker().describe_transaction(b"billing"))?;
+        assert_eq!(billing.producer().producer_epoch, 4, "{name}");
+        store.close()?;
+    }
+    Ok(())
+}
+
+#[test]
 fn renamed_methods_work_under_their_old_names() -> Result<(), Box<dyn std::error::Error>> {
     struct Observer(Mutex<Vec<(i32, String)>>);
     impl CoordinatorObserver for Observer {
