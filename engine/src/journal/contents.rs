@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 use super::files::JournalFiles;
-use super::format::{Entry, Frame, HEADER_BYTES, Header, LogEnd, LogEntry, Origin};
+use super::format::{Entry, Frame, HEADER_BYTES, Header, LogEnd, LogEntry, Origin, Salt};
 use crate::error::Error;
 use crate::io::storage::read_small;
 use crate::types::ProducerId;
@@ -151,7 +151,7 @@ impl Contents {
 }
 
 /// The frames up to the first that is not intact.
-fn frames(file: &[u8], salt: u64) -> impl Iterator<Item = Frame<'_>> {
+fn frames(file: &[u8], salt: Salt) -> impl Iterator<Item = Frame<'_>> {
     std::iter::successors(Frame::at(file, HEADER_BYTES, salt), move |frame| {
         Frame::at(file, frame.end(), salt)
     })

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::format::{FrameBuilder, HEADER_BYTES, Header, Origin};
+use super::format::{FrameBuilder, HEADER_BYTES, Header, Origin, Salt};
 use crate::error::Error;
 use crate::io::storage::{read_full_at, remove_if_there};
 use crate::io::{EntryKind, Storage, WritableFile};
@@ -122,7 +122,7 @@ impl JournalFiles {
             opened => opened,
         };
         let file = file.map_err(Error::io("open", &path))?;
-        let mut file = JournalFile { len: file.written(), file, path, position: 0, salt: 0 };
+        let mut file = JournalFile { len: file.written(), file, path, position: 0, salt: Salt::default() };
         file.rewrite_last_byte()?;
         file.grow(BYTES_MIN)?;
         Ok(file)
@@ -136,7 +136,10 @@ impl JournalFiles {
         table: &mut FrameBuilder,
         next_producer_id: ProducerId,
     ) -> Result<(), Error> {
-        let header = Header { origin, number, salt: RandomState::new().hash_one(number) | 1 << 63 };
+        // A closed journal gets no frame after its name, so none can be torn. As version 1, release 0.2.0 reads it too.
+        let is_checksummed = origin != Origin::Close;
+        let salt = Salt { value: RandomState::new().hash_one(number) | 1 << 63, is_checksummed };
+        let header = Header { origin, number, salt };
         (file.salt, file.position) = (header.salt, HEADER_BYTES as u64);
         file.write(0, &header.encode())?;
         file.append(table, next_producer_id)?;
@@ -156,7 +159,7 @@ pub(super) struct JournalFile {
     len: u64,
     /// Where the next frame goes.
     pub(super) position: u64,
-    salt: u64,
+    salt: Salt,
 }
 
 impl JournalFile {

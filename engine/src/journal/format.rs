@@ -1,4 +1,4 @@
-//! The bytes of a journal file, version 1. `docs/durability.md` has the layout.
+//! The bytes of a journal file, versions 1 and 2. `docs/durability.md` has the layout.
 
 use bytes::{Buf, BufMut};
 
@@ -6,7 +6,6 @@ use crate::machine::crc::crc32c;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 const MAGIC: &[u8; 8] = b"redriveJ";
-const VERSION: u32 = 1;
 pub(super) const HEADER_BYTES: usize = 40;
 pub(super) const FRAME_HEADER_BYTES: usize = 32;
 /// Frames start at multiples of this, which shortens the search for one.
@@ -35,17 +34,33 @@ pub(super) struct Header {
     pub(super) origin: Origin,
     /// The number in the file's name.
     pub(super) number: u64,
-    /// Starts each frame. It is random, so neither an old frame nor a user's record can pass for one.
-    pub(super) salt: u64,
+    pub(super) salt: Salt,
+}
+
+/// Starts each frame. It is random, so neither an old frame nor a user's record can pass for one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Salt {
+    pub(super) value: u64,
+    /// Whether the checksums of frames depend on it, as they do from version 2 on. Files are reused, so without that, a
+    /// write that is torn right after the salt revives the old frame at its position.
+    pub(super) is_checksummed: bool,
+}
+
+impl Salt {
+    /// Returns the checksum of a frame, from its bytes after that field.
+    fn checksum(self, bytes: &[u8]) -> u32 {
+        let mask = if self.is_checksummed { self.value as u32 } else { 0 };
+        crc32c(bytes) ^ mask
+    }
 }
 
 impl Header {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
-        bytes.put_u32(VERSION);
+        bytes.put_u32(if self.salt.is_checksummed { 2 } else { 1 });
         bytes.put_u32(self.origin as u32);
         bytes.put_u64(self.number);
-        bytes.put_u64(self.salt);
+        bytes.put_u64(self.salt.value);
         bytes.put_u32(0);
         bytes.put_u32(crc32c(&bytes));
         bytes
@@ -55,12 +70,14 @@ impl Header {
         let damaged = || "its header is damaged".to_owned();
         let mut rest =
             bytes.get(..HEADER_BYTES).and_then(|all| all.strip_prefix(MAGIC)).ok_or_else(damaged)?;
-        let (version, origin, number, salt) =
-            (rest.get_u32(), rest.get_u32(), rest.get_u64(), rest.get_u64());
+        let version = rest.get_u32();
+        let origin = rest.get_u32();
+        let number = rest.get_u64();
+        let salt = Salt { value: rest.get_u64(), is_checksummed: version == 2 };
         if rest[4..] != crc32c(&bytes[..HEADER_BYTES - 4]).to_be_bytes() {
             return Err(damaged());
         }
-        if version != VERSION {
+        if !(1..=2).contains(&version) {
             return Err(format!("it has version {version}, which needs a newer release"));
         }
         let origin =
@@ -219,15 +236,15 @@ impl FrameBuilder {
     }
 
     /// Completes the frame. Only [`clear`](Self::clear) may follow.
-    pub(super) fn seal(&mut self, salt: u64, file_bytes: u64, next_producer_id: ProducerId) -> &[u8] {
+    pub(super) fn seal(&mut self, salt: Salt, file_bytes: u64, next_producer_id: ProducerId) -> &[u8] {
         let len = self.bytes.len();
         let mut header = &mut self.bytes[..];
-        header.put_u64(salt);
+        header.put_u64(salt.value);
         header.put_u32(0);
         header.put_u32((len - FRAME_HEADER_BYTES) as u32);
         header.put_u64(file_bytes);
         header.put_i64(next_producer_id.0);
-        let crc = crc32c(&self.bytes[12..]);
+        let crc = salt.checksum(&self.bytes[12..]);
         self.bytes[8..12].copy_from_slice(&crc.to_be_bytes());
         self.bytes.resize(len.next_multiple_of(ALIGN), 0);
         &self.bytes
@@ -245,23 +262,23 @@ pub(super) struct Frame<'a> {
 }
 
 impl<'a> Frame<'a> {
-    pub(super) fn at(file: &'a [u8], position: usize, salt: u64) -> Option<Self> {
+    pub(super) fn at(file: &'a [u8], position: usize, salt: Salt) -> Option<Self> {
         let bytes = file.get(position..)?;
         let (mut header, rest) = bytes.split_at_checked(FRAME_HEADER_BYTES)?;
-        if header.get_u64() != salt {
+        if header.get_u64() != salt.value {
             return None;
         }
         let (crc, payload) = (header.get_u32(), rest.get(..header.get_u32() as usize)?);
         let (file_bytes, next_producer_id) = (header.get_u64(), ProducerId(header.get_i64()));
-        let is_intact = crc == crc32c(&bytes[12..FRAME_HEADER_BYTES + payload.len()]);
+        let is_intact = crc == salt.checksum(&bytes[12..FRAME_HEADER_BYTES + payload.len()]);
         is_intact.then_some(Self { position, file_bytes, next_producer_id, payload })
     }
 
     /// Whether a frame starts after `position`. It was written once the one at `position` was synced, so even a torn
     /// one shows that.
-    pub(super) fn follows(file: &[u8], position: usize, salt: u64) -> bool {
+    pub(super) fn follows(file: &[u8], position: usize, salt: Salt) -> bool {
         let later = file.get(position + ALIGN..).unwrap_or_default();
-        later.as_chunks().0.contains(&salt.to_be_bytes())
+        later.as_chunks().0.contains(&salt.value.to_be_bytes())
     }
 
     /// The position of the next frame.

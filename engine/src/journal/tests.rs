@@ -1,7 +1,7 @@
 //! The parser against frames that no store would write. `tests/suites/store/journal.rs` tests whole directories.
 
 use super::Contents;
-use super::format::{Entry, FrameBuilder, Header, LogEnd, LogEntry, Origin};
+use super::format::{Entry, FrameBuilder, Header, LogEnd, LogEntry, Origin, Salt};
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 fn log() -> Entry<'static> {
@@ -22,7 +22,7 @@ fn log() -> Entry<'static> {
 
 /// Returns the file, and the position of its last frame.
 fn file(number: u64, frames: &[&[Entry<'_>]]) -> (Vec<u8>, usize) {
-    let salt = number | 1 << 63;
+    let salt = Salt { value: number | 1 << 63, is_checksummed: true };
     let (mut bytes, mut last) = (Header { origin: Origin::Rotation, number, salt }.encode(), 0);
     for entries in frames {
         let mut frame = FrameBuilder::default();
@@ -73,4 +73,15 @@ fn the_older_file_counts_only_if_it_leads_to_the_newer_one() {
     assert_eq!(tail(Some(&older(0, b"a")), &newest), Ok(b"b".to_vec()));
     assert_eq!(tail(Some(&older(1, b"aa")), &newest), Ok(b"b".to_vec()));
     assert_eq!(tail(None, &older(1, b"a")), Err("the file that follows it is missing".to_owned()));
+}
+
+#[test]
+fn a_write_that_is_torn_at_any_byte_does_not_revive_the_old_frame_under_it() {
+    let (old, last) = file(1, &[&[log()], &[Entry::Write(7, Offset(2), b"old")]]);
+    let (new, _) = file(3, &[&[log()], &[Entry::Write(7, Offset(2), b"new")]]);
+    for written in last..last + 64 {
+        let torn = [&new[..written], &old[written..]].concat();
+        let tail = tail(None, &torn).expect("a torn last frame is tolerated");
+        assert!(tail.is_empty() || tail == b"new", "{} bytes: {tail:?}", written - last);
+    }
 }

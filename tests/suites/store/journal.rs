@@ -609,13 +609,38 @@ fn version_1_is_read() -> Outcome {
     let dir = corpus::fixtures().join("journal-v1");
     let store = Store::options().storage(Arc::new(Overlay::new(Arc::new(FileSystem)))).open(&dir)?;
     assert_eq!(read_orders(&store)?, [numbers(3), numbers(3)]);
-    let mut bytes = std::fs::read(dir.join("redrive-journal-0"))?;
-    bytes[11] = 2;
+    Ok(())
+}
+
+/// The fixture is the journal of `journal-v1`, with the checksums that the manual gives for version 2.
+#[test]
+fn version_2_is_read_and_a_later_one_is_refused() -> Outcome {
+    let dir = corpus::fixtures().join("journal-v1");
+    let mut bytes = std::fs::read(corpus::fixtures().join("journal-v2/redrive-journal-0"))?;
+    let storage = Arc::new(Overlay::new(Arc::new(FileSystem)));
+    redrive::internals::replace_file(&*storage, &dir.canonicalize()?.join("redrive-journal-0"), &bytes)
+        .map_err(|error| error.source)?;
+    let store = Store::options().storage(storage).open(dir.canonicalize()?)?;
+    assert_eq!(read_orders(&store)?, [numbers(3), numbers(3)]);
+
+    bytes[11] = 3;
     let crc = crc32c::crc32c(&bytes[..36]);
     bytes[36..40].copy_from_slice(&crc.to_be_bytes());
     assert_eq!(
         redrive::internals::parse_journal(&bytes),
-        Err("it has version 2, which needs a newer release".to_owned())
+        Err("it has version 3, which needs a newer release".to_owned())
     );
+    Ok(())
+}
+
+#[test]
+fn a_running_store_writes_version_2_and_a_closed_one_version_1_which_the_last_release_reads() -> Outcome {
+    let newest_version = |image: Image| {
+        let valid =
+            image.into_iter().filter(|(path, bytes)| is_journal(path) && bytes.starts_with(b"redriveJ"));
+        Vec::from_iter(valid.map(|(_, bytes)| bytes[11]))
+    };
+    assert_eq!(newest_version(crashed(1, None)?), [2]);
+    assert_eq!(newest_version(closed(1)?), [1]);
     Ok(())
 }
