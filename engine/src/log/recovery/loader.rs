@@ -15,6 +15,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use super::cleaned_transactions::forget_cleaned;
+use super::first_epochs::with_first_epochs;
 use super::overlap::{self, Repair};
 use super::producer_state::{self, Extent, ProducerReport, rebuild_producers};
 use super::recovery_checkpoint::{self, CheckpointFile, RecoveryCheckpoint};
@@ -639,6 +640,12 @@ impl LogLoader {
         self.writer.active = Some(active);
 
         let log_start = self.log_start().min(end);
+        if !self.state.clean_shutdown
+            && let Some(epochs) = with_first_epochs(&self.writer.epochs, &self.segments, log_start)?
+        {
+            self.writer.epochs = epochs;
+            self.report.epochs_changed = true;
+        }
         self.report.epochs_changed |= self.writer.epochs.truncate_from_end(end);
         if let Some(start) = self.state.log_start_offset {
             self.report.epochs_changed |= self.writer.epochs.truncate_from_start(start.min(end));

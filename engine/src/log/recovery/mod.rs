@@ -1,6 +1,7 @@
 //! Opening a log, and repairing what a crash left. `loader` has the steps.
 
 mod cleaned_transactions;
+mod first_epochs;
 mod loader;
 mod overlap;
 mod producer_state;

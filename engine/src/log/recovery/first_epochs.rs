@@ -1,0 +1,53 @@
+//! Restores the leader epochs of records whose deletion a crash has undone.
+//!
+//! Raising the log start offset rewrites the epoch file at once, but becomes durable only with a later checkpoint, or
+//! with the deletion of the segments. After a crash in between, the log starts with batches that the file does not cover.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use crate::error::Error;
+use crate::log::LeaderEpochFileCache;
+use crate::segment::Frame;
+use crate::segment::segment::Segment;
+use crate::types::Offset;
+
+/// Returns the epochs with those of the batches from `log_start` up to their first entry, or `None` if there are none.
+///
+/// Cost: reads the headers of those batches.
+pub(super) fn with_first_epochs(
+    epochs: &LeaderEpochFileCache,
+    segments: &[Arc<Segment>],
+    log_start: Offset,
+) -> Result<Option<LeaderEpochFileCache>, Error> {
+    let Some(first) = epochs.entries().first().filter(|first| first.start_offset > log_start) else {
+        return Ok(None);
+    };
+    let mut restored = LeaderEpochFileCache::default();
+    for segment in segments.iter().take_while(|segment| segment.base_offset() < first.start_offset) {
+        let visited = segment.visit_from(log_start, |found| {
+            // The old message formats have no epochs.
+            let Frame::Batch(frame) = &found.frame else { return Ok(ControlFlow::Break(())) };
+            let epoch = frame.partition_leader_epoch();
+            if frame.base_offset() >= first.start_offset || !(0..=first.epoch).contains(&epoch) {
+                return Ok(ControlFlow::Break(()));
+            }
+            if restored.latest_epoch() < Some(epoch) {
+                let _ = restored.assign(epoch, frame.base_offset().max(log_start));
+            }
+            Ok(ControlFlow::Continue(()))
+        });
+        match visited {
+            // Recovery does not otherwise read these batches, so their damage must not fail it.
+            Err(Error::Corrupt(_)) => return Ok(None),
+            visited => visited?,
+        }
+    }
+    if restored.entries().is_empty() {
+        return Ok(None);
+    }
+    for entry in epochs.entries() {
+        let _ = restored.assign(entry.epoch, entry.start_offset);
+    }
+    Ok(Some(restored))
+}
