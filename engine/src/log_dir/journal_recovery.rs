@@ -14,7 +14,7 @@
 //! removes the witness before it syncs any segment. Without the witness, the next attempt writes all of the journal's
 //! bytes again, even those that a segment seems to have.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,11 +27,12 @@ use super::view::{LogDir, PartitionDir, lock_root, refuse_symlink};
 use crate::batch::cursor::BatchCursor;
 use crate::error::Error;
 use crate::io::storage::{read_full_at, remove_if_there};
-use crate::io::{Region, SYNC_FAILED, Storage};
+use crate::io::{EntryKind, Region, SYNC_FAILED, Storage};
 use crate::journal::{Contents, Expected, JournalFiles, LogEnd, WITNESS};
 use crate::log::{
     LogListing, RECOVERY_CHECKPOINT, SegmentInfo, note_if_failed_sync, read_epochs, resume_point,
 };
+use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
@@ -474,7 +475,7 @@ impl<'a> Comparison<'a> {
 
     /// Checks what follows the journal's end, and the total size of the segments before the active one.
     fn check_extent(&self, is_exact: bool) -> Result<Option<String>, Error> {
-        let (entry, directory) = (&self.expected.entry, &self.listing.directory);
+        let entry = &self.expected.entry;
         if is_exact && !entry.is_open_ended && self.has_more()? {
             return Ok(Some(format!(
                 "it has records from offset {} on, which the journal lacks",
@@ -488,13 +489,39 @@ impl<'a> Comparison<'a> {
         if found == entry.sealed_bytes || is_trimmed {
             return Ok(None);
         }
-        // An interrupted compaction may have either size.
-        let entries = self.storage.list(directory).map_err(Error::io("list", directory))?;
-        let is_swapping = entries.iter().any(|entry| entry.name.as_encoded_bytes().ends_with(b".log.swap"));
-        Ok((!is_swapping).then(|| {
+        Ok((!self.sizes_during_swap()?.contains(&entry.sealed_bytes)).then(|| {
             let (first, last, bytes) = (entry.first, entry.end.segment, entry.sealed_bytes);
             format!("the segments from offset {first} up to {last} have {found} bytes instead of {bytes}")
         }))
+    }
+
+    /// The total sizes of the sealed segments that the journal may have recorded, if a compaction swap was interrupted.
+    fn sizes_during_swap(&self) -> Result<Vec<u64>, Error> {
+        let directory = &self.listing.directory;
+        let sealed = self.expected.entry.first..self.end().segment;
+        let mut live = BTreeMap::new();
+        let mut swaps = BTreeMap::new();
+        for file in self.storage.list(directory).map_err(Error::io("list", directory))? {
+            let name = file.name.to_str().and_then(SegmentFileName::parse);
+            let Some(name) = name.filter(|name| name.kind == SegmentFileKind::Log) else { continue };
+            let EntryKind::File { len } = file.kind else { continue };
+            match name.state {
+                SegmentFileState::Live if sealed.contains(&name.offset) => _ = live.insert(name.offset, len),
+                SegmentFileState::Swap => _ = swaps.insert(name.offset, len),
+                _ => {}
+            }
+        }
+        let Some(first_swap) = swaps.keys().next() else { return Ok(Vec::new()) };
+        // No old segment is renamed before the journal has the new size.
+        let before = live.values().sum::<u64>();
+        // After that, any number of the replaced ones may be left. They are the live ones from the first swap on.
+        let mut after = before + swaps.values().sum::<u64>();
+        let mut sizes = vec![before, after];
+        for (_, len) in live.range(first_swap..) {
+            after -= len;
+            sizes.push(after);
+        }
+        Ok(sizes)
     }
 
     /// Whether retention has deleted the first segment that the journal knows. It raises the first leader epoch's start

@@ -11,6 +11,7 @@ mod deleted_topics;
 mod hooked;
 mod image;
 mod internal_data;
+mod interrupted_work;
 mod journal;
 mod limits;
 mod offsets;

@@ -1,0 +1,72 @@
+//! A crash at each storage operation of a deletion of records or a compaction pass.
+
+use std::path::Path;
+
+use redrive::TopicConfig;
+use redrive::testing::{CrashFault, CrashStorage};
+
+use super::image::{capture, crash, restore};
+use super::support::{DIR, Outcome, commit, on, values, with_orders};
+
+#[test]
+fn records_that_survive_their_interrupted_deletion_keep_their_leader_epoch() -> Outcome {
+    let mut survived = 0;
+    for at in 0.. {
+        let storage = CrashStorage::new(at);
+        let (store, orders) = with_orders(on(&storage))?;
+        let producer = store.producer("writer")?;
+        ["a", "b", "c"].iter().try_for_each(|value| commit(&producer, &orders, value))?;
+        storage.set_fault(storage.operations() + at as usize, CrashFault::Stop);
+        let is_deleted = orders.delete_records(0, 4).is_ok();
+        crash(&storage, &store, Some(at));
+
+        let store = on(&storage).open(DIR)?;
+        let partition = store.broker().partition("orders", 0)?;
+        let start = partition.offsets().log_start_offset;
+        assert_eq!(partition.log().leader_epochs().epoch_for_offset(start), Some(0), "operation {at}");
+        survived += usize::from(start.0 == 0);
+        if is_deleted {
+            break;
+        }
+    }
+    assert!(survived > 5, "the records survived only {survived} crashes");
+    Ok(())
+}
+
+#[test]
+fn a_segment_that_is_lost_after_a_crash_in_a_compaction_swap_is_refused() -> Outcome {
+    let mut swaps = 0;
+    for at in 0.. {
+        let storage = CrashStorage::new(0);
+        let options = |storage| on(storage).set("log.cleaner.threads", 0);
+        let store = options(&storage).open(DIR)?;
+        let orders =
+            store.topic("orders", TopicConfig::partitions(1).compacted().set("segment.bytes", 200))?;
+        for key in ["a", "a", "b", "c", "d", "e", "f"] {
+            orders.append(0, key, key)?;
+        }
+        storage.set_fault(storage.operations() + at, CrashFault::Stop);
+        let is_compacted = orders.compact().is_ok();
+        crash(&storage, &store, None);
+
+        let mut image = capture(&storage);
+        if image.contains_key(Path::new("orders-0/00000000000000000000.log.swap")) {
+            let whole = restore(&image);
+            let store = on(&whole).open(DIR)?;
+            let kept = values(&store.get_topic("orders").ok_or("no topic")?, 0);
+            assert_eq!(kept, ["a", "b", "c", "d", "e", "f"], "operation {at}");
+
+            // The segment with `d` and `e`, and its indexes.
+            let lost = Path::new("orders-0/00000000000000000004.log");
+            assert!(image.contains_key(lost));
+            image.retain(|path, _| path.with_extension("log") != lost);
+            assert!(on(&restore(&image)).open(DIR).is_err(), "operation {at}");
+            swaps += 1;
+        }
+        if is_compacted {
+            break;
+        }
+    }
+    assert!(swaps > 3, "only {swaps} crashes were in the swap");
+    Ok(())
+}
