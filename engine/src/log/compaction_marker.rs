@@ -21,7 +21,7 @@ pub(crate) fn compacting_below(entries: &[Entry]) -> Option<Offset> {
     entries.iter().filter_map(offset).max()
 }
 
-fn marker_path(directory: &Path, offset: Offset) -> PathBuf {
+pub(crate) fn marker_path(directory: &Path, offset: Offset) -> PathBuf {
     directory.join(format!("{PREFIX}{offset}"))
 }
 

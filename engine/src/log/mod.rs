@@ -63,7 +63,7 @@ mod view;
 mod writer;
 
 pub(crate) use addresses::Addresses;
-pub(crate) use compaction_marker::compacting_below;
+pub(crate) use compaction_marker::{compacting_below, marker_path};
 pub(crate) use journaled::{BYPASS_BYTES_MIN, Verified};
 pub(crate) use recovery::{RECOVERY_CHECKPOINT, resume_point};
 pub(crate) use replace::LastRecord;

@@ -21,10 +21,10 @@ use crate::error::Error;
 use crate::io::storage::{read_small, replace_file};
 use crate::io::{Entry, EntryKind, FileCache, Storage};
 use crate::journal::{Journal, JournalFiles};
-use crate::log::{Log, LogView};
+use crate::log::{Log, LogView, compacting_below, marker_path};
 use crate::log_dir::files::layout::{CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, PARTITION_METADATA};
 use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, Uuid};
-use crate::log_dir::{LogDir, LogManager, OpenOptions, PartitionDir};
+use crate::log_dir::{LogManager, OpenOptions};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, ProducerId, TopicPartition};
@@ -38,6 +38,8 @@ struct Source {
     view: LogView,
     topic_id: Option<Uuid>,
     first_dirty: Option<Offset>,
+    /// The end of the compaction passes that may have changed the view, if that is after `first_dirty`.
+    compacting_below: Option<Offset>,
 }
 
 impl Store {
@@ -73,7 +75,7 @@ impl Store {
         check_target(storage, &self.0.path, target)?;
         create_directory(storage, target).map_err(failed)?;
         write(storage, &target.join(config_file::NAME), config_file::UNFINISHED_BACKUP).map_err(failed)?;
-        let (settings, mut sources) = self.sources()?;
+        let (settings, sources) = self.sources()?;
         // A copy must not have commits that the store itself could still lose.
         for source in &sources {
             match source.log.sync() {
@@ -83,7 +85,6 @@ impl Store {
             }
         }
         self.copy(&sources, target).map_err(failed)?;
-        explain_gaps(&context.options.storage, &mut sources, target).map_err(failed)?;
         write(storage, &target.join(config_file::NAME), settings.encode()).map_err(failed)
     }
 
@@ -100,13 +101,21 @@ impl Store {
             logs.push((directory.root.cleaner_offset(name), topic_id, log));
         }
         let roles = catalog.context.roles.write();
-        let sources = Vec::from_iter(logs.into_iter().map(|(first_dirty, topic_id, log)| Source {
+        let mut sources = Vec::from_iter(logs.into_iter().map(|(first_dirty, topic_id, log)| Source {
             view: log.view(),
             log,
             topic_id,
             first_dirty,
+            compacting_below: None,
         }));
         drop(roles);
+        for source in &mut sources {
+            // A pass stores its end in the checkpoint before it removes its marker, so one of the two has it.
+            let path = source.log.directory();
+            let entries = catalog.context.options.storage.list(&path).map_err(Error::io("list", path))?;
+            let end = compacting_below(&entries).max(directory.root.cleaner_offset(source.name()));
+            source.compacting_below = end.filter(|end| Some(*end) > source.first_dirty);
+        }
         // A failed write may have left a commit half appended.
         catalog.context.check()?;
         Ok((directory.file.clone(), sources))
@@ -167,30 +176,6 @@ fn record_sizes(journal: &Arc<Journal>, root: &LogManager, sources: &[Source]) -
     journal.close()
 }
 
-/// A compaction pass stores its progress only at its end, so in a view from its middle, a segment that it has shortened
-/// looks as if the next one were lost. The pass goes through a log in order, so all before such a gap is clean.
-fn explain_gaps(storage: &Arc<dyn Storage>, sources: &mut [Source], target: &Path) -> Result<(), Error> {
-    let mut suspects = Vec::from_iter(0..sources.len());
-    loop {
-        let copy = LogDir::open(Arc::clone(storage), target)?;
-        for index in std::mem::take(&mut suspects) {
-            let source = &mut sources[index];
-            let path = copy.root().join(source.name().to_string());
-            let partition = PartitionDir { topic_partition: source.name().clone(), path };
-            let Some(missing) = copy.missing_records(&partition)? else { continue };
-            if source.first_dirty >= Some(missing.offsets.end) {
-                return Err(Error::MissingRecords(Box::new(missing)));
-            }
-            source.first_dirty = Some(missing.offsets.end);
-            suspects.push(index);
-        }
-        if suspects.is_empty() {
-            return Ok(());
-        }
-        write_checkpoint(&**storage, &target.join(CLEANER_OFFSETS), sources, |source| source.first_dirty)?;
-    }
-}
-
 fn write_checkpoint(
     storage: &dyn Storage,
     path: &Path,
@@ -218,6 +203,10 @@ impl Source {
         if let Some(topic_id) = self.topic_id {
             let metadata = PartitionMetadata { version: 0, topic_id };
             write(storage, &directory.join(PARTITION_METADATA), metadata.encode())?;
+        }
+        if let Some(end) = self.compacting_below {
+            let path = marker_path(&directory, end);
+            storage.create_file(&path).map_err(Error::io("create", path))?;
         }
         for (number, segment) in segments.iter().enumerate() {
             let len = match number + 1 < segments.len() {
