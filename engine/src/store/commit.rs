@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::time::Instant;
 
 use super::buffer::Write;
+use super::commit_gate::Pass;
 use super::error::{Result, StoreError};
 use super::group::{self, Job};
 use super::holder::Holder;
@@ -114,6 +115,7 @@ pub(super) async fn commit(
     holder: &Holder,
     producer: ProducerIdAndEpoch,
     (writes, bytes): (Writes, usize),
+    passes: Vec<Pass>,
     may_lead: bool,
 ) -> Outcome {
     let (context, writes) = (&requests.catalog.context, Vec::from_iter(writes.into_values()));
@@ -125,7 +127,7 @@ pub(super) async fn commit(
         Ok(()) if context.journal.is_some() && context.options.markers.is_none() => {
             commit_journaled(requests, holder, Job::new(holder, producer, writes, bytes), may_lead).await
         }
-        Ok(()) => commit_stepwise(requests, holder, producer, writes).await,
+        Ok(()) => commit_stepwise(requests, holder, producer, writes, passes).await,
     }
 }
 
@@ -193,6 +195,7 @@ async fn commit_stepwise(
     holder: &Holder,
     mut producer: ProducerIdAndEpoch,
     mut writes: Vec<Write>,
+    passes: Vec<Pass>,
 ) -> Outcome {
     let id = &*holder.id;
     let guards = match begin(requests, holder, &mut producer, &writes).await {
@@ -201,6 +204,8 @@ async fn commit_stepwise(
     };
     let (mut placed, mut written) = (Vec::new(), Vec::new());
     let mut result = append(producer, writes.iter_mut().zip(guards), &mut placed, &mut written).await;
+    // A deletion of their topic can find the positions now, and must not wait for the caller's marker transport.
+    drop(passes);
     let ended = match result.is_err() && is_fenced(requests, id, producer) {
         true => Err(ProducerFenced.into()),
         false => patiently(requests, || requests.end(id, producer, result.is_ok(), V2)).await,

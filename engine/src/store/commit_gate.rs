@@ -20,7 +20,7 @@ struct State {
     passes: usize,
 }
 
-/// Held until a commit has ended.
+/// Held until the positions of a commit are in the log.
 #[derive(Debug)]
 pub(super) struct Pass(Arc<CommitGate>);
 
@@ -47,7 +47,12 @@ impl CommitGate {
 
 impl Drop for Pass {
     fn drop(&mut self) {
-        self.0.state.lock().passes -= 1;
-        self.0.left.notify(usize::MAX);
+        let mut state = self.0.state.lock();
+        state.passes -= 1;
+        let is_awaited = state.is_closed;
+        drop(state);
+        if is_awaited {
+            self.0.left.notify(usize::MAX);
+        }
     }
 }

@@ -283,7 +283,7 @@ struct Running {
     holder: Arc<Holder>,
     previous: Next,
     next: Next,
-    _passes: Vec<Pass>,
+    passes: Vec<Pass>,
 }
 
 impl Running {
@@ -291,13 +291,14 @@ impl Running {
         let next = Arc::new(Promise::new());
         let previous = std::mem::replace(&mut *holder.latest.lock(), Arc::clone(&next));
         holder.context.commits.fetch_add(1, Ordering::AcqRel);
-        let running = Self { holder, previous, next, _passes: passes };
+        let running = Self { holder, previous, next, passes };
         running.holder.context.check_accepting().map(|()| running)
     }
 
-    async fn run(self, requests: &Requests, writes: (Writes, usize), may_lead: bool) -> Result<Placed> {
+    async fn run(mut self, requests: &Requests, writes: (Writes, usize), may_lead: bool) -> Result<Placed> {
+        let passes = std::mem::take(&mut self.passes);
         let outcome = match self.previous.wait().await {
-            Ok(producer) => commit::commit(requests, &self.holder, producer, writes, may_lead).await,
+            Ok(producer) => commit::commit(requests, &self.holder, producer, writes, passes, may_lead).await,
             Err(error) => commit::Outcome::fatal(error),
         };
         self.next.set(outcome.next);

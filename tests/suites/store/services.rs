@@ -117,3 +117,19 @@ fn a_refused_state_partition_fails_commits_and_stops_an_application_store() -> O
     }
     Ok(())
 }
+
+#[test]
+fn a_deletion_does_not_wait_for_the_markers_of_a_commit_with_a_position() -> Outcome {
+    let (sender, requests) = mpsc::channel();
+    let (store, orders) = with_orders(in_memory().markers(Arc::new(Transport(sender))))?;
+    let mut txn = store.producer("p")?.begin()?;
+    txn.set_position("reader", &orders, 0, 1)?;
+    let committing = txn.commit_async();
+    let (transactions, response) = requests.recv_timeout(TIMEOUT)?;
+
+    store.delete_topic("orders")?;
+    response.answer(block_on(store.broker().write_markers(&transactions)));
+    block_on(committing)?;
+    assert_eq!(block_on(store.broker().fetch_offsets("reader", None, true))?, []);
+    Ok(())
+}
