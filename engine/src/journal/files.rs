@@ -14,7 +14,7 @@ use crate::types::ProducerId;
 const PREFIX: &str = "redrive-journal-";
 const SPARE: &str = "redrive-journal-spare";
 /// An empty file in a partition of `__transaction_state`. Kafka and every redrive release delete it when they open that
-/// log, so while it exists, the journal knows every writer.
+/// log, so while it exists, the journal knows every writer. A topic that is being deleted has one in each partition.
 pub(crate) const WITNESS: &str = "09223372036854775807.index.deleted";
 
 /// No partition has a number this high.
@@ -29,6 +29,17 @@ const LAST_FRAME_BYTES: u64 = 64;
 const GROWTH_MAX: u64 = 1 << 20;
 /// Larger writes make larger folios in the page cache, and a sync visits every block of a dirty one.
 const ZEROS: [u8; 16 << 10] = [0; 16 << 10];
+
+/// Durably creates the [`WITNESS`] in a partition directory.
+pub(crate) fn create_witness(storage: &dyn Storage, partition: &Path) -> Result<(), Error> {
+    let path = partition.join(WITNESS);
+    match storage.create_file(&path) {
+        Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
+            Err(Error::io("create", path)(error))
+        }
+        _ => storage.sync_directory(partition).map_err(Error::sync(partition)),
+    }
+}
 
 /// The journal files in a directory.
 #[derive(Debug)]
@@ -84,9 +95,8 @@ impl JournalFiles {
     }
 
     pub(super) fn create_witness(&mut self, partition: &Path) -> Result<(), Error> {
-        let path = self.witnessed.insert(partition.to_owned()).join(WITNESS);
-        self.storage.create_file(&path).map_err(Error::io("create", path))?;
-        self.storage.sync_directory(partition).map_err(Error::sync(partition))
+        self.witnessed = Some(partition.to_owned());
+        create_witness(self.storage(), partition)
     }
 
     pub(super) fn remove_witness(&self) -> Result<(), Error> {

@@ -19,7 +19,7 @@ mod journal;
 mod tests;
 
 pub(crate) use contents::{Contents, Expected};
-pub(crate) use files::{JournalFiles, WITNESS};
+pub(crate) use files::{JournalFiles, WITNESS, create_witness};
 pub(crate) use format::{LogEnd, LogEntry};
 pub(crate) use journal::{Journal, JournaledLog, SegmentSink, SyncedLog};
 

@@ -17,7 +17,7 @@ use super::error::{Result, StoreError};
 use super::partition::Partition;
 use super::reserve;
 use crate::durability::Syncer;
-use crate::journal::JournalFiles;
+use crate::journal::{JournalFiles, create_witness};
 use crate::log::{Log, LogConfig};
 use crate::log_dir::LogManager;
 use crate::log_dir::files::Uuid;
@@ -320,6 +320,10 @@ impl Catalog {
         let storage = &*context.options.storage;
         let root = Arc::clone(&directory.root);
         let name = &topic.name;
+        let paths = Vec::from_iter(topic.partitions.read().values().map(|one| one.log().directory()));
+        for path in paths {
+            reserve::retry(storage, root.path(), || Ok(create_witness(storage, &path)?))?;
+        }
         let change = Change { topic: name.clone(), id: topic.config.read().id, action: Action::Delete };
         reserve::retry(storage, root.path(), || directory.begin_changes(context, slice::from_ref(&change)))?;
         reserve::retry(storage, root.path(), || directory.file.set_topic(storage, root.path(), name, None))?;

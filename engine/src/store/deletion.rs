@@ -1,6 +1,6 @@
 //! Deletes a topic together with its positions.
 //!
-//! 1. The deletion is recorded in `redrive-topic-change`.
+//! 1. Each partition gets a witness file, and the deletion is recorded in `redrive-topic-change`.
 //! 2. The topic is removed from the settings file, which decides the deletion. From here on, the next open completes it.
 //! 3. Its partitions are removed.
 //! 4. Its positions are deleted, once the commits that were setting any have ended.
@@ -8,13 +8,13 @@
 //!
 //! No other topic change runs in between, so step 4 never reaches a later topic with the same name.
 
-use super::error::{Result, StoreError};
+use super::error::Result;
 use super::store::Store;
 use super::task::block_on;
 
 impl Store {
     /// Deletes a topic, its records and its readers' positions, atomically. Its waits end with
-    /// [`StoreError::UnknownPartition`], and so do open transactions that have records for it. Those that only set a
+    /// [`UnknownPartition`](super::StoreError::UnknownPartition), and so do open transactions that have records for it. Those that only set a
     /// position in it commit without that position.
     ///
     /// It also works on a full disk, before or after reopening. The space is free once no [`Record`](super::Record) or
@@ -22,7 +22,8 @@ impl Store {
     /// replicated store leaves the positions to [`Broker::delete_topic_offsets`](super::Broker::delete_topic_offsets).
     ///
     /// # Errors
-    /// [`StoreError::UnknownPartition`] if there is no such topic; [`StoreError::InvalidName`] for
+    /// [`UnknownPartition`](super::StoreError::UnknownPartition) if there is no such topic;
+    /// [`InvalidName`](super::StoreError::InvalidName) for
     /// `__transaction_state`; a storage error, which stops the store. After reopening, the topic is whole or gone.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         let catalog = self.0.catalog();
@@ -52,8 +53,8 @@ impl Store {
         let context = &catalog.context;
         context.check()?;
         match self.delete_positions(name) {
-            // The store works without positions. The record stays, for the open after their repair.
-            Err(error @ StoreError::Unavailable(_)) if context.check().is_ok() => {
+            // The positions carry the id of the deleted topic, and match no other. The record stays for the next open.
+            Err(error) if context.check().is_ok() => {
                 tracing::warn!(topic = name, %error, "cannot delete the positions of a deleted topic");
                 Ok(())
             }

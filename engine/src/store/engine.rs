@@ -216,7 +216,14 @@ impl Engine {
                 let _ = thread.join();
             }
         }
-        let Directory { root, .. } = self.catalog().directory.lock().take().ok_or(StoreError::Closed)?;
+        let directory = self.catalog().directory.lock().take().ok_or(StoreError::Closed)?;
+        // A deleted partition was not closed cleanly, but a broker would load it as if it had been.
+        if !context.options.is_read_only
+            && let Err(error) = maintenance::remove_deleted_topics(self.catalog(), &directory, i64::MAX)
+        {
+            tracing::warn!(%error, "cannot remove the files of deleted topics");
+        }
+        let Directory { root, .. } = directory;
         // Waits for the appends in progress.
         drop(context.roles.write());
         if health.is_ok()

@@ -10,7 +10,7 @@
 //! | | lacks it | removes its partitions, and later its positions |
 //!
 //! A broker or an older release may have used the directory since, and ignored the change. So a new partition that has
-//! records is kept, and so is a topic with another id.
+//! records is kept, and so is a deleted topic that has another id, or has records without the witness file.
 
 use std::collections::HashSet;
 use std::io::ErrorKind;
@@ -22,6 +22,7 @@ use crate::batch::LOG_OVERHEAD;
 use crate::error::Error;
 use crate::io::storage::{read_full_at, read_small, remove_if_there};
 use crate::io::{EntryKind, Storage};
+use crate::journal::WITNESS;
 use crate::log_dir::files::layout::PARTITION_METADATA;
 use crate::log_dir::files::{PartitionMetadata, Uuid};
 use crate::log_dir::{DirectoryName, LogDir, NoticeKind, PartitionDir, discard_partition, remove_tree};
@@ -91,7 +92,10 @@ impl Interrupted {
             sync(directory)?;
         }
         for directory in &self.renamed {
-            remove_tree(storage, directory)?;
+            // Under that name it only takes up space.
+            if let Err(error) = remove_tree(storage, directory) {
+                tracing::warn!(%error, "cannot remove a partition of a deleted topic");
+            }
         }
         for partition in &self.partitions {
             tracing::info!(%partition, "removing a partition after an interrupted topic change");
@@ -132,7 +136,9 @@ impl Interrupted {
         partitions: Vec<PartitionDir>,
     ) -> Result<(), Error> {
         for partition in &partitions {
-            if topic_id(&**dir.storage(), &partition.path)?.is_some_and(|found| Some(found) != change.id) {
+            if topic_id(&**dir.storage(), &partition.path)?.is_some_and(|found| Some(found) != change.id)
+                || has_been_opened(&**dir.storage(), &partition.path)?
+            {
                 return Ok(());
             }
         }
@@ -147,6 +153,17 @@ impl Interrupted {
         }
         self.deletions.push(change);
         Ok(())
+    }
+}
+
+/// Whether another program has opened a partition since its deletion began, and so may have acknowledged more records.
+fn has_been_opened(storage: &dyn Storage, partition: &Path) -> Result<bool, Error> {
+    let witness = partition.join(WITNESS);
+    match storage.resolve(&witness) {
+        Ok(_) => Ok(false),
+        // The deletion itself removes the witness after the records.
+        Err(error) if error.kind() == ErrorKind::NotFound => has_records(storage, partition),
+        Err(error) => Err(Error::io("open", witness)(error)),
     }
 }
 

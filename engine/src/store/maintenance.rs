@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::catalog::Catalog;
+use super::catalog::{Catalog, Directory};
 use super::error::Result;
 use super::partition::Partition;
 use super::task::block_for;
@@ -69,11 +69,20 @@ fn apply_retention(catalog: &Catalog, now_ms: i64) -> Result<()> {
         }
         result = result.and(log.remove_deleted(now_ms).map(drop));
     }
+    Ok(result.and(remove_deleted_topics(catalog, &directory, now_ms))?)
+}
+
+/// Removes the partitions whose `file.delete.delay.ms` has passed at `now_ms`.
+pub(super) fn remove_deleted_topics(
+    catalog: &Catalog,
+    directory: &Directory,
+    now_ms: i64,
+) -> Result<(), Error> {
     // A broker's `-delete` directories stay until the caller has taken over every topic or deletes one.
     if directory.has_deleted || directory.file.topics.len() == catalog.topics.read().len() {
-        result = result.and(directory.root.remove_deleted(now_ms).map(drop));
+        directory.root.remove_deleted(now_ms)?;
     }
-    Ok(result?)
+    Ok(())
 }
 
 /// Bounds the bytes that crash recovery has to scan.

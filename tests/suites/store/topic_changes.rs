@@ -399,3 +399,75 @@ fn a_released_reserve_stays_free_until_it_is_restored() -> Outcome {
     }
     Ok(())
 }
+
+#[test]
+fn a_topic_that_another_program_has_written_to_since_its_deletion_began_is_kept() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let stop_at_first_partition = |call, path: &Path| match call == "rename" && path.ends_with("orders-2") {
+        true => Err(io::Error::other("stopped")),
+        false => Ok(()),
+    };
+    let store = prepare(hooked(&disk, stop_at_first_partition).clock(clock()))?;
+    assert!(delete(&store).is_err());
+    crash(&disk, &store, None);
+    append_elsewhere(&disk, "orders")?;
+    let orders = quiet(&disk).open(DIR)?.get_topic("orders").ok_or("a topic")?;
+    assert_eq!(values(&orders, 0), ["a", "b", "kept"]);
+    Ok(())
+}
+
+#[test]
+fn positions_that_cannot_be_deleted_stop_neither_the_store_nor_its_next_open() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let reader = "r".repeat(1000);
+    let store = prepare(quiet(&disk))?;
+    let mut txn = store.producer("p")?.begin()?;
+    txn.set_position(&reader, &store.get_topic("orders").ok_or("a topic")?, 0, 1)?;
+    txn.commit()?;
+    // The reader's tombstone no longer fits.
+    store.topic("__consumer_offsets", TopicConfig::partitions(1).set("max.message.bytes", 512))?;
+    delete(&store)?;
+    store.close()?;
+
+    let store = quiet(&disk).open(DIR)?;
+    let orders = store.create_topic("orders", TopicConfig::partitions(1))?;
+    assert_eq!(store.position(&reader, &orders, 0)?, None);
+    Ok(())
+}
+
+#[test]
+fn a_clean_shutdown_leaves_no_partition_of_a_deleted_topic() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let store = quiet(&disk).replicated().open(DIR)?;
+    store.topic("orders", TopicConfig::partitions(1).set("preallocate", true).set("segment.bytes", 1000))?;
+    let deleted_partitions = || {
+        let entries = disk.list(Path::new(DIR)).expect("a directory");
+        entries.iter().filter(|entry| entry.name.to_string_lossy().ends_with("-delete")).count()
+    };
+    delete(&store)?;
+    assert_eq!(deleted_partitions(), 1);
+    store.close()?;
+    assert_eq!(deleted_partitions(), 0);
+    assert_verifies(&disk, DIR)
+}
+
+#[test]
+fn a_load_of_the_positions_that_meets_an_io_error_is_repeated() -> Outcome {
+    let disk = CrashStorage::new(0);
+    prepare(quiet(&disk))?.close()?;
+    let is_failing = AtomicBool::new(true);
+    let fail_once = move |_, _: &Path| {
+        let is_loading = std::thread::current().name() == Some("redrive-offsets");
+        match is_loading && is_failing.swap(false, Ordering::Relaxed) {
+            true => Err(io::Error::from_raw_os_error(nix::libc::EIO)),
+            false => Ok(()),
+        }
+    };
+    let clock = clock();
+    let store = hooked(&disk, fail_once).clock(clock.clone()).open(DIR)?;
+    let orders = store.get_topic("orders").ok_or("a topic")?;
+    assert!(matches!(store.position("reader", &orders, 0), Err(StoreError::Unavailable(_))));
+    clock.advance(10_000);
+    assert_eq!(store.position("reader", &orders, 0)?, Some(2));
+    Ok(())
+}

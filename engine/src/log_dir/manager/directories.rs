@@ -54,6 +54,16 @@ pub(super) fn is_immovable(error: &Error) -> bool {
 
 /// Removes a partition under its own name. A mount point is only emptied.
 pub(super) fn remove_in_place(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
+    // The segments must be gone before the witness of the deletion, or recovery would keep what is left of them.
+    let mut entries = storage.list(path).map_err(Error::io("list", path))?;
+    entries.sort_by(|one, other| one.name.cmp(&other.name));
+    for entry in entries {
+        let file = path.join(&entry.name);
+        if file.extension().is_some_and(|extension| extension == "log") {
+            remove_if_there(storage, &file).map_err(Error::io("remove", &file))?;
+        }
+    }
+    storage.sync_directory(path).map_err(Error::sync(path))?;
     if remove_tree(storage, path)? {
         return Ok(());
     }

@@ -62,7 +62,7 @@ impl Group {
 /// A group exists while it has metadata or an offset.
 #[derive(Default)]
 pub(super) struct Groups {
-    pub(super) by_id: BTreeMap<String, Group>,
+    pub(super) by_id: HashMap<String, Group>,
     /// The groups in each open transaction.
     transactions: HashMap<ProducerId, BTreeSet<String>>,
     /// About the memory of all offsets.

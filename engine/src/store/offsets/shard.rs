@@ -31,6 +31,8 @@ use crate::types::{Offset, TopicPartition};
 const KAFKA_PARTITIONS: i32 = 50;
 /// Bounds the records that a request has to apply.
 const TICK: Duration = Duration::from_millis(100);
+/// The time after which a load that met an I/O error is repeated.
+const RETRY_MS: u64 = 10_000;
 
 impl TopicConfig {
     /// Kafka's settings for `__consumer_offsets`. A store creates that topic with one partition when it is first used,
@@ -151,6 +153,8 @@ pub(super) struct Shard {
     pub(super) partition: Partition,
     pub(super) role: Role,
     state: OnceLock<Result<Mutex<State>>>,
+    /// When an I/O error failed the load.
+    failed_ms: OnceLock<i64>,
 }
 
 pub(super) struct State {
@@ -164,16 +168,22 @@ pub(super) struct State {
 
 impl Shard {
     fn new(partition: &Partition) -> Self {
-        Self { partition: partition.clone(), role: partition.role(), state: OnceLock::new() }
+        Self {
+            partition: partition.clone(),
+            role: partition.role(),
+            state: OnceLock::new(),
+            failed_ms: OnceLock::new(),
+        }
     }
 
     pub(super) fn name(&self) -> &TopicPartition {
         self.partition.topic_partition()
     }
 
-    /// Fails once the leadership has ended.
+    /// Fails once the leadership has ended, or a failed load is due to be repeated. A new shard then replaces this one.
     pub(super) fn check(&self) -> Result<()> {
-        if self.partition.role() == self.role {
+        let is_due = |failed_ms: &i64| self.partition.0.context.now_ms().abs_diff(*failed_ms) >= RETRY_MS;
+        if self.partition.role() == self.role && !self.failed_ms.get().is_some_and(is_due) {
             Ok(())
         } else {
             Err(StoreError::NotLeader(self.name().clone()))
@@ -273,7 +283,14 @@ impl Shard {
     }
 
     fn explain(&self, error: Error) -> StoreError {
-        if error.is_transient() { StoreError::Storage(Arc::new(error)) } else { self.refusal(&error) }
+        if error.is_transient() {
+            return StoreError::Storage(Arc::new(error));
+        }
+        // After the first load, each request retries by itself.
+        if matches!(error, Error::Io { .. }) && self.state.get().is_none() {
+            let _ = self.failed_ms.set(self.partition.0.context.now_ms());
+        }
+        self.refusal(&error)
     }
 
     fn refusal(&self, reason: &dyn std::fmt::Display) -> StoreError {
