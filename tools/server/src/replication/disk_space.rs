@@ -86,7 +86,11 @@ impl DiskSpace {
     }
 
     pub(crate) fn admits_partitions(&self, count: u32) -> bool {
-        self.admits(PARTITION_BYTES * u64::from(count))
+        let bytes = PARTITION_BYTES * u64::from(count);
+        // A refused creation must not use up the space of the producers.
+        let reserve =
+            |requested: u64| Some(requested + bytes).filter(|sum| *sum <= self.requested_max.load(Relaxed));
+        self.requested.fetch_update(Relaxed, Relaxed, reserve).is_ok()
     }
 
     /// Whether there is space for a coordinator's small records. They may use the margin, so that consumers continue.
