@@ -1,7 +1,7 @@
 //! CPU and kernel features: SIMD, CRC instructions, prefetching, huge pages, mmap and direct I/O.
 //!
 //! All `unsafe` code of the crate is here, wrapped in safe functions, with a safety argument for each block. Nothing
-//! here is specific to Kafka.
+//! here is specific to Kafka. `interpose.rs` is not part of the crate: the simulation includes it.
 
 pub(crate) mod cpu;
 pub(crate) mod crc;

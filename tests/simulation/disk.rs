@@ -1,0 +1,403 @@
+//! The simulated disk: a [`CrashStorage`] on which every call is a preemption point and may meet a fault.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, Weak};
+
+use nix::errno::Errno;
+use redrive::io::{Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile};
+use redrive::testing::{CrashFault, CrashStorage};
+
+use crate::history::{Call, Fault, FaultKind, FileSystem};
+use crate::scheduler::{lock, preempt};
+use crate::trace;
+
+#[derive(Debug)]
+pub(crate) struct Disk {
+    /// Calls on this are not faulted, counted or preempted.
+    pub(crate) storage: CrashStorage,
+    file_system: FileSystem,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The number of the running process. Calls of earlier ones fail.
+    process: u64,
+    /// The fault to come, with the number of matching calls that it still lets pass.
+    armed: Option<Fault>,
+    /// The fault that has struck since the last [`Disk::arm`].
+    struck: Option<FaultKind>,
+    /// The changes that succeeded, other than of the lock file.
+    changes: usize,
+    /// The current paths of the open files, also of deleted ones.
+    open_files: Vec<Weak<Mutex<PathBuf>>>,
+    /// The directories that existed when the process started.
+    lower_layer: BTreeSet<PathBuf>,
+    fingerprint: DefaultHasher,
+    events: BTreeMap<&'static str, u64>,
+}
+
+/// One process's access to the disk.
+#[derive(Clone, Debug)]
+struct Mount {
+    disk: Arc<Disk>,
+    process: u64,
+}
+
+#[derive(Debug)]
+struct File<F> {
+    mount: Mount,
+    path: Arc<Mutex<PathBuf>>,
+    file: F,
+}
+
+impl Disk {
+    pub(crate) fn new(seed: u64, file_system: FileSystem) -> Arc<Self> {
+        Arc::new(Self { storage: CrashStorage::new(seed), file_system, state: Mutex::default() })
+    }
+
+    /// Returns the storage of the running process.
+    pub(crate) fn mount(self: &Arc<Self>) -> Arc<dyn Storage> {
+        Arc::new(Mount { disk: Arc::clone(self), process: lock(&self.state).process })
+    }
+
+    /// Ends the previous fault, including a full disk, and schedules the next one.
+    pub(crate) fn arm(&self, fault: Option<Fault>) {
+        let mut state = lock(&self.state);
+        state.armed = fault;
+        state.struck = None;
+    }
+
+    pub(crate) fn struck(&self) -> Option<FaultKind> {
+        lock(&self.state).struck
+    }
+
+    pub(crate) fn is_armed(&self) -> bool {
+        lock(&self.state).armed.is_some()
+    }
+
+    /// The background work that has shown in the storage calls.
+    pub(crate) fn events(&self) -> BTreeMap<&'static str, u64> {
+        lock(&self.state).events.clone()
+    }
+
+    pub(crate) fn process(&self) -> u64 {
+        lock(&self.state).process
+    }
+
+    pub(crate) fn changes(&self) -> usize {
+        lock(&self.state).changes
+    }
+
+    /// A hash of every call so far.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        lock(&self.state).fingerprint.finish()
+    }
+
+    /// Kills the process or cuts the power.
+    pub(crate) fn crash(&self, kind: FaultKind, seed: u64) {
+        trace(|| format!("  {kind:?}"));
+        match kind {
+            FaultKind::PowerLoss => self.storage.power_loss(seed),
+            _ => self.storage.kill(),
+        }
+        let mut state = lock(&self.state);
+        state.process += 1;
+        state.armed = None;
+        state.struck = Some(kind);
+        state.open_files.clear();
+        if self.file_system == FileSystem::Overlay {
+            let directories =
+                self.walk(Path::new("/")).into_iter().filter(|(_, kind)| *kind == EntryKind::Directory);
+            state.lower_layer = directories.map(|(path, _)| path).collect();
+        }
+    }
+
+    /// Copies a directory as reads see it, without one file.
+    pub(crate) fn copy(&self, from: &Path, to: &Path, lost: &Path) {
+        self.storage.create_dir(to).expect("a new directory");
+        for entry in self.storage.list(from).expect("a directory") {
+            let source = from.join(&entry.name);
+            let target = to.join(&entry.name);
+            match self.storage.content(&source) {
+                _ if source == lost => {}
+                Some(bytes) => {
+                    let file = self.storage.create_file(&target).expect("a new file");
+                    file.write_at(0, &bytes).expect("a disk without faults");
+                }
+                None => self.copy(&source, &target, lost),
+            }
+        }
+    }
+
+    /// Returns everything under a directory.
+    pub(crate) fn walk(&self, directory: &Path) -> Vec<(PathBuf, EntryKind)> {
+        let mut found = Vec::new();
+        for entry in self.storage.list(directory).unwrap_or_default() {
+            let path = directory.join(&entry.name);
+            if entry.kind == EntryKind::Directory {
+                found.extend(self.walk(&path));
+            }
+            found.push((path, entry.kind));
+        }
+        found
+    }
+}
+
+impl State {
+    /// Returns the fault that this call meets.
+    fn fault_for(&mut self, call: Call) -> Option<Fault> {
+        let fault = self.armed.as_mut()?;
+        if self.struck.is_some() {
+            let repeats = fault.repeats > 0 && fault.kind.calls().contains(&call);
+            fault.repeats -= u64::from(repeats);
+            return repeats.then_some(*fault);
+        }
+        let is_matching = fault.call.map_or_else(|| fault.kind.calls().contains(&call), |only| only == call);
+        if !is_matching {
+            return None;
+        }
+        if fault.skip > 0 {
+            fault.skip -= 1;
+            return None;
+        }
+        self.struck = Some(fault.kind);
+        Some(*fault)
+    }
+}
+
+/// Names the background work that a call belongs to.
+fn event(call: Call, path: &Path) -> Option<&'static str> {
+    let name = path.file_name()?.to_str()?;
+    match call {
+        Call::Rename if name.ends_with(".log.swap") => Some("compaction swaps"),
+        Call::Rename if name.starts_with("redrive-checkpoint") => Some("index checkpoints"),
+        Call::Rename if name.starts_with("redrive-recovery-checkpoint") => Some("recovery checkpoints"),
+        Call::Remove if name.ends_with(".log.deleted") => Some("deleted segments"),
+        Call::Create if name.ends_with(".log") && !name.ends_with("00000.log") => Some("rolls"),
+        Call::Write if std::thread::current().name() == Some("redrive-journal") => Some("journal switches"),
+        _ => None,
+    }
+}
+
+impl Mount {
+    fn call<T>(
+        &self,
+        call: Call,
+        path: &Path,
+        run: impl FnOnce(&CrashStorage) -> io::Result<T>,
+    ) -> io::Result<T> {
+        preempt();
+        // No other thread runs from here on.
+        let mut state = lock(&self.disk.state);
+        if state.process != self.process {
+            return Err(io::Error::other("the process has died"));
+        }
+        (call, path).hash(&mut state.fingerprint);
+        let fault = state.fault_for(call);
+        drop(state);
+        let result = match fault {
+            Some(fault) => self.fail(fault, call, run),
+            None => run(&self.disk.storage),
+        };
+        if result.is_ok() && call.is_change() && !path.ends_with(".lock") {
+            let mut state = lock(&self.disk.state);
+            state.changes += 1;
+            if let Some(event) = event(call, path) {
+                *state.events.entry(event).or_default() += 1;
+            }
+        }
+        if call.is_change() || fault.is_some() {
+            trace(|| {
+                let thread = std::thread::current();
+                let error = result.as_ref().err().map(|error| format!(": {error}")).unwrap_or_default();
+                let fault = fault.map(|fault| format!(" <- {:?}", fault.kind)).unwrap_or_default();
+                format!("    [{}] {call:?} {}{error}{fault}", thread.name().unwrap_or("main"), path.display())
+            });
+        }
+        result
+    }
+
+    fn fail<T>(
+        &self,
+        fault: Fault,
+        call: Call,
+        run: impl FnOnce(&CrashStorage) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let storage = &self.disk.storage;
+        // The storage knows what each fault leaves of a change.
+        let effect = match fault.kind {
+            FaultKind::TooManyFiles => return Err(Errno::EMFILE.into()),
+            FaultKind::Io | FaultKind::FailedSync => CrashFault::Io,
+            FaultKind::ShortWrite => CrashFault::ShortWrite,
+            FaultKind::DiskFull => CrashFault::DiskFull,
+            FaultKind::Kill | FaultKind::PowerLoss => CrashFault::Stop,
+        };
+        let mut result = Err(Errno::EIO.into());
+        if call.is_change() {
+            storage.set_fault(storage.operations(), effect);
+            result = run(storage);
+            storage.clear_fault();
+        }
+        if fault.kind.is_crash() {
+            self.disk.crash(fault.kind, fault.seed);
+        }
+        result
+    }
+
+    fn file<F>(&self, path: &Path, file: F) -> File<F> {
+        let path = Arc::new(Mutex::new(path.to_owned()));
+        if self.disk.file_system == FileSystem::Nfs {
+            let open_files = &mut lock(&self.disk.state).open_files;
+            open_files.retain(|open| open.strong_count() > 0);
+            open_files.push(Arc::downgrade(&path));
+        }
+        File { mount: self.clone(), path, file }
+    }
+
+    fn open_paths(&self) -> Vec<Arc<Mutex<PathBuf>>> {
+        lock(&self.disk.state).open_files.iter().filter_map(Weak::upgrade).collect()
+    }
+}
+
+impl Storage for Mount {
+    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
+        self.call(Call::List, directory, |storage| storage.list(directory))
+    }
+
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        self.call(Call::Resolve, path, |storage| storage.resolve(path))
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
+        let file = self.call(Call::Open, path, |storage| storage.open(path))?;
+        Ok(Box::new(self.file(path, file)))
+    }
+
+    fn is_locked(&self, path: &Path) -> io::Result<bool> {
+        self.call(Call::Open, path, |storage| storage.is_locked(path))
+    }
+
+    fn create_dir(&self, path: &Path) -> io::Result<()> {
+        self.call(Call::CreateDirectory, path, |storage| storage.create_dir(path))
+    }
+
+    fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
+        let file = self.call(Call::Create, path, |storage| storage.create_file(path))?;
+        Ok(Arc::new(self.file(path, file)))
+    }
+
+    fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
+        let file = self.call(Call::Open, path, |storage| storage.open_writable(path))?;
+        Ok(Arc::new(self.file(path, file)))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.call(Call::Rename, from, |storage| {
+            if lock(&self.disk.state).lower_layer.contains(from) {
+                return Err(Errno::EXDEV.into());
+            }
+            storage.rename(from, to)
+        })?;
+        trace(|| format!("      to {}", to.display()));
+        for open in self.open_paths() {
+            let mut path = lock(&open);
+            if let Ok(rest) = path.strip_prefix(from) {
+                *path = to.iter().chain(rest).collect();
+            }
+        }
+        Ok(())
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.call(Call::Remove, path, |storage| storage.remove_file(path))
+    }
+
+    fn remove_dir(&self, path: &Path) -> io::Result<()> {
+        self.call(Call::Remove, path, |storage| {
+            // An NFS client keeps a deleted file under another name while it is open.
+            if self.open_paths().iter().any(|open| lock(open).starts_with(path)) {
+                return Err(Errno::ENOTEMPTY.into());
+            }
+            storage.remove_dir(path)?;
+            lock(&self.disk.state).lower_layer.remove(path);
+            Ok(())
+        })
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        self.call(Call::SyncDirectory, path, |storage| storage.sync_directory(path))
+    }
+
+    fn lock_file(&self, path: &Path) -> io::Result<FileLock> {
+        self.call(Call::Open, path, |storage| storage.lock_file(path))
+    }
+}
+
+impl<F> File<F> {
+    fn call<T>(&self, call: Call, run: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let path = lock(&self.path).clone();
+        self.mount.call(call, &path, |_| run())
+    }
+}
+
+impl<F> StorageFile for File<F>
+where
+    F: std::ops::Deref<Target: StorageFile> + std::fmt::Debug + Send + Sync,
+{
+    fn size(&self) -> io::Result<u64> {
+        self.file.size()
+    }
+
+    fn read_at(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        self.call(Call::Read, || self.file.read_at(position, buffer))
+    }
+
+    fn map(&self) -> io::Result<Region> {
+        self.call(Call::Read, || self.file.map())
+    }
+
+    fn id(&self) -> Option<FileId> {
+        self.file.id()
+    }
+
+    fn modified_ms(&self) -> io::Result<i64> {
+        self.file.modified_ms()
+    }
+}
+
+impl WritableFile for File<Arc<dyn WritableFile>> {
+    fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
+        self.call(Call::Write, || self.file.write_at(position, bytes))?;
+        trace(|| format!("      bytes {position}..{}", position + bytes.len() as u64));
+        Ok(())
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.call(Call::SetLen, || self.file.set_len(len))
+    }
+
+    fn try_truncate(&self, len: u64) -> io::Result<bool> {
+        self.call(Call::SetLen, || self.file.try_truncate(len))
+    }
+
+    fn set_written(&self, len: u64) {
+        self.file.set_written(len);
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.call(Call::Sync, || self.file.sync_data())
+    }
+
+    fn written(&self) -> u64 {
+        self.file.written()
+    }
+
+    fn region(&self, range: Range<u64>) -> io::Result<Region> {
+        self.call(Call::Read, || self.file.region(range))
+    }
+}

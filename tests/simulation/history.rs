@@ -1,0 +1,445 @@
+//! Histories, and the generator that makes one from a seed.
+
+use std::collections::BTreeSet;
+
+use redrive_tests::logs::Rng;
+
+/// The settings and steps of one run.
+#[derive(Clone, Debug)]
+pub(crate) struct History {
+    pub(crate) seed: u64,
+    pub(crate) settings: Settings,
+    pub(crate) steps: Vec<Step>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    pub(crate) mode: Mode,
+    pub(crate) syncs: Syncs,
+    pub(crate) file_system: FileSystem,
+    /// `None` leaves the creation of `__consumer_offsets` to the store.
+    pub(crate) offsets_partitions: Option<i32>,
+    pub(crate) id_expiration_ms: i64,
+    pub(crate) properties: Vec<(&'static str, &'static str)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Default,
+    KeepsOpenTransactions,
+    /// The simulation elects leaders and raises high watermarks.
+    Replicated,
+}
+
+/// The durability mode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Syncs {
+    Group,
+    DelayedGroup,
+    /// Such a store promises nothing after a power loss, so its histories have only kills.
+    PageCache,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FileSystem {
+    Local,
+    /// Renaming a directory from before the process started fails with EXDEV.
+    Overlay,
+    /// A directory cannot be removed while a file that was in it is open.
+    Nfs,
+}
+
+/// Operations that run concurrently. The store is opened before them if necessary, and checked after them.
+#[derive(Clone, Debug)]
+pub(crate) struct Step {
+    /// Decides the schedule.
+    pub(crate) seed: u64,
+    /// One for each attempt to open the store. The attempt after them has none.
+    pub(crate) open_faults: Vec<Fault>,
+    /// The seed of each decides its topics, keys and sizes.
+    pub(crate) operations: Vec<(Operation, u64)>,
+    pub(crate) fault: Option<Fault>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Operation {
+    Commit,
+    CommitLarge,
+    /// Enough commits in a row to fill segments.
+    CommitMany,
+    /// Fills a transaction that a later step commits.
+    Prepare,
+    CommitPrepared,
+    Abort,
+    NewProducer,
+    FencedCommit,
+    Append,
+    AppendIdempotent,
+    BrokerInit,
+    BrokerSend,
+    BrokerSendOffsets,
+    BrokerEnd,
+    BrokerFencedSend,
+    CommitOffsets,
+    DeleteOffsets,
+    CreateTopic,
+    GrowTopic,
+    ReconfigureTopic,
+    DeleteTopic,
+    /// Deletes a topic while another thread creates it again as soon as it can, and sets positions in it.
+    ReplaceTopic,
+    DeleteRecords,
+    Compact,
+    Sync,
+    /// Releases or restores the reserve, or removes deleted files early.
+    FreeSpace,
+    Backup,
+    WriteInternal,
+    Read,
+    Wait,
+    Inspect,
+    /// Leaves the store to its background tasks.
+    Idle,
+    StepClock,
+    ChangeRole,
+    /// Truncates a follower, which then gets the same batches again.
+    Refetch,
+    Close,
+    Crash,
+    /// Ends every open transaction.
+    Settle,
+    OpenReadOnly,
+    OpenWithoutSegment,
+    /// Not generated: a step opens the store when it has to.
+    Open,
+}
+
+/// How often each operation is generated, and about how many storage calls it makes.
+const OPERATIONS: [(Operation, u64, u64); 40] = [
+    (Operation::Commit, 30, 16),
+    (Operation::CommitMany, 8, 128),
+    (Operation::CommitLarge, 3, 16),
+    (Operation::Prepare, 4, 8),
+    (Operation::CommitPrepared, 5, 8),
+    (Operation::Abort, 2, 8),
+    (Operation::NewProducer, 3, 8),
+    (Operation::FencedCommit, 3, 8),
+    (Operation::Append, 8, 8),
+    (Operation::AppendIdempotent, 3, 8),
+    (Operation::BrokerInit, 3, 8),
+    (Operation::BrokerSend, 14, 16),
+    (Operation::BrokerSendOffsets, 4, 16),
+    (Operation::BrokerEnd, 10, 16),
+    (Operation::BrokerFencedSend, 2, 8),
+    (Operation::CommitOffsets, 3, 8),
+    (Operation::DeleteOffsets, 2, 8),
+    (Operation::CreateTopic, 7, 64),
+    (Operation::GrowTopic, 2, 32),
+    (Operation::ReconfigureTopic, 2, 8),
+    (Operation::DeleteTopic, 3, 64),
+    (Operation::ReplaceTopic, 2, 128),
+    (Operation::DeleteRecords, 3, 32),
+    (Operation::Compact, 9, 128),
+    (Operation::Sync, 2, 32),
+    (Operation::FreeSpace, 1, 16),
+    (Operation::Backup, 2, 256),
+    (Operation::WriteInternal, 2, 8),
+    (Operation::Read, 3, 4),
+    (Operation::Wait, 4, 4),
+    (Operation::Inspect, 2, 4),
+    (Operation::Idle, 4, 64),
+    (Operation::StepClock, 6, 64),
+    (Operation::ChangeRole, 6, 16),
+    (Operation::Refetch, 10, 64),
+    (Operation::Close, 4, 128),
+    (Operation::Crash, 6, 2),
+    (Operation::Settle, 2, 16),
+    (Operation::OpenReadOnly, 1, 64),
+    (Operation::OpenWithoutSegment, 1, 64),
+];
+const OPEN_CALLS: u64 = 256;
+
+impl Operation {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        OPERATIONS.iter().map(|(operation, ..)| *operation).chain([Self::Open])
+    }
+
+    /// Whether it is the only operation of its step.
+    pub(crate) fn runs_alone(self) -> bool {
+        matches!(self, Self::Settle | Self::OpenReadOnly | Self::OpenWithoutSegment)
+    }
+
+    /// An open that only reads meets no fault of a write, and a crash during an open of a copy would show nothing new.
+    pub(crate) fn can_meet(self, fault: FaultKind) -> bool {
+        match self {
+            Self::OpenReadOnly | Self::OpenWithoutSegment => {
+                matches!(fault, FaultKind::Io | FaultKind::TooManyFiles)
+            }
+            _ => true,
+        }
+    }
+
+    /// Whether it can make a concurrent write fail.
+    pub(crate) fn interrupts_writes(self) -> bool {
+        self.changes_topic()
+            || matches!(self, Self::NewProducer | Self::StepClock | Self::ChangeRole | Self::Refetch)
+    }
+
+    pub(crate) fn changes_topic(self) -> bool {
+        matches!(
+            self,
+            Self::CreateTopic
+                | Self::GrowTopic
+                | Self::ReconfigureTopic
+                | Self::DeleteTopic
+                | Self::ReplaceTopic
+        )
+    }
+}
+
+/// A fault that strikes at a storage call of any thread.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Fault {
+    pub(crate) kind: FaultKind,
+    /// `None` stands for every call that this kind of fault can affect.
+    pub(crate) call: Option<Call>,
+    /// The number of such calls that succeed first.
+    pub(crate) skip: u64,
+    /// The number of further calls that fail, of any kind that it can affect, unless the step ends first.
+    pub(crate) repeats: u64,
+    /// Decides what survives a power loss.
+    pub(crate) seed: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum FaultKind {
+    /// One call fails with EIO.
+    Io,
+    /// One sync of a file fails, and its pages then look clean.
+    FailedSync,
+    /// One write fails after some of its bytes.
+    ShortWrite,
+    /// ENOSPC, once or for many calls.
+    DiskFull,
+    /// EMFILE, once or for many calls.
+    TooManyFiles,
+    Kill,
+    PowerLoss,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Call {
+    List,
+    Resolve,
+    Open,
+    Read,
+    Create,
+    CreateDirectory,
+    Write,
+    SetLen,
+    Sync,
+    Rename,
+    Remove,
+    SyncDirectory,
+}
+
+impl Call {
+    pub(crate) fn is_change(self) -> bool {
+        !matches!(self, Self::List | Self::Resolve | Self::Open | Self::Read)
+    }
+}
+
+impl FaultKind {
+    pub(crate) const ALL: [Self; 7] = [
+        Self::Io,
+        Self::FailedSync,
+        Self::ShortWrite,
+        Self::DiskFull,
+        Self::TooManyFiles,
+        Self::Kill,
+        Self::PowerLoss,
+    ];
+
+    pub(crate) fn is_crash(self) -> bool {
+        matches!(self, Self::Kill | Self::PowerLoss)
+    }
+
+    /// The calls that it can affect.
+    pub(crate) fn calls(self) -> &'static [Call] {
+        use Call::{
+            Create, CreateDirectory, List, Open, Read, Remove, Rename, Resolve, SetLen, Sync, SyncDirectory,
+            Write,
+        };
+        match self {
+            Self::Io => &[
+                List,
+                Resolve,
+                Open,
+                Read,
+                Create,
+                CreateDirectory,
+                Write,
+                SetLen,
+                Rename,
+                Remove,
+                SyncDirectory,
+            ],
+            Self::FailedSync => &[Sync],
+            Self::ShortWrite => &[Write],
+            Self::DiskFull => &[Create, CreateDirectory, Write],
+            Self::TooManyFiles => &[List, Open, Create, SyncDirectory],
+            Self::Kill | Self::PowerLoss => {
+                &[Create, CreateDirectory, Write, SetLen, Sync, Rename, Remove, SyncDirectory]
+            }
+        }
+    }
+}
+
+impl History {
+    pub(crate) fn generate(seed: u64) -> Self {
+        let mut random = Rng::new(seed);
+        let settings = Settings::generate(&mut random);
+        let mut generator = Generator::new(random, &settings);
+        let mut steps = vec![generator.step_of(vec![Operation::CreateTopic])];
+        for _ in 0..10 + generator.random.below(35) {
+            steps.push(generator.step());
+        }
+        Self { seed, settings, steps }
+    }
+
+    /// The number of operations and faults, which [`only`](Self::only) numbers from 0.
+    pub(crate) fn parts(&self) -> usize {
+        self.steps
+            .iter()
+            .map(|step| step.open_faults.len() + step.operations.len() + step.fault.iter().len())
+            .sum()
+    }
+
+    /// Returns the history without its other operations and faults.
+    pub(crate) fn only(&self, parts: &BTreeSet<usize>) -> Self {
+        let mut numbers = 0..;
+        let mut is_kept = || numbers.next().is_some_and(|number| parts.contains(&number));
+        let mut history = self.clone();
+        for step in &mut history.steps {
+            step.open_faults.retain(|_| is_kept());
+            step.operations.retain(|_| is_kept());
+            step.fault = step.fault.filter(|_| is_kept());
+        }
+        history.steps.retain(|step| !step.operations.is_empty() || !step.open_faults.is_empty());
+        history
+    }
+}
+
+impl Settings {
+    /// Sizes and intervals are small, so that a short history has many rolls, journal switches and compaction passes.
+    fn generate(random: &mut Rng) -> Self {
+        let choices: [(_, &[_]); 14] = [
+            ("transaction.state.log.num.partitions", &["1", "1", "2"]),
+            ("transaction.state.log.segment.bytes", &["1024", "2048", "1000000"]),
+            ("transaction.abort.timed.out.transaction.cleanup.interval.ms", &["100", "10000"]),
+            ("transaction.remove.expired.transaction.cleanup.interval.ms", &["100", "10000"]),
+            ("log.index.size.max.bytes", &["96", "1024"]),
+            ("log.cleaner.backoff.ms", &["50", "200", "15000"]),
+            ("log.cleaner.dedupe.buffer.size", &["65536"]),
+            ("log.retention.check.interval.ms", &["100", "1000"]),
+            ("log.flush.offset.checkpoint.interval.ms", &["100", "5000"]),
+            ("num.recovery.threads.per.data.dir", &["1", "1", "1", "2"]),
+            ("num.io.threads", &["1", "2"]),
+            ("redrive.checkpoint.min.bytes", &["1", "256", "1000000"]),
+            ("redrive.journal.file.bytes", &["1024", "4096", "65536"]),
+            ("redrive.max.open.files", &["4", "1000", "1000"]),
+        ];
+        let properties = choices.iter().map(|(property, values)| (*property, *random.pick(values))).collect();
+        let mode =
+            *random.pick(&[Mode::Default, Mode::Default, Mode::KeepsOpenTransactions, Mode::Replicated]);
+        let syncs =
+            *random.pick(&[Syncs::Group, Syncs::Group, Syncs::Group, Syncs::DelayedGroup, Syncs::PageCache]);
+        let file_system =
+            *random.pick(&[FileSystem::Local, FileSystem::Local, FileSystem::Overlay, FileSystem::Nfs]);
+        let has_offsets = mode == Mode::Replicated || random.once_in(2);
+        let offsets_partitions = has_offsets.then(|| 1 + random.below(2) as i32);
+        let id_expiration_ms = *random.pick(&[3_600_000, 604_800_000]);
+        Self { mode, syncs, file_system, offsets_partitions, id_expiration_ms, properties }
+    }
+}
+
+struct Generator {
+    random: Rng,
+    /// Each operation as often as its weight.
+    operations: Vec<Operation>,
+    faults: Vec<FaultKind>,
+    /// One in so many steps has a fault.
+    fault_rate: u64,
+    /// One in so many steps has several operations.
+    concurrency_rate: u64,
+}
+
+impl Generator {
+    /// Each history lacks some operations and favours others, which reaches deeper states than a fixed mix.
+    fn new(mut random: Rng, settings: &Settings) -> Self {
+        let mut operations = Vec::new();
+        for (operation, weight, _) in OPERATIONS {
+            let factor = match operation {
+                Operation::ChangeRole | Operation::Refetch if settings.mode != Mode::Replicated => 0,
+                Operation::Backup | Operation::ReplaceTopic if settings.mode == Mode::Replicated => 0,
+                Operation::Commit | Operation::CreateTopic => 1,
+                _ => *random.pick(&[0, 1, 1, 3]),
+            };
+            operations.extend((0..weight * factor).map(|_| operation));
+        }
+        let mut faults = Vec::from(FaultKind::ALL);
+        // One EIO has the most places to strike.
+        faults.push(FaultKind::Io);
+        faults.retain(|kind| *kind != FaultKind::PowerLoss || settings.syncs != Syncs::PageCache);
+        let fault_rate = *random.pick(&[2, 4, 4, 8, 1000]);
+        let concurrency_rate = *random.pick(&[1, 2, 4, 8]);
+        Self { random, operations, faults, fault_rate, concurrency_rate }
+    }
+
+    fn step(&mut self) -> Step {
+        let count = if self.random.once_in(self.concurrency_rate) { 2 + self.random.below(3) } else { 1 };
+        let mut operations: Vec<_> = (0..count).map(|_| *self.random.pick(&self.operations)).collect();
+        // A compaction pass is brief, and would otherwise seldom meet these.
+        let meets_compaction = operations.iter().any(|operation| {
+            matches!(
+                operation,
+                Operation::Backup | Operation::Refetch | Operation::DeleteTopic | Operation::Close
+            )
+        });
+        if meets_compaction && self.random.once_in(2) {
+            operations.push(Operation::Compact);
+        }
+        if let Some(alone) = operations.iter().find(|operation| operation.runs_alone()) {
+            operations = vec![*alone];
+        }
+        self.step_of(operations)
+    }
+
+    fn step_of(&mut self, operations: Vec<Operation>) -> Step {
+        let listed = OPERATIONS.iter().filter(|(operation, ..)| operations.contains(operation));
+        let calls = listed.map(|(.., calls)| calls).sum();
+        let mut open_faults = Vec::new();
+        while open_faults.len() < 3 && self.random.once_in(self.fault_rate) {
+            open_faults.push(self.fault(OPEN_CALLS));
+        }
+        Step {
+            seed: self.random.draw(),
+            open_faults,
+            operations: operations.into_iter().map(|operation| (operation, self.random.draw())).collect(),
+            fault: self.random.once_in(self.fault_rate).then(|| self.fault(calls)),
+        }
+    }
+
+    /// Returns a fault that is likely to strike within so many calls.
+    fn fault(&mut self, calls: u64) -> Fault {
+        let kind = *self.random.pick(&self.faults);
+        // Aiming at one kind of call reaches the rare ones, such as a rename.
+        let call = self.random.once_in(2).then(|| *self.random.pick(kind.calls()));
+        let matching_calls = calls * call.map_or(kind.calls().len() as u64, |_| 1) / 8;
+        let skip = self.random.below(1 + matching_calls) >> self.random.below(3);
+        let seed = self.random.draw();
+        let lasts = matches!(kind, FaultKind::DiskFull | FaultKind::TooManyFiles);
+        let repeats = if lasts { [0, 3, 100, 100][seed as usize % 4] } else { 0 };
+        Fault { kind, call, skip, repeats, seed }
+    }
+}

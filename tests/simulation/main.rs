@@ -1,0 +1,47 @@
+//! A deterministic simulation of a whole `Store`: its own threads, locks and timers, on a simulated disk with faults.
+//!
+//! One seed decides the settings, the operations, the faults and the order in which threads run.
+//!
+//! | file | job |
+//! |---|---|
+//! | `history` | generates the steps |
+//! | `runner`, `operations/`, `offline` | run them, with the state in `world` and `process` |
+//! | `model`, `rules`, `observe` | check what the store shows |
+//! | `scheduler`, `disk` | replace the kernel |
+//! | `search`, `planted`, `public_api` | the tests |
+//!
+//! This is a binary of its own, because it replaces functions of the C library.
+
+#![cfg(all(target_os = "linux", target_env = "gnu"))]
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+mod disk;
+mod history;
+#[path = "../../engine/src/machine/interpose.rs"]
+mod interpose;
+mod model;
+mod observe;
+mod offline;
+mod operations;
+mod planted;
+mod process;
+mod public_api;
+mod rules;
+mod runner;
+mod scheduler;
+mod search;
+mod world;
+
+static IS_TRACING: AtomicBool = AtomicBool::new(false);
+
+/// Whether a single history is being rerun.
+fn is_tracing() -> bool {
+    IS_TRACING.load(Ordering::Relaxed)
+}
+
+fn trace(line: impl FnOnce() -> String) {
+    if is_tracing() {
+        println!("{}", line());
+    }
+}

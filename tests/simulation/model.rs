@@ -1,0 +1,182 @@
+//! The reference model: what the clients have written, and what they were told.
+//!
+//! It does not predict the store's state, which depends on the schedule and the faults. It holds every outcome that is
+//! still possible, and `rules.rs` narrows those down with each observation. Time is counted in steps: two events of one
+//! step may have happened in either order.
+
+use std::collections::BTreeMap;
+
+/// The last name is also that of the store's journal files.
+pub(crate) const TOPICS: [&str; 4] = ["alpha", "beta", "gamma", "redrive-journal"];
+pub(crate) const READERS: [&str; 2] = ["billing", "search"];
+pub(crate) const PRODUCER_IDS: [&str; 3] = ["producer-0", "producer-1", "producer-2"];
+pub(crate) const CLIENT_IDS: [&str; 2] = ["client-0", "client-1"];
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Model {
+    pub(crate) step: usize,
+    /// The states in which each name may be. `None` is no topic.
+    pub(crate) names: BTreeMap<&'static str, Vec<Option<TopicVersion>>>,
+    /// The states that were proposed, each with its step.
+    proposals: Vec<(usize, &'static str, Option<TopicVersion>)>,
+    /// By topic number. A name that is created again gets a new number.
+    pub(crate) topics: Vec<Policy>,
+    pub(crate) transactions: Vec<Transaction>,
+    /// By serial number, which each record and position carries.
+    pub(crate) writes: Vec<Write>,
+    /// The latest identity that each transactional id was seen with.
+    pub(crate) ids: BTreeMap<&'static str, Identity>,
+    /// The transactional id that each producer id was issued to, or `None` for an idempotent producer.
+    pub(crate) owners: BTreeMap<i64, Option<&'static str>>,
+    pub(crate) id_expiration_ms: i64,
+    pub(crate) expired_ids: u64,
+    /// Whether an unfinished transaction may hide later records.
+    pub(crate) may_have_open: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TopicVersion {
+    pub(crate) number: usize,
+    pub(crate) partitions: i32,
+    pub(crate) properties: BTreeMap<String, String>,
+}
+
+/// Everything that has ever been allowed to remove a topic's records.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Policy {
+    pub(crate) compacts: bool,
+    /// The shortest. A limit in bytes counts as 0.
+    pub(crate) retention_ms: Option<i64>,
+    /// By partition, the highest offset that `delete_records` was called with.
+    pub(crate) may_start_at: BTreeMap<i32, i64>,
+    /// The same for the calls that succeeded.
+    pub(crate) must_start_at: BTreeMap<i32, i64>,
+}
+
+/// Writes that take effect together. An append outside a transaction is one too.
+#[derive(Clone, Debug)]
+pub(crate) struct Transaction {
+    pub(crate) fate: Fate,
+    /// The step in which the fate was last set by a client.
+    pub(crate) step: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fate {
+    /// No commit was requested, or it is known to have failed.
+    Uncommitted,
+    /// Its producer was fenced before it began.
+    Fenced,
+    /// A commit was requested without an answer.
+    Unknown,
+    /// A reader has seen a part of it.
+    Seen,
+    Acknowledged,
+}
+
+impl Fate {
+    pub(crate) fn is_committed(self) -> bool {
+        matches!(self, Self::Seen | Self::Acknowledged)
+    }
+
+    pub(crate) fn may_be_committed(self) -> bool {
+        self.is_committed() || self == Self::Unknown
+    }
+}
+
+/// A partition of one topic number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Place {
+    pub(crate) topic: usize,
+    pub(crate) partition: i32,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Target {
+    Record { key: String },
+    Position { reader: &'static str },
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Write {
+    pub(crate) transaction: usize,
+    pub(crate) place: Place,
+    pub(crate) target: Target,
+    /// The length of a record's value, or `None` for a tombstone or a deleted position.
+    pub(crate) len: Option<usize>,
+    /// The step in which it was sent to the log.
+    pub(crate) step: usize,
+    /// A lower bound for its timestamp.
+    pub(crate) time_ms: i64,
+    /// A lower bound for its offset.
+    pub(crate) offset_min: i64,
+    pub(crate) offset: Option<i64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Identity {
+    pub(crate) producer_id: i64,
+    pub(crate) epoch: i16,
+    /// A lower bound for the time of its last change.
+    pub(crate) updated_ms: i64,
+}
+
+impl Model {
+    pub(crate) fn new(id_expiration_ms: i64) -> Self {
+        let names = TOPICS.into_iter().map(|name| (name, vec![None])).collect();
+        Self { names, id_expiration_ms, ..Self::default() }
+    }
+
+    pub(crate) fn begin(&mut self, fate: Fate) -> usize {
+        self.transactions.push(Transaction { fate, step: self.step });
+        self.transactions.len() - 1
+    }
+
+    pub(crate) fn set_fate(&mut self, transaction: usize, fate: Fate) {
+        self.transactions[transaction] = Transaction { fate, step: self.step };
+    }
+
+    pub(crate) fn fate_of(&self, write: &Write) -> Fate {
+        self.transactions[write.transaction].fate
+    }
+
+    /// Registers a topic's next state before the call that may bring it about.
+    pub(crate) fn propose(&mut self, name: &'static str, version: Option<TopicVersion>) {
+        if let Some(TopicVersion { number, properties, .. }) = &version {
+            let policy = &mut self.topics[*number];
+            policy.compacts |= properties.get("cleanup.policy").is_some_and(|list| list.contains("compact"));
+            let by_time = properties.get("retention.ms").and_then(|ms| ms.parse().ok());
+            let by_size = properties.get("retention.bytes").map(|_| 0);
+            policy.retention_ms = [policy.retention_ms, by_time, by_size].into_iter().flatten().min();
+        }
+        self.proposals.push((self.step, name, version.clone()));
+        self.names.entry(name).or_default().push(version);
+    }
+
+    /// Returns the model of a moment during the step that has led from `before` to this one.
+    pub(crate) fn during_step(&self, before: &Self) -> Self {
+        let mut model = self.clone();
+        for transaction in &mut model.transactions {
+            if transaction.step == self.step && transaction.fate.is_committed() {
+                transaction.fate = Fate::Unknown;
+            }
+        }
+        model.names = before.names.clone();
+        for (_, name, version) in self.proposals.iter().filter(|(step, ..)| *step == self.step) {
+            model.names.entry(name).or_default().push(version.clone());
+        }
+        for (number, policy) in model.topics.iter_mut().enumerate() {
+            policy.must_start_at =
+                before.topics.get(number).map(|old| old.must_start_at.clone()).unwrap_or_default();
+        }
+        model.ids = before.ids.clone();
+        model
+    }
+}
+
+/// The value of the record with this serial number.
+pub(crate) fn value(serial: usize, len: usize) -> Vec<u8> {
+    let mut value = format!("{serial:07} ").into_bytes().repeat(len.div_ceil(8));
+    value.truncate(len);
+    value
+}

@@ -1,0 +1,232 @@
+//! Reads everything that a store shows to its users.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+
+use redrive::coordinator::CoordinatorError::TransactionalIdNotFound;
+use redrive::inspect::verify::{Severity, Verify};
+use redrive::replay::{Replay, load_offsets};
+use redrive::store::{FetchedOffset, Record};
+use redrive::{Offset, ProducerIdAndEpoch, Store, StoreError, Topic, TopicPartition, Uuid, block_on};
+
+use crate::model::{CLIENT_IDS, Identity, PRODUCER_IDS, Place, READERS, TOPICS, TopicVersion};
+use crate::planted::Bug;
+use crate::rules::{Checked, Invariant, Observation, SeenPartition, SeenRecord};
+use crate::world::{DIRECTORY, World};
+
+/// The id of the topic with this number. Kafka reserves the lowest ids.
+pub(crate) fn topic_id(number: usize) -> Uuid {
+    Uuid((1000 + number as u128).to_be_bytes())
+}
+
+/// A topic without one of these ids gets a number that no topic has.
+pub(crate) fn topic_number(topic: &Topic) -> usize {
+    let id = topic.id().map_or(0, |id| u128::from_be_bytes(id.0));
+    usize::try_from(id.wrapping_sub(1000)).unwrap_or(usize::MAX)
+}
+
+pub(crate) fn version(topic: &Topic) -> TopicVersion {
+    let properties = topic.config().properties().clone();
+    TopicVersion { number: topic_number(topic), partitions: topic.partition_count(), properties }
+}
+
+/// A record has its serial number at the start of its value. A tombstone has it in a header or as its key.
+pub(crate) fn seen_record(record: &Record) -> SeenRecord {
+    let header = record.headers().next().and_then(|(_, value)| value);
+    let digits = record.value().and_then(|value| value.get(..7)).or(header).or(record.key());
+    SeenRecord {
+        offset: record.offset(),
+        serial: digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok()),
+        key: String::from_utf8_lossy(record.key().unwrap_or_default()).into_owned(),
+        value: record.value().map(<[u8]>::to_vec),
+    }
+}
+
+pub(crate) struct Observer<'a> {
+    pub(crate) world: &'a World<'a>,
+    pub(crate) store: &'a Store,
+    /// Whether errors are expected, and leave a gap in the observation.
+    pub(crate) may_fail: bool,
+    /// Whether the store has no coordinators, so that only its logs can be read.
+    pub(crate) is_read_only: bool,
+}
+
+impl Observer<'_> {
+    pub(crate) fn observe(&self) -> Checked<Observation> {
+        let mut seen = Observation::default();
+        for name in TOPICS {
+            let topic = self.store.get_topic(name);
+            seen.topics.insert(name, topic.as_ref().map(version));
+            let Some(topic) = topic else { continue };
+            for partition in 0..topic.partition_count() {
+                let place = Place { topic: topic_number(&topic), partition };
+                if let Some(records) =
+                    self.tolerate("a read", read_partition(&topic, partition, self.world.is_replicated()))?
+                {
+                    seen.partitions.insert(place, records);
+                }
+                for reader in READERS {
+                    if let Some(position) = self.position(reader, &topic, partition)? {
+                        seen.positions.push((reader, place, position.map(|serial| serial as usize)));
+                    }
+                }
+            }
+        }
+        if !self.is_read_only {
+            for id in PRODUCER_IDS.into_iter().chain(CLIENT_IDS) {
+                if let Some(identity) = self.tolerate("describe_transaction", self.identity(id))? {
+                    seen.ids.push((id, identity));
+                }
+            }
+        }
+        seen.now_ms = self.world.scheduler.now_ms();
+        Ok(seen)
+    }
+
+    fn tolerate<T>(&self, call: &str, result: Result<T, impl std::fmt::Display>) -> Checked<Option<T>> {
+        match result {
+            Ok(value) => Ok(Some(value)),
+            Err(_) if self.may_fail => Ok(None),
+            Err(error) => Err(Invariant::Availability.violated(format!("{call} failed: {error}"))),
+        }
+    }
+
+    /// Returns nothing for a position that waits for an open transaction.
+    fn position(&self, reader: &str, topic: &Topic, partition: i32) -> Checked<Option<Option<i64>>> {
+        if !self.is_read_only && self.world.model().may_have_open {
+            let name = [TopicPartition::new(topic.name(), partition)];
+            let fetched = block_on(self.store.broker().fetch_offsets(reader, Some(&name), true));
+            let fetched = self.tolerate("fetch_offsets", fetched)?;
+            if fetched.is_none_or(|fetched| fetched[0].1 == FetchedOffset::Unstable) {
+                return Ok(None);
+            }
+        }
+        self.tolerate("position", self.store.position(reader, topic, partition))
+    }
+
+    fn identity(&self, id: &str) -> Result<Option<Identity>, StoreError> {
+        match block_on(self.store.broker().describe_transaction(id.as_bytes())) {
+            // As in Kafka, an id whose first record could not be written is known without an epoch.
+            Ok(found) if found.producer().producer_epoch < 0 => Ok(None),
+            Ok(found) => Ok(Some(Identity {
+                producer_id: found.producer().producer_id.0,
+                epoch: found.producer().producer_epoch,
+                updated_ms: found.last_update_timestamp_ms(),
+            })),
+            Err(StoreError::Coordinator(TransactionalIdNotFound)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Compares the group coordinator with a load of its log. No transaction may be open.
+    pub(crate) fn check_followed_offsets(&self) -> Checked {
+        let broker = self.store.broker();
+        let partitions = self.tolerate("group_partitions", block_on(broker.group_partitions()))?;
+        for partition in partitions.unwrap_or_default() {
+            let mut followed = BTreeMap::new();
+            for (group, _) in self.tolerate("groups", block_on(partition.groups()))?.unwrap_or_default() {
+                let offsets = self.tolerate("fetch", block_on(partition.fetch(&group, None, false)))?;
+                for (name, fetched) in offsets.unwrap_or_default() {
+                    followed.insert((group.clone(), name), fetched);
+                }
+            }
+            let end = partition.partition().offsets().high_watermark;
+            let end = if self.world.has_bug(Bug::LoadStopsEarly) { Offset(end.0 / 2) } else { end };
+            let map = load_offsets(partition.partition().log(), Some(end));
+            let Some(map) = self.tolerate("load_offsets", map)? else { continue };
+            let mut loaded = BTreeMap::new();
+            for group in map.groups() {
+                for offset in group.offsets {
+                    let name = TopicPartition::new(offset.topic, offset.partition);
+                    loaded.insert((group.id.clone(), name), FetchedOffset::Committed(offset.commit));
+                }
+            }
+            Invariant::Following
+                .require(followed == loaded, || format!("followed {followed:?}, loaded {loaded:?}"))?;
+        }
+        Ok(())
+    }
+}
+
+fn read_partition(topic: &Topic, number: i32, is_replicated: bool) -> Result<SeenPartition, StoreError> {
+    let partition = topic.partition(number)?;
+    let before = partition.offsets();
+    let records = topic.read_committed(number, ..)?.map(|record| record.map(|record| seen_record(&record)));
+    Ok(SeenPartition {
+        records: records.collect::<Result<_, _>>()?,
+        start: partition.offsets().log_start_offset.0,
+        // A follower that has fetched compacted batches again can have them in its active segment.
+        active_segment: match partition.log().segment_base_offsets().last() {
+            Some(base_offset) if !is_replicated => base_offset.0,
+            _ => i64::MAX,
+        },
+        stable: before.last_stable_offset.0,
+        end: before.log_end_offset.0,
+    })
+}
+
+/// Checks the identities that the coordinator has reported against a full replay of the closed store.
+pub(crate) fn check_replayed_ids(world: &World) -> Checked {
+    let failed = |error| Invariant::Following.violated(format!("the replay failed: {error}"));
+    let loaded =
+        Replay::open(world.disk.mount(), [DIRECTORY]).and_then(|replay| replay.run()).map_err(failed)?;
+    for id in PRODUCER_IDS.into_iter().chain(CLIENT_IDS) {
+        let identity = loaded.get(id).map_err(failed)?.map(|entry| {
+            let metadata = entry.metadata().expect("a value that the load has checked");
+            Identity {
+                producer_id: metadata.producer_id.0,
+                epoch: metadata.producer_epoch,
+                updated_ms: metadata.last_update_timestamp_ms,
+            }
+        });
+        let checked = world.model().check_identity(id, identity, world.scheduler.now_ms());
+        checked.map_err(|violation| Invariant::Following.violated(violation.detail))?;
+    }
+    Ok(())
+}
+
+/// Compares each id that the coordinator serves with a full replay of its log. No transaction may be open.
+pub(crate) fn check_followed_ids(world: &World, store: &Store) -> Checked {
+    let describe = |id: &str| {
+        let found = block_on(store.broker().describe_transaction(id.as_bytes())).ok()?;
+        Some((
+            found.state(),
+            found.producer(),
+            found.transaction_timeout_ms(),
+            found.last_update_timestamp_ms(),
+        ))
+    };
+    let ids = Vec::from_iter(PRODUCER_IDS.into_iter().chain(CLIENT_IDS));
+    let followed = Vec::from_iter(ids.iter().map(|id| describe(id)));
+    // The cleaner may replace a segment during the replay, and an id may expire.
+    let loaded = Replay::open(world.disk.mount(), [DIRECTORY]).and_then(|replay| replay.run());
+    let Some(loaded) = loaded.ok().filter(|loaded| loaded.is_complete()) else { return Ok(()) };
+    for (id, followed) in ids.into_iter().zip(followed) {
+        let Ok(entry) = loaded.get(id) else { continue };
+        let replayed = entry.map(|entry| {
+            let metadata = entry.metadata().expect("a value that the load has checked");
+            let producer = ProducerIdAndEpoch {
+                producer_id: metadata.producer_id,
+                producer_epoch: metadata.producer_epoch,
+            };
+            (metadata.state, producer, metadata.transaction_timeout_ms, metadata.last_update_timestamp_ms)
+        });
+        Invariant::Following.require(replayed == followed || describe(id) != followed, || {
+            format!("{id} is {followed:?} in the coordinator, and {replayed:?} in its log")
+        })?;
+        world.count_event("replayed ids", 1);
+    }
+    Ok(())
+}
+
+pub(crate) fn verify(world: &World, directory: &Path) -> Checked {
+    let verify = Verify::open(world.disk.mount(), [directory]);
+    let report = verify.and_then(|verify| verify.run(&AtomicBool::new(false), &mut |_| {}));
+    let report = report.map_err(|error| Invariant::Verify.violated(format!("verify failed: {error}")))?;
+    world.count_event("verified directories", 1);
+    match report.all_findings().find(|finding| finding.severity == Severity::Error) {
+        Some(finding) => Err(Invariant::Verify.violated(format!("{finding:?}"))),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,194 @@
+//! The operations that run on an open store. Each registers its writes in the model before it calls the store.
+
+mod broker;
+mod producer;
+mod reader;
+mod replica;
+mod topic;
+
+use std::fmt::Display;
+use std::path::PathBuf;
+use std::thread;
+use std::time::Duration;
+
+use redrive::{Store, StoreError, Topic};
+use redrive_tests::logs::Rng;
+
+pub(crate) use self::broker::Client;
+pub(crate) use self::producer::Prepared;
+pub(crate) use self::reader::Waiter;
+pub(crate) use self::replica::{Replicator, Unfetched, catch_up};
+use crate::history::Operation;
+use crate::model::{Place, TOPICS, Target, Write};
+use crate::observe::topic_number;
+use crate::process::Process;
+use crate::rules::{Checked, Invariant};
+use crate::trace;
+use crate::world::World;
+
+/// One operation in progress.
+pub(crate) struct Action<'a> {
+    pub(crate) world: &'a World<'a>,
+    pub(crate) process: &'a Process,
+    pub(crate) operation: Operation,
+    /// The other operations of the step.
+    pub(crate) concurrent: Vec<Operation>,
+    pub(crate) random: Rng,
+    /// The target of a backup, and whether the backup succeeded.
+    pub(crate) backup: Option<(PathBuf, bool)>,
+}
+
+/// A partition that an operation works on.
+#[derive(Clone)]
+struct Chosen {
+    topic: Topic,
+    place: Place,
+}
+
+impl<'a> Action<'a> {
+    pub(crate) fn run(&mut self) -> Checked {
+        match self.operation {
+            Operation::Commit | Operation::CommitLarge => self.commit(),
+            Operation::CommitMany => (0..4 + self.random.below(12)).try_for_each(|_| self.commit()),
+            Operation::Prepare => self.prepare(),
+            Operation::CommitPrepared => self.commit_prepared(),
+            Operation::Abort => self.abort(),
+            Operation::NewProducer => self.new_producer(),
+            Operation::FencedCommit => self.fenced_commit(),
+            Operation::Append => self.append(),
+            Operation::AppendIdempotent => self.append_idempotent(),
+            Operation::BrokerInit
+            | Operation::BrokerSend
+            | Operation::BrokerSendOffsets
+            | Operation::BrokerEnd
+            | Operation::BrokerFencedSend => self.run_client(),
+            Operation::CommitOffsets => self.commit_offsets(),
+            Operation::DeleteOffsets => self.delete_offsets(),
+            Operation::CreateTopic => self.create_topic(),
+            Operation::GrowTopic | Operation::ReconfigureTopic => self.change_topic(),
+            Operation::DeleteTopic => self.delete_topic(),
+            Operation::ReplaceTopic => self.replace_topic(),
+            Operation::DeleteRecords => self.delete_records(),
+            Operation::Compact => self.compact(),
+            Operation::Sync => self.finish("sync", self.store().sync()).map(drop),
+            Operation::FreeSpace => self.free_space(),
+            Operation::Backup => self.back_up(),
+            Operation::WriteInternal => self.write_internal(),
+            Operation::Read => self.read(),
+            Operation::Wait => self.wait(),
+            Operation::Inspect => self.inspect(),
+            Operation::Idle => self.idle(Duration::ZERO),
+            Operation::StepClock => {
+                // Beyond a retry, a transaction timeout, a retention limit, and each kind of expiration.
+                let seconds = *self.random.pick(&[11, 70, 70, 4000, 100_000, 700_000]);
+                self.idle(Duration::from_secs(seconds))
+            }
+            Operation::ChangeRole => self.change_role(),
+            Operation::Refetch => self.refetch(),
+            Operation::Close => self.finish("close", self.process.close()).map(drop),
+            Operation::Crash => {
+                thread::sleep(Duration::from_millis(self.random.below(30)));
+                self.world.crash(self.random.draw());
+                self.world.count_success(Operation::Crash);
+                Ok(())
+            }
+            Operation::Settle => self.end_transactions(),
+            Operation::OpenReadOnly | Operation::OpenWithoutSegment | Operation::Open => {
+                unreachable!("{:?} needs a closed store", self.operation)
+            }
+        }
+    }
+
+    fn store(&self) -> &'a Store {
+        &self.process.store
+    }
+
+    fn idle(&mut self, clock_step: Duration) -> Checked {
+        trace(|| format!("  the clock steps by {clock_step:?}"));
+        self.world.scheduler.step_wall_clock(clock_step);
+        thread::sleep(Duration::from_millis(self.random.below(600)));
+        self.world.count_success(self.operation);
+        Ok(())
+    }
+
+    /// Whether the store has a reason to fail any call.
+    fn may_fail(&self) -> bool {
+        self.process.has_faulted
+            || self.world.disk.struck().is_some()
+            || self.concurrent.contains(&Operation::Close)
+    }
+
+    /// Whether it also has a reason to fail a call on a partition or a producer.
+    fn may_be_interrupted(&self) -> bool {
+        self.may_fail() || self.concurrent.iter().any(|other| other.interrupts_writes())
+    }
+
+    /// Returns what the caller gets to see of a result. A process that has died acknowledges nothing.
+    fn answer<T, E: Display>(&self, call: &str, result: Result<T, E>, may_fail: bool) -> Checked<Option<T>> {
+        let outcome = result.as_ref().map_or_else(ToString::to_string, |_| "ok".to_owned());
+        trace(|| format!("  {:?}: {call}: {outcome}", self.operation));
+        Invariant::Availability
+            .require(may_fail || result.is_ok(), || format!("{call} failed: {outcome}"))?;
+        Ok(result.ok().filter(|_| !self.process.is_dead(self.world)))
+    }
+
+    /// Takes the result of an operation's main call, which only a fault may fail.
+    fn finish<T>(&self, call: &str, result: Result<T, StoreError>) -> Checked<Option<T>> {
+        self.counted(self.answer(call, result, self.may_fail()))
+    }
+
+    /// Takes the result of a main call that a concurrent change may fail too.
+    fn finish_write<T>(&self, call: &str, result: Result<T, StoreError>) -> Checked<Option<T>> {
+        self.counted(self.answer(call, result, self.may_be_interrupted()))
+    }
+
+    fn counted<T>(&self, answer: Checked<Option<T>>) -> Checked<Option<T>> {
+        if let Ok(Some(_)) = answer {
+            self.world.count_success(self.operation);
+        }
+        answer
+    }
+
+    /// Returns the topic names, starting at a random one.
+    fn names(&mut self) -> [&'static str; 4] {
+        let mut names = TOPICS;
+        names.rotate_left(*self.random.pick(&[0, 0, 0, 0, 0, 1, 1, 1, 2, 3]));
+        names
+    }
+
+    fn choose_partition(&mut self) -> Option<Chosen> {
+        let topic = self.names().into_iter().find_map(|name| self.store().get_topic(name))?;
+        let partition = self.random.below(topic.partition_count().unsigned_abs().into()) as i32;
+        let place = Place { topic: topic_number(&topic), partition };
+        Some(Chosen { topic, place })
+    }
+
+    /// Few keys, so that compaction has work.
+    fn choose_key(&mut self) -> String {
+        format!("key-{}", self.random.below(4))
+    }
+
+    /// Adds a write to the model, and returns its serial number.
+    fn register(&self, transaction: usize, chosen: &Chosen, target: Target, len: Option<usize>) -> usize {
+        let Chosen { topic, place } = chosen;
+        // A follower's log may be truncated at the moment.
+        let end = topic.partition(place.partition).ok().filter(|_| !self.world.is_replicated());
+        let offset_min = end.map_or(0, |partition| partition.offsets().log_end_offset.0);
+        let time_ms = self.world.scheduler.now_ms();
+        let mut model = self.world.model();
+        let step = model.step;
+        let write =
+            Write { transaction, place: *place, target, len, step, time_ms, offset_min, offset: None };
+        let serial = model.writes.len();
+        trace(|| {
+            format!(
+                "  {serial} in transaction {transaction}: {}-{} {:?} {len:?}",
+                topic.name(),
+                place.partition,
+                write.target
+            )
+        });
+        model.writes.push(write);
+        serial
+    }
+}

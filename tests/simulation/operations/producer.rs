@@ -1,0 +1,293 @@
+//! The application level: `Producer`, `Transaction` and plain appends.
+
+use redrive::batch::NewRecord;
+use redrive::store::CommittedOffsets;
+use redrive::{CoordinatorError, Producer, StoreError, Topic, Transaction, block_on};
+
+use super::{Action, Chosen};
+use crate::history::Operation;
+use crate::model::{Fate, PRODUCER_IDS, Place, READERS, Target, value};
+use crate::observe::topic_number;
+use crate::planted::Bug;
+use crate::rules::{Checked, Invariant};
+use crate::scheduler::lock;
+
+/// Three such values make a commit that writes its own batches, and one bypasses the journal.
+const LARGE_BYTES: usize = 90 << 10;
+
+/// A transaction that is filled but not committed.
+pub(crate) struct Prepared {
+    transaction: Transaction,
+    /// Its number in the model.
+    number: usize,
+    /// The records and positions, in the order in which they were added.
+    serials: Vec<(usize, Chosen)>,
+    /// An index of `PRODUCER_IDS`.
+    slot: usize,
+}
+
+impl Action<'_> {
+    pub(super) fn commit(&mut self) -> Checked {
+        let Some(prepared) = self.fill_any()? else { return Ok(()) };
+        self.commit_transaction(prepared, self.may_be_interrupted())
+    }
+
+    /// Commits a position for every reader in a topic's first partition.
+    pub(super) fn commit_positions(&mut self, topic: &Topic) -> Checked {
+        let slot = self.choose_slot();
+        let Some(mut prepared) = self.begin(slot, None)? else { return Ok(()) };
+        let chosen =
+            Chosen { topic: topic.clone(), place: Place { topic: topic_number(topic), partition: 0 } };
+        for reader in READERS {
+            self.add_position(&mut prepared, reader, chosen.clone())?;
+        }
+        self.commit_transaction(prepared, self.may_be_interrupted())
+    }
+
+    pub(super) fn prepare(&mut self) -> Checked {
+        if let Some(prepared) = self.fill_any()? {
+            lock(&self.process.prepared).push(prepared);
+            self.world.count_success(self.operation);
+        }
+        Ok(())
+    }
+
+    /// The transaction's producer may have been fenced since it was filled, and its topics changed.
+    pub(super) fn commit_prepared(&mut self) -> Checked {
+        let prepared = lock(&self.process.prepared).pop();
+        prepared.map_or(Ok(()), |prepared| self.commit_transaction(prepared, true))
+    }
+
+    pub(super) fn abort(&mut self) -> Checked {
+        if let Some(prepared) = self.fill_any()? {
+            prepared.transaction.abort();
+            self.world.count_success(self.operation);
+        }
+        Ok(())
+    }
+
+    pub(super) fn new_producer(&mut self) -> Checked {
+        let slot = self.choose_slot();
+        let mut current = lock(&self.process.producers[slot]);
+        let previous = current.take();
+        let id =
+            if self.world.has_bug(Bug::NewProducerTakesAnotherId) { "another" } else { PRODUCER_IDS[slot] };
+        *current = self.finish_write(id, block_on(self.store().producer_async(id)))?;
+        if current.is_some() {
+            lock(&self.process.fenced_producers).extend(previous);
+        }
+        Ok(())
+    }
+
+    pub(super) fn fenced_commit(&mut self) -> Checked {
+        let Some(producer) = lock(&self.process.fenced_producers).last().cloned() else { return Ok(()) };
+        let Ok(transaction) = producer.begin() else { return Ok(()) };
+        let number = self.world.model().begin(Fate::Fenced);
+        let mut prepared = Prepared { transaction, number, serials: Vec::new(), slot: 0 };
+        if self.add_record(&mut prepared, 8)? {
+            let committed = self.answer("commit", prepared.transaction.commit(), true)?;
+            Invariant::Fencing
+                .require(committed.is_none(), || format!("the fenced {producer:?} has committed"))?;
+            self.world.count_success(self.operation);
+        }
+        Ok(())
+    }
+
+    pub(super) fn append(&mut self) -> Checked {
+        let Some(chosen) = self.choose_partition() else { return Ok(()) };
+        let key = self.choose_key();
+        let len = *self.random.pick(&[8, 8, 40, 40, 100, 100, 100, LARGE_BYTES]);
+        let number = self.world.model().begin(Fate::Unknown);
+        let serial = self.register(number, &chosen, Target::Record { key: key.clone() }, Some(len));
+        let value = value(serial, len);
+        let Chosen { topic, place } = &chosen;
+        let appended = if self.random.once_in(2) {
+            topic.append(place.partition, &key, &value)
+        } else {
+            let record = NewRecord { key: Some(key.as_bytes()), value: Some(&value), ..NewRecord::default() };
+            topic.append_record(place.partition, &record)
+        };
+        if let Err(StoreError::TooLarge { .. }) = appended {
+            self.world.model().set_fate(number, Fate::Uncommitted);
+        } else if let Some(offset) = self.finish_write("append", appended)? {
+            let mut model = self.world.model();
+            model.set_fate(number, Fate::Acknowledged);
+            model.writes[serial].offset = Some(offset);
+        }
+        Ok(())
+    }
+
+    /// Takes every transactional id, which ends its open transaction.
+    pub(super) fn end_transactions(&mut self) -> Checked {
+        for (slot, current) in self.process.producers.iter().enumerate() {
+            lock(current).take();
+            self.producer(slot)?;
+        }
+        self.restart_clients()?;
+        self.world.count_success(self.operation);
+        Ok(())
+    }
+
+    fn choose_slot(&mut self) -> usize {
+        *self.random.pick(&[0, 0, 0, 1, 1, 2])
+    }
+
+    pub(super) fn producer(&self, slot: usize) -> Checked<Option<Producer>> {
+        let mut current = lock(&self.process.producers[slot]);
+        if current.is_none() {
+            let id = PRODUCER_IDS[slot];
+            *current = self.answer(id, self.store().producer(id), self.may_be_interrupted())?;
+        }
+        Ok(current.clone())
+    }
+
+    fn fill_any(&mut self) -> Checked<Option<Prepared>> {
+        let slot = self.choose_slot();
+        let Some(mut prepared) = self.begin(slot, None)? else { return Ok(None) };
+        let is_large = self.operation == Operation::CommitLarge;
+        let count = if is_large { 4 } else { *self.random.pick(&[0, 0, 1, 1, 2, 2, 3, 4, 8]) };
+        for _ in 0..count {
+            let len = if is_large { LARGE_BYTES } else { *self.random.pick(&[8, 8, 40, 100]) };
+            self.add_record(&mut prepared, len)?;
+        }
+        if self.world.has_bug(Bug::CommitInTwoParts) || self.world.has_bug(Bug::PositionInOwnCommit) {
+            let Some(second) = self.begin(slot, Some(prepared.number))? else { return Ok(None) };
+            self.world.model().set_fate(prepared.number, Fate::Unknown);
+            let _ = std::mem::replace(&mut prepared, second).transaction.commit();
+            if self.world.has_bug(Bug::CommitInTwoParts) {
+                self.add_record(&mut prepared, 8)?;
+            }
+        }
+        for reader in READERS {
+            if self.random.once_in(if count == 0 { 1 } else { 3 })
+                && let Some(chosen) = self.choose_partition()
+            {
+                self.add_position(&mut prepared, reader, chosen)?;
+            }
+        }
+        Ok(Some(prepared))
+    }
+
+    /// With `number`, the model counts it as a part of that transaction.
+    fn begin(&self, slot: usize, number: Option<usize>) -> Checked<Option<Prepared>> {
+        let Some(producer) = self.producer(slot)? else { return Ok(None) };
+        // A concurrent commit of the same producer may have failed.
+        let may_fail = self.may_be_interrupted() || self.concurrent.contains(&Operation::CommitPrepared);
+        let Some(transaction) = self.answer("begin", producer.begin(), may_fail)? else { return Ok(None) };
+        let number = number.unwrap_or_else(|| self.world.model().begin(Fate::Uncommitted));
+        Ok(Some(Prepared { transaction, number, serials: Vec::new(), slot }))
+    }
+
+    /// Returns whether the transaction took the record.
+    fn add_record(&mut self, prepared: &mut Prepared, len: usize) -> Checked<bool> {
+        let Some(chosen) = self.choose_partition() else { return Ok(false) };
+        let Chosen { topic, place } = &chosen;
+        let mut key = self.choose_key();
+        let len = (len == LARGE_BYTES || !self.random.once_in(6)).then_some(len);
+        let serial = self.register(prepared.number, &chosen, Target::Record { key: key.clone() }, len);
+        let digits = serial.to_string();
+        let transaction = &mut prepared.transaction;
+        let sent = match len {
+            Some(len) => transaction.send(topic, place.partition, &key, value(serial, len)),
+            // This tombstone has no header, so its key must identify it.
+            None if self.random.once_in(8) => {
+                key = digits;
+                self.world.model().writes[serial].target = Target::Record { key: key.clone() };
+                transaction.delete(topic, place.partition, &key)
+            }
+            None => {
+                let headers = &[(&b"serial"[..], Some(digits.as_bytes()))];
+                let record = NewRecord { key: Some(key.as_bytes()), headers, ..NewRecord::default() };
+                transaction.send_record(topic, place.partition, &record)
+            }
+        };
+        self.added(prepared, serial, chosen, sent)
+    }
+
+    fn add_position(&self, prepared: &mut Prepared, reader: &'static str, chosen: Chosen) -> Checked<bool> {
+        let serial = self.register(prepared.number, &chosen, Target::Position { reader }, Some(0));
+        let set =
+            prepared.transaction.set_position(reader, &chosen.topic, chosen.place.partition, serial as i64);
+        self.added(prepared, serial, chosen, set)
+    }
+
+    /// After an error the transaction is unchanged and still usable.
+    fn added(
+        &self,
+        prepared: &mut Prepared,
+        serial: usize,
+        chosen: Chosen,
+        result: Result<(), StoreError>,
+    ) -> Checked<bool> {
+        let Err(error) = result else {
+            prepared.serials.push((serial, chosen));
+            return Ok(true);
+        };
+        let may_fail = self.may_be_interrupted() || matches!(error, StoreError::TooLarge { .. });
+        self.answer("send", Err::<(), _>(error), may_fail)?;
+        let mut model = self.world.model();
+        model.writes[serial].transaction = model.begin(Fate::Uncommitted);
+        Ok(false)
+    }
+
+    fn commit_transaction(&mut self, prepared: Prepared, may_fail: bool) -> Checked {
+        let Prepared { transaction, number, serials, slot } = prepared;
+        let mut model = self.world.model();
+        model.set_fate(number, Fate::Unknown);
+        for (serial, _) in &serials {
+            model.writes[*serial].step = model.step;
+        }
+        drop(model);
+
+        let result = match self.random.below(4) {
+            _ if self.world.has_bug(Bug::CommitReturnsEarly) => {
+                drop(transaction.commit_async());
+                Ok(None)
+            }
+            0 => transaction.commit().map(|()| None),
+            1 => transaction.commit_with_offsets().map(Some),
+            2 => block_on(transaction.commit_async()).map(|()| None),
+            _ => block_on(transaction.commit_with_offsets_async()).map(Some),
+        };
+        if let Err(error) = &result {
+            lock(&self.process.producers[slot]).take();
+            let is_abortable =
+                matches!(error, StoreError::Coordinator(CoordinatorError::TransactionAbortable));
+            let mut model = self.world.model();
+            model.may_have_open = true;
+            if error.is_fenced() || is_abortable || matches!(error, StoreError::Rejected(_)) {
+                model.set_fate(number, Fate::Uncommitted);
+            }
+        }
+        // A failed commit makes the next operation on its id take a new producer, which fences the others.
+        let may_fail =
+            may_fail || self.may_be_interrupted() || self.concurrent.contains(&Operation::CommitPrepared);
+        let call = format!("commit of transaction {number}");
+        let Some(offsets) = self.counted(self.answer(&call, result, may_fail))? else { return Ok(()) };
+        self.world.model().set_fate(number, Fate::Acknowledged);
+        if let Some(offsets) = offsets {
+            self.note_offsets(&serials, &offsets);
+        }
+        serials.iter().try_for_each(|(serial, chosen)| self.check_visible(*serial, chosen))
+    }
+
+    fn note_offsets(&self, serials: &[(usize, Chosen)], offsets: &CommittedOffsets) {
+        let mut model = self.world.model();
+        let is_record = |serial: &usize| matches!(model.writes[*serial].target, Target::Record { .. });
+        let records: Vec<_> = serials.iter().filter(|(serial, _)| is_record(serial)).collect();
+        for (index, (serial, Chosen { topic, place })) in records.iter().enumerate() {
+            let earlier = records[..index].iter().filter(|(_, other)| other.place == *place).count();
+            model.writes[*serial].offset = offsets.get(topic, place.partition).nth(earlier);
+        }
+    }
+
+    /// A commit returns only when its records can be read.
+    fn check_visible(&self, serial: usize, chosen: &Chosen) -> Checked {
+        let Ok(readable) = chosen.topic.offsets(chosen.place.partition) else { return Ok(()) };
+        let model = self.world.model();
+        let is_hidden = model.writes[serial].offset.is_some_and(|offset| offset >= readable.end);
+        Invariant::Durability.require(!is_hidden || model.may_have_open || self.may_be_interrupted(), || {
+            format!("the commit of record {serial} has returned, but only {readable:?} can be read")
+        })
+    }
+}

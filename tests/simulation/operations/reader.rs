@@ -1,0 +1,164 @@
+//! Reads, waits and inspection, concurrently with the writes of their step.
+
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use redrive::batch::{EndTransactionMarker, TransactionMarker};
+use redrive::{
+    EndedTransaction, FetchLimits, Isolation, Offset, ProducerId, Store, StoreError, Topic,
+    TransactionFilter, block_on,
+};
+
+use super::{Action, Chosen};
+use crate::model::{Place, READERS};
+use crate::observe::{seen_record, topic_id};
+use crate::planted::Bug;
+use crate::rules::{Checked, Invariant, Observation};
+use crate::scheduler::lock;
+
+/// A thread that waits for a partition's next record, without a timeout and across steps.
+pub(crate) struct Waiter {
+    place: Place,
+    offset: i64,
+    thread: JoinHandle<Checked>,
+}
+
+impl Waiter {
+    /// Whether its record has arrived, or its topic is gone.
+    pub(crate) fn must_end(&self, seen: &Observation) -> bool {
+        let has_topic = seen.topics.values().flatten().any(|version| version.number == self.place.topic);
+        let last = seen.partitions.get(&self.place).and_then(|partition| partition.records.last());
+        !has_topic || last.is_some_and(|record| record.offset >= self.offset)
+    }
+
+    /// If the wait does not end, the scheduler reports a hang.
+    pub(crate) fn join(self) -> Checked {
+        self.thread
+            .join()
+            .unwrap_or_else(|_| Err(Invariant::NoPanic.violated("a waiter has panicked".to_owned())))
+    }
+}
+
+impl Action<'_> {
+    pub(super) fn wait(&mut self) -> Checked {
+        let Some(Chosen { topic, place }) = self.choose_partition() else { return Ok(()) };
+        let Ok(readable) = topic.offsets(place.partition) else { return Ok(()) };
+        let offset = readable.end;
+        let awaited = if self.world.has_bug(Bug::WaitMissesRecord) { offset + 1000 } else { offset };
+        let method = self.random.below(5);
+        let store = self.store().clone();
+        let may_truncate = self.world.is_replicated();
+        let wait = move || {
+            let is_woken = wait_for(&store, &topic, place.partition, awaited, method).is_ok();
+            let is_early = topic.offsets(place.partition).is_ok_and(|readable| readable.end <= offset);
+            Invariant::Progress.require(!is_woken || !is_early || may_truncate, || {
+                format!("a wait for offset {offset} of {place:?} has returned before it")
+            })
+        };
+        let thread = thread::Builder::new().name(format!("waiter at {offset} of {place:?}")).spawn(wait);
+        lock(&self.process.waiters).push(Waiter { place, offset, thread: thread.expect("a thread") });
+        self.world.count_success(self.operation);
+        Ok(())
+    }
+
+    /// Whatever runs concurrently, a reader sees only committed records, in order.
+    pub(super) fn read(&mut self) -> Checked {
+        let Some(chosen) = self.choose_partition() else { return Ok(()) };
+        let from = self.random.below(20) as i64;
+        let Some(seen) = self.finish_write("read", read_from(&chosen, from))? else { return Ok(()) };
+        let Read { records, next_offset, removed_until, first_at_time } = seen;
+        for record in &records {
+            self.world.model().check_record(chosen.place, &seen_record(record))?;
+        }
+        let mut offsets = vec![from.max(removed_until) - 1];
+        offsets.extend(records.iter().map(|record| record.offset()));
+        Invariant::Durability.require(offsets.is_sorted_by(|one, next| one < next), || {
+            format!("a read of {:?} from {from} has returned the offsets {offsets:?}", chosen.place)
+        })?;
+        let last = records.last().map_or(-1, |record| record.offset());
+        Invariant::Durability
+            .require(next_offset > last, || format!("offset {next_offset} follows {last}"))?;
+
+        // The time of the last record must lead to it or to an earlier one, unless they have been removed since.
+        let policy = self.world.model().topics[chosen.place.topic].clone();
+        let is_kept = !policy.compacts && policy.retention_ms.is_none() && policy.may_start_at.is_empty();
+        let is_found = records.is_empty() || first_at_time.is_some_and(|offset| offset <= last);
+        Invariant::Durability.require(is_found || !is_kept || self.may_be_interrupted(), || {
+            format!("the time of offset {last} of {:?} has led to {first_at_time:?}", chosen.place)
+        })
+    }
+
+    /// Makes the calls that change nothing that the model knows of.
+    pub(super) fn inspect(&mut self) -> Checked {
+        let store = self.store();
+        let broker = store.broker();
+        store.metrics();
+        self.answer("check", store.check(), self.may_fail())?;
+        self.answer("list_transactions", broker.list_transactions(&TransactionFilter::default()), true)?;
+        let reader = *self.random.pick(&READERS);
+        if !self.world.model().may_have_open && self.concurrent.is_empty() {
+            let stable = block_on(broker.wait_for_stable_offsets(reader));
+            self.answer("wait_for_stable_offsets", stable, self.may_fail())?;
+        }
+        if let Some(Chosen { topic, place }) = self.choose_partition() {
+            let found = store.topic_by_id(topic_id(place.topic));
+            Invariant::Topics.require(found.is_some() || self.may_be_interrupted(), || {
+                format!("topic {} is not found by its id", topic.name())
+            })?;
+            // Another broker's coordinator aborts a transaction that wrote nothing here.
+            let end = EndTransactionMarker { committed: false, coordinator_epoch: 0 };
+            let marker = TransactionMarker { producer_id: ProducerId(7), producer_epoch: 0, end };
+            let partitions = vec![redrive::TopicPartition::new(topic.name(), place.partition)];
+            let codes = block_on(broker.write_markers(&[EndedTransaction {
+                marker,
+                transaction_version: 1,
+                partitions,
+            }]));
+            let written = if codes == [[0]] { Ok(()) } else { Err(format!("error codes {codes:?}")) };
+            self.answer("write_markers", written, self.may_be_interrupted())?;
+        }
+        self.finish("properties", store.properties()).map(drop)
+    }
+}
+
+fn wait_for(
+    store: &Store,
+    topic: &Topic,
+    partition: i32,
+    offset: i64,
+    method: u64,
+) -> Result<(), StoreError> {
+    let positions = [(topic, partition, offset)];
+    match method {
+        0 => topic.wait(partition, offset, Duration::MAX).map(drop),
+        1 => block_on(topic.wait_async(partition, offset)),
+        2 => store.wait_any(&positions, Duration::MAX).map(drop),
+        3 => block_on(store.wait_any_async(&positions)).map(drop),
+        _ => block_on(topic.partition(partition)?.wait_for(Offset(offset), Isolation::ReadCommitted)),
+    }
+}
+
+struct Read {
+    records: Vec<redrive::store::Record>,
+    next_offset: i64,
+    removed_until: i64,
+    /// The offset that the time of the last record leads to.
+    first_at_time: Option<i64>,
+}
+
+fn read_from(Chosen { topic, place }: &Chosen, from: i64) -> Result<Read, StoreError> {
+    let mut iterator = topic.read_committed(place.partition, from..)?;
+    let removed_until = iterator.removed().map_or(0, |removed| removed.end);
+    let records: Vec<_> = iterator.by_ref().collect::<Result<_, _>>()?;
+    let mut first_at_time = None;
+    if let Some(last) = records.last() {
+        first_at_time = topic.offset_for_time(place.partition, last.timestamp())?;
+        // Retention may have removed it by now.
+        let partition = topic.partition(place.partition)?;
+        match partition.fetch(Offset(last.offset()), &FetchLimits::default(), Isolation::ReadCommitted) {
+            Err(_) if partition.offsets().log_start_offset.0 > last.offset() => {}
+            fetched => drop(fetched?),
+        }
+    }
+    Ok(Read { records, next_offset: iterator.next_offset(), removed_until, first_at_time })
+}

@@ -1,0 +1,186 @@
+//! The replication layer of a replicated store. Its other replicas are imagined, and always have what it has.
+
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
+
+use redrive::batch::BatchFrame;
+use redrive::{Offset, Partition, ReadUpTo, Store, StoreError, Topic, TopicPartition, Uuid};
+
+use super::Action;
+use crate::rules::Checked;
+use crate::scheduler::lock;
+use crate::trace;
+use crate::world::World;
+
+/// Raises the high watermarks after each append, on a thread of its own.
+#[derive(Default)]
+pub(crate) struct Replicator {
+    state: Mutex<State>,
+    changed: Condvar,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+#[derive(Default)]
+struct State {
+    has_appends: bool,
+    is_stopped: bool,
+}
+
+/// The end of the leader's log, which a follower has truncated.
+#[derive(Clone)]
+pub(crate) struct Unfetched {
+    partition: TopicPartition,
+    topic_id: Option<Uuid>,
+    /// Each with its base offset.
+    batches: Vec<(Offset, Vec<u8>)>,
+}
+
+impl Replicator {
+    /// Elects the store for all partitions.
+    pub(crate) fn start(self: &Arc<Self>, world: &World, store: &Store) -> Result<(), StoreError> {
+        let broker = store.broker();
+        let mut epoch = lock(&world.leader_epoch);
+        broker.partitions().iter().try_for_each(|partition| lead(partition, &mut epoch))?;
+        let replicator = Arc::clone(self);
+        let replicate = move || {
+            while replicator.wait_for_appends() {
+                for partition in broker.partitions() {
+                    // A stopped store refuses this.
+                    let _ = partition.set_high_watermark(partition.offsets().log_end_offset);
+                }
+            }
+        };
+        let thread = thread::Builder::new().name("replicator".to_owned()).spawn(replicate);
+        *lock(&self.thread) = Some(thread.expect("a thread"));
+        Ok(())
+    }
+
+    /// Returns false once the replicator is stopped.
+    fn wait_for_appends(&self) -> bool {
+        let state =
+            self.changed.wait_while(lock(&self.state), |state| !state.has_appends && !state.is_stopped);
+        let mut state = state.unwrap_or_else(PoisonError::into_inner);
+        state.has_appends = false;
+        !state.is_stopped
+    }
+
+    pub(crate) fn wake(&self) {
+        lock(&self.state).has_appends = true;
+        self.changed.notify_one();
+    }
+
+    pub(crate) fn stop(&self) {
+        lock(&self.state).is_stopped = true;
+        self.changed.notify_one();
+        let thread = lock(&self.thread).take();
+        // The scheduler reports a panic.
+        let _ = thread.map(JoinHandle::join);
+    }
+}
+
+fn lead(partition: &Partition, epoch: &mut i32) -> Result<(), StoreError> {
+    *epoch += 1;
+    partition.set_high_watermark(partition.offsets().log_end_offset)?;
+    partition.become_leader(*epoch)
+}
+
+/// Gives a truncated follower the batches that it lacks.
+pub(crate) fn catch_up(world: &World, store: &Store) -> Result<(), StoreError> {
+    let Some(Unfetched { partition, topic_id, batches }) = lock(&world.unfetched).clone() else {
+        return Ok(());
+    };
+    if store.get_topic(&partition.topic).is_some_and(|topic| topic.id() == topic_id) {
+        let partition = store.broker().partition(&partition.topic, partition.partition)?;
+        for (base_offset, batch) in batches {
+            if base_offset >= partition.offsets().log_end_offset {
+                partition.append_as_follower(&batch)?;
+            }
+        }
+        // A follower is in sync only once the batches are durable.
+        partition.log().sync()?;
+    }
+    *lock(&world.unfetched) = None;
+    Ok(())
+}
+
+impl Action<'_> {
+    pub(super) fn lead_new_partitions(&self, topic: &Topic) -> Checked {
+        let mut epoch = lock(&self.world.leader_epoch);
+        if !self.world.is_replicated() || lock(&self.world.unfetched).is_some() {
+            return Ok(());
+        }
+        for partition in (0..topic.partition_count()).filter_map(|number| topic.partition(number).ok()) {
+            if partition.leader_epoch().is_none() {
+                self.answer("become_leader", lead(&partition, &mut epoch), self.may_fail())?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn change_role(&mut self) -> Checked {
+        self.as_follower(|_, _| Ok(()))
+    }
+
+    pub(super) fn refetch(&mut self) -> Checked {
+        self.as_follower(Self::truncate_and_catch_up)
+    }
+
+    /// Makes a partition a follower for the time of `follow`.
+    fn as_follower(&mut self, follow: fn(&mut Self, &Partition) -> Result<(), StoreError>) -> Checked {
+        let mut epoch = lock(&self.world.leader_epoch);
+        if lock(&self.world.unfetched).is_some() {
+            return Ok(());
+        }
+        let partition = self.random.pick(&self.store().broker().partitions()).clone();
+        // Transactions wait for the markers of this partition.
+        self.world.model().may_have_open = true;
+        let result = partition
+            .become_follower()
+            .and_then(|()| follow(self, &partition))
+            .and_then(|()| lead(&partition, &mut epoch));
+        self.finish_write(&partition.topic_partition().to_string(), result).map(drop)
+    }
+
+    fn truncate_and_catch_up(&mut self, partition: &Partition) -> Result<(), StoreError> {
+        let name = partition.topic_partition().clone();
+        let topic_id = self.store().get_topic(&name.topic).and_then(|topic| topic.id());
+        let log_start_offset = partition.offsets().log_start_offset;
+        let mut batches = read_batches(partition)?;
+        if batches.is_empty() {
+            return Ok(());
+        }
+        batches.drain(..self.random.below(batches.len() as u64) as usize);
+        let offset = batches[0].0;
+        trace(|| format!("  {name} is truncated to {offset}"));
+        *lock(&self.world.unfetched) = Some(Unfetched { partition: name, topic_id, batches });
+        if offset == log_start_offset && self.random.once_in(2) {
+            partition.reset(offset)?;
+        } else {
+            partition.truncate_to(offset)?;
+        }
+        catch_up(self.world, self.store())
+    }
+}
+
+/// Returns the batches that start at or after the log start offset.
+fn read_batches(partition: &Partition) -> Result<Vec<(Offset, Vec<u8>)>, StoreError> {
+    let view = partition.log().view();
+    let offsets = view.offsets();
+    let mut batches = Vec::new();
+    let mut next = offsets.log_start_offset;
+    while next < offsets.log_end_offset {
+        let read = view.read(next, u32::MAX >> 1, ReadUpTo::LogEnd, true)?;
+        if read.bytes.is_empty() {
+            break;
+        }
+        let mut rest = &read.bytes[..];
+        while let Ok((frame, after)) = BatchFrame::parse(rest) {
+            if frame.base_offset() >= offsets.log_start_offset {
+                batches.push((frame.base_offset(), frame.bytes().to_vec()));
+            }
+            next = Offset(frame.last_offset().0 + 1);
+            rest = after;
+        }
+    }
+    Ok(batches)
+}

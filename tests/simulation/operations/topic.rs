@@ -1,0 +1,205 @@
+//! Administration: topic changes, deleting records, compaction and backups.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::thread;
+use std::time::Duration;
+
+use redrive::io::Storage;
+use redrive::{StoreError, Topic, TopicConfig, block_on};
+
+use super::{Action, Chosen};
+use crate::history::Operation;
+use crate::model::{Policy, TopicVersion};
+use crate::observe::{topic_id, version};
+use crate::planted::Bug;
+use crate::rules::{Checked, Invariant};
+use crate::scheduler::lock;
+
+const POLICIES: [&[(&str, &str)]; 8] = [
+    &[("cleanup.policy", "delete")],
+    &[("cleanup.policy", "delete")],
+    &[("cleanup.policy", "delete"), ("retention.ms", "3600000")],
+    &[("cleanup.policy", "delete"), ("retention.bytes", "1000")],
+    &[("cleanup.policy", "compact")],
+    &[("cleanup.policy", "compact"), ("delete.retention.ms", "0"), ("min.cleanable.dirty.ratio", "0.01")],
+    &[("cleanup.policy", "compact"), ("delete.retention.ms", "1000"), ("min.cleanable.dirty.ratio", "0.01")],
+    &[("cleanup.policy", "compact,delete"), ("delete.retention.ms", "0"), ("retention.ms", "60000")],
+];
+const PROPERTIES: [(&str, &[&str]); 5] = [
+    ("segment.bytes", &["300", "600", "2000", "1000000", "1000000"]),
+    ("index.interval.bytes", &["1", "4096"]),
+    ("file.delete.delay.ms", &["0", "60000"]),
+    ("compression.type", &["producer", "producer", "producer", "producer", "lz4"]),
+    ("preallocate", &["false", "false", "false", "false", "true"]),
+];
+
+impl Action<'_> {
+    pub(super) fn create_topic(&mut self) -> Checked {
+        self.claim(|topic| topic.is_none()).map_or(Ok(()), |(name, _)| self.create(name))
+    }
+
+    fn create(&mut self, name: &'static str) -> Checked {
+        let mut model = self.world.model();
+        let number = model.topics.len();
+        model.topics.push(Policy::default());
+        drop(model);
+        let partitions = *self.random.pick(&[1, 2, 2, 3]);
+        let wanted = TopicVersion { number, partitions, properties: self.choose_properties() };
+        let config = config(&wanted).id(topic_id(number));
+        self.world.model().propose(name, Some(wanted.clone()));
+        let created = if self.world.has_bug(Bug::CreationInTwoCalls) {
+            let first = self.store().topic(name, TopicConfig::partitions(1).id(topic_id(number)));
+            first.and_then(|_| self.store().topic(name, config))
+        } else if self.random.once_in(2) {
+            self.store().create_topic(name, config)
+        } else {
+            self.store().topic(name, config)
+        };
+        // The store reserves the name of its journal.
+        if matches!(created, Err(StoreError::InvalidName { .. })) && name == "redrive-journal" {
+            self.world.model().names.insert(name, vec![None]);
+            return Ok(());
+        }
+        self.configured(name, wanted, created)
+    }
+
+    pub(super) fn change_topic(&mut self) -> Checked {
+        let Some((name, Some(topic))) = self.claim(|topic| topic.is_some()) else { return Ok(()) };
+        let mut wanted = version(&topic);
+        if self.operation == Operation::GrowTopic {
+            wanted.partitions = (wanted.partitions + 1 + self.random.below(2) as i32).min(5);
+        }
+        if self.operation == Operation::ReconfigureTopic || self.random.once_in(3) {
+            wanted.properties.extend(self.choose_properties());
+        }
+        self.world.model().propose(name, Some(wanted.clone()));
+        let changed = self.store().topic(name, config(&wanted));
+        self.configured(name, wanted, changed)
+    }
+
+    fn configured(
+        &self,
+        name: &'static str,
+        wanted: TopicVersion,
+        result: Result<Topic, StoreError>,
+    ) -> Checked {
+        let Some(topic) = self.finish(&format!("{name} as {wanted:?}"), result)? else { return Ok(()) };
+        self.world.model().names.insert(name, vec![Some(wanted)]);
+        self.lead_new_partitions(&topic)
+    }
+
+    pub(super) fn delete_topic(&mut self) -> Checked {
+        let Some((name, _)) = self.claim(|topic| topic.is_some()) else { return Ok(()) };
+        self.world.model().propose(name, None);
+        if self.finish(name, self.store().delete_topic(name))?.is_none() {
+            return Ok(());
+        }
+        self.world.model().names.insert(name, vec![None]);
+        if self.world.is_replicated() {
+            let deleted = block_on(self.store().broker().delete_topic_offsets(name));
+            self.answer("delete_topic_offsets", deleted, self.may_be_interrupted())?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn replace_topic(&mut self) -> Checked {
+        let Some((name, _)) = self.claim(|topic| topic.is_some()) else { return Ok(()) };
+        self.world.model().propose(name, None);
+        let store = self.store();
+        thread::scope(|scope| {
+            let deletion = scope.spawn(|| store.delete_topic(name));
+            while store.get_topic(name).is_some() && !deletion.is_finished() {
+                thread::sleep(Duration::from_millis(1));
+            }
+            if store.get_topic(name).is_none() {
+                self.create(name)?;
+                store.get_topic(name).map_or(Ok(()), |topic| self.commit_positions(&topic))?;
+            }
+            let deleted = deletion.join().expect("a deletion without a panic");
+            self.answer("delete_topic", deleted, self.may_fail()).map(drop)
+        })
+    }
+
+    /// Returns a name that no other operation of this step changes.
+    fn claim(
+        &mut self,
+        is_suitable: impl Fn(&Option<Topic>) -> bool,
+    ) -> Option<(&'static str, Option<Topic>)> {
+        let names = self.names();
+        let mut changed = lock(&self.process.changed_topics);
+        let free = names.into_iter().filter(|name| !changed.contains(name));
+        let (name, topic) =
+            free.map(|name| (name, self.store().get_topic(name))).find(|(_, topic)| is_suitable(topic))?;
+        changed.insert(name);
+        Some((name, topic))
+    }
+
+    fn choose_properties(&mut self) -> BTreeMap<String, String> {
+        let mut properties = self.random.pick(&POLICIES).to_vec();
+        properties.extend(PROPERTIES.map(|(property, values)| (property, *self.random.pick(values))));
+        properties.into_iter().map(|(property, value)| (property.to_owned(), value.to_owned())).collect()
+    }
+
+    pub(super) fn delete_records(&mut self) -> Checked {
+        // The leader of a follower would have deleted them too.
+        if self.concurrent.contains(&Operation::Refetch) {
+            return Ok(());
+        }
+        let Some(Chosen { topic, place }) = self.choose_partition() else { return Ok(()) };
+        let Ok(partition) = topic.partition(place.partition) else { return Ok(()) };
+        let before = self.random.below(partition.offsets().high_watermark.0.unsigned_abs() + 1) as i64;
+        let raise = |starts: &mut BTreeMap<i32, i64>| {
+            let start = starts.entry(place.partition).or_default();
+            *start = before.max(*start);
+        };
+        raise(&mut self.world.model().topics[place.topic].may_start_at);
+        let call = format!("{partition:?} before {before}");
+        if let Some(start) = self.finish_write(&call, topic.delete_records(place.partition, before))? {
+            Invariant::Durability.require(start >= before, || format!("{call} returned {start}"))?;
+            raise(&mut self.world.model().topics[place.topic].must_start_at);
+        }
+        Ok(())
+    }
+
+    pub(super) fn compact(&mut self) -> Checked {
+        let is_compacted = |topic: &Topic| {
+            topic.config().properties().get("cleanup.policy").is_some_and(|policy| policy.contains("compact"))
+        };
+        let mut topics = self.store().topics();
+        topics.retain(is_compacted);
+        if topics.is_empty() {
+            return Ok(());
+        }
+        let topic = self.random.pick(&topics);
+        self.finish_write(topic.name(), topic.compact()).map(drop)
+    }
+
+    pub(super) fn free_space(&mut self) -> Checked {
+        let finished = match self.random.below(3) {
+            0 => self.finish("release_reserve", self.store().release_reserve()),
+            1 => self.finish("restore_reserve", self.store().restore_reserve()),
+            _ => self.finish("remove_deleted", self.store().remove_deleted()),
+        };
+        finished.map(drop)
+    }
+
+    pub(super) fn back_up(&mut self) -> Checked {
+        let storage = &self.world.disk.storage;
+        let target = PathBuf::from(format!("/backup-{:x}", self.random.draw()));
+        if self.random.once_in(4) {
+            // The root of a new volume.
+            storage.create_dir(&target).expect("a new directory");
+            storage.create_dir(&target.join("lost+found")).expect("a new directory");
+            storage.sync_directory("/".as_ref()).expect("a disk without faults");
+        }
+        let is_complete = self.finish(&target.to_string_lossy(), self.store().backup(&target))?.is_some();
+        self.backup = Some((target, is_complete));
+        Ok(())
+    }
+}
+
+fn config(version: &TopicVersion) -> TopicConfig {
+    let config = TopicConfig::partitions(version.partitions);
+    version.properties.iter().fold(config, |config, (property, value)| config.set(property, value))
+}

@@ -1,0 +1,56 @@
+//! One planted bug for each invariant. They are in the disk and around the store's API, so the engine needs no hooks.
+
+use crate::history::History;
+use crate::rules::Invariant;
+use crate::runner::run;
+use crate::search::SHORT_RUN;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Bug {
+    CommitReturnsEarly,
+    CommitInTwoParts,
+    DiskIgnoresSyncs,
+    RefusalLeavesFile,
+    CreationInTwoCalls,
+    PositionInOwnCommit,
+    IdsExpireEarly,
+    NewProducerTakesAnotherId,
+    WaitMissesRecord,
+    BackupLacksTopic,
+    LoadStopsEarly,
+    CloseCorruptsSegment,
+    CallbackPanics,
+}
+
+const PLANTED: [(Bug, Invariant); 13] = [
+    (Bug::CommitReturnsEarly, Invariant::Durability),
+    (Bug::CommitInTwoParts, Invariant::Atomicity),
+    (Bug::DiskIgnoresSyncs, Invariant::Availability),
+    (Bug::RefusalLeavesFile, Invariant::Unchanged),
+    (Bug::CreationInTwoCalls, Invariant::Topics),
+    (Bug::PositionInOwnCommit, Invariant::Positions),
+    (Bug::IdsExpireEarly, Invariant::Ids),
+    (Bug::NewProducerTakesAnotherId, Invariant::Fencing),
+    (Bug::WaitMissesRecord, Invariant::Progress),
+    (Bug::BackupLacksTopic, Invariant::Backup),
+    (Bug::LoadStopsEarly, Invariant::Following),
+    (Bug::CloseCorruptsSegment, Invariant::Verify),
+    (Bug::CallbackPanics, Invariant::NoPanic),
+];
+
+/// Returns the first history of the short run in which the bug violates the invariant.
+pub(crate) fn find(bug: Bug, invariant: Invariant) -> Option<History> {
+    let violates = |history: &History| {
+        run(history, Some(bug)).result.is_err_and(|violation| violation.invariant == invariant)
+    };
+    (0..SHORT_RUN).map(History::generate).find(violates)
+}
+
+#[test]
+fn the_short_run_finds_a_planted_bug_for_each_invariant() {
+    for (bug, invariant) in PLANTED {
+        let history =
+            find(bug, invariant).unwrap_or_else(|| panic!("{bug:?} does not violate {invariant:?}"));
+        println!("{bug:?} violates {invariant:?} with seed {}", history.seed);
+    }
+}

@@ -1,0 +1,124 @@
+//! Keeps the simulation complete: every public method of the `store` module is called by it, or excused here.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// The methods that the simulation calls, by type.
+const SIMULATED: [(&str, &str); 12] = [
+    (
+        "Store",
+        "options topic create_topic get_topic topic_by_id topics delete_topic producer producer_async properties broker \
+         metrics sync check failed close backup position wait_any wait_any_async release_reserve \
+         restore_reserve remove_deleted",
+    ),
+    ("StoreOptions", "open set durability keep_open_transactions replicated read_only on_append storage"),
+    (
+        "Topic",
+        "name id partition_count config offsets offset_for_time partition read_committed wait wait_async compact \
+         delete_records append append_record",
+    ),
+    ("TopicConfig", "partitions id set properties consumer_offsets"),
+    ("Records", "removed next_offset"),
+    ("Record", "offset timestamp key value headers"),
+    ("Producer", "begin"),
+    (
+        "Transaction",
+        "send delete send_record set_position commit commit_with_offsets commit_async commit_with_offsets_async abort",
+    ),
+    ("CommittedOffsets", "get"),
+    (
+        "Broker",
+        "with_principal partition partitions init_producer_id add_partitions verify_partitions end_transaction \
+         describe_transaction list_transactions append write_markers commit_offsets fetch_offsets \
+         wait_for_stable_offsets add_offsets verify_offsets delete_topic_offsets group_partition group_partitions",
+    ),
+    (
+        "Partition",
+        "topic_partition leader_epoch offsets log fetch wait_for append become_leader become_follower \
+         set_high_watermark append_as_follower truncate_to reset",
+    ),
+    (
+        "GroupPartition",
+        "partition acknowledged groups fetch commit store_group delete_group delete_offsets expire",
+    ),
+];
+
+/// The other methods, with the reason.
+const EXCEPTIONS: [(&str, &str); 6] = [
+    ("Store::open Store::position_async", "`StoreOptions::open` and `Store::position` run the same code"),
+    ("StoreOptions::accept_data_loss", "it gives up the invariants; the journal's tests cover it"),
+    (
+        "StoreOptions::producer_ids StoreOptions::markers StoreOptions::authorizer StoreOptions::observer",
+        "they replace a part of the store with the caller's code",
+    ),
+    ("StoreOptions::clock", "the system clock itself is simulated"),
+    (
+        "Broker::coordinator Broker::transaction_version Broker::max_hold GroupPartition::is_current \
+         GroupPartition::offset_bytes",
+        "they return a field",
+    ),
+    ("Topic::partition_for TopicConfig::compacted TopicConfig::validate", "they are pure functions"),
+];
+
+/// Types whose methods use no store.
+const PLAIN_DATA: [&str; 2] = ["StoreError", "Metrics"];
+
+fn sources(directory: &Path) -> Vec<(PathBuf, String)> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(directory).expect("a directory") {
+        let path = entry.expect("an entry").path();
+        if path.is_dir() {
+            found.extend(sources(&path));
+        } else {
+            let text = fs::read_to_string(&path).expect("a source file");
+            found.push((path, text));
+        }
+    }
+    found
+}
+
+/// Returns `Type::method` for each public method in formatted source code.
+fn public_methods(source: &str) -> Vec<String> {
+    let identifier =
+        |text: &str| String::from_iter(text.chars().take_while(|c| c.is_alphanumeric() || *c == '_'));
+    let mut owner = String::new();
+    let mut methods = Vec::new();
+    for line in source.lines() {
+        if line.starts_with("impl") {
+            owner = identifier(line.split(' ').nth(1).unwrap_or_default());
+        } else if let Some(declaration) = line.strip_prefix("    pub ")
+            && let Some((_, name)) = declaration.split_once("fn ")
+            && !PLAIN_DATA.contains(&owner.as_str())
+        {
+            methods.push(format!("{owner}::{}", identifier(name)));
+        }
+    }
+    methods
+}
+
+#[test]
+fn every_public_method_is_simulated_or_has_a_reason_not_to_be() {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let simulation = sources(directory);
+    let mut listed = BTreeSet::new();
+    for (owner, methods) in SIMULATED {
+        for method in methods.split(' ') {
+            let calls = [format!(".{method}("), format!("{owner}::{method}(")];
+            let is_called = simulation.iter().any(|(_, text)| calls.iter().any(|call| text.contains(call)));
+            assert!(is_called, "the simulation does not call {owner}::{method}");
+            listed.insert(format!("{owner}::{method}"));
+        }
+    }
+    listed.extend(EXCEPTIONS.iter().flat_map(|(methods, _)| methods.split(' ')).map(str::to_owned));
+
+    let store = sources(&directory.join("../../engine/src/store"));
+    let public: BTreeSet<_> = store.iter().flat_map(|(_, text)| public_methods(text)).collect();
+    let unlisted: Vec<_> = public.difference(&listed).collect();
+    assert!(
+        unlisted.is_empty(),
+        "add {unlisted:?} to the simulation's operations, and to the list in this file"
+    );
+    let unknown: Vec<_> = listed.difference(&public).collect();
+    assert!(unknown.is_empty(), "{unknown:?} are listed but not public");
+}

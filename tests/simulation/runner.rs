@@ -1,0 +1,317 @@
+//! Runs a history: opens the store when a step needs it, runs the step's operations, and checks the store after each.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::thread;
+use std::time::Duration;
+
+use redrive_tests::logs::Rng;
+
+use crate::history::{Fault, FaultKind, History, Mode, Operation, Step};
+use crate::model::Model;
+use crate::observe::{Observer, check_followed_ids, check_replayed_ids, verify};
+use crate::offline;
+use crate::operations::{Action, Waiter};
+use crate::planted::Bug;
+use crate::process::Process;
+use crate::rules::{Checked, Invariant, Moment};
+use crate::scheduler::{Failure, lock, simulate};
+use crate::trace;
+use crate::world::{Coverage, DIRECTORY, World};
+
+/// The backups of a history that are checked. Each costs as much as two restarts.
+const BACKUPS_MAX: usize = 2;
+/// The simulated time within which decided transactions must get their markers.
+const SETTLING: Duration = Duration::from_secs(60);
+
+pub(crate) struct Outcome {
+    pub(crate) result: Checked,
+    pub(crate) coverage: Coverage,
+    /// A hash of the schedule and of every storage call.
+    pub(crate) fingerprint: u64,
+}
+
+pub(crate) fn run(history: &History, bug: Option<Bug>) -> Outcome {
+    let history = history.clone();
+    let (result, schedule) = simulate(history.seed, move |scheduler| {
+        trace(|| format!("{:?}", history.settings));
+        let world = World::new(scheduler, &history, bug);
+        let mut runner = Runner { world: &world, process: None, backups: Vec::new() };
+        let result = runner.run(&history);
+        // After a violation, this only stops the threads.
+        world.disk.crash(FaultKind::Kill, 0);
+        drop(runner);
+        world.count_event("expired ids", world.model().expired_ids);
+        world.disk.events().into_iter().for_each(|(event, count)| world.count_event(event, count));
+        let coverage = lock(&world.coverage).clone();
+        Outcome { result, coverage, fingerprint: world.disk.fingerprint() }
+    });
+    let violation = match result {
+        Ok(outcome) => return Outcome { fingerprint: outcome.fingerprint ^ schedule, ..outcome },
+        Err(Failure::Hang(threads)) => {
+            Invariant::Progress.violated(format!("these threads do not end: {threads:?}"))
+        }
+        Err(Failure::Panic(message)) => Invariant::NoPanic.violated(message),
+    };
+    Outcome { result: Err(violation), coverage: Coverage::default(), fingerprint: schedule }
+}
+
+struct Runner<'a> {
+    world: &'a World<'a>,
+    process: Option<Process>,
+    backups: Vec<Backup>,
+}
+
+struct Backup {
+    directory: PathBuf,
+    is_complete: bool,
+    /// The states that it may have.
+    model: Model,
+}
+
+impl Runner<'_> {
+    fn run(&mut self, history: &History) -> Checked {
+        history.steps.iter().try_for_each(|step| self.run_step(step))?;
+
+        let mut random = Rng::new(!history.seed);
+        self.check_survivor(&mut random)?;
+
+        // Whatever happened, the store must recover from a last crash, finish every transaction and take new ones.
+        self.world.crash(random.draw());
+        self.end_process(&mut random)?;
+        self.run_each(&[Operation::Settle, Operation::Commit, Operation::Close], &mut random)?;
+
+        // A backup is durable, whatever the store's own durability.
+        self.world.disk.crash(FaultKind::PowerLoss, random.draw());
+        for Backup { directory, is_complete, model } in self.backups.drain(..) {
+            self.world.scheduler.reseed(random.draw());
+            offline::check_backup(self.world, &directory, is_complete, model, &mut random)?;
+        }
+        Ok(())
+    }
+
+    /// A store that reports no failure some time after a fault must work without a restart.
+    fn check_survivor(&mut self, random: &mut Rng) -> Checked {
+        let Some(process) = self.process.as_mut().filter(|process| process.has_faulted) else {
+            return Ok(());
+        };
+        self.world.scheduler.reseed(random.draw());
+        // Beyond the delay of every retry.
+        self.world.scheduler.step_wall_clock(Duration::from_secs(600));
+        thread::sleep(Duration::from_secs(1));
+        if process.store.check().is_err() {
+            return Ok(());
+        }
+        process.has_faulted = false;
+        self.world.count_event("survived faults", 1);
+        self.run_each(&[Operation::Settle, Operation::Commit], random)
+    }
+
+    /// Runs each operation as a step without faults.
+    fn run_each(&mut self, operations: &[Operation], random: &mut Rng) -> Checked {
+        for operation in operations {
+            let operations = vec![(*operation, random.draw())];
+            self.run_step(&Step { seed: random.draw(), open_faults: Vec::new(), operations, fault: None })?;
+        }
+        Ok(())
+    }
+
+    fn run_step(&mut self, step: &Step) -> Checked {
+        let world = self.world;
+        world.scheduler.reseed(step.seed);
+        world.model().step += 1;
+        let operations: Vec<_> = step.operations.iter().map(|(operation, _)| *operation).collect();
+        trace(|| format!("step {}: {operations:?}", world.model().step));
+        let mut random = Rng::new(step.seed);
+        if let [operation @ (Operation::OpenReadOnly | Operation::OpenWithoutSegment)] = operations[..] {
+            if self.process.is_some() && random.once_in(2) {
+                world.crash(random.draw());
+            }
+            self.end_process(&mut random)?;
+            return offline::run(world, operation, step.fault, &mut random);
+        }
+        if self.process.is_none() {
+            self.open(&step.open_faults)?;
+            world.scheduler.reseed(step.seed);
+        }
+
+        let before = operations.contains(&Operation::Backup).then(|| world.model().clone());
+        world.disk.arm(step.fault);
+        let backups = self.run_operations(step)?;
+        if step.fault.is_some() {
+            // Markers and syncs follow their calls.
+            thread::sleep(Duration::from_millis(random.below(20)));
+        }
+        self.end_fault(&operations);
+        for (directory, is_complete) in backups.into_iter().take(BACKUPS_MAX - self.backups.len()) {
+            let model = world.model().during_step(before.as_ref().expect("the model before a backup"));
+            self.backups.push(Backup { directory, is_complete, model });
+        }
+
+        let process = self.process();
+        let is_follower = lock(&world.unfetched).is_some();
+        if process.is_dead(world) || process.is_closed.load(Ordering::Relaxed) || is_follower {
+            return self.end_process(&mut random);
+        }
+        if operations == [Operation::Settle] && !process.has_faulted {
+            self.wait_until_settled()?;
+            self.check(Moment { is_settled: true, is_recovered: false })?;
+            self.observer().check_followed_offsets()?;
+            check_followed_ids(world, &self.process().store)?;
+        } else {
+            self.check(Moment::default())?;
+        }
+        // An application usually reopens a stopped store, but may keep calling it.
+        if self.process().is_stopped() && !random.once_in(4) {
+            self.end_process(&mut random)?;
+        }
+        Ok(())
+    }
+
+    fn process(&self) -> &Process {
+        self.process.as_ref().expect("an open store")
+    }
+
+    /// Runs each operation on its own thread, and returns the backups among them.
+    fn run_operations(&self, step: &Step) -> Checked<Vec<(PathBuf, bool)>> {
+        let process = self.process();
+        lock(&process.changed_topics).clear();
+        let run = |index: usize| {
+            let (operation, seed) = step.operations[index];
+            let mut concurrent: Vec<_> = step.operations.iter().map(|(other, _)| *other).collect();
+            concurrent.remove(index);
+            let random = Rng::new(seed);
+            let mut action =
+                Action { world: self.world, process, operation, concurrent, random, backup: None };
+            action.run().map(|()| action.backup)
+        };
+        let results: Vec<_> = match step.operations.len() {
+            1 => vec![run(0)],
+            count => thread::scope(|scope| {
+                let spawn = |index: usize| {
+                    let name = format!("{:?}", step.operations[index].0);
+                    thread::Builder::new()
+                        .name(name)
+                        .spawn_scoped(scope, move || run(index))
+                        .expect("a thread")
+                };
+                let threads: Vec<_> = (0..count).map(spawn).collect();
+                threads
+                    .into_iter()
+                    .map(|thread| thread.join().expect("an operation without a panic"))
+                    .collect()
+            }),
+        };
+        results.into_iter().filter_map(Result::transpose).collect()
+    }
+
+    /// Disarms the disk, and returns whether a fault has struck these operations.
+    fn end_fault(&mut self, operations: &[Operation]) -> bool {
+        let struck = self.world.disk.struck();
+        self.world.disk.arm(None);
+        let Some(fault) = struck else { return false };
+        operations.iter().for_each(|operation| self.world.count_fault(*operation, fault));
+        self.world.model().may_have_open = true;
+        if let Some(process) = &mut self.process {
+            process.has_faulted = true;
+        }
+        true
+    }
+
+    fn open(&mut self, faults: &[Fault]) -> Checked {
+        let world = self.world;
+        let mut faults = faults.iter().copied();
+        while self.process.is_none() {
+            world.disk.arm(faults.next());
+            let started = Process::start(world).map(|process| self.process = Some(process));
+            trace(|| format!("  open: {:?}", started.as_ref().map_err(ToString::to_string)));
+            let has_faulted = self.end_fault(&[Operation::Open]);
+            if let Err(error) = started {
+                Invariant::Availability.require(has_faulted, || format!("open failed: {error}"))?;
+            }
+            self.process.take_if(|process| process.is_dead(world));
+        }
+        world.count_success(Operation::Open);
+        let is_settled = world.settings.mode == Mode::Default && !self.process().has_faulted;
+        if is_settled {
+            let unsettled = self.unsettled();
+            Invariant::Progress.require(unsettled.is_empty(), || format!("open has left {unsettled:?}"))?;
+        }
+        self.check(Moment { is_recovered: true, is_settled })
+    }
+
+    /// Closes the store unless it has crashed, and checks the directory after a clean shutdown.
+    fn end_process(&mut self, random: &mut Rng) -> Checked {
+        let world = self.world;
+        let Some(process) = self.process.take() else { return Ok(()) };
+        let is_healthy = !process.has_faulted && !process.is_dead(world);
+        let closed = process.end()?;
+        trace(|| format!("  close: {:?}", closed.as_ref().map_err(ToString::to_string)));
+        world.model().may_have_open = true;
+        if is_healthy {
+            closed.map_err(|error| Invariant::Availability.violated(format!("close failed: {error}")))?;
+            if world.has_bug(Bug::CloseCorruptsSegment) {
+                offline::corrupt_segment(world);
+            }
+            // As in Kafka, a follower that was truncated into a compaction gap has a snapshot beyond its last batch.
+            if lock(&world.unfetched).is_none() {
+                verify(world, Path::new(DIRECTORY))?;
+                check_replayed_ids(world)?;
+            }
+        }
+        // The next process may run on the same boot or after a reboot.
+        if random.once_in(2) {
+            world.crash(random.draw());
+        }
+        Ok(())
+    }
+
+    fn observer(&self) -> Observer<'_> {
+        let process = self.process();
+        Observer {
+            world: self.world,
+            store: &process.store,
+            may_fail: process.has_faulted,
+            is_read_only: false,
+        }
+    }
+
+    fn check(&self, moment: Moment) -> Checked {
+        let process = self.process();
+        let seen = self.observer().observe()?;
+        self.world.model().check(&seen, moment)?;
+        let is_stopped = process.is_stopped();
+        Invariant::Availability.require(!is_stopped || process.has_faulted, || {
+            format!("the store has stopped without a fault: {:?}", process.store.check())
+        })?;
+        let must_end = |waiter: &mut Waiter| is_stopped || waiter.must_end(&seen);
+        let ending: Vec<_> = lock(&process.waiters).extract_if(.., must_end).collect();
+        self.world.count_event("ended waits", ending.len() as u64);
+        ending.into_iter().try_for_each(Waiter::join)
+    }
+
+    /// The partitions with records that readers cannot see yet.
+    fn unsettled(&self) -> Vec<String> {
+        let mut unsettled = Vec::new();
+        for partition in self.process().store.broker().partitions() {
+            let name = partition.topic_partition();
+            let offsets = partition.offsets();
+            // The coordinator may be expiring an id.
+            if offsets.last_stable_offset < offsets.log_end_offset && name.topic != "__transaction_state" {
+                unsettled.push(format!("{name} at {offsets:?}"));
+            }
+        }
+        unsettled
+    }
+
+    fn wait_until_settled(&self) -> Checked {
+        let pause = Duration::from_millis(50);
+        for _ in 0..SETTLING.as_millis() / pause.as_millis() {
+            if self.unsettled().is_empty() {
+                return Ok(());
+            }
+            thread::sleep(pause);
+        }
+        Err(Invariant::Progress.violated(format!("transactions hang in {:?}", self.unsettled())))
+    }
+}

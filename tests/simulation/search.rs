@@ -1,0 +1,194 @@
+//! Runs many histories, and shrinks one that fails.
+
+use std::collections::BTreeSet;
+use std::env;
+use std::fmt::Write;
+use std::process::Command;
+use std::sync::atomic::Ordering;
+
+use redrive_tests::scale::scaled;
+
+use crate::IS_TRACING;
+use crate::history::{FaultKind, History, Operation};
+use crate::planted::{self, Bug};
+use crate::rules::Invariant;
+use crate::runner::run;
+use crate::world::Coverage;
+
+pub(crate) const SHORT_RUN: u64 = 120;
+/// A run stops after so many failed histories.
+const FAILURES_MAX: usize = 40;
+
+fn variable(name: &str) -> Option<u64> {
+    env::var(name).ok().map(|value| value.parse().unwrap_or_else(|error| panic!("{name}={value}: {error}")))
+}
+
+/// Removes operations and faults for as long as the same invariant is violated, and returns the parts that are left.
+fn shrink(history: &History, bug: Option<Bug>, invariant: Invariant) -> BTreeSet<usize> {
+    let still_fails = |parts: &BTreeSet<usize>| {
+        run(&history.only(parts), bug).result.is_err_and(|violation| violation.invariant == invariant)
+    };
+    let mut kept: BTreeSet<_> = (0..history.parts()).collect();
+    let mut chunk = kept.len();
+    loop {
+        chunk = chunk.div_ceil(2);
+        let before = Vec::from_iter(kept.iter().copied());
+        // Later parts go first, because the earlier ones do not depend on them.
+        for removed in before.rchunks(chunk.max(1)) {
+            let fewer = kept.iter().copied().filter(|part| !removed.contains(part)).collect();
+            if still_fails(&fewer) {
+                kept = fewer;
+            }
+        }
+        if chunk <= 1 && kept.len() == before.len() {
+            return kept;
+        }
+    }
+}
+
+/// The value of `REDRIVE_HISTORY` for some parts of a history.
+fn name(seed: u64, parts: &BTreeSet<usize>) -> String {
+    let parts: Vec<_> = parts.iter().map(usize::to_string).collect();
+    format!("{seed}:{}", parts.join(","))
+}
+
+fn parse(name: &str) -> Option<History> {
+    let Some((seed, parts)) = name.split_once(':') else { return name.parse().ok().map(History::generate) };
+    let parts: Result<_, _> = parts.split_terminator(',').map(str::parse).collect();
+    Some(History::generate(seed.parse().ok()?).only(&parts.ok()?))
+}
+
+/// Shrinks a failed history, and returns its steps with the command that reruns them.
+fn report(history: &History, invariant: Invariant) -> String {
+    let parts = shrink(history, None, invariant);
+    let short = history.only(&parts);
+    let mut text = format!("{:?}\n", run(&short, None).result);
+    for step in &short.steps {
+        let operations: Vec<_> = step.operations.iter().map(|(operation, _)| operation).collect();
+        let open_faults: Vec<_> = step.open_faults.iter().map(|fault| fault.kind).collect();
+        let fault = step.fault.map(|fault| fault.kind);
+        writeln!(text, "  {operations:?}, fault {fault:?}, faults while opening {open_faults:?}")
+            .expect("a string");
+    }
+    let name = name(history.seed, &parts);
+    format!("{text}REDRIVE_HISTORY={name} cargo test -p redrive-simulation -- --nocapture no_history")
+}
+
+fn print_coverage(coverage: &Coverage) {
+    print!("{:<20}{:>10}", "operation", "succeeded");
+    FaultKind::ALL.iter().for_each(|fault| print!("{:>13}", format!("{fault:?}")));
+    for operation in Operation::all() {
+        print!("\n{:<20}{:>10}", format!("{operation:?}"), coverage.succeeded.get(&operation).unwrap_or(&0));
+        for fault in FaultKind::ALL {
+            print!("{:>13}", coverage.faulted.get(&(operation, fault)).unwrap_or(&0));
+        }
+    }
+    println!("\n{:#?}", coverage.events);
+}
+
+/// Fails if so many histories have reached too little.
+fn check_floors(coverage: &Coverage, histories: u64) {
+    const EVENTS: [&str; 13] = [
+        "checked backups",
+        "compaction swaps",
+        "deleted segments",
+        "ended waits",
+        "expired ids",
+        "index checkpoints",
+        "journal switches",
+        "recovery checkpoints",
+        "refused directories",
+        "replayed ids",
+        "rolls",
+        "survived faults",
+        "verified directories",
+    ];
+    for event in EVENTS {
+        let count = coverage.events.get(event).copied().unwrap_or(0);
+        assert!(count >= histories / 50, "only {count} {event}");
+    }
+    for operation in Operation::all() {
+        let count = coverage.succeeded.get(&operation).copied().unwrap_or(0);
+        assert!(count >= histories / 50, "{operation:?} has succeeded only {count} times");
+        for fault in FaultKind::ALL.into_iter().filter(|fault| operation.can_meet(*fault)) {
+            let count = coverage.faulted.get(&(operation, fault)).copied().unwrap_or(0);
+            assert!(count >= histories / 2000, "{operation:?} has met {fault:?} only {count} times");
+        }
+    }
+}
+
+/// Reruns one history with a trace of its operations and storage calls.
+fn rerun(name: &str) {
+    let history =
+        parse(name).expect("REDRIVE_HISTORY is a seed, optionally with a colon and a list of parts");
+    IS_TRACING.store(true, Ordering::Relaxed);
+    let outcome = run(&history, None);
+    IS_TRACING.store(false, Ordering::Relaxed);
+    println!("fingerprint {}", outcome.fingerprint);
+    assert_eq!(outcome.result, Ok(()));
+}
+
+#[test]
+fn no_history_violates_an_invariant() {
+    if let Ok(name) = env::var("REDRIVE_HISTORY") {
+        return rerun(&name);
+    }
+    let first = variable("REDRIVE_FIRST_SEED").unwrap_or(0);
+    let count = variable("REDRIVE_SEEDS").unwrap_or(SHORT_RUN);
+    let mut coverage = Coverage::default();
+    let mut failures = Vec::new();
+    for seed in first..first + count {
+        let outcome = run(&History::generate(seed), None);
+        coverage.add(&outcome.coverage);
+        if let Err(violation) = outcome.result {
+            println!("seed {seed}: {:?}: {}", violation.invariant, violation.detail);
+            failures.push((seed, violation.invariant));
+            if failures.len() == FAILURES_MAX {
+                break;
+            }
+        }
+    }
+    if let Some((seed, invariant)) = failures.first() {
+        panic!(
+            "{} histories have failed; the first: {}",
+            failures.len(),
+            report(&History::generate(*seed), *invariant)
+        );
+    }
+    print_coverage(&coverage);
+    check_floors(&coverage, count);
+    println!("{count} histories from seed {first} without a violation");
+}
+
+#[test]
+fn a_seed_repeats_its_schedule_and_storage_calls_exactly_in_another_process() {
+    let mut fingerprints = BTreeSet::new();
+    for seed in 0..scaled(6, 60) {
+        let fingerprint = run(&History::generate(seed), None).fingerprint;
+        let mut rerun = Command::new(env::current_exe().expect("the test binary"));
+        rerun.args(["--nocapture", "no_history"]).env("REDRIVE_HISTORY", seed.to_string());
+        let output = rerun.output().expect("a process").stdout;
+        let is_same = String::from_utf8_lossy(&output).contains(&format!("fingerprint {fingerprint}\n"));
+        assert!(is_same, "seed {seed} has run differently");
+        assert!(fingerprints.insert(fingerprint), "seed {seed} has run like an earlier one");
+    }
+}
+
+#[test]
+fn a_failure_shrinks_to_a_short_history_that_its_name_reruns() {
+    let bug = Bug::NewProducerTakesAnotherId;
+    let history = planted::find(bug, Invariant::Fencing).expect("a failing history");
+    let parts = shrink(&history, Some(bug), Invariant::Fencing);
+    // A topic, two producers and the commit.
+    assert!(
+        history.parts() > 10 && parts.len() <= 5,
+        "{} of {} parts are left",
+        parts.len(),
+        history.parts()
+    );
+    let short = parse(&name(history.seed, &parts)).expect("a valid name");
+    assert_eq!(
+        run(&short, Some(bug)).result.map_err(|violation| violation.invariant),
+        Err(Invariant::Fencing)
+    );
+}

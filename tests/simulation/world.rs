@@ -1,0 +1,124 @@
+//! What outlives the store's processes: the disk, the model and the remote clients.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use redrive::{Durability, GroupCommit, Store, StoreOptions};
+
+use crate::disk::Disk;
+use crate::history::{FaultKind, History, Mode, Operation, Settings, Syncs};
+use crate::model::Model;
+use crate::operations::{Client, Unfetched};
+use crate::planted::Bug;
+use crate::scheduler::{Scheduler, lock};
+
+pub(crate) const DIRECTORY: &str = "/data/store";
+
+pub(crate) struct World<'a> {
+    pub(crate) scheduler: &'a Scheduler,
+    pub(crate) settings: &'a Settings,
+    pub(crate) bug: Option<Bug>,
+    pub(crate) disk: Arc<Disk>,
+    model: Mutex<Model>,
+    pub(crate) clients: [Mutex<Client>; 2],
+    /// The latest leader epoch. The lock is held during a role change.
+    pub(crate) leader_epoch: Mutex<i32>,
+    /// The batches that a truncated follower has yet to get from its leader.
+    pub(crate) unfetched: Mutex<Option<Unfetched>>,
+    pub(crate) coverage: Mutex<Coverage>,
+}
+
+/// Counts of what the histories have reached.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Coverage {
+    /// The operations that did their work and succeeded.
+    pub(crate) succeeded: BTreeMap<Operation, u64>,
+    /// The operations that ran in a step in which a fault struck.
+    pub(crate) faulted: BTreeMap<(Operation, FaultKind), u64>,
+    /// Work of the background tasks, and other events that no operation stands for.
+    pub(crate) events: BTreeMap<&'static str, u64>,
+}
+
+impl Coverage {
+    pub(crate) fn add(&mut self, other: &Self) {
+        fn add<K: Copy + Ord>(sums: &mut BTreeMap<K, u64>, counts: &BTreeMap<K, u64>) {
+            counts.iter().for_each(|(key, count)| *sums.entry(*key).or_default() += count);
+        }
+        add(&mut self.succeeded, &other.succeeded);
+        add(&mut self.faulted, &other.faulted);
+        add(&mut self.events, &other.events);
+    }
+}
+
+impl<'a> World<'a> {
+    pub(crate) fn new(scheduler: &'a Scheduler, history: &'a History, bug: Option<Bug>) -> Self {
+        let settings = &history.settings;
+        let disk = Disk::new(history.seed, settings.file_system);
+        if bug == Some(Bug::DiskIgnoresSyncs) {
+            disk.storage.sabotage(redrive::internals::Sabotage::NoSync);
+        }
+        Self {
+            scheduler,
+            settings,
+            bug,
+            disk,
+            model: Mutex::new(Model::new(settings.id_expiration_ms)),
+            clients: Default::default(),
+            leader_epoch: Mutex::new(0),
+            unfetched: Mutex::new(None),
+            coverage: Mutex::default(),
+        }
+    }
+
+    /// The guard must not be held during a call to the store.
+    pub(crate) fn model(&self) -> MutexGuard<'_, Model> {
+        lock(&self.model)
+    }
+
+    pub(crate) fn has_bug(&self, bug: Bug) -> bool {
+        self.bug == Some(bug)
+    }
+
+    pub(crate) fn is_replicated(&self) -> bool {
+        self.settings.mode == Mode::Replicated
+    }
+
+    /// The history's options for the running process, without its mode.
+    pub(crate) fn options(&self) -> StoreOptions {
+        let delayed = GroupCommit { appends: 3, bytes: 1 << 20, interval: Duration::from_millis(20) };
+        let durability = match self.settings.syncs {
+            Syncs::Group => Durability::Group(GroupCommit::default()),
+            Syncs::DelayedGroup => Durability::Group(delayed),
+            Syncs::PageCache => Durability::PageCache,
+        };
+        let id_expiration_ms =
+            if self.has_bug(Bug::IdsExpireEarly) { 1 } else { self.settings.id_expiration_ms };
+        let mut options = Store::options()
+            .storage(self.disk.mount())
+            .durability(durability)
+            .set("transactional.id.expiration.ms", id_expiration_ms);
+        for (property, value) in &self.settings.properties {
+            options = options.set(property, value);
+        }
+        options
+    }
+
+    /// Kills the process, or cuts the power if the store is meant to survive that.
+    pub(crate) fn crash(&self, seed: u64) {
+        let may_lose_power = self.settings.syncs != Syncs::PageCache && !seed.is_multiple_of(3);
+        self.disk.crash(if may_lose_power { FaultKind::PowerLoss } else { FaultKind::Kill }, seed);
+    }
+
+    pub(crate) fn count_success(&self, operation: Operation) {
+        *lock(&self.coverage).succeeded.entry(operation).or_default() += 1;
+    }
+
+    pub(crate) fn count_fault(&self, operation: Operation, fault: FaultKind) {
+        *lock(&self.coverage).faulted.entry((operation, fault)).or_default() += 1;
+    }
+
+    pub(crate) fn count_event(&self, event: &'static str, count: u64) {
+        *lock(&self.coverage).events.entry(event).or_default() += count;
+    }
+}
