@@ -35,6 +35,8 @@ pub(super) struct Engine {
     pub(super) requests: Requests,
     pub(super) producer_ids: Arc<dyn ProducerIds>,
     pub(super) cleaner: Arc<LogCleaner>,
+    /// Shared by the calls that roll, compact or trim logs on a caller's thread. A close waits for them.
+    pub(super) maintaining: RwLock<()>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     closed: OnceLock<Result<()>>,
 }
@@ -128,6 +130,7 @@ impl Engine {
             },
             producer_ids,
             cleaner: Arc::new(cleaner),
+            maintaining: RwLock::default(),
             threads: Mutex::default(),
             closed: OnceLock::new(),
         })
@@ -210,6 +213,7 @@ impl Engine {
         context.executor.close();
         context.journal.iter().for_each(|journal| _ = journal.due.notify(1));
         self.cleaner.stop();
+        drop(self.maintaining.write());
         for thread in self.threads.lock().drain(..) {
             // A callback may have dropped the last handle.
             if thread.thread().id() != thread::current().id() {

@@ -151,6 +151,7 @@ impl Topic {
     /// # Errors
     /// [`StoreError::InvalidConfig`] if the topic is not compacted; a storage error.
     pub fn compact(&self) -> Result<()> {
+        let _maintaining = self.engine.maintaining.read();
         let partitions = self.state.partitions.read().clone();
         partitions.values().try_for_each(|partition| {
             self.engine.context().check()?;
@@ -175,6 +176,7 @@ impl Topic {
                 "a coordinator needs all records of its topic",
             ));
         }
+        let _maintaining = self.engine.maintaining.read();
         self.engine.context().check()?;
         let partition = self.partition(partition)?;
         let log = partition.log();

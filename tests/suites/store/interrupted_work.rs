@@ -1,10 +1,12 @@
-//! A crash at each storage operation of a deletion of records or a compaction pass.
+//! A crash or a close in the middle of a deletion of records or a compaction pass.
 
 use std::path::Path;
+use std::sync::{Mutex, mpsc};
 
-use redrive::TopicConfig;
 use redrive::testing::{CrashFault, CrashStorage};
+use redrive::{TopicConfig, block_on};
 
+use super::hooked::hooked;
 use super::image::{capture, crash, restore};
 use super::support::{DIR, Outcome, commit, on, values, with_orders};
 
@@ -68,5 +70,33 @@ fn a_segment_that_is_lost_after_a_crash_in_a_compaction_swap_is_refused() -> Out
         }
     }
     assert!(swaps > 3, "only {swaps} crashes were in the swap");
+    Ok(())
+}
+
+#[test]
+fn a_close_during_a_compaction_waits_for_it_and_marks_a_clean_shutdown() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let (reached_sender, reached) = mpsc::channel();
+    let (resume, resumed) = mpsc::channel::<()>();
+    let resumed = Mutex::new(resumed);
+    let pause_in_pass = move |call, path: &Path| {
+        if call == "create_file" && path.to_string_lossy().ends_with(".log.cleaned") {
+            let _ = reached_sender.send(());
+            let _ = resumed.lock().expect("no panic").recv();
+        }
+        Ok(())
+    };
+    let store = hooked(&storage, pause_in_pass).set("log.cleaner.threads", 0).open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1).compacted())?;
+    ["a", "b"].iter().try_for_each(|value| orders.append(0, "key", value).map(drop))?;
+    std::thread::scope(|scope| {
+        scope.spawn(|| drop(orders.compact()));
+        reached.recv().expect("a pass");
+        let closing = scope.spawn(|| store.close());
+        block_on(store.failed());
+        drop(resume);
+        closing.join().expect("no panic")
+    })?;
+    assert!(storage.content(Path::new(DIR).join(".kafka_cleanshutdown")).is_some());
     Ok(())
 }
