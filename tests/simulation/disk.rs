@@ -117,14 +117,14 @@ impl Disk {
         }
     }
 
-    /// Copies a directory as reads see it, without one file.
-    pub(crate) fn copy(&self, from: &Path, to: &Path, lost: &Path) {
+    /// Copies a directory as reads see it, without the files that are lost.
+    pub(crate) fn copy(&self, from: &Path, to: &Path, lost: &[PathBuf]) {
         self.storage.create_dir(to).expect("a new directory");
         for entry in self.storage.list(from).expect("a directory") {
             let source = from.join(&entry.name);
             let target = to.join(&entry.name);
             match self.storage.content(&source) {
-                _ if source == lost => {}
+                _ if lost.contains(&source) => {}
                 Some(bytes) => {
                     let file = self.storage.create_file(&target).expect("a new file");
                     file.write_at(0, &bytes).expect("a disk without faults");

@@ -20,6 +20,8 @@ pub(crate) struct Settings {
     /// `None` leaves the creation of `__consumer_offsets` to the store.
     pub(crate) offsets_partitions: Option<i32>,
     pub(crate) id_expiration_ms: i64,
+    /// One in so many records has one of a few keys.
+    pub(crate) repeated_key_rate: u64,
     pub(crate) properties: Vec<(&'static str, &'static str)>,
 }
 
@@ -74,6 +76,8 @@ pub(crate) enum Operation {
     NewProducer,
     FencedCommit,
     Append,
+    /// Enough appends to one partition to fill segments without markers.
+    AppendMany,
     AppendIdempotent,
     BrokerInit,
     BrokerSend,
@@ -115,7 +119,7 @@ pub(crate) enum Operation {
 }
 
 /// How often each operation is generated, and about how many storage calls it makes.
-const OPERATIONS: [(Operation, u64, u64); 40] = [
+const OPERATIONS: [(Operation, u64, u64); 41] = [
     (Operation::Commit, 30, 16),
     (Operation::CommitMany, 8, 128),
     (Operation::CommitLarge, 3, 16),
@@ -125,6 +129,7 @@ const OPERATIONS: [(Operation, u64, u64); 40] = [
     (Operation::NewProducer, 3, 8),
     (Operation::FencedCommit, 3, 8),
     (Operation::Append, 8, 8),
+    (Operation::AppendMany, 3, 128),
     (Operation::AppendIdempotent, 3, 8),
     (Operation::BrokerInit, 3, 8),
     (Operation::BrokerSend, 14, 16),
@@ -359,7 +364,8 @@ impl Settings {
         let has_offsets = mode == Mode::Replicated || random.once_in(2);
         let offsets_partitions = has_offsets.then(|| 1 + random.below(2) as i32);
         let id_expiration_ms = *random.pick(&[3_600_000, 604_800_000]);
-        Self { mode, syncs, file_system, offsets_partitions, id_expiration_ms, properties }
+        let repeated_key_rate = *random.pick(&[1, 1, 4]);
+        Self { mode, syncs, file_system, offsets_partitions, id_expiration_ms, repeated_key_rate, properties }
     }
 }
 

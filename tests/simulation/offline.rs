@@ -72,10 +72,14 @@ fn open_without_segments(
 ) -> Checked<bool> {
     let segments = segments(world, directory);
     for _ in 0..segments.len().min(LOST_SEGMENTS) {
-        let lost = random.pick(&segments);
-        trace(|| format!("  {} is lost", lost.display()));
+        let segment = random.pick(&segments);
+        // Indexes that are left behind are evidence of the loss.
+        let extensions =
+            if random.once_in(3) { &["log"][..] } else { &["log", "index", "timeindex", "txnindex"] };
+        let lost = Vec::from_iter(extensions.iter().map(|extension| segment.with_extension(extension)));
+        trace(|| format!("  {lost:?} are lost"));
         let copy = PathBuf::from(format!("/damaged-{:x}", random.draw()));
-        world.disk.copy(directory, &copy, lost);
+        world.disk.copy(directory, &copy, &lost);
         open_damaged(world, &copy, model.clone(), fault)?;
     }
     Ok(!segments.is_empty())

@@ -55,7 +55,7 @@ impl<'a> Action<'a> {
             Operation::Abort => self.abort(),
             Operation::NewProducer => self.new_producer(),
             Operation::FencedCommit => self.fenced_commit(),
-            Operation::Append => self.append(),
+            Operation::Append | Operation::AppendMany => self.append(),
             Operation::AppendIdempotent => self.append_idempotent(),
             Operation::BrokerInit
             | Operation::BrokerSend
@@ -120,7 +120,9 @@ impl<'a> Action<'a> {
 
     /// Whether it also has a reason to fail a call on a partition or a producer.
     fn may_be_interrupted(&self) -> bool {
-        self.may_fail() || self.concurrent.iter().any(|other| other.interrupts_writes())
+        // A replacement fails concurrent commits, whose threads then take new producers.
+        let may_be_fenced = self.operation == Operation::ReplaceTopic && !self.concurrent.is_empty();
+        self.may_fail() || may_be_fenced || self.concurrent.iter().any(|other| other.interrupts_writes())
     }
 
     /// Returns what the caller gets to see of a result. A process that has died acknowledges nothing.
@@ -163,9 +165,10 @@ impl<'a> Action<'a> {
         Some(Chosen { topic, place })
     }
 
-    /// Few keys, so that compaction has work.
+    /// Most histories have few keys, so that compaction removes much. In the others it leaves long runs of records.
     fn choose_key(&mut self) -> String {
-        format!("key-{}", self.random.below(4))
+        let is_repeated = self.random.once_in(self.world.settings.repeated_key_rate);
+        format!("key-{}", self.random.below(if is_repeated { 4 } else { 1 << 20 }))
     }
 
     /// Adds a write to the model, and returns its serial number.

@@ -95,12 +95,19 @@ impl Action<'_> {
 
     pub(super) fn append(&mut self) -> Checked {
         let Some(chosen) = self.choose_partition() else { return Ok(()) };
-        let key = self.choose_key();
+        if self.operation == Operation::AppendMany {
+            return (0..10 + self.random.below(50)).try_for_each(|_| self.append_to(&chosen, 8));
+        }
         let len = *self.random.pick(&[8, 8, 40, 40, 100, 100, 100, LARGE_BYTES]);
+        self.append_to(&chosen, len)
+    }
+
+    fn append_to(&mut self, chosen: &Chosen, len: usize) -> Checked {
+        let key = self.choose_key();
         let number = self.world.model().begin(Fate::Unknown);
-        let serial = self.register(number, &chosen, Target::Record { key: key.clone() }, Some(len));
+        let serial = self.register(number, chosen, Target::Record { key: key.clone() }, Some(len));
         let value = value(serial, len);
-        let Chosen { topic, place } = &chosen;
+        let Chosen { topic, place } = chosen;
         let appended = if self.random.once_in(2) {
             topic.append(place.partition, &key, &value)
         } else {

@@ -27,7 +27,7 @@ const POLICIES: [&[(&str, &str)]; 8] = [
     &[("cleanup.policy", "compact,delete"), ("delete.retention.ms", "0"), ("retention.ms", "60000")],
 ];
 const PROPERTIES: [(&str, &[&str]); 5] = [
-    ("segment.bytes", &["300", "600", "2000", "1000000", "1000000"]),
+    ("segment.bytes", &["300", "1000", "2000", "1000000", "1000000"]),
     ("index.interval.bytes", &["1", "4096"]),
     ("file.delete.delay.ms", &["0", "60000"]),
     ("compression.type", &["producer", "producer", "producer", "producer", "lz4"]),
