@@ -237,7 +237,15 @@ impl Catalog {
         let mut logs = Vec::new();
         for number in 0..config.partitions {
             let partition = TopicPartition::new(name, number);
-            logs.push(root.create(&partition, config.id, log_config.clone(), context.now_ms())?);
+            // `create` would recover a log that has failed, without the journal and the partition that use it.
+            let log = match root.log(&partition) {
+                Some(log) => {
+                    config.id.map_or(Ok(()), |id| root.keep_topic_id(&log.directory(), id))?;
+                    log
+                }
+                None => root.create(&partition, config.id, log_config.clone(), context.now_ms())?,
+            };
+            logs.push(log);
         }
         directory.file.set_topic(&**storage, root.path(), name, Some(&config))?;
         directory.end_change(context, name)?;

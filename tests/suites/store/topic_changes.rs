@@ -179,7 +179,7 @@ fn a_deletion_is_atomic_if_directories_cannot_be_renamed() -> Outcome {
 /// Unlike the faults of `CrashStorage`, this one also hits reads.
 #[test]
 fn an_error_at_any_call_while_a_change_is_recovered_does_not_split_it() -> Outcome {
-    for (change, at, after) in [(create as Change, 30, ORDERS), (delete, 22, DELETED)] {
+    for (change, at, after) in [(create as Change, 30, ORDERS), (delete, 28, DELETED)] {
         for failing in (0..).step_by(scaled(17, 1)) {
             let disk = CrashStorage::new(0);
             interrupt(&disk, quiet, change, at, (CrashFault::Stop, false))?;
@@ -303,9 +303,10 @@ fn version_1_of_the_record_of_changes_is_written_and_read() -> Outcome {
     let fixture = include_str!("../../fixtures/store-v1/redrive-topic-change");
     let disk = CrashStorage::new(0);
     let lines = Vec::from_iter(fixture.split_inclusive('\n'));
-    for (change, line) in [(create as Change, lines[1]), (delete, lines[2])] {
+    // A deletion first creates three witness files.
+    for (change, at, line) in [(create as Change, 7, lines[1]), (delete, 13, lines[2])] {
         let disk = CrashStorage::new(0);
-        interrupt(&disk, quiet, change, 7, (CrashFault::Stop, false))?;
+        interrupt(&disk, quiet, change, at, (CrashFault::Stop, false))?;
         assert_eq!(disk.content(&path), Some([lines[0], line].concat().into_bytes()));
     }
 
@@ -410,6 +411,8 @@ fn a_topic_that_another_program_has_written_to_since_its_deletion_began_is_kept(
     let store = prepare(hooked(&disk, stop_at_first_partition).clock(clock()))?;
     assert!(delete(&store).is_err());
     crash(&disk, &store, None);
+    // A broker opens every log, and so deletes this witness too.
+    disk.remove_file(&Path::new(DIR).join("__transaction_state-0/09223372036854775807.index.deleted"))?;
     append_elsewhere(&disk, "orders")?;
     let orders = quiet(&disk).open(DIR)?.get_topic("orders").ok_or("a topic")?;
     assert_eq!(values(&orders, 0), ["a", "b", "kept"]);
@@ -469,5 +472,33 @@ fn a_load_of_the_positions_that_meets_an_io_error_is_repeated() -> Outcome {
     assert!(matches!(store.position("reader", &orders, 0), Err(StoreError::Unavailable(_))));
     clock.advance(10_000);
     assert_eq!(store.position("reader", &orders, 0)?, Some(2));
+    Ok(())
+}
+
+#[test]
+fn a_reconfiguration_does_not_recover_a_log_that_has_failed_in_a_swap() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let store = quiet(&disk).set("log.cleaner.threads", 0).open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1).compacted())?;
+    ["a", "b"].iter().try_for_each(|value| orders.append(0, "key", value).map(drop))?;
+    store.close()?;
+
+    // The background cleaner's failure stops the store only at its next check, and the clock stands still.
+    let failing = AtomicBool::new(true);
+    let fail_swap = move |call, path: &Path| {
+        let is_swap = call == "rename" && path.ends_with("orders-0/00000000000000000000.log.swap");
+        match is_swap && failing.swap(false, Ordering::Relaxed) {
+            true => Err(io::Error::other("an injected error")),
+            false => Ok(()),
+        }
+    };
+    let store = hooked(&disk, fail_swap).clock(clock()).open(DIR)?;
+    let log = Arc::clone(store.broker().partition("orders", 0)?.log());
+    log.roll(0)?;
+    eventually(|| log.is_poisoned());
+    drop(store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 5000)));
+    assert!(disk.content(Path::new(DIR).join("orders-0/00000000000000000000.log.swap")).is_some());
+    drop(store.close());
+    assert_eq!(values(&quiet(&disk).open(DIR)?.get_topic("orders").ok_or("a topic")?, 0), ["b"]);
     Ok(())
 }

@@ -492,7 +492,7 @@ impl LogManager {
     }
 
     /// Writes `partition.metadata`, or checks the existing one.
-    fn keep_topic_id(&self, directory: &Path, topic_id: Uuid) -> Result<(), Error> {
+    pub(crate) fn keep_topic_id(&self, directory: &Path, topic_id: Uuid) -> Result<(), Error> {
         let path = directory.join("partition.metadata");
         match read_small(&*self.storage, &path, PARTITION_METADATA_BYTES_MAX) {
             Ok(bytes) => match PartitionMetadata::parse(&bytes) {
