@@ -295,6 +295,11 @@ impl<'a> Snapshots<'a> {
         {
             known.current_txn_first_offset = stored.current_txn_first_offset;
         }
+        // A state that was rebuilt from a compacted range lacks what the markers there had set.
+        if known.last_batch.map_or(Offset(0), |batch| batch.last_offset) < self.intact_from {
+            known.last_timestamp = stored.last_timestamp;
+            known.coordinator_epoch = stored.coordinator_epoch;
+        }
         let mut pairs = fields(&stored).into_iter().zip(fields(&known));
         let differs = if self.has_gaps {
             // An emptied marker creates an entry without an epoch.
