@@ -195,7 +195,8 @@ impl Mount {
         // No other thread runs from here on.
         let mut state = lock(&self.disk.state);
         if state.process != self.process {
-            return Err(io::Error::other("the process has died"));
+            // Not an error that the store retries.
+            return Err(Errno::EIO.into());
         }
         (call, path).hash(&mut state.fingerprint);
         let fault = state.fault_for(call);

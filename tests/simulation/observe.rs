@@ -50,6 +50,8 @@ pub(crate) struct Observer<'a> {
     pub(crate) may_fail: bool,
     /// Whether the store has no coordinators, so that only its logs can be read.
     pub(crate) is_read_only: bool,
+    /// Whether a compacted segment may have become the active one: in a truncated follower, or after a loss.
+    pub(crate) may_be_truncated: bool,
 }
 
 impl Observer<'_> {
@@ -62,7 +64,7 @@ impl Observer<'_> {
             for partition in 0..topic.partition_count() {
                 let place = Place { topic: topic_number(&topic), partition };
                 if let Some(records) =
-                    self.tolerate("a read", read_partition(&topic, partition, self.world.is_replicated()))?
+                    self.tolerate("a read", read_partition(&topic, partition, self.may_be_truncated))?
                 {
                     seen.partitions.insert(place, records);
                 }
@@ -149,16 +151,15 @@ impl Observer<'_> {
     }
 }
 
-fn read_partition(topic: &Topic, number: i32, is_replicated: bool) -> Result<SeenPartition, StoreError> {
+fn read_partition(topic: &Topic, number: i32, may_be_truncated: bool) -> Result<SeenPartition, StoreError> {
     let partition = topic.partition(number)?;
     let before = partition.offsets();
     let records = topic.read_committed(number, ..)?.map(|record| record.map(|record| seen_record(&record)));
     Ok(SeenPartition {
         records: records.collect::<Result<_, _>>()?,
         start: partition.offsets().log_start_offset.0,
-        // A follower that has fetched compacted batches again can have them in its active segment.
         active_segment: match partition.log().segment_base_offsets().last() {
-            Some(base_offset) if !is_replicated => base_offset.0,
+            Some(base_offset) if !may_be_truncated => base_offset.0,
             _ => i64::MAX,
         },
         stable: before.last_stable_offset.0,
