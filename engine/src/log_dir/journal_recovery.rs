@@ -511,13 +511,16 @@ impl<'a> Comparison<'a> {
                 _ => {}
             }
         }
-        let Some(first_swap) = swaps.keys().next() else { return Ok(Vec::new()) };
+        let Some((&first_swap, &last_swap)) = swaps.keys().next().zip(swaps.keys().last()) else {
+            return Ok(Vec::new());
+        };
         // No old segment is renamed before the journal has the new size.
         let before = live.values().sum::<u64>();
-        // After that, any number of the replaced ones may be left. They are the live ones from the first swap on.
-        let mut after = before + swaps.values().sum::<u64>();
+        // After that, replaced segments may be left: the live ones among the swaps, and any number of the next ones.
+        let replaced = live.range(first_swap..=last_swap).map(|(_, len)| len).sum::<u64>();
+        let mut after = before - replaced + swaps.values().sum::<u64>();
         let mut sizes = vec![before, after];
-        for (_, len) in live.range(first_swap..) {
+        for (_, len) in live.range(last_swap.next()..) {
             after -= len;
             sizes.push(after);
         }

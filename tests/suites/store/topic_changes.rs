@@ -492,7 +492,7 @@ fn a_reconfiguration_does_not_recover_a_log_that_has_failed_in_a_swap() -> Outco
             false => Ok(()),
         }
     };
-    let store = hooked(&disk, fail_swap).clock(clock()).open(DIR)?;
+    let store = hooked(&disk, fail_swap).clock(clock()).set("log.cleaner.threads", 1).open(DIR)?;
     let log = Arc::clone(store.broker().partition("orders", 0)?.log());
     log.roll(0)?;
     eventually(|| log.is_poisoned());
