@@ -108,6 +108,8 @@ pub(super) struct Core {
     pub(super) poison: OnceLock<Poison>,
     /// Whether syncs have stopped too.
     is_lost: AtomicBool,
+    /// Whether the partition was deleted. A flush that was still queued then fails, which is no failure of the log.
+    is_deleted: AtomicBool,
     /// Whether the directory has unsynced creations or renames.
     pub(super) is_directory_dirty: Arc<AtomicBool>,
     /// Leader epochs that are newer than their file. Locked last, and held while that file is written.
@@ -197,6 +199,7 @@ impl Core {
             syncs: AtomicU64::new(0),
             poison: OnceLock::new(),
             is_lost: AtomicBool::new(false),
+            is_deleted: AtomicBool::new(false),
             is_directory_dirty,
             deferred_epochs: Arc::default(),
             owner: Mutex::default(),
@@ -289,6 +292,9 @@ impl Core {
 
     /// Like [`fail`](Self::fail), for an operation that can simply be repeated after a transient error.
     pub(super) fn fail_unless_transient(&self, error: &Error) {
+        if self.is_deleted.load(Ordering::Acquire) {
+            return;
+        }
         if error.is_transient() {
             tracing::warn!(partition = %self.topic_partition, reason = error.to_string(), "a log operation failed and can be retried");
         } else {
@@ -487,6 +493,12 @@ impl Core {
         self.defer(before.end(WhyNotDurable::Truncated(offset)));
     }
 
+    /// Ends the log before its files are removed.
+    pub(super) fn mark_deleted(&self, _: &Syncing<'_>) {
+        self.is_deleted.store(true, Ordering::Release);
+        self.end();
+    }
+
     /// Fails pending tickets, because no sync will follow.
     pub(super) fn end(&self) {
         self.defer(self.progress.load().end(WhyNotDurable::Closed));
@@ -591,6 +603,9 @@ impl Core {
 
     fn sync_group(&self, has_rolled: bool) -> Result<(), Error> {
         let syncing = self.lock_syncs();
+        if self.is_deleted.load(Ordering::Acquire) {
+            return Ok(());
+        }
         if self.is_synced() {
             // No caller would retry, so the tickets must fail.
             self.sync_locked(&syncing).inspect_err(|error| self.lose(error))?;

@@ -369,6 +369,8 @@ impl Log {
         self.leave_journal()?;
         let segments = self.core.view.load().segments.clone();
         segments.iter().for_each(|segment| load_indexes(segment));
+        // A flush either ends before the directory goes, or finds the log deleted.
+        let syncing = self.core.lock_syncs();
         if let Some(to) = new_directory {
             self.core
                 .storage
@@ -383,8 +385,9 @@ impl Log {
         writer.active = None;
         // Remaining handles to this log must not keep the log directory locked.
         self.core.owner.lock().take();
-        self.core.end();
+        self.core.mark_deleted(&syncing);
         self.publish(&writer, segments);
+        drop(syncing);
         drop(writer);
         self.core.notify();
         Ok(())
@@ -476,6 +479,11 @@ impl Log {
     /// [`Error::Io`]: the first failure. Every segment was tried, and those that are left are tried again the next time.
     pub fn remove_deleted(&self, now_ms: i64) -> Result<usize, Error> {
         let mut writer = self.lock();
+        // A swap that failed halfway may have given a segment the name of an earlier one, and recovery needs that file
+        // to explain the indexes that were left. On a full disk, the space matters more.
+        if self.is_poisoned() && !self.is_disk_full() {
+            return Ok(0);
+        }
         // Setting the clock back must not extend the delay.
         let latest_ms = now_ms.saturating_add(writer.config.file_delete_delay_ms);
         let (count, mut result) = (writer.deleted.len(), Ok(()));
