@@ -95,6 +95,10 @@ impl Runner<'_> {
         let Some(process) = self.process.as_mut().filter(|process| process.has_faulted) else {
             return Ok(());
         };
+        // A role change that has failed leaves a follower, which only the next start elects again.
+        if process.store.broker().partitions().iter().any(|partition| partition.leader_epoch().is_none()) {
+            return Ok(());
+        }
         // A sync that fails when the file cache closes a file is reported by that file's next sync, however late.
         if self.world.settings.properties.contains(&("redrive.max.open.files", "4")) {
             return Ok(());
