@@ -27,6 +27,8 @@ const START: Duration = Duration::from_secs(1_900_000_000);
 const CLOCK_STEP: Duration = Duration::from_millis(1);
 /// The time that a yield takes, so that a thread which spins lets timers fire.
 const YIELD_STEP: Duration = Duration::from_micros(100);
+/// The preemption points after which a thread loses its turn at the latest, as it would on a real kernel.
+const TIME_SLICE: u64 = 20_000;
 /// The time after the last [`Scheduler::reseed`] at which a run counts as hanging. Every timeout of a store is shorter.
 const TIME_LIMIT: Duration = Duration::from_secs(150);
 
@@ -58,6 +60,8 @@ struct State {
     threads_started: usize,
     /// `None` once the run has ended.
     running: Option<usize>,
+    /// The preemption points that the running thread has passed since it got its turn.
+    turn_length: u64,
     random: Rng,
     /// One in so many preemption points switches threads, or none for 0.
     switch_rate: u64,
@@ -176,6 +180,7 @@ impl Scheduler {
             threads: BTreeMap::new(),
             threads_started: 0,
             running: Some(0),
+            turn_length: 0,
             random: Rng::new(seed),
             switch_rate: 0,
             pause_rate: 0,
@@ -234,6 +239,7 @@ impl Scheduler {
     /// Gives the turn to the next thread, or ends the run.
     fn switch(&self, mut state: MutexGuard<'_, State>) {
         state.running = state.choose();
+        state.turn_length = 0;
         let next = state.running.map(|number| Arc::clone(&state.threads[&number].turn));
         drop(state);
         next.as_deref().unwrap_or(&self.ended).notify_one();
@@ -328,7 +334,8 @@ impl SimulatedThread {
     fn preempt(&self) {
         let mut state = self.state();
         let State { pause_rate, switch_rate, .. } = *state;
-        if state.once_in(pause_rate) {
+        state.turn_length += 1;
+        if state.turn_length > TIME_SLICE || state.once_in(pause_rate) {
             let longest_ms = *state.random.pick(&[2, 20, 200]);
             let pause = Duration::from_millis(1 + state.random.below(longest_ms));
             drop(state);
