@@ -180,6 +180,8 @@ impl Operation {
             Self::OpenReadOnly | Self::OpenWithoutSegment => {
                 matches!(fault, FaultKind::Io | FaultKind::TooManyFiles)
             }
+            // A step with a crash counts as that, whatever struck before it.
+            Self::Crash => fault.is_crash(),
             _ => true,
         }
     }
