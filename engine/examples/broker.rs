@@ -77,11 +77,13 @@ async fn commit_and_fetch(broker: &Broker, producer: ProducerIdAndEpoch) -> Resu
 fn main() -> Result {
     let dir = tempfile::tempdir()?;
     let options = Store::options().replicated().durability(Durability::PageCache);
-    let (first, second) = (options.clone().open(dir.path().join("a"))?, options.open(dir.path().join("b"))?);
+    let first = options.clone().open(dir.path().join("a"))?;
+    let second = options.open(dir.path().join("b"))?;
     let orders = first.topic("orders", TopicConfig::partitions(1))?;
     second.topic("orders", orders.config())?;
 
-    let (first, second) = (first.broker(), second.broker());
+    let first = first.broker();
+    let second = second.broker();
     let producer = lead(&first, &second, 0, produce(&first))?;
     lead(&second, &first, 1, commit_and_fetch(&second, producer))
 }

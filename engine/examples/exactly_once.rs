@@ -21,7 +21,8 @@ pub(crate) fn process(store: &Store) -> Result<(), StoreError> {
     for partition in 0..input.partition_count() {
         let mut next = store.position("capitalizer", &input, partition)?.unwrap_or(0);
         while next < input.offsets(partition)?.end {
-            let (mut txn, mut records) = (producer.begin()?, input.read_committed(partition, next..)?);
+            let mut txn = producer.begin()?;
+            let mut records = input.read_committed(partition, next..)?;
             for record in records.by_ref().take(10) {
                 let value = record?.value().unwrap_or_default().to_ascii_uppercase();
                 txn.send(&output, output.partition_for(&value), &value, &value)?;

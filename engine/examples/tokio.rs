@@ -17,7 +17,8 @@ async fn sell(store: Store, sales: Topic, till: String) -> Result<(), StoreError
 }
 
 async fn follow(sales: Topic) -> Result<(), StoreError> {
-    let (mut next, mut seen) = (0, 0);
+    let mut next = 0;
+    let mut seen = 0;
     while seen < TILLS * SALES {
         sales.wait_async(0, next).await?;
         for record in sales.read_committed(0, next..)? {

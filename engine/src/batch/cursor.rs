@@ -121,7 +121,8 @@ impl<'a> BatchCursor<'a> {
             return Ok(None);
         }
         let frame = Frame::parse(self.rest(), self.checks_fields)?;
-        let (position, size) = (self.position, frame.size());
+        let position = self.position;
+        let size = frame.size();
         self.position += size;
         Ok(Some(FrameAt { position, size, frame }))
     }

@@ -345,7 +345,8 @@ impl<'a> BatchFrame<'a> {
     /// [`CrcMismatch`] with both values.
     #[inline]
     pub fn verify(self) -> Result<Batch<'a>, CrcMismatch> {
-        let (stored, computed) = (self.crc(), self.computed_crc());
+        let stored = self.crc();
+        let computed = self.computed_crc();
         if stored == computed { Ok(Batch { frame: self }) } else { Err(CrcMismatch { stored, computed }) }
     }
 

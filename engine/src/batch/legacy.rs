@@ -156,7 +156,8 @@ impl<'a> LegacyMessage<'a> {
     /// # Errors
     /// [`CrcMismatch`] with both values.
     pub fn verify(&self) -> Result<(), CrcMismatch> {
-        let (stored, computed) = (self.crc(), crc32fast::hash(&self.bytes[16..]));
+        let stored = self.crc();
+        let computed = crc32fast::hash(&self.bytes[16..]);
         if stored == computed { Ok(()) } else { Err(CrcMismatch { stored, computed }) }
     }
 

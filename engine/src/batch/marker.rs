@@ -81,7 +81,8 @@ impl MarkerBatches {
         markers: impl ExactSizeIterator<Item = &'m TransactionMarker>,
         timestamp_ms: i64,
     ) {
-        let (mut template, first) = (TEMPLATE, self.markers.len());
+        let mut template = TEMPLATE;
+        let first = self.markers.len();
         template[12..16].copy_from_slice(&self.leader_epoch.to_be_bytes());
         template[27..35].copy_from_slice(&timestamp_ms.to_be_bytes());
         template[35..43].copy_from_slice(&timestamp_ms.to_be_bytes());
@@ -150,7 +151,9 @@ mod tests {
             (random >> 1).cast_signed()
         };
         for _ in 0..if cfg!(miri) { 4 } else { 500 } {
-            let (base, epoch, time) = (next() >> 1, (next() >> 33) as i32, next());
+            let base = next() >> 1;
+            let epoch = (next() >> 33) as i32;
+            let time = next();
             batches.restart(Offset(base), epoch);
             let markers: [TransactionMarker; 3] = std::array::from_fn(|_| TransactionMarker {
                 producer_id: ProducerId(next()),

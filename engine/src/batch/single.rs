@@ -27,7 +27,8 @@ pub(crate) struct SingleRecord {
 /// The base offset, leader epoch and timestamps are not negative; magic 2; no attribute except the timestamp type; last
 /// offset delta 0; producer id, epoch and sequence −1; one record.
 pub(crate) const SINGLE_HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
-    let (mut expected, mut mask) = ([0; BLOCK], [0; BLOCK]);
+    let mut expected = [0; BLOCK];
+    let mut mask = [0; BLOCK];
     let mut at = 0;
     while at < BLOCK {
         match at {
@@ -97,7 +98,8 @@ type Span = (usize, usize);
 pub(crate) fn only_record(batch: &[u8]) -> Option<(Span, Option<Span>)> {
     // Lengths stay zigzag-encoded: 2n for n bytes, 1 for null. The record fills the batch, so its length is known and is
     // compared together with the attributes and both deltas, which are 0.
-    let (head, size) = (batch.first_chunk::<{ HEADER_LEN + 7 }>()?, batch.len());
+    let head = batch.first_chunk::<{ HEADER_LEN + 7 }>()?;
+    let size = batch.len();
     let lead = u64::from_be_bytes(*head.last_chunk()?) as usize;
     let (key_len, key_at) = if (HEADER_LEN + 66..=SINGLE_BYTES_MAX).contains(&size) {
         let length = 2 * (size - HEADER_LEN - 2);
@@ -144,7 +146,8 @@ pub(crate) fn first_key_position(batch: &[u8]) -> Option<usize> {
 #[inline(always)]
 pub(crate) fn short_varint(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     let &[first, second] = bytes.get(at..at + 2)? else { return None };
-    let (first, second) = (usize::from(first), usize::from(second));
+    let first = usize::from(first);
+    let second = usize::from(second);
     let value = select_unpredictable(first < 0x80, first, (first & 0x7f) | second << 7);
     Some((value, at + 1 + (first >> 7)))
 }
@@ -182,7 +185,8 @@ mod tests {
         let mut decompressor = Decompressor::new();
         let record = batch.records(&mut decompressor, &Limits::default()).ok()?.next()?.ok()?;
         let range = |part: &[u8]| (part.as_ptr() as usize - bytes.as_ptr() as usize, part.len());
-        let (key, value) = (range(record.key?), record.value.map(range));
+        let key = range(record.key?);
+        let value = record.value.map(range);
         Some(SingleRecord { size: frame.size(), offset: record.offset.0, key, value })
     }
 
@@ -206,7 +210,8 @@ mod tests {
     fn a_batch_accepted_as_single_record_matches_the_full_parser() {
         let (step, every) = if cfg!(miri) { (101, 17) } else { (1, 1) };
         for (key, value) in [(0, None), (5, Some(0)), (59, Some(3)), (64, None), (70, Some(300))] {
-            let (key, value) = (vec![b'k'; key], value.map(|len| vec![b'v'; len]));
+            let key = vec![b'k'; key];
+            let value = value.map(|len| vec![b'v'; len]);
             let record = NewRecord { timestamp: 5, key: Some(&key), value: value.as_deref(), headers: &[] };
             let mut builder = BatchBuilder::new(Offset(77));
             builder.push(&record).unwrap();

@@ -105,7 +105,8 @@ impl<'a> ByKeys<'a> {
         pace: &mut Pace<'_>,
     ) -> Result<Singles, Error> {
         let Dirty { marks, known_end, .. } = self.dirty;
-        let (bytes, mut singles) = (&sweep.bytes[position..], Singles::default());
+        let bytes = &sweep.bytes[position..];
+        let mut singles = Singles::default();
         while let Some((size, offset)) = single_header(&bytes[singles.bytes..]) {
             let number = number + singles.records;
             let is_new = offset >= self.range.first_dirty_offset.0 && number < *known_end;
@@ -136,7 +137,8 @@ impl<'a> ByKeys<'a> {
         let Dirty { marks, sizes, .. } = self.dirty;
         let sizes = sizes.get(number..).unwrap_or_default().iter().take_while(|size| **size > 0);
         for (size, number) in sizes.zip(number..) {
-            let (start, size) = (position + singles.bytes, usize::from(*size));
+            let start = position + singles.bytes;
+            let size = usize::from(*size);
             if !marks.is_dead(number) {
                 singles.left += 1;
                 match self.live_ranges.last_mut().filter(|last| last.end == start) {
@@ -176,7 +178,8 @@ impl Liveness for ByKeys<'_> {
         let older = self.mark_older(segment, pace)?;
         let is_modified_late = segment.modified_ms()? > self.legacy_tombstones_from_ms;
         // Next record index in the clean range and in the dirty range.
-        let (mut old_number, mut number) = (0, self.dirty.first_number(base_offset));
+        let mut old_number = 0;
+        let mut number = self.dirty.first_number(base_offset);
 
         let bytes = segment.bytes()?;
         let mut sweep = Sweep::new(base_offset, &bytes, output);
@@ -239,7 +242,8 @@ impl Liveness for ByKeys<'_> {
     fn expected(&mut self, group: &[Arc<Segment>], now_ms: i64, pace: &mut Pace<'_>) -> Result<Sum, Error> {
         let Self { view, range, dirty, legacy_tombstones_from_ms, .. } = *self;
         let check = Check { range, dirty, map: self.map, now_ms, legacy_tombstones_from_ms };
-        let (mut transactions, mut sum) = (std::mem::take(&mut self.transactions_before), Sum::default());
+        let mut transactions = std::mem::take(&mut self.transactions_before);
+        let mut sum = Sum::default();
         for segment in group {
             transactions.add_aborted(aborted_in(view, range, segment)?);
             check.add_newest(segment, &mut transactions, self.reader, &mut sum, pace)?;

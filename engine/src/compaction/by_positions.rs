@@ -66,14 +66,17 @@ impl<'a> ByPositions<'a> {
         report: &mut CleaningReport,
         pace: &mut Pace<'_>,
     ) -> Result<Span, Error> {
-        let (base_offset, position) = (segment.base_offset(), u64::from(live[0].position));
+        let base_offset = segment.base_offset();
+        let position = u64::from(live[0].position);
         let (frame, _) = BatchFrame::parse(sweep.bytes.get(position as usize..).unwrap_or_default())
             .map_err(|fault| segment.corrupt(position, base_offset, Reason::Frame(fault)))?;
         let found = FrameAt { position, size: frame.size() as u64, frame: Frame::Batch(frame) };
         let batch = self.reader.check(segment, &found)?;
         sweep.reach(&batch)?;
 
-        let (mut marks, mut live, is_due) = (Marks::default(), live.iter().peekable(), rules.is_due(&frame));
+        let mut marks = Marks::default();
+        let mut live = live.iter().peekable();
+        let is_due = rules.is_due(&frame);
         self.reader.each(&batch, |record| {
             let is_live = live.next_if(|live| live.index as usize == marks.len()).is_some();
             marks.push(!is_live, record.value.is_none());
@@ -86,7 +89,8 @@ impl<'a> ByPositions<'a> {
             return Err(Error::Changed { path: segment.path(SegmentFileKind::Log), position, reason });
         }
         let records = BatchMarks { marks: &marks, numbers: 0..marks.len(), known_end: usize::MAX };
-        let (written, verdict) = (sweep.position(), rules.decide(&frame, Role::Data, &records));
+        let written = sweep.position();
+        let verdict = rules.decide(&frame, Role::Data, &records);
         let stays = |index| records.survives(index, is_due);
         let left = sweep.apply(verdict, &batch, &frame, stays, (self.reader, rules.config), pace)?;
         report.records_before += marks.len() as u64;
@@ -130,21 +134,25 @@ impl Liveness for ByPositions<'_> {
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
         let bytes = segment.bytes()?;
-        let (live, base_offset) = (self.in_segment(segment), segment.base_offset());
+        let live = self.in_segment(segment);
+        let base_offset = segment.base_offset();
         let mut sweep = Sweep::new(base_offset, &bytes, output);
-        let (mut at, mut end) = (0, 0);
+        let mut at = 0;
+        let mut end = 0;
         for of_batch in live.chunk_by(|one, next| one.position == next.position) {
             at += of_batch.len();
             if let Some(soon) = live.get(at + AHEAD) {
                 prefetch_ahead(&bytes, soon.position as usize);
             }
-            let (start, retained) = (of_batch[0].position as usize, report.records_after);
+            let start = of_batch[0].position as usize;
+            let retained = report.records_after;
             let span = if let [LivePosition { index: 0, .. }] = of_batch
                 && let Some((size, record)) = bytes.get(start..).and_then(read_single)
                 && record.value.is_some()
                 && record.offset >= sweep.next_offset
             {
-                let (range, written) = (start..start + size, sweep.position());
+                let range = start..start + size;
+                let written = sweep.position();
                 self.expected.add(&record);
                 sweep.next_offset = record.offset.next();
                 sweep.keep(range.clone(), pace)?;
@@ -188,9 +196,11 @@ impl Liveness for ByPositions<'_> {
     }
 
     fn replaced(&mut self, new: &[Arc<Segment>]) {
-        let (mut new, mut start) = (new.iter().peekable(), 0);
+        let mut new = new.iter().peekable();
+        let mut start = 0;
         for Span { base_offset, range, written, is_copied, drops_tombstones } in &self.spans {
-            let (mut done, len) = (0, range.len() as u64);
+            let mut done = 0;
+            let len = range.len() as u64;
             while done < len {
                 // A copied run may span output segments.
                 let Some(segment) = new.peek() else { return };

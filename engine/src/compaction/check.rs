@@ -105,8 +105,12 @@ impl Work for Singles<'_> {
         if single_header_on(bytes, cpu).is_none() {
             return 0;
         }
-        let (mut keys, mut starts, mut len, mut end) = ([(0, 0); QUEUE], [0; QUEUE + 1], 0, 0);
-        let (first_dirty, mut old) = (check.range.first_dirty_offset.0, 0);
+        let mut keys = [(0, 0); QUEUE];
+        let mut starts = [0; QUEUE + 1];
+        let mut len = 0;
+        let mut end = 0;
+        let first_dirty = check.range.first_dirty_offset.0;
+        let mut old = 0;
         let records = |batch| Records::uncompressed(&BatchFrame::already_parsed(batch));
         while len < QUEUE
             && let Some((size, last_offset)) = single_header_on(&bytes[end..], cpu)

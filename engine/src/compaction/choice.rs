@@ -110,7 +110,8 @@ impl Turns {
     /// Sorts logs into compaction order. `key` returns the partition and dirty ratio.
     pub(super) fn sort<T>(&self, logs: &mut [T], key: impl Fn(&T) -> (&TopicPartition, f64)) {
         logs.sort_by(|a, b| {
-            let ((a, a_ratio), (b, b_ratio)) = (key(a), key(b));
+            let (a, a_ratio) = key(a);
+            let (b, b_ratio) = key(b);
             let is_served = |partition| self.served.contains(partition);
             is_served(a).cmp(&is_served(b)).then(b_ratio.total_cmp(&a_ratio))
         });

@@ -102,7 +102,8 @@ impl Cleaner {
                 format!("{} has producers; compact it by key with Cleaner::clean", log.topic_partition());
             return Err(Error::Config { reason });
         }
-        let (view, config) = (log.view(), log.config());
+        let view = log.view();
+        let config = log.config();
         let segments = view.segments();
         check_positions(log, segments, live)?;
         let count = segments.partition_point(|segment| segment.base_offset() < end);
@@ -255,7 +256,8 @@ fn groups(
     config: &LogConfig,
 ) -> Result<Vec<Range<usize>>, Error> {
     let mut groups: Vec<Range<usize>> = Vec::new();
-    let (mut first, mut sums) = (Offset(0), [0; 3]);
+    let mut first = Offset(0);
+    let mut sums = [0; 3];
     for (number, segment) in segments.iter().enumerate() {
         let sizes = segment.index_sizes()?;
         let sizes = [segment.size(), sizes[0], sizes[1]];
@@ -308,7 +310,8 @@ impl<L: Liveness> Round<'_, L> {
         now_ms: i64,
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
-        let (group, after) = (&segments[group.clone()], &segments[group.end..]);
+        let after = &segments[group.end..];
+        let group = &segments[group.clone()];
         let cleaned = self.replace_group(group, after, now_ms, pace);
         let first = self.log.view().segments().first().map(|segment| segment.base_offset());
         match cleaned {

@@ -143,7 +143,8 @@ impl Work for Run<'_> {
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> usize {
         let Self { bytes, map, dirty } = self;
-        let (mut at, mut previous_size) = (0, 0);
+        let mut at = 0;
+        let mut previous_size = 0;
         fault_ahead(bytes, 0);
         if single_header_on(bytes, cpu).is_none() {
             return 0;
@@ -151,7 +152,8 @@ impl Work for Run<'_> {
         while at < bytes.len().min(RUN) {
             fault_ahead(bytes, at);
             let first = dirty.marks.len();
-            let (mut keys, mut count) = ([(0, 0); QUEUE], 0);
+            let mut keys = [(0, 0); QUEUE];
+            let mut count = 0;
             let room = map.room(&mut dirty.marks).min(RECORDS_MAX.saturating_sub(first));
             while count < room
                 && let Some(SingleRecord { size, offset, key, value }) = single_record(&bytes[at..], cpu)

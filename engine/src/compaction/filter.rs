@@ -66,7 +66,8 @@ impl Rules<'_> {
     }
 
     pub(super) fn decide(&self, frame: &BatchFrame<'_>, role: Role, records: &BatchMarks<'_>) -> Verdict {
-        let (count, is_due) = (records.numbers.len(), self.is_due(frame));
+        let count = records.numbers.len();
+        let is_due = self.is_due(frame);
         let horizon_ms = frame.delete_horizon_ms();
         let (kept, has_tombstone) = match role {
             Role::AbortedData => (0, false),

@@ -215,7 +215,8 @@ impl KeyMap {
         cpu.call(
             #[inline(always)]
             || {
-                let (mut hashes, lines) = ([[0; 2]; QUEUE], self.lines_used());
+                let mut hashes = [[0; 2]; QUEUE];
+                let lines = self.lines_used();
                 for (hash, &(at, len)) in hashes.iter_mut().zip(keys) {
                     // With the bytes after it, a key is hashed without a copy.
                     *hash = self.hasher.two_digests(cpu, &bytes[at..], len);
@@ -334,17 +335,20 @@ fn number_of(slot: Slot) -> Option<usize> {
 
 #[inline(always)]
 fn slot(lines: &[Line], at: usize) -> Slot {
-    let (line, at) = (&lines[at / IN_LINE].0, at % IN_LINE);
+    let line = &lines[at / IN_LINE].0;
+    let at = at % IN_LINE;
     let numbers = line[NUMBERS_AT + at / 2].load(Relaxed);
     ([line[2 * at].load(Relaxed), line[2 * at + 1].load(Relaxed)], (numbers >> (at % 2 * 32)) as u32)
 }
 
 #[inline(always)]
 fn set(lines: &[Line], at: usize, (hash, number): Slot) {
-    let (line, at) = (&lines[at / IN_LINE].0, at % IN_LINE);
+    let line = &lines[at / IN_LINE].0;
+    let at = at % IN_LINE;
     line[2 * at].store(hash[0], Relaxed);
     line[2 * at + 1].store(hash[1], Relaxed);
-    let (numbers, shift) = (&line[NUMBERS_AT + at / 2], at % 2 * 32);
+    let numbers = &line[NUMBERS_AT + at / 2];
+    let shift = at % 2 * 32;
     let others = numbers.load(Relaxed) & !(u64::from(u32::MAX) << shift);
     numbers.store(others | u64::from(number) << shift, Relaxed);
 }
@@ -359,7 +363,9 @@ mod tests {
     fn fill(bytes: usize, load_factor: f64, keys_max: u64) -> usize {
         let mut map = KeyMap::new(bytes, load_factor).expect("a map");
         map.clear(keys_max).expect("memory");
-        let (mut marks, mut expected, mut dead) = (Marks::default(), HashMap::new(), Vec::new());
+        let mut marks = Marks::default();
+        let mut expected = HashMap::new();
+        let mut dead = Vec::new();
         for number in 0.. {
             // Every third one is older.
             let key = if number % 3 == 2 { number / 2 } else { number }.to_string();

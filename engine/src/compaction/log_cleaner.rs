@@ -177,7 +177,8 @@ impl LogCleaner {
             drop(make()?);
         }
         for number in 0..threads {
-            let (shared, make) = (Arc::clone(&cleaner.shared), Arc::clone(&make));
+            let shared = Arc::clone(&cleaner.shared);
+            let make = Arc::clone(&make);
             let handle = std::thread::Builder::new()
                 .name(format!("redrive-clean-{number}"))
                 .spawn(move || shared.work(&*make))
@@ -205,7 +206,8 @@ impl LogCleaner {
 
     /// Rolls a log and compacts its cleanable range on this thread, whatever its dirty ratio.
     pub(crate) fn clean_now(&self, log: &Arc<Log>) -> Result<(), Error> {
-        let (shared, partition) = (&self.shared, log.topic_partition());
+        let shared = &self.shared;
+        let partition = log.topic_partition();
         let mut cleaner = Cleaner::new(&shared.config.cleaner)?;
         log.roll((shared.clock)())?;
         let end = log.log_end_offset();
@@ -312,7 +314,9 @@ impl Shared {
     fn choose(&self) -> Option<Chosen<'_>> {
         let mut turns = self.turns.lock();
         let now_ms = (self.clock)();
-        let (mut eligible, mut dirty_ratio, mut delay_ms) = (Vec::new(), 0.0_f64, 0);
+        let mut eligible = Vec::new();
+        let mut dirty_ratio = 0.0_f64;
+        let mut delay_ms = 0;
         for (root, log) in self.logs() {
             if !self.states.is_free(&log, now_ms) {
                 continue;
@@ -424,7 +428,8 @@ impl Shared {
     fn metrics(&self) -> CleanerMetrics {
         let roots = self.roots.lock().clone();
         let now_ms = (self.clock)();
-        let (mut uncleanable, mut uncleanable_bytes) = (BTreeMap::new(), 0);
+        let mut uncleanable = BTreeMap::new();
+        let mut uncleanable_bytes = 0;
         for (log, why) in self.states.failures() {
             let partition = log.topic_partition();
             let is_open =

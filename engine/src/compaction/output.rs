@@ -189,7 +189,8 @@ impl<'s, 'o, 'l> Sweep<'s, 'o, 'l> {
     /// # Errors
     /// [`Error::Corrupt`] if it overlaps the previous batch.
     pub(super) fn reach(&mut self, batch: &Batch<'_>) -> Result<(), Error> {
-        let (expected, found) = (self.next_offset, batch.frame.base_offset());
+        let expected = self.next_offset;
+        let found = batch.frame.base_offset();
         if found < expected {
             return Err(batch.corrupt(Reason::OffsetGoesBack { expected, found }));
         }

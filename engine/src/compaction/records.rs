@@ -75,7 +75,9 @@ pub(super) fn visit_runs(
     from: Offset,
     mut see: impl FnMut(&FrameAt<'_>, &[u8]) -> Result<ControlFlow<(), usize>, Error>,
 ) -> Result<(), Error> {
-    let (size, mut end, mut is_over) = (segment.size(), None, false);
+    let size = segment.size();
+    let mut end = None;
+    let mut is_over = false;
     segment.visit_runs_from(from, |found, after| {
         let flow = see(found, after)?;
         end = Some(found.position + found.size + flow.continue_value().unwrap_or(0) as u64);

@@ -43,7 +43,8 @@ impl Cleaner {
         now_ms: i64,
         pace: &dyn Fn(u64) -> ControlFlow<()>,
     ) -> Result<CleaningReport, Error> {
-        let (_gate, end) = (log.compaction.enter()?, range.first_uncleanable_offset);
+        let _gate = log.compaction.enter()?;
+        let end = range.first_uncleanable_offset;
         let is_suitable =
             log.topic_partition().topic == TRANSACTION_STATE_TOPIC && log.last_records().is_empty();
         if is_suitable

@@ -23,10 +23,12 @@
 //! # let memory = MemoryStorage::new();
 //! # memory.create_directory("/logs");
 //! # let storage: Arc<dyn Storage> = Arc::new(memory);
-//! # let (directory, id) = (Path::new("/logs/__transaction_state-0"), b"billing-118");
+//! # let directory = Path::new("/logs/__transaction_state-0");
+//! # let id = b"billing-118";
 //! # let partition = TopicPartition::new("__transaction_state", 0);
 //! # let opened = Log::open(storage.clone(), directory, partition, LogConfig::default(), &LogState::default())?;
-//! # let (log, count) = (Arc::new(opened.0), NonZero::<u32>::MIN);
+//! # let log = Arc::new(opened.0);
+//! # let count = NonZero::<u32>::MIN;
 //! # let markers = LocalMarkers::new(0, Arc::new(SystemClock), |_: &TopicPartition| Err(MarkerError::NotLeaderOrFollower));
 //! # let producer_ids = ProducerIdFile::open(storage, Path::new("/producer-ids"), ProducerId(0))?;
 //! # let services = Services::new(Arc::new(markers), Arc::new(producer_ids));

@@ -83,7 +83,8 @@ impl TransactionCoordinator {
                     "cannot promote partition {partition}: it is not followed; call follow first"
                 ),
             })?;
-        let (log, partition_count) = (Arc::clone(&followed.log), self.config.partition_count);
+        let log = Arc::clone(&followed.log);
+        let partition_count = self.config.partition_count;
         self.become_leader(Election {
             log,
             leadership,

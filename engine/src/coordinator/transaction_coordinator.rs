@@ -133,7 +133,8 @@ pub struct Listing {
 impl TransactionCoordinator {
     /// Creates a coordinator that leads no partitions.
     pub fn new(config: TransactionCoordinatorConfig, services: Services) -> Self {
-        let (serving, producer_ids) = (Notify::new(), Arc::clone(&services.producer_ids));
+        let serving = Notify::new();
+        let producer_ids = Arc::clone(&services.producer_ids);
         let now_ms = services.clock.now_ms();
         Self {
             states: TransactionStateManager::new(config.partition_count, producer_ids, config.states),

@@ -69,7 +69,8 @@ impl Assignments {
     /// # Errors
     /// [`Error::Io`] or [`Error::Corrupt`].
     pub fn read(dir: &LogDir) -> Result<Option<Self>, Error> {
-        let (storage, directory) = (dir.storage(), dir.root().join(METADATA_LOG));
+        let storage = dir.storage();
+        let directory = dir.root().join(METADATA_LOG);
         if storage.resolve(&directory).is_err() {
             return Ok(None);
         }
@@ -154,7 +155,8 @@ impl Assignments {
             }
             REMOVE_TOPIC_RECORD => drop(self.topics.remove(&uuid(message)?)),
             PARTITION_RECORD | PARTITION_CHANGE_RECORD => {
-                let (partition, topic_id) = (int32(message)?, uuid(message)?);
+                let partition = int32(message)?;
+                let topic_id = uuid(message)?;
                 let replicas =
                     if kind == PARTITION_RECORD { brokers(message) } else { changed_brokers(message) }?;
                 self.topics.entry(topic_id).or_default().replicas.insert(partition, replicas);
@@ -194,7 +196,8 @@ fn brokers(bytes: &mut &[u8]) -> Option<Vec<i32>> {
 /// The replicas in the tagged fields of a PartitionChangeRecord.
 fn changed_brokers(bytes: &mut &[u8]) -> Option<Vec<i32>> {
     for _ in 0..varint(bytes)? {
-        let (tag, length) = (varint(bytes)?, varint(bytes)?);
+        let tag = varint(bytes)?;
+        let length = varint(bytes)?;
         let mut field = bytes.split_off(..usize::try_from(length).ok()?)?;
         if tag == REPLICAS_TAG {
             return brokers(&mut field);

@@ -45,7 +45,8 @@ pub(super) fn was_committed(
 
 /// Whether the producer has a marker between `since_ms` and the start of its open transaction.
 fn has_marker(log: &Log, open: &OngoingTransaction, since_ms: i64, limits: &Limits) -> Result<bool, Error> {
-    let (log, mut found) = (log.view(), false);
+    let log = log.view();
+    let mut found = false;
     let Some(first) = log.find_by_timestamp(since_ms, ReadUpTo::LogEnd, limits)? else { return Ok(false) };
     let earlier = log.segments().partition_point(|segment| segment.base_offset() <= first.offset);
     for segment in &log.segments()[earlier.saturating_sub(1)..] {
@@ -68,7 +69,8 @@ pub(super) fn count_records(
     last: Offset,
     groups: &mut BTreeSet<String>,
 ) -> Option<u64> {
-    let (mut records, mut count) = (log.records(open.first_offset, Isolation::ReadUncommitted), 0);
+    let mut records = log.records(open.first_offset, Isolation::ReadUncommitted);
+    let mut count = 0;
     for _ in 0..READ_MAX {
         let Some(record) = records.next().ok()?.filter(|record| record.offset <= last) else {
             return Some(count);

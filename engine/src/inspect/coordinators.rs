@@ -195,7 +195,8 @@ impl<'a> Coordinator<'a> {
             Depth::OpenIds => Evidence::default(),
             Depth::Scanned(scans, _) => scans.get(&partition.path).ok_or_else(incomplete)?.evidence.clone(),
             Depth::History => {
-                let (mut scan, log) = (Scan::new(watch, number), dir.pin(partition)?);
+                let mut scan = Scan::new(watch, number);
+                let log = dir.pin(partition)?;
                 let history = IdHistory::new(&*log.storage, &log.snapshot).limits(inspector.limits.clone());
                 match history.cancel(inspector.cancel.clone()).each_record(|record, _, _| {
                     scan.record(record.offset, record.timestamp, record.key, record.value);
@@ -219,7 +220,8 @@ impl<'a> Coordinator<'a> {
                 || matches!(depth, Depth::Scanned(..))
                     && included.any(|topic| topics.contains(topic.topic_name().as_bytes()))
             {
-                let (id, metadata) = (entry.stored_id().to_vec(), view.to_metadata());
+                let id = entry.stored_id().to_vec();
+                let metadata = view.to_metadata();
                 states.push(Arc::new(IdState { id, offset: entry.offset(), metadata }));
             }
         };
@@ -232,7 +234,8 @@ impl<'a> Coordinator<'a> {
                 keep_if_relevant(entry.as_ref());
             }
         }
-        let (mut misplaced, mut first_misplaced) = (0, Vec::new());
+        let mut misplaced = 0;
+        let mut first_misplaced = Vec::new();
         if let Depth::Scanned(_, Some(count)) = depth {
             // The scan also counted ids that have expired since.
             evidence.divisor = 0;
@@ -246,7 +249,9 @@ impl<'a> Coordinator<'a> {
             })?;
         }
         let is_uncompacted = stats.log_start_offset == Offset(0) && stats.gaps == 0 && stats.tail.is_none();
-        let (is_live, end, ids) = (dir.is_held(), stats.log_end_offset, map.len() as u64);
+        let is_live = dir.is_held();
+        let end = stats.log_end_offset;
+        let ids = map.len() as u64;
         Ok(Self {
             partition,
             is_live,

@@ -227,7 +227,9 @@ fn report_refusal(files: &mut VerifyReport, name: &TopicPartition, error: &Error
             }
             _ => continue,
         };
-        let (severity, path, topic_partition) = (kind.severity(), path.clone(), Some(name.clone()));
+        let severity = kind.severity();
+        let path = path.clone();
+        let topic_partition = Some(name.clone());
         report.findings.push(Finding {
             severity,
             topic_partition,
@@ -256,8 +258,8 @@ impl CrossCheck {
         let mut more = LeftOut { path: partition.path.clone(), errors: 0, notes: 0 };
         for (number, (severity, offset, kind)) in findings.into_iter().enumerate() {
             if number < LISTED_MAX {
-                let (path, topic_partition) =
-                    (partition.path.clone(), Some(partition.topic_partition.clone()));
+                let path = partition.path.clone();
+                let topic_partition = Some(partition.topic_partition.clone());
                 self.findings.push(Inconsistency { severity, path, topic_partition, offset, kind });
             } else {
                 *if severity == Severity::Error { &mut more.errors } else { &mut more.notes } += 1;
@@ -331,11 +333,12 @@ impl CrossCheck {
         count: NonZero<u32>,
         is_assumed: bool,
     ) {
-        let (ids, misplaced) =
-            (coordinators.ids(), coordinators.partitions.values().map(|one| one.misplaced).sum());
+        let ids = coordinators.ids();
+        let misplaced = coordinators.partitions.values().map(|one| one.misplaced).sum();
         if is_assumed && misplaced > ids / 2 {
             let kind = InconsistencyKind::PartitionCountUnknown { assumed: count.get(), misplaced, ids };
-            let (severity, path) = (Severity::Note, dir.root().to_path_buf());
+            let severity = Severity::Note;
+            let path = dir.root().to_path_buf();
             return self.findings.push(Inconsistency {
                 severity,
                 path,
@@ -346,7 +349,8 @@ impl CrossCheck {
         }
         for Coordinator { partition, misplaced, first_misplaced, .. } in coordinators.partitions.values() {
             let findings = first_misplaced.iter().map(|entry| {
-                let (id, expected) = (entry.stored_id().to_vec(), partition_for(entry.stored_id(), count));
+                let id = entry.stored_id().to_vec();
+                let expected = partition_for(entry.stored_id(), count);
                 let kind = InconsistencyKind::MisplacedId { id, expected, partition_count: count.get() };
                 (Severity::Error, Some(entry.offset()), kind)
             });

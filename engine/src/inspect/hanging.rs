@@ -97,7 +97,8 @@ impl Inspector {
         let data = self.read_data(select, false, &mut report)?;
         (report.partitions, report.damage) =
             (data.len(), data.values().filter_map(|one| one.damage.clone()).collect());
-        let (watch, mut coordinators) = (Watch::new(&data), Coordinators::default());
+        let watch = Watch::new(&data);
+        let mut coordinators = Coordinators::default();
         let mut is_settled = watch.producers.is_empty();
         for depth in [Depth::OpenIds, Depth::History] {
             if !is_settled {

@@ -150,7 +150,8 @@ impl<'a> IdHistory<'a> {
         is_wanted: impl Fn(&BatchFrame<'_>) -> bool,
         mut visit: impl FnMut(&BatchFrame<'_>, &Record<'_>, &Path, u64) -> Result<(), E>,
     ) -> Result<(), E> {
-        let (start, mut decompressor) = (self.log.log_start_offset(), Decompressor::new());
+        let start = self.log.log_start_offset();
+        let mut decompressor = Decompressor::new();
         each_batch(self.storage, self.log, start, self.end, &self.limits, |frame, path, position| {
             if self.cancel.is_cancelled() {
                 return Err(Error::Cancelled.into());
@@ -188,7 +189,8 @@ pub(super) fn each_batch<E: From<Error>>(
 ) -> Result<(), E> {
     let first = log.segments.partition_point(|segment| segment.base_offset <= start).saturating_sub(1);
     for segment in &log.segments[first..] {
-        let (path, mut offset) = (&*segment.path, segment.base_offset);
+        let path = &*segment.path;
+        let mut offset = segment.base_offset;
         let mut reader = SegmentReader::open(storage, path, offset, segment.len, ACCESS)?;
         loop {
             let position = reader.position();
@@ -225,6 +227,7 @@ fn convert(message: LegacyMessage<'_>, limits: &Limits) -> Result<Vec<u8>, Reaso
 }
 
 pub(super) fn corrupt(path: &Path, position: u64, offset: Offset, reason: Reason) -> Error {
-    let (path, broker) = (path.to_path_buf(), BrokerView::Unknown);
+    let path = path.to_path_buf();
+    let broker = BrokerView::Unknown;
     Error::Corrupt(Box::new(Corruption { path, offset, position, reason, transactional_id: None, broker }))
 }

@@ -101,7 +101,8 @@ impl Inspector {
         let names: Vec<_> = cluster.partitions().filter(|name| select(name)).collect();
         let progress = |done| (self.progress)(done, names.len());
         let reads = parallel_map(&names, self.threads, progress, |&name| {
-            let (mut pauses, mut notices) = (RETRY_PAUSES.iter(), Vec::new());
+            let mut pauses = RETRY_PAUSES.iter();
+            let mut notices = Vec::new();
             let is_live = cluster.replicas(name).iter().any(|(dir, _)| dir.is_held());
             while !self.cancel.is_cancelled() {
                 let result = read_best(&cluster, name, &read, &mut notices);

@@ -30,7 +30,8 @@ pub fn parallel_map<'a, I: Sync, T: Send>(
     pool.in_place_scope_fifo(|scope| {
         let (sender, receiver) = unbounded();
         for (number, item) in items.iter().enumerate() {
-            let (sender, work) = (sender.clone(), &work);
+            let sender = sender.clone();
+            let work = &work;
             // The receiver is gone only if `progress` panicked.
             scope.spawn_fifo(move |_| drop(sender.send((number, work(item)))));
         }

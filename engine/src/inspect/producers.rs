@@ -42,7 +42,8 @@ impl<'a> Producers<'a> {
             .map(|entry| (entry.producer_id(), (entry.producer_epoch(), entry.last_timestamp())))
             .collect();
         let newest_marker_ms = markers.values().map(|(_, timestamp)| *timestamp).max();
-        let (offsets, open) = (copy.log.offsets(), copy.log.ongoing_transactions());
+        let offsets = copy.log.offsets();
+        let open = copy.log.ongoing_transactions();
         Ok(Self { dir, partition, offsets, open, markers, newest_marker_ms, damage })
     }
 }
@@ -64,7 +65,8 @@ pub(super) fn open_log(dir: &LogDir, partition: &PartitionDir) -> Result<(LogCop
 pub fn truncations(copy: &LogCopy) -> impl Iterator<Item = (String, bool)> {
     let LogRecovery { segments, dropped, .. } = &copy.recovery;
     segments.iter().filter_map(|segment| {
-        let (cut, log) = (segment.cut.as_ref()?, copy.log.view());
+        let cut = segment.cut.as_ref()?;
+        let log = copy.log.view();
         let kept = log.segments().iter().find(|kept| kept.base_offset() == segment.base_offset);
         let later = match dropped.len() {
             0 => String::new(),

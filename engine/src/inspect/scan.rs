@@ -137,7 +137,8 @@ impl<'a> Scan<'a> {
     }
 
     fn transaction(&mut self, offset: Offset, timestamp: i64, id: &[u8], value: &TransactionView<'_>) {
-        let (fields, watch) = (value.fields(), self.watch);
+        let fields = value.fields();
+        let watch = self.watch;
         let ValueFields { producer_id, producer_epoch, previous_producer_id, next_producer_id, .. } = *fields;
         let watched = [producer_id, previous_producer_id, next_producer_id].into_iter();
         let mut watched = watched.filter(|id| id.is_some() && watch.producers.contains_key(id)).peekable();

@@ -385,7 +385,8 @@ impl CrashStorage {
         let mut state = self.state.lock();
         let random = &mut Random(seed);
         let in_order = random.flip();
-        let (mood, pending) = (Survival::by(random), std::mem::take(&mut state.pending));
+        let mood = Survival::by(random);
+        let pending = std::mem::take(&mut state.pending);
         let first = random.below(pending.len() + 1);
         for (number, change) in pending.into_iter().enumerate() {
             let is_there = match mood {
@@ -578,7 +579,8 @@ impl Storage for CrashStorage {
         let mut state = self.state.lock();
         let life = state.life;
         let begun = state.begin(life, Operation::Rename { from: from.to_path_buf(), to: to.to_path_buf() });
-        let ((old, old_name), (new, new_name)) = (self.parent_and_name(from)?, self.parent_and_name(to)?);
+        let (old, old_name) = self.parent_and_name(from)?;
+        let (new, new_name) = self.parent_and_name(to)?;
         let node = old.get(old_name).ok_or(io::ErrorKind::NotFound)?;
         match (&node, new.get(new_name)) {
             (_, None) | (Node::File(_), Some(Node::File(_))) => {}
@@ -628,7 +630,8 @@ impl Storage for CrashStorage {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         let life = state.life;
-        let (shared, path) = (Arc::clone(&self.state), path.to_path_buf());
+        let shared = Arc::clone(&self.state);
+        let path = path.to_path_buf();
         Ok(FileLock::on_drop(move || {
             let mut state = shared.lock();
             if state.life == life {
@@ -679,7 +682,8 @@ impl StorageFile for CrashFile {
 impl WritableFile for CrashFile {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let mut state = self.state.lock();
-        let (path, len) = (self.path.clone(), bytes.len() as u64);
+        let path = self.path.clone();
+        let len = bytes.len() as u64;
         let begun = state.begin(self.life, Operation::Write { path, position, len });
         let good = match &begun {
             Ok(()) => bytes.len(),

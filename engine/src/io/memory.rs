@@ -374,7 +374,8 @@ impl Storage for MemoryStorage {
         if !state.locked.insert(path.to_path_buf()) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let (shared, path) = (Arc::clone(&self.state), path.to_path_buf());
+        let shared = Arc::clone(&self.state);
+        let path = path.to_path_buf();
         Ok(FileLock::on_drop(move || _ = shared.lock().locked.remove(&path)))
     }
 }
@@ -476,7 +477,8 @@ impl WritableFile for MemoryFile {
             _ => (bytes, Ok(())),
         };
         let mut content = self.inode.content.lock();
-        let (from, to) = (position as usize, position as usize + good.len());
+        let from = position as usize;
+        let to = position as usize + good.len();
         let own = content.bytes_mut();
         if own.len() < to {
             resize_zeroed(own, to);

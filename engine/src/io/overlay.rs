@@ -208,7 +208,8 @@ impl Overlay {
         found: &mut Vec<(PathBuf, Node)>,
     ) -> io::Result<()> {
         for entry in self.list_with(state, directory)? {
-            let (path, relative) = (directory.join(&entry.name), under.join(&entry.name));
+            let path = directory.join(&entry.name);
+            let relative = under.join(&entry.name);
             match self.lookup(state, &path)? {
                 Kind::Nothing => {}
                 Kind::Directory => {
@@ -397,7 +398,8 @@ impl Storage for Overlay {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let state = &mut *self.state.lock();
         self.check_parent(state, to)?;
-        let (moved, target) = (self.lookup(state, from)?, self.lookup(state, to)?);
+        let moved = self.lookup(state, from)?;
+        let target = self.lookup(state, to)?;
         if from == to && !matches!(moved, Kind::Nothing) {
             return Ok(());
         }
@@ -475,7 +477,8 @@ impl Storage for Overlay {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         state.locked.insert(path.to_path_buf());
-        let (shared, path) = (Arc::clone(&self.state), path.to_path_buf());
+        let shared = Arc::clone(&self.state);
+        let path = path.to_path_buf();
         Ok(FileLock::on_drop(move || _ = shared.lock().locked.remove(&path)))
     }
 }

@@ -57,7 +57,8 @@ impl Directory {
     fn scan(path: &Path) -> io::Result<Self> {
         let directory = Ownership::of(&fs::metadata(path)?);
         let for_file = |found: Ownership| Ownership { mode: found.mode & 0o666 | 0o600, ..found };
-        let (mut files, mut largest) = (BTreeMap::new(), (0, for_file(directory)));
+        let mut files = BTreeMap::new();
+        let mut largest = (0, for_file(directory));
         for entry in fs::read_dir(path)? {
             let entry = entry?;
             let metadata = entry.metadata()?;
@@ -76,7 +77,8 @@ impl Directory {
 
 impl PreservingFileSystem {
     fn ownership_for(&self, path: &Path) -> io::Result<Ownership> {
-        let (mut directories, parent) = (self.directories.lock(), parent(path));
+        let mut directories = self.directories.lock();
+        let parent = parent(path);
         if !directories.contains_key(parent) {
             directories.insert(parent.to_path_buf(), Directory::scan(parent)?);
         }

@@ -49,7 +49,8 @@ impl Contents {
             read_small(files.storage(), &path, FILE_BYTES_MAX).map_err(Error::io("read", path))
         };
         let Some(&number) = files.numbers.last() else { return Ok(None) };
-        let (newest, path) = (read(number)?, files.path(number));
+        let newest = read(number)?;
+        let path = files.path(number);
         let header = match Header::parse(&newest) {
             Ok(header) if header.number == number => header,
             Ok(header) => {
@@ -110,7 +111,8 @@ impl Contents {
 
     /// Makes the last frame durable before any of it reaches a log. It is rewritten, because its sync may have failed.
     pub(crate) fn sync(&self, files: &JournalFiles) -> Result<(), Error> {
-        let (path, (position, bytes)) = (&self.path, &self.last_frame);
+        let path = &self.path;
+        let (position, bytes) = &self.last_frame;
         let file = files.storage().open_writable(path).map_err(Error::io("open", path))?;
         file.write_at(*position, bytes).map_err(Error::io("write to", path))?;
         file.sync_data().map_err(Error::sync(path))

@@ -129,20 +129,24 @@ impl<'a> Entry<'a> {
     fn parse(rest: &mut &'a [u8]) -> Option<Self> {
         let offset = |rest: &mut &[u8]| rest.try_get_i64().ok().filter(|offset| *offset >= 0).map(Offset);
         let size = |rest: &mut &[u8]| offset(rest).map(|size| size.0.unsigned_abs());
-        let (tag, number) = (rest.try_get_u8().ok()?, rest.try_get_u32().ok()?);
+        let tag = rest.try_get_u8().ok()?;
+        let number = rest.try_get_u32().ok()?;
         Some(match tag {
             LOG => {
-                let (is_open_ended, first, sealed_bytes) =
-                    (rest.try_get_u8().ok()? != 0, offset(rest)?, size(rest)?);
+                let is_open_ended = rest.try_get_u8().ok()? != 0;
+                let first = offset(rest)?;
+                let sealed_bytes = size(rest)?;
                 let end = LogEnd { segment: offset(rest)?, position: size(rest)?, offset: offset(rest)? };
                 let topic_id = rest.split_off(..16)?.try_into().ok()?;
-                let (partition, len) = (rest.try_get_i32().ok()?, rest.try_get_u8().ok()?);
+                let partition = rest.try_get_i32().ok()?;
+                let len = rest.try_get_u8().ok()?;
                 let topic = str::from_utf8(rest.split_off(..usize::from(len))?).ok()?;
                 let partition = TopicPartition::new(topic, partition);
                 Self::Log(number, LogEntry { partition, topic_id, first, sealed_bytes, end, is_open_ended })
             }
             WRITE => {
-                let (end, len) = (offset(rest)?, rest.try_get_u32().ok()?);
+                let end = offset(rest)?;
+                let len = rest.try_get_u32().ok()?;
                 Self::Write(number, end, rest.split_off(..len as usize)?)
             }
             DELETED => Self::Deleted(number),
@@ -268,8 +272,10 @@ impl<'a> Frame<'a> {
         if header.get_u64() != salt.value {
             return None;
         }
-        let (crc, payload) = (header.get_u32(), rest.get(..header.get_u32() as usize)?);
-        let (file_bytes, next_producer_id) = (header.get_u64(), ProducerId(header.get_i64()));
+        let crc = header.get_u32();
+        let payload = rest.get(..header.get_u32() as usize)?;
+        let file_bytes = header.get_u64();
+        let next_producer_id = ProducerId(header.get_i64());
         let is_intact = crc == salt.checksum(&bytes[12..FRAME_HEADER_BYTES + payload.len()]);
         is_intact.then_some(Self { position, file_bytes, next_producer_id, payload })
     }

@@ -147,7 +147,8 @@ impl Journal {
 
     /// Supersedes the files of the previous run with one that lists the attached logs.
     pub(crate) fn start(&self) -> Result<(), Error> {
-        let (mut spare, mut writer) = (self.spare.lock(), self.writer.lock());
+        let mut spare = self.spare.lock();
+        let mut writer = self.writer.lock();
         self.guard(|| {
             let previous = (!writer.files.numbers.is_empty()).then(|| writer.files.take()).transpose()?;
             let mut file = writer.files.take()?;
@@ -392,7 +393,8 @@ impl JournaledLog {
         }
         let Pending { frame, writes, .. } = &mut queue.pending;
         frame.push(&Entry::Write(self.slot, end_offset, batches));
-        let (entry, end) = (frame.entries() - 1, frame.bytes().len());
+        let entry = frame.entries() - 1;
+        let end = frame.bytes().len();
         match writes.last_mut().filter(|last| last.entry == entry) {
             Some(last) => last.bytes.end = end,
             None => writes.push(Write { segment, entry, bytes: end - batches.len()..end }),

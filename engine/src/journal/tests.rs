@@ -23,7 +23,8 @@ fn log() -> Entry<'static> {
 /// Returns the file, and the position of its last frame.
 fn file(number: u64, frames: &[&[Entry<'_>]]) -> (Vec<u8>, usize) {
     let salt = Salt { value: number | 1 << 63, is_checksummed: true };
-    let (mut bytes, mut last) = (Header { origin: Origin::Rotation, number, salt }.encode(), 0);
+    let mut bytes = Header { origin: Origin::Rotation, number, salt }.encode();
+    let mut last = 0;
     for entries in frames {
         let mut frame = FrameBuilder::default();
         entries.iter().for_each(|entry| frame.push(entry));

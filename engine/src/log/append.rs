@@ -38,7 +38,8 @@ pub struct LeaderRequest {
 impl LeaderRequest {
     /// A client request without transaction verification.
     pub const fn new(leader_epoch: i32, now_ms: i64) -> Self {
-        let (origin, transaction_version) = (AppendOrigin::Client, 0);
+        let origin = AppendOrigin::Client;
+        let transaction_version = 0;
         Self { origin, leader_epoch, now_ms, verification_guard: None, transaction_version }
     }
 }
@@ -253,7 +254,8 @@ impl Log {
                 return Err(AppendRejection::BatchTooLarge { size, most }.into());
             }
             max_timestamp = max_timestamp.max(record.timestamp_ms);
-            let (last_offset, max_timestamp) = (base_offset, record.timestamp_ms);
+            let last_offset = base_offset;
+            let max_timestamp = record.timestamp_ms;
             writer.facts.push(BatchFacts { size: size as u32, base_offset, last_offset, max_timestamp });
         }
         writer.set_append_epoch(leader_epoch);
@@ -470,7 +472,8 @@ impl Log {
             // The sync that this append starts has to open the directory.
             self.core.check_descriptors(1)?;
         }
-        let (mut is_epoch_new, may_defer) = (writer.are_epochs_dirty, writer.may_defer_epochs());
+        let mut is_epoch_new = writer.are_epochs_dirty;
+        let may_defer = writer.may_defer_epochs();
         for batch in &writer.stored {
             is_epoch_new |= match batch.leader_epoch {
                 Some(epoch) => writer.epochs.assign(epoch, batch.base_offset)?,
@@ -550,7 +553,8 @@ impl Log {
     /// Publishes each batch before writing the next, because an aborted transaction belongs in the index of the
     /// segment that has its marker. If a write fails, the earlier batches stay in the log.
     fn write_one_by_one(&self, writer: &mut Writer, bytes: &[u8], now_ms: i64) -> Result<(), AppendError> {
-        let (mut rest, mut at) = (bytes, 0);
+        let mut rest = bytes;
+        let mut at = 0;
         while let Some(facts) = writer.facts.get(at).copied() {
             let BatchFacts { size, base_offset, last_offset, max_timestamp } = facts;
             let incoming = Incoming { bytes: size.into(), max_timestamp, last_offset };

@@ -122,7 +122,8 @@ impl Log {
             header.set_max_timestamp(TimestampType::LogAppendTime, now_ms);
         }
         let frame = BatchFrame::new(batch).map_err(refused)?;
-        let (producer_id, epoch) = (frame.producer_id(), frame.producer_epoch());
+        let producer_id = frame.producer_id();
+        let epoch = frame.producer_epoch();
         let guard = match verified {
             Verified::By(guard) => guard,
             Verified::Exclusive if !frame.is_transactional() => None,

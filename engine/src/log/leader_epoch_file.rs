@@ -143,7 +143,8 @@ impl LeaderEpochCheckpoint {
         let mut checkpoint = Self::default();
         read_entries(file, |line, text| {
             let [epoch, start_offset] = fields(text)?;
-            let (epoch, start_offset) = (epoch.parse().ok()?, start_offset.parse().ok()?);
+            let epoch = epoch.parse().ok()?;
+            let start_offset = start_offset.parse().ok()?;
             if epoch < 0 || start_offset < 0 {
                 return Some(Err(CheckpointError::NegativeEpoch { line, epoch, start_offset }));
             }

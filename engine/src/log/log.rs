@@ -420,7 +420,8 @@ impl Log {
         if offset > self.log_end_offset() {
             return Err(self.out_of_range(offset));
         }
-        let (before, offset) = (self.high_watermark(), self.core.visible(offset));
+        let before = self.high_watermark();
+        let offset = self.core.visible(offset);
         if offset <= before {
             return Ok(None);
         }
@@ -486,7 +487,8 @@ impl Log {
         }
         // Setting the clock back must not extend the delay.
         let latest_ms = now_ms.saturating_add(writer.config.file_delete_delay_ms);
-        let (count, mut result) = (writer.deleted.len(), Ok(()));
+        let count = writer.deleted.len();
+        let mut result = Ok(());
         writer.deleted.retain_mut(|(segment, due_ms)| {
             *due_ms = latest_ms.min(*due_ms);
             let removed = if *due_ms <= now_ms { segment.delete() } else { return true };

@@ -37,7 +37,8 @@ fn take(
     results: &mut Vec<Result<Offset, ProducerRejection>>,
 ) {
     loop {
-        let (before, first) = (group.len(), batches.next_offset());
+        let before = group.len();
+        let first = batches.next_offset();
         let rest = producers.check_markers(
             group,
             markers,
@@ -138,7 +139,8 @@ impl Log {
         }
         let first = batches.next_offset().0 - batches.len() as i64;
         writer.facts.clear();
-        let (base_offset, last_offset) = (Offset(first), Offset(batches.next_offset().0 - 1));
+        let base_offset = Offset(first);
+        let last_offset = Offset(batches.next_offset().0 - 1);
         writer.facts.push(BatchFacts {
             size: bytes.len() as u32,
             base_offset,

@@ -12,9 +12,11 @@
 //! # use redrive::log_dir::*;
 //! # use redrive::producer_state::Isolation;
 //! # use redrive::types::*;
-//! # let (storage, directory) = (Arc::new(MemoryStorage::new()), Path::new("/logs/orders-0"));
+//! # let storage = Arc::new(MemoryStorage::new());
+//! # let directory = Path::new("/logs/orders-0");
 //! # storage.create_directory("/logs");
-//! # let (producer_id, now_ms) = (ProducerId(4000), 1_700_000_000_000);
+//! # let producer_id = ProducerId(4000);
+//! # let now_ms = 1_700_000_000_000;
 //! let partition = TopicPartition::new("orders", 0);
 //! let (log, _) = Log::open(storage, directory, partition.clone(), LogConfig::default(), &LogState::default())?;
 //! let mut batch = BatchBuilder::new(Offset(0));

@@ -83,7 +83,8 @@ impl LogRecords {
     pub fn next(&mut self) -> Result<Option<ConsumedRecord<'_>>, Error> {
         self.next_region()?;
         let Some((records, position)) = &mut self.fetched else { return Ok(None) };
-        let (log, position) = (&self.log, *position);
+        let log = &self.log;
+        let position = *position;
         records.next().map_err(|fault| corrupt(log, position, fault))
     }
 
@@ -111,7 +112,8 @@ fn corrupt(log: &LogView, (base_offset, position): (Offset, u64), fault: Consume
     let name =
         SegmentFileName { offset: base_offset, kind: SegmentFileKind::Log, state: SegmentFileState::Live };
     let path = log.view.directory.join(name.to_string());
-    let (offset, position) = (fault.offset, position + fault.position as u64);
+    let offset = fault.offset;
+    let position = position + fault.position as u64;
     if let ConsumeErrorKind::Frame(FrameError::Magic { magic: magic @ (0 | 1) }) = fault.what {
         let reason = format!("message format {magic} is not supported for consuming records");
         return Error::Unsupported { path, offset, position, reason };

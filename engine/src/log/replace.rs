@@ -163,7 +163,8 @@ impl Log {
     ) -> Result<(), Error> {
         let storage = &*self.core.storage;
         let new_end = new.last().map_or(Ok(Offset(0)), |last| last.next_offset())?;
-        let (before, after) = (&view.segments[..range.start], &view.segments[range.end..]);
+        let before = &view.segments[..range.start];
+        let after = &view.segments[range.end..];
         self.publish(writer, [before, new, after].concat());
         self.journal_segments()?;
         let due_ms = now_ms.saturating_add(writer.config.file_delete_delay_ms);

@@ -76,7 +76,8 @@ impl Log {
     /// Raises the log start to the first segment that stays.
     fn raise_to_kept(&self, writer: &mut Writer, now_ms: i64) -> Result<Passes, Error> {
         let view = self.core.view.load_full();
-        let (log_start, high_watermark) = (self.log_start_offset(), self.high_watermark());
+        let log_start = self.log_start_offset();
+        let high_watermark = self.high_watermark();
         let log_end = self.log_end_offset();
         let end_of = |number: usize| view.segments.get(number + 1).map_or(log_end, |next| next.base_offset());
         let base_of = |number: usize| view.segments.get(number).map_or(log_end, |kept| kept.base_offset());

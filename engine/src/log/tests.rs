@@ -54,7 +54,8 @@ fn append(log: &Log, values: &[&str]) -> AppendInfo {
 
 /// Base and last offset of every batch that a consumer reads.
 fn batches(log: &Log) -> Vec<(i64, i64)> {
-    let (mut at, mut found) = (log.log_start_offset(), Vec::new());
+    let mut at = log.log_start_offset();
+    let mut found = Vec::new();
     loop {
         let read = log.read(at, 1 << 20, ReadUpTo::LogEnd, true).expect("a read");
         if read.bytes.is_empty() {
@@ -277,7 +278,8 @@ fn an_interrupted_reset_keeps_no_epochs_unless_the_log_may_be_tiered() {
 
 #[test]
 fn dropping_the_epochs_of_deleted_segments_is_reported() {
-    let (storage, mut kept) = (storage(), batch(&["b"]));
+    let storage = storage();
+    let mut kept = batch(&["b"]);
     kept[..8].copy_from_slice(&27_i64.to_be_bytes());
     storage.write("/r/t-0/00000000000000000000.log.deleted", batch(&["a"]));
     storage.write("/r/t-0/00000000000000000027.log", kept);

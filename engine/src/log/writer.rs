@@ -67,7 +67,9 @@ pub(super) struct Writer {
 
 /// Loads the indexes before their files are deleted, for readers that still hold the segment. Errors are ignored.
 pub(super) fn load_indexes(segment: &Segment) {
-    let (_, _, _) = (segment.offset_index(), segment.time_index(), segment.aborted_transactions());
+    let _ = segment.offset_index();
+    let _ = segment.time_index();
+    let _ = segment.aborted_transactions();
 }
 
 impl Writer {
@@ -80,7 +82,9 @@ impl Writer {
     pub(super) fn set_append_epoch(&mut self, epoch: i32) {
         self.stored.clear();
         if let Some(&BatchFacts { size, base_offset, last_offset, max_timestamp }) = self.facts.first() {
-            let (position, size, leader_epoch) = (0, size as usize, Some(epoch));
+            let position = 0;
+            let size = size as usize;
+            let leader_epoch = Some(epoch);
             let first = StoredBatch { position, size, base_offset, last_offset, max_timestamp, leader_epoch };
             self.stored.push(first);
         }

@@ -415,7 +415,8 @@ impl<'a> Comparison<'a> {
 
     /// Checks the batches that recovery will scan, or all with `is_full`, up to those that the journal has.
     fn check_batches(&self, resumes: bool, is_full: bool) -> Result<Option<String>, Error> {
-        let (recovery, end) = (self.listing.recovery, self.end());
+        let recovery = self.listing.recovery;
+        let end = self.end();
         let checkpoint = resume_point(self.storage, &self.listing.directory).filter(|_| resumes && !is_full);
         let flushed =
             recovery.recovery_point.as_broker().max(checkpoint.map_or(Offset(0), |point| point.next_offset));
@@ -445,7 +446,8 @@ impl<'a> Comparison<'a> {
         if recovery.clean_shutdown && segments.first().is_some_and(is_after) {
             return Ok(None);
         }
-        let (bytes, wanted) = (self.bytes(self.active())?, self.tail_position());
+        let bytes = self.bytes(self.active())?;
+        let wanted = self.tail_position();
         let from = match recovery.clean_shutdown {
             true => self.active().map_or(0, |active| self.last_indexed(active)),
             false => checkpointed(end.segment),
@@ -490,7 +492,9 @@ impl<'a> Comparison<'a> {
             return Ok(None);
         }
         Ok((!self.sizes_during_swap()?.contains(&entry.sealed_bytes)).then(|| {
-            let (first, last, bytes) = (entry.first, entry.end.segment, entry.sealed_bytes);
+            let first = entry.first;
+            let last = entry.end.segment;
+            let bytes = entry.sealed_bytes;
             format!("the segments from offset {first} up to {last} have {found} bytes instead of {bytes}")
         }))
     }
@@ -556,7 +560,8 @@ impl<'a> Comparison<'a> {
     /// Whether another writer has appended, after the journal's bytes or in their place.
     fn has_other_batches(&self) -> Result<bool, Error> {
         let bytes = self.bytes(self.active())?;
-        let (from, (to, _)) = (self.tail_position(), walk(&bytes, self.tail_position(), self.end().segment));
+        let from = self.tail_position();
+        let (to, _) = walk(&bytes, self.tail_position(), self.end().segment);
         let found = bytes.get(from as usize..to as usize).unwrap_or_default();
         // The store itself rolls after batches that bypassed the journal, and records that only afterwards.
         let ends_with_bypass = self.expected.entry.is_open_ended && to > self.end().position;
@@ -578,7 +583,8 @@ impl<'a> Comparison<'a> {
             (Some(next), _) => next.base_offset >= confirmed.offset,
             (None, _) if confirmed.segment != self.end().segment => true,
             (None, active) => {
-                let (bytes, from) = (self.bytes(active)?, self.tail_position().min(confirmed.position));
+                let bytes = self.bytes(active)?;
+                let from = self.tail_position().min(confirmed.position);
                 let found = bytes.get(from as usize..confirmed.position as usize);
                 found.is_some_and(|found| self.expected.tail.starts_with(found))
             }
@@ -590,7 +596,8 @@ impl<'a> Comparison<'a> {
     }
 
     fn patch(&self, is_witnessed: bool) -> Result<Option<Patch>, Error> {
-        let (tail, start) = (&self.expected.tail, self.tail_position());
+        let tail = &self.expected.tail;
+        let start = self.tail_position();
         let Some(active) = self.active().filter(|_| !tail.is_empty()) else { return Ok(None) };
         let bytes = self.bytes(Some(active))?;
         let found = bytes.get(start as usize..).unwrap_or_default();
@@ -624,7 +631,8 @@ fn walk_from(bytes: &[u8], hint: u64, base: Offset) -> (u64, Option<Offset>) {
 
 /// Returns the end of the intact batches from `position` on, in a segment that starts at `base`, and the offset after the last of them.
 fn walk(bytes: &[u8], mut position: u64, base: Offset) -> (u64, Option<Offset>) {
-    let (mut cursor, mut next) = (BatchCursor::new(bytes, position.min(bytes.len() as u64)), None);
+    let mut cursor = BatchCursor::new(bytes, position.min(bytes.len() as u64));
+    let mut next = None;
     while let Ok(Some(found)) = cursor.next()
         && found.frame.verify().is_ok()
         && found.frame.base_offset() >= next.unwrap_or(base)

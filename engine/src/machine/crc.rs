@@ -67,9 +67,13 @@ impl Crc {
     /// The kernel on CRC instructions, if this CPU has them.
     pub(crate) fn scalar() -> Option<Self> {
         #[cfg(target_arch = "x86_64")]
-        let (is_supported, name) = (is_x86_feature_detected!("sse4.2"), "sse4.2");
+        let is_supported = is_x86_feature_detected!("sse4.2");
+        #[cfg(target_arch = "x86_64")]
+        let name = "sse4.2";
         #[cfg(target_arch = "aarch64")]
-        let (is_supported, name) = (std::arch::is_aarch64_feature_detected!("crc"), "aarch64 crc");
+        let is_supported = std::arch::is_aarch64_feature_detected!("crc");
+        #[cfg(target_arch = "aarch64")]
+        let name = "aarch64 crc";
         is_supported.then_some(Self { kernel: scalar::kernel, name })
     }
 
@@ -115,7 +119,9 @@ const fn times(a: u32, mut b: u32) -> u32 {
 
 /// `x^n mod P`, by squaring.
 const fn x_to(n: u32) -> u32 {
-    let (mut result, mut square, mut left) = (1 << 31, 1 << 30, n);
+    let mut result = 1 << 31;
+    let mut square = 1 << 30;
+    let mut left = n;
     while left > 0 {
         if left & 1 == 1 {
             result = times(result, square);
@@ -222,8 +228,8 @@ pub(super) mod x86 {
         // SAFETY: the caller guarantees the features. The masked load reads the end of `first`, after the padding. Its
         // address is computed with wrapping, since it may lie before the allocation.
         unsafe {
-            let (present, block) =
-                (u64::MAX << (64 - first.len() + padding % 32), first.as_ptr_range().end.wrapping_sub(64));
+            let present = u64::MAX << (64 - first.len() + padding % 32);
+            let block = first.as_ptr_range().end.wrapping_sub(64);
             let mut sum = multiply(_mm512_maskz_loadu_epi8(present, block.cast()), &LAST[rest.len()]);
             for (block, factors) in rest.iter().rev().zip(&LAST) {
                 sum = _mm512_xor_si512(sum, multiply(_mm512_loadu_si512(block.as_ptr().cast()), factors));
@@ -270,7 +276,9 @@ pub(super) mod x86 {
                 at = at.add(64);
             }
             let mut a = fold(first, by_512, next(at));
-            let (mut b, mut c, mut d) = (next(at.add(64)), next(at.add(128)), next(at.add(192)));
+            let mut b = next(at.add(64));
+            let mut c = next(at.add(128));
+            let mut d = next(at.add(192));
             at = at.add(256);
             while at < end {
                 a = fold(a, by_2048, next(at));
@@ -342,7 +350,8 @@ pub(super) mod scalar {
 
     /// Multiplies a sum by x^(8 · STREAM), with one table per byte.
     static SKIP: [[u32; 256]; 4] = {
-        let (mut tables, factor) = ([[0; 256]; 4], x_to(8 * STREAM as u32));
+        let mut tables = [[0; 256]; 4];
+        let factor = x_to(8 * STREAM as u32);
         let mut at = 0;
         while at < 1024 {
             tables[at / 256][at % 256] = times((at as u32 % 256) << (at / 256 * 8), factor);
@@ -353,7 +362,8 @@ pub(super) mod scalar {
 
     /// For n odd bytes: the factor that shifts them to the end of a word, and the start value for that word.
     static PAD: [[u64; 2]; 8] = {
-        let (mut table, mut n) = ([[0; 2]; 8], 0);
+        let mut table = [[0; 2]; 8];
+        let mut n = 0;
         while n < 8 {
             table[n] = [2 << (63 - 8 * n), (START[n] as u64) << 32];
             n += 1;
@@ -393,8 +403,10 @@ pub(super) mod scalar {
     /// The CPU has CRC instructions.
     #[inline(always)]
     unsafe fn start(bytes: &[u8]) -> (u64, &[[u8; 16]]) {
-        let (head, odd) = (&bytes[..16], bytes.len() % 8);
-        let (first, second) = (word(head.as_chunks().0[0]), word(head[odd..].as_chunks().0[0]));
+        let head = &bytes[..16];
+        let odd = bytes.len() % 8;
+        let first = word(head.as_chunks().0[0]);
+        let second = word(head[odd..].as_chunks().0[0]);
         // SAFETY: guaranteed by the caller.
         unsafe {
             // The odd bytes, zero-padded in front and with the start value added; then the odd word.
@@ -417,16 +429,20 @@ pub(super) mod scalar {
     pub(crate) unsafe fn padded(bytes: &[u8; 512], padding: usize, blocks: usize) -> u32 {
         /// By padding: the masks of the first four words, and what the start value adds after them.
         static FIRST: [[u64; 8]; 32] = {
-            let (mut table, mut at) = ([[0; 8]; 32], 0);
+            let mut table = [[0; 8]; 32];
+            let mut at = 0;
             while at < 32 * 32 {
-                let (padding, byte) = (at / 32, at % 32);
+                let padding = at / 32;
+                let byte = at % 32;
                 table[padding][byte / 8] |= if byte >= padding { 0xff << (byte % 8 * 8) } else { 0 };
                 table[padding][4] = START[36 - padding] as u64;
                 at += 1;
             }
             table
         };
-        let (words, first, mut sum) = (bytes.as_chunks().0, &FIRST[padding], 0);
+        let words = bytes.as_chunks().0;
+        let first = &FIRST[padding];
+        let mut sum = 0;
         // SAFETY: guaranteed by the caller.
         unsafe {
             // Leading zeros do not change a sum that starts at 0, so the start value is added after the first block.
@@ -461,7 +477,9 @@ pub(super) mod scalar {
         unsafe {
             let (mut sum, mut rest) = start(bytes);
             while let Some((blocks, after)) = rest.split_first_chunk::<{ 3 * STREAM / 16 }>() {
-                let (mut x, mut y, mut z) = (0, 0, 0);
+                let mut x = 0;
+                let mut y = 0;
+                let mut z = 0;
                 for at in 0..STREAM / 16 {
                     x = add_block(x, &blocks[at]);
                     y = add_block(y, &blocks[at + STREAM / 16]);

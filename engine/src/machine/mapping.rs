@@ -97,7 +97,8 @@ impl MappedFile {
         if bytes.is_empty() {
             return Ok(());
         }
-        let (inode, end) = (&self.lease.inode, position.saturating_add(bytes.len() as u64));
+        let inode = &self.lease.inode;
+        let end = position.saturating_add(bytes.len() as u64);
         let _writer = inode.writer.lock();
         let known_len = inode.known_len.load(Ordering::Relaxed);
         let _leases = if position < known_len { Some(inode.lock_unleased(position..end)?) } else { None };

@@ -89,7 +89,8 @@ fn sampled(pages: u64, samples: u64) -> Vec<u64> {
     (0..count)
         .map(|sample| {
             let at = |sample: u64| (u128::from(pages) * u128::from(sample) / u128::from(count)) as u64;
-            let (start, end) = (at(sample), at(sample + 1));
+            let start = at(sample);
+            let end = at(sample + 1);
             match sample {
                 0 => 0,
                 _ if sample == count - 1 => pages - 1,

@@ -58,7 +58,8 @@ impl ClassicGroup {
         for _ in 0..reader.length(false, "members")?.ok_or(FormatError::Null("members"))? {
             let member_id = reader.text("memberId")?;
             let instance_id = if version >= 3 { reader.nullable_text("groupInstanceId")? } else { None };
-            let (client_id, client_host) = (reader.text("clientId")?, reader.text("clientHost")?);
+            let client_id = reader.text("clientId")?;
+            let client_host = reader.text("clientHost")?;
             let rebalance_timeout_ms = (version >= 1).then(|| reader.i32("rebalanceTimeout")).transpose()?;
             let session_timeout_ms = reader.i32("sessionTimeout")?;
             group.members.push(ClassicMember {

@@ -33,7 +33,8 @@
 //! ```
 //! use redrive::offsets_log::{Key, OffsetCommit, OffsetKey};
 //!
-//! let (mut key, mut value) = (Vec::new(), Vec::new());
+//! let mut key = Vec::new();
+//! let mut value = Vec::new();
 //! let position = OffsetKey { group: b"billing", topic: b"orders", partition: 3 };
 //! position.encode(&mut key)?;
 //! OffsetCommit::new(42, 1_700_000_000_000).encode(&mut value)?;

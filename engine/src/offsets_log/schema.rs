@@ -213,7 +213,8 @@ impl Decoder<'_> {
             }
         }
         // Tagged fields are validated in stored order, and visited in the table's.
-        let (outer, mut found) = (self.clone(), Vec::new());
+        let outer = self.clone();
+        let mut found = Vec::new();
         self.reader.tagged_fields(|tag, reader| {
             let known = fields.iter().position(|field| field.tag.is_some_and(|(known, _)| known == tag));
             let Some(known) = known else { return Ok(false) };

@@ -158,7 +158,8 @@ impl<'a> Reader<'a> {
             let tag = self.varint("a tag")?.cast_unsigned();
             let length = self.varint("the size of a tagged field")?;
             if !known(tag, self)? {
-                let (field, left) = ("a tagged field", self.rest.len());
+                let field = "a tagged field";
+                let left = self.rest.len();
                 let size =
                     usize::try_from(length).map_err(|_| FormatError::Length { field, length, left })?;
                 self.take(size, field)?;

@@ -246,7 +246,8 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
 
     /// Takes the next batch in; whether there was one.
     fn next_batch(&mut self) -> Result<bool, ConsumeError> {
-        let (position, next_offset) = (self.at, self.next_offset);
+        let position = self.at;
+        let next_offset = self.next_offset;
         prefetch_ahead(self.bytes.as_ref(), position + AHEAD);
         let unreadable =
             |fault: FrameError| ConsumeError { position, offset: next_offset, what: fault.into() };

@@ -242,7 +242,8 @@ impl Table {
 
     /// Returns the slot number, inserting an empty entry if needed.
     pub(super) fn insert(&mut self, producer_id: ProducerId) -> u32 {
-        let (slots, free) = (&mut self.slots, &mut self.free);
+        let slots = &mut self.slots;
+        let free = &mut self.free;
         *self.numbers.entry(producer_id).or_insert_with(|| {
             free.pop().unwrap_or_else(|| {
                 if slots.len() == slots.capacity() {
@@ -262,7 +263,8 @@ impl Table {
     /// are unused.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&Entry) -> bool) -> usize {
         let before = self.numbers.len();
-        let (slots, free) = (&mut self.slots, &mut self.free);
+        let slots = &mut self.slots;
+        let free = &mut self.free;
         self.numbers.retain(|_, number| {
             let slot = &mut slots[*number as usize];
             let keeps = keep(slot);

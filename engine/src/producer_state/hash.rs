@@ -67,7 +67,8 @@ mod tests {
 
     #[test]
     fn consecutive_ids_spread_over_the_table() {
-        let (one, other) = (ProducerHash::default(), ProducerHash::default());
+        let one = ProducerHash::default();
+        let other = ProducerHash::default();
         assert_ne!(one.hash_one(ProducerId(7)), other.hash_one(ProducerId(7)));
         // Fixed keys, because about one random pair in twenty maps consecutive ids to a short cycle.
         let keys = [0x243F_6A88_85A3_08D3_1319_8A2E_0370_7344, 0xA409_3822_299F_31D0_082E_FA98_EC4E_6C89];

@@ -51,7 +51,8 @@ impl MarkerGroup {
 #[inline(always)]
 fn content(marker: &TransactionMarker, offset: Offset, timestamp: i64) -> Marker {
     let TransactionMarker { producer_epoch, end, .. } = *marker;
-    let (coordinator_epoch, is_aborted) = (end.coordinator_epoch, !end.committed);
+    let coordinator_epoch = end.coordinator_epoch;
+    let is_aborted = !end.committed;
     Marker { producer_epoch, coordinator_epoch, offset, timestamp, is_aborted, is_transactional: true }
 }
 
@@ -85,7 +86,10 @@ impl ProducerStateManager {
     ) -> Result<(), NotTaken> {
         let MarkerGroup { numbers, known, unknown } = group;
         known.resize(self.producers.slots(), false);
-        let (known, mut offset, mut rest, mut lookups) = (&mut known[..], first, requests, 2);
+        let known = &mut known[..];
+        let mut offset = first;
+        let mut rest = requests;
+        let mut lookups = 2;
         while let Some(chunk) = rest.split_off(..lookups.min(rest.len())).filter(|chunk| !chunk.is_empty()) {
             // Small at first, because the lookups after a rejected marker are repeated.
             lookups = LOOKUPS.min(4 * lookups);
@@ -129,10 +133,13 @@ impl ProducerStateManager {
         let mut completed = Vec::with_capacity(group.len());
         let offsets = (log_end_offset.0 - group.len() as i64..log_end_offset.0).map(Offset);
         for ((&number, offset), marker) in group.numbers.iter().zip(offsets).zip(markers) {
-            let (producer_id, content) = (marker.producer_id, content(marker, offset, timestamp));
+            let producer_id = marker.producer_id;
+            let content = content(marker, offset, timestamp);
             let number = if number == UNKNOWN { self.producers.insert(producer_id) } else { number };
             if let Some(first_offset) = self.record_marker(producer_id, number, &content) {
-                let (last_offset, is_aborted, last_stable_offset) = (offset, content.is_aborted, offset);
+                let last_offset = offset;
+                let is_aborted = content.is_aborted;
+                let last_stable_offset = offset;
                 completed.push(CompletedTransaction {
                     producer_id,
                     first_offset,

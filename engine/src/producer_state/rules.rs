@@ -220,7 +220,8 @@ pub(super) fn check_marker(
     if !(0..=2).contains(&transaction_version) {
         return Err(ProducerRejection::TransactionVersion(transaction_version));
     }
-    let (producer_epoch, known_epoch) = (marker.producer_epoch, known.producer_epoch);
+    let producer_epoch = marker.producer_epoch;
+    let known_epoch = known.producer_epoch;
     // Version 2 bumps the epoch for each transaction. It stays the same only for a retried marker or an
     // exhausted epoch.
     let may_be_equal =
@@ -234,7 +235,8 @@ pub(super) fn check_marker(
             offset,
         });
     }
-    let (coordinator_epoch, known_epoch) = (marker.coordinator_epoch, known.coordinator_epoch);
+    let coordinator_epoch = marker.coordinator_epoch;
+    let known_epoch = known.coordinator_epoch;
     if coordinator_epoch < known_epoch {
         return Err(ProducerRejection::TransactionCoordinatorFenced {
             producer_id,

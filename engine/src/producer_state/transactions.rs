@@ -121,8 +121,8 @@ impl Transactions {
     /// if that has others.
     pub(super) fn end_all(&mut self, transactions: &mut [CompletedTransaction]) {
         let OpenTransactions { queue, gaps } = &mut self.open;
-        let (mut open, mut count) =
-            (queue.range(..if *gaps == 0 { queue.len() } else { 0 }).map(|(first, _)| *first), 0);
+        let mut open = queue.range(..if *gaps == 0 { queue.len() } else { 0 }).map(|(first, _)| *first);
+        let mut count = 0;
         // Fast path: the oldest ones end, in order.
         let mut oldest = open.next();
         while let Some(ended) = transactions.get_mut(count).filter(|ended| oldest == Some(ended.first_offset))

@@ -37,7 +37,8 @@ impl Layer {
             return Err(old.changed(address, "a live record is missing after compaction"));
         }
         side_entries.into_iter().for_each(|(batch, records)| self.side.add(batch, records, Vec::new()));
-        let (old, records) = (moves.old.clone(), Arc::new(next));
+        let old = moves.old.clone();
+        let records = Arc::new(next);
         let both = Generation::new(Arc::clone(&records), Some(moves));
         let next = Generation::new(records, None);
         self.generations.advance(both, next, |both| self.index.renew_all(|newest| both.now(newest)));
@@ -84,7 +85,8 @@ impl ReplayedPartition {
         let (map, stats) = self.complete()?;
         let _alone = map.cleaning.lock();
         let live = self.live_positions()?;
-        let (stable, loaded) = (log.last_stable_offset(), stats.log_end_offset);
+        let stable = log.last_stable_offset();
+        let loaded = stats.log_end_offset;
         if stable < loaded {
             // A superseded record must stay while its successor can still be truncated.
             let partition = &self.topic_partition;

@@ -158,7 +158,8 @@ impl<'a> Job<'a> {
             Origin::Directory { .. } => (Arc::clone(&self.storage), OnceLock::new()),
             Origin::Open(log) => (self.origin.storage(), OnceLock::from(log.files.segments.clone())),
         };
-        let (snapshot, addresses) = (Arc::clone(snapshot), self.addresses.clone());
+        let snapshot = Arc::clone(snapshot);
+        let addresses = self.addresses.clone();
         LogRecords { storage, snapshot, base: 0, addresses, limits, pinned }
     }
 
@@ -204,7 +205,8 @@ impl<'a> Job<'a> {
         if !lenient {
             return Err(Error::MissingRecords(Box::new(missing)));
         }
-        let (offset, reason) = (missing.offsets.start, missing.to_string());
+        let offset = missing.offsets.start;
+        let reason = missing.to_string();
         stats.skipped.places.truncate(Skipped::PLACES_MAX - 1);
         stats.skipped.places.push(SkippedRange { path: missing.directory, offset, position: 0, reason });
         Ok(())

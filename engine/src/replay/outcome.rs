@@ -52,7 +52,8 @@ impl Outcome for Arc<ReplayedPartition> {
         log: &Arc<LogListing>,
         scheduler: &Scheduler<'_, Self>,
     ) -> Result<(PartitionMap, PartitionStats), Error> {
-        let (mut stats, context) = (finished.stats.clone(), scheduler.context);
+        let mut stats = finished.stats.clone();
+        let context = scheduler.context;
         let records = job.records(log, context.rules.limits.clone());
         let layer = Layer::new(finished, job.base.end.clone(), scheduler.hasher.clone(), records);
         if matches!(job.origin, Origin::Open(_)) {

@@ -149,7 +149,8 @@ impl PartitionMap {
         let (records, wanted) = layer.locate(&|state| states.contains(&state));
         let parts = wanted.chunks(wanted.len().div_ceil(callers_threads()).max(256)).collect();
         let parts = map_on_callers_pool(parts, |wanted| {
-            let (mut part, mut copied) = (SortedEntries::default(), Ok(()));
+            let mut part = SortedEntries::default();
+            let mut copied = Ok(());
             records.read(layer.cpu(), &mut Cursor::default(), wanted, &mut |entry| {
                 if keep(entry) {
                     copied = part.push(entry);
@@ -177,7 +178,8 @@ impl PartitionMap {
         }
         match self.stack.whole() {
             Ok(layer) => {
-                let ((records, wanted), (ready, cursor)) = (layer.locate(&keep), Default::default());
+                let (records, wanted) = layer.locate(&keep);
+                let (ready, cursor) = Default::default();
                 Box::new(Reader { records, cpu: layer.cpu(), wanted, next: 0, ready, cursor })
             }
             Err(error) => Box::new(std::iter::once(Err(error))),

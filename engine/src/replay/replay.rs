@@ -379,7 +379,8 @@ impl Replay {
         observer: &mut dyn Observer,
         cancel: &Cancel,
     ) -> Result<(Loaded, Vec<O>), Error> {
-        let (started, topic) = (Instant::now(), self.topic.as_deref().unwrap_or(O::TOPIC));
+        let started = Instant::now();
+        let topic = self.topic.as_deref().unwrap_or(O::TOPIC);
         // `bench` simulates more cores from the trace spans of a load.
         let mut preparing = Some(tracing::trace_span!("prepare").entered());
         let cpu = CpuKind::select(self.cpu).map_err(|reason| Error::Config { reason })?;
@@ -450,7 +451,8 @@ impl Replay {
                 // If the observer panics, the workers stop early.
                 let _abandon = SetOnDrop(&is_abandoned);
                 // The channel closes when the last worker is done.
-                let ((outcomes, published), scheduler) = (channel::unbounded(), &scheduler);
+                let (outcomes, published) = channel::unbounded();
+                let scheduler = &scheduler;
                 // A thread that helps with a table must not start a second loop. A broadcast cannot be stolen, and the barrier
                 // lets each thread take its own before there is anything to help with.
                 let all_running = Barrier::new(threads);

@@ -317,7 +317,8 @@ fn a_missing_requested_partition_fails_the_load() {
 #[test]
 fn a_lenient_load_searches_false_batch_headers_only_once() {
     // Headers that each claim the rest of the file but a byte, every one with a wrong CRC, and a good batch at the very end.
-    let (count, good) = (if cfg!(miri) { 12 } else { 300 }, batch(0, &[("a", Some(Empty))]));
+    let count = if cfg!(miri) { 12 } else { 300 };
+    let good = batch(0, &[("a", Some(Empty))]);
     let mut bytes = Vec::new();
     for number in 0..count {
         let left = (count - number) * 61 + good.len();
@@ -382,7 +383,8 @@ fn an_entry_whose_value_does_not_decode_is_corrupt() {
 /// Loads 40 segments, in which record `n` has the id `id_of(n)`, in every mode on one thread and on eight. Compares with the last
 /// offset of each id, and returns the peak memory of the default mode.
 fn check_many_records(records: i64, id_of: impl Fn(i64) -> i64) -> u64 {
-    let (storage, mut expected) = (MemoryStorage::new(), std::collections::BTreeMap::new());
+    let storage = MemoryStorage::new();
+    let mut expected = std::collections::BTreeMap::new();
     for base in (0..40).map(|number| number * records / 40) {
         let batches = (base..base + records / 40).map(|offset| {
             let id = format!("{:0width$}", id_of(offset), width = 20 + id_of(offset) as usize % 60);
@@ -432,7 +434,8 @@ fn ids_that_are_only_updated_after_the_start_are_copied_during_a_mapped_load() {
 #[test]
 #[cfg_attr(miri, ignore = "megabytes")]
 fn a_batch_of_very_many_records_keeps_the_last_of_each_id() {
-    let (storage, ids) = (MemoryStorage::new(), ["a", "b", "c"]);
+    let storage = MemoryStorage::new();
+    let ids = ["a", "b", "c"];
     let records: Vec<_> = (0..100_000)
         .map(|number| (if number == 5 { "early" } else { ids[number % 3] }, Some(Empty)))
         .collect();
@@ -444,7 +447,8 @@ fn a_batch_of_very_many_records_keeps_the_last_of_each_id() {
 
 #[test]
 fn live_bytes_are_counted_on_first_use_unless_the_load_is_told_to_count_them() {
-    let (storage, live) = (MemoryStorage::new(), batch(1, &[("a", Some(Ongoing))]));
+    let storage = MemoryStorage::new();
+    let live = batch(1, &[("a", Some(Ongoing))]);
     let path = segment(&storage, 0, 0, &[batch(0, &[("a", Some(Empty))]), live.clone()]);
     let replay = Replay::open(Arc::new(storage.clone()), [ROOT]).expect("a log directory");
     let replays = [

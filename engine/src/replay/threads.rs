@@ -23,7 +23,8 @@ pub(super) fn map_on_threads<T: Sync, U: Send>(
     threads: usize,
     map: impl Fn(&T) -> U + Sync,
 ) -> Vec<U> {
-    let (next, mapped) = (AtomicUsize::new(0), Mutex::new(Vec::with_capacity(items.len())));
+    let next = AtomicUsize::new(0);
+    let mapped = Mutex::new(Vec::with_capacity(items.len()));
     let work = || {
         while let number = next.fetch_add(1, Ordering::Relaxed)
             && let Some(item) = items.get(number)

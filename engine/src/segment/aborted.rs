@@ -83,7 +83,8 @@ impl AbortedTransactions {
 
     /// The number of the first one whose marker is at or above an offset.
     pub(super) fn first_from(&self, offset: Offset) -> usize {
-        let (mut from, mut to) = (0, self.len());
+        let mut from = 0;
+        let mut to = self.len();
         while from < to {
             let middle = from + (to - from) / 2;
             match self.get(middle) {

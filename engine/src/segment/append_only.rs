@@ -62,7 +62,8 @@ impl<S: Slot> AppendOnlyVec<S> {
 
     /// A copy of the first `len` values. It copies less than one chunk, because full chunks never change.
     pub(super) fn prefix(&self, len: usize) -> Self {
-        let (prefix, len) = (Self::default(), len.min(self.len()));
+        let prefix = Self::default();
+        let len = len.min(self.len());
         while let Some((start, chunk)) = self.chunk(prefix.len())
             && start + chunk.len() <= len
         {
@@ -99,7 +100,8 @@ impl<S: Slot> AppendOnlyVec<S> {
 
     /// How many values at the front satisfy a condition that none after them does.
     pub(super) fn partition_point(&self, is_before: impl Fn(S::Value) -> bool) -> usize {
-        let (mut from, mut to) = (0, self.len());
+        let mut from = 0;
+        let mut to = self.len();
         while from < to
             && let Some((start, chunk)) = self.chunk(from.midpoint(to))
         {

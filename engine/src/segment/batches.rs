@@ -52,7 +52,8 @@ impl Segment {
         position: u64,
         mut see: impl FnMut(&FrameAt<'_>, &[u8]) -> Result<ControlFlow<(), usize>, Error>,
     ) -> Result<(), Error> {
-        let (region, index) = (self.bytes()?, self.offset_index()?);
+        let region = self.bytes()?;
+        let index = self.offset_index()?;
         let bytes = &region[..];
         let mut ahead = (index.first_after(position)..).map_while(|entry| index.get(entry));
         let mut prefetch_header = || {
@@ -86,7 +87,8 @@ impl Segment {
         let index = self.offset_index()?;
         let Some(offset) = index.upper_bound(position, size) else { return Ok(None) };
         let start = index.lookup(offset);
-        let (at, bytes) = (u64::try_from(start.position).unwrap_or(0), self.visible_bytes(start)?);
+        let at = u64::try_from(start.position).unwrap_or(0);
+        let bytes = self.visible_bytes(start)?;
         let found = BatchCursor::new(&bytes, at).next();
         Ok(matches!(found, Ok(Some(found)) if found.frame.last_offset() == offset).then_some(offset))
     }

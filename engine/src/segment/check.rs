@@ -29,7 +29,9 @@ impl Segment {
         let path = self.path(SegmentFileKind::Log);
         let mut reader = SegmentReader::open(&*self.storage, &path, base_offset, self.size(), ACCESS)?;
         reader.skip_to(position(offsets.last()));
-        let (mut first, mut end, mut max_timestamp) = (None, base_offset, -1);
+        let mut first = None;
+        let mut end = base_offset;
+        let mut max_timestamp = -1;
         while let Next::Frame(found) = reader.next()? {
             first.get_or_insert(found.frame.base_offset());
             end = end.max(found.frame.last_offset().next());
@@ -77,7 +79,8 @@ impl Segment {
 
     /// The end of an index file from an entry boundary on, and whether that is the whole file.
     fn index_tail(&self, kind: SegmentFileKind, entry_bytes: usize) -> Result<(Vec<u8>, bool), Error> {
-        let (path, entry_bytes) = (self.path(kind), entry_bytes as u64);
+        let path = self.path(kind);
+        let entry_bytes = entry_bytes as u64;
         let tail = self.storage.open(&path).and_then(|file| {
             let len = file.size()?;
             let start = (len / entry_bytes).saturating_sub(TAIL_ENTRIES) * entry_bytes;

@@ -48,7 +48,8 @@ impl Listing {
                 EntryKind::File { len } => len,
                 _ => file.as_ref().map_or(Ok(0), |file| file.size())?,
             };
-            let (id, is_active) = (file.and_then(|file| file.id()), Some(name.offset) == active);
+            let id = file.and_then(|file| file.id());
+            let is_active = Some(name.offset) == active;
             logs.insert(entry.name.clone(), ListedLog { name, id, len, is_active });
         }
         let outline = |entry: &Entry| {

@@ -125,7 +125,8 @@ impl Segment {
 
     /// Takes the largest timestamp from the readable batch headers, for a segment whose time index cannot be rebuilt.
     pub(crate) fn scan_max_timestamp(&self) -> Result<(), Error> {
-        let (bytes, mut max) = (self.bytes()?, self.max_timestamp_so_far()?);
+        let bytes = self.bytes()?;
+        let mut max = self.max_timestamp_so_far()?;
         let mut cursor = BatchCursor::new(&bytes, 0);
         while let Ok(Some(FrameAt { frame, .. })) = cursor.next() {
             if frame.max_timestamp() > max.timestamp {
@@ -151,7 +152,8 @@ impl Segment {
         let log = truncate_log_file(&self, rebuilt.kept, files)?;
         let transactions = std::mem::take(&mut rebuilt.transactions);
         let recovered = self.replace_with(log, rebuilt);
-        let (segment, location) = (&recovered.segment, self.location());
+        let segment = &recovered.segment;
+        let location = self.location();
         append_closing_entry(segment)?;
         {
             // Should this end half-way, the transaction index is right at any moment, and the offset index is missing until
@@ -208,7 +210,8 @@ impl Segment {
         next_base: Option<Offset>,
         mut observe: impl FnMut(&BatchFrame<'_>, u64) -> Result<Option<AbortedTransaction>, Error>,
     ) -> Result<Rebuilt, RecoveryError> {
-        let (base_offset, bytes) = (self.base_offset(), self.bytes()?);
+        let base_offset = self.base_offset();
+        let bytes = self.bytes()?;
         let mut cursor = BatchCursor::new(&bytes, rebuilt.kept);
         let mut last_indexed =
             u64::try_from(rebuilt.offset_index.lookup(rebuilt.next_offset).position).unwrap_or(0);

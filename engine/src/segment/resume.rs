@@ -31,7 +31,8 @@ pub(crate) struct ResumePoint {
 impl Segment {
     /// The current end. The caller must exclude appends.
     pub(crate) fn resume_point(&self) -> Result<ResumePoint, Error> {
-        let (index, bytes) = (self.offset_index()?, self.bytes()?);
+        let index = self.offset_index()?;
+        let bytes = self.bytes()?;
         let last_indexed = index.lookup(index.last_offset()).position.cast_unsigned();
         Ok(ResumePoint {
             base_offset: self.base_offset(),
@@ -59,12 +60,15 @@ impl Segment {
         config: &SegmentConfig,
     ) -> Result<Option<Rebuilt>, Error> {
         let entries @ [offsets, times, aborts] = point.entries.map(|count| count as usize);
-        let (storage, location, kept) = (&*self.storage, self.location(), point.position.into());
+        let storage = &*self.storage;
+        let location = self.location();
+        let kept = point.position.into();
         let offset_index =
             load_offset_index(storage, &location, kept, Some(offsets * OffsetIndexEntry::BYTES))?;
         let time_index = load_time_index(storage, &location, Some(times * TimeIndexEntry::BYTES))?;
         let transactions: Vec<_> = self.aborted_transactions()?.take(aborts).collect();
-        let (last, last_time) = (offset_index.lookup(offset_index.last_offset()), time_index.last_entry());
+        let last = offset_index.lookup(offset_index.last_offset());
+        let last_time = time_index.last_entry();
         let is_intact = [offset_index.len(), time_index.len(), transactions.len()] == entries
             && last.position.cast_unsigned() == point.last_indexed
             && last.offset < point.next_offset
@@ -77,7 +81,9 @@ impl Segment {
                 .is_sorted_by(|a, b| a < b);
         offset_index.resize(config.index_bytes_max as usize);
         time_index.resize(config.index_bytes_max as usize);
-        let (max, next_offset, empty) = (point.max, point.next_offset, self.unscanned(config));
+        let max = point.max;
+        let next_offset = point.next_offset;
+        let empty = self.unscanned(config);
         Ok(is_intact.then_some(Rebuilt {
             offset_index,
             time_index,
@@ -103,7 +109,8 @@ impl Segment {
         let transactions = std::mem::take(&mut rebuilt.transactions);
         let has_same_aborts = self.aborted_transactions()?.eq(transactions.iter().copied());
         let recovered = self.replace_with(Arc::clone(&self.log), rebuilt);
-        let (segment, location) = (&recovered.segment, self.location());
+        let segment = &recovered.segment;
+        let location = self.location();
         let [offsets, times, _] = point.entries.map(|count| count as usize);
         let mut files = segment.files.lock();
         files.loaded(offsets, times);

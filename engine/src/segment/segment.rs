@@ -396,7 +396,8 @@ impl Segment {
 
     /// Bytes of what is in its offset index and its time index.
     pub(crate) fn index_sizes(&self) -> Result<[u64; 2], Error> {
-        let (offsets, times) = (self.offset_index()?.len(), self.time_index()?.len());
+        let offsets = self.offset_index()?.len();
+        let times = self.time_index()?.len();
         Ok([(offsets * OffsetIndexEntry::BYTES) as u64, (times * TimeIndexEntry::BYTES) as u64])
     }
 
@@ -416,8 +417,8 @@ impl Segment {
     /// The position after the batches that end below `limit`, which must not exceed the log end offset. Appends cannot
     /// change it, and consecutive reads usually share it, so the last result is cached.
     pub(crate) fn position_of_limit(&self, limit: Offset) -> Result<u64, Error> {
-        let (relative, cached) =
-            (limit.0.abs_diff(self.base_offset.0), self.read_limit.load(Ordering::Relaxed));
+        let relative = limit.0.abs_diff(self.base_offset.0);
+        let cached = self.read_limit.load(Ordering::Relaxed);
         if cached >> 32 == relative {
             return Ok(cached & u64::from(u32::MAX));
         }
@@ -467,7 +468,8 @@ impl Segment {
     /// An index with an entry every 4 KiB, as far as the batches can be read.
     fn rebuild_offset_index(&self, bytes: &[u8]) -> LiveOffsetIndex {
         let index = LiveOffsetIndex::new(self.base_offset, 0);
-        let (mut cursor, mut from) = (BatchCursor::new(bytes, 0), 0);
+        let mut cursor = BatchCursor::new(bytes, 0);
+        let mut from = 0;
         while let Ok(Some(FrameAt { position, frame, .. })) = cursor.next() {
             if let Ok(at) = i32::try_from(position)
                 && position - from > 4096
@@ -603,7 +605,8 @@ impl Segment {
     /// Writes the index entries that are only in memory yet.
     pub(super) fn write_indexes(&self) -> Result<(), Error> {
         self.write_buffered()?;
-        let (offset_index, time_index) = (self.offset_index()?, self.time_index()?);
+        let offset_index = self.offset_index()?;
+        let time_index = self.time_index()?;
         let mut files = self.files.lock();
         if files.is_detached {
             return Ok(());
@@ -666,7 +669,8 @@ impl Segment {
         let mut location = self.location.write();
         let renamed = Location { state, ..location.clone() };
         for kind in FILES {
-            let (from, to) = (location.path(kind), renamed.path(kind));
+            let from = location.path(kind);
+            let to = renamed.path(kind);
             match self.storage.rename(&from, &to) {
                 Err(e) if e.kind() == std::io::ErrorKind::NotFound && kind != SegmentFileKind::Log => {}
                 other => other.map_err(Error::io("rename", from))?,
@@ -720,7 +724,8 @@ struct Found {
 impl Found {
     fn of(found: &FrameAt<'_>) -> Self {
         let FrameAt { position, size, frame } = found;
-        let (base_offset, last_offset) = (frame.base_offset(), frame.last_offset());
+        let base_offset = frame.base_offset();
+        let last_offset = frame.last_offset();
         let at = BatchPosition { position: *position, size: *size, base_offset, last_offset };
         Self { at, max_timestamp: frame.max_timestamp() }
     }

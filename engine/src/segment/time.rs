@@ -61,7 +61,8 @@ impl Segment {
         limits: &Limits,
         wants_record: impl Fn(i64, Offset) -> bool,
     ) -> Result<Option<TimestampedRecord>, Error> {
-        let (mut decompressor, mut record) = (Decompressor::new(), None);
+        let mut decompressor = Decompressor::new();
+        let mut record = None;
         self.visit_at(from, |found, _| {
             if wants_batch(found.frame.max_timestamp()) {
                 record = self.record_of(found, &mut decompressor, limits, &wants_record)?;

@@ -96,7 +96,8 @@ fn sane_size(header: &[u8], left: u64) -> Option<u64> {
 /// CRC-32C of the bytes from `from` to `to`, as far as the file has them.
 pub(crate) fn crc_of_range(file: &dyn StorageFile, from: u64, to: u64) -> io::Result<u32> {
     let mut piece = [0; 16 << 10];
-    let (mut crc, mut position) = (0, from);
+    let mut crc = 0;
+    let mut position = from;
     while position < to {
         let want = (piece.len() as u64).min(to - position) as usize;
         let read = read_full_at(file, position, &mut piece[..want])?;
@@ -111,7 +112,8 @@ pub(crate) fn crc_of_range(file: &dyn StorageFile, from: u64, to: u64) -> io::Re
 
 /// The position after the last non-zero byte among the first `len`. A trailing hole is not read.
 pub(crate) fn nonzero_end(file: &dyn StorageFile, len: u64) -> io::Result<u64> {
-    let (mut end, mut window) = (len, Vec::new());
+    let mut end = len;
+    let mut window = Vec::new();
     while end > 0 {
         window.resize((window.len() * 2).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX).min(end as usize), 0);
         let start = end - window.len() as u64;

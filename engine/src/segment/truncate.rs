@@ -48,7 +48,8 @@ impl SegmentWriter {
         segment.write_buffered()?;
         let size = segment.size();
         let kept = segment.find(offset)?.map_or(size, |found| found.position);
-        let (storage, location) = (&*segment.storage, segment.location());
+        let storage = &*segment.storage;
+        let location = segment.location();
         let log = if segment.file_size()? == kept {
             Arc::clone(&segment.log)
         } else {
@@ -56,7 +57,8 @@ impl SegmentWriter {
             storage.open_writable(&location.path(SegmentFileKind::Log)).map_err(|e| segment.io("open", e))?
         };
         let prefix = self.prefix(log, offset, kept)?;
-        let (offset_index, time_index) = (prefix.offset_index()?, prefix.time_index()?);
+        let offset_index = prefix.offset_index()?;
+        let time_index = prefix.time_index()?;
 
         // The indexes first: shorter than they could be, they are still right if this ends half-way.
         let mut files = segment.files.lock();
@@ -82,7 +84,8 @@ impl SegmentWriter {
     /// The second half: removes the bytes after the segment's batches. Release the old segment first, or this has to copy
     /// the file and replace the segment again.
     pub(crate) fn truncate_file(&mut self) -> Result<(), Error> {
-        let (segment, kept) = (&self.segment, self.size());
+        let segment = &self.segment;
+        let kept = self.size();
         if segment.file_size()? == kept || segment.truncate_in_place(kept)? {
             return Ok(());
         }
@@ -95,7 +98,8 @@ impl SegmentWriter {
 
     /// A segment over the first `size` bytes of `log`, with the index entries below `offset`.
     fn prefix(&self, log: Arc<dyn WritableFile>, offset: Offset, size: u64) -> Result<Segment, Error> {
-        let (segment, index_bytes) = (&self.segment, self.config.index_bytes_max as usize);
+        let segment = &self.segment;
+        let index_bytes = self.config.index_bytes_max as usize;
         log.reserve(self.config.segment_bytes_max.into());
         let prefix = Segment::new(Arc::clone(&segment.storage), segment.location(), log, size);
         prefix.set_indexes(

@@ -154,7 +154,8 @@ impl SegmentWriter {
     /// [`Error::Io`]; [`Error::Corrupt`] if the last batches are unreadable; [`Error::Index`] if the last offset
     /// index entry does not match a batch, in which case the segment must be recovered.
     pub fn resume(segment: Arc<Segment>, config: SegmentConfig, now_ms: i64) -> Result<Self, Error> {
-        let (offset_index, time_index) = (segment.offset_index()?, segment.time_index()?);
+        let offset_index = segment.offset_index()?;
+        let time_index = segment.time_index()?;
         let next_offset = segment.next_offset()?;
         if segment.is_index_wrong() || (!offset_index.is_empty() && offset_index.last_offset() >= next_offset)
         {
@@ -350,8 +351,11 @@ impl SegmentWriter {
     /// that are indexed like those batches: the first, each that gets an index entry, and the runs between them.
     pub(crate) fn split_run(&self, facts: &mut Vec<BatchFacts>, size: u32) {
         let Some(all) = facts.pop() else { return };
-        let (interval, mut since) = (u64::from(self.config.index_interval_bytes), self.bytes_since_entry);
-        let (mut base_offset, mut left, mut is_first) = (all.base_offset, all.size / size, true);
+        let interval = u64::from(self.config.index_interval_bytes);
+        let mut since = self.bytes_since_entry;
+        let mut base_offset = all.base_offset;
+        let mut left = all.size / size;
+        let mut is_first = true;
         while left > 0 {
             let count = match interval.checked_sub(since) {
                 Some(space) if !is_first => (space / u64::from(size) + 1).min(left.into()) as u32,
@@ -366,7 +370,8 @@ impl SegmentWriter {
 
     /// Whether all of that can be appended and indexed.
     fn check(&self, position: u64, bytes: &[u8], facts: &[BatchFacts]) -> Result<(), SegmentAppendError> {
-        let (given, described) = (bytes.len() as u64, facts.iter().map(|batch| u64::from(batch.size)).sum());
+        let given = bytes.len() as u64;
+        let described = facts.iter().map(|batch| u64::from(batch.size)).sum();
         if given != described {
             return Err(SegmentAppendError::Facts { described, given });
         }
@@ -374,11 +379,14 @@ impl SegmentWriter {
             return Err(SegmentAppendError::TooLarge(position + given));
         }
         let base_offset = self.base_offset();
-        let (offset_index, time_index) = (self.offset_index()?, self.time_index()?);
-        let (mut entries, mut times) = (offset_index.len(), time_index.len());
+        let offset_index = self.offset_index()?;
+        let time_index = self.time_index()?;
+        let mut entries = offset_index.len();
+        let mut times = time_index.len();
         let mut last = (entries > 0).then(|| offset_index.last_offset());
         let mut last_time = time_index.last_entry().timestamp;
-        let (mut since, mut max_timestamp) = (self.bytes_since_entry, self.max_timestamp()?.timestamp);
+        let mut since = self.bytes_since_entry;
+        let mut max_timestamp = self.max_timestamp()?.timestamp;
         for batch in facts {
             check_relative_offset(batch.base_offset, base_offset)?;
             check_relative_offset(batch.last_offset, base_offset)?;

@@ -26,16 +26,20 @@ impl Topic {
     /// Those of [`send`](super::Transaction::send), after which nothing was appended. After a storage error the record
     /// may or may not be in the log.
     pub fn append(&self, partition: i32, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<i64> {
-        let (key, value) = (Some(key.as_ref()), Some(value.as_ref()));
+        let key = Some(key.as_ref());
+        let value = Some(value.as_ref());
         self.append_record(partition, &NewRecord { key, value, ..NewRecord::default() })
     }
 
     /// Like [`append`](Self::append), with headers, a null key or value, or a timestamp. A timestamp of 0 or less means
     /// now.
     pub fn append_record(&self, partition: i32, record: &NewRecord<'_>) -> Result<i64> {
-        let (partition, context) = (self.writable_partition(partition)?, self.engine.context());
+        let partition = self.writable_partition(partition)?;
+        let context = self.engine.context();
         context.check_accepting()?;
-        let (mut write, now_ms, role) = (Write::new(partition.clone()), context.now_ms(), partition.role());
+        let mut write = Write::new(partition.clone());
+        let now_ms = context.now_ms();
+        let role = partition.role();
         write.check_size(record)?;
         write.push(record, now_ms, 0)?;
         let batch = &mut write.seal(0, ProducerIdAndEpoch::NONE, 0).bytes;

@@ -52,7 +52,8 @@ impl Store {
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// # let (store, path) = (redrive::Store::open(dir.path().join("data"))?, dir.path().join("monday"));
+    /// # let store = redrive::Store::open(dir.path().join("data"))?;
+    /// # let path = dir.path().join("monday");
     /// store.backup(&path)?;
     /// let copy = redrive::Store::options().read_only().open(&path)?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -62,7 +63,8 @@ impl Store {
     /// [`StoreError::InvalidConfig`] for a replicated store, or a target that has files or is inside the store;
     /// [`StoreError::Storage`] if a batch is corrupt or the copy cannot be written, which does not stop the store.
     pub fn backup(&self, target: impl AsRef<Path>) -> Result<()> {
-        let (context, target) = (self.0.context(), target.as_ref());
+        let context = self.0.context();
+        let target = target.as_ref();
         context.check()?;
         if context.options.is_replicated {
             let reason = "a replica's logs may have records that are not replicated; back up a stopped node";
@@ -122,7 +124,8 @@ impl Store {
     }
 
     fn copy(&self, sources: &[Source], target: &Path) -> Result<(), Error> {
-        let (context, from) = (self.0.context(), self.0.path.join(PRODUCER_IDS));
+        let context = self.0.context();
+        let from = self.0.path.join(PRODUCER_IDS);
         let storage = FileCache::new(Arc::clone(&context.options.storage), OPEN_FILES_MAX);
         sources.iter().try_for_each(|source| source.copy(&storage, target))?;
         let mut next_producer_id = ProducerId(0);
@@ -198,7 +201,8 @@ impl Source {
     }
 
     fn copy(&self, storage: &dyn Storage, target: &Path) -> Result<(), Error> {
-        let (directory, segments) = (target.join(self.name().to_string()), self.view.segments());
+        let directory = target.join(self.name().to_string());
+        let segments = self.view.segments();
         storage.create_dir(&directory).map_err(Error::io("create", &directory))?;
         if let Some(topic_id) = self.topic_id {
             let metadata = PartitionMetadata { version: 0, topic_id };
@@ -213,10 +217,12 @@ impl Source {
                 true => segment.size(),
                 false => segment.position_of_limit(self.view.offsets().log_end_offset)?,
             };
-            let (kind, state) = (SegmentFileKind::Log, SegmentFileState::Live);
+            let kind = SegmentFileKind::Log;
+            let state = SegmentFileState::Live;
             let path =
                 directory.join(SegmentFileName { offset: segment.base_offset(), kind, state }.to_string());
-            let (bytes, modified_ms) = (segment.bytes()?, segment.modified_ms()?);
+            let bytes = segment.bytes()?;
+            let modified_ms = segment.modified_ms()?;
             let file = storage.create_file(&path).map_err(Error::io("create", &path))?;
             file.write_at(0, &bytes[..len as usize])
                 .and_then(|()| file.set_modified_ms(modified_ms))

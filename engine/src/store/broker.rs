@@ -183,7 +183,8 @@ impl Broker {
         version: TransactionVersion,
     ) -> Result<Option<VerificationGuard>> {
         let ProducerIdAndEpoch { producer_id, producer_epoch } = producer;
-        let (adds, now_ms) = (version == TransactionVersion::V2, self.engine.context().now_ms());
+        let adds = version == TransactionVersion::V2;
+        let now_ms = self.engine.context().now_ms();
         let guard = partition.log().start_verification(producer_id, sequence, producer_epoch, adds, now_ms);
         let guard = guard.map_err(AppendError::from)?;
         if guard.is_some() {

@@ -55,10 +55,11 @@ impl Write {
 
     /// Fails for a record that no batch can hold.
     pub(super) fn check_size(&self, record: &NewRecord<'_>) -> Result<()> {
-        let (bytes, limit) = (HEADER_LEN + size_bound(record), self.config.batch_bytes_max());
+        let bytes = HEADER_LEN + size_bound(record);
+        let limit = self.config.batch_bytes_max();
         if bytes > limit {
-            let (partition, property) =
-                (self.partition.topic_partition().clone(), "max.message.bytes and segment.bytes");
+            let partition = self.partition.topic_partition().clone();
+            let property = "max.message.bytes and segment.bytes";
             return Err(StoreError::TooLarge { partition, bytes, limit, property });
         }
         Ok(())
@@ -67,7 +68,8 @@ impl Write {
     /// Adds a record whose size was checked, or changes nothing. A timestamp of 0 or less means now. The buffer grows by at most `spare` bytes,
     /// or a sixteenth, more than it needs.
     pub(super) fn push(&mut self, record: &NewRecord<'_>, now_ms: i64, spare: usize) -> Result<()> {
-        let (size, limit) = (size_bound(record), self.config.batch_bytes_max());
+        let size = size_bound(record);
+        let limit = self.config.batch_bytes_max();
         let timestamp = if record.timestamp > 0 { record.timestamp } else { now_ms.max(0) };
         self.check(record.key.is_some(), timestamp, now_ms).map_err(AppendError::from)?;
         if self.batches.last().is_none_or(|last| last.bytes.len() + size > limit) {
@@ -119,7 +121,8 @@ impl Write {
 
     /// Completes a batch for `producer`, which may be none. It can be sealed again for another.
     pub(super) fn seal(&mut self, index: usize, producer: ProducerIdAndEpoch, sequence: i32) -> &mut Batch {
-        let (config, batch) = (&*self.config, &mut self.batches[index]);
+        let config = &*self.config;
+        let batch = &mut self.batches[index];
         if batch.codec.is_none() {
             batch.compress(config, self.partition.log().limits().decompressed_bytes_max);
         }
@@ -137,7 +140,8 @@ impl Batch {
             write_varint(length(bytes), out);
             out.extend_from_slice(bytes.unwrap_or_default());
         };
-        let (delta, headers) = (timestamp - self.base_timestamp, record.headers);
+        let delta = timestamp - self.base_timestamp;
+        let headers = record.headers;
         let zigzag = (delta << 1 ^ delta >> 63).cast_unsigned();
         let body = 1
             + (zigzag | 1).ilog2() as usize / 7
@@ -165,7 +169,8 @@ impl Batch {
 
     /// Applies the topic's codec, unless the result would be too large to store or to decompress.
     fn compress(&mut self, config: &LogConfig, decompressed_max: usize) {
-        let (codec, records) = (config.compression_type.target(Compression::None), &self.bytes[HEADER_LEN..]);
+        let codec = config.compression_type.target(Compression::None);
+        let records = &self.bytes[HEADER_LEN..];
         self.codec = Some(Compression::None);
         if codec == Compression::None || records.len() > decompressed_max {
             return;
@@ -179,7 +184,8 @@ impl Batch {
 
     /// The log assigns the offset and the leader epoch, which the CRC does not cover.
     fn write_header(&mut self, producer: ProducerIdAndEpoch, sequence: i32) {
-        let (len, is_transactional) = (self.bytes.len(), producer.producer_id.is_some());
+        let len = self.bytes.len();
+        let is_transactional = producer.producer_id.is_some();
         let codec = i16::from(self.codec.map_or(0, Compression::id));
         let mut header = &mut self.bytes[..];
         header.put_i64(0);

@@ -373,7 +373,8 @@ pub(super) fn is_internal(name: &str) -> bool {
 
 /// Applies `change` to an existing topic's settings. Properties that it does not mention are kept.
 fn merge(name: &str, mut config: TopicConfig, change: TopicConfig, may_grow: bool) -> Result<TopicConfig> {
-    let (count, wanted) = (config.partitions, change.partitions);
+    let count = config.partitions;
+    let wanted = change.partitions;
     if wanted < count || wanted > count && !may_grow {
         return Err(StoreError::InvalidConfig(format!(
             "topic {name} has {count} partitions and cannot change to {wanted}"

@@ -66,7 +66,8 @@ async fn patiently<T, F: Future<Output = Result<T>>>(
 ) -> Result<T> {
     let mut timeouts = 0;
     for _ in 1..ATTEMPTS {
-        let (started, result) = (Instant::now(), request().await);
+        let started = Instant::now();
+        let result = request().await;
         timeouts += usize::from(started.elapsed() >= requests.retry_timeout);
         if timeouts > 1
             || !matches!(
@@ -118,7 +119,8 @@ pub(super) async fn commit(
     passes: Vec<Pass>,
     may_lead: bool,
 ) -> Outcome {
-    let (context, writes) = (&requests.catalog.context, Vec::from_iter(writes.into_values()));
+    let context = &requests.catalog.context;
+    let writes = Vec::from_iter(writes.into_values());
     if writes.is_empty() {
         return Outcome { result: Ok(Vec::new()), next: Ok(producer) };
     }
@@ -132,7 +134,8 @@ pub(super) async fn commit(
 }
 
 async fn commit_journaled(requests: &Requests, holder: &Holder, mut job: Job, may_lead: bool) -> Outcome {
-    let (mut written, mut attempts) = (Vec::new(), 0);
+    let mut written = Vec::new();
+    let mut attempts = 0;
     loop {
         let producer = job.producer;
         if job.bytes < LARGE_BYTES {
@@ -202,7 +205,8 @@ async fn commit_stepwise(
         Ok(guards) => guards,
         Err(error) => return Outcome::refused(error, producer),
     };
-    let (mut placed, mut written) = (Vec::new(), Vec::new());
+    let mut placed = Vec::new();
+    let mut written = Vec::new();
     let mut result = append(producer, writes.iter_mut().zip(guards), &mut placed, &mut written).await;
     // A deletion of their topic can find the positions now, and must not wait for the caller's marker transport.
     drop(passes);
@@ -244,9 +248,11 @@ async fn begin(
     producer: &mut ProducerIdAndEpoch,
     writes: &[Write],
 ) -> Result<Vec<Verified>> {
-    let (partitions, mut may_renew) = (partition_set(writes), true);
+    let partitions = partition_set(writes);
+    let mut may_renew = true;
     loop {
-        let (now_ms, current) = (requests.catalog.context.now_ms(), *producer);
+        let now_ms = requests.catalog.context.now_ms();
+        let current = *producer;
         let verify = |Write { partition, .. }: &Write| {
             partition.check_writable()?;
             let guard = partition.log().start_verification(
@@ -289,9 +295,12 @@ async fn append(
     placed: &mut Placed,
     written: &mut Vec<Written>,
 ) -> Result<()> {
-    let (mut acks, mut unacknowledged, mut result) = (VecDeque::<Ack>::new(), 0, Ok(()));
+    let mut acks = VecDeque::<Ack>::new();
+    let mut unacknowledged = 0;
+    let mut result = Ok(());
     for (write, verified) in writes {
-        let (partition, mut sequence) = (write.partition.clone(), 0);
+        let partition = write.partition.clone();
+        let mut sequence = 0;
         for index in 0..write.batches.len() {
             if result.is_err() {
                 break;

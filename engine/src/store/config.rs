@@ -196,7 +196,8 @@ impl Settings {
     }
 
     fn set(&mut self, property: &str, value: &str) -> Result<(), String> {
-        let (int, long) = (|| within(value, 1, i32::MAX), || within(value, 1, i64::MAX));
+        let int = || within(value, 1, i32::MAX);
+        let long = || within(value, 1, i64::MAX);
         let threads = || within(value, 1, 256).and_then(|_| parse(value));
         let Self { leadership, coordinator, cleaner, standby, .. } = self;
         match property {

@@ -72,7 +72,8 @@ impl ConfigFile {
         if !text.ends_with('\n') {
             return Err("the last line is incomplete".to_owned());
         }
-        let (mut file, mut topic) = (Self::default(), None);
+        let mut file = Self::default();
+        let mut topic = None;
         for (number, line) in (1..).zip(text.lines()).skip(1).filter(|(_, line)| !line.is_empty()) {
             let parsed = match line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
                 Some(name) => {

@@ -60,15 +60,16 @@ pub(super) fn check(dir: &LogDir, partitions: &[PartitionDir]) -> Result<Produce
 /// Aborts the open transactions of stray producers, and deletes their transactional ids, which then get new producer
 /// ids. Returns a producer id above all that are in use.
 pub(super) fn repair(storage: &Arc<dyn Storage>, root: &LogManager, now_ms: i64) -> Result<ProducerId> {
-    let (known, logs) = (known_producers(storage, root.path())?, root.logs());
+    let known = known_producers(storage, root.path())?;
+    let logs = root.logs();
     let found = logs.iter().flat_map(|log| strays(log, &known));
     let mut latest = BTreeMap::<_, (i16, i32)>::new();
     for Stray { producer_id, epoch, coordinator_epoch } in found {
         let entry = latest.entry(producer_id).or_default();
         *entry = (entry.0.max(epoch), entry.1.max(coordinator_epoch));
     }
-    let (mut highest, leader_epoch) =
-        (known.keys().copied().max(), |log: &Log| log.leader_epochs().latest_epoch().unwrap_or(0));
+    let mut highest = known.keys().copied().max();
+    let leader_epoch = |log: &Log| log.leader_epochs().latest_epoch().unwrap_or(0);
     for log in &logs {
         highest = highest.max(log.producer_state().entries().map(|entry| entry.producer_id()).max());
         let markers = log.ongoing_transactions().into_iter().filter_map(|open| {
@@ -98,7 +99,8 @@ pub(super) fn repair(storage: &Arc<dyn Storage>, root: &LogManager, now_ms: i64)
 fn strays(log: &Log, known: &HashMap<ProducerId, Known>) -> Vec<Stray> {
     let producers = log.producer_state();
     let strays = producers.entries().filter(|entry| {
-        let (known, epoch) = (known.get(&entry.producer_id()), i32::from(entry.producer_epoch()));
+        let known = known.get(&entry.producer_id());
+        let epoch = i32::from(entry.producer_epoch());
         let is_stray = match (known, entry.current_txn_first_offset()) {
             (None, open) => open.is_some(),
             // `redrive abort` may have ended it with the next epoch.
@@ -121,7 +123,8 @@ fn strays(log: &Log, known: &HashMap<ProducerId, Known>) -> Vec<Stray> {
 }
 
 fn known_producers(storage: &Arc<dyn Storage>, root: &Path) -> Result<HashMap<ProducerId, Known>, Error> {
-    let (loaded, mut known) = (Replay::open(Arc::clone(storage), [root])?.run()?, HashMap::new());
+    let loaded = Replay::open(Arc::clone(storage), [root])?.run()?;
+    let mut known = HashMap::new();
     for partition in &loaded.partitions {
         for entry in partition.loaded()?.0.iter() {
             let entry = entry?;

@@ -105,8 +105,10 @@ impl Engine {
     }
 
     fn new(context: Context, directory: Directory, next_producer_id: ProducerId) -> Result<Self> {
-        let (context, root) = (Arc::new(context), Arc::clone(&directory.root));
-        let (path, directory) = (root.path().to_owned(), Mutex::new(Some(directory)));
+        let context = Arc::new(context);
+        let root = Arc::clone(&directory.root);
+        let path = root.path().to_owned();
+        let directory = Mutex::new(Some(directory));
         let catalog = Arc::new(Catalog {
             context: Arc::clone(&context),
             topics: RwLock::default(),
@@ -114,7 +116,8 @@ impl Engine {
             directory,
         });
         let services = services(&catalog, &path, next_producer_id)?;
-        let (producer_ids, clock) = (Arc::clone(&services.producer_ids), Arc::clone(&services.clock));
+        let producer_ids = Arc::clone(&services.producer_ids);
+        let clock = Arc::clone(&services.clock);
         let coordinator = Arc::new(TransactionCoordinator::new(context.settings.coordinator, services));
         let _ = context.coordinator.set(Arc::downgrade(&coordinator));
         let cleaner =
@@ -151,7 +154,8 @@ impl Engine {
         }
         #[cfg(feature = "metrics")]
         {
-            let (cleaner, path) = (Arc::clone(&self.cleaner), self.path.clone());
+            let cleaner = Arc::clone(&self.cleaner);
+            let path = self.path.clone();
             self.spawn("metrics", move |requests| super::metrics::publish(requests, &cleaner, &path))?;
         }
         Ok(())
@@ -260,9 +264,10 @@ impl Engine {
 
     /// Waits for the commits in flight and, without replicas, for their final records.
     fn drain(&self) {
-        let (context, started) = (self.context(), Instant::now());
-        let (coordinator, is_local) =
-            (&self.requests.coordinator, !context.options.is_replicated && context.options.markers.is_none());
+        let context = self.context();
+        let started = Instant::now();
+        let coordinator = &self.requests.coordinator;
+        let is_local = !context.options.is_replicated && context.options.markers.is_none();
         while context.check().is_ok()
             && started.elapsed() < context.request_timeout()
             && (context.commits.load(Ordering::Acquire) > 0

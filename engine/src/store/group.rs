@@ -148,7 +148,8 @@ impl Drop for Lead<'_> {
 }
 
 fn run_waiting(requests: &Requests) {
-    let (_lead, mut bytes) = (Lead(requests), 0);
+    let _lead = Lead(requests);
+    let mut bytes = 0;
     let mut queue = requests.catalog.context.groups.queue.lock();
     let fit = queue.waiting.iter().take_while(|(job, _)| {
         let has_room = bytes < GROUP_BYTES;
@@ -188,8 +189,10 @@ impl<'a> Group<'a> {
     }
 
     fn commit(&self, jobs: &mut [Job]) -> Result<()> {
-        let (context, started) = (&self.requests.catalog.context, Instant::now());
-        let (_running, roles) = (context.groups.running.lock(), context.roles.read());
+        let context = &self.requests.catalog.context;
+        let started = Instant::now();
+        let _running = context.groups.running.lock();
+        let roles = context.roles.read();
         self.begin(jobs)?;
         // Each write of the begun commits, by partition.
         let mut writes = Vec::with_capacity(jobs.len());
@@ -208,7 +211,8 @@ impl<'a> Group<'a> {
                 .push(transaction.as_mut().map(|one| one.decide(result.is_ok(), self.now_ms)).transpose()?);
         }
         self.queue_states(begun(jobs))?;
-        let (mut ends, mut same_log) = (Vec::with_capacity(writes.len()), Vec::new());
+        let mut ends = Vec::with_capacity(writes.len());
+        let mut same_log = Vec::new();
         for writes in writes.chunk_by(|one, other| one.0 == other.0) {
             same_log.clear();
             same_log.extend(writes.iter().filter_map(|(_, number, _)| markers[*number]));

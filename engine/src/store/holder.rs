@@ -42,7 +42,8 @@ pub(super) async fn take(
     let (first, previous) = replace(context, id, init).await?;
     let latest = Arc::new(Promise::new());
     latest.set(Ok(first));
-    let (is_replaced, takers) = (AtomicBool::new(false), Arc::default());
+    let is_replaced = AtomicBool::new(false);
+    let takers = Arc::default();
     let holder = Holder {
         context: Arc::clone(context),
         id: id.into(),

@@ -16,9 +16,11 @@ const RECOVERY_STEP: u64 = 4;
 
 /// Runs until the store stops, then fails everything that still waits.
 pub(super) fn run(catalog: &Catalog) {
-    let (context, settings) = (&catalog.context, &catalog.context.settings);
+    let context = &catalog.context;
+    let settings = &catalog.context.settings;
     let [mut watched, mut retained, mut checkpointed] = [i64::MIN, i64::MIN, context.now_ms()];
-    let (mut saved, mut epochs_written) = (Vec::new(), context.now_ms());
+    let mut saved = Vec::new();
+    let mut epochs_written = context.now_ms();
     let tick = TICK.min(Duration::from_millis(settings.retention_interval_ms.unsigned_abs()));
     while block_for(context.stopped.wait(), tick).is_none() {
         // Lets waiting requests check their deadlines.
@@ -59,7 +61,8 @@ fn is_due(last_ms: &mut i64, interval_ms: i64, now_ms: i64) -> bool {
 }
 
 fn apply_retention(catalog: &Catalog, now_ms: i64) -> Result<()> {
-    let (directory, mut result) = (catalog.directory()?, Ok(()));
+    let directory = catalog.directory()?;
+    let mut result = Ok(());
     for log in directory.root.logs() {
         log.remove_expired_producers(now_ms);
         // The cleaner applies retention to compacted logs.

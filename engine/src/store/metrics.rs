@@ -72,8 +72,10 @@ struct Sample(&'static str, Option<(&'static str, String)>, f64);
 
 impl Metrics {
     pub(super) fn collect(requests: &Requests, cleaner: &LogCleaner) -> Self {
-        let (context, states) = (&requests.catalog.context, requests.coordinator.states());
-        let (windows, now_ms) = (states.windows(), context.now_ms());
+        let context = &requests.catalog.context;
+        let states = requests.coordinator.states();
+        let windows = states.windows();
+        let now_ms = context.now_ms();
         let mut metrics = Self {
             partition_load: windows.elected,
             load_queue_wait: windows.queued,
@@ -97,7 +99,8 @@ impl Metrics {
         }
         let timeout_ms = context.settings.leadership.config.transaction_timeout_ms_max.into();
         for partition in requests.catalog.partitions() {
-            let (offsets, open) = (partition.offsets(), partition.log().ongoing_transactions());
+            let offsets = partition.offsets();
+            let open = partition.log().ongoing_transactions();
             let lag = offsets.high_watermark.0.abs_diff(offsets.last_stable_offset.0);
             metrics.last_stable_offset_lag = metrics.last_stable_offset_lag.max(lag);
             metrics.late_transactions += u64::from(open.iter().any(|open| open.is_late(now_ms, timeout_ms)));
@@ -262,7 +265,8 @@ mod tests {
 
     #[test]
     fn an_open_store_publishes_to_the_global_recorder() -> Result<(), Box<dyn std::error::Error>> {
-        let (dir, values) = (tempfile::tempdir()?, Arc::new(Values::default()));
+        let dir = tempfile::tempdir()?;
+        let values = Arc::new(Values::default());
         crate::Store::open(&dir)?.producer("p")?;
         ::metrics::set_global_recorder(Arc::clone(&values))?;
         let _store = crate::Store::open(&dir)?;

@@ -161,7 +161,8 @@ impl Partition {
         let context = &self.0.context;
         context.admit()?;
         let _roles = context.roles.read();
-        let (role, epoch) = (self.role(), self.check_writable()?);
+        let role = self.role();
+        let epoch = self.check_writable()?;
         check_producer(batch)?;
         let request = LeaderRequest {
             origin,
@@ -182,7 +183,8 @@ impl Partition {
         let context = &self.0.context;
         context.admit()?;
         let _roles = context.roles.read();
-        let (role, epoch) = (self.role(), self.check_writable()?);
+        let role = self.role();
+        let epoch = self.check_writable()?;
         let appended = self.watch(self.log().append_built(batch, verified, epoch, context.now_ms()))?;
         Ok(self.appended(appended.ok_or(CoordinatorError::InvalidRequest)?, role))
     }
@@ -462,7 +464,8 @@ impl Partition {
         }
         let is_held = || {
             // Read under the lock: a commit leaves the list only after it has released the offset.
-            let (committing, offsets) = (self.0.committing.lock(), self.offsets());
+            let committing = self.0.committing.lock();
+            let offsets = self.offsets();
             let stable = offsets.last_stable_offset;
             stable <= offset
                 && committing.iter().any(|first| match *first {

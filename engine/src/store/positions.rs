@@ -44,7 +44,8 @@ impl Transaction {
         // The id keeps a topic that is created again from inheriting the position.
         let topic_id = topic.id().map(|id| id.0);
         let commit = OffsetCommit { topic_id, ..OffsetCommit::new(next, engine.context().now_ms()) };
-        let (mut key, mut value) = (Vec::new(), Vec::new());
+        let mut key = Vec::new();
+        let mut value = Vec::new();
         OffsetKey { group: reader.as_bytes(), topic: topic.name().as_bytes(), partition }
             .encode(&mut key)
             .and_then(|()| commit.encode(&mut value))
@@ -75,7 +76,8 @@ impl Store {
     /// Like [`position`](Self::position), as a future.
     pub async fn position_async(&self, reader: &str, topic: &Topic, partition: i32) -> Result<Option<i64>> {
         check(&self.0, reader, topic, partition)?;
-        let (broker, name) = (self.broker(), [TopicPartition::new(topic.name(), partition)]);
+        let broker = self.broker();
+        let name = [TopicPartition::new(topic.name(), partition)];
         let mut may_wait = true;
         let commit = loop {
             match self.0.context().check() {

@@ -124,7 +124,8 @@ impl Transaction {
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
     ) -> Result<()> {
-        let (key, value) = (Some(key.as_ref()), Some(value.as_ref()));
+        let key = Some(key.as_ref());
+        let value = Some(value.as_ref());
         self.send_record(topic, partition, &NewRecord { key, value, ..NewRecord::default() })
     }
 

@@ -68,7 +68,8 @@ pub(super) fn open_root(
         let stored = file.topics.get(topic).and_then(|config| config.log_config(topic, settings).ok());
         stored.unwrap_or_else(|| settings.unmanaged(topic))
     };
-    let (accepts_loss, resumes) = (options.accepts_data_loss, settings.has_checkpoints());
+    let accepts_loss = options.accepts_data_loss;
+    let resumes = settings.has_checkpoints();
     // Under the lock, the directory would look like a running broker's, which is checked less strictly.
     let unlocked = LogDir::open(Arc::clone(&options.storage), path).ok();
     let mut plan = None;
@@ -198,7 +199,8 @@ fn missing_partitions(dir: &LogDir, file: &ConfigFile) -> Result<Vec<TopicPartit
 }
 
 fn missing_partition(root: &Path, partition: &TopicPartition) -> Error {
-    let (topic, file) = (&partition.topic, root.join(config_file::NAME));
+    let topic = &partition.topic;
+    let file = root.join(config_file::NAME);
     let reason = format!(
         "partition {partition} is missing; restore it, remove [{topic}] from {}, or open with accept_data_loss",
         file.display()
@@ -276,7 +278,8 @@ pub(super) fn state_partitions(
     let Some((config, logs)) = topics.get_mut(TRANSACTION_STATE_TOPIC) else {
         return Ok((settings.state_partitions.unwrap_or(1), true));
     };
-    let (found, is_stored) = (config.partitions, file.topics.contains_key(TRANSACTION_STATE_TOPIC));
+    let found = config.partitions;
+    let is_stored = file.topics.contains_key(TRANSACTION_STATE_TOPIC);
     // Gaps mean that this is one broker's share of a cluster.
     let inferred = if logs.len() == found as usize { found } else { found.max(KAFKA_STATE_PARTITIONS) };
     let count = settings.state_partitions.unwrap_or(inferred);
@@ -296,7 +299,8 @@ pub(super) fn unfinished() -> TransactionFilter {
 
 /// Waits for the coordinator to load, aborts undecided transactions, and waits for all markers.
 pub(super) fn finish_transactions(requests: &Requests) -> Result<()> {
-    let (context, states) = (&requests.catalog.context, requests.coordinator.states());
+    let context = &requests.catalog.context;
+    let states = requests.coordinator.states();
     while states.is_loading() {
         context.check()?;
         std::thread::sleep(POLL);

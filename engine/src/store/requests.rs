@@ -64,7 +64,8 @@ impl Requests {
     async fn change(&self, id: &[u8], send: impl Fn(&Shard, i64, Reply)) -> Result<ProducerIdAndEpoch> {
         let context = &self.catalog.context;
         self.retry(id, |shard| {
-            let ((reply, pending), started) = (PendingAnswer::new(), Instant::now());
+            let (reply, pending) = PendingAnswer::new();
+            let started = Instant::now();
             send(shard, context.now_ms(), reply);
             async move {
                 match pending.answer() {
@@ -81,7 +82,8 @@ impl Requests {
     where
         F: Future<Output = Result<T, CoordinatorError>>,
     {
-        let (context, started) = (&self.catalog.context, Instant::now());
+        let context = &self.catalog.context;
+        let started = Instant::now();
         let number = partition_for(id, context.settings.coordinator.partition_count);
         let mut progress = None;
         loop {

@@ -41,7 +41,8 @@ pub(super) fn services(
     directory: &Path,
     next_producer_id: ProducerId,
 ) -> Result<Services> {
-    let (context, options) = (&catalog.context, catalog.context.options.clone());
+    let context = &catalog.context;
+    let options = catalog.context.options.clone();
     let local = Arc::new(Local { catalog: Arc::clone(catalog), requests: AtomicU32::new(0) });
     let producer_ids = match options.producer_ids {
         Some(producer_ids) => producer_ids,
@@ -146,7 +147,8 @@ pub(super) fn write_markers(
     catalog: &Catalog,
     transactions: &[EndedTransaction],
 ) -> impl Future<Output = Vec<Vec<i16>>> + use<> {
-    let (context, started) = (Arc::clone(&catalog.context), Instant::now());
+    let context = Arc::clone(&catalog.context);
+    let started = Instant::now();
     let mut by_partition: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
     for (row, ended) in transactions.iter().enumerate() {
         for (column, name) in ended.partitions.iter().enumerate() {
@@ -203,7 +205,8 @@ fn append_markers(
 ) -> Result<AppendedMarkers> {
     let partition = catalog.partition(&name.topic, name.partition)?;
     let _roles = catalog.context.roles.read();
-    let (role, epoch) = (partition.role(), partition.check_writable()?);
+    let role = partition.role();
+    let epoch = partition.check_writable()?;
     let appended =
         partition.watch(partition.log().append_markers(markers, epoch, catalog.context.now_ms()))?;
     if let Some(ticket) = appended.ticket {

@@ -22,7 +22,8 @@ fn open(storage: Arc<dyn Storage>, root: &str) -> Log {
 }
 
 fn append(log: &Log, value: Option<&[u8]>) -> Result<(), AppendError> {
-    let (mut key, mut batch) = (Vec::new(), BatchBuilder::new(Offset(0)));
+    let mut key = Vec::new();
+    let mut batch = BatchBuilder::new(Offset(0));
     encode_key(b"billing", &mut key).unwrap();
     batch.push(&NewRecord { key: Some(&key), value, ..NewRecord::default() }).unwrap();
     log.append_as_leader(&mut batch.build().unwrap(), &LeaderRequest::new(0, 0)).map(drop)

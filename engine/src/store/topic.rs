@@ -134,7 +134,8 @@ impl Topic {
 
     /// Like [`wait`](Self::wait), as a future without a timeout. Drop it to cancel the wait.
     pub async fn wait_async(&self, partition: i32, offset: i64) -> Result<()> {
-        let (partition, mut offset) = (self.partition(partition)?, Offset(offset));
+        let partition = self.partition(partition)?;
+        let mut offset = Offset(offset);
         loop {
             partition.wait_for(offset, ReadCommitted).await?;
             let mut records = partition.log().records(offset, ReadCommitted);

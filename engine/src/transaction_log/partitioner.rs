@@ -26,7 +26,8 @@ pub fn java_string_hash(id: &[u8]) -> i32 {
 fn dot(bytes: &[u8; 16], len: usize) -> i32 {
     /// 31¹⁵ down to 31⁰, then zeros for the bytes after `len`.
     static POWERS: [i32; 32] = {
-        let (mut powers, mut exponent) = ([0; 32], 0);
+        let mut powers = [0; 32];
+        let mut exponent = 0;
         while exponent < 16 {
             powers[15 - exponent as usize] = 31_i32.wrapping_pow(exponent);
             exponent += 1;
@@ -53,7 +54,8 @@ mod tests {
 
     #[test]
     fn every_length_hashes_like_the_plain_loop() {
-        let (mut id, mut expected) = (Vec::new(), 0_i32);
+        let mut id = Vec::new();
+        let mut expected = 0_i32;
         for byte in (0..128_u8).rev() {
             id.push(byte);
             expected = expected.wrapping_mul(31).wrapping_add(byte.into());

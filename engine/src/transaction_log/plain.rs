@@ -92,7 +92,8 @@ fn is_common_tags(end: [u8; 16], len: usize) -> bool {
 pub(crate) fn is_common_tags_then_zero(bytes: &[u8; 16], len: usize) -> bool {
     /// Mask and expected bits. The default matches nothing.
     static PATTERNS: [[u128; 2]; 16] = {
-        let (mut patterns, mut len) = ([[0, 1]; 16], 0);
+        let mut patterns = [[0, 1]; 16];
+        let mut len = 0;
         while len < 16 {
             let (mask, expected) = COMMON_TAGS[len];
             if mask != 0 {

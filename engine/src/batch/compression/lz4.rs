@@ -67,7 +67,8 @@ pub(super) fn decompress(
     if flg & 0x20 == 0 {
         return Err(damaged("linked blocks"));
     }
-    let (block_checksums, has_content_size) = (flg & 0x10 != 0, flg & 0x08 != 0);
+    let block_checksums = flg & 0x10 != 0;
+    let has_content_size = flg & 0x08 != 0;
     let block_bytes_max = 1usize << (8 + 2 * (bd >> 4));
     if has_content_size {
         take(&mut rest, 8, "the content size")?;
@@ -81,7 +82,8 @@ pub(super) fn decompress(
         if word == 0 {
             return Ok(());
         }
-        let (length, plain) = ((word & 0x7fff_ffff) as usize, word >> 31 != 0);
+        let length = (word & 0x7fff_ffff) as usize;
+        let plain = word >> 31 != 0;
         if length > block_bytes_max {
             return Err(damaged(format!("block of {length} bytes in a frame of {block_bytes_max}")));
         }

@@ -58,7 +58,8 @@ impl Election {
     /// # Errors
     /// See [`Replay::open`].
     pub fn new(log: Arc<Log>, epoch: i32, partition_count: NonZero<u32>) -> Result<Self, Error> {
-        let (storage, directory) = (log.storage(), log.directory());
+        let storage = log.storage();
+        let directory = log.directory();
         let replay = Replay::open(storage, [directory.parent().unwrap_or(&directory)])?.limits(log.limits());
         Ok(Self { log, leadership: Leadership::new(epoch), partition_count, replay, priority: 0 })
     }
@@ -114,7 +115,8 @@ impl Partition {
     /// Whether an election is stale or a duplicate. The same epoch is accepted again after a failed load, after the
     /// shard resigned by itself, or for a reopened log.
     pub(super) fn knows(&self, election: &Election) -> bool {
-        let (known, epoch) = (self.election.leadership.epoch, election.leadership.epoch);
+        let known = self.election.leadership.epoch;
+        let epoch = election.leadership.epoch;
         let is_over = match &self.state {
             State::Refused { .. } => true,
             State::Served(shard) => shard.has_resigned(),

@@ -128,7 +128,8 @@ impl FollowedLog {
 
     pub(crate) fn status(&self) -> StandbyStatus {
         let index = self.index().filter(|index| index.is_valid(&self.log));
-        let (indexed_offset, offsets) = (index.as_ref().map(LoadedLog::end), self.log.offsets());
+        let indexed_offset = index.as_ref().map(LoadedLog::end);
+        let offsets = self.log.offsets();
         let lag = offsets.log_end_offset.0 - indexed_offset.unwrap_or(offsets.log_start_offset).0;
         let state = self.state.lock();
         StandbyStatus {
@@ -174,7 +175,8 @@ impl FollowedLog {
     /// Advances the index to the high watermark if that is at least `step` offsets ahead, or rebuilds it.
     pub(super) fn advance(&self, step: i64) -> Result<(), Error> {
         let Some(_loading) = self.loading.try_lock() else { return Ok(()) };
-        let (high_watermark, earlier) = (self.log.high_watermark(), self.index());
+        let high_watermark = self.log.high_watermark();
+        let earlier = self.index();
         let until = match &earlier {
             Some(index) if high_watermark.0 - index.end().0 < step && index.is_extensible(&self.log) => {
                 return Ok(());
@@ -197,13 +199,15 @@ impl FollowedLog {
         observer: &mut dyn Observer,
         cancel: &Cancel,
     ) -> Result<LoadedLog, Error> {
-        let (log, earlier) = (&*self.log, self.index());
+        let log = &*self.log;
+        let earlier = self.index();
         let base = || earlier.as_ref().filter(|index| index.is_extensible(log));
         let is_corrupt = self.state.lock().corrupt_at.is_some();
         let checkpoints = if is_corrupt { &Checkpoints::Off } else { &self.config.checkpoints };
         let base_bytes = Cell::new(None);
         let replay = || {
-            let (replay, base) = (replay.clone().checkpoints(checkpoints.clone()).of_log(log, until), base());
+            let replay = replay.clone().checkpoints(checkpoints.clone()).of_log(log, until);
+            let base = base();
             base_bytes.set(base.map(LoadedLog::bytes));
             match base {
                 Some(base) => replay.after(Arc::clone(&base.outcome)),
@@ -211,7 +215,8 @@ impl FollowedLog {
             }
         };
         let index = LoadedLog::new(log, &replay, observer, cancel)?;
-        let (mut state, checkpoint) = (self.state.lock(), index.outcome.checkpoint());
+        let mut state = self.state.lock();
+        let checkpoint = index.outcome.checkpoint();
         state.bytes_replayed +=
             index.bytes().saturating_sub(base_bytes.get().unwrap_or(checkpoint.covered_bytes));
         let records = |index: &LoadedLog| index.outcome.stats().map_or(0, |stats| stats.records);
@@ -251,7 +256,8 @@ impl FollowedLog {
         if !matches!(error, Error::Corrupt(_)) {
             return Ok(());
         }
-        let (_loading, mut state) = (self.loading.lock(), self.state.lock());
+        let _loading = self.loading.lock();
+        let mut state = self.state.lock();
         (state.index, state.corrupt_at) = (None, Some(truncations));
         Err(error)
     }

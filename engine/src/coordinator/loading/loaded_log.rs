@@ -38,7 +38,8 @@ impl LogVersion {
     pub(super) fn is_prefix_of(&self, log: &Log) -> Result<bool, Error> {
         // This waits for a segment swap in progress.
         let now = Self::new(log)?;
-        let (before, segments) = (self.view.segments(), now.view.segments());
+        let before = self.view.segments();
+        let segments = now.view.segments();
         let is_there = |(number, segment)| segments.get(number).is_some_and(|now| Arc::ptr_eq(now, segment));
         Ok(self.truncations == now.truncations && before.iter().enumerate().all(is_there))
     }
@@ -124,7 +125,8 @@ impl LoadedLog {
 
 /// Whether no record from `from` on is missing. A missing one may have been a tombstone that compaction deleted.
 fn has_every_offset(log: &Log, from: Offset) -> Result<bool, Error> {
-    let (view, mut next) = (log.view(), from);
+    let view = log.view();
+    let mut next = from;
     let first = view.segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
     for segment in &view.segments()[first..] {
         segment.visit_from(from, |found| match found.frame {

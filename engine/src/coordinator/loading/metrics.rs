@@ -50,7 +50,8 @@ impl Default for Durations {
 
 impl fmt::Debug for Durations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (count, max) = (self.count(), self.max());
+        let count = self.count();
+        let max = self.max();
         f.debug_struct("Durations").field("count", &count).field("max", &max).finish_non_exhaustive()
     }
 }

@@ -148,7 +148,8 @@ impl PartitionLoad<'_> {
     /// # Errors
     /// Any load error. Clients then get CoordinatorNotAvailable, and no markers are sent.
     pub fn run(self) -> Result<Option<Arc<Shard>>, Error> {
-        let (manager, now_ms) = (self.manager, self.now_ms);
+        let manager = self.manager;
+        let now_ms = self.now_ms;
         let result = self.serve();
         manager.take_over(now_ms, &mut |_, _| {});
         result
@@ -204,14 +205,16 @@ impl PartitionLoad<'_> {
                 if partition.election.leadership.epoch == leadership.epoch {
                     partition.read = followed.is_none().then_some(read);
                     partition.state = State::Served(Arc::clone(&shard));
-                    let (elected, asked) = (partition.elected, partition.asked);
+                    let elected = partition.elected;
+                    let asked = partition.asked;
                     let released = self.manager.hold_queue.release(self.partition());
                     let windows = &mut partitions.windows;
                     asked.into_iter().for_each(|asked| windows.asked.record(asked.elapsed()));
                     windows.queued.record(self.claimed_at.duration_since(elected));
                     windows.elected.record(elected.elapsed());
                     drop(partitions);
-                    let (partition, elapsed) = (self.partition(), elected.elapsed());
+                    let partition = self.partition();
+                    let elapsed = elected.elapsed();
                     tracing::info!(partition, epoch = leadership.epoch, ?elapsed, "loaded and serving");
                     released.deliver(&Ok(Arc::clone(&shard)));
                     return Ok(Some(shard));

@@ -131,7 +131,8 @@ impl TransactionStateManager {
     /// count differs from the manager's, which would route ids to the wrong partitions.
     pub fn become_leader(&self, election: Election) -> Result<bool, Error> {
         let topic_partition = election.log.topic_partition().clone();
-        let (number, count) = (topic_partition.partition, election.partition_count);
+        let number = topic_partition.partition;
+        let count = election.partition_count;
         if !u32::try_from(number).is_ok_and(|number| number < count.get()) {
             return Err(Error::NoPartitions {
                 topic: topic_partition.topic,

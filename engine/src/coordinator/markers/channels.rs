@@ -301,7 +301,8 @@ impl MarkerChannels {
     }
 
     fn is_confirmed(&self, state: &mut State, shard: &Arc<Shard>) -> bool {
-        let (partition, epoch) = (shard.partition(), shard.leadership().epoch);
+        let partition = shard.partition();
+        let epoch = shard.leadership().epoch;
         if state.confirmed.get(&partition) == Some(&epoch) {
             return true;
         }
@@ -322,7 +323,8 @@ impl MarkerChannels {
     }
 
     fn begin(&self, state: &mut State, shard: &Arc<Shard>, decided: DecidedTransaction, now_ms: i64) {
-        let (mut partitions, mut nameless) = (Vec::new(), Vec::new());
+        let mut partitions = Vec::new();
+        let mut nameless = Vec::new();
         for (topic, id) in decided.partitions.iter() {
             match str::from_utf8(topic) {
                 Ok(topic) => partitions.push(TopicPartition::new(topic, id)),
@@ -347,7 +349,8 @@ impl MarkerChannels {
             return self.delay(state, markers, now_ms, false);
         }
         let Markers { transaction, partitions, failures } = markers;
-        let (mut deleted, mut waiting) = (Vec::new(), Vec::new());
+        let mut deleted = Vec::new();
+        let mut waiting = Vec::new();
         let mut by_broker: Vec<(i32, Vec<TopicPartition>)> = Vec::new();
         for partition in partitions {
             let leader = catch_panic("MarkerSender::leader", || self.sender.leader(&partition));
@@ -418,7 +421,9 @@ impl MarkerChannels {
         let mut codes = codes.into_iter();
         for Markers { transaction, partitions, failures } in sent.markers {
             let mut codes = codes.next().unwrap_or_default().into_iter();
-            let (mut done, mut again, mut slowly) = (Vec::new(), Vec::new(), Vec::new());
+            let mut done = Vec::new();
+            let mut again = Vec::new();
+            let mut slowly = Vec::new();
             let mut is_fenced = false;
             for partition in partitions {
                 match Verdict::of(codes.next()) {
@@ -453,7 +458,8 @@ impl MarkerChannels {
     /// Builds a request for each ready broker.
     fn due_requests(&self, state: &mut State, now_ms: i64) -> Vec<(Request, Vec<EndedTransaction>)> {
         let State { channels, confirmed, number, stats, .. } = state;
-        let (mut requests, mut unconfirmed) = (Vec::new(), Vec::new());
+        let mut requests = Vec::new();
+        let mut unconfirmed = Vec::new();
         let is_confirmed =
             |shard: &Shard| confirmed.get(&shard.partition()) == Some(&shard.leadership().epoch);
         for (broker, channel) in channels {

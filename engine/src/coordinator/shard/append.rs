@@ -127,7 +127,8 @@ impl Shard {
     /// replicated, so the id stays pending until that happens or the log is truncated.
     pub fn acknowledge(&self, now_ms: i64) {
         loop {
-            let (mut inner, mut replies) = (self.inner.lock(), Replies::default());
+            let mut inner = self.inner.lock();
+            let mut replies = Replies::default();
             if inner.has_ended {
                 return;
             }
@@ -210,7 +211,8 @@ impl Shard {
         let appending = self.appending.lock();
         let offset = self.inner.lock().batch_of(offset);
         self.log.truncate_to(offset, now_ms)?;
-        let (mut inner, mut replies) = (self.inner.lock(), Replies::default());
+        let mut inner = self.inner.lock();
+        let mut replies = Replies::default();
         if inner.has_ended {
             return Ok(Truncated::Goes);
         }

@@ -19,7 +19,8 @@ pub(super) fn read_from(
     from: Offset,
     mut see: impl FnMut(Offset, &[u8], Option<TransactionMetadata>),
 ) -> Result<(), Error> {
-    let (mut decompressor, limits) = (Decompressor::new(), log.limits());
+    let mut decompressor = Decompressor::new();
+    let limits = log.limits();
     let view = log.view();
     let first = view.segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
     for segment in &view.segments()[first..] {

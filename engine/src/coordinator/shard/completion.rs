@@ -32,7 +32,8 @@ impl Shard {
         let count = inner.decided.len().min(count_max);
         let decided: Vec<usize> = inner.decided.drain(..count).collect();
         let task = |slot: usize| {
-            let (known, completion) = (inner.ids.get(slot)?, inner.completions.get(&slot)?);
+            let known = inner.ids.get(slot)?;
+            let completion = inner.completions.get(&slot)?;
             Some(DecidedTransaction {
                 transactional_id: Arc::clone(&known.id),
                 marker: completion.marker(self.leadership.epoch),
@@ -83,7 +84,8 @@ impl Shard {
 
     /// Queues the final record if all markers are written.
     fn try_complete(&self, inner: &mut Inner, slot: usize, now_ms: i64) {
-        let (completion, known) = (inner.completions.get(&slot), inner.ids.get(slot));
+        let completion = inner.completions.get(&slot);
+        let known = inner.ids.get(slot);
         let transit =
             completion.zip(known).and_then(|(completion, known)| completion.transit(&known.transaction));
         if let Some(transit) = transit {

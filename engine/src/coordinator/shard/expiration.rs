@@ -84,7 +84,8 @@ impl Shard {
             self.remove_decoded(&removals, now_ms, &mut written)?;
         }
         let inner = self.inner.lock();
-        let (loaded, hasher) = (inner.ids.loaded().cloned(), inner.ids.hasher().clone());
+        let loaded = inner.ids.loaded().cloned();
+        let hasher = inner.ids.hasher().clone();
         drop(inner);
         let Some(loaded) = loaded.filter(|_| !self.has_resigned()) else { return written.result() };
         let mut idle = Vec::new();
@@ -203,7 +204,8 @@ impl Shard {
 
     /// The number of ids of these lengths that fit in a batch. At least one: the log rejects it if it is too large.
     fn batch_len(&self, lens: impl Iterator<Item = usize>) -> usize {
-        let (config, mut bytes) = (self.log.config(), HEADER_LEN);
+        let config = self.log.config();
+        let mut bytes = HEADER_LEN;
         let fitting = lens.take_while(|len| {
             bytes += len + TOMBSTONE_BYTES;
             bytes <= config.max_message_bytes.min(config.segment_bytes) as usize
@@ -219,7 +221,9 @@ impl Shard {
         records: impl IntoIterator<Item = (usize, AppendedRecord)>,
         now_ms: i64,
     ) -> Result<usize, AppendError> {
-        let (mut builder, mut key, count) = (BatchBuilder::new(Offset(0)), Vec::new(), ids.len());
+        let mut builder = BatchBuilder::new(Offset(0));
+        let mut key = Vec::new();
+        let count = ids.len();
         for id in ids {
             key.clear();
             encode_key(id, &mut key).map_err(|fault| BuildError::TooLarge(fault.0))?;
@@ -242,7 +246,8 @@ impl Shard {
         self.yield_to_requests();
         let mut inner = self.inner.lock();
         for (index, record) in records {
-            let (offset, batch) = (Offset(appended.first_offset.0 + index as i64), appended.first_offset);
+            let offset = Offset(appended.first_offset.0 + index as i64);
+            let batch = appended.first_offset;
             inner.appended.push_back(Appended { offset, batch, at_ms: now_ms, record });
         }
         drop(inner);

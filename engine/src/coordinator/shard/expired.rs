@@ -52,7 +52,8 @@ impl ExpiredRecords {
 
     /// Adds a pending batch, unless it is empty. `records` must be ascending.
     pub(super) fn begin(&mut self, records: Vec<Offset>) -> Option<BatchKey> {
-        let (first, last) = (*records.first()?, *records.last()?);
+        let first = *records.first()?;
+        let last = *records.last()?;
         let free = self.levels.iter().position(|batches| {
             batches.range(..=last).next_back().is_none_or(|(_, before)| before.records.last() < Some(&first))
         });

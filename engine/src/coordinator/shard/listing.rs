@@ -28,7 +28,8 @@ pub struct TransactionFilter {
 impl Default for TransactionFilter {
     /// Matches every transaction.
     fn default() -> Self {
-        let (producer_ids, states) = (Vec::new(), Vec::new());
+        let producer_ids = Vec::new();
+        let states = Vec::new();
         Self { producer_ids, states, duration_ms: -1, transactional_id_pattern: String::new() }
     }
 }
@@ -76,7 +77,8 @@ impl<'f> Selection<'f> {
     }
 
     fn add(&self, DecodedId { id, transaction, .. }: &DecodedId, rows: &mut Vec<ListedTransaction>) {
-        let (producer_id, state) = (transaction.producer().producer_id, transaction.state());
+        let producer_id = transaction.producer().producer_id;
+        let state = transaction.state();
         if self.states.contains(&state) && self.matches(id, producer_id, transaction.start_timestamp_ms()) {
             rows.push(ListedTransaction { transactional_id: Arc::clone(id), producer_id, state });
         }
@@ -115,7 +117,8 @@ impl Shard {
         selection: &Selection<'_>,
         rows: &mut Vec<ListedTransaction>,
     ) -> Result<(), CoordinatorError> {
-        let (before, mut scanning) = (rows.len(), None);
+        let before = rows.len();
+        let mut scanning = None;
         loop {
             rows.truncate(before);
             let loaded = self.inner.lock().ids.loaded().cloned();

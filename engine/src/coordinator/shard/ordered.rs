@@ -51,10 +51,13 @@ impl Shard {
             let (slot, known) = known(slot.and_then(|slot| Some((slot, inner.ids.get_mut(slot)?))))?;
             let mut state = known.transaction.clone();
             let transit = appended(state.add_partitions(producer, partitions, V2, now_ms)?)?;
-            let (pending, mut record) = (state.clone(), Vec::with_capacity(RECORD_OVERHEAD));
+            let pending = state.clone();
+            let mut record = Vec::with_capacity(RECORD_OVERHEAD);
             let too_large = CoordinatorError::from(AppendFailure::new(kafka::MESSAGE_TOO_LARGE));
             encode_key(id, &mut record).map_err(|_| too_large)?;
-            let (shard, key_bytes, offset) = (Arc::clone(self), record.len(), Offset(-1));
+            let shard = Arc::clone(self);
+            let key_bytes = record.len();
+            let offset = Offset(-1);
             let mut begun = OrderedTransaction {
                 shard,
                 slot,
@@ -86,7 +89,8 @@ impl Shard {
         bytes_max: usize,
         now_ms: i64,
     ) -> Result<Offset, AppendError> {
-        let (_appending, mut end) = (self.appending.lock(), Offset(0));
+        let _appending = self.appending.lock();
+        let mut end = Offset(0);
         while !transactions.is_empty() {
             let mut bytes = 0;
             let fit = transactions.iter().take_while(|transaction| {

@@ -196,7 +196,8 @@ impl Shard {
         now_ms: i64,
     ) -> Result<Self, Error> {
         let (_, stats) = loaded.loaded()?;
-        let (loaded_to, elected_at) = (stats.log_end_offset, log.log_end_offset());
+        let loaded_to = stats.log_end_offset;
+        let elected_at = log.log_end_offset();
         if elected_at < loaded_to {
             let reason = format!("it was loaded up to offset {loaded_to}, but now ends at {elected_at}");
             return Err(Error::Changed { path: log.directory(), position: log.size(), reason });
@@ -480,7 +481,8 @@ impl Shard {
         reply: Reply,
         decide: impl FnMut(&mut TransactionStateMachine, Option<ProducerId>) -> Result<Step, CoordinatorError>,
     ) {
-        let (mut reply, mut replies) = (Some(reply), Replies::default());
+        let mut reply = Some(reply);
+        let mut replies = Replies::default();
         let done = transactional_id(Some(id)).and_then(|id| {
             self.with_id(id, |inner, slot| {
                 let slot = match (slot, new) {
@@ -605,7 +607,8 @@ impl Shard {
         self.end();
         // Wait for an append in progress, so that its requests are failed too.
         let appending = self.appending.lock();
-        let (mut inner, mut replies) = (self.inner.lock(), Replies::default());
+        let mut inner = self.inner.lock();
+        let mut replies = Replies::default();
         let Inner { waiting, appended, deferred, .. } = &mut *inner;
         let appended = appended.drain(..).filter_map(|appended| match appended.record {
             AppendedRecord::Change(change) => Some(change),

@@ -22,7 +22,8 @@
 //!
 //! let request = InitProducerIdRequest::new(60_000);
 //! let request = InitProducerId::new(b"billing-118", &request, &CoordinatorConfig::default())?;
-//! let (now_ms, server) = (1_700_000_000_000, TransactionVersion::V2);
+//! let now_ms = 1_700_000_000_000;
+//! let server = TransactionVersion::V2;
 //! let mut transaction = TransactionStateMachine::new(ProducerId(4000), &request, now_ms);
 //! let Step::Append(transit) = transaction.init_producer_id(&request, server, None, now_ms)? else { panic!() };
 //! let mut value = Vec::new();

@@ -75,7 +75,8 @@ impl PartitionSet {
     /// Merges both sets. `keep` receives whether a partition is in `self` and in `other`.
     fn merged(&self, other: &Self, keep: impl Fn(bool, bool) -> bool) -> Self {
         let mut writer = Writer::default();
-        let (mut own, mut others) = (self.iter().peekable(), other.iter().peekable());
+        let mut own = self.iter().peekable();
+        let mut others = other.iter().peekable();
         loop {
             let order = match (own.peek(), others.peek()) {
                 (Some(own), Some(other)) => own.cmp(other),

@@ -169,7 +169,8 @@ impl Abort {
         // The index and the snapshots may have been written before and after records were removed.
         let is_unknown = |offset| (Offset(0)..self.exact_from).contains(&offset);
         let expected = self.expected(entry.last_offset);
-        let (first, stable) = (entry.first_offset, entry.last_stable_offset);
+        let first = entry.first_offset;
+        let stable = entry.last_stable_offset;
         let is_true = (is_unknown(first) || expected.is_some_and(|expected| first >= expected.first_offset))
             && (is_unknown(stable) || expected.is_none_or(|expected| stable >= expected.last_stable_offset));
         match may_be_true && is_true {

@@ -181,7 +181,8 @@ fn names(storage: &dyn Storage, directory: &Path, notices: &[Notice], findings: 
         }
     };
     let mut files: Vec<(SegmentFileName, PathBuf)> = Vec::new();
-    let (mut swaps, mut first_cleaned) = (BTreeMap::new(), Offset(i64::MAX));
+    let mut swaps = BTreeMap::new();
+    let mut first_cleaned = Offset(i64::MAX);
     for entry in entries {
         let path = directory.join(&entry.name);
         match (entry.name.to_str().and_then(SegmentFileName::parse), entry.kind) {
@@ -288,7 +289,8 @@ fn log(
         contents,
         first_base,
     );
-    let (is_clean, recovery_point) = (log.recovery.clean_shutdown, log.recovery.recovery_point.as_broker());
+    let is_clean = log.recovery.clean_shutdown;
+    let recovery_point = log.recovery.recovery_point.as_broker();
     let flushed_below = match log.recovery.recovery_point {
         // Without a usable recovery point, no torn tail is tolerated.
         RecoveryPoint::Unreadable => Offset(i64::MAX),
@@ -337,7 +339,8 @@ fn log(
     }
     let beyond = epochs.iter().flat_map(|epochs| epochs.entries()).filter(|entry| entry.start_offset > end);
     for entry in beyond {
-        let (epoch, found) = (entry.epoch, entry.start_offset);
+        let epoch = entry.epoch;
+        let found = entry.start_offset;
         let path = log.directory.join(LEADER_EPOCHS);
         let location = Location { offset: Some(found), ..Location::file(&path).repaired_if(true) };
         findings.push(location, FindingKind::EpochBeyondLog { epoch, found, end });

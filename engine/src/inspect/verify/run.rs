@@ -144,7 +144,8 @@ impl Verify {
         watch: Option<&'w Watch<'w>>,
         progress: &mut dyn FnMut(&VerifyProgress),
     ) -> Result<(VerifyReport, BTreeMap<PathBuf, Scan<'w>>), Error> {
-        let (began, cluster) = (Instant::now(), Cluster::new(&self.dirs)?);
+        let began = Instant::now();
+        let cluster = Cluster::new(&self.dirs)?;
         let mut findings = Findings::new(None);
         // A partition directory and its log directory may both have been given.
         let mut roots: BTreeMap<&Path, RootOffsets> = BTreeMap::new();
@@ -164,7 +165,8 @@ impl Verify {
         let (order, bytes_total) = self.order();
         let bytes = AtomicU64::new(0);
         let report_progress = |partitions| {
-            let (bytes, elapsed) = (bytes.load(Ordering::Relaxed).min(bytes_total), began.elapsed());
+            let bytes = bytes.load(Ordering::Relaxed).min(bytes_total);
+            let elapsed = began.elapsed();
             progress(&VerifyProgress {
                 bytes,
                 bytes_total,

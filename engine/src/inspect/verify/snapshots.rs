@@ -111,7 +111,8 @@ impl<'a> Snapshots<'a> {
         counts: &mut VerifyCounts,
         findings: &mut Findings,
     ) -> Option<CompletedTransaction> {
-        let (first, last) = (frame.base_offset(), frame.last_offset());
+        let first = frame.base_offset();
+        let last = frame.last_offset();
         self.pass(first, last, counts, findings);
         self.has_gaps |= !frame.is_full();
         if !frame.producer_id().is_some() {
@@ -331,7 +332,8 @@ fn expected_entry(known: &ProducerStateEntry<'_>, stored: &ProducerEntry) -> Pro
 fn impossible_field(entry: &ProducerEntry, offset: Offset) -> Option<(&'static str, i64)> {
     let is_wrong = |field, value: i64, is_wrong: bool| is_wrong.then_some((field, value));
     let batch = entry.last_batch.and_then(|batch| {
-        let (last, delta) = (batch.last_offset.0, i64::from(batch.offset_delta));
+        let last = batch.last_offset.0;
+        let delta = i64::from(batch.offset_delta);
         is_wrong("lastOffset", last, last >= offset.0)
             .or_else(|| is_wrong("offsetDelta", delta, delta < 0 || delta > last))
             .or_else(|| is_wrong("lastSequence", batch.last_sequence.into(), batch.last_sequence < -1))

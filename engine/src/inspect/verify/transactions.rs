@@ -61,7 +61,8 @@ impl StableOffsets {
     /// Reports each entry: as an error if it hides an aborted transaction, otherwise as a note.
     pub(super) fn report(self, findings: &mut Findings) {
         for TooLarge { path, position, entry, log, is_repaired_at_start } in self.entries {
-            let (marker, index) = (entry.last_offset, entry.last_stable_offset);
+            let marker = entry.last_offset;
+            let index = entry.last_stable_offset;
             let later = self.aborts.get(self.aborts.partition_point(|(other, _)| *other <= marker));
             let hides_abort = later.is_some_and(|(_, first)| *first < index);
             findings.push_as(
@@ -143,7 +144,9 @@ pub(super) fn check(
                 (Some(position(numbers[at])), last_offset, kind)
             }
             IndexDifference::StableOffsetTooLarge(at, log) => {
-                let (path, position, entry) = (path.to_path_buf(), position(numbers[at]), entries[at]);
+                let path = path.to_path_buf();
+                let position = position(numbers[at]);
+                let entry = entries[at];
                 stable_offsets.entries.push(TooLarge {
                     path,
                     position,

@@ -251,7 +251,8 @@ impl<'a> LogWalk<'a> {
             has_offset_index: segment.has_offset_index,
             is_repaired_at_start: segment.is_recovered_at_start || !segment.has_offset_index,
         };
-        let (storage, path) = (self.shared.storage, &segment.transaction_index);
+        let storage = self.shared.storage;
+        let path = &segment.transaction_index;
         transactions::check(storage, path, walked, &mut self.stable_offsets, &mut self.counts, findings);
         self.stable_offsets.add_aborts(self.endings.next_segment());
         Ok(())
@@ -265,7 +266,8 @@ impl<'a> LogWalk<'a> {
         indexes: &mut Indexes,
         scan: Option<&mut Scan<'_>>,
     ) {
-        let (position, (next_position, next_offset)) = (reader.position(), indexes.next_entry());
+        let position = reader.position();
+        let (next_position, next_offset) = indexes.next_entry();
         let reach = Offset(segment.base_offset.0.saturating_add(i32::MAX.into()));
         let end = next_offset.min(self.snapshots.next_snapshot()).min(self.epoch_end).min(reach);
         let count = next_position.saturating_sub(position).min(FAST_RUN_BYTES_MAX);
@@ -300,7 +302,8 @@ impl<'a> LogWalk<'a> {
         findings: &mut Findings,
     ) -> Result<Option<u64>, Error> {
         let Bad { position, reason, mut size } = bad;
-        let (path, len) = (reader.path(), reader.len());
+        let path = reader.path();
+        let len = reader.len();
         let is_stopped = || self.shared.is_cancelled();
         let offset = self.expected.max(segment.base_offset);
         let mut may_be_tail =
@@ -347,7 +350,8 @@ impl<'a> LogWalk<'a> {
     /// Checks a batch's offsets against the previous batch and the segment's base offset.
     fn offsets(&mut self, segment: &SegmentFacts, batch: &Indexed, findings: &mut Findings) {
         let location = Location::at(&segment.path, batch.position, batch.base_offset);
-        let (base, found) = (segment.base_offset, batch.base_offset);
+        let base = segment.base_offset;
+        let found = batch.base_offset;
         if found < self.expected {
             findings.push(location, FindingKind::OffsetGoesBack { expected: self.expected, found });
             self.snapshots.lose_track();
@@ -565,7 +569,9 @@ fn check_records(
         }
     };
     let last = frame.last_offset();
-    let (mut expected, mut max_timestamp, mut count) = (frame.base_offset(), -1, 0);
+    let mut expected = frame.base_offset();
+    let mut max_timestamp = -1;
+    let mut count = 0;
     for record in records {
         let record = match record {
             Ok(record) => record,

@@ -129,7 +129,8 @@ fn compacted_before_next_batch(
     segments: &[Arc<Segment>],
     from: Offset,
 ) -> Result<HashSet<ProducerId>, Error> {
-    let (mut next, mut is_compacted) = (from, false);
+    let mut next = from;
+    let mut is_compacted = false;
     for segment in segments_from(segments, from) {
         if producers.is_empty() || is_compacted || segment.base_offset() > next {
             return Ok(producers);

@@ -254,7 +254,8 @@ impl LogLoader {
             is_directory_dirty: Arc::new(AtomicBool::new(true)),
         };
         let segment_config = segment_config(&config, jitter(config.segment_jitter_ms));
-        let (segments, needs) = (Vec::new(), BTreeMap::new());
+        let segments = Vec::new();
+        let needs = BTreeMap::new();
         let abort_counts = AbortCounts::read(&*storage, directory)?;
         let directory = directory.to_path_buf();
         Ok(Self {
@@ -376,7 +377,8 @@ impl LogLoader {
     /// Repairs overlapping segments. Returns true if one was deleted or renamed, so that the segments must be loaded again.
     fn repair_overlaps(&mut self) -> Result<bool, Error> {
         for number in 1..self.segments.len() {
-            let (earlier, later) = (&self.segments[number - 1], &self.segments[number]);
+            let earlier = &self.segments[number - 1];
+            let later = &self.segments[number];
             let Some(&end) = self.ends.get(&earlier.base_offset()).filter(|end| **end > later.base_offset())
             else {
                 continue;
@@ -441,7 +443,8 @@ impl LogLoader {
 
     /// The producer state at the start of a segment. Later snapshots are left alone.
     fn producers_before(&self, number: usize, is_unclean: bool) -> Result<ProducerStateManager, Error> {
-        let (base_offset, log_start) = (self.segments[number].base_offset(), self.log_start());
+        let base_offset = self.segments[number].base_offset();
+        let log_start = self.log_start();
         let mut producers = ProducerStateManager::new(self.config.producer_id_expiration_ms);
         if self.writer.producers.map_end_offset() == base_offset && number > 0 {
             producers = self.writer.producers.clone();
@@ -629,7 +632,8 @@ impl LogLoader {
             self.forget_recovery_checkpoint();
             (self.report.was_reset, end) = (true, log_start);
         }
-        let (storage, now_ms) = (Arc::clone(&self.storage), self.state.now_ms);
+        let storage = Arc::clone(&self.storage);
+        let now_ms = self.state.now_ms;
         let config = self.segment_config.clone();
         self.note_aborts()?;
         let active = match self.segments.pop() {

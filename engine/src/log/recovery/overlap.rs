@@ -34,7 +34,8 @@ pub(crate) fn repair(
     end: Offset,
     later: &Segment,
 ) -> Result<Repair, Error> {
-    let (earlier_bytes, later_bytes) = (earlier.bytes()?, later.bytes()?);
+    let earlier_bytes = earlier.bytes()?;
+    let later_bytes = later.bytes()?;
     let path = later.path(SegmentFileKind::Log);
     let first = batches(&later_bytes).next().map(|first| first.frame.base_offset());
     let name = |offset| SegmentFileName { offset, kind: SegmentFileKind::Log, state: SegmentFileState::Live };

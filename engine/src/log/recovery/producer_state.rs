@@ -167,7 +167,8 @@ pub(crate) fn check_transaction_indexes(
     let mut wrong = Vec::new();
     for segment in segments {
         let path = segment.path(SegmentFileKind::Log);
-        let (mut expected, mut misleads) = (Vec::new(), false);
+        let mut expected = Vec::new();
+        let mut misleads = false;
         let mut entries = segment.aborted_transactions_from(log_start)?.peekable();
         segment.visit_from(segment.base_offset().max(log_start), |found| {
             let Frame::Batch(frame) = &found.frame else { return Ok(ControlFlow::Continue(())) };

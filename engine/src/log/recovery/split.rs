@@ -66,12 +66,14 @@ pub(crate) fn split(
 fn parts(segment: &Segment) -> Result<Vec<(Offset, Range<u64>)>, Error> {
     let mut parts: Vec<(Offset, Range<u64>)> = Vec::new();
     segment.visit_from(Offset(0), |found| {
-        let (base, last) = (found.frame.base_offset(), found.frame.last_offset());
+        let base = found.frame.base_offset();
+        let last = found.frame.last_offset();
         let end = found.position + found.size;
         let base_offset = parts.last().map_or(segment.base_offset(), |(base_offset, _)| *base_offset);
         if last < segment.base_offset() {
             // No segment can begin below the one that it is a part of.
-            let (path, position) = (segment.path(SegmentFileKind::Log), found.position);
+            let path = segment.path(SegmentFileKind::Log);
+            let position = found.position;
             let reason = Reason::OffsetGoesBack { expected: segment.base_offset(), found: base };
             return Err(Error::Corrupt(Box::new(Corruption {
                 path,

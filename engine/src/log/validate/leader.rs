@@ -129,7 +129,8 @@ impl LogValidator {
         append: &LeaderAppend<'_>,
     ) -> Result<Option<ValidatedBatch>, AppendRejection> {
         let Some(frame) = scan(buffer, append)? else { return Ok(None) };
-        let (source_size, records_count) = (frame.size(), frame.records_count());
+        let source_size = frame.size();
+        let records_count = frame.records_count();
         let decision = self.decide(&frame, append)?;
         let last_delta = i64::from(records_count) - 1;
         let timestamp_type = append.config.message_timestamp_type;
@@ -206,7 +207,9 @@ fn check_batch_size(size: usize, config: &LogConfig) -> Result<(), AppendRejecti
 
 /// Checks every batch in the append, and returns the single one that is allowed.
 fn scan<'a>(bytes: &'a [u8], append: &LeaderAppend<'_>) -> Result<Option<BatchFrame<'a>>, AppendRejection> {
-    let (mut cursor, mut only, mut batches) = (BatchCursor::unchecked_fields(bytes), None, 0u32);
+    let mut cursor = BatchCursor::unchecked_fields(bytes);
+    let mut only = None;
+    let mut batches = 0u32;
     while let Some((position, found)) = next_batch(&mut cursor)? {
         if let Frame::Batch(frame) = &found
             && append.origin == AppendOrigin::Client
@@ -227,7 +230,8 @@ fn scan<'a>(bytes: &'a [u8], append: &LeaderAppend<'_>) -> Result<Option<BatchFr
 
 /// The rules about a batch's header. Those of Kafka for clients come first, in its order; then what no log may hold.
 fn check_header(frame: &BatchFrame<'_>, append: &LeaderAppend<'_>) -> Result<(), InvalidBatch> {
-    let (last_offset_delta, records_count) = (frame.last_offset_delta(), frame.records_count());
+    let last_offset_delta = frame.last_offset_delta();
+    let records_count = frame.records_count();
     if last_offset_delta < 0 {
         return Err(InvalidBatch::LastOffsetDelta(last_offset_delta));
     }
@@ -287,8 +291,11 @@ impl RecordRules {
     /// The largest time, −1 if there is none, and whether the records count from 0. Every record is checked before a
     /// refusal.
     fn check(&self, records: Records<'_>) -> Result<(i64, bool), AppendRejection> {
-        let (mut max_timestamp, mut is_consecutive) = (-1, true);
-        let (mut rejected, mut failed, mut has_invalid_timestamp) = (Vec::new(), 0, false);
+        let mut max_timestamp = -1;
+        let mut is_consecutive = true;
+        let mut rejected = Vec::new();
+        let mut failed = 0;
+        let mut has_invalid_timestamp = false;
         for (index, record) in (0..).zip(records) {
             let record = record.map_err(InvalidBatch::Record)?;
             let delta = record.offset.0.wrapping_sub(self.base_offset);
@@ -316,7 +323,8 @@ impl RecordRules {
         }
         if self.is_create_time && timestamp != -1 {
             if !(self.earliest..=self.latest).contains(&timestamp) {
-                let (earliest, latest) = (self.earliest, self.latest);
+                let earliest = self.earliest;
+                let latest = self.latest;
                 return Some(RecordRejection::Timestamp { timestamp, earliest, latest });
             }
         } else if self.says_append_time {

@@ -119,7 +119,8 @@ mod tests {
     #[test]
     fn the_last_of_a_repeated_partition_counts() {
         let checkpoint = OffsetCheckpoint::parse(b"0\n4\na 0 1\nb 0 2\na 0 3\na 0 4\n").unwrap();
-        let (a, b) = (TopicPartition::new("a", 0), TopicPartition::new("b", 0));
+        let a = TopicPartition::new("a", 0);
+        let b = TopicPartition::new("b", 0);
         assert_eq!(checkpoint.repeated, [a.clone(), a.clone()]);
         assert_eq!(checkpoint.get(&a), Some(Offset(4)));
         assert_eq!(checkpoint.get(&b), Some(Offset(2)));

@@ -63,7 +63,9 @@ impl fmt::Debug for OpenOptions<'_> {
 /// # use redrive::{io::FileSystem, log::LogConfig, log_dir::{LogDir, LogManager, OpenOptions}};
 /// # let dir = tempfile::tempdir()?;
 /// # redrive::Store::open(&dir)?.close()?;
-/// # let (path, threads, config) = (dir.path(), NonZero::<usize>::MIN, &|_: &_| LogConfig::default());
+/// # let path = dir.path();
+/// # let threads = NonZero::<usize>::MIN;
+/// # let config = &|_: &_| LogConfig::default();
 /// let found = LogDir::open(Arc::new(FileSystem), path)?;
 /// let options = OpenOptions { threads, config, may_reset: false, now_ms: 0, progress: None };
 /// let (logs, _) = LogManager::open_checked(Arc::new(FileSystem), path, &options, &|log| found.check_complete(log))?;
@@ -281,12 +283,14 @@ impl LogManager {
             Log::open_with(Arc::clone(&storage), path, name.clone(), config, &state_of(name), resumes)
         })?;
         let mut recovery = LogDirRecovery { was_clean, ..LogDirRecovery::default() };
-        let (mut logs, mut failed) = (BTreeMap::new(), BTreeMap::new());
+        let mut logs = BTreeMap::new();
+        let mut failed = BTreeMap::new();
         let mut remote_starts = BTreeMap::new();
         for (partition, result) in opened {
             match result {
                 Ok((log, report)) => {
-                    let (state, end) = (state_of(&partition), log.log_end_offset());
+                    let state = state_of(&partition);
+                    let end = log.log_end_offset();
                     if state.recovery_point > end {
                         tracing::warn!(%partition, %end, recovery_point = %state.recovery_point, "flushed records are missing");
                     }
@@ -650,7 +654,8 @@ fn recover_inactive(
         return Ok(None);
     };
     refuse_symlink(&**storage, path)?;
-    let (partition, is_future) = (name.topic_partition, name.state == DirectoryState::Future);
+    let partition = name.topic_partition;
+    let is_future = name.state == DirectoryState::Future;
     // Only a future log has checkpoint entries. The others merely have to load, which depends on their last segment.
     let mut state = LogState {
         recovery_point: Offset(i64::MAX),

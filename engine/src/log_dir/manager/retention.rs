@@ -111,7 +111,8 @@ impl LogManager {
     /// # Errors
     /// The first failure, after everything was tried.
     pub fn remove_deleted(&self, now_ms: i64) -> Result<usize, Error> {
-        let (mut removed, mut result) = (0, Ok(()));
+        let mut removed = 0;
+        let mut result = Ok(());
         for log in self.logs() {
             result = result.and(log.remove_deleted(now_ms).map(drop));
         }

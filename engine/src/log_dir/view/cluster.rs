@@ -128,7 +128,8 @@ fn check_identities(replicas: &[(&LogDir, &PartitionDir)]) -> Result<(), Error> 
         let Some(found) = metadata.map(|metadata| metadata.topic_id) else { continue };
         let expected = *topic_id.get_or_insert(found);
         if found != expected {
-            let (expected, found) = (expected.to_string(), found.to_string());
+            let expected = expected.to_string();
+            let found = found.to_string();
             return Err(Error::InconsistentTopicId { path: partition.path.clone(), expected, found });
         }
     }
@@ -170,7 +171,8 @@ impl<'a> ReplicaState<'a> {
             }
             None => (end.offset, None),
         };
-        let (known_end, batch_epoch) = (known_end.max(end.offset), last.map(|last| last.leader_epoch));
+        let known_end = known_end.max(end.offset);
+        let batch_epoch = last.map(|last| last.leader_epoch);
         Ok(Self { dir, partition, epochs: dir.leader_epochs(partition), end, known_end, batch_epoch, damage })
     }
 
@@ -201,7 +203,8 @@ impl<'a> ReplicaState<'a> {
     }
 
     fn notice(&self, leader: &Self) -> Option<Notice> {
-        let (end, chosen) = (self.end.offset, leader.partition.path.clone());
+        let end = self.end.offset;
+        let chosen = leader.partition.path.clone();
         let kind = match (&self.damage, self.divergence(leader)) {
             (Some(damage), _) => NoticeKind::ReplicaDamaged(damage.clone()),
             (None, Some(offset)) => NoticeKind::ReplicaDiverges { offset, chosen },

@@ -139,7 +139,8 @@ fn marker_of(frame: &BatchFrame<'_>) -> Option<WrittenMarker> {
     let batch = frame.verify().ok()?;
     let record = batch.records(&mut decompressor, &Limits::default()).ok()?.next()?.ok()?;
     let end = ControlRecord::parse(&record).ok()?.marker?;
-    let (producer_id, producer_epoch) = (frame.producer_id(), frame.producer_epoch());
+    let producer_id = frame.producer_id();
+    let producer_epoch = frame.producer_epoch();
     let marker = TransactionMarker { producer_id, producer_epoch, end };
     Some(WrittenMarker { marker, offset: record.offset })
 }

@@ -434,7 +434,8 @@ impl LogDir {
         if layout::is_log_directory(&entries) && !layout::has_log_files(&entries) {
             return Err(layout::too_high(&self.root));
         }
-        let (mut files, mut notices) = (Vec::new(), Vec::new());
+        let mut files = Vec::new();
+        let mut notices = Vec::new();
         for entry in &entries {
             let path = partition.path.join(&entry.name);
             let name = entry.name.to_str().and_then(SegmentFileName::parse);

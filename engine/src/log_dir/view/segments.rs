@@ -85,7 +85,8 @@ impl SegmentEnd {
 
 /// Whether a segment has records and shows no sign of compaction.
 pub(crate) fn is_contiguous(storage: &dyn Storage, segment: &SegmentInfo) -> Result<bool, Error> {
-    let (mut reader, mut next) = (open(storage, segment)?, segment.base_offset);
+    let mut reader = open(storage, segment)?;
+    let mut next = segment.base_offset;
     while let Next::Frame(at) = reader.next()? {
         let Frame::Batch(frame) = at.frame else { return Ok(false) };
         next = Offset(next.0.saturating_add(frame.records_count().into()));
@@ -116,13 +117,16 @@ fn open(storage: &dyn Storage, segment: &SegmentInfo) -> Result<SegmentReader, E
 /// The last index entry that points into the segment. A binary search skips the zeros of a preallocated index.
 fn last_index_entry(storage: &dyn Storage, segment: &SegmentInfo) -> Option<(Offset, u64)> {
     let index = storage.open(&segment.path.with_extension("index")).ok()?;
-    let (mut low, mut high, mut found) = (0, index.size().ok()? / 8, None);
+    let mut low = 0;
+    let mut high = index.size().ok()? / 8;
+    let mut found = None;
     let mut probe = high.checked_sub(1)?;
     while low < high {
         let mut entry = [0; 8];
         read_full_at(&*index, probe * 8, &mut entry).ok()?;
         let entry = u64::from_be_bytes(entry);
-        let (delta, position) = (entry >> 32, entry & u64::from(u32::MAX));
+        let delta = entry >> 32;
+        let position = entry & u64::from(u32::MAX);
         if (1..segment.len).contains(&position) {
             found = Some((Offset(segment.base_offset.0.saturating_add_unsigned(delta)), position));
             low = probe + 1;

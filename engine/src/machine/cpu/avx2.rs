@@ -66,7 +66,9 @@ impl Cpu for Avx2 {
 
     #[inline(always)]
     fn is_like(self, bytes: &[u8; BLOCK], expected: &[u8; BLOCK], mask: &[u8; BLOCK]) -> bool {
-        let (bytes, expected, mask) = (load(bytes), load(expected), load(mask));
+        let bytes = load(bytes);
+        let expected = load(expected);
+        let mask = load(mask);
         // SAFETY: `self` proves AVX2.
         unsafe {
             let low = _mm256_and_si256(_mm256_xor_si256(bytes[0], expected[0]), mask[0]);
@@ -78,14 +80,20 @@ impl Cpu for Avx2 {
 
     #[inline(always)]
     fn nh(self, sum: u128, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u128, bool) {
-        let (block, mask, keys) = (load(block), load(prefix_mask(len)), load_words(keys));
+        let block = load(block);
+        let mask = load(prefix_mask(len));
+        let keys = load_words(keys);
         // SAFETY: `self` proves AVX2 and PCLMULQDQ. Every bit pattern of the result is a valid `u128`.
         unsafe {
-            let (low, high) = (_mm256_and_si256(block[0], mask[0]), _mm256_and_si256(block[1], mask[1]));
+            let low = _mm256_and_si256(block[0], mask[0]);
+            let high = _mm256_and_si256(block[1], mask[1]);
             let is_ascii = _mm256_movemask_epi8(_mm256_or_si256(low, high)) == 0;
-            let (low, high) = (_mm256_xor_si256(low, keys[0]), _mm256_xor_si256(high, keys[1]));
-            let (a, b) = (_mm256_castsi256_si128(low), _mm256_extracti128_si256::<1>(low));
-            let (c, d) = (_mm256_castsi256_si128(high), _mm256_extracti128_si256::<1>(high));
+            let low = _mm256_xor_si256(low, keys[0]);
+            let high = _mm256_xor_si256(high, keys[1]);
+            let a = _mm256_castsi256_si128(low);
+            let b = _mm256_extracti128_si256::<1>(low);
+            let c = _mm256_castsi256_si128(high);
+            let d = _mm256_extracti128_si256::<1>(high);
             let products = _mm_xor_si128(
                 _mm_xor_si128(_mm_clmulepi64_si128::<1>(a, a), _mm_clmulepi64_si128::<1>(b, b)),
                 _mm_xor_si128(_mm_clmulepi64_si128::<1>(c, c), _mm_clmulepi64_si128::<1>(d, d)),
@@ -96,12 +104,16 @@ impl Cpu for Avx2 {
 
     #[inline(always)]
     fn nh32(self, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u64, bool) {
-        let (block, mask, keys) = (load(block), load(prefix_mask(len)), load_words(keys));
+        let block = load(block);
+        let mask = load(prefix_mask(len));
+        let keys = load_words(keys);
         // SAFETY: `self` proves AVX2.
         unsafe {
-            let (low, high) = (_mm256_and_si256(block[0], mask[0]), _mm256_and_si256(block[1], mask[1]));
+            let low = _mm256_and_si256(block[0], mask[0]);
+            let high = _mm256_and_si256(block[1], mask[1]);
             let is_ascii = _mm256_movemask_epi8(_mm256_or_si256(low, high)) == 0;
-            let (low, high) = (_mm256_add_epi32(low, keys[0]), _mm256_add_epi32(high, keys[1]));
+            let low = _mm256_add_epi32(low, keys[0]);
+            let high = _mm256_add_epi32(high, keys[1]);
             let four = _mm256_add_epi64(
                 _mm256_mul_epu32(low, _mm256_srli_epi64::<32>(low)),
                 _mm256_mul_epu32(high, _mm256_srli_epi64::<32>(high)),

@@ -62,7 +62,9 @@ impl Cpu for Neon {
 
     #[inline(always)]
     fn is_like(self, bytes: &[u8; BLOCK], expected: &[u8; BLOCK], mask: &[u8; BLOCK]) -> bool {
-        let (bytes, expected, mask) = (load(bytes), load(expected), load(mask));
+        let bytes = load(bytes);
+        let expected = load(expected);
+        let mask = load(mask);
         // SAFETY: NEON is part of the baseline.
         unsafe {
             let mut different = vdupq_n_u8(0);
@@ -75,7 +77,9 @@ impl Cpu for Neon {
 
     #[inline(always)]
     fn nh(self, mut sum: u128, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u128, bool) {
-        let (block, mask, keys) = (load(block), load(prefix_mask(len)), load_words(keys));
+        let block = load(block);
+        let mask = load(prefix_mask(len));
+        let keys = load_words(keys);
         // SAFETY: `self` proves PMULL.
         unsafe {
             let mut all = vdupq_n_u8(0);
@@ -91,10 +95,13 @@ impl Cpu for Neon {
 
     #[inline(always)]
     fn nh32(self, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u64, bool) {
-        let (block, mask, keys) = (load(block), load(prefix_mask(len)), load_words(keys));
+        let block = load(block);
+        let mask = load(prefix_mask(len));
+        let keys = load_words(keys);
         // SAFETY: NEON is part of the baseline.
         unsafe {
-            let (mut sums, mut all) = (vdupq_n_u64(0), vdupq_n_u8(0));
+            let mut sums = vdupq_n_u64(0);
+            let mut all = vdupq_n_u8(0);
             for at in 0..4 {
                 let bytes = vandq_u8(block[at], mask[at]);
                 let factors = vreinterpretq_u64_u32(vaddq_u32(vreinterpretq_u32_u8(bytes), keys[at]));

@@ -44,7 +44,8 @@ pub(crate) trait Cpu: Copy {
     /// of its key. The bound is 2⁻³².
     #[inline(always)]
     fn nh32(self, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u64, bool) {
-        let (mut sum, mut all) = (0_u64, 0);
+        let mut sum = 0_u64;
+        let mut all = 0;
         for (word, key) in words(block, len).into_iter().zip(keys) {
             let half = |shift: u32| u64::from(((word >> shift) as u32).wrapping_add((key >> shift) as u32));
             (sum, all) = (sum.wrapping_add(half(0) * half(32)), all | word);
@@ -93,7 +94,8 @@ pub(crate) fn prefix_mask(len: usize) -> &'static [u8; BLOCK] {
 /// A zero-padded copy of the first block of `bytes`, for input that ends too early for a whole vector load.
 #[cold]
 pub(crate) fn padded_block(bytes: &[u8]) -> [u8; BLOCK] {
-    let (mut block, len) = ([0; BLOCK], bytes.len().min(BLOCK));
+    let mut block = [0; BLOCK];
+    let len = bytes.len().min(BLOCK);
     block[..len].copy_from_slice(&bytes[..len]);
     block
 }
@@ -102,7 +104,8 @@ pub(crate) fn padded_block(bytes: &[u8]) -> [u8; BLOCK] {
 #[inline(always)]
 #[expect(clippy::little_endian_bytes, reason = "the order of vector lanes, not a field of a log")]
 pub(crate) fn words(block: &[u8; BLOCK], len: usize) -> [u64; 8] {
-    let (block, mask) = (block.as_chunks().0, prefix_mask(len).as_chunks().0);
+    let block = block.as_chunks().0;
+    let mask = prefix_mask(len).as_chunks().0;
     let mut words = [0; 8];
     for (at, word) in words.iter_mut().enumerate() {
         *word = u64::from_le_bytes(block[at]) & u64::from_le_bytes(mask[at]);

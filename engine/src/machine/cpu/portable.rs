@@ -32,7 +32,8 @@ impl Cpu for Portable {
 
     #[inline(always)]
     fn probe(self, words: &[u64; 8], mask: u32, value: u32) -> (u32, u32) {
-        let (mut equal, mut zero) = (0, 0);
+        let mut equal = 0;
+        let mut zero = 0;
         for (at, word) in words.iter().enumerate() {
             equal |= u32::from(*word as u32 & mask == value) << at;
             zero |= u32::from(*word as u32 == 0) << at;

@@ -49,7 +49,8 @@ impl Work for CheckBytes {
                 assert_eq!(cpu.is_same_start(&one, &other, len), changed >= len, "{what}");
                 assert_eq!(cpu.is_same_start(&one[..len], &other[..len], len), changed >= len, "{what}");
                 assert!(!cpu.is_same_start(&one, &one[..len], len + 1), "{what}");
-                let (block, bytes) = (other.first_chunk().unwrap(), &other[..len.min(BLOCK)]);
+                let block = other.first_chunk().unwrap();
+                let bytes = &other[..len.min(BLOCK)];
                 let mask = std::array::from_fn(|at| if at < len { 0x80 } else { 0x7f });
                 let is_like = cpu.is_like(one.first_chunk().unwrap(), block, &mask);
                 assert_eq!(is_like, changed >= bytes.len(), "{what}");

@@ -53,7 +53,8 @@ fn compare(
     mut keep: impl FnMut(usize) -> usize,
 ) {
     for (file, expected) in expected.iter().enumerate() {
-        let (mut kept, mut seen) = (0, 0);
+        let mut kept = 0;
+        let mut seen = 0;
         loop {
             let block = reader.next(kept).expect("a readable file").expect("a block");
             let from = seen - kept;
@@ -225,7 +226,8 @@ fn invalid_requests_are_refused_and_change_nothing() {
     let content = Noise(29).bytes(10_000);
     let file = Scratch::new(&content);
     let mut reader = DirectReader::new(2, 8192).expect("a ring");
-    let (from, to) = (2, 1);
+    let from = 2;
+    let to = 1;
     assert!(reader.push(file.open(), from..to).is_err());
     assert_eq!(reader.push(file.open(), 0..10_000).expect("a valid range"), 0);
     assert!(reader.next(1).is_err(), "there is nothing to keep yet");

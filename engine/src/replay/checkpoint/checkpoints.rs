@@ -13,7 +13,8 @@ use crate::types::Offset;
 /// ```
 /// # use std::ops::ControlFlow;
 /// # use redrive::replay::Checkpoints;
-/// # let (log_dir, cache) = ("../tests/fixtures/txn-state-50", tempfile::tempdir()?);
+/// # let log_dir = "../tests/fixtures/txn-state-50";
+/// # let cache = tempfile::tempdir()?;
 /// let checkpoints = Checkpoints::In(cache.path().into());
 /// for partition in redrive::replay(log_dir)?.durable_only(true).run()?.partitions {
 ///     partition.write_checkpoint(&checkpoints, &|_bytes| ControlFlow::Continue(()))?;

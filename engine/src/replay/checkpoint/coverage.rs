@@ -50,7 +50,9 @@ impl CoveredSegment {
         let mut reader = SegmentReader::open(storage, path, base_offset, len, access)?;
         let (inode, modified_ms) = stamp(reader.file());
         let mut covered = Self { base_offset, len, inode, modified_ms, leader_epoch: -1, ..Self::default() };
-        let (mut crc, mut end, mut paced) = (crc32fast::Hasher::new(), 0, 0);
+        let mut crc = crc32fast::Hasher::new();
+        let mut end = 0;
+        let mut paced = 0;
         while let Next::Frame(found) = reader.next()?
             && let Frame::Batch(batch) = found.frame
             && batch.verify().is_ok()

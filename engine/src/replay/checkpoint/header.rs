@@ -125,7 +125,8 @@ impl Header {
                 crc: body.try_get_u32()?,
             });
         }
-        let (last, end) = (header.segments.last(), header.end_offset);
+        let last = header.segments.last();
+        let end = header.end_offset;
         let is_valid = header.layout.is_valid()
             && header.ids.iter().sum::<u64>() <= header.layout.bytes() / 8
             && last.is_none_or(|last| last.base_offset == end || last.base_offset < end && last.len > 0);

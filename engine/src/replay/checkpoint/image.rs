@@ -44,7 +44,8 @@ impl<'a> StoredRecord<'a> {
     }
 
     fn parse(rest: &mut &'a [u8]) -> Result<Self, Mismatch> {
-        let (offset, stored_bytes) = (Offset(rest.try_get_i64()?), rest.try_get_u32()?);
+        let offset = Offset(rest.try_get_i64()?);
+        let stored_bytes = rest.try_get_u32()?;
         let [id, value] = [rest.try_get_u32()?, rest.try_get_u32()?]
             .map(|len| rest.split_off(..len as usize).ok_or(Mismatch::Corrupt("a record is truncated")));
         Ok(Self { offset, stored_bytes, id: id?, value: value? })

@@ -124,7 +124,8 @@ impl Layout {
         id: &[u8],
         read: impl Fn(u32) -> Result<Block, Mismatch>,
     ) -> Result<Vec<Location>, Mismatch> {
-        let ((tag, numbers), mut found) = (self.probe(id), Vec::new());
+        let (tag, numbers) = self.probe(id);
+        let mut found = Vec::new();
         let low = |word: u64, bits: u8| word & ((1 << bits) - 1);
         for number in numbers {
             let block = read(number)?;

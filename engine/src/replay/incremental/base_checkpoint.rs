@@ -38,7 +38,8 @@ impl OpenCheckpoint {
     }
 
     pub(crate) fn status(&self) -> CheckpointStatus {
-        let (header, is_verified) = (&self.image.header, self.is_verified.load(Ordering::Relaxed));
+        let header = &self.image.header;
+        let is_verified = self.is_verified.load(Ordering::Relaxed);
         match self.rejected.get().cloned() {
             None => CheckpointStatus {
                 is_used: true,
@@ -63,7 +64,8 @@ pub(crate) fn write(
 ) -> Result<u64, Error> {
     let _no_compaction = layer.cleaning.lock();
     let (records, locations) = layer.locate(&|_| true);
-    let (log, mut end) = (&records.snapshot, layer.end());
+    let log = &records.snapshot;
+    let mut end = layer.end();
     let refuse =
         |reason| Error::Config { reason: format!("cannot checkpoint {}: {reason}", log.topic_partition) };
     let path =
@@ -79,7 +81,8 @@ pub(crate) fn write(
         locations.iter().map(|at| Location { batch: at.batch - records.base, ..*at }).collect();
     let mut writer =
         ImageWriter::new(&relative).ok_or_else(|| refuse("it is too large; compact it first"))?;
-    let (mut relative, mut cursor) = (relative.into_iter(), Cursor::default());
+    let mut relative = relative.into_iter();
+    let mut cursor = Cursor::default();
     for step in locations.chunks(RECORDS_PER_STEP) {
         let before = writer.header.live_bytes;
         records.read(
@@ -97,7 +100,8 @@ pub(crate) fn write(
             return Err(Error::Cancelled);
         }
     }
-    let (header, files) = (&mut writer.header, records.files());
+    let header = &mut writer.header;
+    let files = records.files();
     for (number, info) in log.segments.iter().enumerate() {
         let len = if number == end.segment { end.position } else { info.len };
         header.segments.push(CoveredSegment::read(&*files, &SegmentInfo { len, ..info.clone() }, pace)?);

@@ -135,7 +135,8 @@ impl Stack {
     }
 
     fn replay(&self) -> Result<Layer, Error> {
-        let (records, start) = (self.top.records(), Start::default());
+        let records = self.top.records();
+        let start = Start::default();
         let context = Context {
             storage: &*records.files(),
             io: IoUsed::Pread,
@@ -219,10 +220,8 @@ impl Stack {
     pub(crate) fn unfinished(&self, states: &[TransactionState]) -> Option<Unfinished> {
         self.layered(|| {
             let stored = self.checkpoint().map(|checkpoint| checkpoint.image.stored(states)).transpose()?;
-            let (mut found, cursor) = (
-                Unfinished { stored: stored.unwrap_or_default(), ..Unfinished::default() },
-                &mut Cursor::default(),
-            );
+            let mut found = Unfinished { stored: stored.unwrap_or_default(), ..Unfinished::default() };
+            let cursor = &mut Cursor::default();
             for layer in self.layers().filter(|layer| layer.index.len() > 0) {
                 let mut entries = Vec::new();
                 for entry in std::mem::take(&mut found) {
@@ -258,8 +257,9 @@ impl Stack {
         let upper = || self.layers().filter(|layer| layer.start.is_resumed());
         let lookups = upper().map(|layer| layer.index.len() as u64).sum::<u64>();
         let adjust = || {
-            let (mut summary, mut seen, cursor) =
-                (self.bottom_summary(), HashSet::new(), &mut Cursor::default());
+            let mut summary = self.bottom_summary();
+            let mut seen = HashSet::new();
+            let cursor = &mut Cursor::default();
             for layer in upper().rev() {
                 // Entries first, since the deleted ids may include ids that have one.
                 layer.for_each(&TransactionState::ALL, &mut |entry| {
@@ -286,9 +286,10 @@ impl Stack {
     /// corrupt.
     pub(crate) fn verify(&self, pace: Pace<'_>) -> Result<(), Error> {
         let Some(checkpoint) = self.checkpoint() else { return Ok(()) };
-        let (records, image) = (self.top.records(), &checkpoint.image);
-        let (files, mut segments) =
-            (records.files(), image.header.segments.iter().zip(&records.snapshot.segments));
+        let records = self.top.records();
+        let image = &checkpoint.image;
+        let files = records.files();
+        let mut segments = image.header.segments.iter().zip(&records.snapshot.segments);
         let checked =
             image.verify(pace).and_then(|()| match checkpoint.is_verified.load(Ordering::Relaxed) {
                 true => Ok(()),

@@ -45,11 +45,13 @@ impl<W: Words, I: Identity> Work for Apply<'_, W, I> {
     fn run<C: Cpu>(mut self, cpu: C) -> usize {
         let Self { shape, candidates, .. } = self;
         let Some(first) = candidates.first() else { return 0 };
-        let (mut matches, mut left, mut done) =
-            (Probed { items: [(first, Found::default()); RUN], len: 0 }, Vec::new(), 0);
+        let mut matches = Probed { items: [(first, Found::default()); RUN], len: 0 };
+        let mut left = Vec::new();
+        let mut done = 0;
         candidates.iter().take(AHEAD).for_each(|candidate| self.prefetch(candidate));
         while done < candidates.len() {
-            let (rest, space) = (&candidates[done..], shape.capacity().saturating_sub(self.words.len()));
+            let rest = &candidates[done..];
+            let space = shape.capacity().saturating_sub(self.words.len());
             if space < rest.len().min(RUN / 4) {
                 break;
             }
@@ -84,7 +86,8 @@ impl<'a, W: Words, I: Identity> Apply<'a, W, I> {
         matches: &mut Probed<'a>,
         left: &mut Vec<&'a Candidate>,
     ) -> Self {
-        let (mut matched, mut later) = (0, candidates.get(AHEAD..).unwrap_or_default().iter());
+        let mut matched = 0;
+        let mut later = candidates.get(AHEAD..).unwrap_or_default().iter();
         for candidate in &candidates[..len] {
             if let Some(later) = later.next() {
                 self.prefetch(later);

@@ -92,11 +92,13 @@ impl<'a> Writer<'a> {
         if self.extent.next + count + WORDS > self.extent.end {
             *self.extent = self.arena.take(EXTENT_WORDS.max(count + WORDS))?;
         }
-        let (at, mut done) = (self.extent.next, 0);
+        let at = self.extent.next;
+        let mut done = 0;
         self.extent.next += count;
         prefetch_at(self.words, at + 8 * WORDS);
         while done < count {
-            let (stored, block) = (&self.words[at + done..at + done + WORDS], &id[8 * done..][..BLOCK]);
+            let stored = &self.words[at + done..at + done + WORDS];
+            let block = &id[8 * done..][..BLOCK];
             for (to, word) in stored.iter().zip(block.as_chunks().0) {
                 to.store(u64::from_ne_bytes(*word), Ordering::Relaxed);
             }

@@ -73,8 +73,8 @@ impl CandidateList {
     /// exceed 4 GiB.
     #[inline(always)]
     pub(crate) fn push(&mut self, bytes: &[u8], len: usize, hash: u64, newest: Newest) -> Option<()> {
-        let (long_at, head) =
-            (self.long_ids.len(), bytes.first_chunk().copied().unwrap_or_else(|| padded_block(bytes)));
+        let long_at = self.long_ids.len();
+        let head = bytes.first_chunk().copied().unwrap_or_else(|| padded_block(bytes));
         if len > BLOCK {
             let end = u32::try_from(long_at + len.next_multiple_of(BLOCK)).ok()?;
             self.long_ids.extend_from_slice(&bytes[..len.next_multiple_of(BLOCK).min(bytes.len())]);

@@ -94,7 +94,8 @@ pub(crate) fn sort_by_address(entries: &mut Vec<Newest>) {
     let mut sorted = entries.clone();
     for shift in (0..u64::BITS - different.leading_zeros()).step_by(DIGIT_BITS as usize) {
         let digit = |entry: &Newest| (entry.address() >> shift) as usize % (1 << DIGIT_BITS);
-        let (mut next, mut total) = ([0; 1 << DIGIT_BITS], 0);
+        let mut next = [0; 1 << DIGIT_BITS];
+        let mut total = 0;
         entries.iter().for_each(|entry| next[digit(entry)] += 1);
         next.iter_mut().for_each(|count| total += std::mem::replace(count, total));
         for entry in entries.iter() {

@@ -90,7 +90,8 @@ impl<'a, K: Keys> Identity for InLog<'a, K> {
 
     #[inline(always)]
     fn is_key(&mut self, cpu: impl Cpu, candidate: &Candidate, slot: Found) -> bool {
-        let (older, len) = (Newest(slot.content()), candidate.id_len as usize);
+        let older = Newest(slot.content());
+        let len = candidate.id_len as usize;
         if older.is_side() {
             return self.side.is(older.address(), candidate.id(self.long_ids));
         }

@@ -48,10 +48,14 @@ pub(crate) struct ApplyContext<'a, K> {
 /// Applies candidates through `Table::exclusive` or `Table::shared`.
 macro_rules! apply {
     ($index:ident, $access:ident, $candidates:ident, $with:expr) => {{
-        let (ApplyContext { hasher, long_ids, keys, side, extent }, candidates) = ($with, $candidates);
-        let (cpu, shape, is_late) = (hasher.cpu(), $index.table.shape(), $index.is_late);
-        let ((words, notes), log, changes) =
-            ($index.table.$access(), InLog { long_ids, keys, side }, &mut [0; 16]);
+        let ApplyContext { hasher, long_ids, keys, side, extent } = $with;
+        let candidates = $candidates;
+        let cpu = hasher.cpu();
+        let shape = $index.table.shape();
+        let is_late = $index.is_late;
+        let (words, notes) = $index.table.$access();
+        let log = InLog { long_ids, keys, side };
+        let changes = &mut [0; 16];
         let applied = match ($index.form, &$index.arena) {
             (Form::InLog, _) => cpu.run(Apply { shape, words, candidates, side, identity: log, changes }),
             (_, Some(arena)) => {
@@ -189,7 +193,9 @@ impl Index {
     /// The entries with one of `marks`, in no order.
     pub(crate) fn with_marks(&self, marks: impl IntoIterator<Item = Mark>) -> Vec<Newest> {
         let wanted = marks.into_iter().fold(0_usize, |set, mark| set | 1 << mark.code());
-        let (mut found, mut buffer, mut count) = (Vec::new(), [Newest(0); 256], 0);
+        let mut found = Vec::new();
+        let mut buffer = [Newest(0); 256];
+        let mut count = 0;
         self.table.for_each_line(|slots| {
             for entry in slots.iter().map(newest) {
                 buffer[count % 256] = entry;

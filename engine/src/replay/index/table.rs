@@ -259,7 +259,8 @@ impl Shape {
         hash: u64,
         mut is_key: impl FnMut(Found) -> bool,
     ) -> Probe {
-        let (mut line, mut probe) = (self.home(hash), self.tag(hash));
+        let mut line = self.home(hash);
+        let mut probe = self.tag(hash);
         loop {
             let (equal, empty) = cpu.probe(&words.line(line), PROBE_MASK as u32, probe as u32);
             // An empty slot looks like tag 0 in its home.
@@ -447,7 +448,8 @@ impl Table {
         to: Shape,
         (mut into, notes): (impl Words, &[AtomicU64]),
     ) -> bool {
-        let (Shape { bits, first_bits }, (mut words, old_notes)) = (self.shape, self.shared());
+        let Shape { bits, first_bits } = self.shape;
+        let (mut words, old_notes) = self.shared();
         for number in numbers {
             for (slot, word) in words.line(number).into_iter().take_while(|word| *word != 0).enumerate() {
                 let old_home = (number as u64).wrapping_sub(word >> TAG_BITS & DISPLACEMENT_MAX) & mask(bits);

@@ -125,7 +125,8 @@ fn apply_all(
     hasher: &IdHasher,
     expected: usize,
 ) {
-    let (side, mut extent) = (Side::default(), Extent::default());
+    let side = Side::default();
+    let mut extent = Extent::default();
     let mut left = candidates;
     while !left.is_empty() {
         let with = ApplyContext { hasher, long_ids, keys: &log, side: &side, extent: &mut extent };
@@ -144,7 +145,8 @@ fn apply_all(
 fn notes_that_begin_during_a_load_find_the_earlier_ids() {
     let (records, ids) = if cfg!(miri) { (40, 9) } else { (20_000, 3_000) };
     for (form, cpu) in FORMS[1..].iter().flat_map(|form| CpuKind::all().into_iter().map(|cpu| (*form, cpu))) {
-        let (hasher, log) = (IdHasher::new(form == Form::ByHash, cpu), log(records, ids, 3));
+        let hasher = IdHasher::new(form == Form::ByHash, cpu);
+        let log = log(records, ids, 3);
         let (candidates, long_ids) = candidates(&log, &hasher);
         let (early, late) = candidates.split_at(ids / 2);
         let mut index = index(Form::InLog, 0);
@@ -202,7 +204,9 @@ fn threads_that_insert_the_same_ids_leave_one_entry_each() {
                     scope.spawn(|| {
                         let mut extent = Extent::default();
                         while let Some(chunk) = chunks.get(next.fetch_add(1, Ordering::Relaxed)) {
-                            let (hasher, long_ids, keys) = (&hasher, &extra[..], &&log);
+                            let hasher = &hasher;
+                            let long_ids = &extra[..];
+                            let keys = &&log;
                             let with =
                                 ApplyContext { hasher, long_ids, keys, side: &side, extent: &mut extent };
                             assert_eq!(index.apply_shared(chunk, with), chunk.len());
@@ -309,7 +313,8 @@ fn different_ids_with_equal_hashes_stay_distinct_in_every_form() {
     for (form, cpu) in
         FORMS.into_iter().flat_map(|form| CpuKind::all().into_iter().map(move |cpu| (form, cpu)))
     {
-        let (hasher, mut index) = (IdHasher::new(form == Form::ByHash, cpu), index(form, 0));
+        let hasher = IdHasher::new(form == Form::ByHash, cpu);
+        let mut index = index(form, 0);
         let (mut candidates, long_ids) = candidates(&log, &hasher);
         candidates.iter_mut().for_each(|candidate| candidate.hash = 7);
         apply_all(&mut index, &candidates, &long_ids, &log, &hasher, 0);
@@ -344,9 +349,13 @@ fn entries_move_while_newer_records_are_applied() {
         let mut index = index(form, records);
         apply_all(&mut index, &candidates[..records / 2], &extra, &log, &hasher, ids);
         index.end_notes();
-        let (index, appended) = (&index, &candidates[records / 2..]);
-        let (keys, side) = (&Turns(&log), &Side::default());
-        let (hasher, long_ids, left) = (&hasher, &extra[..], &AtomicUsize::new(3));
+        let index = &index;
+        let appended = &candidates[records / 2..];
+        let keys = &Turns(&log);
+        let side = &Side::default();
+        let hasher = &hasher;
+        let long_ids = &extra[..];
+        let left = &AtomicUsize::new(3);
         thread::scope(|scope| {
             for first in 0..3 {
                 scope.spawn(move || {

@@ -87,8 +87,8 @@ impl OffsetsBuilder {
     }
 
     fn charge(&self, partition: &PartitionContext<'_>, held_bytes: usize) -> Result<usize, Error> {
-        let (bytes, keys) =
-            (self.bytes.load(Ordering::Relaxed) + held_bytes, self.keys.load(Ordering::Relaxed));
+        let bytes = self.bytes.load(Ordering::Relaxed) + held_bytes;
+        let keys = self.keys.load(Ordering::Relaxed);
         partition.ids.store(keys, Ordering::Relaxed);
         partition.charge.set_bytes(bytes as u64, keys).map(|()| bytes)
     }
@@ -156,7 +156,8 @@ impl MapBuilder for OffsetsBuilder {
 
         let mut transactions = self.transactions.lock();
         ended.clear();
-        let (added, held_bytes) = (span.and_then(|span| transactions.add(span, ended)), transactions.bytes());
+        let added = span.and_then(|span| transactions.add(span, ended));
+        let held_bytes = transactions.bytes();
         drop(transactions);
         added.ok_or_else(|| self.transaction_too_large(partition))?;
         self.update(partition, &ended.copies.updates, ended.copies.buffers(), by_table)?;
@@ -164,8 +165,10 @@ impl MapBuilder for OffsetsBuilder {
     }
 
     fn finish(mut self, partition: &PartitionContext<'_>) -> Result<Built, Error> {
-        let (transactions, mut ended) = (self.transactions.get_mut(), Ended::default());
-        let (open, held_bytes) = (transactions.finish(&mut ended), transactions.bytes());
+        let transactions = self.transactions.get_mut();
+        let mut ended = Ended::default();
+        let open = transactions.finish(&mut ended);
+        let held_bytes = transactions.bytes();
         let open = open.ok_or_else(|| self.transaction_too_large(partition))?;
         self.update(partition, &ended.copies.updates, ended.copies.buffers(), &mut Vec::new())?;
         let bytes = self.charge(partition, held_bytes)?;

@@ -156,13 +156,16 @@ pub(crate) fn check_record(
 }
 
 fn read_record(scan: &mut Scan<'_, OffsetCandidates>, record: &Record<'_>) -> Result<(), ScanError> {
-    let (offset, value, found) = (record.offset, record.value, &mut scan.found);
+    let offset = record.offset;
+    let value = record.value;
+    let found = &mut scan.found;
     let stored = record.key.ok_or(Reason::NullKey(offset))?;
     let key = Key::parse(stored).map_err(|fault| undecodable(offset, "key", fault))?;
     check_record(key, stored, value).map_err(|(part, fault)| undecodable(offset, part, fault))?;
     match key {
         Key::Offset(OffsetKey { group, topic, partition }) => {
-            let (group, topic) = (decode_utf8(group), decode_utf8(topic));
+            let group = decode_utf8(group);
+            let topic = decode_utf8(topic);
             let key = OffsetKey { group: group.as_bytes(), topic: topic.as_bytes(), partition };
             let update =
                 found.copy(scan.hasher, offset, |out| key.encode(out), value.map(|value| [value, &[]]))?;
@@ -216,7 +219,8 @@ impl Candidates for OffsetCandidates {
         position: u64,
         _: Option<(&[u8], usize)>,
     ) -> Result<(), BatchFailure> {
-        let (frame, found) = (batch.frame(), &scan.found);
+        let frame = batch.frame();
+        let found = &scan.found;
         let before =
             (found.updates.len(), found.group_updates.len(), found.events.len(), found.group_records);
         let read = scan.each_record(batch, segment, position, |scan, record| {

@@ -36,10 +36,12 @@ impl Work for ReadBatches<'_, '_> {
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> Group {
         let Self { scan: Scan { hasher, found, stats, tracker, .. }, window, positions, last_offset } = self;
-        let (mut at, mut batches) = (positions.start, 0);
+        let mut at = positions.start;
+        let mut batches = 0;
         while at < positions.end {
             let Ok(frame) = BatchFrame::new(&window[at..]) else { break };
-            let (base, first) = (frame.base_offset(), found.updates.len());
+            let base = frame.base_offset();
+            let first = found.updates.len();
             if base < tracker.expected
                 || frame.last_offset() > last_offset
                 || frame.compression() != Ok(Compression::None)
@@ -65,7 +67,8 @@ impl Work for ReadBatches<'_, '_> {
             }
             stats.gaps += u64::from(base > tracker.expected);
             stats.gap_offsets += base.0.abs_diff(tracker.expected.0);
-            let (expected, expected_before) = (frame.last_offset().next(), tracker.expected);
+            let expected = frame.last_offset().next();
+            let expected_before = tracker.expected;
             *tracker = OffsetTracker { expected, expected_before, end: Some(expected), ..*tracker };
             (at, batches) = (at + frame.size(), batches + 1);
         }
@@ -92,17 +95,26 @@ fn commits(
     frame: &BatchFrame<'_>,
     OffsetCandidates { updates, shapes, .. }: &mut OffsetCandidates,
 ) -> Option<u64> {
-    let (mut at, end, keys) = (start + HEADER_LEN, start + frame.size(), hasher.short_keys()?);
-    let (first, base, count) = (updates.len(), frame.base_offset().0, frame.records_count() as usize);
+    let mut at = start + HEADER_LEN;
+    let end = start + frame.size();
+    let keys = hasher.short_keys()?;
+    let first = updates.len();
+    let base = frame.base_offset().0;
+    let count = frame.records_count() as usize;
     // Deltas stay zigzag-encoded: 2n for n, and odd if negative.
-    let (mut next_delta, mut all_deltas, mut tombstones, mut done) = (0, 0, 0, 0);
+    let mut next_delta = 0;
+    let mut all_deltas = 0;
+    let mut tombstones = 0;
+    let mut done = 0;
     // The count is not trusted until the records are read, and each of them has more than 16 bytes.
     updates.resize(first + count.min(frame.size() / 16), Update::NONE);
     let slots = &mut updates[first..];
     while done < slots.len() {
         let mut record: &View = window.get(at..)?.first_chunk()?;
-        let (shape, run_start) = (shapes.find(cpu, record)?, done);
-        let (key_at, key_len) = (usize::from(shape.update.key_at as u8), shape.update.key_len as usize);
+        let shape = shapes.find(cpu, record)?;
+        let run_start = done;
+        let key_at = usize::from(shape.update.key_at as u8);
+        let key_len = shape.update.key_len as usize;
         // The records of one topic usually have one shape.
         while let Some(slot) = slots.get_mut(done) {
             prefetch_far(record, AHEAD, 2);

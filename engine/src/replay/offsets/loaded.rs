@@ -77,7 +77,8 @@ impl Outcome for OffsetsPartition {
     }
 
     fn new(job: &Job<'_>, result: Result<(OffsetMap, PartitionStats), Error>, _: Counting) -> Self {
-        let (topic_partition, directory) = (job.topic_partition.clone(), job.directory.clone());
+        let topic_partition = job.topic_partition.clone();
+        let directory = job.directory.clone();
         Self { topic_partition, directory, notices: job.notices.clone(), result }
     }
 

@@ -151,8 +151,8 @@ impl OffsetMap {
 
     /// A group's committed offset in one partition. Pending offsets do not count.
     pub fn get(&self, group: &str, topic: &str, partition: i32) -> Option<CommittedOffset> {
-        let (key, mut bytes) =
-            (OffsetKey { group: group.as_bytes(), topic: topic.as_bytes(), partition }, Vec::new());
+        let key = OffsetKey { group: group.as_bytes(), topic: topic.as_bytes(), partition };
+        let mut bytes = Vec::new();
         key.encode(&mut bytes).ok()?;
         CommittedOffset::new(key, self.entry(self.hasher.hash(&bytes), &bytes)?.live()?)
     }
@@ -182,7 +182,8 @@ impl OffsetMap {
             }
         }
         for open in &self.open {
-            let (producer_id, producer_epoch) = (open.first.producer_id, open.producer_epoch);
+            let producer_id = open.first.producer_id;
+            let producer_epoch = open.producer_epoch;
             let buffers = open.held.buffers();
             for update in &open.held.updates {
                 // A tombstone also removes the key from every open transaction.
@@ -215,7 +216,8 @@ impl Parts<'_> {
         let Self { mut offsets, group, members, mut pending } = self;
         offsets.sort_unstable_by_key(|(key, _)| (key.topic, key.partition));
         pending.sort_unstable_by(|a, b| {
-            let (x, y) = (&a.offset, &b.offset);
+            let x = &a.offset;
+            let y = &b.offset;
             (&x.topic, x.partition, a.producer_id).cmp(&(&y.topic, y.partition, b.producer_id))
         });
         let deleted = group.and_then(Entry::deleted);

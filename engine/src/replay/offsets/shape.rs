@@ -33,8 +33,9 @@ pub(super) struct Shape {
 impl Shape {
     #[inline(always)]
     pub(super) fn matches(&self, cpu: impl Cpu, record: &View) -> bool {
-        let (record, expected, mask) =
-            (record.as_chunks().0, self.expected.as_chunks().0, self.mask.as_chunks().0);
+        let record = record.as_chunks().0;
+        let expected = self.expected.as_chunks().0;
+        let mask = self.mask.as_chunks().0;
         let short = cpu.is_like(&record[0], &expected[0], &mask[0])
             && cpu.is_like(&record[1], &expected[1], &mask[1]);
         short
@@ -62,7 +63,8 @@ impl Shape {
         mask[timestamp_at..position(rest)].fill(0x80);
 
         let key_len = usize::try_from(read_varint(&mut rest)?).ok()?;
-        let (key_at, key) = (position(rest), rest.split_off(..key_len)?);
+        let key_at = position(rest);
+        let key = rest.split_off(..key_len)?;
         relax_key(key, &mut mask[key_at..][..key_len])?;
         let value_len = read_varint(&mut rest)?;
         let value_at = position(rest);

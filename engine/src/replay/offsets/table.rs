@@ -253,7 +253,8 @@ impl Table {
         if self.len >= KEYS_PER_BUCKET * self.buckets.len() {
             self.grow()?;
         }
-        let (key, tag) = (update.key(buffers), tag(update.hash));
+        let key = update.key(buffers);
+        let tag = tag(update.hash);
         let (slot, found) = self.find(tag, |at| Entry(&self.entries[at..]).key() == key);
         let size = found.map_or(0, |at| Entry(&self.entries[at..]).number(LINES) * BLOCK);
         let needed = HEADER + key.len() + update.value_len as usize;
@@ -317,7 +318,8 @@ impl Work for Apply<'_> {
         let group = |number: usize| updates.chunks(GROUP).nth(number).unwrap_or_default();
         let mut guesses = [[0; GROUP]; 2];
         for number in 0..updates.len().div_ceil(GROUP) + 2 {
-            let (buckets, entries) = (&mut table.buckets[..], &mut table.entries[..]);
+            let buckets = &mut table.buckets[..];
+            let entries = &mut table.entries[..];
             for update in group(number) {
                 prefetch_at(buckets, bucket(tag(update.hash), buckets.len()));
             }
@@ -359,7 +361,8 @@ fn overwrite(
     let from = update.key_at as usize;
     let record: &[u8; VIEW] = buffers[usize::from(update.is_copied)].get(from..from + VIEW)?.first_chunk()?;
     let lengths = u64::from(update.key_len) << 32 | u64::from(update.value_len);
-    let (key_len, len) = (usize::from(update.key_len as u8), usize::from(update.value_len as u8));
+    let key_len = usize::from(update.key_len as u8);
+    let len = usize::from(update.value_len as u8);
     if update.effect != Effect::Commit
         || Entry(entry).word(KEY_LEN) != lengths
         || lengths & !0xff_0000_00ff != 0
@@ -370,7 +373,8 @@ fn overwrite(
     let values = (Entry(entry).number(VALUES) as u32).checked_add(1)?;
     set_number(entry, VALUES, values);
     if raise(entry, COMMITTED, update.offset) {
-        let (to, from) = (&mut entry[HEADER + key_len..], &record[key_len + usize::from(update.gap)..]);
+        let to = &mut entry[HEADER + key_len..];
+        let from = &record[key_len + usize::from(update.gap)..];
         match len {
             32..=64 => copy_ends::<32>(to, from, len),
             16..32 => copy_ends::<16>(to, from, len),

@@ -88,9 +88,10 @@ impl TransactionEntry {
     pub(crate) fn decode(&self, directory: &Path) -> Result<TransactionMetadata, Error> {
         let Self { offset, .. } = *self;
         self.metadata().map_err(|fault| {
-            let (reason, transactional_id) =
-                (Reason::Value { offset, fault }, Some(self.stored_id().to_vec()));
-            let (path, broker) = (directory.to_owned(), BrokerView::Unknown);
+            let reason = Reason::Value { offset, fault };
+            let transactional_id = Some(self.stored_id().to_vec());
+            let path = directory.to_owned();
+            let broker = BrokerView::Unknown;
             Corruption { path, offset, position: 0, reason, transactional_id, broker }.into_error()
         })
     }

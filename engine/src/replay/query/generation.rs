@@ -74,14 +74,16 @@ impl Moves {
         let mut ranges = Vec::with_capacity(old.snapshot.segments.len() + moved.len());
         for (number, segment) in old.pinned().iter().enumerate() {
             if let Some(same) = next.number_of(segment) {
-                let (from, to) = (old.address(number, 0), next.address(same, 0));
+                let from = old.address(number, 0);
+                let to = next.address(same, 0);
                 let len = old.snapshot.segments[number].len;
                 ranges.push(MovedRange { from, len, to, drops_tombstones: None });
             }
         }
         for Moved { from, len, to, drops_tombstones } in moved {
             if let (Some(before), Some(after)) = (old.number_at(from.0), next.number_at(to.0)) {
-                let (from, to) = (old.address(before, from.1), next.address(after, to.1));
+                let from = old.address(before, from.1);
+                let to = next.address(after, to.1);
                 let drops_tombstones = Some(*drops_tombstones);
                 ranges.push(MovedRange { from, len: (*len).into(), to, drops_tombstones });
             }
@@ -150,7 +152,8 @@ impl LogRecords {
     /// which every segment was loaded completely.
     pub(crate) fn pin(&self, log: &Log) -> Result<Offset, Error> {
         let view = log.view();
-        let (known, segments) = (&self.snapshot.segments, view.segments());
+        let known = &self.snapshot.segments;
+        let segments = view.segments();
         self.pin_if(segments, |number, segment| {
             let len = known[number].len;
             let has_grown = number + 1 == known.len() && segment.size() > len;
@@ -230,7 +233,8 @@ impl LogRecords {
 /// # Errors
 /// [`Error::LogTooLong`] if the log exceeds the address range of a generation.
 pub(crate) fn check_len(snapshot: &LogListing) -> Result<(), Error> {
-    let (bytes, most) = (snapshot.bytes(), GENERATION_BYTES - 1);
+    let bytes = snapshot.bytes();
+    let most = GENERATION_BYTES - 1;
     let partition = || snapshot.topic_partition.clone();
     if bytes <= most { Ok(()) } else { Err(Error::LogTooLong { partition: partition(), bytes, most }) }
 }

@@ -157,7 +157,8 @@ impl Layer {
 
     /// Visits the canonical ids that an upper layer deletes. May repeat them, and add ids that have an entry in it.
     pub(crate) fn deleted_ids(&self, visit: &mut dyn FnMut(&[u8])) -> Result<(), Error> {
-        let (records, cursor) = (self.records(), &mut Cursor::default());
+        let records = self.records();
+        let cursor = &mut Cursor::default();
         let slots = self.index.with_marks([Mark::Tombstone, Mark::BatchedTombstone, Mark::Side]);
         let mut batches: Vec<_> = slots.into_iter().filter_map(|slot| self.side.batch(slot)).collect();
         batches.sort_unstable();
@@ -255,10 +256,13 @@ impl Layer {
         }
         let mut entries = self.index.with_marks([Mark::BatchedTombstone]);
         sort_by_address(&mut entries);
-        let (log, mut cursor) = (&self.generations.current().records, Cursor::default());
-        let (mut expanded, mut side) = (Vec::with_capacity(entries.len()), Vec::new());
+        let log = &self.generations.current().records;
+        let mut cursor = Cursor::default();
+        let mut expanded = Vec::with_capacity(entries.len());
+        let mut side = Vec::new();
         for batch in batches {
-            let (mut address, mut records) = (batch, Vec::new());
+            let mut address = batch;
+            let mut records = Vec::new();
             log.read_batch(&mut cursor, batch, |record, ordinal, _| {
                 if entries.get(expanded.len()).is_some_and(|next| next.address() == address) {
                     expanded.push(Newest::new(batch + records.len() as u64, Mark::Side));

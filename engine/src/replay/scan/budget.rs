@@ -322,7 +322,8 @@ mod tests {
 
     #[test]
     fn a_published_map_stays_charged() {
-        let (partition, budget) = (TopicPartition::new("t", 0), Budget::new(None));
+        let partition = TopicPartition::new("t", 0);
+        let budget = Budget::new(None);
         let charge = Charge::new(&budget, &partition, Threads::One);
         let index = charge.renew(Form::InLog, 1).unwrap();
         charge.detach();

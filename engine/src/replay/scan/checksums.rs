@@ -35,7 +35,8 @@ pub(super) fn check(cpu: impl Cpu, view: &View, batches: &Batches, mut ahead: Ah
 fn differences(cpu: impl Cpu, view: &View, ahead: &mut Ahead, spans: &[Span], blocks: usize) -> u32 {
     let mut wrong = 0;
     for [start, end] in spans {
-        let (start, first) = (usize::from(*start), usize::from(end.wrapping_sub(32 * blocks as u16)));
+        let start = usize::from(*start);
+        let first = usize::from(end.wrapping_sub(32 * blocks as u16));
         (0..blocks.max(8) / 2 - 3).for_each(|_| ahead.step(view));
         let sum = cpu.crc32c_padded(bytes(view, first), (start + CRC_START).wrapping_sub(first) % 32, blocks);
         wrong |= sum ^ u32::from_be_bytes(*bytes(view, start + CRC_START - 4));

@@ -109,17 +109,20 @@ impl Work for ReadGroup<'_> {
             return Group::default();
         }
         fault_ahead(rest, 0);
-        let (view_at, len) = (positions.start.wrapping_sub(LEAD), rest.len().min(SPAN));
+        let view_at = positions.start.wrapping_sub(LEAD);
+        let len = rest.len().min(SPAN);
         let view: &View = match window.get(view_at..).and_then(<[u8]>::first_chunk) {
             Some(view) => view,
             None => tail.view(rest, address + positions.start as u64),
         };
-        let (until, ahead) = (LEAD + positions.len(), Ahead::new(*batch_bytes));
+        let until = LEAD + positions.len();
+        let ahead = Ahead::new(*batch_bytes);
         let ((end, ahead), order) = cpu.call(
             #[inline(always)]
             || (batches.find(cpu, view, until, LEAD + len, ahead), batches.gaps(*offsets.start())),
         );
-        let (singles, tombstones) = (batches.singles(), batches.tombstones);
+        let singles = batches.singles();
+        let tombstones = batches.tombstones;
         *batch_bytes = end / singles.len().max(1);
         let rejected = Group { end: end.wrapping_add(view_at), is_rejected: true, ..Group::default() };
         let Some((gaps, next_offsets)) = order.filter(|(_, next)| next[0].wrapping_sub(1) <= *offsets.end())
@@ -138,7 +141,8 @@ impl Work for ReadGroup<'_> {
         ) else {
             return rejected;
         };
-        let (before, address) = (list.used(), address.wrapping_add(view_at as u64));
+        let before = list.used();
+        let address = address.wrapping_add(view_at as u64);
         if recent.add(cpu, Records { view, address, singles, hasher, ahead }, list).is_none() {
             // An id is not UTF-8. The slow path adds the merged records again, to no effect.
             list.truncate(before);
@@ -173,7 +177,8 @@ mod tests {
 
     fn fast_path(hasher: &IdHasher, scratch: &mut Scratch, window: &[u8]) -> Option<Parsed> {
         scratch.forget_window();
-        let (list, len) = (&mut CandidateList::default(), window.len());
+        let list = &mut CandidateList::default();
+        let len = window.len();
         let input = Input { window, address: 0, hasher, list };
         let group =
             hasher.cpu().run(ReadGroup { input, len, positions: 0..1, offsets: 0..=i64::MAX - 1, scratch });
@@ -186,7 +191,8 @@ mod tests {
         } else {
             assert_eq!(group.next_offsets, [i64::from_be_bytes(*window.first_chunk()?) + 1, 0]);
         }
-        let (candidates, long_ids) = (list.candidates(), &list.long_ids);
+        let candidates = list.candidates();
+        let long_ids = &list.long_ids;
         assert!(candidates.iter().all(|found| found.hash == hasher.hash(found.id(long_ids))));
         let records = candidates.iter().map(|found| (found.id(long_ids).to_vec(), found.newest.mark()));
         Some((records.collect(), size, group.odd_values > 0))
@@ -195,7 +201,9 @@ mod tests {
     fn slow_path(bytes: &[u8]) -> Option<Parsed> {
         let (frame, _) = BatchFrame::parse(bytes).ok()?;
         let batch = frame.verify().ok().filter(|_| !frame.is_control())?;
-        let (mut found, mut is_odd, mut next) = (Vec::new(), false, frame.base_offset());
+        let mut found = Vec::new();
+        let mut is_odd = false;
+        let mut next = frame.base_offset();
         for record in batch.records(&mut Decompressor::new(), &Limits::default()).ok()? {
             let record =
                 record.ok().filter(|record| (next..=frame.last_offset()).contains(&record.offset))?;
@@ -220,7 +228,8 @@ mod tests {
     }
 
     fn batch(id: &[u8], topics: &[&str], state: Option<TransactionState>, version: ValueVersion) -> Vec<u8> {
-        let (mut key, mut value) = (Vec::new(), Vec::new());
+        let mut key = Vec::new();
+        let mut value = Vec::new();
         encode_key(id, &mut key).unwrap();
         if let Some(state) = state {
             let topic = |topic: &&str| TopicPartitions {

@@ -176,7 +176,8 @@ static EXPECTED: Expected = {
         if let ([key_length, _], 1) = varint(n + 4) {
             all.key_prefixes[n] = [0, 0, 0, key_length, 0, 0, 0, n as u8];
         }
-        let (([first, second], width), length) = (varint(n), HEADER_LEN + 2 + n);
+        let ([first, second], width) = varint(n);
+        let length = HEADER_LEN + 2 + n;
         if width == 2 && length < COMMON_BYTES {
             all.record_lengths[length] = [first, second, 0, 0];
         }
@@ -213,7 +214,9 @@ impl Batches {
         self.tombstones = 0;
         // Otherwise the address is computed again for each use.
         let expected = black_box(&EXPECTED);
-        let (mut start, mut count, until) = (LEAD, 0, until.min(GROUP_BYTES));
+        let mut start = LEAD;
+        let mut count = 0;
+        let until = until.min(GROUP_BYTES);
         while count < BATCHES && start < until {
             ahead.step(view);
             let size = LOG_OVERHEAD + usize::from(u16::from_be_bytes(*bytes(view, start + 10)));
@@ -245,7 +248,8 @@ impl Batches {
     pub(super) fn gaps(&mut self, first_offset: i64) -> Option<(u64, [i64; 2])> {
         self.offsets[0] = (first_offset - 1).to_be_bytes();
         let offsets = &self.offsets[..=self.len];
-        let (mut gaps, mut is_rising) = (0, true);
+        let mut gaps = 0;
+        let mut is_rising = true;
         for (previous, offset) in offsets.iter().zip(&offsets[1..]) {
             let [previous, offset] = [*previous, *offset].map(i64::from_be_bytes);
             (gaps, is_rising) = (gaps + u64::from(offset - 1 != previous), is_rising & (offset > previous));
@@ -260,7 +264,8 @@ impl Batches {
     fn any_record(&mut self, view: &View, start: usize, size: usize, number: usize) -> Option<()> {
         let batch = view.get(start..start + size).filter(|_| size >= HEADER_LEN)?;
         let ((key_at, key_len), value) = only_record(batch)?;
-        let (id_at, id_len) = ((start + key_at + 4) as u16, id_len(batch, key_at, key_len)? as u16);
+        let id_at = (start + key_at + 4) as u16;
+        let id_len = id_len(batch, key_at, key_len)? as u16;
         let (value_at, status) = match value {
             Some((at, _)) => (start + at, view[start + at + STATUS_AT]),
             None => (start, Mark::Tombstone.code() as u8 - 1),
@@ -289,7 +294,8 @@ fn size_class(size: usize) -> usize {
 #[inline(always)]
 fn common_record(expected: &Expected, view: &View, start: usize, size: usize) -> Option<(usize, usize)> {
     let id_len = usize::from(view[start + COMMON_ID_AT - 1]);
-    let (id_end, after_id) = (start + COMMON_ID_AT + id_len, size.wrapping_sub(COMMON_ID_AT + id_len));
+    let id_end = start + COMMON_ID_AT + id_len;
+    let after_id = size.wrapping_sub(COMMON_ID_AT + id_len);
     let is_common = expected.record_lengths.get(size)? == bytes(view, start + HEADER_LEN)
         && expected.key_prefixes[id_len] == *bytes(view, start + HEADER_LEN + 2)
         && expected.value_lengths.get(after_id)? == bytes(view, id_end);

@@ -66,8 +66,8 @@ impl Candidates for IdCandidates {
             scratch: scratch.get_or_insert_default(),
         });
         if group.batches > 0 && !group.is_rejected {
-            let ([expected, expected_before], batches) =
-                (group.next_offsets.map(Offset), group.batches as u64);
+            let [expected, expected_before] = group.next_offsets.map(Offset);
+            let batches = group.batches as u64;
             stats.batches += batches;
             stats.records += batches;
             stats.tombstones += group.tombstones;
@@ -86,13 +86,15 @@ impl Candidates for IdCandidates {
         position: u64,
         in_window: Option<(&[u8], usize)>,
     ) -> Result<(), BatchFailure> {
-        let (frame, address) = (batch.frame(), segment.address + position);
+        let frame = batch.frame();
+        let address = segment.address + position;
         if frame.is_control() {
             scan.stats.control_batches += 1;
             return Ok(());
         }
         if let Some((window, at)) = in_window.filter(|_| frame.records_count() > 1) {
-            let (hasher, list) = (scan.hasher, &mut scan.found.list);
+            let hasher = scan.hasher;
+            let list = &mut scan.found.list;
             let input = Input { window, address: address - at as u64, hasher, list };
             if scan.rules.cpu.run(ReadTombstones { input, frame, at }) {
                 let records = u64::from(frame.records_count().unsigned_abs());
@@ -105,7 +107,8 @@ impl Candidates for IdCandidates {
         let before = scan.found.list.used();
         let number_before = scan.stats.records & NUMBER_MASK;
         let is_alone = frame.records_count() == 1 && frame.compression() == Ok(Compression::None);
-        let (mut limit, mut is_refused) = (before.0 + CANDIDATES_MAX, false);
+        let mut limit = before.0 + CANDIDATES_MAX;
+        let mut is_refused = false;
         scan.each_record(batch, segment, position, |scan, record| {
             let Some((id, mark)) = scan.record(record)? else { return Ok(()) };
             // A compressed batch may have millions of records. If it has too many ids, it is refused below.
@@ -188,7 +191,8 @@ impl Scan<'_, IdCandidates> {
             );
             return Err((ScanError::Unsupported(reason), None));
         }
-        let (mut records, mut copies) = (Vec::with_capacity(count), Vec::with_capacity(count));
+        let mut records = Vec::with_capacity(count);
+        let mut copies = Vec::with_capacity(count);
         for (rank, candidate) in list.slots[first..list.len].iter_mut().enumerate() {
             let ordinal = candidate.newest.address().wrapping_sub(number_before) & NUMBER_MASK;
             records.push(SideRecord { ordinal: ordinal as u32, mark: candidate.newest.mark() });

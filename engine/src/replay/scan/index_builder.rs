@@ -74,7 +74,8 @@ impl MapBuilder for IndexBuilder {
         found.flush_side_entries(&self.side);
         let PartitionContext { context, charge, mappings, .. } = partition;
         let read = || read_while_helping(&self.index, context.pool());
-        let (mut left, long_ids) = (found.list.candidates(), &found.list.long_ids[..]);
+        let mut left = found.list.candidates();
+        let long_ids = &found.list.long_ids[..];
         let candidates = self.applied.fetch_add(left.len(), Ordering::Relaxed);
         while !left.is_empty() {
             let with = ApplyContext {
@@ -173,7 +174,8 @@ fn expected(partition: &PartitionContext<'_>, ids: usize) -> usize {
     let half = partition.id_counts.lock().iter().rfind(|(at, _)| *at <= walked / 2).copied();
     let Some((half_at, half_ids)) = half.filter(|(at, _)| *at > 0) else { return 0 };
     // If ids repeat, the second half added fewer than the first. Extrapolate that decline.
-    let (first, second) = (half_ids as f64, ids.saturating_sub(half_ids) as f64);
+    let first = half_ids as f64;
+    let second = ids.saturating_sub(half_ids) as f64;
     let decline = (second / first.max(1.0)).min(1.0);
     let periods = partition.start.remaining(partition.snapshot).saturating_sub(walked) as f64
         / (walked - half_at).max(1) as f64;

@@ -64,7 +64,8 @@ impl Inspection {
         let crc_start = position + crate::batch::CRC_START as u64;
         let computed = crc_of_range(reader.file(), crc_start, position + size).map_err(io)?;
         let base = i64::from_be_bytes(std::array::from_fn(|i| prefix[i]));
-        let (crc, delta) = (int(17).cast_unsigned(), int(23));
+        let crc = int(17).cast_unsigned();
+        let delta = int(23);
         Ok((computed == crc).then_some(Whole { last_offset: base.wrapping_add(i64::from(delta)) }))
     }
 }

@@ -58,7 +58,8 @@ pub(crate) struct PartitionContext<'a> {
 impl PartitionContext<'_> {
     /// The address at which the scan starts.
     pub(crate) fn first_address(&self) -> u64 {
-        let (log, log_start) = (self.snapshot, self.snapshot.log_start_offset());
+        let log = self.snapshot;
+        let log_start = self.snapshot.log_start_offset();
         let first =
             (self.start.segment..log.segments.len()).find(|number| !is_below(log, *number, log_start));
         first.map_or(0, |number| self.addresses.start(number) + self.start.entry(log, number).0)
@@ -191,7 +192,8 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         let mut state = State { last_needed: snapshot.segments.len(), ..State::default() };
         for (number, segment) in snapshot.segments.iter().enumerate() {
             let (proven, offset) = start.entry(snapshot, number);
-            let (stats, tracker) = (PartitionStats::default(), OffsetTracker::from(offset));
+            let stats = PartitionStats::default();
+            let tracker = OffsetTracker::from(offset);
             state.segments.push(Segment { proven, tracker, stats, end: End::Open });
             let is_covered = number < start.segment || proven > 0 && proven == segment.len;
             if !is_covered && !is_below(snapshot, number, log_start) {
@@ -265,7 +267,8 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             state.done += usize::from(is_empty);
             is_empty
         };
-        let (mut ahead, mut source) = (None, None);
+        let mut ahead = None;
+        let mut source = None;
         while let Some(chunk) = ahead.take().or_else(|| self.take()) {
             let guard = CloseOnPanic { run: self, segment: chunk.segment };
             let result = self.chunk(chunk, worker, &mut source, &mut ahead);
@@ -421,7 +424,9 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             let below = snapshot.log_start_checkpoint.filter(|start| *start > end);
             let (Some(start), Some(last)) = (below, snapshot.segments.last()) else { return Ok(slow_path) };
             let reason = Reason::EndsBelowStart { end, start };
-            let (path, offset, position) = (last.path.clone(), end, last.len);
+            let path = last.path.clone();
+            let offset = end;
+            let position = last.len;
             if context.rules.lenient {
                 // Ignore the checkpoint and read the log again.
                 drop(slow_path);
@@ -564,8 +569,8 @@ fn boundaries(segment: &SegmentInfo, from: u64, context: &Context<'_>) -> Vec<u6
     let entries = file.as_chunks::<{ OffsetIndexEntry::BYTES }>().0;
     let step = entries.len() as u64 / (16 * (segment.len / chunk_bytes));
     for [_, _, _, _, position @ ..] in entries.iter().step_by(step.max(1) as usize) {
-        let (position, last) =
-            (u64::from(u32::from_be_bytes(*position)), boundaries.last().copied().unwrap_or(0));
+        let position = u64::from(u32::from_be_bytes(*position));
+        let last = boundaries.last().copied().unwrap_or(0);
         if (last.saturating_add(chunk_bytes)..segment.len).contains(&position) {
             boundaries.push(position);
         }

@@ -56,7 +56,8 @@ impl RecentIds {
         mut records: Records<'_>,
         list: &mut CandidateList,
     ) -> Option<()> {
-        let (before, count) = (list.len, records.singles.len());
+        let before = list.len;
+        let count = records.singles.len();
         let merges = self.paused_for == 0 && before + count <= usize::from(u16::MAX);
         if merges && before <= 1 {
             self.cache.fill(u32::MAX);
@@ -121,13 +122,16 @@ impl<'a> Records<'a> {
         cache: &mut Cache,
         list: &mut CandidateList,
     ) -> Self {
-        let (slots, mut next, mut rest) = (&mut list.slots[..], list.len, self.singles.iter());
+        let slots = &mut list.slots[..];
+        let mut next = list.len;
+        let mut rest = self.singles.iter();
         while let Some(single) = rest.as_slice().first()
             && let len @ ..=BLOCK = usize::from(single.id_len)
         {
             rest.next();
             self.ahead.step(self.view);
-            let (head, slots) = (*bytes(self.view, single.id_at.into()), &mut slots[..=next]);
+            let head = *bytes(self.view, single.id_at.into());
+            let slots = &mut slots[..=next];
             (slots[next].head, slots[next].id_len) = (head, len as u32);
             if MERGES {
                 // Hits are unpredictable, so a miss is merged with itself. Only a wrong hit takes a branch.
@@ -157,7 +161,8 @@ impl<'a> Records<'a> {
         cache: Option<&mut Cache>,
         list: &mut CandidateList,
     ) -> Option<()> {
-        let (id, len) = (&self.view[single.id_at.into()..], usize::from(single.id_len));
+        let id = &self.view[single.id_at.into()..];
+        let len = usize::from(single.id_len);
         if let Some((slot, tag)) = cache.map(|cache| self.slot(single, cache)) {
             if let Some(old) = list.slots[..list.len].get_mut((*slot ^ tag) as usize)
                 && old.id_len as usize == len
@@ -229,7 +234,8 @@ mod tests {
                 value_at: 0,
             };
             let singles = &[(0, len), (1, len), (2, len), (3, len), (4, len - 1)].map(single);
-            let (hasher, mut list) = (&IdHasher::new(false, cpu), CandidateList::default());
+            let hasher = &IdHasher::new(false, cpu);
+            let mut list = CandidateList::default();
             let records =
                 Records { view: bytes(&view, 0), address: 0, singles, hasher, ahead: Ahead::new(0) };
             cpu.run(Add(records, &mut list)).expect("ASCII");

@@ -164,7 +164,8 @@ impl<'a, C: Candidates> Scan<'a, C> {
         from: usize,
         until: usize,
     ) -> (usize, Stop) {
-        let (mut at, mut slow_until) = (from, 0);
+        let mut at = from;
+        let mut slow_until = 0;
         while at < until {
             // The slow path takes the first batch, so that the start of the next gap is known.
             let OffsetTracker { expected, end, .. } = self.tracker;
@@ -226,7 +227,8 @@ impl<'a, C: Candidates> Scan<'a, C> {
             Ok(batch) => batch,
             Err(mismatch) => return Err((mismatch.into(), self.first_id(frame))),
         };
-        let (base, last) = (frame.base_offset(), frame.last_offset());
+        let base = frame.base_offset();
+        let last = frame.last_offset();
         if base < self.tracker.expected {
             let reason = Reason::OffsetGoesBack { expected: self.tracker.expected, found: base };
             if !self.is_sequential || !self.rules.lenient || !self.distrust_last_offset(base) {

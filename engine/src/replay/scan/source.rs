@@ -92,7 +92,8 @@ impl Keys for Mappings<'_> {
 
     #[inline(always)]
     fn head(&self, address: u64) -> Option<&BatchHead> {
-        let (stride, at) = (self.strides.get((address / STRIDE) as usize)?, (address % STRIDE) as usize);
+        let stride = self.strides.get((address / STRIDE) as usize)?;
+        let at = (address % STRIDE) as usize;
         match stride.get().and_then(|bytes| bytes.get(at..at + size_of::<BatchHead>())) {
             Some(head) => head.first_chunk(),
             None => self.at(address).first_chunk(),
@@ -232,7 +233,8 @@ impl<'a> Source<'a> {
                 });
             return scanned.map(|(end, stop)| (Bytes::Direct, end, stop));
         }
-        let (mut end, piece_bytes) = (from, if C::NEEDS_WINDOW { u64::MAX } else { PIECE_BYTES });
+        let mut end = from;
+        let piece_bytes = if C::NEEDS_WINDOW { u64::MAX } else { PIECE_BYTES };
         // Where the buffer must reach to hold the next batch, if that is known.
         let mut needed = 0;
         loop {
@@ -249,7 +251,8 @@ impl<'a> Source<'a> {
             if start + (window.len as u64) < filled {
                 return Err(self.reader.shrunk(start + window.len as u64));
             }
-            let (at, boundary) = ((end - start) as usize, (until.min(filled) - start) as usize);
+            let at = (end - start) as usize;
+            let boundary = (until.min(filled) - start) as usize;
             let (stopped, stop) = scan.run(segment, window, at, boundary);
             end = start + stopped as u64;
             match stop {
@@ -298,8 +301,10 @@ mod tests {
         for address in [address, 1 << 30] {
             list.push(window, len, 0, Newest::new(address, Mark::Tombstone)).unwrap();
         }
-        let (mut index, hasher) = (Index::new(0, Lines::zeroed).unwrap(), &IdHasher::new(false, cpu));
-        let (side, extent) = (&Side::default(), &mut Extent::default());
+        let mut index = Index::new(0, Lines::zeroed).unwrap();
+        let hasher = &IdHasher::new(false, cpu);
+        let side = &Side::default();
+        let extent = &mut Extent::default();
         let with = ApplyContext { hasher, long_ids: &list.long_ids, keys, side, extent };
         assert_eq!(index.apply_exclusive(list.candidates(), with), 2);
         index.len() == 1

@@ -36,7 +36,8 @@ impl ReadTombstones<'_> {
     fn records(&mut self, cpu: impl Cpu) -> Option<()> {
         let bytes = self.input.window.get(..self.at + self.frame.size())?;
         let last_delta = self.frame.last_offset().0.checked_sub(self.frame.base_offset().0)?;
-        let (mut at, mut next_delta) = (self.at + HEADER_LEN, 0);
+        let mut at = self.at + HEADER_LEN;
+        let mut next_delta = 0;
         for _ in 0..self.frame.records_count() {
             prefetch_at(bytes, at + self.frame.size());
             let (record_len, body_at) = short_varint(bytes, at)?;
@@ -54,7 +55,8 @@ impl ReadTombstones<'_> {
                 return None;
             }
             let newest = Newest::new(self.input.address + (at - HEADER_LEN) as u64, Mark::BatchedTombstone);
-            let (id, len) = (self.input.window.get(key_at + 4..)?, id_len(bytes, key_at, key_len / 2)?);
+            let id = self.input.window.get(key_at + 4..)?;
+            let len = id_len(bytes, key_at, key_len / 2)?;
             self.input.list.push(id, len, hash_text(cpu, self.input.hasher, id, len)?, newest)?;
             (at, next_delta) = (end, delta + 1);
         }

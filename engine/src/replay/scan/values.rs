@@ -39,7 +39,8 @@ fn count_in_class(view: &View, ahead: &mut Ahead, values: &[Span], stored_count:
 /// one.
 #[inline(always)]
 fn is_common(view: &View, at: u16, end: u16, stored_count: usize) -> bool {
-    let (at, status) = (usize::from(at), view[usize::from(at) + STATUS_AT]);
+    let at = usize::from(at);
+    let status = view[at + STATUS_AT];
     // Only Empty may have a null list, and it must have no topic.
     let statuses = match stored_count {
         0 => 0..1,

@@ -24,7 +24,8 @@ use crate::types::TopicPartition;
 ///
 /// # let directory = tempfile::tempdir().unwrap();
 /// let broker = redrive::Store::open(&directory)?.broker();
-/// let (orders, commit) = (TopicPartition::new("orders", 0), OffsetCommit::new(42, 1_700_000_000_000));
+/// let orders = TopicPartition::new("orders", 0);
+/// let commit = OffsetCommit::new(42, 1_700_000_000_000);
 /// block_on(broker.commit_offsets("billing", &[(orders.clone(), commit.clone())], None))?;
 /// let fetched = block_on(broker.fetch_offsets("billing", None, true))?;
 /// assert_eq!(fetched, [(orders, FetchedOffset::Committed(commit))]);

@@ -89,7 +89,8 @@ impl GroupPartition {
         require_stable: bool,
     ) -> Result<Vec<(TopicPartition, FetchedOffset)>> {
         self.0.acknowledged().await?;
-        let (state, unknown) = (self.0.lock()?, Default::default());
+        let state = self.0.lock()?;
+        let unknown = Default::default();
         let group = state.groups.by_id.get(group).unwrap_or(&unknown);
         let fetch = |partition: &TopicPartition| (partition.clone(), group.fetch(partition, require_stable));
         Ok(match partitions {
@@ -147,7 +148,8 @@ impl GroupPartition {
         group: Option<&str>,
         is_deleted: impl Fn(&TopicPartition) -> bool,
     ) -> Result<Option<Ack>> {
-        let (state, is_deleted) = (self.0.lock()?, &is_deleted);
+        let state = self.0.lock()?;
+        let is_deleted = &is_deleted;
         let groups = state.groups.by_id.iter().filter(|(id, _)| group.is_none_or(|group| group == *id));
         self.delete(groups.flat_map(|(id, group)| {
             let partitions = group.partitions().into_iter().filter(move |partition| is_deleted(partition));
@@ -164,7 +166,8 @@ impl GroupPartition {
         has_members: bool,
         is_expired: impl Fn(&TopicPartition, &OffsetCommit) -> bool,
     ) -> Result<bool> {
-        let (state, unknown) = (self.0.lock()?, Default::default());
+        let state = self.0.lock()?;
+        let unknown = Default::default();
         if state.committing.contains_key(group) {
             return Ok(false);
         }
@@ -190,8 +193,8 @@ impl GroupPartition {
         is_atomic: bool,
     ) -> Result<Option<Ack>> {
         let partition = self.partition();
-        let (limit, timestamp) =
-            (partition.0.batch_bytes_max.load(Ordering::Relaxed), partition.0.context.now_ms());
+        let limit = partition.0.batch_bytes_max.load(Ordering::Relaxed);
+        let timestamp = partition.0.context.now_ms();
         let write = |mut batch: BatchBuilder| {
             // Kafka's base sequence is always 0, also without a producer.
             let producer = transaction.map_or(ProducerIdAndEpoch::NONE, |transaction| transaction.producer);
@@ -199,18 +202,20 @@ impl GroupPartition {
             if transaction.is_some() {
                 batch.transactional();
             }
-            let (mut batch, guard) =
-                (batch.build().map_err(AppendError::from)?, transaction.and_then(|t| t.guard));
+            let mut batch = batch.build().map_err(AppendError::from)?;
+            let guard = transaction.and_then(|t| t.guard);
             self.0.check()?;
             partition.append_from(AppendOrigin::Coordinator, &mut batch, guard)
         };
-        let (mut batch, mut bytes) = (None, HEADER_LEN);
+        let mut batch = None;
+        let mut bytes = HEADER_LEN;
         for record in records {
             let (key, value) = record.map_err(|_| CoordinatorError::InvalidRequest)?;
             let size = RECORD_OVERHEAD + key.len() + value.as_ref().map_or(0, Vec::len);
             bytes += size;
             if bytes > limit && is_atomic {
-                let (partition, property) = (self.0.name().clone(), "max.message.bytes");
+                let partition = self.0.name().clone();
+                let property = "max.message.bytes";
                 return Err(StoreError::TooLarge { partition, bytes, limit, property });
             } else if bytes > limit {
                 drop(batch.take().map(write).transpose()?);
@@ -227,7 +232,8 @@ impl GroupPartition {
 }
 
 fn offset_key(group: &str, partition: &TopicPartition) -> Result<Vec<u8>, FormatError> {
-    let (group, topic) = (group.as_bytes(), partition.topic.as_bytes());
+    let group = group.as_bytes();
+    let topic = partition.topic.as_bytes();
     encoded(|out| OffsetKey { group, topic, partition: partition.partition }.encode(out))
 }
 

@@ -112,7 +112,8 @@ impl Offsets {
 
     /// Returns the shard of the current leadership, which may not be loaded yet.
     pub(super) fn shard(&self, partition: &Partition) -> Result<Arc<Shard>> {
-        let (mut shards, name) = (self.shards.lock(), partition.topic_partition());
+        let mut shards = self.shards.lock();
+        let name = partition.topic_partition();
         if let Some(shard) = shards.get(&name.partition).filter(|shard| shard.check().is_ok()) {
             return Ok(Arc::clone(shard));
         }
