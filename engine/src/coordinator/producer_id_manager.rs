@@ -49,11 +49,11 @@ impl Drop for BlockResponse {
 
 struct Shared {
     clock: Arc<dyn Clock>,
-    state: Mutex<State>,
+    state: Mutex<Blocks>,
 }
 
 #[derive(Default)]
-struct State {
+struct Blocks {
     /// The unused ids of the current block. `count` is its full size.
     current: Range<i64>,
     count: i64,

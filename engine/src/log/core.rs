@@ -126,7 +126,7 @@ pub(super) struct Core {
     notifications: Mutex<Vec<Notification>>,
     /// Whether there are any, so that an append need not lock them.
     has_notifications: AtomicBool,
-    group: Mutex<Group>,
+    schedule: Mutex<SyncSchedule>,
     pub(super) journal: OnceLock<JournaledLog>,
 }
 
@@ -151,7 +151,7 @@ impl From<&str> for Poison {
 
 /// Work that is waiting for the syncer.
 #[derive(Debug, Default)]
-struct Group {
+struct SyncSchedule {
     durability: Durability,
     syncer: Option<Arc<Syncer>>,
     state: SyncState,
@@ -208,7 +208,7 @@ impl Core {
             progress: ArcSwap::new(progress),
             notifications: Mutex::default(),
             has_notifications: AtomicBool::new(false),
-            group: Mutex::default(),
+            schedule: Mutex::default(),
             journal: OnceLock::new(),
         }
     }
@@ -513,14 +513,14 @@ impl Core {
         syncer: Option<Arc<Syncer>>,
     ) -> Option<Arc<Syncer>> {
         let before = {
-            let mut group = self.group.lock();
-            group.durability = durability;
-            let before = std::mem::replace(&mut group.syncer, syncer);
+            let mut schedule = self.schedule.lock();
+            schedule.durability = durability;
+            let before = std::mem::replace(&mut schedule.syncer, syncer);
             // Any earlier scheduling no longer applies.
-            if group.state != SyncState::Running {
-                group.state = SyncState::Idle;
-                if group.appends > 0 || group.has_rolled {
-                    self.schedule_sync(&mut group);
+            if schedule.state != SyncState::Running {
+                schedule.state = SyncState::Idle;
+                if schedule.appends > 0 || schedule.has_rolled {
+                    self.schedule_sync(&mut schedule);
                 }
             }
             before
@@ -540,17 +540,17 @@ impl Core {
 
     /// Releases the syncer, to break the reference cycle through its queue.
     pub(super) fn leave_syncer(&self) {
-        let syncer = self.group.lock().syncer.take();
+        let syncer = self.schedule.lock().syncer.take();
         // Dropping the last handle waits for pending syncs, so the lock is released first.
         drop(syncer);
     }
 
     pub(super) fn syncer(&self) -> Option<Arc<Syncer>> {
-        self.group.lock().syncer.clone()
+        self.schedule.lock().syncer.clone()
     }
 
     pub(super) fn durability(&self) -> Durability {
-        self.group.lock().durability
+        self.schedule.lock().durability
     }
 
     /// The ticket for an append of so many bytes that ends below `end`.
@@ -559,41 +559,41 @@ impl Core {
             return Ticket::done(end);
         }
         let ticket = Ticket::new(end, &self.progress.load());
-        let mut group = self.group.lock();
-        if matches!(group.durability, Durability::Group(_)) {
-            group.appends = group.appends.saturating_add(1);
-            group.bytes = group.bytes.saturating_add(bytes as u64);
-            self.schedule_sync(&mut group);
+        let mut schedule = self.schedule.lock();
+        if matches!(schedule.durability, Durability::Group(_)) {
+            schedule.appends = schedule.appends.saturating_add(1);
+            schedule.bytes = schedule.bytes.saturating_add(bytes as u64);
+            self.schedule_sync(&mut schedule);
         }
         ticket
     }
 
     /// After a roll: the segments before the last one are to be flushed, as Kafka does in the background.
     pub(super) fn rolled(self: &Arc<Self>) {
-        let mut group = self.group.lock();
-        group.has_rolled = true;
-        self.schedule_sync(&mut group);
+        let mut schedule = self.schedule.lock();
+        schedule.has_rolled = true;
+        self.schedule_sync(&mut schedule);
     }
 
     /// Schedules a sync according to the group commit thresholds.
-    fn schedule_sync(self: &Arc<Self>, group: &mut Group) {
-        let Some(syncer) = &group.syncer else { return };
+    fn schedule_sync(self: &Arc<Self>, schedule: &mut SyncSchedule) {
+        let Some(syncer) = &schedule.syncer else { return };
         let target = || Arc::clone(self) as Arc<dyn SyncTarget>;
-        let interval = match group.durability {
-            Durability::Group(bounds) if !bounds.is_reached(group.appends, group.bytes) => {
-                (group.appends > 0).then_some(bounds.interval)
+        let interval = match schedule.durability {
+            Durability::Group(bounds) if !bounds.is_reached(schedule.appends, schedule.bytes) => {
+                (schedule.appends > 0).then_some(bounds.interval)
             }
             _ => None,
         };
-        match (group.state, interval) {
-            (SyncState::Idle, Some(interval)) if !group.has_rolled => {
+        match (schedule.state, interval) {
+            (SyncState::Idle, Some(interval)) if !schedule.has_rolled => {
                 // A time too far off never comes.
                 let Some(deadline) = Instant::now().checked_add(interval) else { return };
-                group.state = SyncState::Scheduled;
+                schedule.state = SyncState::Scheduled;
                 syncer.sync_at(target(), deadline);
             }
-            (SyncState::Idle | SyncState::Scheduled, _) if interval.is_none() || group.has_rolled => {
-                group.state = SyncState::Queued;
+            (SyncState::Idle | SyncState::Scheduled, _) if interval.is_none() || schedule.has_rolled => {
+                schedule.state = SyncState::Queued;
                 syncer.sync_soon(target());
             }
             // A running sync reschedules when it finishes.
@@ -601,7 +601,7 @@ impl Core {
         }
     }
 
-    fn sync_group(&self, has_rolled: bool) -> Result<(), Error> {
+    fn sync_scheduled(&self, has_rolled: bool) -> Result<(), Error> {
         let syncing = self.lock_syncs();
         if self.is_deleted.load(Ordering::Acquire) {
             return Ok(());
@@ -629,24 +629,24 @@ impl SyncTarget for Core {
     }
 
     fn sync_waiting(self: Arc<Self>) {
-        let mut group = self.group.lock();
-        if !matches!(group.state, SyncState::Queued | SyncState::Scheduled) {
+        let mut schedule = self.schedule.lock();
+        if !matches!(schedule.state, SyncState::Queued | SyncState::Scheduled) {
             return;
         }
         loop {
-            (group.state, group.appends, group.bytes) = (SyncState::Running, 0, 0);
-            let has_rolled = std::mem::take(&mut group.has_rolled);
-            drop(group);
+            (schedule.state, schedule.appends, schedule.bytes) = (SyncState::Running, 0, 0);
+            let has_rolled = std::mem::take(&mut schedule.has_rolled);
+            drop(schedule);
             // A failure is recorded and reported through the tickets.
-            let _ = self.sync_group(has_rolled);
+            let _ = self.sync_scheduled(has_rolled);
             self.notify();
-            group = self.group.lock();
-            group.state = SyncState::Idle;
-            if group.appends == 0 && !group.has_rolled {
+            schedule = self.schedule.lock();
+            schedule.state = SyncState::Idle;
+            if schedule.appends == 0 && !schedule.has_rolled {
                 return;
             }
-            if group.syncer.is_some() {
-                return self.schedule_sync(&mut group);
+            if schedule.syncer.is_some() {
+                return self.schedule_sync(&mut schedule);
             }
             // The log was dropped during the sync, so this thread must sync the last appends.
         }

@@ -10,14 +10,14 @@ use super::task::until;
 /// A commit either enters before the deletion, which then waits for it, or learns that the topic is deleted.
 #[derive(Debug, Default)]
 pub(super) struct CommitGate {
-    state: Mutex<State>,
+    state: Mutex<Passes>,
     left: Event,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct Passes {
     is_closed: bool,
-    passes: usize,
+    held: usize,
 }
 
 /// Held until the positions of a commit are in the log.
@@ -31,7 +31,7 @@ impl CommitGate {
         if state.is_closed {
             return None;
         }
-        state.passes += 1;
+        state.held += 1;
         Some(Pass(Arc::clone(self)))
     }
 
@@ -41,14 +41,14 @@ impl CommitGate {
 
     /// Waits for the commits that have entered.
     pub(super) async fn drained(&self) {
-        until(&self.left, || (self.state.lock().passes == 0).then_some(())).await;
+        until(&self.left, || (self.state.lock().held == 0).then_some(())).await;
     }
 }
 
 impl Drop for Pass {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
-        state.passes -= 1;
+        state.held -= 1;
         let is_awaited = state.is_closed;
         drop(state);
         if is_awaited {

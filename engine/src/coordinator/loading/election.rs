@@ -69,7 +69,7 @@ impl Election {
 pub(super) struct Partition {
     /// The latest election.
     pub(super) election: Election,
-    pub(super) state: State,
+    pub(super) state: LoadState,
     /// The previous shard, which must resign before the log is read.
     pub(super) before: Weak<Shard>,
     /// The last load of this log, for reuse.
@@ -84,7 +84,7 @@ pub(super) struct Partition {
     pub(super) progress: Progress,
 }
 
-pub(super) enum State {
+pub(super) enum LoadState {
     /// Waiting for a thread.
     Queued,
     Loading(Cancel),
@@ -100,7 +100,7 @@ impl Partition {
     pub(super) fn new(election: Election, turn: u64, before: Weak<Shard>) -> Self {
         Self {
             election,
-            state: State::Queued,
+            state: LoadState::Queued,
             before,
             read: None,
             turn,
@@ -118,9 +118,9 @@ impl Partition {
         let known = self.election.leadership.epoch;
         let epoch = election.leadership.epoch;
         let is_over = match &self.state {
-            State::Refused { .. } => true,
-            State::Served(shard) => shard.has_resigned(),
-            State::Queued | State::Loading(_) => false,
+            LoadState::Refused { .. } => true,
+            LoadState::Served(shard) => shard.has_resigned(),
+            LoadState::Queued | LoadState::Loading(_) => false,
         };
         let is_tried_again = is_over || !Arc::ptr_eq(&self.election.log, &election.log);
         known > epoch || known == epoch && !is_tried_again
@@ -132,17 +132,18 @@ impl Partition {
         let read = self.read.take().filter(|_| is_same_log);
         match &self.state {
             // The running load will be served under the new epoch.
-            State::Loading(_) if is_same_log => self.election = election,
-            State::Served(shard) => {
+            LoadState::Loading(_) if is_same_log => self.election = election,
+            LoadState::Served(shard) => {
                 let ended = Arc::clone(shard);
                 *self = Self { read, ..Self::new(election, turn, Arc::downgrade(&ended)) };
                 return Some(ended);
             }
             state => {
-                if let State::Loading(cancel) = state {
+                if let LoadState::Loading(cancel) = state {
                     cancel.cancel();
                 }
-                (self.election, self.state, self.read, self.failures) = (election, State::Queued, read, 0);
+                (self.election, self.state, self.read, self.failures) =
+                    (election, LoadState::Queued, read, 0);
             }
         }
         None
@@ -151,8 +152,10 @@ impl Partition {
     /// Returns the current or previous shard.
     pub(super) fn last_shard(&self) -> Weak<Shard> {
         match &self.state {
-            State::Served(shard) => Arc::downgrade(shard),
-            State::Queued | State::Loading(_) | State::Refused { .. } => Weak::clone(&self.before),
+            LoadState::Served(shard) => Arc::downgrade(shard),
+            LoadState::Queued | LoadState::Loading(_) | LoadState::Refused { .. } => {
+                Weak::clone(&self.before)
+            }
         }
     }
 
@@ -169,48 +172,48 @@ impl Partition {
     pub(super) fn shard(&self) -> Result<Arc<Shard>, CoordinatorError> {
         match &self.state {
             // The shard would wrongly respond with NotCoordinator.
-            State::Served(shard) if shard.log().is_poisoned() => {
+            LoadState::Served(shard) if shard.log().is_poisoned() => {
                 Err(CoordinatorError::CoordinatorNotAvailable)
             }
-            State::Served(shard) => Ok(Arc::clone(shard)),
-            State::Refused { .. } => Err(CoordinatorError::CoordinatorNotAvailable),
-            State::Queued | State::Loading(_) => Err(CoordinatorError::CoordinatorLoadInProgress),
+            LoadState::Served(shard) => Ok(Arc::clone(shard)),
+            LoadState::Refused { .. } => Err(CoordinatorError::CoordinatorNotAvailable),
+            LoadState::Queued | LoadState::Loading(_) => Err(CoordinatorError::CoordinatorLoadInProgress),
         }
     }
 
     /// Returns why the partition is unavailable, unless it is merely loading.
     pub(super) fn refusal(&self) -> Option<String> {
         match &self.state {
-            State::Refused { reason, .. } => Some(reason.clone()),
+            LoadState::Refused { reason, .. } => Some(reason.clone()),
             // After an I/O error the log must be reopened.
-            State::Served(shard) if shard.log().is_poisoned() => {
+            LoadState::Served(shard) if shard.log().is_poisoned() => {
                 shard.log().all_truncations().err().map(|error| error.to_string())
             }
-            State::Served(_) | State::Queued | State::Loading(_) => None,
+            LoadState::Served(_) | LoadState::Queued | LoadState::Loading(_) => None,
         }
     }
 
     pub(super) fn is_loading(&self) -> bool {
-        matches!(self.state, State::Queued | State::Loading(_))
+        matches!(self.state, LoadState::Queued | LoadState::Loading(_))
     }
 
     /// Returns the current load window, if the partition is not served.
     pub(super) fn open_window(&self) -> Option<OpenWindow> {
         let progress = match self.state {
-            State::Served(_) => return None,
-            State::Loading(_) => Some(self.progress),
-            State::Queued | State::Refused { .. } => None,
+            LoadState::Served(_) => return None,
+            LoadState::Loading(_) => Some(self.progress),
+            LoadState::Queued | LoadState::Refused { .. } => None,
         };
         Some(OpenWindow { elapsed: self.elected.elapsed(), progress })
     }
 
     pub(super) fn is_due(&self, now_ms: i64) -> bool {
         match &self.state {
-            State::Queued => true,
-            State::Refused { retry, .. } => {
+            LoadState::Queued => true,
+            LoadState::Refused { retry, .. } => {
                 retry.is_some_and(|(failed_ms, wait_ms)| has_passed(failed_ms, wait_ms, now_ms))
             }
-            State::Loading(_) | State::Served(_) => false,
+            LoadState::Loading(_) | LoadState::Served(_) => false,
         }
     }
 
@@ -228,12 +231,12 @@ impl Partition {
 
     /// Marks the partition unavailable and cancels its load.
     pub(super) fn refuse(&mut self, reason: String, retry: Option<(i64, i64)>) {
-        if let State::Loading(cancel) = &self.state {
+        if let LoadState::Loading(cancel) = &self.state {
             cancel.cancel();
         }
         let partition = self.election.log.topic_partition().partition;
         tracing::error!(partition, reason, will_retry = retry.is_some(), "cannot serve partition");
-        self.state = State::Refused { reason, retry };
+        self.state = LoadState::Refused { reason, retry };
     }
 
     /// Records a failed load, and schedules a retry if the error is transient.
@@ -254,9 +257,9 @@ impl Partition {
     /// Cancels the load or resigns the shard.
     pub(super) fn end(self) {
         match self.state {
-            State::Loading(cancel) => cancel.cancel(),
-            State::Served(shard) => shard.resign(),
-            State::Queued | State::Refused { .. } => {}
+            LoadState::Loading(cancel) => cancel.cancel(),
+            LoadState::Served(shard) => shard.resign(),
+            LoadState::Queued | LoadState::Refused { .. } => {}
         }
     }
 }

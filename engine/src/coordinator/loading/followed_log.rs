@@ -84,11 +84,11 @@ pub(crate) struct FollowedLog {
     replay: Replay,
     /// Held while the index is loaded or discarded.
     loading: Mutex<()>,
-    state: Mutex<State>,
+    state: Mutex<IndexState>,
 }
 
 #[derive(Default)]
-struct State {
+struct IndexState {
     index: Option<LoadedLog>,
     /// Whether the shard may still use an older index, which pins replaced segments.
     is_rebuilt: bool,

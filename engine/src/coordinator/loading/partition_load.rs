@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 use std::{fmt, thread};
 
-use super::election::{Partition, State};
+use super::election::{LoadState, Partition};
 use super::loaded_log::{LoadedLog, LogVersion};
 use super::state_manager::{Partitions, TransactionStateManager};
 use crate::coordinator::shard::{IdleValues, Shard};
@@ -31,7 +31,7 @@ impl TransactionStateManager {
         let due = partitions.all().filter(|partition| partition.is_due(now_ms));
         let next = due.max_by_key(|partition| partition.rank())?;
         let cancel = Cancel::new();
-        (next.state, next.progress) = (State::Loading(cancel.clone()), Progress::default());
+        (next.state, next.progress) = (LoadState::Loading(cancel.clone()), Progress::default());
         Some(PartitionLoad {
             manager: self,
             // The previous shard no longer appends.
@@ -204,7 +204,7 @@ impl PartitionLoad<'_> {
                 let Some(partition) = partitions.claimed_by(self) else { return Ok(None) };
                 if partition.election.leadership.epoch == leadership.epoch {
                     partition.read = followed.is_none().then_some(read);
-                    partition.state = State::Served(Arc::clone(&shard));
+                    partition.state = LoadState::Served(Arc::clone(&shard));
                     let elected = partition.elected;
                     let asked = partition.asked;
                     let released = self.manager.hold_queue.release(self.partition());
@@ -266,7 +266,7 @@ impl Drop for PartitionLoad<'_> {
         let read = self.read.take();
         if let Some(partition) = self.manager.partitions.lock().claimed_by(self) {
             partition.read = read;
-            partition.state = State::Queued;
+            partition.state = LoadState::Queued;
         }
     }
 }
@@ -289,6 +289,6 @@ impl Partitions {
     /// Returns a load's partition, unless the load was superseded.
     fn claimed_by(&mut self, load: &PartitionLoad<'_>) -> Option<&mut Partition> {
         self.partition(load.partition()).filter(|partition| {
-matches!(&partition.state, State::Loading(cancel) if Arc::ptr_eq(&cancel.flag(), &load.cancel.flag()))})
+matches!(&partition.state, LoadState::Loading(cancel) if Arc::ptr_eq(&cancel.flag(), &load.cancel.flag()))})
     }
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::election::{Election, Partition, State, StateManagerConfig};
+use super::election::{Election, LoadState, Partition, StateManagerConfig};
 use super::followed_log::FollowedLog;
 use super::held::{HeldRequest, HoldQueue};
 use super::metrics::Windows;
@@ -74,7 +74,7 @@ impl Partitions {
 
     /// Returns a shard's partition, unless the shard was superseded.
     pub(super) fn served_by(&mut self, shard: &Arc<Shard>) -> Option<&mut Partition> {
-        let is_its = |known: &&mut Partition| matches!(&known.state, State::Served(other) if Arc::ptr_eq(other, shard));
+        let is_its = |known: &&mut Partition| matches!(&known.state, LoadState::Served(other) if Arc::ptr_eq(other, shard));
         self.led.get_mut(&shard.partition()).filter(is_its)
     }
 
@@ -283,7 +283,7 @@ impl TransactionStateManager {
     /// The partitions that are served, by number.
     pub fn served(&self) -> BTreeMap<i32, Arc<Shard>> {
         let shard = |(number, partition): (&i32, &Partition)| match &partition.state {
-            State::Served(shard) => Some((*number, Arc::clone(shard))),
+            LoadState::Served(shard) => Some((*number, Arc::clone(shard))),
             _ => None,
         };
         self.partitions.lock().led.iter().filter_map(shard).collect()

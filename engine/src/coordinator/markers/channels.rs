@@ -147,11 +147,11 @@ pub struct MarkerChannels {
     sender: Arc<dyn MarkerSender>,
     config: MarkerConfig,
     answers: Arc<Answers>,
-    state: Mutex<State>,
+    state: Mutex<Deliveries>,
 }
 
 #[derive(Default)]
-struct State {
+struct Deliveries {
     channels: BTreeMap<i32, Channel>,
     /// Keyed by due time.
     delayed: BTreeMap<(i64, u64), Markers>,
@@ -300,7 +300,7 @@ impl MarkerChannels {
         self.state.lock().superseded.pop()
     }
 
-    fn is_confirmed(&self, state: &mut State, shard: &Arc<Shard>) -> bool {
+    fn is_confirmed(&self, state: &mut Deliveries, shard: &Arc<Shard>) -> bool {
         let partition = shard.partition();
         let epoch = shard.leadership().epoch;
         if state.confirmed.get(&partition) == Some(&epoch) {
@@ -322,7 +322,7 @@ impl MarkerChannels {
         }
     }
 
-    fn begin(&self, state: &mut State, shard: &Arc<Shard>, decided: DecidedTransaction, now_ms: i64) {
+    fn begin(&self, state: &mut Deliveries, shard: &Arc<Shard>, decided: DecidedTransaction, now_ms: i64) {
         let mut partitions = Vec::new();
         let mut nameless = Vec::new();
         for (topic, id) in decided.partitions.iter() {
@@ -341,7 +341,7 @@ impl MarkerChannels {
     }
 
     /// Queues markers for their partitions' current leaders.
-    fn route(&self, state: &mut State, markers: Markers, now_ms: i64) {
+    fn route(&self, state: &mut Deliveries, markers: Markers, now_ms: i64) {
         if markers.transaction.shard.has_resigned() {
             return;
         }
@@ -374,7 +374,7 @@ impl MarkerChannels {
     }
 
     /// Schedules a retry. `is_slow` selects the maximum backoff.
-    fn delay(&self, state: &mut State, markers: Markers, now_ms: i64, is_slow: bool) {
+    fn delay(&self, state: &mut Deliveries, markers: Markers, now_ms: i64, is_slow: bool) {
         if markers.partitions.is_empty() {
             return;
         }
@@ -388,7 +388,7 @@ impl MarkerChannels {
 
     fn written(
         &self,
-        state: &mut State,
+        state: &mut Deliveries,
         transaction: &MarkedTransaction,
         done: Vec<TopicPartition>,
         now_ms: i64,
@@ -401,7 +401,13 @@ impl MarkerChannels {
         transaction.shard.markers_written(&transaction.decided, &done, now_ms);
     }
 
-    fn take_answer(&self, state: &mut State, Request { broker, number }: Request, codes: Codes, now_ms: i64) {
+    fn take_answer(
+        &self,
+        state: &mut Deliveries,
+        Request { broker, number }: Request,
+        codes: Codes,
+        now_ms: i64,
+    ) {
         let channel = state.channels.entry(broker).or_default();
         // Ignore a response to a request that has timed out.
         let Some(sent) = channel.sent.take_if(|sent| sent.number == number) else { return };
@@ -456,8 +462,8 @@ impl MarkerChannels {
     }
 
     /// Builds a request for each ready broker.
-    fn due_requests(&self, state: &mut State, now_ms: i64) -> Vec<(Request, Vec<EndedTransaction>)> {
-        let State { channels, confirmed, number, stats, .. } = state;
+    fn due_requests(&self, state: &mut Deliveries, now_ms: i64) -> Vec<(Request, Vec<EndedTransaction>)> {
+        let Deliveries { channels, confirmed, number, stats, .. } = state;
         let mut requests = Vec::new();
         let mut unconfirmed = Vec::new();
         let is_confirmed =

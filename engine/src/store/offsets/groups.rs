@@ -30,13 +30,13 @@ pub enum FetchedOffset {
 type Entries = BTreeMap<TopicPartition, (Offset, OffsetCommit)>;
 
 #[derive(Default)]
-pub(super) struct Group {
+pub(super) struct StoredGroup {
     pub(super) metadata: Option<ClassicGroup>,
     pub(super) committed: Entries,
     pending: BTreeMap<ProducerId, Entries>,
 }
 
-impl Group {
+impl StoredGroup {
     pub(super) fn fetch(&self, partition: &TopicPartition, require_stable: bool) -> FetchedOffset {
         match self.committed.get(partition) {
             _ if require_stable && self.is_pending(partition) => FetchedOffset::Unstable,
@@ -62,7 +62,7 @@ impl Group {
 /// A group exists while it has metadata or an offset.
 #[derive(Default)]
 pub(super) struct Groups {
-    pub(super) by_id: HashMap<String, Group>,
+    pub(super) by_id: HashMap<String, StoredGroup>,
     /// The groups in each open transaction.
     transactions: HashMap<ProducerId, BTreeSet<String>>,
     /// About the memory of all offsets.
@@ -180,7 +180,7 @@ impl Groups {
 
     fn drop_if_empty(&mut self, id: &str) {
         let is_empty =
-            |group: &Group| group.metadata.is_none() && group.committed.is_empty() && group.is_stable();
+            |group: &StoredGroup| group.metadata.is_none() && group.committed.is_empty() && group.is_stable();
         if self.by_id.get(id).is_some_and(is_empty) {
             self.by_id.remove(id);
         }

@@ -153,12 +153,12 @@ fn prepare_for_writes(catalog: &Catalog) -> Result<()> {
 pub(super) struct Shard {
     pub(super) partition: Partition,
     pub(super) role: Role,
-    state: OnceLock<Result<Mutex<State>>>,
+    state: OnceLock<Result<Mutex<AppliedOffsets>>>,
     /// When an I/O error failed the load.
     failed_ms: OnceLock<i64>,
 }
 
-pub(super) struct State {
+pub(super) struct AppliedOffsets {
     pub(super) groups: Groups,
     /// The last offset of each group's commits that are appended but not applied yet.
     pub(super) committing: HashMap<String, Offset>,
@@ -203,14 +203,14 @@ impl Shard {
     }
 
     /// Locks the state, and applies the records up to the high watermark.
-    pub(super) fn lock(&self) -> Result<MutexGuard<'_, State>> {
+    pub(super) fn lock(&self) -> Result<MutexGuard<'_, AppliedOffsets>> {
         let mut state = self.state()?.lock();
         let followed = self.follow(&mut state);
         // A follower may have truncated the log during the read.
         self.check().and(followed).map(|()| state)
     }
 
-    fn state(&self) -> Result<&Mutex<State>> {
+    fn state(&self) -> Result<&Mutex<AppliedOffsets>> {
         self.state.get().ok_or(StoreError::Closed)?.as_ref().map_err(Clone::clone)
     }
 
@@ -229,11 +229,11 @@ impl Shard {
         self.partition.notify();
     }
 
-    fn load(&self) -> Result<State> {
+    fn load(&self) -> Result<AppliedOffsets> {
         let log = self.partition.log();
         let view = log.view();
         let end = view.offsets().high_watermark;
-        let mut state = State {
+        let mut state = AppliedOffsets {
             groups: Groups::default(),
             committing: HashMap::new(),
             next: Offset(0),
@@ -243,7 +243,7 @@ impl Shard {
             return Ok(state);
         }
         match load_offsets(log, Some(end)) {
-            Ok(map) => Ok(State { groups: Groups::new(&map), next: end, ..state }),
+            Ok(map) => Ok(AppliedOffsets { groups: Groups::new(&map), next: end, ..state }),
             // Replay refuses a key without a record type, as Kafka does. Following the log is slower, and skips it.
             Err(error) if is_bad_key(&error) => {
                 tracing::warn!(%error, "reading the offsets record by record");
@@ -253,7 +253,7 @@ impl Shard {
         }
     }
 
-    fn follow(&self, state: &mut State) -> Result<()> {
+    fn follow(&self, state: &mut AppliedOffsets) -> Result<()> {
         if state.next >= self.partition.log().high_watermark() {
             return Ok(());
         }
@@ -263,14 +263,14 @@ impl Shard {
         } else {
             // Compaction got ahead, and may have removed tombstones and markers that were never applied.
             let loaded = self.load()?;
-            *state = State { committing: std::mem::take(&mut state.committing), ..loaded };
+            *state = AppliedOffsets { committing: std::mem::take(&mut state.committing), ..loaded };
         }
         let next = state.next;
         state.committing.retain(|_, last| *last >= next);
         Ok(())
     }
 
-    fn apply(&self, state: &mut State, view: LogView) -> Result<()> {
+    fn apply(&self, state: &mut AppliedOffsets, view: LogView) -> Result<()> {
         let end = view.offsets().high_watermark;
         let options = ConsumeOptions { control_records: true, ..ConsumeOptions::default() };
         let mut records = view.into_records(state.next, Isolation::ReadUncommitted).options(options);
