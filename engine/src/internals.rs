@@ -34,3 +34,39 @@ pub use crate::segment::segment::{BatchPosition, Segment, SegmentRead, Timestamp
 pub use crate::segment::writer::{BatchFacts, Incoming, RollReason, SegmentAppendError, SegmentWriter};
 pub use crate::transaction_log::partitioner::java_string_hash;
 pub use crate::transaction_log::value::status_code;
+
+impl crate::log::Log {
+    /// Appends each record as its own batch, as a coordinator does, in a single write. Returns `None` if there are no
+    /// records.
+    #[doc(hidden)]
+    pub fn append_coordinator_records<'r>(
+        &self,
+        records: impl IntoIterator<Item = CoordinatorRecord<'r>>,
+        leader_epoch: i32,
+        now_ms: i64,
+    ) -> Result<Option<crate::log::Appended>, crate::log::AppendError> {
+        self.append_as_coordinator(records, leader_epoch, now_ms)
+    }
+
+    /// Sets the keeper of this log's checkpoints. Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn set_owner(&self, owner: std::sync::Arc<dyn LogOwner>) {
+        self.set_checkpoint_owner(owner);
+    }
+}
+
+impl crate::log::LogView {
+    /// The segments, by ascending base offset. The last may have grown since the view was taken.
+    #[doc(hidden)]
+    pub fn segments(&self) -> &[std::sync::Arc<Segment>] {
+        self.pinned_segments()
+    }
+}
+
+impl crate::coordinator::TransactionCoordinator {
+    /// Returns the marker queues.
+    #[doc(hidden)]
+    pub fn markers(&self) -> &MarkerChannels {
+        self.marker_channels()
+    }
+}

@@ -63,7 +63,7 @@ impl<'a> ByKeys<'a> {
             reader,
             transactions: CleanedTransactions::default(),
             transactions_before: CleanedTransactions::default(),
-            legacy_tombstones_from_ms: legacy_tombstones_from_ms(view.segments(), range, config)?,
+            legacy_tombstones_from_ms: legacy_tombstones_from_ms(view.pinned_segments(), range, config)?,
             live_ranges: Vec::new(),
         })
     }
@@ -275,7 +275,7 @@ fn aborted_in(
     range: CleaningRange,
     segment: &Segment,
 ) -> Result<Vec<AbortedTransaction>, Error> {
-    let segments = view.segments();
+    let segments = view.pinned_segments();
     let later = segments.partition_point(|other| other.base_offset() <= segment.base_offset());
     let next = segments.get(later).map_or(range.first_uncleanable_offset, |next| next.base_offset());
     view.aborted_between(segment.base_offset(), next)

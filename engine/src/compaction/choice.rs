@@ -48,7 +48,7 @@ impl LogToClean {
         let is_inside = |offset: &Offset| (log_start_offset..=log_end_offset).contains(offset);
         let first_dirty_offset = checkpoint.filter(is_inside).unwrap_or(log_start_offset);
 
-        let segments = log.segments();
+        let segments = log.pinned_segments();
         let last = segments.len().saturating_sub(1);
         let holder =
             |offset| segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1);

@@ -104,7 +104,7 @@ impl Cleaner {
         }
         let view = log.view();
         let config = log.config();
-        let segments = view.segments();
+        let segments = view.pinned_segments();
         check_positions(log, segments, live)?;
         let count = segments.partition_point(|segment| segment.base_offset() < end);
         let count = count.min(segments.len().saturating_sub(1));
@@ -146,7 +146,7 @@ impl Cleaner {
     ) -> Result<CleaningReport, Error> {
         let view = log.view();
         let end = range.first_uncleanable_offset;
-        let is_boundary = view.segments().iter().any(|segment| segment.base_offset() == end);
+        let is_boundary = view.pinned_segments().iter().any(|segment| segment.base_offset() == end);
         if end > view.offsets().last_stable_offset || !is_boundary {
             // The log was truncated after the range was chosen, and the new records may be truncated too.
             return Err(Error::Cancelled);
@@ -188,7 +188,7 @@ impl Cleaner {
     ) -> Result<CleaningReport, Error> {
         let Task { log, view, range, now_ms, is_plan } = *task;
         let config = log.config();
-        let segments = view.segments();
+        let segments = view.pinned_segments();
         let count = segments.partition_point(|segment| segment.base_offset() < dirty.end_offset);
         let report = CleaningReport {
             end_offset: dirty.end_offset,
@@ -245,7 +245,7 @@ fn keys_max(view: &LogView, range: CleaningRange) -> u64 {
     let CleaningRange { first_dirty_offset, first_uncleanable_offset } = range;
     first_uncleanable_offset
         .0
-        .saturating_sub(first_dirty_offset.0.max(view.segments()[0].base_offset().0))
+        .saturating_sub(first_dirty_offset.0.max(view.pinned_segments()[0].base_offset().0))
         .max(1) as u64
 }
 
@@ -313,7 +313,7 @@ impl<L: Liveness> Round<'_, L> {
         let after = &segments[group.end..];
         let group = &segments[group.clone()];
         let cleaned = self.replace_group(group, after, now_ms, pace);
-        let first = self.log.view().segments().first().map(|segment| segment.base_offset());
+        let first = self.log.view().pinned_segments().first().map(|segment| segment.base_offset());
         match cleaned {
             // Retention deleted the whole group concurrently.
             Err(Error::Cancelled) if group.iter().all(|segment| Some(segment.base_offset()) < first) => {

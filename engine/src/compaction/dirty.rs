@@ -64,7 +64,7 @@ pub(super) fn find_keys(
     let mut transactions = CleanedTransactions::default();
     // Records of the first batch below the first dirty offset supersede nothing.
     let mut early = Vec::new();
-    let segments = log.segments();
+    let segments = log.pinned_segments();
     let mut is_full = false;
     for (number, segment) in segments.iter().enumerate() {
         let next = segments.get(number + 1).map_or(first_uncleanable_offset, |next| next.base_offset());

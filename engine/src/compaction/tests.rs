@@ -38,7 +38,7 @@ fn compacted() -> LogConfig {
 
 /// A segment of so many records, and an empty one.
 fn append(log: &Log, records: usize) {
-    log.append_coordinator_records(vec![RECORD; records], 0, NOW).expect("an append");
+    log.append_as_coordinator(vec![RECORD; records], 0, NOW).expect("an append");
     log.roll(NOW).expect("rolled");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
 }
@@ -166,7 +166,7 @@ fn a_pass_that_overlaps_a_truncation_is_discarded() {
 fn a_truncation_inside_the_last_segment_disturbs_nothing() {
     let root = root(1);
     let outcome = driven(&root).clean_next_with(&mut |log, range, _, _| {
-        log.append_coordinator_records([RECORD; 3], 0, NOW).expect("an append");
+        log.append_as_coordinator([RECORD; 3], 0, NOW).expect("an append");
         assert!(log.truncate_to(Offset(12), NOW).expect("truncated"));
         Ok(cleaned(range))
     });

@@ -156,8 +156,7 @@ impl TransactionCoordinator {
     }
 
     /// Returns the marker queues.
-    #[doc(hidden)]
-    pub fn markers(&self) -> &MarkerChannels {
+    pub(crate) fn marker_channels(&self) -> &MarkerChannels {
         &self.markers
     }
 

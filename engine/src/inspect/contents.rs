@@ -48,8 +48,8 @@ fn has_marker(log: &Log, open: &OngoingTransaction, since_ms: i64, limits: &Limi
     let log = log.view();
     let mut found = false;
     let Some(first) = log.find_by_timestamp(since_ms, ReadUpTo::LogEnd, limits)? else { return Ok(false) };
-    let earlier = log.segments().partition_point(|segment| segment.base_offset() <= first.offset);
-    for segment in &log.segments()[earlier.saturating_sub(1)..] {
+    let earlier = log.pinned_segments().partition_point(|segment| segment.base_offset() <= first.offset);
+    for segment in &log.pinned_segments()[earlier.saturating_sub(1)..] {
         segment.visit_from(first.offset, |at| {
             let Frame::Batch(batch) = &at.frame else { return Ok(ControlFlow::Continue(())) };
             found |= batch.is_control()

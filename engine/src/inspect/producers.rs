@@ -67,7 +67,7 @@ pub fn truncations(copy: &LogCopy) -> impl Iterator<Item = (String, bool)> {
     segments.iter().filter_map(|segment| {
         let cut = segment.cut.as_ref()?;
         let log = copy.log.view();
-        let kept = log.segments().iter().find(|kept| kept.base_offset() == segment.base_offset);
+        let kept = log.pinned_segments().iter().find(|kept| kept.base_offset() == segment.base_offset);
         let later = match dropped.len() {
             0 => String::new(),
             1 => " and 1 later segment".to_owned(),

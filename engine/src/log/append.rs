@@ -215,8 +215,7 @@ impl Log {
     ///
     /// # Errors
     /// [`AppendError`]; then none of the records was appended, unless the storage failed between two segments.
-    #[doc(hidden)]
-    pub fn append_coordinator_records<'r>(
+    pub(crate) fn append_as_coordinator<'r>(
         &self,
         records: impl IntoIterator<Item = CoordinatorRecord<'r>>,
         leader_epoch: i32,

@@ -104,7 +104,7 @@ impl LogView {
         position: u64,
         bytes: u64,
     ) -> Result<Vec<AbortedTransaction>, Error> {
-        let segments = self.segments();
+        let segments = self.pinned_segments();
         let first = segments.partition_point(|segment| segment.base_offset() < base_offset);
         let Some((segment, later)) = segments.get(first..).and_then(<[_]>::split_first) else {
             return Ok(Vec::new());

@@ -101,8 +101,7 @@ impl Log {
 
     /// Sets the keeper of this log's checkpoints. Only the first call has an effect. Without an owner, the caller
     /// must lower any stored recovery point after a truncation.
-    #[doc(hidden)]
-    pub fn set_owner(&self, owner: Arc<dyn LogOwner>) {
+    pub(crate) fn set_checkpoint_owner(&self, owner: Arc<dyn LogOwner>) {
         self.core.owner.lock().get_or_insert(owner);
     }
 

@@ -82,7 +82,7 @@ fn appended_records_survive_rolls_and_restarts() {
         assert_eq!(append(&log, &["a", "b"]).last_offset, Offset(before + 1));
         assert_eq!(append(&log, &["c"]).first_offset, Offset(before + 2));
         let record = |key| CoordinatorRecord { timestamp_ms: 7, key, value: None };
-        let info = log.append_coordinator_records([record(&b"x"[..]), record(b"y"), record(b"z")], 2, 1000);
+        let info = log.append_as_coordinator([record(&b"x"[..]), record(b"y"), record(b"z")], 2, 1000);
         let info = info.expect("an append").expect("records");
         assert_eq!((info.first_offset, info.last_offset), (Offset(before + 3), Offset(before + 5)));
         let expected: Vec<_> = (0..=round as i64)
@@ -110,7 +110,8 @@ fn truncation_leaves_an_earlier_view_readable() {
         append(&log, &["value", "more"]);
     }
     let view = log.view();
-    let whole: Vec<_> = view.segments().iter().map(|segment| segment.bytes().expect("bytes")).collect();
+    let whole: Vec<_> =
+        view.pinned_segments().iter().map(|segment| segment.bytes().expect("bytes")).collect();
     let copies: Vec<Vec<u8>> = whole.iter().map(|region| region.to_vec()).collect();
 
     assert!(log.truncate_to(Offset(7), 1000).expect("truncated"));
@@ -255,8 +256,7 @@ fn markers_and_coordinator_records_with_invalid_headers_are_rejected() {
     );
     assert_eq!(accepted, [false, false, false, false, false, true]);
     let accepted = [-2, -1].map(|timestamp_ms| {
-        log.append_coordinator_records([CoordinatorRecord { timestamp_ms, key: b"k", value: None }], 2, 0)
-            .is_ok()
+        log.append_as_coordinator([CoordinatorRecord { timestamp_ms, key: b"k", value: None }], 2, 0).is_ok()
     });
     assert_eq!(accepted, [false, true]);
     drop(log);

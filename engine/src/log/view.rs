@@ -124,8 +124,7 @@ impl LogView {
     }
 
     /// The segments, by ascending base offset. The last may have grown since the view was taken.
-    #[doc(hidden)]
-    pub fn segments(&self) -> &[Arc<Segment>] {
+    pub(crate) fn pinned_segments(&self) -> &[Arc<Segment>] {
         &self.view.segments
     }
 

@@ -197,12 +197,12 @@ impl Source {
     /// The log start offset, unless the first segment's name tells it.
     fn raised_log_start(&self) -> Option<Offset> {
         let start = self.view.offsets().log_start_offset;
-        self.view.segments().first().filter(|first| first.base_offset() < start).map(|_| start)
+        self.view.pinned_segments().first().filter(|first| first.base_offset() < start).map(|_| start)
     }
 
     fn copy(&self, storage: &dyn Storage, target: &Path) -> Result<(), Error> {
         let directory = target.join(self.name().to_string());
-        let segments = self.view.segments();
+        let segments = self.view.pinned_segments();
         storage.create_dir(&directory).map_err(Error::io("create", &directory))?;
         if let Some(topic_id) = self.topic_id {
             let metadata = PartitionMetadata { version: 0, topic_id };

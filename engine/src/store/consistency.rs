@@ -89,7 +89,7 @@ pub(super) fn repair(storage: &Arc<dyn Storage>, root: &LogManager, now_ms: i64)
             && encode_key(transactional_id, &mut key).is_ok()
         {
             let tombstone = CoordinatorRecord { timestamp_ms: now_ms, key: &key, value: None };
-            log.append_coordinator_records([tombstone], leader_epoch(&log), now_ms)?;
+            log.append_as_coordinator([tombstone], leader_epoch(&log), now_ms)?;
         }
     }
     logs.iter().try_for_each(|log| log.sync())?;

@@ -271,7 +271,7 @@ impl Engine {
         while context.check().is_ok()
             && started.elapsed() < context.request_timeout()
             && (context.commits.load(Ordering::Acquire) > 0
-                || is_local && coordinator.markers().stats().in_flight > 0)
+                || is_local && coordinator.marker_channels().stats().in_flight > 0)
         {
             context.is_closing.store(true, Ordering::Release);
             thread::sleep(Duration::from_micros(200));

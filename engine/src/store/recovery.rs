@@ -326,7 +326,7 @@ pub(super) fn finish_transactions(requests: &Requests) -> Result<()> {
                 false => left.push((shard, id)),
             }
         }
-        if requests.coordinator.markers().stats().coordinator_fenced > 0 && raise_epochs(requests)? {
+        if requests.coordinator.marker_channels().stats().coordinator_fenced > 0 && raise_epochs(requests)? {
             return finish_transactions(requests);
         }
         std::thread::sleep(POLL);

@@ -29,7 +29,7 @@ fn log(topic: &str) -> Log {
             key: key.as_bytes(),
             value: Some(b"value"),
         });
-        log.append_coordinator_records(records, 0, NOW).expect("an append");
+        log.append_as_coordinator(records, 0, NOW).expect("an append");
         log.roll(NOW).expect("a roll");
     }
     log.update_high_watermark(log.log_end_offset()).expect("an offset");

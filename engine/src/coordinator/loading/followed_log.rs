@@ -367,8 +367,8 @@ impl FollowedLog {
 fn replicated_bytes(log: &Log) -> Result<u64, Error> {
     let held = log.view();
     let end = held.offsets().high_watermark;
-    let count = held.segments().partition_point(|segment| segment.base_offset() <= end);
-    let Some((last, before)) = held.segments()[..count].split_last() else { return Ok(0) };
+    let count = held.pinned_segments().partition_point(|segment| segment.base_offset() <= end);
+    let Some((last, before)) = held.pinned_segments()[..count].split_last() else { return Ok(0) };
     let in_last = last.find(end)?.map_or(last.size(), |batch| batch.position);
     Ok(in_last + before.iter().map(|segment| segment.size()).sum::<u64>())
 }

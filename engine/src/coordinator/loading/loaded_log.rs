@@ -38,8 +38,8 @@ impl LogVersion {
     pub(super) fn is_prefix_of(&self, log: &Log) -> Result<bool, Error> {
         // This waits for a segment swap in progress.
         let now = Self::new(log)?;
-        let before = self.view.segments();
-        let segments = now.view.segments();
+        let before = self.view.pinned_segments();
+        let segments = now.view.pinned_segments();
         let is_there = |(number, segment)| segments.get(number).is_some_and(|now| Arc::ptr_eq(now, segment));
         Ok(self.truncations == now.truncations && before.iter().enumerate().all(is_there))
     }
@@ -67,7 +67,7 @@ impl LoadedLog {
                 Err(outcome) => outcome,
             };
             // Pin the segments: values are read lazily, possibly after compaction replaced the files.
-            outcome.pin(before.view.segments())?;
+            outcome.pin(before.view.pinned_segments())?;
             return Ok(Self { outcome, log: before, prepared: None });
         }
     }
@@ -127,8 +127,9 @@ impl LoadedLog {
 fn has_every_offset(log: &Log, from: Offset) -> Result<bool, Error> {
     let view = log.view();
     let mut next = from;
-    let first = view.segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
-    for segment in &view.segments()[first..] {
+    let first =
+        view.pinned_segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
+    for segment in &view.pinned_segments()[first..] {
         segment.visit_from(from, |found| match found.frame {
             Frame::Batch(batch) if batch.base_offset() == next => {
                 next.0 += i64::from(batch.records_count());

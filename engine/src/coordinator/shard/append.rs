@@ -110,7 +110,7 @@ impl Shard {
         last: &mut Option<Ticket>,
     ) -> Result<Offset, AppendFailure> {
         let records = waiting.records(numbers);
-        match self.log.append_coordinator_records(records, self.leadership.epoch, now_ms) {
+        match self.log.append_as_coordinator(records, self.leadership.epoch, now_ms) {
             Ok(Some(appended)) => {
                 *last = Some(appended.ticket);
                 Ok(appended.info.first_offset)

@@ -202,7 +202,7 @@ impl Shard {
             let reason = format!("it was loaded up to offset {loaded_to}, but now ends at {elected_at}");
             return Err(Error::Changed { path: log.directory(), position: log.size(), reason });
         }
-        loaded.pin(log.view().segments())?;
+        loaded.pin(log.view().pinned_segments())?;
         let mut ids = TransactionalIds::new(Arc::clone(&loaded), loaded_to);
         if loaded_to < elected_at {
             read_from(&log, loaded_to, |offset, id, metadata| match metadata {
@@ -568,7 +568,7 @@ impl Shard {
         let Some(stats) = loaded.stats().filter(|_| self.leadership.idle_values == IdleValues::InLog) else {
             return false;
         };
-        if !self.has_acknowledged(loaded) || loaded.pin(self.log.view().segments()).is_err() {
+        if !self.has_acknowledged(loaded) || loaded.pin(self.log.view().pinned_segments()).is_err() {
             return false;
         }
         let since = now_ms.saturating_sub(self.leadership.config.transaction_timeout_ms_max.into());

@@ -7,7 +7,6 @@ use crate::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit, PrepareEpochFence,
 };
 
-#[doc(hidden)]
 impl TransactionStateMachine {
     /// Adds partitions to the transaction of `producer`, starting one if needed. For AddOffsetsToTxn, pass a partition
     /// of the offsets topic. `client` is the producer's transaction version.

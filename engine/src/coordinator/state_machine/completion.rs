@@ -46,7 +46,6 @@ pub struct Expiry {
     producer: ProducerIdAndEpoch,
 }
 
-#[doc(hidden)]
 impl TransactionStateMachine {
     /// Starts completing a PrepareCommit or PrepareAbort transaction that was loaded, or whose final record could not
     /// be appended. [`complete`](Self::complete) calls this itself.

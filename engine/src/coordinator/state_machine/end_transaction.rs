@@ -10,7 +10,6 @@ use crate::transaction_log::TransactionState::{
 };
 use crate::types::ProducerId;
 
-#[doc(hidden)]
 impl TransactionStateMachine {
     /// Commits or aborts the transaction of `producer`. `client` is the [request's transaction
     /// version](TransactionVersion::of_end_txn). `fresh` is the id requested by [`Step::AllocateProducerId`].

@@ -77,7 +77,6 @@ impl InitProducerId {
     }
 }
 
-#[doc(hidden)]
 impl TransactionStateMachine {
     /// Creates the state of a new id. Call [`init_producer_id`](Self::init_producer_id) next with the same request. The
     /// id keeps its producer id even if the first append fails.

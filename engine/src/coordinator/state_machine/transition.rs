@@ -79,7 +79,6 @@ pub const fn is_valid_transition(from: TransactionState, to: TransactionState) -
     }
 }
 
-#[doc(hidden)]
 impl TransactionStateMachine {
     /// Applies an acknowledged record.
     ///

@@ -365,7 +365,7 @@ impl LogManager {
             points: Arc::new(points),
         };
         root.checkpoint()?;
-        root.logs().iter().for_each(|log| log.set_owner(Arc::clone(&root.points) as _));
+        root.logs().iter().for_each(|log| log.set_checkpoint_owner(Arc::clone(&root.points) as _));
         Ok((root, recovery))
     }
 
@@ -450,7 +450,7 @@ impl LogManager {
         if let Some(topic_id) = topic_id {
             self.keep_topic_id(&path, topic_id)?;
         }
-        log.set_owner(Arc::clone(&self.points) as _);
+        log.set_checkpoint_owner(Arc::clone(&self.points) as _);
         let log = Arc::new(log);
         logs.insert(partition.clone(), Arc::clone(&log));
         Ok(log)
@@ -486,7 +486,7 @@ impl LogManager {
         let (log, _) =
             Log::open(Arc::clone(&self.storage), &old.directory(), partition.clone(), old.config(), &state)?;
         log.inherit_settings(&old)?;
-        log.set_owner(Arc::clone(&self.points) as _);
+        log.set_checkpoint_owner(Arc::clone(&self.points) as _);
         self.points.lower_recovery_point(partition, log.recovery_point())?;
         self.points.lower_cleaner_offset(partition, log.log_end_offset())?;
         tracing::info!(%partition, end = %log.log_end_offset(), "reopened poisoned log");

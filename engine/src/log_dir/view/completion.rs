@@ -113,7 +113,7 @@ impl Completions {
     ) -> Result<Option<WrittenMarker>, Error> {
         let first = self.log.find_by_timestamp(timestamp, ReadUpTo::LogEnd, &self.log.limits)?;
         let Some(first) = first else { return Ok(None) };
-        let segments = self.log.segments();
+        let segments = self.log.pinned_segments();
         let holds_first = segments.partition_point(|segment| segment.base_offset() <= first.offset);
         let mut found = None;
         for segment in &segments[holds_first.saturating_sub(1)..] {

@@ -258,7 +258,7 @@ impl Shard {
             return Ok(());
         }
         let view = self.partition.log().view();
-        if view.segments().iter().any(|segment| Arc::as_ptr(segment) == state.segment.as_ptr()) {
+        if view.pinned_segments().iter().any(|segment| Arc::as_ptr(segment) == state.segment.as_ptr()) {
             self.apply(state, view)?;
         } else {
             // Compaction got ahead, and may have removed tombstones and markers that were never applied.
@@ -306,7 +306,7 @@ fn is_bad_key(error: &Error) -> bool {
 }
 
 fn segment_of(view: &LogView, offset: Offset) -> Weak<Segment> {
-    view.segments()
+    view.pinned_segments()
         .iter()
         .rfind(|segment| segment.base_offset() <= offset)
         .map(Arc::downgrade)
