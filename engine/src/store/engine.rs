@@ -15,13 +15,13 @@ use super::catalog::{Catalog, Directory};
 use super::config::{Settings, TopicConfig};
 use super::config_file::ConfigFile;
 use super::context::Context;
-use super::error::{Result, StoreError};
+use super::error::{Result, StoreError, ignore_read_only};
 use super::options::StoreOptions;
 use super::recovery::Recovered;
 use super::requests::Requests;
 use super::services::services;
 use super::task::{Executor, block_on, until};
-use super::{change_file, maintenance, read_only, recovery};
+use super::{change_file, maintenance, recovery};
 use crate::compaction::LogCleaner;
 use crate::coordinator::{ProducerIds, TransactionCoordinator};
 use crate::durability::{Durability, Syncer};
@@ -289,7 +289,7 @@ impl Engine {
 impl Drop for Engine {
     fn drop(&mut self) {
         if self.closed.get().is_none()
-            && let Err(error) = read_only::ignore(self.shut_down())
+            && let Err(error) = ignore_read_only(self.shut_down())
         {
             tracing::error!(path = ?self.path, %error, "the store closed with an error");
         }

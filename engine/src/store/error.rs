@@ -171,3 +171,8 @@ impl From<AppendError> for StoreError {
         }
     }
 }
+
+/// Being read-only is not a failure.
+pub(super) fn ignore_read_only(result: Result<()>) -> Result<()> {
+    if matches!(result, Err(StoreError::ReadOnly)) { Ok(()) } else { result }
+}

@@ -37,8 +37,3 @@ pub(super) fn open(directory: &Path, options: StoreOptions) -> Result<Engine> {
     engine.context().stopped.set(StoreError::ReadOnly);
     Ok(engine)
 }
-
-/// Being read-only is not a failure.
-pub(super) fn ignore(result: Result<()>) -> Result<()> {
-    if matches!(result, Err(StoreError::ReadOnly)) { Ok(()) } else { result }
-}

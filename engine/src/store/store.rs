@@ -10,7 +10,7 @@ use super::broker::Broker;
 use super::catalog::{Directory, TopicState};
 use super::config::TopicConfig;
 use super::engine::Engine;
-use super::error::{Result, StoreError};
+use super::error::{Result, StoreError, ignore_read_only};
 use super::metrics::Metrics;
 use super::options::StoreOptions;
 use super::producer::Producer;
@@ -188,7 +188,7 @@ impl Store {
     /// The error that stopped the store; [`StoreError::Unavailable`]; or [`StoreError::Background`] for a task that
     /// failed and will be retried, such as compaction.
     pub fn check(&self) -> Result<()> {
-        read_only::ignore(self.0.check())
+        ignore_read_only(self.0.check())
     }
 
     /// Waits until the store fails or is closed, and returns the reason.
@@ -202,7 +202,7 @@ impl Store {
     /// # Errors
     /// Those of [`check`](Self::check), or a storage error. The store is closed anyway.
     pub fn close(&self) -> Result<()> {
-        read_only::ignore(self.0.close())
+        ignore_read_only(self.0.close())
     }
 
     /// Also for a store that has failed, as on a full disk.

@@ -1,13 +1,23 @@
-//! Transaction completion (markers, then the final record) and id expiration.
+//! What follows an acknowledged record: the response, markers and the final record. Also id expiration.
 
 use super::{
-    CoordinatorConfig, IllegalTransition, PartitionSet, ProducerIdAndEpoch, TransactionStateMachine,
-    TransactionVersion, TransitMetadata,
+    CoordinatorConfig, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch,
+    TransactionStateMachine, TransactionVersion, TransitMetadata,
 };
 use crate::batch::{EndTransactionMarker, TransactionMarker};
 use crate::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Dead, PrepareAbort, PrepareCommit,
 };
+
+/// The result of an acknowledged record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "a client waits for the answer, and partitions for their markers"]
+pub struct Completed {
+    /// The response. It is ConcurrentTransactions if another producer's transaction had to be aborted first.
+    pub answer: Result<ProducerIdAndEpoch, CoordinatorError>,
+    /// The remaining work, if the record was PrepareCommit or PrepareAbort.
+    pub completion: Option<Completion>,
+}
 
 /// The remaining work of a decided transaction: markers for its [partitions](TransactionStateMachine::partitions), then the final
 /// record.
@@ -47,6 +57,22 @@ pub struct Expiry {
 }
 
 impl TransactionStateMachine {
+    /// Applies an acknowledged record.
+    ///
+    /// # Errors
+    /// [`IllegalTransition`] if the record does not match the pending transition. Nothing is changed.
+    pub fn complete(
+        &mut self,
+        transit: TransitMetadata,
+        now_ms: i64,
+    ) -> Result<Completed, IllegalTransition> {
+        self.check(&transit.target)?;
+        *self = transit.target;
+        let is_decided = self.state.is_pending_completion();
+        let completion = if is_decided { Some(self.begin_completion(now_ms)?) } else { None };
+        Ok(Completed { answer: transit.answer.ok_or(CoordinatorError::ConcurrentTransactions), completion })
+    }
+
     /// Starts completing a PrepareCommit or PrepareAbort transaction that was loaded, or whose final record could not
     /// be appended. [`complete`](Self::complete) calls this itself.
     ///

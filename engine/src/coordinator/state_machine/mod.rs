@@ -46,11 +46,11 @@ mod record;
 mod state_machine;
 mod transition;
 
-pub use completion::{Completion, Expiry};
+pub use completion::{Completed, Completion, Expiry};
 pub use config::{CoordinatorConfig, TransactionVersion};
 pub use error::{AppendFailure, CoordinatorError, IllegalTransition};
 pub use id::{known, transactional_id};
 pub use init_producer_id::{InitProducerId, InitProducerIdRequest};
 pub use partition_set::PartitionSet;
 pub use state_machine::{ProducerIdAndEpoch, TransactionStateMachine};
-pub use transition::{Completed, Step, TransitMetadata, is_valid_transition};
+pub use transition::{Step, TransitMetadata, is_valid_transition};

@@ -1,7 +1,7 @@
-//! State transitions: prepare, append, complete.
+//! Transitions in flight: which are valid, and how they are prepared, checked and rolled back.
 
 use super::{
-    AppendFailure, Completion, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch,
+    AppendFailure, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch,
     TransactionStateMachine,
 };
 use crate::transaction_log::TransactionState::{
@@ -37,9 +37,9 @@ impl Step {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use = "a transition is pending until it is completed or has failed"]
 pub struct TransitMetadata {
-    target: TransactionStateMachine,
+    pub(super) target: TransactionStateMachine,
     /// The response, or `None` if the client must retry.
-    answer: Option<ProducerIdAndEpoch>,
+    pub(super) answer: Option<ProducerIdAndEpoch>,
     /// Whether the epoch was bumped before the append.
     is_early_fence: bool,
 }
@@ -53,16 +53,6 @@ impl TransitMetadata {
     pub(super) fn after_early_fence(self) -> Self {
         Self { is_early_fence: true, ..self }
     }
-}
-
-/// The result of an acknowledged record.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[must_use = "a client waits for the answer, and partitions for their markers"]
-pub struct Completed {
-    /// The response. It is ConcurrentTransactions if another producer's transaction had to be aborted first.
-    pub answer: Result<ProducerIdAndEpoch, CoordinatorError>,
-    /// The remaining work, if the record was PrepareCommit or PrepareAbort.
-    pub completion: Option<Completion>,
 }
 
 /// Whether a transaction can go from one state to another.
@@ -80,22 +70,6 @@ pub const fn is_valid_transition(from: TransactionState, to: TransactionState) -
 }
 
 impl TransactionStateMachine {
-    /// Applies an acknowledged record.
-    ///
-    /// # Errors
-    /// [`IllegalTransition`] if the record does not match the pending transition. Nothing is changed.
-    pub fn complete(
-        &mut self,
-        transit: TransitMetadata,
-        now_ms: i64,
-    ) -> Result<Completed, IllegalTransition> {
-        self.check(&transit.target)?;
-        *self = transit.target;
-        let is_decided = self.state.is_pending_completion();
-        let completion = if is_decided { Some(self.begin_completion(now_ms)?) } else { None };
-        Ok(Completed { answer: transit.answer.ok_or(CoordinatorError::ConcurrentTransactions), completion })
-    }
-
     /// Rolls back a transition whose append failed, and returns the client's error.
     ///
     /// After [`CoordinatorError::CoordinatorNotAvailable`], CompleteCommit and CompleteAbort stay pending and must be
@@ -153,7 +127,7 @@ impl TransactionStateMachine {
     }
 
     /// Validates a record against the current state (Kafka's `completeTransitionTo`).
-    fn check(&self, target: &Self) -> Result<(), IllegalTransition> {
+    pub(super) fn check(&self, target: &Self) -> Result<(), IllegalTransition> {
         let appended = target.state;
         if self.pending != Some(appended) {
             return Err(IllegalTransition::NotPending { appended });
