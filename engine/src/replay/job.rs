@@ -27,6 +27,7 @@ pub(super) enum Origin<'a> {
         /// Whether this process has the log open.
         is_own: bool,
         durable_only: bool,
+        until: Option<Offset>,
     },
     Open(&'a OpenLog),
 }
@@ -68,11 +69,12 @@ impl<'a> Job<'a> {
     ) -> Self {
         let mut storage = origin.storage();
         let listed = notices.and_then(|notices| match origin {
-            Origin::Directory { log_dir, is_own, durable_only } => {
+            Origin::Directory { log_dir, is_own, durable_only, until } => {
                 let mut pinned =
                     log_dir.pin_with(partition, log_dir.is_held() && !is_own, Lengths::OfLogs)?;
                 storage = pinned.storage;
-                if let Some(end) = log_dir.durable_offset(&pinned.snapshot).filter(|_| durable_only) {
+                let durable_end = log_dir.durable_offset(&pinned.snapshot).filter(|_| durable_only);
+                if let Some(end) = durable_end.into_iter().chain(until).min() {
                     truncate(&*storage, &mut pinned.snapshot, end)?;
                 }
                 Ok((pinned.snapshot, [notices, pinned.notices].concat()))
@@ -196,7 +198,9 @@ impl<'a> Job<'a> {
         stats: &mut PartitionStats,
         lenient: bool,
     ) -> Result<(), Error> {
-        let Origin::Directory { log_dir, is_own: false, .. } = self.origin else { return Ok(()) };
+        let Origin::Directory { log_dir, is_own: false, until: None, .. } = self.origin else {
+            return Ok(());
+        };
         let Some(missing) =
             log_dir.missing_after_scan(&*self.storage, log, stats.log_end_offset, stats.gaps > 0)?
         else {

@@ -1,4 +1,4 @@
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -87,6 +87,8 @@ pub struct Replay {
     progress_interval: Duration,
     checkpoints: Checkpoints,
     durable_only: bool,
+    /// End offsets by partition number.
+    until: BTreeMap<i32, Offset>,
     /// Replaces `paths`.
     open_log: Option<Arc<OpenLog>>,
     earlier: Option<Arc<ReplayedPartition>>,
@@ -130,6 +132,7 @@ impl Replay {
             progress_interval: Duration::from_millis(100),
             checkpoints: Checkpoints::Off,
             durable_only: false,
+            until: BTreeMap::new(),
             open_log: None,
             earlier: None,
         };
@@ -224,6 +227,14 @@ impl Replay {
     /// Default false.
     pub fn durable_only(mut self, durable_only: bool) -> Self {
         self.durable_only = durable_only;
+        self
+    }
+
+    /// Loads only the batches below an offset, for each of these partition numbers. That gives an earlier state, as far
+    /// as compaction has kept its records. Such a partition is not checked for lost segments: see
+    /// [`LogDir::check_complete`]. Default: none.
+    pub fn until(mut self, ends: impl IntoIterator<Item = (i32, Offset)>) -> Self {
+        self.until = ends.into_iter().collect();
         self
     }
 
@@ -612,7 +623,9 @@ impl Replay {
                 Ok(replica) => ((replica.dir, replica.partition), Ok(replica.notices)),
                 Err(error) => (cluster.replicas(name)[0], Err(error)),
             };
-            let origin = Origin::Directory { log_dir, is_own: self.is_own, durable_only: self.durable_only };
+            let until = self.until.get(&name.partition).copied();
+            let origin =
+                Origin::Directory { log_dir, is_own: self.is_own, durable_only: self.durable_only, until };
             self.resume(Job::list(origin, partition, notices, begun), cancel)
         };
         let mut jobs = map_on_threads(&found, self.listing_threads(found.len()), |name| list(*name));
