@@ -17,7 +17,10 @@ pub use crate::log::core::LogOwner;
 pub use crate::log::validate::follower::{FollowerAppend, FollowerScan, StoredBatch};
 pub use crate::log::validate::leader::{LeaderAppend, LogValidator, ValidatedBatch};
 pub use crate::log_dir::files::identity::java_properties;
-pub use crate::machine::memory::memory_limit;
+pub use crate::machine::memory::{free_container_memory, memory_limit};
+pub use crate::machine::memory_bound::{
+    BoundedAllocator, bound_memory, lift_memory_bound, memory_headroom, refuse_if_bounded,
+};
 pub use crate::offsets_log::load_check::{LoadCheck, LoadFailure};
 pub use crate::offsets_log::schema::{Message, Token, Visitor};
 pub use crate::offsets_log::tables::{group_record, kraft_record};

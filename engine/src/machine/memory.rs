@@ -1,49 +1,90 @@
-//! The memory limit of this process.
+//! The memory that is free in this process's container.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+
+use super::memory_bound::memory_headroom;
 
 /// The minimum reserve for everything except the maps.
 const RESERVE_MIN: u64 = 128 << 20;
 
-/// A memory budget for a load's maps, in bytes: the smallest limit of the process's cgroup and its ancestors, minus a
-/// reserve. The reserve is an eighth, at least 128 MiB, but at most half of the limit. `None` if no limit is set or
-/// readable.
+/// The files of a cgroup's memory controller.
+struct Controller {
+    limit: &'static str,
+    usage: &'static str,
+    /// The keys in `memory.stat` of the usage that the kernel can reclaim. They exclude tmpfs.
+    reclaimable: &'static [&'static str],
+}
+
+const VERSION_1: Controller = Controller {
+    limit: "memory.limit_in_bytes",
+    usage: "memory.usage_in_bytes",
+    reclaimable: &["total_active_file", "total_inactive_file"],
+};
+const VERSION_2: Controller = Controller {
+    limit: "memory.max",
+    usage: "memory.current",
+    reclaimable: &["active_file", "inactive_file", "slab_reclaimable"],
+};
+
+/// A memory budget for a load's maps, in bytes: what is free now in the process's cgroup and in its ancestors, minus a
+/// reserve. The page cache counts as free. The reserve is an eighth, at least 128 MiB, but at most half. `None` if no
+/// limit is set or readable.
 pub fn memory_limit() -> Option<u64> {
+    match memory_headroom() {
+        // The program has chosen its own bound, which already leaves the reserve to other processes.
+        Some(headroom) => Some(headroom - headroom / 4),
+        None => free_container_memory().map(without_reserve),
+    }
+}
+
+/// The bytes that this process could still use before a cgroup kills it, or a process that shares its limit. `None` if
+/// no limit is set or readable.
+pub fn free_container_memory() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
-    group_limit(&groups, Path::new("/sys/fs/cgroup")).map(without_reserve)
+    free_in_groups(&groups, Path::new("/sys/fs/cgroup"))
 }
 
-fn without_reserve(limit: u64) -> u64 {
-    limit - (limit / 8).max(RESERVE_MIN).min(limit / 2)
+fn without_reserve(free: u64) -> u64 {
+    free - (free / 8).max(RESERVE_MIN).min(free / 2)
 }
 
-/// The smallest limit of the groups that a process is in, as `/proc/self/cgroup` lists them.
-fn group_limit(groups: &str, mount: &Path) -> Option<u64> {
-    let limits = groups.lines().filter_map(|line| {
+/// The least free memory of the groups that a process is in, as `/proc/self/cgroup` lists them.
+fn free_in_groups(groups: &str, mount: &Path) -> Option<u64> {
+    let free = groups.lines().filter_map(|line| {
         let (_, rest) = line.split_once(':')?;
         let (controllers, path) = rest.split_once(':')?;
         // Version 2 has one hierarchy without a name; version 1 one for memory.
-        let (root, file) = if controllers.is_empty() {
-            (mount.to_path_buf(), "memory.max")
+        let (root, controller) = if controllers.is_empty() {
+            (mount.to_path_buf(), VERSION_2)
         } else if controllers.split(',').any(|name| name == "memory") {
-            (mount.join("memory"), "memory.limit_in_bytes")
+            (mount.join("memory"), VERSION_1)
         } else {
             return None;
         };
         let group = root.join(path.trim_start_matches('/'));
-        group
-            .ancestors()
-            .take_while(|group| group.starts_with(&root))
-            .filter_map(|group| limit(group.join(file)))
-            .min()
+        let enclosing = group.ancestors().take_while(|group| group.starts_with(&root));
+        enclosing.filter_map(|group| controller.free(group)).min()
     });
-    limits.min()
+    free.min()
 }
 
-fn limit(file: PathBuf) -> Option<u64> {
-    // No limit is "max" in version 2, and a huge number in version 1.
-    fs::read_to_string(file).ok()?.trim().parse().ok().filter(|limit| *limit < 1 << 60)
+impl Controller {
+    /// `None` if the group has no limit.
+    fn free(&self, group: &Path) -> Option<u64> {
+        let number = |file| fs::read_to_string(group.join(file)).ok()?.trim().parse::<u64>().ok();
+        // No limit is "max" in version 2, and a huge number in version 1.
+        let limit = number(self.limit).filter(|limit| *limit < 1 << 60)?;
+        let statistics = fs::read_to_string(group.join("memory.stat")).unwrap_or_default();
+        let reclaimable = statistics
+            .lines()
+            .filter_map(|line| line.split_once(' '))
+            .filter(|(key, _)| self.reclaimable.contains(key))
+            .filter_map(|(_, bytes)| bytes.parse::<u64>().ok())
+            .fold(0, u64::saturating_add);
+        let used = number(self.usage).unwrap_or(0).saturating_sub(reclaimable);
+        Some(limit.saturating_sub(used))
+    }
 }
 
 #[cfg(test)]
@@ -56,24 +97,53 @@ mod tests {
         assert_eq!(mib, [16, 64, 128, 384, 7168]);
     }
 
+    fn mount_with(files: &[(&str, &str)]) -> tempfile::TempDir {
+        let mount = tempfile::tempdir().unwrap();
+        for (file, text) in files {
+            let path = mount.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        mount
+    }
+
     #[test]
     #[cfg_attr(miri, ignore = "Miri has no file system here")]
     fn the_smallest_enclosing_cgroup_limit_applies() {
-        let mount = std::env::temp_dir().join(format!("redrive-memory-{}", std::process::id()));
-        for directory in ["a/b/c", "memory/x"] {
-            fs::create_dir_all(mount.join(directory)).unwrap();
-        }
-        let write = |file: &str, text: &str| fs::write(mount.join(file), text).unwrap();
-        write("a/memory.max", "5000\n");
-        write("a/b/memory.max", "max\n");
-        write("a/b/c/memory.max", "7000\n");
-        write("memory/x/memory.limit_in_bytes", "9223372036854771712\n");
-        assert_eq!(group_limit("0::/a/b/c\n", &mount), Some(5000));
-        assert_eq!(group_limit("0::/\n", &mount), None);
-        assert_eq!(group_limit("3:cpu:/a\n4:memory:/x\n", &mount), None);
-        write("memory/memory.limit_in_bytes", "800\n");
-        assert_eq!(group_limit("3:cpu:/a\n4:memory,x:/x\n0::/a\n", &mount), Some(800));
-        assert_eq!(group_limit("nonsense\n", &mount), None);
-        fs::remove_dir_all(&mount).unwrap();
+        let mount = mount_with(&[
+            ("a/memory.max", "5000\n"),
+            ("a/b/memory.max", "max\n"),
+            ("a/b/c/memory.max", "7000\n"),
+            ("memory/x/memory.limit_in_bytes", "9223372036854771712\n"),
+        ]);
+        let mount = mount.path();
+        assert_eq!(free_in_groups("0::/a/b/c\n", mount), Some(5000));
+        assert_eq!(free_in_groups("0::/\n", mount), None);
+        assert_eq!(free_in_groups("3:cpu:/a\n4:memory:/x\n", mount), None);
+        fs::write(mount.join("memory/memory.limit_in_bytes"), "800\n").unwrap();
+        assert_eq!(free_in_groups("3:cpu:/a\n4:memory,x:/x\n0::/a\n", mount), Some(800));
+        assert_eq!(free_in_groups("nonsense\n", mount), None);
+    }
+
+    #[test]
+    #[cfg_attr(miri, ignore = "Miri has no file system here")]
+    fn a_brokers_heap_and_tmpfs_are_not_free_but_its_page_cache_is() {
+        let mount = mount_with(&[
+            ("pod/memory.max", "8000\n"),
+            ("pod/memory.current", "7900\n"),
+            ("pod/memory.stat", "anon 6000\nfile 1800\nshmem 300\nactive_file 1000\ninactive_file 500\n"),
+            ("pod/sidecar/memory.max", "4000\n"),
+            ("pod/sidecar/memory.current", "10\n"),
+            ("full/memory.max", "8000\n"),
+            ("full/memory.current", "8001\n"),
+            ("memory/memory.limit_in_bytes", "8000\n"),
+            ("memory/memory.usage_in_bytes", "7000\n"),
+            ("memory/memory.stat", "active_file 7\ntotal_active_file 100\ntotal_inactive_file 200\n"),
+        ]);
+        let free = |groups| free_in_groups(groups, mount.path());
+        assert_eq!(free("0::/pod\n"), Some(1600));
+        assert_eq!(free("0::/pod/sidecar\n"), Some(1600));
+        assert_eq!(free("0::/full\n"), Some(0));
+        assert_eq!(free("4:memory:/\n"), Some(1300));
     }
 }

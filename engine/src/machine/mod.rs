@@ -10,6 +10,7 @@ pub(crate) mod kernel_probe;
 pub(crate) mod lines;
 pub(crate) mod mapping;
 pub(crate) mod memory;
+pub(crate) mod memory_bound;
 pub(crate) mod pages;
 pub(crate) mod prefetch;
 pub(crate) mod residency;

@@ -1,6 +1,7 @@
 //! Concatenated zstd frames. Trailing bytes or a truncated stream are errors.
 
 use super::{Compression, CompressionError, Limits, read_bounded};
+use crate::machine::memory_bound::refuse_if_bounded;
 
 /// The level that Kafka's `compression.zstd.level` has by default.
 const LEVEL: i32 = 3;
@@ -11,6 +12,9 @@ const LEVEL_MAX: i32 = 22;
 /// asks for more than 128 MiB is refused as the reference decoder does.
 const WINDOW_LOG_MAX: u32 = 27;
 
+/// The start of the library's message for `ZSTD_error_memory_allocation`.
+const ALLOCATION_ERROR: &str = "Allocation error";
+
 fn damaged(reason: impl ToString) -> CompressionError {
     CompressionError::Damaged { codec: Compression::Zstd, reason: reason.to_string() }
 }
@@ -18,7 +22,12 @@ fn damaged(reason: impl ToString) -> CompressionError {
 pub(super) fn decompress(stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionError> {
     let mut decoder = zstd::stream::read::Decoder::with_buffer(stored).map_err(damaged)?;
     decoder.window_log_max(WINDOW_LOG_MAX).map_err(damaged)?;
-    read_bounded(Compression::Zstd, &mut decoder, out, limits)
+    read_bounded(Compression::Zstd, &mut decoder, out, limits).inspect_err(|error| {
+        // The library allocates its window with `malloc`. One that exceeds the memory bound is not corruption.
+        if error.to_string().contains(ALLOCATION_ERROR) {
+            refuse_if_bounded();
+        }
+    })
 }
 
 pub(super) fn compress(
