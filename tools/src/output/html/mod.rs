@@ -5,12 +5,14 @@
 
 mod axis;
 mod bars;
+mod block;
 mod chart;
 mod lines;
 mod page;
 
 pub use axis::{Axis, Unit};
 pub use bars::Bars;
+pub use block::Tone;
 pub use chart::{Chart, Color};
 pub use lines::Lines;
-pub use page::{Page, Tone};
+pub use page::Page;

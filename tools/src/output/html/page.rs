@@ -2,98 +2,66 @@
 
 use std::io;
 
-use minijinja::Environment;
-use minijinja::value::Serde;
-use serde::Serialize;
-
+use super::block::{Block, Column, Text, Tone};
 use super::chart::Chart;
-use crate::output::text::sanitize;
 
 /// Each chart is drawn at these widths and the style sheet shows one, because scaling would make its text illegible.
 const CHART_WIDTHS: [u32; 2] = [880, 350];
 
-/// The severity of a verdict.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-#[non_exhaustive]
-pub enum Tone {
-    /// No action is needed.
-    Good,
-    /// Something can be improved.
-    Warning,
-    /// A limit is exceeded, or something failed.
-    Bad,
-}
-
 /// An HTML page.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub struct Page {
-    title: String,
-    subtitle: String,
+    title: Text,
+    subtitle: Text,
     blocks: Vec<Block>,
-    #[serde(skip)]
     chart_error: Option<String>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(tag = "kind", rename_all = "lowercase")]
-enum Block {
-    Verdict { tone: Tone, headline: String, detail: String },
-    Figures { figures: Vec<[String; 3]> },
-    Part { text: String },
-    Heading { text: String },
-    Text { text: String },
-    Link { text: String, path: String },
-    Card { title: String, badge: String, rows: Vec<[String; 2]> },
-    Table { columns: Vec<(&'static str, String)>, rows: Vec<Vec<String>> },
-    Chart { description: String, wide: String, narrow: String },
 }
 
 impl Page {
     /// An empty page.
     pub fn new(title: &str, subtitle: &str) -> Self {
-        Self { title: sanitize(title), subtitle: sanitize(subtitle), blocks: Vec::new(), chart_error: None }
+        Self { title: Text::new(title), subtitle: Text::new(subtitle), blocks: Vec::new(), chart_error: None }
     }
 
     /// Adds the conclusion, in a coloured box.
     pub fn verdict(&mut self, tone: Tone, headline: &str, detail: &str) -> &mut Self {
-        self.push(Block::Verdict { tone, headline: sanitize(headline), detail: sanitize(detail) })
+        self.push(Block::Verdict { tone, headline: Text::new(headline), detail: Text::new(detail) })
     }
 
     /// Adds a headline figure. Consecutive figures share a row.
     pub fn figure(&mut self, label: &str, value: &str, note: &str) -> &mut Self {
-        let figure = [label, value, note].map(sanitize);
+        let figure = [label, value, note].map(Text::new);
         match self.blocks.last_mut() {
-            Some(Block::Figures { figures }) => figures.push(figure),
-            _ => self.blocks.push(Block::Figures { figures: vec![figure] }),
+            Some(Block::Figures(figures)) => figures.push(figure),
+            _ => self.blocks.push(Block::Figures(vec![figure])),
         }
         self
     }
 
     /// Starts a part of the page, which has several sections.
     pub(crate) fn part(&mut self, text: &str) -> &mut Self {
-        self.push(Block::Part { text: sanitize(text) })
+        self.push(Block::Part(Text::new(text)))
     }
 
     /// Starts a section.
     pub fn heading(&mut self, text: &str) -> &mut Self {
-        self.push(Block::Heading { text: sanitize(text) })
+        self.push(Block::Heading(Text::new(text)))
     }
 
     /// Adds a paragraph.
     pub fn text(&mut self, text: &str) -> &mut Self {
-        self.push(Block::Text { text: sanitize(text) })
+        self.push(Block::Paragraph(Text::new(text)))
     }
 
     /// Adds a link to a file, relative to the page.
     pub fn link(&mut self, text: &str, path: &str) -> &mut Self {
-        self.push(Block::Link { text: sanitize(text), path: sanitize(path) })
+        self.push(Block::Link { text: Text::new(text), path: Text::new(path) })
     }
 
     /// Adds a box of `(label, text)` rows. The badge may be empty. The label `$` marks a command.
     pub fn card(&mut self, title: &str, badge: &str, rows: &[(&str, &str)]) -> &mut Self {
-        let rows = rows.iter().map(|&(label, text)| [label, text].map(sanitize)).collect();
-        self.push(Block::Card { title: sanitize(title), badge: sanitize(badge), rows })
+        let rows = rows.iter().map(|&(label, text)| [label, text].map(Text::new)).collect();
+        self.push(Block::Card { title: Text::new(title), badge: Text::new(badge), rows })
     }
 
     /// Adds a table. A column is right-aligned if its name starts with `>`, and monospaced if with a backtick.
@@ -103,11 +71,11 @@ impl Page {
         rows: impl IntoIterator<Item = impl IntoIterator<Item = String>>,
     ) -> &mut Self {
         let column = |name: &&str| match name.split_at_checked(1) {
-            Some((">", name)) => ("number", sanitize(name)),
-            Some(("`", name)) => ("code", sanitize(name)),
-            _ => ("text", sanitize(name)),
+            Some((">", name)) => Column { class: "number", name: Text::new(name) },
+            Some(("`", name)) => Column { class: "code", name: Text::new(name) },
+            _ => Column { class: "text", name: Text::new(name) },
         };
-        let rows = rows.into_iter().map(|row| row.into_iter().map(|cell| sanitize(&cell)).collect());
+        let rows = rows.into_iter().map(|row| row.into_iter().map(|cell| Text::new(&cell)).collect());
         self.push(Block::Table { columns: columns.iter().map(column).collect(), rows: rows.collect() })
     }
 
@@ -115,7 +83,7 @@ impl Page {
     pub fn chart(&mut self, description: &str, chart: &dyn Chart) -> &mut Self {
         match CHART_WIDTHS.map(|width| chart.svg(width)) {
             [Ok(wide), Ok(narrow)] => {
-                self.blocks.push(Block::Chart { description: sanitize(description), wide, narrow });
+                self.blocks.push(Block::Chart { description: Text::new(description), wide, narrow });
             }
             [Err(error), _] | [_, Err(error)] => self.chart_error = Some(format!("{description}: {error}")),
         }
@@ -125,15 +93,28 @@ impl Page {
     /// Returns the document.
     ///
     /// # Errors
-    /// A chart could not be drawn, or the template failed.
+    /// A chart could not be drawn.
     pub fn render(&self) -> io::Result<String> {
         if let Some(error) = &self.chart_error {
             return Err(io::Error::other(error.clone()));
         }
-        // The name's extension turns on escaping.
-        Environment::new()
-            .render_named_str("page.html", include_str!("page.html"), Serde(self))
-            .map_err(io::Error::other)
+        let Self { title, subtitle, .. } = self;
+        let head = include_str!("head.html");
+        let blocks: String = self.blocks.iter().map(Block::to_string).collect();
+        Ok(format!(
+            r#"<!DOCTYPE html>
+<html lang="en">
+<head>
+{head}<title>{title}</title>
+</head>
+<body>
+<main>
+<h1>{title}</h1>
+<p>{subtitle}</p>
+{blocks}</main>
+</body>
+</html>"#
+        ))
     }
 
     fn push(&mut self, block: Block) -> &mut Self {
