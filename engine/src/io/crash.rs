@@ -35,7 +35,7 @@ const PAGE: usize = 4096;
 /// share their content.
 #[derive(Clone, Debug)]
 pub struct CrashStorage {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<Machine>>,
     root: Arc<Directory>,
 }
 
@@ -74,7 +74,7 @@ pub enum Sabotage {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct Machine {
     /// The generation of the running process.
     life: u64,
     operations: Vec<Operation>,
@@ -256,7 +256,7 @@ struct Refusal {
     is_dead: bool,
 }
 
-impl State {
+impl Machine {
     /// Records an operation and applies any injected fault.
     fn begin(&mut self, life: u64, operation: Operation) -> Result<(), Refusal> {
         if life != self.life {
@@ -341,7 +341,7 @@ impl std::panic::RefUnwindSafe for CrashStorage {}
 impl CrashStorage {
     /// Creates an empty storage. The seed determines the outcome of partial operations.
     pub fn new(seed: u64) -> Self {
-        let state = State { random: Random(seed), ..State::default() };
+        let state = Machine { random: Random(seed), ..Machine::default() };
         Self { state: Arc::new(Mutex::new(state)), root: Arc::default() }
     }
 
@@ -489,7 +489,7 @@ impl CrashStorage {
     }
 }
 
-impl State {
+impl Machine {
     fn end_life(&mut self) {
         self.life += 1;
         self.locked.clear();
@@ -643,7 +643,7 @@ impl Storage for CrashStorage {
 
 #[derive(Debug)]
 struct CrashFile {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<Machine>>,
     /// The name when it was opened.
     path: PathBuf,
     inode: Arc<Inode>,

@@ -79,11 +79,11 @@ pub enum Operation {
 /// directories.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStorage {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<Volume>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct Volume {
     files: BTreeMap<PathBuf, Arc<Inode>>,
     directories: BTreeSet<PathBuf>,
     faults: BTreeMap<PathBuf, Fault>,
@@ -93,7 +93,7 @@ struct State {
     refused_from: Option<(usize, io::ErrorKind)>,
 }
 
-impl State {
+impl Volume {
     /// Records an operation and applies any injected fault.
     fn begin(&mut self, operation: Operation) -> io::Result<()> {
         let number = self.operations.len();
@@ -221,7 +221,7 @@ impl MemoryStorage {
         self.state.lock().refused_from = Some((number, kind));
     }
 
-    fn handle(&self, path: &Path, state: &State) -> io::Result<MemoryFile> {
+    fn handle(&self, path: &Path, state: &Volume) -> io::Result<MemoryFile> {
         let inode = Arc::clone(state.files.get(path).ok_or(io::ErrorKind::NotFound)?);
         let fault = state.faults.get(path).copied();
         let limit = match fault {
@@ -380,7 +380,7 @@ impl Storage for MemoryStorage {
     }
 }
 
-impl State {
+impl Volume {
     /// # Errors
     /// `NotFound` if the parent directory does not exist.
     fn parent_of(&self, path: &Path) -> io::Result<()> {
@@ -393,7 +393,7 @@ impl State {
 
 #[derive(Debug)]
 struct MemoryFile {
-    storage: Arc<Mutex<State>>,
+    storage: Arc<Mutex<Volume>>,
     /// The name when it was opened.
     path: PathBuf,
     inode: Arc<Inode>,

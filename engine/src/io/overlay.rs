@@ -26,11 +26,11 @@ use crate::machine::mapping::borrowed_bytes;
 #[derive(Clone, Debug)]
 pub struct Overlay {
     base: Arc<dyn Storage>,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<Changes>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct Changes {
     nodes: BTreeMap<PathBuf, Node>,
     locked: BTreeSet<PathBuf>,
 }
@@ -128,7 +128,7 @@ impl Overlay {
     }
 
     /// Looks up a path. A regular file is registered on first use.
-    fn lookup(&self, state: &mut State, path: &Path) -> io::Result<Kind> {
+    fn lookup(&self, state: &mut Changes, path: &Path) -> io::Result<Kind> {
         match state.nodes.get(path) {
             Some(Node::Gone) => return Ok(Kind::Nothing),
             Some(Node::Directory) => return Ok(Kind::Directory),
@@ -165,7 +165,7 @@ impl Overlay {
 
     /// # Errors
     /// `NotFound` if the path is not a directory.
-    fn check_directory(&self, state: &State, path: &Path) -> io::Result<()> {
+    fn check_directory(&self, state: &Changes, path: &Path) -> io::Result<()> {
         match state.nodes.get(path) {
             Some(Node::Directory) => Ok(()),
             Some(_) => Err(io::ErrorKind::NotFound.into()),
@@ -175,11 +175,11 @@ impl Overlay {
         }
     }
 
-    fn check_parent(&self, state: &State, path: &Path) -> io::Result<()> {
+    fn check_parent(&self, state: &Changes, path: &Path) -> io::Result<()> {
         path.parent().map_or(Ok(()), |parent| self.check_directory(state, parent))
     }
 
-    fn list_with(&self, state: &State, directory: &Path) -> io::Result<Vec<Entry>> {
+    fn list_with(&self, state: &Changes, directory: &Path) -> io::Result<Vec<Entry>> {
         self.check_directory(state, directory)?;
         let mut entries = match state.nodes.get(directory) {
             Some(_) => Vec::new(),
@@ -202,7 +202,7 @@ impl Overlay {
     /// Everything below a directory, by its path from there.
     fn collect(
         &self,
-        state: &mut State,
+        state: &mut Changes,
         directory: &Path,
         under: &Path,
         found: &mut Vec<(PathBuf, Node)>,
@@ -247,14 +247,14 @@ impl Overlay {
         })
     }
 
-    fn create(&self, state: &mut State, path: &Path) -> io::Result<Arc<Inode>> {
+    fn create(&self, state: &mut Changes, path: &Path) -> io::Result<Arc<Inode>> {
         self.create_with(state, path, None, Content::default())
     }
 
     /// Makes a file with this content, of which some may be kept from `base`.
     fn create_with(
         &self,
-        state: &mut State,
+        state: &mut Changes,
         path: &Path,
         base: Option<BaseFile>,
         mut content: Content,
@@ -269,7 +269,7 @@ impl Overlay {
         Ok(inode)
     }
 
-    fn is_locked_with(&self, state: &State, path: &Path) -> io::Result<bool> {
+    fn is_locked_with(&self, state: &Changes, path: &Path) -> io::Result<bool> {
         if state.locked.contains(path) {
             return Ok(true);
         }
@@ -284,7 +284,7 @@ impl Overlay {
     }
 }
 
-impl State {
+impl Changes {
     /// Whether an ancestor in the overlay hides the base path.
     fn hides(&self, path: &Path) -> bool {
         path.ancestors().skip(1).any(|above| self.nodes.contains_key(above))

@@ -193,7 +193,7 @@ struct Source {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum ReadState {
     /// The read is queued or in flight.
     Reading,
     /// The read is complete.
@@ -214,7 +214,7 @@ struct Slot {
     present: usize,
     last: bool,
     retries: u32,
-    state: State,
+    state: ReadState,
 }
 
 struct Lent {
@@ -255,7 +255,7 @@ impl DirectReader {
             present: 0,
             last: false,
             retries: 0,
-            state: State::Ready,
+            state: ReadState::Ready,
         };
         Ok(Self {
             ring: IoUring::new(u32::try_from(count).map_err(io::Error::other)?)?,
@@ -375,13 +375,13 @@ impl DirectReader {
             // At most the bytes of a block.
             let needed = (*end - position).min(self.buffers.block_bytes() as u64) as usize;
             let last = position + needed as u64 == *end;
-            let state = if needed == *skip { State::Ready } else { State::Reading };
+            let state = if needed == *skip { ReadState::Ready } else { ReadState::Reading };
             let skip = std::mem::take(skip);
             self.slots[index] =
                 Slot { file: *file, position, skip, needed, present: 0, last, retries: 0, state };
             *next = if last { None } else { Some(position + needed as u64) };
             self.asked += 1;
-            if state == State::Reading {
+            if state == ReadState::Reading {
                 self.to_read.push_back(index);
             }
         }
@@ -416,8 +416,8 @@ impl DirectReader {
             self.take_answers();
             self.push_pending();
             let slot = self.slots[index];
-            let reading = slot.state == State::Reading;
-            if let State::Failed(error) = slot.state {
+            let reading = slot.state == ReadState::Reading;
+            if let ReadState::Failed(error) = slot.state {
                 let source =
                     error.map_or_else(|| io::ErrorKind::UnexpectedEof.into(), io::Error::from_raw_os_error);
                 let position = slot.position + slot.present as u64;
@@ -425,9 +425,9 @@ impl DirectReader {
             }
             let due = reading || !self.ring.submission().is_empty();
             if due && let Err(error) = enter(&self.ring, usize::from(reading)) {
-                self.slots[index].state = State::Failed(error.raw_os_error());
+                self.slots[index].state = ReadState::Failed(error.raw_os_error());
             }
-            if !reading && self.slots[index].state == State::Ready {
+            if !reading && self.slots[index].state == ReadState::Ready {
                 return Ok(());
             }
         }
@@ -442,11 +442,11 @@ impl DirectReader {
             // SAFETY: this completes the only read of that buffer.
             unsafe { self.buffers.take_back(index) };
             let slot = &mut self.slots[index];
-            if slot.state != State::Reading {
+            if slot.state != ReadState::Reading {
                 continue;
             }
             slot.answered(answer.result(), self.sources[slot.file - self.first_source].direct.alignment);
-            if slot.state == State::Reading {
+            if slot.state == ReadState::Reading {
                 self.to_read.push_back(index);
             }
         }
@@ -478,23 +478,23 @@ impl Drop for DirectReader {
 }
 
 impl Slot {
-    /// Applies a completion: a byte count or a negative errno. If the state is still [`State::Reading`], the rest must
+    /// Applies a completion: a byte count or a negative errno. If the state is still [`ReadState::Reading`], the rest must
     /// be resubmitted.
     fn answered(&mut self, result: i32, alignment: u64) {
         let Ok(bytes) = usize::try_from(result) else {
             self.retries += 1;
             let put_off = matches!(-result, libc::EINTR | libc::EAGAIN) && self.retries <= RETRIES_MAX;
             if !put_off {
-                self.state = State::Failed(Some(-result));
+                self.state = ReadState::Failed(Some(-result));
             }
             return;
         };
         self.present += bytes;
         if self.present >= self.needed {
-            self.state = State::Ready;
+            self.state = ReadState::Ready;
         } else if bytes == 0 || !(self.present as u64).is_multiple_of(alignment) {
             // A short read ends unaligned only at the end of the file.
-            self.state = State::Failed(None);
+            self.state = ReadState::Failed(None);
         }
     }
 }

@@ -53,12 +53,12 @@ pub enum LoadFailure {
 /// and members, not with the offsets.
 #[derive(Debug, Default)]
 pub struct LoadCheck {
-    groups: HashMap<Box<[u8]>, Group>,
+    groups: HashMap<Box<[u8]>, LoadedGroup>,
     has_preview_records: bool,
 }
 
 #[derive(Debug)]
-enum Group {
+enum LoadedGroup {
     Simple,
     Classic,
     Modern(Box<ModernGroup>),
@@ -130,7 +130,7 @@ impl LoadCheck {
         }
         OffsetCommit::check(value).map_err(LoadFailure::Value)?;
         if !self.groups.contains_key(id) {
-            self.groups.insert(id.into(), Group::Simple);
+            self.groups.insert(id.into(), LoadedGroup::Simple);
         }
         Ok(())
     }
@@ -148,7 +148,7 @@ impl LoadCheck {
             return Err(conflict(id, "has two members with the same instance id"));
         }
         let is_simple = group.protocol_type.is_empty() && group.members.is_empty();
-        self.groups.insert(id.into(), if is_simple { Group::Simple } else { Group::Classic });
+        self.groups.insert(id.into(), if is_simple { LoadedGroup::Simple } else { LoadedGroup::Classic });
         Ok(())
     }
 
@@ -168,8 +168,8 @@ impl LoadCheck {
         let is_created = match self.groups.get(id) {
             None if value.is_none() => return Ok(()),
             None => true,
-            Some(Group::Simple) if group_type != GroupType::Share => true,
-            Some(Group::Modern(group)) if group.group_type == group_type => false,
+            Some(LoadedGroup::Simple) if group_type != GroupType::Share => true,
+            Some(LoadedGroup::Modern(group)) if group.group_type == group_type => false,
             Some(other) => {
                 let existing = other.group_type().name();
                 let text =
@@ -178,9 +178,9 @@ impl LoadCheck {
             }
         };
         if is_created {
-            self.groups.insert(id.into(), Group::Modern(Box::new(ModernGroup::new(group_type))));
+            self.groups.insert(id.into(), LoadedGroup::Modern(Box::new(ModernGroup::new(group_type))));
         }
-        let Some(Group::Modern(group)) = self.groups.get_mut(id) else { return Ok(()) };
+        let Some(LoadedGroup::Modern(group)) = self.groups.get_mut(id) else { return Ok(()) };
         let part = Part::of(record_type);
         match value {
             Some(value) => group.update(part, member, value),
@@ -205,7 +205,7 @@ impl LoadCheck {
     }
 }
 
-impl Group {
+impl LoadedGroup {
     fn group_type(&self) -> GroupType {
         match self {
             Self::Simple | Self::Classic => GroupType::Classic,

@@ -257,18 +257,18 @@ fn a_completion_fills_retries_or_fails_its_slot() {
         present: 4096,
         last: true,
         retries: 0,
-        state: State::Reading,
+        state: ReadState::Reading,
     };
     let cases = [
-        (8192, 12_288, State::Ready),
-        (4904, 9000, State::Ready),
-        (4096, 8192, State::Reading),
-        (512, 4608, State::Reading),
-        (0, 4096, State::Failed(None)),
-        (4097, 8193, State::Failed(None)),
-        (-libc::EIO, 4096, State::Failed(Some(libc::EIO))),
-        (-libc::EINTR, 4096, State::Reading),
-        (-libc::EAGAIN, 4096, State::Reading),
+        (8192, 12_288, ReadState::Ready),
+        (4904, 9000, ReadState::Ready),
+        (4096, 8192, ReadState::Reading),
+        (512, 4608, ReadState::Reading),
+        (0, 4096, ReadState::Failed(None)),
+        (4097, 8193, ReadState::Failed(None)),
+        (-libc::EIO, 4096, ReadState::Failed(Some(libc::EIO))),
+        (-libc::EINTR, 4096, ReadState::Reading),
+        (-libc::EAGAIN, 4096, ReadState::Reading),
     ];
     for (result, present, state) in cases {
         let mut slot = reading;
@@ -278,8 +278,8 @@ fn a_completion_fills_retries_or_fails_its_slot() {
     let mut slot = reading;
     for _ in 0..RETRIES_MAX {
         slot.answered(-libc::EAGAIN, 512);
-        assert_eq!(slot.state, State::Reading);
+        assert_eq!(slot.state, ReadState::Reading);
     }
     slot.answered(-libc::EAGAIN, 512);
-    assert_eq!(slot.state, State::Failed(Some(libc::EAGAIN)));
+    assert_eq!(slot.state, ReadState::Failed(Some(libc::EAGAIN)));
 }
