@@ -6,7 +6,6 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use super::segment::Segment;
 use crate::error::Error;
 use crate::io::{WritableFile, clone_error};
 use crate::journal::{Journal, JournaledLog, SegmentSink};
@@ -77,6 +76,19 @@ impl WriteBuffer {
         Ok(())
     }
 
+    /// Appends whole batches to the journal's queue. Its next flush passes them to `sink`, which [writes](Self::write) them.
+    pub(super) fn queue(
+        &self,
+        log: &JournaledLog,
+        sink: Arc<dyn SegmentSink>,
+        bytes: &[u8],
+        end_offset: Offset,
+    ) {
+        self.journal.get_or_init(|| Arc::clone(&log.journal));
+        log.push(sink, bytes, end_offset);
+        self.appended.fetch_add(bytes.len() as u64, Ordering::Release);
+    }
+
     /// Writes everything that was appended before this call. Appends continue during the write.
     #[inline]
     pub(super) fn write_out(&self, file: &dyn WritableFile) -> io::Result<()> {
@@ -107,7 +119,8 @@ impl WriteBuffer {
         fits
     }
 
-    fn write(&self, file: &dyn WritableFile, bytes: &[u8]) -> io::Result<()> {
+    /// Writes batches after those that are in the file.
+    pub(super) fn write(&self, file: &dyn WritableFile, bytes: &[u8]) -> io::Result<()> {
         let position = self.written();
         let end = position + bytes.len() as u64;
         if allocated_for(end) > allocated_for(position) {
@@ -117,21 +130,6 @@ impl WriteBuffer {
         file.write_at(position, bytes).inspect_err(|_| _ = file.set_len(position))?;
         self.written.store(end, Ordering::Release);
         Ok(())
-    }
-}
-
-impl Segment {
-    /// Appends whole batches, which reach the file at the journal's next flush.
-    pub(super) fn queue(self: &Arc<Self>, log: &JournaledLog, bytes: &[u8], end_offset: Offset) {
-        self.buffer.journal.get_or_init(|| Arc::clone(&log.journal));
-        log.push(Arc::clone(self) as _, bytes, end_offset);
-        self.buffer.appended.fetch_add(bytes.len() as u64, Ordering::Release);
-    }
-}
-
-impl SegmentSink for Segment {
-    fn write(&self, batches: &[u8]) -> Result<(), Error> {
-        self.buffer.write(&*self.log, batches).map_err(|error| self.io("write to", error))
     }
 }
 

@@ -19,6 +19,7 @@ use crate::batch::cursor::{BatchCursor, FrameAt};
 use crate::error::{Error, Reason};
 use crate::io::storage::remove_if_there;
 use crate::io::{Region, Storage, StorageFile, WritableFile};
+use crate::journal::SegmentSink;
 use crate::types::Offset;
 
 /// One segment of a partition, shared by its readers (Kafka's LogSegment). A [`SegmentWriter`](super::writer::SegmentWriter)
@@ -728,5 +729,11 @@ impl Found {
         let last_offset = frame.last_offset();
         let at = BatchPosition { position: *position, size: *size, base_offset, last_offset };
         Self { at, max_timestamp: frame.max_timestamp() }
+    }
+}
+
+impl SegmentSink for Segment {
+    fn write(&self, batches: &[u8]) -> Result<(), Error> {
+        self.buffer.write(&*self.log, batches).map_err(|error| self.io("write to", error))
     }
 }

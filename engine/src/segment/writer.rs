@@ -297,7 +297,9 @@ impl SegmentWriter {
         }
         let segment = &self.segment;
         match journal.zip(facts.last()) {
-            Some((journal, last)) => segment.queue(journal, bytes, last.last_offset.next()),
+            Some((journal, last)) => {
+                segment.buffer.queue(journal, Arc::clone(segment) as _, bytes, last.last_offset.next())
+            }
             None => segment
                 .buffer
                 .append(&*segment.log, bytes, self.coalesces)
