@@ -24,16 +24,19 @@ use crate::io::storage::read_small;
 use crate::log_dir::files::layout::PARTITION_METADATA;
 use crate::log_dir::files::{PartitionMetadata, Uuid};
 use crate::log_dir::{LogDir, PartitionDir};
+use crate::offsets_log::FormatError;
+use crate::offsets_log::wire::Reader;
 use crate::producer_state::Isolation;
 use crate::types::{Offset, TopicPartition};
 
 pub(super) const METADATA_LOG: &str = "__cluster_metadata-0";
-const TOPIC_RECORD: u64 = 2;
-const PARTITION_RECORD: u64 = 3;
-const PARTITION_CHANGE_RECORD: u64 = 5;
-const REMOVE_TOPIC_RECORD: u64 = 9;
-const FEATURE_LEVEL_RECORD: u64 = 12;
-const REPLICAS_TAG: u64 = 2;
+const FRAME_VERSION: i32 = 1;
+const TOPIC_RECORD: i32 = 2;
+const PARTITION_RECORD: i32 = 3;
+const PARTITION_CHANGE_RECORD: i32 = 5;
+const REMOVE_TOPIC_RECORD: i32 = 9;
+const FEATURE_LEVEL_RECORD: i32 = 12;
+const REPLICAS_TAG: u32 = 2;
 
 /// Returns the ids of the brokers that host `partition`, according to the metadata log in `dir`.
 ///
@@ -139,31 +142,42 @@ impl Assignments {
         }
     }
 
-    /// Applies a record. Returns `None` if it is malformed or irrelevant.
-    fn apply(&mut self, mut message: &[u8]) -> Option<()> {
-        let message = &mut message;
-        let [1, kind, _version] = [varint(message)?, varint(message)?, varint(message)?] else { return None };
-        match kind {
+    /// Applies a record, unless it is malformed. Each record is read before anything changes.
+    fn apply(&mut self, value: &[u8]) {
+        if let Some((record_type, mut fields)) = unframe(value) {
+            let _ = self.apply_fields(record_type, &mut fields);
+        }
+    }
+
+    fn apply_fields(&mut self, record_type: i32, fields: &mut Reader<'_>) -> Result<(), FormatError> {
+        match record_type {
             TOPIC_RECORD => {
-                let name = String::from_utf8_lossy(string(message)?).into_owned();
-                self.topics.entry(uuid(message)?).or_default().name = name;
+                let name = fields.text("name")?;
+                let topic_id = Uuid(fields.array("topic id")?);
+                self.topics.entry(topic_id).or_default().name = name;
             }
             FEATURE_LEVEL_RECORD => {
-                if string(message)? == b"metadata.version" {
-                    self.metadata_version = Some(i16::from_be_bytes(*message.first_chunk()?));
+                let name = fields.text("name")?;
+                let level = i16::from_be_bytes(fields.array("level")?);
+                if name == "metadata.version" {
+                    self.metadata_version = Some(level);
                 }
             }
-            REMOVE_TOPIC_RECORD => drop(self.topics.remove(&uuid(message)?)),
-            PARTITION_RECORD | PARTITION_CHANGE_RECORD => {
-                let partition = int32(message)?;
-                let topic_id = uuid(message)?;
-                let replicas =
-                    if kind == PARTITION_RECORD { brokers(message) } else { changed_brokers(message) }?;
-                self.topics.entry(topic_id).or_default().replicas.insert(partition, replicas);
+            REMOVE_TOPIC_RECORD => {
+                self.topics.remove(&Uuid(fields.array("topic id")?));
             }
-            _ => return None,
+            PARTITION_RECORD | PARTITION_CHANGE_RECORD => {
+                let partition = fields.i32("partition")?;
+                let topic_id = Uuid(fields.array("topic id")?);
+                let replicas =
+                    if record_type == PARTITION_RECORD { brokers(fields)? } else { changed_brokers(fields)? };
+                if let Some(replicas) = replicas {
+                    self.topics.entry(topic_id).or_default().replicas.insert(partition, replicas);
+                }
+            }
+            _ => {}
         }
-        Some(())
+        Ok(())
     }
 }
 
@@ -182,54 +196,42 @@ pub(super) fn snapshot_id(name: &str) -> Option<(Offset, i32)> {
 
 /// Checks the frame of a record's value. Its type and fields depend on the Kafka version, so they are not checked.
 pub(super) fn check_metadata_record(value: Option<&[u8]>) -> Result<(), &'static str> {
-    let mut value = value.ok_or("a metadata record has no value")?;
-    match [varint(&mut value), varint(&mut value), varint(&mut value)] {
-        [Some(1), Some(_type), Some(_version)] => Ok(()),
-        _ => Err("a metadata record does not begin with frame version 1, its type and its version"),
+    let value = value.ok_or("a metadata record has no value")?;
+    match unframe(value) {
+        Some(_) => Ok(()),
+        None => Err("a metadata record does not begin with frame version 1, its type and its version"),
     }
 }
 
-fn brokers(bytes: &mut &[u8]) -> Option<Vec<i32>> {
-    (1..varint(bytes)?).map(|_| int32(bytes)).collect()
+/// The type of a record and a reader of its fields; `None` if its frame is malformed.
+fn unframe(value: &[u8]) -> Option<(i32, Reader<'_>)> {
+    let mut fields = Reader::new(value, true);
+    let frame_version = fields.varint("frame version").ok()?;
+    let record_type = fields.varint("record type").ok()?;
+    fields.varint("record version").ok()?;
+    (frame_version == FRAME_VERSION).then_some((record_type, fields))
 }
 
-/// The replicas in the tagged fields of a PartitionChangeRecord.
-fn changed_brokers(bytes: &mut &[u8]) -> Option<Vec<i32>> {
-    for _ in 0..varint(bytes)? {
-        let tag = varint(bytes)?;
-        let length = varint(bytes)?;
-        let mut field = bytes.split_off(..usize::try_from(length).ok()?)?;
+/// An array of broker ids; `None` if it is null.
+fn brokers(fields: &mut Reader<'_>) -> Result<Option<Vec<i32>>, FormatError> {
+    let Some(count) = fields.length(false, "replicas")? else { return Ok(None) };
+    let mut brokers = Vec::new();
+    for _ in 0..count {
+        brokers.push(fields.i32("a replica")?);
+    }
+    Ok(Some(brokers))
+}
+
+/// The replicas in the tagged fields of a PartitionChangeRecord; `None` if it does not change them.
+fn changed_brokers(fields: &mut Reader<'_>) -> Result<Option<Vec<i32>>, FormatError> {
+    let mut replicas = None;
+    fields.tagged_fields(|tag, field| {
         if tag == REPLICAS_TAG {
-            return brokers(&mut field);
+            replicas = brokers(field)?;
         }
-    }
-    None
-}
-
-fn string<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = usize::try_from(varint(bytes)?.checked_sub(1)?).ok()?;
-    bytes.split_off(..length)
-}
-
-fn uuid(bytes: &mut &[u8]) -> Option<Uuid> {
-    Some(Uuid(bytes.split_off(..16)?.try_into().ok()?))
-}
-
-fn int32(bytes: &mut &[u8]) -> Option<i32> {
-    Some(i32::from_be_bytes(bytes.split_off(..4)?.try_into().ok()?))
-}
-
-/// An unsigned varint.
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
-    let mut number = 0;
-    for shift in (0..35).step_by(7) {
-        let byte = *bytes.split_off_first()?;
-        number |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some(number);
-        }
-    }
-    None
+        Ok(tag == REPLICAS_TAG)
+    })?;
+    Ok(replicas)
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ mod key;
 pub(crate) mod load_check;
 pub(crate) mod schema;
 pub(crate) mod tables;
-mod wire;
+pub(crate) mod wire;
 
 pub use crate::transaction_log::partition_for;
 pub use classic_group::{ClassicGroup, ClassicMember};

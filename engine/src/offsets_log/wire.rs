@@ -44,14 +44,14 @@ pub enum FormatError {
 
 /// Reads forward through a key or value.
 #[derive(Clone, Copy)]
-pub(super) struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     rest: &'a [u8],
     pub(super) is_flexible: bool,
 }
 
 impl<'a> Reader<'a> {
     #[inline(always)]
-    pub(super) fn new(rest: &'a [u8], is_flexible: bool) -> Self {
+    pub(crate) fn new(rest: &'a [u8], is_flexible: bool) -> Self {
         Self { rest, is_flexible }
     }
 
@@ -79,14 +79,14 @@ impl<'a> Reader<'a> {
     }
 
     #[inline(always)]
-    pub(super) fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], FormatError> {
+    pub(crate) fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], FormatError> {
         let (taken, rest) = self.rest.split_first_chunk().ok_or(FormatError::Ends(field))?;
         self.rest = rest;
         Ok(*taken)
     }
 
     #[inline(always)]
-    pub(super) fn i32(&mut self, field: &'static str) -> Result<i32, FormatError> {
+    pub(crate) fn i32(&mut self, field: &'static str) -> Result<i32, FormatError> {
         self.array(field).map(i32::from_be_bytes)
     }
 
@@ -96,7 +96,7 @@ impl<'a> Reader<'a> {
     }
 
     #[inline(always)]
-    pub(super) fn varint(&mut self, field: &'static str) -> Result<i32, FormatError> {
+    pub(crate) fn varint(&mut self, field: &'static str) -> Result<i32, FormatError> {
         let mut value = 0u32;
         for group in 0..5 {
             let [byte] = self.array(field)?;
@@ -110,7 +110,7 @@ impl<'a> Reader<'a> {
 
     /// A length or count that the bytes left can hold; `None` is null.
     #[inline(always)]
-    pub(super) fn length(
+    pub(crate) fn length(
         &mut self,
         is_string: bool,
         field: &'static str,
@@ -140,14 +140,14 @@ impl<'a> Reader<'a> {
         Ok(Some(decode_utf8(self.take(length, field)?).into_owned()))
     }
 
-    pub(super) fn text(&mut self, field: &'static str) -> Result<String, FormatError> {
+    pub(crate) fn text(&mut self, field: &'static str) -> Result<String, FormatError> {
         self.nullable_text(field)?.ok_or(FormatError::Null(field))
     }
 
     /// Reads the tagged fields of a flexible version. `known` reads a field and returns true, or returns false to skip
     /// it. As in Kafka, the stated size of a known field is ignored.
     #[inline(always)]
-    pub(super) fn tagged_fields(
+    pub(crate) fn tagged_fields(
         &mut self,
         mut known: impl FnMut(u32, &mut Self) -> Result<bool, FormatError>,
     ) -> Result<(), FormatError> {
