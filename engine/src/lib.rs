@@ -72,6 +72,8 @@ pub mod offsets_log;
 
 pub mod error;
 
+mod state_record;
+
 pub mod producer_state;
 
 pub mod durability;

@@ -10,7 +10,8 @@ use crate::log::LogListing;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::replay::{Cancel, ReplayedPartition, Tail};
 use crate::segment::{Access, Frame, Next, SegmentReader};
-use crate::transaction_log::{Key, TransactionView, Value, decode_utf8};
+use crate::state_record::{self, StateValue};
+use crate::transaction_log::{Key, TransactionView, decode_utf8};
 use crate::types::Offset;
 
 /// Files are not mapped, because a running broker may truncate them. The buffer fits in the L2 cache.
@@ -104,20 +105,17 @@ impl<'a> IdHistory<'a> {
         id: &str,
         mut visit: impl FnMut(HistoryRecord<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        self.each_record(|&Record { offset, timestamp, key, value, .. }, path, position| {
+        self.each_record(|record, path, position| {
+            let &Record { offset, timestamp, .. } = record;
             let corrupt = |reason| corrupt(path, position, offset, reason);
-            let key = Key::parse(key.ok_or_else(|| corrupt(Reason::NullKey(offset)))?);
-            let id = match key.map_err(|fault| corrupt(Reason::Key { offset, fault }))? {
+            let id = match state_record::key(record).map_err(corrupt)? {
                 Key::TransactionalId(stored) if decode_utf8(stored) == id => stored,
                 _ => return Ok(()),
             };
-            let invalid = |fault| corrupt(Reason::Value { offset, fault });
-            let (version, value) = match value.map(Value::parse).transpose().map_err(invalid)? {
-                None => (None, None),
-                Some(Value::Unknown { version }) => (Some(version), None),
-                Some(Value::Known(fields)) => {
-                    (Some(fields.version.code()), Some(fields.transaction().map_err(invalid)?))
-                }
+            let (version, value) = match state_record::value(record).map_err(corrupt)? {
+                StateValue::Tombstone => (None, None),
+                StateValue::Unknown { version } => (Some(version), None),
+                StateValue::Known { transaction, fields } => (Some(fields.version.code()), Some(transaction)),
             };
             visit(HistoryRecord { path, position, offset, timestamp, id, version, value })
         })

@@ -6,7 +6,8 @@ use crate::batch::Decompressor;
 use crate::error::{Error, Reason};
 use crate::log::Log;
 use crate::segment::Frame;
-use crate::transaction_log::{Key, TransactionMetadata, Value};
+use crate::state_record::{self, StateValue};
+use crate::transaction_log::{Key, TransactionMetadata};
 use crate::types::Offset;
 
 /// Calls `see` in log order for each record at or after `from`, with `None` for a tombstone. Validates as replay does,
@@ -41,17 +42,11 @@ pub(super) fn read_from(
                 if offset < from {
                     continue;
                 }
-                let key = record.key.ok_or_else(|| corrupt(Reason::NullKey(offset)))?;
-                let key = Key::parse(key).map_err(|fault| corrupt(Reason::Key { offset, fault }))?;
-                let Key::TransactionalId(id) = key else { continue };
-                let bad_value = |fault| corrupt(Reason::Value { offset, fault });
-                match record.value.map(Value::parse).transpose().map_err(bad_value)? {
-                    None => see(offset, id, None),
-                    Some(Value::Known(fields)) => {
-                        let view = fields.transaction().map_err(bad_value)?;
-                        see(offset, id, Some(view.to_metadata()));
-                    }
-                    Some(Value::Unknown { .. }) => {}
+                let Key::TransactionalId(id) = state_record::key(&record).map_err(corrupt)? else { continue };
+                match state_record::value(&record).map_err(corrupt)? {
+                    StateValue::Tombstone => see(offset, id, None),
+                    StateValue::Known { transaction, .. } => see(offset, id, Some(transaction.to_metadata())),
+                    StateValue::Unknown { .. } => {}
                 }
             }
             Ok(ControlFlow::Continue(()))
