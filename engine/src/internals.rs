@@ -1,5 +1,7 @@
 //! Items that redrive's own programs and tests need, and that an embedder should not.
 
+mod methods;
+
 pub use crate::batch::coordinator::CoordinatorBatches;
 pub use crate::batch::marker::{MARKER_LEN, MarkerBatches};
 pub use crate::batch::mutable::MutableBatch;

@@ -7,6 +7,7 @@ pub use super::state_machine::{is_valid_transition, known, transactional_id};
 
 impl super::TransactionCoordinator {
     #[doc(hidden)]
+    #[deprecated(note = "renamed to `run_maintenance`")]
     pub fn tend(&self) {
         self.run_maintenance();
     }

@@ -81,7 +81,6 @@ impl<'a> IdHistory<'a> {
     }
 
     /// Stops without an error at a torn tail.
-    #[doc(hidden)]
     pub fn until_tail(self, tail: Option<&'a Tail>) -> Self {
         Self { end: tail.map(|tail| (&*tail.path, tail.position)), ..self }
     }
@@ -122,7 +121,9 @@ impl<'a> IdHistory<'a> {
     }
 
     /// Visits the records of all ids, each with its segment and the byte position of its batch.
-    #[doc(hidden)]
+    ///
+    /// # Errors
+    /// The same as for [`for_each`](Self::for_each).
     pub fn each_record<E: From<Error>>(
         &self,
         mut visit: impl FnMut(&Record<'_>, &Path, u64) -> Result<(), E>,
@@ -133,8 +134,10 @@ impl<'a> IdHistory<'a> {
         )
     }
 
-    /// Fails with [`Error::Corrupt`] at the first record without a key.
-    #[doc(hidden)]
+    /// Checks that every record has a key, which compaction needs.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] at the first record without one. Otherwise as for [`for_each`](Self::for_each).
     pub fn check_keys(&self) -> Result<(), Error> {
         self.each_record(|&Record { offset, key, .. }, path, position| {
             key.map(drop).ok_or_else(|| corrupt(path, position, offset, Reason::NullKey(offset)))
@@ -142,7 +145,9 @@ impl<'a> IdHistory<'a> {
     }
 
     /// Like [`Self::each_record`], for the batches of any topic that `is_wanted` accepts. Also passes the batch.
-    #[doc(hidden)]
+    ///
+    /// # Errors
+    /// The same as for [`for_each`](Self::for_each).
     pub fn each_record_of<E: From<Error>>(
         &self,
         is_wanted: impl Fn(&BatchFrame<'_>) -> bool,

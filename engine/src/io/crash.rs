@@ -366,8 +366,7 @@ impl CrashStorage {
     }
 
     /// Enables a deliberate bug.
-    #[doc(hidden)]
-    pub fn sabotage(&self, sabotage: Sabotage) {
+    pub(crate) fn set_sabotage(&self, sabotage: Sabotage) {
         self.state.lock().sabotage = Some(sabotage);
     }
 

@@ -42,8 +42,11 @@ pub trait Storage: Debug + Send + Sync {
     /// Any I/O error, including a path that is not a directory.
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>>;
 
-    /// Like [`list`](Self::list), but the length may be 0 for files that `needs_len` rejects.
-    #[doc(hidden)]
+    /// Like [`list`](Self::list), but the length may be 0 for files that `needs_len` rejects. Override it if
+    /// a length costs a system call.
+    ///
+    /// # Errors
+    /// The same as for `list`.
     fn list_some_lengths(
         &self,
         directory: &Path,

@@ -6,6 +6,7 @@ pub use super::{CheckpointError as CheckpointFault, LogListing as LogSnapshot, L
 
 impl super::Log {
     #[doc(hidden)]
+    #[deprecated(note = "renamed to `view`")]
     pub fn snapshot(&self) -> super::LogView {
         self.view()
     }

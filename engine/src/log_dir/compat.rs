@@ -17,6 +17,7 @@ pub mod checkpoint {
 
 impl super::LogDir {
     #[doc(hidden)]
+    #[deprecated(note = "renamed to `listing`")]
     pub fn snapshot(
         &self,
         partition: &super::PartitionDir,

@@ -1,12 +1,12 @@
-//! Two-phase appends. [`analyze`](ProducerStateManager::analyze) validates each batch without changing state.
-//! After the log writes the batches, [`apply`](ProducerStateManager::apply) updates the state.
+//! Two-phase appends. [`analyze_batch`](ProducerStateManager::analyze_batch) validates each batch without changing state.
+//! After the log writes the batches, [`apply_analysis`](ProducerStateManager::apply_analysis) updates the state.
 //!
 //! | step of an append | call | changes |
 //! |---|---|---|
-//! | validate | [`begin_append`](ProducerStateManager::begin_append), [`analyze`](ProducerStateManager::analyze) for each batch | nothing |
+//! | validate | [`begin_analysis`](ProducerStateManager::begin_analysis), [`analyze_batch`](ProducerStateManager::analyze_batch) for each batch | nothing |
 //! | write to the log | | |
-//! | update the state | [`apply`](ProducerStateManager::apply) | producers, transactions |
-//! | index aborted transactions | [`complete`](ProducerStateManager::complete) for each ended transaction | the last stable offset may advance |
+//! | update the state | [`apply_analysis`](ProducerStateManager::apply_analysis) | producers, transactions |
+//! | index aborted transactions | [`complete_transaction`](ProducerStateManager::complete_transaction) for each ended transaction | the last stable offset may advance |
 
 use std::collections::HashMap;
 
@@ -69,8 +69,7 @@ impl AppendAnalysis {
 
 impl ProducerStateManager {
     /// Starts the analysis of one append.
-    #[doc(hidden)]
-    pub fn begin_append(&self, origin: ProducerAppendOrigin) -> AppendAnalysis {
+    pub(crate) fn begin_analysis(&self, origin: ProducerAppendOrigin) -> AppendAnalysis {
         let before = HashMap::with_hasher(self.producers.hasher());
         AppendAnalysis { origin, first: None, others: Vec::new(), newest: None, before }
     }
@@ -90,8 +89,7 @@ impl ProducerStateManager {
     /// # Errors
     /// [`ProducerRejection`], which maps to a Kafka error. A replicated batch fails only with
     /// [`NotTransactional`](ProducerRejection::NotTransactional) or for an unreadable marker.
-    #[doc(hidden)]
-    pub fn analyze(
+    pub(crate) fn analyze_batch(
         &self,
         analysis: &mut AppendAnalysis,
         frame: &BatchFrame<'_>,
@@ -140,11 +138,14 @@ impl ProducerStateManager {
 
     /// Applies an analysis after its batches were written, with `log_end_offset` the new end of the log.
     /// Returns the ended transactions in marker order. Each holds back the last stable offset until it is
-    /// [completed](Self::complete), so a failed transaction index write cannot expose aborted records.
+    /// [completed](Self::complete_transaction), so a failed transaction index write cannot expose aborted records.
     ///
     /// The state must not have changed since the analysis began.
-    #[doc(hidden)]
-    pub fn apply(&mut self, analysis: AppendAnalysis, log_end_offset: Offset) -> Vec<CompletedTransaction> {
+    pub(crate) fn apply_analysis(
+        &mut self,
+        analysis: AppendAnalysis,
+        log_end_offset: Offset,
+    ) -> Vec<CompletedTransaction> {
         let mut completed = Vec::new();
         for (producer_id, content) in analysis.first.into_iter().chain(analysis.others) {
             let number = self.producers.insert(producer_id);
@@ -200,16 +201,15 @@ impl ProducerStateManager {
         open
     }
 
-    /// Completes a transaction returned by [`apply`](Self::apply). An aborted one must already be in the
+    /// Completes a transaction returned by [`apply_analysis`](Self::apply_analysis). An aborted one must already be in the
     /// transaction index. It stays unstable until its marker is replicated. Returns false if it was not
     /// awaiting completion.
     #[inline(always)]
-    #[doc(hidden)]
-    pub fn complete(&mut self, transaction: &CompletedTransaction) -> bool {
+    pub(crate) fn complete_transaction(&mut self, transaction: &CompletedTransaction) -> bool {
         self.transactions.complete(transaction)
     }
 
-    /// Like [`complete`](Self::complete) for each.
+    /// Like [`complete_transaction`](Self::complete_transaction) for each.
     #[inline]
     pub(crate) fn complete_all(&mut self, transactions: &[CompletedTransaction]) {
         self.transactions.complete_all(transactions);
@@ -226,10 +226,9 @@ impl ProducerStateManager {
     /// Costs one hash lookup for a data batch.
     ///
     /// # Errors
-    /// The same as [`analyze`](Self::analyze) for a replicated batch; no leader writes such a batch. The
+    /// The same as [`analyze_batch`](Self::analyze_batch) for a replicated batch; no leader writes such a batch. The
     /// state is left unchanged.
-    #[doc(hidden)]
-    pub fn replay(
+    pub(crate) fn replay_batch(
         &mut self,
         frame: &BatchFrame<'_>,
     ) -> Result<Option<CompletedTransaction>, ProducerRejection> {
@@ -255,16 +254,16 @@ impl ProducerStateManager {
         Ok(None)
     }
 
-    /// Slow path of [`replay`](Self::replay), through `analyze` and `apply`.
+    /// Slow path of [`replay_batch`](Self::replay_batch), through `analyze_batch` and `apply_analysis`.
     fn replay_by_steps(
         &mut self,
         frame: &BatchFrame<'_>,
     ) -> Result<Option<CompletedTransaction>, ProducerRejection> {
-        let mut analysis = self.begin_append(ProducerAppendOrigin::Replication);
-        self.analyze(&mut analysis, frame, None, 0)?;
-        let completed = self.apply(analysis, frame.last_offset().next()).pop();
+        let mut analysis = self.begin_analysis(ProducerAppendOrigin::Replication);
+        self.analyze_batch(&mut analysis, frame, None, 0)?;
+        let completed = self.apply_analysis(analysis, frame.last_offset().next()).pop();
         if let Some(completed) = &completed {
-            self.complete(completed);
+            self.complete_transaction(completed);
         }
         Ok(completed)
     }

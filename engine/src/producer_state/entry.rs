@@ -153,14 +153,12 @@ impl<'a> ProducerStateEntry<'a> {
     }
 
     /// The newest batches of this epoch, at most [`BATCHES_RETAINED`], oldest first.
-    #[doc(hidden)]
-    pub fn batches(&self) -> impl DoubleEndedIterator<Item = &'a CachedBatch> {
+    pub(crate) fn cached_batches(&self) -> impl DoubleEndedIterator<Item = &'a CachedBatch> {
         self.entry.batches()
     }
 
     /// The newest batch of this epoch.
-    #[doc(hidden)]
-    pub fn last_batch(&self) -> Option<&'a CachedBatch> {
+    pub(crate) fn newest_batch(&self) -> Option<&'a CachedBatch> {
         self.entry.last_batch()
     }
 

@@ -236,8 +236,7 @@ impl ProducerStateManager {
     }
 
     /// The producer's pending verification, if any.
-    #[doc(hidden)]
-    pub fn verification_state_entry(&self, producer_id: ProducerId) -> Option<&VerificationStateEntry> {
+    pub(crate) fn pending_verification(&self, producer_id: ProducerId) -> Option<&VerificationStateEntry> {
         self.verifications.get(producer_id)
     }
 }

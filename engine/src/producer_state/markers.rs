@@ -1,5 +1,5 @@
-//! Bulk appends of transaction markers. The phases match [`analyze`](ProducerStateManager::analyze) and
-//! [`apply`](ProducerStateManager::apply), but markers are validated before encoding, so no batch is parsed.
+//! Bulk appends of transaction markers. The phases match [`analyze_batch`](ProducerStateManager::analyze_batch) and
+//! [`apply_analysis`](ProducerStateManager::apply_analysis), but markers are validated before encoding, so no batch is parsed.
 
 use std::collections::HashSet;
 
@@ -121,7 +121,7 @@ impl ProducerStateManager {
         Ok(())
     }
 
-    /// Like [`apply`](Self::apply), for the markers of a group that has been written. The state must not have changed since
+    /// Like [`apply_analysis`](Self::apply_analysis), for the markers of a group that has been written. The state must not have changed since
     /// they were validated.
     pub(crate) fn apply_markers<'m>(
         &mut self,

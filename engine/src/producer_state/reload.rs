@@ -36,7 +36,7 @@ impl Reload {
     }
 }
 
-/// The range of batches to pass to [`replay`](ProducerStateManager::replay).
+/// The range of batches to pass to [`replay_batch`](ProducerStateManager::replay_batch).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplayRange {
     /// The offset to start reading at.
@@ -66,8 +66,7 @@ impl ProducerStateManager {
     ///
     /// Unlike Kafka, this rebuilds even if the state is already at `end`, and replays batches even if no
     /// producers are known: producers that have since expired may have open transactions below `end`.
-    #[doc(hidden)]
-    pub fn begin_reload(&mut self, snapshots: &[Offset], log_start: Offset, end: Offset) -> Reload {
+    pub(crate) fn plan_reload(&mut self, snapshots: &[Offset], log_start: Offset, end: Offset) -> Reload {
         self.truncate_fully_and_start_at(log_start);
         let is_outside = |offset: &Offset| *offset > end || *offset <= log_start;
         let (outside, mut candidates): (Vec<_>, Vec<_>) = snapshots.iter().copied().partition(is_outside);

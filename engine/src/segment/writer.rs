@@ -137,7 +137,6 @@ impl SegmentWriter {
     ///
     /// # Errors
     /// [`Error::Io`]
-    #[doc(hidden)]
     pub fn create_cleaned(
         storage: Arc<dyn Storage>,
         directory: &Path,

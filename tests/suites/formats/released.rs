@@ -1,6 +1,8 @@
 //! Directories written by a release must always open (see `fixtures/released-*/README.md`), and programs written against
 //! one must always compile. Only this file may use the names in the engine's `compat.rs` files.
 
+#![allow(deprecated, reason = "programs written against a release use its names")]
+
 use std::num::NonZero;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
