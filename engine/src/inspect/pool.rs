@@ -4,6 +4,7 @@ use std::num::NonZero;
 use std::time::{Duration, Instant};
 
 use crossbeam::channel::{RecvTimeoutError, unbounded};
+use parking_lot::Mutex;
 
 use crate::error::Error;
 
@@ -25,30 +26,46 @@ pub fn parallel_map<'a, I: Sync, T: Send>(
     mut progress: impl FnMut(usize),
     work: impl Fn(&'a I) -> T + Sync,
 ) -> Result<Vec<T>, Error> {
-    let pool = pool(threads.min(NonZero::new(items.len()).unwrap_or(NonZero::<usize>::MIN)))?;
-    let mut done = Vec::with_capacity(items.len());
+    let results: Vec<Mutex<Option<T>>> = items.iter().map(|_| Mutex::new(None)).collect();
+    run_tasks(items.len(), threads, &mut progress, &|number| {
+        let result = work(&items[number]);
+        *results[number].lock() = Some(result);
+    })?;
+    Ok(results.into_iter().map(|result| result.into_inner().expect("every task has run")).collect())
+}
+
+/// Runs `task` for each number below `count`. It is not generic, so the pool and the channel are compiled only once.
+fn run_tasks(
+    count: usize,
+    threads: NonZero<usize>,
+    progress: &mut dyn FnMut(usize),
+    task: &(dyn Fn(usize) + Sync),
+) -> Result<(), Error> {
+    let pool = pool(threads.min(NonZero::new(count).unwrap_or(NonZero::<usize>::MIN)))?;
+    let mut finished = 0;
     pool.in_place_scope_fifo(|scope| {
         let (sender, receiver) = unbounded();
-        for (number, item) in items.iter().enumerate() {
+        for number in 0..count {
             let sender = sender.clone();
-            let work = &work;
-            // The receiver is gone only if `progress` panicked.
-            scope.spawn_fifo(move |_| drop(sender.send((number, work(item)))));
+            scope.spawn_fifo(move |_| {
+                task(number);
+                // The receiver is gone only if `progress` panicked.
+                let _ = sender.send(());
+            });
         }
         drop(sender);
         let mut deadline = Instant::now() + PROGRESS_INTERVAL;
         loop {
             match receiver.recv_deadline(deadline) {
-                Ok(result) => done.push(result),
+                Ok(()) => finished += 1,
                 Err(RecvTimeoutError::Timeout) => {
-                    progress(done.len());
+                    progress(finished);
                     deadline = Instant::now() + PROGRESS_INTERVAL;
                 }
                 Err(RecvTimeoutError::Disconnected) => break,
             }
         }
     });
-    progress(done.len());
-    done.sort_unstable_by_key(|(number, _)| *number);
-    Ok(done.into_iter().map(|(_, result)| result).collect())
+    progress(finished);
+    Ok(())
 }
