@@ -34,11 +34,10 @@ fn an_empty_segment_does_not_roll_by_age() {
 fn a_segment_without_timestamps_rolls_by_the_clock() {
     for dir in places() {
         let log = dir.open(&hourly());
-        lead_at(&log, &timeless(), 0, NOW + HOUR + 1).expect("an append");
-        lead_at(&log, &timeless(), 0, NOW + HOUR + 1).expect("an append");
-        assert_eq!(log.segments_count(), 2);
-        let base = log.segment_base_offsets()[1];
-        assert_eq!(base, Offset(1));
+        for now in [NOW, NOW + HOUR, NOW + HOUR + 1] {
+            lead_at(&log, &timeless(), 0, now).expect("an append");
+        }
+        assert_eq!(bases(&log), [0, 2]);
     }
 }
 
@@ -125,8 +124,8 @@ fn a_full_segment_rolls_at_the_next_append() {
 fn an_offset_too_far_from_the_base_offset_rolls() {
     for dir in places() {
         let log = dir.open(&every_batch());
-        [0, 2_147_483_649].iter().for_each(|&at| _ = follow(&log, &[range(at, at)]));
-        assert_eq!(bases(&log), [0, 2_147_483_649]);
+        [0, 2_147_483_647, 2_147_483_648].iter().for_each(|&at| _ = follow(&log, &[range(at, at)]));
+        assert_eq!(bases(&log), [0, 2_147_483_648]);
     }
 }
 

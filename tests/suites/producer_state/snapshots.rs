@@ -1,12 +1,12 @@
-//! Rebuilding producer state from snapshots at a restart or truncation.
+//! Rebuilding producer state from snapshots at a restart or truncation. `log/producer_snapshots.rs` has the cases with files.
 
 use redrive::internals::ProducerAppendOrigin::{Client, Coordinator};
-use redrive::internals::{gets_snapshot_on_rebuild, stray_snapshots};
+use redrive::internals::gets_snapshot_on_rebuild;
 use redrive::producer_state::{ProducerEntry, ProducerSnapshot, ProducerStateManager};
 use redrive::types::{Offset, ProducerId};
 
-use super::support::Ended::{Aborted, Committed};
-use super::support::{ABORT, Batch, COMMIT, DATA, Partition, TXN_DATA};
+use super::support::Ended::Aborted;
+use super::support::{ABORT, Batch, DATA, Partition, TXN_DATA};
 
 #[test]
 fn truncation_without_snapshots_replays_the_log() {
@@ -20,35 +20,6 @@ fn truncation_without_snapshots_replays_the_log() {
     assert_eq!(partition.state.len(), 1);
     assert_eq!(partition.loaded_snapshot, None);
     assert_eq!(partition.producer(1).sequences, Some((0, 0)));
-}
-
-#[test]
-fn no_snapshot_is_due_without_new_records() {
-    let mut partition = Partition::new();
-    partition.accepts(Client, DATA);
-    assert!(partition.take_snapshot());
-    assert!(!partition.take_snapshot());
-    assert_eq!(partition.snapshot_offsets(), [1]);
-}
-
-#[test]
-fn truncation_discards_snapshots_outside_the_log() {
-    let mut partition = Partition::new();
-    partition.accepts(Client, DATA);
-    assert!(partition.take_snapshot());
-    partition.accepts(Client, Batch { sequence: 1, ..DATA });
-    assert!(partition.take_snapshot());
-    partition.accepts(Client, Batch { sequence: 2, ..DATA });
-    assert!(partition.take_snapshot());
-    partition.accepts(Client, Batch { sequence: 3, ..DATA });
-    assert!(partition.take_snapshot());
-    partition.accepts(Client, Batch { sequence: 4, ..DATA });
-    assert!(partition.take_snapshot());
-    partition.set_log_start(1);
-    assert_eq!(partition.snapshot_offsets(), [1, 2, 3, 4, 5]);
-    partition.truncate_to(3);
-    assert_eq!(partition.snapshot_offsets(), [2, 3]);
-    assert_eq!(partition.loaded_snapshot, Some(3));
 }
 
 #[test]
@@ -90,48 +61,6 @@ fn a_snapshot_restores_a_producer_known_only_from_a_marker() {
 }
 
 #[test]
-fn a_corrupt_snapshot_is_discarded_for_an_older_one() {
-    let mut partition = Partition::new();
-    let corruptions: [fn(&mut Vec<u8>); 3] =
-        [Vec::clear, |file| file.truncate(file.len() / 2), |file| file[20..30].fill(37)];
-    for corrupt in corruptions {
-        partition.truncate_fully_and_start_at(0);
-        partition.accepts(Client, DATA);
-        assert!(partition.take_snapshot());
-        partition.accepts(Client, Batch { sequence: 1, ..DATA });
-        assert!(partition.take_snapshot());
-        corrupt(partition.snapshots.get_mut(&2).expect("a snapshot"));
-        partition.accepts(Client, Batch { sequence: 2, ..DATA });
-        partition.restart_at_time(2000);
-        assert_eq!(partition.loaded_snapshot, Some(1));
-        assert_eq!(partition.snapshot_offsets(), [1, 3]);
-        let producer = partition.producer(1);
-        assert_eq!((producer.sequences, producer.batches), (Some((2, 2)), 3));
-    }
-}
-
-#[test]
-fn truncation_leaves_a_snapshot_at_the_new_log_end() {
-    let mut partition = Partition::new();
-    partition.accepts(Client, DATA);
-    partition.accepts(Client, Batch { sequence: 1, ..DATA });
-    assert!(partition.take_snapshot());
-    partition.accepts(Client, Batch { sequence: 2, ..DATA });
-    assert!(partition.take_snapshot());
-    assert_eq!(partition.snapshot_offsets(), [2, 3]);
-    assert_eq!(partition.state.map_end_offset().0, 3);
-    partition.truncate_to(2);
-    assert_eq!(partition.snapshot_offsets(), [2]);
-    assert_eq!(partition.state.map_end_offset().0, 2);
-    partition.truncate_to(1);
-    assert_eq!(partition.snapshot_offsets(), [1]);
-    assert_eq!(partition.state.map_end_offset().0, 1);
-    partition.truncate_to(0);
-    assert!(partition.snapshot_offsets().is_empty());
-    assert_eq!(partition.state.map_end_offset().0, 0);
-}
-
-#[test]
 fn a_full_truncation_clears_producers_and_snapshots() {
     let mut partition = Partition::new();
     partition.accepts(Client, DATA);
@@ -145,57 +74,6 @@ fn a_full_truncation_clears_producers_and_snapshots() {
     assert_eq!(partition.state.map_end_offset().0, 29);
     assert_eq!(partition.state.len(), 0);
     assert_eq!(partition.state.first_unstable_offset(), None);
-}
-
-#[test]
-fn truncating_a_marker_restores_the_open_transaction_from_an_older_snapshot() {
-    let mut partition = Partition::new();
-    partition.accepts(Client, Batch { at: Some(99), ..TXN_DATA });
-    assert!(partition.take_snapshot());
-    let marker = Batch { at: Some(105), ..COMMIT };
-    partition.ends(Coordinator, marker, Committed { first: 99, marker: 105, stable: 106 });
-    assert!(partition.take_snapshot());
-    assert_eq!(partition.snapshot_offsets(), [100, 106]);
-    partition.restart_at_time(2000);
-    assert_eq!(partition.state.first_unstable_offset(), None);
-    assert_eq!(partition.loaded_snapshot, Some(106));
-    partition.truncate_to(100);
-    assert_eq!(partition.state.first_unstable_offset(), Some(Offset(99)));
-    assert_eq!(partition.state.first_undecided_offset(), Some(Offset(99)));
-    assert_eq!(partition.loaded_snapshot, Some(100));
-}
-
-/// The snapshots that remain after loading a log that starts at 0 and has these segments.
-fn remaining_snapshots(snapshots: &[i64], bases: &[i64], end: i64) -> Vec<i64> {
-    let [mut snapshots, bases] =
-        [snapshots, bases].map(|list| list.iter().copied().map(Offset).collect::<Vec<_>>());
-    let stray = stray_snapshots(&snapshots, &bases);
-    snapshots.retain(|offset| !stray.contains(offset));
-    let mut state = ProducerStateManager::new(1000);
-    let reload = state.begin_reload(&snapshots, Offset(0), Offset(end));
-    snapshots.retain(|offset| !reload.outside.contains(offset));
-    assert!(reload.candidates.iter().rev().eq(&snapshots));
-    snapshots.iter().map(|offset| offset.0).collect()
-}
-
-#[test]
-fn a_stray_snapshot_below_the_first_segment_is_discarded() {
-    assert_eq!(remaining_snapshots(&[2, 5, 42], &[5], 42), [5, 42]);
-}
-
-#[test]
-fn stray_snapshots_below_the_last_segment_are_discarded() {
-    assert_eq!(remaining_snapshots(&[2, 5, 42], &[42], 42), [42]);
-}
-
-#[test]
-fn only_the_newest_stray_snapshot_is_kept() {
-    assert_eq!(remaining_snapshots(&[1, 2, 3, 4], &[0, 1, 2], 4), [1, 2, 4]);
-}
-
-#[test]
-fn an_empty_log_keeps_no_snapshot() {
-    assert!(remaining_snapshots(&[42], &[0], 0).is_empty());
 }
 
 #[test]

@@ -124,7 +124,6 @@ pub(crate) struct Partition {
     pub(crate) log_end: i64,
     expiration_ms: i64,
     log: Vec<Vec<u8>>,
-    high_watermark: i64,
     log_start: i64,
 }
 
@@ -141,7 +140,6 @@ impl Partition {
             log_end: 0,
             expiration_ms,
             log: Vec::new(),
-            high_watermark: 0,
             log_start: 0,
         }
     }
@@ -239,18 +237,8 @@ impl Partition {
         }
     }
 
-    pub(crate) fn last_stable_offset(&self) -> i64 {
-        self.state.last_stable_offset(Offset(self.high_watermark), Offset(self.log_start)).0
-    }
-
     pub(crate) fn set_high_watermark(&mut self, offset: i64) {
-        self.high_watermark = offset;
         self.state.on_high_watermark_updated(Offset(offset));
-    }
-
-    pub(crate) fn set_log_start(&mut self, offset: i64) {
-        self.log_start = offset;
-        self.state.on_log_start_raised(Offset(offset));
     }
 
     /// Takes a snapshot if one is due, and returns whether it was.
@@ -311,7 +299,6 @@ impl Partition {
         }
         self.state.set_map_end_offset(Offset(end));
         self.log_end = end;
-        self.high_watermark = self.high_watermark.min(end);
         self.take_snapshot();
     }
 }

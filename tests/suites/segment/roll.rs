@@ -1,11 +1,11 @@
-//! When a segment asks for a roll.
+//! When a segment asks for a roll, in the cases that `log/roll.rs` cannot set up or observe.
 
 use redrive::internals::{Incoming, RollReason, SegmentConfig, SegmentWriter};
 use redrive::segment::SegmentFileKind;
 use redrive::segment::index::TimeIndexEntry;
 use redrive::types::Offset;
 
-use super::support::{SegmentDir, append, batch_of, first, range, segment_dirs, time_entries, timed};
+use super::support::{SegmentDir, append, first, range, segment_dirs, time_entries, timed};
 
 #[test]
 fn an_index_without_capacity_requires_a_roll() {
@@ -32,56 +32,6 @@ fn hourly(dir: &SegmentDir, segment_jitter_ms: i64) -> SegmentWriter {
 fn roll(writer: &mut SegmentWriter, offset: i64, max_timestamp: i64, now: i64) -> Option<RollReason> {
     let incoming = Incoming { bytes: 70, max_timestamp, last_offset: Offset(offset) };
     writer.should_roll(&incoming, now).expect("a decision")
-}
-
-#[test]
-fn an_empty_segment_does_not_roll_by_age() {
-    for dir in segment_dirs() {
-        let mut writer = hourly(&dir, 0);
-        assert_eq!(roll(&mut writer, 0, -1, HOUR + 1), None);
-    }
-}
-
-#[test]
-fn a_segment_without_timestamps_rolls_by_the_clock() {
-    for dir in segment_dirs() {
-        let mut writer = hourly(&dir, 0);
-        append(&mut writer, &range(0, 0));
-        assert_eq!(roll(&mut writer, 1, -1, HOUR), None);
-        assert_eq!(roll(&mut writer, 1, -1, HOUR + 1), Some(RollReason::Time));
-    }
-}
-
-#[test]
-fn a_record_timestamp_does_not_roll_a_segment_whose_first_batch_has_none() {
-    for dir in segment_dirs() {
-        let mut writer = hourly(&dir, 0);
-        append(&mut writer, &range(0, 0));
-        assert_eq!(roll(&mut writer, 1, HOUR + 1, 0), None);
-    }
-}
-
-#[test]
-fn a_segment_with_timestamps_does_not_roll_by_the_clock() {
-    for dir in segment_dirs() {
-        let mut writer = hourly(&dir, 0);
-        append(&mut writer, &batch_of(&[(0, 1_000_000)]));
-        assert_eq!(roll(&mut writer, 1, 1_000_000, HOUR + 1), None);
-    }
-}
-
-#[test]
-fn a_timestamp_more_than_segment_ms_after_the_first_rolls() {
-    for dir in segment_dirs() {
-        let mut writer = hourly(&dir, 0);
-        let start = 1_000_000;
-        append(&mut writer, &batch_of(&[(0, start)]));
-        assert_eq!(roll(&mut writer, 1, start + HOUR, 0), None);
-        assert_eq!(roll(&mut writer, 1, start + HOUR + 1, 0), Some(RollReason::Time));
-        // The age is measured from the first batch.
-        append(&mut writer, &batch_of(&[(1, start + HOUR)]));
-        assert_eq!(roll(&mut writer, 2, start + HOUR + 1, 0), Some(RollReason::Time));
-    }
 }
 
 #[test]
@@ -120,19 +70,6 @@ fn a_batch_that_fits_exactly_does_not_roll_and_the_next_does() {
         }
         let one_more = Incoming { bytes: size, max_timestamp: -1, last_offset: Offset(7) };
         assert_eq!(writer.should_roll(&one_more, 0).expect("a decision"), Some(RollReason::Size));
-    }
-}
-
-#[test]
-fn an_offset_too_far_from_the_base_offset_rolls() {
-    for dir in segment_dirs() {
-        let mut writer = hourly(&dir, 0);
-        append(&mut writer, &range(0, 0));
-        let reach = i64::from(i32::MAX);
-        assert_eq!(roll(&mut writer, reach, -1, 0), None);
-        for offset in [reach + 1, reach + 2] {
-            assert_eq!(roll(&mut writer, offset, -1, 0), Some(RollReason::OffsetOverflow));
-        }
     }
 }
 
