@@ -4,18 +4,19 @@ use std::io::ErrorKind;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, mpsc};
+use std::thread;
 use std::time::Duration;
-use std::{io, thread};
 
 use redrive::Error;
 use redrive::coordinator::{
     CoordinatorError, Election, Shard, StateManagerConfig, TransactionFilter, TransactionVersion,
 };
-use redrive::io::{Entry, Storage, StorageFile};
+use redrive::io::Storage;
 use redrive::replay::Replay;
-use redrive::testing::{Fault, MemoryStorage};
+use redrive::testing::Fault;
 use redrive::transaction_log::TransactionState::{CompleteCommit, Ongoing, PrepareCommit};
 use redrive::types::Offset;
+use redrive_tests::harness::hooked::hooked;
 
 use crate::harness::broker::{Broker, set_max_message_bytes, with_blocking_observer};
 use crate::harness::topic::ManagerFixture;
@@ -61,71 +62,21 @@ fn a_load_that_fails_with_an_io_error_is_retried_with_backoff() {
     assert_eq!(fixture.state(&load.run().expect("a load").expect("a served partition"), 0), Some(Ongoing));
 }
 
-/// Storage that panics when the segment is opened.
-#[derive(Debug)]
-struct PanickingStorage(MemoryStorage);
-
-impl Storage for PanickingStorage {
-    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
-        self.0.list(directory)
-    }
-
-    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        self.0.resolve(path)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        assert!(path != Path::new(SEGMENT), "injected panic");
-        self.0.open(path)
-    }
-
-    fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        self.0.is_locked(path)
-    }
-}
-
 #[test]
 fn a_panicking_load_fails_its_waiting_requests_and_is_retried() {
     let fixture = ManagerFixture::new();
     fixture.write(0, Ongoing, &[1]);
     let mut election = fixture.election(0, 0);
-    election.replay =
-        Replay::open(Arc::new(PanickingStorage(fixture.memory.clone())), ["/logs"]).expect("a directory");
+    let panicking = hooked(Arc::new(fixture.memory.clone()), |call, path| {
+        assert!(call != "open" || path != Path::new(SEGMENT), "injected panic");
+        Ok(())
+    });
+    election.replay = Replay::open(panicking, ["/logs"]).expect("a directory");
     fixture.manager.become_leader(election).expect("a partition of the topic");
     let (load, request) = (fixture.manager.next_load(NOW).expect("a load"), hold(&fixture, 0));
     assert!(catch_unwind(AssertUnwindSafe(|| load.run())).is_err());
     assert_eq!(outcome(&request, NOW), Some(Some(CoordinatorError::CoordinatorNotAvailable)));
     assert!(fixture.manager.next_load(NOW).is_none() && fixture.manager.next_load(NOW + 100).is_some());
-}
-
-/// Storage that blocks the opening of one segment until released.
-#[derive(Debug)]
-struct BlockingStorage {
-    inner: MemoryStorage,
-    segment: PathBuf,
-    gate: Mutex<mpsc::Receiver<()>>,
-}
-
-impl Storage for BlockingStorage {
-    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
-        self.inner.list(directory)
-    }
-
-    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        self.inner.resolve(path)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        if path == self.segment {
-            // Stops blocking once the sender is dropped.
-            let _ = self.gate.lock().expect("no panic").recv();
-        }
-        self.inner.open(path)
-    }
-
-    fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        self.inner.is_locked(path)
-    }
 }
 
 #[test]
@@ -141,13 +92,17 @@ fn a_stuck_load_reports_its_progress_and_blocks_no_other_load() {
     let (open_gate, gate) = mpsc::channel();
     // The listing opens each segment once to identify it. The scan is what blocks.
     open_gate.send(()).expect("a receiver");
-    let storage = BlockingStorage {
-        inner: fixture.memory.clone(),
-        segment: format!("/logs/__transaction_state-0/{:020}.log", 100).into(),
-        gate: Mutex::new(gate),
-    };
+    let gate = Mutex::new(gate);
+    let segment = PathBuf::from(format!("/logs/__transaction_state-0/{:020}.log", 100));
+    let storage = hooked(Arc::new(fixture.memory.clone()), move |call, path| {
+        if call == "open" && path == segment {
+            // Stops blocking once the sender is dropped.
+            let _ = gate.lock().expect("no panic").recv();
+        }
+        Ok(())
+    });
     let mut election = fixture.election(0, 0);
-    let replay = Replay::open(Arc::new(storage), ["/logs"]).expect("a directory");
+    let replay = Replay::open(storage, ["/logs"]).expect("a directory");
     election.replay = replay.progress_interval(Duration::from_millis(1));
     fixture.manager.become_leader(election).expect("a partition of the topic");
     let open = || fixture.manager.windows().open;

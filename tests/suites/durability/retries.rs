@@ -1,16 +1,16 @@
 //! Calls that are repeated after a failed sync, or that run while another thread handles one.
 
-use std::io;
 use std::num::NonZero;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use redrive::durability::Durability;
-use redrive::io::{Entry, Storage, StorageFile, WritableFile};
+use redrive::io::Storage;
 use redrive::log_dir::{LogDir, LogManager, OpenOptions};
 use redrive::testing::{CrashFault, CrashStorage, Operation};
 use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{Fixture, NOW, bases, epochs, lead, range, state};
 
 use crate::support::{append, config, crash_storage, done, open};
@@ -95,60 +95,6 @@ fn a_log_opens_after_an_io_error_in_a_truncation_of_the_batch_that_holds_its_sta
     }
 }
 
-/// Pauses the thread that records a failed sync, until it is resumed or 50 ms have passed.
-#[derive(Debug)]
-struct PausingStorage {
-    inner: CrashStorage,
-    paused: mpsc::Sender<()>,
-    resumed: Mutex<mpsc::Receiver<()>>,
-}
-
-impl Storage for PausingStorage {
-    fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        if path.ends_with("redrive-sync-failed") && self.paused.send(()).is_ok() {
-            // A correct log makes the other thread wait for this one, so the timeout is the normal case.
-            let _ = self.resumed.lock().expect("a lock").recv_timeout(Duration::from_millis(50));
-        }
-        self.inner.create_file(path)
-    }
-
-    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
-        self.inner.list(directory)
-    }
-
-    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        self.inner.resolve(path)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        self.inner.open(path)
-    }
-
-    fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        self.inner.is_locked(path)
-    }
-
-    fn create_dir(&self, path: &Path) -> io::Result<()> {
-        self.inner.create_dir(path)
-    }
-
-    fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        self.inner.open_writable(path)
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.inner.rename(from, to)
-    }
-
-    fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.inner.remove_file(path)
-    }
-
-    fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        self.inner.sync_directory(path)
-    }
-}
-
 /// The second sync would report success, because the first marked the pages clean.
 #[test]
 fn a_sync_that_races_with_the_failed_sync_of_a_roll_completes_no_ticket() {
@@ -166,8 +112,16 @@ fn a_sync_that_races_with_the_failed_sync_of_a_roll_completes_no_ticket() {
     let inner = crash_storage();
     inner.set_fault(at, CrashFault::Io);
     let (paused, is_paused) = mpsc::channel();
-    let (resume, resumed) = mpsc::channel();
-    let (log, appended) = start(Arc::new(PausingStorage { inner, paused, resumed: Mutex::new(resumed) }));
+    let (resume, resumed) = mpsc::channel::<()>();
+    let resumed = Mutex::new(resumed);
+    // Pauses the thread that records the failed sync.
+    let (log, appended) = start(hooked(Arc::new(inner), move |call, path| {
+        if call == "create_file" && path.ends_with("redrive-sync-failed") && paused.send(()).is_ok() {
+            // A correct log makes the other thread wait for this one, so the timeout is the normal case.
+            let _ = resumed.lock().expect("a lock").recv_timeout(Duration::from_millis(50));
+        }
+        Ok(())
+    }));
     std::thread::scope(|scope| {
         scope.spawn(|| log.roll(NOW).expect_err("a failed sync"));
         is_paused.recv().expect("a failure");

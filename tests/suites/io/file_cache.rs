@@ -10,11 +10,10 @@ use redrive::io::{FileCache, FileSystem, Storage};
 use redrive::log::LogConfig;
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::Offset;
+use redrive_tests::harness::hooked::with_open_hook;
 use redrive_tests::harness::log::{
     Fixture, NOW, batches_from, bounds, every_batch, fill, segments_of, singles,
 };
-
-use crate::io::with_open_hook;
 
 fn cache(storage: Arc<dyn Storage>, limit: usize) -> Arc<FileCache> {
     Arc::new(FileCache::new(storage, NonZero::new(limit).expect("not 0")))

@@ -2,8 +2,5 @@
 
 mod crash_storage;
 mod file_cache;
-mod open_hook;
 mod overlay;
 mod writable_file;
-
-pub(crate) use open_hook::with_open_hook;

@@ -13,8 +13,7 @@ use redrive::log::{AppendError, LeaderRequest, Log, LogConfig, LogState, MarkerR
 use redrive::producer_state::Isolation;
 use redrive::testing::CrashStorage;
 use redrive::types::{Offset, ProducerId, TopicPartition};
-
-use crate::io::with_open_hook;
+use redrive_tests::harness::hooked::with_open_hook;
 
 const PLENTY: usize = usize::MAX;
 

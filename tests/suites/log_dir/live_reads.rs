@@ -18,9 +18,8 @@ use redrive::replay::{IoChoice, Loaded, Replay};
 use redrive::segment::{Access, SegmentReader};
 use redrive::testing::{CrashStorage, MemoryStorage};
 use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::hooked::with_open_hook;
 use redrive_tests::logs::{TransactionValue, encode_key};
-
-use crate::io::with_open_hook;
 
 const NOW: i64 = 1_700_000_000_000;
 

@@ -1,21 +1,22 @@
 //! Compares segments of random batches with a plain list, under lookups, truncations, faults and concurrent readers.
 
+use std::fs;
 use std::io::ErrorKind;
 use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
-use std::{fs, io};
+use std::sync::{Arc, OnceLock, Weak};
 
 use redrive::Error;
 use redrive::batch::Limits;
 use redrive::internals::{BatchFacts, Segment, SegmentAppendError, SegmentConfig, SegmentWriter};
-use redrive::io::{Entry, FileSystem, Region, Storage, StorageFile, WritableFile};
+use redrive::io::{FileSystem, Region, Storage};
 use redrive::segment::index::{AbortedTransaction, OffsetIndexEntry};
 use redrive::segment::{FrameAt, SegmentFileKind, SegmentFileState};
 use redrive::testing::{Fault, MemoryStorage, Operation};
 use redrive::types::{Offset, ProducerId};
+use redrive_tests::harness::hooked::hooked;
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
 use redrive_tests::scale::{scaled, scratch_dir};
 
@@ -509,67 +510,31 @@ fn check_offset_lookups(segment: &Segment, known: &[ExpectedBatch]) {
     }
 }
 
-/// Flushes a segment whenever a file is renamed, as another thread may at that moment.
-#[derive(Debug, Clone)]
-struct Flushing {
-    storage: MemoryStorage,
-    segment: Arc<Mutex<Option<Arc<Segment>>>>,
-}
-
-impl Storage for Flushing {
-    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
-        self.storage.list(directory)
-    }
-
-    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        self.storage.resolve(path)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        self.storage.open(path)
-    }
-
-    fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        self.storage.is_locked(path)
-    }
-
-    fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        self.storage.create_file(path)
-    }
-
-    fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        self.storage.open_writable(path)
-    }
-
-    fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.storage.remove_file(path)
-    }
-
-    fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        self.storage.sync_directory(path)
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        if let Some(segment) = &*self.segment.lock().expect("a lock") {
-            segment.flush().expect("flushed");
-        }
-        self.storage.rename(from, to)
-    }
-}
-
 #[test]
 fn a_flush_during_a_truncation_does_not_restore_index_entries() {
     let known = random_batches(&mut Rng::new(9), 100, 60);
     let config = SegmentConfig { index_interval_bytes: 0, ..SegmentConfig::default() };
-    let storage = Flushing { storage: memory(), segment: Arc::default() };
-    let mut writer = create(&storage, 100, &config);
+    let storage = memory();
+    let to_flush = Arc::new(OnceLock::<Weak<Segment>>::new());
+    let segment = Arc::clone(&to_flush);
+    // Another thread may flush the segment while a file is renamed.
+    let flushing = hooked(Arc::new(storage.clone()), move |call, _| {
+        if let ("rename", Some(segment)) = (call, segment.get().and_then(Weak::upgrade)) {
+            segment.flush().expect("flushed");
+        }
+        Ok(())
+    });
+    let mut writer =
+        SegmentWriter::create(flushing, Path::new(DIRECTORY), Offset(100), config, 0).expect("a segment");
     known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
-    *storage.segment.lock().expect("a lock") = Some(Arc::clone(writer.segment()));
+    // A segment that is held is truncated by a copy and a rename.
+    let held = Arc::clone(writer.segment());
+    to_flush.set(Arc::downgrade(&held)).expect("set once");
     writer.truncate_to(Offset(known[20].last), 0).expect("a truncation");
-    assert_eq!(index_file(&storage.storage), padded(writer.segment(), 10 << 20));
+    assert_eq!(index_file(&storage), padded(writer.segment(), 10 << 20));
     append(&mut writer, &known[20].bytes);
     writer.flush().expect("flushed");
-    assert_eq!(index_file(&storage.storage), padded(writer.segment(), 10 << 20));
+    assert_eq!(index_file(&storage), padded(writer.segment(), 10 << 20));
 }
 
 #[test]

@@ -7,5 +7,6 @@
 )]
 
 pub mod answers;
+pub mod hooked;
 pub mod log;
 pub mod replay;
