@@ -259,7 +259,8 @@ pub(super) mod x86 {
     unsafe fn long(start: *const u8, length: usize) -> u32 {
         const BY_512: [u64; 2] = fold_by(512);
         const BY_2048: [u64; 2] = fold_by(2048);
-        let [by_512, by_2048] = [broadcast(BY_512), broadcast(BY_2048)];
+        let by_512 = broadcast(BY_512);
+        let by_2048 = broadcast(BY_2048);
         // SAFETY: `next` reads the 64 bytes at `at`. First the odd bytes are read, then the whole blocks in order, of
         // which there are length / 64 >= 4: `single` of them, the remainder by four, so that what is left is a
         // multiple of four and not zero; four; and four per turn of the loop, while `at` has not reached `end`.
