@@ -8,11 +8,16 @@ use crate::suite::{Ratio, Results, Unit, figure};
 /// The suffix of a case that is a prediction of its baseline.
 const ESTIMATE: &str = ", estimate";
 
+/// Said of a ratio whose rounds are on both sides of 1.
+pub(super) const UNCLEAR: &str = "no clear difference";
+
 /// A ratio such as `2.5× slower (2.1–3)`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Comparison {
     pub(super) factor: Spread,
     pub(super) direction: &'static str,
+    /// The direction of a round whose factor is below 1.
+    opposite: &'static str,
     pub(super) is_better: bool,
 }
 
@@ -37,23 +42,37 @@ impl Comparison {
         } else {
             Spread { min: value.max.recip(), median: value.median.recip(), max: value.min.recip() }
         };
-        let direction = if is_better { better } else { worse };
-        Some(Self { factor, direction, is_better: is_better && !is_estimate })
+        let (direction, opposite) = if is_better { (better, worse) } else { (worse, better) };
+        Some(Self { factor, direction, opposite, is_better: is_better && !is_estimate })
+    }
+
+    /// Whether the range includes 1, so that the median's direction may be noise.
+    pub(super) fn is_unclear(&self) -> bool {
+        self.factor.min <= 1.0 && self.factor.min < self.factor.max
     }
 
     /// Formats the median alone.
     pub(super) fn median(&self) -> String {
-        match &*figure(self.factor.median) {
-            "1" => "the same".to_owned(),
-            factor => format!("{factor}× {}", self.direction),
-        }
+        if self.is_unclear() { UNCLEAR.to_owned() } else { worded(self.factor.median, self.direction) }
+    }
+}
+
+fn worded(factor: f64, direction: &str) -> String {
+    match &*figure(factor) {
+        "1" => "the same".to_owned(),
+        factor => format!("{factor}× {direction}"),
     }
 }
 
 impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [min, max] = [self.factor.min, self.factor.max].map(figure);
         f.write_str(&self.median())?;
+        if self.is_unclear() {
+            let from = worded(self.factor.min.recip(), self.opposite);
+            let to = worded(self.factor.max, self.direction);
+            return write!(f, " ({from} to {to})");
+        }
+        let [min, max] = [self.factor.min, self.factor.max].map(figure);
         if min == max { Ok(()) } else { write!(f, " ({min}–{max})") }
     }
 }
@@ -99,14 +118,22 @@ mod tests {
     }
 
     #[test]
-    fn a_slower_case_has_the_range_of_its_slowdown() {
-        let mut bench = Bench::standalone(Path::new("."), NonZero::<u32>::MIN);
-        for seconds in [0.5, 2.0, 8.0] {
-            bench.pair(["a", "b"], Unit::Seconds, [seconds, 1.0]);
+    fn a_ratio_has_a_direction_only_if_all_rounds_agree() {
+        for (rounds, expected) in [
+            ([1.5, 2.0, 8.0], "2× slower (1.5–8)"),
+            ([0.5, 2.0, 8.0], "no clear difference (2× faster to 8× slower)"),
+            ([0.25, 0.5, 1.25], "no clear difference (1.25× slower to 4× faster)"),
+            ([1.0, 2.0, 8.0], "no clear difference (the same to 8× slower)"),
+            ([1.0, 1.0, 1.0], "the same"),
+        ] {
+            let mut bench = Bench::standalone(Path::new("."), NonZero::<u32>::MIN);
+            for seconds in rounds {
+                bench.pair(["a", "b"], Unit::Seconds, [seconds, 1.0]);
+            }
+            let results = bench.finish();
+            let comparison = Comparison::measured(&results, &results.ratios[0]).expect("rounds");
+            assert_eq!(comparison.to_string(), expected);
         }
-        let results = bench.finish();
-        let comparison = Comparison::measured(&results, &results.ratios[0]).expect("rounds");
-        assert_eq!(comparison.to_string(), "2× slower (0.5–8)");
     }
 
     #[test]

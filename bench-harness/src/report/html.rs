@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use redrive_tools::html::{self, Axis, Bars, Color, Lines, Page, Tone};
 
-use super::comparison::{Comparison, ratios};
+use super::comparison::{Comparison, UNCLEAR, ratios};
 use super::set::ResultSet;
 use super::tables::{notes, summary, tables};
 use crate::error::{BenchError, Outcome};
@@ -60,8 +60,13 @@ fn ratio_chart(page: &mut Page, results: &Results) {
         } else {
             ratio.case.clone()
         };
-        bars.series(comparison.direction, if comparison.is_better { Color::Blue } else { Color::Orange });
-        bars.spans(&label, [(comparison.direction, 0.0, comparison.factor.median)], &comparison.median());
+        let (series, color) = match comparison.is_better {
+            _ if comparison.is_unclear() => (UNCLEAR, Color::Gray),
+            true => (comparison.direction, Color::Blue),
+            false => (comparison.direction, Color::Orange),
+        };
+        bars.series(series, color);
+        bars.spans(&label, [(series, 0.0, comparison.factor.median)], &comparison.median());
     }
     // A single bar has nothing to compare with.
     if measured.len() > 1 {

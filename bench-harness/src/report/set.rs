@@ -59,7 +59,7 @@ impl ResultSet {
             let (gib, disk) =
                 (machine.memory_bytes as f64 / f64::from(1 << 30), machine.file_system.split(' ').next());
             format!(
-                "{} ({} processors, {gib:.0} GiB, {}, {})",
+                "{} ({} logical CPUs, {gib:.0} GiB, {}, {})",
                 machine.cpu,
                 machine.processors,
                 machine.kernel,
