@@ -1,5 +1,6 @@
 //! State shared by a log's reader, writer and sync threads.
 
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
@@ -110,6 +111,8 @@ pub(super) struct Core {
     is_lost: AtomicBool,
     /// Whether the partition was deleted. A flush that was still queued then fails, which is no failure of the log.
     is_deleted: AtomicBool,
+    /// The base offsets of the segments that retention has taken from the view, until their removal is durable.
+    pub(super) leaving_segments: Mutex<BTreeSet<Offset>>,
     /// Whether the directory has unsynced creations or renames.
     pub(super) is_directory_dirty: Arc<AtomicBool>,
     /// Leader epochs that are newer than their file. Locked last, and held while that file is written.
@@ -200,6 +203,7 @@ impl Core {
             poison: OnceLock::new(),
             is_lost: AtomicBool::new(false),
             is_deleted: AtomicBool::new(false),
+            leaving_segments: Mutex::default(),
             is_directory_dirty,
             deferred_epochs: Arc::default(),
             owner: Mutex::default(),

@@ -69,8 +69,17 @@ impl Log {
             reason.bytes += segment.size();
             // Synced here, where the writer lock is not held.
             self.sync_names()?;
+            self.core.leaving_segments.lock().remove(&segment.base_offset());
         }
         Ok(deleted)
+    }
+
+    /// The base offset of the first segment that a restart may find. Unless a checkpoint says otherwise, the log then
+    /// starts there.
+    pub(crate) fn first_stored_offset(&self) -> Offset {
+        // The view is read first, because a segment is marked as leaving before it leaves the view.
+        let in_view = self.core.view.load().segments[0].base_offset();
+        self.core.leaving_segments.lock().first().map_or(in_view, |leaving| in_view.min(*leaving))
     }
 
     /// Raises the log start to the first segment that stays.
@@ -126,10 +135,16 @@ impl Log {
         if next.base_offset() > self.log_start_offset() {
             return Ok(None);
         }
+        // An earlier attempt may have failed to trim the leader epochs. One that starts before the first segment would
+        // pass for lost records.
+        if writer.are_epochs_dirty {
+            writer.write_epochs(&*self.core.storage)?;
+        }
         // The directory entries of newer segments must be durable first. They usually are.
         let syncing = self.core.lock_syncs();
         self.core.sync_names(&view)?;
         drop(syncing);
+        self.core.leaving_segments.lock().insert(first.base_offset());
         self.publish(writer, view.segments[1..].to_vec());
         self.journal_segments()?;
         writer.delete_segments(&*self.core.storage, std::slice::from_ref(first), now_ms)?;

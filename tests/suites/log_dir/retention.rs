@@ -1,12 +1,16 @@
 //! Retention across the logs of a directory.
 
+use std::sync::Arc;
+
 use redrive::Error;
+use redrive::io::Storage;
 use redrive::log::{CleanupPolicy, LogConfig};
 use redrive::log_dir::LogManager;
+use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{NOW, lead, range};
 
-use super::support::{config, filled, memory_storage, opened, partition};
+use super::support::{LOG_DIR, config, filled, memory_storage, opened, partition};
 
 #[test]
 fn retention_skips_compacted_logs_and_continues_after_a_failed_one() {
@@ -58,4 +62,32 @@ fn retention_spares_the_transaction_log_under_the_default_policy() {
         manager.delete_old_segments(i64::MAX / 2);
         assert_eq!(log.log_start_offset(), Offset(start), "{topic}");
     }
+}
+
+#[test]
+fn a_checkpoint_after_a_failed_retention_keeps_the_log_start_offset() {
+    let mut kept_segments = 0;
+    for at in 0.. {
+        let disk = CrashStorage::new(0);
+        disk.create_dir(LOG_DIR.as_ref()).expect("a directory");
+        let storage: Arc<dyn Storage> = Arc::new(disk.clone());
+        let manager = filled(&storage, &[0]);
+        let log = Arc::clone(&manager.logs()[0]);
+        let segment_bytes = range(0, 0).encode().len() as u32;
+        log.set_config(LogConfig { segment_bytes, ..config(&partition(0)) }).expect("settings");
+        (0..2).for_each(|_| _ = lead(&log, &range(0, 0)));
+        log.update_high_watermark(Offset(2)).expect("an offset");
+        log.increment_log_start_offset(Offset(1)).expect("raised");
+        manager.checkpoint().expect("a checkpoint");
+
+        disk.set_fault(disk.operations() + at, CrashFault::Io);
+        if log.delete_old_segments(NOW).is_ok() {
+            break;
+        }
+        manager.checkpoint().expect("a checkpoint");
+        drop((log, manager));
+        kept_segments += usize::from(disk.content(format!("{LOG_DIR}/t-0/{:020}.log", 0)).is_some());
+        assert_eq!(opened(&storage).0.logs()[0].log_start_offset(), Offset(1), "operation {at}");
+    }
+    assert!(kept_segments > 0, "no failure left the first segment");
 }

@@ -1,14 +1,18 @@
-//! A crash or a close in the middle of a deletion of records or a compaction pass.
+//! A crash, a close or an error in the middle of a deletion of records or a compaction pass.
 
-use std::path::Path;
-use std::sync::{Mutex, mpsc};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, mpsc};
 
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::{TopicConfig, block_on};
 
 use super::hooked::hooked;
 use super::image::{capture, crash, restore};
-use super::support::{DIR, Outcome, commit, on, values, with_orders};
+use super::support::{DAY_MS, DIR, Outcome, clock, commit, eventually, on, values, with_orders};
+
+const EMFILE: i32 = 24;
 
 #[test]
 fn records_that_survive_their_interrupted_deletion_keep_their_leader_epoch() -> Outcome {
@@ -100,5 +104,38 @@ fn a_close_during_a_compaction_waits_for_it_and_marks_a_clean_shutdown() -> Outc
         closing.join().expect("no panic")
     })?;
     assert!(storage.content(Path::new(DIR).join(".kafka_cleanshutdown")).is_some());
+    Ok(())
+}
+
+#[test]
+fn retention_that_ran_out_of_file_descriptors_leaves_a_store_that_opens() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let failures_left = Arc::new(AtomicUsize::new(0));
+    let left = Arc::clone(&failures_left);
+    let fail_epochs = move |call, path: &Path| {
+        let is_epochs = call == "create_file" && path.ends_with("leader-epoch-checkpoint.tmp");
+        let take = |left: usize| left.checked_sub(1);
+        if is_epochs && left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, take).is_ok() {
+            return Err(io::Error::from_raw_os_error(EMFILE));
+        }
+        Ok(())
+    };
+    let clock = clock();
+    let store = hooked(&storage, fail_epochs).clock(clock.clone()).open(DIR)?;
+    let config = TopicConfig::partitions(1).set("retention.ms", DAY_MS).set("file.delete.delay.ms", 0);
+    let orders = store.topic("orders", config)?;
+    orders.append(0, "key", "old")?;
+    store.sync()?;
+
+    failures_left.store(1, Ordering::SeqCst);
+    clock.advance(2 * DAY_MS);
+    let is_first_segment =
+        |path: &PathBuf| path.to_string_lossy().starts_with("orders-0/00000000000000000000.");
+    eventually(|| !capture(&storage).keys().any(is_first_segment));
+    assert_eq!(failures_left.load(Ordering::SeqCst), 0);
+    crash(&storage, &store, None);
+
+    let store = on(&storage).open(DIR)?;
+    assert_eq!(store.get_topic("orders").ok_or("no topic")?.offsets(0)?, 1..1);
     Ok(())
 }

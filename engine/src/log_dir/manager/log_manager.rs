@@ -295,7 +295,7 @@ impl LogManager {
                         tracing::warn!(%partition, %end, recovery_point = %state.recovery_point, "flushed records are missing");
                     }
                     if let Some(start) =
-                        state.log_start_offset.filter(|start| *start <= first_base_offset(&log))
+                        state.log_start_offset.filter(|start| *start <= log.first_stored_offset())
                     {
                         remote_starts.insert(partition.clone(), (start, log.log_start_offset()));
                     }
@@ -478,7 +478,7 @@ impl LogManager {
         let start = old.log_start_offset().min(old.recovery_point());
         let state = LogState {
             recovery_point: old.recovery_point(),
-            log_start_offset: (start > first_base_offset(&old)).then_some(start),
+            log_start_offset: (start > old.first_stored_offset()).then_some(start),
             high_watermark: Some(old.high_watermark()),
             now_ms,
             ..LogState::default()
@@ -550,7 +550,7 @@ impl LogManager {
         for (partition, log) in logs {
             files[0].insert(partition.clone(), log.recovery_point());
             let log_start = log.log_start_offset().min(log.recovery_point());
-            if log_start > first_base_offset(log) {
+            if log_start > log.first_stored_offset() {
                 files[1].insert(partition.clone(), log_start);
             } else if let Some(&(start, local_start)) = self.remote_starts.lock().get(partition)
                 && local_start == log.log_start_offset()
@@ -636,10 +636,6 @@ pub fn check_duplicates<'r>(roots: impl IntoIterator<Item = &'r LogManager>) -> 
         }
     }
     Ok(())
-}
-
-fn first_base_offset(log: &Log) -> Offset {
-    log.segment_base_offsets().first().copied().unwrap_or_default()
 }
 
 /// Recovers and closes a `-future`, `-stray` or `-delete` log; `None` for any other path. The clean-shutdown marker covers
