@@ -197,7 +197,10 @@ impl Log {
     /// In `PageCache` mode a flush is not synced, so a sync on request has to cover the journal and the segment.
     pub(super) fn sync_page_cache(&self) -> Result<(), Error> {
         match self.core.journal.get().filter(|log| !log.journal.is_synced) {
-            Some(log) => log.journal.sync().and_then(|()| self.core.sync_active(&self.core.lock_syncs())),
+            Some(log) => {
+                log.journal.sync().inspect_err(|error| self.core.lose(error))?;
+                self.core.sync_active(&self.core.lock_syncs())
+            }
             None => Ok(()),
         }
     }

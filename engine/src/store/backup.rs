@@ -80,7 +80,9 @@ impl Store {
         let (settings, sources) = self.sources()?;
         // A copy must not have commits that the store itself could still lose.
         for source in &sources {
-            match source.log.sync() {
+            let synced = source.log.sync();
+            context.watch(&source.log);
+            match synced {
                 // Its topic was deleted since.
                 Err(Error::Closed { .. }) if context.check().is_ok() => {}
                 synced => synced?,

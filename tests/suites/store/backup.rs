@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
+use redrive::Durability;
 use redrive::io::Storage;
 use redrive::store::{Store, StoreError, TopicConfig};
 use redrive::testing::{CrashFault, CrashStorage};
@@ -232,5 +233,24 @@ fn a_topic_that_is_deleted_during_a_backup_is_whole_in_the_copy() -> Outcome {
     store.backup("/backup")?;
     assert!(store.get_topic("orders").is_none());
     assert_eq!(values(&on(&storage).open("/backup")?.get_topic("orders").ok_or("a topic")?, 1), ["kept"]);
+    Ok(())
+}
+
+#[test]
+fn a_failed_sync_of_the_journal_in_a_backup_stops_the_store() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let is_failing = Arc::new(AtomicBool::new(false));
+    let fails = Arc::clone(&is_failing);
+    let fail_sync = move |call, path: &Path| {
+        let is_journal = path.starts_with(DIR) && path.to_string_lossy().contains("redrive-journal");
+        if call == "sync_data" && is_journal && fails.load(Ordering::SeqCst) {
+            return Err(std::io::Error::other("a failed sync"));
+        }
+        Ok(())
+    };
+    let store = hooked(&storage, fail_sync).durability(Durability::PageCache).open(DIR)?;
+    is_failing.store(true, Ordering::SeqCst);
+    assert!(store.backup("/backup").is_err());
+    assert!(store.check().is_err());
     Ok(())
 }
