@@ -296,6 +296,12 @@ impl<'a> Snapshots<'a> {
         {
             known.current_txn_first_offset = stored.current_txn_first_offset;
         }
+        // The reverse: the previous snapshot was rebuilt in that way, and this one is still the original.
+        if let Some(first) = stored.current_txn_first_offset.filter(|first| *first < self.intact_from)
+            && known.current_txn_first_offset.is_none_or(|later| later > first)
+        {
+            known.current_txn_first_offset = Some(first);
+        }
         // A state that was rebuilt from a compacted range lacks what the markers there had set.
         if known.last_batch.map_or(Offset(0), |batch| batch.last_offset) < self.intact_from {
             known.last_timestamp = stored.last_timestamp;

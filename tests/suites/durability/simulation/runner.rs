@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicBool;
 use redrive::Error;
 use redrive::batch::BatchFrame;
 use redrive::durability::{Durability, Syncer, Ticket};
-use redrive::inspect::verify::{Finding, FindingKind, Severity, Verify};
+use redrive::inspect::verify::{Finding, Severity, Verify};
 use redrive::internals::{CoordinatorRecord, Sabotage};
 use redrive::io::{FileCache, Storage};
 use redrive::log::{AppendError, Appended, Log};
@@ -525,13 +525,6 @@ impl Runner<'_> {
         let Some(Workload { model, .. }) = partition.map(|partition| &self.workloads[partition]) else {
             return false;
         };
-        // Without a cleaner checkpoint or a gap between batches, nothing shows that a transaction's first records were
-        // compacted away.
-        if matches!(finding.kind, FindingKind::SnapshotDiffers { field: "currentTxnFirstOffset", .. })
-            && model.is_compacted()
-        {
-            return true;
-        }
         let deleted = model.deleted;
         let is_below = |max_end: i64| finding.offset.is_some_and(|offset| offset.0 <= max_end);
         match finding.kind.name() {

@@ -112,6 +112,26 @@ fn a_rebuilt_snapshot_may_start_a_transaction_after_the_records_that_compaction_
     assert_eq!(differs(&[data(0, 8, 1), data(1, 7, 1), data(2, 7, 1)], 2), ["snapshot-differs"]);
 }
 
+#[test]
+fn a_snapshot_may_keep_a_transaction_that_the_rebuilt_one_before_it_lacks() {
+    let other = (8, 0, 0, 0, 0, TIME, -1, 0);
+    let original = (7, 0, 0, 2, 0, TIME, -1, 1);
+    let compacted = partition(&[data(0, 8, 1), data(2, 7, 1)], &[(2, &[other]), (3, &[original, other])]);
+    assert_eq!(errors(&compacted), NONE);
+    let first = (8, 0, 1, 1, 1, TIME, -1, 0);
+    let complete = partition(&[data(0, 8, 2), data(2, 7, 1)], &[(2, &[first]), (3, &[original, first])]);
+    assert_eq!(errors(&complete), ["snapshot-differs"]);
+}
+
+#[test]
+fn a_snapshot_may_keep_the_timestamp_of_a_marker_that_compaction_removed() {
+    let other = (8, 0, 0, 3, 0, TIME, -1, 3);
+    let with_marker = (7, 0, 0, 0, 0, TIME + 5, 3, -1);
+    let rebuilt = (7, 0, 0, 0, 0, TIME, -1, -1);
+    let batches = [data(0, 7, 1), data(3, 8, 1)];
+    assert_eq!(errors(&partition(&batches, &[(3, &[rebuilt]), (4, &[with_marker, other])])), NONE);
+}
+
 /// Retention trims the leader epochs first. After a kill at that point, they stay trimmed.
 #[test]
 fn leader_epochs_may_start_after_the_first_batch() {
