@@ -14,6 +14,7 @@ pub(crate) struct History {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
+    pub(crate) focus: Focus,
     pub(crate) mode: Mode,
     pub(crate) syncs: Syncs,
     pub(crate) file_system: FileSystem,
@@ -23,6 +24,17 @@ pub(crate) struct Settings {
     /// One in so many records has one of a few keys.
     pub(crate) repeated_key_rate: u64,
     pub(crate) properties: Vec<(&'static str, &'static str)>,
+}
+
+/// Some states lie too deep for a mix of all operations, such as a truncation to where the cleaner has removed a marker.
+/// A history with a focus has only compacted topics with small segments, and few kinds of operations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Focus {
+    Everything,
+    /// Backups during passes that remove few records.
+    Backups,
+    /// Truncations after passes that have removed whole transactions.
+    Truncations,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -357,8 +369,18 @@ impl Settings {
             ("redrive.max.open.files", &["4", "1000", "1000"]),
         ];
         let properties = choices.iter().map(|(property, values)| (*property, *random.pick(values))).collect();
-        let mode =
-            *random.pick(&[Mode::Default, Mode::Default, Mode::KeepsOpenTransactions, Mode::Replicated]);
+        let focus = match random.below(10) {
+            0 => Focus::Backups,
+            1 => Focus::Truncations,
+            _ => Focus::Everything,
+        };
+        let mode = match focus {
+            Focus::Everything => {
+                *random.pick(&[Mode::Default, Mode::Default, Mode::KeepsOpenTransactions, Mode::Replicated])
+            }
+            Focus::Backups => Mode::Default,
+            Focus::Truncations => Mode::Replicated,
+        };
         let syncs =
             *random.pick(&[Syncs::Group, Syncs::Group, Syncs::Group, Syncs::DelayedGroup, Syncs::PageCache]);
         let file_system =
@@ -366,8 +388,34 @@ impl Settings {
         let has_offsets = mode == Mode::Replicated || random.once_in(2);
         let offsets_partitions = has_offsets.then(|| 1 + random.below(2) as i32);
         let id_expiration_ms = *random.pick(&[3_600_000, 604_800_000]);
-        let repeated_key_rate = *random.pick(&[1, 1, 4]);
-        Self { mode, syncs, file_system, offsets_partitions, id_expiration_ms, repeated_key_rate, properties }
+        let repeated_key_rate = match focus {
+            Focus::Everything => *random.pick(&[1, 1, 4]),
+            Focus::Backups => 8,
+            Focus::Truncations => 1,
+        };
+        Self {
+            focus,
+            mode,
+            syncs,
+            file_system,
+            offsets_partitions,
+            id_expiration_ms,
+            repeated_key_rate,
+            properties,
+        }
+    }
+}
+
+impl Focus {
+    /// Multiplies the usual weight of an operation.
+    fn factor(self, operation: Operation) -> u64 {
+        match (self, operation) {
+            (Self::Backups, Operation::AppendMany | Operation::Backup) => 20,
+            (Self::Truncations, Operation::StepClock | Operation::Compact | Operation::Refetch) => 4,
+            (Self::Truncations, Operation::Append | Operation::NewProducer | Operation::Settle) => 2,
+            (_, Operation::Commit | Operation::DeleteRecords | Operation::Crash) => 1,
+            _ => 0,
+        }
     }
 }
 
@@ -388,6 +436,7 @@ impl Generator {
         let mut operations = Vec::new();
         for (operation, weight, _) in OPERATIONS {
             let factor = match operation {
+                _ if settings.focus != Focus::Everything => settings.focus.factor(operation),
                 Operation::ChangeRole | Operation::Refetch if settings.mode != Mode::Replicated => 0,
                 Operation::Backup | Operation::ReplaceTopic if settings.mode == Mode::Replicated => 0,
                 Operation::Commit | Operation::CreateTopic => 1,

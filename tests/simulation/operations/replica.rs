@@ -7,6 +7,8 @@ use redrive::batch::BatchFrame;
 use redrive::{Offset, Partition, ReadUpTo, Store, StoreError, Topic, TopicPartition, Uuid};
 
 use super::Action;
+use crate::model::TOPICS;
+use crate::observe::version;
 use crate::rules::Checked;
 use crate::scheduler::lock;
 use crate::trace;
@@ -143,21 +145,33 @@ impl Action<'_> {
 
     fn truncate_and_catch_up(&mut self, partition: &Partition) -> Result<(), StoreError> {
         let name = partition.topic_partition().clone();
-        let topic_id = self.store().get_topic(&name.topic).and_then(|topic| topic.id());
+        let topic = self.store().get_topic(&name.topic);
+        let topic_id = topic.as_ref().and_then(Topic::id);
         let log_start_offset = partition.offsets().log_start_offset;
+        // The leader has every batch, but a read shows only the durable ones.
+        partition.log().sync()?;
         let mut batches = read_batches(partition)?;
         if batches.is_empty() {
             return Ok(());
         }
         batches.drain(..self.random.below(batches.len() as u64) as usize);
         let offset = batches[0].0;
-        trace(|| format!("  {name} is truncated to {offset}"));
+        let refetched = Vec::from_iter(batches.iter().map(|(base_offset, _)| base_offset.0));
+        trace(|| format!("  {name} is truncated to {offset}, and then gets the batches at {refetched:?}"));
         *lock(&self.world.unfetched) = Some(Unfetched { partition: name, topic_id, batches });
-        if offset == log_start_offset && self.random.once_in(2) {
-            partition.reset(offset)?;
+        let truncated = if offset == log_start_offset && self.random.once_in(2) {
+            partition.reset(offset)
         } else {
-            partition.truncate_to(offset)?;
+            partition.truncate_to(offset)
+        };
+        if truncated.is_err()
+            && let Some(topic) = topic.filter(|topic| TOPICS.contains(&topic.name()))
+        {
+            // An interrupted truncation may lower the log start offset, until the leader sends its own again.
+            let number = version(&topic).number;
+            self.world.model().topics[number].must_start_at.remove(&partition.topic_partition().partition);
         }
+        truncated?;
         catch_up(self.world, self.store())
     }
 }

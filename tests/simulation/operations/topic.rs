@@ -9,7 +9,7 @@ use redrive::io::Storage;
 use redrive::{StoreError, Topic, TopicConfig, block_on};
 
 use super::{Action, Chosen};
-use crate::history::Operation;
+use crate::history::{Focus, Operation};
 use crate::model::{Policy, TopicVersion};
 use crate::observe::{topic_id, version};
 use crate::planted::Bug;
@@ -44,7 +44,8 @@ impl Action<'_> {
         let number = model.topics.len();
         model.topics.push(Policy::default());
         drop(model);
-        let partitions = *self.random.pick(&[1, 2, 2, 3]);
+        let has_focus = self.world.settings.focus != Focus::Everything;
+        let partitions = if has_focus { 1 } else { *self.random.pick(&[1, 2, 2, 3]) };
         let wanted = TopicVersion { number, partitions, properties: self.choose_properties() };
         let config = config(&wanted).id(topic_id(number));
         self.world.model().propose(name, Some(wanted.clone()));
@@ -136,8 +137,19 @@ impl Action<'_> {
     }
 
     fn choose_properties(&mut self) -> BTreeMap<String, String> {
-        let mut properties = self.random.pick(&POLICIES).to_vec();
-        properties.extend(PROPERTIES.map(|(property, values)| (property, *self.random.pick(values))));
+        let mut properties =
+            Vec::from(PROPERTIES.map(|(property, values)| (property, *self.random.pick(values))));
+        // A later value replaces an earlier one.
+        properties.extend_from_slice(match self.world.settings.focus {
+            Focus::Everything => *self.random.pick(&POLICIES),
+            Focus::Backups => &[("cleanup.policy", "compact"), ("segment.bytes", "1500")],
+            Focus::Truncations => &[
+                ("cleanup.policy", "compact"),
+                ("delete.retention.ms", "0"),
+                ("min.cleanable.dirty.ratio", "0.01"),
+                ("segment.bytes", "300"),
+            ],
+        });
         properties.into_iter().map(|(property, value)| (property.to_owned(), value.to_owned())).collect()
     }
 
