@@ -52,7 +52,7 @@ impl Cleaner {
             && let replay = replay.limits(log.limits()).threads(NonZero::<usize>::MIN)
             // A serving index is newer. Its records must not supersede any, because they may still be truncated.
             && let Ok(index) = LoadedLog::new(log, &|| replay.clone().of_log(log, Some(end)), &mut (), &Cancel::new())
-            && let Ok(live) = index.outcome.live_positions()
+            && let Ok(live) = index.outcome.find_live_positions()
             && index.end() == end
             && end <= log.last_stable_offset()
             && log.segment_base_offsets().contains(&end)

@@ -1,52 +1,20 @@
 //! Compacting a loaded log while its map stays valid.
+//!
+//! No address is changed in place. The map pins its segments, so queries go on reading the old files during the pass.
+//! Afterwards the compacted log is replayed to the same end, and the new layer replaces the old one in one store.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use super::index::Mark;
-use super::query::{GONE, Generation, Layer, LogRecords, Moves, check_len};
+use super::partition_map::PartitionMap;
+use super::query::LogRecords;
 use super::replayed_partition::ReplayedPartition;
-use crate::compaction::types::{LivePosition, Moved};
 use crate::compaction::{Cleaner, CleaningReport};
 use crate::error::Error;
-use crate::log::Log;
+use crate::log::{Addresses, Log, LogListing, SegmentInfo};
+use crate::segment::SegmentFileKind;
 use crate::segment::segment::Segment;
-
-impl Layer {
-    /// Updates every entry to its record's address after a compaction pass.
-    ///
-    /// # Errors
-    /// [`Error::Changed`] if a live record is missing. The map is then unchanged.
-    fn follow(
-        &self,
-        old: &LogRecords,
-        next: LogRecords,
-        live: &[LivePosition],
-        moved: &[Moved],
-    ) -> Result<(), Error> {
-        let mut moves = Moves::new(old, &next, moved);
-        let side_entries = moves.side_entries(old, live, &self.side);
-        let mut lost = None;
-        self.index.for_each(|newest| {
-            let is_lost = moves.now(newest).address() == GONE;
-            if is_lost && matches!(self.side.mark(newest), Mark::State(_)) {
-                lost = Some(newest.address());
-            }
-        });
-        if let Some(address) = lost {
-            return Err(old.changed(address, "a live record is missing after compaction"));
-        }
-        side_entries.into_iter().for_each(|(batch, records)| self.side.add(batch, records, Vec::new()));
-        let old = moves.old.clone();
-        let records = Arc::new(next);
-        let both = Generation::new(Arc::clone(&records), Some(moves));
-        let next = Generation::new(records, None);
-        self.generations.advance(both, next, |both| self.index.renew_all(|newest| both.now(newest)));
-        self.side.forget(old);
-        self.remember_unfinished();
-        Ok(())
-    }
-}
+use crate::types::Offset;
 
 impl ReplayedPartition {
     /// Pins the map's segments, unless they are pinned already. Queries then survive compaction, and the disk space
@@ -56,25 +24,28 @@ impl ReplayedPartition {
     /// [`Error::Changed`] if they are not the loaded segments.
     pub(crate) fn pin(&self, segments: &[Arc<Segment>]) -> Result<(), Error> {
         let Some(map) = self.map() else { return Ok(()) };
-        let records = map.stack.newest().records();
+        let stack = map.stack();
+        let records = &stack.newest().records;
         match records.pinned.get() {
             Some(_) => Ok(()),
-            None => records.pin_if(segments, |_, _| true),
+            None => records.pin_if(segments, &|_, _| true),
         }
     }
 
-    /// Compacts the loaded log with [`Cleaner::clean_known`] and updates the map. Queries on any thread return the same
-    /// entries before, during and after the pass. `log` must be the log that was loaded. Segments with records appended
-    /// after the load are not compacted, and the map does not include those records.
+    /// Compacts the loaded log from the positions of its live records, and updates the map. Queries on any thread return
+    /// the same entries before, during and after the pass. `log` must be the log that was loaded. Segments with records
+    /// appended after the load are not compacted, and the map does not include those records.
     ///
-    /// Cost: a sync of the log, the compaction pass, and three table scans; 16 bytes of memory per id, and 72 per range
-    /// of moved batches. Afterwards the map pins its segments, with their descriptors and disk space. Replaced segments
-    /// are released when their last reader finishes.
+    /// Cost: a sync of the log, the compaction pass, 24 bytes of memory per id, and a replay of the compacted log on the
+    /// calling thread. That replay builds a second map, as a load with `pread` does, outside the load's
+    /// memory budget. Afterwards the map pins its segments, with their descriptors and disk space. The old map and the
+    /// replaced segments are released when their last reader finishes.
     ///
     /// # Errors
-    /// Those of [`live_positions`](Self::live_positions) and [`Cleaner::clean_known`]; [`Error::Config`] if a loaded
-    /// record is at or above the last stable offset; [`Error::Changed`] if the log was otherwise compacted or
-    /// truncated; [`Error::LogTooLong`] above 256 GiB. The map stays usable after any of them.
+    /// [`Error::Config`] if the map may lack a live record, because ids were compared by hash or records were skipped, if
+    /// the log has producers, or if a loaded record is at or above the last stable offset; [`Error::Changed`] if the log
+    /// was otherwise compacted or truncated; those of [`Cleaner::clean`] and of a load. The map stays usable after any of
+    /// them.
     pub fn clean(
         &self,
         cleaner: &mut Cleaner,
@@ -83,8 +54,8 @@ impl ReplayedPartition {
         pace: &dyn Fn(u64) -> ControlFlow<()>,
     ) -> Result<CleaningReport, Error> {
         let (map, stats) = self.complete()?;
-        let _alone = map.cleaning.lock();
-        let live = self.live_positions()?;
+        let _alone = map.compacting.lock();
+        let live = self.find_live_positions()?;
         let stable = log.last_stable_offset();
         let loaded = stats.log_end_offset;
         if stable < loaded {
@@ -96,19 +67,76 @@ impl ReplayedPartition {
             );
             return Err(Error::Config { reason });
         }
-        let records = map.records();
-        check_len(&records.snapshot)?;
-        let end = records.pin(log)?;
+        let end = pin_loaded(&map.stack().whole()?.records, log)?;
         // A successor may be in a segment that is not compacted. It must be durable before the older record is deleted.
         log.sync()?;
-        let mut moved = Vec::new();
-        let cleaned = cleaner.clean_known(log, end, &live, now_ms, pace, &mut |range| moved.push(range));
+        let cleaned = cleaner.clean_known(log, end, &live, now_ms, pace, &mut |_| {});
+        drop(live);
         // A failed pass may have replaced some segments already.
-        let followed = records.cleaned(log, end).and_then(|next| match next {
-            Some(next) => map.follow(&records, next, &live, &moved),
-            None => Ok(()),
-        });
+        let reloaded = reload(map, log, end);
         let report = cleaned?;
-        followed.map(|()| report)
+        reloaded.map(|()| report)
     }
+}
+
+/// Pins the loaded segments. Returns the offset below which every segment was loaded completely.
+fn pin_loaded(records: &LogRecords, log: &Log) -> Result<Offset, Error> {
+    let view = log.view();
+    let segments = view.segments();
+    let loaded = &records.snapshot.segments;
+    records.pin_if(segments, &|number, segment| {
+        let len = loaded[number].len;
+        let has_grown = number + 1 == loaded.len() && segment.size() > len;
+        let is_replaced = records.pinned().get(number).is_some_and(|pinned| !Arc::ptr_eq(pinned, segment));
+        (segment.size() == len || has_grown) && !is_replaced
+    })?;
+    let Some(last) = loaded.last() else { return Ok(Offset(0)) };
+    let is_last_complete = segments[loaded.len() - 1].size() == last.len;
+    match segments.get(loaded.len()) {
+        Some(next) if is_last_complete => Ok(next.base_offset()),
+        _ => Ok(last.base_offset),
+    }
+}
+
+/// Replays what compaction below `end` has left of the loaded records, and switches the map to it. After an error the
+/// map is unchanged, and reads its pinned segments.
+fn reload(map: &PartitionMap, log: &Log, end: Offset) -> Result<(), Error> {
+    let stack = map.stack();
+    let old = stack.whole()?;
+    let Some(records) = after_compaction(&old.records, log, end)? else { return Ok(()) };
+    let reloaded = stack.reloaded(records)?;
+    if reloaded.top.counts != old.counts {
+        return Err(old.records.changed(0, "the live records differ after compaction"));
+    }
+    map.replace(reloaded);
+    Ok(())
+}
+
+/// The segments that now hold the loaded records; `None` if no segment was replaced.
+fn after_compaction(old: &LogRecords, log: &Log, end: Offset) -> Result<Option<LogRecords>, Error> {
+    let last_loaded = old.snapshot.segments.last().map(|last| last.base_offset);
+    let mut pinned = log.view().segments().to_vec();
+    pinned.retain(|segment| segment.base_offset() < end || Some(segment.base_offset()) == last_loaded);
+    if pinned.iter().map(Arc::as_ptr).eq(old.pinned().iter().map(Arc::as_ptr)) {
+        return Ok(None);
+    }
+    // Only the last loaded segment can have grown, and the map does not cover what was appended.
+    let loaded_len = |segment: &Arc<Segment>| match old.pinned().last().zip(old.snapshot.segments.last()) {
+        Some((last, info)) if Arc::ptr_eq(last, segment) => info.len,
+        _ => segment.size(),
+    };
+    let segments = pinned.iter().map(|segment| SegmentInfo {
+        base_offset: segment.base_offset(),
+        path: segment.path(SegmentFileKind::Log),
+        len: loaded_len(segment),
+        has_index: true,
+    });
+    let snapshot = LogListing { segments: segments.collect(), ..LogListing::clone(&old.snapshot) };
+    Ok(Some(LogRecords {
+        storage: Arc::clone(&old.storage),
+        addresses: Addresses::of(&snapshot)?,
+        snapshot: Arc::new(snapshot),
+        limits: old.limits.clone(),
+        pinned: OnceLock::from(pinned),
+    }))
 }

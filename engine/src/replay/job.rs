@@ -109,12 +109,12 @@ impl<'a> Job<'a> {
     /// Continues from an earlier map of the same open log. False if its segments have been replaced.
     pub(super) fn resume_after(&mut self, earlier: &PartitionMap) -> bool {
         let (Origin::Open(open), Some(log)) = (self.origin, &self.snapshot) else { return false };
-        let _no_compaction = earlier.stack.newest().cleaning.lock();
-        let known = earlier.stack.newest().records();
+        let earlier = earlier.stack();
+        let known = &earlier.newest().records;
         let current = open.files.segments.iter().take(known.snapshot.segments.len());
         let is_prefix = known.pinned().iter().map(Arc::as_ptr).eq(current.map(Arc::as_ptr))
             && known.snapshot.log_start_offset() == log.log_start_offset();
-        is_prefix && earlier.stack.base_for(log).map(|base| self.base = base).is_some()
+        is_prefix && earlier.base_for(log).map(|base| self.base = base).is_some()
     }
 
     /// Continues from the partition's checkpoint if it matches the log, and records the reason otherwise.
@@ -162,7 +162,7 @@ impl<'a> Job<'a> {
         };
         let snapshot = Arc::clone(snapshot);
         let addresses = self.addresses.clone();
-        LogRecords { storage, snapshot, base: 0, addresses, limits, pinned }
+        LogRecords { storage, snapshot, addresses, limits, pinned }
     }
 
     pub(super) fn context<'c>(&'c self, shared: &Context<'c>) -> Context<'c> {

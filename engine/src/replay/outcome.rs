@@ -59,7 +59,7 @@ impl Outcome for Arc<ReplayedPartition> {
         if matches!(job.origin, Origin::Open(_)) {
             layer.remember_unfinished();
         }
-        let map = PartitionMap { stack: Stack::new(job.base.clone(), layer, context.budget.limit()) };
+        let map = PartitionMap::new(Stack::new(job.base.clone(), layer, context.budget.limit()));
         if scheduler.counting.states || !job.base.end.is_resumed() {
             stats.by_state = map.try_by_state()?;
         }

@@ -1,7 +1,11 @@
 //! Queries on a loaded partition.
 
+use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+
+use arc_swap::{ArcSwap, Guard};
+use parking_lot::Mutex;
 
 use super::checkpoint::{Location, is_final};
 use super::incremental::{Stack, Unfinished};
@@ -26,10 +30,27 @@ use crate::transaction_log::TransactionState;
 /// when it is asked for entries in a final state or meets a mismatch. Its queries can then fail as a load does.
 #[derive(Debug)]
 pub struct PartitionMap {
-    pub(super) stack: Stack,
+    /// Replaced by a compaction pass. A query keeps the stack that it began with, and with it the pinned segments.
+    stack: ArcSwap<Stack>,
+    /// Held during a compaction pass, and while a checkpoint is written.
+    pub(super) compacting: Mutex<()>,
 }
 
 impl PartitionMap {
+    pub(super) fn new(stack: Stack) -> Self {
+        Self { stack: ArcSwap::from_pointee(stack), compacting: Mutex::default() }
+    }
+
+    pub(super) fn stack(&self) -> Guard<Arc<Stack>> {
+        self.stack.load()
+    }
+
+    /// Switches later queries to a stack with the same entries. The caller holds `compacting`.
+    pub(super) fn replace(&self, stack: Stack) {
+        debug_assert!(self.compacting.is_locked());
+        self.stack.store(Arc::new(stack));
+    }
+
     /// Number of ids: the total of [`by_state`](Self::by_state).
     pub fn len(&self) -> usize {
         self.by_state().total()
@@ -43,12 +64,12 @@ impl PartitionMap {
     /// Number of ids whose newest record is a tombstone. [`len`](Self::len) does not count them. A checkpoint does not
     /// store them, so a map that was loaded from one replays the log, and returns 0 if that fails.
     pub fn tombstones(&self) -> usize {
-        self.stack.whole().map_or(0, |layer| layer.index.len() - layer.counts.total())
+        self.stack().whole().map_or(0, |layer| layer.index.len() - layer.counts.total())
     }
 
     /// Number of ids in each state. If [`try_by_state`](Self::try_by_state) fails, the counts as of the checkpoint.
     pub fn by_state(&self) -> StateCounts {
-        self.try_by_state().unwrap_or_else(|_| self.stack.bottom_summary().counts)
+        self.try_by_state().unwrap_or_else(|_| self.stack().bottom_summary().counts)
     }
 
     /// Number of ids in each state, computed now if [`Replay::counts_states`](super::Replay::counts_states) deferred it.
@@ -56,12 +77,12 @@ impl PartitionMap {
     /// # Errors
     /// Those of a load, and only if the map was loaded from a checkpoint.
     pub fn try_by_state(&self) -> Result<StateCounts, Error> {
-        Ok(self.stack.summary()?.counts)
+        Ok(self.stack().summary()?.counts)
     }
 
     /// Memory use in bytes, without a mapped checkpoint.
     pub fn bytes(&self) -> usize {
-        self.stack.bytes()
+        self.stack().bytes()
     }
 
     /// Looks up an id. Cost: one table probe, and one read of the log if the id exists.
@@ -69,7 +90,7 @@ impl PartitionMap {
     /// # Errors
     /// [`Error::Io`], [`Error::Changed`].
     pub fn get(&self, id: impl AsRef<[u8]>) -> Result<Option<TransactionEntry>, Error> {
-        self.stack.get(&canonical(id.as_ref()))
+        self.stack().get(&canonical(id.as_ref()))
     }
 
     /// Every entry, in log order. Cost: one sequential read of the live records, and 24 bytes of memory per entry.
@@ -103,7 +124,7 @@ impl PartitionMap {
         mut visit: impl FnMut(EntryRef<'_>) -> ControlFlow<()>,
     ) -> Result<(), Error> {
         let Some(mut entries) = self.unfinished(&|state| states.contains(&state)) else {
-            return self.stack.whole()?.for_each(states, &mut visit);
+            return self.stack().whole()?.for_each(states, &mut visit);
         };
         let _ = entries.try_for_each(|entry| visit(entry.as_ref()));
         Ok(())
@@ -137,21 +158,22 @@ impl PartitionMap {
         states: &[TransactionState],
         keep: &(dyn Fn(EntryRef<'_>) -> bool + Sync),
     ) -> Result<SortedEntries, Error> {
-        let failed =
-            |source| Error::io("sort the ids of", &self.stack.top.records().snapshot.directory)(source);
+        let stack = self.stack();
+        let directory = &stack.top.records.snapshot.directory;
+        let failed = |source| Error::io("sort the ids of", directory)(source);
         if let Some(entries) = self.unfinished(&|state| states.contains(&state)) {
             let mut part = SortedEntries::default();
             let mut kept = entries.filter(|entry| keep(entry.as_ref()));
             kept.try_for_each(|entry| part.push(entry.as_ref())).map_err(failed)?;
             return Ok(SortedEntries::sort(vec![part]));
         }
-        let layer = self.stack.whole()?;
-        let (records, wanted) = layer.locate(&|state| states.contains(&state));
+        let layer = stack.whole()?;
+        let wanted = layer.locate(&|state| states.contains(&state));
         let parts = wanted.chunks(wanted.len().div_ceil(callers_threads()).max(256)).collect();
         let parts = map_on_callers_pool(parts, |wanted| {
             let mut part = SortedEntries::default();
             let mut copied = Ok(());
-            records.read(layer.cpu(), &mut Cursor::default(), wanted, &mut |entry| {
+            layer.records.read(layer.cpu(), &mut Cursor::default(), wanted, &mut |entry| {
                 if keep(entry) {
                     copied = part.push(entry);
                 }
@@ -173,15 +195,22 @@ impl PartitionMap {
     }
 
     pub(crate) fn entries(&self, keep: impl Fn(TransactionState) -> bool) -> Entries {
-        if let Some(entries) = self.unfinished(&keep) {
+        self.entries_dyn(&keep)
+    }
+
+    fn entries_dyn(&self, keep: &dyn Fn(TransactionState) -> bool) -> Entries {
+        if let Some(entries) = self.unfinished(keep) {
             return Box::new(entries.map(Ok));
         }
-        match self.stack.whole() {
-            Ok(layer) => {
-                let (records, wanted) = layer.locate(&keep);
-                let (ready, cursor) = Default::default();
-                Box::new(Reader { records, cpu: layer.cpu(), wanted, next: 0, ready, cursor })
-            }
+        match self.stack().whole() {
+            Ok(layer) => Box::new(Reader {
+                records: Arc::clone(&layer.records),
+                cpu: layer.cpu(),
+                wanted: layer.locate(keep),
+                next: 0,
+                ready: VecDeque::new(),
+                cursor: Cursor::default(),
+            }),
             Err(error) => Box::new(std::iter::once(Err(error))),
         }
     }
@@ -189,7 +218,7 @@ impl PartitionMap {
     /// The entries in the accepted states, if the map has several layers and they can supply them.
     fn unfinished(&self, keep: &dyn Fn(TransactionState) -> bool) -> Option<Unfinished> {
         let states: Vec<_> = TransactionState::ALL.into_iter().filter(|state| keep(*state)).collect();
-        if states.iter().copied().any(is_final) { None } else { self.stack.unfinished(&states) }
+        if states.iter().copied().any(is_final) { None } else { self.stack().unfinished(&states) }
     }
 }
 
@@ -202,7 +231,7 @@ struct Reader {
     cpu: CpuKind,
     wanted: Vec<Location>,
     next: usize,
-    ready: std::collections::VecDeque<TransactionEntry>,
+    ready: VecDeque<TransactionEntry>,
     cursor: Cursor,
 }
 

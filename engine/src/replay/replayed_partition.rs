@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::checkpoint::{CheckpointStatus, Checkpoints};
 use super::incremental::base_checkpoint;
 use super::partition_map::PartitionMap;
-use super::query::{Layer, TransactionEntry};
+use super::query::TransactionEntry;
 use super::scan::{IoUsed, Mappings, PartitionStats};
 use crate::compaction::types::LivePosition;
 use crate::error::Error;
@@ -48,9 +48,10 @@ impl Decoded {
         is_stopped: impl Fn() -> bool,
     ) -> Self {
         let begun = Instant::now();
-        let live_bytes = map.stack.summary().and_then(|summary| match summary.live_bytes {
+        let stack = map.stack();
+        let live_bytes = stack.summary().and_then(|summary| match summary.live_bytes {
             Some(bytes) => Ok(bytes),
-            None => map.stack.whole()?.live_bytes(mapped, is_stopped),
+            None => stack.whole()?.live_bytes(mapped, is_stopped),
         });
         Self { live_bytes, elapsed: begun.elapsed() }
     }
@@ -85,24 +86,25 @@ impl ReplayedPartition {
     }
 
     /// The position of each id's newest record, including tombstones, in log order: the input of
-    /// [`Cleaner::clean_known`](crate::compaction::Cleaner::clean_known). Cost: a table scan, a sort, and 16 bytes per
-    /// id. The first call also reads the multi-record tombstone batches.
+    /// [`Cleaner::clean_known`](crate::compaction::Cleaner::clean_known). Cost: a table scan, a sort, 24 bytes per id,
+    /// and a read of the multi-record tombstone batches.
     ///
     /// # Errors
     /// [`Error::Config`] if the map may lack a live record, because ids were compared by hash or records were skipped;
     /// [`Error::Io`] or [`Error::Changed`] if a tombstone batch cannot be read again.
-    #[doc(hidden)]
-    pub fn live_positions(&self) -> Result<Vec<LivePosition>, Error> {
+    pub(crate) fn find_live_positions(&self) -> Result<Vec<LivePosition>, Error> {
         let (map, _) = self.complete()?;
-        if map.is_by_hash() {
+        let stack = map.stack();
+        let layer = stack.whole()?;
+        if layer.is_by_hash() {
             return Err(self.unknown("ids were compared by their hashes; load with exact identity"));
         }
-        map.live_positions()
+        layer.live_positions()
     }
 
     /// Whether a checkpoint was used, and whether the part of the log that it covers has been checked.
     pub fn checkpoint(&self) -> CheckpointStatus {
-        self.map().map(|map| map.stack.status()).unwrap_or_default()
+        self.map().map(|map| map.stack().status()).unwrap_or_default()
     }
 
     /// Atomically writes a checkpoint of the loaded records and returns its size: 9.5 bytes per id, plus copies of the
@@ -121,7 +123,8 @@ impl ReplayedPartition {
         pace: &dyn Fn(u64) -> ControlFlow<()>,
     ) -> Result<u64, Error> {
         let (map, _) = self.loaded()?;
-        base_checkpoint::write(map.stack.whole()?, &*self.storage, checkpoints, pace)
+        let _no_compaction = map.compacting.lock();
+        base_checkpoint::write(map.stack().whole()?, &*self.storage, checkpoints, pace)
     }
 
     /// Checks the checksums of the checkpoint and of the segments that it let the load skip, concurrently with queries.
@@ -131,7 +134,7 @@ impl ReplayedPartition {
     /// [`Error::Corrupt`] if a full load would have refused the partition; all queries then fail too.
     /// [`Error::Io`], [`Error::Changed`], [`Error::Cancelled`].
     pub fn verify_skipped(&self, pace: &dyn Fn(u64) -> ControlFlow<()>) -> Result<(), Error> {
-        self.map().map_or(Ok(()), |map| map.stack.verify(pace))
+        self.map().map_or(Ok(()), |map| map.stack().verify(pace))
     }
 
     /// The result, for callers that fail if the partition was refused.
@@ -143,12 +146,12 @@ impl ReplayedPartition {
     }
 
     /// The map, if it covers every record.
-    pub(super) fn complete(&self) -> Result<(&Layer, &PartitionStats), Error> {
+    pub(super) fn complete(&self) -> Result<(&PartitionMap, &PartitionStats), Error> {
         let (map, stats) = self.loaded()?;
         if stats.unknown_records + stats.control_batches > 0 || stats.skipped.any() || stats.tail.is_some() {
             return Err(self.unknown("the load skipped records or a torn tail; use the regular cleaner"));
         }
-        Ok((map.stack.whole()?, stats))
+        Ok((map, stats))
     }
 
     fn unknown(&self, reason: &str) -> Error {

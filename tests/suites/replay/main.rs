@@ -9,7 +9,6 @@ mod directory_layout;
 mod index_checkpoints;
 mod inputs;
 mod io_modes;
-mod map_generations;
 mod offsets;
 mod parallel;
 mod random;

@@ -9,7 +9,7 @@ use crate::io::Storage;
 use crate::io::storage::replace_file;
 use crate::log::{LogListing, SegmentInfo};
 use crate::replay::checkpoint::{
-    CheckpointStatus, Checkpoints, CoveredSegment, Image, ImageWriter, Location, Mismatch, Pace, StoredRecord,
+    CheckpointStatus, Checkpoints, CoveredSegment, Image, ImageWriter, Mismatch, Pace, StoredRecord,
 };
 use crate::replay::query::{Cursor, EntryRef, Layer, canonical};
 use crate::replay::scan::Start;
@@ -62,8 +62,8 @@ pub(crate) fn write(
     checkpoints: &Checkpoints,
     pace: Pace<'_>,
 ) -> Result<u64, Error> {
-    let _no_compaction = layer.cleaning.lock();
-    let (records, locations) = layer.locate(&|_| true);
+    let records = &layer.records;
+    let locations = layer.locate(&|_| true);
     let log = &records.snapshot;
     let mut end = layer.end();
     let refuse =
@@ -77,11 +77,9 @@ pub(crate) fn write(
     if end.stats.unknown_records > 0 {
         return Err(refuse("it has records of unknown versions; use a newer release of redrive"));
     }
-    let relative: Vec<_> =
-        locations.iter().map(|at| Location { batch: at.batch - records.base, ..*at }).collect();
     let mut writer =
-        ImageWriter::new(&relative).ok_or_else(|| refuse("it is too large; compact it first"))?;
-    let mut relative = relative.into_iter();
+        ImageWriter::new(&locations).ok_or_else(|| refuse("it is too large; compact it first"))?;
+    let mut unwritten = locations.iter().copied();
     let mut cursor = Cursor::default();
     for step in locations.chunks(RECORDS_PER_STEP) {
         let before = writer.header.live_bytes;
@@ -90,7 +88,7 @@ pub(crate) fn write(
             &mut cursor,
             step,
             &mut |EntryRef { offset, stored_bytes, id, value, .. }| {
-                if let Some(location) = relative.next() {
+                if let Some(location) = unwritten.next() {
                     writer.push(&canonical(id), location, StoredRecord { offset, stored_bytes, id, value });
                 }
                 ControlFlow::Continue(())

@@ -14,7 +14,7 @@ use super::base_checkpoint::OpenCheckpoint;
 use crate::error::{Corruption, Error};
 use crate::log::LogListing;
 use crate::replay::checkpoint::{CheckpointStatus, Mismatch, Pace, StoredRecord, StoredRecords};
-use crate::replay::query::{Cursor, EntryRef, Layer, REPLACED, TransactionEntry, canonical};
+use crate::replay::query::{Cursor, EntryRef, Layer, LogRecords, REPLACED, TransactionEntry, canonical};
 use crate::replay::scan::{
     Budget, Cancel, Context, IndexBuilder, IoUsed, PartitionScan, ScanConfig, Start, StateCounts, Totals,
     Worker,
@@ -124,7 +124,7 @@ impl Stack {
             (None, Some(found)) => return Err(Error::Corrupt(found.clone())),
             (None, None) => {}
         }
-        let replayed = self.replay();
+        let replayed = self.replay(LogRecords::clone(&self.top.records), self.memory_budget);
         if let Err(error @ Error::Corrupt(found)) = &replayed {
             *corruption = Some(found.clone());
             self.reject(error);
@@ -134,8 +134,18 @@ impl Stack {
         Ok(self.whole.get_or_init(|| whole))
     }
 
-    fn replay(&self) -> Result<Layer, Error> {
-        let records = self.top.records();
+    /// The stack that replaces this one after a compaction pass has left `records`.
+    pub(crate) fn reloaded(&self, records: LogRecords) -> Result<Self, Error> {
+        // The budget admitted these ids already. It must not refuse them now that the files have changed.
+        let layer = self.replay(records, None)?;
+        layer.remember_unfinished();
+        // The checkpoint is kept only for its status: the new layer starts with the log.
+        let base = Base { layers: Vec::new(), end: Start::default(), ..self.base.clone() };
+        Ok(Self::new(base, layer, self.memory_budget))
+    }
+
+    /// Replays all of `records` on this thread.
+    fn replay(&self, records: LogRecords, memory_budget: Option<u64>) -> Result<Layer, Error> {
         let start = Start::default();
         let context = Context {
             storage: &*records.files(),
@@ -145,7 +155,7 @@ impl Stack {
             threads: 1,
             segments: records.snapshot.segments.len(),
             chunk_bytes: 256 << 10,
-            budget: &Budget::new(self.memory_budget),
+            budget: &Budget::new(memory_budget),
             cancel: &Cancel::new(),
             is_abandoned: &AtomicBool::new(false),
             totals: &Totals::default(),
@@ -153,12 +163,12 @@ impl Stack {
         let run =
             PartitionScan::<IndexBuilder>::new(&records.snapshot, &context, &records.addresses, &start)?;
         run.work(&mut Worker::new(&context));
-        Ok(Layer::new(run.finish()?, Start::default(), Arc::clone(&self.top.hasher), (*records).clone()))
+        Ok(Layer::new(run.finish()?, Start::default(), Arc::clone(&self.top.hasher), records.clone()))
     }
 
     fn reject(&self, reason: &dyn std::fmt::Display) {
         if self.checkpoint().is_some_and(|checkpoint| checkpoint.rejected.set(reason.to_string()).is_ok()) {
-            let records = self.top.records();
+            let records = &self.top.records;
             tracing::warn!(partition = %records.snapshot.topic_partition, %reason, "abandoned the checkpoint");
         }
     }
@@ -202,7 +212,7 @@ impl Stack {
             return Ok(self.first().get(id, cursor)?);
         };
         for location in image.candidates(id)? {
-            let records = self.top.records();
+            let records = &self.top.records;
             let entry = records.entry(self.top.cpu(), cursor, location)?;
             let found = canonical(entry.stored_id());
             if *found == *id {
@@ -286,7 +296,7 @@ impl Stack {
     /// corrupt.
     pub(crate) fn verify(&self, pace: Pace<'_>) -> Result<(), Error> {
         let Some(checkpoint) = self.checkpoint() else { return Ok(()) };
-        let records = self.top.records();
+        let records = &self.top.records;
         let image = &checkpoint.image;
         let files = records.files();
         let mut segments = image.header.segments.iter().zip(&records.snapshot.segments);

@@ -4,7 +4,7 @@ use super::table::CONTENT_BITS;
 use crate::transaction_log::TransactionState;
 
 /// Bits of an address.
-pub(crate) const ADDRESS_BITS: u32 = 40;
+pub(super) const ADDRESS_BITS: u32 = 40;
 const MARK_BITS: u32 = CONTENT_BITS - ADDRESS_BITS;
 
 /// The kind of a record, known without reading it.

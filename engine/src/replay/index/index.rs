@@ -7,11 +7,10 @@ use super::apply::Apply;
 use super::arena::{Arena, Extent};
 use super::candidate::Candidate;
 use super::entry::{Mark, Newest};
-use super::generations::renew;
 use super::identity::{Digest, InLog, Keys, Noted};
 use super::pieces::Threads;
 use super::side::Side;
-use super::table::{CONTENT_SHIFT, GrowError, PROBE_MASK, Table};
+use super::table::{CONTENT_SHIFT, GrowError, Table};
 use crate::hash::IdHasher;
 use crate::machine::cpu::CpuKind;
 use crate::machine::lines::{Lines, WORDS};
@@ -185,7 +184,7 @@ impl Index {
         });
     }
 
-    /// Number of entries by [`Mark::code`], until [`renew_all`](Self::renew_all) changes a mark.
+    /// Number of entries by [`Mark::code`].
     pub(crate) fn counts(&self) -> [usize; 16] {
         self.counts.each_ref().map(|count| count.load(Ordering::Relaxed))
     }
@@ -207,16 +206,6 @@ impl Index {
         });
         found.extend_from_slice(&buffer[..count]);
         found
-    }
-
-    /// Replaces every entry with `next(entry)` while other threads use the index. `next` is called again for an entry
-    /// that changes concurrently.
-    pub(crate) fn renew_all(&self, next: impl Fn(Newest) -> Newest) {
-        let next = |word: u64| match word >> CONTENT_SHIFT {
-            0 => word,
-            content => next(Newest(content)).0 << CONTENT_SHIFT | word & PROBE_MASK,
-        };
-        self.table.for_each_line(|slots| slots.iter().for_each(|slot| renew(slot, next)));
     }
 }
 

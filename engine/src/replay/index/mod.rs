@@ -21,7 +21,6 @@ mod apply;
 mod arena;
 mod candidate;
 mod entry;
-mod generations;
 mod identity;
 mod index;
 mod pieces;
@@ -32,18 +31,9 @@ mod tests;
 
 pub(crate) use arena::{Arena, Extent};
 pub(crate) use candidate::{Candidate, CandidateList};
-pub(crate) use entry::{ADDRESS_BITS, Mark, Newest, sort_by_address};
-pub(crate) use generations::Generations;
+pub(crate) use entry::{Mark, Newest, sort_by_address};
 pub(crate) use identity::{BatchHead, Keys};
 pub(crate) use index::{ApplyContext, Form, Index};
 pub(crate) use pieces::{Threads, read_while_helping};
 pub(crate) use side::{Side, SideRecord};
 pub(crate) use table::GrowError;
-
-/// The primitives of [`generations`]. A test replaces them with loom's.
-mod primitives {
-    pub(super) use std::sync::Arc;
-    pub(super) use std::sync::atomic::{AtomicU64, Ordering, fence};
-
-    pub(super) use arc_swap::ArcSwap;
-}

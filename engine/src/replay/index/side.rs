@@ -4,7 +4,6 @@
 //! still increases in log order.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 use parking_lot::RwLock;
 
@@ -50,7 +49,7 @@ struct Batches {
 }
 
 impl Side {
-    /// Adds a batch, before any of its records enters the index. `ids` is empty after the load.
+    /// Adds a batch, before any of its records enters the index.
     pub(crate) fn add(&self, batch: u64, records: Vec<SideRecord>, ids: Vec<Box<[u8]>>) {
         let entry = SideBatch { live: records.len(), records, ids: ids.into_iter().map(Some).collect() };
         let mut batches = self.0.write();
@@ -58,9 +57,9 @@ impl Side {
         batches.by_address.insert(batch, entry);
     }
 
-    /// Calls `visit` with the addresses of the tombstone batches, under the lock.
-    pub(crate) fn tombstone_batches<T>(&self, visit: impl FnOnce(&mut Vec<u64>) -> T) -> T {
-        visit(&mut self.0.write().tombstones)
+    /// Takes the addresses of batches whose records are [`Mark::BatchedTombstone`].
+    pub(crate) fn add_tombstone_batches(&self, batches: &mut Vec<u64>) {
+        self.0.write().tombstones.append(batches);
     }
 
     /// The address of a record's batch, and the record.
@@ -125,18 +124,6 @@ impl Side {
         let Batches { by_address, bytes, tombstones } = self.0.get_mut();
         tombstones.sort_unstable();
         by_address.values_mut().for_each(|entry| entry.ids = Vec::new());
-        *bytes = by_address.values().map(SideBatch::bytes).sum();
-    }
-
-    /// Maps each batch, in address order.
-    pub(crate) fn map<T>(&self, mut visit: impl FnMut(u64, &[SideRecord]) -> T) -> Vec<T> {
-        self.0.read().by_address.iter().map(|(batch, entry)| visit(*batch, &entry.records)).collect()
-    }
-
-    /// Removes the batches in a range of addresses.
-    pub(crate) fn forget(&self, addresses: Range<u64>) {
-        let Batches { by_address, bytes, .. } = &mut *self.0.write();
-        by_address.retain(|batch, _| !addresses.contains(batch));
         *bytes = by_address.values().map(SideBatch::bytes).sum();
     }
 

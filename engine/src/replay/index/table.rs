@@ -33,7 +33,7 @@ const DISPLACEMENT_BITS: u32 = 5;
 const DISPLACEMENT_MAX: u64 = (1 << DISPLACEMENT_BITS) - 1;
 pub(super) const CONTENT_SHIFT: u32 = TAG_BITS + DISPLACEMENT_BITS;
 /// Displacement and tag of a slot.
-pub(super) const PROBE_MASK: u64 = (1 << CONTENT_SHIFT) - 1;
+const PROBE_MASK: u64 = (1 << CONTENT_SHIFT) - 1;
 
 /// Lines that one thread moves at a time.
 const PIECE_LINES: usize = if cfg!(test) { 16 } else { 1 << 10 };

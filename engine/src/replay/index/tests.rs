@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{io, thread};
 
+use super::entry::ADDRESS_BITS;
 use super::table::{Probe, Table};
 use super::*;
 use crate::hash::IdHasher;
@@ -322,67 +323,5 @@ fn different_ids_with_equal_hashes_stay_distinct_in_every_form() {
         index.for_each(|newest| addresses.push(newest.address()));
         addresses.sort_unstable();
         assert!(addresses.into_iter().eq(16..32), "{form:?}");
-    }
-}
-
-#[test]
-fn entries_move_while_newer_records_are_applied() {
-    /// Addresses of two generations, and of appended records.
-    const TURN: u64 = 1 << (ADDRESS_BITS - 2);
-    let (records, ids, rounds) = if cfg!(miri) { (60, 20, 3) } else { (40_000, 6_000, 200) };
-    struct Turns<'l>(&'l Log);
-    impl Keys for Turns<'_> {
-        fn from(&self, _: u64) -> &[u8] {
-            &[]
-        }
-        fn is(&self, address: u64, id: &[u8]) -> bool {
-            self.0.ids[(address % TURN) as usize] == id
-        }
-    }
-    for form in FORMS {
-        let hasher = IdHasher::new(form == Form::ByHash, CpuKind::detect());
-        let log = log(records, ids, 7);
-        let (mut candidates, extra) = candidates(&log, &hasher);
-        for appended in &mut candidates[records / 2..] {
-            appended.newest = Newest::new(2 * TURN + appended.newest.address(), appended.newest.mark());
-        }
-        let mut index = index(form, records);
-        apply_all(&mut index, &candidates[..records / 2], &extra, &log, &hasher, ids);
-        index.end_notes();
-        let index = &index;
-        let appended = &candidates[records / 2..];
-        let keys = &Turns(&log);
-        let side = &Side::default();
-        let hasher = &hasher;
-        let long_ids = &extra[..];
-        let left = &AtomicUsize::new(3);
-        thread::scope(|scope| {
-            for first in 0..3 {
-                scope.spawn(move || {
-                    let mut extent = Extent::default();
-                    for some in appended.chunks(50).skip(first).step_by(3) {
-                        let with = ApplyContext { hasher, long_ids, keys, side, extent: &mut extent };
-                        assert_eq!(index.apply_shared(some, with), some.len());
-                    }
-                    left.fetch_sub(1, Ordering::Relaxed);
-                });
-            }
-            for round in 1.. {
-                let turn = round % 2 * TURN;
-                index.renew_all(|newest| match newest.address() {
-                    appended if appended >= 2 * TURN => newest,
-                    address => Newest::new(address % TURN + turn, newest.mark()),
-                });
-                if round >= rounds && left.load(Ordering::Relaxed) == 0 {
-                    break;
-                }
-            }
-        });
-        let expected = newest(&log);
-        assert_eq!(index.len(), expected.len(), "{form:?}");
-        for (id, address) in expected {
-            let found = get(index, hasher, id, keys).expect("every id is there");
-            assert_eq!(found.address() % TURN, address, "{form:?}");
-        }
     }
 }

@@ -1,12 +1,9 @@
 //! The index of one replayed range of a log, usually all of it.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
-
-use parking_lot::Mutex;
+use std::sync::{Arc, OnceLock};
 
 use super::entry::{TransactionEntry, canonical};
-use super::generation::Generation;
 use super::records::{Cursor, LogRecords, REPLACED, Visitor};
 use crate::batch::{FramePrefix, Record};
 use crate::compaction::types::LivePosition;
@@ -15,23 +12,22 @@ use crate::hash::IdHasher;
 use crate::machine::cpu::CpuKind;
 use crate::machine::prefetch::prefetch_at;
 use crate::replay::checkpoint::{Location, is_final};
-use crate::replay::index::{Generations, Index, Keys, Mark, Newest, Side, SideRecord, sort_by_address};
+use crate::replay::index::{Index, Keys, Mark, Newest, Side, SideRecord, sort_by_address};
 use crate::replay::scan::{Finished, PartitionStats, Start, StateCounts};
 use crate::transaction_log::{Key, TransactionState};
 use crate::types::Offset;
 
-/// The newest record of every id from `start` to the end of the log as it was loaded.
+/// The newest record of every id from `start` to the end of the log as it was loaded. It never changes:
+/// a later load adds a layer, and a compaction pass replaces it.
 #[derive(Debug)]
 pub(crate) struct Layer {
     pub(crate) index: Index,
     pub(crate) side: Side,
     pub(crate) hasher: Arc<IdHasher>,
     /// Resolves the addresses in `index` and `side`.
-    pub(crate) generations: Generations<Generation>,
-    /// Held during a compaction pass.
-    pub(crate) cleaning: Mutex<()>,
-    /// Held while batched tombstones get side entries.
-    expanding: Mutex<()>,
+    pub(crate) records: Arc<LogRecords>,
+    /// The records in non-final states, so that an election needs no table scan.
+    unfinished: OnceLock<Vec<Location>>,
     pub(crate) counts: StateCounts,
     pub(crate) start: Start,
     /// Of the whole log, including the part before `start`.
@@ -56,9 +52,17 @@ impl Layer {
         }
         let counts =
             StateCounts(TransactionState::ALL.map(|state| by_mark[Mark::State(state).code()] as u64));
-        let generations = Generations::new(Generation::new(Arc::new(records), None));
-        let (cleaning, expanding) = Default::default();
-        Self { index, side, hasher, generations, cleaning, expanding, counts, start, stats, last_batch_end }
+        Self {
+            index,
+            side,
+            hasher,
+            records: Arc::new(records),
+            unfinished: OnceLock::new(),
+            counts,
+            start,
+            stats,
+            last_batch_end,
+        }
     }
 
     pub(crate) fn cpu(&self) -> CpuKind {
@@ -69,14 +73,9 @@ impl Layer {
         self.hasher.has_digests()
     }
 
-    /// The segments as of the load or the last compaction pass.
-    pub(crate) fn records(&self) -> Arc<LogRecords> {
-        Arc::clone(&self.generations.current().records)
-    }
-
     /// Where a later load continues.
     pub(crate) fn end(&self) -> Start {
-        let segments = &self.records().snapshot.segments;
+        let segments = &self.records.snapshot.segments;
         let len = segments.last().map_or(0, |last| last.len);
         Start {
             segment: segments.len().saturating_sub(1),
@@ -93,15 +92,12 @@ impl Layer {
 
     /// Looks up a canonical id.
     pub(crate) fn get(&self, id: &[u8], cursor: &mut Cursor) -> Result<Option<TransactionEntry>, Error> {
-        let lookup = |generation: &Generation| {
-            let mut found = Ok(None);
-            self.find(id, &mut |newest| {
-                found = self.read_if_id(generation, newest, id, cursor);
-                !matches!(found, Ok(None))
-            });
-            found
-        };
-        self.generations.read(lookup).1
+        let mut found = Ok(None);
+        self.find(id, &mut |newest| {
+            found = self.read_if_id(newest, id, cursor);
+            !matches!(found, Ok(None))
+        });
+        found
     }
 
     fn find(&self, id: &[u8], is_key: &mut dyn FnMut(Newest) -> bool) -> bool {
@@ -111,23 +107,21 @@ impl Layer {
     /// Reads the record of a slot whose tag matches `id`.
     fn read_if_id(
         &self,
-        generation: &Generation,
         newest: Newest,
         id: &[u8],
         cursor: &mut Cursor,
     ) -> Result<Option<TransactionEntry>, Error> {
-        let newest = generation.now(newest);
         let Some(wanted) = self.wanted(newest) else { return Ok(None) };
-        let found = generation.records.entry(self.cpu(), cursor, wanted)?;
+        let found = self.records.entry(self.cpu(), cursor, wanted)?;
         match canonical(found.stored_id()) {
             stored if *stored == *id => Ok(Some(found)),
             // Another id is a tag collision only if it hashes to this slot too.
-            other if self.find(&other, &mut |slot| generation.now(slot) == newest) => Ok(None),
-            _ => Err(generation.records.changed(wanted.batch, REPLACED)),
+            other if self.find(&other, &mut |slot| slot == newest) => Ok(None),
+            _ => Err(self.records.changed(wanted.batch, REPLACED)),
         }
     }
 
-    /// The newest record of an id in an upper layer, which is never compacted: `Some(None)` for a tombstone, and `None`
+    /// The newest record of an id in an upper layer: `Some(None)` for a tombstone, and `None`
     /// if a lower layer decides.
     pub(crate) fn newest(
         &self,
@@ -147,7 +141,7 @@ impl Layer {
         // The newest record has no value, so any tombstone of the id shows that it is deleted.
         let mut is_deleted = false;
         for batch in batches {
-            self.records().read_batch(cursor, batch, |record, _, _| {
+            self.records.read_batch(cursor, batch, |record, _, _| {
                 is_deleted |=
                     record.value.is_none() && id_of(&record).is_some_and(|key| *canonical(key) == *id);
             })?;
@@ -157,14 +151,13 @@ impl Layer {
 
     /// Visits the canonical ids that an upper layer deletes. May repeat them, and add ids that have an entry in it.
     pub(crate) fn deleted_ids(&self, visit: &mut dyn FnMut(&[u8])) -> Result<(), Error> {
-        let records = self.records();
         let cursor = &mut Cursor::default();
         let slots = self.index.with_marks([Mark::Tombstone, Mark::BatchedTombstone, Mark::Side]);
         let mut batches: Vec<_> = slots.into_iter().filter_map(|slot| self.side.batch(slot)).collect();
         batches.sort_unstable();
         batches.dedup();
         batches.into_iter().try_for_each(|batch| {
-            records.read_batch(cursor, batch, |record, _, _| {
+            self.records.read_batch(cursor, batch, |record, _, _| {
                 id_of(&record)
                     .filter(|_| record.value.is_none())
                     .into_iter()
@@ -175,34 +168,31 @@ impl Layer {
 
     /// Visits the entries in `states` in log order.
     pub(crate) fn for_each(&self, states: &[TransactionState], visit: Visitor<'_>) -> Result<(), Error> {
-        let (records, wanted) = self.locate(&|state| states.contains(&state));
-        records.read(self.cpu(), &mut Cursor::default(), &wanted, visit)
+        let wanted = self.locate(&|state| states.contains(&state));
+        self.records.read(self.cpu(), &mut Cursor::default(), &wanted, visit)
     }
 
     /// The records in the states that `keep` accepts, in log order, found from the index alone.
-    pub(crate) fn locate(&self, keep: &dyn Fn(TransactionState) -> bool) -> (Arc<LogRecords>, Vec<Location>) {
+    pub(crate) fn locate(&self, keep: &dyn Fn(TransactionState) -> bool) -> Vec<Location> {
         let needs_final = TransactionState::ALL.into_iter().any(|state| keep(state) && is_final(state));
-        let (generation, wanted) = self.generations.read(|generation| match generation.unfinished.get() {
+        match self.unfinished.get() {
             Some(known) if !needs_final => known.iter().filter(|at| keep(at.state)).copied().collect(),
-            _ => self.scan(generation, keep),
-        });
-        (Arc::clone(&generation.records), wanted)
+            _ => self.scan(keep),
+        }
     }
 
-    /// Finds the records in non-final states ahead of an election. Compaction must not run concurrently.
+    /// Finds the records in non-final states ahead of an election.
     pub(crate) fn remember_unfinished(&self) {
-        let generation = self.generations.current();
-        generation.unfinished.get_or_init(|| self.scan(&generation, &|state| !is_final(state)));
+        self.unfinished.get_or_init(|| self.scan(&|state| !is_final(state)));
     }
 
-    fn scan(&self, generation: &Generation, keep: &dyn Fn(TransactionState) -> bool) -> Vec<Location> {
+    fn scan(&self, keep: &dyn Fn(TransactionState) -> bool) -> Vec<Location> {
         let kept = self.counts.iter().filter(|(state, count)| *count > 0 && keep(*state));
         let marks: Vec<_> = kept.map(|(state, _)| Mark::State(state)).collect();
         if marks.is_empty() {
             return Vec::new();
         }
         let mut entries = self.index.with_marks(marks.iter().copied().chain([Mark::Side]));
-        entries.iter_mut().for_each(|entry| *entry = generation.now(*entry));
         sort_by_address(&mut entries);
         let mut wanted = Vec::with_capacity(entries.len());
         for entry in entries {
@@ -224,64 +214,39 @@ impl Layer {
 
     /// The position of each id's newest record, including tombstones, in log order.
     pub(crate) fn live_positions(&self) -> Result<Vec<LivePosition>, Error> {
-        self.expand_tombstones()?;
-        let (_, mut live) = self.generations.read(|generation| {
-            let mut entries = Vec::with_capacity(self.index.len());
-            self.index.for_each(|newest| entries.push(generation.now(newest)));
-            // After this radix sort, the final sort is one pass.
-            sort_by_address(&mut entries);
-            let mut live = Vec::with_capacity(entries.len());
-            for newest in entries {
-                let location = match newest.mark() {
-                    Mark::Side => {
-                        self.side.get(newest.address()).map(|(batch, record)| (batch, record.ordinal))
-                    }
-                    _ => generation.batch(newest.address()).map(|batch| (batch, 0)),
-                };
-                live.extend(location.map(|(batch, index)| generation.records.position(batch, index)));
-            }
-            live
-        });
-        live.sort_unstable();
-        Ok(live)
-    }
-
-    /// Replaces batched tombstones with side entries. Only compaction needs their indexes in the batch, so the load
-    /// does not store them. This always runs before the first pass moves an entry.
-    fn expand_tombstones(&self) -> Result<(), Error> {
-        let _expanding = self.expanding.lock();
-        let batches = self.side.tombstone_batches(|batches| batches.clone());
-        if batches.is_empty() {
-            return Ok(());
-        }
-        let mut entries = self.index.with_marks([Mark::BatchedTombstone]);
+        let mut entries = Vec::with_capacity(self.index.len());
+        self.index.for_each(|newest| entries.push(newest));
         sort_by_address(&mut entries);
-        let log = &self.generations.current().records;
+        let mut live = Vec::with_capacity(entries.len());
         let mut cursor = Cursor::default();
-        let mut expanded = Vec::with_capacity(entries.len());
-        let mut side = Vec::new();
-        for batch in batches {
-            let mut address = batch;
-            let mut records = Vec::new();
-            log.read_batch(&mut cursor, batch, |record, ordinal, _| {
-                if entries.get(expanded.len()).is_some_and(|next| next.address() == address) {
-                    expanded.push(Newest::new(batch + records.len() as u64, Mark::Side));
-                    records.push(SideRecord { ordinal, mark: Mark::Tombstone });
+        while let Some(&newest) = entries.get(live.len()) {
+            let address = newest.address();
+            let missing = || self.records.changed(address, REPLACED);
+            match newest.mark() {
+                Mark::State(_) | Mark::Tombstone => live.push(self.records.position(address, 0)),
+                Mark::Side => {
+                    let (batch, record) = self.side.get(address).ok_or_else(missing)?;
+                    live.push(self.records.position(batch, record.ordinal));
                 }
-                address += record.size as u64;
-            })?;
-            side.extend((!records.is_empty()).then_some((batch, records)));
+                // Only compaction needs the index of such a record in its batch, so the load does not store it.
+                Mark::BatchedTombstone => {
+                    let batch = self.side.batch(newest).ok_or_else(missing)?;
+                    let before = live.len();
+                    let mut record_address = batch;
+                    self.records.read_batch(&mut cursor, batch, |record, ordinal, _| {
+                        if entries.get(live.len()).is_some_and(|next| next.address() == record_address) {
+                            live.push(self.records.position(batch, ordinal));
+                        }
+                        record_address += record.size as u64;
+                    })?;
+                    if live.len() == before {
+                        return Err(missing());
+                    }
+                }
+            }
         }
-        if let Some(missing) = entries.get(expanded.len()) {
-            return Err(log.changed(missing.address(), REPLACED));
-        }
-        side.into_iter().for_each(|(batch, records)| self.side.add(batch, records, Vec::new()));
-        self.index.renew_all(|entry| match entry.mark() {
-            Mark::BatchedTombstone => entries.binary_search(&entry).map_or(entry, |number| expanded[number]),
-            _ => entry,
-        });
-        self.side.tombstone_batches(std::mem::take);
-        Ok(())
+        debug_assert!(live.is_sorted(), "addresses rise in log order");
+        Ok(live)
     }
 
     /// Total size of the newest records, each with its share of the batch header. `mapped` is the log as it was loaded.
@@ -297,7 +262,7 @@ impl Layer {
         if let Some(mapped) = mapped
             && let singles = self.index.with_marks(TransactionState::ALL.map(Mark::State))
             && singles.len() == self.counts.total()
-            && self.generations.current().records.pinned.get().is_none()
+            && self.records.pinned.get().is_none()
         {
             let sum = singles.chunks(64).map(|entries| {
                 entries.iter().for_each(|entry| prefetch_at(mapped.from(entry.address()), 12));

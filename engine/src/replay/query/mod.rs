@@ -1,7 +1,6 @@
 //! Lookups in the index of one replayed range, which read the values back from the log.
 
 mod entry;
-mod generation;
 mod layer;
 mod open_log;
 mod records;
@@ -9,7 +8,6 @@ mod sorted;
 
 pub(crate) use entry::canonical;
 pub use entry::{EntryRef, TransactionEntry};
-pub(super) use generation::{GONE, Generation, Moves, check_len};
 pub(super) use layer::Layer;
 pub(super) use open_log::OpenLog;
 pub(super) use records::{Cursor, LogRecords, REPLACED};

@@ -26,13 +26,11 @@ const GAP_MAX: u64 = 4 << 10;
 /// The largest read of several batches.
 const READ_BYTES_MAX: u64 = 128 << 10;
 
-/// The segments of a log as of the load or the last compaction pass.
+/// The segments that a layer's addresses refer to.
 #[derive(Clone, Debug)]
 pub(crate) struct LogRecords {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) snapshot: Arc<LogListing>,
-    /// Address of the first byte. `addresses` are relative to it.
-    pub(crate) base: u64,
     pub(crate) addresses: Addresses,
     pub(crate) limits: Limits,
     /// The open segments, pinned before the first compaction pass because it reuses file names. No descriptor is held
@@ -59,6 +57,32 @@ impl LogRecords {
         }
     }
 
+    /// The pinned segments; none before [`pin_if`](Self::pin_if).
+    pub(crate) fn pinned(&self) -> &[Arc<Segment>] {
+        self.pinned.get().map_or(&[], |pinned| pinned)
+    }
+
+    /// Pins the first of `segments`, so that they stay readable when their files are replaced. `is_same` gets each with
+    /// its number.
+    ///
+    /// # Errors
+    /// [`Error::Changed`] if they are not the loaded segments.
+    pub(crate) fn pin_if(
+        &self,
+        segments: &[Arc<Segment>],
+        is_same: &dyn Fn(usize, &Arc<Segment>) -> bool,
+    ) -> Result<(), Error> {
+        let loaded = &self.snapshot.segments;
+        for (number, info) in loaded.iter().enumerate() {
+            let found = segments.get(number).filter(|segment| segment.base_offset() == info.base_offset);
+            if !found.is_some_and(|segment| is_same(number, segment)) {
+                return Err(self.changed(self.addresses.start(number), "another segment has replaced it"));
+            }
+        }
+        self.pinned.get_or_init(|| segments[..loaded.len()].to_vec());
+        Ok(())
+    }
+
     /// The file of a segment.
     fn file(&self, number: usize) -> Result<Arc<dyn StorageFile>, Error> {
         let pinned = || self.pinned.get().and_then(|pinned| pinned.get(number)).map(|segment| segment.file());
@@ -71,17 +95,12 @@ impl LogRecords {
         pinned().map_or_else(|| opened.map(Arc::from).map_err(Error::io("open", path)), Ok)
     }
 
-    /// Number of the segment that holds an address, and the byte position there.
-    fn locate(&self, address: u64) -> (usize, u64) {
-        self.addresses.locate(address.wrapping_sub(self.base))
-    }
-
     /// Reads the batch at an address, and reads ahead for `next`. Checks the length again, since a broker may have
     /// changed the log.
     fn batch<'c>(&self, cursor: &'c mut Cursor, address: u64, next: &[Location]) -> Result<&'c [u8], Error> {
-        let (number, position) = self.locate(address);
+        let (number, position) = self.addresses.locate(address);
         let segment = &self.snapshot.segments[number];
-        // A lookup during compaction may pass an address of another generation.
+        // The address may come from a checkpoint file.
         let left = segment
             .len
             .checked_sub(position)
@@ -128,7 +147,7 @@ impl LogRecords {
 
     /// The position of a record, from the address of its batch and its index there.
     pub(crate) fn position(&self, batch: u64, index: u32) -> LivePosition {
-        let (number, position) = self.locate(batch);
+        let (number, position) = self.addresses.locate(batch);
         // No segment has 2^31 bytes.
         LivePosition {
             base_offset: self.snapshot.segments[number].base_offset,
@@ -185,7 +204,7 @@ impl LogRecords {
 
     /// The error for a log that has changed at an address.
     pub(crate) fn changed(&self, address: u64, reason: impl Display) -> Error {
-        let (number, position) = self.locate(address);
+        let (number, position) = self.addresses.locate(address);
         Error::Changed {
             path: self.snapshot.segments[number].path.clone(),
             position,

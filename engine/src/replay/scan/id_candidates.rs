@@ -41,7 +41,7 @@ impl IdCandidates {
         for (batch, records, ids) in self.side.drain(..) {
             side.add(batch, records, ids);
         }
-        side.tombstone_batches(|batches| batches.append(&mut self.tombstone_batches));
+        side.add_tombstone_batches(&mut self.tombstone_batches);
     }
 }
 
