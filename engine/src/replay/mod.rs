@@ -26,14 +26,17 @@ mod observer;
 mod offsets;
 mod outcome;
 mod partition_map;
+mod pieces;
 mod query;
 mod replay;
 mod replayed_partition;
 mod scan;
 mod scheduler;
+mod stats;
 #[cfg(test)]
 mod tests;
 mod threads;
+mod transactions;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
 pub use checkpoint::{CheckpointStatus, Checkpoints};
@@ -48,9 +51,9 @@ pub(crate) use query::canonical;
 pub use query::{EntryRef, SortedEntries, TransactionEntry};
 pub use replay::{Order, Replay, replay};
 pub use replayed_partition::{Identity, Loaded, ReplayedPartition};
-pub use scan::{
-    Cancel, IoChoice, IoUsed, PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind,
-    UnknownRecord,
+pub use scan::{Cancel, IoChoice, IoUsed};
+pub use stats::{
+    PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind, UnknownRecord,
 };
 
 #[doc(hidden)]

@@ -13,7 +13,7 @@ use super::query::{
     Cursor, EntryRef, LogRecords, SortedEntries, TransactionEntry, callers_threads, canonical,
     map_on_callers_pool,
 };
-use super::scan::StateCounts;
+use super::stats::StateCounts;
 use crate::error::Error;
 use crate::machine::cpu::CpuKind;
 use crate::transaction_log::TransactionState;

@@ -16,9 +16,10 @@ use crate::log::LogListing;
 use crate::replay::checkpoint::{CheckpointStatus, Mismatch, Pace, StoredRecord, StoredRecords};
 use crate::replay::query::{Cursor, EntryRef, Layer, LogRecords, REPLACED, TransactionEntry, canonical};
 use crate::replay::scan::{
-    Budget, Cancel, Context, IndexBuilder, IoUsed, PartitionScan, ScanConfig, Start, StateCounts, Totals,
-    Worker,
+    Budget, Cancel, Context, IoUsed, PartitionScan, ScanConfig, Start, Totals, Worker,
 };
+use crate::replay::stats::StateCounts;
+use crate::replay::transactions::IndexBuilder;
 use crate::transaction_log::TransactionState;
 
 /// Records that a replay reads in the time that it takes to look up an id in all layers.

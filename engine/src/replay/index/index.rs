@@ -8,12 +8,12 @@ use super::arena::{Arena, Extent};
 use super::candidate::Candidate;
 use super::entry::{Mark, Newest};
 use super::identity::{Digest, InLog, Keys, Noted};
-use super::pieces::Threads;
 use super::side::Side;
 use super::table::{CONTENT_SHIFT, GrowError, Table};
 use crate::hash::IdHasher;
 use crate::machine::cpu::CpuKind;
 use crate::machine::lines::{Lines, WORDS};
+use crate::replay::pieces::Threads;
 
 /// How ids are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -23,7 +23,6 @@ mod candidate;
 mod entry;
 mod identity;
 mod index;
-mod pieces;
 mod side;
 mod table;
 #[cfg(test)]
@@ -34,6 +33,5 @@ pub(crate) use candidate::{Candidate, CandidateList};
 pub(crate) use entry::{Mark, Newest, sort_by_address};
 pub(crate) use identity::{BatchHead, Keys};
 pub(crate) use index::{ApplyContext, Form, Index};
-pub(crate) use pieces::{Threads, read_while_helping};
 pub(crate) use side::{Side, SideRecord};
 pub(crate) use table::GrowError;

@@ -19,10 +19,10 @@ use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use super::pieces::Threads;
 use crate::machine::cpu::{Cpu, CpuKind, Work};
 use crate::machine::lines::{Line, Lines, WORDS};
 use crate::machine::prefetch::{prefetch_at, prefetch_for_write};
+use crate::replay::pieces::Threads;
 
 /// Payload bits of a slot.
 pub(crate) const CONTENT_BITS: u32 = 44;

@@ -10,6 +10,7 @@ use super::*;
 use crate::hash::IdHasher;
 use crate::machine::cpu::{CpuKind, CpuPath};
 use crate::machine::lines::Lines;
+use crate::replay::pieces::Threads;
 use crate::transaction_log::TransactionState::{self, CompleteCommit, Ongoing};
 
 /// A log of ids, in which an address is a record number.

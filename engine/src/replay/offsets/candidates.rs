@@ -21,9 +21,8 @@ use crate::offsets_log::tables::group_record;
 use crate::offsets_log::{
     ClassicGroup, FormatError, GroupType, Key, OffsetCommit, OffsetKey, encode_group_key,
 };
-use crate::replay::scan::{
-    BatchFailure, Candidates, Group, Scan, ScanError, SegmentContext, UnknownKind, Window,
-};
+use crate::replay::scan::{BatchFailure, Candidates, Group, Scan, ScanError, SegmentContext, Window};
+use crate::replay::stats::UnknownKind;
 use crate::transaction_log::decode_utf8;
 use crate::types::{Offset, ProducerId};
 

@@ -15,8 +15,9 @@ use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::replay::Replay;
 use crate::replay::job::Job;
 use crate::replay::outcome::Outcome;
-use crate::replay::scan::{Finished, IoUsed, PartitionStats};
+use crate::replay::scan::{Finished, IoUsed};
 use crate::replay::scheduler::{Counting, Scheduler};
+use crate::replay::stats::PartitionStats;
 use crate::types::{Offset, TopicPartition};
 
 /// Loads an open partition of `__consumer_offsets` as it is now; with `until`, only the batches below that offset.

@@ -13,7 +13,8 @@ use crate::machine::cpu::CpuKind;
 use crate::machine::prefetch::prefetch_at;
 use crate::replay::checkpoint::{Location, is_final};
 use crate::replay::index::{Index, Keys, Mark, Newest, Side, SideRecord, sort_by_address};
-use crate::replay::scan::{Finished, PartitionStats, Start, StateCounts};
+use crate::replay::scan::{Finished, Start};
+use crate::replay::stats::{PartitionStats, StateCounts};
 use crate::transaction_log::{Key, TransactionState};
 use crate::types::Offset;
 

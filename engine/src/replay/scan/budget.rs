@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 
 use crate::error::Error;
 use crate::machine::lines::{Line, Lines};
-use crate::replay::index::{Arena, Form, GrowError, Index, Side, Threads};
+use crate::replay::index::{Arena, Form, GrowError, Index, Side};
+use crate::replay::pieces::Threads;
 use crate::types::TopicPartition;
 
 /// Maximum number of tables kept for reuse.

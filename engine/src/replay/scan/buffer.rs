@@ -1,10 +1,10 @@
 //! A buffer for positioned reads.
 
-use super::framing::View;
 use super::scan::Window;
 use crate::io::StorageFile;
 use crate::io::storage::read_full_at;
 use crate::machine::cpu::BLOCK;
+use crate::replay::transactions::View;
 
 /// A buffered range of a file, which grows at its end.
 #[derive(Debug, Default)]

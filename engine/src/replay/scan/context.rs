@@ -9,7 +9,7 @@ use super::scan::ScanConfig;
 use crate::hash::IdHasher;
 use crate::io::Storage;
 use crate::log::LogListing;
-use crate::replay::index::Threads;
+use crate::replay::pieces::Threads;
 
 /// Maximum segments of a partition that stay mapped.
 const MAPPED_SEGMENTS_MAX: usize = 256;

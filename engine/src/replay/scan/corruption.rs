@@ -2,12 +2,12 @@
 
 use super::error::ScanError;
 use super::intact_batches::Inspection;
-use super::kind::MapBuilder;
+use super::map_builder::MapBuilder;
 use super::slow_path::{Problem, SlowPath};
-use super::stats::Tail;
 use crate::batch::FrameError;
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::log::RecoveryPoint;
+use crate::replay::stats::Tail;
 use crate::segment::{SegmentReader, Survivor};
 
 impl<B: MapBuilder> SlowPath<'_, B> {

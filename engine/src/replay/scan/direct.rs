@@ -3,7 +3,7 @@
 use std::io;
 
 use super::io_mode::unavailable;
-use super::kind::Candidates;
+use super::map_builder::Candidates;
 use super::scan::{Scan, SegmentContext, Stop, Window};
 use crate::error::Error;
 use crate::io::Storage;

@@ -9,43 +9,30 @@
 
 mod budget;
 mod buffer;
-mod checksums;
 mod context;
 mod corruption;
 mod direct;
 mod error;
-mod fast_path;
-mod framing;
-mod id_candidates;
-mod index_builder;
 mod intact_batches;
 pub(super) mod io_mode;
-mod kind;
+mod map_builder;
 mod partition_scan;
 mod progress;
-mod recent;
 mod scan;
 mod slow_path;
 mod source;
 mod start;
-mod stats;
-mod tombstones;
-mod values;
 
+pub(super) use super::transactions::Group;
 pub(super) use budget::Budget;
 pub(super) use buffer::ReadBuffer;
 pub(super) use context::Context;
 pub(super) use error::ScanError;
-pub(super) use fast_path::Group;
-pub(super) use index_builder::IndexBuilder;
 pub use io_mode::{IoChoice, IoUsed};
-pub(super) use kind::{Candidates, MapBuilder, Scanned};
+pub(super) use map_builder::{Candidates, MapBuilder, Scanned};
 pub(super) use partition_scan::{Finished, PartitionContext, PartitionScan};
 pub use progress::Cancel;
 pub(super) use progress::Totals;
 pub(super) use scan::{BatchFailure, OffsetTracker, Scan, ScanConfig, SegmentContext, Window};
 pub(super) use source::{Mappings, Worker};
 pub(super) use start::Start;
-pub use stats::{
-    PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind, UnknownRecord,
-};

@@ -17,16 +17,16 @@ use tracing::trace_span;
 use super::budget::Charge;
 use super::context::Context;
 use super::io_mode::IoUsed;
-use super::kind::{MapBuilder, Scanned};
+use super::map_builder::{MapBuilder, Scanned};
 use super::progress::Meter;
 use super::scan::{OffsetTracker, Scan, SegmentContext, Stop};
 use super::slow_path::SlowPath;
 use super::source::{Mappings, Source, Worker};
 use super::start::Start;
-use super::stats::{PartitionStats, Phases, SkippedRange};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::storage::read_small;
 use crate::log::{Addresses, LogListing, SegmentInfo};
+use crate::replay::stats::{PartitionStats, Phases, SkippedRange};
 use crate::segment::index::OffsetIndexEntry;
 use crate::types::Offset;
 

@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use super::error::ScanError;
-use super::kind::Candidates;
-use super::stats::{PartitionStats, Skipped, SkippedRange, UnknownKind, UnknownRecord};
+use super::map_builder::Candidates;
 use crate::batch::{Batch, BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record};
 use crate::error::Reason;
 use crate::hash::IdHasher;
 use crate::log::{Addresses, LogListing, SegmentInfo};
 use crate::machine::cpu::CpuKind;
+use crate::replay::stats::{PartitionStats, Skipped, SkippedRange, UnknownKind, UnknownRecord};
 use crate::types::Offset;
 
 /// The settings that all scans of a load share.

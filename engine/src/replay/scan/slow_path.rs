@@ -8,15 +8,15 @@ use super::context::Context;
 use super::error::ScanError;
 use super::intact_batches::Inspection;
 use super::io_mode::IoUsed;
-use super::kind::{Candidates, MapBuilder, Scanned};
+use super::map_builder::{Candidates, MapBuilder, Scanned};
 use super::partition_scan::PartitionContext;
 use super::progress::Meter;
 use super::scan::{OffsetTracker, Scan, SegmentContext};
-use super::stats::PartitionStats;
 use crate::batch::BatchFrame;
 use crate::batch::legacy::LegacyMessage;
 use crate::error::{Error, Reason};
 use crate::log::LogListing;
+use crate::replay::stats::PartitionStats;
 use crate::segment::{Access, Frame, FrameAt, Next, SegmentReader};
 use crate::types::Offset;
 

@@ -7,7 +7,7 @@ use super::buffer::ReadBuffer;
 use super::context::Context;
 use super::direct::Direct;
 use super::io_mode::IoUsed;
-use super::kind::Candidates;
+use super::map_builder::Candidates;
 use super::scan::{Scan, SegmentContext, Stop, Window};
 use crate::batch::{FramePrefix, HEADER_LEN, read_varint, read_varlong};
 use crate::error::Error;

@@ -1,8 +1,8 @@
 //! The point in a log at which a scan starts.
 
-use super::stats::PartitionStats;
 use crate::log::LogListing;
 use crate::replay::checkpoint::Header;
+use crate::replay::stats::PartitionStats;
 use crate::types::Offset;
 
 /// A batch boundary, and what a scan of the log up to it has found. The default is the start of the log.

@@ -4,12 +4,12 @@ use std::fmt::Debug;
 use std::ops::Range;
 
 use super::context::Context;
-use super::fast_path::Group;
 use super::partition_scan::PartitionContext;
 use super::scan::{BatchFailure, Scan, SegmentContext, Window};
 use crate::batch::Batch;
 use crate::error::Error;
 use crate::log::LogListing;
+use crate::replay::transactions::Group;
 
 /// The records that one thread has read and not yet applied.
 pub(crate) trait Candidates: Debug + Default {

@@ -166,7 +166,7 @@ mod tests {
     use crate::batch::{BatchBuilder, BatchFrame, CRC_START, Decompressor, Limits, NewRecord};
     use crate::machine::cpu::CpuKind;
     use crate::replay::index::Mark;
-    use crate::replay::scan::tombstones::ReadTombstones;
+    use crate::replay::transactions::tombstones::ReadTombstones;
     use crate::transaction_log::{
         Key, TopicPartitions, TransactionMetadata, TransactionState, Value, ValueVersion, encode_key,
     };

@@ -4,14 +4,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::context::Context;
-use super::id_candidates::IdCandidates;
-use super::kind::{MapBuilder, Scanned};
-use super::partition_scan::PartitionContext;
-use super::start::Start;
+use super::candidates::IdCandidates;
 use crate::error::Error;
 use crate::log::LogListing;
-use crate::replay::index::{ApplyContext, Form, Index, Side, read_while_helping};
+use crate::replay::index::{ApplyContext, Form, Index, Side};
+use crate::replay::pieces::read_while_helping;
+use crate::replay::scan::{Context, MapBuilder, PartitionContext, Scanned, Start};
 
 /// The initial table has capacity for one id per this many bytes of log.
 const BYTES_PER_INITIAL_ID: u64 = 8 << 10;

@@ -3,15 +3,13 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::error::ScanError;
 use super::fast_path::{Group, Input, ReadGroup, Scratch};
-use super::kind::Candidates;
-use super::scan::{BatchFailure, OffsetTracker, Scan, SegmentContext, Window};
-use super::stats::UnknownKind;
 use super::tombstones::ReadTombstones;
 use crate::batch::{Batch, Compression, Record};
 use crate::error::Reason;
 use crate::replay::index::{CandidateList, Extent, Mark, Newest, Side, SideRecord};
+use crate::replay::scan::{BatchFailure, Candidates, OffsetTracker, Scan, ScanError, SegmentContext, Window};
+use crate::replay::stats::UnknownKind;
 use crate::transaction_log::{Key, Value, decode_utf8};
 use crate::types::Offset;
 

@@ -1,0 +1,14 @@
+//! Reads the records of `__transaction_state` for the scan, and applies them to the index.
+
+mod builder;
+mod candidates;
+mod checksums;
+mod fast_path;
+mod framing;
+mod recent;
+mod tombstones;
+mod values;
+
+pub(super) use builder::IndexBuilder;
+pub(super) use fast_path::Group;
+pub(super) use framing::View;
