@@ -10,7 +10,7 @@ use super::checkpoint::{Checkpoints, Image, Mismatch, Pace};
 use super::incremental::{Base, OpenCheckpoint};
 use super::partition_map::PartitionMap;
 use super::query::{LogRecords, OpenLog};
-use super::scan::{Context, IoUsed, MapBuilder, PartitionScan, Start};
+use super::scan::{Context, IoUsed, LogRange};
 use super::stats::{PartitionStats, Skipped, SkippedRange};
 use crate::batch::Limits;
 use crate::error::{Error, Reason};
@@ -107,15 +107,15 @@ impl<'a> Job<'a> {
         }
     }
 
-    /// Continues from an earlier map of the same open log. False if its segments have been replaced.
-    pub(super) fn resume_after(&mut self, earlier: &PartitionMap) -> bool {
-        let (Origin::Open(open), Some(log)) = (self.origin, &self.snapshot) else { return false };
+    /// What an earlier map of the same open log covers. `None` if its segments have been replaced.
+    pub(super) fn base_after(&self, earlier: &PartitionMap) -> Option<Base> {
+        let (Origin::Open(open), Some(log)) = (self.origin, &self.snapshot) else { return None };
         let earlier = earlier.stack();
         let known = &earlier.newest().records;
         let current = open.files.segments.iter().take(known.snapshot.segments.len());
         let is_prefix = known.pinned().iter().map(Arc::as_ptr).eq(current.map(Arc::as_ptr))
             && known.snapshot.log_start_offset() == log.log_start_offset();
-        is_prefix && earlier.base_for(log).map(|base| self.base = base).is_some()
+        if is_prefix { earlier.base_for(log) } else { None }
     }
 
     /// Continues from the partition's checkpoint if it matches the log, and records the reason otherwise.
@@ -137,7 +137,7 @@ impl<'a> Job<'a> {
         };
         match image.and_then(|image| OpenCheckpoint::new(image, &*self.storage, log, pace)) {
             Ok(checkpoint) => {
-                self.base.end = Start::after(&checkpoint.image.header);
+                self.base.end = checkpoint.end();
                 self.base.checkpoint = Some(Arc::new(checkpoint));
             }
             Err(reason) => {
@@ -172,13 +172,14 @@ impl<'a> Job<'a> {
         Context { storage: &*self.storage, io, rules: shared.rules.clone(), ..*shared }
     }
 
-    pub(super) fn start<'c, B: MapBuilder>(
-        &'c self,
-        context: &'c Context<'c>,
-    ) -> Result<PartitionScan<'c, B>, Error> {
+    /// What is to be scanned.
+    ///
+    /// # Errors
+    /// The reason for refusing the partition before its scan. Only the first call gets it.
+    pub(super) fn take_range(&self, context: &Context<'_>) -> Result<LogRange<'_>, Error> {
         match &self.snapshot {
             Some(_) if context.is_stopped() => Err(Error::Cancelled),
-            Some(snapshot) => PartitionScan::new(snapshot, context, &self.addresses, &self.base.end),
+            Some(snapshot) => Ok(LogRange { snapshot, addresses: &self.addresses, start: &self.base.end }),
             None => Err(self.refusal.lock().take().unwrap_or(Error::Cancelled)),
         }
     }

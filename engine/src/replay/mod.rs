@@ -10,32 +10,37 @@
 //! Unlike Kafka's `TransactionStateManager.loadTransactionMetadata`, replay checks CRCs, skips control batches, never
 //! serves a failed scan, and uses several threads.
 //!
-//! [`Replay`] lists the partitions and schedules them. The *scan* of each fills an *index* from ids to record addresses,
-//! and a *query* of its [`PartitionMap`] reads the values back from the log. An *incremental* load scans only what
-//! follows a *checkpoint* or an earlier load.
+//! [`Replay`] *plans* a load by listing the partitions, *executes* the plan on its threads, and *reports* the result. The
+//! *scan* of each partition fills an *index* from ids to record addresses, and a *query* of its [`PartitionMap`] reads the
+//! values back from the log. An *incremental* load scans only what follows a *checkpoint* or an earlier load.
 //!
 //! [`Replay::run_offsets`] scans `__consumer_offsets` in the same way, into an [`OffsetMap`].
 
 mod checkpoint;
 mod compaction;
 mod compat;
+mod execute;
 mod incremental;
 mod index;
 mod job;
+mod log_kind;
 mod observer;
 mod offsets;
-mod outcome;
 mod partition_map;
 mod pieces;
+mod plan;
 mod query;
 mod replay;
 mod replayed_partition;
+mod report;
 mod scan;
 mod scheduler;
+mod settings;
 mod stats;
 #[cfg(test)]
 mod tests;
 mod threads;
+mod transaction_kind;
 mod transactions;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
@@ -43,15 +48,16 @@ pub use checkpoint::{CheckpointStatus, Checkpoints};
 pub use observer::{Observer, Progress};
 pub use offsets::{
     CommittedOffset, Group, LoadedOffsets, OffsetCounts, OffsetMap, OffsetsPartition, OpenTransaction,
-    PendingOffset, load_offsets,
+    PendingOffset,
 };
 pub(crate) use offsets::{awaits_marker, check_offsets_record, replaces_group};
 pub use partition_map::PartitionMap;
 pub(crate) use query::canonical;
 pub use query::{EntryRef, SortedEntries, TransactionEntry};
-pub use replay::{Order, Replay, replay};
+pub use replay::{Replay, load_offsets, replay};
 pub use replayed_partition::{Identity, Loaded, ReplayedPartition};
 pub use scan::{Cancel, IoChoice, IoUsed};
+pub use settings::Order;
 pub use stats::{
     PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind, UnknownRecord,
 };

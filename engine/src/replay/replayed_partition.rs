@@ -46,7 +46,7 @@ impl Decoded {
     pub(super) fn count(
         map: &PartitionMap,
         mapped: Option<&Mappings<'_>>,
-        is_stopped: impl Fn() -> bool,
+        is_stopped: &dyn Fn() -> bool,
     ) -> Self {
         let begun = Instant::now();
         let stack = map.stack();
@@ -61,7 +61,7 @@ impl Decoded {
 impl ReplayedPartition {
     fn decoded(&self) -> Option<&Decoded> {
         match self.map().filter(|_| self.counts_on_use) {
-            Some(map) => Some(self.decoded.get_or_init(|| Decoded::count(map, None, || false))),
+            Some(map) => Some(self.decoded.get_or_init(|| Decoded::count(map, None, &|| false))),
             None => self.decoded.get(),
         }
     }

@@ -5,169 +5,133 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use crossbeam::channel::Sender;
-use parking_lot::Mutex;
-use rayon::prelude::*;
 
 use super::job::Job;
-use super::outcome::Outcome;
-use super::replayed_partition::{Decoded, ReplayedPartition};
-use super::scan::{Context, MapBuilder, PartitionScan, Totals, Worker};
+use super::log_kind::LogKind;
+use super::scan::{Context, Finished, MapBuilder, Mappings, PartitionScan, Totals, Worker, scan_partition};
 use super::stats::PartitionStats;
 use crate::error::Error;
-use crate::hash::IdHasher;
-use crate::log::retry_if_changed;
+use crate::log::{LogListing, retry_if_changed};
 use crate::log_dir::PartitionDir;
 
-/// A started partition, with its start time.
-type Run<'a, O> = (PartitionScan<'a, <O as Outcome>::Builder>, Instant);
+/// A loaded or refused partition.
+pub(super) struct Published<O> {
+    /// The number of its job.
+    pub(super) job: usize,
+    pub(super) outcome: O,
+    /// Whether the outcome is that of a second listing and scan.
+    is_reloaded: bool,
+}
 
-/// Which statistics a load's outcomes get.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Counting {
-    pub(super) states: bool,
-    pub(super) live_bytes_on_use: bool,
+/// A partition whose scan has begun.
+struct Started<'a, B> {
+    scan: PartitionScan<'a, B>,
+    log: &'a Arc<LogListing>,
+    begun: Instant,
 }
 
 /// The work queue of a load.
-pub(super) struct Scheduler<'a, O: Outcome> {
+pub(super) struct Scheduler<'a, K: LogKind> {
+    kind: &'a K,
     jobs: &'a [Job<'a>],
-    runs: Vec<OnceLock<Option<Run<'a, O>>>>,
+    /// By job; `None` if the partition was refused before its scan.
+    scans: Vec<OnceLock<Option<Started<'a, K::Builder>>>>,
+    /// The first unclaimed job.
     next: AtomicUsize,
-    pub(super) context: &'a Context<'a>,
-    /// The context of each job.
-    contexts: &'a [Context<'a>],
-    pub(super) hasher: &'a Arc<IdHasher>,
+    context: &'a Context<'a>,
+    job_contexts: &'a [Context<'a>],
+    /// When the load began.
     started: Instant,
-    pub(super) counting: Counting,
-    /// Outcomes with a map of transactional ids, and the numbers of their runs unless they were reloaded.
-    published: Mutex<Vec<(Option<usize>, Arc<ReplayedPartition>)>>,
 }
 
-impl<'a, O: Outcome> Scheduler<'a, O> {
+impl<'a, K: LogKind> Scheduler<'a, K> {
     pub(super) fn new(
+        kind: &'a K,
         jobs: &'a [Job<'a>],
         context: &'a Context<'a>,
-        contexts: &'a [Context<'a>],
-        hasher: &'a Arc<IdHasher>,
+        job_contexts: &'a [Context<'a>],
         started: Instant,
-        counting: Counting,
     ) -> Self {
-        let runs = jobs.iter().map(|_| OnceLock::new()).collect();
-        Self {
-            jobs,
-            runs,
-            next: AtomicUsize::new(0),
-            context,
-            contexts,
-            hasher,
-            started,
-            counting,
-            published: Mutex::default(),
-        }
+        let scans = jobs.iter().map(|_| OnceLock::new()).collect();
+        Self { kind, jobs, scans, next: AtomicUsize::new(0), context, job_contexts, started }
     }
 
-    /// One thread's loop: loads unclaimed partitions, then helps with the others.
-    pub(super) fn load(&self, outcomes: &Sender<O>) {
+    /// One thread's loop: loads unclaimed partitions, then helps with the others. All threads together send one outcome for
+    /// each job. Sending fails only if the load was abandoned.
+    pub(super) fn load(&self, outcomes: &Sender<Published<K::Outcome>>) {
         let mut worker = Worker::new(self.context);
-        loop {
-            let number = self.next.fetch_add(1, Ordering::Relaxed);
-            let Some(job) = self.jobs.get(number) else { break };
-            self.start(job, number, &mut worker, outcomes);
+        while let job = self.next.fetch_add(1, Ordering::Relaxed)
+            && job < self.jobs.len()
+        {
+            if let Some(started) = self.start_once(job, outcomes)
+                && started.scan.work(&mut worker)
+            {
+                let _ = outcomes.send(self.finish(job, started));
+            }
         }
         // The partition that started last has the most work left.
-        for (number, job) in self.jobs.iter().enumerate().rev() {
-            // This waits if another thread is still opening it.
-            if let Some((run, begun)) = self.opened(job, number, outcomes)
-                && run.has_chunks()
-                && run.work(&mut worker)
+        for job in (0..self.jobs.len()).rev() {
+            if let Some(started) = self.start_once(job, outcomes)
+                && started.scan.has_chunks()
+                && started.scan.work(&mut worker)
             {
-                self.publish(job, run, *begun, outcomes);
+                let _ = outcomes.send(self.finish(job, started));
             }
         }
     }
 
-    fn start(
+    /// Starts a partition's scan, or waits for the thread that does. If that fails, the same thread sends the refusal.
+    fn start_once(
         &self,
-        job: &'a Job<'a>,
-        number: usize,
-        worker: &mut Worker<'_, <O::Builder as MapBuilder>::Candidates>,
-        outcomes: &Sender<O>,
-    ) {
-        if let Some((run, begun)) = self.opened(job, number, outcomes)
-            && run.work(worker)
-        {
-            self.publish(job, run, *begun, outcomes);
-        }
-    }
-
-    /// Opens a partition once. If that fails, the opening thread reports the refusal.
-    fn opened(&self, job: &'a Job<'a>, number: usize, outcomes: &Sender<O>) -> Option<&Run<'a, O>> {
-        let open = || {
-            let _span = tracing::trace_span!("open", partition = job.topic_partition.partition).entered();
-            let begun = Instant::now();
-            job.start(&self.contexts[number])
-                .map(|run| (run, begun))
-                .map_err(|error| {
-                    // The receiver may be gone.
-                    let _ = outcomes.send(O::new(job, Err(error), self.counting));
-                })
-                .ok()
+        job: usize,
+        outcomes: &Sender<Published<K::Outcome>>,
+    ) -> Option<&Started<'a, K::Builder>> {
+        let start = || match self.start(job) {
+            Ok(started) => Some(started),
+            Err(error) => {
+                let outcome = self.kind.outcome(&self.jobs[job], Err(error));
+                let _ = outcomes.send(Published { job, outcome, is_reloaded: false });
+                None
+            }
         };
-        self.runs[number].get_or_init(open).as_ref()
+        self.scans[job].get_or_init(start).as_ref()
     }
 
-    /// Builds and publishes the map of a partition whose last chunk is done.
-    fn publish(
-        &self,
-        job: &Job<'a>,
-        run: &PartitionScan<'_, O::Builder>,
-        begun: Instant,
-        outcomes: &Sender<O>,
-    ) {
+    fn start(&self, number: usize) -> Result<Started<'a, K::Builder>, Error> {
+        let job = &self.jobs[number];
+        let context = &self.job_contexts[number];
+        let _span = tracing::trace_span!("open", partition = job.topic_partition.partition).entered();
+        let begun = Instant::now();
+        let range = job.take_range(context)?;
+        Ok(Started { scan: PartitionScan::new(range, context)?, log: range.snapshot, begun })
+    }
+
+    /// The outcome of a partition whose last chunk is done.
+    fn finish(&self, number: usize, started: &Started<'a, K::Builder>) -> Published<K::Outcome> {
+        let job = &self.jobs[number];
+        let Started { scan, log, begun } = started;
         let _span = tracing::trace_span!("finish", partition = job.topic_partition.partition).entered();
-        let mut result = self.finish(job, run, begun);
+        let mut result = scan.finish(|finished| self.build_map(job, log, finished, *begun));
+
         // Corruption in a tail may only mean that the checkpoint is stale, and may not be the first in the log.
         let is_doubtful = |error: &Error| job.base.end.is_resumed() && matches!(error, Error::Corrupt(_));
-        let reason = result.as_ref().err().filter(|error| job.is_outdated(error) || is_doubtful(error));
-        let is_outdated = reason.is_some();
-        if let Some(reason) = reason.map(Error::to_string) {
-            result = retry_if_changed(|| self.reload(job, &reason, begun));
+        let reason_to_reload = match &result {
+            Err(error) if job.is_outdated(error) || is_doubtful(error) => Some(error.to_string()),
+            _ => None,
+        };
+        if let Some(reason) = &reason_to_reload {
+            result = retry_if_changed(|| self.reload(job, reason, *begun));
         }
-        let outcome = O::new(job, result, self.counting);
-        if let (_, Ok((keys, _))) = outcome.summary() {
-            run.published(keys);
-            let number = self.jobs.iter().position(|other| std::ptr::eq(other, job)).filter(|_| !is_outdated);
-            self.published.lock().extend(outcome.transactions().map(|outcome| (number, outcome.clone())));
+
+        let outcome = self.kind.outcome(job, result);
+        if let Ok((keys, _)) = K::summary(&outcome).result {
+            scan.set_keys(keys);
         }
-        let _ = outcomes.send(outcome);
+        Published { job: number, outcome, is_reloaded: reason_to_reload.is_some() }
     }
 
-    fn finish(
-        &self,
-        job: &Job<'_>,
-        run: &PartitionScan<'_, O::Builder>,
-        begun: Instant,
-    ) -> Result<(O::Map, PartitionStats), Error> {
-        let finishing = Instant::now();
-        let finished = run.finish().and_then(|mut finished| {
-            job.check_complete(run.snapshot(), &mut finished.stats, self.context.rules.lenient)?;
-            Ok(finished)
-        });
-        let publishing = Instant::now();
-        let built = finished.and_then(|finished| {
-            let (map, mut stats) = O::map(finished, job, run.snapshot(), self)?;
-            stats.wait = begun.saturating_duration_since(self.started);
-            stats.elapsed = begun.elapsed();
-            stats.phases.open += job.open;
-            stats.phases.finish = publishing - finishing;
-            stats.phases.publish = publishing.elapsed();
-            Ok((map, stats))
-        });
-        built.inspect_err(|_| run.refused())
-    }
-
-    /// Lists a partition again and loads it on this thread.
-    fn reload(&self, job: &Job<'_>, reason: &str, begun: Instant) -> Result<(O::Map, PartitionStats), Error> {
+    /// Lists a partition again and loads all of it on this thread.
+    fn reload(&self, job: &Job<'_>, reason: &str, begun: Instant) -> Result<(K::Map, PartitionStats), Error> {
         tracing::info!(partition = %job.topic_partition, reason, "reloading the whole log");
         let partition =
             PartitionDir { topic_partition: job.topic_partition.clone(), path: job.directory.clone() };
@@ -177,22 +141,41 @@ impl<'a, O: Outcome> Scheduler<'a, O> {
         // The first attempt has already counted as progress.
         let totals = Totals::default();
         let context = Context { totals: &totals, threads: 1, ..job.context(self.context) };
-        let run = job.start(&context)?;
-        run.work(&mut Worker::new(&context));
-        self.finish(&job, &run, begun).inspect(|_| run.published(run.ids()))
+        let range = job.take_range(&context)?;
+        scan_partition::<K::Builder, _>(range, &context, |finished| {
+            self.build_map(&job, range.snapshot, finished, begun)
+        })
     }
 
-    /// Counts the live bytes of every published partition, on the current rayon pool.
-    pub(super) fn count_live_bytes(&self) {
-        self.published.lock().par_iter().for_each(|(number, outcome)| {
-            let Some(map) = outcome.map() else { return };
-            let mapped = number.and_then(|number| Some(self.runs[number].get()?.as_ref()?.0.mappings()));
-            let _ = outcome.decoded.set(Decoded::count(map, mapped, || self.context.cancel.is_cancelled()));
-        });
+    /// Checks that no segment is missing, makes the map ready for queries, and completes the times.
+    fn build_map(
+        &self,
+        job: &Job<'_>,
+        log: &Arc<LogListing>,
+        mut finished: Finished<<K::Builder as MapBuilder>::Built>,
+        begun: Instant,
+    ) -> Result<(K::Map, PartitionStats), Error> {
+        let checking = Instant::now();
+        job.check_complete(log, &mut finished.stats, self.context.rules.lenient)?;
+        let publishing = Instant::now();
+        let (map, mut stats) = self.kind.map(finished, job, log, self.context)?;
+        stats.wait = begun.saturating_duration_since(self.started);
+        stats.elapsed = begun.elapsed();
+        stats.phases.open += job.open;
+        stats.phases.finish += publishing - checking;
+        stats.phases.publish = publishing.elapsed();
+        Ok((map, stats))
     }
 
-    /// Ids of all maps so far.
-    pub(super) fn ids(&self) -> u64 {
-        self.runs.iter().filter_map(|run| Some(run.get()?.as_ref()?.0.ids() as u64)).sum()
+    /// The mapped log that an outcome was loaded from, unless it was reloaded.
+    pub(super) fn mappings(&self, published: &Published<K::Outcome>) -> Option<&Mappings<'a>> {
+        let started = self.scans[published.job].get()?.as_ref()?;
+        (!published.is_reloaded).then(|| started.scan.mappings())
+    }
+
+    /// Keys of all maps so far.
+    pub(super) fn keys(&self) -> u64 {
+        let started = self.scans.iter().filter_map(|scan| scan.get()?.as_ref());
+        started.map(|started| started.scan.keys() as u64).sum()
     }
 }

@@ -17,7 +17,7 @@ mod writer;
 
 pub use checkpoints::{CheckpointStatus, Checkpoints};
 pub(crate) use coverage::{CoveredSegment, Pace};
-pub(crate) use header::{Header, is_final};
+pub(crate) use header::is_final;
 pub(crate) use image::{Image, StoredRecord, StoredRecords};
 pub(crate) use mismatch::Mismatch;
 pub(crate) use table::Location;

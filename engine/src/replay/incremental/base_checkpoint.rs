@@ -13,6 +13,7 @@ use crate::replay::checkpoint::{
 };
 use crate::replay::query::{Cursor, EntryRef, Layer, canonical};
 use crate::replay::scan::Start;
+use crate::replay::stats::PartitionStats;
 
 /// Records that the writer reads between two calls of its pace.
 const RECORDS_PER_STEP: usize = 1024;
@@ -37,6 +38,19 @@ impl OpenCheckpoint {
         Ok(Self { image, is_verified, rejected: OnceLock::new() })
     }
 
+    /// The end of the part of the log that it covers.
+    pub(crate) fn end(&self) -> Start {
+        let header = &self.image.header;
+        let mut stats = PartitionStats::default();
+        stats.counters().into_iter().zip(header.counters).for_each(|(counter, count)| *counter = count);
+        Start {
+            segment: header.segments.len().saturating_sub(1),
+            position: header.segments.last().map_or(0, |last| last.len),
+            last_batch_end: header.last_batch_end,
+            stats,
+        }
+    }
+
     pub(crate) fn status(&self) -> CheckpointStatus {
         let header = &self.image.header;
         let is_verified = self.is_verified.load(Ordering::Relaxed);
@@ -46,7 +60,7 @@ impl OpenCheckpoint {
                 rejected: None,
                 bytes: self.image.bytes(),
                 covered_bytes: header.segments.iter().map(|segment| segment.len).sum(),
-                covered_records: Start::after(header).stats.records,
+                covered_records: self.end().stats.records,
                 end_offset: header.end_offset,
                 is_verified,
             },

@@ -16,7 +16,7 @@ use crate::log::LogListing;
 use crate::replay::checkpoint::{CheckpointStatus, Mismatch, Pace, StoredRecord, StoredRecords};
 use crate::replay::query::{Cursor, EntryRef, Layer, LogRecords, REPLACED, TransactionEntry, canonical};
 use crate::replay::scan::{
-    Budget, Cancel, Context, IoUsed, PartitionScan, ScanConfig, Start, Totals, Worker,
+    Budget, Cancel, Context, IoUsed, LogRange, ScanConfig, Start, Totals, scan_partition,
 };
 use crate::replay::stats::StateCounts;
 use crate::replay::transactions::IndexBuilder;
@@ -161,10 +161,9 @@ impl Stack {
             is_abandoned: &AtomicBool::new(false),
             totals: &Totals::default(),
         };
-        let run =
-            PartitionScan::<IndexBuilder>::new(&records.snapshot, &context, &records.addresses, &start)?;
-        run.work(&mut Worker::new(&context));
-        Ok(Layer::new(run.finish()?, Start::default(), Arc::clone(&self.top.hasher), records.clone()))
+        let range = LogRange { snapshot: &records.snapshot, addresses: &records.addresses, start: &start };
+        let finished = scan_partition::<IndexBuilder, _>(range, &context, Ok)?;
+        Ok(Layer::new(finished, start.clone(), Arc::clone(&self.top.hasher), records.clone()))
     }
 
     fn reject(&self, reason: &dyn std::fmt::Display) {

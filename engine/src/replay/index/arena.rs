@@ -41,9 +41,14 @@ impl Arena {
         self.used.load(Ordering::Relaxed) * 8
     }
 
-    /// Removes all entries and keeps the memory.
-    pub(crate) fn clear(&mut self) {
-        (*self.used.get_mut(), *self.is_full.get_mut()) = (0, false);
+    /// An empty arena in memory with arbitrary content.
+    pub(crate) fn new(lines: Lines) -> Self {
+        Self { lines, ..Self::default() }
+    }
+
+    /// The memory, for another arena.
+    pub(crate) fn into_lines(self) -> Lines {
+        self.lines
     }
 
     /// Bytes of address space.

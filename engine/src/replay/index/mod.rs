@@ -34,4 +34,3 @@ pub(crate) use entry::{Mark, Newest, sort_by_address};
 pub(crate) use identity::{BatchHead, Keys};
 pub(crate) use index::{ApplyContext, Form, Index};
 pub(crate) use side::{Side, SideRecord};
-pub(crate) use table::GrowError;

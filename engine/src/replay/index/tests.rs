@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{io, thread};
 
 use super::entry::ADDRESS_BITS;
-use super::table::{Probe, Table};
+use super::table::{GrowError, Probe, Table};
 use super::*;
 use crate::hash::IdHasher;
 use crate::machine::cpu::{CpuKind, CpuPath};

@@ -8,10 +8,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
-use super::candidates::{Event, OffsetCandidates};
-use super::map::OffsetCounts;
+use super::candidates::OffsetCandidates;
 use super::table::{Apply, Buffers, Table, Update};
-use super::transactions::{Ended, Open, Span, Transactions};
+use super::transactions::{Ended, Event, Open, Span, Transactions};
 use crate::error::Error;
 use crate::log::LogListing;
 use crate::producer_state::ProducerHash;
@@ -43,8 +42,8 @@ pub(crate) struct Built {
     pub(super) tables: Vec<Table>,
     /// Without repeated keys.
     pub(super) open: Vec<Open>,
-    /// Only the counts of records are set.
-    pub(super) counts: OffsetCounts,
+    pub(super) transactional_records: u64,
+    pub(super) group_records: u64,
     pub(super) bytes: usize,
 }
 
@@ -89,7 +88,7 @@ impl OffsetsBuilder {
     fn charge(&self, partition: &PartitionContext<'_>, held_bytes: usize) -> Result<usize, Error> {
         let bytes = self.bytes.load(Ordering::Relaxed) + held_bytes;
         let keys = self.keys.load(Ordering::Relaxed);
-        partition.ids.store(keys, Ordering::Relaxed);
+        partition.keys.store(keys, Ordering::Relaxed);
         partition.charge.set_bytes(bytes as u64, keys).map(|()| bytes)
     }
 
@@ -172,11 +171,12 @@ impl MapBuilder for OffsetsBuilder {
         let open = open.ok_or_else(|| self.transaction_too_large(partition))?;
         self.update(partition, &ended.copies.updates, ended.copies.buffers(), &mut Vec::new())?;
         let bytes = self.charge(partition, held_bytes)?;
-        let counts = OffsetCounts {
+        Ok(Built {
+            tables: self.tables.into_iter().map(Mutex::into_inner).collect(),
+            open,
             transactional_records: self.transactional_records.into_inner(),
             group_records: self.group_records.into_inner(),
-            ..OffsetCounts::default()
-        };
-        Ok(Built { tables: self.tables.into_iter().map(Mutex::into_inner).collect(), open, counts, bytes })
+            bytes,
+        })
     }
 }

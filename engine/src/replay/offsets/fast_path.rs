@@ -1,21 +1,22 @@
 //! The fast path for what fills `__consumer_offsets`: uncompressed batches of offset commits and their tombstones, and
 //! transaction markers.
 //!
-//! It makes the checks of [`candidates`](super::candidates), but copies nothing, reports no errors, and compares
+//! It makes the checks of [`records`](super::records), but copies nothing, reports no errors, and compares
 //! records with [shapes](super::shape) instead of parsing them. It stops at the first batch that it does not accept.
 
 use std::ops::Range;
 
-use super::candidates::{Event, OffsetCandidates};
+use super::candidates::OffsetCandidates;
 use super::shape::View;
 use super::table::{Effect, Update};
+use super::transactions::Event;
 use crate::batch::{
     BatchFrame, Compression, ControlRecord, HEADER_LEN, Records, has_valid_crc, short_varint,
 };
 use crate::hash::{IdHasher, short_hash};
 use crate::machine::cpu::{BLOCK, Cpu, Work};
 use crate::machine::prefetch::prefetch_far;
-use crate::replay::scan::{Group, OffsetTracker, Scan};
+use crate::replay::scan::{FastRead, OffsetTracker, Scan};
 use crate::types::Offset;
 
 /// How far ahead the log is prefetched.
@@ -31,10 +32,10 @@ pub(super) struct ReadBatches<'a, 's> {
 }
 
 impl Work for ReadBatches<'_, '_> {
-    type Output = Group;
+    type Output = FastRead;
 
     #[inline(always)]
-    fn run<C: Cpu>(self, cpu: C) -> Group {
+    fn run<C: Cpu>(self, cpu: C) -> FastRead {
         let Self { scan: Scan { hasher, found, stats, tracker, .. }, window, positions, last_offset } = self;
         let mut at = positions.start;
         let mut batches = 0;
@@ -73,7 +74,7 @@ impl Work for ReadBatches<'_, '_> {
             (at, batches) = (at + frame.size(), batches + 1);
         }
         stats.batches += batches as u64;
-        Group { end: at, batches, ..Group::default() }
+        if batches > 0 { FastRead::Accepted { end: at } } else { FastRead::Declined { until: at } }
     }
 }
 

@@ -8,27 +8,15 @@ use super::builder::{Built, OffsetsBuilder};
 use super::map::OffsetMap;
 use crate::error::Error;
 use crate::io::Cache;
-use crate::log::{Log, LogListing};
+use crate::log::LogListing;
 use crate::log_dir::Notice;
 use crate::machine::cpu::CpuPath;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::replay::Replay;
 use crate::replay::job::Job;
-use crate::replay::outcome::Outcome;
-use crate::replay::scan::{Finished, IoUsed};
-use crate::replay::scheduler::{Counting, Scheduler};
+use crate::replay::log_kind::{LogKind, Summary};
+use crate::replay::scan::{Context, Finished, IoUsed};
 use crate::replay::stats::PartitionStats;
-use crate::types::{Offset, TopicPartition};
-
-/// Loads an open partition of `__consumer_offsets` as it is now; with `until`, only the batches below that offset.
-/// Appends and compaction may continue concurrently.
-///
-/// # Errors
-/// The reason for refusing the partition, such as [`Error::Corrupt`]; [`Error::Threads`].
-pub fn load_offsets(log: &Log, until: Option<Offset>) -> Result<OffsetMap, Error> {
-    let mut loaded = Replay::open(log.storage(), [] as [PathBuf; 0])?.of_log(log, until).run_offsets()?;
-    loaded.partitions.pop().ok_or(Error::Cancelled)?.result.map(|(map, _)| map)
-}
+use crate::types::TopicPartition;
 
 /// The result of loading one partition of `__consumer_offsets`.
 #[derive(Debug)]
@@ -61,37 +49,43 @@ impl OffsetsPartition {
     }
 }
 
-impl Outcome for OffsetsPartition {
+/// `__consumer_offsets` as a kind of log.
+pub(in crate::replay) struct OffsetsLog;
+
+impl LogKind for OffsetsLog {
     type Builder = OffsetsBuilder;
     type Map = OffsetMap;
+    type Outcome = OffsetsPartition;
 
     const TOPIC: &str = CONSUMER_OFFSETS_TOPIC;
 
     fn map(
+        &self,
         Finished { built, stats, .. }: Finished<Built>,
         _: &Job<'_>,
         _: &Arc<LogListing>,
-        scheduler: &Scheduler<'_, Self>,
+        context: &Context<'_>,
     ) -> Result<(OffsetMap, PartitionStats), Error> {
         let stats = PartitionStats { map_bytes: built.bytes as u64, ..stats };
-        Ok((OffsetMap::new(built, scheduler.hasher.clone()), stats))
+        Ok((OffsetMap::new(built, Arc::clone(context.hasher)), stats))
     }
 
-    fn new(job: &Job<'_>, result: Result<(OffsetMap, PartitionStats), Error>, _: Counting) -> Self {
-        let topic_partition = job.topic_partition.clone();
-        let directory = job.directory.clone();
-        Self { topic_partition, directory, notices: job.notices.clone(), result }
+    fn outcome(&self, job: &Job<'_>, result: Result<(OffsetMap, PartitionStats), Error>) -> OffsetsPartition {
+        OffsetsPartition {
+            topic_partition: job.topic_partition.clone(),
+            directory: job.directory.clone(),
+            notices: job.notices.clone(),
+            result,
+        }
     }
 
-    fn summary(&self) -> (&TopicPartition, Result<(usize, &PartitionStats), &Error>) {
-        (
-            &self.topic_partition,
-            self.result.as_ref().map(|(map, stats)| (map.counts().offsets as usize, stats)),
-        )
+    fn summary(outcome: &OffsetsPartition) -> Summary<'_> {
+        let result = outcome.result.as_ref().map(|(map, stats)| (map.counts().offsets as usize, stats));
+        Summary { partition: &outcome.topic_partition, result }
     }
 }
 
-/// The result of [`Replay::run_offsets`]: an outcome for every requested partition.
+/// The result of [`Replay::run_offsets`](crate::replay::Replay::run_offsets): an outcome for every requested partition.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct LoadedOffsets {

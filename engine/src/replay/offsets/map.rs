@@ -129,7 +129,8 @@ struct Parts<'a> {
 
 impl OffsetMap {
     pub(super) fn new(built: Built, hasher: Arc<IdHasher>) -> Self {
-        let Built { tables, open, mut counts, .. } = built;
+        let Built { tables, open, transactional_records, group_records, .. } = built;
+        let mut counts = OffsetCounts { transactional_records, group_records, ..OffsetCounts::default() };
         for entry in tables.iter().flat_map(Table::iter).filter(|entry| entry.key().starts_with(&[0, 1])) {
             if let Some((_, value)) = entry.live() {
                 counts.offsets += 1;

@@ -9,14 +9,31 @@ use std::collections::BTreeMap;
 use std::collections::hash_map::{Entry, HashMap};
 use std::ops::Range;
 
-use super::candidates::{DataBatch, Event};
 use super::table::{Buffers, Effect, Update};
 use crate::producer_state::ProducerHash;
-use crate::types::ProducerId;
+use crate::types::{Offset, ProducerId};
 
 /// The number and size of the buffers that a thread keeps for reuse.
 const SPARE_MAX: usize = 1024;
 const SPARE_BYTES_MAX: usize = 4 << 10;
+
+/// A batch of a producer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Event {
+    Data(DataBatch),
+    Marker { producer_id: ProducerId, committed: bool },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct DataBatch {
+    pub(super) producer_id: ProducerId,
+    pub(super) producer_epoch: i16,
+    pub(super) is_transactional: bool,
+    pub(super) offset: Offset,
+    pub(super) timestamp_ms: i64,
+    /// Its offset values among the updates of its chunk, which may also include tombstones.
+    pub(super) updates: Range<usize>,
+}
 
 /// Updates with their own copy of their keys and values, in the same order.
 #[derive(Debug, Default)]

@@ -257,7 +257,7 @@ impl Layer {
     pub(crate) fn live_bytes(
         &self,
         mapped: Option<&impl Keys>,
-        is_stopped: impl Fn() -> bool,
+        is_stopped: &dyn Fn() -> bool,
     ) -> Result<u64, Error> {
         // The length fields are enough if every record has its own mapped batch and compaction has moved nothing.
         if let Some(mapped) = mapped

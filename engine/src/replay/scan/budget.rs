@@ -1,13 +1,13 @@
 //! The memory budget for the maps of a load.
 
+use std::fmt::Display;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
 use crate::error::Error;
-use crate::machine::lines::{Line, Lines};
-use crate::replay::index::{Arena, Form, GrowError, Index, Side};
+use crate::machine::lines::Lines;
 use crate::replay::pieces::Threads;
 use crate::types::TopicPartition;
 
@@ -15,8 +15,8 @@ use crate::types::TopicPartition;
 const SPARE_MAX: usize = 64;
 /// The lines of a huge page.
 const HUGE_PAGE_LINES: usize = 1 << 15;
-/// An id takes at most 40 bytes of a table, so a guess takes at most 1 % of the free budget.
-const FREE_BYTES_PER_GUESSED_ID: u64 = 4000;
+/// A key takes at most 40 bytes of a table, so a guess takes at most 1 % of the free budget.
+const FREE_BYTES_PER_GUESSED_KEY: u64 = 4000;
 
 /// The memory of all partitions' maps together.
 ///
@@ -29,10 +29,10 @@ pub(crate) struct Budget {
     used: AtomicU64,
     peak: AtomicU64,
     spare: Mutex<Vec<Lines>>,
-    /// Empty arenas for the next partitions: at most one per thread, each up to 1/64 of the limit. They count as
-    /// buffers, not toward `used`.
-    arenas: Mutex<Vec<Arena>>,
-    /// The ids and log bytes of the partition that finished last.
+    /// Space for copies of keys, for the next partitions: at most one per thread, each up to 1/64 of the limit. These
+    /// count as buffers, not toward `used`.
+    key_buffers: Mutex<Vec<Lines>>,
+    /// The keys and log bytes of the partition that finished last.
     last_loaded: Mutex<(usize, u64)>,
 }
 
@@ -43,7 +43,7 @@ impl Budget {
             used: AtomicU64::new(0),
             peak: AtomicU64::new(0),
             spare: Mutex::default(),
-            arenas: Mutex::default(),
+            key_buffers: Mutex::default(),
             last_loaded: Mutex::default(),
         }
     }
@@ -53,27 +53,36 @@ impl Budget {
         Some(self.limit).filter(|limit| *limit < u64::MAX)
     }
 
+    /// Bytes in use.
+    pub(crate) fn used(&self) -> u64 {
+        self.used.load(Ordering::Relaxed)
+    }
+
+    /// Bytes that are left.
+    pub(crate) fn free(&self) -> u64 {
+        self.limit.saturating_sub(self.used())
+    }
+
     /// Peak memory use in bytes.
     pub(crate) fn peak(&self) -> u64 {
         self.peak.load(Ordering::Relaxed)
     }
 
-    /// Records a finished partition for [`likely_ids`](Self::likely_ids).
-    pub(crate) fn loaded(&self, ids: usize, log_bytes: u64) {
-        *self.last_loaded.lock() = (ids, log_bytes);
+    /// Records a finished partition for [`likely_keys`](Self::likely_keys).
+    pub(crate) fn loaded(&self, keys: usize, log_bytes: u64) {
+        *self.last_loaded.lock() = (keys, log_bytes);
     }
 
-    /// Estimates a partition's ids from the previous one, so that its table need not grow. Ids are spread evenly by hash,
+    /// Estimates a partition's keys from the previous one, so that its table need not grow. Keys are spread evenly by hash,
     /// so a longer log is assumed to be less compacted. Returns 0 if a wrong guess could use up much of the budget.
-    pub(crate) fn likely_ids(&self, log_bytes: u64) -> usize {
-        let (ids, bytes) = *self.last_loaded.lock();
-        let ids = (ids as f64 * (log_bytes as f64 / bytes.max(1) as f64).min(1.0)) as usize;
-        let free = self.limit.saturating_sub(self.used.load(Ordering::Relaxed));
-        if ids as u64 <= free / FREE_BYTES_PER_GUESSED_ID { ids } else { 0 }
+    pub(crate) fn likely_keys(&self, log_bytes: u64) -> usize {
+        let (keys, bytes) = *self.last_loaded.lock();
+        let keys = (keys as f64 * (log_bytes as f64 / bytes.max(1) as f64).min(1.0)) as usize;
+        if keys as u64 <= self.free() / FREE_BYTES_PER_GUESSED_KEY { keys } else { 0 }
     }
 
-    /// Zeroed lines, from `spare` if possible.
-    fn lines(&self, count: usize, threads: Threads) -> io::Result<Lines> {
+    /// Zeroed lines, from `spare` if possible. The caller must have been charged for them.
+    pub(crate) fn lines(&self, count: usize, threads: Threads) -> io::Result<Lines> {
         let found = {
             let mut spare = self.spare.lock();
             let at = spare.iter().position(|lines| lines.len() == count);
@@ -96,7 +105,7 @@ impl Budget {
     }
 
     /// Keeps lines for reuse.
-    fn keep(&self, lines: Lines) {
+    pub(crate) fn keep(&self, lines: Lines) {
         let bytes = lines.bytes() as u64;
         // Outside the lock, since `take` may empty `spare`.
         if bytes == 0 || self.take(bytes).is_err() {
@@ -108,6 +117,18 @@ impl Budget {
         } else {
             self.release(bytes);
         }
+    }
+
+    /// Keeps a buffer for copies of keys, of which `resident` bytes were written, unless that is too many.
+    pub(crate) fn keep_key_buffer(&self, lines: Lines, resident: u64) {
+        if resident <= self.limit / 64 {
+            self.key_buffers.lock().push(lines);
+        }
+    }
+
+    /// A buffer for copies of keys, with arbitrary content. It may be empty.
+    pub(crate) fn key_buffer(&self) -> Lines {
+        self.key_buffers.lock().pop().unwrap_or_default()
     }
 
     /// Reserves bytes. The error is the total that would exceed the limit.
@@ -141,7 +162,7 @@ impl Budget {
 /// One partition's share of a budget, released on drop.
 #[derive(Debug)]
 pub(crate) struct Charge<'a> {
-    budget: &'a Budget,
+    pub(crate) budget: &'a Budget,
     partition: &'a TopicPartition,
     threads: Threads,
     charged: Mutex<u64>,
@@ -158,131 +179,41 @@ impl<'a> Charge<'a> {
         Self { budget, partition, threads, charged: Mutex::new(0) }
     }
 
-    /// Releases the current share and allocates an empty index.
-    ///
-    /// # Errors
-    /// [`Error::Memory`].
-    pub(crate) fn renew(&self, form: Form, capacity: usize) -> Result<Index, Error> {
-        self.release();
-        // Populating a table above the budget could get the process killed before `set` refuses it.
-        let allocate = |count: usize| {
-            let free = self.budget.limit.saturating_sub(self.budget.used.load(Ordering::Relaxed));
-            if (count * size_of::<Line>()) as u64 > free || capacity == 0 {
-                Lines::zeroed(count)
-            } else {
-                self.budget.lines(count, self.threads)
-            }
-        };
-        let mut index = Index::new(capacity, allocate).map_err(|fault| self.fault(0, fault))?;
-        self.set(&index, &Side::default())?;
-        if form != Form::InLog {
-            self.start_notes(&mut index, form)?;
-        }
-        Ok(index)
-    }
-
-    /// Gives an index a form with notes.
-    ///
-    /// # Errors
-    /// [`Error::Memory`]. The index is then unchanged.
-    pub(crate) fn start_notes(&self, index: &mut Index, form: Form) -> Result<(), Error> {
-        let bytes = (index.lines() * size_of::<Line>()) as u64;
-        self.budget.take(bytes).map_err(|needed| self.refused(needed, index.len()))?;
-        *self.charged.lock() += bytes;
-        let notes = self.budget.lines(index.lines(), self.threads);
-        let notes = notes.map_err(|source| self.allocation_failed(index.len(), &source))?;
-        index.start_notes(form, notes, || self.budget.arenas.lock().pop().unwrap_or_default());
-        Ok(())
-    }
-
-    /// Grows an index to hold `ids`, and at least doubles it.
-    ///
-    /// # Errors
-    /// [`Error::Memory`]. The index is then unchanged.
-    pub(crate) fn grow(&self, index: &mut Index, ids: usize) -> Result<(), Error> {
-        // If the estimate exceeds the budget, only double.
-        let mut result = Ok(());
-        for ids in [ids, 0] {
-            result = self.grow_to(index, ids);
-            if result.is_ok() {
-                break;
-            }
-        }
-        result
-    }
-
-    /// # Errors
-    /// [`Error::Memory`].
-    pub(crate) fn grow_arena(&self, index: &mut Index) -> Result<(), Error> {
-        index.grow_arena().map_err(|source| self.allocation_failed(index.len(), &source))
-    }
-
     /// Leaves the bytes charged until the load ends, since a published map can outlive its charge.
     pub(crate) fn detach(&self) {
         *self.charged.lock() = 0;
     }
 
-    fn grow_to(&self, index: &mut Index, ids: usize) -> Result<(), Error> {
-        let bytes = index.bytes_to_grow(ids) as u64;
-        self.budget.take(bytes).map_err(|needed| self.refused(needed, index.len()))?;
-        match index.grow(ids, self.threads, |count| self.budget.lines(count, self.threads)) {
-            Ok(old) => {
-                // The new lines replace the old ones in the share.
-                let old_bytes = old.iter().map(Lines::bytes).sum::<usize>() as u64;
-                self.budget.release(old_bytes);
-                let mut charged = self.charged.lock();
-                *charged = (*charged + bytes).saturating_sub(old_bytes);
-                drop(charged);
-                old.into_iter().for_each(|lines| self.budget.keep(lines));
-                Ok(())
-            }
-            Err(fault) => {
-                self.budget.release(bytes);
-                Err(self.fault(index.len(), fault))
-            }
-        }
+    /// The threads that may work on the partition's table.
+    pub(crate) fn threads(&self) -> Threads {
+        self.threads
     }
 
-    /// Reduces a complete map to what lookups need: no copies of ids, and no spare capacity.
+    /// Adds bytes to the share of a map with this many keys.
     ///
     /// # Errors
     /// [`Error::Memory`].
-    pub(crate) fn trim(&self, mut index: Index, side: &mut Side) -> Result<Index, Error> {
-        let (notes, arena) = index.end_notes();
-        if let Some(mut arena) = arena.filter(|arena| arena.bytes() as u64 <= self.budget.limit / 64) {
-            arena.clear();
-            self.budget.arenas.lock().push(arena);
-        }
-        side.drop_keys();
-        self.set(&index, side)?;
-        self.budget.keep(notes);
-        let old = index.shrink(self.threads, |count| {
-            let bytes = (count * size_of::<Line>()) as u64;
-            self.budget.take(bytes).map_err(|_| io::ErrorKind::OutOfMemory)?;
-            *self.charged.lock() += bytes;
-            self.budget.lines(count, self.threads)
-        });
-        self.set(&index, side)?;
-        old.into_iter().for_each(|lines| self.budget.keep(lines));
-        Ok(index)
+    pub(crate) fn add(&self, bytes: u64, keys: usize) -> Result<(), Error> {
+        self.budget.take(bytes).map_err(|needed| self.refused(needed, keys))?;
+        *self.charged.lock() += bytes;
+        Ok(())
     }
 
-    /// Sets the share to the map's current size.
-    ///
-    /// # Errors
-    /// [`Error::Memory`].
-    pub(crate) fn set(&self, index: &Index, side: &Side) -> Result<(), Error> {
-        self.set_bytes((index.bytes() + side.bytes()) as u64, index.len())
+    /// Takes bytes off the share.
+    pub(crate) fn subtract(&self, bytes: u64) {
+        let mut charged = self.charged.lock();
+        *charged = charged.saturating_sub(bytes);
+        self.budget.release(bytes);
     }
 
     /// Sets the share for a map with this many keys.
     ///
     /// # Errors
     /// [`Error::Memory`].
-    pub(crate) fn set_bytes(&self, bytes: u64, ids: usize) -> Result<(), Error> {
+    pub(crate) fn set_bytes(&self, bytes: u64, keys: usize) -> Result<(), Error> {
         let mut charged = self.charged.lock();
         match bytes.checked_sub(*charged) {
-            Some(more) => self.budget.take(more).map_err(|needed| self.refused(needed, ids))?,
+            Some(more) => self.budget.take(more).map_err(|needed| self.refused(needed, keys))?,
             None => self.budget.release(*charged - bytes),
         }
         *charged = bytes;
@@ -295,25 +226,26 @@ impl<'a> Charge<'a> {
     }
 
     /// The error for a failed allocation.
-    pub(crate) fn allocation_failed(&self, ids: usize, source: &io::Error) -> Error {
+    pub(crate) fn allocation_failed(&self, keys: usize, source: &io::Error) -> Error {
         let needed = self.budget.used.load(Ordering::Relaxed);
-        self.error(needed, ids, format!("allocation failed: {source}; load fewer partitions"))
+        self.error(needed, keys, format!("allocation failed: {source}; load fewer partitions"))
     }
 
-    fn refused(&self, needed: u64, ids: usize) -> Error {
+    fn refused(&self, needed: u64, keys: usize) -> Error {
         self.error(
             needed,
-            ids,
+            keys,
             format!("the budget is {} bytes for all partitions; raise it or load fewer", self.budget.limit),
         )
     }
 
-    fn fault(&self, ids: usize, fault: GrowError) -> Error {
-        self.error(self.budget.used.load(Ordering::Relaxed), ids, fault.to_string())
+    /// The error for a table that cannot grow.
+    pub(crate) fn cannot_grow(&self, keys: usize, reason: &dyn Display) -> Error {
+        self.error(self.budget.used(), keys, reason.to_string())
     }
 
-    fn error(&self, needed: u64, ids: usize, reason: String) -> Error {
-        Error::Memory { partition: self.partition.clone(), needed, ids: ids as u64, reason }
+    fn error(&self, needed: u64, keys: usize, reason: String) -> Error {
+        Error::Memory { partition: self.partition.clone(), needed, ids: keys as u64, reason }
     }
 }
 
@@ -326,23 +258,23 @@ mod tests {
         let partition = TopicPartition::new("t", 0);
         let budget = Budget::new(None);
         let charge = Charge::new(&budget, &partition, Threads::One);
-        let index = charge.renew(Form::InLog, 1).unwrap();
+        charge.add(2048, 0).unwrap();
         charge.detach();
         drop(charge);
-        assert_eq!(budget.used.load(Ordering::Relaxed), index.bytes() as u64);
+        assert_eq!(budget.used.load(Ordering::Relaxed), 2048);
     }
 
     #[test]
     fn a_guess_is_bounded_by_the_last_partition_and_the_budget() {
         let budget = Budget::new(Some(4_000_000));
-        assert_eq!(budget.likely_ids(100_000), 0);
+        assert_eq!(budget.likely_keys(100_000), 0);
         budget.loaded(1000, 100_000);
         assert_eq!(
-            [0, 50_000, 100_000, u64::MAX].map(|bytes| budget.likely_ids(bytes)),
+            [0, 50_000, 100_000, u64::MAX].map(|bytes| budget.likely_keys(bytes)),
             [0, 500, 1000, 1000]
         );
         budget.take(1).unwrap();
-        assert_eq!([50_000, 100_000].map(|bytes| budget.likely_ids(bytes)), [500, 0]);
+        assert_eq!([50_000, 100_000].map(|bytes| budget.likely_keys(bytes)), [500, 0]);
     }
 
     fn lines(count: usize) -> Lines {
@@ -376,43 +308,5 @@ mod tests {
         budget.take(600).unwrap();
         budget.keep(lines(10));
         assert_eq!((budget.spare.lock().len(), budget.used.load(Ordering::Relaxed)), (0, 600));
-    }
-
-    #[test]
-    fn a_grown_table_stays_charged() {
-        let partition = TopicPartition { topic: "t".to_owned(), partition: 0 };
-        let budget = Budget::new(Some(100_000));
-        let charge = Charge::new(&budget, &partition, Threads::One);
-        let mut index = charge.renew(Form::ByHash, 1).unwrap();
-        let mut bytes = index.bytes() as u64;
-        assert_eq!(budget.used.load(Ordering::Relaxed), bytes);
-        // An estimate above the budget falls back to doubling.
-        charge.grow(&mut index, 1_000_000).unwrap();
-        assert_eq!(index.bytes() as u64, 2 * bytes);
-        assert_eq!(*charge.charged.lock(), 2 * bytes);
-        assert_eq!(budget.used.load(Ordering::Relaxed), 3 * bytes, "with the old lines, kept");
-        bytes *= 2;
-        while let Ok(()) = charge.grow(&mut index, 0) {
-            bytes *= 2;
-        }
-        assert!(bytes <= 100_000 && 3 * bytes > 100_000, "{bytes}: the old and the new table together");
-        assert_eq!((index.bytes() as u64, *charge.charged.lock()), (bytes, bytes), "as it was");
-        drop(charge);
-        let spare: u64 = budget.spare.lock().iter().map(|lines| lines.bytes() as u64).sum();
-        assert_eq!(budget.used.load(Ordering::Relaxed), spare);
-        assert!(budget.peak() <= 100_000);
-    }
-
-    #[test]
-    #[cfg_attr(miri, ignore = "reads /proc")]
-    fn a_first_table_above_the_budget_is_never_resident() {
-        let partition = TopicPartition { topic: "t".to_owned(), partition: 0 };
-        let budget = Budget::new(Some(1000));
-        let refused =
-            Charge::new(&budget, &partition, Threads::One).renew(Form::InLog, 100_000_000).map(drop);
-        assert!(matches!(refused, Err(Error::Memory { needed: 0x4000_0000, .. })), "{refused:?}");
-        let status = std::fs::read_to_string("/proc/self/status").unwrap();
-        let peak_kib = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1).unwrap();
-        assert!(peak_kib.parse::<u64>().unwrap() < 1 << 20, "{peak_kib} KiB");
     }
 }

@@ -1,10 +1,9 @@
 //! A buffer for positioned reads.
 
-use super::scan::Window;
+use super::scan::{WINDOW_SLACK, Window};
 use crate::io::StorageFile;
 use crate::io::storage::read_full_at;
 use crate::machine::cpu::BLOCK;
-use crate::replay::transactions::View;
 
 /// A buffered range of a file, which grows at its end.
 #[derive(Debug, Default)]
@@ -29,7 +28,7 @@ impl ReadBuffer {
         file: &dyn StorageFile,
         count: usize,
     ) -> std::io::Result<Window<'_>> {
-        self.reserve(count + size_of::<View>());
+        self.reserve(count + WINDOW_SLACK);
         self.fill(file, count)?;
         Ok(Window { bytes: &self.bytes[self.skip..], len: self.filled, at: self.start })
     }

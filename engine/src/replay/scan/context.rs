@@ -1,5 +1,6 @@
 //! The settings and counters that all partitions of a load share.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::budget::Budget;
@@ -23,7 +24,7 @@ pub(crate) struct Context<'a> {
     /// How segments are read.
     pub(crate) io: IoUsed,
     pub(crate) rules: ScanConfig,
-    pub(crate) hasher: &'a IdHasher,
+    pub(crate) hasher: &'a Arc<IdHasher>,
     /// Threads that may work on one partition.
     pub(crate) threads: usize,
     /// Segments of all partitions.

@@ -49,7 +49,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
     }
 
     pub(crate) fn refusal(&self, reader: &SegmentReader, index: usize, problem: Problem) -> Error {
-        let Problem { fault, offset, position, transactional_id, .. } = problem;
+        let Problem { fault, offset, position, record_name, .. } = problem;
         let path = reader.path().to_path_buf();
         match fault {
             ScanError::Unsupported(reason) => Error::Unsupported { path, offset, position, reason },
@@ -61,7 +61,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
                     offset,
                     position,
                     reason,
-                    transactional_id,
+                    transactional_id: record_name,
                     broker,
                 }))
             }

@@ -3,8 +3,7 @@
 use std::io;
 
 use super::io_mode::unavailable;
-use super::map_builder::Candidates;
-use super::scan::{Scan, SegmentContext, Stop, Window};
+use super::scan::{Candidates, Scan, SegmentContext, Stop, Window};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::log::SegmentInfo;

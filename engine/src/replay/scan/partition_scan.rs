@@ -7,63 +7,41 @@
 //!
 //! The parallel scan stops at the first problem in log order. [`SlowPath`] continues from there and handles it.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
+use parking_lot::RwLock;
 use tracing::trace_span;
 
-use super::budget::Charge;
+use super::chunks::{Chunk, Chunks, CloseOnPanic, End};
 use super::context::Context;
 use super::io_mode::IoUsed;
 use super::map_builder::{MapBuilder, Scanned};
+use super::mappings::Mappings;
+use super::partition_context::{LogRange, PartitionContext, is_below};
 use super::progress::Meter;
 use super::scan::{OffsetTracker, Scan, SegmentContext, Stop};
 use super::slow_path::SlowPath;
-use super::source::{Mappings, Source, Worker};
-use super::start::Start;
+use super::source::{Source, Worker};
 use crate::error::{BrokerView, Corruption, Error, Reason};
-use crate::io::storage::read_small;
-use crate::log::{Addresses, LogListing, SegmentInfo};
 use crate::replay::stats::{PartitionStats, Phases, SkippedRange};
-use crate::segment::index::OffsetIndexEntry;
 use crate::types::Offset;
 
-/// Largest offset index that is read for hints; Kafka's default size is 10 MiB.
-const INDEX_BYTES_MAX: usize = 64 << 20;
-/// Polls of the previous chunk before a thread yields: about 50 µs.
-const POLLS: usize = if cfg!(miri) { 1 } else { 4000 };
-/// How long it yields before it sleeps. This exceeds the scan of a cached chunk: a thread that must wake up to pass its
-/// turn on makes the next one sleep too, and then every chunk costs a wake-up.
-const YIELDING: Duration = Duration::from_millis(if cfg!(miri) { 0 } else { 2 });
-
-/// The log, settings and counters of a partition while it is loaded.
-#[derive(Debug)]
-pub(crate) struct PartitionContext<'a> {
-    pub(crate) snapshot: &'a Arc<LogListing>,
-    pub(crate) context: &'a Context<'a>,
-    pub(crate) addresses: &'a Addresses,
-    pub(crate) start: &'a Start,
-    pub(crate) mappings: Mappings<'a>,
-    pub(crate) charge: Charge<'a>,
-    /// Keys in the map so far.
-    pub(crate) ids: AtomicUsize,
-    /// Bytes reported as progress.
-    pub(crate) walked: AtomicU64,
-    /// Samples of the bytes scanned and the keys found.
-    pub(crate) id_counts: Mutex<Vec<(u64, usize)>>,
-}
-
-impl PartitionContext<'_> {
-    /// The address at which the scan starts.
-    pub(crate) fn first_address(&self) -> u64 {
-        let log = self.snapshot;
-        let log_start = self.snapshot.log_start_offset();
-        let first =
-            (self.start.segment..log.segments.len()).find(|number| !is_below(log, *number, log_start));
-        first.map_or(0, |number| self.addresses.start(number) + self.start.entry(log, number).0)
-    }
+/// Scans a partition on this thread, and returns what `publish` makes of the result.
+///
+/// These are the three steps of every scan. The scheduler takes them itself only so that other threads can join the second.
+///
+/// # Errors
+/// The reason for refusing the partition, or the error of `publish`.
+pub(crate) fn scan_partition<B: MapBuilder, T>(
+    range: LogRange<'_>,
+    context: &Context<'_>,
+    publish: impl FnOnce(Finished<B::Built>) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let scan = PartitionScan::<B>::new(range, context)?;
+    let is_last = scan.work(&mut Worker::new(context));
+    debug_assert!(is_last, "no other thread has a chunk");
+    scan.finish(publish)
 }
 
 /// A partition while it is loaded.
@@ -75,84 +53,10 @@ pub(crate) struct PartitionScan<'a, B> {
     log_start: Offset,
     /// Active workers. A single one updates the table without atomics.
     workers: AtomicUsize,
-    state: Mutex<State>,
-    /// By segment, the chunk whose turn it is. It changes under `state`, and is polled without that lock.
-    turns: Vec<AtomicUsize>,
-    /// Notified when a segment advances.
-    turn: Condvar,
+    chunks: Chunks,
     open: Duration,
     scan_nanos: AtomicU64,
     index_nanos: AtomicU64,
-}
-
-#[derive(Debug, Default)]
-struct State {
-    chunks: Vec<Chunk>,
-    next: usize,
-    done: usize,
-    segments: Vec<Segment>,
-    /// The first segment with a problem. Later ones need not be read.
-    last_needed: usize,
-}
-
-/// A part of a segment that one worker takes.
-#[derive(Clone, Copy, Debug)]
-struct Chunk {
-    segment: usize,
-    /// Number in its segment.
-    number: usize,
-    from: u64,
-    until: u64,
-}
-
-/// How far a segment has been applied.
-#[derive(Debug)]
-struct Segment {
-    /// Where the applied batches end.
-    proven: u64,
-    tracker: OffsetTracker,
-    stats: PartitionStats,
-    end: End,
-}
-
-#[derive(Debug)]
-enum End {
-    /// In progress, or completed without a problem.
-    Open,
-    /// A batch cannot be used.
-    Problem,
-    Failed(Error),
-}
-
-impl State {
-    /// Whether nothing more is to be applied to a segment.
-    fn is_over(&self, segment: usize) -> bool {
-        segment > self.last_needed || !matches!(self.segments[segment].end, End::Open)
-    }
-
-    fn close(&mut self, segment: usize, end: End) {
-        let before = &mut self.segments[segment].end;
-        // A failed apply precedes the problem in the log, so it takes priority.
-        if matches!(before, End::Open) || matches!((&*before, &end), (End::Problem, End::Failed(_))) {
-            *before = end;
-        }
-        self.last_needed = self.last_needed.min(segment);
-    }
-}
-
-/// Wakes the threads that wait for a chunk whose worker panicked. The panic propagates to the caller.
-struct CloseOnPanic<'r, 'a, B> {
-    run: &'r PartitionScan<'a, B>,
-    segment: usize,
-}
-
-impl<B> Drop for CloseOnPanic<'_, '_, B> {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.run.state.lock().close(self.segment, End::Failed(Error::Cancelled));
-            self.run.turn.notify_all();
-        }
-    }
 }
 
 /// A loaded partition.
@@ -164,59 +68,17 @@ pub(crate) struct Finished<T> {
 }
 
 impl<'a, B: MapBuilder> PartitionScan<'a, B> {
-    pub(crate) fn new(
-        snapshot: &'a Arc<LogListing>,
-        context: &'a Context<'a>,
-        addresses: &'a Addresses,
-        start: &'a Start,
-    ) -> Result<Self, Error> {
+    pub(crate) fn new(range: LogRange<'a>, context: &'a Context<'a>) -> Result<Self, Error> {
         let begun = Instant::now();
-        let partition = PartitionContext {
-            snapshot,
-            context,
-            addresses,
-            start,
-            mappings: Mappings::new(
-                context.storage,
-                snapshot,
-                addresses,
-                B::keeps_mappings(snapshot, context),
-            ),
-            charge: Charge::new(context.budget, &snapshot.topic_partition, context.pool()),
-            ids: AtomicUsize::new(0),
-            walked: AtomicU64::new(0),
-            id_counts: Mutex::default(),
-        };
+        let partition = PartitionContext::new(range, context, B::keeps_mappings(range.snapshot, context));
         let builder = RwLock::new(Some(B::new(&partition)?));
-        let log_start = snapshot.log_start_offset();
-        let mut state = State { last_needed: snapshot.segments.len(), ..State::default() };
-        for (number, segment) in snapshot.segments.iter().enumerate() {
-            let (proven, offset) = start.entry(snapshot, number);
-            let stats = PartitionStats::default();
-            let tracker = OffsetTracker::from(offset);
-            state.segments.push(Segment { proven, tracker, stats, end: End::Open });
-            let is_covered = number < start.segment || proven > 0 && proven == segment.len;
-            if !is_covered && !is_below(snapshot, number, log_start) {
-                let boundaries = boundaries(segment, proven, context);
-                let untils = boundaries.iter().copied().skip(1).chain([segment.len]);
-                state.chunks.extend(
-                    boundaries.iter().zip(untils).enumerate().map(|(chunk, (&from, until))| Chunk {
-                        segment: number,
-                        number: chunk,
-                        from,
-                        until,
-                    }),
-                );
-            }
-        }
+        let chunks = Chunks::new(range, context);
         Ok(Self {
             partition,
             builder,
-            log_start,
+            log_start: range.snapshot.log_start_offset(),
             workers: AtomicUsize::new(0),
-            state: Mutex::new(state),
-            turns: snapshot.segments.iter().map(|_| AtomicUsize::new(0)).collect(),
-            turn: Condvar::new(),
+            chunks,
             open: begun.elapsed(),
             scan_nanos: AtomicU64::new(0),
             index_nanos: AtomicU64::new(0),
@@ -225,30 +87,17 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
 
     /// Whether any chunk is unclaimed.
     pub(crate) fn has_chunks(&self) -> bool {
-        let state = self.state.lock();
-        state.next < state.chunks.len()
+        self.chunks.has_unclaimed()
     }
 
-    /// Ids so far.
-    pub(crate) fn ids(&self) -> usize {
-        self.partition.ids.load(Ordering::Relaxed)
+    /// Keys so far, for the progress.
+    pub(crate) fn keys(&self) -> usize {
+        self.partition.keys.load(Ordering::Relaxed)
     }
 
-    /// Records the size of the published map.
-    pub(crate) fn published(&self, ids: usize) {
-        self.partition.charge.detach();
-        self.partition.ids.store(ids, Ordering::Relaxed);
-    }
-
-    /// Releases the memory budget of a refused partition.
-    pub(crate) fn refused(&self) {
-        self.partition.ids.store(0, Ordering::Relaxed);
-        self.partition.charge.release();
-    }
-
-    /// The segments.
-    pub(crate) fn snapshot(&self) -> &'a Arc<LogListing> {
-        self.partition.snapshot
+    /// Replaces that count, which includes deleted keys, with that of the published map.
+    pub(crate) fn set_keys(&self, keys: usize) {
+        self.partition.keys.store(keys, Ordering::Relaxed);
     }
 
     /// The mapped log.
@@ -260,63 +109,20 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
     /// [`finish`](Self::finish).
     pub(crate) fn work(&self, worker: &mut Worker<'_, B::Candidates>) -> bool {
         self.workers.fetch_add(1, Ordering::AcqRel);
-        let mut is_last = {
-            // The first worker finishes a partition without chunks.
-            let mut state = self.state.lock();
-            let is_empty = state.chunks.is_empty() && state.done == 0;
-            state.done += usize::from(is_empty);
-            is_empty
-        };
+        let mut is_last = self.chunks.claim_if_empty();
         let mut ahead = None;
         let mut source = None;
-        while let Some(chunk) = ahead.take().or_else(|| self.take()) {
-            let guard = CloseOnPanic { run: self, segment: chunk.segment };
+        while let Some(chunk) = ahead.take().or_else(|| self.chunks.take()) {
+            let guard = CloseOnPanic { chunks: &self.chunks, segment: chunk.segment };
             let result = self.chunk(chunk, worker, &mut source, &mut ahead);
             drop(guard);
             worker.direct.end();
-            // Errors in earlier chunks take priority.
-            let mut state = if result.is_err() { self.await_turn(chunk) } else { self.state.lock() };
-            if let Err(error) = result {
-                state.close(chunk.segment, End::Failed(error));
-            }
-            self.pass_turn(&state, chunk);
-            state.done += 1;
-            is_last |= state.done == state.chunks.len();
+            is_last |= self.chunks.complete(chunk, result);
         }
         drop(source);
         worker.leave();
         self.workers.fetch_sub(1, Ordering::AcqRel);
         is_last
-    }
-
-    fn take(&self) -> Option<Chunk> {
-        let mut state = self.state.lock();
-        let chunk = state.chunks.get(state.next).copied();
-        state.next += usize::from(chunk.is_some());
-        chunk
-    }
-
-    /// Waits for the earlier chunks of the segment. They were claimed first and never wait for later ones, so this
-    /// cannot deadlock.
-    fn await_turn(&self, chunk: Chunk) -> MutexGuard<'_, State> {
-        let _span = trace_span!("turn").entered();
-        let is_early = || self.turns[chunk.segment].load(Ordering::Relaxed) < chunk.number;
-        // The previous chunk is usually almost done, so spinning is faster than sleeping.
-        (0..POLLS).take_while(|_| is_early()).for_each(|_| std::hint::spin_loop());
-        if is_early() {
-            let begun = Instant::now();
-            while is_early() && begun.elapsed() < YIELDING {
-                std::thread::yield_now();
-            }
-        }
-        let mut state = self.state.lock();
-        self.turn.wait_while(&mut state, |state| is_early() && !state.is_over(chunk.segment));
-        state
-    }
-
-    fn pass_turn(&self, _locked: &MutexGuard<'_, State>, chunk: Chunk) {
-        self.turns[chunk.segment].fetch_max(chunk.number + 1, Ordering::Relaxed);
-        self.turn.notify_all();
     }
 
     /// Scans and applies one chunk. With io_uring, it claims the next chunk early to keep reads in flight. `open` is the
@@ -329,7 +135,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         ahead: &mut Option<Chunk>,
     ) -> Result<(), Error> {
         let PartitionContext { snapshot, context, addresses, start, .. } = self.partition;
-        if self.state.lock().is_over(chunk.segment) {
+        if self.chunks.lock().is_over(chunk.segment) {
             return Ok(());
         }
         let partition = snapshot.topic_partition.partition;
@@ -349,7 +155,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                 return Err(Error::Cancelled);
             }
             if context.io == IoUsed::Uring && ahead.is_none() && worker.direct.needs_next_segment() {
-                *ahead = self.take();
+                *ahead = self.chunks.take();
                 let segment = ahead.map(|next| (next, &snapshot.segments[next.segment]));
                 if let Some((next, segment)) = segment.filter(|(_, segment)| segment.len > 0) {
                     // An error recurs, and is reported, when that segment is scanned.
@@ -361,21 +167,22 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                 trace_span!("scan").in_scope(|| source.scan(&segment_context, worker, from, chunk.until))?;
             add_nanos(&self.scan_nanos, begun);
 
-            let mut state = self.await_turn(chunk);
-            if state.is_over(chunk.segment) {
+            let mut queue = self.chunks.await_turn(chunk);
+            if queue.is_over(chunk.segment) {
                 return Ok(());
             }
-            let segment = &mut state.segments[chunk.segment];
+            let segment = &mut queue.segments[chunk.segment];
             if !is_proven && segment.proven != from {
                 // The index entry was wrong. Scan again from the end of the previous batch.
-                (from, worker.scan.tracker) = (segment.proven, segment.tracker);
+                from = segment.proven;
+                worker.scan.tracker = segment.tracker;
                 is_proven = true;
                 continue;
             }
             if is_proven {
                 segment.tracker = worker.scan.tracker;
             } else if !segment.tracker.join(&worker.scan.tracker, &mut segment.stats) {
-                state.close(chunk.segment, End::Problem);
+                queue.close(chunk.segment, End::Problem);
                 return Ok(());
             }
             is_proven = true;
@@ -384,12 +191,12 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             segment.proven = end;
             if end >= chunk.until {
                 // The next chunk need not wait until this one is applied.
-                self.pass_turn(&state, chunk);
+                self.chunks.pass_turn(&queue, chunk);
             }
             if stop == Stop::Problem {
-                state.close(chunk.segment, End::Problem);
+                queue.close(chunk.segment, End::Problem);
             }
-            drop(state);
+            drop(queue);
 
             let begun = Instant::now();
             if let Some(builder) = &*self.builder.read() {
@@ -403,7 +210,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             }
             add_nanos(&self.index_nanos, begun);
             let walked = self.partition.walked.fetch_add(end - from, Ordering::Relaxed) + end - from;
-            self.partition.id_counts.lock().push((walked, self.ids()));
+            self.partition.key_counts.lock().push((walked, self.keys()));
             context.totals.add(end - from, worker.scan.stats.records);
             if stop == Stop::Problem {
                 return Ok(());
@@ -413,11 +220,28 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         if chunk.until == segment_context.len { source.check_not_shrunk() } else { Ok(()) }
     }
 
-    /// Combines the results of the segments. Call it once, after all chunks are done.
+    /// Completes the scan, and returns what `publish` makes of the result. Call it once, after all chunks are done. The map
+    /// stays charged to the memory budget only if both succeed.
     ///
     /// # Errors
-    /// The reason for refusing the partition.
-    pub(crate) fn finish(&self) -> Result<Finished<B::Built>, Error> {
+    /// The reason for refusing the partition, or the error of `publish`.
+    pub(crate) fn finish<T>(
+        &self,
+        publish: impl FnOnce(Finished<B::Built>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let published = self.combine().and_then(publish);
+        if published.is_ok() {
+            self.partition.charge.detach();
+        } else {
+            self.set_keys(0);
+            self.partition.charge.release();
+        }
+        published
+    }
+
+    /// Combines the results of the segments.
+    fn combine(&self) -> Result<Finished<B::Built>, Error> {
+        let begun = Instant::now();
         let PartitionContext { snapshot, context, .. } = self.partition;
         let result = self.join_segments().and_then(|slow_path| {
             let end = slow_path.scan.tracker.expected;
@@ -457,6 +281,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             open: self.open,
             scan: Duration::from_nanos(self.scan_nanos.load(Ordering::Relaxed)),
             index: Duration::from_nanos(self.index_nanos.load(Ordering::Relaxed)),
+            finish: begun.elapsed(),
             ..Phases::default()
         };
         Ok(Finished { built, stats, last_batch_end: scan.tracker.end })
@@ -465,7 +290,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
     /// Joins the segments in order, and switches to the slow path at the first problem.
     fn join_segments(&self) -> Result<SlowPath<'_, B>, Error> {
         let PartitionContext { snapshot, context, start, .. } = self.partition;
-        let segments = std::mem::take(&mut self.state.lock().segments);
+        let segments = std::mem::take(&mut self.chunks.lock().segments);
         let Some(builder) = self.builder.write().take() else { return Err(Error::Cancelled) };
         let mut slow_path = self.slow_path(builder, self.log_start);
         for (number, segment) in segments.into_iter().enumerate() {
@@ -542,40 +367,10 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         scan.stats.add(&start.stats);
         scan.tracker.end = start.last_batch_end;
         // The slow path takes no samples, and the earlier ones say nothing about a second pass.
-        partition.id_counts.lock().clear();
+        partition.key_counts.lock().clear();
         let meter = Meter::new(context.totals, &partition.walked);
         SlowPath { snapshot, context, partition, builder, scan, unapplied: None, log_start, meter }
     }
-}
-
-/// Whether a segment ends below the log start offset and only awaits deletion.
-fn is_below(snapshot: &LogListing, number: usize, log_start: Offset) -> bool {
-    snapshot.segments.get(number + 1).is_some_and(|next| next.base_offset <= log_start)
-}
-
-/// Where the chunks of a segment begin, the first at `from`.
-fn boundaries(segment: &SegmentInfo, from: u64, context: &Context<'_>) -> Vec<u64> {
-    let mut boundaries = vec![from];
-    let chunk_bytes = context.chunk_bytes as u64;
-    // Direct I/O reads a segment sequentially.
-    let is_whole = context.io == IoUsed::Uring || context.threads == 1;
-    if is_whole || segment.len - from < 2 * chunk_bytes || !segment.has_index {
-        return boundaries;
-    }
-    // An index that cannot be read gives no hints.
-    let path = segment.path.with_extension("index");
-    let Ok(file) = read_small(context.storage, &path, INDEX_BYTES_MAX) else { return boundaries };
-    // About 16 entries for each chunk are enough. An entry is a relative offset and a position.
-    let entries = file.as_chunks::<{ OffsetIndexEntry::BYTES }>().0;
-    let step = entries.len() as u64 / (16 * (segment.len / chunk_bytes));
-    for [_, _, _, _, position @ ..] in entries.iter().step_by(step.max(1) as usize) {
-        let position = u64::from(u32::from_be_bytes(*position));
-        let last = boundaries.last().copied().unwrap_or(0);
-        if (last.saturating_add(chunk_bytes)..segment.len).contains(&position) {
-            boundaries.push(position);
-        }
-    }
-    boundaries
 }
 
 fn add_nanos(total: &AtomicU64, since: Instant) {

@@ -1,9 +1,10 @@
 //! Scans the batches of a segment into candidates: the records that may be the newest of their keys.
 
+use std::fmt::Debug;
+use std::ops::Range;
 use std::path::Path;
 
 use super::error::ScanError;
-use super::map_builder::Candidates;
 use crate::batch::{Batch, BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record};
 use crate::error::Reason;
 use crate::hash::IdHasher;
@@ -45,10 +46,16 @@ impl<'a> SegmentContext<'a> {
     }
 }
 
+/// Bytes that a buffered [`Window`] has before the first batch to scan, unless the segment starts there.
+pub(crate) const WINDOW_LEAD: usize = 16;
+/// Arbitrary bytes that a buffered [`Window`] has after those of the segment. Like the lead, they only save a fast path a
+/// copy: a window of a mapping or of direct I/O may have neither.
+pub(crate) const WINDOW_SLACK: usize = 80 << 10;
+
 /// Bytes of a segment in memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Window<'a> {
-    /// Those after the first `len` are arbitrary. They let the fast path read ahead without a copy.
+    /// Those after the first `len` are arbitrary. A fast path may load them, but its result must not depend on them.
     pub(crate) bytes: &'a [u8],
     pub(crate) len: usize,
     /// The position of the first byte in the segment.
@@ -116,8 +123,66 @@ pub(crate) enum Stop {
     Problem,
 }
 
-/// A batch that cannot be used, and the id of the record in question.
+/// A batch that cannot be used, and the [name](Candidates::record_name) of the record in question.
 pub(crate) type BatchFailure = (ScanError, Option<Vec<u8>>);
+
+/// What the fast path did with the batches at a position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FastRead {
+    /// It read and counted at least one batch. The next one starts at `end`.
+    Accepted { end: usize },
+    /// It added and counted nothing. The slow path reads the next batch, and all others that start before `until`.
+    Declined { until: usize },
+}
+
+/// The records that one thread has read and not yet applied.
+pub(crate) trait Candidates: Debug + Default {
+    /// Bytes of copied records after which the candidates must be applied.
+    const COPIED_BYTES_MAX: usize = 4 << 20;
+    /// The most that a single thread scans before it applies, if that is less than a chunk. Several threads take whole
+    /// chunks, because each waits until the previous chunk is scanned.
+    const STEP_BYTES: usize = usize::MAX;
+    /// Whether the candidates refer to the scanned bytes. If not, a chunk can be read in pieces.
+    const NEEDS_WINDOW: bool = true;
+    /// Whether the log can be older than message format 2. The slow path converts such messages to batches.
+    const ACCEPTS_LEGACY: bool = true;
+
+    /// Reads batches that start within `positions` on the fast path, and counts them. Whatever this does not
+    /// accept goes to [`read_batch`](Self::read_batch).
+    ///
+    /// A batch starts at the first position. The last batch may end after the positions, but not after `window.len`.
+    fn read_fast(
+        scan: &mut Scan<'_, Self>,
+        segment: &SegmentContext<'_>,
+        window: Window<'_>,
+        positions: Range<usize>,
+    ) -> FastRead;
+
+    /// Reads and counts the records of a batch whose CRC and offsets are valid. After an error, no candidate was added.
+    fn read_batch(
+        scan: &mut Scan<'_, Self>,
+        batch: &Batch<'_>,
+        segment: &SegmentContext<'_>,
+        position: u64,
+        in_window: Option<(&[u8], usize)>,
+    ) -> Result<(), BatchFailure>;
+
+    /// The name that an error message gives to the record with this key.
+    fn record_name(_key: &[u8]) -> Option<&[u8]> {
+        None
+    }
+
+    fn len(&self) -> usize;
+
+    /// Whether the candidates should be applied now.
+    fn is_full(&self) -> bool;
+
+    /// Drops the candidates. Keeps the buffers.
+    fn clear(&mut self);
+
+    /// Drops whatever belongs to the current partition.
+    fn leave(&mut self) {}
+}
 
 /// A scanner with its candidates and statistics.
 #[derive(Debug)]
@@ -167,15 +232,17 @@ impl<'a, C: Candidates> Scan<'a, C> {
         let mut at = from;
         let mut slow_until = 0;
         while at < until {
-            // The slow path takes the first batch, so that the start of the next gap is known.
+            // The fast path checks neither the log start offset nor a gap before its first batch against `end`. So the slow
+            // path takes the batches below the log start offset, and the first batch, which sets `end`.
             let OffsetTracker { expected, end, .. } = self.tracker;
             if at >= slow_until && end == Some(expected) && expected >= segment.log_start.max(Offset(0)) {
-                let group = C::read_group(self, segment, window, at..until);
-                if group.is_rejected {
-                    slow_until = group.end;
-                } else if group.batches > 0 {
-                    at = group.end;
-                    continue;
+                match C::read_fast(self, segment, window, at..until) {
+                    FastRead::Accepted { end } => {
+                        debug_assert!(at < end && end <= window.len, "the fast path left its window");
+                        at = end;
+                        continue;
+                    }
+                    FastRead::Declined { until } => slow_until = until,
                 }
             }
             match self.next_batch(segment, window.log(), at, window.at + at as u64) {
@@ -225,7 +292,7 @@ impl<'a, C: Candidates> Scan<'a, C> {
         // The CRC comes first. It does not cover the base offset, but no field of a torn batch can be trusted.
         let batch = match frame.verify() {
             Ok(batch) => batch,
-            Err(mismatch) => return Err((mismatch.into(), self.first_id(frame))),
+            Err(mismatch) => return Err((mismatch.into(), self.first_record_name(frame))),
         };
         let base = frame.base_offset();
         let last = frame.last_offset();
@@ -316,11 +383,11 @@ impl<'a, C: Candidates> Scan<'a, C> {
         }
     }
 
-    /// The id of the first record of a batch with a wrong CRC, if readable. It is a hint for the error message.
-    fn first_id(&mut self, frame: &BatchFrame<'_>) -> Option<Vec<u8>> {
+    /// The name of the first record of a batch with a wrong CRC, if readable. It is a hint for the error message.
+    fn first_record_name(&mut self, frame: &BatchFrame<'_>) -> Option<Vec<u8>> {
         let batch = frame.without_crc_check();
         let record = batch.records(&mut self.decompressor, &self.rules.limits).ok()?.next()?.ok()?;
-        C::transactional_id(record.key?).map(<[u8]>::to_vec)
+        C::record_name(record.key?).map(<[u8]>::to_vec)
     }
 
     pub(crate) fn record_skip(&mut self, path: &Path, offset: Offset, position: u64, reason: String) {

@@ -8,10 +8,10 @@ use super::context::Context;
 use super::error::ScanError;
 use super::intact_batches::Inspection;
 use super::io_mode::IoUsed;
-use super::map_builder::{Candidates, MapBuilder, Scanned};
-use super::partition_scan::PartitionContext;
+use super::map_builder::{MapBuilder, Scanned};
+use super::partition_context::PartitionContext;
 use super::progress::Meter;
-use super::scan::{OffsetTracker, Scan, SegmentContext};
+use super::scan::{Candidates, OffsetTracker, Scan, SegmentContext};
 use crate::batch::BatchFrame;
 use crate::batch::legacy::LegacyMessage;
 use crate::error::{Error, Reason};
@@ -45,7 +45,7 @@ pub(crate) struct Problem {
     pub(crate) position: u64,
     /// Size of the batch in bytes, if its length field is plausible.
     pub(crate) size: Option<u64>,
-    pub(crate) transactional_id: Option<Vec<u8>>,
+    pub(crate) record_name: Option<Vec<u8>>,
 }
 
 impl<B: MapBuilder> SlowPath<'_, B> {
@@ -86,7 +86,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
                 offset: segment.base_offset,
                 position: 0,
                 size: None,
-                transactional_id: None,
+                record_name: None,
             };
             if !self.context.rules.lenient {
                 return Err(self.refusal(&reader, index, problem));
@@ -117,12 +117,12 @@ impl<B: MapBuilder> SlowPath<'_, B> {
                             self.meter.add(size, self.scan.stats.records - records);
                             continue;
                         }
-                        Err((fault, transactional_id)) => Problem {
+                        Err((fault, record_name)) => Problem {
                             fault,
                             offset: frame.base_offset(),
                             position,
                             size: Some(size),
-                            transactional_id,
+                            record_name,
                         },
                     }
                 }
@@ -135,7 +135,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
                         }
                         Err(fault) => {
                             let offset = message.offset();
-                            Problem { fault, offset, position, size: Some(size), transactional_id: None }
+                            Problem { fault, offset, position, size: Some(size), record_name: None }
                         }
                     }
                 }
@@ -144,7 +144,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
                     offset: self.scan.tracker.expected,
                     position,
                     size: None,
-                    transactional_id: None,
+                    record_name: None,
                 },
             };
             if let Some(tail) = self.tolerable_tail(&mut inspection, &reader, index, &problem)? {

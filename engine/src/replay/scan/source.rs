@@ -1,127 +1,23 @@
-//! The bytes of a partition's segments during its load, and the keys in them.
+//! The bytes of a partition's segments during its load.
 
 use std::io::ErrorKind;
-use std::sync::OnceLock;
 
 use super::buffer::ReadBuffer;
 use super::context::Context;
 use super::direct::Direct;
 use super::io_mode::IoUsed;
-use super::map_builder::Candidates;
-use super::scan::{Scan, SegmentContext, Stop, Window};
-use crate::batch::{FramePrefix, HEADER_LEN, read_varint, read_varlong};
+use super::mappings::{Mappings, UNBUFFERED};
+use super::scan::{Candidates, Scan, SegmentContext, Stop, WINDOW_LEAD, Window};
+use crate::batch::{FramePrefix, HEADER_LEN};
 use crate::error::Error;
-use crate::io::{Region, Storage};
-use crate::log::{Addresses, LogListing, SegmentInfo};
-use crate::replay::index::{BatchHead, Keys};
-use crate::segment::{Access, SegmentReader};
-use crate::transaction_log::{Key, decode_utf8};
+use crate::io::Region;
+use crate::log::{LogListing, SegmentInfo};
+use crate::segment::SegmentReader;
 
-/// For an open file whose own buffer is not used, and so not allocated.
-const UNBUFFERED: Access = Access::Positioned { buffer_bytes: 0 };
-
-const STRIDE: u64 = 1 << 20;
 /// The size of a positioned read, if a chunk can be read in pieces. The buffer then stays in the L2 cache.
 const PIECE_BYTES: u64 = 226 << 10;
 /// Bytes read past the end of a chunk, for the batch that crosses it.
 const OVERLAP: u64 = 1 << 10;
-
-/// A partition's segments, each mapped on first use.
-#[derive(Debug)]
-pub(crate) struct Mappings<'a> {
-    storage: &'a dyn Storage,
-    snapshot: &'a LogListing,
-    addresses: &'a Addresses,
-    /// Empty unless keys are compared in the log.
-    kept: Vec<OnceLock<Region>>,
-    /// The rest of the segment from every multiple of [`STRIDE`], to resolve most addresses without a search.
-    strides: Vec<OnceLock<Region>>,
-}
-
-impl<'a> Mappings<'a> {
-    pub(crate) fn new(
-        storage: &'a dyn Storage,
-        snapshot: &'a LogListing,
-        addresses: &'a Addresses,
-        are_kept: bool,
-    ) -> Self {
-        let kept = snapshot.segments.iter().filter(|_| are_kept).map(|_| OnceLock::new()).collect();
-        let strides =
-            vec![OnceLock::new(); if are_kept { snapshot.bytes().div_ceil(STRIDE) as usize } else { 0 }];
-        Self { storage, snapshot, addresses, kept, strides }
-    }
-
-    /// Whether keys can be compared in the log.
-    pub(crate) fn are_kept(&self) -> bool {
-        !self.kept.is_empty()
-    }
-
-    /// Opens a segment and maps its listed length.
-    pub(crate) fn open(&self, number: usize) -> Result<(SegmentReader, Region), Error> {
-        let SegmentInfo { path, base_offset, len, .. } = &self.snapshot.segments[number];
-        let open = |access| SegmentReader::open(self.storage, path, *base_offset, *len, access);
-        let kept = self.kept.get(number);
-        if let Some(region) = kept.and_then(OnceLock::get) {
-            return Ok((open(UNBUFFERED)?, region.clone()));
-        }
-        let reader = open(Access::Mapped)?;
-        let region = reader.mapped().unwrap_or_else(|| Region::from(Vec::new()));
-        let region = kept.map_or_else(|| region.clone(), |kept| kept.get_or_init(|| region.clone()).clone());
-        let start = self.addresses.start(number);
-        for stride in start.div_ceil(STRIDE)..(start + region.len() as u64).div_ceil(STRIDE) {
-            let Some(slot) = self.strides.get(stride as usize) else { break };
-            slot.get_or_init(|| region.slice((stride * STRIDE - start) as usize..));
-        }
-        Ok((reader, region))
-    }
-
-    /// The log from an address to the end of its segment, if it is mapped.
-    #[inline(always)]
-    fn at(&self, address: u64) -> &[u8] {
-        let (segment, position) = self.addresses.locate(address);
-        let region = self.kept.get(segment).and_then(OnceLock::get);
-        region.and_then(|region| region.get(position as usize..)).unwrap_or_default()
-    }
-}
-
-impl Keys for Mappings<'_> {
-    #[inline(always)]
-    fn from(&self, address: u64) -> &[u8] {
-        self.at(address)
-    }
-
-    #[inline(always)]
-    fn head(&self, address: u64) -> Option<&BatchHead> {
-        let stride = self.strides.get((address / STRIDE) as usize)?;
-        let at = (address % STRIDE) as usize;
-        match stride.get().and_then(|bytes| bytes.get(at..at + size_of::<BatchHead>())) {
-            Some(head) => head.first_chunk(),
-            None => self.at(address).first_chunk(),
-        }
-    }
-
-    #[cold]
-    fn is(&self, address: u64, id: &[u8]) -> bool {
-        let Some((stored, len)) = only_id(self.at(address)) else { return false };
-        stored.get(..len).is_some_and(|stored| stored == id || decode_utf8(stored).as_bytes() == id)
-    }
-}
-
-/// The bytes from the id of the first record of a validated, uncompressed batch, and the id's length.
-#[inline(always)]
-pub(crate) fn only_id(batch: &[u8]) -> Option<(&[u8], usize)> {
-    let mut rest = batch.get(HEADER_LEN..)?;
-    read_varint(&mut rest)?;
-    rest = rest.get(1..)?;
-    read_varlong(&mut rest)?;
-    read_varint(&mut rest)?;
-    let key_len = read_varint(&mut rest)?;
-    let key = rest.get(..usize::try_from(key_len).ok()?)?;
-    match Key::parse(key) {
-        Ok(Key::TransactionalId(id)) => Some((&rest[4..], id.len())),
-        _ => None,
-    }
-}
 
 /// A worker's buffers, reused from chunk to chunk.
 #[derive(Debug)]
@@ -243,8 +139,8 @@ impl<'a> Source<'a> {
                 .min(end.saturating_add(piece_bytes))
                 .max(needed)
                 .max(end);
-            // The fast path may read a few bytes before a batch.
-            let start = end.saturating_sub(16) & !63;
+            // The kernel copies faster from the start of a cache line.
+            let start = end.saturating_sub(WINDOW_LEAD as u64) & !63;
             buffer.begin(start);
             let window = buffer.fill_window(self.reader.file(), (filled - start) as usize);
             let window = window.map_err(Error::io("read", &self.segment.path))?;
@@ -278,88 +174,5 @@ impl<'a> Source<'a> {
     /// Checks that the file was not truncated during the scan.
     pub(crate) fn check_not_shrunk(&self) -> Result<(), Error> {
         self.reader.check_not_shrunk()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::batch::{BatchBuilder, NewRecord};
-    use crate::hash::IdHasher;
-    use crate::io::memory::MemoryStorage;
-    use crate::log::RecoveryState;
-    use crate::machine::cpu::CpuKind;
-    use crate::machine::lines::Lines;
-    use crate::replay::index::{ApplyContext, CandidateList, Extent, Index, Mark, Newest, Side};
-    use crate::transaction_log::encode_key;
-    use crate::types::{Offset, TopicPartition};
-
-    /// Whether the index finds the ids at `address` and in `batch` equal when their hashes collide.
-    fn is_same_id(cpu: CpuKind, keys: &Mappings<'_>, address: u64, batch: &[u8]) -> bool {
-        let (window, len) = only_id(batch).unwrap();
-        let mut list = CandidateList::default();
-        for address in [address, 1 << 30] {
-            list.push(window, len, 0, Newest::new(address, Mark::Tombstone)).unwrap();
-        }
-        let mut index = Index::new(0, Lines::zeroed).unwrap();
-        let hasher = &IdHasher::new(false, cpu);
-        let side = &Side::default();
-        let extent = &mut Extent::default();
-        let with = ApplyContext { hasher, long_ids: &list.long_ids, keys, side, extent };
-        assert_eq!(index.apply_exclusive(list.candidates(), with), 2);
-        index.len() == 1
-    }
-
-    /// Ids that are alike in all but one byte or in their length, in batches whose lengths take one byte or two.
-    #[test]
-    fn keys_are_equal_only_if_their_ids_are() {
-        let mut ids: Vec<Vec<u8>> = [0, 1, 20, 58, 59, 60, 61, 90].map(|len| vec![b'x'; len]).to_vec();
-        ids.extend([20usize, 60, 90].map(|len| [vec![b'x'; len - 1], vec![b'y']].concat()));
-        ids.push(b"yxxxxxxxxxxxxxxxxxxx".to_vec());
-        let mut batches = Vec::new();
-        for id in &ids {
-            for value in [None, Some(&[0; 10][..]), Some(&[0; 200])] {
-                // With a horizon the record's time is relative to that, and takes two bytes.
-                for horizon in [None, Some(5)] {
-                    let mut key = Vec::new();
-                    encode_key(id, &mut key).unwrap();
-                    let mut builder = BatchBuilder::new(Offset(0));
-                    horizon.into_iter().for_each(|horizon| {
-                        builder.delete_horizon(horizon);
-                    });
-                    builder
-                        .push(&NewRecord { timestamp: 700, key: Some(&key), value, headers: &[] })
-                        .unwrap();
-                    batches.push((id, builder.build().unwrap()));
-                }
-            }
-        }
-        let storage = MemoryStorage::new();
-        let bytes: Vec<u8> = batches.iter().flat_map(|(_, batch)| batch.clone()).chain([0; 64]).collect();
-        let path = std::path::PathBuf::from("/t-0/00000000000000000000.log");
-        let len = bytes.len() as u64;
-        storage.write(&path, bytes);
-        let snapshot = LogListing {
-            topic_partition: TopicPartition { topic: "t".to_owned(), partition: 0 },
-            directory: "/t-0".into(),
-            segments: vec![SegmentInfo { base_offset: Offset(0), path, len, has_index: false }],
-            log_start_checkpoint: None,
-            recovery: RecoveryState::default(),
-        };
-        let addresses = Addresses::of(&snapshot).unwrap();
-        let mappings = Mappings::new(&storage, &snapshot, &addresses, true);
-        mappings.open(0).unwrap();
-        let step = if cfg!(miri) { 11 } else { 1 };
-        for cpu in CpuKind::all() {
-            let mut address = 0;
-            for (older, older_batch) in &batches {
-                for (id, batch) in batches.iter().step_by(step) {
-                    let is = is_same_id(cpu, &mappings, address, batch);
-                    assert_eq!(is, older == id, "{} and {} bytes", older.len(), id.len());
-                    assert_eq!(mappings.is(address, id), older == id);
-                }
-                address += older_batch.len() as u64;
-            }
-        }
     }
 }

@@ -1,7 +1,6 @@
 //! The point in a log at which a scan starts.
 
 use crate::log::LogListing;
-use crate::replay::checkpoint::Header;
 use crate::replay::stats::PartitionStats;
 use crate::types::Offset;
 
@@ -17,18 +16,6 @@ pub(crate) struct Start {
 }
 
 impl Start {
-    /// The end of the part that a checkpoint covers.
-    pub(crate) fn after(header: &Header) -> Self {
-        let mut stats = PartitionStats::default();
-        stats.counters().into_iter().zip(header.counters).for_each(|(counter, count)| *counter = count);
-        Self {
-            segment: header.segments.len().saturating_sub(1),
-            position: header.segments.last().map_or(0, |last| last.len),
-            last_batch_end: header.last_batch_end,
-            stats,
-        }
-    }
-
     /// The position and the lowest offset at which the scan enters a segment.
     pub(crate) fn entry(&self, log: &LogListing, segment: usize) -> (u64, Offset) {
         let base_offset = log.segments[segment].base_offset;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use parking_lot::{Mutex, RwLock};
 
 use super::candidates::IdCandidates;
+use super::memory;
 use crate::error::Error;
 use crate::log::LogListing;
 use crate::replay::index::{ApplyContext, Form, Index, Side};
@@ -45,14 +46,14 @@ impl MapBuilder for IndexBuilder {
     fn new(partition: &PartitionContext<'_>) -> Result<Self, Error> {
         let PartitionContext { snapshot, context, start, .. } = *partition;
         let capacity =
-            initial_capacity(snapshot, start).max(context.budget.likely_ids(start.remaining(snapshot)));
+            initial_capacity(snapshot, start).max(context.budget.likely_keys(start.remaining(snapshot)));
         let is_empty = start.remaining(snapshot) == 0;
         let form = if is_empty || context.can_keep_mappings(snapshot) {
             Form::InLog
         } else {
             form_with_notes(context)
         };
-        let index = partition.charge.renew(form, capacity)?;
+        let index = memory::new_index(&partition.charge, form, capacity)?;
         Ok(Self {
             index: RwLock::new(index),
             side: Side::default(),
@@ -94,15 +95,15 @@ impl MapBuilder for IndexBuilder {
             if !left.is_empty() {
                 // Another thread may have grown the table already.
                 self.change(partition, |index| match index.size() == size {
-                    true if index.is_arena_full() => charge.grow_arena(index),
-                    true => charge.grow(index, expected(partition, index.len())),
+                    true if index.is_arena_full() => memory::grow_arena(charge, index),
+                    true => memory::grow(charge, index, expected(partition, index.len())),
                     false => Ok(()),
                 })?;
             }
         }
         let index = read();
-        partition.ids.store(index.len(), Ordering::Relaxed);
-        charge.set(&index, &self.side)?;
+        partition.keys.store(index.len(), Ordering::Relaxed);
+        memory::charge_for(charge, &index, &self.side)?;
         let wants_notes = self.wants_notes(&index, candidates, context);
         let has_notes = |index: &Index| index.form() != Form::InLog;
         if !mappings.are_kept() || wants_notes == has_notes(&index) && !index.is_arena_full() {
@@ -111,8 +112,8 @@ impl MapBuilder for IndexBuilder {
         drop(index);
         self.change(partition, |index| {
             match (self.wants_notes(index, candidates, context), has_notes(index)) {
-                (true, false) => charge.start_notes(index, form_with_notes(context)),
-                (true, true) if index.is_arena_full() => charge.grow_arena(index),
+                (true, false) => memory::start_notes(charge, index, form_with_notes(context)),
+                (true, true) if index.is_arena_full() => memory::grow_arena(charge, index),
                 (false, true) => self.give_up_notes(index, partition),
                 _ => Ok(()),
             }
@@ -120,7 +121,7 @@ impl MapBuilder for IndexBuilder {
     }
 
     fn finish(mut self, partition: &PartitionContext<'_>) -> Result<(Index, Side), Error> {
-        let index = partition.charge.trim(self.index.into_inner(), &mut self.side)?;
+        let index = memory::trim(&partition.charge, self.index.into_inner(), &mut self.side)?;
         partition.context.budget.loaded(index.len(), partition.start.remaining(partition.snapshot));
         Ok((index, self.side))
     }
@@ -141,7 +142,7 @@ impl IndexBuilder {
     fn give_up_notes(&self, index: &mut Index, partition: &PartitionContext<'_>) -> Result<(), Error> {
         self.has_given_up.store(true, Ordering::Relaxed);
         index.end_notes();
-        partition.charge.set(index, &self.side)
+        memory::charge_for(&partition.charge, index, &self.side)
     }
 
     /// Changes the table, unless another thread is about to. If that fails, it first does without optional notes.
@@ -169,7 +170,7 @@ fn expected(partition: &PartitionContext<'_>, ids: usize) -> usize {
     if walked / 512 > ids as u64 {
         return 0;
     }
-    let half = partition.id_counts.lock().iter().rfind(|(at, _)| *at <= walked / 2).copied();
+    let half = partition.key_counts.lock().iter().rfind(|(at, _)| *at <= walked / 2).copied();
     let Some((half_at, half_ids)) = half.filter(|(at, _)| *at > 0) else { return 0 };
     // If ids repeat, the second half added fewer than the first. Extrapolate that decline.
     let first = half_ids as f64;

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::fast_path::{Group, Input, ReadGroup, Scratch};
+use super::fast_path::{Input, ReadRun, RunResult, Scratch};
 use super::tombstones::ReadTombstones;
 use crate::batch::{Batch, Compression, Record};
 use crate::error::Reason;
 use crate::replay::index::{CandidateList, Extent, Mark, Newest, Side, SideRecord};
-use crate::replay::scan::{BatchFailure, Candidates, OffsetTracker, Scan, ScanError, SegmentContext, Window};
+use crate::replay::scan::{
+    BatchFailure, Candidates, FastRead, OffsetTracker, Scan, ScanError, SegmentContext, Window,
+};
 use crate::replay::stats::UnknownKind;
 use crate::transaction_log::{Key, Value, decode_utf8};
 use crate::types::Offset;
@@ -47,34 +49,30 @@ impl Candidates for IdCandidates {
     const NEEDS_WINDOW: bool = false;
     const ACCEPTS_LEGACY: bool = false;
 
-    fn read_group(
+    fn read_fast(
         scan: &mut Scan<'_, Self>,
         segment: &SegmentContext<'_>,
         Window { bytes: window, at: window_at, len }: Window<'_>,
         positions: Range<usize>,
-    ) -> Group {
+    ) -> FastRead {
         let Scan { rules, hasher, found: Self { list, scratch, .. }, stats, tracker, .. } = scan;
         let input = Input { window, address: segment.address + window_at, hasher, list };
+        // A segment holds offsets below its base offset plus 2³¹.
         let offsets = tracker.expected.0..=segment.base_offset.0.saturating_add(1 << 31) - 1;
-        let group = rules.cpu.run(ReadGroup {
-            input,
-            len,
-            positions,
-            offsets,
-            scratch: scratch.get_or_insert_default(),
-        });
-        if group.batches > 0 && !group.is_rejected {
-            let [expected, expected_before] = group.next_offsets.map(Offset);
-            let batches = group.batches as u64;
-            stats.batches += batches;
-            stats.records += batches;
-            stats.tombstones += group.tombstones;
-            stats.odd_values += group.odd_values;
-            stats.gaps += group.gaps;
-            stats.gap_offsets += expected.0.abs_diff(tracker.expected.0) - batches;
-            *tracker = OffsetTracker { expected, expected_before, end: Some(expected), ..*tracker };
-        }
-        group
+        let scratch = scratch.get_or_insert_default();
+        let run = match rules.cpu.run(ReadRun { input, len, positions, offsets, scratch }) {
+            RunResult::Accepted(run) => run,
+            RunResult::Declined { until } => return FastRead::Declined { until },
+        };
+        let [expected, expected_before] = run.next_offsets.map(Offset);
+        stats.batches += run.batches;
+        stats.records += run.batches;
+        stats.tombstones += run.tombstones;
+        stats.odd_values += run.odd_values;
+        stats.gaps += run.gaps;
+        stats.gap_offsets += expected.0.abs_diff(tracker.expected.0) - run.batches;
+        *tracker = OffsetTracker { expected, expected_before, end: Some(expected), ..*tracker };
+        FastRead::Accepted { end: run.end }
     }
 
     fn read_batch(
@@ -125,7 +123,7 @@ impl Candidates for IdCandidates {
         .inspect_err(|_| scan.found.list.truncate(before))
     }
 
-    fn transactional_id(key: &[u8]) -> Option<&[u8]> {
+    fn record_name(key: &[u8]) -> Option<&[u8]> {
         match Key::parse(key).ok()? {
             Key::TransactionalId(id) => Some(id),
             Key::Unknown { .. } => None,

@@ -71,7 +71,7 @@ impl Tail {
 }
 
 /// Reads one group of single-record batches.
-pub(crate) struct ReadGroup<'a> {
+pub(crate) struct ReadRun<'a> {
     pub(crate) input: Input<'a>,
     /// The bytes of the window that belong to the segment.
     pub(crate) len: usize,
@@ -82,14 +82,22 @@ pub(crate) struct ReadGroup<'a> {
     pub(crate) scratch: &'a mut Scratch,
 }
 
-/// The result of [`ReadGroup`].
-#[derive(Debug, Default)]
-pub(crate) struct Group {
+/// The result of [`ReadRun`].
+#[derive(Debug)]
+pub(crate) enum RunResult {
+    Accepted(Run),
+    /// No candidate was added. The slow path must read the next batch, and all others that start before `until`.
+    Declined {
+        until: usize,
+    },
+}
+
+/// At least one batch, all valid.
+#[derive(Debug)]
+pub(crate) struct Run {
     /// The position after the last batch.
     pub(crate) end: usize,
-    /// The slow path must read these batches. No candidate was added, and the counts do not apply.
-    pub(crate) is_rejected: bool,
-    pub(crate) batches: usize,
+    pub(crate) batches: u64,
     pub(crate) tombstones: u64,
     pub(crate) odd_values: u64,
     pub(crate) gaps: u64,
@@ -97,66 +105,79 @@ pub(crate) struct Group {
     pub(crate) next_offsets: [i64; 2],
 }
 
-impl Work for ReadGroup<'_> {
-    type Output = Group;
+impl Work for ReadRun<'_> {
+    type Output = RunResult;
 
     #[inline(always)]
-    fn run<C: Cpu>(self, cpu: C) -> Group {
+    fn run<C: Cpu>(self, cpu: C) -> RunResult {
         let Self { input: Input { window, address, hasher, list }, len, positions, offsets, scratch } = self;
         let Scratch { batches, tail, recent, batch_bytes } = scratch;
         let rest = &window[positions.start..len];
         if single_header_on(rest, cpu).is_none() {
-            return Group::default();
+            return RunResult::Declined { until: positions.start };
         }
         fault_ahead(rest, 0);
+
+        // The first batch is at `LEAD` in the view. Near the start of a window, `view_at` wraps below zero. The view is then a
+        // copy, and adding a position in it to `view_at` wraps back.
         let view_at = positions.start.wrapping_sub(LEAD);
-        let len = rest.len().min(SPAN);
+        let log_end = LEAD + rest.len().min(SPAN);
         let view: &View = match window.get(view_at..).and_then(<[u8]>::first_chunk) {
             Some(view) => view,
             None => tail.view(rest, address + positions.start as u64),
         };
         let until = LEAD + positions.len();
         let ahead = Ahead::new(*batch_bytes);
+
+        // 1. Headers, offsets and record framing.
         let ((end, ahead), order) = cpu.call(
             #[inline(always)]
-            || (batches.find(cpu, view, until, LEAD + len, ahead), batches.gaps(*offsets.start())),
+            || (batches.find(cpu, view, until, log_end, ahead), batches.gaps(*offsets.start())),
         );
+        debug_assert!(end <= log_end);
         let singles = batches.singles();
         let tombstones = batches.tombstones;
         *batch_bytes = end / singles.len().max(1);
-        let rejected = Group { end: end.wrapping_add(view_at), is_rejected: true, ..Group::default() };
+        let end = end.wrapping_add(view_at);
+        let declined = RunResult::Declined { until: end };
+        // The offsets rise, so only the last one can be too large.
         let Some((gaps, next_offsets)) = order.filter(|(_, next)| next[0].wrapping_sub(1) <= *offsets.end())
         else {
-            return rejected;
+            return declined;
         };
+
+        // 2. CRCs.
         let Some(ahead) = cpu.call(
             #[inline(always)]
             || checksums::check(cpu, view, batches, ahead),
         ) else {
-            return rejected;
+            return declined;
         };
+
+        // 3. Values.
         let Some((odd_values, ahead)) = cpu.call(
             #[inline(always)]
             || values::count_odd(view, batches, ahead),
         ) else {
-            return rejected;
+            return declined;
         };
+
+        // 4. Candidates. This is the first step that changes anything outside the scratch memory.
         let before = list.used();
         let address = address.wrapping_add(view_at as u64);
         if recent.add(cpu, Records { view, address, singles, hasher, ahead }, list).is_none() {
             // An id is not UTF-8. The slow path adds the merged records again, to no effect.
             list.truncate(before);
-            return rejected;
+            return declined;
         }
-        Group {
-            is_rejected: false,
-            batches: singles.len(),
+        RunResult::Accepted(Run {
+            end,
+            batches: singles.len() as u64,
             tombstones,
             odd_values,
             gaps,
             next_offsets,
-            ..rejected
-        }
+        })
     }
 }
 
@@ -180,22 +201,25 @@ mod tests {
         let list = &mut CandidateList::default();
         let len = window.len();
         let input = Input { window, address: 0, hasher, list };
-        let group =
-            hasher.cpu().run(ReadGroup { input, len, positions: 0..1, offsets: 0..=i64::MAX - 1, scratch });
-        let mut size = group.end;
-        if list.candidates().is_empty() {
-            let frame = &BatchFrame::parse(window).ok()?.0;
-            frame.verify().ok().filter(|_| frame.records_count() > 1 && !frame.is_control())?;
-            let input = Input { window, address: 0, hasher, list };
-            size = hasher.cpu().run(ReadTombstones { input, frame, at: 0 }).then_some(frame.size())?;
-        } else {
-            assert_eq!(group.next_offsets, [i64::from_be_bytes(*window.first_chunk()?) + 1, 0]);
-        }
+        let read = ReadRun { input, len, positions: 0..1, offsets: 0..=i64::MAX - 1, scratch };
+        let (size, is_odd) = match hasher.cpu().run(read) {
+            RunResult::Accepted(run) => {
+                assert_eq!(run.next_offsets, [i64::from_be_bytes(*window.first_chunk()?) + 1, 0]);
+                (run.end, run.odd_values > 0)
+            }
+            RunResult::Declined { .. } => {
+                assert!(list.candidates().is_empty());
+                let frame = &BatchFrame::parse(window).ok()?.0;
+                frame.verify().ok().filter(|_| frame.records_count() > 1 && !frame.is_control())?;
+                let input = Input { window, address: 0, hasher, list };
+                hasher.cpu().run(ReadTombstones { input, frame, at: 0 }).then_some((frame.size(), false))?
+            }
+        };
         let candidates = list.candidates();
         let long_ids = &list.long_ids;
         assert!(candidates.iter().all(|found| found.hash == hasher.hash(found.id(long_ids))));
         let records = candidates.iter().map(|found| (found.id(long_ids).to_vec(), found.newest.mark()));
-        Some((records.collect(), size, group.odd_values > 0))
+        Some((records.collect(), size, is_odd))
     }
 
     fn slow_path(bytes: &[u8]) -> Option<Parsed> {

@@ -37,7 +37,7 @@ pub(super) const TOPIC_COUNT_AT: usize = 17;
 
 /// The bytes of a group. The size is fixed and has slack, so a 16-bit position plus a few one-byte lengths needs no bounds
 /// check. Lengths are checked against their batch after they were followed.
-pub(crate) type View = [u8; (1 << 16) + (16 << 10)];
+pub(super) type View = [u8; (1 << 16) + (16 << 10)];
 
 #[inline(always)]
 pub(super) fn bytes<const N: usize>(view: &[u8], at: usize) -> &[u8; N] {

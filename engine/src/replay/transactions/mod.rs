@@ -5,10 +5,10 @@ mod candidates;
 mod checksums;
 mod fast_path;
 mod framing;
+mod keys_in_log;
+mod memory;
 mod recent;
 mod tombstones;
 mod values;
 
 pub(super) use builder::IndexBuilder;
-pub(super) use fast_path::Group;
-pub(super) use framing::View;

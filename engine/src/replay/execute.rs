@@ -1,0 +1,227 @@
+//! The second step of a load: running the scheduler on the plan's threads, and collecting its outcomes on the calling thread.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Barrier};
+use std::time::{Duration, Instant};
+
+use crossbeam::channel::{self, Receiver, RecvTimeoutError};
+use rayon::ThreadPool;
+use tracing::span::EnteredSpan;
+
+use super::log_kind::{LogKind, Summary};
+use super::observer::{Observer, Progress};
+use super::plan::Plan;
+use super::replayed_partition::Identity;
+use super::scan::{Budget, Cancel, Context, Mappings, ScanConfig, Totals};
+use super::scheduler::{Published, Scheduler};
+use super::threads::{for_each_on_pool, map_on_threads, with_pool};
+use crate::error::Error;
+use crate::hash::IdHasher;
+
+/// A second look at an outcome, with the mapped log of its scan if that is still the loaded one.
+type Revisit<O> = fn(&O, Option<&Mappings<'_>>, &Cancel);
+
+/// What the caller does with the outcomes during the load.
+pub(super) struct Callbacks<'a, O> {
+    /// Gets the progress.
+    pub(super) observer: &'a mut dyn Observer,
+    /// Tells the observer of an outcome as soon as it is published.
+    pub(super) announce: fn(&mut dyn Observer, &O),
+    /// Runs for each outcome on the load's threads, after all are published and before the log is released.
+    pub(super) revisit: Option<Revisit<O>>,
+}
+
+/// The result of [`execute`].
+pub(super) struct Executed<O> {
+    /// One for each job, by partition number.
+    pub(super) outcomes: Vec<O>,
+    /// Time from the start of the load until the last was published.
+    pub(super) elapsed: Duration,
+    pub(super) peak_map_bytes: u64,
+}
+
+/// Loads or refuses every partition of a plan. `preparing` is ended when the threads have work.
+///
+/// # Errors
+/// [`Error::Threads`], [`Error::Cancelled`].
+pub(super) fn execute<K: LogKind>(
+    kind: &K,
+    plan: &Plan<'_>,
+    callbacks: Callbacks<'_, K::Outcome>,
+    cancel: &Cancel,
+    preparing: EnteredSpan,
+) -> Result<Executed<K::Outcome>, Error> {
+    let settings = plan.settings;
+    let context = Context {
+        storage: &*settings.storage,
+        io: plan.io,
+        rules: ScanConfig { lenient: settings.lenient, limits: settings.limits.clone(), cpu: plan.cpu },
+        hasher: &Arc::new(IdHasher::new(settings.identity == Identity::Hash, plan.cpu)),
+        threads: plan.threads,
+        segments: plan.jobs.iter().map(|job| job.segments().count()).sum(),
+        chunk_bytes: settings.chunk_bytes,
+        budget: &Budget::new(settings.memory_budget),
+        cancel,
+        is_abandoned: &AtomicBool::new(false),
+        totals: &Totals::default(),
+    };
+    let job_contexts: Vec<_> = plan.jobs.iter().map(|job| job.context(&context)).collect();
+    let scheduler = Scheduler::new(kind, &plan.jobs, &context, &job_contexts, plan.started);
+
+    let bytes_total = plan.bytes();
+    let is_open_log = settings.open_log.is_some();
+    if !is_open_log {
+        let partitions = plan.jobs.len();
+        tracing::info!(partitions, bytes = bytes_total, threads = plan.threads, io = plan.io.name(), cpu = %plan.cpu.path(), "loading");
+    }
+    // Starting a pool takes longer than scanning a short tail.
+    let is_short = plan.threads == 1 && (is_open_log || plan.is_covered) && callbacks.revisit.is_none();
+    let mut collector = Collector {
+        plan,
+        context: &context,
+        scheduler: &scheduler,
+        callbacks,
+        bytes_total,
+        // A standby loads the tail of its log again and again.
+        logs_outcomes: !(is_short && is_open_log),
+        published: Vec::with_capacity(plan.jobs.len()),
+        elapsed: Duration::ZERO,
+    };
+    if is_short {
+        collector.run_without_pool()?;
+    } else {
+        let mut preparing = Some(preparing);
+        with_pool(plan.threads, &mut |workers| collector.run_on_pool(workers, preparing.take()))?;
+    }
+
+    let Collector { mut published, elapsed, .. } = collector;
+    debug_assert_eq!(published.len(), plan.jobs.len(), "each job has one outcome");
+    published.sort_unstable_by_key(|published| plan.jobs[published.job].topic_partition.partition);
+    let outcomes = published.into_iter().map(|published| published.outcome).collect();
+    Ok(Executed { outcomes, elapsed, peak_map_bytes: context.budget.peak() })
+}
+
+/// The calling thread's part of a load.
+struct Collector<'a, 's, 'c, K: LogKind> {
+    plan: &'a Plan<'a>,
+    context: &'a Context<'a>,
+    scheduler: &'a Scheduler<'s, K>,
+    callbacks: Callbacks<'c, K::Outcome>,
+    bytes_total: u64,
+    logs_outcomes: bool,
+    published: Vec<Published<K::Outcome>>,
+    /// When the last outcome arrived.
+    elapsed: Duration,
+}
+
+impl<K: LogKind> Collector<'_, '_, '_, K> {
+    /// Runs the scheduler on every thread of a pool, and reports while it runs.
+    fn run_on_pool(&mut self, workers: &ThreadPool, preparing: Option<EnteredSpan>) -> Result<(), Error> {
+        let scheduler = self.scheduler;
+        let is_abandoned = self.context.is_abandoned;
+        workers.in_place_scope(|scope| {
+            // If the observer panics, the workers stop early.
+            let _abandon = SetOnDrop(is_abandoned);
+            // The channel closes when the last worker is done.
+            let (sender, receiver) = channel::unbounded();
+            // A thread that helps with a table must not start a second loop. A broadcast cannot be stolen, and the barrier
+            // lets each thread take its own before there is anything to help with.
+            let all_running = Barrier::new(self.plan.threads);
+            scope.spawn_broadcast(move |_, _| {
+                all_running.wait();
+                scheduler.load(&sender);
+            });
+            drop(preparing);
+            self.receive_until_closed(&receiver);
+        });
+        self.check_not_cancelled()?;
+        self.report_progress();
+
+        if let Some(revisit) = self.callbacks.revisit {
+            let published = &self.published;
+            let cancel = self.context.cancel;
+            for_each_on_pool(workers, published.len(), &|number| {
+                let published = &published[number];
+                revisit(&published.outcome, scheduler.mappings(published), cancel);
+            });
+            self.check_not_cancelled()?;
+        }
+        Ok(())
+    }
+
+    /// Runs the scheduler on this thread, and reports afterwards.
+    fn run_without_pool(&mut self) -> Result<(), Error> {
+        let scheduler = self.scheduler;
+        let (sender, receiver) = channel::unbounded();
+        // With nothing to scan, the work for a partition is like that of listing it.
+        let loops =
+            if self.plan.is_covered { self.plan.settings.listing_threads(self.plan.jobs.len()) } else { 1 };
+        map_on_threads(&vec![(); loops], loops, |()| scheduler.load(&sender));
+        receiver.try_iter().for_each(|published| self.receive(published));
+        self.check_not_cancelled()?;
+        self.report_progress();
+        Ok(())
+    }
+
+    fn receive_until_closed(&mut self, receiver: &Receiver<Published<K::Outcome>>) {
+        let interval = self.plan.settings.progress_interval;
+        let mut reported = Instant::now();
+        loop {
+            match receiver.recv_timeout(interval.saturating_sub(reported.elapsed())) {
+                Ok(published) => self.receive(published),
+                Err(RecvTimeoutError::Timeout) => {
+                    self.report_progress();
+                    reported = Instant::now();
+                }
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+        }
+    }
+
+    fn receive(&mut self, published: Published<K::Outcome>) {
+        self.elapsed = self.plan.started.elapsed();
+        // After a cancellation, a refusal says nothing about its partition.
+        if !self.context.cancel.is_cancelled() {
+            if self.logs_outcomes {
+                log_outcome(K::summary(&published.outcome));
+            }
+            (self.callbacks.announce)(self.callbacks.observer, &published.outcome);
+        }
+        self.published.push(published);
+    }
+
+    fn report_progress(&mut self) {
+        let totals = self.context.totals;
+        self.callbacks.observer.progress(&Progress {
+            bytes: totals.bytes.load(Ordering::Relaxed),
+            bytes_total: self.bytes_total,
+            records: totals.records.load(Ordering::Relaxed),
+            ids: self.scheduler.keys(),
+            partitions: self.published.len(),
+            partitions_total: self.plan.jobs.len(),
+            elapsed: self.plan.started.elapsed(),
+            cache: self.plan.cache,
+        });
+    }
+
+    fn check_not_cancelled(&self) -> Result<(), Error> {
+        if self.context.cancel.is_cancelled() { Err(Error::Cancelled) } else { Ok(()) }
+    }
+}
+
+fn log_outcome(summary: Summary<'_>) {
+    let partition = summary.partition;
+    match summary.result {
+        Ok((ids, stats)) => tracing::info!(%partition, ids, stats.records, ?stats.elapsed, "loaded"),
+        Err(error) => tracing::warn!(%partition, %error, "refused"),
+    }
+}
+
+/// Sets a flag on drop.
+struct SetOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}

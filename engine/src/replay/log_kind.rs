@@ -1,0 +1,43 @@
+//! What a load needs to know about one kind of log.
+
+use std::sync::Arc;
+
+use super::job::Job;
+use super::scan::{Context, Finished, MapBuilder};
+use super::stats::PartitionStats;
+use crate::error::Error;
+use crate::log::LogListing;
+use crate::types::TopicPartition;
+
+/// A kind of log, with the settings that only it has.
+pub(super) trait LogKind: Sync {
+    /// Fills the map during the scan.
+    type Builder: MapBuilder;
+    /// The map as it is queried.
+    type Map;
+    /// A loaded or refused partition, as the caller gets it.
+    type Outcome: Send + Sync;
+
+    /// The topic that is loaded by default.
+    const TOPIC: &str;
+
+    /// Makes a scan's result ready for queries.
+    fn map(
+        &self,
+        finished: Finished<<Self::Builder as MapBuilder>::Built>,
+        job: &Job<'_>,
+        log: &Arc<LogListing>,
+        context: &Context<'_>,
+    ) -> Result<(Self::Map, PartitionStats), Error>;
+
+    fn outcome(&self, job: &Job<'_>, result: Result<(Self::Map, PartitionStats), Error>) -> Self::Outcome;
+
+    fn summary(outcome: &Self::Outcome) -> Summary<'_>;
+}
+
+/// An outcome without its map.
+pub(super) struct Summary<'a> {
+    pub(super) partition: &'a TopicPartition,
+    /// The number of live keys and the statistics, or the reason for refusing the partition.
+    pub(super) result: Result<(usize, &'a PartitionStats), &'a Error>,
+}

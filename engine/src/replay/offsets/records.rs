@@ -1,0 +1,209 @@
+//! Reads any batch of `__consumer_offsets` into updates.
+//!
+//! The table has three kinds of keys, all in Kafka's format:
+//!
+//! | key | value | deleted by |
+//! |---|---|---|
+//! | an offset commit's, as record type 1 | the commit | its tombstone |
+//! | a classic group's, for a group of any type | the record type, and the value of a classic group | the tombstone of the group |
+//! | a member's, for the other types of group | none | its tombstone |
+
+use std::ops::Range;
+
+use super::candidates::OffsetCandidates;
+use super::fast_path::ReadBatches;
+use super::table::{Effect, Update};
+use super::transactions::Event;
+use crate::batch::{Batch, ControlRecord, Record};
+use crate::error::Reason;
+use crate::hash::IdHasher;
+use crate::offsets_log::tables::group_record;
+use crate::offsets_log::{
+    ClassicGroup, FormatError, GroupType, Key, OffsetCommit, OffsetKey, encode_group_key,
+};
+use crate::replay::scan::{BatchFailure, Candidates, FastRead, Scan, ScanError, SegmentContext, Window};
+use crate::replay::stats::UnknownKind;
+use crate::transaction_log::decode_utf8;
+use crate::types::Offset;
+
+/// The record types of the members of consumer, share and streams groups.
+const MEMBER_RECORDS: [i16; 3] = [5, 10, 19];
+
+/// Whether a record about a group decides its type or deletes it, and so replaces any classic metadata.
+pub(crate) fn replaces_group(record_type: i16, value: Option<&[u8]>) -> bool {
+    value.is_some() || GroupType::of_record(record_type).map(GroupType::main_record) == Some(record_type)
+}
+
+impl OffsetCandidates {
+    /// Copies a key and the parts of a value, and returns their update.
+    fn copy(
+        &mut self,
+        hasher: &IdHasher,
+        offset: Offset,
+        key: impl FnOnce(&mut Vec<u8>) -> Result<(), FormatError>,
+        value: Option<[&[u8]; 2]>,
+    ) -> Result<Update, ScanError> {
+        let key_at = self.copied.len();
+        // Replacing malformed UTF-8 makes a name up to three times as long.
+        key(&mut self.copied).map_err(|fault| undecodable(offset, "key", fault))?;
+        let value_at = self.copied.len();
+        value.into_iter().flatten().for_each(|part| self.copied.extend_from_slice(part));
+        if u32::try_from(self.copied.len()).is_err() {
+            return Err(ScanError::Unsupported("more than 4 GiB of records in one batch".to_owned()));
+        }
+        Ok(Update {
+            hash: hasher.hash(&self.copied[key_at..value_at]),
+            offset,
+            key_at: key_at as u32,
+            key_len: (value_at - key_at) as u32,
+            value_len: (self.copied.len() - value_at) as u32,
+            gap: 0,
+            is_copied: true,
+            effect: if value.is_some() { Effect::Commit } else { Effect::Delete },
+        })
+    }
+}
+
+fn undecodable(offset: Offset, part: &'static str, fault: FormatError) -> ScanError {
+    match fault {
+        FormatError::Version(version) => ScanError::Unsupported(format!(
+            "the value of the record at offset {offset} has version {version}, which Kafka 4.4 does not define"
+        )),
+        _ => Reason::GroupRecord { offset, part, fault }.into(),
+    }
+}
+
+/// Checks a record whose key is `stored`, parsed as `key`. An error names the part that a load cannot read.
+pub(crate) fn check_record(
+    key: Key<'_>,
+    stored: &[u8],
+    value: Option<&[u8]>,
+) -> Result<(), (&'static str, FormatError)> {
+    let bad_value = |fault| ("value", fault);
+    match key {
+        Key::Offset(_) => value.map_or(Ok(()), OffsetCommit::check).map_err(bad_value),
+        Key::Group { record_type, .. } => {
+            let Some((key_table, value_table)) = group_record(record_type) else { return Ok(()) };
+            key_table.visit(0, &stored[2..], &mut ()).map_err(|fault| ("key", fault))?;
+            let check = |value| match GroupType::of_record(record_type) {
+                // The map decodes it later, and must not fail then.
+                Some(GroupType::Classic) => ClassicGroup::parse(value).map(drop),
+                _ => value_table.check_value(value),
+            };
+            value.map_or(Ok(()), check).map_err(bad_value)
+        }
+        Key::Unknown { .. } => Ok(()),
+    }
+}
+
+fn read_record(scan: &mut Scan<'_, OffsetCandidates>, record: &Record<'_>) -> Result<(), ScanError> {
+    let offset = record.offset;
+    let value = record.value;
+    let found = &mut scan.found;
+    let stored = record.key.ok_or(Reason::NullKey(offset))?;
+    let key = Key::parse(stored).map_err(|fault| undecodable(offset, "key", fault))?;
+    check_record(key, stored, value).map_err(|(part, fault)| undecodable(offset, part, fault))?;
+    match key {
+        Key::Offset(OffsetKey { group, topic, partition }) => {
+            let group = decode_utf8(group);
+            let topic = decode_utf8(topic);
+            let key = OffsetKey { group: group.as_bytes(), topic: topic.as_bytes(), partition };
+            let update =
+                found.copy(scan.hasher, offset, |out| key.encode(out), value.map(|value| [value, &[]]))?;
+            found.updates.push(update);
+        }
+        Key::Group { record_type, group } => {
+            let group_type = GroupType::of_record(record_type);
+            if replaces_group(record_type, value) {
+                let key = |out: &mut Vec<u8>| encode_group_key(decode_utf8(group).as_bytes(), out);
+                let classic = value.filter(|_| group_type == Some(GroupType::Classic)).unwrap_or_default();
+                let update = found.copy(scan.hasher, offset, key, value.map(|_| [&stored[..2], classic]))?;
+                found.group_updates.push(update);
+            }
+            if MEMBER_RECORDS.contains(&record_type) {
+                let key = |out: &mut Vec<u8>| {
+                    out.extend_from_slice(stored);
+                    Ok(())
+                };
+                let update = found.copy(scan.hasher, offset, key, value.map(|_| Default::default()))?;
+                found.group_updates.push(update);
+            }
+            found.group_records += 1;
+        }
+        Key::Unknown { record_type } => {
+            scan.note_unknown(offset, UnknownKind::Key(record_type));
+            return Ok(());
+        }
+    }
+    scan.stats.tombstones += u64::from(value.is_none());
+    Ok(())
+}
+
+impl Candidates for OffsetCandidates {
+    /// The records are read again when they are applied, so they should still be in the L2 cache.
+    const STEP_BYTES: usize = 256 << 10;
+
+    fn read_fast(
+        scan: &mut Scan<'_, Self>,
+        segment: &SegmentContext<'_>,
+        window: Window<'_>,
+        positions: Range<usize>,
+    ) -> FastRead {
+        let last_offset = Offset(segment.base_offset.0.saturating_add(i32::MAX.into()));
+        scan.rules.cpu.run(ReadBatches { scan, window: window.log(), positions, last_offset })
+    }
+
+    fn read_batch(
+        scan: &mut Scan<'_, Self>,
+        batch: &Batch<'_>,
+        segment: &SegmentContext<'_>,
+        position: u64,
+        _: Option<(&[u8], usize)>,
+    ) -> Result<(), BatchFailure> {
+        let frame = batch.frame();
+        let found = &scan.found;
+        let before =
+            (found.updates.len(), found.group_updates.len(), found.events.len(), found.group_records);
+        let read = scan.each_record(batch, segment, position, |scan, record| {
+            if !frame.is_control() {
+                return read_record(scan, record).map_err(|fault| (fault, None));
+            }
+            let control = ControlRecord::parse(record).map_err(|fault| {
+                (Reason::Records(format!("the record at offset {}: {fault}", record.offset)).into(), None)
+            })?;
+            let producer_id = frame.producer_id();
+            scan.found
+                .events
+                .extend(control.marker.map(|end| Event::Marker { producer_id, committed: end.committed }));
+            Ok(())
+        });
+        let found = &mut scan.found;
+        match read {
+            Ok(()) if frame.is_control() => scan.stats.control_batches += 1,
+            Ok(()) => found.end_batch(frame, before.0),
+            Err(_) => {
+                found.updates.truncate(before.0);
+                found.group_updates.truncate(before.1);
+                found.events.truncate(before.2);
+                found.group_records = before.3;
+            }
+        }
+        read
+    }
+
+    fn len(&self) -> usize {
+        self.updates.len() + self.group_updates.len() + self.events.len()
+    }
+
+    fn is_full(&self) -> bool {
+        self.copied.len() >= Self::COPIED_BYTES_MAX
+    }
+
+    fn clear(&mut self) {
+        self.updates.clear();
+        self.group_updates.clear();
+        self.copied.clear();
+        self.events.clear();
+        self.group_records = 0;
+    }
+}

@@ -1,0 +1,189 @@
+//! The first step of a load: which partitions to scan, from where, in which order, and how. It reads no batch, except to
+//! check a checkpoint or to find the durable end of a log.
+
+use std::ops::ControlFlow;
+use std::time::Instant;
+
+use super::job::{Job, Origin};
+use super::query::OpenLog;
+use super::scan::{Cancel, IoChoice, IoUsed, io_mode};
+use super::settings::{Order, Settings};
+use super::threads::map_on_threads;
+use crate::error::Error;
+use crate::io::{Cache, Storage};
+use crate::log::{LogListing, SegmentInfo};
+use crate::log_dir::{Cluster, LogDir, PartitionDir};
+use crate::machine::cpu::CpuKind;
+use crate::types::TopicPartition;
+
+/// Everything that is decided before the scan.
+pub(super) struct Plan<'a> {
+    pub(super) settings: &'a Settings,
+    pub(super) topic: &'a str,
+    pub(super) directories: &'a [LogDir],
+    /// In the order in which they are started.
+    pub(super) jobs: Vec<Job<'a>>,
+    pub(super) cpu: CpuKind,
+    pub(super) cache: Cache,
+    pub(super) io: IoUsed,
+    pub(super) threads: usize,
+    /// Whether another process held the lock of a directory.
+    pub(super) is_locked: bool,
+    /// Whether checkpoints or an earlier load leave nothing to scan.
+    pub(super) is_covered: bool,
+    pub(super) started: Instant,
+}
+
+impl<'a> Plan<'a> {
+    pub(super) fn new(
+        settings: &'a Settings,
+        topic: &'a str,
+        cpu: CpuKind,
+        directories: &'a [LogDir],
+        started: Instant,
+        cancel: &Cancel,
+    ) -> Result<Self, Error> {
+        let locked = directories.iter().find(|directory| directory.is_held() && !settings.is_own);
+        if let (IoChoice::Mmap, Some(locked)) = (settings.io, locked) {
+            return Err(Error::HeldByBroker { path: locked.root().to_path_buf() });
+        }
+        let is_locked = locked.is_some();
+
+        let mut jobs = match &settings.open_log {
+            Some(log) => vec![list_open_log(settings, log, started, cancel)],
+            None => list_partitions(settings, topic, directories, cancel)?,
+        };
+        sort(&mut jobs, settings);
+        let cache = sample_cache(&*settings.storage, &mut jobs);
+
+        let bytes_to_scan: u64 = jobs.iter().map(Job::bytes).sum();
+        let is_covered = bytes_to_scan == 0 && jobs.iter().all(|job| job.base.end.is_resumed());
+        // At most one thread per chunk. Each partition can end with a partial one.
+        let whole_chunks = usize::try_from(bytes_to_scan / settings.chunk_bytes as u64).unwrap_or(usize::MAX);
+        let chunks = whole_chunks.saturating_add(jobs.len());
+        let threads = if is_covered { 1 } else { settings.threads.get().min(chunks) };
+
+        let storage: &dyn Storage = settings.open_log.as_ref().map_or(&*settings.storage, |log| &log.files);
+        let paths = jobs.iter().flat_map(Job::segments).map(|segment| segment.path.as_path());
+        let io = io_mode::choose(settings.io, cache, is_locked, storage, paths, threads)?;
+        Ok(Self {
+            settings,
+            topic,
+            directories,
+            jobs,
+            cpu,
+            cache,
+            io,
+            threads,
+            is_locked,
+            is_covered,
+            started,
+        })
+    }
+
+    /// The size of all segments, including what is not scanned.
+    pub(super) fn bytes(&self) -> u64 {
+        self.jobs.iter().filter_map(|job| Some(job.snapshot.as_ref()?.bytes())).sum()
+    }
+}
+
+fn list_open_log<'a>(settings: &Settings, log: &'a OpenLog, started: Instant, cancel: &Cancel) -> Job<'a> {
+    let LogListing { topic_partition, directory, .. } = log.whole();
+    let partition = PartitionDir { topic_partition: topic_partition.clone(), path: directory.clone() };
+    let mut job = Job::list(Origin::Open(log), &partition, Ok(Vec::new()), started);
+    resume(settings, &mut job, cancel);
+    job
+}
+
+/// The requested partitions of a topic, by number.
+fn list_partitions<'a>(
+    settings: &Settings,
+    topic: &str,
+    directories: &'a [LogDir],
+    cancel: &Cancel,
+) -> Result<Vec<Job<'a>>, Error> {
+    let cluster = Cluster::new(directories)?;
+    let requested = settings.partitions.as_ref();
+    let is_wanted = |name: &&TopicPartition| {
+        name.topic == topic && requested.is_none_or(|numbers| numbers.contains(&name.partition))
+    };
+    let found: Vec<_> = cluster.partitions().filter(is_wanted).collect();
+    let mut missing = requested.cloned().unwrap_or_default();
+    missing.retain(|number| !found.iter().any(|name| name.partition == *number));
+    missing.sort_unstable();
+    if found.is_empty() || !missing.is_empty() {
+        let paths = settings.paths.clone();
+        return Err(Error::NoPartitions { topic: topic.to_owned(), partitions: missing, paths });
+    }
+    let list = |name| {
+        let _span = tracing::trace_span!("list").entered();
+        let begun = Instant::now();
+        let ((log_dir, partition), notices) = match cluster.authoritative(name) {
+            Ok(replica) => ((replica.dir, replica.partition), Ok(replica.notices)),
+            Err(error) => (cluster.replicas(name)[0], Err(error)),
+        };
+        let origin = Origin::Directory {
+            log_dir,
+            is_own: settings.is_own,
+            durable_only: settings.durable_only,
+            until: settings.until.get(&name.partition).copied(),
+        };
+        let mut job = Job::list(origin, partition, notices, begun);
+        resume(settings, &mut job, cancel);
+        job
+    };
+    Ok(map_on_threads(&found, settings.listing_threads(found.len()), |name| list(*name)))
+}
+
+/// Lets a job skip what an earlier load or else a checkpoint covers.
+fn resume(settings: &Settings, job: &mut Job<'_>, cancel: &Cancel) {
+    let earlier = settings.earlier.as_ref().and_then(|earlier| earlier.map());
+    if let Some(base) = earlier.and_then(|map| job.base_after(map)) {
+        job.base = base;
+        return;
+    }
+    let pace = |_| if cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+    let may_map = matches!(settings.io, IoChoice::Auto | IoChoice::Mmap);
+    job.resume_checkpoint(&settings.checkpoints, may_map, settings.lenient, &pace);
+}
+
+/// Puts the jobs in the order in which they are to start. Ties go by partition number.
+fn sort(jobs: &mut [Job<'_>], settings: &Settings) {
+    jobs.sort_unstable_by_key(|job| {
+        let number = job.topic_partition.partition;
+        let rank = match (settings.order, &settings.partitions) {
+            (Order::LargestFirst, _) => u64::MAX - job.bytes(),
+            (Order::SmallestFirst, _) => job.bytes(),
+            (Order::AsGiven, Some(given)) => {
+                given.iter().take_while(|other| **other != number).count() as u64
+            }
+            (Order::AsGiven, None) => 0,
+        };
+        (rank, number)
+    });
+}
+
+/// Samples page cache residency, and charges the time to the sampled partitions.
+fn sample_cache(storage: &dyn Storage, jobs: &mut [Job<'_>]) -> Cache {
+    let mut files: Vec<(usize, SegmentInfo)> = Vec::new();
+    for (number, job) in jobs.iter().enumerate() {
+        files.extend(job.segments().map(|segment| (number, segment.clone())));
+    }
+    let (sampled, samples) = io_mode::samples(files.len());
+    let mut found = None;
+    for (number, segment) in sampled.map(|file| &files[file]) {
+        let begun = Instant::now();
+        let cache = io_mode::residency(storage, &segment.path, segment.len, samples);
+        jobs[*number].open += begun.elapsed();
+        if cache == Cache::Mixed || found.is_some_and(|found| found != cache) {
+            return Cache::Mixed;
+        }
+        found = Some(cache);
+    }
+    match found {
+        Some(cache) => cache,
+        // The tail of a resumed partition is not sampled.
+        None if jobs.iter().any(|job| job.base.end.is_resumed()) => Cache::Mixed,
+        None => Cache::Warm,
+    }
+}

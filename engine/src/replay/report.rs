@@ -1,0 +1,103 @@
+//! The third step of a load: its result, and the public form of that for each kind of log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::execute::Executed;
+use super::offsets::{LoadedOffsets, OffsetsPartition};
+use super::plan::Plan;
+use super::replayed_partition::{Identity, Loaded, ReplayedPartition};
+use super::scan::IoUsed;
+use crate::error::Error;
+use crate::io::Cache;
+use crate::log_dir::{LogDir, Notice};
+use crate::machine::cpu::CpuKind;
+
+/// The result of a load of any kind. [`Loaded`] documents the fields.
+pub(super) struct Report<O> {
+    topic: String,
+    partitions: Vec<O>,
+    notices: Vec<Notice>,
+    threads: usize,
+    io: IoUsed,
+    cache: Cache,
+    identity: Identity,
+    cpu: CpuKind,
+    peak_map_bytes: u64,
+    is_moving: bool,
+    lenient: bool,
+    elapsed: Duration,
+    decoding: Duration,
+}
+
+impl<O> Report<O> {
+    pub(super) fn new(plan: &Plan<'_>, executed: Executed<O>) -> Result<Self, Error> {
+        Ok(Self {
+            topic: plan.topic.to_owned(),
+            partitions: executed.outcomes,
+            notices: plan.directories.iter().flat_map(LogDir::notices).cloned().collect(),
+            threads: plan.threads,
+            io: plan.io,
+            cache: plan.cache,
+            identity: plan.settings.identity,
+            cpu: plan.cpu,
+            peak_map_bytes: executed.peak_map_bytes,
+            is_moving: is_moving(plan)?,
+            lenient: plan.settings.lenient,
+            elapsed: executed.elapsed,
+            decoding: plan.started.elapsed().saturating_sub(executed.elapsed),
+        })
+    }
+}
+
+/// Whether another process held a directory when the load began, or holds one now.
+fn is_moving(plan: &Plan<'_>) -> Result<bool, Error> {
+    if plan.is_locked || plan.settings.is_own {
+        return Ok(plan.is_locked);
+    }
+    for directory in plan.directories {
+        if directory.is_held_now()? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+impl Report<Arc<ReplayedPartition>> {
+    pub(super) fn into_loaded(self) -> Loaded {
+        Loaded {
+            topic: self.topic,
+            partitions: self.partitions,
+            notices: self.notices,
+            threads: self.threads,
+            io: self.io,
+            cache: self.cache,
+            identity: self.identity,
+            crc: self.cpu.crc_name(),
+            cpu: self.cpu.path(),
+            peak_map_bytes: self.peak_map_bytes,
+            is_moving: self.is_moving,
+            lenient: self.lenient,
+            elapsed: self.elapsed,
+            decoding: self.decoding,
+        }
+    }
+}
+
+impl Report<OffsetsPartition> {
+    pub(super) fn into_loaded_offsets(self) -> LoadedOffsets {
+        LoadedOffsets {
+            topic: self.topic,
+            partitions: self.partitions,
+            notices: self.notices,
+            threads: self.threads,
+            io: self.io,
+            cache: self.cache,
+            cpu: self.cpu.path(),
+            peak_map_bytes: self.peak_map_bytes,
+            is_moving: self.is_moving,
+            lenient: self.lenient,
+            elapsed: self.elapsed,
+        }
+    }
+}

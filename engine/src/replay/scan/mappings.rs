@@ -1,0 +1,82 @@
+//! The memory mappings of a partition's segments during its load.
+
+use std::sync::OnceLock;
+
+use crate::error::Error;
+use crate::io::{Region, Storage};
+use crate::log::{Addresses, LogListing, SegmentInfo};
+use crate::segment::{Access, SegmentReader};
+
+/// For an open file whose own buffer is not used, and so not allocated.
+pub(super) const UNBUFFERED: Access = Access::Positioned { buffer_bytes: 0 };
+
+const STRIDE: u64 = 1 << 20;
+
+/// A partition's segments, each mapped on first use.
+#[derive(Debug)]
+pub(crate) struct Mappings<'a> {
+    storage: &'a dyn Storage,
+    snapshot: &'a LogListing,
+    addresses: &'a Addresses,
+    /// Empty unless keys are compared in the log.
+    kept: Vec<OnceLock<Region>>,
+    /// The rest of the segment from every multiple of [`STRIDE`], to resolve most addresses without a search.
+    strides: Vec<OnceLock<Region>>,
+}
+
+impl<'a> Mappings<'a> {
+    pub(crate) fn new(
+        storage: &'a dyn Storage,
+        snapshot: &'a LogListing,
+        addresses: &'a Addresses,
+        are_kept: bool,
+    ) -> Self {
+        let kept = snapshot.segments.iter().filter(|_| are_kept).map(|_| OnceLock::new()).collect();
+        let strides =
+            vec![OnceLock::new(); if are_kept { snapshot.bytes().div_ceil(STRIDE) as usize } else { 0 }];
+        Self { storage, snapshot, addresses, kept, strides }
+    }
+
+    /// Whether keys can be compared in the log.
+    pub(crate) fn are_kept(&self) -> bool {
+        !self.kept.is_empty()
+    }
+
+    /// Opens a segment and maps its listed length.
+    pub(crate) fn open(&self, number: usize) -> Result<(SegmentReader, Region), Error> {
+        let SegmentInfo { path, base_offset, len, .. } = &self.snapshot.segments[number];
+        let open = |access| SegmentReader::open(self.storage, path, *base_offset, *len, access);
+        let kept = self.kept.get(number);
+        if let Some(region) = kept.and_then(OnceLock::get) {
+            return Ok((open(UNBUFFERED)?, region.clone()));
+        }
+        let reader = open(Access::Mapped)?;
+        let region = reader.mapped().unwrap_or_else(|| Region::from(Vec::new()));
+        let region = kept.map_or_else(|| region.clone(), |kept| kept.get_or_init(|| region.clone()).clone());
+        let start = self.addresses.start(number);
+        for stride in start.div_ceil(STRIDE)..(start + region.len() as u64).div_ceil(STRIDE) {
+            let Some(slot) = self.strides.get(stride as usize) else { break };
+            slot.get_or_init(|| region.slice((stride * STRIDE - start) as usize..));
+        }
+        Ok((reader, region))
+    }
+
+    /// The log from an address to the end of its segment, if it is mapped.
+    #[inline(always)]
+    pub(crate) fn at(&self, address: u64) -> &[u8] {
+        let (segment, position) = self.addresses.locate(address);
+        let region = self.kept.get(segment).and_then(OnceLock::get);
+        region.and_then(|region| region.get(position as usize..)).unwrap_or_default()
+    }
+
+    /// The first `N` bytes of [`at`](Self::at), if there are that many.
+    #[inline(always)]
+    pub(crate) fn first_at<const N: usize>(&self, address: u64) -> Option<&[u8; N]> {
+        let stride = self.strides.get((address / STRIDE) as usize)?;
+        let at = (address % STRIDE) as usize;
+        match stride.get().and_then(|bytes| bytes.get(at..at + N)) {
+            Some(first) => first.first_chunk(),
+            None => self.at(address).first_chunk(),
+        }
+    }
+}

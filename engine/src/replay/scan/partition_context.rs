@@ -1,0 +1,69 @@
+//! The input and the counters of one partition's scan.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+
+use parking_lot::Mutex;
+
+use super::budget::Charge;
+use super::context::Context;
+use super::mappings::Mappings;
+use super::start::Start;
+use crate::log::{Addresses, LogListing};
+use crate::types::Offset;
+
+/// The part of a log that is to be scanned: from `start` to the listed end.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogRange<'a> {
+    pub(crate) snapshot: &'a Arc<LogListing>,
+    pub(crate) addresses: &'a Addresses,
+    pub(crate) start: &'a Start,
+}
+
+/// The log, settings and counters of a partition while it is loaded.
+#[derive(Debug)]
+pub(crate) struct PartitionContext<'a> {
+    pub(crate) snapshot: &'a Arc<LogListing>,
+    pub(crate) context: &'a Context<'a>,
+    pub(crate) addresses: &'a Addresses,
+    pub(crate) start: &'a Start,
+    pub(crate) mappings: Mappings<'a>,
+    pub(crate) charge: Charge<'a>,
+    /// Keys in the map so far.
+    pub(crate) keys: AtomicUsize,
+    /// Bytes reported as progress.
+    pub(crate) walked: AtomicU64,
+    /// Samples of the bytes scanned and the keys found.
+    pub(crate) key_counts: Mutex<Vec<(u64, usize)>>,
+}
+
+impl<'a> PartitionContext<'a> {
+    pub(super) fn new(range: LogRange<'a>, context: &'a Context<'a>, keeps_mappings: bool) -> Self {
+        let LogRange { snapshot, addresses, start } = range;
+        Self {
+            snapshot,
+            context,
+            addresses,
+            start,
+            mappings: Mappings::new(context.storage, snapshot, addresses, keeps_mappings),
+            charge: Charge::new(context.budget, &snapshot.topic_partition, context.pool()),
+            keys: AtomicUsize::new(0),
+            walked: AtomicU64::new(0),
+            key_counts: Mutex::default(),
+        }
+    }
+
+    /// The address at which the scan starts.
+    pub(crate) fn first_address(&self) -> u64 {
+        let log = self.snapshot;
+        let log_start = self.snapshot.log_start_offset();
+        let first =
+            (self.start.segment..log.segments.len()).find(|number| !is_below(log, *number, log_start));
+        first.map_or(0, |number| self.addresses.start(number) + self.start.entry(log, number).0)
+    }
+}
+
+/// Whether a segment ends below the log start offset and only awaits deletion.
+pub(super) fn is_below(snapshot: &LogListing, number: usize, log_start: Offset) -> bool {
+    snapshot.segments.get(number + 1).is_some_and(|next| next.base_offset <= log_start)
+}

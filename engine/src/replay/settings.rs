@@ -1,0 +1,108 @@
+//! The settings of a load, as [`Replay`](super::Replay) collects and documents them.
+
+use std::collections::BTreeMap;
+use std::num::NonZero;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use super::checkpoint::Checkpoints;
+use super::query::OpenLog;
+use super::replayed_partition::{Identity, ReplayedPartition};
+use super::scan::IoChoice;
+use crate::batch::{HEADER_LEN, Limits};
+use crate::error::Error;
+use crate::io::Storage;
+use crate::log_dir::LogDir;
+use crate::machine::cpu::CpuPath;
+use crate::types::Offset;
+
+/// The default chunk size. Kafka's `transaction.state.log.load.buffer.size` is 5 MiB.
+const CHUNK_BYTES: usize = 1 << 20;
+/// The minimum chunk size: a batch header.
+pub(super) const CHUNK_BYTES_MIN: usize = HEADER_LEN;
+
+/// The order in which partitions are loaded.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Order {
+    /// Largest first, which balances the threads best.
+    #[default]
+    LargestFirst,
+    /// Smallest first, which makes many partitions available early.
+    SmallestFirst,
+    /// In the order given to [`Replay::partitions`](super::Replay::partitions), or else by number.
+    AsGiven,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Settings {
+    pub(super) storage: Arc<dyn Storage>,
+    /// Each directory once.
+    pub(super) paths: Vec<PathBuf>,
+    /// `None` for the topic of the kind of log that is loaded.
+    pub(super) topic: Option<String>,
+    /// In the requested order.
+    pub(super) partitions: Option<Vec<i32>>,
+    pub(super) threads: NonZero<usize>,
+    pub(super) io: IoChoice,
+    pub(super) cpu: CpuPath,
+    pub(super) order: Order,
+    pub(super) identity: Identity,
+    pub(super) memory_budget: Option<u64>,
+    pub(super) lenient: bool,
+    pub(super) is_own: bool,
+    pub(super) limits: Limits,
+    pub(super) chunk_bytes: usize,
+    /// `None` to count on first use.
+    pub(super) counts_live_bytes: Option<bool>,
+    pub(super) counts_states: bool,
+    pub(super) progress_interval: Duration,
+    pub(super) checkpoints: Checkpoints,
+    pub(super) durable_only: bool,
+    /// End offsets by partition number.
+    pub(super) until: BTreeMap<i32, Offset>,
+    /// Replaces `paths`.
+    pub(super) open_log: Option<Arc<OpenLog>>,
+    pub(super) earlier: Option<Arc<ReplayedPartition>>,
+}
+
+impl Settings {
+    /// The defaults, without a directory.
+    pub(super) fn new(storage: Arc<dyn Storage>) -> Self {
+        Self {
+            storage,
+            paths: Vec::new(),
+            topic: None,
+            partitions: None,
+            threads: thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN),
+            io: IoChoice::Auto,
+            cpu: CpuPath::Auto,
+            order: Order::default(),
+            identity: Identity::default(),
+            memory_budget: None,
+            lenient: false,
+            is_own: false,
+            limits: Limits::default(),
+            chunk_bytes: CHUNK_BYTES,
+            counts_live_bytes: None,
+            counts_states: true,
+            progress_interval: Duration::from_millis(100),
+            checkpoints: Checkpoints::Off,
+            durable_only: false,
+            until: BTreeMap::new(),
+            open_log: None,
+            earlier: None,
+        }
+    }
+
+    /// Lists the log directories.
+    pub(super) fn directories(&self) -> Result<Vec<LogDir>, Error> {
+        self.paths.iter().map(|path| LogDir::open(self.storage.clone(), path)).collect()
+    }
+
+    /// Listing dominates the load of many small partitions, but a few do not pay for a thread.
+    pub(super) fn listing_threads(&self, partitions: usize) -> usize {
+        self.threads.get().min(partitions / 8).max(1)
+    }
+}
