@@ -486,7 +486,8 @@ pub(super) mod scalar {
                     y = add_block(y, &blocks[at + STREAM / 16]);
                     z = add_block(z, &blocks[at + STREAM / 8]);
                 }
-                (sum, rest) = (skip_stream(skip_stream(skip_stream(sum) ^ x) ^ y) ^ z, after);
+                sum = skip_stream(skip_stream(skip_stream(sum) ^ x) ^ y) ^ z;
+                rest = after;
             }
             for block in rest {
                 sum = add_block(sum, block);

@@ -48,7 +48,8 @@ pub(crate) trait Cpu: Copy {
         let mut all = 0;
         for (word, key) in words(block, len).into_iter().zip(keys) {
             let half = |shift: u32| u64::from(((word >> shift) as u32).wrapping_add((key >> shift) as u32));
-            (sum, all) = (sum.wrapping_add(half(0) * half(32)), all | word);
+            sum = sum.wrapping_add(half(0) * half(32));
+            all |= word;
         }
         (sum, all & 0x8080_8080_8080_8080 == 0)
     }
@@ -78,7 +79,9 @@ pub(crate) trait Cpu: Copy {
             if len <= BLOCK {
                 return true;
             }
-            (one, other, len) = (&one[BLOCK..], &other[BLOCK..], len - BLOCK);
+            one = &one[BLOCK..];
+            other = &other[BLOCK..];
+            len = len - BLOCK;
         }
         one.get(..len).is_some_and(|one| other.starts_with(one))
     }

@@ -58,7 +58,8 @@ impl CoveredSegment {
             && batch.verify().is_ok()
         {
             crc.update(batch.bytes());
-            (covered.last_batch, covered.leader_epoch) = (found.position, batch.partition_leader_epoch());
+            covered.last_batch = found.position;
+            covered.leader_epoch = batch.partition_leader_epoch();
             end = found.position + found.size;
             if end - paced >= READ_BYTES && pace(end - std::mem::replace(&mut paced, end)).is_break() {
                 return Err(Error::Cancelled);

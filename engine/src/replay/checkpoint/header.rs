@@ -111,7 +111,8 @@ impl Header {
             *counter = count(body)?;
         }
         for (ids, section) in header.ids.iter_mut().zip(&mut header.sections) {
-            (*ids, *section) = (count(body)?, (count(body)?, body.try_get_u32()?));
+            *ids = count(body)?;
+            *section = (count(body)?, body.try_get_u32()?);
         }
         while !body.is_empty() {
             header.segments.push(CoveredSegment {

@@ -118,8 +118,10 @@ pub(crate) fn write(
         let len = if number == end.segment { end.position } else { info.len };
         header.segments.push(CoveredSegment::read(&*files, &SegmentInfo { len, ..info.clone() }, pace)?);
     }
-    (header.log_start_offset, header.end_offset) = (log.log_start_offset(), end.stats.log_end_offset);
-    (header.last_batch_end, header.counters) = (end.last_batch_end, end.stats.counters().map(|count| *count));
+    header.log_start_offset = log.log_start_offset();
+    header.end_offset = end.stats.log_end_offset;
+    header.last_batch_end = end.last_batch_end;
+    header.counters = end.stats.counters().map(|count| *count);
     let file = writer.finish();
     replace_file(storage, &path, &file).map_err(|fault| Error::io("write", &path)(fault.source))?;
     tracing::info!(partition = %log.topic_partition, bytes = file.len(), "wrote a checkpoint");

@@ -94,7 +94,8 @@ impl<'a, W: Words, I: Identity> Apply<'a, W, I> {
             }
             match self.shape.probe(cpu, &mut self.words, candidate.hash, |_| true) {
                 Probe::Found(slot) => {
-                    (matches.items[matched % RUN], matched) = ((candidate, slot), matched + 1)
+                    matches.items[matched % RUN] = (candidate, slot);
+                    matched += 1;
                 }
                 Probe::Vacant(slot) if self.insert(cpu, slot, candidate) == Some(true) => {}
                 _ => {

@@ -91,7 +91,9 @@ impl Index {
     /// stay available for the entries that exist already.
     pub(crate) fn start_notes(&mut self, form: Form, notes: Lines, arena: impl FnOnce() -> Arena) {
         self.table.replace_notes(notes);
-        (self.form, self.is_late, self.arena) = (form, self.len() > 0, (form == Form::Arena).then(arena));
+        self.form = form;
+        self.is_late = self.len() > 0;
+        self.arena = (form == Form::Arena).then(arena);
     }
 
     /// Returns to [`Form::InLog`], and hands over the memory that it does not need.

@@ -286,7 +286,8 @@ impl Shape {
                     word: probe,
                 });
             }
-            (line, probe) = ((line + 1) & mask(self.bits) as usize, probe + (1 << TAG_BITS));
+            line = (line + 1) & mask(self.bits) as usize;
+            probe += 1 << TAG_BITS;
             if probe > PROBE_MASK {
                 return Probe::Full;
             }

@@ -71,7 +71,8 @@ impl Work for ReadBatches<'_, '_> {
             let expected = frame.last_offset().next();
             let expected_before = tracker.expected;
             *tracker = OffsetTracker { expected, expected_before, end: Some(expected), ..*tracker };
-            (at, batches) = (at + frame.size(), batches + 1);
+            at += frame.size();
+            batches += 1;
         }
         stats.batches += batches as u64;
         if batches > 0 { FastRead::Accepted { end: at } } else { FastRead::Declined { until: at } }
@@ -123,12 +124,14 @@ fn commits(
             if delta < next_delta {
                 return None;
             }
-            (next_delta, all_deltas) = (delta + 2, all_deltas | delta);
+            next_delta = delta + 2;
+            all_deltas |= delta;
             *slot = shape.update;
             slot.hash = short_hash(cpu, keys, record[key_at..].first_chunk()?, key_len).0;
             slot.offset = Offset(base.wrapping_add((delta / 2) as i64));
             slot.key_at = (at + key_at) as u32;
-            (at, done) = (at + shape.size, done + 1);
+            at += shape.size;
+            done += 1;
             record = window.get(at..at + size_of::<View>())?.first_chunk()?;
             if !shape.matches(cpu, record) {
                 break;

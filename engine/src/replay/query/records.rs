@@ -241,7 +241,8 @@ impl Work for Read<'_> {
                 && let (key, value) = (Some(part(record.key)), record.value.map(part))
                 && let Some(entry) = entry(key, value, Offset(record.offset), record.size, state)
             {
-                (flow, wanted) = (visit(entry), &wanted[1..]);
+                flow = visit(entry);
+                wanted = &wanted[1..];
                 continue;
             }
             records.read_batch(cursor, address, |record, ordinal, share| {
@@ -251,7 +252,8 @@ impl Work for Read<'_> {
                     && let Some(entry) =
                         entry(record.key, record.value, record.offset, record.size + share, next.state)
                 {
-                    (flow, wanted) = (visit(entry), rest);
+                    flow = visit(entry);
+                    wanted = rest;
                 }
             })?;
             if flow.is_continue() && wanted.first().is_some_and(|next| next.batch == address) {

@@ -39,13 +39,15 @@ impl ReadBuffer {
             let mut bytes = vec![0; BLOCK + count + count / 32];
             let skip = bytes.as_ptr().addr().wrapping_neg() % BLOCK;
             bytes[skip..][..self.filled].copy_from_slice(self.bytes());
-            (self.bytes, self.skip) = (bytes, skip);
+            self.bytes = bytes;
+            self.skip = skip;
         }
     }
 
     /// Empties the buffer and moves it to a position.
     pub(crate) fn begin(&mut self, start: u64) {
-        (self.start, self.filled) = (start, 0);
+        self.start = start;
+        self.filled = 0;
     }
 
     /// Reads until the buffer has `count` bytes or the file ends.

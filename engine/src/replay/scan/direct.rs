@@ -138,7 +138,8 @@ impl Direct {
     pub(crate) fn end(&mut self) {
         let is_whole = self.block().is_some_and(|block| block.last);
         if self.file.take().is_some() && !is_whole {
-            (self.reader, self.queued) = (None, None);
+            self.reader = None;
+            self.queued = None;
         }
     }
 

@@ -77,7 +77,8 @@ impl<'a> Meter<'a> {
     fn flush(&mut self) {
         self.walked.fetch_add(self.bytes, Ordering::Relaxed);
         self.totals.add(self.bytes, self.records);
-        (self.bytes, self.records) = (0, 0);
+        self.bytes = 0;
+        self.records = 0;
     }
 }
 

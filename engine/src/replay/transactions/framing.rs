@@ -19,7 +19,9 @@ pub(super) const SPAN: usize = GROUP_BYTES + LOG_OVERHEAD + (8 << 10);
 /// The mask of [`SINGLE_HEADER`], which also requires a length below 8 KiB.
 const HEADER_MASK: [u8; BLOCK] = {
     let mut mask = SINGLE_HEADER.1;
-    (mask[8], mask[9], mask[10]) = (0xff, 0xff, 0xe0);
+    mask[8] = 0xff;
+    mask[9] = 0xff;
+    mask[10] = 0xe0;
     mask
 };
 /// Bytes before a group's first batch that the CRC may read as padding.
@@ -229,15 +231,17 @@ impl Batches {
                 && let stored_count @ ..CLASSES = usize::from(view[value_at + TOPIC_COUNT_AT])
             {
                 let single = &mut self.singles[count];
-                (single.id_at, single.id_len) = ((start + COMMON_ID_AT) as u16, id_len as u16);
-                (single.value_at, single.newest) =
-                    (value_at as u16, Newest::relative(start, view[value_at + STATUS_AT]));
+                single.id_at = (start + COMMON_ID_AT) as u16;
+                single.id_len = id_len as u16;
+                single.value_at = value_at as u16;
+                single.newest = Newest::relative(start, view[value_at + STATUS_AT]);
                 self.by_topics.push(stored_count, [value_at as u16, end as u16]);
                 self.by_size.push(size_class(size), [start as u16, end as u16]);
             } else if self.any_record(view, start, size, count).is_none() {
                 break;
             }
-            (start, count) = (end, count + 1);
+            start = end;
+            count += 1;
         }
         self.len = count;
         (start, ahead)
@@ -252,7 +256,8 @@ impl Batches {
         let mut is_rising = true;
         for (previous, offset) in offsets.iter().zip(&offsets[1..]) {
             let [previous, offset] = [*previous, *offset].map(i64::from_be_bytes);
-            (gaps, is_rising) = (gaps + u64::from(offset - 1 != previous), is_rising & (offset > previous));
+            gaps += u64::from(offset - 1 != previous);
+            is_rising &= offset > previous;
         }
         let [before, last] = offsets.last_chunk()?.map(i64::from_be_bytes);
         is_rising.then(|| (gaps, [last.wrapping_add(1), before + 1]))

@@ -85,11 +85,13 @@ impl RecentIds {
         }
         self.paused_for = self.paused_for.saturating_sub(count);
         if merges {
-            (self.sampled, self.merged) = (self.sampled + count, self.merged + count - (list.len - before));
+            self.sampled += count;
+            self.merged += count - (list.len - before);
         }
         if self.sampled >= SAMPLE {
             self.paused_for = if 3 * self.merged < self.sampled { PAUSE } else { 0 };
-            (self.sampled, self.merged) = (0, 0);
+            self.sampled = 0;
+            self.merged = 0;
         }
         let CandidateList { slots, len, long_ids } = list;
         cpu.call(
@@ -132,14 +134,16 @@ impl<'a> Records<'a> {
             self.ahead.step(self.view);
             let head = *bytes(self.view, single.id_at.into());
             let slots = &mut slots[..=next];
-            (slots[next].head, slots[next].id_len) = (head, len as u32);
+            slots[next].head = head;
+            slots[next].id_len = len as u32;
             if MERGES {
                 // Hits are unpredictable, so a miss is merged with itself. Only a wrong hit takes a branch.
                 let (slot, tag) = self.slot(single, cache);
                 let at = next.min((*slot ^ tag) as usize);
                 let old = &mut slots[at];
                 if old.id_len as usize == len && cpu.is_like(&old.head, &head, prefix_mask(len)) {
-                    (*slot, old.newest) = (tag | at as u32, self.newest(single));
+                    *slot = tag | at as u32;
+                    old.newest = self.newest(single);
                     next += usize::from(at >= next);
                     continue;
                 }

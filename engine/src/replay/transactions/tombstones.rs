@@ -58,7 +58,8 @@ impl ReadTombstones<'_> {
             let id = self.input.window.get(key_at + 4..)?;
             let len = id_len(bytes, key_at, key_len / 2)?;
             self.input.list.push(id, len, hash_text(cpu, self.input.hasher, id, len)?, newest)?;
-            (at, next_delta) = (end, delta + 1);
+            at = end;
+            next_delta = delta + 1;
         }
         (at == bytes.len()).then_some(())
     }
