@@ -81,7 +81,7 @@ pub(crate) trait Cpu: Copy {
             }
             one = &one[BLOCK..];
             other = &other[BLOCK..];
-            len = len - BLOCK;
+            len -= BLOCK;
         }
         one.get(..len).is_some_and(|one| other.starts_with(one))
     }

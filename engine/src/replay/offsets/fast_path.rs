@@ -1,13 +1,39 @@
 //! The fast path for what fills `__consumer_offsets`: uncompressed batches of offset commits and their tombstones, and
 //! transaction markers.
 //!
-//! It makes the checks of [`records`](super::records), but copies nothing, reports no errors, and compares
-//! records with [shapes](super::shape) instead of parsing them. It stops at the first batch that it does not accept.
+//! # The simple loop
+//!
+//! It has the effect of this loop, which is what [`records`](super::records) runs:
+//!
+//! ```text
+//! while the next batch starts before the end of the chunk:
+//!     check its length, header, offsets and CRC
+//!     for each record:
+//!         parse it, check its offset, and validate the key and the value
+//!         copy both, hash the key, and add an update
+//! ```
+//!
+//! # Why the code differs
+//!
+//! The outer loop is the same. The inner one compares each record with a [shape](super::shape) instead of parsing it, and its
+//! updates point into the window instead of to copies. It reports no errors: it stops at the first batch that it does not
+//! accept, and takes back that batch's updates.
+//!
+//! # Why it cannot read past its chunk
+//!
+//! The window here has only bytes of the segment, and the loops are safe Rust.
+//!
+//! - No batch is taken that starts at or after the end of the chunk, or that `BatchFrame::new` does not find whole in the window.
+//! - A record is read through a [`View`] of fixed size, which is taken from the window with a bounds check. That one check
+//!   replaces those of the fields. Near the end of the window there is no view, and the slow path takes the batch.
+//! - A view extends past its record, but a shape's mask is 0 there, and a key is hashed only up to its length.
+//! - A record is not checked against the end of its batch, so the loop may run into the next batch. But each record moves it
+//!   forward, and the batch is accepted only if the last record ends exactly at its end.
 
 use std::ops::Range;
 
 use super::candidates::OffsetCandidates;
-use super::shape::View;
+use super::shape::{RECORD_BYTES_MIN, View};
 use super::table::{Effect, Update};
 use super::transactions::Event;
 use crate::batch::{
@@ -21,6 +47,14 @@ use crate::types::Offset;
 
 /// How far ahead the log is prefetched.
 const AHEAD: usize = 8 << 10;
+/// The cache lines that are prefetched for each record: those of a typical one.
+const AHEAD_LINES: usize = 2;
+/// A lower bound for the size of a record that is cheap to divide by.
+const RECORD_BYTES_BOUND: usize = 16;
+
+const _: () = assert!(RECORD_BYTES_BOUND <= RECORD_BYTES_MIN);
+// A key's position has one byte, and a block is loaded from there.
+const _: () = assert!(u8::MAX as usize + BLOCK <= size_of::<View>());
 
 /// Reads and counts the batches that start within `positions`.
 pub(super) struct ReadBatches<'a, 's> {
@@ -108,18 +142,20 @@ fn commits(
     let mut all_deltas = 0;
     let mut tombstones = 0;
     let mut done = 0;
-    // The count is not trusted until the records are read, and each of them has more than 16 bytes.
-    updates.resize(first + count.min(frame.size() / 16), Update::NONE);
+    // The count is not trusted until the records are read, so it is limited by what the batch can hold.
+    updates.resize(first + count.min(frame.size() / RECORD_BYTES_BOUND), Update::NONE);
     let slots = &mut updates[first..];
     while done < slots.len() {
         let mut record: &View = window.get(at..)?.first_chunk()?;
         let shape = shapes.find(cpu, record)?;
         let run_start = done;
+        // The cast loses nothing. It shows the compiler that the key starts in the view.
+        debug_assert!(shape.update.key_at <= u8::MAX.into());
         let key_at = usize::from(shape.update.key_at as u8);
         let key_len = shape.update.key_len as usize;
         // The records of one topic usually have one shape.
         while let Some(slot) = slots.get_mut(done) {
-            prefetch_far(record, AHEAD, 2);
+            prefetch_far(record, AHEAD, AHEAD_LINES);
             let (delta, _) = short_varint(record, shape.delta_at.into())?;
             if delta < next_delta {
                 return None;
@@ -129,6 +165,7 @@ fn commits(
             *slot = shape.update;
             slot.hash = short_hash(cpu, keys, record[key_at..].first_chunk()?, key_len).0;
             slot.offset = Offset(base.wrapping_add((delta / 2) as i64));
+            // No segment has 2³¹ bytes.
             slot.key_at = (at + key_at) as u32;
             at += shape.size;
             done += 1;
@@ -137,6 +174,7 @@ fn commits(
                 break;
             }
         }
+        // `short_hash` has seen only the first block of these keys.
         if key_len > BLOCK {
             for slot in &mut slots[run_start..done] {
                 slot.hash = hasher.hash_prefix(cpu, &window[slot.key_at as usize..], key_len).0;
@@ -146,6 +184,7 @@ fn commits(
             tombstones += (done - run_start) as u64;
         }
     }
+    // The checks that the loop left out: no delta is negative, the last is within the batch, and the records fill it.
     let is_ordered = all_deltas & 1 == 0 && next_delta as i64 / 2 <= i64::from(frame.last_offset_delta()) + 1;
     (at == end && done == count && is_ordered).then_some(tombstones)
 }

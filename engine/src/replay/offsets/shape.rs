@@ -4,6 +4,35 @@
 //! metadata have the same lengths differ only in bytes that cannot make them invalid. So one record is parsed into a
 //! *shape*: its bytes, and a mask of the bits that the parser depended on. A record with the same bits is valid and has
 //! its fields in the same places, which two vector comparisons prove.
+//!
+//! # The common record
+//!
+//! The mask keeps all bits of a byte (`ff`), its top bit (`80`) or none (`00`). The top bit gives the width of a varint, and
+//! shows that a name is ASCII. "v" marks a zigzag varint.
+//!
+//! ```text
+//! at      bytes  field                 mask
+//!  0        2 v  record length         ff
+//!  2        1    attributes            ff
+//!  3        1 v  timestamp delta       80
+//!  4        1 v  offset delta          80
+//!  5        1 v  key length            ff
+//!  6        2    record type 1         ff     ┐
+//!  8        2    group length g        ff     │
+//! 10        g    group                 80     │ the key
+//! 10 + g    2    topic length t        ff     │
+//! 12 + g    t    topic                 80     │
+//!           4    partition             00     ┘
+//!           1 v  value length          ff
+//!  + 0      2    version 3 or 4        ff     ┐
+//!  + 2      8    offset                00     │
+//!  + 10     4    leader epoch          00     │
+//!  + 14   2, 1   metadata length       ff     │ the value
+//!                metadata              00     │
+//!           8    commit time           00     │
+//!                tags, in version 4    ff, and 00 for a topic id
+//!           1 v  header count 0        ff
+//! ```
 
 use super::table::{Effect, Update};
 use crate::batch::{read_varint, read_varlong};
@@ -12,9 +41,18 @@ use crate::offsets_log::{Key, OffsetCommit};
 
 /// The largest record that has a shape.
 const RECORD_BYTES_MAX: usize = 4 * BLOCK;
+/// No record with a shape is smaller: a tombstone has seven bytes around its key, and a key with empty names has ten.
+pub(super) const RECORD_BYTES_MIN: usize = 7 + 10;
 const CACHED_SHAPES: usize = 128;
+/// The bits of a common record's first eight bytes that differ between shapes and not within one: the record length, the
+/// widths of both deltas and the key length.
+const LEAD_MASK: u64 = u64::from_be_bytes([0xff, 0xff, 0, 0x80, 0x80, 0xff, 0, 0]);
+/// The low byte of the group length in a common record. It is one later if a varint before it has another byte.
+const GROUP_LENGTH_LOW_AT: usize = 9;
 
-/// The bytes from the start of a record. The slack saves bounds checks.
+const _: () = assert!(RECORD_BYTES_MAX <= u8::MAX as usize + 1, "a position in a record fits a byte");
+
+/// The bytes from the start of a record: enough to load a block from any position in the largest.
 pub(super) type View = [u8; RECORD_BYTES_MAX + BLOCK];
 
 /// The layout of an offset commit or its tombstone.
@@ -89,6 +127,7 @@ impl Shape {
 /// Validates a key, and clears the bits of its mask that do not matter.
 fn relax_key(key: &[u8], mask: &mut [u8]) -> Option<()> {
     let Ok(Key::Offset(names)) = Key::parse(key) else { return None };
+    // After the record type. Each name follows a length of two bytes.
     let mut at = 2;
     for name in [names.group, names.topic] {
         // Any ASCII text is valid, but other text only as it is.
@@ -104,16 +143,19 @@ fn relax_key(key: &[u8], mask: &mut [u8]) -> Option<()> {
 /// Validates a value, and clears its mask except for the version, the length of the metadata and the tags.
 fn relax_value(value: &[u8], mask: &mut [u8]) -> Option<()> {
     /// After the version, the offset and the leader epoch.
-    const METADATA_AT: usize = 14;
+    const METADATA_AT: usize = 2 + 8 + 4;
+    /// The tagged fields before their data: none, or one with tag 0 and 16 bytes, the topic id.
+    const TAGS: [&[u8]; 2] = [&[0], &[1, 0, 16]];
     OffsetCommit::check(value).ok()?;
     mask[2..].fill(0);
     match value[1] {
         3 => mask[METADATA_AT..][..2].fill(0xff),
+        // Only with a length of one byte.
         4 if value[METADATA_AT] < 0x80 => {
             mask[METADATA_AT] = 0xff;
             // The stored length counts its own byte. The commit time follows the metadata.
             let tags_at = METADATA_AT + usize::from(value[METADATA_AT]) + 8;
-            let tags = [&[0][..], &[1, 0, 16]].into_iter().find(|tags| value[tags_at..].starts_with(tags))?;
+            let tags = TAGS.into_iter().find(|tags| value[tags_at..].starts_with(tags))?;
             mask[tags_at..][..tags.len()].fill(0xff);
         }
         _ => return None,
@@ -135,9 +177,10 @@ impl Shapes {
     /// The shape of a record, if it has one.
     #[inline(always)]
     pub(super) fn find(&mut self, cpu: impl Cpu, record: &View) -> Option<&Shape> {
-        // In most records these are the record length, the widths of the deltas, the key length and the group's length.
-        let lead = u64::from_be_bytes(*record.first_chunk()?) & 0xffff_0080_80ff_0000;
-        let lead = lead | u64::from(u16::from_be_bytes([record[9], record[10]]));
+        // This only chooses a slot. For a record of another layout it takes other bytes, which may cost a miss.
+        let lead = u64::from_be_bytes(*record.first_chunk()?) & LEAD_MASK;
+        let group_length = [record[GROUP_LENGTH_LOW_AT], record[GROUP_LENGTH_LOW_AT + 1]];
+        let lead = lead | u64::from(u16::from_be_bytes(group_length));
         let slot = &mut self.0[crate::hash::mix(lead) as usize % CACHED_SHAPES];
         match slot {
             Some(shape) if shape.matches(cpu, record) => {}

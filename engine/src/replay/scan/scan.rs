@@ -232,8 +232,8 @@ impl<'a, C: Candidates> Scan<'a, C> {
         let mut at = from;
         let mut slow_until = 0;
         while at < until {
-            // The fast path checks neither the log start offset nor a gap before its first batch against `end`. So the slow
-            // path takes the batches below the log start offset, and the first batch, which sets `end`.
+            // A fast path counts gaps from `expected`, and does not know the log start offset. So the slow path takes the first
+            // batch, and those below the log start offset.
             let OffsetTracker { expected, end, .. } = self.tracker;
             if at >= slow_until && end == Some(expected) && expected >= segment.log_start.max(Offset(0)) {
                 match C::read_fast(self, segment, window, at..until) {

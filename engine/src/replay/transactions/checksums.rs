@@ -1,8 +1,29 @@
 //! The loop of the fast path that checks CRCs.
+//!
+//! The simple loop computes the CRC of each batch from byte 21 to its end, with branches for the last bytes. Here the range is
+//! extended at its *start* to whole blocks, and the CRC masks that padding. So all batches of a size class take the same
+//! instructions:
+//!
+//! ```text
+//!        first    start + CRC_START                                end
+//!          │ padding │ attributes … │    32 bytes    │    32 bytes   │
+//!          └─────── 32 bytes ───────┘
+//! ```
 
-use super::framing::{Ahead, Batches, CLASSES, Span, View, bytes};
+use super::framing::{Batches, CLASSES, CRC_BLOCK};
+use super::layout::{Ahead, LEAD, Span, View, bytes, is_in_view};
 use crate::batch::{CRC_START, has_valid_crc};
-use crate::machine::cpu::Cpu;
+use crate::machine::cpu::{BLOCK, Cpu};
+
+/// The position of the stored CRC in a batch.
+const CRC_AT: usize = CRC_START - size_of::<u32>();
+/// The bytes that [`Cpu::crc32c_padded`] is given, of which it uses the first blocks.
+const PADDED_BYTES: usize = 512;
+/// The cache lines of a batch that the other loops prefetch, with one step each. This loop prefetches the rest.
+const LINES_OF_OTHER_LOOPS: usize = Ahead::LOOPS - 1;
+
+const _: () = assert!(CRC_BLOCK - 1 <= LEAD + CRC_START, "the padding of the first batch starts in the view");
+const _: () = assert!(CRC_BLOCK * (CLASSES - 2) <= PADDED_BYTES && is_in_view(PADDED_BYTES));
 
 /// `None` unless all batches have correct CRCs.
 #[inline(always)]
@@ -17,10 +38,11 @@ pub(super) fn check(cpu: impl Cpu, view: &View, batches: &Batches, mut ahead: Ah
             7 => differences(cpu, view, &mut ahead, spans, 7),
             8 => differences(cpu, view, &mut ahead, spans, 8),
             _ if blocks < CLASSES - 1 => differences(cpu, view, &mut ahead, spans, blocks),
+            // The last class has batches of any larger size.
             _ => {
                 for &[start, end] in spans {
                     let batch = &view[start.into()..end.into()];
-                    (3..batch.len() / 64).for_each(|_| ahead.step(view));
+                    (LINES_OF_OTHER_LOOPS..batch.len() / BLOCK).for_each(|_| ahead.step(view));
                     wrong |= u32::from(!has_valid_crc(batch, cpu));
                 }
                 0
@@ -30,16 +52,20 @@ pub(super) fn check(cpu: impl Cpu, view: &View, batches: &Batches, mut ahead: Ah
     (wrong == 0).then_some(ahead)
 }
 
-/// The bits in which any CRC differs from the stored one, for batches with this many 32-byte blocks under it.
+/// The bits in which any CRC differs from the stored one, for batches with this many blocks under it.
 #[inline(always)]
 fn differences(cpu: impl Cpu, view: &View, ahead: &mut Ahead, spans: &[Span], blocks: usize) -> u32 {
     let mut wrong = 0;
     for [start, end] in spans {
         let start = usize::from(*start);
-        let first = usize::from(end.wrapping_sub(32 * blocks as u16));
-        (0..blocks.max(8) / 2 - 3).for_each(|_| ahead.step(view));
-        let sum = cpu.crc32c_padded(bytes(view, first), (start + CRC_START).wrapping_sub(first) % 32, blocks);
-        wrong |= sum ^ u32::from_be_bytes(*bytes(view, start + CRC_START - 4));
+        let first = usize::from(end.wrapping_sub((CRC_BLOCK * blocks) as u16));
+        let padding = (start + CRC_START).wrapping_sub(first);
+        // So nothing has wrapped, and the remainder below only tells the compiler so.
+        debug_assert!(padding < CRC_BLOCK, "the batch is of this size class");
+        let lines = blocks / (BLOCK / CRC_BLOCK);
+        (0..lines.max(Ahead::LOOPS) - LINES_OF_OTHER_LOOPS).for_each(|_| ahead.step(view));
+        let sum = cpu.crc32c_padded(bytes::<PADDED_BYTES>(view, first), padding % CRC_BLOCK, blocks);
+        wrong |= sum ^ u32::from_be_bytes(*bytes(view, start + CRC_AT));
     }
     wrong
 }

@@ -1,19 +1,58 @@
 //! The fast path for the batches of one record that coordinators write.
 //!
-//! Checking one batch after another waits for the CRC instruction's latency, and mispredicts the end of the loops over its
-//! bytes and its topics. So a group of batches that fits the L1 cache is checked in loops with predictable branches:
+//! # The simple loop
+//!
+//! It has the effect of this loop, which is what the slow path runs:
+//!
+//! ```text
+//! while the next batch starts before the end of the chunk:
+//!     check its length and header, and that its offset is above the previous one
+//!     check its CRC
+//!     parse its record, and validate the key and the value
+//!     hash the id, and add a candidate: id, address of the batch, state
+//! ```
+//!
+//! # Why the code differs
+//!
+//! That loop waits for the CRC instruction's latency, and mispredicts the end of the inner loops over a batch's bytes and
+//! its topics. So the fast path takes a *run* of batches that fits the L1 cache, and makes each line a loop of its own:
 //!
 //! 1. `framing`: headers, offsets and record framing, in log order. It sorts the batches by size and by number of topics;
 //! 2. `checksums`, for one size after another;
 //! 3. `values`, for one number of topics after another;
 //! 4. `recent`: merging the records of recent ids, and hashing the ids that are left.
 //!
-//! The loops share the prefetching of the next group, into the L2 cache because L1 cannot hold both groups. They report
-//! no errors: whatever they do not accept is left to the slow path.
+//! The loops share the prefetching of the next run, into the L2 cache because L1 cannot hold both. They report no errors:
+//! if one of them has a doubt, the whole run is declined, and the slow path reads it again. A test compares the two paths on
+//! batches with each byte changed.
+//!
+//! # Why it cannot read past its chunk
+//!
+//! The loops follow lengths before they have checked them, and load 64 bytes to use fewer. Three limits make that harmless:
+//!
+//! ```text
+//!  0    LEAD                  until       log_end                        size_of::<View>()
+//!  │ any │ batch │ batch │ … │ batch │ bat│ any bytes                                     │
+//! ```
+//!
+//! - **Every load is inside the [`View`],** an array of fixed size. It is borrowed from the window if that has so many bytes,
+//!   and is otherwise a padded copy, the [`Tail`]. The loops are safe Rust, so a load outside it would be a panic, not a stray
+//!   read. None happens: a position has 16 bits, and the view extends past the largest by more than any loop advances from
+//!   one. Each loop asserts its reach at compile time with [`is_in_view`](super::layout::is_in_view). The compiler can then
+//!   drop most bounds checks, which is the purpose of the fixed size.
+//! - **No batch is taken that starts at or after `until`,** the end of the chunk, **or that ends after `log_end`,** the end of
+//!   the segment's bytes in the window. `Batches::find` checks both for each batch. The last batch may end after `until`: a
+//!   batch belongs to the chunk in which it starts.
+//! - **No byte outside a batch decides that it is accepted.** Lengths only lead forward, and the last one that is followed must
+//!   lead exactly to the end of the batch: `common_record` and `values::is_common` check that, and `only_record` and the parser
+//!   of values get only the batch's own bytes. Wide loads of the CRC and of ids are masked to their lengths.
+//!
+//! Prefetches do go past the view. They are hints, which cannot fault and return nothing.
 
 use std::ops::{Range, RangeInclusive};
 
-use super::framing::{Ahead, Batches, LEAD, SPAN, View, bytes};
+use super::framing::Batches;
+use super::layout::{Ahead, LEAD, SPAN, View, bytes};
 use super::recent::{RecentIds, Records};
 use super::{checksums, values};
 use crate::batch::single_header_on;
@@ -31,13 +70,13 @@ pub(crate) struct Input<'a> {
     pub(crate) list: &'a mut CandidateList,
 }
 
-/// Memory that is reused from group to group.
+/// Memory that is reused from run to run.
 #[derive(Debug, Default)]
 pub(crate) struct Scratch {
     batches: Batches,
     tail: Tail,
     recent: RecentIds,
-    /// The mean size of the last group's batches.
+    /// The mean size of the last run's batches.
     batch_bytes: usize,
 }
 
@@ -58,6 +97,7 @@ struct Tail {
 impl Tail {
     /// A view in which the first [`SPAN`] bytes of `rest`, which is at `address`, follow [`LEAD`].
     fn view(&mut self, rest: &[u8], address: u64) -> &View {
+        // One copy serves several runs.
         if address < self.addresses.start || address + rest.len().min(SPAN) as u64 > self.addresses.end {
             let rest = &rest[..rest.len().min(size_of::<View>())];
             if self.bytes.is_empty() {
@@ -66,11 +106,14 @@ impl Tail {
             self.bytes[LEAD..][..rest.len()].copy_from_slice(rest);
             self.addresses = address..address + rest.len() as u64;
         }
-        bytes(&self.bytes, (address - self.addresses.start) as usize)
+        // At most one view's length was copied, so a view that starts within it ends within `bytes`.
+        let at = (address - self.addresses.start) as usize;
+        debug_assert!(at <= size_of::<View>());
+        bytes(&self.bytes, at)
     }
 }
 
-/// Reads one group of single-record batches.
+/// Reads one run of single-record batches.
 pub(crate) struct ReadRun<'a> {
     pub(crate) input: Input<'a>,
     /// The bytes of the window that belong to the segment.

@@ -1,71 +1,54 @@
-//! The first loop of the fast path. It checks the headers, offsets and record framing of a group of batches, and sorts
+//! The first loop of the fast path. It checks the headers, offsets and record framing of a run of batches, and sorts
 //! them for the later loops.
 //!
-//! The common record has a length of two bytes, an id of fewer than 60 bytes and a value. Its varints are compared with
-//! tables instead of being decoded.
+//! The simple way decodes each varint of a record, and checks at the end that they add up to the size of the batch. Each
+//! read then depends on the one before. But in the [common batch](super::layout) the size and the id length determine all
+//! other lengths, so their bytes are looked up in tables and compared.
 
 use std::hint::black_box;
 
+use super::layout::{
+    Ahead, COMMON_ID_AT, ID_IN_KEY_AT, LEAD, LENGTH_AT, LENGTH_LIMIT, RECORD_BODY_AT, RECORD_LENGTH_AT,
+    RUN_BYTES, SPAN, STATUS_AT, Span, TOPIC_COUNT_AT, View, bytes, is_in_view,
+};
 use crate::batch::{CRC_START, HEADER_LEN, LOG_OVERHEAD, SINGLE_HEADER, only_record};
 use crate::machine::cpu::{BLOCK, Cpu};
-use crate::machine::prefetch::prefetch_far;
 use crate::replay::index::{Mark, Newest};
 
-/// Bytes after which a group ends.
-pub(super) const GROUP_BYTES: usize = 28 << 10;
-/// Upper bounds for the batches and the bytes of a group.
-pub(super) const BATCHES: usize = 256;
-pub(super) const SPAN: usize = GROUP_BYTES + LOG_OVERHEAD + (8 << 10);
-/// The mask of [`SINGLE_HEADER`], which also requires a length below 8 KiB.
+/// The most batches in a run: about as many as [`RUN_BYTES`] holds of the smallest with values.
+const BATCHES: usize = 256;
+/// The lists into which batches are sorted, by size and by topics. The last takes all larger numbers.
+pub(super) const CLASSES: usize = 16;
+/// The unit in which the CRC advances, and so the difference between two size classes.
+pub(super) const CRC_BLOCK: usize = 32;
+/// Common batches are smaller than this, so that their size class is below the last without a check.
+const COMMON_BYTES: usize = CRC_START + CRC_BLOCK * (CLASSES - 2) + 1;
+/// The smallest length whose zigzag varint has two bytes.
+const TWO_BYTE_LENGTH: usize = 64;
+/// The most bytes after an id if the value length has one byte: that byte, the value and the header count.
+const AFTER_ID_SHORT_MAX: usize = 1 + (TWO_BYTE_LENGTH - 1) + 1;
+
+/// The mask of [`SINGLE_HEADER`], which also requires zeros in the bits of the length from [`LENGTH_LIMIT`] up.
 const HEADER_MASK: [u8; BLOCK] = {
     let mut mask = SINGLE_HEADER.1;
-    mask[8] = 0xff;
-    mask[9] = 0xff;
-    mask[10] = 0xe0;
+    let too_long = (!(LENGTH_LIMIT as u32 - 1)).to_be_bytes();
+    let mut at = 0;
+    while at < too_long.len() {
+        mask[LENGTH_AT + at] = too_long[at];
+        at += 1;
+    }
     mask
 };
-/// Bytes before a group's first batch that the CRC may read as padding.
-pub(super) const LEAD: usize = 16;
-/// Common batches are smaller.
-const COMMON_BYTES: usize = 32 * (CLASSES - 1) + CRC_START - 31;
-/// The last class takes all larger numbers.
-pub(super) const CLASSES: usize = 16;
 
-const COMMON_ID_AT: usize = HEADER_LEN + 10;
-
-/// Positions in a value. The topic count is compact in version 1.
-pub(super) const STATUS_AT: usize = 16;
-pub(super) const TOPIC_COUNT_AT: usize = 17;
-
-/// The bytes of a group. The size is fixed and has slack, so a 16-bit position plus a few one-byte lengths needs no bounds
-/// check. Lengths are checked against their batch after they were followed.
-pub(super) type View = [u8; (1 << 16) + (16 << 10)];
-
-#[inline(always)]
-pub(super) fn bytes<const N: usize>(view: &[u8], at: usize) -> &[u8; N] {
-    &view[at..at + N].as_chunks().0[0]
-}
-
-/// Prefetches the next group into the L2 cache, a little in every turn of the four main loops. In ascending order, this is a
-/// sixth faster than prefetching at a distance from each batch.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Ahead {
-    at: usize,
-    step: usize,
-}
-
-impl Ahead {
-    /// For batches of about `size` bytes. The loop over the CRCs takes more steps for those that need them.
-    pub(super) fn new(size: usize) -> Self {
-        Self { at: GROUP_BYTES + (4 << 10), step: size.div_ceil(4).min(BLOCK) }
-    }
-
-    #[inline(always)]
-    pub(super) fn step(&mut self, view: &View) {
-        prefetch_far(view, self.at, 1);
-        self.at += self.step;
-    }
-}
+const _: () = assert!(LENGTH_LIMIT.is_power_of_two(), "a mask can test it");
+const _: () = assert!(LENGTH_LIMIT <= 1 << u16::BITS, "the low half of the length field is the length");
+const _: () = assert!(size_class(COMMON_BYTES - 1) == CLASSES - 2 && size_class(COMMON_BYTES) == CLASSES - 1);
+// From the start of a batch, `find` loads the header. It also follows any one-byte id length and a value length of two bytes
+// to the topic count, and that may be outside the batch.
+const _: () =
+    assert!(is_in_view(BLOCK) && is_in_view(COMMON_ID_AT + u8::MAX as usize + 2 + TOPIC_COUNT_AT + 1));
+// `any_record` loads the topic count of a value that starts within its batch, however short the value is.
+const _: () = assert!(is_in_view(TOPIC_COUNT_AT + 1));
 
 /// Where the fields of a batch are in its [`View`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -79,16 +62,19 @@ pub(super) struct Single {
     pub(super) value_at: u16,
 }
 
-/// Two positions in a [`View`].
-pub(super) type Span = [u16; 2];
-
 /// Up to [`BATCHES`] spans in each of [`CLASSES`] lists. A loop over one list has predictable branches.
 #[derive(Debug)]
 pub(super) struct Classes {
     /// The positions in `items` after each list.
     ends: [u32; CLASSES],
-    items: [Span; CLASSES * BATCHES * 2],
+    items: [Span; ITEMS],
 }
+
+/// A power of two, so that a mask replaces the bounds check of a position in the lists.
+const ITEMS: usize = (CLASSES * Classes::STRIDE).next_power_of_two();
+
+const _: () = assert!(BATCHES <= Classes::STRIDE, "a full list ends before the next begins");
+const _: () = assert!(CLASSES <= u32::BITS as usize, "`lists` has a bit for each");
 
 impl Classes {
     /// The distance between the lists keeps them in different cache sets.
@@ -105,8 +91,11 @@ impl Classes {
 
     #[inline(always)]
     fn push(&mut self, class: usize, item: Span) {
+        // Both remainders change nothing. They only replace bounds checks.
+        debug_assert!(class < CLASSES);
         let end = &mut self.ends[class % CLASSES];
         let at = *end;
+        debug_assert!((at as usize) < class * Self::STRIDE + BATCHES);
         *end = at + 1;
         self.items[at as usize % self.items.len()] = item;
     }
@@ -125,14 +114,14 @@ impl Classes {
     }
 }
 
-/// The batches of a group.
+/// The batches of a run.
 #[derive(Debug)]
 pub(super) struct Batches {
     singles: [Single; BATCHES],
-    /// One more before them is the offset before the first permitted one.
+    /// The base offsets as they are stored, from index 1. Index 0 has the first permitted offset minus one.
     offsets: [[u8; 8]; BATCHES + 1],
     len: usize,
-    /// Their starts and ends, by the number of 32-byte blocks under the CRC.
+    /// Their starts and ends, by [`size_class`].
     pub(super) by_size: Classes,
     /// The starts of their values and their ends, by the byte at [`TOPIC_COUNT_AT`].
     pub(super) by_topics: Classes,
@@ -155,42 +144,57 @@ impl Default for Batches {
 
 /// The expected bytes of common records.
 struct Expected {
-    /// By batch size: the record length, and then as many zeros as fit.
+    /// By batch size, from [`RECORD_LENGTH_AT`]: the record length, the attributes and the timestamp delta.
     record_lengths: [[u8; 4]; COMMON_BYTES],
-    /// By id length: zero attributes and deltas, the key length, key version 0 and the id length.
+    /// By the low byte of the id length, from [`RECORD_BODY_AT`]: the attributes, both deltas, the key length, the key version
+    /// and the id length.
     key_prefixes: [[u8; 8]; 256],
-    /// By the bytes after the id: the value length. If that has one byte, the first byte of the version follows. With fewer
-    /// than two bytes, the value starts after the batch ends, which its validation finds.
+    /// By the number of bytes after the id: the value length. If that has one byte, the first byte of the version follows.
     value_lengths: [[u8; 2]; COMMON_BYTES],
 }
 
-/// The varint of a length below 8,192, padded with a zero, and its width.
+/// The zigzag varint of a length below 8,192, padded with a zero, and its width. It holds twice the length, seven bits at a
+/// time from the lowest, and the top bit of a byte says that another follows.
 const fn varint(len: usize) -> ([u8; 2], usize) {
-    if len < 64 { ([2 * len as u8, 0], 1) } else { ([(2 * len) as u8 | 0x80, (len >> 6) as u8], 2) }
+    let zigzag = 2 * len;
+    if len < TWO_BYTE_LENGTH {
+        ([zigzag as u8, 0], 1)
+    } else {
+        ([zigzag as u8 | 0x80, (zigzag >> 7) as u8], 2)
+    }
 }
 
 static EXPECTED: Expected = {
-    // No record has these lengths or keys, because the key prefix ends with its index and starts in the record length.
+    // An entry that the loop below does not set must match no batch, which saves a check of its index:
+    // - a record length of 0xff bytes overlaps the key prefix, and every key prefix starts with two zeros;
+    // - a key prefix of zeros ends with the very byte that selects it, and that is 60 or more;
+    // - a value length of zeros is left only for fewer than two bytes after the id. It can match, but the value then starts at
+    //   or after the end of its batch, and `values` declines it.
     let mut all =
         Expected { record_lengths: [[0xff; 4]; _], key_prefixes: [[0; 8]; _], value_lengths: [[0; 2]; _] };
     let mut n = 0;
     while n < COMMON_BYTES {
-        if let ([key_length, _], 1) = varint(n + 4) {
+        // An id of n bytes.
+        if let ([key_length, _], 1) = varint(ID_IN_KEY_AT + n) {
             all.key_prefixes[n] = [0, 0, 0, key_length, 0, 0, 0, n as u8];
         }
         let ([first, second], width) = varint(n);
-        let length = HEADER_LEN + 2 + n;
-        if width == 2 && length < COMMON_BYTES {
-            all.record_lengths[length] = [first, second, 0, 0];
+        // A record of n bytes.
+        let size = RECORD_BODY_AT + n;
+        if width == 2 && size < COMMON_BYTES {
+            all.record_lengths[size] = [first, second, 0, 0];
         }
-        // The header count follows the value.
-        if width + n + 1 < COMMON_BYTES {
-            all.value_lengths[width + n + 1] = [first, second];
+        // A value of n bytes. The header count follows it.
+        let after_id = width + n + 1;
+        if after_id < COMMON_BYTES {
+            all.value_lengths[after_id] = [first, second];
         }
         n += 1;
     }
-    // The varint grows at 64, so 63 bytes end there only with a padded one, which is valid.
-    all.value_lengths[66] = [(2 * 63) | 0x80, 0];
+    // The loop skips one number where the varint grows. Only the longest short value leaves that many bytes, if its length is
+    // padded to two bytes, which is valid.
+    let ([longest_short, _], _) = varint(TWO_BYTE_LENGTH - 1);
+    all.value_lengths[AFTER_ID_SHORT_MAX + 1] = [longest_short | 0x80, 0];
     all
 };
 
@@ -200,7 +204,7 @@ impl Batches {
         &self.singles[..self.len]
     }
 
-    /// Finds the batches from [`LEAD`] on that start before `until`, end within `len` bytes, and have valid headers and
+    /// Finds the batches from [`LEAD`] on that start before `until`, end by `log_end`, and have valid headers and
     /// well-formed records. Returns the position after them. The header counts are checked with the values.
     #[inline(always)]
     pub(super) fn find(
@@ -208,9 +212,10 @@ impl Batches {
         cpu: impl Cpu,
         view: &View,
         until: usize,
-        len: usize,
+        log_end: usize,
         mut ahead: Ahead,
     ) -> (usize, Ahead) {
+        debug_assert!(log_end <= LEAD + SPAN, "positions are stored in 16 bits");
         self.by_size.clear();
         self.by_topics.clear();
         self.tombstones = 0;
@@ -218,18 +223,21 @@ impl Batches {
         let expected = black_box(&EXPECTED);
         let mut start = LEAD;
         let mut count = 0;
-        let until = until.min(GROUP_BYTES);
+        let until = until.min(RUN_BYTES);
         while count < BATCHES && start < until {
             ahead.step(view);
-            let size = LOG_OVERHEAD + usize::from(u16::from_be_bytes(*bytes(view, start + 10)));
+            // The mask below checks that the high half of the length is 0.
+            let size = LOG_OVERHEAD + usize::from(u16::from_be_bytes(*bytes(view, start + LENGTH_AT + 2)));
             let end = start + size;
-            if end > len || !cpu.is_like(bytes(view, start), &SINGLE_HEADER.0, &HEADER_MASK) {
+            // A batch that is not completely in the window stops here, whatever was loaded after `log_end`.
+            if end > log_end || !cpu.is_like(bytes(view, start), &SINGLE_HEADER.0, &HEADER_MASK) {
                 break;
             }
             self.offsets[count + 1] = *bytes(view, start);
             if let Some((id_len, value_at)) = common_record(expected, view, start, size)
                 && let stored_count @ ..CLASSES = usize::from(view[value_at + TOPIC_COUNT_AT])
             {
+                // The status is not valid yet. If it is not a state, `values` declines the run before it is used.
                 let single = &mut self.singles[count];
                 single.id_at = (start + COMMON_ID_AT) as u16;
                 single.id_len = id_len as u16;
@@ -269,10 +277,11 @@ impl Batches {
     fn any_record(&mut self, view: &View, start: usize, size: usize, number: usize) -> Option<()> {
         let batch = view.get(start..start + size).filter(|_| size >= HEADER_LEN)?;
         let ((key_at, key_len), value) = only_record(batch)?;
-        let id_at = (start + key_at + 4) as u16;
+        let id_at = (start + key_at + ID_IN_KEY_AT) as u16;
         let id_len = id_len(batch, key_at, key_len)? as u16;
         let (value_at, status) = match value {
             Some((at, _)) => (start + at, view[start + at + STATUS_AT]),
+            // `Newest::at` adds one to a status to get its mark.
             None => (start, Mark::Tombstone.code() as u8 - 1),
         };
         self.singles[number] =
@@ -290,26 +299,31 @@ impl Batches {
     }
 }
 
+/// The number of blocks, whole or partial, that the CRC of a batch covers.
 #[inline(always)]
-fn size_class(size: usize) -> usize {
-    (size + 31 - CRC_START) / 32
+const fn size_class(size: usize) -> usize {
+    (size + CRC_BLOCK - 1 - CRC_START) / CRC_BLOCK
 }
 
-/// The length of the id, and the position of the value.
+/// The length of the id and the position of the value, if the batch is a common one. The lengths of its record, key and value
+/// then add up to its size.
 #[inline(always)]
 fn common_record(expected: &Expected, view: &View, start: usize, size: usize) -> Option<(usize, usize)> {
+    // The key prefix checks that the high byte is 0.
     let id_len = usize::from(view[start + COMMON_ID_AT - 1]);
     let id_end = start + COMMON_ID_AT + id_len;
+    // For an id that ends after the batch, this wraps to an index that no table has.
     let after_id = size.wrapping_sub(COMMON_ID_AT + id_len);
-    let is_common = expected.record_lengths.get(size)? == bytes(view, start + HEADER_LEN)
-        && expected.key_prefixes[id_len] == *bytes(view, start + HEADER_LEN + 2)
+    let is_common = expected.record_lengths.get(size)? == bytes(view, start + RECORD_LENGTH_AT)
+        && expected.key_prefixes[id_len] == *bytes(view, start + RECORD_BODY_AT)
         && expected.value_lengths.get(after_id)? == bytes(view, id_end);
-    is_common.then_some((id_len, id_end + 1 + usize::from(after_id > 65)))
+    is_common.then_some((id_len, id_end + 1 + usize::from(after_id > AFTER_ID_SHORT_MAX)))
 }
 
 /// The length of the id in a key that has version 0 and nothing after the id.
 #[inline(always)]
 pub(super) fn id_len(bytes: &[u8], key_at: usize, key_len: usize) -> Option<usize> {
-    let len = u32::from_be_bytes(*bytes.get(key_at..key_at + 4)?.first_chunk()?) as usize;
-    (len + 4 == key_len).then_some(len)
+    // Read as one number, another version makes the length too large for a key on the fast path.
+    let len = u32::from_be_bytes(*bytes.get(key_at..key_at + ID_IN_KEY_AT)?.first_chunk()?) as usize;
+    (len + ID_IN_KEY_AT == key_len).then_some(len)
 }

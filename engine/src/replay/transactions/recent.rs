@@ -2,20 +2,29 @@
 //!
 //! The records of a transaction are close together in the log. Merging their candidates while both ids are in the CPU
 //! cache costs about a third of an index update.
+//!
+//! The simple loop hashes each id and adds a candidate. This one first looks for an earlier candidate by the producer id, which
+//! needs no hash of the id. That is only a guess: two candidates are merged only if their ids are equal, and a missed merge
+//! is made by the index.
 
-use super::framing::{Ahead, Single, View, bytes};
+use super::framing::Single;
+use super::layout::{Ahead, PRODUCER_ID_AT, View, bytes, is_in_view};
 use crate::hash::{IdHasher, short_hash};
 use crate::machine::cpu::cold_path;
 use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
 use crate::replay::index::{Candidate, CandidateList, Newest};
 
 /// The position in a value of the lower half of the producer id, which the records of one transaction share.
-const PRODUCER_ID_AT: usize = 6;
+const PRODUCER_ID_LOW_AT: usize = PRODUCER_ID_AT + 4;
 const SLOT_BITS: u32 = 12;
 /// Records after which the hit rate is evaluated.
 const SAMPLE: usize = 8192;
 /// Records that bypass the cache after a sample with few hits, as in a compacted log.
 const PAUSE: usize = 32 * SAMPLE;
+
+// A whole block is loaded for an id of any length, and the bytes after the id are masked when it is compared or hashed. For a
+// tombstone, the bytes that stand in for the producer id are those of the batch header.
+const _: () = assert!(is_in_view(BLOCK) && is_in_view(PRODUCER_ID_LOW_AT + 4));
 
 /// By the top bits of a hash of the producer id: its 16 low bits, and the index of a candidate. A stale index only costs a
 /// comparison.
@@ -35,7 +44,7 @@ impl Default for RecentIds {
     }
 }
 
-/// The valid records of a group.
+/// The valid records of a run.
 #[derive(Clone, Copy)]
 pub(super) struct Records<'a> {
     pub(super) view: &'a View,
@@ -58,10 +67,12 @@ impl RecentIds {
     ) -> Option<()> {
         let before = list.len;
         let count = records.singles.len();
+        // A slot of the cache has 16 bits for the index of a candidate.
         let merges = self.paused_for == 0 && before + count <= usize::from(u16::MAX);
         if merges && before <= 1 {
             self.cache.fill(u32::MAX);
         }
+        // `add_short` writes each record to the slot after the last candidate, and then decides whether to keep it.
         list.reserve(count);
         while !records.singles.is_empty() {
             let cache = &mut self.cache;
@@ -89,6 +100,7 @@ impl RecentIds {
             self.merged += count - (list.len - before);
         }
         if self.sampled >= SAMPLE {
+            // A lookup costs a third of the index update that a hit saves.
             self.paused_for = if 3 * self.merged < self.sampled { PAUSE } else { 0 };
             self.sampled = 0;
             self.merged = 0;
@@ -111,7 +123,8 @@ impl<'a> Records<'a> {
     #[inline(always)]
     fn slot<'c>(self, single: &Single, cache: &'c mut Cache) -> (&'c mut u32, u32) {
         let producer_id =
-            u32::from_be_bytes(*bytes(self.view, usize::from(single.value_at) + PRODUCER_ID_AT));
+            u32::from_be_bytes(*bytes(self.view, usize::from(single.value_at) + PRODUCER_ID_LOW_AT));
+        // Fibonacci hashing: 2³² divided by the golden ratio.
         let hash = producer_id.wrapping_mul(0x9e37_79b9);
         (&mut cache[hash as usize >> (32 - SLOT_BITS)], hash << 16)
     }
@@ -139,6 +152,7 @@ impl<'a> Records<'a> {
             if MERGES {
                 // Hits are unpredictable, so a miss is merged with itself. Only a wrong hit takes a branch.
                 let (slot, tag) = self.slot(single, cache);
+                // With the right tag, this leaves the index. With another it is at least 2¹⁶, which is above `next`.
                 let at = next.min((*slot ^ tag) as usize);
                 let old = &mut slots[at];
                 if old.id_len as usize == len && cpu.is_like(&old.head, &head, prefix_mask(len)) {

@@ -1,12 +1,25 @@
 //! The fast path for the batches that id expiry writes.
+//!
+//! It is the simple loop over the records of one batch, without side entries. Every length is checked against the batch. Only
+//! the id is taken from the whole window, so that a block can be loaded for it; the bytes after its end are masked.
+//!
+//! ```text
+//! length │ attributes │ timestamp delta │ offset delta │ key length │ key │ value length −1 │ header count 0
+//! ```
 
 use super::fast_path::Input;
 use super::framing::id_len;
+use super::layout::ID_IN_KEY_AT;
 use super::recent::hash_text;
 use crate::batch::{BatchFrame, Compression, HEADER_LEN, read_varint, read_varlong, short_varint};
 use crate::machine::cpu::{Cpu, Work};
 use crate::machine::prefetch::prefetch_at;
 use crate::replay::index::{Mark, Newest};
+
+/// The bits that may be set in a zigzag-encoded length that is not negative and has at most two bytes of seven bits.
+const SHORT_LENGTH_BITS: usize = (1 << 14) - 2;
+/// How a tombstone ends: a value length of −1, and no headers.
+const RECORD_END: [u8; 2] = [1, 0];
 
 /// Reads the records of a verified batch if all are tombstones, as id expiry writes them. Otherwise returns false and
 /// adds no candidate.
@@ -47,15 +60,14 @@ impl ReadTombstones<'_> {
             let delta = i64::from(read_varint(&mut rest)?);
             let (key_len, key_at) = short_varint(bytes, bytes.len() - rest.len())?;
             let end = body_at + record_len / 2;
-            // Zigzag-encoded lengths of at most two bytes; then a null value and no headers.
-            if (record_len | key_len) & !0x3ffe != 0
+            if (record_len | key_len) & !SHORT_LENGTH_BITS != 0
                 || !(next_delta..=last_delta).contains(&delta)
-                || bytes.get(key_at + key_len / 2..end)? != [1, 0]
+                || bytes.get(key_at + key_len / 2..end)? != RECORD_END
             {
                 return None;
             }
             let newest = Newest::new(self.input.address + (at - HEADER_LEN) as u64, Mark::BatchedTombstone);
-            let id = self.input.window.get(key_at + 4..)?;
+            let id = self.input.window.get(key_at + ID_IN_KEY_AT..)?;
             let len = id_len(bytes, key_at, key_len / 2)?;
             self.input.list.push(id, len, hash_text(cpu, self.input.hasher, id, len)?, newest)?;
             at = end;

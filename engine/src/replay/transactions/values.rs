@@ -1,8 +1,32 @@
 //! The loop of the fast path that validates values.
+//!
+//! The simple loop parses each value, with a bounds check for every field: that is [`has_warnings`]. But in the
+//! [common value](super::layout) most bytes cannot be invalid. [`is_common`] only follows the lengths from topic to topic, and
+//! checks once that they lead to the end of the batch. The values are sorted by their number of topics, so the
+//! end of that inner loop is predictable.
 
-use super::framing::{Ahead, Batches, CLASSES, STATUS_AT, Span, TOPIC_COUNT_AT, View, bytes};
+use super::framing::{Batches, CLASSES};
+use super::layout::{Ahead, STATUS_AT, Span, TOPIC_COUNT_AT, View, bytes, is_in_view};
 use crate::machine::cpu::cold_path;
-use crate::transaction_log::{Value, is_common_tags_then_zero, plain_state};
+use crate::transaction_log::{TransactionState, Value, is_common_tags_then_zero, plain_state};
+
+/// The number of status codes. Empty has code 0.
+const STATUSES: u8 = TransactionState::ALL.len() as u8;
+/// The most topics that [`is_common`] follows. The last class is left to the parser, and a count is stored plus one.
+const TOPICS_MAX: usize = CLASSES - 2 - 1;
+/// The largest varint of one byte.
+const STORED_LENGTH_MAX: usize = i8::MAX as usize;
+/// The largest topic with such lengths: the name with its length, the partition count, the partitions and the tag count.
+const TOPIC_BYTES_MAX: usize = STORED_LENGTH_MAX + 1 + 4 * (STORED_LENGTH_MAX - 1) + 1;
+/// From the last byte of the topics to the tagged fields: that byte, and two timestamps.
+const TAGS_AT: usize = 1 + 2 * 8;
+/// The bytes that are loaded to compare the tagged fields and the header count.
+const TAGS_BYTES: usize = 16;
+/// The bytes from the topic count on that [`is_common`] may load, whatever the lengths are.
+const REACH: usize = 10 << 10;
+
+const _: () = assert!(TOPICS_MAX * TOPIC_BYTES_MAX + TAGS_AT + TAGS_BYTES <= REACH);
+const _: () = assert!(is_in_view(TOPIC_COUNT_AT + REACH));
 
 /// The number of values with warnings. `None` if one is invalid, or if its record has headers.
 #[inline(always)]
@@ -35,35 +59,41 @@ fn count_in_class(view: &View, ahead: &mut Ahead, values: &[Span], stored_count:
     Some(odd)
 }
 
-/// [`plain_state`] and no headers, for version 1 with one-byte lengths and the common tags. A compact length is stored plus
-/// one.
+/// [`plain_state`] and no headers, for version 1 with one-byte lengths and the common tags. `at..end` is the value and
+/// the header count. False decides nothing.
 #[inline(always)]
 fn is_common(view: &View, at: u16, end: u16, stored_count: usize) -> bool {
+    debug_assert!(stored_count <= TOPICS_MAX + 1);
     let at = usize::from(at);
     let status = view[at + STATUS_AT];
     // Only Empty may have a null list, and it must have no topic.
     let statuses = match stored_count {
         0 => 0..1,
-        1 => 0..8,
-        _ => 1..8,
+        1 => 0..STATUSES,
+        _ => 1..STATUSES,
     };
     if *bytes(view, at) != [0, 1] || !statuses.contains(&status) {
         return false;
     }
-    // From the last byte that was read: the topic count, then each topic's count of tagged fields.
-    let mut rest = &view[at + TOPIC_COUNT_AT..][..10 << 10];
+    // `rest[0]` is the last byte that was read: the topic count, then each topic's count of tagged fields. It may be past the
+    // end of the batch, which is found below.
+    let mut rest = &view[at + TOPIC_COUNT_AT..][..REACH];
     for _ in 1..stored_count {
+        // As a signed byte, a stored length is 0 if null, and negative if it has more bytes. Being stored plus one, it is
+        // the size of the name and the length byte together.
         let name @ 1.. = rest[1].cast_signed() else { return false };
         rest = &rest[name as usize..];
         let ids @ 1.. = rest[1].cast_signed() else { return false };
+        // The count, `ids - 1` partitions of four bytes, and the tag count.
         rest = &rest[4 * ids as usize - 2..];
         if rest[0] != 0 {
             return false;
         }
     }
-    // Two timestamps, the tags and the header count follow.
-    let len = view[end.into()..].as_ptr().addr().wrapping_sub(rest.as_ptr().addr() + 18);
-    is_common_tags_then_zero(bytes(rest, 17), len)
+    // The one check of all lengths. The tagged fields must fill the bytes before the header count, which ends the batch. If a
+    // length has led past that, the subtraction wraps, and no pattern of tags is so long.
+    let tags_len = view[end.into()..].as_ptr().addr().wrapping_sub(rest.as_ptr().addr() + TAGS_AT + 1);
+    is_common_tags_then_zero(bytes::<TAGS_BYTES>(rest, TAGS_AT), tags_len)
 }
 
 /// Validates any value, which is followed by its record's header count. `None` if either is invalid.
