@@ -2,12 +2,15 @@
 
 use std::io::{self, Write};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use redrive::Error;
 use redrive::io::Cache;
 use redrive::log_dir::{LogDir, Notice, PinnedLog};
-use redrive::replay::{CpuPath, IoUsed, Loaded, LoadedOffsets, PartitionStats};
+use redrive::replay::{
+    CpuPath, IoUsed, Loaded, LoadedOffsets, OffsetsPartition, PartitionStats, ReplayedPartition,
+};
 use redrive::types::TopicPartition;
 
 use crate::output::json::{ErrorJson, RefusedJson, write_json};
@@ -34,36 +37,63 @@ pub(crate) struct PartitionView<'a> {
     pub(crate) result: Result<&'a PartitionStats, &'a Error>,
 }
 
-/// The two results have the same fields, but no common type.
-macro_rules! view_of {
-    ($($loaded:ty),*) => {$(
-        impl<'a> From<&'a $loaded> for LoadView<'a> {
-            fn from(loaded: &'a $loaded) -> Self {
-                let partitions = loaded.partitions.iter().map(|outcome| PartitionView {
-                    name: &outcome.topic_partition,
-                    directory: &outcome.directory,
-                    notices: &outcome.notices,
-                    result: outcome.result.as_ref().map(|(_, stats)| stats),
-                });
-                Self {
-                    topic: &loaded.topic,
-                    partitions: partitions.collect(),
-                    threads: loaded.threads,
-                    io: loaded.io,
-                    cache: loaded.cache,
-                    cpu: loaded.cpu,
-                    peak_map_bytes: loaded.peak_map_bytes,
-                    is_moving: loaded.is_moving,
-                    lenient: loaded.lenient,
-                    elapsed: loaded.elapsed,
-                    is_complete: loaded.is_complete(),
-                }
-            }
+impl<'a> From<&'a Loaded> for LoadView<'a> {
+    fn from(loaded: &'a Loaded) -> Self {
+        Self {
+            topic: &loaded.topic,
+            partitions: loaded.partitions.iter().map(PartitionView::from).collect(),
+            threads: loaded.threads,
+            io: loaded.io,
+            cache: loaded.cache,
+            cpu: loaded.cpu,
+            peak_map_bytes: loaded.peak_map_bytes,
+            is_moving: loaded.is_moving,
+            lenient: loaded.lenient,
+            elapsed: loaded.elapsed,
+            is_complete: loaded.is_complete(),
         }
-    )*};
+    }
 }
 
-view_of!(Loaded, LoadedOffsets);
+impl<'a> From<&'a LoadedOffsets> for LoadView<'a> {
+    fn from(loaded: &'a LoadedOffsets) -> Self {
+        Self {
+            topic: &loaded.topic,
+            partitions: loaded.partitions.iter().map(PartitionView::from).collect(),
+            threads: loaded.threads,
+            io: loaded.io,
+            cache: loaded.cache,
+            cpu: loaded.cpu,
+            peak_map_bytes: loaded.peak_map_bytes,
+            is_moving: loaded.is_moving,
+            lenient: loaded.lenient,
+            elapsed: loaded.elapsed,
+            is_complete: loaded.is_complete(),
+        }
+    }
+}
+
+impl<'a> From<&'a Arc<ReplayedPartition>> for PartitionView<'a> {
+    fn from(outcome: &'a Arc<ReplayedPartition>) -> Self {
+        Self {
+            name: &outcome.topic_partition,
+            directory: &outcome.directory,
+            notices: &outcome.notices,
+            result: outcome.result.as_ref().map(|(_, stats)| stats),
+        }
+    }
+}
+
+impl<'a> From<&'a OffsetsPartition> for PartitionView<'a> {
+    fn from(outcome: &'a OffsetsPartition) -> Self {
+        Self {
+            name: &outcome.topic_partition,
+            directory: &outcome.directory,
+            notices: &outcome.notices,
+            result: outcome.result.as_ref().map(|(_, stats)| stats),
+        }
+    }
+}
 
 impl LoadView<'_> {
     /// The statistics of each partition that was not refused.
