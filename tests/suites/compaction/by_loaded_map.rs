@@ -123,6 +123,8 @@ fn tombstone_batches_are_compacted_as_by_keys() {
             let live = load(&storage, IoChoice::Auto, Identity::Exact).live_positions().expect("all");
             assert_eq!(outcome.live_positions().expect("all"), live, "{context}");
             assert_eq!(live.len() > latest.len(), has_tombstones, "{context}");
+            let tombstones = outcome.map().expect("a loaded map").tombstones();
+            assert_eq!(tombstones, live.len() - latest.len(), "{context}");
         }
     }
 }

@@ -2,5 +2,6 @@
 
 mod layering;
 mod notice;
+mod shared_scan;
 mod tidy;
 mod wording;
