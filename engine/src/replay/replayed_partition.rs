@@ -216,8 +216,8 @@ pub enum Identity {
     /// By their text.
     #[default]
     Exact,
-    /// By 78 bits of a hash with fresh keys for each load, and the table position. This avoids copying ids, and reading the
-    /// older record more than once. Two ids of a partition collide with a probability of about 2⁻⁸².
+    /// By 78 bits of a hash with fresh keys for each load, and the table position. This saves the memory for copies of the
+    /// ids during the load, and is about as fast. Two ids of a partition collide with a probability of about 2⁻⁸².
     Hash,
 }
 

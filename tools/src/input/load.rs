@@ -59,8 +59,8 @@ pub struct LoadArgs {
 
     /// How ids are compared
     ///
-    /// Hashes are faster when ids have many records. The probability of a collision among 10 million ids is
-    /// below 1 in 10^11.
+    /// Hashes need less memory during the load, because ids are not copied, and are about as fast. The probability
+    /// of a collision among 10 million ids is about 1 in 10^11.
     #[arg(long, value_enum, default_value_t = IdentityArg::Exact, hide_short_help = true)]
     pub identity: IdentityArg,
 
