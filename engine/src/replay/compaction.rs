@@ -82,7 +82,7 @@ impl ReplayedPartition {
 /// Pins the loaded segments. Returns the offset below which every segment was loaded completely.
 fn pin_loaded(records: &LogRecords, log: &Log) -> Result<Offset, Error> {
     let view = log.view();
-    let segments = view.segments();
+    let segments = view.pinned_segments();
     let loaded = &records.snapshot.segments;
     records.pin_if(segments, &|number, segment| {
         let len = loaded[number].len;
@@ -115,7 +115,7 @@ fn reload(map: &PartitionMap, log: &Log, end: Offset) -> Result<(), Error> {
 /// The segments that now hold the loaded records; `None` if no segment was replaced.
 fn after_compaction(old: &LogRecords, log: &Log, end: Offset) -> Result<Option<LogRecords>, Error> {
     let last_loaded = old.snapshot.segments.last().map(|last| last.base_offset);
-    let mut pinned = log.view().segments().to_vec();
+    let mut pinned = log.view().pinned_segments().to_vec();
     pinned.retain(|segment| segment.base_offset() < end || Some(segment.base_offset()) == last_loaded);
     if pinned.iter().map(Arc::as_ptr).eq(old.pinned().iter().map(Arc::as_ptr)) {
         return Ok(None);

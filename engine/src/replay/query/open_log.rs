@@ -23,9 +23,10 @@ impl OpenLog {
     pub(crate) fn new(log: &Log, until: Option<Offset>) -> Self {
         let view = log.view();
         let until = until.map(|until| until.max(log.log_start_offset()));
-        let count =
-            view.segments().partition_point(|segment| until.is_none_or(|end| segment.base_offset() <= end));
-        let segments = view.segments()[..count].to_vec();
+        let count = view
+            .pinned_segments()
+            .partition_point(|segment| until.is_none_or(|end| segment.base_offset() <= end));
+        let segments = view.pinned_segments()[..count].to_vec();
         let infos = segments.iter().map(|segment| SegmentInfo {
             base_offset: segment.base_offset(),
             path: segment.path(SegmentFileKind::Log),
