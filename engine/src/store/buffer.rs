@@ -2,6 +2,7 @@
 //!
 //! Everything that a log could reject is checked here, when a record is added.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::BufMut;
@@ -10,7 +11,7 @@ use super::error::{Result, StoreError};
 use super::partition::Partition;
 use crate::batch::varint::{varint_len, write_varint, write_varlong};
 use crate::batch::{CRC_START, Compression, HEADER_LEN, LOG_OVERHEAD, NewRecord, TimestampType};
-use crate::coordinator::ProducerIdAndEpoch;
+use crate::coordinator::{PartitionSet, ProducerIdAndEpoch};
 use crate::log::validate::{AppendRejection, RecordRejection, RejectedRecord};
 use crate::log::{AppendError, LogConfig};
 use crate::machine::crc::crc32c;
@@ -20,6 +21,9 @@ const RECORD_OVERHEAD: usize = 36;
 /// The maximum encoded size of a header's two lengths.
 const HEADER_OVERHEAD: usize = 10;
 const TRANSACTIONAL: i16 = 0x10;
+
+/// The offsets of each batch that was appended.
+pub(super) type Placed = Vec<(Partition, Range<i64>)>;
 
 /// The records for one partition.
 #[derive(Debug)]
@@ -46,6 +50,14 @@ pub(super) fn size_bound(record: &NewRecord<'_>) -> usize {
     let len = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
     let headers = record.headers.iter().map(|(name, value)| HEADER_OVERHEAD + name.len() + len(*value));
     RECORD_OVERHEAD + len(record.key) + len(record.value) + headers.sum::<usize>()
+}
+
+pub(super) fn partition_set(writes: &[Write]) -> PartitionSet {
+    writes
+        .iter()
+        .map(|write| write.partition.topic_partition())
+        .map(|name| (&name.topic, name.partition))
+        .collect()
 }
 
 impl Write {

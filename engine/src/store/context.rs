@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 
+use super::commit_batch::Groups;
 use super::config::Settings;
 use super::error::{Result, StoreError};
-use super::group::Groups;
 use super::holder::Holders;
 use super::options::StoreOptions;
 use super::task::{Executor, Promise};

@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::buffer::{Write, size_bound};
-use super::commit::{self, Placed, Writes};
+use super::buffer::{Placed, Write, size_bound};
+use super::commit::{self, Writes};
 use super::commit_gate::{CommitGate, Pass};
 use super::engine::Engine;
 use super::error::{Result, StoreError};
@@ -15,7 +15,7 @@ use super::partition::Partition;
 use super::requests::Requests;
 use super::task::{Promise, block_on, oneshot};
 use super::topic::Topic;
-use super::user_records;
+use super::{producer_requests, user_records};
 use crate::batch::NewRecord;
 use crate::coordinator::{ProducerIdAndEpoch, TransactionVersion};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
@@ -94,7 +94,7 @@ impl Producer {
         if engine.context().settings.leadership.transaction_version != TransactionVersion::V2 {
             return Err(StoreError::InvalidConfig("a Producer needs transaction.version=2".to_owned()));
         }
-        let init = commit::init(&engine.requests, id.as_bytes(), ProducerIdAndEpoch::NONE);
+        let init = producer_requests::init(&engine.requests, id.as_bytes(), ProducerIdAndEpoch::NONE);
         let holder = holder::take(engine.context(), id.as_bytes(), init).await?;
         Ok(Self { engine, holder })
     }

@@ -8,8 +8,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::buffer::Write;
-use super::commit::{Placed, partition_set};
+use super::buffer::{Placed, Write, partition_set};
 use super::error::{Result, StoreError};
 use super::holder::Holder;
 use super::partition::Partition;

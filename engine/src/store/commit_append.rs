@@ -1,0 +1,99 @@
+//! Step 2 of a large or replicated commit: appends its records, and waits until they are acknowledged.
+
+use std::collections::VecDeque;
+
+use super::buffer::{Placed, Write};
+use super::error::Result;
+use super::partition::{Ack, FirstOffset, Partition, Role};
+use super::task::yield_now;
+use crate::batch::increment_sequence;
+use crate::coordinator::ProducerIdAndEpoch;
+use crate::log::{AppendInfo, Verified};
+use crate::types::Offset;
+
+/// The bytes that a transaction appends ahead of their acknowledgement. Other syncs may queue behind that many.
+const UNACKNOWLEDGED_BYTES_MAX: usize = 4 << 20;
+
+/// Appends and frees the batches, and waits for their acknowledgements, also after an error.
+pub(super) async fn append(
+    producer: ProducerIdAndEpoch,
+    writes: impl Iterator<Item = (&mut Write, Verified)>,
+    placed: &mut Placed,
+    written: &mut Vec<Written>,
+) -> Result<()> {
+    let mut acks = VecDeque::<Ack>::new();
+    let mut unacknowledged = 0;
+    let mut result = Ok(());
+    for (write, verified) in writes {
+        let partition = write.partition.clone();
+        let mut sequence = 0;
+        for index in 0..write.batches.len() {
+            if result.is_err() {
+                break;
+            }
+            let batch = write.seal(index, producer, sequence);
+            sequence = increment_sequence(sequence, batch.count);
+            if index == 0 {
+                written.push(Written::new(&partition));
+            }
+            result = partition.append_built(&mut std::mem::take(&mut batch.bytes), verified).map(|ack| {
+                written.last_mut().into_iter().for_each(|written| written.extend(&ack.info));
+                placed.push((partition.clone(), ack.info.first_offset.0..ack.info.last_offset.0 + 1));
+                unacknowledged += ack.info.bytes;
+                acks.push_back(ack);
+            });
+            while unacknowledged > UNACKNOWLEDGED_BYTES_MAX
+                && let Some(ack) = acks.pop_front()
+            {
+                unacknowledged -= ack.info.bytes;
+                result = result.and(ack.await.map(drop));
+            }
+            yield_now().await;
+        }
+        write.batches.clear();
+    }
+    for ack in acks {
+        result = result.and(ack.await.map(drop));
+    }
+    result
+}
+
+/// A commit's presence in one partition, for which later commits there wait.
+pub(super) struct Written {
+    pub(super) partition: Partition,
+    pub(super) role: Role,
+    first: FirstOffset,
+    /// The offset of the last record so far.
+    pub(super) last: Offset,
+}
+
+impl Written {
+    fn new(partition: &Partition) -> Self {
+        let first = FirstOffset::AtLeast(partition.log().log_end_offset());
+        partition.0.committing.lock().push(first);
+        Self { partition: partition.clone(), role: partition.role(), first, last: Offset(-1) }
+    }
+
+    fn extend(&mut self, batch: &AppendInfo) {
+        self.last = batch.last_offset;
+        if let FirstOffset::AtLeast(_) = self.first {
+            self.replace(Some(FirstOffset::At(batch.first_offset)));
+        }
+    }
+
+    fn replace(&mut self, first: Option<FirstOffset>) {
+        let mut committing = self.partition.0.committing.lock();
+        if let Some(index) = committing.iter().position(|other| *other == self.first) {
+            committing.swap_remove(index);
+        }
+        committing.extend(first);
+        self.first = first.unwrap_or(self.first);
+    }
+}
+
+impl Drop for Written {
+    fn drop(&mut self) {
+        self.replace(None);
+        self.partition.notify();
+    }
+}
