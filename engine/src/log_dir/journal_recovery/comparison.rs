@@ -1,0 +1,316 @@
+//! Compares one log with what the journal says that it contains. It only reads.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use crate::batch::cursor::BatchCursor;
+use crate::error::Error;
+use crate::io::storage::read_full_at;
+use crate::io::{EntryKind, Region, SYNC_FAILED, Storage};
+use crate::journal::{Expected, LogEnd};
+use crate::log::{LogListing, SegmentInfo, read_epochs, resume_point};
+use crate::log_dir::files::PartitionMetadata;
+use crate::log_dir::files::layout::PARTITION_METADATA;
+use crate::log_dir::view::{Lengths, LogDir, PartitionDir};
+use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
+use crate::types::{Offset, TopicPartition};
+
+/// The journal's bytes for the end of a segment.
+#[derive(Debug)]
+pub(super) struct Patch {
+    pub(super) partition: TopicPartition,
+    pub(super) directory: PathBuf,
+    pub(super) path: PathBuf,
+    pub(super) position: u64,
+    /// Bytes from `position` on that the file has, but which a failed sync may have left in the page cache only.
+    pub(super) suspect: Vec<u8>,
+    /// The bytes after those, which the file lacks. If both are empty, it has them all, perhaps in dirty pages.
+    pub(super) missing: Vec<u8>,
+    /// Whether the partition has the marker of a failed sync.
+    pub(super) has_failed_sync: bool,
+}
+
+impl Patch {
+    /// Whether `JournalRecovery::apply` writes and syncs the file.
+    pub(super) fn is_written(&self) -> bool {
+        !self.suspect.is_empty() || !self.missing.is_empty()
+    }
+}
+
+/// A KRaft broker discards a log that has no topic id, so a new id always means a new log.
+pub(super) fn is_recreated(dir: &LogDir, partition: &PartitionDir, expected: &Expected) -> bool {
+    let metadata = dir.read_optional(&partition.path.join(PARTITION_METADATA), PartitionMetadata::parse);
+    metadata.is_some_and(|metadata| metadata.topic_id.0 != expected.entry.topic_id)
+}
+
+/// A log and what it must contain. Its checks return the reason to refuse it.
+pub(super) struct Comparison<'a> {
+    storage: &'a dyn Storage,
+    expected: &'a Expected,
+    pub(super) listing: LogListing,
+    /// The index of the journal's active segment, or of the first later one.
+    active: usize,
+}
+
+impl<'a> Comparison<'a> {
+    pub(super) fn new(
+        dir: &'a LogDir,
+        partition: &PartitionDir,
+        expected: &'a Expected,
+    ) -> Result<Self, Error> {
+        let (listing, ..) = dir.list_segments(partition, Lengths::OfLogs)?;
+        let active =
+            listing.segments.partition_point(|segment| segment.base_offset < expected.entry.end.segment);
+        Ok(Self { storage: &**dir.storage(), expected, listing, active })
+    }
+
+    pub(super) fn end(&self) -> LogEnd {
+        self.expected.entry.end
+    }
+
+    /// The position of the journal's bytes in the active segment.
+    fn tail_position(&self) -> u64 {
+        self.end().position.saturating_sub(self.expected.tail.len() as u64)
+    }
+
+    fn active(&self) -> Option<&SegmentInfo> {
+        self.listing.segments.get(self.active).filter(|segment| segment.base_offset == self.end().segment)
+    }
+
+    pub(super) fn later(&self) -> &[SegmentInfo] {
+        &self.listing.segments[self.active + usize::from(self.active().is_some())..]
+    }
+
+    fn bytes(&self, segment: Option<&SegmentInfo>) -> Result<Region, Error> {
+        let Some(SegmentInfo { path, .. }) = segment else { return Ok(Region::from(Vec::new())) };
+        self.storage.open(path).and_then(|file| file.map()).map_err(Error::io("read", path))
+    }
+
+    /// Checks the batches that recovery will scan, or all with `is_full`, up to those that the journal has.
+    pub(super) fn check_batches(&self, resumes: bool, is_full: bool) -> Result<Option<String>, Error> {
+        let recovery = self.listing.recovery;
+        let end = self.end();
+        let checkpoint = resume_point(self.storage, &self.listing.directory).filter(|_| resumes && !is_full);
+        let flushed =
+            recovery.recovery_point.as_broker().max(checkpoint.map_or(Offset(0), |point| point.next_offset));
+        let segments = &self.listing.segments;
+        let first =
+            segments.partition_point(|segment| segment.base_offset <= flushed && !is_full).saturating_sub(1);
+        let checkpointed = |segment: Offset| {
+            checkpoint
+                .filter(|point| point.base_offset == segment)
+                .map_or(0, |point| u64::from(point.last_indexed))
+        };
+        for (index, segment) in
+            segments[..self.active].iter().enumerate().skip(first).filter(|_| !recovery.clean_shutdown)
+        {
+            let from = checkpointed(segment.base_offset);
+            let bytes = self.bytes(Some(segment))?;
+            let (position, offset) = walk_from(&bytes, from.min(segment.len), segment.base_offset);
+            if position < segment.len
+                || offset > Some(segments.get(index + 1).map_or(end.segment, |next| next.base_offset))
+            {
+                return Ok(Some(format!("{} is damaged at byte {position}", segment.path.display())));
+            }
+        }
+        // Retention may have deleted the segment since.
+        let is_after =
+            |first: &SegmentInfo| first.base_offset > end.segment && first.base_offset >= end.offset;
+        if recovery.clean_shutdown && segments.first().is_some_and(is_after) {
+            return Ok(None);
+        }
+        let bytes = self.bytes(self.active())?;
+        let wanted = self.tail_position();
+        let from = match recovery.clean_shutdown {
+            true => self.active().map_or(0, |active| self.last_indexed(active)),
+            false => checkpointed(end.segment),
+        };
+        let (position, offset) =
+            walk_from(&bytes[..bytes.len().min(wanted as usize)], from.min(wanted), end.segment);
+        let next = match self.expected.tail.first_chunk() {
+            Some(base_offset) => Offset(i64::from_be_bytes(*base_offset)),
+            None => end.offset,
+        };
+        let is_there = self.active().is_some() || end.position == 0;
+        Ok((position < wanted || !is_there || offset.is_some_and(|offset| offset != next)).then(|| {
+            format!(
+                "records up to offset {} were acknowledged, but segment {} is intact only up to byte {position} of {}",
+                end.offset, end.segment, end.position
+            )
+        }))
+    }
+
+    /// The position in the last entry of a closed segment's offset index, or 0.
+    fn last_indexed(&self, segment: &SegmentInfo) -> u64 {
+        let mut position = [0; 4];
+        let file = self.storage.open(&segment.path.with_extension("index"));
+        let _ = file.and_then(|file| read_full_at(&*file, file.size()?.saturating_sub(4), &mut position));
+        u32::from_be_bytes(position).into()
+    }
+
+    /// Checks what follows the journal's end, and the total size of the segments before the active one.
+    pub(super) fn check_extent(&self, is_exact: bool) -> Result<Option<String>, Error> {
+        let entry = &self.expected.entry;
+        if is_exact && !entry.is_open_ended && self.has_more()? {
+            return Ok(Some(format!(
+                "it has records from offset {} on, which the journal lacks",
+                entry.end.offset
+            )));
+        }
+        let sealed = &self.listing.segments[..self.active];
+        let found: u64 = sealed.iter().filter(|one| one.base_offset >= entry.first).map(|one| one.len).sum();
+        // After a close, retention may have run elsewhere.
+        let is_trimmed = !is_exact && self.is_trimmed();
+        if found == entry.sealed_bytes || is_trimmed {
+            return Ok(None);
+        }
+        Ok((!self.sizes_during_swap()?.contains(&entry.sealed_bytes)).then(|| {
+            let first = entry.first;
+            let last = entry.end.segment;
+            let bytes = entry.sealed_bytes;
+            format!("the segments from offset {first} up to {last} have {found} bytes instead of {bytes}")
+        }))
+    }
+
+    /// The total sizes of the sealed segments that the journal may have recorded, if a compaction swap was interrupted.
+    fn sizes_during_swap(&self) -> Result<Vec<u64>, Error> {
+        let directory = &self.listing.directory;
+        let sealed = self.expected.entry.first..self.end().segment;
+        let mut live = BTreeMap::new();
+        let mut swaps = BTreeMap::new();
+        for file in self.storage.list(directory).map_err(Error::io("list", directory))? {
+            let name = file.name.to_str().and_then(SegmentFileName::parse);
+            let Some(name) = name.filter(|name| name.kind == SegmentFileKind::Log) else { continue };
+            let EntryKind::File { len } = file.kind else { continue };
+            match name.state {
+                SegmentFileState::Live if sealed.contains(&name.offset) => _ = live.insert(name.offset, len),
+                SegmentFileState::Swap => _ = swaps.insert(name.offset, len),
+                _ => {}
+            }
+        }
+        let Some((&first_swap, &last_swap)) = swaps.keys().next().zip(swaps.keys().last()) else {
+            return Ok(Vec::new());
+        };
+        // No old segment is renamed before the journal has the new size.
+        let before = live.values().sum::<u64>();
+        // After that, replaced segments may be left: the live ones among the swaps, and any number of the next ones.
+        let replaced = live.range(first_swap..=last_swap).map(|(_, len)| len).sum::<u64>();
+        let mut after = before - replaced + swaps.values().sum::<u64>();
+        let mut sizes = vec![before, after];
+        for (_, len) in live.range(last_swap.next()..) {
+            after -= len;
+            sizes.push(after);
+        }
+        Ok(sizes)
+    }
+
+    /// Whether retention has deleted the first segment that the journal knows. It raises the first leader epoch's start
+    /// offset beforehand, which a lost segment does not.
+    fn is_trimmed(&self) -> bool {
+        let Some(first) = self.listing.segments.first().map(|first| first.base_offset) else { return false };
+        // A malformed file is refused elsewhere.
+        let epochs = read_epochs(self.storage, &self.listing.directory).unwrap_or_default();
+        first > self.expected.entry.first
+            && epochs.entries().first().is_none_or(|epoch| epoch.start_offset >= first)
+    }
+
+    /// Whether an intact batch follows the journal's end.
+    pub(super) fn has_more(&self) -> Result<bool, Error> {
+        let active = self.active().filter(|active| active.len > self.end().position);
+        let ends = active.map(|active| (active, self.end().position));
+        for (segment, position) in ends.into_iter().chain(self.later().iter().map(|later| (later, 0))) {
+            let bytes = self.bytes(Some(segment))?;
+            if BatchCursor::new(&bytes, position)
+                .next()
+                .is_ok_and(|next| next.is_some_and(|next| next.frame.verify().is_ok()))
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether another writer has appended, after the journal's bytes or in their place.
+    pub(super) fn has_other_batches(&self) -> Result<bool, Error> {
+        let bytes = self.bytes(self.active())?;
+        let from = self.tail_position();
+        let (to, _) = walk(&bytes, self.tail_position(), self.end().segment);
+        let found = bytes.get(from as usize..to as usize).unwrap_or_default();
+        // The store itself rolls after batches that bypassed the journal, and records that only afterwards.
+        let ends_with_bypass = self.expected.entry.is_open_ended && to > self.end().position;
+        let is_own_roll = |next: &SegmentInfo| {
+            next.base_offset == self.end().offset || ends_with_bypass && next.base_offset > self.end().offset
+        };
+        let is_rolled =
+            self.later().first().is_some_and(|next| !is_own_roll(next) || self.active().is_none());
+        Ok(is_rolled
+            || !self.expected.tail.starts_with(&found[..found.len().min(self.expected.tail.len())])
+            || !self.expected.entry.is_open_ended && self.has_more()?)
+    }
+
+    /// Checks a log that another writer has taken over. The journal's bytes can no longer be added.
+    pub(super) fn check_confirmed(&self) -> Result<Option<String>, Error> {
+        let confirmed = self.expected.confirmed;
+        let is_complete = match (self.later().first(), self.active()) {
+            // The segment may have been compacted or deleted since.
+            (Some(next), _) => next.base_offset >= confirmed.offset,
+            (None, _) if confirmed.segment != self.end().segment => true,
+            (None, active) => {
+                let bytes = self.bytes(active)?;
+                let from = self.tail_position().min(confirmed.position);
+                let found = bytes.get(from as usize..confirmed.position as usize);
+                found.is_some_and(|found| self.expected.tail.starts_with(found))
+            }
+        };
+        Ok((!is_complete).then(|| {
+            let end = confirmed.offset;
+            format!("another program wrote to the directory while acknowledged records below offset {end} were only in the journal")
+        }))
+    }
+
+    pub(super) fn patch(&self, is_witnessed: bool) -> Result<Option<Patch>, Error> {
+        let tail = &self.expected.tail;
+        let start = self.tail_position();
+        let Some(active) = self.active().filter(|_| !tail.is_empty()) else { return Ok(None) };
+        let bytes = self.bytes(Some(active))?;
+        let found = bytes.get(start as usize..).unwrap_or_default();
+        let same = if found.starts_with(tail) {
+            tail.len()
+        } else {
+            found.iter().zip(tail).take_while(|(a, b)| a == b).count()
+        };
+        let directory = self.listing.directory.clone();
+        let has_failed_sync = self.storage.resolve(&directory.join(SYNC_FAILED)).is_ok();
+        let trusted = if is_witnessed && !has_failed_sync { same } else { 0 };
+        Ok(Some(Patch {
+            partition: self.listing.topic_partition.clone(),
+            directory,
+            path: active.path.clone(),
+            position: start + trusted as u64,
+            suspect: tail[trusted..same].to_vec(),
+            missing: tail[same..].to_vec(),
+            has_failed_sync,
+        }))
+    }
+}
+
+/// Like [`walk`], but starts over at 0 if `hint` does not lead to the end, because the hint may be what is damaged.
+fn walk_from(bytes: &[u8], hint: u64, base: Offset) -> (u64, Option<Offset>) {
+    match walk(bytes, hint, base) {
+        (position, _) if position != bytes.len() as u64 && hint > 0 => walk(bytes, 0, base),
+        walked => walked,
+    }
+}
+
+/// Returns the end of the intact batches from `position` on, in a segment that starts at `base`, and the offset after the last of them.
+fn walk(bytes: &[u8], mut position: u64, base: Offset) -> (u64, Option<Offset>) {
+    let mut cursor = BatchCursor::new(bytes, position.min(bytes.len() as u64));
+    let mut next = None;
+    while let Ok(Some(found)) = cursor.next()
+        && found.frame.verify().is_ok()
+        && found.frame.base_offset() >= next.unwrap_or(base)
+    {
+        (position, next) = (found.position + found.size, Some(found.frame.last_offset().next()));
+    }
+    (position, next)
+}

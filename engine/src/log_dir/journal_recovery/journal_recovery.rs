@@ -1,0 +1,327 @@
+//! The plan for a directory: the reason to refuse it, or the bytes to add to its logs.
+
+use std::collections::HashMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::comparison::{Comparison, Patch, is_recreated};
+use crate::error::Error;
+use crate::io::Storage;
+use crate::io::storage::remove_if_there;
+use crate::journal::{Contents, JournalFiles, WITNESS};
+use crate::log::{RECOVERY_CHECKPOINT, note_if_failed_sync};
+use crate::log_dir::files::layout::{CLEAN_SHUTDOWN, CLEANER_OFFSETS, LEADER_EPOCHS, RECOVERY_POINTS};
+use crate::log_dir::view::{LogDir, lock_root, refuse_symlink};
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::{Offset, ProducerId, TopicPartition};
+
+/// After a crash, a log that is within its share of this many bytes is checked from its start. In a larger one, damage to
+/// flushed batches is found when they are read, so that the time to restart does not grow with the logs.
+const FULL_CHECK_BYTES: u64 = 16 << 20;
+
+/// The state of a directory's commit journal, from [`LogDir::journal_status`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum JournalStatus {
+    /// The logs need nothing from a journal, or a running store holds the directory.
+    Complete,
+    /// These partitions lack records that only the journal has. Opening the directory for writing adds them.
+    Unapplied(Vec<TopicPartition>),
+    /// Acknowledged data is missing, or the files are from different moments.
+    Inconsistent(Error),
+}
+
+/// The result of comparing a directory with its journal.
+#[derive(Debug)]
+pub(crate) struct JournalRecovery {
+    storage: Arc<dyn Storage>,
+    root: PathBuf,
+    pub(crate) files: JournalFiles,
+    /// `None` if there is no journal or it is unreadable.
+    contents: Option<Contents>,
+    witnesses: Vec<PathBuf>,
+    /// The partition directory in which a store creates the witness.
+    witness_directory: Option<PathBuf>,
+    patches: Vec<Patch>,
+    /// The offsets that the logs must reach.
+    ends: Vec<(TopicPartition, Offset)>,
+    /// Whether the journal knows all that was written, and so shows that the logs agree with each other.
+    pub(crate) is_vouched: bool,
+    /// The first reason to refuse the directory.
+    pub(crate) refusal: Option<Error>,
+}
+
+impl LogDir {
+    /// Compares all logs of the log directory with a [`Store`](crate::Store)'s journal, without changing anything.
+    ///
+    /// Cost: a listing if there is no journal. After a crash, one read of it and of the unflushed batches.
+    ///
+    /// # Errors
+    /// [`Error::Io`]
+    pub fn journal_status(&self) -> Result<JournalStatus, Error> {
+        if self.is_held() {
+            return Ok(JournalStatus::Complete);
+        }
+        let whole = Self::open_root_for_writing(Arc::clone(self.storage()), self.root())?;
+        let recovery = JournalRecovery::plan(&whole, true)?;
+        let mut unapplied: Vec<_> = recovery.missing().map(|patch| patch.partition.clone()).collect();
+        unapplied.sort();
+        Ok(match recovery.refusal {
+            Some(error) => JournalStatus::Inconsistent(error),
+            None if unapplied.is_empty() => JournalStatus::Complete,
+            None => JournalStatus::Unapplied(unapplied),
+        })
+    }
+
+    /// Adds what the journal of a crashed [`Store`](crate::Store) still can to the logs, and removes it, even if
+    /// acknowledged data is missing. Recover the directory next.
+    ///
+    /// # Errors
+    /// [`Error::HeldByBroker`]; [`Error::Io`]
+    pub fn discard_journal(&self) -> Result<(), Error> {
+        let _lock = lock_root(&**self.storage(), self.root())?;
+        JournalRecovery::take_over(
+            &Self::open_root_for_writing(Arc::clone(self.storage()), self.root())?,
+            true,
+        )
+    }
+}
+
+impl JournalRecovery {
+    /// With `resumes`, crash recovery is going to start at the recovery checkpoints.
+    pub(crate) fn plan(dir: &LogDir, resumes: bool) -> Result<Self, Error> {
+        Self::plan_without(dir, resumes, &[])
+    }
+
+    /// Like [`plan`](Self::plan), but expects nothing of the `ignored` partitions, which are being deleted.
+    pub(crate) fn plan_without(
+        dir: &LogDir,
+        resumes: bool,
+        ignored: &[TopicPartition],
+    ) -> Result<Self, Error> {
+        let storage = Arc::clone(dir.storage());
+        let root = dir.root().to_owned();
+        let files = JournalFiles::list(&storage, &root)?;
+        let state =
+            dir.partitions().iter().filter(|one| one.topic_partition.topic == TRANSACTION_STATE_TOPIC);
+        let first_state = state.clone().min_by_key(|one| one.topic_partition.partition);
+        let witnesses = state.map(|one| one.path.join(WITNESS)).filter(|path| storage.resolve(path).is_ok());
+        let witnesses = witnesses.collect();
+        let contents = Contents::read(&files)?;
+        let mut plan = Self {
+            storage,
+            root,
+            files,
+            contents: None,
+            witnesses,
+            witness_directory: first_state.map(|one| one.path.clone()),
+            patches: Vec::new(),
+            ends: Vec::new(),
+            is_vouched: false,
+            refusal: None,
+        };
+        match contents {
+            Some(Ok(mut contents)) => {
+                contents.logs.retain(|_, expected| !ignored.contains(&expected.entry.partition));
+                contents.damage.iter().for_each(|reason| plan.refuse(contents.path.clone(), reason.clone()));
+                plan.compare(dir, &contents, resumes)?;
+                plan.contents = Some(contents);
+            }
+            Some(Err((path, reason))) => plan.refuse(path, reason),
+            None if plan.witnesses.is_empty() || dir.is_clean_shutdown() => {}
+            None => {
+                plan.refuse(plan.root.clone(), "the store crashed, and its journal is missing".to_owned())
+            }
+        }
+        Ok(plan)
+    }
+
+    /// What any writer but a store does first: completes the logs of a crashed store and removes its journal.
+    pub(crate) fn take_over(dir: &LogDir, accepts_loss: bool) -> Result<(), Error> {
+        let mut plan = Self::plan(dir, false)?;
+        // Such a directory is Kafka's, and is checked as any other.
+        let is_plain = plan.contents.as_ref().map_or(!plan.files.exist(), |contents| contents.is_closed);
+        if is_plain {
+            return plan.remove_witnesses();
+        }
+        if let Some(error) = plan.refusal.take() {
+            if !accepts_loss {
+                return Err(error);
+            }
+            plan.distrust_logs(dir)?;
+        }
+        plan.apply()?;
+        // A store keeps the journal until crash recovery has synced the logs, but here it goes first.
+        for patch in &plan.patches {
+            if patch.has_failed_sync {
+                // `apply` skips bytes that a reader holds.
+                plan.write(patch, patch.position, &patch.suspect)?;
+            }
+            if patch.has_failed_sync || !patch.is_written() {
+                plan.sync(patch)?;
+            }
+        }
+        plan.files.remove()
+    }
+
+    /// Fails if recovery has truncated a log below its acknowledged end after all, which takes a second fault.
+    pub(crate) fn check_recovered(
+        &self,
+        end_of: impl Fn(&TopicPartition) -> Option<Offset>,
+    ) -> Result<(), Error> {
+        match self.ends.iter().find(|(partition, end)| end_of(partition) < Some(*end)) {
+            None => Ok(()),
+            Some((partition, end)) => Err(Error::Inconsistent {
+                path: self.root.join(partition.to_string()),
+                reason: format!(
+                    "records up to offset {end} were acknowledged, but recovery could not keep them"
+                ),
+            }),
+        }
+    }
+
+    /// No lower id is unused.
+    pub(crate) fn next_producer_id(&self) -> ProducerId {
+        ProducerId(self.contents.as_ref().map_or(0, |contents| contents.next_producer_id))
+    }
+
+    /// Writes what the logs lack. Safe to interrupt and repeat. Crash recovery must follow, to index those batches.
+    pub(crate) fn apply(&self) -> Result<(), Error> {
+        if let Some(contents) = self.contents.as_ref().filter(|_| !self.is_applied()) {
+            contents.sync(&self.files)?;
+            self.remove(&self.root.join(CLEAN_SHUTDOWN))?;
+        }
+        for patch in &self.patches {
+            match self.write(patch, patch.position, &patch.suspect) {
+                // A reader in this process still holds those bytes. If their sync has failed, the partition has a marker,
+                // and crash recovery copies the file.
+                Err(Error::Io { source, .. }) if source.kind() == ErrorKind::InvalidInput => {}
+                written => written?,
+            }
+            self.write(patch, patch.position + patch.suspect.len() as u64, &patch.missing)?;
+        }
+        // Before any sync of a segment, and because crash recovery changes the segments without telling the journal.
+        self.remove_witnesses()?;
+        self.patches.iter().filter(|patch| patch.is_written()).try_for_each(|patch| self.sync(patch))?;
+        for Patch { partition, missing, .. } in self.missing() {
+            tracing::info!(%partition, bytes = missing.len(), "completed a log from the journal");
+        }
+        Ok(())
+    }
+
+    fn write(&self, Patch { path, .. }: &Patch, position: u64, bytes: &[u8]) -> Result<(), Error> {
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        refuse_symlink(&*self.storage, path)?;
+        let file = self.storage.open_writable(path).map_err(Error::io("open", path))?;
+        file.write_at(position, bytes).map_err(Error::io("write to", path))
+    }
+
+    fn sync(&self, Patch { directory, path, .. }: &Patch) -> Result<(), Error> {
+        let file = self.storage.open_writable(path).map_err(Error::io("open", path))?;
+        // The file may also have batches that bypassed the journal, which only crash recovery can rewrite.
+        file.sync_data()
+            .map_err(|error| note_if_failed_sync(&*self.storage, directory, Error::sync(path)(error)))
+    }
+
+    /// Makes crash recovery scan every log from its start, truncate it at the first bad batch, and rebuild
+    /// the files that would go on showing the loss.
+    pub(crate) fn distrust_logs(&self, dir: &LogDir) -> Result<(), Error> {
+        let checkpoints = dir
+            .partitions()
+            .iter()
+            .flat_map(|one| [RECOVERY_CHECKPOINT, LEADER_EPOCHS].map(|name| one.path.join(name)));
+        checkpoints
+            .chain([CLEAN_SHUTDOWN, RECOVERY_POINTS, CLEANER_OFFSETS].map(|name| self.root.join(name)))
+            .try_for_each(|path| self.remove(&path))
+    }
+
+    pub(crate) fn is_applied(&self) -> bool {
+        self.missing().next().is_none()
+    }
+
+    fn missing(&self) -> impl Iterator<Item = &Patch> {
+        self.patches.iter().filter(|patch| !patch.missing.is_empty())
+    }
+
+    fn remove_witnesses(&self) -> Result<(), Error> {
+        match &self.witness_directory {
+            // An earlier attempt may have failed to sync the removal.
+            Some(directory) if self.witnesses.is_empty() && self.files.exist() => {
+                self.storage.sync_directory(directory).map_err(Error::sync(directory))
+            }
+            _ => self.witnesses.iter().try_for_each(|path| self.remove(path)),
+        }
+    }
+
+    /// Syncs even if the file is absent, because an earlier attempt may have failed to.
+    fn remove(&self, path: &Path) -> Result<(), Error> {
+        remove_if_there(&*self.storage, path).map_err(Error::io("remove", path))?;
+        let Some(parent) = path.parent() else { return Ok(()) };
+        self.storage.sync_directory(parent).map_err(Error::sync(parent))
+    }
+
+    fn refuse(&mut self, path: PathBuf, reason: String) {
+        self.refusal.get_or_insert(Error::Inconsistent { path, reason });
+    }
+
+    fn compare(&mut self, dir: &LogDir, contents: &Contents, resumes: bool) -> Result<(), Error> {
+        let is_witnessed = !self.witnesses.is_empty();
+        if contents.is_closed && !is_witnessed {
+            return Ok(());
+        }
+        let is_exact = is_witnessed && !contents.is_closed;
+        let partitions: HashMap<_, _> =
+            dir.partitions().iter().map(|one| (&one.topic_partition, one)).collect();
+        let mut expected: Vec<_> = contents.logs.values().collect();
+        expected.sort_by_key(|expected| &expected.entry.partition);
+        let mut logs = Vec::new();
+        for expected in expected {
+            let name = &expected.entry.partition;
+            match partitions.get(name) {
+                Some(partition) if is_exact || !is_recreated(dir, partition, expected) => {
+                    logs.push(Comparison::new(dir, partition, expected)?);
+                }
+                None if is_exact || !contents.is_closed && name.topic == TRANSACTION_STATE_TOPIC => {
+                    self.refuse(self.root.join(name.to_string()), "the partition is missing".to_owned());
+                }
+                _ => {}
+            }
+        }
+        let mut is_overtaken = false;
+        for log in logs.iter().filter(|_| !is_witnessed) {
+            is_overtaken |= log.has_other_batches()?;
+        }
+        // A closed journal cannot tell another program's appends from files of a later run.
+        let mut is_ahead = false;
+        for log in logs.iter().filter(|_| contents.is_closed) {
+            is_ahead |= !log.later().is_empty() || log.has_more()?;
+        }
+        self.is_vouched = !is_overtaken && !is_ahead && logs.len() == contents.logs.len();
+        let share = if is_exact { FULL_CHECK_BYTES / logs.len().max(1) as u64 } else { 0 };
+        for log in logs {
+            // Another program has rolled the log at its recorded end, and may have compacted it.
+            if contents.is_closed
+                && log.later().first().is_some_and(|next| next.base_offset == log.end().offset)
+            {
+                continue;
+            }
+            let fault = match is_overtaken {
+                true => log.check_confirmed()?,
+                false => log.check_batches(resumes, log.listing.bytes() <= share)?,
+            };
+            if let Some(reason) = fault {
+                self.refuse(log.listing.directory, reason);
+            } else if !is_overtaken {
+                if is_witnessed && let Some(reason) = log.check_extent(is_exact)? {
+                    self.refuse(log.listing.directory.clone(), reason);
+                }
+                self.patches.extend(log.patch(is_witnessed)?);
+                self.ends.push((log.listing.topic_partition.clone(), log.end().offset));
+            }
+        }
+        Ok(())
+    }
+}
