@@ -8,7 +8,7 @@ use super::log::{Failure, Log};
 use super::validate::follower::{FollowerAppend, StoredBatch};
 use super::validate::leader::LeaderAppend;
 use super::validate::{AppendOrigin, AppendRejection, InvalidBatch};
-use super::writer::Writer;
+use super::writer::{Bypass, Writer};
 use crate::batch::{BatchFrame, BuildError};
 use crate::durability::{NotDurable, Ticket, WhyNotDurable};
 use crate::error::{Error, kafka};
@@ -195,7 +195,9 @@ impl Log {
             writer.facts.clear();
             writer.facts.push(BatchFacts::of(&frame));
             writer.set_append_epoch(leader_epoch);
-            self.write(writer, bytes, now_ms, |producers, log_end| producers.apply(analysis, log_end))?;
+            self.write(writer, bytes, Bypass::IfLarge, now_ms, |producers, log_end| {
+                producers.apply(analysis, log_end)
+            })?;
             Ok(Some(AppendInfo {
                 first_offset: batch.first_offset,
                 last_offset: batch.last_offset,
@@ -221,13 +223,14 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<Option<Appended>, AppendError> {
-        self.append(|writer| self.write_records(writer, records, leader_epoch, now_ms))
+        self.append(|writer| self.write_records(writer, records, Bypass::IfLarge, leader_epoch, now_ms))
     }
 
     pub(super) fn write_records<'r>(
         &self,
         writer: &mut Writer,
         records: impl IntoIterator<Item = CoordinatorRecord<'r>>,
+        bypass: Bypass,
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<Option<AppendInfo>, AppendError> {
@@ -268,7 +271,7 @@ impl Log {
             return Err(AppendRejection::AppendTooLarge { size: bytes.len(), most }.into());
         }
         let analysis = writer.producers.begin_append(ProducerAppendOrigin::Coordinator);
-        self.write(writer, bytes, now_ms, |producers, log_end| producers.apply(analysis, log_end))?;
+        self.write(writer, bytes, bypass, now_ms, |producers, log_end| producers.apply(analysis, log_end))?;
         let info = AppendInfo {
             first_offset,
             last_offset: Offset(batches.next_offset().0 - 1),
@@ -414,7 +417,9 @@ impl Log {
             }
         }
         let max_timestamp = stored.iter().map(|batch| batch.max_timestamp).max().unwrap_or(-1);
-        self.write(writer, bytes, now_ms, |producers, log_end| producers.apply(analysis, log_end))?;
+        self.write(writer, bytes, Bypass::IfLarge, now_ms, |producers, log_end| {
+            producers.apply(analysis, log_end)
+        })?;
         Ok(Some(AppendInfo {
             first_offset: first.base_offset,
             last_offset: last.last_offset,
@@ -438,10 +443,11 @@ impl Log {
         &self,
         writer: &mut Writer,
         bytes: &[u8],
+        bypass: Bypass,
         now_ms: i64,
         apply: impl FnOnce(&mut ProducerStateManager, Offset) -> Vec<CompletedTransaction>,
     ) -> Result<(), AppendError> {
-        self.write_run(writer, bytes, None, now_ms, apply)
+        self.write_run(writer, bytes, None, bypass, now_ms, apply)
     }
 
     /// Like [`write`](Self::write). With `batch_size`, `facts` has one entry for all batches, which are markers of that size.
@@ -450,6 +456,7 @@ impl Log {
         writer: &mut Writer,
         bytes: &[u8],
         batch_size: Option<u32>,
+        bypass: Bypass,
         now_ms: i64,
         apply: impl FnOnce(&mut ProducerStateManager, Offset) -> Vec<CompletedTransaction>,
     ) -> Result<(), AppendError> {
@@ -492,11 +499,7 @@ impl Log {
             active.split_run(&mut writer.facts, size);
         }
         writer.savepoints.before_append(&writer.producers, bytes.len());
-        active.coalesces = writer.coalesces
-            && self.core.is_synced()
-            && !self.core.syncs_each_append()
-            && self.core.journal.get().is_none();
-        match self.append_to(active, bytes, &writer.facts, writer.may_bypass) {
+        match self.append_to(active, bytes, &writer.facts, bypass, writer.coalesces) {
             Ok(()) => Ok(self.publish_append(writer, last.last_offset.next(), apply)?),
             // Nothing was written. Spread the batches over as many segments as their index entries need.
             Err(
@@ -561,7 +564,8 @@ impl Log {
                 self.roll_at(writer, base_offset, now_ms)?;
             }
             let (batch, after) = rest.split_at((size as usize).min(rest.len()));
-            self.append_to(writer.active(), batch, &[facts], false)
+            let coalesces = writer.coalesces;
+            self.append_to(writer.active(), batch, &[facts], Bypass::Never, coalesces)
                 .map_err(|fault| self.append_fault(fault))?;
             // The batches are already validated, so the follower rules suffice.
             let mut analysis = writer.producers.begin_append(ProducerAppendOrigin::Replication);

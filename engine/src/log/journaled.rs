@@ -8,14 +8,14 @@ use super::core::{Core, Syncing};
 use super::log::Log;
 use super::markers::MarkerRequest;
 use super::validate::AppendRejection;
-use super::writer::Writer;
+use super::writer::{Bypass, Writer};
 use crate::batch::mutable::MutableBatch;
 use crate::batch::{BatchFrame, TimestampType};
 use crate::error::Error;
 use crate::journal::{Journal, LogEnd, LogEntry, SyncedLog};
 use crate::producer_state::rules::ProducerAppendOrigin;
 use crate::producer_state::{ProducerRejection, VerificationGuard};
-use crate::segment::writer::{BatchFacts, SegmentAppendError, SegmentWriter};
+use crate::segment::writer::{BatchFacts, Route, SegmentAppendError, SegmentWriter};
 use crate::types::Offset;
 
 /// An append of this size is written once, and synced in its own segment.
@@ -57,7 +57,9 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<Option<Appended>, AppendError> {
-        self.append(|writer| self.write_built(writer, batch, verified, leader_epoch, now_ms).map(Some))
+        self.append(|writer| {
+            self.write_built(writer, batch, verified, Bypass::IfLarge, leader_epoch, now_ms).map(Some)
+        })
     }
 
     /// Like [`append_built`](Self::append_built), but the batch is always queued in the journal, and no sync is
@@ -68,7 +70,9 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<AppendInfo, AppendError> {
-        self.queue(|writer| self.write_built(writer, batch, Verified::Exclusive, leader_epoch, now_ms))
+        self.queue(|writer| {
+            self.write_built(writer, batch, Verified::Exclusive, Bypass::Never, leader_epoch, now_ms)
+        })
     }
 
     /// Like [`queue_built`](Self::queue_built), for a coordinator's records.
@@ -78,7 +82,7 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<Option<AppendInfo>, AppendError> {
-        self.queue(|writer| self.write_records(writer, records, leader_epoch, now_ms))
+        self.queue(|writer| self.write_records(writer, records, Bypass::Never, leader_epoch, now_ms))
     }
 
     /// Like [`queue_built`](Self::queue_built), for markers.
@@ -88,7 +92,9 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<Vec<Result<Offset, ProducerRejection>>, AppendError> {
-        self.queue(|writer| Ok(self.write_marker_groups(writer, markers, leader_epoch, now_ms)?.0))
+        self.queue(|writer| {
+            Ok(self.write_marker_groups(writer, markers, Bypass::Never, leader_epoch, now_ms)?.0)
+        })
     }
 
     /// Marks the records below `end` as durable. The last of them was queued, and the journal was flushed since.
@@ -98,12 +104,9 @@ impl Log {
     }
 
     fn queue<T>(&self, append: impl FnOnce(&mut Writer) -> Result<T, AppendError>) -> Result<T, AppendError> {
-        self.change(|writer| {
-            writer.may_bypass = false;
-            let appended = append(writer);
-            writer.may_bypass = true;
-            appended
-        })
+        // Otherwise the append would go straight to its segment, and no flush of the journal would make it durable.
+        assert!(self.core.journal.get().is_some(), "{} has no journal", self.topic_partition());
+        self.change(append)
     }
 
     fn write_built(
@@ -111,6 +114,7 @@ impl Log {
         writer: &mut Writer,
         batch: &mut [u8],
         verified: Verified,
+        bypass: Bypass,
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<AppendInfo, AppendError> {
@@ -140,7 +144,7 @@ impl Log {
         writer.facts.clear();
         writer.facts.push(facts);
         writer.set_append_epoch(leader_epoch);
-        self.write(writer, batch, now_ms, |producers, log_end| producers.apply(analysis, log_end))?;
+        self.write(writer, batch, bypass, now_ms, |producers, log_end| producers.apply(analysis, log_end))?;
         Ok(AppendInfo {
             first_offset: facts.base_offset,
             last_offset: facts.last_offset,
@@ -152,23 +156,27 @@ impl Log {
         })
     }
 
-    /// Appends to the active segment, through the journal if there is one.
+    /// Appends to the active segment, through the journal if there is one. `coalesces` is the log's setting.
     pub(super) fn append_to(
         &self,
         active: &mut SegmentWriter,
         bytes: &[u8],
         facts: &[BatchFacts],
-        may_bypass: bool,
+        bypass: Bypass,
+        coalesces: bool,
     ) -> Result<(), SegmentAppendError> {
         let (Some(journal), Some(last)) = (self.core.journal.get(), facts.last()) else {
-            return active.append(bytes, facts).map(drop);
+            // Only a later sync would write the buffer out.
+            let may_wait = coalesces && self.core.is_synced() && !self.core.syncs_each_append();
+            let route = if may_wait { Route::Coalesced } else { Route::Direct };
+            return active.append_through(route, bytes, facts).map(drop);
         };
         // Recovery extends segments, but does not create them.
         if active.size() == 0 {
             let _syncing = self.core.lock_syncs();
             self.core.sync_names(&self.core.view.load())?;
         }
-        if may_bypass && bytes.len() >= BYPASS_BYTES_MIN {
+        if bypass == Bypass::IfLarge && bytes.len() >= BYPASS_BYTES_MIN {
             return journal.bypass(|| {
                 active.append(bytes, facts)?;
                 Ok(LogEnd {
@@ -178,10 +186,11 @@ impl Log {
                 })
             });
         }
+        // The journal has only the bytes from here on, and recovery could not add them after a gap.
         if journal.has_bypassed() {
             self.core.sync_bypassed(&self.core.lock_syncs())?;
         }
-        active.append_through(Some(journal), bytes, facts).map(drop)
+        active.append_through(Route::Journal(journal), bytes, facts).map(drop)
     }
 
     /// Makes the log independent of the journal and removes it from there, before its directory is renamed.
@@ -224,6 +233,7 @@ impl Log {
 impl Core {
     /// Makes all appends durable, with a sync of the journal instead of the segment where that has them.
     pub(super) fn sync_journaled(&self, syncing: &Syncing<'_>, journal: &Journal) -> Result<(), Error> {
+        // Read first: the flush need not cover an append that arrives later.
         let end = self.log_end_offset();
         self.sync_bypassed(syncing)?;
         journal.flush().inspect_err(|error| self.lose(error))?;

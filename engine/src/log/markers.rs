@@ -2,7 +2,7 @@
 
 use super::append::AppendError;
 use super::log::Log;
-use super::writer::Writer;
+use super::writer::{Bypass, Writer};
 use crate::batch::TransactionMarker;
 use crate::batch::marker::{MARKER_LEN, MarkerBatches};
 use crate::durability::Ticket;
@@ -87,7 +87,8 @@ impl Log {
         now_ms: i64,
     ) -> Result<MarkersAppended, AppendError> {
         self.change(|writer| {
-            let (results, bytes) = self.write_marker_groups(writer, markers, leader_epoch, now_ms)?;
+            let (results, bytes) =
+                self.write_marker_groups(writer, markers, Bypass::IfLarge, leader_epoch, now_ms)?;
             let ticket = (bytes > 0).then(|| self.core.ticket(self.log_end_offset(), bytes));
             Ok(MarkersAppended { results, ticket })
         })
@@ -98,6 +99,7 @@ impl Log {
         &self,
         writer: &mut Writer,
         markers: &[MarkerRequest],
+        bypass: Bypass,
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<(Vec<Result<Offset, ProducerRejection>>, usize), AppendError> {
@@ -118,18 +120,19 @@ impl Log {
             take(&writer.producers, next, now_ms, (&mut group, &mut batches), &mut results);
             let taken = next.iter().zip(&results[first..]).filter(|(_, result)| result.is_ok());
             let taken = taken.map(|(request, _)| &request.marker);
-            bytes += self.write_group(writer, (&group, taken), &batches, leader_epoch, now_ms)?;
+            bytes += self.write_group(writer, (&group, taken), &batches, bypass, leader_epoch, now_ms)?;
         }
         writer.markers = group;
         Ok((results, bytes))
     }
 
-    /// Writes a group; how many bytes.
+    /// Writes a group of markers, and returns its size in bytes.
     fn write_group<'m>(
         &self,
         writer: &mut Writer,
         (group, markers): (&MarkerGroup, impl Iterator<Item = &'m TransactionMarker>),
         batches: &MarkerBatches,
+        bypass: Bypass,
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<usize, AppendError> {
@@ -148,7 +151,7 @@ impl Log {
             max_timestamp: now_ms,
         });
         writer.set_append_epoch(leader_epoch);
-        self.write_run(writer, bytes, Some(MARKER_LEN as u32), now_ms, |producers, log_end| {
+        self.write_run(writer, bytes, Some(MARKER_LEN as u32), bypass, now_ms, |producers, log_end| {
             producers.apply_markers(group, markers, now_ms, log_end)
         })?;
         Ok(bytes.len())

@@ -26,6 +26,15 @@ use crate::types::Offset;
 /// Descriptors needed to rewrite a segment: its four files and a temporary one.
 pub(super) const SEGMENT_DESCRIPTORS: usize = 5;
 
+/// Whether a large append may bypass the log's journal, if it has one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Bypass {
+    /// The caller waits for a ticket, whose sync also covers the segment.
+    IfLarge,
+    /// The caller relies on the journal's order, or on its flush alone.
+    Never,
+}
+
 /// State that only the writing thread uses.
 #[derive(Debug)]
 pub(super) struct Writer {
@@ -35,8 +44,6 @@ pub(super) struct Writer {
     pub(super) active: Option<SegmentWriter>,
     /// Whether write coalescing is enabled.
     pub(super) coalesces: bool,
-    /// Whether a large append may bypass the journal.
-    pub(super) may_bypass: bool,
     pub(super) producers: ProducerStateManager,
     pub(super) savepoints: Savepoints,
     pub(super) recovery_checkpoint: CheckpointFile,

@@ -16,6 +16,17 @@ use crate::io::Storage;
 use crate::journal::JournaledLog;
 use crate::types::Offset;
 
+/// How appended batches reach the segment's file.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Route<'a> {
+    /// They are written at once.
+    Direct,
+    /// They may wait in memory until the next sync or read.
+    Coalesced,
+    /// The journal's next flush writes them.
+    Journal(&'a JournaledLog),
+}
+
 /// The batch metadata that a segment needs for an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchFacts {
@@ -113,8 +124,6 @@ pub struct SegmentWriter {
     pub(super) bytes_since_entry: u64,
     /// Index entries that are in memory only.
     pub(super) pending_entries: usize,
-    /// Whether appends may wait in memory until the next sync or read.
-    pub(crate) coalesces: bool,
 }
 
 impl SegmentWriter {
@@ -181,15 +190,7 @@ impl SegmentWriter {
     }
 
     fn around(segment: Arc<Segment>, config: SegmentConfig, created_ms: i64) -> Self {
-        Self {
-            segment,
-            config,
-            created_ms,
-            roll_reference: None,
-            bytes_since_entry: 0,
-            pending_entries: 0,
-            coalesces: false,
-        }
+        Self { segment, config, created_ms, roll_reference: None, bytes_since_entry: 0, pending_entries: 0 }
     }
 
     /// The segment, to share with readers. [`truncate_to`](Self::truncate_to) replaces it.
@@ -274,13 +275,13 @@ impl SegmentWriter {
     /// # Errors
     /// [`SegmentAppendError`]
     pub fn append(&mut self, bytes: &[u8], facts: &[BatchFacts]) -> Result<u64, SegmentAppendError> {
-        self.append_through(None, bytes, facts)
+        self.append_through(Route::Direct, bytes, facts)
     }
 
-    /// Like [`append`](Self::append), but queues the batches in `journal` if one is given.
+    /// Like [`append`](Self::append), but the batches may reach the file later.
     pub(crate) fn append_through(
         &mut self,
-        journal: Option<&JournaledLog>,
+        route: Route<'_>,
         bytes: &[u8],
         facts: &[BatchFacts],
     ) -> Result<u64, SegmentAppendError> {
@@ -295,13 +296,13 @@ impl SegmentWriter {
             self.pending_entries = 0;
         }
         let segment = &self.segment;
-        match journal.zip(facts.last()) {
-            Some((journal, last)) => {
+        match (route, facts.last()) {
+            (Route::Journal(journal), Some(last)) => {
                 segment.buffer.queue(journal, Arc::clone(segment) as _, bytes, last.last_offset.next())
             }
-            None => segment
+            _ => segment
                 .buffer
-                .append(&*segment.log, bytes, self.coalesces)
+                .append(&*segment.log, bytes, matches!(route, Route::Coalesced))
                 .map_err(|e| segment.io("write to", e))?,
         }
         if position == 0 {

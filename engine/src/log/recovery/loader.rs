@@ -233,7 +233,6 @@ impl LogLoader {
             config: config.clone(),
             active: None,
             coalesces: false,
-            may_bypass: true,
             producers: ProducerStateManager::new(expiration_ms),
             savepoints: Default::default(),
             recovery_checkpoint: CheckpointFile::Absent,
