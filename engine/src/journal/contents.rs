@@ -140,7 +140,8 @@ impl Contents {
                 Entry::Write(slot, end_offset, batches) => {
                     let Expected { entry, tail, .. } = self.logs.get_mut(&slot).ok_or_else(malformed)?;
                     entry.end.position += batches.len() as u64;
-                    (entry.end.offset, entry.is_open_ended) = (end_offset, false);
+                    entry.end.offset = end_offset;
+                    entry.is_open_ended = false;
                     tail.extend_from_slice(batches);
                 }
                 Entry::Deleted(slot) => _ = self.logs.remove(&slot),

@@ -153,12 +153,16 @@ impl Journal {
             let previous = (!writer.files.numbers.is_empty()).then(|| writer.files.take()).transpose()?;
             let mut file = writer.files.take()?;
             let (mut table, _) = self.take(&mut writer, Queue::table);
+            // The table replaces the queued entries, which must therefore have no bytes for a segment.
+            debug_assert!(writer.pending.writes.is_empty());
             writer.pending.frame.clear();
             writer.flushed += 1;
             self.start_file(&mut writer, &mut file, Origin::Open, &mut table)?;
             let previous = previous.map_or_else(|| writer.files.take(), Ok)?;
             previous.invalidate()?;
-            (writer.file, writer.is_started, *spare) = (Some(file), true, Some(previous));
+            writer.file = Some(file);
+            writer.is_started = true;
+            *spare = Some(previous);
             Ok(())
         })
     }
@@ -171,6 +175,7 @@ impl Journal {
     /// Makes the queued appends durable with one sync, and writes them to their segments. Callers that arrive during a
     /// flush share the next one.
     pub(crate) fn flush(&self) -> Result<(), Error> {
+        // The number of the frame that has everything queued so far. Another thread may be writing it.
         let wanted = {
             let queue = self.queue.lock();
             queue.taken + u64::from(queue.pending.frame.entries() > 0)
@@ -183,7 +188,9 @@ impl Journal {
         self.guard(|| {
             self.take(&mut writer, |_| ());
             self.write(&mut writer)
-        })
+        })?;
+        debug_assert!(writer.flushed >= wanted);
+        Ok(())
     }
 
     /// Like [`flush`](Self::flush), but syncs in every mode.
@@ -201,7 +208,7 @@ impl Journal {
         self.used.load(Ordering::Relaxed) >= self.limit.load(Ordering::Relaxed)
     }
 
-    /// Makes room for an append: flushes a long queue, and waits for a checkpoint if those lag so far that the file has
+    /// Makes space for an append: flushes a long queue, and waits for a checkpoint if those lag so far that the file has
     /// twice its size. The caller must hold no log's lock.
     pub(crate) fn admit(&self) -> Result<(), Error> {
         // Thresholds for group commit may postpone the flush for long.
@@ -253,10 +260,16 @@ impl Journal {
         ProducerId(self.next_producer_id.load(Ordering::Relaxed))
     }
 
+    fn is_checkpointing(&self) -> bool {
+        self.spare.is_locked()
+    }
+
     fn is_dirty(&self) -> bool {
         self.queue.lock().logs.values().any(|slot| slot.is_dirty)
     }
 
+    /// Makes `spare` the current file, and the current one the spare. The caller's lock on `spare` keeps that from being
+    /// reused until its logs are synced here. After a failure it never is.
     fn rotate(&self, spare: &mut JournalFile, origin: Origin) -> Result<(), Error> {
         let mut writer = self.writer.lock();
         // Under the lock, so that no frame follows a failure.
@@ -265,6 +278,7 @@ impl Journal {
             self.write(&mut writer)?;
             self.start_file(&mut writer, spare, origin, &mut table)?;
             std::mem::swap(writer.file.as_mut().ok_or_else(closed)?, spare);
+            // Either way, the old file cannot pass for the newest if the new one is lost.
             if origin == Origin::Rotation {
                 spare.append_last(&mut FrameBuilder::of(&Entry::Continued), self.next_producer_id())?;
                 spare.sync()?;
@@ -310,6 +324,7 @@ impl Journal {
             if std::mem::take(needs_sync) || self.is_synced {
                 file.sync()?;
             }
+            // Only now, because the kernel may write a segment's pages at any moment.
             for Write { segment, entry, bytes } in writes {
                 segment.write(&frame.bytes()[bytes]).inspect_err(|_| {
                     // Otherwise recovery would repeat the write, and could not open the store on a full disk.
@@ -389,7 +404,9 @@ impl JournaledLog {
         let queue = &mut *self.journal.queue.lock();
         if let Some(Slot { entry, is_dirty, .. }) = queue.logs.get_mut(&self.slot) {
             entry.end.position += batches.len() as u64;
-            (entry.end.offset, entry.is_open_ended, *is_dirty) = (end_offset, false, true);
+            entry.end.offset = end_offset;
+            entry.is_open_ended = false;
+            *is_dirty = true;
         }
         let Pending { frame, writes, .. } = &mut queue.pending;
         frame.push(&Entry::Write(self.slot, end_offset, batches));
@@ -404,7 +421,8 @@ impl JournaledLog {
     /// Durably records a change of the segments. An old segment may be deleted or replaced only after this.
     pub(crate) fn set_segments(&self, first: Offset, sealed_bytes: u64, active: Offset) -> Result<(), Error> {
         self.change(|entry| {
-            (entry.first, entry.sealed_bytes) = (first, sealed_bytes);
+            entry.first = first;
+            entry.sealed_bytes = sealed_bytes;
             if entry.end.segment != active {
                 entry.end = LogEnd { segment: active, position: 0, offset: active };
             }
@@ -414,8 +432,9 @@ impl JournaledLog {
 
     /// Whether a checkpoint may have to sync the log.
     pub(crate) fn is_dirty(&self) -> bool {
+        // In this order: a checkpoint clears the flags when it starts, and syncs their logs afterwards.
         self.journal.queue.lock().logs.get(&self.slot).is_some_and(|slot| slot.is_dirty)
-            || self.journal.spare.is_locked()
+            || self.journal.is_checkpointing()
     }
 
     /// Durably records that the log no longer exists.
@@ -434,6 +453,7 @@ impl JournaledLog {
 
     /// Lets `write` append to the active segment directly, after everything that was queued before.
     pub(crate) fn bypass<E: From<Error>>(&self, write: impl FnOnce() -> Result<LogEnd, E>) -> Result<(), E> {
+        // Otherwise recovery would refuse the log for having batches that the journal lacks.
         self.change(|entry| entry.is_open_ended = true);
         self.journal.flush()?;
         let end = write()?;
@@ -453,6 +473,7 @@ impl JournaledLog {
             sync()?;
         }
         let mut unsynced = self.unsynced.lock();
+        // Only after the sync, because recovery requires every byte up to the recorded end. A roll has recorded a later one.
         self.change(|entry| entry.end = if entry.end.segment == end.segment { end } else { entry.end });
         unsynced.take_if(|latest| *latest == end);
         Ok(())

@@ -1,8 +1,21 @@
 //! The commit journal: one ordered queue in front of the `.log` files of a directory.
 //!
 //! An append waits in the queue until a flush writes the queue as one frame, syncs it, and only then repeats its
-//! appends in their segments, in queue order. So the segments always hold a prefix of all appends, which is what a
-//! process crash leaves without a journal too. After a power loss, `log_dir` extends them from the journal.
+//! appends in their segments, in queue order.
+//!
+//! # The logs recover to a prefix of the queue
+//!
+//! 1. A frame has one checksum, so recovery uses all of it or none. It is synced before the next is written, so only
+//!    the last can be torn.
+//! 2. No queued byte reaches a segment before its frame is synced, so no log is ahead of the journal.
+//! 3. Segments are written in queue order, so after a process crash they hold a prefix by themselves.
+//! 4. A file is reused only after the logs that it has appends for are synced. So whatever a power loss takes from a
+//!    segment is still in a file, and `log_dir::journal_recovery` writes it again.
+//!
+//! `Durability::PageCache` skips the syncs, which leaves only point 3.
+//!
+//! A large append may [bypass](JournaledLog::bypass) the queue. It becomes durable after all that was queued before
+//! it, but later appends to other logs can overtake it unless they wait for its ticket.
 //!
 //! | file | job |
 //! |---|---|

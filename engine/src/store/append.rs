@@ -57,7 +57,8 @@ impl Topic {
             None => block_on(partition.append_built(batch, Verified::Exclusive)?)?.last_offset,
         };
         if partition.log().last_stable_offset() <= offset {
-            context.groups.wait();
+            // A batch of commits may hide the record, and `wait_visible` knows only of large and replicated ones.
+            self.engine.commits.wait_for_running();
         }
         block_on(partition.wait_visible(role, offset, || Ok(()))).map(|()| offset.0)
     }

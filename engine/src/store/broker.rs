@@ -85,7 +85,7 @@ impl Broker {
     ) -> Result<ProducerIdAndEpoch> {
         if let Some(id) = id {
             let init = self.requests.init(id, request);
-            return Ok(super::holder::replace(self.engine.context(), id, init).await?.0);
+            return Ok(super::holder::replace(&self.engine.context().holders, id, init).await?.0);
         }
         self.engine.context().check()?;
         let fresh = self.engine.producer_ids.next().ok_or(CoordinatorError::CoordinatorLoadInProgress)?;

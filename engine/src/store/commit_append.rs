@@ -14,18 +14,28 @@ use crate::types::Offset;
 /// The bytes that a transaction appends ahead of their acknowledgement. Other syncs may queue behind that many.
 const UNACKNOWLEDGED_BYTES_MAX: usize = 4 << 20;
 
+/// The result of [`append_records`].
+pub(super) struct AppendedRecords {
+    pub(super) placed: Placed,
+    /// Hold these until the markers are visible.
+    pub(super) written: Vec<Written>,
+    /// `Ok` only if every batch was appended and acknowledged. Otherwise the transaction must abort.
+    pub(super) result: Result<()>,
+}
+
 /// Appends and frees the batches, and waits for their acknowledgements, also after an error.
-pub(super) async fn append(
+pub(super) async fn append_records(
     producer: ProducerIdAndEpoch,
     writes: impl Iterator<Item = (&mut Write, Verified)>,
-    placed: &mut Placed,
-    written: &mut Vec<Written>,
-) -> Result<()> {
+) -> AppendedRecords {
+    let mut placed = Placed::new();
+    let mut written = Vec::new();
+    let mut result = Ok(());
     let mut acks = VecDeque::<Ack>::new();
     let mut unacknowledged = 0;
-    let mut result = Ok(());
     for (write, verified) in writes {
         let partition = write.partition.clone();
+        let mut presence = None;
         let mut sequence = 0;
         for index in 0..write.batches.len() {
             if result.is_err() {
@@ -33,15 +43,18 @@ pub(super) async fn append(
             }
             let batch = write.seal(index, producer, sequence);
             sequence = increment_sequence(sequence, batch.count);
-            if index == 0 {
-                written.push(Written::new(&partition));
+            // Before the append, which starts to hide later records.
+            let presence = presence.get_or_insert_with(|| Written::new(&partition));
+            let appended = partition.append_built(&mut std::mem::take(&mut batch.bytes), verified);
+            match appended {
+                Ok(ack) => {
+                    presence.extend(&ack.info);
+                    placed.push((partition.clone(), ack.info.first_offset.0..ack.info.last_offset.0 + 1));
+                    unacknowledged += ack.info.bytes;
+                    acks.push_back(ack);
+                }
+                Err(error) => result = Err(error),
             }
-            result = partition.append_built(&mut std::mem::take(&mut batch.bytes), verified).map(|ack| {
-                written.last_mut().into_iter().for_each(|written| written.extend(&ack.info));
-                placed.push((partition.clone(), ack.info.first_offset.0..ack.info.last_offset.0 + 1));
-                unacknowledged += ack.info.bytes;
-                acks.push_back(ack);
-            });
             while unacknowledged > UNACKNOWLEDGED_BYTES_MAX
                 && let Some(ack) = acks.pop_front()
             {
@@ -50,12 +63,13 @@ pub(super) async fn append(
             }
             yield_now().await;
         }
+        written.extend(presence);
         write.batches.clear();
     }
     for ack in acks {
         result = result.and(ack.await.map(drop));
     }
-    result
+    AppendedRecords { placed, written, result }
 }
 
 /// A commit's presence in one partition, for which later commits there wait.

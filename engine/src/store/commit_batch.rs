@@ -1,284 +1,295 @@
-//! Group commit through the journal. One thread at a time takes the waiting commits through their five steps together,
-//! so that each step costs one write per log, and all of it one sync. A commit that finds no group running leads its
-//! own, on its own thread.
+//! Takes commits through their five steps together, so that each step costs one write per log and all of them one
+//! sync. The [`commit`](super::commit) module says why the order of the steps makes a commit atomic.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
-use parking_lot::Mutex;
-
 use super::buffer::{Placed, Write, partition_set};
+use super::context::Context;
 use super::error::{Result, StoreError};
-use super::holder::Holder;
 use super::partition::Partition;
 use super::requests::Requests;
-use super::task::{Sender, oneshot};
 use crate::batch::increment_sequence;
 use crate::coordinator::{OrderedTransaction, ProducerIdAndEpoch};
 use crate::journal::Journal;
 use crate::log::MarkerRequest;
+use crate::transaction_log::TransactionState::{
+    CompleteAbort, CompleteCommit, Ongoing, PrepareAbort, PrepareCommit,
+};
 use crate::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
 use crate::types::Offset;
 
-/// A group takes no more commits once it has this many bytes of records.
-const GROUP_BYTES: usize = 1 << 20;
-
-#[derive(Debug, Default)]
-pub(super) struct Groups {
-    queue: Mutex<Queue>,
-    /// Held while a group has transactions open in the logs.
-    running: Mutex<()>,
-}
-
-impl Groups {
-    /// Waits for the group that is running now, if any.
-    pub(super) fn wait(&self) {
-        drop(self.running.lock());
-    }
-}
-
-#[derive(Debug, Default)]
-struct Queue {
-    waiting: VecDeque<(Job, Sender<Job>)>,
-    /// Whether a group is running or scheduled.
-    is_led: bool,
-}
-
-/// A commit. If it has not [begun](Self::is_begun) after its group, nothing was written and `result` says why.
-#[derive(Debug)]
-pub(super) struct Job {
-    id: Arc<[u8]>,
-    /// After the group, the identity for the next transaction.
+/// A commit before step 1. Nothing of it is in any log.
+pub(super) struct NewCommit {
+    pub(super) id: Arc<[u8]>,
     pub(super) producer: ProducerIdAndEpoch,
+    /// One for each partition.
     pub(super) writes: Vec<Write>,
-    /// An upper bound for the size of the batches that are left.
-    pub(super) bytes: usize,
-    transaction: Option<OrderedTransaction>,
+}
+
+/// A commit from step 1 on. It must be taken through all steps, as a commit or as an abort.
+pub(super) struct BegunCommit {
+    transaction: OrderedTransaction,
+    pub(super) writes: Vec<Write>,
+    /// The number of record batches in the transaction.
+    batch_count: usize,
+    /// Those that are in their logs.
     pub(super) placed: Placed,
     /// An error aborts the transaction.
     pub(super) result: Result<()>,
+    /// The number of partitions that step 4 has not reached.
+    markers_due: usize,
 }
 
-impl Job {
-    pub(super) fn new(
-        holder: &Holder,
-        producer: ProducerIdAndEpoch,
-        writes: Vec<Write>,
-        bytes: usize,
-    ) -> Self {
-        let placed = Vec::with_capacity(writes.len());
-        Self {
-            id: Arc::clone(&holder.id),
-            producer,
-            writes,
-            bytes,
-            transaction: None,
-            placed,
-            result: Ok(()),
-        }
-    }
-
-    pub(super) fn is_begun(&self) -> bool {
-        self.transaction.is_some()
-    }
-
-    /// Compresses and checksums the batches, which the group's thread then only copies.
-    pub(super) fn seal(&mut self) {
-        for write in &mut self.writes {
-            (0..write.batches.len()).fold(0, |sequence, index| {
-                increment_sequence(sequence, write.seal(index, self.producer, sequence).count)
-            });
-        }
-    }
+/// A commit that waits for a batch.
+pub(super) enum Submission {
+    /// It needs all steps. Its batches are [sealed](NewCommit::seal), and have at most `bytes`.
+    Small { commit: NewCommit, bytes: usize },
+    /// It has taken steps 1 and 2.
+    Large(Box<BegunCommit>),
 }
 
-/// Queues the Ongoing record of a commit that appends its own batches.
-pub(super) fn begin_alone(requests: &Requests, job: &mut Job) -> Result<()> {
-    Group::new(requests)?.run(|group| group.begin(std::slice::from_mut(job)))
+/// The result of a batch for one commit.
+#[expect(clippy::large_enum_variant, reason = "the large variant is the usual one")]
+pub(super) enum Verdict {
+    /// All steps are durable. Its `result` says whether it was committed or aborted.
+    Ended(BegunCommit),
+    Refused(Box<Refusal>),
 }
 
-/// Runs a commit in the next group.
-///
-/// # Errors
-/// The store has stopped, and the outcome is unknown.
-pub(super) async fn submit(requests: &Requests, mut job: Job, may_lead: bool) -> Result<Job> {
-    let context = &requests.catalog.context;
-    let receiver = {
-        let mut queue = context.groups.queue.lock();
-        let is_idle = !std::mem::replace(&mut queue.is_led, true);
-        if is_idle && may_lead {
-            drop(queue);
-            let _lead = Lead(requests);
-            return Group::new(requests)?
-                .run(|group| group.commit(std::slice::from_mut(&mut job)))
-                .map(|()| job);
-        }
-        let (sender, receiver) = oneshot();
-        queue.waiting.push_back((job, sender));
-        drop(queue);
-        if is_idle {
-            drop(Lead(requests));
-        }
-        receiver
-    };
-    receiver.await.ok_or_else(|| context.stopped.get().unwrap_or(StoreError::Closed))
+/// A commit that step 1 did not accept. Nothing was written, so it can be submitted again.
+pub(super) struct Refusal {
+    pub(super) commit: NewCommit,
+    pub(super) error: StoreError,
 }
 
-/// The right to run a group. Dropping it passes the right to the store's thread if commits are waiting.
-struct Lead<'a>(&'a Requests);
-
-impl Drop for Lead<'_> {
-    fn drop(&mut self) {
-        let context = &self.0.catalog.context;
-        if std::thread::panicking() {
-            context.stopped.set(StoreError::Background { task: "commit", reason: "a panic".to_owned() });
-        }
-        let mut queue = context.groups.queue.lock();
-        queue.is_led = !queue.waiting.is_empty();
-        if queue.is_led {
-            drop(queue);
-            let requests = self.0.clone();
-            if !context.executor.spawn(async move { run_waiting(&requests) }) {
-                drop(std::mem::take(&mut *context.groups.queue.lock()));
-            }
-        }
-    }
-}
-
-fn run_waiting(requests: &Requests) {
-    let _lead = Lead(requests);
-    let mut bytes = 0;
-    let mut queue = requests.catalog.context.groups.queue.lock();
-    let fit = queue.waiting.iter().take_while(|(job, _)| {
-        let has_room = bytes < GROUP_BYTES;
-        bytes += job.bytes;
-        has_room
-    });
-    let count = fit.count();
-    let (mut jobs, senders): (Vec<_>, Vec<_>) = queue.waiting.drain(..count).unzip();
-    drop(queue);
-    if Group::new(requests).and_then(|group| group.run(|group| group.commit(&mut jobs))).is_ok() {
-        senders.into_iter().zip(jobs).for_each(|(sender, job)| sender.send(job));
-    }
-}
-
-struct Group<'a> {
+/// Runs the steps. Commits keep their order of arrival in every log.
+pub(super) struct CommitBatch<'a> {
     requests: &'a Requests,
+    context: &'a Context,
     journal: &'a Journal,
     now_ms: i64,
 }
 
-impl<'a> Group<'a> {
-    fn new(requests: &'a Requests) -> Result<Self> {
-        let context = &requests.catalog.context;
+/// The commits that step 1 refused, each with its index among those that were submitted.
+type Refusals = Vec<(usize, Box<Refusal>)>;
+
+/// Refers to `commits[commit].writes[write]`. Sorts by partition, and then by arrival.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct WriteIndex {
+    partition_serial: usize,
+    commit: usize,
+    write: usize,
+}
+
+/// The offset after a batch's last append to a partition.
+struct QueuedEnd {
+    partition: Partition,
+    end: Offset,
+}
+
+impl<'a> CommitBatch<'a> {
+    /// Waits until the journal has space.
+    pub(super) fn new(requests: &'a Requests) -> Result<Self> {
+        let context = &*requests.catalog.context;
         context.admit()?;
         context.check()?;
         let journal = context.journal.as_deref().ok_or(StoreError::Closed)?;
-        Ok(Self { requests, journal, now_ms: context.now_ms() })
+        Ok(Self { requests, context, journal, now_ms: context.now_ms() })
     }
 
-    /// Only recovery can end the transactions of a group that fails halfway.
-    fn run(self, steps: impl FnOnce(&Self) -> Result<()>) -> Result<()> {
-        let stopped = &self.requests.catalog.context.stopped;
-        steps(&self).map_err(|error| {
-            stopped.set(error.clone());
-            stopped.get().unwrap_or(error)
+    /// Returns a verdict for each commit, in order.
+    ///
+    /// No step waits for a sync. Each only adds its appends to the journal's queue, and whatever the moment of a crash,
+    /// the logs are recovered to [a prefix of that queue](crate::journal). So a step cannot be durable without all of
+    /// the previous one. That also holds if another thread flushes the journal in the middle of a step.
+    ///
+    /// # Errors
+    /// The store has stopped.
+    pub(super) fn run(self, submitted: Vec<Submission>) -> Result<Vec<Verdict>> {
+        self.stop_on_error(|| {
+            let started = Instant::now();
+            // No partition is deleted or closed between the steps.
+            let roles = self.context.roles.read();
+            let (mut commits, refusals) = self.queue_ongoing(submitted)?; // step 1
+            let writes = writes_by_partition(&commits);
+            self.queue_records(&mut commits, &writes)?; // step 2
+            let markers = self.queue_prepare(&mut commits)?; // step 3
+            let marker_ends = self.queue_markers(&mut commits, &writes, &markers)?; // step 4
+            let state_ends = self.queue_complete(&mut commits)?; // step 5
+            drop(roles);
+
+            // Until this returns, the batch raises no high watermark and answers no caller.
+            self.journal.flush()?;
+            let elapsed = started.elapsed();
+            self.context.state_appends.lock().record(elapsed);
+            self.context.marker_appends.lock().record(elapsed);
+            self.publish(&mut commits, &marker_ends, &state_ends);
+            Ok(verdicts(commits, refusals))
         })
     }
 
-    fn commit(&self, jobs: &mut [Job]) -> Result<()> {
-        let context = &self.requests.catalog.context;
-        let started = Instant::now();
-        let _running = context.groups.running.lock();
-        let roles = context.roles.read();
-        self.begin(jobs)?;
-        // Each write of the begun commits, by partition.
-        let mut writes = Vec::with_capacity(jobs.len());
-        for (number, job) in jobs.iter().enumerate().filter(|(_, job)| job.is_begun()) {
-            writes.extend(
-                job.writes.iter().enumerate().map(|(index, write)| (write.partition.0.serial, number, index)),
-            );
-        }
-        writes.sort_unstable();
-        for &(_, number, index) in &writes {
-            self.queue_batches(&mut jobs[number], index)?;
-        }
-        let mut markers = Vec::with_capacity(jobs.len());
-        for Job { transaction, result, .. } in jobs.iter_mut() {
-            markers
-                .push(transaction.as_mut().map(|one| one.decide(result.is_ok(), self.now_ms)).transpose()?);
-        }
-        self.queue_states(begun(jobs))?;
-        let mut ends = Vec::with_capacity(writes.len());
-        let mut same_log = Vec::new();
-        for writes in writes.chunk_by(|one, other| one.0 == other.0) {
-            same_log.clear();
-            same_log.extend(writes.iter().filter_map(|(_, number, _)| markers[*number]));
-            let (_, number, index) = writes[0];
-            let end = self.queue_markers(&jobs[number].writes[index].partition, &same_log)?;
-            ends.extend(end.map(|end| (number, index, end)));
-        }
-        begun(jobs).try_for_each(|transaction| transaction.complete(self.now_ms))?;
-        let state_ends = self.queue_states(begun(jobs))?;
-        drop(roles);
+    /// Step 1 for a large commit.
+    pub(super) fn queue_ongoing_alone(self, commit: NewCommit) -> Result<Result<BegunCommit, Box<Refusal>>> {
+        self.stop_on_error(|| {
+            let mut begun = self.begin(commit);
+            self.queue_states(begun.iter_mut())?;
+            Ok(begun)
+        })
+    }
 
-        self.journal.flush()?;
-        let elapsed = started.elapsed();
-        context.state_appends.lock().record(elapsed);
-        context.marker_appends.lock().record(elapsed);
-        for (number, index, end) in ends {
-            let partition = &jobs[number].writes[index].partition;
-            partition.confirm(end);
-            partition.notify();
+    /// Step 1: Ongoing. It lists the partitions, so that recovery can abort whatever part of the records exists.
+    fn queue_ongoing(&self, submitted: Vec<Submission>) -> Result<(Vec<BegunCommit>, Refusals)> {
+        let mut commits = Vec::with_capacity(submitted.len());
+        let mut refusals = Refusals::new();
+        for (index, submission) in submitted.into_iter().enumerate() {
+            match submission {
+                Submission::Small { commit, .. } => match self.begin(commit) {
+                    Ok(begun) => commits.push(begun),
+                    Err(refusal) => refusals.push((index, refusal)),
+                },
+                Submission::Large(begun) => commits.push(*begun),
+            }
         }
-        let mut transactions = by_shard(begun(jobs));
-        for (transactions, (partition, end)) in transactions.chunk_by_mut(is_same_shard).zip(state_ends) {
-            partition.confirm(end);
-            Arc::clone(&transactions[0].shard).finish_ordered(transactions, self.now_ms);
-            partition.notify();
-        }
-        for job in jobs {
-            job.producer = job.transaction.as_ref().map_or(job.producer, OrderedTransaction::producer);
+        self.queue_states(commits.iter_mut().filter(|commit| commit.transaction.queued_state().is_none()))?;
+        Ok((commits, refusals))
+    }
+
+    /// Step 2: the records. A large commit has none left.
+    fn queue_records(&self, commits: &mut [BegunCommit], writes: &[WriteIndex]) -> Result<()> {
+        for index in writes {
+            let commit = &mut commits[index.commit];
+            // A record without Ongoing would never get a marker, and would hide all later ones for ever.
+            assert_eq!(commit.transaction.queued_state(), Some(Ongoing));
+            if commit.result.is_ok() {
+                commit.result = queue_write(&mut commit.writes[index.write], &mut commit.placed, self.now_ms);
+            }
+            // A rejected batch aborts only its own transaction, but a failed log has stopped the store.
+            if commit.result.is_err() {
+                self.context.check()?;
+            }
         }
         Ok(())
     }
 
-    /// Queues the Ongoing records of the commits that have none yet.
-    fn begin(&self, jobs: &mut [Job]) -> Result<()> {
-        let Requests { coordinator, principal, .. } = self.requests;
-        let count = self.requests.catalog.context.settings.coordinator.partition_count;
-        let begin = |Job { id, producer, writes, .. }: &Job| {
-            writes.iter().try_for_each(|write| write.partition.check_writable().map(drop))?;
-            let shard = coordinator.shard(principal, Some(id));
-            let shard = shard.map_err(|error| self.requests.explain(partition_for(id, count), error))?;
-            let bytes_max = self.state_partition(shard.partition())?.0.config.load().batch_bytes_max();
-            Ok(shard.begin_ordered(id, *producer, &partition_set(writes), bytes_max, self.now_ms)?)
-        };
-        let new = jobs.iter_mut().filter(|job| !job.is_begun()).filter_map(|job| match begin(job) {
-            Ok(transaction) => Some(job.transaction.insert(transaction)),
-            Err(error) => {
-                job.result = Err(error);
-                None
-            }
-        });
-        self.queue_states(new).map(drop)
+    /// Step 3: PrepareCommit or PrepareAbort, which is the decision. Returns each commit's marker.
+    fn queue_prepare(&self, commits: &mut [BegunCommit]) -> Result<Vec<MarkerRequest>> {
+        let mut markers = Vec::with_capacity(commits.len());
+        for commit in commits.iter_mut() {
+            let is_committed = commit.result.is_ok();
+            // After PrepareCommit, recovery commits whichever records it finds.
+            assert!(!is_committed || commit.placed.len() == commit.batch_count, "a record batch is missing");
+            markers.push(commit.transaction.decide(is_committed, self.now_ms)?);
+        }
+        self.queue_states(commits.iter_mut())?;
+        Ok(markers)
     }
 
-    fn queue_batches(&self, Job { writes, placed, result, .. }: &mut Job, index: usize) -> Result<()> {
-        let Write { partition, batches, .. } = &mut writes[index];
-        for batch in batches {
-            if result.is_ok() {
-                *result = partition.queue_built(&mut batch.bytes, self.now_ms).map(|info| {
-                    placed.push((partition.clone(), info.first_offset.0..info.last_offset.0 + 1));
-                });
+    /// Step 4: a marker for each partition of each commit.
+    fn queue_markers(
+        &self,
+        commits: &mut [BegunCommit],
+        writes: &[WriteIndex],
+        markers: &[MarkerRequest],
+    ) -> Result<Vec<QueuedEnd>> {
+        let mut ends = Vec::with_capacity(writes.len());
+        let mut partition_markers = Vec::new();
+        for writes in writes.chunk_by(|one, other| one.partition_serial == other.partition_serial) {
+            partition_markers.clear();
+            for index in writes {
+                let commit = &mut commits[index.commit];
+                let marker = markers[index.commit];
+                // Without PrepareCommit, recovery would abort in the partitions that lack their COMMIT marker.
+                let decision = if marker.marker.end.committed { PrepareCommit } else { PrepareAbort };
+                assert_eq!(commit.transaction.queued_state(), Some(decision));
+                partition_markers.push(marker);
+                commit.markers_due -= 1;
+            }
+            let partition = &commits[writes[0].commit].writes[writes[0].write].partition;
+            if let Some(end) = self.queue_markers_in(partition, &partition_markers)? {
+                ends.push(QueuedEnd { partition: partition.clone(), end });
             }
         }
-        if result.is_err() { self.requests.catalog.context.check() } else { Ok(()) }
+        Ok(ends)
+    }
+
+    /// Step 5: CompleteCommit or CompleteAbort.
+    fn queue_complete(&self, commits: &mut [BegunCommit]) -> Result<Vec<QueuedEnd>> {
+        for commit in commits.iter_mut() {
+            // After this record, recovery writes no more markers.
+            assert_eq!(commit.markers_due, 0);
+            commit.transaction.complete(self.now_ms)?;
+        }
+        self.queue_states(commits.iter_mut())
+    }
+
+    /// Shows the durable transactions to readers, and then releases their ids.
+    fn publish(&self, commits: &mut [BegunCommit], marker_ends: &[QueuedEnd], state_ends: &[QueuedEnd]) {
+        for QueuedEnd { partition, end } in marker_ends {
+            partition.confirm(*end);
+            partition.notify();
+        }
+        let mut transactions = by_shard(commits.iter_mut());
+        for (transactions, QueuedEnd { partition, end }) in
+            transactions.chunk_by_mut(is_same_shard).zip(state_ends)
+        {
+            let shard = Arc::clone(&transactions[0].shard);
+            debug_assert_eq!(shard.partition(), partition.topic_partition().partition);
+            debug_assert!(
+                transactions
+                    .iter()
+                    .all(|one| matches!(one.queued_state(), Some(CompleteCommit | CompleteAbort)))
+            );
+            partition.confirm(*end);
+            shard.finish_ordered(transactions, self.now_ms);
+            partition.notify();
+        }
+    }
+
+    /// Only recovery can end the transactions of a batch that fails halfway, so nothing more may be written.
+    fn stop_on_error<T>(&self, steps: impl FnOnce() -> Result<T>) -> Result<T> {
+        steps().map_err(|error| {
+            self.context.stopped.set(error.clone());
+            // An earlier error is the cause of this one.
+            self.context.stopped.get().unwrap_or(error)
+        })
+    }
+
+    /// Reserves the commit's id in its shard, without writing anything.
+    fn begin(&self, commit: NewCommit) -> Result<BegunCommit, Box<Refusal>> {
+        match self.begin_transaction(&commit) {
+            Ok(transaction) => {
+                let batch_count = commit.writes.iter().map(|write| write.batches.len()).sum();
+                Ok(BegunCommit {
+                    transaction,
+                    batch_count,
+                    placed: Placed::with_capacity(batch_count),
+                    result: Ok(()),
+                    markers_due: commit.writes.len(),
+                    writes: commit.writes,
+                })
+            }
+            Err(error) => Err(Box::new(Refusal { commit, error })),
+        }
+    }
+
+    fn begin_transaction(
+        &self,
+        NewCommit { id, producer, writes }: &NewCommit,
+    ) -> Result<OrderedTransaction> {
+        for write in writes {
+            write.partition.check_writable()?;
+        }
+        let Requests { coordinator, principal, .. } = self.requests;
+        let count = self.context.settings.coordinator.partition_count;
+        let shard = coordinator.shard(principal, Some(id));
+        let shard = shard.map_err(|error| self.requests.explain(partition_for(id, count), error))?;
+        let bytes_max = self.state_partition(shard.partition())?.0.config.load().batch_bytes_max();
+        Ok(shard.begin_ordered(id, *producer, &partition_set(writes), bytes_max, self.now_ms)?)
     }
 
     /// Returns the offset after the last marker. A partition that was deleted gets none.
-    fn queue_markers(&self, partition: &Partition, markers: &[MarkerRequest]) -> Result<Option<Offset>> {
+    fn queue_markers_in(&self, partition: &Partition, markers: &[MarkerRequest]) -> Result<Option<Offset>> {
         let Some(epoch) = partition.leader_epoch() else { return Ok(None) };
         let results = partition.watch(partition.log().queue_markers(markers, epoch, self.now_ms))?;
         let mut end = None;
@@ -298,19 +309,17 @@ impl<'a> Group<'a> {
         Ok(end)
     }
 
-    /// Queues each transaction's current record, and returns the partitions in order, with the offsets after them.
-    fn queue_states<'t>(
-        &self,
-        transactions: impl Iterator<Item = &'t mut OrderedTransaction>,
-    ) -> Result<Vec<(Partition, Offset)>> {
-        let queue = |transactions: &mut [&mut OrderedTransaction]| {
+    /// Queues the record of each commit's current state. Returns an end for each shard, in the order of [`by_shard`].
+    fn queue_states<'c>(&self, commits: impl Iterator<Item = &'c mut BegunCommit>) -> Result<Vec<QueuedEnd>> {
+        let mut ends = Vec::new();
+        for transactions in by_shard(commits).chunk_by_mut(is_same_shard) {
             let shard = Arc::clone(&transactions[0].shard);
             let partition = self.state_partition(shard.partition())?;
             let bytes_max = partition.0.config.load().batch_bytes_max();
             let end = partition.watch(shard.queue_ordered(transactions, bytes_max, self.now_ms))?;
-            Ok((partition, end))
-        };
-        by_shard(transactions).chunk_by_mut(is_same_shard).map(queue).collect()
+            ends.push(QueuedEnd { partition, end });
+        }
+        Ok(ends)
     }
 
     fn state_partition(&self, number: i32) -> Result<Partition> {
@@ -318,14 +327,68 @@ impl<'a> Group<'a> {
     }
 }
 
-fn begun(jobs: &mut [Job]) -> impl Iterator<Item = &mut OrderedTransaction> {
-    jobs.iter_mut().filter_map(|job| job.transaction.as_mut())
+impl NewCommit {
+    /// Compresses and checksums the batches, which step 2 then only copies. Repeat it if `producer` changes.
+    pub(super) fn seal(&mut self) {
+        for write in &mut self.writes {
+            let mut sequence = 0;
+            for index in 0..write.batches.len() {
+                let batch = write.seal(index, self.producer, sequence);
+                sequence = increment_sequence(sequence, batch.count);
+            }
+        }
+    }
 }
 
-fn by_shard<'t>(
-    transactions: impl Iterator<Item = &'t mut OrderedTransaction>,
-) -> Vec<&'t mut OrderedTransaction> {
-    let mut transactions = Vec::from_iter(transactions);
+impl BegunCommit {
+    /// The identity of its records, or once it has ended, that for the next transaction.
+    pub(super) fn producer(&self) -> ProducerIdAndEpoch {
+        self.transaction.producer()
+    }
+}
+
+impl Submission {
+    /// An upper bound for the bytes of records that it adds to the journal.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Small { bytes, .. } => *bytes,
+            Self::Large(_) => 0,
+        }
+    }
+}
+
+/// Consecutive appends to one log share a journal entry and a write, so steps 2 and 4 go partition by partition.
+fn writes_by_partition(commits: &[BegunCommit]) -> Vec<WriteIndex> {
+    let mut indexes = Vec::with_capacity(commits.len());
+    for (commit, BegunCommit { writes, .. }) in commits.iter().enumerate() {
+        for (write, Write { partition, .. }) in writes.iter().enumerate() {
+            indexes.push(WriteIndex { partition_serial: partition.0.serial, commit, write });
+        }
+    }
+    indexes.sort_unstable();
+    indexes
+}
+
+fn queue_write(Write { partition, batches, .. }: &mut Write, placed: &mut Placed, now_ms: i64) -> Result<()> {
+    for batch in batches {
+        let info = partition.queue_built(&mut batch.bytes, now_ms)?;
+        placed.push((partition.clone(), info.first_offset.0..info.last_offset.0 + 1));
+    }
+    Ok(())
+}
+
+/// Restores the order in which the commits were submitted.
+fn verdicts(commits: Vec<BegunCommit>, refusals: Refusals) -> Vec<Verdict> {
+    let mut verdicts = Vec::from_iter(commits.into_iter().map(Verdict::Ended));
+    for (index, refusal) in refusals {
+        verdicts.insert(index, Verdict::Refused(refusal));
+    }
+    verdicts
+}
+
+/// The commits' transactions, by their partition of `__transaction_state`.
+fn by_shard<'c>(commits: impl Iterator<Item = &'c mut BegunCommit>) -> Vec<&'c mut OrderedTransaction> {
+    let mut transactions = Vec::from_iter(commits.map(|commit| &mut commit.transaction));
     transactions.sort_by_key(|transaction| transaction.shard.partition());
     transactions
 }

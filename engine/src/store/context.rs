@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::commit_batch::Groups;
 use super::config::Settings;
 use super::error::{Result, StoreError};
 use super::holder::Holders;
@@ -25,8 +24,7 @@ pub(super) struct Context {
     pub(super) executor: Executor,
     /// `None` in a replicated store, whose replication protocol has a log of its own, and in a read-only one.
     pub(super) journal: Option<Arc<Journal>>,
-    pub(super) groups: Groups,
-    pub(super) holders: Holders,
+    pub(super) holders: Arc<Holders>,
     /// Weak, because the coordinator's services refer to this context.
     pub(super) coordinator: OnceLock<Weak<TransactionCoordinator>>,
     /// Shared by writes and exclusive for role changes, so that no write overlaps one.
@@ -59,8 +57,7 @@ impl Context {
             settings,
             executor,
             journal: journal.map(Arc::new),
-            groups: Groups::default(),
-            holders: Holders::default(),
+            holders: Arc::default(),
             coordinator: OnceLock::new(),
             roles: RwLock::default(),
             stopped: Promise::new(),

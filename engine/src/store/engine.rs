@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, RwLock};
 
 use super::catalog::{Catalog, Directory};
+use super::commit_queue::CommitQueue;
 use super::config::{Settings, TopicConfig};
 use super::config_file::ConfigFile;
 use super::context::Context;
@@ -33,6 +34,7 @@ use crate::types::ProducerId;
 pub(super) struct Engine {
     pub(super) path: PathBuf,
     pub(super) requests: Requests,
+    pub(super) commits: Arc<CommitQueue>,
     pub(super) producer_ids: Arc<dyn ProducerIds>,
     pub(super) cleaner: Arc<LogCleaner>,
     /// Shared by the calls that roll, compact or trim logs on a caller's thread. A close waits for them.
@@ -122,15 +124,17 @@ impl Engine {
         let _ = context.coordinator.set(Arc::downgrade(&coordinator));
         let cleaner =
             LogCleaner::start_indexed(vec![root], context.settings.cleaner.clone(), move || clock.now_ms())?;
+        let requests = Requests {
+            catalog,
+            coordinator,
+            offsets: Arc::default(),
+            principal: "".into(),
+            retry_timeout: context.request_timeout(),
+        };
         Ok(Self {
             path,
-            requests: Requests {
-                catalog,
-                coordinator,
-                offsets: Arc::default(),
-                principal: "".into(),
-                retry_timeout: context.request_timeout(),
-            },
+            commits: Arc::new(CommitQueue::new(requests.clone())),
+            requests,
             producer_ids,
             cleaner: Arc::new(cleaner),
             maintaining: RwLock::default(),

@@ -8,7 +8,6 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::context::Context;
 use super::error::Result;
 use super::task::Promise;
 use crate::coordinator::{CoordinatorError, ProducerIdAndEpoch};
@@ -21,7 +20,7 @@ pub(super) type Holders = Mutex<HashMap<Arc<[u8]>, Weak<Holder>>>;
 
 /// The state that a producer's clones share.
 pub(super) struct Holder {
-    pub(super) context: Arc<Context>,
+    holders: Arc<Holders>,
     pub(super) id: Arc<[u8]>,
     /// The identity that it started with.
     first: ProducerIdAndEpoch,
@@ -35,17 +34,17 @@ pub(super) struct Holder {
 /// Runs `init` for a new producer, and fences the previous holder for good. Returns once that one's commits have ended,
 /// and so are visible.
 pub(super) async fn take(
-    context: &Arc<Context>,
+    holders: &Arc<Holders>,
     id: &[u8],
     init: impl Future<Output = Result<ProducerIdAndEpoch>>,
 ) -> Result<Arc<Holder>> {
-    let (first, previous) = replace(context, id, init).await?;
+    let (first, previous) = replace(holders, id, init).await?;
     let latest = Arc::new(Promise::new());
     latest.set(Ok(first));
     let is_replaced = AtomicBool::new(false);
     let takers = Arc::default();
     let holder = Holder {
-        context: Arc::clone(context),
+        holders: Arc::clone(holders),
         id: id.into(),
         first,
         latest: Mutex::new(latest),
@@ -54,7 +53,7 @@ pub(super) async fn take(
     };
     let holder = Arc::new(holder);
     let rival = {
-        let mut holders = context.holders.lock();
+        let mut holders = holders.lock();
         let rival = holders.get(id).and_then(Weak::upgrade);
         // Concurrent calls can get here in another order than they got their epochs.
         if rival.as_ref().is_some_and(|rival| !rival.fence_for(first)) {
@@ -73,11 +72,11 @@ pub(super) async fn take(
 
 /// Runs `init`, and if it succeeds fences and returns the id's holder.
 pub(super) async fn replace(
-    context: &Context,
+    holders: &Holders,
     id: &[u8],
     init: impl Future<Output = Result<ProducerIdAndEpoch>>,
 ) -> Result<(ProducerIdAndEpoch, Option<Arc<Holder>>)> {
-    let previous = context.holders.lock().get(id).and_then(Weak::upgrade);
+    let previous = holders.lock().get(id).and_then(Weak::upgrade);
     let _taker = previous.as_ref().map(|previous| Arc::clone(&previous.takers));
     let producer = init.await?;
     Ok((producer, previous.filter(|previous| previous.fence_for(producer))))
@@ -113,7 +112,7 @@ impl Holder {
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        let mut holders = self.context.holders.lock();
+        let mut holders = self.holders.lock();
         if holders.get(&self.id).is_some_and(|latest| latest.strong_count() == 0) {
             holders.remove(&self.id);
         }

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::buffer::{Placed, Write, size_bound};
-use super::commit::{self, Writes};
+use super::commit::{self, Buffered, Outcome};
 use super::commit_gate::{CommitGate, Pass};
+use super::commit_queue::{Caller, CommitQueue};
 use super::engine::Engine;
 use super::error::{Result, StoreError};
 use super::holder::{self, Holder, Next};
 use super::partition::Partition;
-use super::requests::Requests;
 use super::task::{Promise, block_on, oneshot};
 use super::topic::Topic;
 use super::{producer_requests, user_records};
@@ -40,10 +40,9 @@ pub struct Producer {
 #[must_use = "dropping a transaction aborts it"]
 pub struct Transaction {
     pub(super) producer: Producer,
-    writes: Writes,
+    buffered: Buffered,
     /// Kept apart until the commit, which leaves out those whose topic was deleted.
     positions: Vec<Position>,
-    bytes: usize,
 }
 
 /// A record for `__consumer_offsets`.
@@ -95,7 +94,7 @@ impl Producer {
             return Err(StoreError::InvalidConfig("a Producer needs transaction.version=2".to_owned()));
         }
         let init = producer_requests::init(&engine.requests, id.as_bytes(), ProducerIdAndEpoch::NONE);
-        let holder = holder::take(engine.context(), id.as_bytes(), init).await?;
+        let holder = holder::take(&engine.context().holders, id.as_bytes(), init).await?;
         Ok(Self { engine, holder })
     }
 
@@ -106,7 +105,7 @@ impl Producer {
     pub fn begin(&self) -> Result<Transaction> {
         self.engine.context().check()?;
         self.holder.latest.lock().get().transpose()?;
-        Ok(Transaction { producer: self.clone(), writes: Writes::new(), positions: Vec::new(), bytes: 0 })
+        Ok(Transaction { producer: self.clone(), buffered: Buffered::default(), positions: Vec::new() })
     }
 }
 
@@ -153,14 +152,14 @@ impl Transaction {
         let context = self.producer.engine.context();
         let bytes = self.bytes_with(&partition, record);
         // The buffers of all partitions together overshoot by about a sixteenth of the limit.
-        let spare = context.settings.transaction_bytes_max / 16 / (self.writes.len() + 1);
+        let spare = context.settings.transaction_bytes_max / 16 / (self.buffered.writes.len() + 1);
         let now_ms = context.now_ms();
-        match self.writes.entry(partition.0.serial) {
+        match self.buffered.writes.entry(partition.0.serial) {
             Entry::Occupied(write) => {
                 write.get().check_size(record)?;
                 let bytes = bytes?;
                 write.into_mut().push(record, now_ms, spare)?;
-                self.bytes = bytes;
+                self.buffered.bytes = bytes;
             }
             Entry::Vacant(entry) => {
                 partition.check_writable()?;
@@ -169,7 +168,7 @@ impl Transaction {
                 let bytes = bytes?;
                 write.push(record, now_ms, spare)?;
                 entry.insert(write);
-                self.bytes = bytes;
+                self.buffered.bytes = bytes;
             }
         }
         Ok(())
@@ -179,14 +178,14 @@ impl Transaction {
         let record = position.record();
         position.partition.check_writable()?;
         Write::new(position.partition.clone()).check_size(&record)?;
-        self.bytes = self.bytes_with(&position.partition, &record)?;
+        self.buffered.bytes = self.bytes_with(&position.partition, &record)?;
         self.positions.push(position);
         Ok(())
     }
 
     /// The size with one more record, unless that exceeds the limit.
     fn bytes_with(&self, partition: &Partition, record: &NewRecord<'_>) -> Result<usize> {
-        let bytes = self.bytes + size_bound(record);
+        let bytes = self.buffered.bytes + size_bound(record);
         let limit = self.producer.engine.context().settings.transaction_bytes_max;
         if bytes > limit {
             let partition = partition.topic_partition().clone();
@@ -201,7 +200,7 @@ impl Transaction {
         for position in std::mem::take(&mut self.positions) {
             let record = position.record();
             // It was counted when it was set, and `push` counts it again.
-            self.bytes -= size_bound(&record);
+            self.buffered.bytes -= size_bound(&record);
             if let Some(pass) = position.gate.enter() {
                 passes.push(pass);
                 self.push(position.partition.clone(), &record)?;
@@ -256,17 +255,19 @@ impl Transaction {
 
     fn commit_here(mut self) -> Result<Placed> {
         let passes = self.admit_positions()?;
-        let Self { producer: Producer { engine, holder }, writes, bytes, .. } = self;
-        block_on(Running::new(holder, passes)?.run(&engine.requests, (writes, bytes), true))
+        let Producer { engine, holder } = self.producer;
+        let running = Running::new(Arc::clone(&engine.commits), holder, passes)?;
+        block_on(running.run(self.buffered, Caller::Blocking))
     }
 
     fn spawn(mut self) -> impl Future<Output = Result<Placed>> + Send + 'static {
         let passes = self.admit_positions();
-        let Self { producer: Producer { engine, holder }, writes, bytes, .. } = self;
+        let Producer { engine, holder } = self.producer;
+        let buffered = self.buffered;
         let (sender, receiver) = oneshot();
-        let requests = engine.requests.clone();
-        let started = passes.and_then(|passes| Running::new(holder, passes)).map(|running| {
-            let commit = async move { sender.send(running.run(&requests, (writes, bytes), false).await) };
+        let running = passes.and_then(|passes| Running::new(Arc::clone(&engine.commits), holder, passes));
+        let started = running.map(|running| {
+            let commit = async move { sender.send(running.run(buffered, Caller::Async).await) };
             engine.context().executor.spawn(commit)
         });
         async move {
@@ -281,6 +282,7 @@ impl Transaction {
 /// A commit in flight, which the id's next commit and a closing store wait for. It stops the producer if it is dropped
 /// without an outcome.
 struct Running {
+    queue: Arc<CommitQueue>,
     holder: Arc<Holder>,
     previous: Next,
     next: Next,
@@ -288,28 +290,34 @@ struct Running {
 }
 
 impl Running {
-    fn new(holder: Arc<Holder>, passes: Vec<Pass>) -> Result<Self> {
+    fn new(queue: Arc<CommitQueue>, holder: Arc<Holder>, passes: Vec<Pass>) -> Result<Self> {
         let next = Arc::new(Promise::new());
         let previous = std::mem::replace(&mut *holder.latest.lock(), Arc::clone(&next));
-        holder.context.commits.fetch_add(1, Ordering::AcqRel);
-        let running = Self { holder, previous, next, passes };
-        running.holder.context.check_accepting().map(|()| running)
+        // Counted before the check, so that a close either waits for this commit or refuses it.
+        queue.requests.catalog.context.commits.fetch_add(1, Ordering::AcqRel);
+        let running = Self { queue, holder, previous, next, passes };
+        running.queue.requests.catalog.context.check_accepting()?;
+        Ok(running)
     }
 
-    async fn run(mut self, requests: &Requests, writes: (Writes, usize), may_lead: bool) -> Result<Placed> {
+    async fn run(mut self, buffered: Buffered, caller: Caller) -> Result<Placed> {
         let passes = std::mem::take(&mut self.passes);
         let outcome = match self.previous.wait().await {
-            Ok(producer) => commit::commit(requests, &self.holder, producer, writes, passes, may_lead).await,
-            Err(error) => commit::Outcome::fatal(error),
+            Ok(producer) => {
+                commit::commit(&self.queue, &self.holder, producer, buffered, passes, caller).await
+            }
+            Err(error) => Err(error),
         };
-        self.next.set(outcome.next);
-        outcome.result
+        let Outcome { result, next } = outcome.unwrap_or_else(Outcome::fatal);
+        self.next.set(next);
+        result
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let context = &self.holder.context;
+        let context = &self.queue.requests.catalog.context;
+        // Without effect if `run` has set it.
         self.next.set(Err(context.stopped.get().unwrap_or(StoreError::Closed)));
         context.commits.fetch_sub(1, Ordering::AcqRel);
     }

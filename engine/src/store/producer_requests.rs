@@ -78,7 +78,7 @@ pub(super) async fn until_idle(requests: &Requests, id: &[u8]) -> Result<()> {
     patiently(requests, || requests.retry(id, is_idle)).await
 }
 
-/// Aborting with a fenced epoch would look like a retry, and return the newer producer's epoch.
+/// Whether the coordinator has taken the id from `producer`, or is changing its state.
 pub(super) fn is_fenced(requests: &Requests, id: &[u8], producer: ProducerIdAndEpoch) -> bool {
     let current = requests.coordinator.states().shard(Some(id)).and_then(|shard| shard.describe(id));
     current.is_ok_and(|current| {

@@ -14,7 +14,7 @@ use crate::coordinator::state_machine::{
 use crate::error::kafka;
 use crate::log::append::CoordinatorRecord;
 use crate::log::{AppendError, MarkerRequest};
-use crate::transaction_log::encode_key;
+use crate::transaction_log::{TransactionState, encode_key};
 use crate::types::{Offset, ProducerId};
 
 /// More than a batch's framing, plus what a PrepareCommit record has over the Ongoing one.
@@ -34,6 +34,8 @@ pub(crate) struct OrderedTransaction {
     key_bytes: usize,
     /// The offset of the last record that was queued.
     offset: Offset,
+    /// The state in that record.
+    queued: Option<TransactionState>,
 }
 
 impl Shard {
@@ -55,20 +57,19 @@ impl Shard {
             let mut record = Vec::with_capacity(RECORD_OVERHEAD);
             let too_large = CoordinatorError::from(AppendFailure::new(kafka::MESSAGE_TOO_LARGE));
             encode_key(id, &mut record).map_err(|_| too_large)?;
-            let shard = Arc::clone(self);
-            let key_bytes = record.len();
-            let offset = Offset(-1);
             let mut begun = OrderedTransaction {
-                shard,
+                shard: Arc::clone(self),
                 slot,
                 state,
                 fresh: None,
                 completion: None,
+                key_bytes: record.len(),
                 record,
-                key_bytes,
-                offset,
+                offset: Offset(-1),
+                queued: None,
             };
             begun.advance(transit, now_ms)?;
+            // The later steps cannot be refused, so their size limit and producer id are settled now.
             if begun.record.len() + RECORD_OVERHEAD > bytes_max {
                 return Err(too_large);
             }
@@ -104,7 +105,10 @@ impl Shard {
                 CoordinatorRecord { timestamp_ms: now_ms, key, value: Some(value) }
             });
             let Some(info) = self.log.queue_records(records, self.leadership.epoch, now_ms)? else { break };
-            piece.iter_mut().zip(info.first_offset.0..).for_each(|(one, offset)| one.offset = Offset(offset));
+            for (transaction, offset) in piece.iter_mut().zip(info.first_offset.0..) {
+                transaction.offset = Offset(offset);
+                transaction.queued = Some(transaction.state.state());
+            }
             end = info.last_offset.next();
         }
         Ok(end)
@@ -117,7 +121,8 @@ impl Shard {
         for OrderedTransaction { slot, state, offset, .. } in transactions.iter().map(|one| &**one) {
             inner.acknowledged_to = inner.acknowledged_to.max(offset.next());
             if let Some(known) = inner.ids.get_mut(*slot) {
-                (known.transaction, known.offset) = (state.clone(), *offset);
+                known.transaction = state.clone();
+                known.offset = *offset;
             }
         }
     }
@@ -140,6 +145,11 @@ impl OrderedTransaction {
         self.state.partitions = PartitionSet::EMPTY;
         let transit = self.completion.take().and_then(|completion| completion.transit(&self.state));
         self.advance(transit.ok_or(CoordinatorError::InvalidTxnState)?, now_ms)
+    }
+
+    /// The state in its latest record in the journal.
+    pub(crate) fn queued_state(&self) -> Option<TransactionState> {
+        self.queued
     }
 
     /// The current identity, which after completion is that of the next transaction.
