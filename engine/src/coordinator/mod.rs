@@ -82,6 +82,7 @@ pub use state_machine::{
     InitProducerId, InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine,
     TransactionVersion, TransitMetadata,
 };
+pub(crate) use transaction_coordinator::HighWatermarks;
 pub use transaction_coordinator::{Listing, Services, TransactionCoordinator, TransactionCoordinatorConfig};
 
 #[doc(hidden)]

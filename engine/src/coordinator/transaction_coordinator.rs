@@ -17,6 +17,7 @@ use super::services::{
 use super::shard::{ListedTransaction, Selection, Shard, TransactionFilter};
 use super::state_machine::{CoordinatorError, TransactionStateMachine, transactional_id};
 use crate::error::Error;
+use crate::log::Log;
 use crate::transaction_log::partition_for;
 use crate::types::TopicPartition;
 
@@ -86,6 +87,15 @@ impl Default for TransactionCoordinatorConfig {
     }
 }
 
+/// Who raises the high watermarks of the served logs.
+pub(crate) enum HighWatermarks {
+    /// The coordinator, as far as [`Services::replication`] allows.
+    Coordinator,
+    /// The logs' owner, which is told whenever the coordinator may have appended, and must
+    /// [wake](TransactionCoordinator::wake) it when one rises.
+    Owner(Box<dyn Fn(&Log) + Send + Sync>),
+}
+
 /// A transaction coordinator. It serves the `__transaction_state` partitions that this broker leads, resumes the
 /// previous coordinator's unfinished transactions and sends markers.
 ///
@@ -102,6 +112,7 @@ impl Default for TransactionCoordinatorConfig {
 pub struct TransactionCoordinator {
     pub(super) config: TransactionCoordinatorConfig,
     pub(super) services: Services,
+    high_watermarks: HighWatermarks,
     states: TransactionStateManager,
     markers: MarkerChannels,
     /// Wake-ups for `serve`, `work` and `run_standby`.
@@ -133,6 +144,14 @@ pub struct Listing {
 impl TransactionCoordinator {
     /// Creates a coordinator that leads no partitions.
     pub fn new(config: TransactionCoordinatorConfig, services: Services) -> Self {
+        Self::with_high_watermarks(config, services, HighWatermarks::Coordinator)
+    }
+
+    pub(crate) fn with_high_watermarks(
+        config: TransactionCoordinatorConfig,
+        services: Services,
+        high_watermarks: HighWatermarks,
+    ) -> Self {
         let serving = Notify::new();
         let producer_ids = Arc::clone(&services.producer_ids);
         let now_ms = services.clock.now_ms();
@@ -141,6 +160,7 @@ impl TransactionCoordinator {
             markers: MarkerChannels::new(Arc::clone(&services.markers), config.markers, serving.clone()),
             config,
             services,
+            high_watermarks,
             serving,
             working: Notify::new(),
             following: Notify::new(),
@@ -313,10 +333,18 @@ impl TransactionCoordinator {
         // Checked before the high watermark is raised: a sync that ends in between must cause another poll.
         let pending = shard.append_waiting(now_ms).filter(|ticket| ticket.status().is_none());
         let log = shard.log();
-        let replicated = catch_panic("Replication::replicated", || self.services.replication.replicated(log));
-        // After a panic, nothing counts as replicated.
-        if replicated.is_some_and(|offset| matches!(log.increment_high_watermark(offset), Ok(Some(_)))) {
-            shard.acknowledge(now_ms);
+        match &self.high_watermarks {
+            HighWatermarks::Coordinator => {
+                let replication = &self.services.replication;
+                let replicated = catch_panic("Replication::replicated", || replication.replicated(log));
+                // After a panic, nothing counts as replicated.
+                if replicated
+                    .is_some_and(|offset| matches!(log.increment_high_watermark(offset), Ok(Some(_))))
+                {
+                    shard.acknowledge(now_ms);
+                }
+            }
+            HighWatermarks::Owner(appended) => _ = catch_panic("on_append", || appended(log)),
         }
         if let Some(ticket) = pending {
             let serving = self.serving.clone();

@@ -66,7 +66,7 @@ impl Topic {
     /// Returns a partition that takes a user's records.
     fn writable_partition(&self, partition: i32) -> Result<Partition> {
         if is_internal(self.name()) {
-            return Err(StoreError::invalid_name(self.name(), "only the coordinator writes to this topic"));
+            return Err(StoreError::coordinator_only(self.name()));
         }
         self.partition(partition)
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::engine::Engine;
-use super::error::Result;
+use super::error::{Result, StoreError};
 use super::partition::{Ack, Partition};
 use super::requests::Requests;
 use super::services::write_markers;
@@ -18,6 +18,7 @@ use crate::coordinator::{
 use crate::log::AppendError;
 use crate::log_dir::EndedTransaction;
 use crate::producer_state::VerificationGuard;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 
 /// Kafka's requests on a [`Store`](super::Store), without the wire format. `examples/broker.rs` shows its use.
 ///
@@ -103,7 +104,10 @@ impl Broker {
     ) -> Result<()> {
         for (topic, number) in partitions.iter() {
             match self.partition(&String::from_utf8_lossy(topic), number) {
-                Ok(partition) if partition.is_state() => _ = partition.check_writable()?,
+                Ok(partition) if partition.is_state() => {
+                    self.engine.context().check()?;
+                    return Err(StoreError::coordinator_only(TRANSACTION_STATE_TOPIC));
+                }
                 Err(unknown) if self.engine.context().options.markers.is_none() => return Err(unknown),
                 _ => {}
             }

@@ -104,9 +104,7 @@ impl Context {
 
     /// Stops the store if `log` has failed, because its transactions could never complete.
     pub(super) fn watch(&self, log: &Log) {
-        if log.is_poisoned()
-            && let Err(error) = log.truncations()
-        {
+        if let Err(error) = log.check_not_poisoned() {
             self.stopped.set(StoreError::from_log(log, error));
         }
     }

@@ -20,7 +20,7 @@ use super::error::{Result, StoreError, ignore_read_only};
 use super::options::StoreOptions;
 use super::recovery::Recovered;
 use super::requests::Requests;
-use super::services::services;
+use super::services::{high_watermarks, services};
 use super::task::{Executor, block_on, until};
 use super::{change_file, maintenance, recovery};
 use crate::compaction::LogCleaner;
@@ -120,7 +120,11 @@ impl Engine {
         let services = services(&catalog, &path, next_producer_id)?;
         let producer_ids = Arc::clone(&services.producer_ids);
         let clock = Arc::clone(&services.clock);
-        let coordinator = Arc::new(TransactionCoordinator::new(context.settings.coordinator, services));
+        let coordinator = Arc::new(TransactionCoordinator::with_high_watermarks(
+            context.settings.coordinator,
+            services,
+            high_watermarks(Arc::clone(&catalog)),
+        ));
         let _ = context.coordinator.set(Arc::downgrade(&coordinator));
         let cleaner =
             LogCleaner::start_indexed(vec![root], context.settings.cleaner.clone(), move || clock.now_ms())?;
@@ -221,6 +225,7 @@ impl Engine {
         context.executor.close();
         context.journal.iter().for_each(|journal| _ = journal.due.notify(1));
         self.cleaner.stop();
+        // Waits for the maintenance on callers' threads.
         drop(self.maintaining.write());
         for thread in self.threads.lock().drain(..) {
             // A callback may have dropped the last handle.

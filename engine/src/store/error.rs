@@ -147,6 +147,11 @@ impl StoreError {
         }
     }
 
+    /// A client has tried to write to an internal topic.
+    pub(super) fn coordinator_only(topic: &str) -> Self {
+        Self::invalid_name(topic, "only the coordinator writes to this topic")
+    }
+
     pub(super) fn invalid_name(name: &str, reason: &'static str) -> Self {
         Self::InvalidName { name: name.chars().take(256).collect(), reason }
     }

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -27,8 +27,24 @@ pub(super) struct Holder {
     /// Of the latest commit.
     pub(super) latest: Mutex<Next>,
     is_replaced: AtomicBool,
-    /// Has one more reference for each request that is taking the id.
-    takers: Arc<()>,
+    /// The number of requests that are taking the id.
+    challengers: AtomicUsize,
+}
+
+/// Counts as one of a holder's challengers until it is dropped, which also covers a request that is cancelled.
+struct Challenge<'a>(&'a Holder);
+
+impl<'a> Challenge<'a> {
+    fn new(holder: &'a Holder) -> Self {
+        holder.challengers.fetch_add(1, Ordering::AcqRel);
+        Self(holder)
+    }
+}
+
+impl Drop for Challenge<'_> {
+    fn drop(&mut self) {
+        self.0.challengers.fetch_sub(1, Ordering::AcqRel);
+    }
 }
 
 /// Runs `init` for a new producer, and fences the previous holder for good. Returns once that one's commits have ended,
@@ -41,15 +57,13 @@ pub(super) async fn take(
     let (first, previous) = replace(holders, id, init).await?;
     let latest = Arc::new(Promise::new());
     latest.set(Ok(first));
-    let is_replaced = AtomicBool::new(false);
-    let takers = Arc::default();
     let holder = Holder {
         holders: Arc::clone(holders),
         id: id.into(),
         first,
         latest: Mutex::new(latest),
-        is_replaced,
-        takers,
+        is_replaced: AtomicBool::new(false),
+        challengers: AtomicUsize::new(0),
     };
     let holder = Arc::new(holder);
     let rival = {
@@ -63,6 +77,7 @@ pub(super) async fn take(
         }
         rival
     };
+    // With the map unlocked, because dropping a holder locks it.
     drop(rival);
     if let Some(latest) = previous.map(|previous| Arc::clone(&previous.latest.lock())) {
         let _ = latest.wait().await;
@@ -77,9 +92,12 @@ pub(super) async fn replace(
     init: impl Future<Output = Result<ProducerIdAndEpoch>>,
 ) -> Result<(ProducerIdAndEpoch, Option<Arc<Holder>>)> {
     let previous = holders.lock().get(id).and_then(Weak::upgrade);
-    let _taker = previous.as_ref().map(|previous| Arc::clone(&previous.takers));
+    // It lasts until the holder is fenced, which leaves that no moment in which to take the id back.
+    let challenge = previous.as_deref().map(Challenge::new);
     let producer = init.await?;
-    Ok((producer, previous.filter(|previous| previous.fence_for(producer))))
+    let is_fenced = previous.as_ref().is_some_and(|previous| previous.fence_for(producer));
+    drop(challenge);
+    Ok((producer, previous.filter(|_| is_fenced)))
 }
 
 impl Holder {
@@ -94,7 +112,7 @@ impl Holder {
 
     /// Like [`check`](Self::check), but also fails while a newer producer is taking the id.
     pub(super) fn check_unchallenged(&self) -> Result<()> {
-        if Arc::strong_count(&self.takers) > 1 {
+        if self.challengers.load(Ordering::Acquire) > 0 {
             Err(CoordinatorError::ProducerFenced.into())
         } else {
             self.check()

@@ -368,10 +368,7 @@ impl Partition {
     pub(super) fn check_writable(&self) -> Result<i32> {
         self.0.context.check()?;
         if self.is_state() {
-            return Err(StoreError::invalid_name(
-                TRANSACTION_STATE_TOPIC,
-                "only the coordinator writes to this topic",
-            ));
+            return Err(StoreError::coordinator_only(TRANSACTION_STATE_TOPIC));
         }
         let role = self.role();
         self.check_exists(role)?;

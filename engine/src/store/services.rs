@@ -13,8 +13,8 @@ use super::error::{Result, StoreError};
 use super::options::StoreOptions;
 use super::partition::{Partition, Role};
 use crate::coordinator::{
-    CoordinatorObserver, MarkerResponse, MarkerSender, PartitionLeader, ProducerIdFile, ProducerIds,
-    Replication, Services,
+    CoordinatorObserver, HighWatermarks, MarkerResponse, MarkerSender, PartitionLeader, ProducerIdFile,
+    ProducerIds, Services,
 };
 use crate::error::{Error, kafka};
 use crate::log::{Log, MarkerRequest};
@@ -52,13 +52,12 @@ pub(super) fn services(
             Arc::new(LocalProducerIds(file, Arc::clone(context)))
         }
     };
+    let markers = options.markers.unwrap_or_else(|| local.clone());
     Ok(Services {
-        markers: options.markers.unwrap_or_else(|| local.clone()),
-        producer_ids,
-        replication: local.clone(),
         authorizer: options.authorizer,
         clock: options.clock,
         observer: local,
+        ..Services::new(markers, producer_ids)
     })
 }
 
@@ -84,18 +83,16 @@ struct Local {
     requests: AtomicU32,
 }
 
-impl Replication for Local {
-    fn replicated(&self, log: &Log) -> Offset {
+/// Only a partition moves its high watermark, because it may have become a follower that is truncating the log.
+pub(super) fn high_watermarks(catalog: Arc<Catalog>) -> HighWatermarks {
+    HighWatermarks::Owner(Box::new(move |log: &Log| {
         if (log.high_watermark() < log.log_end_offset() || log.is_poisoned())
-            && let Ok(partition) =
-                self.catalog.partition(TRANSACTION_STATE_TOPIC, log.topic_partition().partition)
+            && let Ok(partition) = catalog.partition(TRANSACTION_STATE_TOPIC, log.topic_partition().partition)
         {
             partition.announce();
             partition.advance();
         }
-        // Only the partition moves its high watermark, because a follower may be truncating the log by now.
-        Offset(0)
-    }
+    }))
 }
 
 impl CoordinatorObserver for Local {

@@ -186,10 +186,8 @@ impl Partition {
         match &self.state {
             LoadState::Refused { reason, .. } => Some(reason.clone()),
             // After an I/O error the log must be reopened.
-            LoadState::Served(shard) if shard.log().is_poisoned() => {
-                shard.log().all_truncations().err().map(|error| error.to_string())
-            }
-            LoadState::Served(_) | LoadState::Queued | LoadState::Loading(_) => None,
+            LoadState::Served(shard) => shard.log().check_not_poisoned().err().map(|error| error.to_string()),
+            LoadState::Queued | LoadState::Loading(_) => None,
         }
     }
 

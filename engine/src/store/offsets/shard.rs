@@ -215,9 +215,12 @@ impl Shard {
     }
 
     fn maintain(&self) {
-        if self.state.get().is_some() {
-            // Requests report a failure.
-            return drop(self.lock());
+        if let Some(loaded) = self.state.get() {
+            if let Ok(state) = loaded {
+                // Requests report a failure.
+                let _ = self.follow(&mut state.lock());
+            }
+            return;
         }
         match self.load() {
             Err(StoreError::Storage(error)) if error.is_transient() => return,
