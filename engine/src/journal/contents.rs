@@ -12,8 +12,18 @@ use crate::types::ProducerId;
 /// Above twice the largest `redrive.journal.file.bytes`.
 const FILE_BYTES_MAX: usize = 1 << 30;
 
-/// A file, and what is wrong with it.
-type Unusable = (PathBuf, String);
+/// The journal that a directory has.
+#[derive(Debug)]
+pub(crate) enum StoredJournal {
+    Absent,
+    /// The newest file has no intact header and first frame, or is from a later release.
+    Unreadable {
+        path: PathBuf,
+        reason: String,
+    },
+    /// It may still have [damage](Contents::damage) after its first frame.
+    Readable(Contents),
+}
 
 /// The state of a log after the last frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,32 +50,35 @@ pub(crate) struct Contents {
     last_frame: (u64, Vec<u8>),
 }
 
-impl Contents {
-    /// Returns `None` if there is no journal, and the newest file with the reason if that is unusable. Of the older
-    /// file, the intact start is used: if more is needed, a log will be found too short.
-    pub(crate) fn read(files: &JournalFiles) -> Result<Option<Result<Self, Unusable>>, Error> {
+impl StoredJournal {
+    /// Of the older file, the intact start is used: if more is needed, a log will be found too short.
+    pub(crate) fn read(files: &JournalFiles) -> Result<Self, Error> {
         let read = |number| {
             let path = files.path(number);
             read_small(files.storage(), &path, FILE_BYTES_MAX).map_err(Error::io("read", path))
         };
-        let Some(&number) = files.numbers.last() else { return Ok(None) };
+        let Some(&number) = files.numbers.last() else { return Ok(Self::Absent) };
         let newest = read(number)?;
         let path = files.path(number);
         let header = match Header::parse(&newest) {
             Ok(header) if header.number == number => header,
             Ok(header) => {
-                return Ok(Some(Err((path, format!("it has the contents of file {}", header.number)))));
+                let reason = format!("it has the contents of file {}", header.number);
+                return Ok(Self::Unreadable { path, reason });
             }
-            Err(reason) => return Ok(Some(Err((path, reason)))),
+            Err(reason) => return Ok(Self::Unreadable { path, reason }),
         };
+        // An open and a close sync the logs before they start a file. A rotation does so afterwards.
         let older = number.checked_sub(1).filter(|older| files.numbers.contains(older));
         let older = older.filter(|_| header.origin == Origin::Rotation).map(read).transpose()?;
-        Ok(Some(match Self::parse(older.as_deref(), &newest) {
-            Ok(contents) => Ok(Self { path, ..contents }),
-            Err(reason) => Err((path, reason)),
-        }))
+        Ok(match Contents::parse(older.as_deref(), &newest) {
+            Ok(contents) => Self::Readable(Contents { path, ..contents }),
+            Err(reason) => Self::Unreadable { path, reason },
+        })
     }
+}
 
+impl Contents {
     pub(super) fn parse(older: Option<&[u8]>, newest: &[u8]) -> Result<Self, String> {
         let header = Header::parse(newest)?;
         let mut contents = Self { is_closed: header.origin == Origin::Close, ..Self::default() };
@@ -79,6 +92,7 @@ impl Contents {
         let mut frames: Vec<_> = frames(newest, header.salt).collect();
         let (first, last) =
             frames.first().copied().zip(frames.last().copied()).ok_or("its first frame is damaged")?;
+        // A bad frame with nothing after it is a torn write, whose sync never returned. It acknowledged nothing.
         if Frame::follows(newest, last.end(), header.salt) {
             contents.damage =
                 Some(format!("the frame at byte {} is damaged, and it is not the last", last.end()));

@@ -13,8 +13,11 @@ use crate::types::ProducerId;
 
 const PREFIX: &str = "redrive-journal-";
 const SPARE: &str = "redrive-journal-spare";
-/// An empty file in a partition of `__transaction_state`. Kafka and every redrive release delete it when they open that
-/// log, so while it exists, the journal knows every writer. A topic that is being deleted has one in each partition.
+/// The witness file, which shows that no other program has opened a partition. It is empty, and named like the leftover
+/// of a deleted segment, so Kafka and every redrive release delete it when they open that log.
+///
+/// A store keeps one in a partition of `__transaction_state`: while that exists, the journal knows every write. A topic
+/// that is being deleted has one in each partition.
 pub(crate) const WITNESS: &str = "09223372036854775807.index.deleted";
 
 /// No partition has a number this high.

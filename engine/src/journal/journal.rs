@@ -167,7 +167,7 @@ impl Journal {
         })
     }
 
-    /// Creates the [witness](super::WITNESS) in a partition directory.
+    /// Creates the [witness file](super::WITNESS) in a partition directory.
     pub(crate) fn create_witness(&self, partition: &Path) -> Result<(), Error> {
         self.writer.lock().files.create_witness(partition)
     }

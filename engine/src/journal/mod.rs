@@ -31,7 +31,7 @@ mod journal;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use contents::{Contents, Expected};
+pub(crate) use contents::{Contents, Expected, StoredJournal};
 pub(crate) use files::{JournalFiles, WITNESS, create_witness};
 pub(crate) use format::{LogEnd, LogEntry};
 pub(crate) use journal::{Journal, JournaledLog, SegmentSink, SyncedLog};

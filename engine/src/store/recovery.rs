@@ -1,4 +1,21 @@
 //! Opens a log directory and ends the transactions that a crash left unfinished.
+//!
+//! # When a directory is refused
+//!
+//! A store without replicas has no other copy of its records, and a transaction spans logs. So it serves a directory only
+//! if no log has lost acknowledged records and all are from the same moment.
+//!
+//! | check | refuses | files are changed |
+//! |---|---|---|
+//! | [`missing_partitions`] | a stored topic that lacks a partition | no |
+//! | [`LogDir::missing_records`] | a log that lacks flushed records, according to Kafka's own files | no |
+//! | [`JournalRecovery::plan_without`] | a damaged journal, or logs that do not match it; `log_dir/journal_recovery/case.rs` has the cases | no |
+//! | [`consistency::check`] | a data log ahead of `__transaction_state`, where the journal cannot rule that out | no |
+//! | [`LogManager::open_with`] | a log that crash recovery cannot read | yes |
+//! | [`JournalRecovery::check_recovered`] | a log that crash recovery has truncated below the journal's end | yes |
+//! | [`finish_transactions`] | a partition of `__transaction_state` that does not load, or a transaction that does not end | yes |
+//!
+//! So is a directory that is locked or has a malformed settings file, checkpoint or file of producer ids.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
@@ -72,31 +89,14 @@ pub(super) fn open_root(
     let resumes = settings.has_checkpoints();
     // Under the lock, the directory would look like a running broker's, which is checked less strictly.
     let unlocked = LogDir::open(Arc::clone(&options.storage), path).ok();
-    let mut plan = None;
-    let mut unused_from = ProducerId(0);
-    let mut interrupted = Interrupted::default();
-    let mut prepare = |dir: &LogDir| {
+    let mut prepared = Prepared::default();
+    let mut before_recovery = |dir: &LogDir| {
         // `file` was read without the directory's lock.
         if !file.is_stored(&**dir.storage(), dir.root())? {
             return Err(Error::HeldByBroker { path: path.to_owned() });
         }
-        interrupted = Interrupted::find(dir, file)?;
-        // A replica gets missing records from its leader.
-        if options.is_replicated {
-            JournalRecovery::take_over(dir, accepts_loss)?;
-            return interrupted.remove(dir);
-        }
-        let plan = plan.insert(JournalRecovery::plan_without(dir, resumes, &interrupted.partitions)?);
-        match check_directory(unlocked.as_ref().unwrap_or(dir), options, file, &interrupted, plan) {
-            Err(error) if accepts_loss && !matches!(error, Error::Io { .. } | Error::Checkpoint { .. }) => {
-                tracing::warn!(%error, "accepting data loss");
-                plan.distrust_logs(dir)?;
-                create_missing(dir, file)?;
-            }
-            checked => unused_from = checked?,
-        }
-        plan.apply()?;
-        interrupted.remove(dir)
+        prepared = prepare(dir, unlocked.as_ref().unwrap_or(dir), options, file, resumes)?;
+        Ok(())
     };
     let open = OpenOptions {
         threads: settings.recovery_threads,
@@ -106,15 +106,17 @@ pub(super) fn open_root(
         progress: None,
     };
     let storage = Arc::new(FileCache::new(Arc::clone(&options.storage), settings.open_files_max));
-    let root =
-        LogManager::open_with(storage, path, &open, &|_| Ok(()), resumes, &mut prepare)?.0.into_complete()?;
+    let (root, _) = LogManager::open_with(storage, path, &open, &|_| Ok(()), resumes, &mut before_recovery)?;
+    let root = root.into_complete()?;
+    let Prepared { interrupted, plan, unused_from } = prepared;
+    // The new journal will start from the logs' ends, and the old one is then reused.
     if options.durability.is_synced() || !options.is_replicated {
         sync_recovered(root.logs(), settings.recovery_threads)?;
     }
     let Some(plan) = plan else {
         return Ok(Recovered { root, journal: None, next_producer_id: ProducerId(0), interrupted });
     };
-    let mut next_producer_id = plan.next_producer_id().max(unused_from);
+    let mut next_producer_id = plan.next_producer_id().max(unused_from.unwrap_or(ProducerId(0)));
     if !accepts_loss {
         plan.check_recovered(|partition| root.log(partition).map(|log| log.log_end_offset()))?;
     } else if coordinates_alone(options) && root.logs().iter().any(|log| is_state(log.topic_partition())) {
@@ -129,6 +131,50 @@ pub(super) fn open_root(
         )
     });
     Ok(Recovered { root, journal, next_producer_id, interrupted })
+}
+
+/// What was found before crash recovery.
+#[derive(Default)]
+struct Prepared {
+    interrupted: Interrupted,
+    /// It was applied. `None` in a replicated store.
+    plan: Option<JournalRecovery>,
+    /// A lower bound for new producer ids.
+    unused_from: Option<ProducerId>,
+}
+
+/// Refuses the directory, or completes its logs from the journal and removes what topic changes have left. `unlocked`
+/// is `dir` as it was seen before it was locked.
+fn prepare(
+    dir: &LogDir,
+    unlocked: &LogDir,
+    options: &StoreOptions,
+    file: &ConfigFile,
+    resumes: bool,
+) -> Result<Prepared, Error> {
+    let interrupted = Interrupted::find(dir, file)?;
+    // A replica gets missing records from its leader.
+    if options.is_replicated {
+        JournalRecovery::take_over(dir, options.accepts_data_loss)?;
+        interrupted.remove(dir)?;
+        return Ok(Prepared { interrupted, plan: None, unused_from: None });
+    }
+    let mut plan = JournalRecovery::plan_without(dir, resumes, &interrupted.partitions)?;
+    let unused_from = match check_directory(unlocked, options, file, &interrupted, &mut plan) {
+        Ok(unused_from) => Some(unused_from),
+        // These show no loss, and the directory may be whole once their cause is removed.
+        Err(error @ (Error::Io { .. } | Error::Checkpoint { .. })) => return Err(error),
+        Err(error) if options.accepts_data_loss => {
+            tracing::warn!(%error, "accepting data loss");
+            plan.distrust_logs(dir)?;
+            create_missing(dir, file)?;
+            None
+        }
+        Err(error) => return Err(error),
+    };
+    plan.apply()?;
+    interrupted.remove(dir)?;
+    Ok(Prepared { interrupted, plan: Some(plan), unused_from })
 }
 
 fn is_state(partition: &TopicPartition) -> bool {
@@ -164,13 +210,16 @@ fn check_directory(
         }
         read_epochs(&**dir.storage(), &partition.path)?;
     }
-    plan.refusal.take().map_or(Ok(()), Err)?;
+    if let Some(refusal) = plan.take_refusal() {
+        return Err(refusal);
+    }
     if options.producer_ids.is_none() {
+        // A malformed file is refused now, before anything has changed.
         producer_id_file(options, dir.root())?;
     }
     let has_own_ids = dir.storage().resolve(&dir.root().join(PRODUCER_IDS)).is_ok();
     // Logs that still lack the journal's records may well disagree.
-    if !plan.is_vouched && plan.is_applied() && has_own_ids && coordinates_alone(options) {
+    if !plan.is_vouched() && plan.is_applied() && has_own_ids && coordinates_alone(options) {
         consistency::check(dir, &partitions)
     } else {
         Ok(ProducerId(0))

@@ -516,6 +516,51 @@ fn other_writers_apply_the_journal_and_readers_report_it() -> Outcome {
 }
 
 #[test]
+fn each_case_of_the_recovery_table_opens_or_is_refused_as_the_manual_says() -> Outcome {
+    let without = |mut image: Image, name: &str| {
+        image.retain(|path, _| !path.to_string_lossy().contains(name));
+        image
+    };
+    let witness = "09223372036854775807.index.deleted";
+    let journal = "redrive-journal";
+    let written = |image: Image| -> Outcome<Image> {
+        let storage = restore(&without(image, witness));
+        open_elsewhere(&storage, "orders", Some("4"))?;
+        Ok(capture(&storage))
+    };
+    let mut unreadable = crashed(4, None)?;
+    unreadable.get_mut(Path::new("redrive-journal-0")).ok_or("a journal")?[0] ^= 1;
+    let mut shortened = closed(4)?;
+    shortened.get_mut(&Path::new("orders-1").join(FIRST_SEGMENT)).ok_or("a segment")?.pop();
+    let cases = [
+        ("no journal after a close", without(closed(4)?, journal), Ok(4)),
+        ("a crash without the journal", without(crashed(4, None)?, journal), Err("its journal is missing")),
+        ("an unreadable journal", unreadable, Err("its header is damaged")),
+        ("a crash", only_in_journal(4)?, Ok(4)),
+        ("a crash, then an open", without(only_in_journal(4)?, witness), Ok(4)),
+        ("a crash, then an append to whole logs", written(crashed(4, None)?)?, Ok(5)),
+        (
+            "a crash, then an append to short logs",
+            written(only_in_journal(4)?)?,
+            Err("another program wrote"),
+        ),
+        ("a close", closed(4)?, Ok(4)),
+        ("a close, then a loss", shortened, Err("orders-1")),
+        ("a close, then an append", written(closed(4)?)?, Ok(5)),
+    ];
+    for (case, image, expected) in cases {
+        match expected {
+            Ok(count) => {
+                let store = quiet(&restore(&image)).open(DIR).map_err(|error| format!("{case}: {error}"))?;
+                assert_eq!(read_orders(&store)?, [numbers(count), numbers(4)], "{case}");
+            }
+            Err(reason) => assert_refused(&image, reason).map_err(|error| format!("{case}: {error}"))?,
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn a_program_that_ignores_the_journal_may_write_unless_records_were_only_there() -> Outcome {
     for (image, is_complete) in [(closed(4)?, true), (crashed(4, None)?, true), (only_in_journal(4)?, false)]
     {

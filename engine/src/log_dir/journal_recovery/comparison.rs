@@ -15,6 +15,25 @@ use crate::log_dir::view::{Lengths, LogDir, PartitionDir};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::{Offset, TopicPartition};
 
+/// Which of a log's batches are checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scan {
+    Whole,
+    /// From the segment that has the recovery point.
+    FromRecoveryPoint,
+    /// From the log's recovery checkpoint, if it has one.
+    FromCheckpoint,
+}
+
+/// What to do with those of the journal's bytes that a segment has already.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ExistingBytes {
+    /// They are durable or in dirty pages, unless the partition has the marker of a failed sync.
+    Trust,
+    /// A failed sync may have left them in pages that look written, and which later syncs skip.
+    Rewrite,
+}
+
 /// The journal's bytes for the end of a segment.
 #[derive(Debug)]
 pub(super) struct Patch {
@@ -44,6 +63,14 @@ pub(super) fn is_recreated(dir: &LogDir, partition: &PartitionDir, expected: &Ex
 }
 
 /// A log and what it must contain. Its checks return the reason to refuse it.
+///
+/// ```text
+///    sealed segments   │            the journal's active segment            │ later segments
+///                      0          tail_position()     end().position        │
+/// ─────────────────────┼─────────────────┼───────────────────┼──────────────┼────────────────
+///  only here, so it must be intact       │ also in the       │ unknown to the journal
+///                                        │ journal, as `tail`│
+/// ```
 pub(super) struct Comparison<'a> {
     storage: &'a dyn Storage,
     expected: &'a Expected,
@@ -77,8 +104,17 @@ impl<'a> Comparison<'a> {
         self.listing.segments.get(self.active).filter(|segment| segment.base_offset == self.end().segment)
     }
 
-    pub(super) fn later(&self) -> &[SegmentInfo] {
+    fn later(&self) -> &[SegmentInfo] {
         &self.listing.segments[self.active + usize::from(self.active().is_some())..]
+    }
+
+    pub(super) fn has_later_segment(&self) -> bool {
+        !self.later().is_empty()
+    }
+
+    /// Whether a segment starts exactly where the journal says that the log ends.
+    pub(super) fn is_rolled_at_end(&self) -> bool {
+        self.later().first().is_some_and(|next| next.base_offset == self.end().offset)
     }
 
     fn bytes(&self, segment: Option<&SegmentInfo>) -> Result<Region, Error> {
@@ -86,53 +122,71 @@ impl<'a> Comparison<'a> {
         self.storage.open(path).and_then(|file| file.map()).map_err(Error::io("read", path))
     }
 
-    /// Checks the batches that recovery will scan, or all with `is_full`, up to those that the journal has.
-    pub(super) fn check_batches(&self, resumes: bool, is_full: bool) -> Result<Option<String>, Error> {
-        let recovery = self.listing.recovery;
-        let end = self.end();
-        let checkpoint = resume_point(self.storage, &self.listing.directory).filter(|_| resumes && !is_full);
-        let flushed =
-            recovery.recovery_point.as_broker().max(checkpoint.map_or(Offset(0), |point| point.next_offset));
-        let segments = &self.listing.segments;
-        let first =
-            segments.partition_point(|segment| segment.base_offset <= flushed && !is_full).saturating_sub(1);
-        let checkpointed = |segment: Offset| {
-            checkpoint
-                .filter(|point| point.base_offset == segment)
-                .map_or(0, |point| u64::from(point.last_indexed))
+    /// Checks that the batches before the journal's bytes are intact, and lead up to those.
+    pub(super) fn check_batches(&self, scan: Scan) -> Result<Option<String>, Error> {
+        let checkpoint = match scan {
+            Scan::FromCheckpoint => resume_point(self.storage, &self.listing.directory),
+            Scan::Whole | Scan::FromRecoveryPoint => None,
         };
-        for (index, segment) in
-            segments[..self.active].iter().enumerate().skip(first).filter(|_| !recovery.clean_shutdown)
-        {
-            let from = checkpointed(segment.base_offset);
-            let bytes = self.bytes(Some(segment))?;
-            let (position, offset) = walk_from(&bytes, from.min(segment.len), segment.base_offset);
-            if position < segment.len
-                || offset > Some(segments.get(index + 1).map_or(end.segment, |next| next.base_offset))
+        // The position in a segment at which recovery resumes.
+        let start_in = |segment: Offset| {
+            let checkpoint = checkpoint.filter(|point| point.base_offset == segment);
+            checkpoint.map_or(0, |point| u64::from(point.last_indexed))
+        };
+        if self.listing.recovery.clean_shutdown {
+            // Recovery scans nothing, so only the end is checked. Retention may have deleted that segment since.
+            let end = self.end();
+            let first = self.listing.segments.first().map(|first| first.base_offset);
+            if first.is_some_and(|first| first > end.segment && first >= end.offset) {
+                return Ok(None);
+            }
+            return self.check_active(self.active().map_or(0, |active| self.last_indexed(active)));
+        }
+        let flushed = self.listing.recovery.recovery_point.as_broker();
+        let flushed = flushed.max(checkpoint.map_or(Offset(0), |point| point.next_offset));
+        let first = match scan {
+            Scan::Whole => 0,
+            Scan::FromRecoveryPoint | Scan::FromCheckpoint => self
+                .listing
+                .segments
+                .partition_point(|segment| segment.base_offset <= flushed)
+                .saturating_sub(1),
+        };
+        for index in first..self.active {
+            if let Some(reason) =
+                self.check_sealed(index, start_in(self.listing.segments[index].base_offset))?
             {
-                return Ok(Some(format!("{} is damaged at byte {position}", segment.path.display())));
+                return Ok(Some(reason));
             }
         }
-        // Retention may have deleted the segment since.
-        let is_after =
-            |first: &SegmentInfo| first.base_offset > end.segment && first.base_offset >= end.offset;
-        if recovery.clean_shutdown && segments.first().is_some_and(is_after) {
-            return Ok(None);
-        }
-        let bytes = self.bytes(self.active())?;
+        self.check_active(start_in(self.end().segment))
+    }
+
+    /// A sealed segment must be intact from byte `from` to its end, and must not overlap the next.
+    fn check_sealed(&self, index: usize, from: u64) -> Result<Option<String>, Error> {
+        let segment = &self.listing.segments[index];
+        let next = self.listing.segments.get(index + 1).map_or(self.end().segment, |next| next.base_offset);
+        let bytes = self.bytes(Some(segment))?;
+        let (position, offset) = walk_from(&bytes, from.min(segment.len), segment.base_offset);
+        let is_intact = position >= segment.len && offset.is_none_or(|offset| offset <= next);
+        Ok((!is_intact).then(|| format!("{} is damaged at byte {position}", segment.path.display())))
+    }
+
+    /// The active segment must be intact from byte `from` up to the journal's bytes, which must have the next offset.
+    fn check_active(&self, from: u64) -> Result<Option<String>, Error> {
+        let end = self.end();
         let wanted = self.tail_position();
-        let from = match recovery.clean_shutdown {
-            true => self.active().map_or(0, |active| self.last_indexed(active)),
-            false => checkpointed(end.segment),
-        };
-        let (position, offset) =
-            walk_from(&bytes[..bytes.len().min(wanted as usize)], from.min(wanted), end.segment);
+        let bytes = self.bytes(self.active())?;
+        let before_tail = &bytes[..bytes.len().min(wanted as usize)];
+        let (position, offset) = walk_from(before_tail, from.min(wanted), end.segment);
         let next = match self.expected.tail.first_chunk() {
             Some(base_offset) => Offset(i64::from_be_bytes(*base_offset)),
             None => end.offset,
         };
+        // A segment's name is synced before its first append.
         let is_there = self.active().is_some() || end.position == 0;
-        Ok((position < wanted || !is_there || offset.is_some_and(|offset| offset != next)).then(|| {
+        let is_intact = is_there && position >= wanted && offset.is_none_or(|offset| offset == next);
+        Ok((!is_intact).then(|| {
             format!(
                 "records up to offset {} were acknowledged, but segment {} is intact only up to byte {position} of {}",
                 end.offset, end.segment, end.position
@@ -148,20 +202,22 @@ impl<'a> Comparison<'a> {
         u32::from_be_bytes(position).into()
     }
 
-    /// Checks what follows the journal's end, and the total size of the segments before the active one.
-    pub(super) fn check_extent(&self, is_exact: bool) -> Result<Option<String>, Error> {
+    /// Checks that the log is not ahead of the journal, as it would be with an older journal or a newer segment.
+    pub(super) fn check_nothing_follows(&self) -> Result<Option<String>, Error> {
         let entry = &self.expected.entry;
-        if is_exact && !entry.is_open_ended && self.has_more()? {
-            return Ok(Some(format!(
-                "it has records from offset {} on, which the journal lacks",
-                entry.end.offset
-            )));
-        }
+        // Batches that bypassed the journal follow its end until they are synced.
+        let is_ahead = !entry.is_open_ended && self.has_more()?;
+        Ok(is_ahead
+            .then(|| format!("it has records from offset {} on, which the journal lacks", entry.end.offset)))
+    }
+
+    /// Checks the total size of the segments before the active one, which shows a lost one without reading any.
+    pub(super) fn check_sealed_bytes(&self) -> Result<Option<String>, Error> {
+        let entry = &self.expected.entry;
         let sealed = &self.listing.segments[..self.active];
+        // Retention tells the journal first, so older segments may be left.
         let found: u64 = sealed.iter().filter(|one| one.base_offset >= entry.first).map(|one| one.len).sum();
-        // After a close, retention may have run elsewhere.
-        let is_trimmed = !is_exact && self.is_trimmed();
-        if found == entry.sealed_bytes || is_trimmed {
+        if found == entry.sealed_bytes {
             return Ok(None);
         }
         Ok((!self.sizes_during_swap()?.contains(&entry.sealed_bytes)).then(|| {
@@ -206,7 +262,7 @@ impl<'a> Comparison<'a> {
 
     /// Whether retention has deleted the first segment that the journal knows. It raises the first leader epoch's start
     /// offset beforehand, which a lost segment does not.
-    fn is_trimmed(&self) -> bool {
+    pub(super) fn is_trimmed(&self) -> bool {
         let Some(first) = self.listing.segments.first().map(|first| first.base_offset) else { return false };
         // A malformed file is refused elsewhere.
         let epochs = read_epochs(self.storage, &self.listing.directory).unwrap_or_default();
@@ -243,12 +299,13 @@ impl<'a> Comparison<'a> {
         };
         let is_rolled =
             self.later().first().is_some_and(|next| !is_own_roll(next) || self.active().is_none());
-        Ok(is_rolled
-            || !self.expected.tail.starts_with(&found[..found.len().min(self.expected.tail.len())])
-            || !self.expected.entry.is_open_ended && self.has_more()?)
+        let tail = &self.expected.tail;
+        let is_replaced = !tail.starts_with(&found[..found.len().min(tail.len())]);
+        Ok(is_rolled || is_replaced || !self.expected.entry.is_open_ended && self.has_more()?)
     }
 
-    /// Checks a log that another writer has taken over. The journal's bytes can no longer be added.
+    /// Checks that the log has all frames but the last, without the journal's bytes. A store writes a frame to its segments
+    /// before it acknowledges it, and a process crash can interrupt that for the last frame only.
     pub(super) fn check_confirmed(&self) -> Result<Option<String>, Error> {
         let confirmed = self.expected.confirmed;
         let is_complete = match (self.later().first(), self.active()) {
@@ -268,7 +325,8 @@ impl<'a> Comparison<'a> {
         }))
     }
 
-    pub(super) fn patch(&self, is_witnessed: bool) -> Result<Option<Patch>, Error> {
+    /// Returns `None` if the journal has no bytes for the log.
+    pub(super) fn patch(&self, existing: ExistingBytes) -> Result<Option<Patch>, Error> {
         let tail = &self.expected.tail;
         let start = self.tail_position();
         let Some(active) = self.active().filter(|_| !tail.is_empty()) else { return Ok(None) };
@@ -281,7 +339,7 @@ impl<'a> Comparison<'a> {
         };
         let directory = self.listing.directory.clone();
         let has_failed_sync = self.storage.resolve(&directory.join(SYNC_FAILED)).is_ok();
-        let trusted = if is_witnessed && !has_failed_sync { same } else { 0 };
+        let trusted = if existing == ExistingBytes::Trust && !has_failed_sync { same } else { 0 };
         Ok(Some(Patch {
             partition: self.listing.topic_partition.clone(),
             directory,
@@ -310,7 +368,8 @@ fn walk(bytes: &[u8], mut position: u64, base: Offset) -> (u64, Option<Offset>) 
         && found.frame.verify().is_ok()
         && found.frame.base_offset() >= next.unwrap_or(base)
     {
-        (position, next) = (found.position + found.size, Some(found.frame.last_offset().next()));
+        position = found.position + found.size;
+        next = Some(found.frame.last_offset().next());
     }
     (position, next)
 }

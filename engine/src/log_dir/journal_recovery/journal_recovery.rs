@@ -1,24 +1,24 @@
 //! The plan for a directory: the reason to refuse it, or the bytes to add to its logs.
+//!
+//! A failed sync leaves pages that look written but are not durable, and later syncs skip them. Recovery therefore
+//! removes the witness file before it syncs any segment. Without that file, the next attempt writes all of the journal's
+//! bytes again, even those that a segment seems to have.
 
-use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::comparison::{Comparison, Patch, is_recreated};
+use super::case::{Findings, examine};
+use super::comparison::{Patch, Scan};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::io::storage::remove_if_there;
-use crate::journal::{Contents, JournalFiles, WITNESS};
+use crate::journal::{Contents, JournalFiles, StoredJournal, WITNESS};
 use crate::log::{RECOVERY_CHECKPOINT, note_if_failed_sync};
 use crate::log_dir::files::layout::{CLEAN_SHUTDOWN, CLEANER_OFFSETS, LEADER_EPOCHS, RECOVERY_POINTS};
 use crate::log_dir::view::{LogDir, lock_root, refuse_symlink};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, ProducerId, TopicPartition};
-
-/// After a crash, a log that is within its share of this many bytes is checked from its start. In a larger one, damage to
-/// flushed batches is found when they are read, so that the time to restart does not grow with the logs.
-const FULL_CHECK_BYTES: u64 = 16 << 20;
 
 /// The state of a directory's commit journal, from [`LogDir::journal_status`].
 #[derive(Debug)]
@@ -41,15 +41,9 @@ pub(crate) struct JournalRecovery {
     /// `None` if there is no journal or it is unreadable.
     contents: Option<Contents>,
     witnesses: Vec<PathBuf>,
-    /// The partition directory in which a store creates the witness.
+    /// The partition directory in which a store creates the witness file.
     witness_directory: Option<PathBuf>,
-    patches: Vec<Patch>,
-    /// The offsets that the logs must reach.
-    ends: Vec<(TopicPartition, Offset)>,
-    /// Whether the journal knows all that was written, and so shows that the logs agree with each other.
-    pub(crate) is_vouched: bool,
-    /// The first reason to refuse the directory.
-    pub(crate) refusal: Option<Error>,
+    findings: Findings,
 }
 
 impl LogDir {
@@ -67,7 +61,7 @@ impl LogDir {
         let recovery = JournalRecovery::plan(&whole, true)?;
         let mut unapplied: Vec<_> = recovery.missing().map(|patch| patch.partition.clone()).collect();
         unapplied.sort();
-        Ok(match recovery.refusal {
+        Ok(match recovery.findings.refusal {
             Some(error) => JournalStatus::Inconsistent(error),
             None if unapplied.is_empty() => JournalStatus::Complete,
             None => JournalStatus::Unapplied(unapplied),
@@ -107,45 +101,40 @@ impl JournalRecovery {
             dir.partitions().iter().filter(|one| one.topic_partition.topic == TRANSACTION_STATE_TOPIC);
         let first_state = state.clone().min_by_key(|one| one.topic_partition.partition);
         let witnesses = state.map(|one| one.path.join(WITNESS)).filter(|path| storage.resolve(path).is_ok());
-        let witnesses = witnesses.collect();
-        let contents = Contents::read(&files)?;
-        let mut plan = Self {
-            storage,
-            root,
-            files,
-            contents: None,
-            witnesses,
-            witness_directory: first_state.map(|one| one.path.clone()),
-            patches: Vec::new(),
-            ends: Vec::new(),
-            is_vouched: false,
-            refusal: None,
-        };
-        match contents {
-            Some(Ok(mut contents)) => {
-                contents.logs.retain(|_, expected| !ignored.contains(&expected.entry.partition));
-                contents.damage.iter().for_each(|reason| plan.refuse(contents.path.clone(), reason.clone()));
-                plan.compare(dir, &contents, resumes)?;
-                plan.contents = Some(contents);
-            }
-            Some(Err((path, reason))) => plan.refuse(path, reason),
-            None if plan.witnesses.is_empty() || dir.is_clean_shutdown() => {}
-            None => {
-                plan.refuse(plan.root.clone(), "the store crashed, and its journal is missing".to_owned())
-            }
+        let witnesses: Vec<_> = witnesses.collect();
+        let mut journal = StoredJournal::read(&files)?;
+        if let StoredJournal::Readable(contents) = &mut journal {
+            contents.logs.retain(|_, expected| !ignored.contains(&expected.entry.partition));
         }
-        Ok(plan)
+        let scan = if resumes { Scan::FromCheckpoint } else { Scan::FromRecoveryPoint };
+        let findings = examine(dir, &journal, !witnesses.is_empty(), scan)?;
+        let contents = match journal {
+            StoredJournal::Readable(contents) => Some(contents),
+            StoredJournal::Absent | StoredJournal::Unreadable { .. } => None,
+        };
+        let witness_directory = first_state.map(|one| one.path.clone());
+        Ok(Self { storage, root, files, contents, witnesses, witness_directory, findings })
+    }
+
+    /// Returns the first reason to refuse the directory, once.
+    pub(crate) fn take_refusal(&mut self) -> Option<Error> {
+        self.findings.refusal.take()
+    }
+
+    /// Whether the journal shows that the logs agree with each other.
+    pub(crate) fn is_vouched(&self) -> bool {
+        self.findings.is_vouched
     }
 
     /// What any writer but a store does first: completes the logs of a crashed store and removes its journal.
     pub(crate) fn take_over(dir: &LogDir, accepts_loss: bool) -> Result<(), Error> {
         let mut plan = Self::plan(dir, false)?;
-        // Such a directory is Kafka's, and is checked as any other.
+        // With a closed journal or none there is nothing to apply, and the directory is checked as a broker's would be.
         let is_plain = plan.contents.as_ref().map_or(!plan.files.exist(), |contents| contents.is_closed);
         if is_plain {
             return plan.remove_witnesses();
         }
-        if let Some(error) = plan.refusal.take() {
+        if let Some(error) = plan.take_refusal() {
             if !accepts_loss {
                 return Err(error);
             }
@@ -153,7 +142,7 @@ impl JournalRecovery {
         }
         plan.apply()?;
         // A store keeps the journal until crash recovery has synced the logs, but here it goes first.
-        for patch in &plan.patches {
+        for patch in &plan.findings.patches {
             if patch.has_failed_sync {
                 // `apply` skips bytes that a reader holds.
                 plan.write(patch, patch.position, &patch.suspect)?;
@@ -170,7 +159,7 @@ impl JournalRecovery {
         &self,
         end_of: impl Fn(&TopicPartition) -> Option<Offset>,
     ) -> Result<(), Error> {
-        match self.ends.iter().find(|(partition, end)| end_of(partition) < Some(*end)) {
+        match self.findings.ends.iter().find(|(partition, end)| end_of(partition) < Some(*end)) {
             None => Ok(()),
             Some((partition, end)) => Err(Error::Inconsistent {
                 path: self.root.join(partition.to_string()),
@@ -189,10 +178,12 @@ impl JournalRecovery {
     /// Writes what the logs lack. Safe to interrupt and repeat. Crash recovery must follow, to index those batches.
     pub(crate) fn apply(&self) -> Result<(), Error> {
         if let Some(contents) = self.contents.as_ref().filter(|_| !self.is_applied()) {
+            // A segment must never be ahead of the durable journal.
             contents.sync(&self.files)?;
+            // Crash recovery must run, or the new batches would stay out of the indexes and the producer state.
             self.remove(&self.root.join(CLEAN_SHUTDOWN))?;
         }
-        for patch in &self.patches {
+        for patch in &self.findings.patches {
             match self.write(patch, patch.position, &patch.suspect) {
                 // A reader in this process still holds those bytes. If their sync has failed, the partition has a marker,
                 // and crash recovery copies the file.
@@ -203,7 +194,11 @@ impl JournalRecovery {
         }
         // Before any sync of a segment, and because crash recovery changes the segments without telling the journal.
         self.remove_witnesses()?;
-        self.patches.iter().filter(|patch| patch.is_written()).try_for_each(|patch| self.sync(patch))?;
+        self.findings
+            .patches
+            .iter()
+            .filter(|patch| patch.is_written())
+            .try_for_each(|patch| self.sync(patch))?;
         for Patch { partition, missing, .. } in self.missing() {
             tracing::info!(%partition, bytes = missing.len(), "completed a log from the journal");
         }
@@ -243,7 +238,7 @@ impl JournalRecovery {
     }
 
     fn missing(&self) -> impl Iterator<Item = &Patch> {
-        self.patches.iter().filter(|patch| !patch.missing.is_empty())
+        self.findings.patches.iter().filter(|patch| !patch.missing.is_empty())
     }
 
     fn remove_witnesses(&self) -> Result<(), Error> {
@@ -261,67 +256,5 @@ impl JournalRecovery {
         remove_if_there(&*self.storage, path).map_err(Error::io("remove", path))?;
         let Some(parent) = path.parent() else { return Ok(()) };
         self.storage.sync_directory(parent).map_err(Error::sync(parent))
-    }
-
-    fn refuse(&mut self, path: PathBuf, reason: String) {
-        self.refusal.get_or_insert(Error::Inconsistent { path, reason });
-    }
-
-    fn compare(&mut self, dir: &LogDir, contents: &Contents, resumes: bool) -> Result<(), Error> {
-        let is_witnessed = !self.witnesses.is_empty();
-        if contents.is_closed && !is_witnessed {
-            return Ok(());
-        }
-        let is_exact = is_witnessed && !contents.is_closed;
-        let partitions: HashMap<_, _> =
-            dir.partitions().iter().map(|one| (&one.topic_partition, one)).collect();
-        let mut expected: Vec<_> = contents.logs.values().collect();
-        expected.sort_by_key(|expected| &expected.entry.partition);
-        let mut logs = Vec::new();
-        for expected in expected {
-            let name = &expected.entry.partition;
-            match partitions.get(name) {
-                Some(partition) if is_exact || !is_recreated(dir, partition, expected) => {
-                    logs.push(Comparison::new(dir, partition, expected)?);
-                }
-                None if is_exact || !contents.is_closed && name.topic == TRANSACTION_STATE_TOPIC => {
-                    self.refuse(self.root.join(name.to_string()), "the partition is missing".to_owned());
-                }
-                _ => {}
-            }
-        }
-        let mut is_overtaken = false;
-        for log in logs.iter().filter(|_| !is_witnessed) {
-            is_overtaken |= log.has_other_batches()?;
-        }
-        // A closed journal cannot tell another program's appends from files of a later run.
-        let mut is_ahead = false;
-        for log in logs.iter().filter(|_| contents.is_closed) {
-            is_ahead |= !log.later().is_empty() || log.has_more()?;
-        }
-        self.is_vouched = !is_overtaken && !is_ahead && logs.len() == contents.logs.len();
-        let share = if is_exact { FULL_CHECK_BYTES / logs.len().max(1) as u64 } else { 0 };
-        for log in logs {
-            // Another program has rolled the log at its recorded end, and may have compacted it.
-            if contents.is_closed
-                && log.later().first().is_some_and(|next| next.base_offset == log.end().offset)
-            {
-                continue;
-            }
-            let fault = match is_overtaken {
-                true => log.check_confirmed()?,
-                false => log.check_batches(resumes, log.listing.bytes() <= share)?,
-            };
-            if let Some(reason) = fault {
-                self.refuse(log.listing.directory, reason);
-            } else if !is_overtaken {
-                if is_witnessed && let Some(reason) = log.check_extent(is_exact)? {
-                    self.refuse(log.listing.directory.clone(), reason);
-                }
-                self.patches.extend(log.patch(is_witnessed)?);
-                self.ends.push((log.listing.topic_partition.clone(), log.end().offset));
-            }
-        }
-        Ok(())
     }
 }

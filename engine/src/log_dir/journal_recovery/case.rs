@@ -1,0 +1,257 @@
+//! What has happened to a directory since a store last wrote its journal, and what its logs must then contain.
+//!
+//! A store acknowledges a record only once the journal has it, or has the log's end after it. So a directory is safe to
+//! open if each log reaches the journal's end, by itself or with the journal's bytes. The cases differ in what else
+//! may have changed the logs, which the [witness file](crate::journal::WITNESS) tells.
+//!
+//! `docs/durability.md` has [`Case`] as a table.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+
+use super::comparison::{Comparison, ExistingBytes, Patch, Scan, is_recreated};
+use crate::error::Error;
+use crate::journal::{Contents, StoredJournal};
+use crate::log_dir::view::LogDir;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::{Offset, TopicPartition};
+
+/// After a crash, a log that is within its share of this many bytes is checked from its start. In a larger one, damage to
+/// flushed batches is found when they are read, so that the time to restart does not grow with the logs.
+const FULL_CHECK_BYTES: u64 = 16 << 20;
+
+enum Case<'a> {
+    /// No journal, and no sign of a crashed store: the directory is new, a broker's or an older release's, or was shut
+    /// down cleanly. No record can have been only in a journal.
+    NoJournal,
+    /// No journal, but a witness file and no clean shutdown. Acknowledged records may have been only in the journal.
+    JournalMissing,
+    /// The newest file cannot be read, so the same holds.
+    JournalUnreadable { path: &'a Path, reason: &'a str },
+    /// The store crashed, and the witness file exists. The journal knows every write.
+    Crashed(Logs<'a>),
+    /// The store crashed and the witness file is gone, but no log has a batch that the journal does not account for.
+    /// Another program has opened the directory without appending, or a store's open was interrupted.
+    CrashedThenOpened(Logs<'a>),
+    /// The store crashed, and another program has appended without applying the journal.
+    CrashedThenWritten(Logs<'a>),
+    /// The store was closed, and the witness file exists. The logs were synced, and the journal has only their ends.
+    Closed(Logs<'a>),
+    /// The store was closed, and the witness file is gone. The logs needed nothing from the journal, and its ends are
+    /// outdated, because another program may have truncated or deleted any of them.
+    ClosedThenOpened,
+}
+
+/// The logs that the journal lists, in the order of their names.
+#[derive(Default)]
+struct Logs<'a> {
+    found: Vec<Comparison<'a>>,
+    missing: Vec<&'a TopicPartition>,
+    /// Whether any was replaced by a partition of a new topic, about which the journal says nothing.
+    has_recreated: bool,
+}
+
+/// The result of [`examine`].
+#[derive(Debug, Default)]
+pub(super) struct Findings {
+    /// The first reason to refuse the directory. The other fields are filled in anyway, for a caller who accepts the loss.
+    pub(super) refusal: Option<Error>,
+    pub(super) patches: Vec<Patch>,
+    /// The offsets that the logs must reach after crash recovery.
+    pub(super) ends: Vec<(TopicPartition, Offset)>,
+    /// Whether the journal knows all that is in the logs, and so shows that they agree with each other.
+    pub(super) is_vouched: bool,
+}
+
+/// Decides on a directory. `scan` says where crash recovery is going to start.
+pub(super) fn examine(
+    dir: &LogDir,
+    journal: &StoredJournal,
+    has_witness: bool,
+    scan: Scan,
+) -> Result<Findings, Error> {
+    let mut findings = Findings::default();
+    // In every case: the frames after the damage may have been acknowledged.
+    if let StoredJournal::Readable(Contents { damage: Some(reason), path, .. }) = journal {
+        findings.refuse(path, reason);
+    }
+    match Case::of(dir, journal, has_witness)? {
+        Case::NoJournal | Case::ClosedThenOpened => {}
+        Case::JournalMissing => findings.refuse(dir.root(), "the store crashed, and its journal is missing"),
+        Case::JournalUnreadable { path, reason } => findings.refuse(path, reason),
+        Case::Crashed(logs) => findings.crashed(dir, &logs, scan)?,
+        Case::CrashedThenOpened(logs) => findings.crashed_then_opened(dir, &logs, scan)?,
+        Case::CrashedThenWritten(logs) => findings.crashed_then_written(dir, &logs)?,
+        Case::Closed(logs) => findings.closed(&logs, scan)?,
+    }
+    Ok(findings)
+}
+
+impl<'a> Case<'a> {
+    fn of(dir: &'a LogDir, journal: &'a StoredJournal, has_witness: bool) -> Result<Self, Error> {
+        let contents = match journal {
+            StoredJournal::Absent if has_witness && !dir.is_clean_shutdown() => {
+                return Ok(Self::JournalMissing);
+            }
+            StoredJournal::Absent => return Ok(Self::NoJournal),
+            StoredJournal::Unreadable { path, reason } => {
+                return Ok(Self::JournalUnreadable { path, reason });
+            }
+            StoredJournal::Readable(contents) => contents,
+        };
+        Ok(match (contents.is_closed, has_witness) {
+            (true, true) => Self::Closed(Logs::find(dir, contents, Match::NameAndTopicId)?),
+            (true, false) => Self::ClosedThenOpened,
+            // The journal would know of a new topic with the same name.
+            (false, true) => Self::Crashed(Logs::find(dir, contents, Match::Name)?),
+            (false, false) => {
+                let logs = Logs::find(dir, contents, Match::NameAndTopicId)?;
+                if logs.any(Comparison::has_other_batches)? {
+                    Self::CrashedThenWritten(logs)
+                } else {
+                    Self::CrashedThenOpened(logs)
+                }
+            }
+        })
+    }
+}
+
+impl Findings {
+    /// Each log must be exactly what the journal says, once it has the journal's bytes. Together they are then a prefix
+    /// of the store's appends that includes every acknowledged one.
+    fn crashed(&mut self, dir: &LogDir, logs: &Logs<'_>, scan: Scan) -> Result<(), Error> {
+        // A store records a deletion in the journal before it touches the partition.
+        logs.missing.iter().for_each(|partition| self.refuse_missing(dir, partition));
+        self.is_vouched = logs.are_all_found();
+        let share = FULL_CHECK_BYTES / logs.found.len().max(1) as u64;
+        for log in &logs.found {
+            let scan = if log.listing.bytes() <= share { Scan::Whole } else { scan };
+            if let Some(reason) = log.check_batches(scan)? {
+                self.refuse(&log.listing.directory, reason);
+                continue;
+            }
+            if let Some(reason) = log.check_nothing_follows()? {
+                self.refuse(&log.listing.directory, reason);
+            } else if let Some(reason) = log.check_sealed_bytes()? {
+                self.refuse(&log.listing.directory, reason);
+            }
+            self.complete(log, ExistingBytes::Trust)?;
+        }
+        Ok(())
+    }
+
+    /// The journal's bytes still fit, so each log must be intact up to them and gets them. Its older segments may have
+    /// been compacted or deleted since, so their size says nothing.
+    fn crashed_then_opened(&mut self, dir: &LogDir, logs: &Logs<'_>, scan: Scan) -> Result<(), Error> {
+        self.refuse_missing_state(dir, logs);
+        self.is_vouched = logs.are_all_found();
+        for log in &logs.found {
+            match log.check_batches(scan)? {
+                Some(reason) => self.refuse(&log.listing.directory, reason),
+                // An interrupted open may have failed to sync them.
+                None => self.complete(log, ExistingBytes::Rewrite)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// The journal's bytes would overwrite the other program's records, or join a history that went on without them. So
+    /// none is added, and each log must have its acknowledged records by itself, as it does after a process crash.
+    fn crashed_then_written(&mut self, dir: &LogDir, logs: &Logs<'_>) -> Result<(), Error> {
+        self.refuse_missing_state(dir, logs);
+        for log in &logs.found {
+            if let Some(reason) = log.check_confirmed()? {
+                self.refuse(&log.listing.directory, reason);
+            }
+        }
+        Ok(())
+    }
+
+    /// Each log must still reach its end. A program can have changed single partitions without opening the one with the
+    /// witness file, so a log may be longer, trimmed by retention, or deleted.
+    fn closed(&mut self, logs: &Logs<'_>, scan: Scan) -> Result<(), Error> {
+        // A closed journal cannot tell another program's appends from files of a later run.
+        let is_any_ahead = logs.any(|log| Ok(log.has_later_segment() || log.has_more()?))?;
+        self.is_vouched = logs.are_all_found() && !is_any_ahead;
+        for log in &logs.found {
+            // It did reach its end, and may have been compacted since.
+            if log.is_rolled_at_end() {
+                continue;
+            }
+            if let Some(reason) = log.check_batches(scan)? {
+                self.refuse(&log.listing.directory, reason);
+                continue;
+            }
+            if let Some(reason) = log.check_sealed_bytes()?
+                && !log.is_trimmed()
+            {
+                self.refuse(&log.listing.directory, reason);
+            }
+            self.complete(log, ExistingBytes::Trust)?;
+        }
+        Ok(())
+    }
+
+    /// Plans to add what the log lacks, and to check its end after crash recovery.
+    fn complete(&mut self, log: &Comparison<'_>, existing: ExistingBytes) -> Result<(), Error> {
+        self.patches.extend(log.patch(existing)?);
+        self.ends.push((log.listing.topic_partition.clone(), log.end().offset));
+        Ok(())
+    }
+
+    /// Another program may have deleted a topic, but none deletes `__transaction_state`.
+    fn refuse_missing_state(&mut self, dir: &LogDir, logs: &Logs<'_>) {
+        for partition in logs.missing.iter().filter(|partition| partition.topic == TRANSACTION_STATE_TOPIC) {
+            self.refuse_missing(dir, partition);
+        }
+    }
+
+    fn refuse_missing(&mut self, dir: &LogDir, partition: &TopicPartition) {
+        self.refuse(dir.root().join(partition.to_string()), "the partition is missing");
+    }
+
+    fn refuse(&mut self, path: impl Into<PathBuf>, reason: impl Into<String>) {
+        self.refusal.get_or_insert_with(|| Error::Inconsistent { path: path.into(), reason: reason.into() });
+    }
+}
+
+/// What makes a partition the one that the journal lists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Match {
+    Name,
+    NameAndTopicId,
+}
+
+impl<'a> Logs<'a> {
+    fn find(dir: &'a LogDir, contents: &'a Contents, by: Match) -> Result<Self, Error> {
+        let partitions: HashMap<_, _> =
+            dir.partitions().iter().map(|one| (&one.topic_partition, one)).collect();
+        let mut listed = Vec::from_iter(contents.logs.values());
+        listed.sort_by_key(|expected| &expected.entry.partition);
+        let mut logs = Self::default();
+        for expected in listed {
+            let name = &expected.entry.partition;
+            match partitions.get(name) {
+                None => logs.missing.push(name),
+                Some(partition) if by == Match::NameAndTopicId && is_recreated(dir, partition, expected) => {
+                    logs.has_recreated = true;
+                }
+                Some(partition) => logs.found.push(Comparison::new(dir, partition, expected)?),
+            }
+        }
+        Ok(logs)
+    }
+
+    fn are_all_found(&self) -> bool {
+        self.missing.is_empty() && !self.has_recreated
+    }
+
+    fn any(&self, test: impl Fn(&Comparison<'a>) -> Result<bool, Error>) -> Result<bool, Error> {
+        for log in &self.found {
+            if test(log)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
