@@ -22,7 +22,7 @@ use crate::types::{Offset, TopicPartition};
 #[non_exhaustive]
 pub enum Error {
     // ---- change the call or its settings ----
-    /// A setting or argument is invalid.
+    /// A setting or argument is invalid. That includes an election whose leader epoch is older than its log's.
     #[error("{reason}")]
     Config {
         /// The value, and the rule that it breaks.

@@ -195,7 +195,8 @@ fn check_directory(
     plan: &mut JournalRecovery,
 ) -> Result<ProducerId, Error> {
     if let Some(partition) = missing_partitions(dir, file)?.first() {
-        return Err(missing_partition(dir.root(), partition));
+        let error = if plan.lists(partition) { lost_partition } else { missing_partition };
+        return Err(error(dir.root(), partition));
     }
     let mut partitions = dir.partitions().to_vec();
     partitions.retain(|partition| !interrupted.has(&partition.topic_partition));
@@ -247,6 +248,7 @@ fn missing_partitions(dir: &LogDir, file: &ConfigFile) -> Result<Vec<TopicPartit
     Ok(missing)
 }
 
+/// The settings file lists a partition, and nothing shows that it ever existed. The file may be what is wrong.
 fn missing_partition(root: &Path, partition: &TopicPartition) -> Error {
     let topic = &partition.topic;
     let file = root.join(config_file::NAME);
@@ -255,6 +257,17 @@ fn missing_partition(root: &Path, partition: &TopicPartition) -> Error {
         file.display()
     );
     Error::Config { reason }
+}
+
+/// The journal lists it too.
+fn lost_partition(root: &Path, partition: &TopicPartition) -> Error {
+    let reason = format!(
+        "partition {partition} is missing, but {} lists it (to open without it, remove [{}] from that file, which \
+         `redrive recover` does not do)",
+        config_file::NAME,
+        partition.topic
+    );
+    Error::Inconsistent { path: root.join(partition.to_string()), reason }
 }
 
 fn create_missing(dir: &LogDir, file: &ConfigFile) -> Result<(), Error> {

@@ -86,7 +86,6 @@ fn check_refusal(storage: &CrashStorage, image: &Image, error: &StoreError) -> O
     }
     match error {
         StoreError::Storage(error) if ["inconsistent", "missing-records"].contains(&error.kind()) => {}
-        StoreError::InvalidConfig(text) if text.contains("accept_data_loss") => {}
         // These name a small file and how to repair it.
         StoreError::InvalidConfig(text) if text.contains("redrive-store.conf") => return Ok(()),
         StoreError::Storage(error) if error.kind() == "checkpoint" => return Ok(()),
@@ -556,6 +555,20 @@ fn each_case_of_the_recovery_table_opens_or_is_refused_as_the_manual_says() -> O
             }
             Err(reason) => assert_refused(&image, reason).map_err(|error| format!("{case}: {error}"))?,
         }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_lost_partition_is_reported_as_inconsistent() -> Outcome {
+    for mut image in [closed(4)?, crashed(4, None)?] {
+        image.retain(|path, _| !path.starts_with("orders-1"));
+        let refused = quiet(&restore(&image)).open(DIR);
+        assert!(
+            matches!(&refused, Err(StoreError::Storage(error)) if error.kind() == "inconsistent"),
+            "{refused:?}"
+        );
+        assert_refused(&image, "partition orders-1 is missing")?;
     }
     Ok(())
 }

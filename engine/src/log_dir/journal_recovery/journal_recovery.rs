@@ -121,6 +121,12 @@ impl JournalRecovery {
         self.findings.refusal.take()
     }
 
+    /// Whether the partition existed when the journal was last written.
+    pub(crate) fn lists(&self, partition: &TopicPartition) -> bool {
+        let mut logs = self.contents.iter().flat_map(|contents| contents.logs.values());
+        logs.any(|expected| expected.entry.partition == *partition)
+    }
+
     /// Whether the journal shows that the logs agree with each other.
     pub(crate) fn is_vouched(&self) -> bool {
         self.findings.is_vouched
