@@ -108,7 +108,8 @@ impl ProducerIds for ProducerIdManager {
         if state.current.is_empty()
             && let Some(next) = state.next.take()
         {
-            (state.count, state.current) = (next.end - next.start, next);
+            state.count = next.end - next.start;
+            state.current = next;
         }
         let id = state.current.next();
         drop(state);

@@ -153,7 +153,8 @@ impl JournalFiles {
         let is_checksummed = origin != Origin::Close;
         let salt = Salt { value: RandomState::new().hash_one(number) | 1 << 63, is_checksummed };
         let header = Header { origin, number, salt };
-        (file.salt, file.position) = (header.salt, HEADER_BYTES as u64);
+        file.salt = header.salt;
+        file.position = HEADER_BYTES as u64;
         file.write(0, &header.encode())?;
         file.append(table, next_producer_id)?;
         file.sync()?;

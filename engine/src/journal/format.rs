@@ -189,7 +189,8 @@ impl FrameBuilder {
 
     pub(super) fn clear(&mut self) {
         self.bytes.truncate(FRAME_HEADER_BYTES);
-        (self.entries, self.last_write) = (0, None);
+        self.entries = 0;
+        self.last_write = None;
     }
 
     /// Adds an entry. Consecutive writes to one log become one entry.

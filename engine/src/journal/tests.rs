@@ -65,7 +65,8 @@ fn an_abandoned_frame_counts_up_to_its_failed_entry() {
 #[test]
 fn the_older_file_counts_only_if_it_leads_to_the_newer_one() {
     let Entry::Log(_, mut later) = log() else { unreachable!() };
-    (later.end.position, later.end.offset) = (11, Offset(2));
+    later.end.position = 11;
+    later.end.offset = Offset(2);
     let newest = file(2, &[&[Entry::Log(7, later)], &[Entry::Write(7, Offset(3), b"b")]]).0;
     let older = |number, bytes| {
         file(number, &[&[log()], &[Entry::Write(7, Offset(2), bytes)], &[Entry::Continued]]).0

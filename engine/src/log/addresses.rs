@@ -53,7 +53,8 @@ impl Addresses {
         while let Some(&next) = self.starts.get(segment + 1)
             && next <= address
         {
-            (segment, start) = (segment + 1, next);
+            segment += 1;
+            start = next;
         }
         (segment, address.saturating_sub(start))
     }

@@ -575,7 +575,8 @@ impl Log {
             self.publish_append(writer, last_offset.next(), |producers, log_end| {
                 producers.apply(analysis, log_end)
             })?;
-            (rest, at) = (after, at + 1);
+            rest = after;
+            at += 1;
         }
         Ok(())
     }

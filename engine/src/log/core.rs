@@ -638,7 +638,9 @@ impl SyncTarget for Core {
             return;
         }
         loop {
-            (schedule.state, schedule.appends, schedule.bytes) = (SyncState::Running, 0, 0);
+            schedule.state = SyncState::Running;
+            schedule.appends = 0;
+            schedule.bytes = 0;
             let has_rolled = std::mem::take(&mut schedule.has_rolled);
             drop(schedule);
             // A failure is recorded and reported through the tickets.

@@ -66,7 +66,8 @@ fn batches(log: &Log) -> Vec<(i64, i64)> {
             let (frame, after) = BatchFrame::parse(rest).expect("a batch");
             assert_eq!(frame.partition_leader_epoch(), 2);
             found.push((frame.base_offset().0, frame.last_offset().0));
-            (at, rest) = (frame.last_offset().next(), after);
+            at = frame.last_offset().next();
+            rest = after;
         }
     }
 }

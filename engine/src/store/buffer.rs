@@ -190,7 +190,8 @@ impl Batch {
         let mut compressed = vec![0; HEADER_LEN];
         let result = codec.compress_at(config.compression_level(codec), records, &mut compressed);
         if result.is_ok() && compressed.len() <= config.batch_bytes_max() {
-            (self.bytes, self.codec) = (compressed, Some(codec));
+            self.bytes = compressed;
+            self.codec = Some(codec);
         }
     }
 

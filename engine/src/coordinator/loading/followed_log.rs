@@ -227,7 +227,8 @@ impl FollowedLog {
             state.schedule.loaded(&checkpoint);
             state.is_rebuilt = true;
         }
-        (state.index, state.corrupt_at) = (Some(index.clone()), None);
+        state.index = Some(index.clone());
+        state.corrupt_at = None;
         Ok(index)
     }
 
@@ -258,7 +259,8 @@ impl FollowedLog {
         }
         let _loading = self.loading.lock();
         let mut state = self.state.lock();
-        (state.index, state.corrupt_at) = (None, Some(truncations));
+        state.index = None;
+        state.corrupt_at = Some(truncations);
         Err(error)
     }
 

@@ -31,7 +31,8 @@ impl TransactionStateManager {
         let due = partitions.all().filter(|partition| partition.is_due(now_ms));
         let next = due.max_by_key(|partition| partition.rank())?;
         let cancel = Cancel::new();
-        (next.state, next.progress) = (LoadState::Loading(cancel.clone()), Progress::default());
+        next.state = LoadState::Loading(cancel.clone());
+        next.progress = Progress::default();
         Some(PartitionLoad {
             manager: self,
             // The previous shard no longer appends.
@@ -59,7 +60,8 @@ impl TransactionStateManager {
             let Err(error) = shard.take_over() else { continue };
             if let Some(known) = self.partitions.lock().served_by(&shard) {
                 // The next load must wait for this shard to resign.
-                (known.read, known.before) = (None, Arc::downgrade(&shard));
+                known.read = None;
+                known.before = Arc::downgrade(&shard);
                 known.fail(error.to_string(), is_transient(&error), now_ms, &self.config);
             }
             shard.resign();

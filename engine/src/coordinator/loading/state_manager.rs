@@ -227,7 +227,8 @@ impl TransactionStateManager {
     pub(crate) fn refuse(&self, log: &Arc<Log>, error: &Error) {
         let mut partitions = self.partitions.lock();
         let Some(known) = partitions.of_log(log) else { return };
-        (known.read, known.before) = (None, known.last_shard());
+        known.read = None;
+        known.before = known.last_shard();
         let shard = known.before.upgrade();
         known.refuse(error.to_string(), None);
         let released = self.hold_queue.release(log.topic_partition().partition);

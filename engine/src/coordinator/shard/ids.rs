@@ -161,7 +161,8 @@ impl TransactionalIds {
             Entry::Occupied(slot) => {
                 let slot = slot.get().0 as usize;
                 if let Some(known) = &mut known[slot] {
-                    (known.transaction, known.offset) = (transaction, offset);
+                    known.transaction = transaction;
+                    known.offset = offset;
                 }
                 return slot;
             }

@@ -90,7 +90,8 @@ impl TransactionStateMachine {
             ..self.target(if committed { CompleteCommit } else { CompleteAbort }, now_ms)
         };
         if self.client_transaction_version.raises_epoch() && self.next_producer_id.is_some() {
-            (target.producer_id, target.producer_epoch) = (self.next_producer_id, 0);
+            target.producer_id = self.next_producer_id;
+            target.producer_epoch = 0;
         }
         let transit = self.prepare(target, ProducerIdAndEpoch::NONE)?;
         self.has_failed_epoch_fence = false;

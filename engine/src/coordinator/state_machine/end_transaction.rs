@@ -135,7 +135,8 @@ impl TransactionStateMachine {
         let target = Self { producer_epoch, last_producer_epoch: NO_EPOCH, ..self.ending(false, now_ms) };
         let transit = self.prepare(target, ProducerIdAndEpoch::NONE)?;
         // Bump now, so that the old client stays fenced even if the append fails.
-        (self.producer_epoch, self.last_producer_epoch) = (producer_epoch, NO_EPOCH);
+        self.producer_epoch = producer_epoch;
+        self.last_producer_epoch = NO_EPOCH;
         Ok(Step::Append(transit.after_early_fence()))
     }
 

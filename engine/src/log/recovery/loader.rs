@@ -629,7 +629,8 @@ impl LogLoader {
             self.report.epochs_changed |= self.writer.epochs.clear();
             self.remove_snapshots_above(Offset(-1))?;
             self.forget_recovery_checkpoint();
-            (self.report.was_reset, end) = (true, log_start);
+            self.report.was_reset = true;
+            end = log_start;
         }
         let storage = Arc::clone(&self.storage);
         let now_ms = self.state.now_ms;

@@ -282,7 +282,8 @@ impl Shard {
             state.groups.apply(&record).map_err(|error| self.refusal(&format!("offset {at}: {error}")))?;
             state.next = at.next();
         }
-        (state.next, state.segment) = (end, segment_of(records.log(), end));
+        state.next = end;
+        state.segment = segment_of(records.log(), end);
         Ok(())
     }
 
