@@ -339,6 +339,8 @@ impl Shared {
         let mut figures = self.figures.lock();
         (figures.max_dirty_ratio, figures.max_compaction_delay_ms) = (dirty_ratio, delay_ms);
         drop(figures);
+        // A log that is being deleted cancels each pass at once, so selecting it would make this thread spin.
+        eligible.retain(|(_, log, ..)| !log.compaction.is_closed());
         turns.sort(&mut eligible, |(_, log, _, found)| (log.topic_partition(), found.dirty_ratio()));
         // A log may have been paused concurrently.
         let chosen = eligible.into_iter().find_map(|(root, log, truncations, found)| {

@@ -187,6 +187,19 @@ fn a_pass_on_a_deleted_partition_is_not_recorded_for_its_successor() {
 }
 
 #[test]
+fn a_log_is_not_selected_while_a_deletion_has_closed_its_gate() {
+    let root = root(1);
+    let service = driven(&root);
+    let log = root.log(&partition(0)).expect("a log");
+    let clean_next = || service.clean_next_with(&mut |_, range, _, _| Ok(cleaned(range)));
+    log.compaction.close();
+    assert!(clean_next().is_none(), "a thread sleeps only if nothing is selected");
+    // The deletion has failed.
+    log.compaction.reopen();
+    assert!(matches!(clean_next(), Some((_, Ok(_)))));
+}
+
+#[test]
 fn a_lowered_high_watermark_is_not_a_failure() {
     for (high_watermark, failed) in [(5, 0), (10, 1)] {
         let root = root(1);
