@@ -473,7 +473,7 @@ impl JournaledLog {
             sync()?;
         }
         let mut unsynced = self.unsynced.lock();
-        // Only after the sync, because recovery requires every byte up to the recorded end. A roll has recorded a later one.
+        // Only after the sync, because recovery requires every byte up to the recorded end. After a roll it is obsolete.
         self.change(|entry| entry.end = if entry.end.segment == end.segment { end } else { entry.end });
         unsynced.take_if(|latest| *latest == end);
         Ok(())

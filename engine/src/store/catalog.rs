@@ -283,6 +283,7 @@ impl Catalog {
             }
             log.set_durability(self.context.options.durability, Some(Arc::clone(syncer)))?;
             log.set_transaction_verification(true);
+            // Only for a replicated store in a synced mode: a journal combines writes itself.
             log.set_write_coalescing(true);
             if self.context.options.is_replicated && !self.context.options.durability.is_synced() {
                 // Otherwise a failover would wait for two syncs per partition, one after the other.

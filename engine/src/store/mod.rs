@@ -10,8 +10,8 @@
 //! # Crash safety
 //!
 //! A transaction spans several logs, and no step may become durable before the previous one. A journal keeps that
-//! order with one sync, which concurrent commits share (commit batching). With
-//! replicas, each step waits for the high watermark instead.
+//! order with one sync, which concurrent commits share (commit batching). With replicas, each step waits for the high
+//! watermark instead.
 //!
 //! | step | log | after a crash |
 //! |---|---|---|

@@ -54,7 +54,7 @@ struct Logs<'a> {
 /// The result of [`examine`].
 #[derive(Debug, Default)]
 pub(super) struct Findings {
-    /// The first reason to refuse the directory. The other fields are filled in anyway, for a caller who accepts the loss.
+    /// The first reason to refuse the directory. The rest is filled in anyway, because the loss may be accepted.
     pub(super) refusal: Option<Error>,
     pub(super) patches: Vec<Patch>,
     /// The offsets that the logs must reach after crash recovery.

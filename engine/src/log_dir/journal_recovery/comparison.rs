@@ -304,8 +304,8 @@ impl<'a> Comparison<'a> {
         Ok(is_rolled || is_replaced || !self.expected.entry.is_open_ended && self.has_more()?)
     }
 
-    /// Checks that the log has all frames but the last, without the journal's bytes. A store writes a frame to its segments
-    /// before it acknowledges it, and a process crash can interrupt that for the last frame only.
+    /// Checks that the log has all frames but the last, without the journal's bytes. A store writes a frame to its
+    /// segments before it acknowledges it, and a process crash can interrupt that for the last frame only.
     pub(super) fn check_confirmed(&self) -> Result<Option<String>, Error> {
         let confirmed = self.expected.confirmed;
         let is_complete = match (self.later().first(), self.active()) {
@@ -360,7 +360,8 @@ fn walk_from(bytes: &[u8], hint: u64, base: Offset) -> (u64, Option<Offset>) {
     }
 }
 
-/// Returns the end of the intact batches from `position` on, in a segment that starts at `base`, and the offset after the last of them.
+/// Returns the end of the intact batches from `position` on, in a segment that starts at `base`, and the offset
+/// after the last of them.
 fn walk(bytes: &[u8], mut position: u64, base: Offset) -> (u64, Option<Offset>) {
     let mut cursor = BatchCursor::new(bytes, position.min(bytes.len() as u64));
     let mut next = None;
