@@ -14,7 +14,7 @@
 //! | 1 | problem found: a refused partition, corruption, a hanging transaction, an unknown id |
 //! | 2 | invalid usage |
 //! | 3 | the input could not be read or is not enough for an answer, or the output could not be written |
-//! | 130 | interrupted |
+//! | 130 | interrupted by SIGINT, SIGTERM or SIGHUP |
 
 #![deny(unsafe_code)]
 
@@ -28,6 +28,7 @@ mod input;
 mod load_model;
 mod output;
 mod parallel;
+mod process;
 mod progress;
 
 pub use cli::run;

@@ -4,6 +4,11 @@
 
 use std::process::ExitCode;
 
+use redrive::internals::BoundedAllocator;
+
+#[global_allocator]
+static ALLOCATOR: BoundedAllocator = BoundedAllocator;
+
 fn main() -> ExitCode {
-    redrive_tools::run(std::env::args_os())
+    redrive_tools::cli::run_bounded(std::env::args_os())
 }

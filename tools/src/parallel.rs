@@ -6,9 +6,11 @@ use std::thread;
 use redrive::Error;
 pub(crate) use redrive::internals::pool;
 
-/// Returns the value of `--threads`, or the number of available cores.
+use crate::process::memory::cap_threads;
+
+/// Returns the value of `--threads`, or the number of available cores, as far as the memory bound allows.
 pub(crate) fn threads_or_cores(threads: Option<NonZero<usize>>) -> NonZero<usize> {
-    threads.or_else(|| thread::available_parallelism().ok()).unwrap_or(NonZero::<usize>::MIN)
+    cap_threads(threads.or_else(|| thread::available_parallelism().ok()).unwrap_or(NonZero::<usize>::MIN))
 }
 
 /// Applies `work` to each item on up to `threads` threads, and returns the results in the order of the items.

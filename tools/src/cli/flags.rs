@@ -25,6 +25,7 @@ use crate::input::paths::is_other_file;
 use crate::input::values::{
     LimitFlags, parse_count, parse_millis, parse_offset, parse_time, partition_numbers, topic_partitions,
 };
+use crate::process::memory::MemoryFlags;
 
 /// Options of every command.
 #[derive(Debug, Args)]
@@ -87,8 +88,15 @@ pub(super) fn definition(root: Command) -> Command {
                 .mut_arg("files", |files| files.required(false).default_value("").hide_default_value(true)),
             _ => command,
         };
-        with_examples(command.mut_args(spellings))
+        with_examples(with_memory(command).mut_args(spellings))
     })
+}
+
+/// Gives `--memory` to each command that reads or writes a log, unless it has the option.
+fn with_memory(command: Command) -> Command {
+    let has_option = command.get_arguments().any(|arg| arg.get_id() == "memory");
+    let is_manual = ["completions", "man"].contains(&command.get_name());
+    if has_option || is_manual { command } else { add::<MemoryFlags>(command) }
 }
 
 /// Adds options to a command, keeping its description, which clap would replace with the doc comment of `T`.

@@ -26,10 +26,23 @@ use crate::failure::{Failure, Status};
 use crate::input::load::end_on_interrupt;
 use crate::output::console::{ColorChoice, Console, Style};
 use crate::output::text::{is_hostile, sanitize};
+use crate::process::{memory, signals};
 
 /// Runs a command line and returns the exit status. A failure is reported in one line on standard error.
+///
+/// It installs handlers for SIGINT, SIGTERM and SIGHUP. The calling program's memory is not bounded, so `--memory`
+/// limits only the maps of a load.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let args = flags::expand_lists(args);
+    execute(flags::expand_lists(args), false)
+}
+
+/// Like [`run`], and `--memory` bounds the whole process. The global allocator must be `BoundedAllocator`.
+#[doc(hidden)]
+pub fn run_bounded(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    execute(flags::expand_lists(args), true)
+}
+
+fn execute(args: Vec<OsString>, is_bounded: bool) -> ExitCode {
     let matches = match definition().try_get_matches_from(&args) {
         Ok(matches) => matches,
         Err(error) => return explain(&error, ColorChoice::guess(&args)),
@@ -37,15 +50,28 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     allow_files();
     let color = matches.get_one("color").copied().unwrap_or_default();
     let mut console = Console::new(color, matches.get_flag("quiet"));
-    match dispatch(&matches, &mut console) {
+    match prepare_process(&matches, is_bounded).and_then(|()| dispatch(&matches, &mut console)) {
         Ok(status) => ExitCode::from(status.code()),
         Err(failure) => {
             // Keep the output that preceded the failure.
             let _ = console.out.flush();
-            console.say(Style::Bad, &failure);
+            match memory::advice().filter(|_| memory::is_cause_of(&failure)) {
+                Some(advice) => console.say(Style::Bad, format!("{failure}; {advice}")),
+                None => console.say(Style::Bad, &failure),
+            }
             ExitCode::from(failure.code())
         }
     }
+}
+
+fn prepare_process(root: &ArgMatches, is_bounded: bool) -> Result<(), Failure> {
+    signals::handle_all()?;
+    let Some((name, matches)) = root.subcommand().filter(|_| is_bounded) else { return Ok(()) };
+    // A command without the option needs next to no memory.
+    let Ok(limit) = matches.try_get_one::<u64>("memory") else { return Ok(()) };
+    // These can run for weeks, in memory that does not grow with the log. What is free at their start says little.
+    let is_service = ["mirror", "probe"].contains(&name);
+    memory::enforce(limit.copied(), !is_service)
 }
 
 fn dispatch(root: &ArgMatches, console: &mut Console) -> Result<Status, Failure> {

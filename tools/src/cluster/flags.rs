@@ -3,14 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use signal_hook::consts::SIGTERM;
-
 use super::client::Client;
 use super::properties::{Properties, read_file};
 use crate::failure::Failure;
-use crate::input::load::{cancel_on_interrupt, no_signals};
 use crate::input::values::parse_duration;
 use crate::output::console::{Console, Style};
+use crate::process::signals::{ForcedExit, cancel_on_signal};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct ClusterFlags {
@@ -28,8 +26,17 @@ pub(crate) struct ClusterFlags {
 }
 
 impl ClusterFlags {
-    /// Reads the settings, without connecting. Ctrl-C cancels the client.
+    /// Reads the settings, without connecting. A signal cancels the client.
     pub(crate) fn client(&self, console: &mut Console) -> Result<Client, Failure> {
+        self.new_client(ForcedExit::IfBlocked, console)
+    }
+
+    /// Like [`Self::client`], for a command that may run as a service, and takes its time to save after SIGTERM.
+    pub(crate) fn service_client(&self, console: &mut Console) -> Result<Client, Failure> {
+        self.new_client(ForcedExit::OnSecondInterrupt, console)
+    }
+
+    fn new_client(&self, forced_exit: ForcedExit, console: &mut Console) -> Result<Client, Failure> {
         let servers = self.bootstrap_server.as_deref().unwrap_or_default().trim_end_matches(',');
         let bootstrap = servers.split(',').map(address).collect::<Result<_, _>>()?;
         let path = self.command_config.as_deref();
@@ -37,18 +44,12 @@ impl ClusterFlags {
         let in_file = |text: String| format!("{}: {text}", path.unwrap_or(Path::new("")).display());
         let invalid = |text| Failure::Usage(in_file(text));
         let mut properties = Properties::parse(&bytes).map_err(invalid)?;
-        let client = Client::new(bootstrap, &mut properties, cancel_on_interrupt()?).map_err(invalid)?;
+        let client =
+            Client::new(bootstrap, &mut properties, cancel_on_signal(forced_exit)?).map_err(invalid)?;
         if let Some(unused) = properties.unused() {
             console
                 .say(Style::Warning, in_file(format!("ignoring unsupported or unused settings: {unused}")));
         }
-        Ok(client)
-    }
-
-    /// Like [`Self::client`], for a command that may run as a service: SIGTERM also cancels the client.
-    pub(crate) fn service_client(&self, console: &mut Console) -> Result<Client, Failure> {
-        let client = self.client(console)?;
-        signal_hook::flag::register(SIGTERM, client.cancel.flag()).map_err(no_signals)?;
         Ok(client)
     }
 

@@ -1,5 +1,6 @@
 //! The input of a command that loads a coordinator's log and was given `--bootstrap-server`.
 
+use std::env;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -11,14 +12,16 @@ use crate::cluster::{Client, ClusterFlags};
 use crate::failure::Failure;
 use crate::input::load::{LoadArgs, Loader, QueryFlags};
 use crate::output::console::Console;
+use crate::process::exit::DeleteOnExit;
 
 /// A fresh copy of the coordinators' topics, which is deleted when this is dropped.
 pub(crate) struct TemporaryMirror {
     /// The log directory.
     pub(crate) path: PathBuf,
-    /// Cancelled by Ctrl-C and SIGTERM.
+    /// Cancelled by a signal.
     pub(crate) client: Client,
     _parent: TempDir,
+    _on_exit: DeleteOnExit,
 }
 
 impl TemporaryMirror {
@@ -33,13 +36,11 @@ impl TemporaryMirror {
         }
         // Reading the topic needs an ACL, so other users must not see the copy.
         let parent = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
-        let parent = parent.map_err(|source| Failure::Output {
-            to: "a temporary mirror (set TMPDIR to choose its directory)".to_owned(),
-            source,
-        })?;
+        let parent = parent.map_err(|error| mirror::unusable(&env::temp_dir(), &error.to_string()))?;
+        let on_exit = DeleteOnExit::new(parent.path());
         let path = parent.path().join("mirror");
         let client = mirror::copy(cluster, &path, scope, console)?;
-        Ok(Some(Self { path, client, _parent: parent }))
+        Ok(Some(Self { path, client, _parent: parent, _on_exit: on_exit }))
     }
 }
 

@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicBool;
 use clap::builder::{PathBufValueParser, PossibleValuesParser, TypedValueParser};
 use rayon::ThreadPool;
 use redrive::Error;
+use redrive::batch::Limits;
 use redrive::io::Storage;
 use redrive::log::retry_if_changed;
 use redrive::log_dir::{Notice, NoticeKind, PinnedLog};
@@ -16,7 +17,7 @@ use redrive::replay::{
     Cancel, Checkpoints, CpuPath, Identity, IoChoice, Loaded, LoadedOffsets, Order, PartitionMap, Replay,
 };
 use redrive::types::TopicPartition;
-use signal_hook::consts::{SIGBUS, SIGINT};
+use signal_hook::consts::SIGBUS;
 
 use super::clock::Clock;
 use super::segment::storage_for;
@@ -27,11 +28,16 @@ use crate::output::console::{Console, Style};
 use crate::output::json::RefusedJson;
 use crate::output::text::{sanitize, size};
 use crate::parallel::{pool, threads_or_cores};
+use crate::process::memory;
+use crate::process::signals::{ForcedExit, cancel_on_signal, no_signals};
 use crate::progress::Bar;
 
 /// The warning for a directory whose files can change while they are read.
 pub(crate) const RUNNING_BROKER: &str =
     "a running broker holds the directory: this is not a consistent snapshot";
+
+/// The typical size of a copied and sorted entry.
+const ENTRY_BYTES: u64 = 200;
 
 /// Options of the commands that load the transaction log.
 #[derive(Clone, Debug, clap::Args)]
@@ -64,9 +70,10 @@ pub struct LoadArgs {
     #[arg(long, value_enum, default_value_t = IdentityArg::Exact, hide_short_help = true)]
     pub identity: IdentityArg,
 
-    /// Memory limit for all maps, such as 512M or 8G
+    /// Memory limit, such as 512M or 8G
     ///
-    /// A partition that would exceed it is refused. The default is the cgroup limit, if there is one, less a
+    /// The command stays within it plus 32 MiB, with fewer threads if necessary. A partition whose map does not fit is
+    /// refused; if anything else does not, the exit status is 3. The default is the container's free memory, less a
     /// reserve.
     #[arg(long, value_name = "SIZE", value_parser = parse_size, hide_short_help = true)]
     pub memory: Option<u64>,
@@ -207,6 +214,7 @@ impl LoadArgs {
         let cancel = cancel_on_interrupt()?;
         let partition = TopicPartition::new(&self.topic, self.partition.first().copied().unwrap_or(0));
         let (storage, directories) = storage_for(paths, &partition, console)?;
+        let threads = threads_or_cores(self.threads);
         let mut replay = Replay::open(Arc::clone(&storage), directories)?
             .cpu(flags.cpu.unwrap_or(CpuPath::Auto))
             .checkpoints(flags.checkpoint.clone())
@@ -228,14 +236,12 @@ impl LoadArgs {
                 IdentityArg::Exact => Identity::Exact,
                 IdentityArg::Hash => Identity::Hash,
             })
-            .memory_budget(self.memory.or_else(redrive::internals::memory_limit));
+            .threads(threads)
+            .memory_budget(memory::map_budget(self.memory, threads));
         if !self.partition.is_empty() {
             replay = replay.partitions(self.partition.iter().copied());
         }
-        if let Some(threads) = self.threads {
-            replay = replay.threads(threads);
-        }
-        Ok(Loader { topic: &self.topic, storage, replay, cancel })
+        Ok(Loader { topic: &self.topic, storage, replay, limits: flags.limit.limits(), cancel })
     }
 }
 
@@ -245,6 +251,7 @@ pub(crate) struct Loader<'a> {
     topic: &'a str,
     storage: Arc<dyn Storage>,
     pub(crate) replay: Replay,
+    pub(crate) limits: Limits,
     pub(crate) cancel: Cancel,
 }
 
@@ -278,8 +285,7 @@ impl Loader<'_> {
 /// # Errors
 /// The signal handler cannot be installed.
 pub fn end_on_interrupt() -> Result<(), Failure> {
-    let always = Arc::new(AtomicBool::new(true));
-    signal_hook::flag::register_conditional_shutdown(SIGINT, 130, always).map(drop).map_err(no_signals)
+    cancel_on_signal(ForcedExit::AtOnce).map(drop)
 }
 
 /// Warns about a running broker and turns SIGBUS into exit status 3. Reading a mapped segment raises that signal
@@ -296,24 +302,14 @@ pub(crate) fn end_on_lost_pages(console: &mut Console) -> Result<(), Failure> {
     signal_hook::flag::register_conditional_shutdown(SIGBUS, status, always).map(drop).map_err(no_signals)
 }
 
-pub(crate) fn no_signals(source: io::Error) -> Failure {
-    Failure::Input(format!("cannot install a signal handler: {source}"))
-}
-
 /// The first Ctrl-C cancels the work, and the second exits immediately.
 pub(crate) fn cancel_on_interrupt() -> Result<Cancel, Failure> {
-    let cancel = Cancel::new();
-    // The order matters: the exit handler must run before the first signal sets the flag.
-    signal_hook::flag::register_conditional_shutdown(SIGINT, 130, cancel.flag()).map_err(no_signals)?;
-    signal_hook::flag::register(SIGINT, cancel.flag()).map_err(no_signals)?;
-    Ok(cancel)
+    cancel_on_signal(ForcedExit::IfBlocked)
 }
 
 /// Ctrl-C cancels the work but never exits, for commands that must clean up.
 pub(crate) fn clean_up_on_interrupt() -> Result<Cancel, Failure> {
-    let cancel = Cancel::new();
-    signal_hook::flag::register(SIGINT, cancel.flag()).map_err(no_signals)?;
-    Ok(cancel)
+    cancel_on_signal(ForcedExit::Never)
 }
 
 impl Load {
@@ -379,9 +375,11 @@ impl Load {
         Ok(LoadView::from(&self.loaded).pin_logs(&self.replay.directories()?))
     }
 
-    /// Starts a pool with as many threads as the load used.
+    /// Starts a pool with as many threads as the load used, if each has the memory to copy a partition's entries.
     pub(crate) fn pool(&self) -> Result<ThreadPool, Error> {
-        pool(threads_or_cores(NonZero::new(self.loaded.threads)))
+        let ids_max = self.loaded.maps().map(PartitionMap::len).max().unwrap_or(0);
+        let threads = threads_or_cores(NonZero::new(self.loaded.threads));
+        pool(memory::threads_holding(ids_max as u64 * ENTRY_BYTES, threads))
     }
 
     /// Starts a JSON document up to its array of transactions. The caller closes it with `]}`.
@@ -444,6 +442,11 @@ pub(crate) fn warn_about_load(load: &LoadView<'_>, console: &mut Console) {
                     ),
                 );
         }
+    }
+    let lacks_memory =
+        load.partitions.iter().any(|outcome| matches!(outcome.result, Err(Error::Memory { .. })));
+    if let Some(advice) = memory::advice().filter(|_| lacks_memory) {
+        console.say(Style::Warning, advice);
     }
     if load.is_moving {
         console.say(Style::Warning, RUNNING_BROKER);

@@ -1,6 +1,7 @@
 //! The parts of a finished load that are the same for both coordinators' logs.
 
 use std::io::{self, Write};
+use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use redrive::replay::{
 use redrive::types::TopicPartition;
 
 use crate::output::json::{ErrorJson, RefusedJson, write_json};
+use crate::process::memory;
 
 pub(crate) struct LoadView<'a> {
     pub(crate) topic: &'a str,
@@ -99,6 +101,12 @@ impl LoadView<'_> {
     /// The statistics of each partition that was not refused.
     pub(crate) fn stats(&self) -> impl Iterator<Item = &PartitionStats> {
         self.partitions.iter().filter_map(|partition| partition.result.ok())
+    }
+
+    /// The threads for a second pass: those of the load, if each has the memory that `bytes` estimates for a partition.
+    pub(crate) fn threads_holding(&self, bytes: impl Fn(&PartitionStats) -> u64) -> NonZero<usize> {
+        let threads = NonZero::new(self.threads).unwrap_or(NonZero::<usize>::MIN);
+        memory::threads_holding(self.stats().map(bytes).max().unwrap_or(0), threads)
     }
 
     pub(crate) fn refused_json(&self) -> Vec<RefusedJson> {

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use crate::failure::Failure;
+use crate::process::exit::DeleteOnExit;
 
 /// Created by `mkfs.ext4`, and readable only by root.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -83,7 +84,8 @@ impl Target {
         {
             directory = beside;
         }
-        Ok(Staging { directory, target: self, is_published: false })
+        let on_exit = Some(DeleteOnExit::new(&directory));
+        Ok(Staging { directory, target: self, is_published: false, on_exit })
     }
 }
 
@@ -101,12 +103,13 @@ fn check_empty(out: &Path) -> Result<(), StagingError> {
     }
 }
 
-/// A directory that is deleted on drop unless it was published.
+/// A directory that is deleted on drop, or at an early exit, unless it was published.
 #[derive(Debug)]
 pub(crate) struct Staging {
     directory: PathBuf,
     target: Target,
     is_published: bool,
+    on_exit: Option<DeleteOnExit>,
 }
 
 impl Staging {
@@ -120,6 +123,7 @@ impl Staging {
     pub(crate) fn publish(mut self) -> Result<PathBuf, StagingError> {
         let Target { path, parent } = self.target.clone();
         let is_inside = self.directory.starts_with(&path);
+        drop(self.on_exit.take());
         // A rename replaces only an empty directory.
         let moved =
             if is_inside { move_entries(&self.directory, &path) } else { fs::rename(&self.directory, &path) };

@@ -131,7 +131,9 @@ impl Cleaning {
         };
         let partition = log.topic_partition();
         if report.segments > 0 && report.end_offset < end {
-            let reason = format!("the keys of {partition} need a larger --dedupe-buffer-size");
+            let reason = format!(
+                "the keys of {partition} need a larger --dedupe-buffer-size, and enough --memory for it"
+            );
             return Err(Error::Config { reason });
         }
         Ok(Cleaned {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use redrive::Error;
-use redrive::internals::memory_limit;
 use redrive::io::FileSystem;
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::replay::{Loaded, ReplayedPartition};
@@ -25,7 +24,11 @@ use crate::output::console::{Console, Style};
 use crate::output::staging::Target;
 use crate::output::text::parse_size;
 use crate::parallel::{parallel_map, threads_or_cores};
+use crate::process::memory;
 use crate::progress::Bar;
+
+/// The memory bound never reduces a dedupe buffer below this.
+const DEDUPE_BYTES_MIN: u64 = 1 << 20;
 
 /// The exit status section of the help.
 pub const EXIT_STATUS: &str = "\
@@ -103,17 +106,14 @@ pub(crate) fn run_with(
     if dir.is_held() {
         end_on_lost_pages(console)?;
     }
+    let partitions = args.choose(&dir)?;
+    let (threads, dedupe_buffer_bytes) = args.fit_in_memory(&dir, &partitions);
     let run = Run {
         dir: &dir,
-        partitions: args.choose(&dir)?,
-        cleaning: Cleaning::new(
-            &args.topic,
-            args.delete_retention_ms,
-            args.dedupe_buffer_size,
-            flags.limits(),
-        ),
+        partitions,
+        cleaning: Cleaning::new(&args.topic, args.delete_retention_ms, dedupe_buffer_bytes, flags.limits()),
         work: Work {
-            threads: threads_or_cores(args.threads),
+            threads,
             cancel: if target.is_some() { clean_up_on_interrupt()? } else { cancel_on_interrupt()? },
             shows_progress: console.shows_progress,
         },
@@ -172,6 +172,18 @@ fn last_use(dir: &LogDir) -> Option<SystemTime> {
 }
 
 impl CompactArgs {
+    /// The number of threads and the size of each one's dedupe buffer, within the memory bound.
+    fn fit_in_memory(&self, dir: &LogDir, partitions: &[PartitionDir]) -> (NonZero<usize>, u64) {
+        let listings = partitions.iter().filter_map(|partition| dir.listing(partition).ok());
+        let log_bytes = listings.map(|(log, _)| log.bytes()).max().unwrap_or(0);
+        // Even if every record has its own key, a coordinator's log is twice the size of their table.
+        let wanted = (log_bytes / 2).min(self.dedupe_buffer_size);
+        let threads = memory::threads_holding(wanted, threads_or_cores(self.threads));
+        // The rest is for the marks of the records and the output.
+        let available = (memory::share(threads) / 4 * 3).max(DEDUPE_BYTES_MIN);
+        (threads, self.dedupe_buffer_size.min(available))
+    }
+
     /// The selected partitions.
     fn choose(&self, dir: &LogDir) -> Result<Vec<PartitionDir>, Failure> {
         let of_topic = dir.partitions().iter().filter(|one| one.topic_partition.topic == self.topic);
@@ -281,7 +293,7 @@ impl Run<'_> {
             .partitions(numbers)
             .limits(self.cleaning.limits.clone())
             .threads(self.work.threads)
-            .memory_budget(memory_limit());
+            .memory_budget(memory::map_budget(None, self.work.threads));
         let mut bar = Bar::new(TRANSACTION_STATE_TOPIC, self.work.shows_progress);
         Ok(Some(replay.run_with(&mut bar, &self.work.cancel)?))
     }

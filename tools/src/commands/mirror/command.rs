@@ -3,10 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use std::{env, io};
 
+use nix::errno::Errno;
 use serde::Serialize;
 
 use super::rounds::{CopyFlags, Mirror, Scope};
+use super::space::{Space, unusable};
 use crate::cluster::{Client, ClusterFlags};
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::{Coordinator, Coordinators};
@@ -62,7 +65,9 @@ struct MirroredPartition {
 pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Failure> {
     let client = args.cluster.service_client(console)?;
     let scope = Scope { coordinators: args.coordinator.map_or(&[], Coordinators::list), ..Scope::default() };
-    let done = mirror(&client, args.cluster.timeout(), &args.out, scope, args.copy, console)?;
+    let started = Instant::now();
+    let mirror = Mirror::open(&client, &args.out, scope, args.copy, console)?;
+    let done = complete(mirror, args.cluster.timeout(), started, console)?;
     let out = &mut *console.out;
     let written = match args.format {
         Format::Text => writeln!(
@@ -80,16 +85,31 @@ pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Fa
     console.finish(written, Status::Fine)
 }
 
-/// Copies topics up to their current ends. Returns the client, which Ctrl-C and SIGTERM cancel from now on.
+/// Copies topics up to their current ends, into a directory below `TMPDIR`. Returns the client, which a signal cancels.
 pub(crate) fn copy(
     cluster: &ClusterFlags,
     out: &Path,
     scope: Scope<'_>,
     console: &mut Console,
 ) -> Result<Client, Failure> {
-    let client = cluster.service_client(console)?;
-    mirror(&client, cluster.timeout(), out, scope, CopyFlags::default(), console)?;
-    Ok(client)
+    let client = cluster.client(console)?;
+    let directory = env::temp_dir();
+    let space = Space::of(&directory)?;
+    let copied = Mirror::open(&client, out, scope, CopyFlags::default(), console).and_then(|mut mirror| {
+        mirror.confine(space, console)?;
+        complete(mirror, cluster.timeout(), Instant::now(), console)
+    });
+    match copied {
+        Ok(_) => Ok(client),
+        Err(failure) if is_disk_full(&failure) => Err(unusable(&directory, "it is full")),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// A log that has failed reports the operating system's error only as text.
+fn is_disk_full(failure: &Failure) -> bool {
+    let text = failure.to_string();
+    [Errno::ENOSPC, Errno::EDQUOT].into_iter().any(|errno| text.contains(&io::Error::from(errno).to_string()))
 }
 
 /// Returns the leader of each partition, if `dir` is a mirror.
@@ -104,16 +124,12 @@ pub(crate) fn leaders(dir: &Path, of: Coordinator) -> Option<BTreeMap<i32, i32>>
     )
 }
 
-fn mirror(
-    client: &Client,
+fn complete(
+    mut mirror: Mirror<'_>,
     timeout: Duration,
-    out: &Path,
-    scope: Scope<'_>,
-    flags: CopyFlags,
+    started: Instant,
     console: &mut Console,
 ) -> Result<Mirrored, Failure> {
-    let started = Instant::now();
-    let mut mirror = Mirror::open(client, out, scope, flags, console)?;
     let result = mirror.run(timeout, console);
     let replicas = &mirror.directory.replicas;
     let bytes = replicas.iter().map(|replica| replica.log.size()).sum();

@@ -20,6 +20,7 @@ use crate::input::manifest::{Manifest, PartitionState};
 use crate::output::staging::create_empty_directory;
 use crate::output::text::now_ms;
 use crate::parallel::parallel_map;
+use crate::process::memory::cap_threads;
 
 /// These threads mostly wait for syncs.
 const IO_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
@@ -45,7 +46,7 @@ impl Directory {
         let damaged = damaged_partitions(path);
         let config = LogConfig { segment_ms: i64::MAX, file_delete_delay_ms: 0, ..LogConfig::default() };
         let options = OpenOptions {
-            threads: IO_THREADS,
+            threads: cap_threads(IO_THREADS),
             config: &|_| config.clone(),
             may_reset: true,
             now_ms: now_ms(),
@@ -66,7 +67,7 @@ impl Directory {
             .iter()
             .flat_map(|topic| states(topic).into_iter().map(move |state| (topic, state)))
             .collect();
-        let replicas = parallel_map(&partitions, IO_THREADS, |(topic, state)| {
+        let replicas = parallel_map(&partitions, cap_threads(IO_THREADS), |(topic, state)| {
             let partition = TopicPartition::new(topic.coordinator.topic(), state.partition);
             let topic_id = Some(topic.id).filter(|id| id.0 != [0; 16]);
             let log = root.create(&partition, topic_id, config.clone(), now_ms())?;
@@ -100,7 +101,9 @@ impl Directory {
     }
 
     fn save_after(&mut self, flush: impl Fn(&Replica) -> Result<(), Error> + Sync) -> Result<(), Failure> {
-        parallel_map(&self.replicas, IO_THREADS, flush)?.into_iter().collect::<Result<(), _>>()?;
+        parallel_map(&self.replicas, cap_threads(IO_THREADS), flush)?
+            .into_iter()
+            .collect::<Result<(), _>>()?;
         self.manifests.iter_mut().try_for_each(|(&of, manifest)| {
             let replicas = self.replicas.iter().filter(|replica| replica.coordinator == of);
             manifest.partitions = replicas.map(Replica::saved_state).collect();

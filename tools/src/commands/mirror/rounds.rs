@@ -10,6 +10,7 @@ use redrive::transaction_log::partition_for;
 
 use super::directory::{Directory, read_manifests};
 use super::fetcher::{Fetcher, test_read};
+use super::space::{Space, partition_bytes};
 use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Topology};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
@@ -59,6 +60,8 @@ pub(super) struct Mirror<'a> {
     topology: Topology,
     /// By address and topic.
     connections: BTreeMap<(String, Coordinator), Broker<'a>>,
+    /// Only a temporary mirror has a limit.
+    space: Option<Space>,
 }
 
 impl<'a> Mirror<'a> {
@@ -100,7 +103,36 @@ impl<'a> Mirror<'a> {
                 replica.is_wanted = scope.groups.iter().any(holds);
             }
         }
-        Ok(Self { directory, flags, fetcher, bootstrap, topology, connections: BTreeMap::new() })
+        Ok(Self { directory, flags, fetcher, bootstrap, topology, connections: BTreeMap::new(), space: None })
+    }
+
+    /// States the size of the copy, and refuses it, now or later, if it exceeds `space`.
+    pub(super) fn confine(&mut self, space: Space, console: &mut Console) -> Result<(), Failure> {
+        let bytes = self.bytes_on_leaders();
+        space.check(bytes.unwrap_or(0))?;
+        console.say(Style::Dim, space.announce(bytes));
+        self.space = Some(space);
+        Ok(())
+    }
+
+    /// The size of the wanted partitions, if every leader reports it.
+    fn bytes_on_leaders(&mut self) -> Option<u64> {
+        let mut by_leader = BTreeMap::<_, Vec<_>>::new();
+        let replicas = self.directory.replicas.iter().zip(&self.topology.leaders);
+        for (replica, leader) in replicas.filter(|(replica, _)| replica.is_wanted) {
+            let address = self.topology.brokers.get(&leader.id)?;
+            by_leader
+                .entry((address.clone(), replica.coordinator))
+                .or_default()
+                .push(replica.state.partition);
+        }
+        let mut total: u64 = 0;
+        for ((address, of), partitions) in by_leader {
+            let connection = self.connections.entry((address.clone(), of));
+            let broker = connection.or_insert_with(|| self.fetcher.client.broker(&address));
+            total = total.saturating_add(partition_bytes(broker, of, &partitions)?);
+        }
+        Some(total)
     }
 
     /// Copies until every partition has caught up or, when following, until the client is cancelled.
@@ -116,6 +148,9 @@ impl<'a> Mirror<'a> {
             self.fetcher.bar.partitions(done, replicas.len());
             if client.cancel.is_cancelled() || is_done && !self.flags.follow {
                 return if is_done { Ok(()) } else { Err(Failure::Interrupted) };
+            }
+            if let Some(space) = &self.space {
+                space.check(replicas.iter().map(|replica| replica.log.size()).sum())?;
             }
             if let Some(failure) = self.stalled(timeout).filter(|_| !is_following) {
                 return Err(Failure::Input(format!(

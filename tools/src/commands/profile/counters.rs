@@ -6,6 +6,10 @@ use hashbrown::HashMap;
 const IDS_MAX: usize = 1 << 20;
 /// The maximum total size of their ids.
 const ID_BYTES_MAX: usize = 64 << 20;
+/// The number of counters however little memory there is.
+const IDS_MIN: usize = 1 << 12;
+/// A counter and its id, while the table grows.
+const MEMORY_PER_COUNTER: usize = 256;
 
 /// A Misra-Gries sketch: exact while all ids fit, then approximate with a known error.
 ///
@@ -23,8 +27,11 @@ pub(super) struct Counters {
 }
 
 impl Counters {
-    pub(super) fn new() -> Self {
-        Self::with_limits(IDS_MAX, ID_BYTES_MAX)
+    /// Keeps fewer counters if `memory_bytes` requires it.
+    pub(super) fn new(memory_bytes: u64) -> Self {
+        let bytes = usize::try_from(memory_bytes).unwrap_or(usize::MAX);
+        let ids_max = (bytes / MEMORY_PER_COUNTER).clamp(IDS_MIN, IDS_MAX);
+        Self::with_limits(ids_max, ids_max * (ID_BYTES_MAX / IDS_MAX))
     }
 
     fn with_limits(ids_max: usize, id_bytes_max: usize) -> Self {
@@ -121,7 +128,7 @@ mod tests {
     #[test]
     fn counts_are_exact_within_the_capacity() {
         let texts = occurrences();
-        let mut counters = Counters::new();
+        let mut counters = Counters::new(u64::MAX);
         texts.iter().for_each(|text| counters.add(text));
         assert_eq!(counters.error(), 0);
         let mut expected: Vec<_> = exact(&texts).into_iter().collect();

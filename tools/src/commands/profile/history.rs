@@ -68,10 +68,11 @@ impl History {
         log: &IdHistory<'_>,
         layout: &Layout<'_>,
         latest: &mut Latest,
+        counters: Counters,
     ) -> Result<Self, Error> {
         let (offsets, groups) = mem::take(&mut latest.offsets);
         let mut live = offsets.into_iter().zip(groups).peekable();
-        let mut pass = Pass::new(partition, layout);
+        let mut pass = Pass::new(partition, layout, counters);
         log.each_record(|record, _, position| {
             if record.offset >= layout.end {
                 return Ok(());
@@ -164,9 +165,9 @@ impl<'a> Cursor<'a> {
 }
 
 impl<'a> Pass<'a> {
-    fn new(partition: i32, layout: &'a Layout<'a>) -> Self {
+    fn new(partition: i32, layout: &'a Layout<'a>, counters: Counters) -> Self {
         let (cursor, history) = Cursor::new(layout);
-        Self { partition, cursor, history, counters: Counters::new() }
+        Self { partition, cursor, history, counters }
     }
 
     #[inline]
@@ -209,7 +210,7 @@ impl<'a> Pass<'a> {
 
     fn finish(mut self) -> History {
         // The remaining counters belong to expired ids.
-        let counters = mem::replace(&mut self.counters, Counters::new());
+        let counters = mem::replace(&mut self.counters, Counters::new(0));
         let error = counters.error();
         counters.top(IDS_MAX).iter().for_each(|(id, records)| self.rank(id, *records));
         self.history.busiest.iter_mut().for_each(|id| id.records_error = error);

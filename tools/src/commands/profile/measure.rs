@@ -32,7 +32,7 @@ use crate::load_model::Loader;
 use crate::output::console::{Console, Style};
 use crate::output::shell::CommandLine;
 use crate::output::text::now_ms;
-use crate::parallel::threads_or_cores;
+use crate::process::memory;
 
 /// The default of `transactional.id.expiration.ms`.
 const ID_EXPIRATION: Duration = Duration::from_secs(7 * 86_400);
@@ -113,14 +113,15 @@ impl Input<'_> {
         };
         let segment_bytes = settings.topic("segment.bytes").map_or(SEGMENT_BYTES, |bytes| bytes as u64);
         let timeout_ms = settings.broker("transaction.max.timeout.ms").unwrap_or(TRANSACTION_TIMEOUT_MS_MAX);
-        let scanner = |view: &LoadView<'_>| Scanner {
+        let scanner = |threads| Scanner {
             context: Context {
                 now_ms: cluster.clock.now_ms,
                 id_expiration: cluster.id_expiration,
                 transaction_timeout_max: Duration::from_millis(timeout_ms),
                 cancel: &loader.cancel,
             },
-            threads: threads_or_cores(NonZero::new(view.threads)),
+            threads,
+            counter_bytes: memory::share(threads) / 2,
             limits: flags.load.limit.limits(),
             mirrored_segment_bytes: leaders.is_some().then_some(segment_bytes),
         };
@@ -134,7 +135,7 @@ impl Input<'_> {
                 let load = loader.run(true, console)?;
                 let view = LoadView::from(&load.loaded);
                 let logs = self.prepare_scan(&view, &replay.directories()?, console)?;
-                let scans = scanner(&view).transactions(&load, &logs)?;
+                let scans = scanner(scan_threads(&view)).transactions(&load, &logs)?;
                 let content = Content::transactions(&load.loaded, &scans);
                 (logs, report(&view, scans, Loader::Transaction, content))
             }
@@ -142,7 +143,7 @@ impl Input<'_> {
                 let loaded = loader.run_offsets(console)?;
                 let view = LoadView::from(&loaded);
                 let logs = self.prepare_scan(&view, &replay.directories()?, console)?;
-                let scans = scanner(&view).offsets(&loaded, &logs)?;
+                let scans = scanner(scan_threads(&view)).offsets(&loaded, &logs)?;
                 let known = flags.kafka_version.or(log.loader).or(settings.group_loader());
                 let model = known.unwrap_or_else(|| infer_group_loader(&scans, &dirs));
                 let content = Content::offsets(model, &scans);
@@ -182,6 +183,11 @@ impl Input<'_> {
         warn_about_load(view, console);
         Ok(view.pin_logs(dirs))
     }
+}
+
+/// A scan needs up to twice the memory of its partition's map.
+fn scan_threads(view: &LoadView<'_>) -> NonZero<usize> {
+    view.threads_holding(|stats| 2 * stats.map_bytes)
 }
 
 /// Kafka 4.0 has the new loader, but writes the same commits as 3.9.

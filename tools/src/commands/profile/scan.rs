@@ -13,6 +13,7 @@ use redrive::log_dir::files::OffsetCheckpoint;
 use redrive::replay::{LoadedOffsets, OffsetsPartition, PartitionStats, ReplayedPartition};
 
 use super::commits::{self, Commits};
+use super::counters::Counters;
 use super::history::{History, Layout};
 use super::latest::{Context, Latest};
 use crate::failure::Failure;
@@ -51,6 +52,8 @@ pub(super) struct Scan {
 pub(super) struct Scanner<'a> {
     pub(super) context: Context<'a>,
     pub(super) threads: NonZero<usize>,
+    /// The memory for the counters of one thread.
+    pub(super) counter_bytes: u64,
     pub(super) limits: Limits,
     /// For a mirror, the size of the brokers' segments.
     pub(super) mirrored_segment_bytes: Option<u64>,
@@ -107,7 +110,8 @@ impl Scanner<'_> {
             scan.latest =
                 load.read_map((partition, map), |map| Latest::read(partition, map, &self.context))?;
             self.read_history(&mut scan, log, stats, |scan, records, layout| {
-                scan.history = History::read(partition, records, layout, &mut scan.latest)?;
+                let counters = Counters::new(self.counter_bytes);
+                scan.history = History::read(partition, records, layout, &mut scan.latest, counters)?;
                 Ok(())
             })
         };

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use kafka_protocol::messages::ApiKey;
 use serde_json::{Value, json};
 
 use super::mock::Mock;
@@ -68,4 +69,18 @@ fn options_that_need_files_are_refused_live() {
     }
     session.run("mirror @ --out copy").expect(0);
     session.says("find-hanging copy", 3, "a mirror has no data partitions; pass --bootstrap-server");
+}
+
+#[test]
+fn a_temporary_mirror_states_its_size_and_is_refused_before_it_starts_if_that_does_not_fit() {
+    let (mock, session) = Mock::start();
+    mock.state().partition_bytes = Some(4_000_000_000_000_000);
+    session.says("list @", 3, "it needs at least 8.0 PB, but only");
+    session.says("list @", 3, "; set TMPDIR to");
+    assert_eq!(mock.requests(0, ApiKey::Fetch), 0);
+    mock.state().partition_bytes = Some(1500);
+    session.says("list @", 0, "copying 3.0 kB to a temporary mirror in");
+    mock.state().partition_bytes = None;
+    session.says("list @", 0, "the size is unknown");
+    assert_eq!(fs::read_dir(session.path("")).unwrap().count(), 0);
 }

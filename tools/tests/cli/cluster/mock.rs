@@ -12,6 +12,9 @@ use kafka_protocol::messages::api_versions_response::ApiVersion;
 use kafka_protocol::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult,
 };
+use kafka_protocol::messages::describe_log_dirs_response::{
+    DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic,
+};
 use kafka_protocol::messages::describe_transactions_response::TransactionState;
 use kafka_protocol::messages::fetch_response::{FetchableTopicResponse, PartitionData};
 use kafka_protocol::messages::list_offsets_response::{
@@ -48,6 +51,8 @@ pub(super) struct State {
     pub(super) offsets: Vec<Partition>,
     pub(super) topic_error: i16,
     pub(super) delete_retention_ms: Option<&'static str>,
+    /// The size that DescribeLogDirs reports for each partition. Without one, it is denied.
+    pub(super) partition_bytes: Option<i64>,
     /// The number of fetches to answer with only a throttle time.
     pub(super) throttled: u32,
     /// The throttle time of this API's responses, for which the connection is then muted.
@@ -240,6 +245,11 @@ impl State {
             }
             ApiKey::DescribeTransactions => answer(header, body, |request| self.describe(id, request)),
             ApiKey::OffsetFetch => answer(header, body, |request| self.fetch_offsets(id, request)),
+            ApiKey::DescribeLogDirs => answer(header, body, |request| self.log_dirs(request)),
+            // Kafka would create the topic, so only a cluster that hides it should get this.
+            ApiKey::FindCoordinator if self.topic_error != 0 => {
+                answer(header, body, |request| self.find_coordinators(request))
+            }
             _ => panic!("{key:?} is not known to be read-only"),
         };
         if let Some((_, tamper)) = self.tamper.filter(|(tampered, _)| *tampered == key) {
@@ -301,6 +311,37 @@ impl State {
             }
             None => DescribeConfigsResult::default().with_error_code(29),
         }])
+    }
+
+    fn log_dirs(&self, request: DescribeLogDirsRequest) -> DescribeLogDirsResponse {
+        let Some(bytes) = self.partition_bytes else {
+            return DescribeLogDirsResponse::default().with_error_code(31);
+        };
+        let partition = |index| {
+            DescribeLogDirsPartition::default().with_partition_index(index).with_partition_size(bytes)
+        };
+        let topics = request.topics.into_iter().flatten().map(|asked| {
+            let partitions = asked.partitions.into_iter().map(partition).collect();
+            DescribeLogDirsTopic::default().with_name(asked.topic).with_partitions(partitions)
+        });
+        DescribeLogDirsResponse::default()
+            .with_results(vec![DescribeLogDirsResult::default().with_topics(topics.collect())])
+    }
+
+    fn find_coordinators(&self, request: FindCoordinatorRequest) -> FindCoordinatorResponse {
+        let partitions = if request.key_type == 0 { &self.offsets } else { &self.partitions };
+        let count = NonZero::new(partitions.len() as u32).unwrap();
+        let coordinators = request.coordinator_keys.into_iter().map(|key| {
+            let leader = partitions[partition_for(key.as_bytes(), count) as usize].leader;
+            let error = match leader {
+                _ if !key.starts_with("redrive-") => 30,
+                -1 => 15,
+                _ => 0,
+            };
+            let found = find_coordinator_response::Coordinator::default();
+            found.with_key(key).with_node_id(leader.into()).with_error_code(error)
+        });
+        FindCoordinatorResponse::default().with_coordinators(coordinators.collect())
     }
 
     fn list_offsets(&self, id: i32, request: &ListOffsetsRequest) -> ListOffsetsResponse {

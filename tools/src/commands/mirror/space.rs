@@ -1,0 +1,89 @@
+//! The space that a temporary mirror needs, and the space that `TMPDIR` has.
+
+use std::path::{Path, PathBuf};
+
+use kafka_protocol::messages::DescribeLogDirsRequest;
+use kafka_protocol::messages::describe_log_dirs_request::DescribableLogDirTopic;
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+use redrive::internals::free_container_memory;
+
+use crate::cluster::{Broker, topic_name};
+use crate::failure::Failure;
+use crate::input::coordinator::Coordinator;
+use crate::output::text::size;
+
+/// The space for a temporary mirror.
+pub(super) struct Space {
+    directory: PathBuf,
+    free_bytes: u64,
+    /// Whether the container's memory limits it, and not the file system.
+    is_memory: bool,
+}
+
+impl Space {
+    pub(super) fn of(directory: &Path) -> Result<Self, Failure> {
+        let file_system = statfs(directory).map_err(|error| unusable(directory, &error.to_string()))?;
+        let block_bytes = u64::try_from(file_system.block_size()).unwrap_or(0);
+        let available = file_system.blocks_available().saturating_mul(block_bytes);
+        // Files in a tmpfs count towards the memory limit. Half of what is free stays for the load and a broker.
+        let memory = (file_system.filesystem_type() == TMPFS_MAGIC).then(free_container_memory).flatten();
+        let memory = memory.map(|free| free / 2).filter(|memory| *memory < available);
+        Ok(Self {
+            directory: directory.to_path_buf(),
+            free_bytes: memory.unwrap_or(available),
+            is_memory: memory.is_some(),
+        })
+    }
+
+    /// Describes a mirror that is about to start, given its size if that is known.
+    pub(super) fn announce(&self, bytes: Option<u64>) -> String {
+        let place = format!(
+            "a temporary mirror in {}, which has {} free",
+            self.directory.display(),
+            size(self.free_bytes)
+        );
+        match bytes {
+            Some(bytes) => format!("copying {} to {place}", size(bytes)),
+            None => format!("copying to {place}; the size is unknown, and needs DESCRIBE on the cluster"),
+        }
+    }
+
+    /// Refuses a mirror of at least this size if it does not fit.
+    pub(super) fn check(&self, bytes: u64) -> Result<(), Failure> {
+        if bytes <= self.free_bytes {
+            return Ok(());
+        }
+        let cause = if self.is_memory {
+            ", because its files count towards the container's memory limit"
+        } else {
+            ""
+        };
+        let reason =
+            format!("it needs at least {}, but only {} is free{cause}", size(bytes), size(self.free_bytes));
+        Err(unusable(&self.directory, &reason))
+    }
+}
+
+pub(crate) fn unusable(directory: &Path, reason: &str) -> Failure {
+    Failure::Input(format!(
+        "cannot keep a temporary mirror in {}: {reason}; set TMPDIR to a writable directory with enough space",
+        directory.display()
+    ))
+}
+
+/// The total size of some partitions on a broker. `None` unless it reports each, which needs DESCRIBE on the cluster.
+pub(super) fn partition_bytes(broker: &mut Broker<'_>, of: Coordinator, partitions: &[i32]) -> Option<u64> {
+    let topic =
+        DescribableLogDirTopic::default().with_topic(topic_name(of)).with_partitions(partitions.to_vec());
+    let response =
+        broker.call(&DescribeLogDirsRequest::default().with_topics(Some(vec![topic])), 1..=4).ok()?;
+    broker.throttle(response.throttle_time_ms);
+    let topics = || response.results.iter().flat_map(|directory| &directory.topics);
+    let bytes = |index: &i32| {
+        let mut replicas =
+            topics().filter(|topic| topic.name == topic_name(of)).flat_map(|topic| &topic.partitions);
+        let current = replicas.find(|replica| replica.partition_index == *index && !replica.is_future_key)?;
+        u64::try_from(current.partition_size).ok()
+    };
+    partitions.iter().map(bytes).try_fold(0, |sum: u64, bytes| Some(sum.saturating_add(bytes?)))
+}

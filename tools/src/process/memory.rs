@@ -1,0 +1,136 @@
+//! `--memory`: the bound on the process's anonymous memory, and the sizes that commands derive from it.
+//!
+//! The kernel enforces the bound, so it holds whatever a command allocates. The other functions here only help a
+//! command to stay below it and give an answer. If their estimates are too low, the command refuses.
+
+use std::num::NonZero;
+use std::sync::OnceLock;
+use std::{io, panic};
+
+use nix::errno::Errno;
+use redrive::Error;
+use redrive::internals::{
+    bound_memory, free_container_memory, memory_headroom, memory_limit, refuse_if_bounded,
+};
+
+use super::exit::exit_now;
+use crate::failure::{Failure, Status};
+use crate::input::values::parse_size;
+use crate::output::text::size;
+
+/// The memory that a process may use in addition to `--memory`.
+const ALLOWANCE: u64 = 32 << 20;
+/// The stack and the buffers of a worker thread.
+const THREAD_BYTES: u64 = 6 << 20;
+/// Threads get at most this part of the bound.
+const THREADS_DIVISOR: u64 = 4;
+/// With less than this left, a panic is taken for a failure to start a thread or to set up a codec.
+const EXHAUSTED_BYTES: u64 = 4 << 20;
+
+/// The option of the commands that do not get it from [`LoadArgs`](crate::load::LoadArgs).
+#[derive(Debug, clap::Args)]
+pub(crate) struct MemoryFlags {
+    /// Memory limit, such as 512M or 8G
+    ///
+    /// The command stays within it plus 32 MiB, with fewer threads if necessary, or stops with exit status 3. The
+    /// default is the container's free memory, less a reserve; mirror and probe have none.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, hide_short_help = true)]
+    memory: Option<u64>,
+}
+
+#[derive(Debug)]
+struct Bound {
+    /// With the allowance.
+    bytes: u64,
+    /// Names the limit, and says what to do about it.
+    advice: String,
+    /// The whole message. It is formatted in advance, while there is memory.
+    refusal: String,
+}
+
+static BOUND: OnceLock<Bound> = OnceLock::new();
+
+/// Bounds this process by `--memory` or, if there is a container limit and `has_default`, by what is free.
+pub(crate) fn enforce(option: Option<u64>, has_default: bool) -> Result<(), Failure> {
+    let Some((bytes, advice)) = option.map(of_option).or_else(|| has_default.then(of_container).flatten())
+    else {
+        return Ok(());
+    };
+    let refusal = format!("redrive: out of memory; any output is incomplete: {advice}\n");
+    BOUND.get_or_init(|| Bound { bytes, advice, refusal });
+    bound_memory(bytes, refuse)
+        .map_err(|error| Failure::Input(format!("cannot limit the memory of this process: {error}")))?;
+    let report = panic::take_hook();
+    panic::set_hook(Box::new(move |panic| {
+        if memory_headroom().is_some_and(|headroom| headroom < EXHAUSTED_BYTES) {
+            refuse_if_bounded();
+        }
+        report(panic);
+    }));
+    Ok(())
+}
+
+fn of_option(limit: u64) -> (u64, String) {
+    let advice = format!("--memory is {}; raise it, or select fewer partitions", size(limit));
+    (limit.saturating_add(ALLOWANCE), advice)
+}
+
+fn of_container() -> Option<(u64, String)> {
+    let free = free_container_memory()?;
+    let limit = memory_limit()?;
+    let advice = format!(
+        "the container has {} free, and a broker in it needs a reserve; run this elsewhere, select fewer partitions, \
+         or choose another limit with --memory",
+        size(free)
+    );
+    Some((limit.saturating_add(ALLOWANCE).min(free), advice))
+}
+
+fn refuse() -> ! {
+    exit_now(Status::Unreadable.code(), BOUND.get().map_or("", |bound| &bound.refusal))
+}
+
+/// Names the limit and says what to do about it, if the process has one.
+pub(crate) fn advice() -> Option<&'static str> {
+    BOUND.get().map(|bound| &*bound.advice)
+}
+
+/// Whether a failure can come from the bound: an anonymous mapping or a thread's stack did not fit.
+pub(crate) fn is_cause_of(failure: &Failure) -> bool {
+    // Many errors carry the operating system's only as text.
+    let no_memory = io::Error::from(Errno::ENOMEM).to_string();
+    matches!(failure, Failure::Engine(Error::Threads { .. } | Error::Memory { .. }))
+        || failure.to_string().contains(&no_memory)
+}
+
+/// Reduces a number of threads to those whose stacks and buffers leave most of the bound to the data.
+pub(crate) fn cap_threads(threads: NonZero<usize>) -> NonZero<usize> {
+    let Some(bound) = BOUND.get() else { return threads };
+    at_most(threads, bound.bytes / THREADS_DIVISOR / THREAD_BYTES)
+}
+
+/// Reduces a number of threads to those that can each hold `bytes` in the memory that is left now.
+pub(crate) fn threads_holding(bytes: u64, threads: NonZero<usize>) -> NonZero<usize> {
+    let Some(headroom) = memory_headroom() else { return threads };
+    at_most(threads, headroom / bytes.saturating_add(THREAD_BYTES))
+}
+
+/// The memory that is left now for the data of each of `threads` new threads.
+pub(crate) fn share(threads: NonZero<usize>) -> u64 {
+    let Some(headroom) = memory_headroom() else { return u64::MAX };
+    (headroom / threads.get() as u64).saturating_sub(THREAD_BYTES)
+}
+
+/// The budget for the maps of a load on `threads` threads, given the value of `--memory`.
+pub(crate) fn map_budget(option: Option<u64>, threads: NonZero<usize>) -> Option<u64> {
+    let Some(headroom) = memory_headroom() else { return option.or_else(memory_limit) };
+    // Buffers are smaller for a small log, so in a small bound they must not take all of it.
+    let buffers = (threads.get() as u64 * THREAD_BYTES).min(headroom / 2);
+    Some((headroom - buffers).min(option.unwrap_or(u64::MAX)))
+}
+
+/// At least one.
+fn at_most(threads: NonZero<usize>, max: u64) -> NonZero<usize> {
+    let max = usize::try_from(max).unwrap_or(usize::MAX);
+    threads.min(NonZero::new(max).unwrap_or(NonZero::<usize>::MIN))
+}

@@ -1,0 +1,125 @@
+//! SIGINT, SIGTERM and SIGHUP.
+//!
+//! Each of them cancels the command's work, or ends a command that has nothing to cancel. The exit status is 130.
+//!
+//! A cancelled command may be blocked, for example on its output. A user can press Ctrl-C again. The other two signals
+//! come from programs, which send them once, or twice at the same time, so those end the process after [`GRACE`].
+
+use std::time::Duration;
+use std::{fs, io, thread};
+
+use parking_lot::Mutex;
+use redrive::replay::Cancel;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::{Handle, Signals};
+
+use super::exit::exit_now;
+use crate::failure::Failure;
+
+/// Docker sends SIGKILL after 10 s.
+const GRACE: Duration = Duration::from_secs(5);
+/// The stack counts towards the memory bound.
+const STACK_BYTES: usize = 256 << 10;
+
+/// When the process may end without waiting for the command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ForcedExit {
+    /// At the first signal.
+    AtOnce,
+    /// At the second Ctrl-C, or [`GRACE`] after another signal.
+    IfBlocked,
+    /// At the second Ctrl-C. This is for a service, which saves its result when it is stopped.
+    OnSecondInterrupt,
+    Never,
+}
+
+struct State {
+    /// `None` until a command has begun its work.
+    forced_exit: Option<ForcedExit>,
+    cancels: Vec<Cancel>,
+    has_signal: bool,
+    /// Whether a whole command line is running, and not a function that another program has called.
+    is_command_line: bool,
+    listener: Option<Handle>,
+}
+
+static STATE: Mutex<State> = Mutex::new(State {
+    forced_exit: None,
+    cancels: Vec::new(),
+    has_signal: false,
+    is_command_line: false,
+    listener: None,
+});
+
+/// Handles all three signals from the start of a command line. A container's first process would otherwise not receive
+/// them.
+pub(crate) fn handle_all() -> Result<(), Failure> {
+    let mut state = STATE.lock();
+    state.forced_exit = None;
+    state.has_signal = false;
+    state.is_command_line = true;
+    state.listen(SIGTERM)?;
+    if !is_ignored(SIGHUP) {
+        state.listen(SIGHUP)?;
+    }
+    state.listen(SIGINT)
+}
+
+/// Returns a flag that the signals set. Outside a command line, only SIGINT does.
+pub(crate) fn cancel_on_signal(forced_exit: ForcedExit) -> Result<Cancel, Failure> {
+    let mut state = STATE.lock();
+    let cancel = Cancel::new();
+    // An earlier phase of the command may have ended without noticing the signal.
+    if state.has_signal && state.is_command_line {
+        cancel.cancel();
+    }
+    state.cancels.push(cancel.clone());
+    state.forced_exit = Some(forced_exit);
+    state.listen(SIGINT)?;
+    Ok(cancel)
+}
+
+pub(crate) fn no_signals(source: io::Error) -> Failure {
+    Failure::Input(format!("cannot install a signal handler: {source}"))
+}
+
+impl State {
+    /// Adding a signal again has no effect.
+    fn listen(&mut self, signal: i32) -> Result<(), Failure> {
+        if let Some(listener) = &self.listener {
+            return listener.add_signal(signal).map_err(no_signals);
+        }
+        let mut signals = Signals::new([signal]).map_err(no_signals)?;
+        let listener = signals.handle();
+        let thread = thread::Builder::new().name("redrive-signals".to_owned()).stack_size(STACK_BYTES);
+        thread.spawn(move || signals.forever().for_each(respond)).map_err(no_signals)?;
+        self.listener = Some(listener);
+        Ok(())
+    }
+}
+
+fn respond(signal: i32) {
+    let status = Failure::Interrupted.code();
+    let mut state = STATE.lock();
+    // The lock keeps the command from beginning its work.
+    let Some(forced_exit) = state.forced_exit else { exit_now(status, "redrive: interrupted\n") };
+    let is_second_interrupt = signal == SIGINT && state.has_signal;
+    if forced_exit == ForcedExit::AtOnce || is_second_interrupt && forced_exit != ForcedExit::Never {
+        exit_now(status, "");
+    }
+    state.has_signal = true;
+    state.cancels.iter().for_each(Cancel::cancel);
+    drop(state);
+    if signal != SIGINT && forced_exit == ForcedExit::IfBlocked {
+        thread::sleep(GRACE);
+        exit_now(status, "");
+    }
+}
+
+/// Whether the process was started with a signal ignored, as `nohup` does for SIGHUP.
+fn is_ignored(signal: i32) -> bool {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
+    mask & (1 << (signal - 1)) != 0
+}

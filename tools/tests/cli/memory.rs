@@ -1,0 +1,127 @@
+//! `--memory` bounds the anonymous memory of every command.
+
+use std::fs;
+use std::io::{Read, Seek};
+use std::path::Path;
+use std::time::Duration;
+
+use redrive_tests::logs::{BatchSpec, Codec, TopicPartitions, TransactionValue};
+
+use crate::common::{Run, batches, command, data, redrive, value, write_log, write_topic};
+
+const MEMORY: &str = "--memory=6M";
+const BOUND_KIB: u64 = (6 + 32) << 10;
+
+/// Runs a command line in a directory. Also returns the most resident anonymous memory that was seen, in KiB.
+fn measure(dir: &Path, line: &str) -> (Run, u64) {
+    let [mut stdout, mut stderr] = [(); 2].map(|()| tempfile::tempfile().unwrap());
+    let mut command = command();
+    command.args(line.split(' ')).current_dir(dir);
+    let mut child =
+        command.stdout(stdout.try_clone().unwrap()).stderr(stderr.try_clone().unwrap()).spawn().unwrap();
+    let mut peak_kib = 0;
+    while child.try_wait().unwrap().is_none() {
+        let status = fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap_or_default();
+        let kib = status.split_whitespace().skip_while(|word| *word != "RssAnon:").nth(1);
+        peak_kib = peak_kib.max(kib.map_or(0, |kib| kib.parse().unwrap()));
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    let [stdout, stderr] = [&mut stdout, &mut stderr].map(|file| {
+        let mut bytes = Vec::new();
+        file.rewind().and_then(|()| file.read_to_end(&mut bytes)).unwrap();
+        bytes
+    });
+    (Run { code: child.wait().unwrap().code(), stdout, stderr: String::from_utf8(stderr).unwrap() }, peak_kib)
+}
+
+#[track_caller]
+fn bounded(dir: &Path, line: &str) -> Run {
+    let (run, peak_kib) = measure(dir, &format!("{line} {MEMORY}"));
+    assert!(peak_kib <= BOUND_KIB, "{line}: {peak_kib} KiB");
+    run
+}
+
+#[track_caller]
+fn assert_refused(run: Run) {
+    let run = run.expect(3);
+    assert!(run.stderr.contains("--memory is 6.3 MB; raise it"), "{}", run.stderr);
+    let text = format!("{}{}", run.text(), run.stderr);
+    assert!(!text.contains("corrupt"), "{text}");
+}
+
+/// Writes 2,000 ids with 32 kB each: ten times the limit.
+fn write_wide_log(root: &Path) {
+    let topic =
+        TopicPartitions { topic: b"orders".to_vec(), partition_ids: (0..8000).collect(), tags: Vec::new() };
+    let wide = TransactionValue { partitions: Some(vec![topic]), ..value(1) }.encode();
+    let ids: Vec<_> = (0..2000).map(|number| format!("id-{number}")).collect();
+    let mut log = batches(&Vec::from_iter(ids.iter().map(|id| (id.as_bytes(), None))));
+    log.iter_mut().for_each(|batch| batch.records[0].value = Some(wide.clone()));
+    write_log(root, 0, &log);
+}
+
+#[test]
+fn a_log_of_ten_times_the_limit_is_answered_within_the_bound_on_any_number_of_threads() {
+    let dir = tempfile::tempdir().unwrap();
+    write_wide_log(&dir.path().join("logs"));
+    let run = |line: &str| bounded(dir.path(), &format!("{line} --threads=256 --format=json"));
+    assert_eq!(run("profile logs --io=pread --runs=0").expect(0).json()["ids"], 2000);
+    assert_eq!(run("replay logs --io=pread").expect(0).json()["ids"], 2000);
+    for line in ["verify logs", "compact logs --dry-run", "recover logs --dry-run"] {
+        let run = run(line);
+        assert!(run.code == Some(0) && run.json().is_object(), "{line}: {:?} {}", run.code, run.stderr);
+    }
+    // Sorting holds all records of the partition.
+    assert_refused(run("list logs --io=pread"));
+    // With a data partition, the check holds every open transaction.
+    write_topic(&dir.path().join("logs"), "orders-0", &[]);
+    assert_refused(run("verify logs"));
+}
+
+#[test]
+fn a_batch_larger_than_the_bound_is_refused_and_not_called_corrupt() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("logs");
+    let mut log = batches(&[(b"a", None)]);
+    log[0].records[0].value = Some([value(1).encode(), vec![0; 48 << 20]].concat());
+    log[0].codec = Codec::Zstd;
+    write_log(&root, 0, &log);
+    measure(dir.path(), "replay logs --io=pread").0.expect(0);
+    for line in
+        ["replay logs --io=pread", "describe logs a --io=pread", "profile logs --io=pread", "verify logs"]
+    {
+        assert_refused(bounded(dir.path(), line));
+    }
+}
+
+#[test]
+fn a_zstd_window_larger_than_the_bound_is_not_called_corrupt() {
+    let dir = tempfile::tempdir().unwrap();
+    let plain = BatchSpec { attributes: 0, ..data(0, 7, &["x"]) };
+    let records = &plain.encode()[61..];
+    // A frame with a window of 128 MiB and no content size, and the header of its only block, which is raw.
+    let frame = [0x28, 0xb5, 0x2f, 0xfd, 0, 17 << 3, (records.len() as u8) << 3 | 1, 0, 0];
+    let batch = BatchSpec { codec: Codec::Zstd, payload: Some([&frame, records].concat()), ..plain };
+    write_topic(dir.path(), "orders-0", &[batch]);
+    redrive(["verify".as_ref(), dir.path()]).expect(0);
+    assert_refused(bounded(dir.path(), "verify ."));
+}
+
+#[test]
+fn a_command_that_runs_out_of_memory_leaves_no_files() {
+    let dir = tempfile::tempdir().unwrap();
+    assert_refused(bounded(dir.path(), "generate update-heavy --ids=20000000 --out=sample"));
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+}
+
+#[test]
+fn every_command_with_a_log_has_the_option() {
+    let help = redrive(["--help"]).expect(0);
+    let lines = help.text().lines().skip_while(|line| *line != "Commands:").skip(1);
+    let rows = lines.take_while(|line| !line.is_empty()).filter(|line| !line.starts_with("   "));
+    let names: Vec<_> = rows.filter_map(|row| row.split_whitespace().next()).collect();
+    assert!(names.len() > 15, "{names:?}");
+    for name in names.into_iter().filter(|name| !["completions", "man", "help"].contains(name)) {
+        assert!(redrive([name, "--help"]).expect(0).text().contains("--memory <SIZE>"), "{name}");
+    }
+}
