@@ -30,6 +30,7 @@ mod memory;
 mod offsets;
 mod offsets_gaps;
 mod offsets_log;
+mod offsets_past;
 mod out_volume;
 mod process;
 mod producers;

@@ -9,21 +9,21 @@ use redrive::log_dir::LogDir;
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, GroupType, partition_for};
 use redrive::replay::{Checkpoints, CommittedOffset, Group, LoadedOffsets};
 
-use super::coverage;
+use super::as_of::{self, Past, parse_past_time};
 use super::rows::{self, Format, Selected};
+use super::selection::{NAME_CHARS_MAX, Selection};
+use super::{coverage, history};
 use crate::cluster::ClusterFlags;
 use crate::commands::mirror::{self, Scope};
 use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::Coordinator;
-use crate::input::load::{IdentityArg, LoadArgs, QueryFlags, warn_about_load};
+use crate::input::load::{IdentityArg, LoadArgs, Loader, QueryFlags, warn_about_load};
 use crate::input::paths::{Access, resolve};
 use crate::input::values::parse_duration;
 use crate::input::view::LoadView;
 use crate::output::console::{Console, Style};
-use crate::output::text::{counted, cut, is_hostile, now_ms};
-
-const NAME_CHARS_MAX: usize = 80;
+use crate::output::text::{counted, cut, is_hostile, now_ms, utc};
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("topic", |arg| arg.long("log-topic").default_value(CONSUMER_OFFSETS_TOPIC).hide(true)))]
@@ -64,6 +64,16 @@ pub(crate) struct OffsetsArgs {
     #[arg(long, conflicts_with = "pending")]
     list_groups: bool,
 
+    /// Print the offsets of an earlier time, such as 2026-12-01T08:30Z, or 10m for ten minutes ago
+    ///
+    /// Earlier commits stay in the log until compaction. The exit status is 1 if it may have removed one that is needed.
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
+    as_of: Option<i64>,
+
+    /// Print when the offsets of --group were rewound, skipped or deleted
+    #[arg(long, requires = "groups", conflicts_with_all = ["as_of", "idle", "pending", "list_groups"])]
+    history: bool,
+
     /// Output format
     #[arg(long, value_enum, default_value_t)]
     format: Format,
@@ -84,7 +94,7 @@ pub(crate) fn idle_since(group: &Group) -> Option<i64> {
 }
 
 pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, Failure> {
-    if args.format == Format::Csv && (args.pending || args.list_groups) {
+    if args.format == Format::Csv && (args.pending || args.list_groups || args.history) {
         return Err(Failure::Usage("--format csv is only for committed offsets; use ndjson".to_owned()));
     }
     if args.load.identity != IdentityArg::Exact || args.query.load.checkpoint != Checkpoints::Off {
@@ -92,8 +102,37 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
             "--identity and --checkpoint are only for the transaction log".to_owned(),
         ));
     }
-    let (loaded, dirs) = load(args, console)?;
-    let view = LoadView::from(&loaded);
+    let directories = resolve(&args.directories, Access::Records, console)?;
+    let scope = Scope { coordinators: &[Coordinator::Group], groups: &args.groups, ..Scope::default() };
+    let mirror = TemporaryMirror::of(&args.cluster, scope, console)?;
+    let loader = open(args, mirror.as_ref(), &directories, console)?;
+    let loaded = loader.run_offsets(console)?;
+    let selection = Selection { groups: &args.groups, topics: &args.topics };
+    if args.history {
+        warn_about_load(&LoadView::from(&loaded), console);
+        return history::print(&loader, &loaded, &selection, args.format, console);
+    }
+    let Past { loaded, doubts } = match args.as_of {
+        Some(time_ms) => {
+            console.say(Style::Dim, format!("these are the offsets as of {} UTC", utc(time_ms)));
+            as_of::load(&loader, loaded, time_ms, &selection, console)?
+        }
+        None => Past { loaded, doubts: Vec::new() },
+    };
+    // A temporary mirror has every partition, and is no longer needed.
+    let dirs = if mirror.is_some() { Vec::new() } else { loader.replay.directories()? };
+    drop(mirror);
+    print(args, &loaded, &dirs, doubts, console)
+}
+
+fn print(
+    args: &OffsetsArgs,
+    loaded: &LoadedOffsets,
+    dirs: &[LogDir],
+    doubts: Vec<String>,
+    console: &mut Console,
+) -> Result<Status, Failure> {
+    let view = LoadView::from(loaded);
     warn_about_load(&view, console);
     if loaded.refused().next().is_some() && !args.load.lenient {
         console.say(
@@ -114,12 +153,14 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
     }
     groups.sort_by(|a, b| a.group.id.cmp(&b.group.id));
     if named.is_empty() && args.load.partition.is_empty() && !dirs.iter().any(LogDir::is_single_partition) {
-        coverage::gaps(&dirs, &groups).iter().for_each(|gap| console.say(Style::Warning, gap));
+        coverage::gaps(dirs, &groups).iter().for_each(|gap| console.say(Style::Warning, gap));
     }
     if !args.list_groups {
         warn_about_share_groups(&groups, console);
     }
-    let mut problems = problems(&groups, &named, args.cluster.bootstrap_server.is_some());
+    let is_complete = view.is_complete && doubts.is_empty();
+    let mut problems = problems(args, &groups, &named);
+    problems.extend(doubts);
     problems.extend(args.narrow(&mut groups));
     let has_group = named.len() != 1;
     if args.format == Format::Csv && has_group || args.list_groups && args.format == Format::Text {
@@ -130,7 +171,7 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
         }));
     }
     if args.format == Format::Csv {
-        problems.extend(prepare_reset(&mut groups, !named.is_empty(), view.is_complete, console));
+        problems.extend(prepare_reset(&mut groups, !named.is_empty(), is_complete, console));
         warn_about_formulas(&groups, has_group, console);
     }
 
@@ -140,7 +181,7 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
         format if args.list_groups => rows::groups(out, &groups, format, &view),
         format => rows::offsets(out, &groups, args.pending, format, &view),
     };
-    let is_fine = view.is_complete && problems.is_empty();
+    let is_fine = is_complete && problems.is_empty();
     let status = console.finish(written, if is_fine { Status::Fine } else { Status::FoundWrong })?;
     problems.iter().for_each(|problem| console.say(Style::Bad, problem));
     let pending: usize = groups.iter().map(|selected| selected.group.pending.len()).sum();
@@ -152,21 +193,22 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
     Ok(status)
 }
 
-/// Also returns the directories, unless they are a temporary mirror, which has every partition.
-fn load(args: &OffsetsArgs, console: &mut Console) -> Result<(LoadedOffsets, Vec<LogDir>), Failure> {
-    let directories = resolve(&args.directories, Access::Records, console)?;
-    let scope = Scope { coordinators: &[Coordinator::Group], groups: &args.groups, ..Scope::default() };
-    let mirror = TemporaryMirror::of(&args.cluster, scope, console)?;
-    let mut loader = temporary_mirror::open(mirror.as_ref(), &directories, &args.load, &args.query, console)?;
-    let leaders = mirror.as_ref().and_then(|mirror| mirror::leaders(&mirror.path, Coordinator::Group));
+/// Of a temporary mirror, opens only the partitions that were fetched.
+fn open<'a>(
+    args: &'a OffsetsArgs,
+    mirror: Option<&TemporaryMirror>,
+    directories: &[PathBuf],
+    console: &mut Console,
+) -> Result<Loader<'a>, Failure> {
+    let mut loader = temporary_mirror::open(mirror, directories, &args.load, &args.query, console)?;
+    let leaders = mirror.and_then(|mirror| mirror::leaders(&mirror.path, Coordinator::Group));
     if let Some(count) = leaders.and_then(|leaders| NonZero::new(leaders.len() as u32))
         && !args.groups.is_empty()
     {
         let fetched: BTreeSet<_> = args.groups.iter().map(|id| partition_for(id.as_bytes(), count)).collect();
         loader.replay = loader.replay.partitions(fetched);
     }
-    let loaded = loader.run_offsets(console)?;
-    Ok((loaded, if mirror.is_some() { Vec::new() } else { loader.replay.directories()? }))
+    Ok(loader)
 }
 
 fn warn_about_share_groups(groups: &[Selected], console: &mut Console) {
@@ -202,15 +244,21 @@ fn warn_about_formulas(groups: &[Selected], has_group: bool, console: &mut Conso
 }
 
 /// Describes the named groups that are absent, and a group that is in two partitions. `groups` is sorted.
-fn problems(groups: &[Selected], named: &BTreeSet<&String>, is_live: bool) -> Vec<String> {
+fn problems(args: &OffsetsArgs, groups: &[Selected], named: &BTreeSet<&String>) -> Vec<String> {
     let absent = named.iter().filter(|id| groups.binary_search_by(|it| it.group.id.cmp(id)).is_err());
-    let advice = match is_live {
+    let advice = match args.cluster.bootstrap_server.is_some() {
         true => {
             "check its id, or omit --group to search every partition in case the partition count has changed"
         }
         false => "check its id, and that the input has its partition",
     };
-    let absent = absent.map(|id| format!("found no group {}; {advice}", cut(id, NAME_CHARS_MAX)));
+    let when = if args.as_of.is_some() { " at that time" } else { "" };
+    let absent = absent.map(|id| {
+        format!(
+            "found no group {}{when}; {advice}. --history shows whether it was deleted",
+            cut(id, NAME_CHARS_MAX)
+        )
+    });
     let repeated = groups.windows(2).find(|pair| pair[0].group.id == pair[1].group.id).map(|pair| {
         format!(
             "group {} is in partitions {} and {}, as after a change of the partition count; choose one with --partition, or on a live cluster name it with --group",
@@ -260,7 +308,7 @@ impl OffsetsArgs {
     fn narrow(&self, groups: &mut Vec<Selected>) -> Vec<String> {
         if let Some(idle) = self.idle {
             let idle_ms = idle.as_millis().try_into().unwrap_or(i64::MAX);
-            let limit_ms = self.query.now.unwrap_or_else(now_ms).saturating_sub(idle_ms);
+            let limit_ms = self.query.now.or(self.as_of).unwrap_or_else(now_ms).saturating_sub(idle_ms);
             groups.retain(|selected| idle_since(&selected.group).is_some_and(|ms| ms <= limit_ms));
         }
         let mut unseen: BTreeSet<_> = self.topics.iter().collect();

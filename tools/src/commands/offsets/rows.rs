@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::io::{self, Write};
+use std::ops::Range;
 
 use redrive::replay::{CommittedOffset, Group};
 use serde::Serialize;
@@ -103,14 +104,27 @@ pub(super) fn offsets(
     }
     let last = if is_pending { "PRODUCER ID" } else { "METADATA" };
     let names = ["GROUP", "TOPIC", "PARTITION", "OFFSET", "LEADER EPOCH", "COMMIT TIME (UTC)", last];
+    table(out, names, 2..5, || rows().map(|row| cells(&row)))?;
+    let shown = groups.iter().filter(|group| group.rows(is_pending).next().is_some()).count();
+    let kind = if is_pending { "pending commit" } else { "offset" };
+    writeln!(out, "\n{} of {}", counted(rows().count() as u64, kind), counted(shown as u64, "group"))
+}
+
+/// Writes a heading and rows. The `numeric` columns are aligned to the right.
+pub(super) fn table<I: Iterator<Item = [String; 7]>>(
+    out: &mut dyn Write,
+    names: [&str; 7],
+    numeric: Range<usize>,
+    rows: impl Fn() -> I,
+) -> io::Result<()> {
     // The cells are formatted twice, because there can be millions.
-    let lines = || [names.map(str::to_owned)].into_iter().chain(rows().map(|row| cells(&row)));
+    let lines = || [names.map(str::to_owned)].into_iter().chain(rows());
     let widths = lines().fold([0; 7], |widths, line| std::array::from_fn(|i| widths[i].max(line[i].width())));
     for line in lines() {
         let mut text = String::new();
         for (column, (cell, width)) in line.iter().zip(widths).enumerate() {
             let padding = " ".repeat(width - cell.width());
-            text.extend(if (2..5).contains(&column) {
+            text.extend(if numeric.contains(&column) {
                 [&padding, cell, "  "]
             } else {
                 [cell.as_str(), &padding, "  "]
@@ -118,9 +132,7 @@ pub(super) fn offsets(
         }
         writeln!(out, " {}", text.trim_end())?;
     }
-    let shown = groups.iter().filter(|group| group.rows(is_pending).next().is_some()).count();
-    let kind = if is_pending { "pending commit" } else { "offset" };
-    writeln!(out, "\n{} of {}", counted(rows().count() as u64, kind), counted(shown as u64, "group"))
+    Ok(())
 }
 
 fn cells(row: &OffsetRow<'_>) -> [String; 7] {
@@ -160,7 +172,7 @@ pub(super) fn groups(
     }
 }
 
-fn json(
+pub(super) fn json(
     out: &mut dyn Write,
     name: &str,
     mut rows: impl Iterator<Item = impl Serialize>,

@@ -210,3 +210,12 @@ fn a_silent_group_coordinator_opens_no_window_of_the_other() {
     let longest_ms = |partition: usize| report["partitions"][partition]["longestMs"].as_u64().unwrap();
     assert!(longest_ms(1) < 1400 && longest_ms(3) >= 1400, "{report}");
 }
+
+#[test]
+fn a_mirror_has_earlier_offsets_but_none_from_after_its_last_update() {
+    let (_mock, session) = start();
+    assert_eq!(session.run("offsets @ --group a --as-of 1m --format csv").expect(0).text(), "orders,0,19\n");
+    session.run("mirror @ --coordinator group --out saved").expect(0);
+    session.run("offsets saved --group a --as-of 1m").expect(0);
+    session.says("offsets saved --group a --as-of 2999-01-01", 1, "the copy ends at");
+}

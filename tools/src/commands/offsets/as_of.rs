@@ -1,0 +1,207 @@
+//! `offsets --as-of`: finds where each partition ended at a time, and whether it still has the records from before.
+//!
+//! The cleaner removes a commit once it has read a later record of the same key. So a key's offset at that time may be
+//! lost only if the key changed afterwards, the log has a gap where the commit could have been, and the cleaner may
+//! have read the change. No client can see the cleaner's checkpoint, but the log bounds it: if two records of a key
+//! are both present, the cleaner has not reached the second.
+
+use redrive::Error;
+use redrive::batch::{BatchFrame, Record};
+use redrive::log_dir::LogDir;
+use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetKey};
+use redrive::replay::LoadedOffsets;
+use redrive::types::Offset;
+
+use super::positions::{Pass, Passed, Positions, Update, read_partitions};
+use super::selection::{Selection, describe_key};
+use crate::failure::Failure;
+use crate::input::coordinator::Coordinator;
+use crate::input::load::Loader;
+use crate::input::manifest::Manifest;
+use crate::input::values::{parse_duration, parse_time};
+use crate::input::view::LoadView;
+use crate::output::console::Console;
+use crate::output::text::{counted, now_ms, utc};
+
+/// The state at an earlier time.
+pub(super) struct Past {
+    pub(super) loaded: LoadedOffsets,
+    /// The reasons why it may differ from what the coordinator had then.
+    pub(super) doubts: Vec<String>,
+}
+
+struct Search<'a> {
+    time_ms: i64,
+    selection: &'a Selection<'a>,
+    positions: Positions,
+    /// The first record that was written after the time.
+    cut: Option<Offset>,
+    /// The end of the last gap up to the cut.
+    gap_before: Option<Offset>,
+    /// Whether records from the cut on may have been removed.
+    has_gap_after: bool,
+    /// The cleaner has not read the records from here on.
+    uncleaned_from: Option<Offset>,
+    /// The selected keys that may have had a commit in a gap, each with the record that would have replaced it.
+    suspects: Vec<(Offset, String)>,
+    has_selected_key: bool,
+    /// The selected changes after the cut that are dated before it.
+    backdated: u64,
+}
+
+/// Parses a time, or a duration before now.
+pub(super) fn parse_past_time(text: &str) -> Result<i64, String> {
+    parse_time(text).or_else(|error| {
+        let ago = parse_duration(text).map_err(|_| format!("{error}, or a time ago such as 10m"))?;
+        Ok(now_ms().saturating_sub(ago.as_millis().try_into().unwrap_or(i64::MAX)).max(0))
+    })
+}
+
+/// Loads the partitions of `current` again, up to a time.
+pub(super) fn load(
+    loader: &Loader<'_>,
+    current: LoadedOffsets,
+    time_ms: i64,
+    selection: &Selection<'_>,
+    console: &Console,
+) -> Result<Past, Failure> {
+    let view = LoadView::from(&current);
+    let searches = read_partitions(loader, &view, || Search::new(time_ms, selection))?;
+    let mut doubts = doubts(&searches);
+    for directory in loader.replay.directories()? {
+        doubts.extend(stale_mirror(&directory, &searches, time_ms));
+        // A load that ends early cannot tell lost segments from the ones that it leaves out.
+        let is_read = |path| current.partitions.iter().any(|outcome| &outcome.directory == path);
+        for partition in directory.partitions().iter().filter(|partition| is_read(&partition.path)) {
+            if let Err(error @ Error::MissingRecords(_)) = directory.check_complete(partition) {
+                doubts.push(error.to_string());
+            }
+        }
+    }
+    let ends: Vec<_> = searches
+        .into_iter()
+        .map(|search| (search.partition, search.pass.cut.unwrap_or(search.end)))
+        .collect();
+    drop(current);
+    let mut loader = loader.clone();
+    loader.replay = loader.replay.until(ends);
+    Ok(Past { loaded: loader.run_offsets(console)?, doubts })
+}
+
+/// Reports a mirror that was last updated before the time.
+fn stale_mirror(directory: &LogDir, searches: &[Passed<Search<'_>>], time_ms: i64) -> Option<String> {
+    let manifest = Manifest::read(directory.root(), Coordinator::Group).ok()??;
+    let ends_before =
+        |number| searches.iter().any(|search| search.partition == number && search.pass.cut.is_none());
+    let states = manifest.partitions.iter().filter(|state| ends_before(state.partition));
+    let updated_ms = states.map(|state| state.as_of_ms).min().filter(|ms| *ms < time_ms)?;
+    Some(format!(
+        "the copy ends at {} UTC, before that time; update it, or choose an earlier time",
+        utc(updated_ms)
+    ))
+}
+
+fn doubts(searches: &[Passed<Search<'_>>]) -> Vec<String> {
+    let mut doubts = Vec::new();
+    for Passed { partition, pass, end, error } in searches {
+        let Some(error) = error else { continue };
+        let name = format!("{CONSUMER_OFFSETS_TOPIC}-{partition}");
+        if pass.cut.is_none() {
+            doubts.push(format!(
+                "the offsets in {name} may be older than that time, because it cannot be read from offset {end} on; \
+                 pass another replica: {error}"
+            ));
+        } else if pass.gap_before.is_some() {
+            doubts.push(format!("cannot tell whether compaction has removed offsets from {name}: {error}"));
+        }
+    }
+
+    let lost: Vec<_> = searches.iter().flat_map(|search| search.pass.lost_keys()).collect();
+    // Without a trace of a named group, any partition could have been its own.
+    let is_selection_found = searches.iter().any(|search| search.pass.has_selected_key);
+    let is_relevant = |pass: &Search<'_>| pass.has_selected_key || !is_selection_found;
+    let is_compacted = |pass: &Search<'_>| pass.gap_before.is_some() && pass.has_gap_after;
+    let remedy = "choose a later time, or pass a replica or a backup that is less compacted";
+    if let Some(example) = lost.first() {
+        doubts.push(format!(
+            "compaction may have removed {} of that time, such as that of {example}, so rows may be missing or too \
+             old; {remedy}",
+            counted(lost.len() as u64, "offset")
+        ));
+    } else if searches.iter().any(|search| is_relevant(&search.pass) && is_compacted(&search.pass)) {
+        doubts.push(format!(
+            "compaction has passed that time, so offsets that were deleted more than delete.retention.ms ago are \
+             missing; {remedy}"
+        ));
+    }
+
+    let backdated: u64 = searches.iter().map(|search| search.pass.backdated).sum();
+    if backdated > 0 {
+        doubts.push(format!(
+            "left out {} dated before that time but written after it, as when the brokers' clocks differ; see --history",
+            counted(backdated, "change")
+        ));
+    }
+    doubts
+}
+
+impl<'a> Search<'a> {
+    fn new(time_ms: i64, selection: &'a Selection<'a>) -> Self {
+        Self {
+            time_ms,
+            selection,
+            positions: Positions::default(),
+            cut: None,
+            gap_before: None,
+            has_gap_after: false,
+            uncleaned_from: None,
+            suspects: Vec::new(),
+            has_selected_key: false,
+            backdated: 0,
+        }
+    }
+
+    /// The suspects whose change the cleaner may have read.
+    fn lost_keys(&self) -> impl Iterator<Item = &String> {
+        let may_be_cleaned = |offset: Offset| self.uncleaned_from.is_none_or(|from| offset < from);
+        self.suspects.iter().filter(move |(offset, _)| may_be_cleaned(*offset)).map(|(_, key)| key)
+    }
+}
+
+impl Pass for Search<'_> {
+    fn add(&mut self, batch: &BatchFrame<'_>, record: &Record<'_>, follows_gap: bool) {
+        let is_late = batch.max_timestamp() > self.time_ms;
+        if follows_gap {
+            // A resumed mirror has early records from before a compaction pass, and later ones from after it.
+            self.uncleaned_from = None;
+            // The gap just before the cut may be on both sides of the time.
+            self.has_gap_after |= is_late || self.cut.is_some();
+            if self.cut.is_none() {
+                self.gap_before = Some(record.offset);
+            }
+        }
+        if is_late {
+            self.cut.get_or_insert(record.offset);
+        }
+        // Any key can show how far the cleaner has come.
+        let is_tracked = |_: &OffsetKey<'_>| true;
+        self.positions.apply(batch, record, is_tracked, |Update { key, before, after }| {
+            if before.is_some() {
+                self.uncleaned_from.get_or_insert(after.log_offset);
+            }
+            if !self.selection.has(&key) {
+                return;
+            }
+            self.has_selected_key = true;
+            let Some(cut) = self.cut else { return };
+            self.backdated += u64::from(!is_late);
+            let is_first_change = before.is_none_or(|before| before.applied_at < cut);
+            let may_lack_commit = self
+                .gap_before
+                .is_some_and(|gap_end| before.is_none_or(|before| before.log_offset < gap_end));
+            if is_first_change && may_lack_commit {
+                self.suspects.push((after.log_offset, describe_key(&key)));
+            }
+        });
+    }
+}

@@ -1,0 +1,240 @@
+//! `offsets --history`: the changes of a group's offsets other than its consumers' progress.
+
+use std::io::{self, Write};
+
+use hashbrown::{HashMap, HashSet};
+use redrive::batch::{BatchFrame, Record};
+use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, ClassicGroup, Key, OffsetKey};
+use redrive::replay::LoadedOffsets;
+use redrive::transaction_log::decode_utf8;
+use serde::{Serialize, Serializer};
+
+use super::positions::{Pass, Passed, Positions, Update, read_partitions};
+use super::rows::{self, Format};
+use super::selection::{NAME_CHARS_MAX, Selection};
+use crate::failure::{Failure, Status};
+use crate::input::load::Loader;
+use crate::input::view::LoadView;
+use crate::output::console::{Console, Style};
+use crate::output::text::{counted, cut, utc};
+
+/// The record type of a classic group, which lists its members.
+const CLASSIC_GROUP: i16 = 2;
+/// The record types of one member of a consumer group, and of a streams group.
+const MEMBERS: [i16; 2] = [5, 19];
+/// A reset or a deletion can take several batches. Changes that are closer than this count as one event.
+const EVENT_PAUSE_MS: i64 = 1000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    /// The first commit that the log has, or the first after a deletion.
+    First,
+    Rewound,
+    /// Moved forward from outside the group, after its members had left.
+    Skipped,
+    /// By expiry, or with the offset, its group or its topic. The log does not say which.
+    Deleted,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Change {
+    timestamp_ms: i64,
+    change: Kind,
+    group: String,
+    topic: String,
+    partition: i32,
+    /// `None` if there was no offset, or if compaction has removed it.
+    previous_offset: Option<i64>,
+    offset: Option<i64>,
+    log_partition: i32,
+    log_offset: i64,
+}
+
+struct History<'a> {
+    selection: &'a Selection<'a>,
+    positions: Positions,
+    /// By group id.
+    groups: HashMap<Vec<u8>, Group>,
+    changes: Vec<Change>,
+    /// The time of the first record after the last gap.
+    compacted_until_ms: Option<i64>,
+}
+
+#[derive(Default)]
+struct Group {
+    has_classic_members: bool,
+    /// The keys of the members' records.
+    members: HashSet<Box<[u8]>>,
+    /// The topics and partitions whose last commit came while the group had members.
+    committed_by_members: HashSet<(Box<[u8]>, i32)>,
+}
+
+impl Kind {
+    fn name(self) -> &'static str {
+        match self {
+            Self::First => "first",
+            Self::Rewound => "rewound",
+            Self::Skipped => "skipped",
+            Self::Deleted => "deleted",
+        }
+    }
+}
+
+impl Serialize for Kind {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name())
+    }
+}
+
+pub(super) fn print(
+    loader: &Loader<'_>,
+    loaded: &LoadedOffsets,
+    selection: &Selection<'_>,
+    format: Format,
+    console: &mut Console,
+) -> Result<Status, Failure> {
+    let view = LoadView::from(loaded);
+    let new_pass = || History {
+        selection,
+        positions: Positions::default(),
+        groups: HashMap::new(),
+        changes: Vec::new(),
+        compacted_until_ms: None,
+    };
+    let mut changes = Vec::new();
+    let mut problems = Vec::new();
+    let mut compacted_until_ms = None;
+    for Passed { partition, pass, end, error } in read_partitions(loader, &view, new_pass)? {
+        if let Some(error) = error {
+            problems.push(format!(
+                "the history ends at offset {end} of {CONSUMER_OFFSETS_TOPIC}-{partition}: {error}"
+            ));
+        }
+        if !pass.changes.is_empty() {
+            compacted_until_ms = compacted_until_ms.max(pass.compacted_until_ms);
+        }
+        changes.extend(pass.changes.into_iter().map(|change| Change { log_partition: partition, ..change }));
+    }
+    for id in selection.groups.iter().filter(|id| changes.iter().all(|change| change.group != **id)) {
+        problems.push(format!(
+            "found no offset of group {}; check its id and --topic. Compaction may have removed a deleted group",
+            cut(id, NAME_CHARS_MAX)
+        ));
+    }
+
+    let written = match format {
+        Format::Text => write_table(&mut *console.out, &changes),
+        _ => rows::json(&mut *console.out, "changes", changes.iter(), format, &view),
+    };
+    let is_fine = view.is_complete && problems.is_empty();
+    let status = console.finish(written, if is_fine { Status::Fine } else { Status::FoundWrong })?;
+    problems.iter().for_each(|problem| console.say(Style::Bad, problem));
+    if let Some(ms) = compacted_until_ms {
+        let text = format!(
+            "compaction has removed records up to {} UTC, so earlier changes may be missing",
+            utc(ms)
+        );
+        console.say(Style::Warning, text);
+    }
+    Ok(status)
+}
+
+fn write_table(out: &mut dyn Write, changes: &[Change]) -> io::Result<()> {
+    let offset = |offset: Option<i64>| offset.map_or("none".to_owned(), |offset| offset.to_string());
+    let cells = |change: &Change| {
+        [
+            utc(change.timestamp_ms),
+            change.change.name().to_owned(),
+            cut(&change.group, NAME_CHARS_MAX),
+            cut(&change.topic, NAME_CHARS_MAX),
+            change.partition.to_string(),
+            offset(change.previous_offset),
+            offset(change.offset),
+        ]
+    };
+    let names = ["TIME (UTC)", "CHANGE", "GROUP", "TOPIC", "PARTITION", "FROM", "TO"];
+    rows::table(out, names, 4..7, || changes.iter().map(cells))?;
+    writeln!(out, "\n{}", counted(changes.len() as u64, "change"))?;
+    let Some(start_ms) = start_of_last_loss(changes) else { return Ok(()) };
+    let before = utc(start_ms.saturating_sub(1)).replace(' ', "T");
+    writeln!(out, "for the offsets before the last reset or deletion, use --as-of {before}Z")
+}
+
+/// The time at which the last reset or deletion began.
+fn start_of_last_loss(changes: &[Change]) -> Option<i64> {
+    let losses = changes.iter().filter(|change| change.change != Kind::First);
+    let mut times: Vec<_> = losses.map(|change| change.timestamp_ms).collect();
+    times.sort_unstable();
+    let mut events = times.chunk_by(|earlier, later| later.saturating_sub(*earlier) < EVENT_PAUSE_MS);
+    events.next_back().map(|event| event[0])
+}
+
+impl Pass for History<'_> {
+    fn add(&mut self, batch: &BatchFrame<'_>, record: &Record<'_>, follows_gap: bool) {
+        // `--as-of` goes by the same time.
+        let timestamp_ms = batch.max_timestamp();
+        if follows_gap {
+            self.compacted_until_ms = Some(timestamp_ms);
+        }
+        let key = record.key.filter(|_| !batch.is_control()).unwrap_or_default();
+        if let Ok(Key::Group { record_type, group }) = Key::parse(key)
+            && self.selection.has_group(group)
+        {
+            self.groups.entry_ref(group).or_default().update_members(record_type, key, record.value);
+        }
+        let is_tracked = |key: &OffsetKey<'_>| self.selection.has(key);
+        self.positions.apply(batch, record, is_tracked, |update| {
+            let Some(change) = self.groups.entry_ref(update.key.group).or_default().classify(&update) else {
+                return;
+            };
+            self.changes.push(Change {
+                timestamp_ms,
+                change,
+                group: decode_utf8(update.key.group).into_owned(),
+                topic: decode_utf8(update.key.topic).into_owned(),
+                partition: update.key.partition,
+                previous_offset: update.before.and_then(|before| before.offset),
+                offset: update.after.offset,
+                log_partition: 0,
+                log_offset: update.after.log_offset.0,
+            });
+        });
+    }
+}
+
+impl Group {
+    fn update_members(&mut self, record_type: i16, key: &[u8], value: Option<&[u8]>) {
+        if record_type == CLASSIC_GROUP {
+            let group = value.and_then(|value| ClassicGroup::parse(value).ok());
+            self.has_classic_members = group.is_some_and(|group| !group.members.is_empty());
+        } else if MEMBERS.contains(&record_type) {
+            match value {
+                Some(_) => self.members.insert(key.into()),
+                None => self.members.remove(key),
+            };
+        }
+    }
+
+    /// Notes who made a change. Returns `None` for a consumer's progress.
+    fn classify(&mut self, Update { key, before, after }: &Update<'_>) -> Option<Kind> {
+        let has_members = self.has_classic_members || !self.members.is_empty();
+        let partition = (key.topic.into(), key.partition);
+        let was_by_member = match has_members {
+            true => !self.committed_by_members.insert(partition),
+            false => self.committed_by_members.remove(&partition),
+        };
+        // A member's transaction can end after it has left.
+        let is_from_outside = !has_members && after.applied_at == after.log_offset;
+        match (before.map(|before| before.offset), after.offset) {
+            (Some(None), None) => None,
+            (_, None) => Some(Kind::Deleted),
+            (None | Some(None), Some(_)) => Some(Kind::First),
+            (Some(Some(from)), Some(to)) if to < from => Some(Kind::Rewound),
+            (Some(Some(from)), Some(to)) if to > from && was_by_member && is_from_outside => {
+                Some(Kind::Skipped)
+            }
+            (Some(Some(_)), Some(_)) => None,
+        }
+    }
+}
