@@ -145,7 +145,7 @@ pub(super) enum AddedCommand {
     ///
     /// Asks about an unused transactional id or group on each partition, and records each window of errors 14, 15 and
     /// 16, lost connections and missing responses. It needs DESCRIBE on the coordinator's topic and on those ids or
-    /// groups, and never changes the cluster.
+    /// groups, and never changes the cluster. If the cluster hides that topic, name the ids to watch instead.
     #[command(after_help = help::CLUSTER_EXIT_STATUS)]
     Probe(probe::ProbeArgs),
 }

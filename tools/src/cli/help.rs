@@ -28,8 +28,8 @@ describe /var/lib/kafka/data billing-118
 describe broker-1,broker-2,broker-3 billing-118 --history
 describe --bootstrap-server kafka-1:9092 billing-118
 offsets /var/lib/kafka/data --group billing --topic orders
-offsets broker-1 broker-2 broker-3 --pending --format ndjson
-offsets --bootstrap-server kafka-1:9092 --group billing --format csv > billing.csv
+offsets /var/lib/kafka/data --group billing --history
+offsets --bootstrap-server kafka-1:9092 --group billing --as-of 10m --format csv > old.csv
 checkpoint /var/lib/kafka/data --out checkpoints
 read /var/lib/kafka/data orders-0 --isolation read-committed
 read /var/lib/kafka/data/orders-0 --from 1074 --max-records 10 --show-control
@@ -59,7 +59,7 @@ mirror --bootstrap-server kafka-1:9093 --command-config client.properties --out 
 mirror --bootstrap-server kafka-1:9092 --coordinator both --out cluster
 probe --bootstrap-server kafka-1:9092 --out restart
 probe --bootstrap-server kafka-1:9092,kafka-2:9092 --coordinator both --wait-for balanced
-probe --bootstrap-server kafka-1:9092 --duration 10m --max-window 30s --format ndjson
+probe --bootstrap-server kafka-1:9092 --group billing --duration 10m --max-window 30s
 completions bash > ~/.local/share/bash-completion/completions/redrive
 man list | man -l -
 man --out ~/.local/share/man/man1";

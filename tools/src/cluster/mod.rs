@@ -1,7 +1,7 @@
 //! A blocking, read-only client for a live Kafka cluster.
 //!
-//! It never sends FindCoordinator, which would create the coordinator's topic. A coordinator is the leader of its
-//! partition, so Metadata is enough.
+//! FindCoordinator would create the coordinator's topic, so only a probe of named ids sends it. A coordinator is the
+//! leader of its partition, so Metadata is enough.
 
 mod client;
 pub(crate) mod configs;
@@ -20,4 +20,6 @@ pub(crate) use configs::Configs;
 pub(crate) use error::ClusterError;
 pub(crate) use flags::ClusterFlags;
 pub(crate) use socket::Wait;
-pub(crate) use topology::{Bootstrap, Leader, Topic, Topology, broker_addresses, topic_name};
+pub(crate) use topology::{
+    BROKERS_MAX, Bootstrap, Leader, Replicas, Topic, Topology, broker_addresses, topic_name,
+};

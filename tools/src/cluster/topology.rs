@@ -15,7 +15,7 @@ use crate::input::coordinator::Coordinator;
 
 /// Each partition costs open files, and each broker may cost a thread.
 const PARTITIONS_MAX: usize = 10_000;
-const BROKERS_MAX: usize = 2_000;
+pub(crate) const BROKERS_MAX: usize = 2_000;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Topology {
@@ -113,6 +113,16 @@ fn denied(of: Coordinator, code: i16) -> ClusterError {
     ClusterError::Fatal(format!("{}: {}", of.topic(), reason.unwrap_or_default()))
 }
 
+/// Adds what still works to an error about topics that are absent or denied.
+fn if_hidden(error: ClusterError) -> ClusterError {
+    error.map(|text| {
+        format!(
+            "{text}. If the cluster hides its internal topics, `redrive probe` still works with --group or \
+             --transactional-id, and so do kafka-consumer-groups.sh and kafka-transactions.sh"
+        )
+    })
+}
+
 fn absent(of: Coordinator) -> ClusterError {
     let client = of.choose("transactional producer", "consumer group");
     ClusterError::Retriable(format!(
@@ -156,7 +166,7 @@ impl Topology {
             let is_denied = obstacles.iter().any(|(_, error)| matches!(error, ClusterError::Fatal(_)));
             let error =
                 if is_denied { ClusterError::Fatal(reasons) } else { ClusterError::Retriable(reasons) };
-            return Err(error.at(broker.address()));
+            return Err(if_hidden(error).at(broker.address()));
         }
         let omission =
             obstacles.pop().map(|(of, error)| format!("left out the {} coordinator: {error}", of.name()));
@@ -209,7 +219,10 @@ fn take_topic(
     let name = coordinator.topic();
     let topic = response.topics.iter_mut().find(|topic| topic.name == Some(topic_name(coordinator)));
     let topic = topic.filter(|topic| topic.error_code != ResponseError::UnknownTopicOrPartition.code());
-    let topic = topic.ok_or_else(|| absent(coordinator))?;
+    let topic = topic.ok_or_else(|| if_hidden(absent(coordinator)))?;
+    if is_denial(topic.error_code) {
+        return Err(if_hidden(denied(coordinator, topic.error_code)));
+    }
     ClusterError::check(topic.error_code).map_err(|error| error.map(|text| format!("{name}: {text}")))?;
     let mut partitions = std::mem::take(&mut topic.partitions);
     partitions.sort_by_key(|partition| partition.partition_index);

@@ -24,6 +24,11 @@ impl Coordinator {
         self.choose("transaction", "group")
     }
 
+    /// What this coordinator's ids are called.
+    pub(crate) fn id_noun(self) -> &'static str {
+        self.choose("transactional id", "group")
+    }
+
     /// Returns the value that belongs to this coordinator.
     pub(crate) fn choose<T>(self, transaction: T, group: T) -> T {
         match self {

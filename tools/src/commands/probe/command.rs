@@ -13,6 +13,7 @@ use redrive::io::FileSystem;
 use serde::Serialize;
 
 use super::gate::{Gate, Goal};
+use super::names::Names;
 use super::poller::{LinkId, Poller};
 use super::question::test_access;
 use super::windows::{Report, Window};
@@ -45,6 +46,16 @@ pub(crate) struct ProbeArgs {
     /// Which coordinators to probe [default: each that the cluster has and the ACLs allow]
     #[arg(long, value_enum)]
     coordinator: Option<Coordinators>,
+
+    /// Watch only this group's coordinator, also where the internal topics are hidden; repeat it for several
+    ///
+    /// It needs DESCRIBE on the group. Like any client, it makes Kafka create __consumer_offsets if that is absent.
+    #[arg(long = "group", value_name = "ID", conflicts_with_all = ["coordinator", "id_prefix"])]
+    groups: Vec<String>,
+
+    /// The same for a transactional id
+    #[arg(long = "transactional-id", value_name = "ID", conflicts_with_all = ["coordinator", "id_prefix"])]
+    transactional_ids: Vec<String>,
 
     /// Stop after this time [default: at Ctrl-C or SIGTERM]
     #[arg(long, value_parser = parse_duration)]
@@ -117,11 +128,25 @@ struct WindowLine<'a> {
 }
 
 pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Failure> {
-    let (client, started) = (&args.cluster.service_client(console)?, Instant::now());
+    let names = Names::new(&args.transactional_ids, &args.groups);
+    if names.is_some() && args.wait_for > Some(Goal::Serving) {
+        return Err(Failure::Usage(
+            "named ids do not show their replicas, so with --group or --transactional-id use --wait-for serving".to_owned(),
+        ));
+    }
+    let client = &args.cluster.service_client(console)?;
+    let started = Instant::now();
     let endpoint = args.metrics_listen.map(http::bind).transpose()?;
-    let topology = connect(args, client, console)?;
+    let topology = connect(args, names.as_ref(), client, console)?;
     args.out.as_deref().map(create_empty_directory).transpose()?;
-    let poller = &Poller::new(client, topology, &args.id_prefix, args.interval, args.wait_for.is_some());
+    let poller = &Poller::new(
+        client,
+        topology,
+        names.as_ref(),
+        &args.id_prefix,
+        args.interval,
+        args.wait_for.is_some(),
+    );
     let gate = args.wait_for.map(|goal| Gate::new(goal, args.stable_for));
     let mut probe = Probe { args, client, poller, started, gate, printed: 0 };
     let render = |out: &mut dyn Write| {
@@ -162,14 +187,22 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
 }
 
 /// Fetches the first metadata. A gate keeps trying, because its bootstrap server may be the one that restarts.
-fn connect(args: &ProbeArgs, client: &Client, console: &mut Console) -> Result<Topology, Failure> {
+fn connect(
+    args: &ProbeArgs,
+    names: Option<&Names>,
+    client: &Client,
+    console: &mut Console,
+) -> Result<Topology, Failure> {
     let mut bootstrap = Bootstrap::new(client, args.coordinator.unwrap_or(Coordinators::Both).list());
     let started = Instant::now();
     let mut has_warned = false;
     loop {
-        let discovered = match args.coordinator {
-            Some(_) => bootstrap.topology().map(|topology| (topology, None)),
-            None => bootstrap.discover(&|broker, of| test_access(broker, of, &args.id_prefix)),
+        let discovered = match (names, args.coordinator) {
+            (Some(names), _) => {
+                bootstrap.ask_any(|broker| names.locate(broker)).map(|topology| (topology, None))
+            }
+            (None, Some(_)) => bootstrap.topology().map(|topology| (topology, None)),
+            (None, None) => bootstrap.discover(&|broker, of| test_access(broker, of, &args.id_prefix)),
         };
         match discovered {
             Err(_) if client.cancel.is_cancelled() => return Err(Failure::Interrupted),
@@ -211,7 +244,8 @@ impl Probe<'_> {
             state.observe_silent_brokers();
             let outcome = self.gate.as_mut().and_then(|gate| gate.update(&state));
             let (warnings, report) = (mem::take(&mut state.warnings), &state.report);
-            let (windows, count) = (report.unseen(&mut self.printed), report.partitions.len() as u64);
+            let windows = report.unseen(&mut self.printed);
+            let all = counted(report.partitions.len() as u64, report.noun());
             let was_probing = mem::replace(&mut is_probing, report.covers_all());
             let limit = if report.has_answers() { args.duration } else { Some(args.cluster.timeout()) };
             let due = args.out.as_ref().filter(|_| saved.elapsed() >= SAVE_INTERVAL);
@@ -220,7 +254,7 @@ impl Probe<'_> {
 
             warnings.iter().for_each(|warning| console.say(Style::Warning, warning));
             if is_probing && !was_probing {
-                let (all, interval) = (counted(count, "partition"), duration(args.interval));
+                let interval = duration(args.interval);
                 console.say(Style::Dim, format!("probing {all} every {interval}; Ctrl-C stops"));
             }
             if let Err(error) = print(&mut *console.out, args.format, &cluster_id, &windows) {

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use super::windows::{Cause, Partition, Report, Window, label};
+use super::windows::{Cause, Partition, Report, Subject, Window};
 use crate::input::coordinator::Coordinator;
 use crate::output::hlog::{self, Interval};
 use crate::output::html::{Axis, Bars, Color, Page, Tone};
@@ -13,8 +13,9 @@ use crate::output::text::{counted, duration, sanitize, utc};
 const TABLE_ROWS_MAX: usize = 100;
 
 pub(super) fn window_line(window: &Window) -> String {
-    let [start, partition, length, brokers, causes] = cells(window);
-    format!("{start} UTC  partition {partition} unavailable for {length}, broker {brokers}: {causes}")
+    let subject = window.subject.describe(window.topic);
+    let [start, _, length, brokers, causes] = cells(window);
+    format!("{start} UTC  {subject} unavailable for {length}, broker {brokers}: {causes}")
 }
 
 /// The last line of the text output.
@@ -36,7 +37,7 @@ fn unobserved(report: &Report) -> Option<String> {
 }
 
 fn headline(report: &Report) -> String {
-    let all = counted(report.partitions.len() as u64, "partition");
+    let all = counted(report.partitions.len() as u64, report.noun());
     let period = time(report.end_ms - report.start_ms);
     let affected = report.partitions.iter().filter(|partition| partition.windows > 0).count();
     let windows = report.partitions.iter().map(|partition| partition.windows).sum();
@@ -61,33 +62,35 @@ pub(super) fn prometheus(out: &mut dyn Write, report: &Report) -> io::Result<()>
 }
 
 fn metrics(out: &mut dyn Write, report: &Report, declared_suffix: &str) -> io::Result<()> {
-    let [id, address] = [&report.cluster_id, &report.bootstrap_server]
-        .map(|label| sanitize(label).replace('\\', "\\\\").replace('"', "\\\""));
+    let escape = |label: &String| sanitize(label).replace('\\', "\\\\").replace('"', "\\\"");
+    let [id, address] = [&report.cluster_id, &report.bootstrap_server].map(escape);
     let info = "redrive_probe_cluster_info";
     writeln!(out, "# TYPE {info} gauge\n# HELP {info} The probed cluster.")?;
     writeln!(out, "{info}{{cluster_id=\"{id}\",bootstrap_server=\"{address}\"}} 1")?;
     // A new label would end the series of a probe that watches only the transaction log.
     let names_topics = report.has(Coordinator::Group);
-    let mut family = |name: &str,
-                      kind: &str,
-                      help: &str,
-                      samples: &dyn Fn(&Partition) -> Vec<(String, f64)>| {
-        let name = format!("redrive_probe_{name}");
-        let (declared, suffix) = if kind == "counter" { (declared_suffix, "_total") } else { ("", "") };
-        writeln!(out, "# TYPE {name}{declared} {kind}\n# HELP {name}{declared} {help}")?;
-        for partition in &report.partitions {
-            let topic =
-                if names_topics { format!("topic=\"{}\",", partition.topic.topic()) } else { String::new() };
-            for (labels, value) in samples(partition) {
-                writeln!(
-                    out,
-                    "{name}{suffix}{{{topic}partition=\"{}\"{labels}}} {value}",
-                    partition.partition
-                )?;
+    let mut family =
+        |name: &str, kind: &str, help: &str, samples: &dyn Fn(&Partition) -> Vec<(String, f64)>| {
+            let name = format!("redrive_probe_{name}");
+            let (declared, suffix) = if kind == "counter" { (declared_suffix, "_total") } else { ("", "") };
+            writeln!(out, "# TYPE {name}{declared} {kind}\n# HELP {name}{declared} {help}")?;
+            for partition in &report.partitions {
+                let topic = partition.topic;
+                let subject = match &partition.subject {
+                    Subject::Partition(number) if names_topics => {
+                        format!("topic=\"{}\",partition=\"{number}\"", topic.topic())
+                    }
+                    Subject::Partition(number) => format!("partition=\"{number}\""),
+                    Subject::Name(name) => {
+                        format!("{}=\"{}\"", topic.choose("transactional_id", "group"), escape(name))
+                    }
+                };
+                for (labels, value) in samples(partition) {
+                    writeln!(out, "{name}{suffix}{{{subject}{labels}}} {value}")?;
+                }
             }
-        }
-        io::Result::Ok(())
-    };
+            io::Result::Ok(())
+        };
     let one = |value| vec![(String::new(), value)];
     family("available", "gauge", "Whether the coordinator answered the last probe.", &|p| {
         if p.is_probed() { one(p.open.is_none().into()) } else { Vec::new() }
@@ -182,12 +185,14 @@ fn timeline(report: &Report, topic: Coordinator, origin_ms: u64) -> Bars {
         let windows = report
             .windows
             .iter()
-            .filter(|window| (window.topic, window.partition) == (topic, partition.partition));
+            .filter(|window| window.topic == topic && window.subject == partition.subject);
         let spans = windows.flat_map(|window| &window.phases).map(|phase| {
             let start_ms = phase.start_ms - origin_ms;
             (SERIES[phase.cause as usize].0, seconds(start_ms), seconds(start_ms + phase.duration_ms))
         });
-        bars.spans(&partition.partition.to_string(), spans, &time(partition.unavailable_ms.iter().sum()));
+        // The chart is about one topic, so the label needs none.
+        let label = partition.subject.label(Coordinator::Transaction);
+        bars.spans(&label, spans, &time(partition.unavailable_ms.iter().sum()));
     }
     bars
 }
@@ -200,7 +205,7 @@ fn cells(window: &Window) -> [String; 5] {
         .filter_map(|&cause| Some(format!("{} {}", cause.name(), time(window.time_ms(cause)?))));
     [
         utc(window.start_ms.cast_signed()),
-        label(window.topic, window.partition),
+        window.subject.label(window.topic),
         format!("{}{}", if is_partial { "at least " } else { "" }, time(window.duration_ms)),
         brokers.map(|broker| broker.map_or("?".to_owned(), |id| id.to_string())).join(" → "),
         causes.collect::<Vec<_>>().join(", "),

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::poller::State;
-use super::windows::label;
 use crate::output::text::{counted, duration};
 
 /// A state to wait for. Each includes those before it.
@@ -55,6 +54,11 @@ impl Gate {
             ));
             return None;
         }
+        if state.is_named {
+            return Some(
+                "ready: the coordinator of each named id answers; other ids were not checked".to_owned(),
+            );
+        }
         let in_sync = if self.goal >= Goal::InSync { ", and every replica is in sync" } else { "" };
         let failback = pending_failback(state).unwrap_or_else(|| "no failback is pending".to_owned());
         let covered = match &state.topology.topics[..] {
@@ -73,9 +77,9 @@ impl Gate {
         if let Some(first) = unavailable.first() {
             let phase = first.open.as_ref().and_then(|window| window.phases.last());
             return Some(format!(
-                "no coordinator for {}, such as partition {} ({})",
-                counted(unavailable.len() as u64, "partition"),
-                label(first.topic, first.partition),
+                "no coordinator for {}, such as {} ({})",
+                counted(unavailable.len() as u64, state.report.noun()),
+                first.subject.describe(first.topic),
                 phase.map_or("not probed yet", |phase| phase.cause.name())
             ));
         }

@@ -4,6 +4,7 @@ mod command;
 mod formats;
 mod gate;
 mod http;
+mod names;
 mod poller;
 mod question;
 mod windows;

@@ -2,7 +2,8 @@
 //!
 //! Each coordinator of each broker has a thread and a connection, so that one that hangs delays no other.
 //! It asks about each partition that the broker
-//! leads. Here a partition is an index into the topology, which can have both topics.
+//! leads. Here a partition is an index into the topology, which can have both topics. With [`Names`], each
+//! named id takes the place of a partition.
 //!
 //! Only a broker's own errors and silence open a window. Throttling, a handshake that succeeds and a pause of this
 //! process leave its partitions unobserved instead.
@@ -14,9 +15,10 @@ use std::time::{Duration, Instant};
 use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
 
+use super::names::Names;
 use super::question::{ask, probe_ids};
-use super::windows::{Cause, DELAY_MS_MAX, Partition, Report};
-use crate::cluster::{Broker, Client, ClusterError, Topology, Wait};
+use super::windows::{Cause, DELAY_MS_MAX, Partition, Report, Subject};
+use crate::cluster::{Broker, Client, ClusterError, Leader, Topology, Wait};
 use crate::input::coordinator::Coordinator;
 use crate::output::text::now_ms;
 
@@ -33,6 +35,7 @@ pub(super) struct Poller<'a> {
     pub(super) coordinators: Vec<Coordinator>,
     /// By partition.
     ids: Vec<StrBytes>,
+    names: Option<&'a Names>,
     pub(super) state: Mutex<State>,
 }
 
@@ -40,6 +43,8 @@ pub(super) struct State {
     pub(super) report: Report,
     /// Every broker seen so far, and the leaders with the highest epochs.
     pub(super) topology: Topology,
+    /// Whether the partitions are named ids.
+    pub(super) is_named: bool,
     pub(super) links: BTreeMap<LinkId, Link>,
     /// The error that ends the probe.
     pub(super) fatal: Option<ClusterError>,
@@ -65,27 +70,40 @@ impl<'a> Poller<'a> {
     pub(super) fn new(
         client: &'a Client,
         topology: Topology,
+        names: Option<&'a Names>,
         id_prefix: &str,
         interval: Duration,
         watches_replicas: bool,
     ) -> Self {
         let coordinators = topology.topics.iter().map(|topic| topic.coordinator).collect();
-        let ids = topology.topics.iter().flat_map(|topic| probe_ids(id_prefix, topic.partitions)).collect();
+        let ids: Vec<_> = match names {
+            Some(names) => names.ids().cloned().collect(),
+            None => topology.topics.iter().flat_map(|topic| probe_ids(id_prefix, topic.partitions)).collect(),
+        };
+        let partition = |((topic, number), id): (_, &StrBytes)| {
+            let subject =
+                if names.is_some() { Subject::Name(id.to_string()) } else { Subject::Partition(number) };
+            Partition { topic, subject, ..Partition::default() }
+        };
         let report = Report {
             cluster_id: topology.cluster_id.clone(),
             bootstrap_server: client.bootstrap.join(","),
             start_ms: now_ms().unsigned_abs(),
             interval_ms: interval.as_millis() as u64,
-            partitions: topology
-                .partitions()
-                .map(|(topic, partition)| Partition { topic, partition, ..Partition::default() })
-                .collect(),
+            partitions: topology.partitions().zip(&ids).map(partition).collect(),
             ..Report::default()
         };
-        let (links, warnings, started) = (BTreeMap::new(), Vec::new(), Instant::now());
-        let mut state = State { report, topology, links, fatal: None, warnings, started };
+        let mut state = State {
+            report,
+            topology,
+            is_named: names.is_some(),
+            links: BTreeMap::new(),
+            fatal: None,
+            warnings: Vec::new(),
+            started: Instant::now(),
+        };
         state.observe_offline();
-        Self { client, interval, watches_replicas, coordinators, ids, state: Mutex::new(state) }
+        Self { client, interval, watches_replicas, coordinators, ids, names, state: Mutex::new(state) }
     }
 
     /// Polls one coordinator until the client is cancelled.
@@ -134,7 +152,10 @@ impl<'a> Poller<'a> {
         refreshes: bool,
     ) -> Result<bool, ClusterError> {
         if refreshes {
-            let topology = Topology::fetch(broker, &self.coordinators)?;
+            let topology = match self.names {
+                Some(names) => names.locate(broker)?,
+                None => Topology::fetch(broker, &self.coordinators)?,
+            };
             let mut state = self.state.lock();
             state.answer(link);
             state.merge(id, topology);
@@ -277,6 +298,7 @@ impl State {
         self.topology.brokers.extend(found.brokers);
         for (partition, (leader, replicas)) in found.leaders.into_iter().zip(found.replicas).enumerate() {
             let known = self.topology.leaders[partition];
+            let leader = if self.is_named { self.with_epoch(partition, leader, from) } else { leader };
             if leader.epoch < known.epoch {
                 continue;
             }
@@ -287,6 +309,18 @@ impl State {
                 self.topology.replicas[partition] = replicas;
             }
             self.topology.leaders[partition] = leader;
+        }
+    }
+
+    /// FindCoordinator gives no epoch that would reveal a stale answer. So, like a client, the probe stays with a
+    /// coordinator until that fails or names another, and counts the changes itself.
+    fn with_epoch(&self, partition: usize, found: Leader, from: i32) -> Leader {
+        let known = self.topology.leaders[partition];
+        let is_failing = self.report.partitions[partition].open.is_some();
+        if found.id != known.id && (is_failing || from == known.id) {
+            Leader { id: found.id, epoch: known.epoch.saturating_add(1) }
+        } else {
+            known
         }
     }
 

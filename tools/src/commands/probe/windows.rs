@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use serde::{Serialize, Serializer};
 
 use crate::input::coordinator::Coordinator;
+use crate::output::text::sanitize;
 
 /// Older windows remain only in the totals.
 const WINDOWS_MAX: usize = 10_000;
@@ -39,11 +40,21 @@ pub(super) struct Report {
     pub(super) dropped_windows: usize,
 }
 
+/// What is watched of a coordinator. In JSON it is the field `partition` or `name`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Subject {
+    Partition(usize),
+    /// A group or transactional id, whose partition is unknown.
+    Name(String),
+}
+
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Partition {
     pub(super) topic: Coordinator,
-    pub(super) partition: usize,
+    #[serde(flatten)]
+    pub(super) subject: Subject,
     /// The broker that last answered without an error.
     pub(super) coordinator: Option<i32>,
     pub(super) windows: u64,
@@ -65,7 +76,8 @@ pub(super) struct Partition {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Window {
     pub(super) topic: Coordinator,
-    pub(super) partition: usize,
+    #[serde(flatten)]
+    pub(super) subject: Subject,
     pub(super) start_ms: u64,
     pub(super) duration_ms: u64,
     /// `None` if the window began before the probe.
@@ -85,11 +97,26 @@ pub(super) struct Phase {
     pub(super) duration_ms: u64,
 }
 
-/// Names a partition by its number, and by its topic too unless that is the transaction log.
-pub(super) fn label(topic: Coordinator, partition: usize) -> String {
-    match topic {
-        Coordinator::Transaction => partition.to_string(),
-        Coordinator::Group => format!("{}-{partition}", topic.topic()),
+impl Default for Subject {
+    fn default() -> Self {
+        Self::Partition(0)
+    }
+}
+
+impl Subject {
+    /// A partition's number, with its topic unless that is the transaction log; or the name.
+    pub(super) fn label(&self, topic: Coordinator) -> String {
+        match (self, topic) {
+            (Self::Partition(number), Coordinator::Transaction) => number.to_string(),
+            (Self::Partition(number), Coordinator::Group) => format!("{}-{number}", topic.topic()),
+            (Self::Name(name), _) => sanitize(name),
+        }
+    }
+
+    /// The label, after what it is.
+    pub(super) fn describe(&self, topic: Coordinator) -> String {
+        let noun = if matches!(self, Self::Name(_)) { topic.id_noun() } else { "partition" };
+        format!("{noun} {}", self.label(topic))
     }
 }
 
@@ -140,7 +167,7 @@ impl Report {
                 state.windows += u64::from(state.open.is_none());
                 let new = Window {
                     topic: state.topic,
-                    partition: state.partition,
+                    subject: state.subject.clone(),
                     start_ms: at_ms,
                     from_broker: state.coordinator,
                     unobserved_ms,
@@ -183,6 +210,12 @@ impl Report {
 
     pub(super) fn has(&self, topic: Coordinator) -> bool {
         self.partitions.iter().any(|partition| partition.topic == topic)
+    }
+
+    /// What the report counts.
+    pub(super) fn noun(&self) -> &'static str {
+        let is_named = |partition: &Partition| matches!(partition.subject, Subject::Name(_));
+        if self.partitions.first().is_some_and(is_named) { "id" } else { "partition" }
     }
 
     /// Whether every partition has been probed.

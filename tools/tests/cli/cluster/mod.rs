@@ -4,6 +4,7 @@ mod advice;
 mod connect;
 mod groups;
 mod hanging;
+mod hidden;
 mod kafka;
 mod live;
 mod mirror;

@@ -1,0 +1,73 @@
+//! A cluster that hides its internal topics.
+
+use kafka_protocol::messages::ApiKey;
+use nix::sys::signal::Signal;
+use serde_json::json;
+
+use super::mock::{Mock, Partition};
+use super::session::Session;
+
+/// Both hash to partition 1, which broker 1 leads.
+const NAMES: &str = "--group redrive-a --transactional-id redrive-c";
+
+fn start(error: i16) -> (Mock, Session) {
+    let (mock, session) = Mock::start();
+    mock.state().offsets = [0, 1].map(|leader| Partition { leader, ..Partition::default() }).into();
+    mock.state().topic_error = error;
+    (mock, session)
+}
+
+#[test]
+fn commands_that_need_a_hidden_topic_say_what_still_works() {
+    // UNKNOWN_TOPIC_OR_PARTITION and TOPIC_AUTHORIZATION_FAILED.
+    for error in [3, 29] {
+        let (_mock, session) = start(error);
+        for line in [
+            "list @",
+            "describe @ a",
+            "offsets @",
+            "profile @",
+            "find-hanging @",
+            "mirror @ --out m",
+            "probe @",
+        ] {
+            session.says(line, 3, "hides its internal topics, `redrive probe` still works with --group");
+        }
+    }
+}
+
+#[test]
+fn a_failover_of_named_ids_is_recorded_by_name() {
+    let (mock, session) = start(3);
+    let mut probe = session.spawn(&format!("probe @ {NAMES} --interval 10ms --out out"));
+    probe.wait_for("probing 2 ids");
+    mock.state().offsets[1].error = 14;
+    mock.state().offsets[1].elect(0);
+    mock.wait_for(0, ApiKey::OffsetFetch);
+    mock.state().offsets[1].error = 0;
+    probe.wait_for("group redrive-a unavailable for");
+    assert!(probe.stop(Signal::SIGHUP).expect(0).text().contains("on 1 of 2 ids"));
+
+    let report: serde_json::Value = serde_json::from_str(&session.read("out/probe.json")).unwrap();
+    let window = &report["windows"][0];
+    let found = json!([window["name"], window["partition"], window["fromBroker"], window["toBroker"]]);
+    assert_eq!(found, json!(["redrive-a", null, 1, 0]));
+    let metrics = session.read("out/probe.prom");
+    assert!(metrics.contains("redrive_probe_windows_total{group=\"redrive-a\"} 1\n"), "{metrics}");
+    assert!(metrics.contains("redrive_probe_windows_total{transactional_id=\"redrive-c\"} 0\n"), "{metrics}");
+}
+
+#[test]
+fn a_gate_on_named_ids_waits_for_their_coordinators_and_claims_no_more() {
+    let (mock, session) = start(3);
+    mock.state().partitions[1].elect(-1);
+    let gate = format!("probe @ {NAMES} --interval 10ms --stable-for 20ms --wait-for");
+    let mut waiting = session.spawn(&format!("{gate} serving"));
+    waiting
+        .wait_for("no coordinator for 1 id, such as transactional id redrive-c (COORDINATOR_NOT_AVAILABLE)");
+    mock.state().partitions[1].elect(0);
+    let stderr = waiting.finish().expect(0).stderr;
+    assert!(stderr.contains("other ids were not checked") && !stderr.contains("failback"), "{stderr}");
+    session.says(&format!("{gate} in-sync"), 2, "use --wait-for serving");
+    session.says("probe @ --group secret", 3, "coordinator of group secret: add a DESCRIBE ACL");
+}
