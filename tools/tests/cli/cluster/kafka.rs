@@ -2,6 +2,7 @@
 
 mod archives;
 mod groups;
+mod rescue;
 mod restart;
 
 use std::collections::BTreeSet;

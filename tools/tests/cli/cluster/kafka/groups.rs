@@ -21,7 +21,7 @@ use crate::offsets_log::{OffsetsLog, key};
 
 const TOPIC: &str = "__consumer_offsets";
 
-fn now_ms() -> i64 {
+pub(super) fn now_ms() -> i64 {
     UNIX_EPOCH.elapsed().unwrap().as_millis() as i64
 }
 
@@ -32,15 +32,16 @@ fn ask_all<R: Request>(cluster: &Cluster, request: &R, version: i16) -> Vec<R::R
 }
 
 /// Commits the first partitions of `orders`, and waits for the coordinator if necessary.
-pub(crate) fn commit_offsets(cluster: &Cluster, group: &'static str, offsets: &[i64]) {
+pub(crate) fn commit_offsets(cluster: &Cluster, group: &str, offsets: &[i64]) {
     let partition = |(&offset, index)| {
         OffsetCommitRequestPartition::default().with_partition_index(index).with_committed_offset(offset)
     };
     let topic = OffsetCommitRequestTopic::default()
         .with_name(TopicName("orders".into()))
         .with_partitions(offsets.iter().zip(0..).map(partition).collect());
-    let request =
-        OffsetCommitRequest::default().with_group_id(GroupId(group.into())).with_topics(vec![topic]);
+    let request = OffsetCommitRequest::default()
+        .with_group_id(GroupId(group.to_owned().into()))
+        .with_topics(vec![topic]);
     wait_for("a commit", || {
         ask_all(cluster, &request, 8)
             .iter()
@@ -48,13 +49,13 @@ pub(crate) fn commit_offsets(cluster: &Cluster, group: &'static str, offsets: &[
     });
 }
 
-/// The error code and offsets that the only broker reports for a group.
-fn fetch_offsets(cluster: &Cluster, group: &'static str) -> (i16, Vec<i64>) {
-    let group = OffsetFetchRequestGroup::default().with_group_id(GroupId(group.into())).with_topics(None);
-    let found = ask_all(cluster, &OffsetFetchRequest::default().with_groups(vec![group]), 8)
-        .remove(0)
-        .groups
-        .remove(0);
+/// The error code and offsets that a group's coordinator reports, or another broker if none of them is the coordinator.
+pub(super) fn fetch_offsets(cluster: &Cluster, group: &str) -> (i16, Vec<i64>) {
+    let group =
+        OffsetFetchRequestGroup::default().with_group_id(GroupId(group.to_owned().into())).with_topics(None);
+    let responses = ask_all(cluster, &OffsetFetchRequest::default().with_groups(vec![group]), 8);
+    let found =
+        responses.iter().map(|response| &response.groups[0]).min_by_key(|found| found.error_code).unwrap();
     let mut partitions: Vec<_> = found.topics.iter().flat_map(|topic| &topic.partitions).collect();
     partitions.sort_by_key(|partition| partition.partition_index);
     (found.error_code, partitions.iter().map(|partition| partition.committed_offset).collect())
@@ -148,7 +149,7 @@ fn the_runbook_rescues_a_group_whose_coordinator_cannot_load() {
 
     let runbook = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/runbook.md")).unwrap();
     let section =
-        runbook.split("\n## ").find(|section| section.starts_with("Group coordinator cannot load")).unwrap();
+        runbook.split("\n##").find(|section| section.starts_with("# Move a group to a new id")).unwrap();
     for line in section.split("```text\n").skip(1).flat_map(|rest| rest.split("```").next().unwrap().lines())
     {
         println!("$ {line}");
