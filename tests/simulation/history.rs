@@ -369,9 +369,9 @@ impl Settings {
             ("redrive.max.open.files", &["4", "1000", "1000"]),
         ];
         let properties = choices.iter().map(|(property, values)| (*property, *random.pick(values))).collect();
-        let focus = match random.below(10) {
+        let focus = match random.below(20) {
             0 => Focus::Backups,
-            1 => Focus::Truncations,
+            1 | 2 => Focus::Truncations,
             _ => Focus::Everything,
         };
         let mode = match focus {
