@@ -70,7 +70,7 @@ impl ReplayedPartition {
         let end = pin_loaded(&map.stack().whole()?.records, log)?;
         // A successor may be in a segment that is not compacted. It must be durable before the older record is deleted.
         log.sync()?;
-        let cleaned = cleaner.clean_known(log, end, &live, now_ms, pace, &mut |_| {});
+        let cleaned = cleaner.clean_by_positions(log, end, &live, now_ms, pace, &mut |_| {});
         drop(live);
         // A failed pass may have replaced some segments already.
         let reloaded = reload(map, log, end);

@@ -87,7 +87,7 @@ impl ReplayedPartition {
     }
 
     /// The position of each id's newest record, including tombstones, in log order: the input of
-    /// [`Cleaner::clean_known`](crate::compaction::Cleaner::clean_known). Cost: a table scan, a sort, 24 bytes per id,
+    /// [`Cleaner::clean_by_positions`](crate::compaction::Cleaner::clean_by_positions). Cost: a table scan, a sort, 24 bytes per id,
     /// and a read of the multi-record tombstone batches.
     ///
     /// # Errors

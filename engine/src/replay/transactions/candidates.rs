@@ -6,13 +6,13 @@ use std::ops::Range;
 use super::fast_path::{Input, ReadRun, RunResult, Scratch};
 use super::tombstones::ReadTombstones;
 use crate::batch::{Batch, Compression, Record};
-use crate::error::Reason;
 use crate::replay::index::{CandidateList, Extent, Mark, Newest, Side, SideRecord};
 use crate::replay::scan::{
     BatchFailure, Candidates, FastRead, OffsetTracker, Scan, ScanError, SegmentContext, Window,
 };
 use crate::replay::stats::UnknownKind;
-use crate::transaction_log::{Key, Value, decode_utf8};
+use crate::state_record::{self, StateValue};
+use crate::transaction_log::{Key, decode_utf8};
 use crate::types::Offset;
 
 /// Candidates after which they must be applied: more than a default chunk has.
@@ -204,27 +204,23 @@ impl Scan<'_, IdCandidates> {
     /// The id and mark of a record; `None` for an unknown version.
     fn record<'r>(&mut self, record: &Record<'r>) -> Result<Option<(&'r [u8], Mark)>, BatchFailure> {
         let offset = record.offset;
-        let key = record.key.ok_or((Reason::NullKey(offset).into(), None))?;
-        let id = match Key::parse(key) {
-            Ok(Key::TransactionalId(id)) => id,
-            Ok(Key::Unknown { version }) => {
+        let id = match state_record::key(record).map_err(|reason| (reason.into(), None))? {
+            Key::TransactionalId(id) => id,
+            Key::Unknown { version } => {
                 self.note_unknown(offset, UnknownKind::Key(version));
                 return Ok(None);
             }
-            Err(fault) => return Err((Reason::Key { offset, fault }.into(), None)),
         };
-        let Some(value) = record.value else {
-            self.stats.tombstones += 1;
-            return Ok(Some((id, Mark::Tombstone)));
-        };
-        let bad_value = |fault| (ScanError::Corrupt(Reason::Value { offset, fault }), Some(id.to_vec()));
-        match Value::parse(value).map_err(bad_value)? {
-            Value::Known(fields) => {
-                let view = fields.transaction().map_err(bad_value)?;
-                self.stats.odd_values += u64::from(!fields.warnings.is_empty());
-                Ok(Some((id, Mark::State(view.state()))))
+        match state_record::value(record).map_err(|reason| (reason.into(), Some(id.to_vec())))? {
+            StateValue::Tombstone => {
+                self.stats.tombstones += 1;
+                Ok(Some((id, Mark::Tombstone)))
             }
-            Value::Unknown { version } => {
+            StateValue::Known { transaction, fields } => {
+                self.stats.odd_values += u64::from(!fields.warnings.is_empty());
+                Ok(Some((id, Mark::State(transaction.state()))))
+            }
+            StateValue::Unknown { version } => {
                 self.note_unknown(offset, UnknownKind::Value(version));
                 Ok(None)
             }
