@@ -18,7 +18,9 @@ const RECOVERY_STEP: u64 = 4;
 pub(super) fn run(catalog: &Catalog) {
     let context = &catalog.context;
     let settings = &catalog.context.settings;
-    let [mut watched, mut retained, mut checkpointed] = [i64::MIN, i64::MIN, context.now_ms()];
+    let mut watched = i64::MIN;
+    let mut retained = i64::MIN;
+    let mut checkpointed = context.now_ms();
     let mut saved = Vec::new();
     let mut epochs_written = context.now_ms();
     let tick = TICK.min(Duration::from_millis(settings.retention_interval_ms.unsigned_abs()));

@@ -3,5 +3,6 @@
 mod layering;
 mod notice;
 mod shared_scan;
+mod style;
 mod tidy;
 mod wording;

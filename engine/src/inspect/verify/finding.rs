@@ -47,7 +47,6 @@ pub struct Finding {
 
 impl Finding {
     /// Whether a broker is likely to exit at startup because of it, or to take the log directory offline.
-    #[doc(hidden)]
     pub fn stops_startup(&self) -> bool {
         if self.severity == Severity::Note || self.is_repaired_at_start {
             return false;

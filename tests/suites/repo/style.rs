@@ -1,0 +1,132 @@
+//! Rules of style for the engine's code. They read it as rustfmt lays it out.
+
+use std::path::{Path, PathBuf};
+
+use super::tidy::{files, root};
+
+/// The places, as `path:line`, that `find` returns for the engine's files.
+fn offenders(find: impl Fn(&Path, &str) -> Vec<usize>) -> Vec<String> {
+    let engine = root().join("engine");
+    let inside = |(path, text): (PathBuf, String)| Some((path.strip_prefix(&engine).ok()?.to_owned(), text));
+    let sources: Vec<_> = files(&[".rs"]).into_iter().filter_map(inside).collect();
+    assert!(sources.len() > 300, "{} files found", sources.len());
+    let mut places = Vec::new();
+    for (path, text) in sources {
+        places.extend(find(&path, &text).iter().map(|line| format!("{}:{line}", path.display())));
+    }
+    places
+}
+
+/// If `text` starts with a tuple or array of several elements, returns what follows it.
+fn after_list(text: &str) -> Option<&str> {
+    if !text.starts_with(['(', '[']) {
+        return None;
+    }
+    let mut depth = 0;
+    let mut has_comma = false;
+    let mut is_in_string = false;
+    let mut chars = text.char_indices();
+    while let Some((at, c)) = chars.next() {
+        let is_character = text[..at].ends_with('\'') && text[at..].chars().nth(1) == Some('\'');
+        match c {
+            '\\' => _ = chars.next(),
+            _ if is_character && !is_in_string => {}
+            '"' => is_in_string = !is_in_string,
+            _ if is_in_string => {}
+            ',' if depth == 1 => has_comma = true,
+            '(' | '[' | '{' => depth += 1,
+            ')' | ']' | '}' if depth == 1 => return has_comma.then(|| &text[at + 1..]),
+            ')' | ']' | '}' => depth -= 1,
+            _ => {}
+        }
+    }
+    None
+}
+
+/// The lines that build a tuple or array only to take it apart. `let … else` and `if let` test a pattern, and pass.
+fn parallel_bindings(text: &str) -> Vec<usize> {
+    let is_parallel = |statement: &str| {
+        let after_pattern = after_list(statement.trim_start().strip_prefix("let ")?)?;
+        let (_type, value) = after_pattern.split_once('=')?;
+        Some(after_list(value.trim_start())?.starts_with(';'))
+    };
+    let mut found = Vec::new();
+    let mut start = 0;
+    for (line, number) in text.split_inclusive('\n').zip(1..) {
+        if line.trim_start().starts_with("let ") && is_parallel(&text[start..]) == Some(true) {
+            found.push(number);
+        }
+        start += line.len();
+    }
+    found
+}
+
+#[test]
+fn the_engine_binds_one_value_per_line() {
+    let places = offenders(|_, text| parallel_bindings(text));
+    assert!(places.is_empty(), "give each value a `let` of its own: {places:#?}");
+}
+
+#[test]
+fn only_a_list_that_is_taken_apart_at_once_is_a_parallel_binding() {
+    for (statement, is_found) in [
+        ("let (a, b) = (x, y);", true),
+        ("let (mut a, b): (u8, u8) = (f(x, z), y);", true),
+        ("let (a, b) =\n    (\"a \\\" )\", ')');", true),
+        ("let [a, b] = [x, y];", true),
+        ("let (a, b) = f(x, y);", false),
+        ("let (a, b) = (x + y).split(1, 2);", false),
+        ("let [a, b] = [x, y].map(f);", false),
+        ("let (Some(a), Some(b)) = (x, y) else { return };", false),
+        ("let pair = (x, y);", false),
+        ("// let (a, b) = (x, y);", false),
+    ] {
+        let text = format!("fn f() {{\n    {statement}\n}}\n");
+        assert_eq!(parallel_bindings(&text), Vec::from_iter(is_found.then_some(2)), "{statement}");
+    }
+}
+
+/// The lines of the hidden methods that are not deprecated, and of hidden `impl` blocks.
+fn hidden_methods(text: &str) -> Vec<usize> {
+    let mut found = Vec::new();
+    let mut is_hidden = false;
+    let mut is_deprecated = false;
+    let mut is_in_attribute = false;
+    for (line, number) in text.lines().map(str::trim).zip(1..) {
+        if is_in_attribute || line.starts_with("#[") {
+            is_hidden |= line == "#[doc(hidden)]";
+            is_deprecated |= line.starts_with("#[deprecated");
+            is_in_attribute = !line.ends_with(']');
+        } else if !line.starts_with("//") {
+            let is_function = line.split(' ').any(|word| word == "fn");
+            if is_hidden && (line.starts_with("impl") || is_function && !is_deprecated) {
+                found.push(number);
+            }
+            is_hidden = false;
+            is_deprecated = false;
+        }
+    }
+    found
+}
+
+#[test]
+fn a_hidden_method_is_in_internals_or_deprecated() {
+    let is_internal =
+        |path: &Path| path == Path::new("src/internals.rs") || path.starts_with("src/internals");
+    let places = offenders(|path, text| if is_internal(path) { Vec::new() } else { hidden_methods(text) });
+    assert!(places.is_empty(), "document these, move them to `internals`, or deprecate them: {places:#?}");
+}
+
+#[test]
+fn hidden_methods_are_told_from_aliases_and_deprecated_methods() {
+    for (item, lines) in [
+        ("#[doc(hidden)]\n#[inline]\npub const fn f() {}\npub fn g() {}", &[3][..]),
+        ("#[doc(hidden)]\n/// Text.\nfn f(&self);", &[3]),
+        ("#[doc(hidden)]\nimpl A {", &[2]),
+        ("#[deprecated]\nfn f() {}\n#[doc(hidden)]\nfn g() {}", &[4]),
+        ("#[doc(hidden)]\n#[deprecated(\n    note = \"renamed\"\n)]\npub fn f() {}", &[]),
+        ("#[doc(hidden)]\npub use compat::*;", &[]),
+    ] {
+        assert_eq!(hidden_methods(item), lines, "{item}");
+    }
+}
