@@ -5,7 +5,7 @@
 
 use crate::batch::Record;
 use crate::error::Reason;
-use crate::transaction_log::{Key, TransactionView, Value, ValueFields};
+use crate::transaction_log::{Key, TransactionView, Value};
 
 /// The meaning of a record's value.
 pub(crate) enum StateValue<'r> {
@@ -13,8 +13,8 @@ pub(crate) enum StateValue<'r> {
     Tombstone,
     /// A schema version that this release does not know. As in Kafka, a load skips it.
     Unknown { version: i16 },
-    /// The state of the id, and the stored fields that it comes from.
-    Known { transaction: TransactionView<'r>, fields: ValueFields<'r> },
+    /// The state of the id. `is_odd` is set if the value has [warnings](crate::transaction_log::ValueWarnings).
+    Known { transaction: TransactionView<'r>, version: i16, is_odd: bool },
 }
 
 /// Decodes the key, which must not be null.
@@ -32,8 +32,10 @@ pub(crate) fn value<'r>(record: &Record<'r>) -> Result<StateValue<'r>, Reason> {
     let invalid = |fault| Reason::Value { offset: record.offset, fault };
     match Value::parse(value).map_err(invalid)? {
         Value::Unknown { version } => Ok(StateValue::Unknown { version }),
-        Value::Known(fields) => {
-            Ok(StateValue::Known { transaction: fields.transaction().map_err(invalid)?, fields })
-        }
+        Value::Known(fields) => Ok(StateValue::Known {
+            transaction: fields.transaction().map_err(invalid)?,
+            version: fields.version.code(),
+            is_odd: !fields.warnings.is_empty(),
+        }),
     }
 }

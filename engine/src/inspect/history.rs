@@ -114,7 +114,7 @@ impl<'a> IdHistory<'a> {
             let (version, value) = match state_record::value(record).map_err(corrupt)? {
                 StateValue::Tombstone => (None, None),
                 StateValue::Unknown { version } => (Some(version), None),
-                StateValue::Known { transaction, fields } => (Some(fields.version.code()), Some(transaction)),
+                StateValue::Known { transaction, version, .. } => (Some(version), Some(transaction)),
             };
             visit(HistoryRecord { path, position, offset, timestamp, id, version, value })
         })

@@ -211,13 +211,13 @@ impl Scan<'_, IdCandidates> {
                 return Ok(None);
             }
         };
-        match state_record::value(record).map_err(|reason| (reason.into(), Some(id.to_vec())))? {
+        match state_record::value(record).map_err(|reason| (ScanError::Corrupt(reason), Some(id.to_vec())))? {
             StateValue::Tombstone => {
                 self.stats.tombstones += 1;
                 Ok(Some((id, Mark::Tombstone)))
             }
-            StateValue::Known { transaction, fields } => {
-                self.stats.odd_values += u64::from(!fields.warnings.is_empty());
+            StateValue::Known { transaction, is_odd, .. } => {
+                self.stats.odd_values += u64::from(is_odd);
                 Ok(Some((id, Mark::State(transaction.state()))))
             }
             StateValue::Unknown { version } => {
