@@ -65,7 +65,7 @@ impl Cleaner {
             // This runs before every swap.
             let pace = |bytes| if index.is_valid(log) { pace(bytes) } else { ControlFlow::Break(()) };
             let truncations = log.all_truncations()?;
-            match self.clean_known(log, end, &live, now_ms, &pace, &mut |_| {}) {
+            match self.clean_by_positions(log, end, &live, now_ms, &pace, &mut |_| {}) {
                 // A pass by key tolerates truncation of the active segment, and a new log start offset.
                 Err(_) if !index.is_valid(log) || log.all_truncations().ok() != Some(truncations) => {}
                 result => return result,

@@ -174,8 +174,8 @@ impl Log {
                 AppendOrigin::Client => ProducerAppendOrigin::Client,
                 AppendOrigin::Coordinator => ProducerAppendOrigin::Coordinator,
             };
-            let mut analysis = writer.producers.begin_append(origin);
-            let verdict = writer.producers.analyze(
+            let mut analysis = writer.producers.begin_analysis(origin);
+            let verdict = writer.producers.analyze_batch(
                 &mut analysis,
                 &frame,
                 request.verification_guard,
@@ -196,7 +196,7 @@ impl Log {
             writer.facts.push(BatchFacts::of(&frame));
             writer.set_append_epoch(leader_epoch);
             self.write(writer, bytes, Bypass::IfLarge, now_ms, |producers, log_end| {
-                producers.apply(analysis, log_end)
+                producers.apply_analysis(analysis, log_end)
             })?;
             Ok(Some(AppendInfo {
                 first_offset: batch.first_offset,
@@ -270,8 +270,10 @@ impl Log {
             let most = writer.config.segment_bytes;
             return Err(AppendRejection::AppendTooLarge { size: bytes.len(), most }.into());
         }
-        let analysis = writer.producers.begin_append(ProducerAppendOrigin::Coordinator);
-        self.write(writer, bytes, bypass, now_ms, |producers, log_end| producers.apply(analysis, log_end))?;
+        let analysis = writer.producers.begin_analysis(ProducerAppendOrigin::Coordinator);
+        self.write(writer, bytes, bypass, now_ms, |producers, log_end| {
+            producers.apply_analysis(analysis, log_end)
+        })?;
         let info = AppendInfo {
             first_offset,
             last_offset: Offset(batches.next_offset().0 - 1),
@@ -404,7 +406,7 @@ impl Log {
             return Ok(None);
         };
         facts.clear();
-        let mut analysis = producers.begin_append(ProducerAppendOrigin::Replication);
+        let mut analysis = producers.begin_analysis(ProducerAppendOrigin::Replication);
         for batch in &*stored {
             let StoredBatch { position, size, base_offset, last_offset, max_timestamp, leader_epoch } =
                 *batch;
@@ -413,12 +415,12 @@ impl Log {
                 self.check_epoch(epoch)?;
                 let frame = BatchFrame::new(&bytes[position..position + size])
                     .map_err(|fault| AppendRejection::Frame { position, fault })?;
-                producers.analyze(&mut analysis, &frame, None, 0)?;
+                producers.analyze_batch(&mut analysis, &frame, None, 0)?;
             }
         }
         let max_timestamp = stored.iter().map(|batch| batch.max_timestamp).max().unwrap_or(-1);
         self.write(writer, bytes, Bypass::IfLarge, now_ms, |producers, log_end| {
-            producers.apply(analysis, log_end)
+            producers.apply_analysis(analysis, log_end)
         })?;
         Ok(Some(AppendInfo {
             first_offset: first.base_offset,
@@ -568,12 +570,12 @@ impl Log {
             self.append_to(writer.active(), batch, &[facts], Bypass::Never, coalesces)
                 .map_err(|fault| self.append_fault(fault))?;
             // The batches are already validated, so the follower rules suffice.
-            let mut analysis = writer.producers.begin_append(ProducerAppendOrigin::Replication);
+            let mut analysis = writer.producers.begin_analysis(ProducerAppendOrigin::Replication);
             if let Ok(frame) = BatchFrame::new(batch) {
-                writer.producers.analyze(&mut analysis, &frame, None, 0)?;
+                writer.producers.analyze_batch(&mut analysis, &frame, None, 0)?;
             }
             self.publish_append(writer, last_offset.next(), |producers, log_end| {
-                producers.apply(analysis, log_end)
+                producers.apply_analysis(analysis, log_end)
             })?;
             rest = after;
             at += 1;

@@ -135,16 +135,18 @@ impl Log {
                 writer.producers.start_verification(producer_id, 0, epoch, true, now_ms)?
             }
         };
-        let mut analysis = writer.producers.begin_append(ProducerAppendOrigin::Client);
+        let mut analysis = writer.producers.begin_analysis(ProducerAppendOrigin::Client);
         // Such a batch is never retried, so one that looks the same belongs to another transaction.
-        if writer.producers.analyze(&mut analysis, &frame, guard, 0)?.is_some() {
+        if writer.producers.analyze_batch(&mut analysis, &frame, guard, 0)?.is_some() {
             return Err(ProducerRejection::NotVerified { producer_id, offset: frame.base_offset() }.into());
         }
         let facts = BatchFacts::of(&frame);
         writer.facts.clear();
         writer.facts.push(facts);
         writer.set_append_epoch(leader_epoch);
-        self.write(writer, batch, bypass, now_ms, |producers, log_end| producers.apply(analysis, log_end))?;
+        self.write(writer, batch, bypass, now_ms, |producers, log_end| {
+            producers.apply_analysis(analysis, log_end)
+        })?;
         Ok(AppendInfo {
             first_offset: facts.base_offset,
             last_offset: facts.last_offset,

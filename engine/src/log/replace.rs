@@ -44,7 +44,7 @@ impl Log {
         let writer = self.lock();
         let entries = writer.producers.entries();
         let last = entries.map(|entry| {
-            let last_data_offset = entry.last_batch().map(|batch| batch.metadata.last_offset);
+            let last_data_offset = entry.newest_batch().map(|batch| batch.metadata.last_offset);
             (entry.producer_id(), LastRecord { last_data_offset, producer_epoch: entry.producer_epoch() })
         });
         last.collect()

@@ -119,7 +119,7 @@ impl<'a> Snapshots<'a> {
             return None;
         }
         // Replay even with partial state: a contradiction within part of the log is still an error.
-        match self.producers.replay(frame) {
+        match self.producers.replay_batch(frame) {
             Ok(None) => {}
             Ok(completed) => {
                 // Completed transactions need not be tracked.
@@ -328,7 +328,7 @@ impl<'a> Snapshots<'a> {
 /// The entry that the log implies, with the timestamp of an old broker if the stored entry has that.
 fn expected_entry(known: &ProducerStateEntry<'_>, stored: &ProducerEntry) -> ProducerEntry {
     let mut expected = known.to_snapshot();
-    if stored.last_timestamp == known.last_batch().map_or(-1, |batch| batch.timestamp) {
+    if stored.last_timestamp == known.newest_batch().map_or(-1, |batch| batch.timestamp) {
         expected.last_timestamp = stored.last_timestamp;
     }
     expected

@@ -48,7 +48,7 @@ pub(crate) fn rebuild_producers(
     now_ms: i64,
 ) -> Result<ProducerReport, Error> {
     let Writer { directory, producers, newest_snapshot, savepoints, .. } = writer;
-    let reload = producers.begin_reload(&list_snapshots(storage, directory)?, extent.log_start, extent.end);
+    let reload = producers.plan_reload(&list_snapshots(storage, directory)?, extent.log_start, extent.end);
     for offset in &reload.outside {
         remove_snapshot(storage, directory, *offset)?;
     }
@@ -86,7 +86,7 @@ pub(crate) fn producers_at(
     extent: Extent,
     now_ms: i64,
 ) -> Result<(), Error> {
-    let reload = producers.begin_reload(&list_snapshots(storage, directory)?, extent.log_start, extent.end);
+    let reload = producers.plan_reload(&list_snapshots(storage, directory)?, extent.log_start, extent.end);
     load(storage, directory, producers, &reload, extent, now_ms)?;
     forget_cleaned(producers, segments)?;
     let before = segments.partition_point(|segment| segment.base_offset() < extent.end);
@@ -219,7 +219,7 @@ pub(crate) fn observe(
     path: &Path,
     position: u64,
 ) -> Result<Option<CompletedTransaction>, Error> {
-    producers.replay(frame).map_err(|rejection| {
+    producers.replay_batch(frame).map_err(|rejection| {
         Corruption {
             path: path.to_path_buf(),
             offset: frame.base_offset(),
