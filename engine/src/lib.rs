@@ -58,6 +58,8 @@ compile_error!("redrive runs on Linux on x86-64 and aarch64 only");
 // Modules are declared bottom-up: each may use only those declared before it.
 pub mod types;
 
+pub(crate) mod cold;
+
 pub(crate) mod machine;
 
 pub(crate) mod hash;

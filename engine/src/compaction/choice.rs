@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 
 use super::CleaningRange;
+use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::log::{LogConfig, LogOffsets, LogView};
 use crate::types::{Offset, TopicPartition};
@@ -109,7 +110,7 @@ pub(super) struct Turns {
 impl Turns {
     /// Sorts logs into compaction order. `key` returns the partition and dirty ratio.
     pub(super) fn sort<T>(&self, logs: &mut [T], key: impl Fn(&T) -> (&TopicPartition, f64)) {
-        logs.sort_by(|a, b| {
+        logs.cold_sort_by(|a, b| {
             let (a, a_ratio) = key(a);
             let (b, b_ratio) = key(b);
             let is_served = |partition| self.served.contains(partition);

@@ -12,6 +12,7 @@ use super::services::catch_panic;
 use super::shard::Leadership;
 use super::state_machine::CoordinatorError;
 use super::transaction_coordinator::{IDLE, TransactionCoordinator};
+use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::log::Log;
 use crate::replay::Replay;
@@ -100,7 +101,7 @@ impl TransactionCoordinator {
             .all_followed()
             .iter()
             .map(|followed| (followed.partition(), followed.status()))
-            .collect()
+            .cold_collect()
     }
 
     /// Advances every followed log's index to its high watermark, and rebuilds it after a compaction or truncation.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::history::IdHistory;
 use super::inspector::{Inspector, ReplicaRead};
 use super::scan::{Evidence, Scan, Watch, gcd, narrow};
+use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::log_dir::{LogDir, Notice, PartitionDir};
 use crate::machine::memory::memory_limit;
@@ -54,7 +55,7 @@ pub(super) fn partitions_of(metadata: &TransactionMetadata) -> BTreeSet<TopicPar
     let topics = metadata.partitions.iter().flatten();
     topics
         .flat_map(|topic| topic.partition_ids.iter().map(|id| TopicPartition::new(topic.topic_name(), *id)))
-        .collect()
+        .cold_collect()
 }
 
 /// How much of the transaction log to decode.
@@ -106,7 +107,7 @@ impl<'a> Coordinators<'a> {
     ) -> Result<Self, Error> {
         let is_log = |name: &TopicPartition| name.topic == TRANSACTION_STATE_TOPIC;
         let names = inspector.dirs.iter().flat_map(LogDir::partitions).map(|copy| &copy.topic_partition);
-        let names: BTreeSet<_> = names.filter(|name| is_log(name)).collect();
+        let names: BTreeSet<_> = names.filter(|name| is_log(name)).cold_collect();
         let concurrent = names.len().clamp(1, inspector.threads.get());
         let budget = memory_limit().map(|bytes| bytes / concurrent as u64);
         let (reads, notices) = inspector.read_partitions(is_log, |dir, partition| {
@@ -209,7 +210,7 @@ impl<'a> Coordinator<'a> {
                 scan.evidence
             }
         };
-        let topics: BTreeSet<_> = watch.data.keys().map(|name| name.topic.as_bytes()).collect();
+        let topics: BTreeSet<_> = watch.data.keys().map(|name| name.topic.as_bytes()).cold_collect();
         let mut states = Vec::new();
         let mut keep_if_relevant = |entry: EntryRef<'_>| {
             // The load validated every value.

@@ -15,6 +15,7 @@ use super::origin::is_installing_snapshot;
 use super::producers::Producers;
 use super::scan::{Decision, Watch, gcd};
 use super::verify::{Finding, FindingKind, LeftOut, Severity, Verify, VerifyProgress, VerifyReport};
+use crate::cold::{ColdCollect, ColdSort};
 use crate::error::{Error, Reason};
 use crate::log_dir::{LogDir, PartitionDir};
 use crate::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, partition_for};
@@ -177,7 +178,9 @@ impl Inspector {
         if !fits(coordinators.divisor()) {
             check.placement(&self.dirs[0], &coordinators, count, partition_count.is_none());
         }
-        check.findings.sort_by(|a, b| (&a.topic_partition, a.offset).cmp(&(&b.topic_partition, b.offset)));
+        check
+            .findings
+            .cold_sort_by(|a, b| (&a.topic_partition, a.offset).cmp(&(&b.topic_partition, b.offset)));
         Ok((files, Some(check)))
     }
 }
@@ -194,7 +197,8 @@ fn may_be_lag(open: &Diagnosis, producers: &Producers<'_>, stopped_ms: i64) -> b
 /// The completed decisions whose markers are missing. The producer state suggests them, and the logs confirm them.
 fn without_marker(watch: &Watch<'_>, coordinator: &Coordinator<'_>) -> BTreeMap<Offset, Decision> {
     let mut decisions = coordinator.evidence.skipped.clone();
-    let names: BTreeSet<_> = coordinator.evidence.skipped.values().flat_map(|one| &one.partitions).collect();
+    let names: BTreeSet<_> =
+        coordinator.evidence.skipped.values().flat_map(|one| &one.partitions).cold_collect();
     for name in names {
         let Producers { dir, partition, .. } = watch.data[name];
         let Ok(log) = dir.open_log(partition).map(|log| log.completions()) else { continue };

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::inspector::ReplicaRead;
 use crate::batch::FrameError;
+use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::log::{LogOffsets, LogRecovery};
 use crate::log_dir::{LogCopy, LogDir, PartitionDir};
@@ -40,7 +41,7 @@ impl<'a> Producers<'a> {
         let markers: BTreeMap<_, _> = (state.iter().flat_map(|state| state.entries()))
             .filter(|entry| entry.coordinator_epoch() >= 0 && entry.current_txn_first_offset().is_none())
             .map(|entry| (entry.producer_id(), (entry.producer_epoch(), entry.last_timestamp())))
-            .collect();
+            .cold_collect();
         let newest_marker_ms = markers.values().map(|(_, timestamp)| *timestamp).max();
         let offsets = copy.log.offsets();
         let open = copy.log.ongoing_transactions();

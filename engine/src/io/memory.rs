@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 use super::storage::not_written;
 use super::{Cache, Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile};
+use crate::cold::ColdCollect;
 use crate::machine::mapping::borrowed_bytes;
 
 /// A fault to inject into a file of a [`MemoryStorage`].
@@ -336,9 +337,10 @@ impl Storage for MemoryStorage {
         }
         let moved = |path: &Path| path.strip_prefix(from).map(|rest| to.join(rest)).ok();
         let files = std::mem::take(&mut state.files);
-        state.files = files.into_iter().map(|(path, inode)| (moved(&path).unwrap_or(path), inode)).collect();
+        state.files =
+            files.into_iter().map(|(path, inode)| (moved(&path).unwrap_or(path), inode)).cold_collect();
         let directories = std::mem::take(&mut state.directories);
-        state.directories = directories.into_iter().map(|path| moved(&path).unwrap_or(path)).collect();
+        state.directories = directories.into_iter().map(|path| moved(&path).unwrap_or(path)).cold_collect();
         Ok(())
     }
 

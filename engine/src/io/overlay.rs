@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use super::storage::{copy_pieces, not_regular, not_written, read_full_at};
 use super::{Entry, EntryKind, FileChanged, FileId, FileLock, Region, Storage, StorageFile, WritableFile};
+use crate::cold::ColdCollect;
 use crate::machine::mapping::borrowed_bytes;
 
 /// A storage that keeps all changes to a base storage in memory, for dry runs.
@@ -297,7 +298,7 @@ impl Changes {
             .take_while(|(path, _)| path.starts_with(directory))
             .filter(|(path, _)| path.parent() == Some(directory))
             .filter_map(|(path, node)| Some((path.file_name()?, node)))
-            .collect()
+            .cold_collect()
     }
 
     fn forget_below(&mut self, directory: &Path) {

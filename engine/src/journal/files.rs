@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::format::{FrameBuilder, HEADER_BYTES, Header, Origin, Salt};
+use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::{read_full_at, remove_if_there};
 use crate::io::{EntryKind, Storage, WritableFile};
@@ -75,7 +76,7 @@ impl JournalFiles {
                 None => {}
             }
         }
-        numbers.sort_unstable();
+        numbers.cold_sort();
         let storage = Arc::clone(storage);
         Ok(Self { storage, directory: directory.to_owned(), numbers, number_min, witnessed: None })
     }

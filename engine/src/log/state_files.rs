@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::epochs::LeaderEpochFileCache;
 use super::leader_epoch_file::LeaderEpochCheckpoint;
+use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::{read_small, remove_if_there, replace_file};
 use crate::io::{EntryKind, FileChanged, SYNC_FAILED, Storage};
@@ -144,6 +145,6 @@ pub(super) fn list_snapshots(storage: &dyn Storage, directory: &Path) -> Result<
         .filter(|name| name.kind == SegmentFileKind::Snapshot && name.state == SegmentFileState::Live)
         .map(|name| name.offset)
         .collect();
-    offsets.sort_unstable();
+    offsets.cold_sort();
     Ok(offsets)
 }

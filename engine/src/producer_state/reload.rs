@@ -14,6 +14,7 @@
 use std::collections::BTreeSet;
 
 use super::ProducerStateManager;
+use crate::cold::{ColdCollect, ColdSort};
 use crate::types::Offset;
 
 /// A plan for rebuilding producer state up to an offset.
@@ -70,7 +71,7 @@ impl ProducerStateManager {
         self.truncate_fully_and_start_at(log_start);
         let is_outside = |offset: &Offset| *offset > end || *offset <= log_start;
         let (outside, mut candidates): (Vec<_>, Vec<_>) = snapshots.iter().copied().partition(is_outside);
-        candidates.sort_unstable_by(|one, other| other.cmp(one));
+        candidates.cold_sort_by(|one, other| other.cmp(one));
         Reload { outside, candidates, log_start, end }
     }
 
@@ -83,7 +84,7 @@ impl ProducerStateManager {
 /// Returns the snapshots to delete when a log is opened (`removeStraySnapshots`). Keeps those at a segment's
 /// base offset, and the newest one past the last base offset, which was written on close.
 pub fn stray_snapshots(snapshots: &[Offset], segment_bases: &[Offset]) -> Vec<Offset> {
-    let bases: BTreeSet<_> = segment_bases.iter().collect();
+    let bases: BTreeSet<_> = segment_bases.iter().cold_collect();
     let is_stray = |offset: &&Offset| !bases.contains(offset);
     let largest_base = bases.last().copied();
     let kept = snapshots.iter().filter(is_stray).max().filter(|&largest| Some(largest) >= largest_base);

@@ -15,6 +15,7 @@ use super::replayed_partition::Identity;
 use super::scan::{Budget, Cancel, Context, Mappings, ScanConfig, Totals};
 use super::scheduler::{Published, Scheduler};
 use super::threads::{for_each_on_pool, map_on_threads, with_pool};
+use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::hash::IdHasher;
 
@@ -96,7 +97,7 @@ pub(super) fn execute<K: LogKind>(
 
     let Collector { mut published, elapsed, .. } = collector;
     debug_assert_eq!(published.len(), plan.jobs.len(), "each job has one outcome");
-    published.sort_unstable_by_key(|published| plan.jobs[published.job].topic_partition.partition);
+    published.cold_sort_by_key(|published| plan.jobs[published.job].topic_partition.partition);
     let outcomes = published.into_iter().map(|published| published.outcome).collect();
     Ok(Executed { outcomes, elapsed, peak_map_bytes: context.budget.peak() })
 }

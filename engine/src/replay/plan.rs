@@ -9,6 +9,7 @@ use super::query::OpenLog;
 use super::scan::{Cancel, IoChoice, IoUsed, io_mode};
 use super::settings::{Order, Settings};
 use super::threads::map_on_threads;
+use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::{Cache, Storage};
 use crate::log::{LogListing, SegmentInfo};
@@ -110,7 +111,7 @@ fn list_partitions<'a>(
     let found: Vec<_> = cluster.partitions().filter(is_wanted).collect();
     let mut missing = requested.cloned().unwrap_or_default();
     missing.retain(|number| !found.iter().any(|name| name.partition == *number));
-    missing.sort_unstable();
+    missing.cold_sort();
     if found.is_empty() || !missing.is_empty() {
         let paths = settings.paths.clone();
         return Err(Error::NoPartitions { topic: topic.to_owned(), partitions: missing, paths });
@@ -149,7 +150,7 @@ fn resume(settings: &Settings, job: &mut Job<'_>, cancel: &Cancel) {
 
 /// Puts the jobs in the order in which they are to start. Ties go by partition number.
 fn sort(jobs: &mut [Job<'_>], settings: &Settings) {
-    jobs.sort_unstable_by_key(|job| {
+    jobs.cold_sort_by_key(|job| {
         let number = job.topic_partition.partition;
         let rank = match (settings.order, &settings.partitions) {
             (Order::LargestFirst, _) => u64::MAX - job.bytes(),

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::name::{SegmentFileKind, SegmentFileName, SegmentFileState};
+use crate::cold::ColdCollect;
 use crate::io::{Cache, DirectFile, Entry, EntryKind, FileChanged, FileId, Region, Storage, StorageFile};
 
 /// A read-only [`Storage`] that shows one directory as it was listed, and passes other paths through.
@@ -57,12 +58,13 @@ impl Listing {
             let is_sealed = name.is_part_of_log() && Some(name.offset) != active;
             Some(((name.offset, name.kind, name.state.suffix()), is_sealed.then_some(entry.kind)))
         };
-        let outlines = |entries: &[Entry]| entries.iter().filter_map(outline).collect::<BTreeMap<_, _>>();
+        let outlines =
+            |entries: &[Entry]| entries.iter().filter_map(outline).cold_collect::<BTreeMap<_, _>>();
         let is_sealed = |name: &OsStr| logs.get(name).is_some_and(|log| !log.is_active);
         if outlines(entries) != outlines(&storage.list_some_lengths(directory, &is_sealed)?) {
             return Err(FileChanged::error());
         }
-        let entries = entries.iter().map(|entry| (entry.name.clone(), entry.kind)).collect();
+        let entries = entries.iter().map(|entry| (entry.name.clone(), entry.kind)).cold_collect();
         Ok(Self { storage, directory: directory.to_path_buf(), entries, logs })
     }
 

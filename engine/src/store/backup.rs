@@ -17,6 +17,7 @@ use super::error::{Result, StoreError};
 use super::recovery::create_directory;
 use super::services::PRODUCER_IDS;
 use super::store::Store;
+use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::io::storage::{read_small, replace_file};
 use crate::io::{Entry, EntryKind, FileCache, Storage};
@@ -144,7 +145,7 @@ impl Store {
         checkpoint(HIGH_WATERMARKS, |source| Some(source.view.offsets().log_end_offset))?;
         checkpoint(CLEANER_OFFSETS, |source| source.first_dirty)?;
 
-        let logs = BTreeMap::from_iter(sources.iter().map(|source| (source.name(), &source.log)));
+        let logs = sources.iter().map(|source| (source.name(), &source.log)).cold_collect::<BTreeMap<_, _>>();
         let options = OpenOptions {
             threads: context.settings.recovery_threads,
             config: &|name| logs.get(name).map(|log| log.config()).unwrap_or_default(),

@@ -11,6 +11,7 @@ use super::partition::{Ack, Partition};
 use super::requests::Requests;
 use super::services::write_markers;
 use crate::batch::BatchFrame;
+use crate::cold::ColdSort;
 use crate::coordinator::{
     CoordinatorError, InitProducerIdRequest, Listing, PartitionSet, ProducerIdAndEpoch,
     TransactionCoordinator, TransactionFilter, TransactionStateMachine, TransactionVersion,
@@ -59,7 +60,7 @@ impl Broker {
     /// Returns all partitions. Those of `__transaction_state` come last, which is the best order for elections.
     pub fn partitions(&self) -> Vec<Partition> {
         let mut partitions = self.engine.catalog().partitions();
-        partitions.sort_by_key(Partition::is_state);
+        partitions.cold_sort_by_key(Partition::is_state);
         partitions
     }
 

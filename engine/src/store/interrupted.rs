@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use super::change_file::{self, Action, Change};
 use super::config_file::ConfigFile;
 use crate::batch::LOG_OVERHEAD;
+use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::{read_full_at, read_small, remove_if_there};
 use crate::io::{EntryKind, Storage};
@@ -67,7 +68,7 @@ impl Interrupted {
             }
         }
         // A creation can fail on a full disk, and its topic be deleted next.
-        found.partitions.sort();
+        found.partitions.cold_sort();
         found.partitions.dedup();
         Ok(found)
     }

@@ -10,6 +10,7 @@ use super::value::{
     CLIENT_TRANSACTION_VERSION_DEFAULT, NO_EPOCH, TAG_CLIENT_TRANSACTION_VERSION, TAG_NEXT_PRODUCER_EPOCH,
     TAG_NEXT_PRODUCER_ID, TAG_PREVIOUS_PRODUCER_ID, TransactionView, UNKNOWN_TAGS_FROM,
 };
+use crate::cold::ColdSort;
 use crate::types::ProducerId;
 use std::borrow::Cow;
 
@@ -258,7 +259,7 @@ fn write_tagged_fields(
     out: &mut Vec<u8>,
 ) -> Result<(), EncodeError> {
     let mut sorted: Vec<(u32, &[u8])> = unknown.iter().map(|field| (field.tag, &field.data[..])).collect();
-    sorted.sort_by_key(|&(tag, _)| tag);
+    sorted.cold_sort_by_key(|&(tag, _)| tag);
     if let Some(&(tag, _)) = sorted.first().filter(|&&(tag, _)| tag < unknown_from) {
         return Err(EncodeError::Tag(tag));
     }

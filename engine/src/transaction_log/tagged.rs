@@ -2,6 +2,7 @@
 
 use super::reader::Reader;
 use super::schema::ValueError;
+use crate::cold::ColdSort;
 
 /// A tagged field, borrowed from its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +40,7 @@ impl<'a> TaggedFields<'a> {
         let mut fields: Vec<_> =
             self.map(|field| TaggedField { tag: field.tag, data: field.data.to_vec() }).collect();
         // A stable sort leaves repeated tags in stored order, so the last one is the one to keep.
-        fields.sort_by_key(|field| field.tag);
+        fields.cold_sort_by_key(|field| field.tag);
         fields.dedup_by(|later, earlier| {
             let same = later.tag == earlier.tag;
             if same {
@@ -102,6 +103,6 @@ pub(super) fn read_tagged_fields<'a>(
 #[cold]
 fn has_repeated_tag(section: TaggedFields<'_>) -> bool {
     let mut tags: Vec<u32> = TaggedFields { unknown_from: 0, ..section }.map(|field| field.tag).collect();
-    tags.sort_unstable();
+    tags.cold_sort();
     tags.windows(2).any(|pair| pair[0] == pair[1])
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use redrive::internals::ColdCollect;
 
 use super::client::{Broker, Client};
 use super::error::ClusterError;
@@ -41,7 +42,7 @@ impl Topology {
     /// Asks each live broker for its own configuration, which needs DESCRIBE_CONFIGS on the cluster. By node id.
     pub(crate) fn broker_configs(&self, client: &Client) -> BTreeMap<i32, Result<Configs, Unknown>> {
         let read = |id: i32, address| describe(&mut client.broker(address), BROKER_RESOURCE, id.to_string());
-        self.brokers.iter().map(|(&id, address)| (id, read(id, address))).collect()
+        self.brokers.iter().map(|(&id, address)| (id, read(id, address))).cold_collect()
     }
 }
 
@@ -60,5 +61,5 @@ fn describe(broker: &mut Broker<'_>, resource_type: i8, name: String) -> Result<
     }
     ClusterError::check(result.error_code).map_err(failed)?;
     let configs = result.configs.into_iter();
-    Ok(configs.filter_map(|config| Some((config.name.to_string(), config.value?.to_string()))).collect())
+    Ok(configs.filter_map(|config| Some((config.name.to_string(), config.value?.to_string()))).cold_collect())
 }

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use redrive::internals::java_properties;
+use redrive::internals::{ColdCollect, java_properties};
 
 use crate::output::text::counted;
 
@@ -37,7 +37,7 @@ impl Properties {
             return Err("this is a binary or UTF-16 file; pass client properties in ASCII".to_owned());
         }
         let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
-        let mut values: BTreeMap<_, _> = java_properties(bytes).into_iter().collect();
+        let mut values: BTreeMap<_, _> = java_properties(bytes).into_iter().cold_collect();
         let has = |keys: &[&str]| values.keys().any(|key| keys.iter().any(|known| key.starts_with(known)));
         let is_librdkafka = has(&LIBRDKAFKA_KEYS) && !has(&JAVA_KEYS);
         if is_librdkafka {

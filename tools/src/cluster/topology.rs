@@ -6,6 +6,7 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
 use kafka_protocol::messages::{MetadataRequest, MetadataResponse, TopicName};
+use redrive::internals::{ColdCollect, ColdSort};
 use redrive::log_dir::files::Uuid;
 
 use super::client::{Broker, Client};
@@ -70,7 +71,7 @@ pub(crate) fn broker_addresses(metadata: &MetadataResponse) -> BTreeMap<i32, Str
         true => (broker.node_id.0, format!("[{}]:{}", broker.host, broker.port)),
         false => (broker.node_id.0, format!("{}:{}", broker.host, broker.port)),
     });
-    addresses.collect()
+    addresses.cold_collect()
 }
 
 /// Sends a request of the kind that a command needs for a coordinator, and returns its error code. Any broker will do,
@@ -225,7 +226,7 @@ fn take_topic(
     }
     ClusterError::check(topic.error_code).map_err(|error| error.map(|text| format!("{name}: {text}")))?;
     let mut partitions = std::mem::take(&mut topic.partitions);
-    partitions.sort_by_key(|partition| partition.partition_index);
+    partitions.cold_sort_by_key(|partition| partition.partition_index);
     let is_numbered = partitions.iter().zip(0..).all(|(partition, index)| partition.partition_index == index);
     if !is_numbered
         || !(1..=PARTITIONS_MAX).contains(&partitions.len())

@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 
+use redrive::internals::ColdSort;
 use redrive::producer_state::{ProducerStateEntry, ProducerStateManager};
 use serde::Serialize;
 
@@ -78,7 +79,7 @@ pub fn run(args: &DescribeProducersArgs, console: &mut Console) -> Result<Status
 fn producers(state: &ProducerStateManager, only_open: bool) -> Vec<ProducerJson> {
     let wanted = state.entries().filter(|entry| !only_open || entry.current_txn_first_offset().is_some());
     let mut producers: Vec<_> = wanted.map(ProducerJson::from).collect();
-    producers.sort_unstable_by_key(|producer| producer.producer_id);
+    producers.cold_sort_by_key(|producer| producer.producer_id);
     producers
 }
 

@@ -10,6 +10,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use redrive::internals::ColdCollect;
 use redrive::replay::{self, Cancel, Observer as _};
 use redrive::transaction_log::TransactionState;
 use serde::Serialize;
@@ -476,7 +477,7 @@ impl CountsJson {
             gaps: part.gaps,
             gap_offsets: part.gap_offsets,
             live_bytes: coordinator.choose(Some(part.live_bytes), None),
-            by_state: coordinator.choose(Some(by_state.collect()), None),
+            by_state: coordinator.choose(Some(by_state.cold_collect()), None),
         }
     }
 }

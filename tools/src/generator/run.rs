@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use redrive::internals::parallel_map;
+use redrive::internals::{ColdSort, parallel_map};
 use redrive::producer_state::ProducerEntry;
 
 use super::error::GenerateError;
@@ -96,7 +96,7 @@ pub(super) fn write_all(
     let (plan, meter) = (workload.layout(), Meter::default());
     let started = Instant::now();
     let mut order: Vec<usize> = (0..destinations.len()).collect();
-    order.sort_by_key(|&partition| std::cmp::Reverse(assignment.partitions[partition].len()));
+    order.cold_sort_by_key(|&partition| std::cmp::Reverse(assignment.partitions[partition].len()));
     let progress = || Progress {
         bytes: meter.bytes.load(Ordering::Relaxed),
         bytes_total: plan.bytes.max(meter.bytes.load(Ordering::Relaxed)),
@@ -124,13 +124,13 @@ pub(super) fn write_all(
     let mut results =
         parallel_map(&order, plan.threads, report, |&n| write(n).inspect_err(|_| meter.stop()))?;
     // A failure cancels the other partitions, and is the error to return.
-    results.sort_by_key(|result| matches!(result, Err(GenerateError::Cancelled)));
+    results.cold_sort_by_key(|result| matches!(result, Err(GenerateError::Cancelled)));
     let mut written = results.into_iter().collect::<Result<Vec<_>, _>>()?;
     meter.check()?;
     let end = Progress { bytes_total: meter.bytes.load(Ordering::Relaxed), ..progress() };
     if observer.progress(&end).is_break() {
         return Err(GenerateError::Cancelled);
     }
-    written.sort_by_key(|written| written.summary.partition);
+    written.cold_sort_by_key(|written| written.summary.partition);
     Ok(written)
 }

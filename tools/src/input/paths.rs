@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use redrive::internals::{java_properties, read_small};
+use redrive::internals::{ColdSort, java_properties, read_small};
 use redrive::io::FileSystem;
 use redrive::log_dir::files::layout::{CLEAN_SHUTDOWN, LEADER_EPOCHS, META_PROPERTIES, PARTITION_METADATA};
 use redrive::log_dir::{DirectoryName, JournalStatus, LogDir};
@@ -298,7 +298,7 @@ fn has_partition_name(path: &Path) -> bool {
 
 fn children(path: &Path) -> io::Result<Vec<PathBuf>> {
     let mut children = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-    children.sort();
+    children.cold_sort();
     Ok(children)
 }
 

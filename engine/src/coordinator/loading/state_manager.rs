@@ -11,6 +11,7 @@ use super::election::{Election, LoadState, Partition, StateManagerConfig};
 use super::followed_log::FollowedLog;
 use super::held::{HeldRequest, HoldQueue};
 use super::metrics::Windows;
+use crate::cold::ColdCollect;
 use crate::coordinator::producer_ids::ProducerIds;
 use crate::coordinator::shard::Shard;
 use crate::coordinator::state_machine::{CoordinatorError, transactional_id};
@@ -278,7 +279,12 @@ impl TransactionStateManager {
 
     /// Returns the shard or error of every partition that this broker leads.
     pub fn partitions(&self) -> BTreeMap<i32, Result<Arc<Shard>, CoordinatorError>> {
-        self.partitions.lock().led.iter().map(|(number, partition)| (*number, partition.shard())).collect()
+        self.partitions
+            .lock()
+            .led
+            .iter()
+            .map(|(number, partition)| (*number, partition.shard()))
+            .cold_collect()
     }
 
     /// The partitions that are served, by number.
@@ -287,7 +293,7 @@ impl TransactionStateManager {
             LoadState::Served(shard) => Some((*number, Arc::clone(shard))),
             _ => None,
         };
-        self.partitions.lock().led.iter().filter_map(shard).collect()
+        self.partitions.lock().led.iter().filter_map(shard).cold_collect()
     }
 
     /// Returns the partitions whose load or log has failed, with the reasons. Reopen a failed log and pass it to
@@ -295,7 +301,7 @@ impl TransactionStateManager {
     pub fn refused(&self) -> BTreeMap<i32, String> {
         let partitions = self.partitions.lock();
         let refused = partitions.led.iter().filter_map(|(number, known)| Some((*number, known.refusal()?)));
-        refused.collect()
+        refused.cold_collect()
     }
 
     /// Returns the number of held requests.
@@ -308,6 +314,6 @@ impl TransactionStateManager {
         let partitions = self.partitions.lock();
         let open = partitions.led.iter();
         let open = open.filter_map(|(number, partition)| Some((*number, partition.open_window()?)));
-        Windows { open: open.collect(), held: self.hold_queue.waited(), ..partitions.windows.clone() }
+        Windows { open: open.cold_collect(), held: self.hold_queue.waited(), ..partitions.windows.clone() }
     }
 }

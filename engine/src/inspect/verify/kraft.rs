@@ -7,6 +7,7 @@ use super::finding::{FindingKind, Severity};
 use super::report::{Findings, Location};
 use super::walk::kind_of;
 use crate::batch::{Decompressor, Limits};
+use crate::cold::ColdCollect;
 use crate::error::{Error, Reason};
 use crate::inspect::assignment::{METADATA_LOG, check_metadata_record, snapshot_id};
 use crate::inspect::history::{corrupt, each_batch};
@@ -44,7 +45,7 @@ pub(super) fn check_metadata_log(
     findings: &mut Findings,
 ) {
     let id = |path: &Path| snapshot_id(path.file_name()?.to_str()?);
-    let snapshots: BTreeMap<_, _> = files.iter().filter_map(|path| Some((id(path)?, path))).collect();
+    let snapshots: BTreeMap<_, _> = files.iter().filter_map(|path| Some((id(path)?, path))).cold_collect();
     let latest = snapshots.keys().next_back().copied();
     for (&id, path) in &snapshots {
         // Only the latest snapshot is loaded.

@@ -13,6 +13,7 @@ use super::report::{Findings, Location, PartitionReport, VerifyCounts};
 use super::root::RootOffsets;
 use super::snapshots::Snapshots;
 use super::walk::{LogWalk, SegmentFacts, Shared, kind_of};
+use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::inspect::assignment::METADATA_LOG;
 use crate::inspect::inspector::RETRY_PAUSES;
@@ -204,7 +205,7 @@ fn names(storage: &dyn Storage, directory: &Path, notices: &[Notice], findings: 
             _ => {}
         }
     }
-    files.sort_by_key(|(name, _)| (name.offset, name.kind));
+    files.cold_sort_by_key(|(name, _)| (name.offset, name.kind));
     let logs: HashSet<Offset> = files
         .iter()
         .filter(|(name, _)| name.kind == SegmentFileKind::Log)

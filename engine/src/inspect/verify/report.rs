@@ -2,6 +2,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use super::finding::{Finding, FindingKind, Severity};
+use crate::cold::ColdSort;
 use crate::error::MissingRecords;
 use crate::io::FileChanged;
 use crate::types::{Offset, TopicPartition};
@@ -251,13 +252,13 @@ impl Findings {
     pub(super) fn finish(self) -> (Vec<Finding>, Vec<LeftOut>) {
         let Self { mut kept, files, .. } = self;
         // A stable sort keeps findings at one position in discovery order.
-        kept.sort_by(|a, b| (&a.path, a.position).cmp(&(&b.path, b.position)));
+        kept.cold_sort_by(|a, b| (&a.path, a.position).cmp(&(&b.path, b.position)));
         let mut left_out: Vec<LeftOut> = files
             .into_iter()
             .filter(|(_, tally)| tally.errors + tally.notes > 0)
             .map(|(path, Tally { errors, notes, .. })| LeftOut { path, errors, notes })
             .collect();
-        left_out.sort_by(|a, b| a.path.cmp(&b.path));
+        left_out.cold_sort_by(|a, b| a.path.cmp(&b.path));
         (kept, left_out)
     }
 }

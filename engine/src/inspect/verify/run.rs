@@ -14,6 +14,7 @@ use super::report::{Findings, Location, PartitionReport, VerifyReport};
 use super::root::RootOffsets;
 use super::walk::Shared;
 use crate::batch::Limits;
+use crate::cold::{ColdCollect, ColdSort};
 use crate::error::Error;
 use crate::inspect::assignment::{Assignments, METADATA_LOG};
 use crate::inspect::origin::Origin;
@@ -86,7 +87,7 @@ impl Verify {
                 ));
             }
         }
-        partitions.sort_by(|(_, a), (_, b)| a.cmp(b));
+        partitions.cold_sort_by(|(_, a), (_, b)| a.cmp(b));
         partitions.dedup_by(|(_, a), (_, b)| a.path == b.path);
         let threads = thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN);
         Self { limits: Limits::default(), dirs, partitions, is_filtered: false, threads }
@@ -195,7 +196,7 @@ impl Verify {
         if cancel.load(Ordering::Relaxed) {
             return Err(Error::Cancelled);
         }
-        reports.sort_by(|a, b| (&a.topic_partition, &a.path).cmp(&(&b.topic_partition, &b.path)));
+        reports.cold_sort_by(|a, b| (&a.topic_partition, &a.path).cmp(&(&b.topic_partition, &b.path)));
         for replicas in reports.chunk_by_mut(|a, b| a.topic_partition == b.topic_partition) {
             compare_replicas(&cluster, &roots, replicas, &mut findings);
         }
@@ -203,7 +204,7 @@ impl Verify {
         let is_moving = self.dirs.iter().any(LogDir::is_held);
         let report = VerifyReport { partitions: reports, findings, left_out, is_moving };
         tracing::info!(bytes = bytes_total, errors = report.errors(), elapsed = ?began.elapsed(), "verified log directories");
-        Ok((report, scans.into_iter().flatten().collect()))
+        Ok((report, scans.into_iter().flatten().cold_collect()))
     }
 
     /// The partition count of `__consumer_offsets`. It can only grow, so the highest that any node knows is the newest.
@@ -213,7 +214,7 @@ impl Verify {
         let topic_id =
             partitions.find_map(|(dir, partition)| Assignments::topic_id(&self.dirs[*dir], partition))?;
         // Several partition directories of one log directory share its metadata log.
-        let roots: BTreeMap<_, _> = self.dirs.iter().map(|dir| (dir.root(), dir)).collect();
+        let roots: BTreeMap<_, _> = self.dirs.iter().map(|dir| (dir.root(), dir)).cold_collect();
         roots.values().filter_map(|dir| Assignments::read(dir).ok()??.partition_count(topic_id)).max()
     }
 
@@ -260,7 +261,7 @@ impl Verify {
                 (bytes, number)
             })
             .collect();
-        sized.sort_by_key(|&(bytes, number)| (std::cmp::Reverse(bytes), number));
+        sized.cold_sort_by_key(|&(bytes, number)| (std::cmp::Reverse(bytes), number));
         (sized.iter().map(|&(_, number)| number).collect(), sized.iter().map(|&(bytes, _)| bytes).sum())
     }
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::remove_if_there;
 use crate::io::{EntryKind, Storage};
@@ -47,7 +48,7 @@ pub(crate) fn tidy_up(
         }
     }
     // Logs first, so that an interruption never leaves a new index without its log.
-    swaps.sort_by_key(|name| (name.kind != SegmentFileKind::Log, name.offset));
+    swaps.cold_sort_by_key(|name| (name.kind != SegmentFileKind::Log, name.offset));
     for swap in &swaps {
         let live = SegmentFileName { state: Live, ..*swap };
         let from = directory.join(swap.to_string());

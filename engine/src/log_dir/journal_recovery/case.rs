@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use super::comparison::{Comparison, ExistingBytes, Patch, Scan, is_recreated};
+use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::journal::{Contents, StoredJournal};
 use crate::log_dir::view::LogDir;
@@ -227,7 +228,7 @@ impl<'a> Logs<'a> {
         let partitions: HashMap<_, _> =
             dir.partitions().iter().map(|one| (&one.topic_partition, one)).collect();
         let mut listed = Vec::from_iter(contents.logs.values());
-        listed.sort_by_key(|expected| &expected.entry.partition);
+        listed.cold_sort_by_key(|expected| &expected.entry.partition);
         let mut logs = Self::default();
         for expected in listed {
             let name = &expected.entry.partition;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use super::case::{Findings, examine};
 use super::comparison::{Patch, Scan};
+use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::io::storage::remove_if_there;
@@ -60,7 +61,7 @@ impl LogDir {
         let whole = Self::open_root_for_writing(Arc::clone(self.storage()), self.root())?;
         let recovery = JournalRecovery::plan(&whole, true)?;
         let mut unapplied: Vec<_> = recovery.missing().map(|patch| patch.partition.clone()).collect();
-        unapplied.sort();
+        unapplied.cold_sort();
         Ok(match recovery.findings.refusal {
             Some(error) => JournalStatus::Inconsistent(error),
             None if unapplied.is_empty() => JournalStatus::Complete,

@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
+use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::remove_if_there;
 use crate::io::{EntryKind, Storage};
@@ -56,7 +57,7 @@ pub(super) fn is_immovable(error: &Error) -> bool {
 pub(super) fn remove_in_place(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
     // The segments must be gone before the witness of the deletion, or recovery would keep what is left of them.
     let mut entries = storage.list(path).map_err(Error::io("list", path))?;
-    entries.sort_by(|one, other| one.name.cmp(&other.name));
+    entries.cold_sort_by(|one, other| one.name.cmp(&other.name));
     for entry in entries {
         let file = path.join(&entry.name);
         if file.extension().is_some_and(|extension| extension == "log") {
@@ -77,7 +78,7 @@ pub(crate) fn remove_tree(storage: &dyn Storage, directory: &Path) -> Result<boo
     let is_in_use = |kind| matches!(kind, ErrorKind::DirectoryNotEmpty | ErrorKind::ResourceBusy);
     let mut entries = storage.list(directory).map_err(Error::io("list", directory))?;
     // The oldest segments are removed first, as in retention, and the topic id after all of them.
-    entries.sort_by(|one, other| one.name.cmp(&other.name));
+    entries.cold_sort_by(|one, other| one.name.cmp(&other.name));
     for entry in entries {
         let path = directory.join(&entry.name);
         if entry.kind == EntryKind::Directory {

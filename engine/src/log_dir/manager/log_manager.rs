@@ -13,6 +13,7 @@ use parking_lot::{Mutex, ReentrantMutex, RwLock};
 use rayon::prelude::*;
 
 use super::directories::create_directory;
+use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::io::storage::{read_small, remove_if_there, replace_file};
 use crate::io::{FileLock, Storage};
@@ -677,7 +678,7 @@ fn recover_inactive(
 fn read_checkpoint(storage: &dyn Storage, path: &Path) -> Result<BTreeMap<TopicPartition, Offset>, Error> {
     match read_small(storage, path, CHECKPOINT_BYTES_MAX) {
         Ok(bytes) => match OffsetCheckpoint::parse(&bytes) {
-            Ok(checkpoint) => Ok(checkpoint.entries.into_iter().collect()),
+            Ok(checkpoint) => Ok(checkpoint.entries.into_iter().cold_collect()),
             Err(fault) => Err(Error::Checkpoint { path: path.to_path_buf(), reason: fault.to_string() }),
         },
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(BTreeMap::new()),

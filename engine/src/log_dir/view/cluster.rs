@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use super::log_dir::{LogDir, Notice, NoticeKind, PartitionDir};
 use super::segments::SegmentEnd;
+use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::log::LeaderEpochEntry;
 use crate::log_dir::files::PartitionMetadata;
@@ -88,7 +89,7 @@ impl<'a> Cluster<'a> {
             read().or_else(|_| read()).or_else(|_| read())
         });
         let mut states = states.collect::<Result<Vec<_>, _>>()?;
-        states.sort_by_key(|state| {
+        states.cold_sort_by_key(|state| {
             (Reverse((state.epoch(), state.known_end)), state.end.is_torn, node_id(state.dir))
         });
         let newest = states.first().ok_or_else(|| Error::NoPartitions {

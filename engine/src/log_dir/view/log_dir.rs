@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::segments::{NamedFile, segments};
+use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::read_small;
 use crate::io::{Entry, EntryKind, FileLock, Storage};
@@ -256,8 +257,8 @@ impl LogDir {
             };
             dir.notices.push(Notice { path, kind });
         }
-        dir.partitions.sort();
-        dir.notices.sort_by(|a, b| a.path.cmp(&b.path));
+        dir.partitions.cold_sort();
+        dir.notices.cold_sort_by(|a, b| a.path.cmp(&b.path));
         is_root
     }
 
@@ -460,7 +461,7 @@ impl LogDir {
             }
             notices.push(Notice { path, kind });
         }
-        notices.sort_by(|a, b| a.path.cmp(&b.path));
+        notices.cold_sort_by(|a, b| a.path.cmp(&b.path));
         let topic_partition = partition.topic_partition.clone();
         let recovery_point = match &self.recovery_points {
             StoredOffsets::Absent => RecoveryPoint::Absent,

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use super::log_dir::{LogDir, PartitionDir};
 use super::segments::{SegmentEnd, is_contiguous};
+use crate::cold::{ColdCollect, ColdSort};
 use crate::error::{Error, MissingRecords};
 use crate::io::storage::read_full_at;
 use crate::io::{Entry, Storage};
@@ -103,7 +104,7 @@ impl<'a> Evidence<'a> {
     fn read(dir: &'a LogDir, partition: &'a PartitionDir, entries: &[Entry]) -> Self {
         let mut files: Vec<_> =
             entries.iter().filter_map(|entry| SegmentFileName::parse(entry.name.to_str()?)).collect();
-        files.sort_by_key(|name| (name.offset, name.kind));
+        files.cold_sort_by_key(|name| (name.offset, name.kind));
         let compacting_below = compacting_below(entries).unwrap_or_default();
         Self { dir, partition, files, epochs: dir.leader_epochs(partition), compacting_below }
     }
@@ -147,7 +148,7 @@ impl<'a> Evidence<'a> {
     fn orphan_index(&self, log: &LogListing) -> Result<Option<MissingRecords>, Error> {
         // A `.log` in any state explains an index: a segment's files are renamed one at a time.
         let logs = self.files.iter().filter(|name| name.kind == SegmentFileKind::Log);
-        let logs: BTreeSet<Offset> = logs.map(|name| name.offset).collect();
+        let logs: BTreeSet<Offset> = logs.map(|name| name.offset).cold_collect();
         let start = log.log_start_checkpoint.max(self.epochs.first().map(|first| first.start_offset));
         let indexes = self.live(SegmentFileKind::OffsetIndex).chain(self.live(SegmentFileKind::TimeIndex));
         for index in indexes.filter(|name| !logs.contains(&name.offset)) {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use crate::cold::{ColdCollect, ColdSort};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::io::storage::read_full_at;
@@ -34,13 +35,13 @@ pub(crate) fn segments(storage: &dyn Storage, files: &[NamedFile]) -> Result<Vec
         Ok(SegmentEnd::scan(&mut open(storage, &file.info)?, swap.offset)?.offset)
     })?;
     let key = |name: SegmentFileName, kind| (name.offset, kind, name.state == SegmentFileState::Swap);
-    let kept: BTreeSet<_> = kept.into_iter().map(|name| key(name, name.kind)).collect();
+    let kept: BTreeSet<_> = kept.into_iter().map(|name| key(name, name.kind)).cold_collect();
     let has = |file: &NamedFile, kind| kept.contains(&key(file.name, kind));
     let logs = files.iter().filter(|file| file.name.is_part_of_log() && has(file, SegmentFileKind::Log));
     let mut segments: Vec<_> = logs
         .map(|log| SegmentInfo { has_index: has(log, SegmentFileKind::OffsetIndex), ..log.info.clone() })
         .collect();
-    segments.sort_by_key(|segment| segment.base_offset);
+    segments.cold_sort_by_key(|segment| segment.base_offset);
     Ok(segments)
 }
 

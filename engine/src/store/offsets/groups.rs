@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::error::Error;
 
 use crate::batch::ControlRecord;
+use crate::cold::ColdCollect;
 use crate::offsets_log::{ClassicGroup, Key, OffsetCommit};
 use crate::producer_state::ConsumedRecord;
 use crate::replay::{CommittedOffset, OffsetMap, awaits_marker, check_offsets_record, replaces_group};
@@ -55,7 +56,7 @@ impl StoredGroup {
 
     /// The partitions with a committed or pending offset.
     pub(super) fn partitions(&self) -> BTreeSet<&TopicPartition> {
-        self.pending.values().chain([&self.committed]).flat_map(Entries::keys).collect()
+        self.pending.values().chain([&self.committed]).flat_map(Entries::keys).cold_collect()
     }
 }
 

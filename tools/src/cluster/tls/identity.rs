@@ -5,6 +5,7 @@ use std::sync::Arc;
 use der::Decode;
 use der::oid::db::rfc5912::ID_RSASSA_PSS;
 use parking_lot::Mutex;
+use redrive::internals::ColdSort;
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::sign::CertifiedKey;
@@ -59,7 +60,7 @@ impl Identities {
                 });
             }
         }
-        all.sort_by_key(|identity| identity.problem.is_some());
+        all.cold_sort_by_key(|identity| identity.problem.is_some());
         match all[..] {
             [] if pool.is_empty() => Err(format!("found no certificate for the private key in {source}")),
             [] => Err(format!("the private key in {source} {error}")),

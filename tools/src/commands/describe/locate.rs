@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::num::NonZero;
 
+use redrive::internals::ColdCollect;
 use redrive::log_dir::LogDir;
 use redrive::replay::Loaded;
 use redrive::transaction_log::partition_for;
@@ -41,12 +42,12 @@ pub(super) fn load(
     let dirs = loader.replay.directories()?;
     let names = dirs.iter().flat_map(LogDir::partitions).map(|partition| &partition.topic_partition);
     let present: BTreeSet<_> =
-        names.filter(|name| name.topic == args.topic).map(|name| name.partition).collect();
+        names.filter(|name| name.topic == args.topic).map(|name| name.partition).cold_collect();
     let likely: BTreeSet<_> = counts(present.last().copied().unwrap_or(0))
         .take(2)
         .flat_map(|count| ids.iter().map(move |id| partition_for(id.as_bytes(), count)))
         .filter(|partition| present.contains(partition))
-        .collect();
+        .cold_collect();
     if args.partition.is_empty() && (1..present.len()).contains(&likely.len()) {
         let mut narrow = loader.clone();
         narrow.replay = narrow.replay.partitions(likely);

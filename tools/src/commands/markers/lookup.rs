@@ -2,6 +2,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::num::NonZero;
 
 use redrive::inspect::{Inspector, MarkerState};
+use redrive::internals::ColdCollect;
 use redrive::replay::TransactionEntry;
 use redrive::transaction_log::TransactionState;
 use redrive::types::TopicPartition;
@@ -111,7 +112,7 @@ impl Markers {
             MarkerState::Unreadable(reason) => Some((&marker.partition, reason)),
             _ => None,
         });
-        let unreadable: BTreeSet<_> = unreadable.collect();
+        let unreadable: BTreeSet<_> = unreadable.cold_collect();
         for (partition, reason) in &unreadable {
             console.say(Style::Bad, format!("cannot check the markers in {partition}: {reason}"));
         }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use std::{env, io};
 
 use nix::errno::Errno;
+use redrive::internals::ColdCollect;
 use serde::Serialize;
 
 use super::rounds::{CopyFlags, Mirror, Scope};
@@ -120,7 +121,7 @@ pub(crate) fn leaders(dir: &Path, of: Coordinator) -> Option<BTreeMap<i32, i32>>
             .partitions
             .iter()
             .map(|state| (state.partition, state.leader))
-            .collect(),
+            .cold_collect(),
     )
 }
 

@@ -18,6 +18,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::Request;
 use parking_lot::Mutex;
+use redrive::internals::ColdSort;
 use redrive::types::Offset;
 
 use super::replica::{FetchContext, Replica};
@@ -87,7 +88,7 @@ impl Fetcher<'_> {
                 break;
             }
             // The broker fills the response in request order, so the copy that lags most is first.
-            replicas.sort_by_key(|replica| (replica.has_caught_up, replica.state.as_of_ms));
+            replicas.cold_sort_by_key(|replica| (replica.has_caught_up, replica.state.as_of_ms));
             self.fetch(broker, &mut replicas, version)?;
             replicas.retain(|replica| {
                 self.needs(replica) && replica.invalid.is_none() && replica.failing.is_none()

@@ -5,6 +5,7 @@ use std::num::NonZero;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use redrive::internals::ColdCollect;
 use redrive::log_dir::LogDir;
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, GroupType, partition_for};
 use redrive::replay::{Checkpoints, CommittedOffset, Group, LoadedOffsets};
@@ -140,7 +141,7 @@ fn print(
             "the groups of a refused partition are missing; pass another replica, or --lenient",
         );
     }
-    let named: BTreeSet<_> = args.groups.iter().collect();
+    let named: BTreeSet<_> = args.groups.iter().cold_collect();
     let mut groups = Vec::new();
     for outcome in &loaded.partitions {
         let found = outcome.map().into_iter().flat_map(|map| map.groups());
@@ -205,7 +206,8 @@ fn open<'a>(
     if let Some(count) = leaders.and_then(|leaders| NonZero::new(leaders.len() as u32))
         && !args.groups.is_empty()
     {
-        let fetched: BTreeSet<_> = args.groups.iter().map(|id| partition_for(id.as_bytes(), count)).collect();
+        let fetched: BTreeSet<_> =
+            args.groups.iter().map(|id| partition_for(id.as_bytes(), count)).cold_collect();
         loader.replay = loader.replay.partitions(fetched);
     }
     Ok(loader)
@@ -311,7 +313,7 @@ impl OffsetsArgs {
             let limit_ms = self.query.now.or(self.as_of).unwrap_or_else(now_ms).saturating_sub(idle_ms);
             groups.retain(|selected| idle_since(&selected.group).is_some_and(|ms| ms <= limit_ms));
         }
-        let mut unseen: BTreeSet<_> = self.topics.iter().collect();
+        let mut unseen: BTreeSet<_> = self.topics.iter().cold_collect();
         let mut keeps = |offset: &CommittedOffset| {
             unseen.remove(&offset.topic);
             self.topics.contains(&offset.topic)

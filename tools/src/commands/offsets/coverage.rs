@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::num::NonZero;
 
 use redrive::inspect::Assignments;
+use redrive::internals::ColdCollect;
 use redrive::log_dir::{DirectoryName, LogDir, NoticeKind};
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, partition_for};
 
@@ -33,7 +34,7 @@ pub(super) fn gaps(dirs: &[LogDir], groups: &[Selected]) -> Vec<String> {
     let seen = present.last().and_then(|last| NonZero::new(last.unsigned_abs() + 1));
     let Some(count) = recorded.max(seen) else { return gaps };
     let end = i32::try_from(count.get()).map_or(PARTITIONS_MAX, |count| count.min(PARTITIONS_MAX));
-    let missing: BTreeSet<_> = (0..end).filter(|number| !present.contains(number)).collect();
+    let missing: BTreeSet<_> = (0..end).filter(|number| !present.contains(number)).cold_collect();
     if !missing.is_empty() {
         gaps.push(format!(
             "the groups in these partitions of {CONSUMER_OFFSETS_TOPIC} are missing: {}; add the directories of the \

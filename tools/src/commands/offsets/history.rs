@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use hashbrown::{HashMap, HashSet};
 use redrive::batch::{BatchFrame, Record};
+use redrive::internals::ColdSort;
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, ClassicGroup, Key, OffsetKey};
 use redrive::replay::LoadedOffsets;
 use redrive::transaction_log::decode_utf8;
@@ -165,7 +166,7 @@ fn write_table(out: &mut dyn Write, changes: &[Change]) -> io::Result<()> {
 fn start_of_last_loss(changes: &[Change]) -> Option<i64> {
     let losses = changes.iter().filter(|change| change.change != Kind::First);
     let mut times: Vec<_> = losses.map(|change| change.timestamp_ms).collect();
-    times.sort_unstable();
+    times.cold_sort();
     let mut events = times.chunk_by(|earlier, later| later.saturating_sub(*earlier) < EVENT_PAUSE_MS);
     events.next_back().map(|event| event[0])
 }

@@ -4,6 +4,8 @@ use std::cmp::Reverse;
 use std::io::{self, Write};
 use std::time::Duration;
 
+use redrive::internals::ColdSort;
+
 use super::windows::{Cause, Partition, Report, Subject, Window};
 use crate::input::coordinator::Coordinator;
 use crate::output::hlog::{self, Interval};
@@ -149,7 +151,7 @@ pub(super) fn html(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     }
     if let Some(first_ms) = report.windows.iter().map(|window| window.start_ms).min() {
         let mut longest: Vec<_> = report.windows.iter().collect();
-        longest.sort_by_key(|window| Reverse(window.duration_ms));
+        longest.cold_sort_by_key(|window| Reverse(window.duration_ms));
         page.heading("Timeline");
         for topic in
             Coordinator::ALL.into_iter().filter(|of| report.windows.iter().any(|window| window.topic == *of))

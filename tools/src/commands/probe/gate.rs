@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use redrive::internals::ColdCollect;
+
 use super::poller::State;
 use crate::output::text::{counted, duration};
 
@@ -103,7 +105,7 @@ impl Gate {
 
     fn required_brokers(&self, state: &State) -> BTreeSet<i32> {
         let replicas = state.topology.replicas.iter().filter(|_| self.goal >= Goal::InSync);
-        replicas.flat_map(|replicas| &replicas.assigned).copied().collect()
+        replicas.flat_map(|replicas| &replicas.assigned).copied().cold_collect()
     }
 }
 

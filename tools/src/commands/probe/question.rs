@@ -7,6 +7,7 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
 use kafka_protocol::messages::{DescribeTransactionsRequest, OffsetFetchRequest};
 use kafka_protocol::protocol::StrBytes;
+use redrive::internals::ColdCollect;
 use redrive::transaction_log::partition_for;
 
 use super::windows::Cause;
@@ -34,7 +35,7 @@ pub(super) fn ask(
             let states = response.transaction_states.into_iter();
             (
                 response.throttle_time_ms,
-                states.map(|state| (state.transactional_id.0, state.error_code)).collect(),
+                states.map(|state| (state.transactional_id.0, state.error_code)).cold_collect(),
             )
         }
         Coordinator::Group => {
@@ -44,7 +45,10 @@ pub(super) fn ask(
             let response =
                 broker.call(&OffsetFetchRequest::default().with_groups(ids.map(group).collect()), 8..=9)?;
             let groups = response.groups.into_iter();
-            (response.throttle_time_ms, groups.map(|group| (group.group_id.0, group.error_code)).collect())
+            (
+                response.throttle_time_ms,
+                groups.map(|group| (group.group_id.0, group.error_code)).cold_collect(),
+            )
         }
     };
     broker.throttle(throttle_time_ms);

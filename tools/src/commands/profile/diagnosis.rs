@@ -4,6 +4,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use redrive::internals::ColdSort;
 use serde::Serialize;
 
 use super::advice::{Action, Advisor, SEGMENT_MS};
@@ -98,7 +99,7 @@ impl Diagnosis<'_> {
             "cleanerStalled" if self.cleaner_fault().is_some() => 1,
             _ => 2,
         };
-        found.sort_by(|a, b| {
+        found.cold_sort_by(|a, b| {
             let by_prediction = a.predicted_seconds.total_cmp(&b.predicted_seconds);
             urgency(a).cmp(&urgency(b)).then(by_prediction).then(b.own_seconds.total_cmp(&a.own_seconds))
         });
@@ -377,7 +378,7 @@ impl Diagnosis<'_> {
     fn skew(&self) -> Option<Candidate> {
         let mut scans: Vec<_> = self.scans.iter().collect();
         let seconds = |work| self.brokers.model.loader.seconds(work);
-        scans.sort_by(|a, b| seconds(b.work).total_cmp(&seconds(a.work)));
+        scans.cold_sort_by(|a, b| seconds(b.work).total_cmp(&seconds(a.work)));
         let (largest, median) = (scans.first()?, scans[scans.len() / 2].work);
         let is_skewed = |scan: &Scan| seconds(scan.work) > SKEW * seconds(median);
         let busiest = largest.history.busiest.first().filter(|_| is_skewed(largest))?;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redrive::internals::ColdSort;
 use redrive::log_dir::LogDir;
 use serde::Serialize;
 
@@ -49,7 +50,7 @@ impl<'a> Brokers<'a> {
                 partitions.entry(node).or_default().push(scan);
             }
         }
-        partitions.values_mut().for_each(|scans| scans.sort_by_key(|scan| scan.partition));
+        partitions.values_mut().for_each(|scans| scans.cold_sort_by_key(|scan| scan.partition));
         Self { model, partitions, has_leaders: leaders.is_some() }
     }
 
@@ -88,7 +89,7 @@ impl<'a> Brokers<'a> {
             }
         };
         let mut brokers: Vec<_> = self.partitions.iter().map(broker).collect();
-        brokers.sort_by(|a, b| b.window.seconds.total_cmp(&a.window.seconds));
+        brokers.cold_sort_by(|a, b| b.window.seconds.total_cmp(&a.window.seconds));
         let window = brokers.first().map_or(time(0.0), |slowest| slowest.window);
         Estimate {
             window,

@@ -1,6 +1,7 @@
 //! Groups transactional ids by the pattern of their names, to find the application that owns them.
 
 use hashbrown::HashMap;
+use redrive::internals::ColdSort;
 use serde::Serialize;
 
 use crate::load_model::Work;
@@ -80,7 +81,7 @@ pub(super) fn merge<'a>(groups: impl Iterator<Item = &'a Group>) -> Vec<Group> {
         merged.entry(&group.pattern).and_modify(add).or_insert_with(|| group.clone());
     }
     let mut merged: Vec<_> = merged.into_values().collect();
-    merged.sort_unstable_by(|a, b| b.ids.cmp(&a.ids).then_with(|| a.pattern.cmp(&b.pattern)));
+    merged.cold_sort_by(|a, b| b.ids.cmp(&a.ids).then_with(|| a.pattern.cmp(&b.pattern)));
     merged
 }
 

@@ -3,6 +3,8 @@
 use std::cmp::Reverse;
 use std::io;
 
+use redrive::internals::ColdSort;
+
 use super::analysis::Analysis;
 use super::broker_log::{Window, longest};
 use super::content::{Content, Offsets, Transactions};
@@ -42,7 +44,7 @@ pub(super) fn render(profile: &Profile) -> io::Result<String> {
     page.verdict(verdict.level, &verdict.headline, lead);
     // The coordinator that needs attention comes first.
     let mut sections: Vec<_> = sections.iter().collect();
-    sections.sort_by_key(|of| (!of.verdict.is_bad(), verdict.longer_window != Some(of.coordinator)));
+    sections.cold_sort_by_key(|of| (!of.verdict.is_bad(), verdict.longer_window != Some(of.coordinator)));
     for &of in &sections {
         if sections.len() > 1 {
             page.part(&format!("{}: the {} coordinator", of.coordinator.topic(), of.coordinator.name()))
@@ -193,7 +195,7 @@ fn bytes(page: &mut Page, report: &Report) {
     let mut bars = Bars::new(Axis::new(Unit::Bytes).title("log size, by partition"));
     bars.series("live", Color::Green).series("superseded", Color::Gray);
     let mut partitions: Vec<_> = report.partitions.iter().collect();
-    partitions.sort_by_key(|partition| Reverse(partition.bytes));
+    partitions.cold_sort_by_key(|partition| Reverse(partition.bytes));
     for partition in partitions.iter().take(PARTITIONS_MAX) {
         let all = partition.bytes as f64;
         let spans = match partition.live_bytes {

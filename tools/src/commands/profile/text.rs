@@ -5,6 +5,8 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use redrive::internals::ColdSort;
+
 use super::broker_log::longest;
 use super::content::{Content, Offsets, Transactions};
 use super::partition::Partition;
@@ -125,7 +127,7 @@ fn kafka(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::
     table(out, &names, analysis.kafka.brokers.iter().map(broker_row))?;
     if let Some(slowest) = analysis.kafka.brokers.first() {
         let mut partitions: Vec<_> = slowest.partitions.iter().collect();
-        partitions.sort_by(|a, b| b.load.seconds.total_cmp(&a.load.seconds));
+        partitions.cold_sort_by(|a, b| b.load.seconds.total_cmp(&a.load.seconds));
         let loads = partitions.iter().take(5).map(|p| format!("{} ({})", p.partition, time(p.load.seconds)));
         wrap.write(out, "  Slowest partitions: ", 4, &loads.collect::<Vec<_>>().join(", "))?;
     }
@@ -302,7 +304,7 @@ impl Text<'_> {
             return Ok(());
         }
         writeln!(out)?;
-        partitions.sort_by_key(|partition| std::cmp::Reverse(partition.end()));
+        partitions.cold_sort_by_key(|partition| std::cmp::Reverse(partition.end()));
         let rows = partitions.iter().take(PARTITIONS_MAX).map(|partition| {
             let phases = &partition.phases;
             let superseded = partition.superseded_bytes;

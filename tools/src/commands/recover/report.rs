@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::internals::{Segment, read_small};
+use redrive::internals::{ColdCollect, ColdSort, Segment, read_small};
 use redrive::io::{FileSystem, Storage};
 use redrive::log::{Log, LogConfig, LogRecovery};
 use redrive::log_dir::files::CleanShutdown;
@@ -237,7 +237,7 @@ pub(super) fn recover(
             error: Box::new(error.into()),
         },
     }));
-    partitions.sort_by(|a, b| a.topic_partition.cmp(&b.topic_partition));
+    partitions.cold_sort_by(|a, b| a.topic_partition.cmp(&b.topic_partition));
     let report = Report {
         root: root.path().to_path_buf(),
         is_dry_run: settings.is_dry_run,
@@ -257,7 +257,7 @@ fn truncated_at(
     log: &Log,
     recovery: &LogRecovery,
 ) -> Result<BTreeMap<Offset, Offset>, Error> {
-    let there: BTreeSet<Offset> = log.segment_base_offsets().into_iter().collect();
+    let there: BTreeSet<Offset> = log.segment_base_offsets().into_iter().cold_collect();
     let mut ends = BTreeMap::new();
     for segment in recovery.segments.iter().filter(|segment| segment.cut.is_some()) {
         let base_offset = segment.base_offset;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use rayon::prelude::*;
 use redrive::Error;
+use redrive::internals::ColdSort;
 use redrive::replay::{PartitionMap, ReplayedPartition, TransactionEntry};
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, decode_utf8};
 
@@ -237,7 +238,7 @@ impl Summary<'_> {
         let Some(markers) = self.markers.filter(|markers| !markers.is_empty()) else { return Ok(()) };
         self.named(out, "markers", MarkerCounts::sum(markers))?;
         let mut waiting: Vec<_> = markers.iter().filter(|partition| partition.counts.missing > 0).collect();
-        waiting.sort_by_key(|partition| Reverse(partition.counts.missing));
+        waiting.cold_sort_by_key(|partition| Reverse(partition.counts.missing));
         for PartitionMarkers { topic, partition, counts } in waiting.iter().take(ITEMS_MAX) {
             let name = cut(&format!("{topic}-{partition}"), ID_CHARS_MAX);
             self.named(out, "", format_args!("{name}  {counts}"))?;
@@ -302,7 +303,7 @@ impl Summary<'_> {
         let loaded = &self.load.loaded;
         let mut notices: Vec<_> =
             loaded.notices.iter().chain(loaded.partitions.iter().flat_map(|p| &p.notices)).collect();
-        notices.sort_by_key(|notice| !is_bad_replica(notice));
+        notices.cold_sort_by_key(|notice| !is_bad_replica(notice));
         for (i, notice) in notices.iter().take(ITEMS_MAX).enumerate() {
             let name = if i == 0 { "notices" } else { "" };
             let text = format!("{}: {}", shown_path(&notice.path), sanitize(&notice.kind.to_string()));

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use redrive::inspect::verify::{Finding, FindingKind as Kind, VerifyReport};
 use redrive::inspect::{Assignments, Origin};
+use redrive::internals::ColdCollect;
 use redrive::log_dir::LogDir;
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -142,7 +143,7 @@ impl Coverage<'_> {
         }
         let id = broker?;
         let assignments = self.inputs.assignments_of(id)?;
-        let mut absent = BTreeSet::from_iter(assignments.hosted_by(id));
+        let mut absent = assignments.hosted_by(id).cold_collect::<BTreeSet<_>>();
         let mut stray = Vec::new();
         for dir in self.dirs_of(broker) {
             for partition in dir.partitions() {

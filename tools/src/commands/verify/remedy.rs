@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, Severity, VerifyReport};
 use redrive::inspect::{Assignments, Diagnosis, Origin};
+use redrive::internals::ColdCollect;
 use redrive::log_dir::files::layout::META_PROPERTIES;
 use redrive::log_dir::{LogDir, PartitionDir};
 
@@ -259,7 +260,7 @@ impl Remedy<'_> {
     fn has_several_topic_ids(&self) -> bool {
         let partitions = self.replicas.iter().map(partition_dir);
         let ids = partitions.filter_map(|one| Assignments::topic_id(self.inputs.dir_of(&one)?, &one));
-        ids.collect::<BTreeSet<_>>().len() > 1
+        ids.cold_collect::<BTreeSet<_>>().len() > 1
     }
 
     /// A step that needs the directory's writer to be stopped.

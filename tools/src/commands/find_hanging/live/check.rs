@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kafka_protocol::ResponseError::{TopicAuthorizationFailed, UnknownTopicOrPartition};
 use kafka_protocol::messages::describe_transactions_response::TransactionState;
+use redrive::internals::{ColdCollect, ColdSort};
 use redrive::producer_state::OngoingTransaction;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::TopicPartition;
@@ -77,7 +78,7 @@ pub(in crate::commands::find_hanging) fn check(
         client.sleep(PAUSE);
         findings.extend(check.round(suspects)?);
     }
-    findings.sort_by(|a, b| {
+    findings.cold_sort_by(|a, b| {
         (&a.partition, a.transaction.first_offset).cmp(&(&b.partition, b.transaction.first_offset))
     });
     let connection = Connection::new(client, flags);
@@ -128,7 +129,7 @@ impl Check<'_> {
     /// Asks the coordinators about transactions that were open, then keeps the suspicious ones that still are.
     fn round(&mut self, open: Vec<(TopicPartition, OngoingTransaction)>) -> Result<Vec<Finding>, Failure> {
         let producer_ids: BTreeSet<_> =
-            open.iter().map(|(_, transaction)| transaction.producer_id.0).collect();
+            open.iter().map(|(_, transaction)| transaction.producer_id.0).cold_collect();
         if producer_ids.is_empty() {
             return Ok(Vec::new());
         }
@@ -170,7 +171,8 @@ impl Check<'_> {
         let (kind, reason) = match owner {
             Some(owner) => self.diagnose_owned(&partition, transaction, owner)?,
             None if !coordinators.unavailable.is_empty() => {
-                let numbers = ranges(&coordinators.unavailable.keys().map(|name| name.partition).collect());
+                let numbers =
+                    ranges(&coordinators.unavailable.keys().map(|name| name.partition).cold_collect());
                 let cause =
                     format!("a partition of {TRANSACTION_STATE_TOPIC} that could not be asked: {numbers}");
                 (Kind::Undecided, format!("its transactional id may be in {cause}"))

@@ -14,6 +14,7 @@ use kafka_protocol::messages::describe_transactions_response::TransactionState;
 use kafka_protocol::messages::{
     DescribeAclsRequest, DescribeTransactionsRequest, ListTransactionsRequest, TransactionalId,
 };
+use redrive::internals::ColdCollect;
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
 use redrive::types::TopicPartition;
 
@@ -103,7 +104,7 @@ fn has_denied_id(broker: &mut Broker<'_>) -> Answer<Option<bool>> {
         TransactionalId(format!("{}{suffix}", resource.resource_name).into())
     });
     // Kafka checks the ACLs first, so this broker need not be their coordinator.
-    let states = describe(broker, BTreeSet::from_iter(ids).into_iter().collect())?;
+    let states = describe(broker, ids.cold_collect::<BTreeSet<_>>().into_iter().collect())?;
     Ok(Some(states.iter().any(|state| state.error_code == TransactionalIdAuthorizationFailed.code())))
 }
 
@@ -125,7 +126,7 @@ impl Query<'_> {
         let ids = listed.transaction_states.into_iter().map(|one| one.transactional_id);
         states.extend(describe(broker, ids.chain(unused).collect())?);
         let mut answers: Answers<_> =
-            led.iter().map(|(name, _)| (name.clone(), Ok(Partition::default()))).collect();
+            led.iter().map(|(name, _)| (name.clone(), Ok(Partition::default()))).cold_collect();
         for state in states {
             let number = partition_for(state.transactional_id.as_bytes(), self.partitions);
             let Some(answer) = answers.get_mut(&TopicPartition::new(TRANSACTION_STATE_TOPIC, number)) else {
@@ -148,7 +149,7 @@ impl Query<'_> {
 fn describe(broker: &mut Broker<'_>, ids: Vec<TransactionalId>) -> Answer<Vec<TransactionState>> {
     let request = DescribeTransactionsRequest::default().with_transactional_ids(ids);
     let states = broker.call(&request, 0..=0)?.transaction_states;
-    let answered: BTreeSet<_> = states.iter().map(|state| &state.transactional_id).collect();
+    let answered: BTreeSet<_> = states.iter().map(|state| &state.transactional_id).cold_collect();
     let is_complete = request.transactional_ids.iter().all(|id| answered.contains(id));
     if is_complete { Ok(states) } else { Err(retriable("the coordinator's response omits an id")) }
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{MetadataRequest, MetadataResponse, TopicName};
+use redrive::internals::ColdCollect;
 use redrive::types::TopicPartition;
 
 use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Leader, broker_addresses};
@@ -47,7 +48,7 @@ impl Leaders<'_> {
         request: impl Fn(&mut Broker<'_>, &Led) -> Answer<Answers<T>> + Sync,
     ) -> Result<Answers<T>, Failure> {
         let (started, mut answers) = (Instant::now(), Answers::new());
-        let mut pending: BTreeSet<_> = partitions.into_iter().collect();
+        let mut pending: BTreeSet<_> = partitions.into_iter().cold_collect();
         while !pending.is_empty() {
             let (client, by_leader) = (self.client, self.group(&pending, &mut answers));
             let replies = parallel_map(&by_leader, THREADS, |(address, led)| {
@@ -83,9 +84,10 @@ impl Leaders<'_> {
         partitions: &BTreeSet<TopicPartition>,
         answers: &mut Answers<T>,
     ) -> Vec<(String, Vec<(TopicPartition, Leader)>)> {
-        let metadata = self.metadata(Some(partitions.iter().map(|name| &*name.topic).collect()));
-        let found = metadata
-            .map(|metadata| (broker_addresses(&metadata), leaders(&metadata).collect::<BTreeMap<_, _>>()));
+        let metadata = self.metadata(Some(partitions.iter().map(|name| &*name.topic).cold_collect()));
+        let found = metadata.map(|metadata| {
+            (broker_addresses(&metadata), leaders(&metadata).cold_collect::<BTreeMap<_, _>>())
+        });
         let mut by_leader = BTreeMap::<String, Vec<_>>::new();
         for name in partitions {
             let leader = found.as_ref().map_err(Clone::clone).and_then(|(addresses, leaders)| {

@@ -3,6 +3,7 @@
 use kafka_protocol::messages::describe_producers_request::TopicRequest;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::{DescribeProducersRequest, ListOffsetsRequest};
+use redrive::internals::ColdCollect;
 use redrive::producer_state::OngoingTransaction;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
@@ -61,7 +62,7 @@ pub(super) fn confirm(broker: &mut Broker<'_>, led: &Led) -> Answer<Answers<Conf
             open.and_then(|open| Ok(Confirmed { open, last_stable_offset: stable?, high_watermark: end? })),
         ))
     });
-    Ok(confirmed.collect())
+    Ok(confirmed.cold_collect())
 }
 
 fn offsets(broker: &mut Broker<'_>, led: &Led, isolation: i8) -> Answer<Answers<i64>> {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::{Path, PathBuf};
 use std::{io, mem};
 
+use redrive::internals::ColdSort;
 use serde::Serialize;
 
 use super::cleaner::{CleanerFaults, CleanerLog};
@@ -138,7 +139,7 @@ impl Reader {
             events.extend(
                 self.quiet_end.filter(|_| is_one_broker).map(|end| (Some(end), (Some(end), Event::End))),
             );
-            events.sort_by_key(|(order, _)| order.map(|time| time.ms));
+            events.cold_sort_by_key(|(order, _)| order.map(|time| time.ms));
             let events: Vec<_> = events.into_iter().map(|(_, event)| event).collect();
             let loader = events.iter().rev().find_map(|(_, event)| match event {
                 Event::Group(GroupEvent {
@@ -151,7 +152,7 @@ impl Reader {
             let loads = self.coordinator.choose::<fn(&[Timed]) -> _>(loads, group_loads::loads)(&events);
             log.windows.extend(windows(self.coordinator, broker, loads));
         }
-        log.windows.sort_by_key(|window| window.start_ms);
+        log.windows.cold_sort_by_key(|window| window.start_ms);
         log
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use redrive::internals::ColdSort;
 use serde::Serialize;
 
 use super::loads::{Load, Outcome, elapsed_ms};
@@ -100,7 +101,7 @@ impl Lockout {
 }
 
 pub(super) fn windows(topic: Coordinator, broker: Option<i32>, mut loads: Vec<Load>) -> Vec<Window> {
-    loads.sort_by_key(|load| load.start.map(|start| start.ms));
+    loads.cold_sort_by_key(|load| load.start.map(|start| start.ms));
     let mut end_ms = i64::MIN;
     let overlap = |a: &Load, b: &Load| match (a.start, b.start) {
         (Some(a_start), Some(b_start)) => {
@@ -117,7 +118,7 @@ pub(super) fn windows(topic: Coordinator, broker: Option<i32>, mut loads: Vec<Lo
 fn window(topic: Coordinator, broker: Option<i32>, loads: &mut [Load]) -> Window {
     let start = loads[0].start;
     let delay = |load: &Load| elapsed_ms(start, load.start);
-    loads.sort_by_key(|load| (delay(load) + load.wait_ms, delay(load) + load.total_ms));
+    loads.cold_sort_by_key(|load| (delay(load) + load.wait_ms, delay(load) + load.total_ms));
     let seconds = |ms: i64| ms as f64 / 1e3;
     let observed = |load: &Load| ObservedLoad {
         partition: load.partition,
@@ -142,7 +143,7 @@ fn window(topic: Coordinator, broker: Option<i32>, loads: &mut [Load]) -> Window
 /// Returns up to `count` windows, longest first.
 pub(crate) fn longest(windows: &[Window], count: usize) -> Vec<&Window> {
     let mut longest: Vec<_> = windows.iter().collect();
-    longest.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
+    longest.cold_sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
     longest.truncate(count);
     longest
 }
