@@ -24,7 +24,8 @@ async fn follow(sales: Topic) -> Result<(), StoreError> {
         for record in sales.read_committed(0, next..)? {
             let record = record?;
             println!("{record:?}");
-            (next, seen) = (record.offset() + 1, seen + 1);
+            next = record.offset() + 1;
+            seen += 1;
         }
     }
     Ok(())

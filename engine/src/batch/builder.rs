@@ -130,7 +130,9 @@ impl BatchBuilder {
 
     /// Sets producer id, epoch and the sequence number of the first record (−1 for markers).
     pub fn producer(&mut self, id: ProducerId, epoch: i16, base_sequence: i32) -> &mut Self {
-        (self.producer_id, self.producer_epoch, self.base_sequence) = (id.0, epoch, base_sequence);
+        self.producer_id = id.0;
+        self.producer_epoch = epoch;
+        self.base_sequence = base_sequence;
         self
     }
 

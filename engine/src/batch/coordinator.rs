@@ -65,7 +65,8 @@ impl CoordinatorBatches {
     /// Clears the buffer and keeps its capacity.
     pub fn restart(&mut self, base_offset: Offset, leader_epoch: i32) {
         self.filled = 0;
-        (self.next_offset, self.leader_epoch) = (base_offset, leader_epoch);
+        self.next_offset = base_offset;
+        self.leader_epoch = leader_epoch;
     }
 
     /// Appends a batch and returns its range in [`bytes`](Self::bytes). `timestamp_ms` is −1 for none. A `None` value

@@ -64,7 +64,8 @@ impl MarkerBatches {
     /// Clears the buffer and keeps its capacity.
     pub fn restart(&mut self, base_offset: Offset, leader_epoch: i32) {
         self.markers.clear();
-        (self.next_offset, self.leader_epoch) = (base_offset, leader_epoch);
+        self.next_offset = base_offset;
+        self.leader_epoch = leader_epoch;
     }
 
     /// Appends a marker with a Unix time in ms, and returns its offset.

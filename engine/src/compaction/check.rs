@@ -121,7 +121,8 @@ impl Work for Singles<'_> {
             prefetch_ahead(bytes, end + AHEAD);
             old += usize::from(last_offset < first_dirty);
             keys[len] = (key.as_ptr().addr() - bytes.as_ptr().addr(), key.len());
-            (len, end) = (len + 1, end + size);
+            len += 1;
+            end += size;
             starts[len] = end;
         }
         let hashes = check.map.hash_all(cpu, bytes, &keys[..len]);

@@ -275,7 +275,8 @@ fn groups(
             Some(group) => (group.end, sums) = (number + 1, together),
             None => {
                 groups.push(number..number + 1);
-                (first, sums) = (segment.base_offset(), sizes);
+                first = segment.base_offset();
+                sums = sizes;
             }
         }
     }

@@ -97,14 +97,16 @@ pub(super) fn find_keys(
                     } else if !is_full {
                         is_full = number >= RECORDS_MAX || !map.put(key, number, &mut dirty.marks);
                         if !is_full {
-                            (dirty.end_offset, dirty.known_end) = (offset.next(), number + 1);
+                            dirty.end_offset = offset.next();
+                            dirty.known_end = number + 1;
                         }
                     }
                 })?,
             }
             if !is_full {
                 let end = batch.last_offset().next();
-                (dirty.end_offset, dirty.known_end) = (dirty.end_offset.max(end), dirty.marks.len());
+                dirty.end_offset = dirty.end_offset.max(end);
+                dirty.known_end = dirty.marks.len();
             }
             if is_full {
                 return Ok(ControlFlow::Continue(0));
@@ -161,7 +163,8 @@ impl Work for Run<'_> {
             {
                 prefetch_ahead(bytes, at + AHEAD);
                 let number = dirty.marks.push(false, value.is_none());
-                (dirty.end_offset, keys[count]) = (Offset(offset).next(), (at + key.0, key.1));
+                dirty.end_offset = Offset(offset).next();
+                keys[count] = (at + key.0, key.1);
                 if previous_size > 0 && number <= SIZES_MAX {
                     if dirty.sizes.len() < number - 1 {
                         dirty.sizes.resize(number - 1, 0);
@@ -169,7 +172,8 @@ impl Work for Run<'_> {
                     dirty.sizes.push(previous_size);
                 }
                 previous_size = u16::try_from(size).ok().filter(|_| at > 0 && value.is_some()).unwrap_or(0);
-                (at, count) = (at + size, count + 1);
+                at += size;
+                count += 1;
             }
             if count == 0 {
                 break;

@@ -125,7 +125,10 @@ impl KeyMap {
     /// Empties the map and frees its memory.
     pub(super) fn release(&mut self) {
         self.lines = Lines::default();
-        (self.slots, self.slots_there, self.usable, self.len) = (0, 0, 0, 0);
+        self.slots = 0;
+        self.slots_there = 0;
+        self.usable = 0;
+        self.len = 0;
         self.queue.clear();
     }
 

@@ -337,7 +337,8 @@ impl Shared {
             }
         }
         let mut figures = self.figures.lock();
-        (figures.max_dirty_ratio, figures.max_compaction_delay_ms) = (dirty_ratio, delay_ms);
+        figures.max_dirty_ratio = dirty_ratio;
+        figures.max_compaction_delay_ms = delay_ms;
         drop(figures);
         // A log that is being deleted cancels each pass at once, so selecting it would make this thread spin.
         eligible.retain(|(_, log, ..)| !log.compaction.is_closed());

@@ -95,8 +95,8 @@ impl Inspector {
     ) -> Result<OpenTransactions, Error> {
         let mut report = OpenTransactions::default();
         let data = self.read_data(select, false, &mut report)?;
-        (report.partitions, report.damage) =
-            (data.len(), data.values().filter_map(|one| one.damage.clone()).collect());
+        report.partitions = data.len();
+        report.damage = data.values().filter_map(|one| one.damage.clone()).collect();
         let watch = Watch::new(&data);
         let mut coordinators = Coordinators::default();
         let mut is_settled = watch.producers.is_empty();

@@ -202,7 +202,9 @@ pub(super) fn narrow(divisor: u32, id: &[u8], partition: i32) -> u32 {
 #[inline]
 pub(super) fn gcd(mut a: u32, mut b: u32) -> u32 {
     while b > 0 {
-        (a, b) = (b, a % b);
+        let remainder = a % b;
+        a = b;
+        b = remainder;
     }
     a
 }

@@ -527,7 +527,8 @@ fn restart(dir: &Directory, random: &mut Random, rots: Option<&str>) {
                     let at = random.below(content.device.len());
                     content.device[at] ^= 1;
                 }
-                (content.cache, content.shared) = (content.device.clone(), 0);
+                content.cache = content.device.clone();
+                content.shared = 0;
             }
         }
     }

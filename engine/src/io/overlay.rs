@@ -599,7 +599,8 @@ impl WritableFile for OverlayFile {
             let mut own = vec![0; usize::try_from(content.kept).map_err(too_long)?];
             self.read_base(0, &mut own)?;
             own.append(&mut content.own);
-            (content.own, content.kept) = (own, 0);
+            content.own = own;
+            content.kept = 0;
         }
         let end = position.saturating_add(bytes.len() as u64);
         if !bytes.is_empty() {

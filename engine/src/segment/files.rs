@@ -112,7 +112,9 @@ impl IndexFiles {
     /// mapped.
     pub(super) fn reset(&mut self, storage: &dyn Storage, location: &Location) -> Result<(), Error> {
         let path = location.path(SegmentFileKind::OffsetIndex);
-        (self.offset.file, self.offset.written, self.time.written) = (None, 0, 0);
+        self.offset.file = None;
+        self.offset.written = 0;
+        self.time.written = 0;
         remove_if_there(storage, &path).map_err(Error::io("remove", path))?;
         self.time.set_entries(storage, location, None)
     }
@@ -264,7 +266,9 @@ impl IndexFiles {
 
     /// Forgets the open files; they are opened again when they are needed.
     pub(super) fn close(&mut self) {
-        (self.offset.file, self.time.file, self.transactions) = (None, None, None);
+        self.offset.file = None;
+        self.time.file = None;
+        self.transactions = None;
     }
 }
 

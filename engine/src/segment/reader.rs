@@ -250,7 +250,8 @@ impl Buffer {
             }
             _ => 0,
         };
-        (self.start, self.filled) = (position, kept);
+        self.start = position;
+        self.filled = kept;
         let want = (self.read_bytes as u64).max(count).min(source.len - position) as usize;
         if self.bytes.len() < want {
             self.bytes.resize(want, 0);

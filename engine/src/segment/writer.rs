@@ -366,7 +366,9 @@ impl SegmentWriter {
             let last_offset = Offset(base_offset.0 + i64::from(count - 1));
             facts.push(BatchFacts { size: count * size, base_offset, last_offset, ..all });
             since = if since > interval { 0 } else { since } + u64::from(count * size);
-            (base_offset, left, is_first) = (last_offset.next(), left - count, false);
+            base_offset = last_offset.next();
+            left -= count;
+            is_first = false;
         }
     }
 
@@ -406,7 +408,8 @@ impl SegmentWriter {
                 last = Some(batch.last_offset);
                 entries += 1;
                 if max_timestamp > last_time {
-                    (last_time, times) = (max_timestamp, times + 1);
+                    last_time = max_timestamp;
+                    times += 1;
                 }
                 since = 0;
             }

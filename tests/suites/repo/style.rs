@@ -43,17 +43,21 @@ fn after_list(text: &str) -> Option<&str> {
     None
 }
 
-/// The lines that build a tuple or array only to take it apart. `let … else` and `if let` test a pattern, and pass.
+/// The lines that build a tuple or array only to take it apart, in a `let` or an assignment.
+/// `let … else` and `if let` test a pattern, and pass.
 fn parallel_bindings(text: &str) -> Vec<usize> {
     let is_parallel = |statement: &str| {
-        let after_pattern = after_list(statement.trim_start().strip_prefix("let ")?)?;
-        let (_type, value) = after_pattern.split_once('=')?;
+        let after_pattern = after_list(statement.strip_prefix("let ").unwrap_or(statement))?;
+        let value = match after_pattern.strip_prefix(':') {
+            Some(typed) => typed.split_once('=')?.1,
+            None => after_pattern.strip_prefix(" =")?,
+        };
         Some(after_list(value.trim_start())?.starts_with(';'))
     };
     let mut found = Vec::new();
     let mut start = 0;
     for (line, number) in text.split_inclusive('\n').zip(1..) {
-        if line.trim_start().starts_with("let ") && is_parallel(&text[start..]) == Some(true) {
+        if is_parallel(text[start..].trim_start_matches(' ')) == Some(true) {
             found.push(number);
         }
         start += line.len();
@@ -64,7 +68,7 @@ fn parallel_bindings(text: &str) -> Vec<usize> {
 #[test]
 fn the_engine_binds_one_value_per_line() {
     let places = offenders(|_, text| parallel_bindings(text));
-    assert!(places.is_empty(), "give each value a `let` of its own: {places:#?}");
+    assert!(places.is_empty(), "give each value a statement of its own: {places:#?}");
 }
 
 #[test]
@@ -74,6 +78,8 @@ fn only_a_list_that_is_taken_apart_at_once_is_a_parallel_binding() {
         ("let (mut a, b): (u8, u8) = (f(x, z), y);", true),
         ("let (a, b) =\n    (\"a \\\" )\", ')');", true),
         ("let [a, b] = [x, y];", true),
+        ("(self.a, b) = (x, y);", true),
+        ("(a, b) => (x, y),", false),
         ("let (a, b) = f(x, y);", false),
         ("let (a, b) = (x + y).split(1, 2);", false),
         ("let [a, b] = [x, y].map(f);", false),

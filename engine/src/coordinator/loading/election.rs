@@ -142,8 +142,10 @@ impl Partition {
                 if let LoadState::Loading(cancel) = state {
                     cancel.cancel();
                 }
-                (self.election, self.state, self.read, self.failures) =
-                    (election, LoadState::Queued, read, 0);
+                self.election = election;
+                self.state = LoadState::Queued;
+                self.read = read;
+                self.failures = 0;
             }
         }
         None

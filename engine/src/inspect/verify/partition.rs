@@ -66,8 +66,8 @@ pub(super) fn verify_partition(
             for finding in
                 report.findings.iter_mut().filter(|one| is_alarm(one) && !earlier.contains(&key(one)))
             {
-                (finding.severity, finding.kind) =
-                    (Severity::Note, FindingKind::Changed(finding.kind.to_string()));
+                finding.severity = Severity::Note;
+                finding.kind = FindingKind::Changed(finding.kind.to_string());
             }
             report.left_out.retain(|more| more.errors == 0 || report.findings.iter().any(is_alarm));
         }

@@ -166,7 +166,9 @@ impl<'a> Snapshots<'a> {
             if is_right {
                 self.intact_from = self.exact_from().min(at);
                 self.producers.load_snapshot(&snapshot, at, 0);
-                (self.loaded_at, self.is_known, self.has_gaps) = (at, true, at <= self.log_start);
+                self.loaded_at = at;
+                self.is_known = true;
+                self.has_gaps = at <= self.log_start;
                 self.next_offset = self.next_offset.max(at);
             }
         }

@@ -279,7 +279,8 @@ impl<'a> LogWalk<'a> {
             self.shared.bytes.fetch_add(done.bytes as u64, Ordering::Relaxed);
             self.counts.batches += done.batches;
             self.counts.records += done.batches;
-            (self.expected, self.end) = (done.next_offset, self.end.max(done.next_offset));
+            self.expected = done.next_offset;
+            self.end = self.end.max(done.next_offset);
             self.snapshots.skip(done.batches, done.next_offset);
             indexes.skip(done.max_timestamp);
         }
@@ -465,7 +466,8 @@ impl<'a> LogWalk<'a> {
         if found < self.latest_epoch {
             findings.push(location, FindingKind::EpochGoesBack { last: self.latest_epoch, found });
         }
-        (self.latest_epoch, self.epoch_end) = (found, Offset(i64::MAX));
+        self.latest_epoch = found;
+        self.epoch_end = Offset(i64::MAX);
         let Some(epochs) = &self.epochs else { return };
         if frame.base_offset() < self.log_start {
             self.epoch_end = self.log_start;
