@@ -108,7 +108,8 @@ fn a_rebuilt_snapshot_may_start_a_transaction_after_the_records_that_compaction_
     let compacted = [data(0, 8, 1), data(2, 7, 1)];
     assert_eq!(differs(&compacted, 1), NONE);
     assert_eq!(differs(&compacted, 2), NONE);
-    assert_eq!(differs(&compacted, 0), ["snapshot-differs"]);
+    assert_eq!(differs(&compacted, 0), NONE, "the earlier snapshot may be the rebuilt one");
+    assert_eq!(differs(&[data(0, 8, 1), data(1, 7, 1), data(2, 7, 1)], 0), ["snapshot-differs"]);
     assert_eq!(differs(&[data(0, 8, 1), data(1, 7, 1), data(2, 7, 1)], 2), ["snapshot-differs"]);
 }
 
