@@ -47,6 +47,7 @@ pub struct Kafka {
     jvm: Jvm,
     format_flags: String,
     plugins: PathBuf,
+    broker_options: Option<String>,
 }
 
 impl Kafka {
@@ -69,6 +70,7 @@ impl Kafka {
             jvm: Jvm::Quick,
             format_flags: String::new(),
             plugins: PathBuf::new(),
+            broker_options: None,
         })
     }
 
@@ -111,6 +113,12 @@ impl Kafka {
     #[must_use]
     pub fn with_plugins(self, dir: &Path) -> Self {
         Self { plugins: dir.to_owned(), ..self }
+    }
+
+    /// Sets space-separated JVM options for brokers, such as system properties.
+    #[must_use]
+    pub fn with_broker_options(self, options: &str) -> Self {
+        Self { broker_options: Some(options.to_owned()), ..self }
     }
 
     /// The directory of the jars.
@@ -182,6 +190,7 @@ impl Kafka {
             }
         };
         bash.env("FORMAT_FLAGS", &self.format_flags)
+            .envs(self.broker_options.iter().map(|options| ("JAVA_TOOL_OPTIONS", options)))
             .env("BROKER_CLASSES", &self.plugins)
             .stdin(Stdio::null());
         bash

@@ -112,7 +112,9 @@ fn or_live(command: Command, input: &str, needs_files: &[&'static str]) -> Comma
     command.mut_arg(input, |arg| arg.required(false).required_unless_present("bootstrap_server")).mut_args(
         |arg| match arg.get_id().as_str() {
             // Clap drops their need for --bootstrap-server when that option would conflict.
-            "bootstrap_server" | "command_config" | "timeout" => arg.conflicts_with_all(needs_files),
+            "bootstrap_server" | "command_config" | "token_command" | "timeout" => {
+                arg.conflicts_with_all(needs_files)
+            }
             _ => arg,
         },
     )

@@ -34,8 +34,9 @@ pub(super) fn start(verbosity: u8, console: &mut Console) {
         .with_ansi(false)
         .with_writer(|| SanitizedLines)
         .log_internal_errors(false);
-    // A program that calls `run` keeps the subscriber that it has installed.
-    let _ = tracing_subscriber::registry().with(layer).with(targets).try_init();
+    // A program that calls `run` keeps the subscriber that it has installed. Unlike `try_init`, this does not forward
+    // the `log` crate, through which the HTTP client traces its bytes, with their secrets.
+    let _ = tracing::subscriber::set_global_default(tracing_subscriber::registry().with(layer).with(targets));
 }
 
 /// Escapes control characters, since events contain paths and ids. The subscriber writes each event in one call.

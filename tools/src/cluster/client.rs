@@ -16,9 +16,9 @@ use rustls::StreamOwned;
 
 use super::error::ClusterError;
 use super::properties::Properties;
-use super::sasl::Sasl;
+use super::sasl::{Command, Opening, Sasl};
 use super::socket::{CANCEL_INTERVAL, Socket, Wait};
-use super::tls::Tls;
+use super::tls::{Peer, Tls};
 
 const THROTTLE_MS_MAX: i32 = 300_000;
 
@@ -46,6 +46,7 @@ pub(crate) struct Broker<'a> {
     address: String,
     session: Option<Session>,
     has_answered: bool,
+    lacks_credentials: bool,
     /// The broker reads no request before this time.
     throttled_until: Instant,
     wait: Arc<Mutex<Wait>>,
@@ -61,6 +62,7 @@ impl Client {
     pub(super) fn new(
         bootstrap: Vec<String>,
         properties: &mut Properties,
+        token_command: Option<Command>,
         cancel: Cancel,
     ) -> Result<Self, String> {
         properties.refuse(&["config.providers"])?;
@@ -69,15 +71,20 @@ impl Client {
         let timeout_ms = properties.take("request.timeout.ms").map(|text| text.parse::<NonZero<u32>>());
         let timeout_ms =
             timeout_ms.transpose().map_err(|_| "request.timeout.ms must be a positive number")?;
+        let request_timeout = Duration::from_millis(timeout_ms.map_or(10_000, NonZero::get).into());
+        let uses_sasl = protocol.starts_with("SASL");
+        if token_command.is_some() && !uses_sasl {
+            return Err("--token-command needs security.protocol=SASL_SSL or SASL_PLAINTEXT".to_owned());
+        }
         Ok(Self {
             bootstrap,
             cancel,
-            request_timeout: Duration::from_millis(timeout_ms.map_or(10_000, NonZero::get).into()),
+            request_timeout,
             is_librdkafka: properties.is_librdkafka,
             id: properties.take("client.id").unwrap_or_else(|| "redrive".to_owned()),
             protocol,
-            sasl: protocol.starts_with("SASL").then(|| Sasl::new(properties)).transpose()?,
-            tls: protocol.ends_with("SSL").then(|| Tls::new(properties)).transpose()?,
+            sasl: uses_sasl.then(|| Sasl::new(properties, token_command, request_timeout)).transpose()?,
+            tls: protocol.ends_with("SSL").then(|| Tls::new(properties, Peer::BROKER)).transpose()?,
         })
     }
 
@@ -87,6 +94,7 @@ impl Client {
             address: address.to_owned(),
             session: None,
             has_answered: false,
+            lacks_credentials: false,
             throttled_until: Instant::now(),
             wait: Arc::default(),
         }
@@ -125,6 +133,7 @@ impl Client {
     fn open(
         &self,
         address: &str,
+        opening: Option<Opening<'_>>,
         wait: Arc<Mutex<Wait>>,
         has_answered: bool,
     ) -> Result<Session, ClusterError> {
@@ -139,14 +148,14 @@ impl Client {
         let stream: Box<dyn Stream> = match &self.tls {
             None => Box::new(socket),
             Some(tls) => {
-                let host =
-                    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-                Box::new(StreamOwned::new(tls.connect(host).map_err(ClusterError::Fatal)?, socket))
+                Box::new(StreamOwned::new(tls.connect(host(address)).map_err(ClusterError::Fatal)?, socket))
             }
         };
         let mut connection = Connection::with_client_id(stream, &self.id)
             .map_err(|error| self.explain(error, has_answered))?;
-        let lifetime = self.sasl.as_ref().map(|sasl| sasl.authenticate(&mut connection)).transpose()?;
+        let login = self.sasl.as_ref().zip(opening);
+        let lifetime =
+            login.map(|(sasl, opening)| sasl.authenticate(&mut connection, opening)).transpose()?;
         Ok(Session { connection, opened, lifetime: lifetime.flatten().unwrap_or(Duration::MAX) })
     }
 }
@@ -159,6 +168,11 @@ impl Broker<'_> {
     /// The wait of the current or last request.
     pub(crate) fn wait(&self) -> Arc<Mutex<Wait>> {
         Arc::clone(&self.wait)
+    }
+
+    /// Whether the last request failed for want of a token, which says nothing about the broker.
+    pub(crate) fn lacks_credentials(&self) -> bool {
+        self.lacks_credentials
     }
 
     /// Delays the next request by a response's `throttle_time_ms`, for which the broker mutes the connection (KIP-219).
@@ -183,6 +197,14 @@ impl Broker<'_> {
         Ok(self.session.as_ref().is_some_and(|session| session.connection.version::<R>(0..=i16::MAX).is_ok()))
     }
 
+    fn open(&mut self) -> Result<Session, ClusterError> {
+        let client = self.client;
+        let opening =
+            client.sasl.as_ref().map(|sasl| sasl.prepare(host(&self.address), &client.cancel)).transpose();
+        self.lacks_credentials = opening.is_err();
+        client.open(&self.address, opening?, self.wait(), self.has_answered)
+    }
+
     fn try_call<R: Request>(
         &mut self,
         request: &R,
@@ -195,9 +217,7 @@ impl Broker<'_> {
         loop {
             let is_connecting = current.is_none();
             *self.wait.lock() = Wait { is_connecting, ..Wait::default() };
-            let mut session = current
-                .take()
-                .map_or_else(|| self.client.open(&self.address, self.wait(), self.has_answered), Ok)?;
+            let mut session = current.take().map_or_else(|| self.open(), Ok)?;
             let version = session.connection.version::<R>(versions.clone())?;
             match session.connection.call_at(request, version) {
                 // Brokers and proxies close idle connections. Only a new one shows whether the broker is down.
@@ -210,6 +230,10 @@ impl Broker<'_> {
             }
         }
     }
+}
+
+fn host(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
 fn is_closed(error: &ClientError) -> bool {

@@ -69,7 +69,9 @@ impl ClusterError {
         let suffix = identity.map(|identity| format!("; {identity}")).unwrap_or_default();
         match error {
             ClientError::Io(error) => match error.downcast::<rustls::Error>() {
-                Ok(error) => Self::Fatal(format!("TLS failed: {}", tls::explain(&error, identity))),
+                Ok(error) => {
+                    Self::Fatal(format!("TLS failed: {}", tls::explain(&error, tls::Peer::BROKER, identity)))
+                }
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
                     Self::Retriable(format!("the broker closed the connection{suffix}"))
                 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::client::Client;
 use super::properties::{Properties, read_file};
+use super::sasl::Command;
 use crate::failure::Failure;
 use crate::input::values::parse_duration;
 use crate::output::console::{Console, Style};
@@ -19,6 +20,13 @@ pub(crate) struct ClusterFlags {
     /// Java or librdkafka client properties with TLS and SASL settings
     #[arg(long, value_name = "FILE", requires = "bootstrap_server")]
     pub(crate) command_config: Option<PathBuf>,
+
+    /// Log in with the OAuth token that this shell command prints
+    ///
+    /// It prints a token or a token endpoint's JSON, or for MSK IAM the JSON of a credential process. It is run again
+    /// before the token expires.
+    #[arg(long, value_name = "COMMAND", requires = "command_config", hide_short_help = true)]
+    token_command: Option<Command>,
 
     /// How long to wait for an unavailable leader [default: 30s]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "bootstrap_server", hide_short_help = true)]
@@ -44,13 +52,23 @@ impl ClusterFlags {
         let in_file = |text: String| format!("{}: {text}", path.unwrap_or(Path::new("")).display());
         let invalid = |text| Failure::Usage(in_file(text));
         let mut properties = Properties::parse(&bytes).map_err(invalid)?;
-        let client =
-            Client::new(bootstrap, &mut properties, cancel_on_signal(forced_exit)?).map_err(invalid)?;
+        let client = Client::new(
+            bootstrap,
+            &mut properties,
+            self.token_command.clone(),
+            cancel_on_signal(forced_exit)?,
+        )
+        .map_err(invalid)?;
         if let Some(unused) = properties.unused() {
             console
                 .say(Style::Warning, in_file(format!("ignoring unsupported or unused settings: {unused}")));
         }
         Ok(client)
+    }
+
+    /// The option that a printed `redrive` command needs for the login. The command itself may hold a secret.
+    pub(crate) fn token_placeholder(&self) -> &'static str {
+        if self.token_command.is_some() { " --token-command COMMAND" } else { "" }
     }
 
     pub(crate) fn timeout(&self) -> Duration {

@@ -3,11 +3,15 @@
 //! FindCoordinator would create the coordinator's topic, so only a probe of named ids sends it. A coordinator is the
 //! leader of its partition, so Metadata is enough.
 
+#![cfg_attr(
+    not(all(feature = "oauth", feature = "msk-iam")),
+    allow(dead_code, reason = "some helpers serve only the logins of these features")
+)]
+
 mod client;
 pub(crate) mod configs;
 mod error;
 mod flags;
-mod jaas;
 mod keystore;
 mod properties;
 mod sasl;

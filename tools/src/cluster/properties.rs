@@ -11,7 +11,13 @@ use crate::output::text::counted;
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
 /// Prefixes of settings that only librdkafka has.
-const LIBRDKAFKA_KEYS: [&str; 7] = [
+const LIBRDKAFKA_KEYS: [&str; 13] = [
+    "https.ca.",
+    "sasl.oauthbearer.client.id",
+    "sasl.oauthbearer.client.secret",
+    "sasl.oauthbearer.extensions",
+    "sasl.oauthbearer.grant.type",
+    "sasl.oauthbearer.method",
     "sasl.mechanisms",
     "sasl.username",
     "sasl.password",
@@ -21,7 +27,8 @@ const LIBRDKAFKA_KEYS: [&str; 7] = [
     "ssl.key.pem",
 ];
 /// Prefixes of settings that only the Java client has.
-const JAVA_KEYS: [&str; 4] = ["sasl.jaas.config", "ssl.truststore.", "ssl.keystore.type", "ssl.keystore.key"];
+const JAVA_KEYS: [&str; 5] =
+    ["sasl.jaas.config", "sasl.login.", "ssl.truststore.", "ssl.keystore.type", "ssl.keystore.key"];
 
 /// The settings that have not been used yet.
 #[derive(Default)]
@@ -67,7 +74,7 @@ impl Properties {
     /// Fails if one of these is set. Ignoring them would change the credentials or weaken the connection.
     pub(super) fn refuse(&mut self, keys: &[&str]) -> Result<(), String> {
         match keys.iter().find(|key| self.take(key).is_some()) {
-            Some(key) => Err(format!("{key} is not supported; use TLS, PLAIN or SCRAM settings without it")),
+            Some(key) => Err(format!("{key} is not supported; connect with settings that do not need it")),
             None => Ok(()),
         }
     }
@@ -75,6 +82,22 @@ impl Properties {
     /// Removes a setting and returns its value, unless that is empty.
     pub(super) fn take(&mut self, key: &str) -> Option<String> {
         self.values.remove(key).map(|value| trim(&value).to_owned()).filter(|value| !value.is_empty())
+    }
+
+    /// Removes a setting and returns its value as it is.
+    pub(super) fn take_raw(&mut self, key: &str) -> Option<String> {
+        self.values.remove(key)
+    }
+
+    /// Removes the settings with a prefix, and returns them without it.
+    pub(super) fn take_prefixed(&mut self, prefix: &str) -> Vec<(String, String)> {
+        let mut taken = Vec::new();
+        self.values.retain(|key, value| {
+            let name = key.strip_prefix(prefix);
+            taken.extend(name.map(|name| (name.to_owned(), value.clone())));
+            name.is_none()
+        });
+        taken
     }
 
     /// Removes a setting that must be one of `choices`. The first is the default.
@@ -99,6 +122,12 @@ impl Properties {
             names.push(counted((self.values.len() - names.len()) as u64, "unrecognised line"));
         }
         (!names.is_empty()).then(|| names.join(", "))
+    }
+}
+
+impl FromIterator<(String, String)> for Properties {
+    fn from_iter<I: IntoIterator<Item = (String, String)>>(settings: I) -> Self {
+        Self { values: settings.into_iter().collect(), is_librdkafka: false }
     }
 }
 

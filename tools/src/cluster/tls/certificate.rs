@@ -1,31 +1,71 @@
 //! A parsed X.509 certificate of any version.
 
-use der::asn1::{AnyRef, ObjectIdentifier};
-use der::oid::db::{rfc4519, rfc5912};
-use der::{Decode, Encode};
-use rustls::pki_types::CertificateDer;
-use x509_cert::certificate::{CertificateInner, Raw, TbsCertificateInner, Version};
-use x509_cert::ext::pkix::name::DirectoryString;
-use x509_cert::ext::pkix::{
-    AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, KeyUsage, SubjectKeyIdentifier,
-};
-use x509_cert::name::Name;
+use std::collections::BTreeSet;
 
+use der::asn1::{AnyRef, BitStringRef, ObjectIdentifier};
+use der::oid::AssociatedOid;
+use der::oid::db::{rfc4519, rfc5280, rfc5912};
+use der::{Decode, DecodeOwned, Encode, Tag, TagNumber, Tagged};
+use rustls::pki_types::CertificateDer;
+use x509_cert::certificate::{Raw, TbsCertificateInner, Version};
+use x509_cert::ext::pkix::name::{DirectoryString, GeneralName};
+use x509_cert::ext::pkix::{AuthorityKeyIdentifier, ExtendedKeyUsage, SubjectAltName, SubjectKeyIdentifier};
+use x509_cert::name::Name;
+use x509_cert::spki::AlgorithmIdentifierOwned;
+
+use super::algorithms::ALGORITHMS;
 use crate::output::text::{cut, utc};
 
+/// Continues a sentence about a certificate.
+pub(super) const MALFORMED: &str = "has a malformed extension; issue it again";
 /// The smallest RSA key that ring accepts.
 const RSA_BITS_MIN: usize = 2048;
 
 #[derive(Clone, Debug)]
 pub(super) struct Certificate {
     pub(super) der: CertificateDer<'static>,
+    /// All but the extensions.
     pub(super) fields: TbsCertificateInner<Raw>,
+    pub(super) extensions: Vec<Extension>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Extension {
+    /// The bytes of the identifier. The `der` crate refuses long ones, such as those made from a UUID.
+    pub(super) id: Vec<u8>,
+    pub(super) is_critical: bool,
+    pub(super) value: Vec<u8>,
+}
+
+impl Extension {
+    fn parse(parts: &[AnyRef<'_>]) -> Option<Self> {
+        let (id, is_critical, value) = match parts {
+            [id, value] => (id, false, value),
+            [id, critical, value] => (id, critical.decode_as().ok()?, value),
+            _ => return None,
+        };
+        let has_valid_tags = id.tag() == Tag::ObjectIdentifier && value.tag() == Tag::OctetString;
+        has_valid_tags.then(|| Self { id: id.value().to_vec(), is_critical, value: value.value().to_vec() })
+    }
 }
 
 impl Certificate {
     pub(super) fn parse(der: &CertificateDer<'_>) -> Option<Self> {
-        let fields = CertificateInner::<Raw>::from_der(der).ok()?.tbs_certificate().clone();
-        Some(Self { der: der.clone().into_owned(), fields })
+        const EXTENSIONS: Tag = Tag::ContextSpecific { constructed: true, number: TagNumber(3) };
+        let [signed, algorithm, _] = Vec::<AnyRef<'_>>::from_der(der).ok()?[..] else { return None };
+        let mut parts: Vec<AnyRef<'_>> = signed.decode_as().ok()?;
+        let list = parts.pop_if(|last| last.tag() == EXTENSIONS);
+        let list = list.map_or(Ok(Vec::new()), |list| Vec::<Vec<AnyRef<'_>>>::from_der(list.value())).ok()?;
+        let extensions: Vec<_> = list.iter().map(|parts| Extension::parse(parts)).collect::<Option<_>>()?;
+        let fields = TbsCertificateInner::<Raw>::from_der(&parts.to_der().ok()?).ok()?;
+
+        // Nothing may be open to two readings: the outer algorithm is not signed, and an extension could be repeated.
+        let ids: BTreeSet<_> = extensions.iter().map(|extension| &extension.id).collect();
+        let is_valid = algorithm.to_der().ok()? == fields.signature().to_der().ok()?
+            && ids.len() == extensions.len()
+            && fields.extensions().is_none()
+            && (fields.version() == Version::V3 || extensions.is_empty());
+        is_valid.then(|| Self { der: der.clone().into_owned(), fields, extensions })
     }
 
     pub(super) fn subject(&self) -> String {
@@ -44,10 +84,43 @@ impl Certificate {
         self.fields.subject_public_key_info().algorithm.oid
     }
 
-    /// The key's AlgorithmIdentifier without its header, as rustls compares it.
     pub(super) fn key_algorithm(&self) -> Option<Vec<u8>> {
-        let der = self.fields.subject_public_key_info().algorithm.to_der().ok()?;
-        Some(AnyRef::from_der(&der).ok()?.value().to_vec())
+        algorithm_bytes(&self.fields.subject_public_key_info().algorithm)
+    }
+
+    pub(super) fn signature_algorithm(&self) -> Option<Vec<u8>> {
+        algorithm_bytes(self.fields.signature())
+    }
+
+    pub(super) fn is_signed_by(&self, issuer: &Self) -> bool {
+        let verify = || {
+            // The signature covers the bytes as they were sent, which encoding the fields again might not give.
+            let [signed, _, signature] = Vec::<AnyRef<'_>>::from_der(&self.der).ok()?[..] else {
+                return None;
+            };
+            let signature = signature.decode_as::<BitStringRef<'_>>().ok()?.as_bytes()?;
+            let key = issuer.key_algorithm()?;
+            let id = self.signature_algorithm()?;
+            let (_, algorithm) = ALGORITHMS
+                .iter()
+                .find(|(_, one)| *one.signature_alg_id() == *id && *one.public_key_alg_id() == *key)?;
+            algorithm.verify_signature(issuer.public_key(), &signed.to_der().ok()?, signature).ok()
+        };
+        verify().is_some()
+    }
+
+    pub(super) fn raw_extension(&self, id: ObjectIdentifier) -> Option<&Extension> {
+        self.extensions.iter().find(|extension| extension.id == id.as_bytes())
+    }
+
+    /// An error continues a sentence about the certificate.
+    pub(super) fn extension<T: AssociatedOid + DecodeOwned>(&self) -> Result<Option<T>, String> {
+        let Some(extension) = self.raw_extension(T::OID) else { return Ok(None) };
+        T::from_der(&extension.value).map(Some).map_err(|_| MALFORMED.to_owned())
+    }
+
+    pub(super) fn alternative_names(&self) -> Result<Vec<GeneralName>, String> {
+        Ok(self.extension::<SubjectAltName>()?.map(|names| names.0).unwrap_or_default())
     }
 
     /// The most specific common name.
@@ -58,34 +131,30 @@ impl Certificate {
         text.or_else(|_| String::from_utf8(name.value.value().to_vec())).ok()
     }
 
-    /// Java's rule for a trust anchor. Before version 3, a certificate cannot say whether it is a CA.
-    pub(super) fn may_issue(&self) -> bool {
-        match self.fields.version() {
-            Version::V3 => {
-                matches!(self.fields.get_extension::<BasicConstraints>(), Ok(Some((_, found))) if found.ca)
-            }
-            _ => self.is_self_issued(),
-        }
-    }
-
-    /// Whether the key usage, if there is one, allows signing certificates.
-    pub(super) fn may_sign_certificates(&self) -> bool {
-        self.fields
-            .get_extension::<KeyUsage>()
-            .is_ok_and(|usage| usage.is_none_or(|(_, usage)| usage.key_cert_sign()))
-    }
-
     pub(super) fn is_self_issued(&self) -> bool {
-        same_name(self.fields.subject(), self.fields.issuer())
+        self.has_issuer(self)
+    }
+
+    /// Compares only names.
+    pub(super) fn has_issuer(&self, issuer: &Self) -> bool {
+        same_name(self.fields.issuer(), issuer.fields.subject())
     }
 
     /// Compares names and key identifiers, but checks no signature.
     pub(super) fn names_as_issuer(&self, issuer: &Self) -> bool {
-        let wanted = self.fields.get_extension::<AuthorityKeyIdentifier>().ok().flatten();
-        let found = issuer.fields.get_extension::<SubjectKeyIdentifier>().ok().flatten();
-        let ids = wanted.and_then(|(_, id)| id.key_identifier).zip(found);
-        same_name(self.fields.issuer(), issuer.fields.subject())
-            && ids.is_none_or(|(wanted, (_, found))| wanted == found.0)
+        let wanted = self.extension::<AuthorityKeyIdentifier>().ok().flatten();
+        let found = issuer.extension::<SubjectKeyIdentifier>().ok().flatten();
+        let ids = wanted.and_then(|id| id.key_identifier).zip(found);
+        self.has_issuer(issuer) && ids.is_none_or(|(wanted, found)| wanted == found.0)
+    }
+
+    /// Java also compares the serial number of a trusted version 3 certificate, if this one names it.
+    pub(super) fn selects_anchor(&self, anchor: &Self) -> bool {
+        let wanted = self.extension::<AuthorityKeyIdentifier>().ok().flatten();
+        let serial = wanted.and_then(|id| id.authority_cert_serial_number);
+        let serial = serial.filter(|_| anchor.fields.version() == Version::V3);
+        self.names_as_issuer(anchor)
+            && serial.is_none_or(|serial| serial.as_bytes() == anchor.fields.serial_number().as_bytes())
     }
 
     /// Says why the certificate is not valid at this time.
@@ -100,8 +169,9 @@ impl Certificate {
     }
 
     pub(super) fn allows_client_auth(&self) -> bool {
-        let usage = self.fields.get_extension::<ExtendedKeyUsage>().ok().flatten();
-        usage.is_none_or(|(_, usage)| usage.0.contains(&rfc5912::ID_KP_CLIENT_AUTH))
+        let usage = self.extension::<ExtendedKeyUsage>().ok().flatten();
+        let allowed = [rfc5912::ID_KP_CLIENT_AUTH, rfc5280::ANY_EXTENDED_KEY_USAGE];
+        usage.is_none_or(|usage| usage.0.iter().any(|one| allowed.contains(one)))
     }
 
     /// Says why an RSA key is too short.
@@ -117,9 +187,19 @@ impl Certificate {
     }
 }
 
-/// Ignores case and string types, as Java does.
+/// An AlgorithmIdentifier without its header, as rustls compares it.
+fn algorithm_bytes(algorithm: &AlgorithmIdentifierOwned) -> Option<Vec<u8>> {
+    Some(AnyRef::from_der(&algorithm.to_der().ok()?).ok()?.value().to_vec())
+}
+
 pub(super) fn same_name(a: &Name, b: &Name) -> bool {
-    a == b || a.to_string().to_lowercase() == b.to_string().to_lowercase()
+    a == b || name_parts(a) == name_parts(b)
+}
+
+/// The parts of a name from the root down. As in Java, case, string types and repeated spaces do not count.
+pub(super) fn name_parts(name: &Name) -> Vec<String> {
+    let canonical = |part: String| part.to_lowercase().split_whitespace().collect::<Vec<_>>().join(" ");
+    name.iter_rdn().map(|part| canonical(part.to_string())).collect()
 }
 
 pub(super) fn shown(name: &Name) -> String {

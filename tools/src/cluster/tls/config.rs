@@ -8,6 +8,7 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ClientConnection, SupportedProtocolVersion};
 
 use super::algorithms;
+use super::explain::Peer;
 use super::identity::Identities;
 use super::verifier::Verifier;
 use crate::cluster::keystore::{keystore, truststore};
@@ -19,12 +20,12 @@ pub(in crate::cluster) struct Tls {
 }
 
 impl Tls {
-    pub(in crate::cluster) fn new(properties: &mut Properties) -> Result<Self, String> {
+    pub(in crate::cluster) fn new(properties: &mut Properties, peer: Peer) -> Result<Self, String> {
         properties.refuse(&["security.providers", "ssl.crl.location", "ssl.engine.factory.class"])?;
         let checks_name = properties
             .take_choice("ssl.endpoint.identification.algorithm", &["https", "", "none"])?
             == "https";
-        let verifier = Verifier::new(truststore(properties)?, checks_name);
+        let verifier = Verifier::new(&truststore(properties)?, checks_name, peer);
         let identities =
             Arc::new(keystore(properties)?.map(Identities::new).transpose()?.unwrap_or_default());
         let config = ClientConfig::builder_with_provider(Arc::new(provider(properties)?))

@@ -1,13 +1,22 @@
 //! TLS, configured by Kafka's `ssl.*` settings, and accepting the certificates that Kafka's Java client accepts.
+//!
+//! rustls would check them with webpki, by the rules of the public web. Private CAs follow Java's, which are those of
+//! RFC 5280 with a few differences, so `verifier` applies them with `path`, `constraints`, `policies` and `host`.
 
 mod algorithms;
 mod certificate;
 mod config;
+mod constraints;
 mod explain;
+mod host;
 mod identity;
+#[cfg(test)]
+mod java_tests;
+mod path;
+mod policies;
 #[cfg(test)]
 mod tests;
 mod verifier;
 
 pub(super) use config::Tls;
-pub(super) use explain::explain;
+pub(super) use explain::{Peer, explain};

@@ -16,7 +16,7 @@ use rustls::{
 use super::algorithms::{P521, provider, restricted_to_pss, signing_key};
 use super::certificate::Certificate;
 use super::verifier::{Verifier, verify_handshake};
-use super::{Tls, explain};
+use super::{Peer, Tls, explain};
 use crate::cluster::properties::Properties;
 
 const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/tls");
@@ -25,7 +25,7 @@ const IP: &str = "127.0.0.1";
 
 /// Settings are separated by spaces, and `@` stands for the directory of the fixtures.
 fn client(settings: &str) -> Result<Tls, String> {
-    Tls::new(&mut Properties::parse(settings.replace(' ', "\n").replace('@', DIR).as_bytes())?)
+    Tls::new(&mut Properties::parse(settings.replace(' ', "\n").replace('@', DIR).as_bytes())?, Peer::BROKER)
 }
 
 fn certificates(name: &str) -> Vec<CertificateDer<'static>> {
@@ -69,7 +69,7 @@ impl ClientCertVerifier for AsksForCa {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        Verifier::new(Vec::new(), false).supported_verify_schemes()
+        Verifier::new(&[], false, Peer::BROKER).supported_verify_schemes()
     }
 }
 
@@ -108,7 +108,9 @@ fn handshake(settings: &str, broker: ServerConfig, host: &str) -> Result<String,
         while !unread.is_empty() {
             ends[to].read_tls(&mut unread).unwrap();
             match ends[to].process_new_packets() {
-                Err(error) if to == 0 => return Err(explain(&error, tls.last_identity().as_deref())),
+                Err(error) if to == 0 => {
+                    return Err(explain(&error, Peer::BROKER, tls.last_identity().as_deref()));
+                }
                 Err(_) => break,
                 Ok(_) => {}
             }
@@ -130,7 +132,9 @@ fn broker_certificates_that_java_accepts_are_accepted() {
     let by_ip = "node rsa p384 p521 ed25519 ca-true by-intermediate by-v1 by-p256-sha512 by-p384-sha512 by-p521 \
                  by-p521-sha256 by-pss by-pss-key";
     let cases = by_ip.split(' ').map(|name| (name, IP));
-    for (name, host) in cases.chain(["node", "v1", "cn-only", "cn-and-ip"].map(|name| (name, "LocalHost"))) {
+    for (name, host) in
+        cases.chain(["node", "v1", "cn-only", "cn-and-ip", "cn-constrained"].map(|name| (name, "LocalHost")))
+    {
         for version in ["TLSv1.2", "TLSv1.3"] {
             let result = handshake(&format!("{ROOTS} ssl.protocol={version}"), broker(name, false), host);
             assert_eq!(result, Ok(String::new()), "{name} {version}");
@@ -158,7 +162,6 @@ fn rejected_broker_certificates_name_the_cause() {
         ("cn-and-dns", "localhost", "one of its names, kafka.example.com,"),
         ("cn-only", "kafka-1", "one of its names, localhost,"),
         ("cn-ip", IP, "is not for 127.0.0.1"),
-        ("cn-constrained", "localhost", "NameConstraintViolation"),
         ("expired", IP, "expired at 20"),
         ("v1-expired", "localhost", "expired at 20"),
         ("client-only", IP, "lacks the extended key usage serverAuth"),
@@ -180,11 +183,10 @@ fn rejected_broker_certificates_name_the_cause() {
     fails(handshake(&any_name, broker("by-other", false), IP), "not trusted");
 }
 
-/// The verifier works on an edited copy, so no byte of the original may escape the signature check.
 #[test]
 fn a_broker_certificate_with_any_changed_byte_is_rejected() {
-    let (verifier, name) =
-        (Verifier::new(certificates("ca"), true), ServerName::try_from("localhost").unwrap());
+    let verifier = Verifier::new(&certificates("ca"), true, Peer::BROKER);
+    let name = ServerName::try_from("localhost").unwrap();
     let is_accepted =
         |der: &[u8]| verifier.verify_server_cert(&der.into(), &[], &name, &[], UnixTime::now()).is_ok();
     for fixture in ["v1", "ca-true"] {

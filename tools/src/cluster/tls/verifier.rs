@@ -1,136 +1,84 @@
-//! Verifies a broker's certificate.
-//!
-//! webpki validates the path and the host name. It follows the stricter rules of the public web, so it gets a
-//! [copy](Leaf) of the broker's certificate that states Java's rules in its terms. Signatures are checked over the
-//! original bytes.
+//! Verifies a server's certificate and handshake.
 
-use der::asn1::{Any, AnyRef, Ia5String, OctetString};
+use der::Decode;
+use der::asn1::{AnyRef, BitStringRef, ObjectIdentifier};
 use der::oid::AssociatedOid;
-use der::{Decode, Encode, Tag, TagNumber, Tagged};
+use der::oid::db::{rfc5280, rfc5912};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::pki_types::{
-    AlgorithmIdentifier, CertificateDer, InvalidSignature, ServerName, SignatureVerificationAlgorithm,
-    UnixTime,
-};
-use rustls::server::ParsedCertificate;
-use rustls::{
-    CertificateError, DigitallySignedStruct, Error, PeerMisbehaved, RootCertStore, SignatureScheme,
-};
-use x509_cert::ext::Extension;
-use x509_cert::ext::pkix::name::GeneralName;
-use x509_cert::ext::pkix::{BasicConstraints, SubjectAltName};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{CertificateError, DigitallySignedStruct, Error, PeerMisbehaved, SignatureScheme};
+use x509_cert::ext::pkix::{ExtendedKeyUsage, KeyUsage};
 
-use super::algorithms::{ALGORITHMS, Algorithm, for_handshake};
-use super::certificate::Certificate;
-use super::explain::{explained, rejection};
+use super::algorithms::{ALGORITHMS, for_handshake};
+use super::certificate::{Certificate, MALFORMED};
+use super::explain::{Peer, explained};
+use super::host;
+use super::path::Validator;
+
+/// Java's limit on the certificates that a server sends.
+const SENT_MAX: usize = 10;
+/// The extended key usages of a server. The last two are Microsoft's and Netscape's Server Gated Cryptography.
+const SERVER_USAGES: [ObjectIdentifier; 4] = [
+    rfc5912::ID_KP_SERVER_AUTH,
+    rfc5280::ANY_EXTENDED_KEY_USAGE,
+    ObjectIdentifier::new_unwrap("1.3.6.1.4.1.311.10.3.3"),
+    ObjectIdentifier::new_unwrap("2.16.840.1.113730.4.1"),
+];
+const NETSCAPE_CERTIFICATE_TYPE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.16.840.1.113730.1.1");
 
 #[derive(Debug)]
 pub(super) struct Verifier {
-    trusted: Vec<CertificateDer<'static>>,
-    /// The trusted certificates that may issue others.
-    roots: RootCertStore,
+    trusted: Vec<Certificate>,
     checks_name: bool,
-}
-
-/// The broker's certificate as version 3, without basic constraints, and with its common name as a DNS name if it has
-/// no other. Without basic constraints, the copy can never pass as a CA.
-#[derive(Debug)]
-struct Leaf {
-    copy: CertificateDer<'static>,
-    copied_tbs: Vec<u8>,
-    signed_tbs: Vec<u8>,
+    peer: Peer,
 }
 
 impl Verifier {
-    pub(super) fn new(trusted: Vec<CertificateDer<'static>>, checks_name: bool) -> Self {
-        let mut roots = RootCertStore::empty();
-        let issuers = trusted.iter().filter(|der| Certificate::parse(der).is_none_or(|one| one.may_issue()));
-        roots.add_parsable_certificates(issuers.cloned());
-        Self { trusted, roots, checks_name }
+    pub(super) fn new(trusted: &[CertificateDer<'_>], checks_name: bool, peer: Peer) -> Self {
+        Self { trusted: trusted.iter().filter_map(Certificate::parse).collect(), checks_name, peer }
     }
 
-    fn verify(
-        &self,
-        certificate: &Certificate,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        now: UnixTime,
-    ) -> Result<(), Error> {
-        let needs_dns_name = self.checks_name && matches!(name, ServerName::DnsName(_));
-        let leaf = Leaf::new(certificate, needs_dns_name).map_err(|_| CertificateError::BadEncoding)?;
-        let parsed = ParsedCertificate::try_from(&leaf.copy)?;
-        // As in Java, a certificate that is itself in the truststore needs no chain.
-        if !self.trusted.contains(&certificate.der) {
-            let algorithms: Vec<_> = ALGORITHMS.iter().map(|one| OverOriginal(one.1, &leaf)).collect();
-            let algorithms: Vec<_> = algorithms.iter().map(|one| one as _).collect();
-            // rustls ignores an issuer's key usage.
-            let may_sign = |der: &&CertificateDer<'_>| {
-                Certificate::parse(der).is_some_and(|one| one.may_sign_certificates())
-            };
-            let intermediates: Vec<_> = intermediates.iter().filter(may_sign).cloned().collect();
-            verify_server_cert_signed_by_trust_anchor(
-                &parsed,
-                &self.roots,
-                &intermediates,
-                now,
-                &algorithms,
-            )?;
+    /// `sent` starts with the server's own certificate.
+    fn verify(&self, sent: &[Certificate], name: &ServerName<'_>, now: UnixTime) -> Result<(), String> {
+        let own = &sent[0];
+        let about = |problem: String| self.peer.about(own, &problem);
+        if sent.len() > SENT_MAX {
+            return Err(about(format!(
+                "comes in a chain of more than {SENT_MAX}; remove the unused certificates"
+            )));
         }
-        if self.checks_name { verify_server_name(&parsed, name) } else { Ok(()) }
+        // As in Java, a certificate that is itself in the truststore only needs the right name.
+        if !self.trusted.iter().any(|trusted| trusted.der == own.der) {
+            let now_ms = now.as_secs().cast_signed() * 1000;
+            Validator { trusted: &self.trusted, sent, peer: self.peer, now_ms }.validate()?;
+            check_server_usage(own).map_err(about)?;
+        }
+        if self.checks_name { host::check(own, name).map_err(about) } else { Ok(()) }
     }
 }
 
-impl Leaf {
-    fn new(certificate: &Certificate, needs_dns_name: bool) -> der::Result<Self> {
-        let mut extensions = certificate.fields.extensions().cloned().unwrap_or_default();
-        extensions.retain(|extension| extension.extn_id != BasicConstraints::OID);
-        if needs_dns_name
-            && let Some(name) = certificate.common_name().and_then(|name| Ia5String::new(&name).ok())
-            && let Ok(names) = certificate.fields.get_extension::<SubjectAltName>()
-            && let mut names = names.map(|(_, names)| names.0).unwrap_or_default()
-            && !names.iter().any(|name| matches!(name, GeneralName::DnsName(_)))
-        {
-            names.push(GeneralName::DnsName(name));
-            extensions.retain(|extension| extension.extn_id != SubjectAltName::OID);
-            let extn_value = OctetString::new(names.to_der()?)?;
-            extensions.push(Extension { extn_id: SubjectAltName::OID, critical: false, extn_value });
+/// The rules of Java's `EndEntityChecker`. An error continues a sentence about the certificate.
+fn check_server_usage(certificate: &Certificate) -> Result<(), String> {
+    let lacks = |usage: &str| Err(format!("lacks {usage}; issue it again"));
+    // With ECDHE, the only key exchange offered, the server signs.
+    if certificate.extension::<KeyUsage>()?.is_some_and(|usage| !usage.digital_signature()) {
+        return lacks("the key usage digitalSignature");
+    }
+    if let Some(extension) = certificate.raw_extension(ExtendedKeyUsage::OID) {
+        // As bytes, because a private usage may be longer than the `der` crate allows.
+        let usages = Vec::<AnyRef<'_>>::from_der(&extension.value).map_err(|_| MALFORMED)?;
+        if !usages.iter().any(|usage| SERVER_USAGES.iter().any(|known| known.as_bytes() == usage.value())) {
+            return lacks("the extended key usage serverAuth");
         }
-        let tagged = |number, der: Vec<u8>| {
-            Any::new(Tag::ContextSpecific { constructed: true, number: TagNumber(number) }, der)
-        };
-        let mut parts = Vec::<Any>::from_der(&certificate.der)?;
-        let signed_tbs = parts[0].to_der()?;
-        // The version and the extensions are tagged. The fields between them are copied byte for byte.
-        let mut fields = vec![tagged(0, 2_u8.to_der()?)?];
-        let original = Vec::<AnyRef<'_>>::from_der(&signed_tbs)?;
-        fields.extend(original.into_iter().filter(|field| !field.tag().is_context_specific()).map(Any::from));
-        if !extensions.is_empty() {
-            fields.push(tagged(3, extensions.to_der()?)?);
+    }
+    if let Some(extension) = certificate.raw_extension(NETSCAPE_CERTIFICATE_TYPE) {
+        let types = BitStringRef::from_der(&extension.value).map_err(|_| MALFORMED)?;
+        // The first bit stands for a client, and the second for a server.
+        if types.bits().nth(1) != Some(true) {
+            return lacks("the Netscape certificate type server");
         }
-        let copied_tbs = fields.to_der()?;
-        parts[0] = Any::from_der(&copied_tbs)?;
-        Ok(Self { copy: parts.to_der()?.into(), copied_tbs, signed_tbs })
     }
-}
-
-/// An algorithm that checks the signature of a [`Leaf`] over the bytes that its issuer signed.
-#[derive(Debug)]
-struct OverOriginal<'a>(Algorithm, &'a Leaf);
-
-impl SignatureVerificationAlgorithm for OverOriginal<'_> {
-    fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
-        let message = if message == self.1.copied_tbs { &self.1.signed_tbs } else { message };
-        self.0.verify_signature(key, message, signature)
-    }
-
-    fn public_key_alg_id(&self) -> AlgorithmIdentifier {
-        self.0.public_key_alg_id()
-    }
-
-    fn signature_alg_id(&self) -> AlgorithmIdentifier {
-        self.0.signature_alg_id()
-    }
+    Ok(())
 }
 
 pub(super) fn verify_handshake(
@@ -146,7 +94,7 @@ pub(super) fn verify_handshake(
     algorithm.verify_signature(certificate.public_key(), message, signature.signature()).map_err(|_| {
         explained(certificate.key_problem().unwrap_or_else(|| {
             format!(
-                "the broker did not sign with the key of its certificate {}; check its keystore",
+                "the server did not sign with the key of its certificate {}; check its keystore",
                 certificate.subject()
             )
         }))
@@ -163,14 +111,10 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let certificate = Certificate::parse(certificate).ok_or(CertificateError::BadEncoding)?;
-        match self.verify(&certificate, intermediates, name, now) {
-            Ok(()) => Ok(ServerCertVerified::assertion()),
-            Err(Error::InvalidCertificate(error)) => {
-                Err(explained(rejection(&error, certificate, intermediates, &self.trusted)))
-            }
-            Err(error) => Err(error),
-        }
+        let mut sent = vec![Certificate::parse(certificate).ok_or(CertificateError::BadEncoding)?];
+        // One that cannot be parsed is in no path.
+        sent.extend(intermediates.iter().filter_map(Certificate::parse));
+        self.verify(&sent, name, now).map(|()| ServerCertVerified::assertion()).map_err(explained)
     }
 
     fn verify_tls12_signature(

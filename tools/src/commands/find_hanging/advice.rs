@@ -66,14 +66,15 @@ impl Connection {
             let separator = if path.to_string_lossy().starts_with('-') { '=' } else { ' ' };
             format!(" --command-config{separator}{}", shell_word(path.as_os_str()))
         });
-        let redrive = format!("{servers}{}", config.unwrap_or_default());
+        let kafka = format!("{servers}{}", config.unwrap_or_default());
+        let redrive = format!("{kafka}{}", flags.token_placeholder());
         match client.is_librdkafka {
             true => Self {
                 redrive,
                 kafka: format!("{servers} --command-config java.properties"),
                 note: "; first write your librdkafka settings to java.properties in Java's form",
             },
-            false => Self { kafka: redrive.clone(), redrive, note: "" },
+            false => Self { kafka, redrive, note: "" },
         }
     }
 

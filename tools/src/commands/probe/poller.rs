@@ -122,6 +122,7 @@ impl<'a> Poller<'a> {
                 || state.suspects_an_election();
             drop(state);
             refreshed = if refreshes { Some(started) } else { refreshed };
+            let was_logged_out = broker.lacks_credentials();
             let result = self.poll(link, &mut broker, refreshes);
             let mut state = self.state.lock();
             match result {
@@ -129,6 +130,15 @@ impl<'a> Poller<'a> {
                 Err(_) if self.client.cancel.is_cancelled() => return,
                 // Later ones count as outages: a restarting broker may reject credentials that it has not loaded yet.
                 Err(error @ ClusterError::Fatal(_)) if !has_answered => state.fatal = Some(error),
+                // The broker was not asked, so this time is unobserved, and not a window.
+                Err(error) if has_answered && broker.lacks_credentials() => {
+                    if !was_logged_out {
+                        state
+                            .warnings
+                            .push(format!("{error}; broker {id} is unobserved until the login works again"));
+                    }
+                    state.end_request(link, None);
+                }
                 Err(error) => {
                     tracing::debug!(id, ?error, "poll failed");
                     if !has_warned && (!has_answered || matches!(error, ClusterError::Fatal(_))) {

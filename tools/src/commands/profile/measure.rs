@@ -214,8 +214,11 @@ fn arguments(args: &ProfileArgs, cluster: &ClusterFlags) -> (String, String) {
     let connection = empty.clone().option("--bootstrap-server", address.unwrap_or("HOST:PORT"));
     let connection =
         cluster.command_config.iter().fold(connection, |line, path| line.option("--command-config", path));
-    let input = if address.is_some() { connection.clone() } else { empty.paths(&args.directories) };
-    [connection, input]
-        .map(|line| line.to_string().trim_start_matches("redrive").trim_start().to_owned())
-        .into()
+    let words = |line: CommandLine| line.to_string().trim_start_matches("redrive").trim_start().to_owned();
+    let connection = words(connection);
+    let input = match address {
+        Some(_) => format!("{connection}{}", cluster.token_placeholder()),
+        None => words(empty.paths(&args.directories)),
+    };
+    (connection, input)
 }

@@ -1,5 +1,7 @@
 //! Client properties, TLS, SASL and connection errors. `Session::run` checks that no password is printed.
 
+mod kafka_oauth;
+
 use std::sync::Arc;
 
 use kafka_protocol::messages::ApiKey;
@@ -98,7 +100,7 @@ fn unsupported_settings_are_named() {
         (
             &[SASL, "sasl.mechanism=AWS_MSK_IAM", "sasl.client.callback.handler.class=a"],
             2,
-            "AWS_MSK_IAM is not",
+            "handler.class names a Java class",
         ),
         (&["config.providers=file"], 2, "config.providers is not supported"),
         (&[SSL, "ssl.crl.location=a"], 2, "ssl.crl.location is not supported"),

@@ -75,6 +75,9 @@ pub(super) struct State {
     /// The expected SASL PLAIN message.
     pub(super) credentials: &'static [u8],
     pub(super) session_lifetime_ms: i64,
+    /// Each OAUTHBEARER and AWS_MSK_IAM message. All are accepted, unless they contain `revoked` or the word "rejected".
+    pub(super) logins: Vec<String>,
+    pub(super) revoked: Option<&'static str>,
     requests: Vec<(i32, ApiKey)>,
 }
 
@@ -258,9 +261,15 @@ impl State {
         Some(response)
     }
 
-    fn authenticate(&self, request: &SaslAuthenticateRequest) -> SaslAuthenticateResponse {
+    fn authenticate(&mut self, request: &SaslAuthenticateRequest) -> SaslAuthenticateResponse {
         let text = String::from_utf8_lossy(&request.auth_bytes).into_owned();
         let response = SaslAuthenticateResponse::default().with_session_lifetime_ms(self.session_lifetime_ms);
+        if text.starts_with("n,,\x01") || text.starts_with('{') {
+            let is_rejected = text.contains(self.revoked.unwrap_or("rejected"));
+            self.logins.push(text);
+            return response
+                .with_auth_bytes(if is_rejected { r#"{"status":"invalid_token"}"# } else { "" }.into());
+        }
         match text.split_once(",r=") {
             Some((_, nonce)) => {
                 response.with_auth_bytes(format!("r={nonce}x,s=c2FsdA==,i=4000000000").into())

@@ -16,6 +16,8 @@ pub(super) const SECRET: &str = "hunter2";
 pub(super) struct Session {
     dir: tempfile::TempDir,
     pub(super) bootstrap: String,
+    /// Environment variables of later commands.
+    pub(super) env: Vec<(&'static str, String)>,
 }
 
 pub(super) struct Background {
@@ -26,7 +28,7 @@ pub(super) struct Background {
 
 impl Session {
     pub(super) fn new(bootstrap: String) -> Self {
-        Self { dir: tempfile::tempdir().unwrap(), bootstrap }
+        Self { dir: tempfile::tempdir().unwrap(), bootstrap, env: Vec::new() }
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -87,6 +89,14 @@ impl Session {
         let line = line.replace('@', &format!("--bootstrap-server {} {config}", self.bootstrap));
         let mut command = command();
         command.args(line.split_whitespace()).current_dir(&self.dir).env("TMPDIR", self.dir.path());
+        // The credentials and CAs of the user who runs the tests stay out of reach.
+        for (name, _) in std::env::vars_os() {
+            if ["AWS_", "OAUTH_", "SSL_CERT_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix))
+            {
+                command.env_remove(name);
+            }
+        }
+        command.env("HOME", self.dir.path()).envs(self.env.clone());
         command
     }
 }

@@ -1,0 +1,115 @@
+//! The name constraints of an intermediate CA (RFC 5280, section 4.2.1.10), as Java applies them.
+
+use std::mem::discriminant;
+use std::net::IpAddr;
+
+use der::asn1::{Ia5String, OctetString};
+use der::oid::db::rfc3280::EMAIL_ADDRESS;
+use x509_cert::ext::pkix::NameConstraints;
+use x509_cert::ext::pkix::name::GeneralName;
+
+use super::certificate::{Certificate, name_parts};
+use super::host;
+
+/// Whether every name of the certificate is permitted, and none is excluded.
+pub(super) fn allow(constraints: &NameConstraints, certificate: &Certificate) -> Result<bool, String> {
+    let permitted = constraints.permitted_subtrees.as_deref().unwrap_or_default();
+    let excluded = constraints.excluded_subtrees.as_deref().unwrap_or_default();
+    // RFC 5280 forbids distances.
+    if permitted.iter().chain(excluded).any(|tree| tree.minimum != 0 || tree.maximum.is_some()) {
+        return Ok(false);
+    }
+    for name in names(certificate)? {
+        let is_same_kind = |base: &&GeneralName| discriminant(*base) == discriminant(&name);
+        let mut permitted = permitted.iter().map(|tree| &tree.base).filter(is_same_kind).peekable();
+        let mut excluded = excluded.iter().map(|tree| &tree.base).filter(is_same_kind);
+        // A name that cannot be compared is not permitted, and is excluded.
+        let is_permitted =
+            permitted.peek().is_none() || permitted.any(|base| contains(base, &name) == Some(true));
+        let is_excluded =
+            excluded.any(|base| contains(base, &name) != Some(false) || wildcard_covers(&name, base));
+        if !is_permitted || is_excluded {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// The subject and the alternative names, and the parts of the subject that stand in for a missing kind.
+fn names(certificate: &Certificate) -> Result<Vec<GeneralName>, String> {
+    let subject = certificate.fields.subject();
+    let mut names = certificate.alternative_names()?;
+    if names.is_empty() {
+        let addresses = subject.iter().filter(|part| part.oid == EMAIL_ADDRESS);
+        names.extend(
+            addresses.filter_map(|part| Ia5String::new(part.value.value()).ok()).map(GeneralName::Rfc822Name),
+        );
+    }
+    if let Some(name) = certificate.common_name().and_then(|name| as_general_name(&name))
+        && !names.iter().any(|other| discriminant(other) == discriminant(&name))
+    {
+        names.push(name);
+    }
+    if !subject.is_empty() {
+        names.push(GeneralName::DirectoryName(subject.clone()));
+    }
+    Ok(names)
+}
+
+fn as_general_name(common_name: &str) -> Option<GeneralName> {
+    let octets = match common_name.parse() {
+        Ok(IpAddr::V4(address)) => address.octets().to_vec(),
+        Ok(IpAddr::V6(address)) => address.octets().to_vec(),
+        // These are all the common names that can match a host.
+        Err(_) if host::is_template(common_name) => {
+            return Ia5String::new(common_name).ok().map(GeneralName::DnsName);
+        }
+        Err(_) => return None,
+    };
+    OctetString::new(octets).ok().map(GeneralName::IpAddress)
+}
+
+/// Whether a name is in the subtree of `base`, or `None` if they cannot be compared.
+fn contains(base: &GeneralName, name: &GeneralName) -> Option<bool> {
+    use GeneralName::{DirectoryName, DnsName, IpAddress, Rfc822Name, UniformResourceIdentifier as Uri};
+    let lower = |text: &Ia5String| Some(text.as_str().to_ascii_lowercase()).filter(|text| !text.is_empty());
+    match (base, name) {
+        (DnsName(base), DnsName(name)) => {
+            let base = lower(base)?;
+            let name = lower(name)?;
+            Some(host_is_in(&base, &name) || name.ends_with(&format!(".{base}")))
+        }
+        (Rfc822Name(base), Rfc822Name(name)) => {
+            let base = lower(base)?;
+            let name = lower(name)?;
+            Some(name == base || host_is_in(&base, name.rsplit_once('@')?.1))
+        }
+        (Uri(base), Uri(name)) => {
+            let name = lower(name)?;
+            let authority = name.split_once("://")?.1.split(['/', '?', '#']).next()?;
+            Some(host_is_in(&lower(base)?, authority.rsplit('@').next()?.split(':').next()?))
+        }
+        (IpAddress(base), IpAddress(name)) => {
+            let (network, mask) = base.as_bytes().split_at(base.as_bytes().len() / 2);
+            let masked = name.as_bytes().iter().zip(mask).map(|(byte, mask)| byte & mask);
+            Some(name.as_bytes().len() == mask.len() && masked.eq(network.iter().copied()))
+        }
+        (DirectoryName(base), DirectoryName(name)) => Some(name_parts(name).starts_with(&name_parts(base))),
+        _ => None,
+    }
+}
+
+/// A base is one host, or with a leading dot all hosts below a domain.
+fn host_is_in(base: &str, host: &str) -> bool {
+    if base.starts_with('.') { host.ends_with(base) } else { host == base }
+}
+
+/// Whether a name with wildcards could stand for a host in the subtree of `base`.
+fn wildcard_covers(name: &GeneralName, base: &GeneralName) -> bool {
+    let (GeneralName::DnsName(template), GeneralName::DnsName(base)) = (name, base) else { return false };
+    let base = base.as_str().trim_start_matches('.');
+    // The template's last labels, as many as the base has.
+    let tail = template.as_str().rmatch_indices('.').nth(base.matches('.').count());
+    let tail = tail.map_or(template.as_str(), |(dot, _)| &template.as_str()[dot + 1..]);
+    tail.contains('*') && host::matches(base, tail)
+}

@@ -1,0 +1,233 @@
+//! The path from a server's certificate to a trusted CA, found and checked as Java's `PKIXValidator` does.
+
+use std::cell::Cell;
+
+use der::oid::{AssociatedOid, ObjectIdentifier};
+use x509_cert::certificate::Version;
+use x509_cert::ext::pkix::{
+    BasicConstraints, CertificatePolicies, ExtendedKeyUsage, InhibitAnyPolicy, KeyUsage, NameConstraints,
+    PolicyConstraints, PolicyMappings, SubjectAltName,
+};
+
+use super::certificate::{Certificate, chain, same_name};
+use super::constraints;
+use super::explain::{Peer, signature_problem};
+use super::policies::Policies;
+
+/// The extensions that may be critical.
+const KNOWN_EXTENSIONS: [ObjectIdentifier; 9] = [
+    BasicConstraints::OID,
+    CertificatePolicies::OID,
+    ExtendedKeyUsage::OID,
+    InhibitAnyPolicy::OID,
+    KeyUsage::OID,
+    NameConstraints::OID,
+    PolicyConstraints::OID,
+    PolicyMappings::OID,
+    SubjectAltName::OID,
+];
+/// Java's limit on the intermediate CAs in a path that it has to search for.
+const SEARCH_DEPTH_MAX: usize = 5;
+/// Bounds the search among certificates that all name each other.
+const SEARCH_STEPS_MAX: u32 = 100;
+
+pub(super) struct Validator<'a> {
+    pub(super) trusted: &'a [Certificate],
+    /// The certificates that the server sent, starting with its own.
+    pub(super) sent: &'a [Certificate],
+    pub(super) peer: Peer,
+    pub(super) now_ms: i64,
+}
+
+impl<'a> Validator<'a> {
+    /// Succeeds if there is a valid path. Otherwise the error says what is wrong with the most likely one.
+    pub(super) fn validate(&self) -> Result<(), String> {
+        let result = match self.path_as_sent() {
+            Some(path) => {
+                self.check_with_any_anchor(&path, |anchor| path[path.len() - 1].selects_anchor(anchor))
+            }
+            None => self.search(&mut vec![&self.sent[0]], &Cell::new(SEARCH_STEPS_MAX)),
+        };
+        result.map_err(|problem| problem.unwrap_or_else(|| self.untrusted()))
+    }
+
+    /// The certificates up to a trusted CA, if they are in order. Java then tries no other path.
+    fn path_as_sent(&self) -> Option<Vec<&'a Certificate>> {
+        let mut path = vec![&self.sent[0]];
+        for next in &self.sent[1..] {
+            if !path[path.len() - 1].has_issuer(next) {
+                return None;
+            }
+            // A trusted CA may be sent in another edition, such as a cross-signed one.
+            let is_same_ca = |anchor: &Certificate| {
+                anchor.public_key() == next.public_key()
+                    && same_name(anchor.fields.subject(), next.fields.subject())
+            };
+            if self.trusted.iter().any(is_same_ca) {
+                return Some(path);
+            }
+            path.push(next);
+        }
+        self.trusted.iter().any(|anchor| path[path.len() - 1].has_issuer(anchor)).then_some(path)
+    }
+
+    /// Extends `path` with each sent issuer in turn. The error is that of the first path that reached a trusted name.
+    fn search(&self, path: &mut Vec<&'a Certificate>, steps_left: &Cell<u32>) -> Result<(), Option<String>> {
+        let Err(mut problem) = self.check_with_any_anchor(path, |_| true) else { return Ok(()) };
+        let top = path[path.len() - 1];
+        for issuer in self.sent.iter().filter(|issuer| top.has_issuer(issuer)) {
+            let is_used = path.iter().any(|used| used.der == issuer.der);
+            if is_used || path.len() > SEARCH_DEPTH_MAX || steps_left.get() == 0 {
+                continue;
+            }
+            steps_left.set(steps_left.get() - 1);
+            path.push(issuer);
+            let Err(found) = self.search(path, steps_left) else { return Ok(()) };
+            path.pop();
+            problem = problem.or(found);
+        }
+        Err(problem)
+    }
+
+    /// The error is `None` if no trusted certificate has the name of the path's last issuer.
+    fn check_with_any_anchor(
+        &self,
+        path: &[&Certificate],
+        is_selected: impl Fn(&Certificate) -> bool,
+    ) -> Result<(), Option<String>> {
+        let top = path[path.len() - 1];
+        let mut problem = None;
+        let mut mismatch = None;
+        for anchor in self.trusted.iter().filter(|anchor| top.has_issuer(anchor)) {
+            if !is_selected(anchor) {
+                mismatch = Some(self.not_signed_by_trusted(top));
+            } else if !top.is_signed_by(anchor) {
+                mismatch =
+                    Some(self.weak_signature(top, anchor).unwrap_or_else(|| self.not_signed_by_trusted(top)));
+            } else {
+                let Err(found) = self.check(path, anchor) else { return Ok(()) };
+                problem = Some(found);
+            }
+        }
+        Err(problem.or(mismatch))
+    }
+
+    /// Checks a path whose last certificate `anchor` has signed.
+    ///
+    /// Like Java, it ignores the dates and constraints of the anchor, and the extended key usage of all CAs.
+    fn check(&self, path: &[&Certificate], anchor: &Certificate) -> Result<(), String> {
+        if let Some(pair) = path.windows(2).find(|pair| !pair[0].is_signed_by(pair[1])) {
+            let forged = format!(
+                "was not signed by the {} that was sent with it; check the keystore",
+                pair[1].subject()
+            );
+            return Err(self
+                .weak_signature(pair[0], pair[1])
+                .unwrap_or_else(|| self.about(pair[0], &forged)));
+        }
+        // Before version 3, a certificate cannot say whether it is a CA.
+        self.check_issuer(anchor, anchor.fields.version() != Version::V3)?;
+        let mut policies = Policies::new();
+        for (index, certificate) in path.iter().enumerate().rev() {
+            let about = |problem: String| self.about(certificate, &problem);
+            check_own_fields(certificate, self.now_ms).map_err(about)?;
+            policies.add(certificate, index == 0).map_err(about)?;
+            if index > 0 {
+                let is_old_root = certificate.fields.version() != Version::V3 && certificate.is_self_issued();
+                self.check_issuer(certificate, is_old_root && index == path.len() - 1)?;
+                self.check_constraints(certificate, &path[..index])?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_issuer(&self, issuer: &Certificate, is_ca_by_position: bool) -> Result<(), String> {
+        let about = |problem: String| self.about(issuer, &problem);
+        let is_ca = issuer.extension::<BasicConstraints>().map_err(about)?.is_some_and(|found| found.ca);
+        let usage = issuer.extension::<KeyUsage>().map_err(about)?;
+        let needed = if !is_ca && !is_ca_by_position {
+            "basicConstraints=CA:TRUE"
+        } else if usage.is_some_and(|usage| !usage.key_cert_sign()) {
+            "the key usage keyCertSign"
+        } else {
+            return Ok(());
+        };
+        Err(format!(
+            "{} signed {}'s certificate, but is not a CA; it needs {needed}",
+            issuer.subject(),
+            self.peer.name
+        ))
+    }
+
+    /// Applies an intermediate CA's limits to the certificates below it, which start with the server's.
+    fn check_constraints(&self, issuer: &Certificate, below: &[&Certificate]) -> Result<(), String> {
+        let about = |problem: String| self.about(issuer, &problem);
+        // A self-issued CA certificate, with which a CA changes its key, is exempt from both limits.
+        let authorities: Vec<_> = below[1..].iter().filter(|one| !one.is_self_issued()).collect();
+        let basic = issuer.extension::<BasicConstraints>().map_err(about)?;
+        if let Some(max) = basic.and_then(|basic| basic.path_len_constraint)
+            && authorities.len() > max.into()
+        {
+            return Err(about(format!(
+                "has more CAs below it than its pathlen of {max} allows; issue the chain again"
+            )));
+        }
+        let Some(limits) = issuer.extension::<NameConstraints>().map_err(about)? else { return Ok(()) };
+        for certificate in [&below[0]].into_iter().chain(authorities) {
+            if !constraints::allow(&limits, certificate)
+                .map_err(|problem| self.about(certificate, &problem))?
+            {
+                let problem = format!(
+                    "has a name outside the name constraints of {}; issue it again",
+                    issuer.subject()
+                );
+                return Err(self.about(certificate, &problem));
+            }
+        }
+        Ok(())
+    }
+
+    /// Explains a failed signature check, if it failed for its algorithm or key size.
+    fn weak_signature(&self, certificate: &Certificate, issuer: &Certificate) -> Option<String> {
+        let problem = signature_problem(certificate, issuer).map(|problem| self.about(certificate, &problem));
+        issuer.key_problem().or(problem)
+    }
+
+    fn not_signed_by_trusted(&self, top: &Certificate) -> String {
+        let Peer { name, truststore } = self.peer;
+        let problem = format!(
+            "was not signed by the trusted {}; set {truststore} to a file with {name}'s CA as it is now",
+            top.issuer()
+        );
+        self.about(top, &problem)
+    }
+
+    fn untrusted(&self) -> String {
+        let Peer { name, truststore } = self.peer;
+        let chain = chain(self.sent, 0);
+        let problem = format!(
+            "comes from {}, which is not trusted; set {truststore} to a file with {name}'s CA, and any intermediate CA \
+             that {name} does not send",
+            chain[chain.len() - 1].issuer()
+        );
+        self.about(&self.sent[0], &problem)
+    }
+
+    fn about(&self, certificate: &Certificate, problem: &str) -> String {
+        self.peer.about(certificate, problem)
+    }
+}
+
+/// An error continues a sentence about the certificate.
+fn check_own_fields(certificate: &Certificate, now_ms: i64) -> Result<(), String> {
+    if let Some(problem) = certificate.date_problem(now_ms) {
+        return Err(format!("{problem}; renew it, or check this machine's clock"));
+    }
+    let is_known = |id: &[u8]| KNOWN_EXTENSIONS.iter().any(|known| known.as_bytes() == id);
+    let Some(unknown) = certificate.extensions.iter().find(|one| one.is_critical && !is_known(&one.id))
+    else {
+        return Ok(());
+    };
+    let id = ObjectIdentifier::from_bytes(&unknown.id).map(|id| format!(" {id}")).unwrap_or_default();
+    Err(format!("has an unknown critical extension{id}; issue it again"))
+}

@@ -1,0 +1,124 @@
+//! Certificate policies (RFC 5280, section 6.1), with Java's defaults: any policy will do, unless a CA demands one.
+//!
+//! Only whether the policy tree is empty matters, so only its deepest level is kept. Policies are compared as bytes,
+//! because their identifiers may be longer than the `der` crate allows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use der::Decode;
+use der::asn1::AnyRef;
+use der::oid::AssociatedOid;
+use x509_cert::ext::pkix::{CertificatePolicies, InhibitAnyPolicy, PolicyConstraints, PolicyMappings};
+
+use super::certificate::{Certificate, MALFORMED};
+
+/// The identifier of anyPolicy, 2.5.29.32.0.
+const ANY: Policy<'_> = &[0x55, 0x1d, 0x20, 0];
+
+type Policy<'a> = &'a [u8];
+
+/// The state of a walk from the trusted CA down to the server's certificate.
+pub(super) struct Policies<'a> {
+    /// Each policy that is valid so far, and its names in the next certificate.
+    valid: BTreeMap<Policy<'a>, BTreeSet<Policy<'a>>>,
+    /// The number of further certificates before a valid policy is required.
+    until_required: u32,
+    /// The same before mappings stop working.
+    until_no_mapping: u32,
+    /// The same before anyPolicy stops counting.
+    until_no_any: u32,
+}
+
+impl<'a> Policies<'a> {
+    pub(super) fn new() -> Self {
+        Self {
+            valid: [(ANY, [ANY].into())].into(),
+            until_required: u32::MAX,
+            until_no_mapping: u32::MAX,
+            until_no_any: u32::MAX,
+        }
+    }
+
+    /// Applies the next certificate. An error continues a sentence about it.
+    pub(super) fn add(&mut self, certificate: &'a Certificate, is_last: bool) -> Result<(), String> {
+        let constraints = certificate.extension::<PolicyConstraints>()?;
+        let required_after = constraints.as_ref().and_then(|found| found.require_explicit_policy);
+        let no_mapping_after = constraints.as_ref().and_then(|found| found.inhibit_policy_mapping);
+        let no_any_after = certificate.extension::<InhibitAnyPolicy>()?.map(|found| found.0);
+        // A self-issued certificate, with which a CA changes its key, is not counted.
+        let step = u32::from(!certificate.is_self_issued());
+
+        self.narrow(certificate, self.until_no_any > 0 || !is_last && step == 0)?;
+        let is_required = match is_last {
+            true => self.until_required <= step || required_after == Some(0),
+            false => {
+                self.map(certificate)?;
+                self.until_required == 0
+            }
+        };
+        if is_required && self.valid.is_empty() {
+            return Err(
+                "has none of the certificate policies that its chain requires; issue it again".to_owned()
+            );
+        }
+        let next = |left: u32, limit: Option<u32>| left.saturating_sub(step).min(limit.unwrap_or(u32::MAX));
+        self.until_required = next(self.until_required, required_after);
+        self.until_no_mapping = next(self.until_no_mapping, no_mapping_after);
+        self.until_no_any = next(self.until_no_any, no_any_after);
+        Ok(())
+    }
+
+    /// Keeps the policies that the certificate asserts.
+    fn narrow(&mut self, certificate: &'a Certificate, allows_any: bool) -> Result<(), String> {
+        let expected: BTreeSet<Policy<'_>> =
+            std::mem::take(&mut self.valid).into_values().flatten().collect();
+        let Some(extension) = certificate.raw_extension(CertificatePolicies::OID) else { return Ok(()) };
+        if expected.is_empty() {
+            return Ok(());
+        }
+        for entry in sequences(&extension.value)? {
+            let policy = entry.first().ok_or(MALFORMED)?.value();
+            if policy == ANY {
+                let kept = expected.iter().filter(|_| allows_any);
+                self.valid.extend(kept.map(|&policy| (policy, [policy].into())));
+                continue;
+            }
+            if extension.is_critical && entry.len() > 1 {
+                return Err("has a critical policy with a qualifier, such as a CPS link, which Java refuses too; issue \
+                            it again"
+                    .to_owned());
+            }
+            if expected.contains(policy) || expected.contains(ANY) {
+                self.valid.insert(policy, [policy].into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Renames policies for the next certificate, as this CA says.
+    fn map(&mut self, certificate: &'a Certificate) -> Result<(), String> {
+        let extension = certificate.raw_extension(PolicyMappings::OID).filter(|_| !self.valid.is_empty());
+        let Some(extension) = extension else { return Ok(()) };
+        let mut mappings = BTreeMap::<_, BTreeSet<_>>::new();
+        for entry in sequences(&extension.value)? {
+            let [from, to] = &entry[..] else { return Err(MALFORMED.to_owned()) };
+            if from.value() == ANY || to.value() == ANY {
+                return Err("maps anyPolicy, which RFC 5280 forbids; issue it again".to_owned());
+            }
+            mappings.entry(from.value()).or_default().insert(to.value());
+        }
+        for (from, to) in mappings {
+            if self.until_no_mapping == 0 {
+                self.valid.remove(from);
+            } else if self.valid.contains_key(from) || self.valid.contains_key(ANY) {
+                self.valid.insert(from, to);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Parses a sequence of sequences.
+fn sequences(der: &[u8]) -> Result<Vec<Vec<AnyRef<'_>>>, &'static str> {
+    Vec::from_der(der).map_err(|_| MALFORMED)
+}
