@@ -4,6 +4,7 @@ pub mod console;
 pub(crate) mod hlog;
 pub mod html;
 pub mod json;
+pub(crate) mod metrics;
 pub mod row;
 pub(crate) mod shell;
 pub(crate) mod staging;

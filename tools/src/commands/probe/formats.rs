@@ -10,6 +10,7 @@ use super::windows::{Cause, Partition, Report, Subject, Window};
 use crate::input::coordinator::Coordinator;
 use crate::output::hlog::{self, Interval};
 use crate::output::html::{Axis, Bars, Color, Page, Tone};
+use crate::output::metrics::{Dialect, Kind, Labels, Metrics};
 use crate::output::text::{counted, duration, sanitize, utc};
 
 const TABLE_ROWS_MAX: usize = 100;
@@ -55,58 +56,68 @@ fn headline(report: &Report) -> String {
 }
 
 pub(super) fn open_metrics(out: &mut dyn Write, report: &Report) -> io::Result<()> {
-    metrics(out, report, "")
+    metrics(out, report, Dialect::OpenMetrics)
 }
 
-/// Prometheus's text format. Unlike OpenMetrics, it declares a counter by the name of its samples.
 pub(super) fn prometheus(out: &mut dyn Write, report: &Report) -> io::Result<()> {
-    metrics(out, report, "_total")
+    metrics(out, report, Dialect::Prometheus)
 }
 
-fn metrics(out: &mut dyn Write, report: &Report, declared_suffix: &str) -> io::Result<()> {
-    let escape = |label: &String| sanitize(label).replace('\\', "\\\\").replace('"', "\\\"");
-    let [id, address] = [&report.cluster_id, &report.bootstrap_server].map(escape);
-    let info = "redrive_probe_cluster_info";
-    writeln!(out, "# TYPE {info} gauge\n# HELP {info} The probed cluster.")?;
-    writeln!(out, "{info}{{cluster_id=\"{id}\",bootstrap_server=\"{address}\"}} 1")?;
+fn metrics(out: &mut dyn Write, report: &Report, dialect: Dialect) -> io::Result<()> {
+    let mut metrics = Metrics::new(out, dialect, "redrive_probe_");
+    let cluster = ("cluster_id", report.cluster_id.clone());
+    let info = vec![cluster.clone(), ("bootstrap_server", report.bootstrap_server.clone())];
+    metrics.family("cluster_info", Kind::Gauge, "The probed cluster.", [(info, 1.0)])?;
+    let help = "The Unix time of these values.";
+    metrics.family("timestamp_seconds", Kind::Gauge, help, [(vec![cluster], seconds(report.end_ms))])?;
+
     // A new label would end the series of a probe that watches only the transaction log.
     let names_topics = report.has(Coordinator::Group);
-    let mut family =
-        |name: &str, kind: &str, help: &str, samples: &dyn Fn(&Partition) -> Vec<(String, f64)>| {
-            let name = format!("redrive_probe_{name}");
-            let (declared, suffix) = if kind == "counter" { (declared_suffix, "_total") } else { ("", "") };
-            writeln!(out, "# TYPE {name}{declared} {kind}\n# HELP {name}{declared} {help}")?;
-            for partition in &report.partitions {
-                let topic = partition.topic;
-                let subject = match &partition.subject {
-                    Subject::Partition(number) if names_topics => {
-                        format!("topic=\"{}\",partition=\"{number}\"", topic.topic())
-                    }
-                    Subject::Partition(number) => format!("partition=\"{number}\""),
-                    Subject::Name(name) => {
-                        format!("{}=\"{}\"", topic.choose("transactional_id", "group"), escape(name))
-                    }
-                };
-                for (labels, value) in samples(partition) {
-                    writeln!(out, "{name}{suffix}{{{subject}{labels}}} {value}")?;
-                }
-            }
-            io::Result::Ok(())
-        };
-    let one = |value| vec![(String::new(), value)];
-    family("available", "gauge", "Whether the coordinator answered the last probe.", &|p| {
-        if p.is_probed() { one(p.open.is_none().into()) } else { Vec::new() }
-    })?;
-    family("windows", "counter", "Windows of unavailability.", &|p| one(p.windows as f64))?;
-    family("longest_window_seconds", "gauge", "The longest window.", &|p| one(seconds(p.longest_ms)))?;
-    family("unavailable_seconds", "counter", "Time in windows, by cause.", &|p| {
-        Cause::ALL
-            .map(|cause| (format!(",cause=\"{}\"", cause.name()), seconds(p.unavailable_ms[cause as usize])))
-            .into()
-    })?;
+    let each = |value: fn(&Partition) -> Option<f64>| {
+        report.partitions.iter().filter_map(move |one| Some((labels(one, names_topics), value(one)?)))
+    };
+    let available = each(|one| one.is_probed().then(|| one.open.is_none().into()));
+    metrics.family(
+        "available",
+        Kind::Gauge,
+        "Whether the coordinator answered the last probe.",
+        available,
+    )?;
+    metrics.family(
+        "windows",
+        Kind::Counter,
+        "Windows of unavailability.",
+        each(|one| Some(one.windows as f64)),
+    )?;
+    let longest = each(|one| Some(seconds(one.longest_ms)));
+    metrics.family("longest_window_seconds", Kind::Gauge, "The longest window.", longest)?;
+    let by_cause = report.partitions.iter().flat_map(|one| {
+        Cause::ALL.map(|cause| {
+            let mut labels = labels(one, names_topics);
+            labels.push(("cause", cause.name().to_owned()));
+            (labels, seconds(one.unavailable_ms[cause as usize]))
+        })
+    });
+    metrics.family("unavailable_seconds", Kind::Counter, "Time in windows, by cause.", by_cause)?;
     let help = "Time in which the probe was throttled, connecting or paused.";
-    family("unobserved_seconds", "counter", help, &|p| one(seconds(p.unobserved_ms)))?;
-    writeln!(out, "# EOF")
+    metrics.family(
+        "unobserved_seconds",
+        Kind::Counter,
+        help,
+        each(|one| Some(seconds(one.unobserved_ms))),
+    )?;
+    metrics.finish()
+}
+
+fn labels(partition: &Partition, names_topic: bool) -> Labels {
+    let topic = partition.topic;
+    match &partition.subject {
+        Subject::Partition(number) if names_topic => {
+            vec![("topic", topic.topic().to_owned()), ("partition", number.to_string())]
+        }
+        Subject::Partition(number) => vec![("partition", number.to_string())],
+        Subject::Name(name) => vec![(topic.choose("transactional_id", "group"), name.to_string())],
+    }
 }
 
 pub(super) fn histograms(out: &mut dyn Write, report: &Report) -> io::Result<()> {

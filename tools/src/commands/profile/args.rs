@@ -85,6 +85,13 @@ pub(crate) struct ProfileFlags {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) max_window: Option<Duration>,
 
+    /// Write Prometheus metrics to this .prom file
+    ///
+    /// For a scheduled profile and node_exporter's textfile collector. It has the estimated window and the age of the
+    /// oldest open transaction, and is replaced atomically.
+    #[arg(long, value_name = "FILE", value_parser = super::metrics::parse_path, hide_short_help = true)]
+    pub(super) metrics_file: Option<PathBuf>,
+
     /// The brokers' maximum heap (-Xmx), such as 6G
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub(super) broker_heap: Option<u64>,

@@ -8,7 +8,7 @@ use super::measure::Input;
 use super::out::Out;
 use super::summary::Profile;
 use super::verdict::{Section, unparsed};
-use super::{screen, text};
+use super::{metrics, screen, text};
 use crate::commands::mirror::Scope;
 use crate::commands::temporary_mirror::TemporaryMirror;
 use crate::failure::{Failure, Status};
@@ -41,6 +41,9 @@ pub(crate) fn run_with(
     let mirror = TemporaryMirror::of(&flags.cluster, scope, console)?;
     let directories = mirror.as_ref().map_or(&args.directories[..], |mirror| slice::from_ref(&mirror.path));
     let has_input = !directories.is_empty() || flags.broker_log.is_empty();
+    if flags.metrics_file.is_some() && !has_input {
+        return Err(Failure::Usage("--metrics-file needs a log directory or --bootstrap-server".to_owned()));
+    }
 
     let shows_details = flags.details || args.cold || !flags.has_default_runs && args.runs > 0;
     // One screen has no load times, so the loads that only measure them are skipped.
@@ -75,7 +78,11 @@ pub(crate) fn run_with(
     let sections = sections.map(|((of, report), log)| Section::new(of, report, log, flags.max_window));
     // A gate that passes must say that it has seen only one of the logs.
     let names_other_log = selected.is_none() && flags.max_window.is_some();
-    print(&Profile::new(sections.collect(), names_other_log), out, args.format, shows_details, console)
+    let profile = Profile::new(sections.collect(), names_other_log);
+    if let Some(path) = &flags.metrics_file {
+        metrics::save(path, &profile, flags.max_window)?;
+    }
+    print(&profile, out, args.format, shows_details, console)
 }
 
 /// Without either log, the attempt to read the transaction log explains what is missing.

@@ -6,7 +6,7 @@
 //! | load and scan a log | `measure`, `scan`, `history`, `groups`, `ids`; `latest`, `counters` for transactions; `commits` for offsets |
 //! | estimate and explain Kafka's window | `analysis`, `estimate`, `broker_log`, `calibration`, `diagnosis`, `settings`, `advice` |
 //! | time further loads | `runs`, `last` |
-//! | present | `report`, `content`, `partition`, `verdict`, `summary`, `screen`, `text`, `html`, `histograms`, `out` |
+//! | present | `report`, `content`, `partition`, `verdict`, `summary`, `screen`, `text`, `html`, `histograms`, `metrics`, `out` |
 
 mod advice;
 mod analysis;
@@ -27,6 +27,7 @@ mod ids;
 mod last;
 mod latest;
 mod measure;
+mod metrics;
 mod out;
 mod partition;
 mod report;

@@ -11,5 +11,6 @@ mod live;
 mod login;
 mod mirror;
 mod mock;
+mod monitoring;
 mod probe;
 mod session;
