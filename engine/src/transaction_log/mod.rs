@@ -44,7 +44,8 @@
 //! | 2 | client transaction version | i16 | 0 |
 //! | 3 | next producer epoch | i16 | −1 |
 //!
-//! Unknown tags are preserved, because a newer Kafka may have written them.
+//! A known field is read by its type, whatever `size` says, as in Kafka. Unknown tags are preserved,
+//! because a newer Kafka may have written them.
 //!
 //! ## Parsing and validation
 //!

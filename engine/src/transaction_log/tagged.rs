@@ -28,12 +28,12 @@ pub struct TaggedField {
 pub struct TaggedFields<'a> {
     reader: Reader<'a>,
     left: u32,
-    unknown_from: u32,
+    known_sizes: &'static [u8],
 }
 
 impl<'a> TaggedFields<'a> {
     /// The empty section, for versions without tagged fields.
-    pub(super) const NONE: Self = Self { reader: Reader::new(&[]), left: 0, unknown_from: 0 };
+    pub(super) const NONE: Self = Self { reader: Reader::new(&[]), left: 0, known_sizes: &[] };
 
     /// Copies the fields in canonical order: ascending by tag, keeping the last of any duplicates.
     pub(super) fn to_owned_fields(self) -> Vec<TaggedField> {
@@ -58,8 +58,8 @@ impl<'a> Iterator for TaggedFields<'a> {
     fn next(&mut self) -> Option<TaggedFieldView<'a>> {
         while self.left > 0 {
             self.left -= 1;
-            let field = read_field(&mut self.reader).ok()?;
-            if field.tag >= self.unknown_from {
+            let field = read_field(&mut self.reader, self.known_sizes).ok()?;
+            if field.tag as usize >= self.known_sizes.len() {
                 return Some(field);
             }
         }
@@ -68,31 +68,33 @@ impl<'a> Iterator for TaggedFields<'a> {
 }
 
 #[inline(always)]
-fn read_field<'a>(reader: &mut Reader<'a>) -> Result<TaggedFieldView<'a>, ValueError> {
+fn read_field<'a>(reader: &mut Reader<'a>, known_sizes: &[u8]) -> Result<TaggedFieldView<'a>, ValueError> {
     let tag = reader.unsigned_varint("tag of a tagged field")?;
-    let size = reader.unsigned_varint("size of a tagged field")?;
+    let declared = reader.unsigned_varint("size of a tagged field")?;
+    // Kafka reads a field that it knows by its type, whatever size is declared.
+    let size = known_sizes.get(tag as usize).map_or(declared, |size| u32::from(*size));
     let data = reader.take(size as usize, "tagged field")?;
     Ok(TaggedFieldView { tag, data })
 }
 
-/// Reads a tagged-field section, calling `known` with each field below `unknown_from` and its end position.
+/// Reads a tagged-field section, calling `known` with each field whose tag is an index of `known_sizes`.
 /// Returns the unknown fields and whether any tag is repeated.
 #[inline]
 pub(super) fn read_tagged_fields<'a>(
     reader: &mut Reader<'a>,
-    unknown_from: u32,
-    mut known: impl FnMut(TaggedFieldView<'a>, usize) -> Result<(), ValueError>,
+    known_sizes: &'static [u8],
+    mut known: impl FnMut(TaggedFieldView<'a>) -> Result<(), ValueError>,
 ) -> Result<(TaggedFields<'a>, bool), ValueError> {
     let count = reader.unsigned_varint("number of tagged fields")?;
-    let section = TaggedFields { reader: *reader, left: count, unknown_from };
+    let section = TaggedFields { reader: *reader, left: count, known_sizes };
     let mut ascending = true;
     let mut previous = None;
     for _ in 0..count {
-        let field = read_field(reader)?;
+        let field = read_field(reader, known_sizes)?;
         ascending &= previous < Some(field.tag);
         previous = Some(field.tag);
-        if field.tag < unknown_from {
-            known(field, reader.position())?;
+        if (field.tag as usize) < known_sizes.len() {
+            known(field)?;
         }
     }
     Ok((section, !ascending && has_repeated_tag(section)))
@@ -101,8 +103,9 @@ pub(super) fn read_tagged_fields<'a>(
 /// Runs only for values with unsorted tags, which Kafka never writes, so it may allocate. Sorting avoids
 /// quadratic time on a value with very many tags.
 #[cold]
-fn has_repeated_tag(section: TaggedFields<'_>) -> bool {
-    let mut tags: Vec<u32> = TaggedFields { unknown_from: 0, ..section }.map(|field| field.tag).collect();
+fn has_repeated_tag(mut section: TaggedFields<'_>) -> bool {
+    let fields = (0..section.left).map_while(|_| read_field(&mut section.reader, section.known_sizes).ok());
+    let mut tags: Vec<u32> = fields.map(|field| field.tag).collect();
     tags.cold_sort();
     tags.windows(2).any(|pair| pair[0] == pair[1])
 }

@@ -121,7 +121,7 @@ fn read_topic<'a>(
 
     let (tagged_fields, repeated_tag) = match version {
         ValueVersion::V0 => (TaggedFields::NONE, false),
-        ValueVersion::V1 => read_tagged_fields(reader, 0, |_, _| Ok(()))?,
+        ValueVersion::V1 => read_tagged_fields(reader, &[], |_| Ok(()))?,
     };
     Ok((TopicView { topic, partition_ids, tagged_fields }, repeated_tag))
 }

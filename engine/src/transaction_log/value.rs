@@ -16,6 +16,8 @@ pub(super) const TAG_NEXT_PRODUCER_ID: u32 = 1;
 pub(super) const TAG_CLIENT_TRANSACTION_VERSION: u32 = 2;
 pub(super) const TAG_NEXT_PRODUCER_EPOCH: u32 = 3;
 pub(super) const UNKNOWN_TAGS_FROM: u32 = 4;
+/// The size of each known field, by its tag.
+const KNOWN_TAG_SIZES: [u8; UNKNOWN_TAGS_FROM as usize] = [8, 8, 2, 2];
 
 pub(super) const NO_EPOCH: i16 = -1;
 pub(super) const CLIENT_TRANSACTION_VERSION_DEFAULT: i16 = 0;
@@ -155,9 +157,9 @@ impl<'a> ValueFields<'a> {
         };
         let mut repeated_in_value = false;
         if version >= ValueVersion::V1 {
-            let known = |field, end| fields.read_known_tag(field, end);
+            let known = |field| fields.read_known_tag(field);
             (fields.tagged_fields, repeated_in_value) =
-                read_tagged_fields(&mut reader, UNKNOWN_TAGS_FROM, known)?;
+                read_tagged_fields(&mut reader, &KNOWN_TAG_SIZES, known)?;
         }
         fields.warnings = ValueWarnings {
             trailing_bytes: reader.left(),
@@ -171,22 +173,14 @@ impl<'a> ValueFields<'a> {
         Ok(fields)
     }
 
-    fn read_known_tag(&mut self, field: TaggedFieldView<'a>, end: usize) -> Result<(), ValueError> {
-        fn sized<const N: usize>(field: TaggedFieldView<'_>, end: usize) -> Result<[u8; N], ValueError> {
-            let TaggedFieldView { tag, data } = field;
-            data.try_into().map_err(|_| ValueError::TagSize { tag, end, size: data.len(), expected: N })
-        }
+    fn read_known_tag(&mut self, field: TaggedFieldView<'a>) -> Result<(), ValueError> {
+        const NAME: &str = "tagged field";
+        let mut data = Reader::new(field.data);
         match field.tag {
-            TAG_PREVIOUS_PRODUCER_ID => {
-                self.previous_producer_id = ProducerId(i64::from_be_bytes(sized(field, end)?))
-            }
-            TAG_NEXT_PRODUCER_ID => {
-                self.next_producer_id = ProducerId(i64::from_be_bytes(sized(field, end)?))
-            }
-            TAG_CLIENT_TRANSACTION_VERSION => {
-                self.client_transaction_version = i16::from_be_bytes(sized(field, end)?)
-            }
-            TAG_NEXT_PRODUCER_EPOCH => self.next_producer_epoch = i16::from_be_bytes(sized(field, end)?),
+            TAG_PREVIOUS_PRODUCER_ID => self.previous_producer_id = ProducerId(data.i64(NAME)?),
+            TAG_NEXT_PRODUCER_ID => self.next_producer_id = ProducerId(data.i64(NAME)?),
+            TAG_CLIENT_TRANSACTION_VERSION => self.client_transaction_version = data.i16(NAME)?,
+            TAG_NEXT_PRODUCER_EPOCH => self.next_producer_epoch = data.i16(NAME)?,
             _ => {}
         }
         Ok(())

@@ -100,17 +100,15 @@ pub fn read_value(value: &[u8]) -> Result<Option<NaiveEntry>, &'static str> {
         next_producer_epoch: -1,
     };
     if value_version == 1 {
-        for (tag, field) in tagged_fields(&mut reader)? {
-            let mut field = Reader(field);
+        for _ in 0..reader.unsigned_varint()? {
+            let tag = reader.unsigned_varint()?;
+            let size = reader.unsigned_varint()?;
             match tag {
-                0 => entry.previous_producer_id = field.i64()?,
-                1 => entry.next_producer_id = field.i64()?,
-                2 => entry.client_transaction_version = field.i16()?,
-                3 => entry.next_producer_epoch = field.i16()?,
-                _ => continue,
-            }
-            if !field.0.is_empty() {
-                return Err("a known tagged field is too long");
+                0 => entry.previous_producer_id = reader.i64()?,
+                1 => entry.next_producer_id = reader.i64()?,
+                2 => entry.client_transaction_version = reader.i16()?,
+                3 => entry.next_producer_epoch = reader.i16()?,
+                _ => _ = reader.take(size as usize)?,
             }
         }
     }
@@ -140,7 +138,7 @@ fn partitions_v1(reader: &mut Reader<'_>) -> Result<Partitions, Bad> {
         let topic = compact_string(reader)?;
         let count = reader.unsigned_varint()?.checked_sub(1).ok_or("a null list of partition ids")?;
         partitions.entry(topic).or_default().extend(partition_ids(reader, count)?);
-        tagged_fields(reader)?;
+        skip_tagged_fields(reader)?;
     }
     Ok(Some(partitions))
 }
@@ -163,13 +161,11 @@ fn compact_string(reader: &mut Reader<'_>) -> Result<String, Bad> {
     reader.take(length as usize).map(java_text)
 }
 
-fn tagged_fields<'a>(reader: &mut Reader<'a>) -> Result<Vec<(u32, &'a [u8])>, Bad> {
-    let count = reader.unsigned_varint()?;
-    let mut fields = Vec::new();
-    for _ in 0..count {
-        let tag = reader.unsigned_varint()?;
+fn skip_tagged_fields(reader: &mut Reader<'_>) -> Result<(), Bad> {
+    for _ in 0..reader.unsigned_varint()? {
+        let _tag = reader.unsigned_varint()?;
         let size = reader.unsigned_varint()?;
-        fields.push((tag, reader.take(size as usize)?));
+        reader.take(size as usize)?;
     }
-    Ok(fields)
+    Ok(())
 }

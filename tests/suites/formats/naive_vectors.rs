@@ -335,8 +335,10 @@ fn special_values_are_skipped_kept_or_refused() {
                 let expected = if name == "duplicate_tag" { 2 } else { 9 };
                 assert_eq!(entry.client_transaction_version, expected, "{name}");
             }
-            // Refused although Kafka reads on and misreads what follows.
-            "known_tag_wrong_size" => assert!(read.is_err(), "{name}: {read:?}"),
+            // Kafka reads the first two of its four bytes.
+            "known_tag_wrong_size" => {
+                assert_eq!(read.expect("a value").expect("a known version").client_transaction_version, 0);
+            }
             _ => {
                 let kafka = vector["kafka_loader"].as_str().expect("an outcome");
                 assert!(kafka.ends_with("Exception"), "{name}: {kafka}");

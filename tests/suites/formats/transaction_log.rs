@@ -151,8 +151,7 @@ fn unusual_values_are_skipped_accepted_or_refused() {
             "unknown_client_transaction_version",
             Decision::Accepted("client transaction version other than 0, 1 and 2"),
         ),
-        // Kafka misreads what follows; here the wrong size refuses the record.
-        ("known_tag_wrong_size", Decision::Refused),
+        ("known_tag_wrong_size", Decision::Accepted("2 bytes after the last field")),
         ("duplicate_tag", Decision::Accepted("tagged field given more than once")),
         ("topic_negative_length", Decision::Refused),
     ];
