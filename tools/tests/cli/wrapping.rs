@@ -32,11 +32,16 @@ fn sentences_are_wrapped_on_a_terminal_and_commands_are_not() {
     let dir = scratch_dir().unwrap();
     write_streams_log(dir.path(), true);
     let hanging = &corpus::case("data-hanging").data_dirs[0];
+    let transactions = &corpus::case("txn-state-v0").data_dirs[0];
+    let torn = &corpus::case("unclean-torn-data").data_dirs[0];
     for (dir, args) in [
         (dir.path(), "profile . --details --runs=0 --max-window=1ms"),
         (dir.path(), "profile . --max-window=1ms"),
         (hanging, "find-hanging ."),
         (hanging, "verify ."),
+        (hanging, "abort . hang-0 --start-offset 33 --dry-run"),
+        (transactions, "compact . --dry-run"),
+        (torn, "recover . --dry-run"),
         (dir.path(), "list missing-directory"),
     ] {
         let output = on_terminal(dir, args);

@@ -178,9 +178,10 @@ pub(crate) fn run_with(
         Err(Stop::Failed(failure)) => return Err(failure),
     };
     let status = result.as_ref().map_or_else(Refusal::status, |_| Status::Fine);
+    let wrap = console.wrap();
     let written = match (args.format, &result) {
         (Format::Text, Ok(aborted)) => {
-            text::write(&mut *console.out, partition, aborted, args.dry_run, console.paint_out)
+            text::write(&mut *console.out, partition, aborted, args.dry_run, console.paint_out, wrap)
         }
         (Format::Text, Err(_)) => Ok(()),
         (Format::Json | Format::Ndjson, result) => {

@@ -7,6 +7,7 @@ use redrive::log_dir::PartitionDir;
 use super::aborted::Aborted;
 use crate::output::console::{Paint, Style};
 use crate::output::text::{counted, sanitize};
+use crate::output::wrap::Wrap;
 
 /// The transaction, its marker, and what consumers get now.
 pub(super) fn write(
@@ -15,37 +16,36 @@ pub(super) fn write(
     aborted: &Aborted,
     is_dry_run: bool,
     paint: Paint,
+    wrap: Wrap,
 ) -> io::Result<()> {
     let Aborted { transaction, why, marker, offset, leader_epoch, segment, before, after, open, .. } =
         aborted;
     let name = sanitize(&partition.topic_partition.to_string());
     let file = segment.file_name().unwrap_or_default().to_string_lossy();
-    writeln!(
-        out,
-        "{}  {} the transaction of producer {} epoch {}, open since offset {}\n      {}",
-        paint.style(Style::Bold, name),
+    let action = format!(
+        "{} the transaction of producer {} epoch {}, open since offset {}",
         paint.style(Style::Good, if is_dry_run { "would abort" } else { "aborted" }),
         transaction.producer_id,
         transaction.producer_epoch,
         transaction.first_offset,
-        sanitize(&why.reason)
-    )?;
-    writeln!(
-        out,
-        "  marker at offset {offset}, coordinator epoch {}, leader epoch {leader_epoch}, in {}",
+    );
+    wrap.write(out, &format!("{}  ", paint.style(Style::Bold, name)), 6, &action)?;
+    wrap.paragraph(out, 6, &sanitize(&why.reason))?;
+    let place = format!(
+        "marker at offset {offset}, coordinator epoch {}, leader epoch {leader_epoch}, in {}",
         marker.end.coordinator_epoch,
         sanitize(&file)
-    )?;
-    write!(
-        out,
-        "  last stable offset {} from {} to {}",
+    );
+    wrap.write(out, "  ", 4, &place)?;
+    let mut effect = format!(
+        "last stable offset {} from {} to {}",
         if is_dry_run { "would move" } else { "moved" },
         before.last_stable_offset,
         after.last_stable_offset
-    )?;
+    );
     if let Some(next) = open.first() {
         let transactions = counted(open.len() as u64, "transaction");
-        write!(out, "; {transactions} still open, the oldest from producer {}", next.producer_id)?;
+        effect += &format!("; {transactions} still open, the oldest from producer {}", next.producer_id);
     }
-    writeln!(out)
+    wrap.write(out, "  ", 4, &effect)
 }

@@ -7,21 +7,22 @@ use super::report::{PartitionReport, Report};
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
 use crate::output::text::{aligned, counted, cut, duration, percent, sanitize, size};
+use crate::output::wrap::Wrap;
 
 const COLUMNS: [&str; 7] = ["PARTITION", "SIZE", "LIVE", "DEAD", "AFTER", "SEGMENTS", "LOAD"];
 /// Longest name of a partition, in characters.
 const NAME_CHARS_MAX: usize = 60;
 
 /// Writes a row per partition, remarks and totals.
-pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
+pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
     let row = |one: &PartitionReport| one.outcome().ok().map(|cleaned| row(one, cleaned));
     if report.cleaned().next().is_some() {
         writeln!(out, "{}\n", aligned(&COLUMNS, &COLUMNS[..1], report.partitions.iter().filter_map(row)))?;
     }
     for partition in &report.partitions {
-        write_remark(out, partition, paint)?;
+        write_remark(out, partition, paint, wrap)?;
     }
-    write_sum(out, report, paint)
+    write_sum(out, report, paint, wrap)
 }
 
 fn row(partition: &PartitionReport, cleaned: &Cleaned) -> [String; COLUMNS.len()] {
@@ -44,12 +45,17 @@ fn row(partition: &PartitionReport, cleaned: &Cleaned) -> [String; COLUMNS.len()
 }
 
 /// Explains why a partition was not fully compacted.
-fn write_remark(out: &mut dyn Write, partition: &PartitionReport, paint: Paint) -> io::Result<()> {
+fn write_remark(
+    out: &mut dyn Write,
+    partition: &PartitionReport,
+    paint: Paint,
+    wrap: Wrap,
+) -> io::Result<()> {
     let name = paint.style(Style::Bold, sanitize(&partition.dir.topic_partition.to_string()));
-    match partition.outcome() {
+    let remark = match partition.outcome() {
         Err(error) => {
             let refused = paint.style(Style::Bad, "refused");
-            writeln!(out, "{name}  {refused}: {}\n", sanitize(&error.to_string()))
+            format!("{refused}: {}", sanitize(&error.to_string()))
         }
         Ok(Cleaned { end_offset, log_end_offset, high_watermark, last_stable_offset, .. })
             if end_offset < log_end_offset =>
@@ -58,13 +64,15 @@ fn write_remark(out: &mut dyn Write, partition: &PartitionReport, paint: Paint) 
                 true => format!("a transaction is open since offset {last_stable_offset}"),
                 false => format!("records from offset {high_watermark} are not known to be replicated"),
             };
-            writeln!(out, "{name}  cannot be compacted from offset {end_offset}: {reason}\n")
+            format!("cannot be compacted from offset {end_offset}: {reason}")
         }
-        Ok(_) => Ok(()),
-    }
+        Ok(_) => return Ok(()),
+    };
+    wrap.write(out, &format!("{name}  "), 4, &remark)?;
+    writeln!(out)
 }
 
-fn write_sum(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
+fn write_sum(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
     let (before, after) = (report.sum(|one| one.bytes_before), report.sum(|one| one.bytes_after));
     let partitions = counted(report.partitions.len() as u64, "partition");
     writeln!(out, "  {}  {partitions} · {}", shown_path(&report.root), size(before))?;
@@ -79,7 +87,8 @@ fn write_sum(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<(
             None => "estimated from the remaining size".to_owned(),
         };
         let (before, after, cache) = (duration(before), duration(after), load.cache.name());
-        writeln!(out, "  load: {before} before (measured, page cache: {cache}), {after} after ({how})")?;
+        let times = format!("{before} before (measured, page cache: {cache}), {after} after ({how})");
+        wrap.write(out, "  load: ", 4, &times)?;
     }
     if report.refused() > 0 {
         let refused = counted(report.refused() as u64, "partition") + " refused";

@@ -26,6 +26,7 @@ use crate::output::console::{Console, Style};
 use crate::output::json::write_line;
 use crate::output::staging::create_empty_directory;
 use crate::output::text::{counted, duration};
+use crate::output::wrap::Wrap;
 
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const TICK: Duration = Duration::from_millis(20);
@@ -173,13 +174,16 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
     }
     // Observations made before a failure are still reported.
     let saved = args.out.as_deref().map_or(Ok(()), |dir| save(dir, &report));
-    let (out, windows) = (&mut *console.out, report.unseen(&mut probe.printed));
-    let written = print(out, args.format, &report.cluster_id, &windows).and_then(|()| match args.format {
-        Format::Text => writeln!(out, "{}", formats::summary(&report)),
-        Format::Json => write_line(out, &report),
-        Format::Ndjson => Ok(()),
-        Format::Openmetrics => formats::open_metrics(out, &report),
-    });
+    let wrap = console.wrap();
+    let out = &mut *console.out;
+    let windows = report.unseen(&mut probe.printed);
+    let written =
+        print(out, args.format, wrap, &report.cluster_id, &windows).and_then(|()| match args.format {
+            Format::Text => wrap.write(out, "", 2, &formats::summary(&report)),
+            Format::Json => write_line(out, &report),
+            Format::Ndjson => Ok(()),
+            Format::Openmetrics => formats::open_metrics(out, &report),
+        });
     result.and(saved)?;
     let is_too_long = args.max_window.is_some_and(|max| Duration::from_millis(report.longest_ms()) > max);
     let is_closed = probe.gate.is_some_and(|gate| gate.obstacle.is_some());
@@ -257,7 +261,8 @@ impl Probe<'_> {
                 let interval = duration(args.interval);
                 console.say(Style::Dim, format!("probing {all} every {interval}; Ctrl-C stops"));
             }
-            if let Err(error) = print(&mut *console.out, args.format, &cluster_id, &windows) {
+            let wrap = console.wrap();
+            if let Err(error) = print(&mut *console.out, args.format, wrap, &cluster_id, &windows) {
                 console.finish(Err(error), Status::Fine)?;
                 // The reader has left. A gate's result is its exit status, so it continues.
                 if self.gate.is_none() {
@@ -296,9 +301,15 @@ fn no_thread(error: io::Error) -> Failure {
     Failure::Input(format!("cannot start a thread: {error}"))
 }
 
-fn print(out: &mut dyn Write, format: Format, cluster_id: &str, windows: &[Window]) -> io::Result<()> {
+fn print(
+    out: &mut dyn Write,
+    format: Format,
+    wrap: Wrap,
+    cluster_id: &str,
+    windows: &[Window],
+) -> io::Result<()> {
     windows.iter().try_for_each(|window| match format {
-        Format::Text => writeln!(out, "{}", formats::window_line(window)),
+        Format::Text => wrap.write(out, "", 2, &formats::window_line(window)),
         Format::Ndjson => write_line(out, &WindowLine { window, cluster_id }),
         Format::Json | Format::Openmetrics => Ok(()),
     })?;

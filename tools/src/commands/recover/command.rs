@@ -111,8 +111,9 @@ pub(crate) fn run_with(
             other => other,
         },
     )?;
+    let wrap = console.wrap();
     let written = match args.format {
-        Format::Text => text::write(&mut *console.out, &report, console.paint_out),
+        Format::Text => text::write(&mut *console.out, &report, console.paint_out, wrap),
         Format::Json => json::write_document(&mut *console.out, &report),
         Format::Ndjson => json::write_lines(&mut *console.out, &report),
     };

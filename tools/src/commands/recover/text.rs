@@ -9,30 +9,32 @@ use super::report::{Outcome, PartitionReport, Recovered, Report};
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
 use crate::output::text::{count, counted, sanitize};
+use crate::output::wrap::Wrap;
 
 /// Maximum number of names shown in a list.
 const NAMES_MAX: usize = 6;
 
 /// A paragraph for each changed partition, then the totals.
-pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
+pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
     let be = if report.is_dry_run { "would be " } else { "" };
     for partition in &report.partitions {
-        write_partition(out, partition, be, paint)?;
+        write_partition(out, partition, be, paint, wrap)?;
     }
     for notice in &report.notices {
-        writeln!(out, "note: {}: {}", shown_path(&notice.path), sanitize(&notice.kind.to_string()))?;
+        let text = format!("{}: {}", shown_path(&notice.path), sanitize(&notice.kind.to_string()));
+        wrap.write(out, "note: ", 6, &text)?;
     }
     if report.changed() + report.refused() + report.notices.len() > 0 {
         writeln!(out)?;
     }
     let before = if report.was_clean { "was cleanly shut down" } else { "was not cleanly shut down" };
-    writeln!(
-        out,
-        "  {} {before} · {} · {} scanned",
+    let totals = format!(
+        "{} {before} · {} · {} scanned",
         shown_path(&report.root),
         counted(report.partitions.len() as u64, "partition"),
         counted(report.segments() as u64, "segment"),
-    )?;
+    );
+    wrap.write(out, "  ", 4, &totals)?;
     let truncations: Vec<u64> = report.truncations().collect();
     let mut verdict = Vec::new();
     if !truncations.is_empty() {
@@ -57,7 +59,7 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::R
         (true, _) => paint.style(Style::Good, format!("{be}recovered, no record lost")),
         (false, _) => paint.style(Style::Bad, verdict.join(" · ")),
     };
-    writeln!(out, "  {verdict}")
+    wrap.write(out, "  ", 4, &verdict)
 }
 
 fn write_partition(
@@ -65,12 +67,14 @@ fn write_partition(
     partition: &PartitionReport,
     be: &str,
     paint: Paint,
+    wrap: Wrap,
 ) -> io::Result<()> {
     let name = sanitize(&partition.topic_partition.to_string());
     match &partition.outcome {
         Outcome::Refused { sentence, hint, .. } => {
             let refused = paint.style(Style::Bad, "refused");
-            writeln!(out, "{}  {refused}: {}{hint}", paint.style(Style::Bold, name), sanitize(sentence))
+            let text = format!("{refused}: {}{hint}", sanitize(sentence));
+            wrap.write(out, &format!("{}  ", paint.style(Style::Bold, name)), 4, &text)
         }
         Outcome::Recovered(recovered) if recovered.is_changed() => {
             writeln!(
@@ -80,30 +84,32 @@ fn write_partition(
                 recovered.log_start_offset,
                 recovered.log_end_offset
             )?;
-            write_recovery(out, recovered, be, paint)
+            changes(recovered, be, paint).iter().try_for_each(|change| wrap.write(out, "    ", 6, change))
         }
         Outcome::Recovered(_) => Ok(()),
     }
 }
 
-fn write_recovery(out: &mut dyn Write, recovered: &Recovered, be: &str, paint: Paint) -> io::Result<()> {
+/// A sentence for each change to a partition.
+fn changes(recovered: &Recovered, be: &str, paint: Paint) -> Vec<String> {
+    let mut changes = Vec::new();
     let recovery = &recovered.recovery;
     if let Some(missing) = &recovered.missing {
-        writeln!(out, "    {}", paint.style(Style::Bad, sanitize(&missing.to_string())))?;
+        changes.push(paint.style(Style::Bad, sanitize(&missing.to_string())));
     }
     for segment in &recovery.segments {
         if let Some(sentence) = describe_truncation(recovered, segment) {
-            writeln!(out, "    {be}{}: {}", paint.style(Style::Bad, "truncated"), sanitize(&sentence))?;
+            changes.push(format!("{be}{}: {}", paint.style(Style::Bad, "truncated"), sanitize(&sentence)));
         }
     }
     if recovery.was_reset {
         let emptied = paint.style(Style::Bad, "emptied");
-        writeln!(out, "    {be}{emptied}: the log ends before its log start offset")?;
+        changes.push(format!("{be}{emptied}: the log ends before its log start offset"));
     }
     if !recovery.dropped.is_empty() {
         let dropped = paint.style(Style::Bad, "deleted");
         let bases = names(recovery.dropped.iter().map(ToString::to_string));
-        writeln!(out, "    later segments {be}{dropped}, by base offset: {bases}")?;
+        changes.push(format!("later segments {be}{dropped}, by base offset: {bases}"));
     }
     let mut by_reason: BTreeMap<String, (usize, u64)> = BTreeMap::new();
     for segment in &recovery.segments {
@@ -111,32 +117,30 @@ fn write_recovery(out: &mut dyn Write, recovered: &Recovered, be: &str, paint: P
         (*segments, *batches) = (*segments + 1, *batches + segment.batches);
     }
     for (reason, (segments, batches)) in by_reason {
-        writeln!(
-            out,
-            "    indexes {be}rebuilt for {}, {} batches: {}",
+        changes.push(format!(
+            "indexes {be}rebuilt for {}, {} batches: {}",
             counted(segments as u64, "segment"),
             count(batches),
             sanitize(&reason)
-        )?;
+        ));
     }
     for (offset, reason) in &recovery.producers.unusable {
         let unusable = paint.style(Style::Warning, "unusable");
-        writeln!(out, "    producer snapshot {offset} {unusable}, {be}deleted: {}", sanitize(reason))?;
+        changes.push(format!("producer snapshot {offset} {unusable}, {be}deleted: {}", sanitize(reason)));
     }
     if recovery.sync_had_failed {
-        writeln!(out, "    {be}rewritten from the recovery point: a sync failed before the shutdown")?;
+        changes.push(format!("{be}rewritten from the recovery point: a sync failed before the shutdown"));
     }
     if recovery.epochs_changed {
-        writeln!(out, "    leader epochs {be}repaired")?;
+        changes.push(format!("leader epochs {be}repaired"));
     }
     if !recovery.tidied.is_empty() {
-        writeln!(
-            out,
-            "    leftover files {be}cleaned up: {}",
+        changes.push(format!(
+            "leftover files {be}cleaned up: {}",
             names(recovery.tidied.iter().map(|name| sanitize(name)))
-        )?;
+        ));
     }
-    Ok(())
+    changes
 }
 
 /// Describes a truncation.
