@@ -137,6 +137,12 @@ pub fn offsets_cases() -> [Case; 2] {
     ["offsets-3.9", "offsets-4.4"].map(|name| open_case(root, name))
 }
 
+/// The directory of `node` and `other`, two stopped KRaft nodes with their metadata logs. Each has `disk1` and `disk2`.
+pub fn nodes() -> &'static Path {
+    static ROOT: OnceLock<PathBuf> = OnceLock::new();
+    ROOT.get_or_init(|| unpacked("nodes.tar.zst"))
+}
+
 /// The log directory that is in the repository as plain files: the data of [`PLAIN_CASE`].
 pub fn plain_data_dir() -> PathBuf {
     fixtures().join(PLAIN_CASE)

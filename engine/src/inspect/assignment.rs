@@ -1,16 +1,18 @@
-//! Replica assignments from the KRaft metadata log, `__cluster_metadata-0`, and its snapshots.
+//! Replica assignments and dynamic settings from the KRaft metadata log, `__cluster_metadata-0`, and its snapshots.
 //!
 //! A record value starts with three varints: frame version 1, record type and record version (MetadataRecordSerde).
 //!
 //! | Record type | Fields that are read |
 //! |---|---|
 //! | 2, TopicRecord | name (its length plus one as a varint, then the bytes), topic id |
-//! | 3, PartitionRecord | partition (i32), topic id (16 bytes), replicas |
-//! | 5, PartitionChangeRecord | partition, topic id, tagged fields (count, then tag, length and bytes); tag 2 is replicas |
+//! | 3, PartitionRecord | partition (i32), topic id (16 bytes), replicas, three more such arrays, three i32, the directories (from version 1) |
+//! | 4, ConfigRecord | resource type (i8), resource name, name, value (null deletes the setting) |
+//! | 5, PartitionChangeRecord | partition, topic id, tagged fields (count, then tag, length and bytes); tag 2 is replicas, 8 directories |
 //! | 9, RemoveTopicRecord | topic id |
 //! | 12, FeatureLevelRecord | name, level (i16) |
 //!
-//! Replicas are a compact array: the count plus one as a varint, then one i32 broker id each.
+//! Replicas are a compact array: the count plus one as a varint, then one i32 broker id each. Directories are an array
+//! with the `directory.id` of each replica.
 
 use std::collections::{BTreeMap, HashMap};
 use std::num::NonZero;
@@ -33,10 +35,16 @@ pub(super) const METADATA_LOG: &str = "__cluster_metadata-0";
 const FRAME_VERSION: i32 = 1;
 const TOPIC_RECORD: i32 = 2;
 const PARTITION_RECORD: i32 = 3;
+const CONFIG_RECORD: i32 = 4;
 const PARTITION_CHANGE_RECORD: i32 = 5;
 const REMOVE_TOPIC_RECORD: i32 = 9;
 const FEATURE_LEVEL_RECORD: i32 = 12;
 const REPLICAS_TAG: u32 = 2;
+const DIRECTORIES_TAG: u32 = 8;
+/// Lower directory ids have a special meaning, such as "lost" (DirectoryId.reserved).
+pub(super) const DIRECTORY_ID_MIN: u128 = 100;
+const TOPIC_RESOURCE: u8 = 2;
+const BROKER_RESOURCE: u8 = 4;
 
 /// Returns the ids of the brokers that host `partition`, according to the metadata log in `dir`.
 ///
@@ -57,6 +65,8 @@ pub struct Assignments {
     /// Unix time in ms of the last record. An idle controller writes two each second, so this is when the node stopped.
     newest_ms: i64,
     metadata_version: Option<i16>,
+    /// Values by name, for each resource type and name. The brokers' default has an empty resource name.
+    settings: HashMap<(u8, String), BTreeMap<String, String>>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -64,6 +74,15 @@ struct Topic {
     name: String,
     /// Broker ids by partition number.
     replicas: BTreeMap<i32, Vec<i32>>,
+    /// The directory id of each of those replicas.
+    directories: BTreeMap<i32, Vec<Uuid>>,
+}
+
+/// The fields of a partition that a record sets.
+#[derive(Default)]
+struct Placement {
+    replicas: Option<Vec<i32>>,
+    directories: Option<Vec<Uuid>>,
 }
 
 impl Assignments {
@@ -101,6 +120,13 @@ impl Assignments {
         self.topics.get(&topic_id)?.replicas.get(&partition).map(Vec::as_slice)
     }
 
+    /// The `directory.id` of the disk on which the controller expects a broker's replica, if it has recorded one.
+    pub fn directory(&self, topic_id: Uuid, partition: i32, broker: i32) -> Option<Uuid> {
+        let position = self.replicas(topic_id, partition)?.iter().position(|replica| *replica == broker)?;
+        let id = *self.topics.get(&topic_id)?.directories.get(&partition)?.get(position)?;
+        (u128::from_be_bytes(id.0) >= DIRECTORY_ID_MIN).then_some(id)
+    }
+
     /// The number of partitions of a topic; `None` if the cluster does not have it.
     pub fn partition_count(&self, topic_id: Uuid) -> Option<NonZero<u32>> {
         NonZero::new(u32::try_from(self.topics.get(&topic_id)?.replicas.len()).ok()?)
@@ -109,6 +135,21 @@ impl Assignments {
     /// The level of the feature `metadata.version`. Every broker is at least as new as the release that added it.
     pub fn metadata_version(&self) -> Option<i16> {
         self.metadata_version
+    }
+
+    /// A topic's own value of a setting; `None` if it has the brokers' default.
+    pub fn topic_setting(&self, topic: &str, name: &str) -> Option<&str> {
+        self.setting(TOPIC_RESOURCE, topic, name)
+    }
+
+    /// The dynamic value of a broker's `log.cleaner.*` setting; `None` if `server.properties` decides.
+    pub fn cleaner_setting(&self, broker: i32, name: &str) -> Option<&str> {
+        self.setting(BROKER_RESOURCE, &broker.to_string(), name)
+            .or_else(|| self.setting(BROKER_RESOURCE, "", name))
+    }
+
+    fn setting(&self, kind: u8, resource: &str, name: &str) -> Option<&str> {
+        self.settings.get(&(kind, resource.to_owned()))?.get(name).map(String::as_str)
     }
 
     /// The partitions that a broker hosts, in arbitrary order.
@@ -163,19 +204,44 @@ impl Assignments {
                     self.metadata_version = Some(level);
                 }
             }
+            CONFIG_RECORD => self.apply_setting(fields)?,
             REMOVE_TOPIC_RECORD => {
-                self.topics.remove(&Uuid(fields.array("topic id")?));
+                if let Some(topic) = self.topics.remove(&Uuid(fields.array("topic id")?)) {
+                    self.settings.remove(&(TOPIC_RESOURCE, topic.name));
+                }
             }
             PARTITION_RECORD | PARTITION_CHANGE_RECORD => {
                 let partition = fields.i32("partition")?;
                 let topic_id = Uuid(fields.array("topic id")?);
-                let replicas =
-                    if record_type == PARTITION_RECORD { brokers(fields)? } else { changed_brokers(fields)? };
+                let Placement { replicas, directories } = if record_type == PARTITION_RECORD {
+                    placement(fields)?
+                } else {
+                    changed_placement(fields)?
+                };
                 if let Some(replicas) = replicas {
                     self.topics.entry(topic_id).or_default().replicas.insert(partition, replicas);
                 }
+                if let Some(directories) = directories {
+                    self.topics.entry(topic_id).or_default().directories.insert(partition, directories);
+                }
             }
             _ => {}
+        }
+        Ok(())
+    }
+
+    fn apply_setting(&mut self, fields: &mut Reader<'_>) -> Result<(), FormatError> {
+        let [kind] = fields.array("resource type")?;
+        let resource = fields.text("resource name")?;
+        let name = fields.text("name")?;
+        let value = fields.nullable_text("value")?;
+        // Other settings of a broker can be passwords.
+        if kind == TOPIC_RESOURCE || name.starts_with("log.cleaner.") {
+            let settings = self.settings.entry((kind, resource)).or_default();
+            match value {
+                Some(value) => settings.insert(name, value),
+                None => settings.remove(&name),
+            };
         }
         Ok(())
     }
@@ -222,16 +288,38 @@ fn brokers(fields: &mut Reader<'_>) -> Result<Option<Vec<i32>>, FormatError> {
     Ok(Some(brokers))
 }
 
-/// The replicas in the tagged fields of a PartitionChangeRecord; `None` if it does not change them.
-fn changed_brokers(fields: &mut Reader<'_>) -> Result<Option<Vec<i32>>, FormatError> {
-    let mut replicas = None;
-    fields.tagged_fields(|tag, field| {
-        if tag == REPLICAS_TAG {
-            replicas = brokers(field)?;
+/// An array of directory ids; `None` if it is null.
+fn directories(fields: &mut Reader<'_>) -> Result<Option<Vec<Uuid>>, FormatError> {
+    let Some(count) = fields.length(false, "directories")? else { return Ok(None) };
+    (0..count).map(|_| fields.array("a directory").map(Uuid)).collect::<Result<_, _>>().map(Some)
+}
+
+/// Reads a PartitionRecord from its replicas on.
+fn placement(fields: &mut Reader<'_>) -> Result<Placement, FormatError> {
+    let replicas = brokers(fields)?;
+    let mut later_directories = || {
+        for _isr_removing_and_adding in 0..3 {
+            brokers(fields).ok()?;
         }
-        Ok(tag == REPLICAS_TAG)
+        fields.array::<12>("leader and epochs").ok()?;
+        // Version 0 has the count of its tagged fields here, which reads as a null or an empty array.
+        directories(fields).ok()?
+    };
+    Ok(Placement { replicas, directories: later_directories() })
+}
+
+/// Reads the tagged fields of a PartitionChangeRecord.
+fn changed_placement(fields: &mut Reader<'_>) -> Result<Placement, FormatError> {
+    let mut changed = Placement::default();
+    fields.tagged_fields(|tag, field| {
+        match tag {
+            REPLICAS_TAG => changed.replicas = brokers(field)?,
+            DIRECTORIES_TAG => changed.directories = directories(field)?,
+            _ => return Ok(false),
+        }
+        Ok(true)
     })?;
-    Ok(replicas)
+    Ok(changed)
 }
 
 #[cfg(test)]

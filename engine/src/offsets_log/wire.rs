@@ -135,7 +135,7 @@ impl<'a> Reader<'a> {
         self.take(length, field)
     }
 
-    pub(super) fn nullable_text(&mut self, field: &'static str) -> Result<Option<String>, FormatError> {
+    pub(crate) fn nullable_text(&mut self, field: &'static str) -> Result<Option<String>, FormatError> {
         let Some(length) = self.length(true, field)? else { return Ok(None) };
         Ok(Some(decode_utf8(self.take(length, field)?).into_owned()))
     }

@@ -53,6 +53,8 @@ pub(super) enum IndexDifference {
     False(usize),
     /// The entry at this index has a higher last stable offset than the given, correct one.
     StableOffsetTooLarge(usize, Offset),
+    /// The same for a lower one, which only makes lookups read further.
+    StableOffsetTooSmall(usize, Offset),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +62,7 @@ enum Verdict {
     True,
     False,
     StableOffsetTooLarge,
+    StableOffsetTooSmall,
 }
 
 impl Endings {
@@ -121,6 +124,9 @@ impl Endings {
                 Verdict::StableOffsetTooLarge if is_first => {
                     differences.push(IndexDifference::StableOffsetTooLarge(number, abort.stable));
                 }
+                Verdict::StableOffsetTooSmall if is_first => {
+                    differences.push(IndexDifference::StableOffsetTooSmall(number, abort.stable));
+                }
                 _ => differences.push(IndexDifference::False(number)),
             }
         }
@@ -171,11 +177,13 @@ impl Abort {
         let expected = self.expected(entry.last_offset);
         let first = entry.first_offset;
         let stable = entry.last_stable_offset;
-        let is_true = (is_unknown(first) || expected.is_some_and(|expected| first >= expected.first_offset))
-            && (is_unknown(stable) || expected.is_none_or(|expected| stable >= expected.last_stable_offset));
+        let is_true = is_unknown(first) || expected.is_some_and(|expected| first >= expected.first_offset);
+        let is_too_small =
+            !is_unknown(stable) && expected.is_some_and(|expected| stable < expected.last_stable_offset);
         match may_be_true && is_true {
             false => Verdict::False,
-            true if entry.last_stable_offset > self.stable => Verdict::StableOffsetTooLarge,
+            true if stable > self.stable => Verdict::StableOffsetTooLarge,
+            true if is_too_small => Verdict::StableOffsetTooSmall,
             true => Verdict::True,
         }
     }

@@ -527,6 +527,21 @@ pub enum FindingKind {
     /// A `-stray`, `-future` or `-delete` directory has a fault that stops a broker, which loads those too.
     #[error("a broker also loads this inactive replica, and fails: {0}")]
     InactiveReplica(String),
+    /// A time index that startup does not rebuild lacks the segment's largest timestamp. A broker takes that from the last
+    /// entry, for lookups by time and for retention.
+    #[error("the time index lacks the segment's largest timestamp, {timestamp}")]
+    TimeIndexIncomplete {
+        /// The largest timestamp of the segment's batches.
+        timestamp: i64,
+    },
+    /// A transaction index entry's last stable offset is too low. Lookups only read further.
+    #[error("the entry has last stable offset {index}, but the log shows {log}")]
+    StableOffsetTooSmall {
+        /// Last stable offset in the entry.
+        index: Offset,
+        /// Last stable offset computed from the log.
+        log: Offset,
+    },
 }
 
 fn or_none(epoch: Option<i32>) -> String {
@@ -629,6 +644,8 @@ impl FindingKind {
             Self::QuorumState(_) => "quorum-state",
             Self::NodeConflict(_) => "node-conflict",
             Self::InactiveReplica(_) => "inactive-replica",
+            Self::TimeIndexIncomplete { .. } => "time-index-incomplete",
+            Self::StableOffsetTooSmall { .. } => "stable-offset-too-small",
         }
     }
 
@@ -641,6 +658,8 @@ impl FindingKind {
             | Self::TimeEntryInside { .. }
             | Self::Preallocated { .. }
             | Self::MissingIndexes { .. }
+            | Self::Snapshot(_)
+            | Self::StableOffsetTooSmall { .. }
             | Self::ProducersMissing { .. }
             | Self::RepeatedPartition(_)
             | Self::NegativeOffset { .. }

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::finding::FindingKind;
+use super::finding::{FindingKind, Severity};
 use super::report::{Findings, Location};
 use crate::io::Storage;
 use crate::io::storage::read_small;
@@ -46,6 +46,8 @@ pub(super) enum Presence {
 pub(super) struct Indexes {
     offset: Option<Content<OffsetIndexEntry>>,
     time: Option<Content<TimeIndexEntry>>,
+    /// The path of the time index, if there is no such file.
+    missing_time: Option<PathBuf>,
     /// Entries whose position is that of an earlier batch than the one that they name.
     early: Vec<(OffsetIndexEntry, u64, Offset)>,
     largest_timestamp: i64,
@@ -82,6 +84,7 @@ impl Indexes {
         let indexes = Self {
             offset,
             time,
+            missing_time: (has_time == Presence::Missing).then(|| time_path.to_path_buf()),
             early: Vec::new(),
             largest_timestamp: -1,
             first_batch: None,
@@ -206,6 +209,29 @@ impl Indexes {
         self.time.iter_mut().for_each(|index| index.checked = index.entries.len());
     }
 
+    /// Checks that the time index ends with the largest timestamp, which a broker adds when it closes a segment.
+    pub(super) fn check_largest_timestamp(&self, is_last: bool, findings: &mut Findings) {
+        // A broker rebuilds both indexes if the offset index is missing, but starts with an empty time index otherwise.
+        if self.is_repaired_at_start || self.offset.is_none() {
+            return;
+        }
+        let (path, last) = match (&self.time, &self.missing_time) {
+            (Some(index), _) if index.padding == 0 => (&index.path, index.entries.last()),
+            (None, Some(path)) => (path, None),
+            // Padding and read errors have their own findings.
+            _ => return,
+        };
+        let is_incomplete = match last {
+            Some((entry, _)) => entry.timestamp < self.largest_timestamp,
+            // The file's modification time then stands in, and can attract the lookups that belong to later segments.
+            None => !is_last && self.largest_timestamp >= 0,
+        };
+        if is_incomplete {
+            let kind = FindingKind::TimeIndexIncomplete { timestamp: self.largest_timestamp };
+            findings.push(Location::file(path), kind);
+        }
+    }
+
     /// Reports the entries that remain after the last batch. `is_preallocated`: trailing zeros are expected.
     pub(super) fn finish(
         mut self,
@@ -243,16 +269,19 @@ impl Indexes {
                 index.padding = index.padding.saturating_sub(TimeIndexEntry::BYTES as u64);
             }
         }
+        // A zero entry sends a lookup by offset to the start of the segment, which is only slower. In a time index it
+        // becomes the segment's largest timestamp.
         let paddings = [
-            self.offset.as_ref().map(|index| (&index.path, index.padding)),
-            self.time.as_ref().map(|index| (&index.path, index.padding)),
+            self.offset.as_ref().map(|index| (&index.path, index.padding, Severity::Note)),
+            self.time.as_ref().map(|index| (&index.path, index.padding, Severity::Error)),
         ];
-        for (path, bytes) in paddings.into_iter().flatten().filter(|(_, bytes)| *bytes > 0) {
-            let kind = match is_preallocated {
-                true => FindingKind::Preallocated { bytes },
-                false => FindingKind::Padding { bytes },
-            };
-            findings.push(Location::file(path).repaired_if(is_preallocated), kind);
+        for (path, bytes, severity) in paddings.into_iter().flatten().filter(|(_, bytes, _)| *bytes > 0) {
+            match is_preallocated {
+                true => {
+                    findings.push(Location::file(path).repaired_if(true), FindingKind::Preallocated { bytes })
+                }
+                false => findings.push_as(severity, Location::file(path), FindingKind::Padding { bytes }),
+            }
         }
     }
 }
@@ -267,7 +296,8 @@ fn split<'a, const N: usize>(
     let (entries, rest) = bytes.as_chunks::<N>();
     if !rest.is_empty() {
         let kind = FindingKind::IndexSize { bytes: bytes.len() as u64, entry_bytes: N as u64 };
-        findings.push(Location::file(path).repaired_if(repaired), kind);
+        // A broker ignores the partial entry.
+        findings.push_as(Severity::Note, Location::file(path).repaired_if(repaired), kind);
     }
     let used = entries.iter().rposition(|entry| *entry != [0; N]).map_or(0, |last| last + 1);
     (&entries[..used], ((entries.len() - used) * N) as u64)

@@ -9,7 +9,7 @@ use super::walk::kind_of;
 use crate::batch::{Decompressor, Limits};
 use crate::cold::ColdCollect;
 use crate::error::{Error, Reason};
-use crate::inspect::assignment::{METADATA_LOG, check_metadata_record, snapshot_id};
+use crate::inspect::assignment::{DIRECTORY_ID_MIN, METADATA_LOG, check_metadata_record, snapshot_id};
 use crate::inspect::history::{corrupt, each_batch};
 use crate::io::Storage;
 use crate::io::storage::read_small;
@@ -25,8 +25,6 @@ pub(super) const BOOTSTRAP: &str = "bootstrap.checkpoint";
 const QUORUM_STATE: &str = "quorum-state";
 const SMALL_FILE_BYTES_MAX: usize = 1 << 20;
 const METADATA_TOPIC_ID: Uuid = Uuid(1_u128.to_be_bytes());
-/// Lower directory ids have a special meaning, such as "lost" (DirectoryId.reserved).
-const DIRECTORY_ID_MIN: u128 = 100;
 /// The keys of the control records that begin and end a snapshot.
 const SNAPSHOT_HEADER: &[u8] = &[0, 0, 0, 3];
 const SNAPSHOT_FOOTER: &[u8] = &[0, 0, 0, 4];

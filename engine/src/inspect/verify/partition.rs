@@ -114,10 +114,15 @@ fn verify_once(
             if is_final && !snapshot.segments.is_empty() {
                 offsets.check(dir.root(), &partition.topic_partition, end, &mut findings);
             }
+            let is_end_confirmed = offsets.confirms_end(&partition.topic_partition, end);
+            if is_end_confirmed {
+                findings.excuse_later_snapshots();
+            }
             // The scan has reported any file that cannot be read.
             if is_final
                 && !is_metadata
                 && let Ok(Some(missing)) = dir.missing_records(partition)
+                && !(is_end_confirmed && missing.offsets.start >= end)
             {
                 findings.push_missing(missing, end);
             }
@@ -251,7 +256,7 @@ fn log(
     findings: &mut Findings,
 ) -> Result<Offset, Error> {
     let storage = shared.storage;
-    let epochs = leader_epochs(storage, &log.directory, findings);
+    let mut epochs = leader_epochs(storage, &log.directory, findings);
     let metadata = log.directory.join(PARTITION_METADATA);
     if let Some(bytes) = read_optional(storage, &metadata, METADATA_BYTES_MAX, findings)
         && let Err(fault) = PartitionMetadata::parse(&bytes)
@@ -263,6 +268,11 @@ fn log(
         || storage.resolve(&dir.root().join(METADATA_LOG)).is_ok();
     if is_kraft && !is_metadata && log.bytes() > 0 && storage.resolve(&metadata).is_err() {
         findings.push(Location::file(&metadata), FindingKind::MissingFile);
+    }
+    // Without the file a broker starts with no epochs, and adds only those of the segments that it recovers.
+    let is_rebuilt = log.segments.iter().all(|segment| !segment.has_index);
+    if is_kraft && !is_rebuilt && storage.resolve(&log.directory.join(LEADER_EPOCHS)).is_err() {
+        epochs = Some(LeaderEpochFileCache::default());
     }
     let log_start = log.log_start_offset();
     let first_base = log.segments.first().map_or(Offset(0), |first| first.base_offset);

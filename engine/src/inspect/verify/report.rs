@@ -212,6 +212,15 @@ impl Findings {
         }
     }
 
+    /// Makes a note of each snapshot beyond the log, which a broker deletes, once the log is known to be complete.
+    pub(super) fn excuse_later_snapshots(&mut self) {
+        for finding in &mut self.kept {
+            if matches!(finding.kind, FindingKind::SnapshotBeyondLog { .. }) {
+                finding.severity = Severity::Note;
+            }
+        }
+    }
+
     /// Reports a failed read.
     pub(super) fn push_io(&mut self, location: Location<'_>, error: &std::io::Error) {
         let kind = if FileChanged::caused(error) { FindingKind::Changed } else { FindingKind::Unreadable };

@@ -1,6 +1,6 @@
 //! Checkpoints and identity files of a log directory.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io::ErrorKind;
 use std::path::Path;
 
@@ -26,6 +26,7 @@ const META_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug, Default)]
 pub(super) struct RootOffsets {
     files: Vec<(&'static str, HashMap<TopicPartition, Offset>)>,
+    is_clean_shutdown: bool,
 }
 
 impl RootOffsets {
@@ -51,7 +52,7 @@ impl RootOffsets {
             findings.push(Location::file(&notice.path), kind);
         }
         check_journal(dir, findings);
-        let mut offsets = Self::default();
+        let mut offsets = Self { files: Vec::new(), is_clean_shutdown: dir.is_clean_shutdown() };
         for name in [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS, CLEANER_OFFSETS] {
             let path = dir.root().join(name);
             let Some(bytes) = read(storage, dir.root(), &path, CHECKPOINT_BYTES_MAX, findings) else {
@@ -95,23 +96,26 @@ impl RootOffsets {
             check_snapshot(storage, &dir.root().join(BOOTSTRAP), Severity::Error, findings);
         }
         // These files mark a broker's own directory. A copy of selected partitions may lack anything.
-        if !dir.is_single_partition() && (has(METADATA_LOG) || has(BOOTSTRAP)) {
-            if !has(META_PROPERTIES) {
-                findings.push(Location::file(&path), FindingKind::MissingFile);
-            }
-            for (name, end) in dir.absent_partitions().into_iter().filter(|_| dir.is_clean_shutdown()) {
-                let kind = FindingKind::MissingRecords {
-                    offsets: Offset(0)..end,
-                    evidence: dir.root().join(RECOVERY_POINTS),
-                };
-                findings.push(Location::file(&dir.root().join(name.to_string())), kind);
-            }
+        if !dir.is_single_partition() && (has(METADATA_LOG) || has(BOOTSTRAP)) && !has(META_PROPERTIES) {
+            findings.push(Location::file(&path), FindingKind::MissingFile);
         }
         offsets
     }
 
     pub(super) fn high_watermark(&self, partition: &TopicPartition) -> Option<Offset> {
-        self.files.iter().find(|(name, _)| *name == HIGH_WATERMARKS)?.1.get(partition).copied()
+        self.get(HIGH_WATERMARKS, partition)
+    }
+
+    fn get(&self, file: &str, partition: &TopicPartition) -> Option<Offset> {
+        self.files.iter().find(|(name, _)| *name == file)?.1.get(partition).copied()
+    }
+
+    /// Whether a clean shutdown recorded this log end offset. A higher offset in another file is then more likely to
+    /// be wrong than the log, and a broker lowers it.
+    pub(super) fn confirms_end(&self, partition: &TopicPartition, end: Offset) -> bool {
+        // A high watermark of 0 is also what a replica has before it knows any.
+        let is_recorded = |file| self.get(file, partition) == Some(end);
+        self.is_clean_shutdown && end.0 > 0 && [RECOVERY_POINTS, HIGH_WATERMARKS].into_iter().any(is_recorded)
     }
 
     /// Checks a partition's checkpointed offsets against its log end offset.
@@ -123,11 +127,36 @@ impl RootOffsets {
         findings: &mut Findings,
     ) {
         for (name, entries) in &self.files {
+            // The cleaner skips the records below its checkpoint, so a wrong one has a lasting effect.
+            let is_harmless = *name != CLEANER_OFFSETS && self.confirms_end(partition, end);
+            let severity = if is_harmless { Severity::Note } else { Severity::Error };
             let Some(&found) = entries.get(partition).filter(|&&offset| offset > end) else { continue };
             let partition = partition.clone();
             let path = root.join(name);
             let location = Location { offset: Some(found), ..Location::file(&path) };
-            findings.push(location, FindingKind::CheckpointBeyondLog { partition, found, end });
+            findings.push_as(severity, location, FindingKind::CheckpointBeyondLog { partition, found, end });
+        }
+    }
+}
+
+/// Reports the checkpointed partitions that are on none of their node's disks after a clean shutdown.
+pub(super) fn check_absent_partitions(disks: &[&LogDir], findings: &mut Findings) {
+    let node = |dir: &LogDir| dir.meta_properties().and_then(|meta| meta.node_id);
+    for dir in disks.iter().filter(|dir| dir.is_clean_shutdown()) {
+        // A copy of selected partitions has neither of these files, and may lack anything.
+        if [METADATA_LOG, BOOTSTRAP].iter().all(|name| dir.storage().resolve(&dir.root().join(name)).is_err())
+        {
+            continue;
+        }
+        let siblings = disks.iter().filter(|other| node(other).is_some() && node(other) == node(dir));
+        let present: HashSet<_> =
+            siblings.flat_map(|other| other.partitions()).map(|one| &one.topic_partition).collect();
+        for (name, end) in dir.absent_partitions().into_iter().filter(|(name, _)| !present.contains(name)) {
+            let kind = FindingKind::MissingRecords {
+                offsets: Offset(0)..end,
+                evidence: dir.root().join(RECOVERY_POINTS),
+            };
+            findings.push(Location::file(&dir.root().join(name.to_string())), kind);
         }
     }
 }

@@ -11,7 +11,7 @@ use super::finding::{FindingKind, Severity};
 use super::kraft::check_disks;
 use super::partition::verify_partition;
 use super::report::{Findings, Location, PartitionReport, VerifyReport};
-use super::root::RootOffsets;
+use super::root::{RootOffsets, check_absent_partitions};
 use super::walk::Shared;
 use crate::batch::Limits;
 use crate::cold::{ColdCollect, ColdSort};
@@ -159,6 +159,7 @@ impl Verify {
             }
         }
         check_disks(&disks, &mut findings);
+        check_absent_partitions(&disks, &mut findings);
         for dir in disks.iter().filter(|dir| !self.is_filtered && !dir.is_held()) {
             self.check_inactive_replicas(dir, cancel, &mut findings)?;
         }

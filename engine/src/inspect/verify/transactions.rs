@@ -97,6 +97,13 @@ pub(super) fn check(
         Err(e) => return findings.push_io(Location::file(path), &e),
     };
     let index = TransactionIndex::new(walked.base_offset, &bytes);
+    let position = |number: usize| (number * AbortedTransaction::BYTES) as u64;
+    // Kafka's sanity check reads the entries in order, and rebuilds the index at the first one below the segment.
+    let mut readable = index.entries().map_while(Result::ok).enumerate();
+    if let Some((number, entry)) = readable.find(|(_, entry)| entry.last_offset < walked.base_offset) {
+        let location = Location::at(path, position(number), entry.last_offset).repaired_if(true);
+        return findings.push_as(Severity::Note, location, FindingKind::IndexBelowSegment);
+    }
     if index.trailing_bytes() > 0 {
         let kind = FindingKind::IndexSize {
             bytes: bytes.len() as u64,
@@ -104,7 +111,6 @@ pub(super) fn check(
         };
         findings.push(Location::file(path).repaired_if(repaired), kind);
     }
-    let position = |number: usize| (number * AbortedTransaction::BYTES) as u64;
     let mut entries = Vec::new();
     let mut last = None;
     for (number, entry) in index.entries().enumerate() {
@@ -120,10 +126,7 @@ pub(super) fn check(
             }
         };
         let marker = entry.last_offset;
-        if marker < walked.base_offset {
-            // This fails Kafka's sanity check, which triggers a rebuild.
-            findings.push(Location::at(path, at, marker).repaired_if(true), FindingKind::IndexBelowSegment);
-        } else if last.is_some_and(|last| marker <= last) {
+        if last.is_some_and(|last| marker <= last) {
             findings.push(Location::at(path, at, marker).repaired_if(repaired), FindingKind::IndexOrder);
         } else if marker < walked.end {
             entries.push((number, entry));
@@ -142,6 +145,10 @@ pub(super) fn check(
                 let AbortedTransaction { producer_id, first_offset, last_offset, .. } = entries[at];
                 let kind = FindingKind::AbortedTransactionFalse { producer_id, first_offset };
                 (Some(position(numbers[at])), last_offset, kind)
+            }
+            IndexDifference::StableOffsetTooSmall(at, log) => {
+                let kind = FindingKind::StableOffsetTooSmall { index: entries[at].last_stable_offset, log };
+                (Some(position(numbers[at])), entries[at].last_offset, kind)
             }
             IndexDifference::StableOffsetTooLarge(at, log) => {
                 let path = path.to_path_buf();

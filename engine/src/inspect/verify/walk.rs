@@ -242,6 +242,9 @@ impl<'a> LogWalk<'a> {
         if self.is_held && segment.is_last {
             indexes.ignore_rest();
         }
+        if !is_preallocated {
+            indexes.check_largest_timestamp(segment.is_last, findings);
+        }
         indexes.finish(data_end, highest, is_preallocated, findings);
         let walked = Walked {
             base_offset: segment.base_offset,

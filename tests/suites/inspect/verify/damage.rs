@@ -138,7 +138,7 @@ fn partition_with_index(case: &str) -> String {
 /// Two values may be larger in a healthy log: the base offset of the last batch, which a gap may precede, and the start
 /// offset of the first epoch, which DeleteRecords raises.
 #[test]
-fn a_changed_byte_of_a_log_snapshot_or_epoch_file_is_an_error() {
+fn a_changed_byte_of_a_log_snapshot_or_epoch_file_is_reported() {
     let partition = partition_with_index("data-many-producers");
     let root = partition_of("data-many-producers", &partition);
     let mut changes = 0;
@@ -164,7 +164,8 @@ fn a_changed_byte_of_a_log_snapshot_or_epoch_file_is_an_error() {
             damaged.0.get_mut(name).expect("a file")[at] ^= 0x05;
             let report = damaged.verify();
             assert!(
-                report.errors() > 0,
+                // A broker does without a snapshot that it cannot read.
+                report.errors() > 0 || kind == "snapshot" && report.notes() > 0,
                 "{name}, byte {at}: {:?}",
                 report.all_findings().collect::<Vec<_>>()
             );
@@ -484,7 +485,7 @@ fn transaction_index_entries_that_contradict_the_log_are_reported() {
             with_aborts(Some([&[0, 1], &whole[2..]].concat())),
             vec![missing, (TXN_INDEX, "transaction-index-version")],
         ),
-        ("below the base", with(&|all| all[0].2 = -1), vec![missing, (TXN_INDEX, "index-below-segment")]),
+        ("below the base", with(&|all| all[0].2 = -1), vec![(TXN_INDEX, "index-below-segment")]),
         ("without the last", with(&|all| all.truncate(1)), vec![missing]),
         ("another producer", with(&|all| all[0].0 = 8), vec![missing, is_false]),
         ("begun too late", with(&|all| all[0].1 = 1), vec![missing, is_false]),
@@ -493,7 +494,7 @@ fn transaction_index_entries_that_contradict_the_log_are_reported() {
         ("twice", with(&|all| all.push(all[1])), vec![(TXN_INDEX, "index-order")]),
         ("after the log end", with(&|all| all.push((9, 5, 8, 9))), vec![is_false]),
         ("stable offset too large", with(&|all| all[1].3 = 8), vec![too_large]),
-        ("stable offset too small", with(&|all| all[1].3 = 4), vec![missing, is_false]),
+        ("stable offset too small", with(&|all| all[1].3 = 4), vec![(TXN_INDEX, "stable-offset-too-small")]),
     ]);
     let [first, _] = &with(&|all| all[0].0 = 8).findings_of(TXN_INDEX)[..] else { panic!("two") };
     assert_eq!(first.offset, Some(redrive::types::Offset(2)));

@@ -151,13 +151,32 @@ fn unfinished_writes_that_startup_repairs_are_errors_only_after_a_clean_shutdown
     for (root, kind) in [
         (with_aborts(Some(txn_index(&ABORTED[..1]))), "aborted-transaction-missing"),
         (with_aborts(None), "missing-transaction-index"),
-        (small().file(SNAPSHOT, ""), "snapshot"),
         (small().file(INDEX, index(&[(9, 9999)])), "index-beyond-log"),
         (small().file(EPOCHS, "0\n2\n0 0\n1 9\n"), "epoch-beyond-log"),
-        (small().file(&name(9, "snapshot"), snapshot(&PRODUCERS)), "snapshot-beyond-log"),
+        (
+            with_aborts(Some(txn_index(&ABORTED))).file(&name(9, "snapshot"), snapshot(&[])),
+            "snapshot-beyond-log",
+        ),
     ] {
         assert_eq!(errors(&root), [kind]);
         assert_eq!(errors(&root.crashed()), NONE, "{kind}");
+    }
+}
+
+#[test]
+fn damage_that_changes_no_answer_of_a_broker_is_no_error() {
+    for (name, root) in [
+        ("an empty producer snapshot", small().file(SNAPSHOT, "")),
+        ("a partial offset index entry", small().file(INDEX, [0, 0, 1])),
+        ("a snapshot after the checkpointed end", small().file(&name(9, "snapshot"), snapshot(&PRODUCERS))),
+        ("a zeroed offset index", small().file(INDEX, [0; 16])),
+        (
+            "one checkpoint beyond the log",
+            small().file("replication-offset-checkpoint", "0\n1\norders 0 9\n"),
+        ),
+    ] {
+        assert_eq!(errors(&root), NONE, "{name}");
+        assert_eq!(root.verify().notes(), 1, "{name}");
     }
 }
 
@@ -184,6 +203,7 @@ fn a_stable_offset_that_is_too_large_is_an_error_only_if_it_hides_an_abort() {
     assert_eq!(errors(&with(7)), ["stable-offset-too-large"]);
     // The transaction of producer 9 from offset 5 is aborted in the next segment.
     let later = with(6).file(&name(8, "log"), BatchSpec::marker(8, 9, 0, false, 3).encode());
+    let later = later.file(TIME_INDEX, time_index(&[(TIME, 1)]));
     assert_eq!(
         errors(&later.file(&name(8, "txnindex"), txn_index(&[(9, 5, 8, 9)]))),
         ["stable-offset-too-large"]

@@ -108,6 +108,11 @@ impl Coverage<'_> {
             let count = absent.count() + 1;
             return Some(format!("checkpointed partitions are absent ({count} in total, such as {name})"));
         }
+        if let Some(finding) =
+            self.files.all_findings().find(|one| matches!(one.kind, Kind::CheckpointBeyondLog { .. }))
+        {
+            return Some(format!("{} is ahead of a log", shown_path(&finding.path)));
+        }
         let is_beyond_log = |finding: &&Finding| {
             matches!(
                 finding.kind,
@@ -115,7 +120,9 @@ impl Coverage<'_> {
             )
         };
         let name = self.files.all_findings().find(is_beyond_log)?.topic_partition.as_ref()?;
-        Some(format!("the last records of {name} were lost in a crash, or were being truncated"))
+        Some(format!(
+            "the last records of {name} were lost in a crash or were being truncated, or a file is not its own"
+        ))
     }
 
     fn metadata(&self, broker: Option<i32>) -> Option<String> {
@@ -145,15 +152,24 @@ impl Coverage<'_> {
         let assignments = self.inputs.assignments_of(id)?;
         let mut absent = assignments.hosted_by(id).cold_collect::<BTreeSet<_>>();
         let mut stray = Vec::new();
+        let disks: Vec<_> =
+            self.dirs_of(broker).filter_map(|dir| dir.meta_properties()?.directory_id).collect();
+        let mut on_unknown_disk = None;
         for dir in self.dirs_of(broker) {
             for partition in dir.partitions() {
                 let name = &partition.topic_partition;
                 let is_assigned = |topic_id| {
                     assignments.replicas(topic_id, name.partition).is_some_and(|all| all.contains(&id))
                 };
+                let topic_id = Assignments::topic_id(dir, partition);
                 // Only an empty partition may lack its topic id without an error.
-                if !(absent.remove(name) && Assignments::topic_id(dir, partition).is_none_or(is_assigned)) {
+                if !(absent.remove(name) && topic_id.is_none_or(is_assigned)) {
                     stray.push(name);
+                }
+                let expected =
+                    topic_id.and_then(|topic_id| assignments.directory(topic_id, name.partition, id));
+                if let Some(disk) = expected.filter(|disk| !disks.contains(disk)) {
+                    on_unknown_disk.get_or_insert((name, disk));
                 }
             }
         }
@@ -161,6 +177,12 @@ impl Coverage<'_> {
             return Some(format!(
                 "broker {id} will rename partitions that are not assigned to it to -stray ({} in total, such as {name})",
                 stray.len()
+            ));
+        }
+        if let Some((name, disk)) = on_unknown_disk.filter(|_| absent.is_empty()) {
+            return Some(format!(
+                "the controller expects {name} on a disk with directory.id {disk}, which no meta.properties of broker \
+                 {id} has; it does not elect a replica on an unknown disk"
             ));
         }
         let name = absent.first()?;

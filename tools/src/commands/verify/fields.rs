@@ -52,6 +52,7 @@ pub(super) fn fields(kind: &Kind) -> Value {
         Kind::IndexBeyondLog { data_end, end } => {
             json!({ "logBytes": data_end, "logEndOffset": end.0 })
         }
+        Kind::TimeIndexIncomplete { timestamp } => json!({ "timestamp": timestamp }),
         Kind::TimeEntryFalse { timestamp, found } => {
             json!({ "timestamp": timestamp, "found": found })
         }
@@ -64,7 +65,7 @@ pub(super) fn fields(kind: &Kind) -> Value {
         | Kind::AbortedTransactionFalse { producer_id, first_offset } => {
             json!({ "producerId": producer_id.0, "firstOffset": first_offset.0 })
         }
-        Kind::StableOffsetTooLarge { index, log } => {
+        Kind::StableOffsetTooLarge { index, log } | Kind::StableOffsetTooSmall { index, log } => {
             json!({ "index": index.0, "log": log.0 })
         }
         Kind::TransactionIndexVersion(version) => json!({ "version": version }),

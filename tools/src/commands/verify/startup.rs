@@ -1,11 +1,16 @@
 //! The overall answer: will a broker start with all its data?
 
+use std::fs;
+
 use redrive::inspect::verify::{Finding, FindingKind as Kind, Severity, VerifyReport};
 use redrive::inspect::{CrossCheck, InconsistencyKind};
-use redrive::log_dir::LogDir;
+use redrive::log::SegmentInfo;
+use redrive::log_dir::{LogDir, PartitionDir};
 
 use super::checks::{Check, other_writer};
 use super::inputs::METADATA_TOPIC;
+
+const OFFSET_INDEX_ENTRY_BYTES: u64 = 8;
 
 /// The outcome of a broker startup on the inputs, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
@@ -53,6 +58,11 @@ impl Prediction {
         let has_misplaced_id =
             inconsistencies.any(|one| matches!(one.kind, InconsistencyKind::MisplacedId { .. }));
         let best = if has_misplaced_id { Startup::NeedsRepair } else { Startup::Ok };
+        let best = if files.all_findings().any(|finding| fails_log_load(finding, dirs)) {
+            Startup::Fails
+        } else {
+            best
+        };
         let worst = files.all_findings().map(Startup::after).fold(best, Startup::max);
         let unchecked = checks.iter().filter(|check| check.required).find_map(|check| check.reason.clone());
         let doubt = match worst {
@@ -85,6 +95,36 @@ impl Prediction {
     }
 }
 
+/// Whether damage is in a place that a broker reads while it loads the log.
+fn fails_log_load(finding: &Finding, dirs: &[LogDir]) -> bool {
+    let Some((dir, segment, is_last)) = segment_of(finding, dirs) else { return false };
+    match finding.kind {
+        // Recovery can neither index such a batch nor split it off. After a clean shutdown, a broker recovers only
+        // segments that have no offset index.
+        Kind::BelowBase { .. } => !dir.is_clean_shutdown() || !segment.has_index,
+        // A broker finds the log end offset by reading on from the last entry of the last index.
+        _ => {
+            let entry_end = finding.position.map(|position| position + OFFSET_INDEX_ENTRY_BYTES);
+            is_last && entry_end == fs::metadata(&finding.path).ok().map(|index| index.len())
+        }
+    }
+}
+
+/// For the kinds that [`fails_log_load`] is about: the directory, the segment, and whether that is its log's last.
+fn segment_of<'a>(finding: &Finding, dirs: &'a [LogDir]) -> Option<(&'a LogDir, SegmentInfo, bool)> {
+    let is_relevant =
+        matches!(finding.kind, Kind::BelowBase { .. } | Kind::IndexEntryFalse { found: None, .. });
+    if !is_relevant || finding.severity == Severity::Note || finding.is_repaired_at_start {
+        return None;
+    }
+    let is_own = |partition: &&PartitionDir| finding.path.parent() == Some(&partition.path);
+    let (dir, partition) = dirs.iter().find_map(|dir| Some((dir, dir.partitions().iter().find(is_own)?)))?;
+    let mut segments = dir.listing(partition).ok()?.0.segments;
+    let number = segments.iter().position(|segment| segment.path == finding.path.with_extension("log"))?;
+    let is_last = number + 1 == segments.len();
+    Some((dir, segments.swap_remove(number), is_last))
+}
+
 /// Whether the records themselves are corrupt or missing, as opposed to a file that is derived from them.
 pub(super) fn is_log_damaged(finding: &Finding) -> bool {
     match finding.kind {
@@ -103,9 +143,8 @@ pub(super) fn is_log_damaged(finding: &Finding) -> bool {
         | Kind::EndsBelowLogStart { .. }
         | Kind::EpochGoesBack { .. }
         | Kind::Producer(_)
-        | Kind::CheckpointBeyondLog { .. }
         | Kind::MissingRecords { .. } => true,
-        Kind::ReplicaDiverges(_) => finding.severity == Severity::Error,
+        Kind::ReplicaDiverges(_) | Kind::CheckpointBeyondLog { .. } => finding.severity == Severity::Error,
         Kind::SnapshotBeyondLog { .. } | Kind::EpochBeyondLog { .. } => !finding.is_repaired_at_start,
         _ => false,
     }

@@ -3,61 +3,46 @@
 use std::time::Duration;
 
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
-use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
-use kafka_protocol::messages::{
-    DescribeTransactionsRequest, FetchRequest, GroupId, OffsetFetchRequest, TopicName, TransactionalId,
-};
+use kafka_protocol::messages::{DescribeTransactionsRequest, TransactionalId};
 use redrive_kafka::{Broker, Kafka, QUIET, wait_for};
 use redrive_wire::Connection;
 
-use super::node::{GROUPS, Node, orders};
+use super::answers::{self, Answers};
+use super::node::Node;
 
 /// A broker that has started needs under a second for these small logs.
-const SERVING_LIMIT: Duration = Duration::from_secs(8);
+const SERVING_LIMIT: Duration = Duration::from_secs(5);
 const LOADING_LIMIT: Duration = Duration::from_secs(120);
 
-/// `None` if the broker exits.
-fn start(kafka: &Kafka, node: &Node) -> Option<Broker> {
-    // This keeps the start script from formatting the disks.
-    node.write("data/meta.properties", []);
+/// Starts a broker on a node's two disks, with further settings. `None` if it exits.
+pub(super) fn launch(kafka: &Kafka, node: &Node, settings: &[&str]) -> Option<Broker> {
     let disks = format!("log.dirs={},{}", node.path("disk1").display(), node.path("disk2").display());
     // Without a limit, a broker that cannot read its metadata waits for ever.
     let own = [&*disks, "server.max.startup.time.ms=15000", "log.cleaner.dedupe.buffer.size=2000000"];
-    kafka.start(node.root(), &[&QUIET[..], &own].concat()).ok()
+    let broker = kafka.start(node.root(), &[&QUIET[..], &own, settings].concat()).ok();
+    keep_unformatted(node);
+    broker
 }
 
-/// Returns `exits`, `loses-data` or `serves`.
-pub(super) fn observe_node(kafka: &Kafka, node: &Node) -> &'static str {
-    let Some(mut broker) = start(kafka, node) else { return "exits" };
+/// The start script formats the disks unless this file exists.
+fn keep_unformatted(node: &Node) {
+    node.write("data/meta.properties", []);
+}
+
+fn start(kafka: &Kafka, node: &Node) -> Option<Broker> {
+    keep_unformatted(node);
+    launch(kafka, node, &[])
+}
+
+/// Returns a broker's answers about a [real](Node::real) node, or `None` if it exits.
+pub(super) fn observe_node(kafka: &Kafka, node: &Node) -> Option<Answers> {
+    let mut broker = start(kafka, node)?;
     let address = broker.address();
-    match broker.wait_for("the data", SERVING_LIMIT, |_| serves_everything(&address)) {
-        Ok(true) => "serves",
-        Err(error) if error.to_string().contains("Kafka exited") => "exits",
-        Ok(false) | Err(_) => "loses-data",
-    }
-}
-
-/// Whether all records and committed offsets are there. `None` while a request fails.
-fn serves_everything(address: &str) -> Option<bool> {
-    let mut connection = Connection::connect(address, SERVING_LIMIT).ok()?;
-    let mut is_complete = true;
-    for partition in 0..2 {
-        let partition = FetchPartition::default().with_partition(partition).with_partition_max_bytes(1 << 20);
-        let topic =
-            FetchTopic::default().with_topic(TopicName("orders".into())).with_partitions(vec![partition]);
-        let response = connection.call_at(&FetchRequest::default().with_topics(vec![topic]), 12).ok()?;
-        let data = response.responses.first()?.partitions.first().filter(|data| data.error_code == 0)?;
-        is_complete &= data.records.as_deref() == Some(&orders());
-    }
-    for (group, offset) in GROUPS {
-        let group = OffsetFetchRequestGroup::default().with_group_id(GroupId(group.into())).with_topics(None);
-        let response = connection.call_at(&OffsetFetchRequest::default().with_groups(vec![group]), 8).ok()?;
-        let group = response.groups.first().filter(|group| group.error_code == 0)?;
-        let offsets = group.topics.iter().flat_map(|topic| &topic.partitions);
-        is_complete &= offsets.map(|partition| partition.committed_offset).eq([offset]);
-    }
-    Some(is_complete)
+    let connect = || Connection::connect(&address, SERVING_LIMIT).ok();
+    // Whatever is still unavailable after the limit shows as an error code in the answers.
+    let _ = broker
+        .wait_for("service", SERVING_LIMIT, |_| answers::is_serving(&mut connect()?).ok()?.then_some(()));
+    Answers::ask(&mut connect()?).ok()
 }
 
 /// Returns `loads` or `fails` for each partition of `__consumer_offsets`.

@@ -1,5 +1,6 @@
 //! Whether a KRaft node starts and both its coordinators load: the predictions of `verify`, and Kafka's answers.
 
+mod answers;
 mod broker;
 mod mutations;
 pub(crate) mod node;
@@ -7,3 +8,4 @@ mod oracle;
 pub(crate) mod records;
 mod transactions;
 mod verdicts;
+mod workload;

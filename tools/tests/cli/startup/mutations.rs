@@ -1,128 +1,273 @@
-//! Changes to one file or directory of a healthy [`Node`].
+//! Changes to one file or directory of a [real](Node::real) node.
 
+use std::collections::BTreeSet;
 use std::fs;
 
-use redrive_tests::logs::Codec;
+use redrive_tests::corpus;
+use redrive_tests::logs::{Codec, Rng};
 
-use super::node::{
-    Change, GROUPS, METADATA_LOG, Node, SNAPSHOT, id, metadata_batch, segment, snapshot, snapshot_footer,
-    snapshot_header,
-};
+use super::node::{Change, GROUPS, METADATA_LOG, Node, id, metadata_batch, snapshot};
 use super::records::{commit, messages};
+use super::workload::PARTITIONS;
 
-pub(super) type Mutation = Box<dyn Fn(&Node)>;
-
+const SEED: u64 = 1;
+/// The mutations of files in `orders`.
+const PARTITION_MUTATIONS: usize = 264;
 const QUORUM_STATE: &str = "disk1/__cluster_metadata-0/quorum-state";
-const METADATA_SEGMENT: &str = "disk1/__cluster_metadata-0/00000000000000000100.log";
-const GROUP_SEGMENT: &str = "disk2/__consumer_offsets-1/00000000000000000000.log";
-const INACTIVE: &str = "disk1/orders-7.5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a";
+const INACTIVE: &str = "disk1/orders-77.5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a";
 
-/// One of each kind of file.
-const FILES: [&str; 17] = [
-    "disk1/bootstrap.checkpoint",
-    SNAPSHOT,
-    QUORUM_STATE,
-    METADATA_SEGMENT,
-    "disk1/__cluster_metadata-0/partition.metadata",
-    "disk1/__cluster_metadata-0/leader-epoch-checkpoint",
-    "disk2/meta.properties",
-    "disk2/.kafka_cleanshutdown",
-    "disk2/recovery-point-offset-checkpoint",
-    "disk2/replication-offset-checkpoint",
-    "disk2/log-start-offset-checkpoint",
-    "disk2/cleaner-offset-checkpoint",
-    "disk2/orders-1/00000000000000000000.log",
-    "disk2/orders-1/00000000000000000000.index",
-    "disk2/orders-1/00000000000000000000.timeindex",
-    "disk2/orders-1/partition.metadata",
-    "disk2/orders-1/leader-epoch-checkpoint",
+/// The ends of the names of each kind of file in a partition.
+const PARTITION_FILES: [&str; 7] = [
+    ".log",
+    ".index",
+    ".timeindex",
+    ".txnindex",
+    ".snapshot",
+    "partition.metadata",
+    "leader-epoch-checkpoint",
 ];
+
+pub(super) struct Mutation {
+    pub(super) name: String,
+    /// The partition of `orders`, if nothing else is changed.
+    pub(super) partition: Option<i32>,
+    pub(super) apply: Box<dyn Fn(&Node)>,
+}
+
+#[derive(Clone, Copy)]
+enum Damage {
+    Missing,
+    Empty,
+    Truncated,
+    Zeroed,
+    Duplicated,
+    Swapped,
+}
+
+const DAMAGE: [Damage; 6] =
+    [Damage::Missing, Damage::Empty, Damage::Truncated, Damage::Zeroed, Damage::Duplicated, Damage::Swapped];
 
 /// Valid files whose contents or places Kafka may reject.
 const OTHERS: [(&str, Change); 23] = [
-    ("nothing is changed", |_| {}),
     ("the metadata log is on both disks", |node| node.copy_dir(METADATA_LOG, "disk2/__cluster_metadata-0")),
-    ("a partition is on both disks", |node| node.copy_dir("disk1/orders-0", "disk2/orders-0")),
-    ("both disks have the same directory id", |node| {
-        node.write("disk2/meta.properties", node.read("disk1/meta.properties"));
+    ("a partition is on both disks", |node| {
+        let partition = directory("orders-0");
+        node.copy_dir(&partition, &on_other_disk(&partition));
     }),
     ("a directory id is reserved", |node| {
-        node.replace("disk2/meta.properties", &id("disk2").to_string(), "AAAAAAAAAAAAAAAAAAAAAQ");
-    }),
-    ("a disk is another node's", |node| node.replace("disk2/meta.properties", "node.id=1", "node.id=2")),
-    ("a partition has another topic's id", |node| {
-        node.replace(
-            "disk2/orders-1/partition.metadata",
-            &id("orders").to_string(),
-            &id("other").to_string(),
+        node.write(
+            "disk2/meta.properties",
+            with_setting(node, "disk2/meta.properties", "directory.id=AAAAAAAAAAAAAAAAAAAAAQ"),
         );
+    }),
+    ("a disk has another node id", |node| node.replace("disk2/meta.properties", "node.id=1", "node.id=2")),
+    ("a disk has another cluster id", |node| {
+        let setting = format!("cluster.id={}", id("other"));
+        node.write("disk2/meta.properties", with_setting(node, "disk2/meta.properties", &setting));
     }),
     ("the metadata log has a topic's id", |node| {
-        node.write(
-            &format!("{METADATA_LOG}/partition.metadata"),
-            node.read("disk1/orders-0/partition.metadata"),
-        );
+        node.write(&format!("{METADATA_LOG}/partition.metadata"), node.read(&last("orders-0", ".metadata")));
     }),
     ("the quorum state has version 2", |node| node.replace(QUORUM_STATE, r#"version":0"#, r#"version":2"#)),
-    ("the quorum state has no leader epoch", |node| node.replace(QUORUM_STATE, r#""leaderEpoch":1,"#, "")),
-    ("the quorum state has an old epoch", |node| node.replace(QUORUM_STATE, r#"Epoch":1"#, r#"Epoch":0"#)),
-    ("the snapshot ends before the log starts", |node| {
-        fs::rename(node.path(SNAPSHOT), node.path(&SNAPSHOT.replace("100-", "099-"))).unwrap();
+    ("the quorum state has no leader epoch", |node| node.replace(QUORUM_STATE, "leaderEpoch", "other")),
+    ("the quorum state has an old epoch", |node| node.replace(QUORUM_STATE, r#"Epoch":2"#, r#"Epoch":1"#)),
+    ("all metadata snapshots are missing", |node| {
+        files("node", METADATA_LOG, ".checkpoint")
+            .iter()
+            .for_each(|file| fs::remove_file(node.path(file)).unwrap());
     }),
-    ("an older snapshot is corrupt", |node| node.write(&SNAPSHOT.replace("100-", "050-"), "corrupt")),
-    ("the snapshot ends after its first record", |node| {
-        let feature_end = node.read("disk1/bootstrap.checkpoint").len() - snapshot_footer(0).len();
-        node.write(SNAPSHOT, &node.read(SNAPSHOT)[..feature_end]);
+    ("an older snapshot is corrupt", |node| {
+        node.write(&format!("{METADATA_LOG}/00000000000000000001-0000000001.checkpoint"), "corrupt");
     }),
     ("the snapshot has no header", |node| {
-        node.write(SNAPSHOT, &node.read(SNAPSHOT)[snapshot_header().len()..])
+        let file = last(METADATA_LOG, ".checkpoint");
+        let bytes = node.read(&file);
+        let header = 12 + u32::from_be_bytes(bytes[8..12].try_into().unwrap());
+        node.write(&file, &bytes[header as usize..]);
     }),
-    ("a record in the snapshot is not metadata", |node| node.write(SNAPSHOT, snapshot(&[b"text".to_vec()]))),
+    ("a record in the snapshot is not metadata", |node| {
+        node.write(&last(METADATA_LOG, ".checkpoint"), snapshot(&[b"text".to_vec()]));
+    }),
     ("a record in the metadata log is not metadata", |node| {
-        node.write(METADATA_SEGMENT, metadata_batch(100, 0, None, b"text"));
+        let file = last(METADATA_LOG, ".log");
+        node.write(&file, metadata_batch(base_offset(&file).unwrap(), 0, None, b"text"));
     }),
-    ("a stray replica is intact", |node| node.copy_dir("disk1/orders-0", &format!("{INACTIVE}-stray"))),
+    ("an older release's bootstrap.checkpoint is intact", |node| write_bootstrap(node, usize::MAX)),
+    ("an older release's bootstrap.checkpoint is empty", |node| write_bootstrap(node, 0)),
+    ("an older release's bootstrap.checkpoint is truncated", |node| write_bootstrap(node, 120)),
+    ("a stray replica is intact", |node| node.copy_dir(&directory("orders-0"), &format!("{INACTIVE}-stray"))),
     ("a stray replica has malformed leader epochs", |node| write_malformed_replica(node, "stray")),
     ("a deleted replica has malformed leader epochs", |node| write_malformed_replica(node, "delete")),
-    ("a commit is in message format 0 with gzip", |node| write_old_commit(node, 0, Codec::Gzip)),
-    ("a commit is in message format 1 with snappy", |node| write_old_commit(node, 1, Codec::Snappy)),
-    ("a group is in the wrong partition", |node| {
-        let commits = GROUPS.map(|(group, offset)| commit(group, 0, offset));
-        node.write("disk1/__consumer_offsets-0/00000000000000000000.log", segment(0, &commits));
-        node.write(GROUP_SEGMENT, []);
+    ("a commit is in message format 0 with gzip", |node| write_old_commits(node, GROUPS[0], 0, Codec::Gzip)),
+    ("a commit is in message format 1 with snappy", |node| {
+        write_old_commits(node, GROUPS[0], 1, Codec::Snappy)
     }),
+    ("a group is in the wrong partition", |node| write_old_commits(node, GROUPS[1], 1, Codec::Gzip)),
 ];
 
+/// The text of a properties file with one setting replaced.
+fn with_setting(node: &Node, file: &str, setting: &str) -> Vec<u8> {
+    // The last occurrence of a key takes effect.
+    [&node.read(file), setting.as_bytes()].concat()
+}
+
+fn write_bootstrap(node: &Node, bytes_max: usize) {
+    let mut bytes = Node::healthy().read("disk1/bootstrap.checkpoint");
+    bytes.truncate(bytes_max);
+    node.write("disk1/bootstrap.checkpoint", bytes);
+}
+
 fn write_malformed_replica(node: &Node, suffix: &str) {
-    node.copy_dir("disk1/orders-0", &format!("{INACTIVE}-{suffix}"));
+    node.copy_dir(&directory("orders-0"), &format!("{INACTIVE}-{suffix}"));
     node.write(&format!("{INACTIVE}-{suffix}/leader-epoch-checkpoint"), "0\n1\nmalformed\n");
 }
 
-fn write_old_commit(node: &Node, magic: u8, codec: Codec) {
-    let (group, offset) = GROUPS[1];
-    node.write(GROUP_SEGMENT, messages(magic, codec, &[commit(group, 0, 1), commit(group, 0, offset)]));
+/// Replaces the two commits of `__consumer_offsets-0`, and has the broker rebuild the indexes and snapshots.
+fn write_old_commits(node: &Node, (group, offset): (&str, i64), magic: u8, codec: Codec) {
+    let commits = [commit(group, 0, 1), commit(group, 0, offset)];
+    node.write(&last("__consumer_offsets-0", ".log"), messages(magic, codec, &commits));
+    for suffix in ["index", ".snapshot"] {
+        for file in files("node", "__consumer_offsets-0", suffix) {
+            fs::remove_file(node.path(&file)).unwrap();
+        }
+    }
 }
 
-/// Every mutation with its name.
-pub(super) fn all() -> Vec<(String, Mutation)> {
-    let mut all: Vec<(String, Mutation)> = Vec::new();
-    for (name, mutate) in OTHERS {
-        all.push((name.to_owned(), Box::new(mutate)));
+/// The path of a partition, on whichever disk the broker put it. Any other path stays as it is.
+pub(super) fn directory(name: &str) -> String {
+    directory_in("node", name)
+}
+
+fn directory_in(node: &str, name: &str) -> String {
+    let mut paths = ["disk1", "disk2"].into_iter().map(|disk| format!("{disk}/{name}"));
+    paths.find(|path| corpus::nodes().join(node).join(path).exists()).unwrap_or_else(|| name.to_owned())
+}
+
+fn on_other_disk(path: &str) -> String {
+    path.strip_prefix("disk1")
+        .map_or_else(|| path.replacen("disk2", "disk1", 1), |rest| format!("disk2{rest}"))
+}
+
+/// The paths of one kind of file in a directory, in order.
+fn files(node: &str, directory: &str, suffix: &str) -> Vec<String> {
+    let directory = directory_in(node, directory);
+    let entries = fs::read_dir(corpus::nodes().join(node).join(&directory)).unwrap();
+    let paths = entries.map(|entry| format!("{directory}/{}", entry.unwrap().file_name().display()));
+    BTreeSet::from_iter(paths.filter(|path| path.ends_with(suffix))).into_iter().collect()
+}
+
+fn last(directory: &str, suffix: &str) -> String {
+    files("node", directory, suffix).pop().unwrap_or_else(|| panic!("{directory} has no {suffix}"))
+}
+
+/// The offset with which a file's name begins.
+fn base_offset(path: &str) -> Option<i64> {
+    path.rsplit('/').next()?.get(..20)?.parse().ok()
+}
+
+/// Where a stray copy of a file ends up: at the next offset, on the other disk, or next to the original.
+fn duplicate_of(file: &str) -> String {
+    match base_offset(file) {
+        Some(offset) => file.replacen(&format!("{offset:020}"), &format!("{:020}", offset + 1), 1),
+        None if file.matches('/').count() == 1 => on_other_disk(file),
+        None => format!("{file}.bak"),
     }
-    for file in FILES {
-        let cut = move |node: &Node| {
-            let bytes = node.read(file);
-            // One byte more than half, so that it does not end between two batches.
-            node.write(file, &bytes[..bytes.len() / 2 + 1]);
+}
+
+/// Damages one of the files of a kind. `None` if that would change nothing.
+fn draw(
+    rng: &mut Rng,
+    directory: &str,
+    suffix: &str,
+    damage: Damage,
+    partition: Option<i32>,
+) -> Option<Mutation> {
+    let all = files("node", directory, suffix);
+    // A broker reads only the latest snapshot. A wrong earlier one takes effect after a truncation, which no client can cause.
+    let is_snapshot = [".snapshot", ".checkpoint"].contains(&suffix)
+        && matches!(damage, Damage::Swapped | Damage::Duplicated);
+    let file =
+        if is_snapshot || partition.is_none() { last(directory, suffix) } else { rng.pick(&all).clone() };
+    let mut bytes = fs::read(corpus::nodes().join("node").join(&file)).unwrap();
+    let position = 1 + rng.below(bytes.len().max(2) as u64 - 1) as usize;
+    let mut target = file.clone();
+    let change = match damage {
+        Damage::Missing => "is missing".to_owned(),
+        Damage::Empty => {
+            bytes.clear();
+            "is empty".to_owned()
+        }
+        Damage::Truncated => {
+            bytes.truncate(position);
+            format!("is truncated to {position} bytes")
+        }
+        Damage::Zeroed => {
+            let from = *rng.pick(&[0, position]);
+            bytes.iter_mut().skip(from).for_each(|byte| *byte = 0);
+            format!("is zeroed from byte {from}")
+        }
+        Damage::Duplicated => {
+            target = duplicate_of(&file);
+            format!("is copied to {}", target.strip_prefix(&self::directory(directory)).unwrap_or(&target))
+        }
+        Damage::Swapped => {
+            let other = files("other", directory, suffix).pop().unwrap();
+            bytes = fs::read(corpus::nodes().join("other").join(other)).unwrap();
+            "is another node's".to_owned()
+        }
+    };
+    let original = fs::read(corpus::nodes().join("node").join(&target));
+    if !matches!(damage, Damage::Missing) && original.is_ok_and(|original| original == bytes) {
+        return None;
+    }
+    let apply = move |node: &Node| match damage {
+        Damage::Missing => fs::remove_file(node.path(&target)).unwrap(),
+        _ => node.write(&target, &bytes),
+    };
+    Some(Mutation { name: format!("{file} {change}"), partition, apply: Box::new(apply) })
+}
+
+/// Every kind of damage to every kind of file, at places that the seed chooses.
+pub(super) fn all() -> Vec<Mutation> {
+    let mut rng = Rng::new(SEED);
+    let named = |(name, change): (&str, Change)| Mutation {
+        name: name.to_owned(),
+        partition: None,
+        apply: Box::new(change),
+    };
+    let mut all = Vec::from(OTHERS.map(named));
+    let node_files = [
+        ("disk2", "meta.properties"),
+        ("disk2", ".kafka_cleanshutdown"),
+        ("disk2", "recovery-point-offset-checkpoint"),
+        ("disk2", "replication-offset-checkpoint"),
+        ("disk2", "log-start-offset-checkpoint"),
+        ("disk2", "cleaner-offset-checkpoint"),
+        (METADATA_LOG, ".checkpoint"),
+        (METADATA_LOG, ".log"),
+        (METADATA_LOG, "quorum-state"),
+        (METADATA_LOG, "partition.metadata"),
+        (METADATA_LOG, "leader-epoch-checkpoint"),
+        ("__consumer_offsets-1", ".log"),
+        ("__transaction_state-0", ".log"),
+    ];
+    for (directory, suffix) in node_files {
+        all.extend(DAMAGE.into_iter().filter_map(|damage| draw(&mut rng, directory, suffix, damage, None)));
+    }
+    for number in 0..PARTITION_MUTATIONS {
+        let partition = number as i32 % PARTITIONS;
+        // After one round of all kinds, only those of which a partition has several files.
+        let suffix = match PARTITION_FILES.get(number / DAMAGE.len()) {
+            Some(suffix) => suffix,
+            None => rng.pick(&PARTITION_FILES[..5]),
         };
-        let zero = move |node: &Node| node.write(file, vec![0; node.read(file).len()]);
-        all.push((
-            format!("{file} is missing"),
-            Box::new(move |node| fs::remove_file(node.path(file)).unwrap()),
-        ));
-        all.push((format!("{file} is empty"), Box::new(move |node| node.write(file, []))));
-        all.push((format!("{file} is truncated"), Box::new(cut)));
-        all.push((format!("{file} is zeroed"), Box::new(zero)));
+        let damage = match number < PARTITION_FILES.len() * DAMAGE.len() {
+            true => DAMAGE[number % DAMAGE.len()],
+            false => *rng.pick(&DAMAGE),
+        };
+        all.extend(draw(&mut rng, &format!("orders-{partition}"), suffix, damage, Some(partition)));
     }
+    let mut names = BTreeSet::new();
+    all.retain(|mutation| names.insert(mutation.name.clone()));
     all
 }

@@ -1,9 +1,12 @@
-//! Writes the two disks of a stopped KRaft node, on which Kafka 4.4 starts and serves everything.
+//! The two disks of a stopped KRaft node, on which Kafka 4.4 starts and serves everything: written here, or copied from a
+//! real broker's.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use redrive::log_dir::files::Uuid;
+use redrive_tests::corpus;
 use redrive_tests::logs::{BatchSpec, CONTROL, RecordSpec, unsigned_varint};
 use redrive_tests::scale::scratch_dir;
 use serde_json::Value;
@@ -21,6 +24,9 @@ pub(crate) const GROUPS: [(&str, i64); 2] = [("shipping", 11), ("billing", 30)];
 const OFFSETS: &str = "__consumer_offsets";
 const TRANSACTIONS: &str = "__transaction_state";
 const TIME_MS: i64 = 1_700_000_000_000;
+/// Only the metadata log's preallocated indexes are larger, and checking their 20 MB of zeros would dominate each test. This
+/// is a whole number of entries of both.
+const COPIED_BYTES_MAX: u64 = 48_000;
 /// `metadata.version` 3.9-IV0.
 const METADATA_VERSION: i16 = 21;
 
@@ -31,6 +37,23 @@ pub(crate) type Change = fn(&Node);
 pub(crate) struct Node(TempDir);
 
 impl Node {
+    pub(super) fn empty() -> Self {
+        Self(scratch_dir().unwrap())
+    }
+
+    /// A copy of the node on which a broker ran the [workload](super::workload).
+    pub(super) fn real() -> Self {
+        let node = Self::empty();
+        node.restore("");
+        node
+    }
+
+    /// Undoes the changes in a directory of a [real](Self::real) node.
+    pub(super) fn restore(&self, directory: &str) {
+        fs::remove_dir_all(self.path(directory)).unwrap();
+        copy_tree(&corpus::nodes().join("node").join(directory), &self.path(directory));
+    }
+
     /// Has `orders` and `__consumer_offsets`, with two partitions each.
     pub(crate) fn healthy() -> Self {
         Self::with_tail(&[])
@@ -53,7 +76,7 @@ impl Node {
     }
 
     fn with_logs(topic: &str, segments: &[Vec<u8>]) -> Self {
-        let node = Self(scratch_dir().unwrap());
+        let node = Self::empty();
         node.write_disk("disk1");
         node.write_disk("disk2");
         node.write_metadata(topic, segments.len());
@@ -93,9 +116,7 @@ impl Node {
     }
 
     pub(crate) fn copy_dir(&self, from: &str, to: &str) {
-        for entry in fs::read_dir(self.path(from)).unwrap().map(Result::unwrap) {
-            self.write(&format!("{to}/{}", entry.file_name().display()), fs::read(entry.path()).unwrap());
-        }
+        copy_tree(&self.path(from), &self.path(to));
     }
 
     /// Runs a command, whose words are separated by spaces, on both disks.
@@ -156,8 +177,21 @@ impl Node {
     }
 }
 
+fn copy_tree(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let target = to.join(entry.file_name());
+        if entry.file_type().unwrap().is_dir() {
+            copy_tree(&entry.path(), &target);
+        } else {
+            let mut source = File::open(entry.path()).unwrap().take(COPIED_BYTES_MAX);
+            io::copy(&mut source, &mut File::create(target).unwrap()).unwrap();
+        }
+    }
+}
+
 /// The log of each partition of `orders`.
-pub(crate) fn orders() -> Vec<u8> {
+fn orders() -> Vec<u8> {
     segment(0, &vec![(b"key".to_vec(), Some(b"value".to_vec())); 10])
 }
 
@@ -180,7 +214,7 @@ pub(crate) fn compact(text: &str) -> Vec<u8> {
 }
 
 /// Frame version 1, the type, version 0, the fields, and no tagged fields.
-fn metadata_record(record_type: u8, fields: &[&[u8]]) -> Vec<u8> {
+pub(crate) fn metadata_record(record_type: u8, fields: &[&[u8]]) -> Vec<u8> {
     [&[1, record_type, 0][..], &fields.concat(), &[0]].concat()
 }
 

@@ -12,32 +12,28 @@ use redrive::offsets_log::partition_for;
 use redrive_kafka::Kafka;
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::is_deep;
-use serde_json::json;
+use serde_json::{Value, json};
 
+use super::answers::Answers;
+use super::mutations::Mutation;
 use super::node::{Node, segment};
 use super::records::{draw_sequence, encode_word};
+use super::workload::PARTITIONS;
 use super::{broker, mutations, transactions};
 
 const SEQUENCES: usize = 400;
-/// Real damage that a broker's answers do not show, because it is only asked for whole logs and committed offsets: wrong
-/// lookups, a lost epoch history, and lost metadata records about neither topic.
-const UNSEEN_DAMAGE: [&str; 3] = [
-    "index is ",
-    "leader-epoch-checkpoint is empty",
-    "__cluster_metadata-0/00000000000000000100.log is missing",
-];
-
-/// Malformed values that Kafka loads, because it ignores the declared length of a tagged field that it knows.
-const OVERLONG_TAGS: [&str; 4] =
-    ["tag 0 of 9 bytes", "tag 1 of 9 bytes", "tag 2 of 8 bytes", "tag 2 of 9 bytes"];
+/// Two segments with the same records. Kafka serves them, but a truncation would shorten only the later one, and leave the
+/// removed records readable in the other. A single node never truncates, so its answers cannot show that.
+const OVERLAPPING_SEGMENTS: &str =
+    "disk1/__cluster_metadata-0/00000000000000000085.log is copied to /00000000000000000086.log";
 
 /// Kafka's answers, by the name of the mutation.
-struct Answers {
+struct Recording {
     path: PathBuf,
     recorded: BTreeMap<String, String>,
 }
 
-impl Answers {
+impl Recording {
     fn read(name: &str) -> Self {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/startup").join(name);
         let text = fs::read_to_string(&path).unwrap();
@@ -96,7 +92,7 @@ fn id_in(partition: i32, partitions: usize) -> String {
 }
 
 /// Checks that `verify` has an error for exactly those partitions of a topic that Kafka failed to load.
-fn assert_loads_predicted(answers: &Answers, topic: &str, names: &[String], node: &Node) {
+fn assert_loads_predicted(answers: &Recording, topic: &str, names: &[String], node: &Node) {
     let report = node.verify();
     let partitions = report["partitions"].as_array().unwrap().iter();
     let partitions: Vec<_> = partitions.filter(|one| one["topic"] == topic).collect();
@@ -105,8 +101,7 @@ fn assert_loads_predicted(answers: &Answers, topic: &str, names: &[String], node
     for (name, partition) in names.iter().zip(partitions) {
         let findings = partition["findings"].as_array().unwrap();
         let predicted = if findings.iter().any(|one| one["severity"] == "error") { "fails" } else { "loads" };
-        let expected = if OVERLONG_TAGS.contains(&name.as_str()) { "fails" } else { answers.get(name) };
-        if predicted != expected {
+        if predicted != answers.get(name) {
             let message = &partition["findings"][0]["message"];
             wrong.push(format!("{name}: Kafka {}, but {message}", answers.get(name)));
         }
@@ -119,43 +114,63 @@ fn assert_loads_predicted(answers: &Answers, topic: &str, names: &[String], node
 #[test]
 fn a_group_log_has_an_error_exactly_if_kafka_failed_to_load_it() {
     let (sequences, node) = group_logs();
-    assert_loads_predicted(&Answers::read("group-logs.tsv"), "__consumer_offsets", &sequences, &node);
+    assert_loads_predicted(&Recording::read("group-logs.tsv"), "__consumer_offsets", &sequences, &node);
 }
 
 #[test]
 fn a_transaction_log_has_an_error_exactly_if_kafka_failed_to_load_it() {
     let (names, node) = transaction_logs();
-    assert_loads_predicted(&Answers::read("transaction-logs.tsv"), "__transaction_state", &names, &node);
+    assert_loads_predicted(&Recording::read("transaction-logs.tsv"), "__transaction_state", &names, &node);
+}
+
+/// The report of `verify` on a node with one mutation.
+fn predict(mutation: &Mutation, healthy: &Node) -> Value {
+    let verify = |node: &Node| {
+        (mutation.apply)(node);
+        let run = node.run("verify --format json");
+        // Disks of different clusters are refused.
+        if run.stdout.is_empty() { json!({ "startup": "unknown" }) } else { run.json() }
+    };
+    let Some(partition) = mutation.partition else { return verify(&Node::real()) };
+    let report = verify(healthy);
+    healthy.restore(&mutations::directory(&format!("orders-{partition}")));
+    report
 }
 
 #[test]
 fn a_mutated_node_gets_no_false_all_clear_and_no_false_error() {
-    let answers = Answers::read("nodes.tsv");
+    let answers = Recording::read("nodes.tsv");
+    let healthy = Node::real();
+    assert_eq!(healthy.verify()["startup"], "ok");
+    let mutations = mutations::all();
     let mut wrong = Vec::new();
-    for (name, mutate) in mutations::all() {
-        let node = Node::healthy();
-        mutate(&node);
-        let run = node.run("verify --format json");
-        // Disks of different clusters are refused.
-        let report = if run.stdout.is_empty() { json!({ "startup": "unknown" }) } else { run.json() };
+    for mutation in &mutations {
+        let report = predict(mutation, &healthy);
         let predicted = report["startup"].as_str().unwrap();
-        let is_right = match answers.get(&name) {
-            "serves" if UNSEEN_DAMAGE.iter().any(|damage| name.contains(damage)) => predicted != "fails",
+        let answer = answers.get(&mutation.name);
+        let is_right = match answer {
+            "serves" if mutation.name == OVERLAPPING_SEGMENTS => predicted != "ok",
             "serves" => report["errors"] == 0,
-            "loses-data" => predicted != "ok",
+            "differs" => predicted != "ok",
             _ => ["fails", "unknown"].contains(&predicted),
         };
         if !is_right {
-            wrong.push(format!("{name}: Kafka {}, but {predicted} was predicted", answers.get(&name)));
+            let errors = &report["errors"];
+            wrong.push(format!("{}: Kafka {answer}, but {predicted} with {errors} errors", mutation.name));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mutations.len() >= 300);
+    for answer in ["serves", "differs", "exits"] {
+        let count = mutations.iter().filter(|mutation| answers.get(&mutation.name) == answer).count();
+        assert!(count >= 30, "Kafka {answer} after only {count} mutations");
+    }
 }
 
 #[test]
 fn kafka_gives_the_recorded_answers_for_group_logs() {
     let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
-    let mut answers = Answers::read("group-logs.tsv");
+    let mut answers = Recording::read("group-logs.tsv");
     let (sequences, node) = group_logs();
     for (sequence, answer) in sequences.iter().zip(broker::observe_loads(&kafka, &node, SEQUENCES)) {
         answers.confirm(sequence, answer);
@@ -165,7 +180,7 @@ fn kafka_gives_the_recorded_answers_for_group_logs() {
 #[test]
 fn kafka_gives_the_recorded_answers_for_transaction_logs() {
     let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
-    let mut answers = Answers::read("transaction-logs.tsv");
+    let mut answers = Recording::read("transaction-logs.tsv");
     let (names, node) = transaction_logs();
     let ids = Vec::from_iter((0..names.len()).map(|partition| id_in(partition as i32, names.len())));
     for (name, answer) in names.iter().zip(broker::observe_transaction_loads(&kafka, &node, &ids)) {
@@ -177,13 +192,49 @@ fn kafka_gives_the_recorded_answers_for_transaction_logs() {
 fn kafka_gives_the_recorded_answers_for_mutated_nodes() {
     let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
     kafka.archive_classes().unwrap();
-    let mut answers = Answers::read("nodes.tsv");
-    for (name, mutate) in mutations::all() {
-        if is_recording() && answers.recorded.contains_key(&name) {
-            continue;
-        }
-        let node = Node::healthy();
-        mutate(&node);
-        answers.confirm(&name, broker::observe_node(&kafka, &node));
+    let mut recording = Recording::read("nodes.tsv");
+    let healthy = broker::observe_node(&kafka, &Node::real()).expect("the broker starts");
+    healthy.assert_complete();
+    let mut mutations = mutations::all();
+    if is_recording() {
+        mutations.retain(|mutation| !recording.recorded.contains_key(&mutation.name));
     }
+
+    // A mutation shares a start if it is expected to affect only its own partition.
+    let unchanged = Node::real();
+    let (mut shared, alone): (Vec<_>, Vec<_>) = mutations.iter().partition(|mutation| {
+        mutation.partition.is_some() && predict(mutation, &unchanged)["startup"] != "fails"
+    });
+    let mut rounds = Vec::from_iter(alone.into_iter().map(|mutation| vec![mutation]));
+    while !shared.is_empty() {
+        let mut taken = BTreeSet::new();
+        rounds.push(shared.extract_if(.., |mutation| taken.insert(mutation.partition)).collect());
+    }
+    while let Some(mut round) = rounds.pop() {
+        let node = Node::real();
+        round.iter().for_each(|mutation| (mutation.apply)(&node));
+        let found = broker::observe_node(&kafka, &node);
+        if let [mutation] = round[..] {
+            recording.confirm(&mutation.name, found.map_or("exits", |found| outcome(found == healthy)));
+        } else if let Some(found) = found.filter(|found| is_contained(&round, found, &healthy)) {
+            for mutation in round {
+                let partition = mutation.partition.expect("only such mutations share a start");
+                recording.confirm(&mutation.name, outcome(found.of(partition) == healthy.of(partition)));
+            }
+        } else {
+            let half = round.split_off(round.len() / 2);
+            rounds.extend([round, half]);
+        }
+    }
+}
+
+/// Whether the mutations changed nothing outside their own partitions.
+fn is_contained(round: &[&Mutation], found: &Answers, healthy: &Answers) -> bool {
+    let is_intact = |partition: &i32| round.iter().all(|mutation| mutation.partition != Some(*partition));
+    let mut intact = (0..PARTITIONS).filter(is_intact);
+    found.node == healthy.node && intact.all(|partition| found.of(partition) == healthy.of(partition))
+}
+
+fn outcome(is_as_healthy: bool) -> &'static str {
+    if is_as_healthy { "serves" } else { "differs" }
 }

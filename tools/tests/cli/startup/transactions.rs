@@ -54,8 +54,8 @@ fn values() -> Vec<(String, Vec<u8>)> {
         }
         values.push((format!("version {version} with a trailing byte"), [&bytes[..], &[0]].concat()));
     }
-    // Tags 0 and 1 are producer ids, and 2 is the client's transaction version.
-    for tag in [0, 1, 2, 9] {
+    // Tags 0 and 1 are producer ids, 2 is the client's transaction version, and 3 is an epoch.
+    for tag in [0, 1, 2, 3, 9] {
         for length in [0, 2, 8, 9] {
             let value =
                 TransactionValue { tags: vec![(tag, vec![0; length])], ..TransactionValue::default() };

@@ -40,7 +40,7 @@ fn a_prediction_without_the_metadata_log_names_every_check_that_needs_it() {
     assert_eq!(report["startup"], "unknown");
     assert_eq!(unchecked(&report), ["cluster-metadata", "assignments", "group-log", "configuration"]);
 
-    node.write("disk2/orders-1/00000000000000000000.index", [0, 0, 0, 5, 0, 0, 0, 1]);
+    node.write("disk2/orders-1/00000000000000000000.timeindex", [0; 12]);
     let run = node.run("verify").expect(1);
     assert!(
         run.text().contains("may answer wrongly") && !run.text().contains("will start"),
