@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::common::{batches, command, finish, value, write_log};
 use crate::offsets_log::{HOUR_MS, OffsetsLog};
 use crate::profile_kafka::{column, profile};
-use crate::startup::node::{Node, SNAPSHOT, segment};
+use crate::startup::node::{Node, SNAPSHOT, compact, metadata_record, segment, snapshot};
 use crate::startup::records::{classic_group, commit, group_record};
 
 /// 2026-11-30 12:00 UTC.
@@ -65,6 +65,40 @@ fn a_hanging_transaction_is_the_only_cause_while_it_blocks_the_cleaner() {
 }
 
 #[test]
+fn a_setting_in_the_metadata_log_that_holds_back_the_cleaner_is_the_first_cause() {
+    const TOPIC: (u8, &str) = (2, "__consumer_offsets");
+    const RATE: &str = "log.cleaner.io.max.bytes.per.second";
+    const LAG: &str = "min.compaction.lag.ms";
+    let node = Node::with_group_logs(&[]);
+    write_streams_log(&node.path("disk1"), false);
+    let setting = |(kind, resource): (u8, &str), name, value: Option<&str>| {
+        metadata_record(4, &[&[kind], &compact(resource), &compact(name), &value.map_or(vec![0], compact)])
+    };
+    let week = setting(TOPIC, LAG, Some("604800000"));
+    let throttle = setting((4, ""), RATE, Some("1"));
+    let unrestricted = ("Groups commit very often", "--describe");
+    let cases = [
+        (
+            vec![setting(TOPIC, "cleanup.policy", Some("delete"))],
+            ("The topic is not compacted", "cleanup.policy=compact"),
+        ),
+        (vec![week.clone()], ("The topic's settings delay compaction", "min.compaction.lag.ms=0")),
+        (vec![throttle.clone()], ("The log cleaner is throttled too much", "per.second=52428800")),
+        (vec![week, setting(TOPIC, LAG, None)], unrestricted),
+        (vec![setting(TOPIC, LAG, Some("60000"))], unrestricted),
+        (vec![setting((2, "orders"), "cleanup.policy", Some("delete"))], unrestricted),
+        (vec![setting((4, "2"), RATE, Some("1"))], unrestricted),
+        (vec![throttle, setting((4, "1"), RATE, Some("1E8"))], unrestricted),
+    ];
+    for (number, (records, (title, remedy))) in cases.into_iter().enumerate() {
+        node.write(SNAPSHOT, snapshot(&records));
+        let first = group_report(&node.path("disk1"), "")["findings"][0].take();
+        assert_eq!(first["title"], title, "case {number}");
+        assert!(first["steps"][0]["command"].as_str().unwrap().contains(remedy), "{first}");
+    }
+}
+
+#[test]
 fn a_cleaner_fault_in_the_broker_log_is_the_cause_until_that_cleaner_starts_again() {
     let dir = scratch_dir().unwrap();
     write_streams_log(dir.path(), false);
@@ -115,7 +149,7 @@ fn the_metadata_log_tells_kafka_4_0_from_3_9() {
         || node.run("profile --runs 0 --format json").json()["consumerOffsets"]["kafkaVersion"].take();
     assert_eq!(version(), "3.9");
     let feature = [&[1, 12, 0, 17][..], b"metadata.version", &[0, 22, 0]].concat();
-    node.write(SNAPSHOT, crate::startup::node::snapshot(&[feature]));
+    node.write(SNAPSHOT, snapshot(&[feature]));
     assert_eq!(version(), "4.4");
 }
 

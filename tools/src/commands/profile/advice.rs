@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::commits::{ABANDONED_AFTER, OpenCommit};
 use super::groups::Group;
-use super::settings::Settings;
+use super::settings::{CLEANER_RATE, Settings};
 use crate::input::coordinator::Coordinator;
 use crate::output::shell::{CommandLine, shell_word};
 use crate::output::text::duration;
@@ -20,6 +20,8 @@ pub(super) const SEGMENT_MS: [u64; 2] = [600_000, 60_000];
 /// memory-mapped indexes.
 const SEGMENTS_UNCLEANED_MAX: u64 = 6;
 const DIRTY_RATIO: f64 = 0.1;
+/// The advised rate of a cleaner that is throttled too much.
+const CLEANER_BYTES_PER_SECOND: u64 = 50 << 20;
 const DELETE_RETENTION_MS: u64 = 3_600_000;
 /// The default of `transaction.state.log.segment.bytes` and `offsets.topic.segment.bytes`.
 pub(super) const SEGMENT_BYTES: u64 = 100 << 20;
@@ -122,7 +124,7 @@ impl Advisor<'_> {
         if is_above("min.compaction.lag.ms", 0.0) != Some(false) {
             changes.push("min.compaction.lag.ms=0".to_owned());
         }
-        if self.settings.topic.get("cleanup.policy").is_some_and(|policy| !policy.contains("compact")) {
+        if self.settings.policy_without_compaction().is_some() {
             changes.push("cleanup.policy=compact".to_owned());
         }
         if changes.is_empty() {
@@ -184,6 +186,26 @@ impl Advisor<'_> {
             steps,
             &["The topic has cleanup.policy=compact, and the other replicas are in sync before a restart."],
             "With the cleaner's next pass, which starts within 15 s if it is running.",
+        )
+    }
+
+    pub(super) fn throttled_cleaner(&self) -> Action {
+        let raise = step(
+            "Raise the cleaner's limit on every broker.",
+            format!(
+                "kafka-configs.sh {} --alter --entity-type brokers --entity-default --add-config \
+                 {CLEANER_RATE}={CLEANER_BYTES_PER_SECOND}",
+                self.connection
+            ),
+        );
+        action(
+            [raise, self.compact_closed()],
+            &[
+                "The disks have that much bandwidth to spare, and no broker has its own dynamic value, which would take \
+               precedence. A broker applies no metadata changes until its cleaner ends the current pause, which can take \
+               minutes at such a low limit.",
+            ],
+            "Without a restart, once the cleaner has ended its current pause and made a pass.",
         )
     }
 

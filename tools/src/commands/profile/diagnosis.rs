@@ -14,7 +14,8 @@ use super::estimate::{Brokers, Estimate, broker_name};
 use super::groups::Group;
 use super::ids::top;
 use super::latest::{NARROW, WIDE};
-use super::scan::Scan;
+use super::scan::{STALLED_AFTER, Scan};
+use super::settings::CLEANER_RATE;
 use crate::input::coordinator::Coordinator;
 use crate::load_model::{EASY_OCCUPANCY, Model, Work};
 use crate::output::row::ranges;
@@ -28,6 +29,8 @@ const SAVING_MIN: f64 = 0.01;
 const EXPLOSION_IDS: u64 = 1000;
 /// A partition is skewed if it takes this many times as long as the median.
 const SKEW: f64 = 3.0;
+/// The default of `min.cleanable.dirty.ratio`, by which a scan finds compaction overdue.
+const DIRTY_RATIO: f64 = 0.5;
 const ID_CHARS_MAX: usize = 80;
 
 /// One cause of the window.
@@ -54,6 +57,16 @@ struct Candidate {
     /// The part of the window that this cause alone accounts for.
     own_seconds: f64,
     predicted_seconds: f64,
+}
+
+/// A setting that keeps a running cleaner from the closed segments.
+#[derive(Clone, Copy)]
+enum Restriction<'a> {
+    Policy(&'a str),
+    /// `min.compaction.lag.ms`.
+    Lag(Duration),
+    /// The cleaner's limit in bytes per second.
+    Throttle(f64),
 }
 
 /// The inputs of a diagnosis.
@@ -92,12 +105,18 @@ impl Diagnosis<'_> {
             found.own_seconds > own_min && window - found.predicted_seconds >= SAVING_MIN * window
         };
         let mut found: Vec<_> = causes.filter(is_worthwhile).collect();
-        found.extend([self.stalled_cleaner(), fault(&self), self.heap()].into_iter().flatten());
-        // A load that cannot finish comes first, then a cleaner that is known to be down: the log keeps growing.
+        found.extend(
+            [self.stalled_cleaner(), self.restricted_cleaner(), fault(&self), self.heap()]
+                .into_iter()
+                .flatten(),
+        );
+        // A load that cannot finish comes first, then a cleaner that is known to be down or held back: the log
+        // keeps growing.
         let urgency = |found: &Candidate| match found.cause {
             "heap" if self.estimate.is_heap_exceeded() => 0,
             "cleanerStalled" if self.cleaner_fault().is_some() => 1,
-            _ => 2,
+            "cleanerRestricted" => 2,
+            _ => 3,
         };
         found.cold_sort_by(|a, b| {
             let by_prediction = a.predicted_seconds.total_cmp(&b.predicted_seconds);
@@ -166,7 +185,28 @@ impl Diagnosis<'_> {
     fn is_stalled(&self, scan: &Scan) -> bool {
         let is_down = self.advisor.settings.is_cleaner_off() == Some(true) || self.cleaner.is_dead;
         let is_given_up = self.cleaner.uncleanable.contains(&scan.partition);
-        (is_down || is_given_up || scan.stalled.is_some()) && !self.is_cleaner_repaired
+        let is_overdue = self.overdue(scan).is_some();
+        (is_down || is_given_up || is_overdue || self.restriction().is_some()) && !self.is_cleaner_repaired
+    }
+
+    /// How long compaction has been due, unless a setting explains the delay.
+    fn overdue(&self, scan: &Scan) -> Option<Duration> {
+        let ratio = self.advisor.settings.topic("min.cleanable.dirty.ratio");
+        scan.stalled
+            .filter(|_| ratio.is_none_or(|ratio| ratio <= DIRTY_RATIO) && self.restriction().is_none())
+    }
+
+    fn restriction(&self) -> Option<Restriction<'_>> {
+        let settings = self.advisor.settings;
+        if let Some(policy) = settings.policy_without_compaction() {
+            return Some(Restriction::Policy(policy));
+        }
+        let cleanable = || self.total(|scan| scan.history.cleanable);
+        let lag = settings.topic("min.compaction.lag.ms").map(|ms| Duration::from_millis(ms as u64));
+        let lag = lag.filter(|lag| *lag > STALLED_AFTER && cleanable().records > 0);
+        let is_too_low = |rate: &f64| cleanable().bytes as f64 > rate * STALLED_AFTER.as_secs_f64();
+        lag.map(Restriction::Lag)
+            .or_else(|| settings.cleaner_rate.filter(is_too_low).map(Restriction::Throttle))
     }
 
     /// The title and evidence of a fault that the settings or the broker log prove.
@@ -223,7 +263,7 @@ impl Diagnosis<'_> {
         let removed =
             |scan: &Scan| if self.is_stalled(scan) { scan.history.cleanable } else { Work::default() };
         let overdue = || {
-            let stalled = self.scans.iter().filter_map(|scan| Some((scan.stalled?, scan.partition)));
+            let stalled = self.scans.iter().filter_map(|scan| Some((self.overdue(scan)?, scan.partition)));
             let (overdue, partition) = stalled.clone().max()?;
             let evidence = format!(
                 "Compaction is overdue in {}, by {} in partition {partition}. Closed segments hold {}.",
@@ -240,6 +280,45 @@ impl Diagnosis<'_> {
             evidence,
             action: self.advisor.stalled_cleaner(),
             own_seconds: self.saving(removed),
+            predicted_seconds: Self { is_cleaner_repaired: true, ..*self }.cleaned(),
+        })
+    }
+
+    fn restricted_cleaner(&self) -> Option<Candidate> {
+        let (title, setting, action) = match self.restriction()? {
+            Restriction::Policy(policy) => (
+                "The topic is not compacted",
+                format!(
+                    "It has cleanup.policy={}, under which retention can also delete live state.",
+                    cut(policy, ID_CHARS_MAX)
+                ),
+                self.advisor.lagging_cleaner(),
+            ),
+            Restriction::Lag(lag) => (
+                "The topic's settings delay compaction",
+                format!(
+                    "With its min.compaction.lag.ms, the cleaner leaves every record alone for {}.",
+                    duration(lag)
+                ),
+                self.advisor.lagging_cleaner(),
+            ),
+            Restriction::Throttle(rate) => (
+                "The log cleaner is throttled too much",
+                format!(
+                    "With {CLEANER_RATE}={rate}, a compaction pass takes over {}.",
+                    duration(STALLED_AFTER)
+                ),
+                self.advisor.throttled_cleaner(),
+            ),
+        };
+        let held = self.superseded(|scan| scan.history.cleanable);
+        Some(Candidate {
+            cause: "cleanerRestricted",
+            title,
+            evidence: setting
+                + &held.map(|records| format!(" Closed segments hold {records}.")).unwrap_or_default(),
+            action,
+            own_seconds: self.saving(|scan| scan.history.cleanable),
             predicted_seconds: Self { is_cleaner_repaired: true, ..*self }.cleaned(),
         })
     }

@@ -76,14 +76,16 @@ impl Input<'_> {
         let topic = of.choose(&*args.load.topic, of.topic());
         let load_args = LoadArgs { topic: topic.to_owned(), ..args.load.clone() };
         let mut loader = load_args.open(self.directories, &flags.load, console)?;
-        let settings =
-            self.client.map(|client| Settings::read(client, of, console)).transpose()?.unwrap_or_default();
         loader.cancel = self.client.map_or(loader.cancel, |client| client.cancel.clone());
         // Kafka reads every record, so only the later loads may start from a checkpoint.
         let replay = loader.replay.clone();
         loader.replay = loader.replay.checkpoints(Checkpoints::Off);
 
         let dirs = replay.directories()?;
+        let settings = match self.client {
+            Some(client) => Settings::read(client, of, console)?,
+            None => Settings::from_metadata(&dirs, topic),
+        };
         let leaders = dirs.iter().find_map(|dir| mirror::leaders(dir.root(), of));
         let (connection, input) = arguments(args, &flags.cluster);
         let advisor = Advisor {

@@ -23,7 +23,7 @@ use crate::output::text::age;
 use crate::parallel::parallel_map;
 
 /// A cleaner counts as stalled if compaction has been due for this long.
-const STALLED_AFTER: Duration = Duration::from_secs(3600);
+pub(super) const STALLED_AFTER: Duration = Duration::from_secs(3600);
 const CHECKPOINT_BYTES_MAX: usize = 64 << 20;
 
 /// The statistics of one loaded partition.

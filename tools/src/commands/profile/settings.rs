@@ -1,6 +1,9 @@
-//! The settings of a live cluster that bear on the advice.
+//! The settings of a cluster that bear on the advice.
 
 use std::time::Duration;
+
+use redrive::inspect::Assignments;
+use redrive::log_dir::LogDir;
 
 use crate::cluster::{Bootstrap, Client, Configs};
 use crate::failure::Failure;
@@ -8,12 +11,20 @@ use crate::input::coordinator::Coordinator;
 use crate::load_model::Loader;
 use crate::output::console::{Console, Style};
 
-/// The effective configuration. It is empty for a log directory, and where the ACLs deny it.
+pub(super) const CLEANER_RATE: &str = "log.cleaner.io.max.bytes.per.second";
+/// The settings of a topic that can keep the cleaner away from it.
+const COMPACTION_SETTINGS: [&str; 3] =
+    ["cleanup.policy", "min.compaction.lag.ms", "min.cleanable.dirty.ratio"];
+
+/// The effective configuration, as far as the ACLs or a log directory show it.
 #[derive(Debug, Default)]
 pub(super) struct Settings {
     /// Of the coordinator's topic.
     pub(super) topic: Configs,
+    /// Empty for a log directory.
     pub(super) brokers: Vec<Configs>,
+    /// The lowest value of [`CLEANER_RATE`] on any broker.
+    pub(super) cleaner_rate: Option<f64>,
 }
 
 impl Settings {
@@ -31,7 +42,31 @@ impl Settings {
             .map_err(|reason| warn(of.choose("the topic", of.topic()), reason))
             .unwrap_or_default();
         let brokers = topology.broker_configs(client).into_values().collect::<Result<_, _>>();
-        Ok(Self { topic, brokers: brokers.map_err(|reason| warn("the brokers", reason)).unwrap_or_default() })
+        let brokers: Vec<Configs> = brokers.map_err(|reason| warn("the brokers", reason)).unwrap_or_default();
+        let rates = brokers.iter().filter_map(|configs| configs.get(CLEANER_RATE)?.parse().ok());
+        Ok(Self { topic, cleaner_rate: rates.reduce(f64::min), brokers })
+    }
+
+    /// Reads the dynamic settings that hold back compaction from the metadata logs, if the directories have any.
+    pub(super) fn from_metadata(dirs: &[LogDir], topic: &str) -> Self {
+        let mut settings = Self::default();
+        for dir in dirs {
+            // The advice does without them, and `verify` reports a metadata log that cannot be read.
+            let Ok(Some(metadata)) = Assignments::read(dir) else { continue };
+            for name in COMPACTION_SETTINGS {
+                let value = metadata.topic_setting(topic, name);
+                settings.topic.extend(value.map(|value| (name.to_owned(), value.to_owned())));
+            }
+            let broker = dir.meta_properties().and_then(|meta| meta.node_id);
+            let rate = broker.and_then(|broker| metadata.cleaner_setting(broker, CLEANER_RATE)?.parse().ok());
+            settings.cleaner_rate = settings.cleaner_rate.into_iter().chain(rate).reduce(f64::min);
+        }
+        settings
+    }
+
+    /// The topic's `cleanup.policy`, if it is known to exclude compaction.
+    pub(super) fn policy_without_compaction(&self) -> Option<&str> {
+        self.topic.get("cleanup.policy").map(String::as_str).filter(|policy| !policy.contains("compact"))
     }
 
     /// A numeric setting of the topic.

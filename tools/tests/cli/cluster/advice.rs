@@ -248,6 +248,24 @@ fn a_stalled_cleaner_runs_again() {
 }
 
 #[test]
+fn a_cleaner_that_a_setting_holds_back_catches_up() {
+    for (restriction, input) in [
+        ("--topic __transaction_state --add-config min.compaction.lag.ms=604800000", DIRECTORY),
+        ("--topic __transaction_state --add-config cleanup.policy=delete", "@"),
+        (
+            "--entity-type brokers --entity-default --add-config log.cleaner.io.max.bytes.per.second=1024",
+            DIRECTORY,
+        ),
+    ] {
+        let log = || vec![vec![records("app", 100_000, 900, 5), records("app", 10, 10, 5)]];
+        let Some(mut trial) = Trial::start(1, &[UNTUNED], log, input) else { return };
+        trial.shell(&format!("kafka-configs.sh --bootstrap-server HOST:PORT --alter {restriction}"));
+        assert_eq!(trial.profile()["findings"][0]["cause"], "cleanerRestricted", "{restriction}");
+        trial.follow("cleanerRestricted", 1);
+    }
+}
+
+#[test]
 fn active_segments_shrink_and_the_advice_is_not_repeated() {
     let log = || vec![vec![records("app", 100_000, 900, 9)]; 3];
     let Some(mut trial) = Trial::start(3, &["replica.fetch.max.bytes=10485760"], log, "@") else { return };
