@@ -38,7 +38,7 @@ pub use commands::{
 };
 pub use input::{load, partition};
 #[doc(hidden)]
-pub use load_model::scattered_updates;
+pub use load_model::{scattered_updates, scrubbed_collections};
 #[doc(hidden)]
 pub use output::html;
 pub use output::{console, json, row, text};

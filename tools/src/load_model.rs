@@ -13,12 +13,14 @@ use serde::Serialize;
 
 /// Nanoseconds for each field of [`Work`], in order, for Kafka 4.4 on JDK 17 with G1.
 const NANOSECONDS: [f64; 5] = [1586.8, 0.9, 87.7, 2087.8, 27.1];
-/// Nanoseconds for each record, byte, batch, transactional record, marker, live key and [scattered
-/// update](scattered_updates) of `__consumer_offsets`, for Kafka 3.9 and 4.4.
-/// The `offsets-model` benchmark prints a new fit in this order. The measurements behind these are in
+/// Nanoseconds for each record, byte, batch, transactional record, marker, live key, [scattered
+/// update](scattered_updates), collection and [scrubbed collection](scrubbed_collections) of `__consumer_offsets`, for
+/// Kafka 3.9 and 4.4. The `offsets-model` benchmark prints a new fit in this order. The measurements behind these are in
 /// `bench-harness/src/scenarios/offsets_fitted.json`.
-const GROUP3_NANOSECONDS: [f64; 7] = [169.5, 4.3, 338.7, 0.0, 0.0, 4293.4, 1522.3];
-const GROUP4_NANOSECONDS: [f64; 7] = [0.0, 3.6, 0.0, 4902.0, 15_206.9, 1067.1, 1780.3];
+const GROUP3_NANOSECONDS: [f64; 9] = [199.5, 3.0, 626.6, 389.2, 0.0, 4220.5, 1413.4, 0.0, 0.0];
+const GROUP4_NANOSECONDS: [f64; 9] = [7.3, 4.7, 0.0, 0.0, 0.0, 1200.2, 2210.2, 905.8, 6127.3];
+/// In a heap of 4 GiB, the cost per collection stopped rising at about this many in a partition.
+const SATURATED_COLLECTIONS: f64 = 3_500_000.0;
 /// With this many live keys, half of the updates count as scattered. It is assumed, not fitted.
 const HALF_SCATTERED_KEYS: f64 = 30_000.0;
 /// The time for an empty partition.
@@ -40,8 +42,8 @@ const GROUP4_OFFSET_HEAP_BYTES: u64 = 280;
 pub(crate) const EASY_OCCUPANCY: f64 = 0.6;
 /// From this share, the collector has no space to work in, and the load fails.
 pub(crate) const FULL_OCCUPANCY: f64 = 0.95;
-/// The slowdown just before the heap is full. It is a rough value: two runs suggested about 3 and 7.
-const FULL_HEAP_SLOWDOWN: f64 = 5.0;
+/// The slowdown just before the heap is full. It is fitted to the median of six runs, which ranged from 34 to 59 s.
+const FULL_HEAP_SLOWDOWN: f64 = 7.0;
 
 /// The code in Kafka that loads a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -73,6 +75,8 @@ pub(crate) struct Work {
     /// They also count as records and batches.
     pub(crate) markers: u64,
     pub(crate) groups: u64,
+    /// The maps and sets that Kafka 4.x creates for the transactional records, and drops at their markers.
+    pub(crate) collections: u64,
 }
 
 /// Weights the superseded offset commits by the size of the map. In a large one, an update misses the CPU's caches, and its
@@ -82,12 +86,31 @@ pub fn scattered_updates(records: u64, markers: u64, keys: u64) -> u64 {
     (updates as f64 * keys as f64 / (keys as f64 + HALF_SCATTERED_KEYS)) as u64
 }
 
+/// Weights the collections of one partition by the length of the list in which Kafka 4.x keeps them.
+///
+/// SnapshotRegistry has a weak reference to every collection, and copies that list after each 10,000 new ones. Dead
+/// collections stay in it until the collector clears them, so the cost first grows with the square of their number.
+pub fn scrubbed_collections(collections: u64) -> u64 {
+    (collections as f64 * (collections as f64 / SATURATED_COLLECTIONS).min(1.0)) as u64
+}
+
 impl Loader {
-    /// The time that the records take in a warm JVM with enough heap.
+    /// The time that the records of one partition take in a warm JVM with enough heap.
     pub(crate) fn seconds(self, work: Work) -> f64 {
         let Work { records, bytes, ids, .. } = work;
         let scattered = scattered_updates(records, work.markers, ids);
-        let group = [records, bytes, work.batches, work.transactional_records, work.markers, ids, scattered];
+        let scrubbed = scrubbed_collections(work.collections);
+        let group = [
+            records,
+            bytes,
+            work.batches,
+            work.transactional_records,
+            work.markers,
+            ids,
+            scattered,
+            work.collections,
+            scrubbed,
+        ];
         let (counts, nanos): (&[u64], &[f64]) = match self {
             Self::Transaction => {
                 (&[records, bytes, work.topic_partitions, ids, work.live_topic_partitions], &NANOSECONDS)
@@ -131,6 +154,7 @@ impl Work {
             transactional_records: f(self.transactional_records, other.transactional_records),
             markers: f(self.markers, other.markers),
             groups: f(self.groups, other.groups),
+            collections: f(self.collections, other.collections),
         }
     }
 }
@@ -205,5 +229,54 @@ impl Model {
     fn slowdown(self, loaded: Work) -> f64 {
         let pressure = (self.occupancy(loaded) - EASY_OCCUPANCY) / (FULL_OCCUPANCY - EASY_OCCUPANCY);
         1.0 + (FULL_HEAP_SLOWDOWN - 1.0) * pressure.clamp(0.0, 1.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Loader::{Group3, Group4};
+    use super::*;
+
+    /// Times of Kafka 3.9.1 and 4.4.0 on two Zen 2 cores, for logs that had no part in the fit.
+    #[test]
+    fn estimates_for_other_group_logs_are_within_a_factor_of_two_on_both_sides() {
+        let measured = [
+            // Few keys in transactions.
+            (Group4, 1, [630_000, 62_190_000, 180_000, 540_000, 90_000, 600, 1_080_146], 3.07),
+            // Half in transactions.
+            (Group4, 1, [956_037, 94_033_386, 168_537, 448_296, 56_037, 60_000, 1_466_067], 5.77),
+            // Small groups.
+            (Group4, 1, [1_800_000, 187_560_000, 360_000, 0, 0, 300_000, 0], 4.69),
+            // Transactions in 10 partitions.
+            (Group4, 10, [1_400_000, 138_200_000, 400_000, 1_200_000, 200_000, 30_000, 2_398_136], 5.02),
+            // Many transactions.
+            (Group4, 1, [2_475_125, 240_642_375, 550_250, 2_200_000, 275_125, 5000, 4_124_875], 16.53),
+            // Few keys in transactions.
+            (Group3, 1, [1_400_000, 116_600_000, 400_000, 1_200_000, 200_000, 600, 2_400_080], 1.32),
+            // Half in transactions.
+            (Group3, 1, [1_593_820, 129_755_460, 281_320, 750_560, 93_820, 60_000, 2_486_208], 2.67),
+            // Small groups.
+            (Group3, 1, [1_800_000, 155_160_000, 360_000, 0, 0, 300_000, 0], 4.21),
+        ];
+        let ratios = measured.map(|(loader, partitions, counts, seconds)| {
+            let [records, bytes, batches, transactional_records, markers, ids, collections] = counts;
+            let work = Work {
+                records,
+                bytes,
+                batches,
+                transactional_records,
+                markers,
+                ids,
+                collections,
+                ..Work::default()
+            };
+            let works = std::iter::repeat_n(work.scaled(1.0 / partitions as f64), partitions);
+            Model { loader, factor: 1.0, heap: None }.loads(works).sum::<f64>() / seconds
+        });
+        assert!(ratios.iter().all(|ratio| (0.5..2.0).contains(ratio)), "{ratios:?}");
+        assert!(
+            ratios.iter().any(|ratio| *ratio < 1.0) && ratios.iter().any(|ratio| *ratio > 1.0),
+            "{ratios:?}"
+        );
     }
 }

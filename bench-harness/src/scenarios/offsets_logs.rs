@@ -14,26 +14,38 @@ const LOAD_LIMIT: Duration = Duration::from_secs(300);
 /// The number of groups whose offsets are compared with the broker's.
 const GROUPS_CHECKED: usize = 1000;
 
-/// Writes a log of one partition with `redrive generate`. `options` start with the workload.
+/// Writes a log with `redrive generate`. `options` start with the workload. The default is one partition.
 pub(super) fn generate(b: &Bench, keys: u64, options: &str) -> Outcome<TempDir> {
     let dir = b.temp_dir()?;
-    let common = ["--coordinator=group", "--partitions=1", &format!("--ids={keys}"), "--out"];
-    stdout_of(b.redrive().arg("generate").args(options.split_whitespace()).args(common).arg(dir.path()))?;
+    let default = (!options.contains("--partitions")).then_some("--partitions=1");
+    let common = ["--coordinator=group", &format!("--ids={keys}"), "--out"];
+    stdout_of(
+        b.redrive()
+            .arg("generate")
+            .args(options.split_whitespace())
+            .args(default)
+            .args(common)
+            .arg(dir.path()),
+    )?;
     Ok(dir)
 }
 
-/// Has a new broker load a copy of a log of one partition, and checks its answers against a replay. Returns the seconds
+/// Has a new broker load a copy of a log, and checks its answers against a replay. Returns the seconds
 /// of the load, without the wait for the loader's thread.
 pub(super) fn kafka_load(b: &Bench, kafka: &Kafka, logs: &Path) -> Outcome<f64> {
     let dir = b.temp_dir()?;
-    let settings = [&QUIET[..], &["offsets.topic.num.partitions=1", "log.cleaner.enable=false"]].concat();
+    let loaded = redrive::replay(logs)?.run_offsets()?;
+    let partitions = loaded.partitions.len();
+    let count = format!("offsets.topic.num.partitions={partitions}");
+    let settings = [&QUIET[..], &[&count, "log.cleaner.enable=false"]].concat();
     let settings = |_| settings.iter().map(ToString::to_string).collect();
     let mut cluster = Cluster::start(kafka, dir.path(), 1, Controllers::First, settings)?;
     cluster.create_offsets_log(Some(logs))?;
-    let seconds =
-        cluster.broker(1).wait_for("the load", LOAD_LIMIT, |log| log.lines().find_map(load_seconds))?;
+    let seconds = cluster.broker(1).wait_for("the load", LOAD_LIMIT, |log| {
+        let loads: Vec<_> = log.lines().filter_map(load_seconds).take(partitions).collect();
+        (loads.len() == partitions).then(|| loads.iter().sum())
+    })?;
 
-    let loaded = redrive::replay(logs)?.run_offsets()?;
     let groups = Vec::from_iter(loaded.maps().flat_map(|map| map.groups()).take(GROUPS_CHECKED));
     let ask = |id: &String| {
         OffsetFetchRequestGroup::default().with_group_id(GroupId(id.clone().into())).with_topics(None)

@@ -15,7 +15,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "offsets-model",
     "Estimate of Kafka's load time for consumer offsets",
     "The uncalibrated estimates of `redrive profile` against both generations of the group coordinator, on three log \
-     shapes that were not used to fit the model.",
+     shapes. Of these, only the Streams log on 4.x was used to fit the model.",
     run,
 )
 .gib([2, 2], [6, 6]);
@@ -23,9 +23,20 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 const HEAP_MIB: u64 = 4096;
 /// The last release with the old group coordinator.
 const OLD_VERSION: &str = "3.9.1";
-/// The model's terms. All but the last are fields of `work`.
-const TERMS: [&str; 7] = ["records", "bytes", "batches", "transactionalRecords", "markers", "ids", SCATTERED];
+/// The model's terms. All but two are fields of `work`.
+const TERMS: [&str; 9] = [
+    "records",
+    "bytes",
+    "batches",
+    "transactionalRecords",
+    "markers",
+    "ids",
+    SCATTERED,
+    "collections",
+    SCRUBBED,
+];
 const SCATTERED: &str = "scattered updates";
+const SCRUBBED: &str = "scrubbed collections";
 
 /// A name, the number of keys, and the options of `redrive generate`.
 type Shape = (&'static str, u64, &'static str);
@@ -41,7 +52,7 @@ const FOR_VALIDATION: [Shape; 3] = [
 ];
 
 /// Each shape stresses one or two terms of the model.
-const FOR_FITTING: [Shape; 8] = [
+const FOR_FITTING: [Shape; 13] = [
     ("short", 10_000, "update-heavy --transactions=30"),
     ("batches of 10", 100_000, "update-heavy --transactions=50"),
     ("batches of 100", 1000, "flink --transactions=4000"),
@@ -50,6 +61,15 @@ const FOR_FITTING: [Shape; 8] = [
     ("compacted", 2_000_000, "distinct"),
     ("transactions of 1", 10_000, "streams --transactions=30 --batch-records=1"),
     ("transactions of 30", 100_000, "streams --transactions=10 --batch-records=30"),
+    ("transactions on one topic", 10_000, "streams --transactions=25 --batch-records=4 --group-keys=10"),
+    ("transactions of 10", 10_000, "streams --transactions=100 --batch-records=10 --group-keys=10"),
+    ("transactions of 3", 50_000, "streams --transactions=16 --batch-records=3"),
+    ("many transactions of 1", 10_000, "streams --transactions=110 --batch-records=1"),
+    (
+        "Streams in 25 partitions",
+        20_000,
+        "streams --transactions=50 --batch-records=4 --group-keys=40 --window=16 --partitions=25",
+    ),
 ];
 
 fn run(b: &mut Bench) -> Outcome {
@@ -70,13 +90,11 @@ fn run(b: &mut Bench) -> Outcome {
             refit(b, generation, &kafka)?;
         }
     }
-    b.note(format!(
-        "Each shape is the only partition of a newly started broker with a heap of {HEAP_MIB} MiB."
-    ));
+    b.note(format!("Each shape is the only log of a newly started broker with a heap of {HEAP_MIB} MiB."));
     Ok(())
 }
 
-/// Returns a shape's entry in the output of `redrive profile`, and the time of a broker's load.
+/// Returns the broker's entry in the output of `redrive profile`, and the time of a broker's load.
 fn measure(
     b: &Bench,
     (_, keys, options): Shape,
@@ -92,7 +110,7 @@ fn measure(
 }
 
 fn estimate(b: &Bench, logs: &Path, generation: &str) -> Outcome<Value> {
-    const POINTER: &str = "/consumerOffsets/kafka/brokers/0/partitions/0";
+    const POINTER: &str = "/consumerOffsets/kafka/brokers/0";
     let options =
         ["profile", "--runs=0", "--format=json", "--coordinator=group", "--kafka-version", generation];
     let stdout = stdout_of(b.redrive().args(options).arg(format!("--broker-heap={HEAP_MIB}M")).arg(logs))?;
@@ -105,17 +123,21 @@ fn refit(b: &mut Bench, generation: &str, kafka: &Kafka) -> Outcome {
     for shape in FOR_FITTING {
         let (estimate, Some(seconds)) = measure(b, shape, generation, Some(kafka))? else { continue };
         b.record(format!("fitting: {}, {generation}.x", shape.0), Unit::Seconds, seconds);
-        let work = |name: &'static str| estimate["work"][name].as_u64().ok_or(name);
         // The last term is the JVM's warm-up.
-        let mut terms = [1.0; TERMS.len() + 1];
-        for (term, name) in terms.iter_mut().zip(TERMS) {
-            let count = match name {
-                SCATTERED => {
-                    redrive_tools::scattered_updates(work("records")?, work("markers")?, work("ids")?)
-                }
-                _ => work(name)?,
-            };
-            *term = count as f64 / 1e9;
+        let mut terms = [0.0; TERMS.len() + 1];
+        terms[TERMS.len()] = 1.0;
+        for partition in estimate["partitions"].as_array().ok_or("profile gave no partitions")? {
+            let work = |name: &'static str| partition["work"][name].as_u64().ok_or(name);
+            for (term, name) in terms.iter_mut().zip(TERMS) {
+                let count = match name {
+                    SCATTERED => {
+                        redrive_tools::scattered_updates(work("records")?, work("markers")?, work("ids")?)
+                    }
+                    SCRUBBED => redrive_tools::scrubbed_collections(work("collections")?),
+                    _ => work(name)?,
+                };
+                *term += count as f64 / 1e9;
+            }
         }
         samples.push((terms, seconds));
     }

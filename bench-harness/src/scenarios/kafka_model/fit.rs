@@ -1,15 +1,30 @@
 //! Non-negative least squares.
 
-/// Returns the coefficients that minimise the squared relative error of `(terms, time)` samples, by coordinate descent.
+/// The share of a Gauss-Newton step that is taken. A whole one can overshoot.
+const STEP: f64 = 0.5;
+
+/// Fits coefficients to `(terms, time)` samples, by coordinate descent.
+///
+/// It minimises the squared logarithm of estimate over time. The relative error would favour low estimates: it counts
+/// half the time as 50 % off, but twice the time as 100 %.
 pub(in crate::scenarios) fn fit<const N: usize>(samples: &[([f64; N], f64)]) -> [f64; N] {
     let rows: Vec<_> = samples.iter().map(|(terms, time)| terms.map(|term| term / time)).collect();
-    let mut coefficients = [0.0; N];
+    // At first each term explains an equal share of the sample in which it is largest.
+    let mut coefficients: [f64; N] = std::array::from_fn(|i| {
+        let largest = rows.iter().map(|row| row[i]).fold(0.0, f64::max);
+        if largest > 0.0 { 1.0 / largest / N as f64 } else { 0.0 }
+    });
     for i in (0..N).cycle().take(10_000 * N) {
-        let error =
-            |row: &[f64; N]| 1.0 - row.iter().zip(coefficients).map(|(term, c)| term * c).sum::<f64>();
-        let slope: f64 = rows.iter().map(|row| row[i] * error(row)).sum();
-        let weight: f64 = rows.iter().map(|row| row[i] * row[i]).sum();
-        coefficients[i] = (coefficients[i] + slope / weight).max(0.0);
+        let mut slope = 0.0;
+        let mut weight = 0.0;
+        for row in &rows {
+            let ratio: f64 = row.iter().zip(coefficients).map(|(term, c)| term * c).sum();
+            slope -= row[i] / ratio * ratio.ln();
+            weight += (row[i] / ratio).powi(2);
+        }
+        if weight > 0.0 {
+            coefficients[i] = (coefficients[i] + STEP * slope / weight).max(0.0);
+        }
     }
     coefficients
 }
@@ -20,5 +35,11 @@ mod tests {
     fn known_coefficients_are_recovered() {
         let found = super::fit(&[([1.0, 1.0, 0.0], 7.0), ([4.0, 1.0, 0.0], 13.0), ([3.0, 9.0, 0.0], 51.0)]);
         assert_eq!(found.map(|value| (value * 1e6).round()), [2e6, 5e6, 0.0]);
+    }
+
+    #[test]
+    fn half_and_twice_the_time_weigh_the_same() {
+        let [found] = super::fit(&[([1.0], 2.0), ([1.0], 8.0)]);
+        assert!((found - 4.0).abs() < 1e-6, "{found}");
     }
 }

@@ -6,7 +6,7 @@ use std::iter::Peekable;
 use std::time::Duration;
 use std::vec;
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 use redrive::Error;
 use redrive::batch::{BatchFrame, Record};
 use redrive::inspect::IdHistory;
@@ -40,6 +40,8 @@ const TOMBSTONE_BYTES: usize = 22;
 pub(super) struct Commits {
     pub(super) offsets: u64,
     pub(super) pending: u64,
+    /// [`Work::collections`] of the whole log.
+    pub(super) collections: u64,
     pub(super) busiest: Vec<BusyGroup>,
     /// The superseded commits that groups would not have written at the usual interval.
     pub(super) excess_records: u64,
@@ -121,6 +123,39 @@ struct Pass<'a> {
     /// The last offset of the last batch that was counted.
     counted_batch: Option<Offset>,
     load_check: LoadCheck,
+    collections: Collections,
+}
+
+/// Counts the collections that Kafka 4.x creates for transactional commits (OffsetMetadataManager).
+#[derive(Default)]
+struct Collections {
+    /// The base offset of the current batch.
+    batch: Option<Offset>,
+    /// The topics in that batch so far.
+    topics: HashSet<Box<[u8]>>,
+}
+
+impl Collections {
+    /// The producer's pending offsets, and the group's entry in those and in the index of open transactions.
+    const PER_BATCH: u64 = 3;
+    /// The topic's entry in both.
+    const PER_TOPIC: u64 = 2;
+    /// The set of producers that have a pending offset for the partition.
+    const PER_RECORD: u64 = 1;
+
+    /// Treats each batch as a transaction, which is how clients send their offsets.
+    fn count(&mut self, batch: Offset, topic: &[u8]) -> u64 {
+        let mut count = Self::PER_RECORD;
+        if self.batch.replace(batch) != Some(batch) {
+            self.topics.clear();
+            count += Self::PER_BATCH;
+        }
+        if !self.topics.contains(topic) {
+            self.topics.insert(topic.into());
+            count += Self::PER_TOPIC;
+        }
+        count
+    }
 }
 
 /// Fills in `latest`, `history` and `commits` of the scan.
@@ -168,6 +203,7 @@ pub(super) fn read(
         uncleanable_keys: 0,
         counted_batch: None,
         load_check: LoadCheck::default(),
+        collections: Collections::default(),
     };
     log.each_record_of(
         |batch| batch.base_offset() < layout.end,
@@ -216,17 +252,25 @@ impl Pass<'_> {
         let last = batch.last_offset();
         let has_live_later = !is_live && self.live.peek().is_some_and(|offset| *offset <= last);
         let counts_batch = !has_live_later && self.counted_batch.replace(last) != Some(last);
+        let key = record.key.unwrap_or_default();
+        let parsed = Key::parse(key).ok().filter(|_| !batch.is_control());
+        let collections = match parsed {
+            Some(Key::Offset(key)) if batch.is_transactional() => {
+                self.collections.count(batch.base_offset(), key.topic)
+            }
+            _ => 0,
+        };
+        self.scan.commits.collections += collections;
         let work = Work {
             records: 1,
             bytes: batch.size() as u64 / u64::from(batch.records_count().unsigned_abs()).max(1),
             batches: counts_batch.into(),
             transactional_records: (batch.is_transactional() && !batch.is_control()).into(),
             markers: batch.is_control().into(),
+            collections,
             ..Work::default()
         };
-        let key = record.key.unwrap_or_default();
         let live_work = Work { ids: 1, id_bytes: key.len() as u64, ..work };
-        let parsed = Key::parse(key).ok().filter(|_| !batch.is_control());
         if !batch.is_control()
             && self.scan.commits.load_failure.is_none()
             && let Err(failure) = self.load_check.apply(record.key, record.value)

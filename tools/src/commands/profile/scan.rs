@@ -136,6 +136,7 @@ impl Scanner<'_> {
             batches: stats.batches,
             transactional_records: map.counts().transactional_records,
             markers: stats.control_batches,
+            collections: scan.commits.collections,
             ..scan.latest.work
         };
         Some(scan)
