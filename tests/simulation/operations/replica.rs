@@ -7,8 +7,6 @@ use redrive::batch::BatchFrame;
 use redrive::{Offset, Partition, ReadUpTo, Store, StoreError, Topic, TopicPartition, Uuid};
 
 use super::Action;
-use crate::model::TOPICS;
-use crate::observe::version;
 use crate::rules::Checked;
 use crate::scheduler::lock;
 use crate::trace;
@@ -33,6 +31,7 @@ struct State {
 pub(crate) struct Unfetched {
     partition: TopicPartition,
     topic_id: Option<Uuid>,
+    log_start_offset: Offset,
     /// Each with its base offset.
     batches: Vec<(Offset, Vec<u8>)>,
 }
@@ -88,11 +87,13 @@ fn lead(partition: &Partition, epoch: &mut i32) -> Result<(), StoreError> {
 
 /// Gives a truncated follower the batches that it lacks.
 pub(crate) fn catch_up(world: &World, store: &Store) -> Result<(), StoreError> {
-    let Some(Unfetched { partition, topic_id, batches }) = lock(&world.unfetched).clone() else {
+    let Some(Unfetched { partition: name, topic_id, log_start_offset, batches }) =
+        lock(&world.unfetched).clone()
+    else {
         return Ok(());
     };
-    if store.get_topic(&partition.topic).is_some_and(|topic| topic.id() == topic_id) {
-        let partition = store.broker().partition(&partition.topic, partition.partition)?;
+    if let Some(topic) = store.get_topic(&name.topic).filter(|topic| topic.id() == topic_id) {
+        let partition = store.broker().partition(&name.topic, name.partition)?;
         for (base_offset, batch) in batches {
             if base_offset >= partition.offsets().log_end_offset {
                 partition.append_as_follower(&batch)?;
@@ -100,6 +101,11 @@ pub(crate) fn catch_up(world: &World, store: &Store) -> Result<(), StoreError> {
         }
         // A follower is in sync only once the batches are durable.
         partition.log().sync()?;
+        // An interrupted truncation may have lowered the log start offset. A leader sends its own with every fetch.
+        if partition.offsets().log_start_offset < log_start_offset {
+            partition.set_high_watermark(partition.offsets().log_end_offset)?;
+            topic.delete_records(name.partition, log_start_offset.0)?;
+        }
     }
     *lock(&world.unfetched) = None;
     Ok(())
@@ -145,8 +151,7 @@ impl Action<'_> {
 
     fn truncate_and_catch_up(&mut self, partition: &Partition) -> Result<(), StoreError> {
         let name = partition.topic_partition().clone();
-        let topic = self.store().get_topic(&name.topic);
-        let topic_id = topic.as_ref().and_then(Topic::id);
+        let topic_id = self.store().get_topic(&name.topic).and_then(|topic| topic.id());
         let log_start_offset = partition.offsets().log_start_offset;
         // The leader has every batch, but a read shows only the durable ones.
         partition.log().sync()?;
@@ -158,20 +163,13 @@ impl Action<'_> {
         let offset = batches[0].0;
         let refetched = Vec::from_iter(batches.iter().map(|(base_offset, _)| base_offset.0));
         trace(|| format!("  {name} is truncated to {offset}, and then gets the batches at {refetched:?}"));
-        *lock(&self.world.unfetched) = Some(Unfetched { partition: name, topic_id, batches });
-        let truncated = if offset == log_start_offset && self.random.once_in(2) {
-            partition.reset(offset)
+        *lock(&self.world.unfetched) =
+            Some(Unfetched { partition: name, topic_id, log_start_offset, batches });
+        if offset == log_start_offset && self.random.once_in(2) {
+            partition.reset(offset)?;
         } else {
-            partition.truncate_to(offset)
-        };
-        if truncated.is_err()
-            && let Some(topic) = topic.filter(|topic| TOPICS.contains(&topic.name()))
-        {
-            // An interrupted truncation may lower the log start offset, until the leader sends its own again.
-            let number = version(&topic).number;
-            self.world.model().topics[number].must_start_at.remove(&partition.topic_partition().partition);
+            partition.truncate_to(offset)?;
         }
-        truncated?;
         catch_up(self.world, self.store())
     }
 }
