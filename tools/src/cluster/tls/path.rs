@@ -58,12 +58,7 @@ impl<'a> Validator<'a> {
             if !path[path.len() - 1].has_issuer(next) {
                 return None;
             }
-            // A trusted CA may be sent in another edition, such as a cross-signed one.
-            let is_same_ca = |anchor: &Certificate| {
-                anchor.public_key() == next.public_key()
-                    && same_name(anchor.fields.subject(), next.fields.subject())
-            };
-            if self.trusted.iter().any(is_same_ca) {
+            if self.is_trusted_ca(next) {
                 return Some(path);
             }
             path.push(next);
@@ -71,11 +66,20 @@ impl<'a> Validator<'a> {
         self.trusted.iter().any(|anchor| path[path.len() - 1].has_issuer(anchor)).then_some(path)
     }
 
+    /// A trusted CA may be sent in another edition, such as a cross-signed one. It is never a part of the path.
+    fn is_trusted_ca(&self, sent: &Certificate) -> bool {
+        self.trusted.iter().any(|anchor| {
+            anchor.public_key() == sent.public_key()
+                && same_name(anchor.fields.subject(), sent.fields.subject())
+        })
+    }
+
     /// Extends `path` with each sent issuer in turn. The error is that of the first path that reached a trusted name.
     fn search(&self, path: &mut Vec<&'a Certificate>, steps_left: &Cell<u32>) -> Result<(), Option<String>> {
         let Err(mut problem) = self.check_with_any_anchor(path, |_| true) else { return Ok(()) };
         let top = path[path.len() - 1];
-        for issuer in self.sent.iter().filter(|issuer| top.has_issuer(issuer)) {
+        for issuer in self.sent.iter().filter(|issuer| top.has_issuer(issuer) && !self.is_trusted_ca(issuer))
+        {
             let is_used = path.iter().any(|used| used.der == issuer.der);
             if is_used || path.len() > SEARCH_DEPTH_MAX || steps_left.get() == 0 {
                 continue;

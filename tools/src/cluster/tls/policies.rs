@@ -44,7 +44,11 @@ impl<'a> Policies<'a> {
         let constraints = certificate.extension::<PolicyConstraints>()?;
         let required_after = constraints.as_ref().and_then(|found| found.require_explicit_policy);
         let no_mapping_after = constraints.as_ref().and_then(|found| found.inhibit_policy_mapping);
-        let no_any_after = certificate.extension::<InhibitAnyPolicy>()?.map(|found| found.0);
+        // RFC 5280 requires this extension to be critical, and Java ignores it otherwise.
+        let inhibits =
+            certificate.raw_extension(InhibitAnyPolicy::OID).is_some_and(|found| found.is_critical);
+        let no_any_after =
+            certificate.extension::<InhibitAnyPolicy>()?.map(|found| found.0).filter(|_| inhibits);
         // A self-issued certificate, with which a CA changes its key, is not counted.
         let step = u32::from(!certificate.is_self_issued());
 
