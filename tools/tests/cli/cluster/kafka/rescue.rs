@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{env, thread};
 
 use redrive::offsets_log::partition_for;
-use redrive_kafka::{Cluster, Controllers, Kafka, QUIET, output};
+use redrive_kafka::{Cluster, Controllers, Kafka, QUIET};
 use redrive_tests::logs::{BatchSpec, RecordSpec, SegmentFile, write_partition};
 use redrive_wire::{Client, Producer, Protocol};
 
@@ -59,6 +59,7 @@ impl Operator {
         let own = [
             format!("offsets.topic.num.partitions={partitions}"),
             "transaction.state.log.num.partitions=1".to_owned(),
+            "group.initial.rebalance.delay.ms=0".to_owned(),
         ];
         let settings = |_| QUIET.map(str::to_owned).into_iter().chain(own.clone()).collect();
         let cluster =
@@ -130,10 +131,9 @@ impl Operator {
 
     /// The offset of the first record that a real consumer of the group gets.
     fn consume(&self, group: &str) -> i64 {
-        let options = "60 kcat -q -c 1 -f %o -X auto.offset.reset=error -X enable.auto.commit=false -b";
-        let mut kcat = Command::new("timeout");
-        kcat.args(options.split(' ')).args([&self.session.bootstrap, "-G", group, "orders"]);
-        output(&mut kcat).unwrap().trim().parse().unwrap()
+        let line =
+            format!("kcat -q -b $BROKERS -G {group} -X auto.offset.reset=error -c 1 -f '%o\\n' orders");
+        self.shell(&line).expect(0).text().lines().next().unwrap().parse().unwrap()
     }
 }
 
