@@ -110,7 +110,11 @@ fn a_zstd_window_larger_than_the_bound_is_not_called_corrupt() {
 #[test]
 fn a_command_that_runs_out_of_memory_leaves_no_files() {
     let dir = tempfile::tempdir().unwrap();
-    assert_refused(bounded(dir.path(), "generate update-heavy --ids=20000000 --out=sample"));
+    // The first batch has 41 MB, and is built after its directory is created.
+    let batch = "--batch-records=10000 --group-keys=10000 --metadata-bytes=4096";
+    let line =
+        format!("generate distinct --coordinator=group --ids=20000 --partitions=1 {batch} --out=sample");
+    assert_refused(bounded(dir.path(), &line));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
