@@ -16,6 +16,8 @@ use crate::input::load::Loader;
 use crate::input::view::{LoadView, PartitionView};
 use crate::parallel::parallel_map;
 
+type EncodedKey = Box<[u8]>;
+
 /// The state of a key.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Position {
@@ -37,10 +39,9 @@ pub(super) struct Update<'a> {
 
 #[derive(Default)]
 pub(super) struct Positions {
-    /// By encoded key.
-    committed: HashMap<Box<[u8]>, Position>,
+    committed: HashMap<EncodedKey, Position>,
     /// The commits of open transactions, in log order.
-    pending: HashMap<ProducerId, Vec<(Box<[u8]>, Position)>>,
+    pending: HashMap<ProducerId, Vec<(EncodedKey, Position)>>,
     encoded_key: Vec<u8>,
 }
 
