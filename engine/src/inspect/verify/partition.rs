@@ -111,10 +111,11 @@ fn verify_once(
             let end = log(shared, dir, &snapshot, files, scan, &mut report, &mut findings)?;
             // The installation replaces partitions before it updates the checkpoints, and startup completes it.
             let is_final = !is_installing_snapshot(dir);
+            let has_later_snapshot = findings.has_later_snapshot();
+            let is_end_confirmed = offsets.confirms_end(&partition.topic_partition, end, has_later_snapshot);
             if is_final && !snapshot.segments.is_empty() {
-                offsets.check(dir.root(), &partition.topic_partition, end, &mut findings);
+                offsets.check(dir.root(), &partition.topic_partition, end, is_end_confirmed, &mut findings);
             }
-            let is_end_confirmed = offsets.confirms_end(&partition.topic_partition, end);
             if is_end_confirmed {
                 findings.excuse_later_snapshots();
             }

@@ -212,6 +212,11 @@ impl Findings {
         }
     }
 
+    /// Whether a producer snapshot is beyond the log end offset.
+    pub(super) fn has_later_snapshot(&self) -> bool {
+        self.kept.iter().any(|finding| matches!(finding.kind, FindingKind::SnapshotBeyondLog { .. }))
+    }
+
     /// Makes a note of each snapshot beyond the log, which a broker deletes, once the log is known to be complete.
     pub(super) fn excuse_later_snapshots(&mut self) {
         for finding in &mut self.kept {

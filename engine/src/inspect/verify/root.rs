@@ -112,10 +112,18 @@ impl RootOffsets {
 
     /// Whether a clean shutdown recorded this log end offset. A higher offset in another file is then more likely to
     /// be wrong than the log, and a broker lowers it.
-    pub(super) fn confirms_end(&self, partition: &TopicPartition, end: Offset) -> bool {
-        // A high watermark of 0 is also what a replica has before it knows any.
+    pub(super) fn confirms_end(
+        &self,
+        partition: &TopicPartition,
+        end: Offset,
+        has_later_snapshot: bool,
+    ) -> bool {
         let is_recorded = |file| self.get(file, partition) == Some(end);
-        self.is_clean_shutdown && end.0 > 0 && [RECOVERY_POINTS, HIGH_WATERMARKS].into_iter().any(is_recorded)
+        // A follower's high watermark lags, and may be just where a lost segment began. The snapshot shows that.
+        let is_confirmed =
+            is_recorded(RECOVERY_POINTS) || is_recorded(HIGH_WATERMARKS) && !has_later_snapshot;
+        // A high watermark of 0 is also what a replica has before it knows any.
+        self.is_clean_shutdown && end.0 > 0 && is_confirmed
     }
 
     /// Checks a partition's checkpointed offsets against its log end offset.
@@ -124,11 +132,12 @@ impl RootOffsets {
         root: &Path,
         partition: &TopicPartition,
         end: Offset,
+        is_end_confirmed: bool,
         findings: &mut Findings,
     ) {
         for (name, entries) in &self.files {
             // The cleaner skips the records below its checkpoint, so a wrong one has a lasting effect.
-            let is_harmless = *name != CLEANER_OFFSETS && self.confirms_end(partition, end);
+            let is_harmless = *name != CLEANER_OFFSETS && is_end_confirmed;
             let severity = if is_harmless { Severity::Note } else { Severity::Error };
             let Some(&found) = entries.get(partition).filter(|&&offset| offset > end) else { continue };
             let partition = partition.clone();

@@ -654,3 +654,16 @@ fn findings_beyond_twenty_per_file_are_only_counted() {
     assert_eq!((report.errors(), report.notes()), (1000, 0));
     assert!(report.all_findings().all(|finding| finding.severity == Severity::Error));
 }
+
+#[test]
+fn a_high_watermark_at_the_start_of_a_lost_last_segment_does_not_excuse_the_loss() {
+    let [first, marker, _] = batches();
+    let root = small()
+        .file(LOG, log(&[first, marker]))
+        .without(INDEX)
+        .without(TIME_INDEX)
+        .file("replication-offset-checkpoint", "0\n1\norders 0 3\n");
+    let report = root.verify();
+    let mut errors = report.all_findings().filter(|finding| finding.severity == Severity::Error);
+    assert!(errors.any(|finding| finding.kind.name() == "checkpoint-beyond-log"));
+}
