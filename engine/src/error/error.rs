@@ -208,7 +208,7 @@ pub enum Error {
     #[error(transparent)]
     MissingRecords(Box<MissingRecords>),
     /// A [`Store`](crate::Store)'s directory lacks acknowledged data, or its files are from different moments. Nothing
-    /// was changed.
+    /// was changed, unless the reason says that recovery could not keep the records.
     #[error(
         "{} does not match the rest of the store: {reason}; restore the whole directory, or accept the loss with \
          StoreOptions::accept_data_loss or `redrive recover --accept-data-loss`",

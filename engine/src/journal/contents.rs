@@ -42,6 +42,8 @@ pub(crate) struct Contents {
     pub(crate) next_producer_id: i64,
     /// Whether the store was closed, with all logs synced.
     pub(crate) is_closed: bool,
+    /// Whether it has version 1, whose writer let large runs of markers bypass it.
+    pub(crate) markers_may_bypass: bool,
     /// Why frames are missing after those that were read.
     pub(crate) damage: Option<String>,
     /// The newest file.
@@ -81,7 +83,11 @@ impl StoredJournal {
 impl Contents {
     pub(super) fn parse(older: Option<&[u8]>, newest: &[u8]) -> Result<Self, String> {
         let header = Header::parse(newest)?;
-        let mut contents = Self { is_closed: header.origin == Origin::Close, ..Self::default() };
+        let mut contents = Self {
+            is_closed: header.origin == Origin::Close,
+            markers_may_bypass: !header.salt.is_checksummed,
+            ..Self::default()
+        };
         if let Some(older) = older
             && let Ok(Header { number, salt, .. }) = Header::parse(older)
             && number.checked_add(1) == Some(header.number)

@@ -223,14 +223,13 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<Option<Appended>, AppendError> {
-        self.append(|writer| self.write_records(writer, records, Bypass::IfLarge, leader_epoch, now_ms))
+        self.append(|writer| self.write_records(writer, records, leader_epoch, now_ms))
     }
 
     pub(super) fn write_records<'r>(
         &self,
         writer: &mut Writer,
         records: impl IntoIterator<Item = CoordinatorRecord<'r>>,
-        bypass: Bypass,
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<Option<AppendInfo>, AppendError> {
@@ -271,7 +270,7 @@ impl Log {
             return Err(AppendRejection::AppendTooLarge { size: bytes.len(), most }.into());
         }
         let analysis = writer.producers.begin_analysis(ProducerAppendOrigin::Coordinator);
-        self.write(writer, bytes, bypass, now_ms, |producers, log_end| {
+        self.write(writer, bytes, Bypass::Never, now_ms, |producers, log_end| {
             producers.apply_analysis(analysis, log_end)
         })?;
         let info = AppendInfo {

@@ -82,7 +82,7 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<Option<AppendInfo>, AppendError> {
-        self.queue(|writer| self.write_records(writer, records, Bypass::Never, leader_epoch, now_ms))
+        self.queue(|writer| self.write_records(writer, records, leader_epoch, now_ms))
     }
 
     /// Like [`queue_built`](Self::queue_built), for markers.
@@ -92,9 +92,7 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<Vec<Result<Offset, ProducerRejection>>, AppendError> {
-        self.queue(|writer| {
-            Ok(self.write_marker_groups(writer, markers, Bypass::Never, leader_epoch, now_ms)?.0)
-        })
+        self.queue(|writer| Ok(self.write_marker_groups(writer, markers, leader_epoch, now_ms)?.0))
     }
 
     /// Marks the records below `end` as durable. The last of them was queued, and the journal was flushed since.

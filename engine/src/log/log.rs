@@ -78,7 +78,8 @@ impl Log {
         self.core.durability()
     }
 
-    /// All batches below this offset survive a power loss. It never exceeds the log end offset.
+    /// All batches below this offset survive a power loss, except in a `Store` with `PageCache` and no replicas, where
+    /// they survive a process crash. It never exceeds the log end offset.
     pub fn durable_offset(&self) -> Offset {
         self.core.durable_offset()
     }

@@ -87,8 +87,7 @@ impl Log {
         now_ms: i64,
     ) -> Result<MarkersAppended, AppendError> {
         self.change(|writer| {
-            let (results, bytes) =
-                self.write_marker_groups(writer, markers, Bypass::IfLarge, leader_epoch, now_ms)?;
+            let (results, bytes) = self.write_marker_groups(writer, markers, leader_epoch, now_ms)?;
             let ticket = (bytes > 0).then(|| self.core.ticket(self.log_end_offset(), bytes));
             Ok(MarkersAppended { results, ticket })
         })
@@ -99,7 +98,6 @@ impl Log {
         &self,
         writer: &mut Writer,
         markers: &[MarkerRequest],
-        bypass: Bypass,
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<(Vec<Result<Offset, ProducerRejection>>, usize), AppendError> {
@@ -120,7 +118,7 @@ impl Log {
             take(&writer.producers, next, now_ms, (&mut group, &mut batches), &mut results);
             let taken = next.iter().zip(&results[first..]).filter(|(_, result)| result.is_ok());
             let taken = taken.map(|(request, _)| &request.marker);
-            bytes += self.write_group(writer, (&group, taken), &batches, bypass, leader_epoch, now_ms)?;
+            bytes += self.write_group(writer, (&group, taken), &batches, leader_epoch, now_ms)?;
         }
         writer.markers = group;
         Ok((results, bytes))
@@ -132,7 +130,6 @@ impl Log {
         writer: &mut Writer,
         (group, markers): (&MarkerGroup, impl Iterator<Item = &'m TransactionMarker>),
         batches: &MarkerBatches,
-        bypass: Bypass,
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<usize, AppendError> {
@@ -151,9 +148,14 @@ impl Log {
             max_timestamp: now_ms,
         });
         writer.set_append_epoch(leader_epoch);
-        self.write_run(writer, bytes, Some(MARKER_LEN as u32), bypass, now_ms, |producers, log_end| {
-            producers.apply_markers(group, markers, now_ms, log_end)
-        })?;
+        self.write_run(
+            writer,
+            bytes,
+            Some(MARKER_LEN as u32),
+            Bypass::Never,
+            now_ms,
+            |producers, log_end| producers.apply_markers(group, markers, now_ms, log_end),
+        )?;
         Ok(bytes.len())
     }
 }

@@ -31,7 +31,8 @@ pub(super) const SEGMENT_DESCRIPTORS: usize = 5;
 pub(super) enum Bypass {
     /// The caller waits for a ticket, whose sync also covers the segment.
     IfLarge,
-    /// The caller relies on the journal's order, or on its flush alone.
+    /// The caller relies on the journal's order, or on its flush alone. Markers and a coordinator's records never bypass
+    /// it either, so that recovery knows every decision that a log may have.
     Never,
 }
 

@@ -159,6 +159,7 @@ async fn commit_large(
     begun.result = appended.result;
 
     // Steps 3 to 5. The journal does not order the records that bypassed it, so they must be durable by now.
+    // In `PageCache` mode that only means written.
     debug_assert!(
         begun.result.is_err()
             || begun

@@ -100,7 +100,7 @@ impl<'a> CommitBatch<'a> {
 
     /// Returns a verdict for each commit, in order.
     ///
-    /// No step waits for a sync. Each only adds its appends to the journal's queue, and whatever the moment of a crash,
+    /// The order depends on no sync between the steps. Each adds its appends to the journal's queue, and after any crash
     /// the logs are recovered to [a prefix of that queue](crate::journal). So a step cannot be durable without all of
     /// the previous one. That also holds if another thread flushes the journal in the middle of a step.
     ///

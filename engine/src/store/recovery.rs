@@ -2,8 +2,8 @@
 //!
 //! # When a directory is refused
 //!
-//! A store without replicas has no other copy of its records, and a transaction spans logs. So it serves a directory only
-//! if no log has lost acknowledged records and all are from the same moment.
+//! A store without replicas has no other copy of its records, and a transaction spans logs. So it refuses a directory
+//! in which a log has lost acknowledged records, or the logs are from different moments.
 //!
 //! | check | refuses | files are changed |
 //! |---|---|---|
@@ -13,9 +13,12 @@
 //! | [`consistency::check`] | a data log ahead of `__transaction_state`, where the journal cannot rule that out | no |
 //! | [`LogManager::open_with`] | a log that crash recovery cannot read | yes |
 //! | [`JournalRecovery::check_recovered`] | a log that crash recovery has truncated below the journal's end | yes |
+//! | [`state_partitions`] | a partition count of `__transaction_state` other than the configured one | yes |
 //! | [`finish_transactions`] | a partition of `__transaction_state` that does not load, or a transaction that does not end | yes |
 //!
 //! So is a directory that is locked or has a malformed settings file, checkpoint or file of producer ids.
+//! `accept_data_loss` overrides the first four checks and `check_recovered`. The losses that no check can see are listed
+//! in `docs/durability.md`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
@@ -248,7 +251,7 @@ fn missing_partitions(dir: &LogDir, file: &ConfigFile) -> Result<Vec<TopicPartit
     Ok(missing)
 }
 
-/// The settings file lists a partition, and nothing shows that it ever existed. The file may be what is wrong.
+/// Only the settings file requires the partition. That file may be wrong, or another program has deleted the topic.
 fn missing_partition(root: &Path, partition: &TopicPartition) -> Error {
     let topic = &partition.topic;
     let file = root.join(config_file::NAME);
@@ -259,14 +262,9 @@ fn missing_partition(root: &Path, partition: &TopicPartition) -> Error {
     Error::Config { reason }
 }
 
-/// The journal lists it too.
+/// The journal shows that it must exist.
 fn lost_partition(root: &Path, partition: &TopicPartition) -> Error {
-    let reason = format!(
-        "partition {partition} is missing, but {} lists it (to open without it, remove [{}] from that file, which \
-         `redrive recover` does not do)",
-        config_file::NAME,
-        partition.topic
-    );
+    let reason = format!("partition {partition} is missing");
     Error::Inconsistent { path: root.join(partition.to_string()), reason }
 }
 

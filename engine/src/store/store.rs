@@ -59,8 +59,8 @@ impl Store {
     /// [`StoreError::Locked`]; [`StoreError::InvalidConfig`]; [`StoreError::Storage`] or [`StoreError::Unavailable`]
     /// if any partition is unreadable. If acknowledged data is missing or the files are from different moments, the
     /// storage error is [`Inconsistent`](crate::Error::Inconsistent) or
-    /// [`MissingRecords`](crate::Error::MissingRecords), and nothing was changed; see
-    /// [`accept_data_loss`](StoreOptions::accept_data_loss).
+    /// [`MissingRecords`](crate::Error::MissingRecords), and nothing was changed unless only crash recovery
+    /// found the loss; see [`accept_data_loss`](StoreOptions::accept_data_loss).
     pub fn open(directory: impl AsRef<Path>) -> Result<Self> {
         Self::options().open(directory)
     }

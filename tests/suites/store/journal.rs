@@ -164,7 +164,9 @@ fn a_commit_takes_one_sync_and_two_writes_per_partition() -> Outcome {
         let store = quiet(&storage).durability(durability).open(DIR)?;
         let (wide, producer) = (store.topic("wide", TopicConfig::partitions(20))?, store.producer("p")?);
         commit(&producer, &wide, "first")?;
-        assert_eq!(cost(&storage, || commit(&producer, &wide, "second"))?, [syncs, 1, 3 + 2 * 20]);
+        // A background thread can flush the journal in the middle of a commit, which then takes two frames.
+        let costs = (0..5).map(|_| cost(&storage, || commit(&producer, &wide, "second")));
+        assert_eq!(costs.collect::<Outcome<Vec<_>>>()?.into_iter().min(), Some([syncs, 1, 3 + 2 * 20]));
         assert_eq!(cost(&storage, || wide.append(0, "key", "third").map(drop))?, [syncs, 1, 1]);
     }
     Ok(())
@@ -569,6 +571,59 @@ fn a_lost_partition_is_reported_as_inconsistent() -> Outcome {
             "{refused:?}"
         );
         assert_refused(&image, "partition orders-1 is missing")?;
+    }
+    // After a broker has opened the directory, it may have deleted the topic.
+    let storage = restore(&closed(4)?);
+    open_elsewhere(&storage, STATE, None)?;
+    let mut image = capture(&storage);
+    image.retain(|path, _| !path.to_string_lossy().starts_with("orders"));
+    let refused = quiet(&restore(&image)).open(DIR);
+    assert!(matches!(&refused, Err(StoreError::InvalidConfig(text)) if text.contains("remove [orders]")));
+    Ok(())
+}
+
+#[test]
+fn without_syncs_a_large_commit_with_a_marker_in_only_one_partition_is_refused() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let (store, orders) = with_orders(quiet(&storage).durability(Durability::PageCache))?;
+    commit(&store.producer("p")?, &orders, &"x".repeat(150 << 10))?;
+    crash(&storage, &store, None);
+    // The power loss takes steps 3 to 5 from every file but the segment of `orders-0`.
+    let mut image = capture(&storage);
+    let journal = image.get_mut(Path::new("redrive-journal-0")).ok_or("a journal")?;
+    let salt = journal[24..32].to_vec();
+    let last_frame = journal.windows(8).rposition(|bytes| bytes == salt).ok_or("a frame")?;
+    journal[last_frame..].fill(0);
+    for (partition, lost_batches) in [("orders-1".to_owned(), 1), (format!("{STATE}-0"), 2)] {
+        let segment = image.get_mut(&Path::new(&partition).join(FIRST_SEGMENT)).ok_or("a segment")?;
+        let mut ends = vec![0];
+        while let Some(&start) = ends.last().filter(|end| **end < segment.len()) {
+            ends.push(start + 12 + u32::from_be_bytes(segment[start + 8..start + 12].try_into()?) as usize);
+        }
+        segment.truncate(ends[ends.len() - 1 - lost_batches]);
+    }
+    // If a background reader has split the last frame, the journal may still have the decision.
+    match quiet(&restore(&image)).open(DIR) {
+        Ok(store) => assert!(read_orders(&store)?.iter().all(|values| values.len() == 1), "half of a commit"),
+        Err(_) => assert_refused(&image, "orders-0")?,
+    }
+    Ok(())
+}
+
+#[test]
+fn after_another_programs_append_a_lost_marker_or_an_earlier_frame_is_refused() -> Outcome {
+    let whole = crashed(4, None)?;
+    let path = Path::new("orders-1").join(FIRST_SEGMENT);
+    let len = whole[&path].len();
+    // Without the last marker, and without the last two commits.
+    for kept in [len - 78, len / 2] {
+        let mut image = whole.clone();
+        image.get_mut(&path).ok_or("a segment")?.truncate(kept);
+        image.retain(|path, _| !path.ends_with("09223372036854775807.index.deleted"));
+        let storage = restore(&image);
+        open_elsewhere(&storage, "orders", Some("4"))?;
+        let error = quiet(&storage).open(DIR).err().ok_or("the directory opened")?;
+        assert!(error.to_string().contains("orders-1"), "{error}");
     }
     Ok(())
 }

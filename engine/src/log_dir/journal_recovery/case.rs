@@ -2,7 +2,8 @@
 //!
 //! A store acknowledges a record only once the journal has it, or has the log's end after it. So a directory is safe to
 //! open if each log reaches the journal's end, by itself or with the journal's bytes. The cases differ in what else
-//! may have changed the logs, which the [witness file](crate::journal::WITNESS) tells.
+//! may have changed the logs, which the [witness file](crate::journal::WITNESS) tells. One case cannot be checked
+//! completely: see [`Findings::crashed_then_written`].
 //!
 //! `docs/durability.md` has [`Case`] as a table.
 
@@ -22,8 +23,8 @@ use crate::types::{Offset, TopicPartition};
 const FULL_CHECK_BYTES: u64 = 16 << 20;
 
 enum Case<'a> {
-    /// No journal, and no sign of a crashed store: the directory is new, a broker's or an older release's, or was shut
-    /// down cleanly. No record can have been only in a journal.
+    /// No journal, and no sign that a store crashed. The directory is new, is a broker's or an older release's, or has
+    /// lost the journal of a closed store. No record can have been only in a journal.
     NoJournal,
     /// No journal, but a witness file and no clean shutdown. Acknowledged records may have been only in the journal.
     JournalMissing,
@@ -50,6 +51,8 @@ struct Logs<'a> {
     missing: Vec<&'a TopicPartition>,
     /// Whether any was replaced by a partition of a new topic, about which the journal says nothing.
     has_recreated: bool,
+    /// See [`Contents::markers_may_bypass`].
+    markers_may_bypass: bool,
 }
 
 /// The result of [`examine`].
@@ -131,7 +134,7 @@ impl Findings {
                 self.refuse(&log.listing.directory, reason);
                 continue;
             }
-            if let Some(reason) = log.check_nothing_follows()? {
+            if let Some(reason) = log.check_nothing_follows(logs.markers_may_bypass)? {
                 self.refuse(&log.listing.directory, reason);
             } else if let Some(reason) = log.check_sealed_bytes()? {
                 self.refuse(&log.listing.directory, reason);
@@ -158,6 +161,9 @@ impl Findings {
 
     /// The journal's bytes would overwrite the other program's records, or join a history that went on without them. So
     /// none is added, and each log must have its acknowledged records by itself, as it does after a process crash.
+    ///
+    /// The last frame is not required, because a process crash leaves only a part of it in the logs. If it was a power
+    /// loss instead, that frame's commits may have been acknowledged, and are now lost or in only some partitions.
     fn crashed_then_written(&mut self, dir: &LogDir, logs: &Logs<'_>) -> Result<(), Error> {
         self.refuse_missing_state(dir, logs);
         for log in &logs.found {
@@ -229,7 +235,7 @@ impl<'a> Logs<'a> {
             dir.partitions().iter().map(|one| (&one.topic_partition, one)).collect();
         let mut listed = Vec::from_iter(contents.logs.values());
         listed.cold_sort_by_key(|expected| &expected.entry.partition);
-        let mut logs = Self::default();
+        let mut logs = Self { markers_may_bypass: contents.markers_may_bypass, ..Self::default() };
         for expected in listed {
             let name = &expected.entry.partition;
             match partitions.get(name) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use crate::batch::cursor::BatchCursor;
+use crate::batch::cursor::{BatchCursor, Frame};
 use crate::error::Error;
 use crate::io::storage::read_full_at;
 use crate::io::{EntryKind, Region, SYNC_FAILED, Storage};
@@ -203,10 +203,14 @@ impl<'a> Comparison<'a> {
     }
 
     /// Checks that the log is not ahead of the journal, as it would be with an older journal or a newer segment.
-    pub(super) fn check_nothing_follows(&self) -> Result<Option<String>, Error> {
+    pub(super) fn check_nothing_follows(&self, markers_may_bypass: bool) -> Result<Option<String>, Error> {
         let entry = &self.expected.entry;
-        // Batches that bypassed the journal follow its end until they are synced.
-        let is_ahead = !entry.is_open_ended && self.has_more()?;
+        // Batches that bypassed the journal may follow an open end. A marker there shows that the journal has lost its
+        // frame, as one that is not synced can, and the other partitions may then lack that commit.
+        let is_ahead = match entry.is_open_ended {
+            true => !markers_may_bypass && self.has_later_marker()?,
+            false => self.has_more()?,
+        };
         Ok(is_ahead
             .then(|| format!("it has records from offset {} on, which the journal lacks", entry.end.offset)))
     }
@@ -281,6 +285,24 @@ impl<'a> Comparison<'a> {
                 .is_ok_and(|next| next.is_some_and(|next| next.frame.verify().is_ok()))
             {
                 return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether a marker is among the intact batches after the journal's end.
+    fn has_later_marker(&self) -> Result<bool, Error> {
+        let active = self.active().filter(|active| active.len > self.end().position);
+        let ends = active.map(|active| (active, self.end().position));
+        for (segment, position) in ends.into_iter().chain(self.later().iter().map(|later| (later, 0))) {
+            let bytes = self.bytes(Some(segment))?;
+            let mut cursor = BatchCursor::new(&bytes, position);
+            while let Ok(Some(found)) = cursor.next()
+                && found.frame.verify().is_ok()
+            {
+                if matches!(found.frame, Frame::Batch(batch) if batch.is_control()) {
+                    return Ok(true);
+                }
             }
         }
         Ok(false)

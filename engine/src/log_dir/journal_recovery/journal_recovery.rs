@@ -122,10 +122,10 @@ impl JournalRecovery {
         self.findings.refusal.take()
     }
 
-    /// Whether the partition existed when the journal was last written.
+    /// Whether the journal lists the partition, and no other program can have deleted its topic since.
     pub(crate) fn lists(&self, partition: &TopicPartition) -> bool {
         let mut logs = self.contents.iter().flat_map(|contents| contents.logs.values());
-        logs.any(|expected| expected.entry.partition == *partition)
+        !self.witnesses.is_empty() && logs.any(|expected| expected.entry.partition == *partition)
     }
 
     /// Whether the journal shows that the logs agree with each other.
