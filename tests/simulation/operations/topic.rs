@@ -141,7 +141,7 @@ impl Action<'_> {
             Vec::from(PROPERTIES.map(|(property, values)| (property, *self.random.pick(values))));
         // A later value replaces an earlier one.
         properties.extend_from_slice(match self.world.settings.focus {
-            Focus::Everything => *self.random.pick(&POLICIES),
+            Focus::Everything => POLICIES[self.random.below(POLICIES.len() as u64) as usize],
             Focus::Backups => &[("cleanup.policy", "compact"), ("segment.bytes", "1500")],
             Focus::Truncations => &[
                 ("cleanup.policy", "compact"),
