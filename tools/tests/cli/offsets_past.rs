@@ -41,6 +41,7 @@ impl Timed for OffsetsLog {
     fn compact(&mut self, times_ms: &[i64]) -> &mut Self {
         let is_kept = |batch: &BatchSpec| !times_ms.contains(&batch.base_timestamp);
         self.segments.iter_mut().for_each(|batches| batches.retain(is_kept));
+        self.segments.retain(|batches| !batches.is_empty());
         self
     }
 }
@@ -85,11 +86,60 @@ fn the_history_has_resets_and_deletions_but_no_progress() {
     ]);
     assert_eq!(history(&log), expected);
     let run = offsets(&log, "--group=billing --history").expect(0);
-    assert!(run.text().ends_with("use --as-of 1970-01-01T00:00:59.999Z\n"), "{}", run.text());
+    assert!(run.text().ends_with("use --as-of 1970-01-01T00:00:29.999Z\n"), "{}", run.text());
     assert_eq!(run.stderr, "");
     assert!(offsets(&log, "--group=absent --history").expect(1).stderr.contains("no offset of group absent"));
     for options in ["--history", "--group=a --history --as-of=1", "--group=a --history --format=csv"] {
         offsets(&log, options).expect(2);
+    }
+}
+
+#[test]
+fn a_forward_reset_is_listed_if_the_group_has_ever_had_members() {
+    let mut log = OffsetsLog::at(1000);
+    log.join("billing").then(2000).commit("billing", 1, 5).leave("billing").compact(&[1000]);
+    log.then(3000)
+        .commit("billing", 1, 70)
+        .then(4000)
+        .commit("billing", 1, 0)
+        .then(5000)
+        .commit("billing", 1, 90);
+    let expected = json!([
+        [2000, "first", null, 5],
+        [3000, "skipped", 5, 70],
+        [4000, "rewound", 70, 0],
+        [5000, "skipped", 0, 90],
+    ]);
+    assert_eq!(history(&log), expected);
+
+    let mut assigned = OffsetsLog::at(1000);
+    assigned.commit("billing", 1, 5).then(2000).commit("billing", 1, 70);
+    assert_eq!(history(&assigned), json!([[1000, "first", null, 5]]));
+}
+
+#[test]
+fn the_suggested_time_is_before_the_whole_of_the_last_incident() {
+    let mut log = OffsetsLog::at(1000);
+    log.join("billing").commit("billing", 2, 50).then(2000).commit("billing", 2, 40);
+    // An hour later, two consumers start again from the beginning, and commit 5 s apart.
+    log.then(3_600_000).commit("billing", 1, 1).then(3_605_000).commit("billing", 2, 2);
+    let run = offsets(&log, "--group=billing --history").expect(0);
+    assert!(run.text().ends_with("use --as-of 1970-01-01T00:59:59.999Z\n"), "{}", run.text());
+}
+
+#[test]
+fn a_document_has_the_time_and_the_doubts() {
+    let mut log = incidents();
+    let document = offsets(&log, "--as-of=45000 --format=json").expect(0).json();
+    assert_eq!(json!([document["asOfMs"], document["doubts"]]), json!([45_000, []]));
+    assert!(offsets(&log, "--format=json").expect(0).json().get("asOfMs").is_none());
+    log.compact(&[30_000, 40_000]);
+    for options in ["--as-of=45000 --format=json", "--as-of=45000 --format=json --list-groups"] {
+        let document = offsets(&log, options).expect(1).json();
+        assert!(
+            document["doubts"][0].as_str().unwrap().contains("compaction may have removed"),
+            "{document}"
+        );
     }
 }
 
@@ -128,6 +178,23 @@ fn a_new_group_is_not_suspected_in_the_uncompacted_part_of_a_log() {
     log.commit("billing", 1, 1).then(2000).commit("billing", 1, 2).then(3000).commit("billing", 1, 3);
     log.then(5000).commit("new", 1, 1).compact(&[1000]);
     assert_eq!(offsets(&log, "--as-of=4000 --format=csv").expect(0).text(), "billing,orders,0,3\n");
+}
+
+#[test]
+fn records_that_a_copy_fetched_before_a_compaction_do_not_hide_it() {
+    let mut log = OffsetsLog::at(1000);
+    log.commit("a", 1, 1).commit("b", 1, 1).then(2000).commit("a", 1, 2).commit("b", 1, 2).roll();
+    log.then(3000).commit("c", 1, 1).then(5000).delete("a", 1).delete("b", 1).compact(&[2000]);
+    assert!(offsets(&log, "--as-of=4000").expect(1).stderr.contains("may have removed 2 offsets"));
+}
+
+#[test]
+fn a_segment_that_an_unfinished_compaction_has_not_rewritten_does_not_hide_it() {
+    let mut log = OffsetsLog::at(1000);
+    log.commit("first", 1, 1).then(2000).commit("billing", 1, 7).roll();
+    log.then(3000).commit("other", 1, 1).commit("other", 1, 2).roll();
+    log.then(5000).delete("billing", 1).roll().commit("other", 1, 3).compact(&[2000]);
+    assert!(offsets(&log, "--as-of=4000").expect(1).stderr.contains("such as that of group billing"));
 }
 
 #[test]
@@ -178,18 +245,26 @@ fn a_lost_last_segment_is_reported() {
     assert!(run.stderr.contains("recovery-point-offset-checkpoint"), "{}", run.stderr);
 }
 
-/// The model keeps the offsets after each batch. Compaction keeps the last record of each key in a prefix of the log.
+/// The model keeps the offsets after each batch. The cleaner reads a prefix of the log, and removes the records that
+/// it supersedes: all of them, those that a resumed copy did not have yet, or those in the segments rewritten so far.
 #[test]
 fn an_answer_without_a_warning_is_right_however_far_compaction_has_come() {
     let mut exact = 0;
     let mut wrong = 0;
-    for seed in 0..60 {
+    for seed in 0..180 {
         let mut rng = Rng::new(seed);
         let mut log = OffsetsLog::at(0);
         let mut groups = Vec::new();
         let mut states = vec![BTreeMap::new()];
+        // An unfinished pass hides a loss only if one group is busy while another is idle.
+        let names: &[_] = if seed % 3 == 2 { &["a", "a", "a", "b", "c", "d"] } else { &["a", "b", "c", "d"] };
+        let mut segment_starts = vec![0];
         for step in 1..=16 {
-            let group = *rng.pick(&["a", "b", "c", "d"]);
+            if step > 1 && rng.once_in(4) {
+                log.roll();
+                segment_starts.push(groups.len());
+            }
+            let group = *rng.pick(names);
             let mut state = states[states.len() - 1].clone();
             if rng.once_in(5) {
                 log.then(step).delete(group, 1);
@@ -201,9 +276,21 @@ fn an_answer_without_a_warning_is_right_however_far_compaction_has_come() {
             groups.push(group);
             states.push(state);
         }
-        let cleaned = &groups[..rng.below(16) as usize];
-        let superseded = (1..=cleaned.len()).filter(|step| cleaned[*step..].contains(&cleaned[step - 1]));
-        log.compact(&Vec::from_iter(superseded.map(|step| step as i64)));
+        let active_segment = segment_starts[segment_starts.len() - 1];
+        let (rewritten, read_end) = match seed % 3 {
+            0 => {
+                let end = *rng.pick(&segment_starts);
+                (0..end, end)
+            }
+            1 => {
+                // A copy has its own segments.
+                let end = rng.below(17) as usize;
+                (rng.below(8) as usize..end, end)
+            }
+            _ => (0..segment_starts.get(1).copied().unwrap_or(0), active_segment),
+        };
+        let superseded = rewritten.filter(|index| groups[index + 1..read_end].contains(&groups[*index]));
+        log.compact(&Vec::from_iter(superseded.map(|index| index as i64 + 1)));
 
         let time_ms = rng.below(17) as usize;
         let run = offsets(&log, &format!("--as-of={time_ms} --format=csv"));
@@ -217,5 +304,5 @@ fn an_answer_without_a_warning_is_right_however_far_compaction_has_come() {
             wrong += usize::from(run.text() != expected);
         }
     }
-    assert!(exact >= 20 && wrong >= 5, "{exact} exact, {wrong} wrong with a warning");
+    assert!(exact >= 60 && wrong >= 15, "{exact} exact, {wrong} wrong with a warning");
 }

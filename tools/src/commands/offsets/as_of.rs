@@ -2,8 +2,12 @@
 //!
 //! The cleaner removes a commit once it has read a later record of the same key. So a key's offset at that time may be
 //! lost only if the key changed afterwards, the log has a gap where the commit could have been, and the cleaner may
-//! have read the change. No client can see the cleaner's checkpoint, but the log bounds it: if two records of a key
-//! are both present, the cleaner has not reached the second.
+//! have read the change. Two things together show that it has not:
+//!
+//! - The change is in the broker's active segment, which its cleaner never reads. Any other segment may have been
+//!   read by a pass that has rewritten only the earlier ones so far. A mirror does not show the broker's segments.
+//! - Up to the change, a key has two records after the last gap. A follower may have copied a gap from a leader whose
+//!   segments end elsewhere, and a finished pass there would have removed the first of the two.
 
 use redrive::Error;
 use redrive::batch::{BatchFrame, Record};
@@ -40,8 +44,10 @@ struct Search<'a> {
     gap_before: Option<Offset>,
     /// Whether records from the cut on may have been removed.
     has_gap_after: bool,
-    /// The cleaner has not read the records from here on.
-    uncleaned_from: Option<Offset>,
+    /// The end of the last gap so far.
+    last_gap: Offset,
+    /// The first record that replaces one after the last gap.
+    first_duplicate: Option<Offset>,
     /// The selected keys that may have had a commit in a gap, each with the record that would have replaced it.
     suspects: Vec<(Offset, String)>,
     has_selected_key: bool,
@@ -67,8 +73,11 @@ pub(super) fn load(
 ) -> Result<Past, Failure> {
     let view = LoadView::from(&current);
     let searches = read_partitions(loader, &view, || Search::new(time_ms, selection))?;
-    let mut doubts = doubts(&searches);
-    for directory in loader.replay.directories()? {
+    let directories = loader.replay.directories()?;
+    let is_from_broker =
+        |directory: &LogDir| matches!(Manifest::read(directory.root(), Coordinator::Group), Ok(None));
+    let mut doubts = doubts(&searches, directories.iter().all(is_from_broker));
+    for directory in directories {
         doubts.extend(stale_mirror(&directory, &searches, time_ms));
         // A load that ends early cannot tell lost segments from the ones that it leaves out.
         let is_read = |path| current.partitions.iter().any(|outcome| &outcome.directory == path);
@@ -95,15 +104,17 @@ fn stale_mirror(directory: &LogDir, searches: &[Passed<Search<'_>>], time_ms: i6
         |number| searches.iter().any(|search| search.partition == number && search.pass.cut.is_none());
     let states = manifest.partitions.iter().filter(|state| ends_before(state.partition));
     let updated_ms = states.map(|state| state.as_of_ms).min().filter(|ms| *ms < time_ms)?;
+    // An update starts a partition again if the broker has compacted it, and so would lose the earlier commits.
     Some(format!(
-        "the copy ends at {} UTC, before that time; update it, or choose an earlier time",
+        "the copy ends at {} UTC, before that time; choose an earlier time, or keep this copy and mirror into a new \
+         directory",
         utc(updated_ms)
     ))
 }
 
-fn doubts(searches: &[Passed<Search<'_>>]) -> Vec<String> {
+fn doubts(searches: &[Passed<Search<'_>>], has_broker_segments: bool) -> Vec<String> {
     let mut doubts = Vec::new();
-    for Passed { partition, pass, end, error } in searches {
+    for Passed { partition, pass, end, error, .. } in searches {
         let Some(error) = error else { continue };
         let name = format!("{CONSUMER_OFFSETS_TOPIC}-{partition}");
         if pass.cut.is_none() {
@@ -116,12 +127,20 @@ fn doubts(searches: &[Passed<Search<'_>>]) -> Vec<String> {
         }
     }
 
-    let lost: Vec<_> = searches.iter().flat_map(|search| search.pass.lost_keys()).collect();
+    let lost: Vec<_> = searches
+        .iter()
+        .flat_map(|search| search.pass.lost_keys(search.last_segment.filter(|_| has_broker_segments)))
+        .collect();
     // Without a trace of a named group, any partition could have been its own.
     let is_selection_found = searches.iter().any(|search| search.pass.has_selected_key);
     let is_relevant = |pass: &Search<'_>| pass.has_selected_key || !is_selection_found;
     let is_compacted = |pass: &Search<'_>| pass.gap_before.is_some() && pass.has_gap_after;
-    let remedy = "choose a later time, or pass a replica or a backup that is less compacted";
+    let remedy = match has_broker_segments {
+        true => "choose a later time, or pass a replica or a backup that is less compacted",
+        false => {
+            "choose a later time, or pass a broker's log directory, which shows more than a copy, or a backup"
+        }
+    };
     if let Some(example) = lost.first() {
         doubts.push(format!(
             "compaction may have removed {} of that time, such as that of {example}, so rows may be missing or too \
@@ -154,16 +173,21 @@ impl<'a> Search<'a> {
             cut: None,
             gap_before: None,
             has_gap_after: false,
-            uncleaned_from: None,
+            last_gap: Offset(0),
+            first_duplicate: None,
             suspects: Vec::new(),
             has_selected_key: false,
             backdated: 0,
         }
     }
 
-    /// The suspects whose change the cleaner may have read.
-    fn lost_keys(&self) -> impl Iterator<Item = &String> {
-        let may_be_cleaned = |offset: Offset| self.uncleaned_from.is_none_or(|from| offset < from);
+    /// The suspects whose change the cleaner may have read, given the base offset of the broker's active segment.
+    fn lost_keys(&self, active_segment: Option<Offset>) -> impl Iterator<Item = &String> {
+        // A gap in the active segment was copied from another log.
+        let active_segment = active_segment.filter(|base| self.last_gap <= *base);
+        let unread_from =
+            active_segment.zip(self.first_duplicate).map(|(base, duplicate)| base.max(duplicate));
+        let may_be_cleaned = move |offset: Offset| unread_from.is_none_or(|from| offset < from);
         self.suspects.iter().filter(move |(offset, _)| may_be_cleaned(*offset)).map(|(_, key)| key)
     }
 }
@@ -172,8 +196,8 @@ impl Pass for Search<'_> {
     fn add(&mut self, batch: &BatchFrame<'_>, record: &Record<'_>, follows_gap: bool) {
         let is_late = batch.max_timestamp() > self.time_ms;
         if follows_gap {
-            // A resumed mirror has early records from before a compaction pass, and later ones from after it.
-            self.uncleaned_from = None;
+            self.last_gap = record.offset;
+            self.first_duplicate = None;
             // The gap just before the cut may be on both sides of the time.
             self.has_gap_after |= is_late || self.cut.is_some();
             if self.cut.is_none() {
@@ -186,8 +210,9 @@ impl Pass for Search<'_> {
         // Any key can show how far the cleaner has come.
         let is_tracked = |_: &OffsetKey<'_>| true;
         self.positions.apply(batch, record, is_tracked, |Update { key, before, after }| {
-            if before.is_some() {
-                self.uncleaned_from.get_or_insert(after.log_offset);
+            // A resumed copy may have fetched the records before a gap earlier than the pass that made it.
+            if before.is_some_and(|before| before.log_offset >= self.last_gap) {
+                self.first_duplicate.get_or_insert(after.log_offset);
             }
             if !self.selection.has(&key) {
                 return;

@@ -11,7 +11,7 @@ use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, GroupType, partition_for};
 use redrive::replay::{Checkpoints, CommittedOffset, Group, LoadedOffsets};
 
 use super::as_of::{self, Past, parse_past_time};
-use super::rows::{self, Format, Selected};
+use super::rows::{self, AsOf, Format, Selected, Source};
 use super::selection::{NAME_CHARS_MAX, Selection};
 use super::{coverage, history};
 use crate::cluster::ClusterFlags;
@@ -123,14 +123,14 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
     // A temporary mirror has every partition, and is no longer needed.
     let dirs = if mirror.is_some() { Vec::new() } else { loader.replay.directories()? };
     drop(mirror);
-    print(args, &loaded, &dirs, doubts, console)
+    print(args, &loaded, &dirs, &doubts, console)
 }
 
 fn print(
     args: &OffsetsArgs,
     loaded: &LoadedOffsets,
     dirs: &[LogDir],
-    doubts: Vec<String>,
+    doubts: &[String],
     console: &mut Console,
 ) -> Result<Status, Failure> {
     let view = LoadView::from(loaded);
@@ -161,7 +161,7 @@ fn print(
     }
     let is_complete = view.is_complete && doubts.is_empty();
     let mut problems = problems(args, &groups, &named);
-    problems.extend(doubts);
+    problems.extend_from_slice(doubts);
     problems.extend(args.narrow(&mut groups));
     let has_group = named.len() != 1;
     if args.format == Format::Csv && has_group || args.list_groups && args.format == Format::Text {
@@ -176,11 +176,12 @@ fn print(
         warn_about_formulas(&groups, has_group, console);
     }
 
+    let source = Source { load: &view, as_of: args.as_of.map(|time_ms| AsOf { time_ms, doubts }) };
     let out = &mut *console.out;
     let written = match args.format {
         Format::Csv => rows::csv(out, &groups, has_group),
-        format if args.list_groups => rows::groups(out, &groups, format, &view),
-        format => rows::offsets(out, &groups, args.pending, format, &view),
+        format if args.list_groups => rows::groups(out, &groups, format, &source),
+        format => rows::offsets(out, &groups, args.pending, format, &source),
     };
     let is_fine = is_complete && problems.is_empty();
     let status = console.finish(written, if is_fine { Status::Fine } else { Status::FoundWrong })?;

@@ -11,7 +11,7 @@ use redrive::transaction_log::decode_utf8;
 use serde::{Serialize, Serializer};
 
 use super::positions::{Pass, Passed, Positions, Update, read_partitions};
-use super::rows::{self, Format};
+use super::rows::{self, Format, Source};
 use super::selection::{NAME_CHARS_MAX, Selection};
 use crate::failure::{Failure, Status};
 use crate::input::load::Loader;
@@ -21,10 +21,13 @@ use crate::output::text::{counted, cut, utc};
 
 /// The record type of a classic group, which lists its members.
 const CLASSIC_GROUP: i16 = 2;
+/// The record types of a consumer group and of a streams group, which only a joining member creates.
+const MEMBER_CREATED_GROUPS: [i16; 2] = [3, 17];
 /// The record types of one member of a consumer group, and of a streams group.
 const MEMBERS: [i16; 2] = [5, 19];
-/// A reset or a deletion can take several batches. Changes that are closer than this count as one event.
-const EVENT_PAUSE_MS: i64 = 1000;
+/// Changes that are closer than this count as one event. Consumers that reset themselves each commit on their own
+/// timer, or after a poll, so this is the default of `max.poll.interval.ms`.
+const EVENT_PAUSE_MS: i64 = 300_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -67,8 +70,8 @@ struct Group {
     has_classic_members: bool,
     /// The keys of the members' records.
     members: HashSet<Box<[u8]>>,
-    /// The topics and partitions whose last commit came while the group had members.
-    committed_by_members: HashSet<(Box<[u8]>, i32)>,
+    /// Whether the group has had a member since it was created. Compaction keeps the record that shows this.
+    has_had_members: bool,
 }
 
 impl Kind {
@@ -106,7 +109,7 @@ pub(super) fn print(
     let mut changes = Vec::new();
     let mut problems = Vec::new();
     let mut compacted_until_ms = None;
-    for Passed { partition, pass, end, error } in read_partitions(loader, &view, new_pass)? {
+    for Passed { partition, pass, end, error, .. } in read_partitions(loader, &view, new_pass)? {
         if let Some(error) = error {
             problems.push(format!(
                 "the history ends at offset {end} of {CONSUMER_OFFSETS_TOPIC}-{partition}: {error}"
@@ -126,7 +129,13 @@ pub(super) fn print(
 
     let written = match format {
         Format::Text => write_table(&mut *console.out, &changes),
-        _ => rows::json(&mut *console.out, "changes", changes.iter(), format, &view),
+        _ => rows::json(
+            &mut *console.out,
+            "changes",
+            changes.iter(),
+            format,
+            &Source { load: &view, as_of: None },
+        ),
     };
     let is_fine = view.is_complete && problems.is_empty();
     let status = console.finish(written, if is_fine { Status::Fine } else { Status::FoundWrong })?;
@@ -208,8 +217,13 @@ impl Group {
     fn update_members(&mut self, record_type: i16, key: &[u8], value: Option<&[u8]>) {
         if record_type == CLASSIC_GROUP {
             let group = value.and_then(|value| ClassicGroup::parse(value).ok());
-            self.has_classic_members = group.is_some_and(|group| !group.members.is_empty());
+            self.has_classic_members = group.as_ref().is_some_and(|group| !group.members.is_empty());
+            // The first member sets the protocol type, which an empty group keeps.
+            self.has_had_members = group.is_some_and(|group| !group.protocol_type.is_empty());
+        } else if MEMBER_CREATED_GROUPS.contains(&record_type) {
+            self.has_had_members = value.is_some();
         } else if MEMBERS.contains(&record_type) {
+            self.has_had_members |= value.is_some();
             match value {
                 Some(_) => self.members.insert(key.into()),
                 None => self.members.remove(key),
@@ -217,14 +231,9 @@ impl Group {
         }
     }
 
-    /// Notes who made a change. Returns `None` for a consumer's progress.
-    fn classify(&mut self, Update { key, before, after }: &Update<'_>) -> Option<Kind> {
+    /// Returns `None` for a consumer's progress.
+    fn classify(&self, Update { before, after, .. }: &Update<'_>) -> Option<Kind> {
         let has_members = self.has_classic_members || !self.members.is_empty();
-        let partition = (key.topic.into(), key.partition);
-        let was_by_member = match has_members {
-            true => !self.committed_by_members.insert(partition),
-            false => self.committed_by_members.remove(&partition),
-        };
         // A member's transaction can end after it has left.
         let is_from_outside = !has_members && after.applied_at == after.log_offset;
         match (before.map(|before| before.offset), after.offset) {
@@ -232,7 +241,7 @@ impl Group {
             (_, None) => Some(Kind::Deleted),
             (None | Some(None), Some(_)) => Some(Kind::First),
             (Some(Some(from)), Some(to)) if to < from => Some(Kind::Rewound),
-            (Some(Some(from)), Some(to)) if to > from && was_by_member && is_from_outside => {
+            (Some(Some(from)), Some(to)) if to > from && self.has_had_members && is_from_outside => {
                 Some(Kind::Skipped)
             }
             (Some(Some(_)), Some(_)) => None,

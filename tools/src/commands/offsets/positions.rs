@@ -114,6 +114,8 @@ pub(super) struct Passed<P> {
     pub(super) pass: P,
     /// The offset after the last record that was read.
     pub(super) end: Offset,
+    /// The base offset of the last segment.
+    pub(super) last_segment: Option<Offset>,
     /// Why the rest could not be read.
     pub(super) error: Option<String>,
 }
@@ -128,8 +130,14 @@ pub(super) fn read_partitions<P: Pass>(
     let partitions: Vec<_> = view.partitions.iter().zip(logs).collect();
     let threads = view.threads_holding(|stats| stats.map_bytes);
     let passed = parallel_map(&partitions, threads, |(partition, log)| {
-        let mut passed =
-            Passed { partition: partition.name.partition, pass: new_pass(), end: Offset(0), error: None };
+        let last_segment = log.as_ref().and_then(|log| log.snapshot.segments.last());
+        let mut passed = Passed {
+            partition: partition.name.partition,
+            pass: new_pass(),
+            end: Offset(0),
+            last_segment: last_segment.map(|segment| segment.base_offset),
+            error: None,
+        };
         passed.error = match log {
             Some(log) => passed.read(partition, log, loader).err().map(|error| error.to_string()),
             None => Some("its segments cannot be listed".to_owned()),

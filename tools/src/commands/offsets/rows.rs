@@ -14,6 +14,18 @@ use crate::output::text::{counted, cut, utc};
 
 const CELL_CHARS_MAX: usize = 80;
 
+/// What a JSON document says about the origin of its rows.
+pub(super) struct Source<'a> {
+    pub(super) load: &'a LoadView<'a>,
+    pub(super) as_of: Option<AsOf<'a>>,
+}
+
+/// The time of `--as-of`, and the reasons why the rows may differ from the state then.
+pub(super) struct AsOf<'a> {
+    pub(super) time_ms: i64,
+    pub(super) doubts: &'a [String],
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Format {
     /// A table
@@ -96,11 +108,11 @@ pub(super) fn offsets(
     groups: &[Selected],
     is_pending: bool,
     format: Format,
-    load: &LoadView<'_>,
+    source: &Source<'_>,
 ) -> io::Result<()> {
     let rows = || groups.iter().flat_map(|group| group.rows(is_pending));
     if format != Format::Text {
-        return json(out, "offsets", rows(), format, load);
+        return json(out, "offsets", rows(), format, source);
     }
     let last = if is_pending { "PRODUCER ID" } else { "METADATA" };
     let names = ["GROUP", "TOPIC", "PARTITION", "OFFSET", "LEADER EPOCH", "COMMIT TIME (UTC)", last];
@@ -153,7 +165,7 @@ pub(super) fn groups(
     out: &mut dyn Write,
     groups: &[Selected],
     format: Format,
-    load: &LoadView<'_>,
+    source: &Source<'_>,
 ) -> io::Result<()> {
     let mut rows = groups.iter().filter_map(|Selected { group, log_partition }| {
         Some(GroupRow {
@@ -168,7 +180,7 @@ pub(super) fn groups(
     });
     match format {
         Format::Text => rows.try_for_each(|row| writeln!(out, "{}", row.group)),
-        _ => json(out, "groups", rows, format, load),
+        _ => json(out, "groups", rows, format, source),
     }
 }
 
@@ -177,17 +189,22 @@ pub(super) fn json(
     name: &str,
     mut rows: impl Iterator<Item = impl Serialize>,
     format: Format,
-    load: &LoadView<'_>,
+    source: &Source<'_>,
 ) -> io::Result<()> {
     if format == Format::Ndjson {
         return rows.try_for_each(|row| write_line(out, &row));
     }
-    load.write_head(out, name)?;
+    source.load.write_head(out, name)?;
     for (index, row) in rows.enumerate() {
         out.write_all(if index == 0 { b"" } else { b"," })?;
         write_json(out, &row)?;
     }
-    writeln!(out, "]}}")
+    out.write_all(b"]")?;
+    if let Some(AsOf { time_ms, doubts }) = &source.as_of {
+        write!(out, ",\"asOfMs\":{time_ms},\"doubts\":")?;
+        write_json(out, doubts)?;
+    }
+    writeln!(out, "}}")
 }
 
 pub(super) fn csv(out: &mut dyn Write, groups: &[Selected], has_group: bool) -> io::Result<()> {
