@@ -29,6 +29,8 @@ const LIBRDKAFKA_KEYS: [&str; 13] = [
 /// Prefixes of settings that only the Java client has.
 const JAVA_KEYS: [&str; 5] =
     ["sasl.jaas.config", "sasl.login.", "ssl.truststore.", "ssl.keystore.type", "ssl.keystore.key"];
+/// How the JAAS options without a dot begin.
+const JAAS_PREFIXES: [&str; 7] = ["aws", "client", "extension_", "password", "scope", "unsecured", "user"];
 
 /// The settings that have not been used yet.
 #[derive(Default)]
@@ -36,6 +38,8 @@ pub(super) struct Properties {
     values: BTreeMap<String, String>,
     /// The file is in librdkafka's format: UTF-8 lines of `key=value`, without escapes.
     pub(super) is_librdkafka: bool,
+    /// The names of the options in `sasl.jaas.config` that the login has not used.
+    pub(super) unused_jaas: Vec<String>,
 }
 
 impl Properties {
@@ -68,7 +72,7 @@ impl Properties {
         }
         // As in Kafka's tools, the command line overrides the servers.
         values.retain(|key, _| !["bootstrap.servers", "metadata.broker.list"].contains(&key.as_str()));
-        Ok(Self { values, is_librdkafka })
+        Ok(Self { values, is_librdkafka, ..Self::default() })
     }
 
     /// Fails if one of these is set. Ignoring them would change the credentials or weaken the connection.
@@ -121,18 +125,34 @@ impl Properties {
         if names.len() < self.values.len() {
             names.push(counted((self.values.len() - names.len()) as u64, "unrecognised line"));
         }
+        let (options, others): (Vec<_>, Vec<_>) =
+            self.unused_jaas.iter().partition(|name| is_jaas_name(name));
+        names.extend(options.iter().map(|name| format!("{name} in sasl.jaas.config")));
+        if !others.is_empty() {
+            names.push(counted(others.len() as u64, "unrecognised JAAS option"));
+        }
         (!names.is_empty()).then(|| names.join(", "))
+    }
+
+    pub(super) fn into_keys(self) -> impl Iterator<Item = String> {
+        self.values.into_keys()
     }
 }
 
 impl FromIterator<(String, String)> for Properties {
     fn from_iter<I: IntoIterator<Item = (String, String)>>(settings: I) -> Self {
-        Self { values: settings.into_iter().collect(), is_librdkafka: false }
+        Self { values: settings.into_iter().collect(), ..Self::default() }
     }
 }
 
 fn is_name(key: &str) -> bool {
     key.contains('.') && key.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'.'))
+}
+
+/// Anything else may be part of a secret that lacks its quotes.
+fn is_jaas_name(name: &str) -> bool {
+    let is_word = name.bytes().all(|byte| byte.is_ascii_alphabetic() || byte == b'_');
+    is_name(name) || is_word && JAAS_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Java's `trim`, which keeps a no-break space.

@@ -146,7 +146,7 @@ impl Grant {
         let username = settings.strimzi("oauth.password.grant.username");
         let mut stored = |inline, key| {
             let file = settings.strimzi(key).map(|path| Stored::File { key, path });
-            file.or_else(|| settings.strimzi(inline).map(Stored::Inline))
+            file.or(settings.strimzi(inline).map(Stored::Inline))
         };
         let refresh_token = stored("oauth.refresh.token", "oauth.refresh.token.location");
         let assertion = stored("oauth.client.assertion", "oauth.client.assertion.location");

@@ -50,11 +50,13 @@ impl Sasl {
         let mechanism = mechanism(properties, command.is_some())?;
         let credentials = match mechanism {
             "OAUTHBEARER" | "AWS_MSK_IAM" => {
-                let settings = Settings::new(properties, command.is_some())?;
-                Credentials::Renewable(match mechanism == "AWS_MSK_IAM" || settings.handler == Handler::Aws {
-                    true => iam(settings, mechanism, command)?,
-                    false => Box::new(Bearer::new(settings, command, timeout)?),
-                })
+                let mut settings = Settings::new(properties, command.is_some())?;
+                let provider = match mechanism == "AWS_MSK_IAM" || settings.handler == Handler::Aws {
+                    true => iam(&mut settings, mechanism, command)?,
+                    false => Box::new(Bearer::new(&mut settings, command, timeout)?),
+                };
+                settings.file.unused_jaas = settings.jaas.into_keys().collect();
+                Credentials::Renewable(provider)
             }
             _ if command.is_some() => {
                 return Err(format!("--token-command needs sasl.mechanism=OAUTHBEARER, not {mechanism}"));
@@ -212,7 +214,7 @@ fn mechanism(properties: &mut Properties, has_command: bool) -> Result<&'static 
 
 #[cfg(feature = "msk-iam")]
 fn iam(
-    settings: Settings<'_>,
+    settings: &mut Settings<'_>,
     mechanism: &str,
     command: Option<Command>,
 ) -> Result<Box<dyn Provider>, String> {
@@ -220,6 +222,6 @@ fn iam(
 }
 
 #[cfg(not(feature = "msk-iam"))]
-fn iam(_: Settings<'_>, _: &str, _: Option<Command>) -> Result<Box<dyn Provider>, String> {
+fn iam(_: &mut Settings<'_>, _: &str, _: Option<Command>) -> Result<Box<dyn Provider>, String> {
     Err("this build cannot sign for MSK IAM; build redrive with the Cargo feature msk-iam".to_owned())
 }

@@ -22,15 +22,15 @@ pub(super) struct Bearer {
 
 impl Bearer {
     pub(super) fn new(
-        mut settings: Settings<'_>,
+        settings: &mut Settings<'_>,
         command: Option<Command>,
         timeout: Duration,
     ) -> Result<Self, String> {
-        let extensions = extensions(&mut settings)?;
+        let extensions = extensions(settings)?;
         let fetch = match (command, settings.handler) {
             (Some(command), _) => from_command(command),
-            (None, Handler::Strimzi) => as_strimzi(&mut settings, timeout)?,
-            (None, _) => as_kafka(&mut settings, timeout)?,
+            (None, Handler::Strimzi) => as_strimzi(settings, timeout)?,
+            (None, _) => as_kafka(settings, timeout)?,
         };
         Ok(Self { tokens: Cache::new("the token", fetch), extensions })
     }

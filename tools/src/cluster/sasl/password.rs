@@ -40,7 +40,7 @@ impl Password {
         ])?;
         let separate = ["sasl.username", "sasl.password"].map(|key| properties.take(key));
         let ([username, password], source) = match (properties.take("sasl.jaas.config"), separate) {
-            (Some(config), _) => (jaas_credentials(&config)?, "sasl.jaas.config"),
+            (Some(config), _) => (jaas_credentials(&config, properties)?, "sasl.jaas.config"),
             (None, [Some(username), Some(password)]) => {
                 ([username, password], "sasl.username and sasl.password")
             }
@@ -131,14 +131,14 @@ pub(super) fn hmac<H: EagerHash>(key: &[u8], message: &[u8]) -> Vec<u8> {
     mac.chain_update(message).finalize().into_bytes().to_vec()
 }
 
-fn jaas_credentials(config: &str) -> Result<[String; 2], String> {
+fn jaas_credentials(config: &str, file: &mut Properties) -> Result<[String; 2], String> {
     let invalid = |cause: &str| {
         format!(
             "sasl.jaas.config {cause}; write it like LoginModule required username=\"…\" password=\"…\"; and end a continued line with a backslash"
         )
     };
     let mut options = jaas::options(config).map_err(invalid)?;
-    if options.get("tokenauth").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+    if options.remove("tokenauth").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
         return Err("tokenauth in sasl.jaas.config is not supported; use a user's own credentials".to_owned());
     }
     let mut option = |name| {
@@ -147,7 +147,9 @@ fn jaas_credentials(config: &str) -> Result<[String; 2], String> {
             .filter(|value| !value.is_empty())
             .ok_or_else(|| invalid(&format!("has no {name}")))
     };
-    Ok([option("username")?, option("password")?])
+    let credentials = [option("username")?, option("password")?];
+    file.unused_jaas = options.into_keys().collect();
+    Ok(credentials)
 }
 
 #[cfg(test)]

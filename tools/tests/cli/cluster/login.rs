@@ -158,6 +158,22 @@ fn each_client_file_sends_its_own_clients_request() {
 }
 
 #[test]
+fn unused_jaas_options_are_named_without_their_values() {
+    let (_mock, mut session) = Mock::start();
+    write(&session, "token.sh", "echo hunter2-a");
+    session.env.push(("AWS_ACCESS_KEY_ID", "AKIDEXAMPLE".to_owned()));
+    session.env.push(("AWS_SECRET_ACCESS_KEY", "hunter2".to_owned()));
+    session.env.push(("AWS_REGION", "eu-west-1".to_owned()));
+    let options = jaas("awsDebugCreds=hunter2 oauth.read.timeout.seconds=hunter2 hunter2=a");
+    let warning = "awsDebugCreds in sasl.jaas.config, oauth.read.timeout.seconds in sasl.jaas.config, \
+                   1 unrecognised JAAS option";
+    for (mechanism, line) in [(OAUTH, WITH_COMMAND), (IAM, MIRROR)] {
+        session.configure(&[SASL, mechanism, &options]);
+        session.says(line, 0, warning);
+    }
+}
+
+#[test]
 fn tokens_come_from_files_settings_and_commands() {
     let (mock, session) = Mock::start();
     write(&session, "token", "hunter2-file\n");

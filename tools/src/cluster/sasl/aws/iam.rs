@@ -28,7 +28,7 @@ pub(in crate::cluster::sasl) struct Iam {
 
 impl Iam {
     pub(in crate::cluster::sasl) fn new(
-        mut settings: Settings<'_>,
+        settings: &mut Settings<'_>,
         is_bearer: bool,
         command: Option<Command>,
     ) -> Result<Self, String> {
