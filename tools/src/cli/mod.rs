@@ -71,7 +71,9 @@ fn prepare_process(root: &ArgMatches, is_bounded: bool) -> Result<(), Failure> {
     let Ok(limit) = matches.try_get_one::<u64>("memory") else { return Ok(()) };
     // These can run for weeks, in memory that does not grow with the log. What is free at their start says little.
     let is_service = ["mirror", "probe"].contains(&name);
-    memory::enforce(limit.copied(), !is_service)
+    let is_recovering = name == "recover" && matches.get_flag("in_place");
+    let aftermath = if is_recovering { ". It is safe to run the recovery again" } else { "" };
+    memory::enforce(limit.copied(), !is_service, aftermath)
 }
 
 fn dispatch(root: &ArgMatches, console: &mut Console) -> Result<Status, Failure> {

@@ -51,11 +51,14 @@ struct Bound {
 static BOUND: OnceLock<Bound> = OnceLock::new();
 
 /// Bounds this process by `--memory` or, if there is a container limit and `has_default`, by what is free.
-pub(crate) fn enforce(option: Option<u64>, has_default: bool) -> Result<(), Failure> {
+///
+/// `aftermath` is added to the advice in a refusal.
+pub(crate) fn enforce(option: Option<u64>, has_default: bool, aftermath: &str) -> Result<(), Failure> {
     let Some((bytes, advice)) = option.map(of_option).or_else(|| has_default.then(of_container).flatten())
     else {
         return Ok(());
     };
+    let advice = advice + aftermath;
     let refusal = format!("redrive: out of memory; any output is incomplete: {advice}\n");
     BOUND.get_or_init(|| Bound { bytes, advice, refusal });
     bound_memory(bytes, refuse)
@@ -97,10 +100,13 @@ pub(crate) fn advice() -> Option<&'static str> {
 
 /// Whether a failure can come from the bound: an anonymous mapping or a thread's stack did not fit.
 pub(crate) fn is_cause_of(failure: &Failure) -> bool {
-    // Many errors carry the operating system's only as text.
-    let no_memory = io::Error::from(Errno::ENOMEM).to_string();
     matches!(failure, Failure::Engine(Error::Threads { .. } | Error::Memory { .. }))
-        || failure.to_string().contains(&no_memory)
+        || is_cause_in(&failure.to_string())
+}
+
+/// Whether a message reports a lack of memory. Many errors carry the operating system's only as text.
+pub(crate) fn is_cause_in(message: &str) -> bool {
+    message.contains(&io::Error::from(Errno::ENOMEM).to_string())
 }
 
 /// Reduces a number of threads to those whose stacks and buffers leave most of the bound to the data.

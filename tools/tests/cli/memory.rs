@@ -95,6 +95,38 @@ fn a_batch_larger_than_the_bound_is_refused_and_not_called_corrupt() {
 }
 
 #[test]
+fn a_profile_that_lacks_memory_does_not_blame_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    write_log(&dir.path().join("logs"), 0, &batches(&[(b"a", Some(value(1)))]));
+    let profile = || {
+        let line = "profile logs --memory=1 --io=pread --metrics-file=out.prom --format=json";
+        let verdict = measure(dir.path(), line).0.expect(1).json()["verdict"].to_string();
+        (verdict, fs::read_to_string(dir.path().join("out.prom")).unwrap())
+    };
+    let (verdict, metrics) = profile();
+    assert!(verdict.contains("needs more --memory") && !verdict.contains("verify"), "{verdict}");
+    assert!(metrics.lines().all(|line| line.starts_with('#')), "{metrics}");
+
+    // An unreadable segment in another partition still counts.
+    fs::create_dir_all(dir.path().join("logs/__transaction_state-1/00000000000000000000.log")).unwrap();
+    let (verdict, metrics) = profile();
+    assert!(verdict.contains("could not be read"), "{verdict}");
+    let is_invalid = |line: &str| line.starts_with("redrive_profile_estimate_valid") && line.ends_with(" 0");
+    assert!(metrics.lines().any(is_invalid), "{metrics}");
+}
+
+#[test]
+fn a_recovery_that_stops_at_the_bound_can_be_run_again() {
+    let dir = tempfile::tempdir().unwrap();
+    write_topic(dir.path(), "orders-0", &[data(0, 7, &[&"x".repeat(48 << 20)])]);
+    let run = bounded(dir.path(), "recover . --in-place");
+    assert!(run.stderr.contains("It is safe to run the recovery again"), "{:?} {}", run.code, run.stderr);
+    assert_refused(run);
+    measure(dir.path(), "recover . --in-place").0.expect(0);
+    assert!(fs::metadata(dir.path().join("orders-0/00000000000000000000.log")).unwrap().len() > 48 << 20);
+}
+
+#[test]
 fn a_zstd_window_larger_than_the_bound_is_not_called_corrupt() {
     let dir = tempfile::tempdir().unwrap();
     let plain = BatchSpec { attributes: 0, ..data(0, 7, &["x"]) };

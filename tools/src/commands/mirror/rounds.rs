@@ -17,6 +17,7 @@ use crate::input::coordinator::Coordinator;
 use crate::input::values::parse_size;
 use crate::output::console::{Console, Style};
 use crate::output::text::duration;
+use crate::process::memory::cap_threads;
 use crate::progress::Bar;
 
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
@@ -220,15 +221,22 @@ impl<'a> Mirror<'a> {
         for key in by_leader.keys() {
             connections.entry(key.clone()).or_insert_with(|| fetcher.client.broker(&key.0));
         }
-        thread::scope(|scope| {
-            let work = connections.values_mut().zip(by_leader.into_values());
-            let fetcher = &*fetcher;
-            let threads: Vec<_> =
-                work.map(|(broker, replicas)| scope.spawn(move || fetcher.round(broker, replicas))).collect();
-            threads
-                .into_iter()
-                .try_for_each(|thread| thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic)))
-        })
+        // Each thread holds a stack and a response, so under a memory bound the leaders take turns.
+        let batch_len = cap_threads(NonZero::<usize>::MAX).get();
+        let fetcher = &*fetcher;
+        let mut work = connections.values_mut().zip(by_leader.into_values()).peekable();
+        while work.peek().is_some() && !fetcher.client.cancel.is_cancelled() {
+            thread::scope(|scope| {
+                let batch = work.by_ref().take(batch_len);
+                let threads: Vec<_> = batch
+                    .map(|(broker, replicas)| scope.spawn(move || fetcher.round(broker, replicas)))
+                    .collect();
+                threads
+                    .into_iter()
+                    .try_for_each(|thread| thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic)))
+            })?;
+        }
+        Ok(())
     }
 
     /// Returns the error of a partition that has been failing for `timeout`.

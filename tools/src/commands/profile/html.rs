@@ -89,7 +89,8 @@ fn summary(page: &mut Page, report: &Report) {
             &kafka.heap(),
         );
     if !report.errors.is_empty() {
-        page.heading("Unreadable data").table(&["`Error"], report.errors.iter().map(|error| [error.clone()]));
+        let heading = if report.lacks_memory { "Data that did not fit in memory" } else { "Unreadable data" };
+        page.heading(heading).table(&["`Error"], report.errors.iter().map(|error| [error.clone()]));
     }
     if !findings.is_empty() {
         page.heading("Causes");

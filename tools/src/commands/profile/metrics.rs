@@ -33,7 +33,9 @@ pub(super) fn save(path: &Path, profile: &Profile, max_window: Option<Duration>)
 fn write(out: &mut dyn Write, profile: &Profile, max_window: Option<Duration>) -> io::Result<()> {
     let mut metrics = Metrics::new(out, Dialect::Prometheus, "redrive_profile_");
     let mut gauge = |name: &str, help: &str, value: &dyn Fn(&Section, &Report) -> Option<f64>| {
-        let samples = profile.sections.iter().filter_map(|section| {
+        // A part of a log says too little, either way. Without its timestamp, the alert on a stale profile fires.
+        let conclusive = profile.sections.iter().filter(|section| !section.is_inconclusive);
+        let samples = conclusive.filter_map(|section| {
             let report = section.report.as_ref()?;
             let cluster_id = report.cluster_id.clone().unwrap_or_default();
             Some((vec![("cluster_id", cluster_id), ("topic", report.topic.clone())], value(section, report)?))

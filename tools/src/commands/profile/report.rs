@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use redrive::Error;
 use serde::Serialize;
 
 use super::analysis::Analysis;
@@ -11,9 +12,10 @@ use super::partition::{Partition, seconds};
 use super::runs::{Run, Spread, spreads};
 use super::scan::Scan;
 use crate::input::coordinator::Coordinator;
-use crate::input::view::LoadView;
+use crate::input::view::{LoadView, PartitionView};
 use crate::output::json::RefusedJson;
 use crate::output::text::sanitize;
+use crate::process::memory;
 
 /// The results for a log. Figures of partitions are those of the first load.
 #[derive(Debug, Serialize)]
@@ -62,6 +64,9 @@ pub(super) struct Report {
     /// Whether every record was loaded and scanned.
     #[serde(skip)]
     pub(super) is_complete: bool,
+    /// Whether redrive's own memory limit is the only reason why the report is incomplete.
+    #[serde(skip)]
+    pub(super) lacks_memory: bool,
     /// The first partition that redrive can read but Kafka cannot load, and why.
     #[serde(skip)]
     pub(super) load_failure: Option<(i32, String)>,
@@ -82,6 +87,13 @@ impl Report {
         let refusals =
             loaded.partitions.iter().filter_map(|outcome| outcome.result.err().map(ToString::to_string));
         let errors: Vec<_> = refusals.chain(scans.iter().filter_map(|scan| scan.error.clone())).collect();
+        let is_damaged = |outcome: &PartitionView<'_>| match outcome.result {
+            Ok(stats) => stats.skipped.any(),
+            Err(Error::Memory { .. }) => false,
+            Err(error) => !memory::is_cause_in(&error.to_string()),
+        };
+        let has_damage = loaded.partitions.iter().any(is_damaged)
+            || scans.iter().flat_map(|scan| &scan.error).any(|error| !memory::is_cause_in(error));
         let load_failure =
             scans.iter().find_map(|scan| Some((scan.partition, scan.commits.load_failure.clone()?)));
         let partition = |(stats, scan)| Partition::new(coordinator, loaded.topic, stats, scan);
@@ -115,9 +127,15 @@ impl Report {
             refused: loaded.refused_json(),
             analysis,
             is_complete: loaded.is_complete && errors.is_empty(),
+            lacks_memory: !errors.is_empty() && !has_damage,
             load_failure,
             errors,
         }
+    }
+
+    /// Whether the memory limit prevented an estimate, and the part that did fit shows no fault.
+    pub(super) fn is_inconclusive(&self) -> bool {
+        self.lacks_memory && self.load_failure.is_none() && !self.analysis.kafka.is_heap_exceeded()
     }
 
     /// What `ids` counts.

@@ -32,6 +32,9 @@ pub(super) struct Section {
     /// Whether a load failed, or its log or its end is missing, so that the window may be any longer.
     #[serde(skip)]
     pub(super) is_open_ended: bool,
+    /// Whether the window is open-ended only because of redrive's own memory limit.
+    #[serde(skip)]
+    pub(super) is_inconclusive: bool,
     pub(super) verdict: Verdict,
     /// `None` if only broker logs were given.
     #[serde(flatten)]
@@ -108,6 +111,7 @@ impl Section {
         let gaps: Vec<_> =
             [lasting, unfinished(&log.windows), unparsed(&log)].into_iter().flatten().collect();
         let is_open_ended = level == Tone::Bad || !gaps.is_empty();
+        let is_inconclusive = gaps.is_empty() && report.as_ref().is_some_and(Report::is_inconclusive);
         let past = longest(&log.windows, 1).pop().filter(|_| report.is_some());
         let was_long = past.is_some_and(|window| is_long(window.seconds, max_window));
         let past = past.map(|window| format!("The longest window in the broker log was {}.", length(window)));
@@ -144,6 +148,7 @@ impl Section {
         Self {
             coordinator,
             is_open_ended,
+            is_inconclusive,
             seconds,
             verdict: Verdict {
                 level,
@@ -238,6 +243,12 @@ fn estimated(report: &Report) -> (f64, Tone, String, Option<String>) {
     if let Some((partition, failure)) = &report.load_failure {
         let detail = format!("In that partition, {failure}. Run redrive verify for the remedy.");
         return (window.seconds, Tone::Bad, format!("Kafka 4.x cannot load {log}-{partition}"), Some(detail));
+    }
+    if report.lacks_memory {
+        let headline = format!("The estimate is incomplete, because redrive needs more --memory for {log}");
+        let detail =
+            "What did not fit was not checked. Raise --memory, or run redrive where more memory is free.";
+        return (window.seconds, Tone::Bad, headline, Some(detail.to_owned()));
     }
     if !report.is_complete {
         let detail = format!(

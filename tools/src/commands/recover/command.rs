@@ -16,7 +16,8 @@ Exit status:
   0    no records were lost
   1    records were lost or would be, or a partition was refused
   2    bad usage
-  3    an I/O error, no logs were found, or the broker is running
+  3    an I/O error, no logs were found, the broker is running, or --memory
+       was too low; it is safe to run --in-place again
   130  interrupted; with --in-place, run it again";
 
 /// Options of `redrive recover`.

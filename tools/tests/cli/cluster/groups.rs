@@ -217,5 +217,23 @@ fn a_mirror_has_earlier_offsets_but_none_from_after_its_last_update() {
     assert_eq!(session.run("offsets @ --group a --as-of 1m --format csv").expect(0).text(), "orders,0,19\n");
     session.run("mirror @ --coordinator group --out saved").expect(0);
     session.run("offsets saved --group a --as-of 1m").expect(0);
-    session.says("offsets saved --group a --as-of 2999-01-01", 1, "the copy ends at");
+    session.says("offsets saved --group a --as-of 2999-01-01", 1, "mirror into a new directory");
+}
+
+#[test]
+fn a_mirror_cannot_show_that_the_cleaner_has_not_read_a_deletion() {
+    let (mock, session) = start();
+    let mut log = OffsetsLog::at(1000);
+    log.commit("a", 1, 7).commit("other", 1, 1).commit("other", 1, 2).now_ms = 5000;
+    log.delete("a", 1).segments[0].remove(0);
+    mock.state().offsets[1] =
+        Partition { leader: 1, end: log.end, batches: log.segments.concat(), ..Partition::default() };
+    session.says("offsets @ --as-of 4000", 1, "such as that of group a in orders-0");
+}
+
+#[test]
+fn a_bound_with_room_for_one_thread_still_copies_from_every_leader() {
+    let (_mock, session) = start();
+    let offsets = session.run("offsets @ --format csv --memory 1M").expect(0);
+    assert_eq!(offsets.text(), "a,orders,0,19\nb,orders,0,19\n");
 }
