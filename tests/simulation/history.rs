@@ -321,7 +321,13 @@ impl History {
         let mut generator = Generator::new(random, &settings);
         let mut steps = vec![generator.step_of(vec![Operation::CreateTopic])];
         for _ in 0..10 + generator.random.below(35) {
-            steps.push(generator.step());
+            let step = generator.step();
+            let fences = step.operations.iter().any(|(operation, _)| *operation == Operation::NewProducer);
+            steps.push(step);
+            // The replaced producer is gone after the next restart, so it would otherwise seldom get its turn.
+            if fences && generator.random.once_in(2) {
+                steps.push(generator.step_of(vec![Operation::FencedCommit]));
+            }
         }
         Self { seed, settings, steps }
     }

@@ -109,7 +109,7 @@ fn check_floors(coverage: &Coverage, histories: u64) {
     }
     for operation in Operation::all() {
         let count = coverage.succeeded.get(&operation).copied().unwrap_or(0);
-        assert!(count >= histories / 200, "{operation:?} has succeeded only {count} times");
+        assert!(count >= histories / 100, "{operation:?} has succeeded only {count} times");
         for fault in FaultKind::ALL.into_iter().filter(|fault| operation.can_meet(*fault)) {
             let count = coverage.faulted.get(&(operation, fault)).copied().unwrap_or(0);
             assert!(count >= histories / 2000, "{operation:?} has met {fault:?} only {count} times");
