@@ -448,6 +448,15 @@ pub fn remove_if_there(storage: &dyn Storage, path: &Path) -> io::Result<bool> {
     }
 }
 
+/// Whether a path exists. An error must not pass for absence, where that would skip a check.
+pub(crate) fn exists(storage: &dyn Storage, path: &Path) -> io::Result<bool> {
+    match storage.resolve(path) {
+        Ok(_) => Ok(true),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(e) => Err(e),
+    }
+}
+
 pub(super) fn not_written() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, "the range extends past the written bytes")
 }

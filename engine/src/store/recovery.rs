@@ -40,6 +40,7 @@ use super::services::{PRODUCER_IDS, producer_id_file};
 use crate::coordinator::{Shard, TransactionFilter};
 use crate::error::Error;
 use crate::inspect::pool::pool;
+use crate::io::storage::exists;
 use crate::io::{FileCache, Storage};
 use crate::journal::Journal;
 use crate::log::{Log, read_epochs};
@@ -221,7 +222,8 @@ fn check_directory(
         // A malformed file is refused now, before anything has changed.
         producer_id_file(options, dir.root())?;
     }
-    let has_own_ids = dir.storage().resolve(&dir.root().join(PRODUCER_IDS)).is_ok();
+    let ids = dir.root().join(PRODUCER_IDS);
+    let has_own_ids = exists(&**dir.storage(), &ids).map_err(Error::io("read", &ids))?;
     // Logs that still lack the journal's records may well disagree.
     if !plan.is_vouched() && plan.is_applied() && has_own_ids && coordinates_alone(options) {
         consistency::check(dir, &partitions)

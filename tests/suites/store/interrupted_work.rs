@@ -139,3 +139,19 @@ fn retention_that_ran_out_of_file_descriptors_leaves_a_store_that_opens() -> Out
     assert_eq!(store.get_topic("orders").ok_or("no topic")?.offsets(0)?, 1..1);
     Ok(())
 }
+
+#[test]
+fn an_error_in_looking_for_the_witness_file_fails_the_open() -> Outcome {
+    let storage = CrashStorage::new(0);
+    with_orders(on(&storage))?.0.close()?;
+    let fail_witness = |call, path: &Path| {
+        if call == "resolve" && path.ends_with("09223372036854775807.index.deleted") {
+            return Err(io::Error::other("a failed lookup"));
+        }
+        Ok(())
+    };
+    let error = hooked(&storage, fail_witness).open(DIR).expect_err("the checks cannot be chosen");
+    assert!(error.to_string().contains("a failed lookup"), "{error}");
+    on(&storage).open(DIR)?;
+    Ok(())
+}

@@ -14,7 +14,7 @@ use std::path::Path;
 use crate::batch::cursor::{BatchCursor, FrameAt};
 use crate::error::Error;
 use crate::io::Storage;
-use crate::io::storage::remove_if_there;
+use crate::io::storage::{exists, remove_if_there};
 use crate::segment::segment::Segment;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
@@ -42,7 +42,8 @@ pub(crate) fn repair(
     let right_path = first
         .filter(|first| *first >= end)
         .map(|first| directory.join(name(first).to_string()))
-        .filter(|path| storage.resolve(path).is_err());
+        // A rename would replace the file, so an error must not pass for its absence.
+        .filter(|path| exists(storage, path).is_ok_and(|is_there| !is_there));
     let mut repair = Repair::Done;
     if contains_batches(&earlier_bytes, &later_bytes) {
         tracing::warn!(?path, "deleting a segment that the previous segment contains");

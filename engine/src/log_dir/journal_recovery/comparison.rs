@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::error::Error;
-use crate::io::storage::read_full_at;
+use crate::io::storage::{exists, read_full_at};
 use crate::io::{EntryKind, Region, SYNC_FAILED, Storage};
 use crate::journal::{Expected, LogEnd};
 use crate::log::{LogListing, SegmentInfo, read_epochs, resume_point};
@@ -360,7 +360,8 @@ impl<'a> Comparison<'a> {
             found.iter().zip(tail).take_while(|(a, b)| a == b).count()
         };
         let directory = self.listing.directory.clone();
-        let has_failed_sync = self.storage.resolve(&directory.join(SYNC_FAILED)).is_ok();
+        let marker = directory.join(SYNC_FAILED);
+        let has_failed_sync = exists(self.storage, &marker).map_err(Error::io("read", &marker))?;
         let trusted = if existing == ExistingBytes::Trust && !has_failed_sync { same } else { 0 };
         Ok(Some(Patch {
             partition: self.listing.topic_partition.clone(),

@@ -13,7 +13,7 @@ use super::comparison::{Patch, Scan};
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::Storage;
-use crate::io::storage::remove_if_there;
+use crate::io::storage::{exists, remove_if_there};
 use crate::journal::{Contents, JournalFiles, StoredJournal, WITNESS};
 use crate::log::{RECOVERY_CHECKPOINT, note_if_failed_sync};
 use crate::log_dir::files::layout::{CLEAN_SHUTDOWN, CLEANER_OFFSETS, LEADER_EPOCHS, RECOVERY_POINTS};
@@ -101,8 +101,12 @@ impl JournalRecovery {
         let state =
             dir.partitions().iter().filter(|one| one.topic_partition.topic == TRANSACTION_STATE_TOPIC);
         let first_state = state.clone().min_by_key(|one| one.topic_partition.partition);
-        let witnesses = state.map(|one| one.path.join(WITNESS)).filter(|path| storage.resolve(path).is_ok());
-        let witnesses: Vec<_> = witnesses.collect();
+        let mut witnesses = Vec::new();
+        for path in state.map(|one| one.path.join(WITNESS)) {
+            if exists(&*storage, &path).map_err(Error::io("read", &path))? {
+                witnesses.push(path);
+            }
+        }
         let mut journal = StoredJournal::read(&files)?;
         if let StoredJournal::Readable(contents) = &mut journal {
             contents.logs.retain(|_, expected| !ignored.contains(&expected.entry.partition));
