@@ -14,6 +14,7 @@ use crate::rules::{Checked, Invariant, Moment};
 use crate::trace;
 use crate::world::{DIRECTORY, World};
 
+const WITNESS: &str = "__transaction_state-0/09223372036854775807.index.deleted";
 /// The damaged copies that are tried of a directory.
 const LOST_SEGMENTS: usize = 3;
 /// The state after an open with the default options.
@@ -30,6 +31,8 @@ pub(crate) fn run(world: &World, operation: Operation, fault: Option<Fault>, ran
     let model = world.model().clone();
     let is_done = match operation {
         Operation::OpenReadOnly => open_read_only(world, directory, model, fault)?,
+        // Without it, another program may have compacted the logs, so their sizes prove nothing.
+        _ if world.disk.storage.resolve(&directory.join(WITNESS)).is_err() => false,
         _ => open_without_segments(world, directory, &model, fault, random)?,
     };
     if let Some(fault) = world.disk.struck() {

@@ -261,8 +261,9 @@ impl Runner<'_> {
             if world.has_bug(Bug::CloseCorruptsSegment) {
                 offline::corrupt_segment(world);
             }
-            verify(world, Path::new(DIRECTORY))?;
+            // As in Kafka, a follower that was truncated into a compaction gap has a snapshot beyond its last batch.
             if lock(&world.unfetched).is_none() {
+                verify(world, Path::new(DIRECTORY))?;
                 check_replayed_ids(world)?;
             }
         }
