@@ -37,7 +37,7 @@ impl Reload {
     }
 }
 
-/// The range of batches to pass to [`replay_batch`](ProducerStateManager::replay_batch).
+/// The range of batches from which the producer state must be rebuilt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplayRange {
     /// The offset to start reading at.
