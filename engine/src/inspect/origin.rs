@@ -17,13 +17,14 @@ pub enum Origin {
 }
 
 impl Origin {
-    /// Cost: four name lookups.
+    /// Cost: five name lookups.
     pub fn of(dir: &LogDir) -> Self {
         let files = [
             ("redrive-raft-state", Self::Server),
             ("redrive-store.conf", Self::Store),
             ("redrive-mirror.json", Self::Mirror),
             ("redrive-mirror-offsets.json", Self::Mirror),
+            ("redrive-mirror-topics.json", Self::Mirror),
         ];
         let found = files.into_iter().find(|(name, _)| dir.storage().resolve(&dir.root().join(name)).is_ok());
         found.map_or(Self::Broker, |(_, origin)| origin)

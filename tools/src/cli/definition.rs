@@ -134,9 +134,9 @@ pub(super) enum AddedCommand {
     /// group, topic and partition. On a live cluster it needs READ on that topic, and changes nothing.
     #[command(after_help = EXIT_STATUS)]
     Offsets(Box<offsets::OffsetsArgs>),
-    /// Copy the coordinators' logs from a live cluster
+    /// Copy the coordinators' logs or other topics from a live cluster
     ///
-    /// Fetches the raw batches of __transaction_state, __consumer_offsets or both from each leader into a log directory
+    /// Fetches the raw batches of __transaction_state, __consumer_offsets or --topic from each leader into a log directory
     /// that the other commands can read. Run it again to resume or update the copy. It needs READ on those topics, and
     /// never changes the cluster.
     #[command(after_help = help::CLUSTER_EXIT_STATUS)]

@@ -57,6 +57,7 @@ compact /var/lib/kafka/data --topic __consumer_offsets --out compacted
 mirror --bootstrap-server kafka-1:9092 --out cluster
 mirror --bootstrap-server kafka-1:9093 --command-config client.properties --out cluster -f
 mirror --bootstrap-server kafka-1:9092 --coordinator both --out cluster
+mirror --bootstrap-server kafka-1:9092 --topic _schemas,connect-configs --out state
 probe --bootstrap-server kafka-1:9092 --out restart
 probe --bootstrap-server kafka-1:9092,kafka-2:9092 --coordinator both --wait-for balanced
 probe --bootstrap-server kafka-1:9092 --group billing --duration 10m --max-window 30s

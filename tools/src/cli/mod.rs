@@ -142,7 +142,7 @@ fn explain(error: &clap::Error, color: ColorChoice) -> ExitCode {
         && text.lines().take(1).any(|line| line.contains("--bootstrap-server"))
     {
         text.push_str(
-            "This command does not connect to a broker; pass a log directory. If the coordinators' logs are enough, \
+            "This command does not connect to a broker; pass a log directory. For the coordinators' logs or a topic, \
              `redrive mirror` makes one.\n",
         );
     }

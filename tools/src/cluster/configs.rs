@@ -1,4 +1,4 @@
-//! The configuration of the coordinators' topics and of the brokers, read with DescribeConfigs.
+//! The configuration of topics and brokers, read with DescribeConfigs.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,6 @@ use redrive::internals::ColdCollect;
 use super::client::{Broker, Client};
 use super::error::ClusterError;
 use super::topology::{Bootstrap, Topology};
-use crate::input::coordinator::Coordinator;
 
 const TOPIC_RESOURCE: i8 = 2;
 const BROKER_RESOURCE: i8 = 4;
@@ -28,13 +27,13 @@ pub(crate) enum Unknown {
 
 impl Bootstrap<'_> {
     /// Reads the topic's configuration, which needs DESCRIBE_CONFIGS on the topic.
-    pub(crate) fn topic_configs(&mut self, of: Coordinator) -> Result<Configs, Unknown> {
-        describe(self.current(), TOPIC_RESOURCE, of.topic().to_owned())
+    pub(crate) fn topic_configs(&mut self, topic: &str) -> Result<Configs, Unknown> {
+        describe(self.current(), TOPIC_RESOURCE, topic.to_owned())
     }
 
     /// Reads one numeric setting of the topic.
-    pub(crate) fn topic_config(&mut self, of: Coordinator, key: &str) -> Option<i64> {
-        self.topic_configs(of).ok()?.get(key)?.parse().ok()
+    pub(crate) fn topic_config(&mut self, topic: &str, key: &str) -> Option<i64> {
+        self.topic_configs(topic).ok()?.get(key)?.parse().ok()
     }
 }
 

@@ -25,5 +25,5 @@ pub(crate) use error::ClusterError;
 pub(crate) use flags::ClusterFlags;
 pub(crate) use socket::Wait;
 pub(crate) use topology::{
-    BROKERS_MAX, Bootstrap, Leader, Replicas, Topic, Topology, broker_addresses, topic_name,
+    BROKERS_MAX, Bootstrap, Leader, NamedTopic, Replicas, Topic, Topology, broker_addresses, topic_name,
 };

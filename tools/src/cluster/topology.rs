@@ -1,10 +1,10 @@
-//! The brokers of a cluster and the leaders of the coordinators' topics.
+//! The brokers of a cluster, and the leaders of the coordinators' topics and of named ones.
 
 use std::collections::BTreeMap;
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
-use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
+use kafka_protocol::messages::metadata_response::{MetadataResponsePartition, MetadataResponseTopic};
 use kafka_protocol::messages::{MetadataRequest, MetadataResponse, TopicName};
 use redrive::internals::{ColdCollect, ColdSort};
 use redrive::log_dir::files::Uuid;
@@ -24,10 +24,21 @@ pub(crate) struct Topology {
     pub(crate) topics: Vec<Topic>,
     /// The `host:port` of each live broker, by node id.
     pub(crate) brokers: BTreeMap<i32, String>,
-    /// In the order of [`Self::partitions`]. Never empty.
+    /// In the order of [`Self::partitions`]. Empty only if there are named topics.
     pub(crate) leaders: Vec<Leader>,
     /// In the same order.
     pub(crate) replicas: Vec<Replicas>,
+    /// The other topics that were asked for.
+    pub(crate) named: Vec<NamedTopic>,
+}
+
+/// Any topic, with its leaders.
+#[derive(Clone, Debug)]
+pub(crate) struct NamedTopic {
+    pub(crate) name: String,
+    pub(crate) id: Uuid,
+    /// By partition.
+    pub(crate) leaders: Vec<Leader>,
 }
 
 /// A coordinator's topic.
@@ -53,16 +64,23 @@ pub(crate) struct Leader {
     pub(crate) epoch: i32,
 }
 
+impl From<&MetadataResponsePartition> for Leader {
+    fn from(partition: &MetadataResponsePartition) -> Self {
+        Self { id: partition.leader_id.0, epoch: partition.leader_epoch }
+    }
+}
+
 /// A connection to any broker of the cluster.
 pub(crate) struct Bootstrap<'a> {
     client: &'a Client,
     coordinators: Vec<Coordinator>,
+    named: Vec<String>,
     /// The one that answered last is first.
     brokers: Vec<Broker<'a>>,
 }
 
-pub(crate) fn topic_name(coordinator: Coordinator) -> TopicName {
-    TopicName(coordinator.topic().into())
+pub(crate) fn topic_name(name: &str) -> TopicName {
+    TopicName(name.to_owned().into())
 }
 
 /// The `host:port` of each live broker, by node id.
@@ -84,9 +102,11 @@ pub(crate) type Discovered = (Topology, Option<String>);
 fn fetch_metadata(
     broker: &mut Broker<'_>,
     coordinators: &[Coordinator],
+    named: &[String],
 ) -> Result<MetadataResponse, ClusterError> {
-    let topics =
-        coordinators.iter().map(|&of| MetadataRequestTopic::default().with_name(Some(topic_name(of))));
+    let names = coordinators.iter().map(|of| topic_name(of.topic()));
+    let names = names.chain(named.iter().map(|name| topic_name(name)));
+    let topics = names.map(|name| MetadataRequestTopic::default().with_name(Some(name)));
     let request =
         MetadataRequest::default().with_topics(Some(topics.collect())).with_allow_auto_topic_creation(false);
     let response = broker.call(&request, 9..=12)?;
@@ -95,7 +115,7 @@ fn fetch_metadata(
 }
 
 fn topic_code(response: &MetadataResponse, of: Coordinator) -> i16 {
-    let topic = response.topics.iter().find(|topic| topic.name == Some(topic_name(of)));
+    let topic = response.topics.iter().find(|topic| topic.name == Some(topic_name(of.topic())));
     topic.map_or(ResponseError::UnknownTopicOrPartition.code(), |topic| topic.error_code)
 }
 
@@ -134,13 +154,21 @@ fn absent(of: Coordinator) -> ClusterError {
 
 impl Topology {
     pub(crate) fn fetch(broker: &mut Broker<'_>, coordinators: &[Coordinator]) -> Result<Self, ClusterError> {
-        let response = fetch_metadata(broker, coordinators)?;
-        Self::parse(response, coordinators).map_err(|error| error.at(broker.address()))
+        Self::fetch_with(broker, coordinators, &[])
+    }
+
+    fn fetch_with(
+        broker: &mut Broker<'_>,
+        coordinators: &[Coordinator],
+        named: &[String],
+    ) -> Result<Self, ClusterError> {
+        let response = fetch_metadata(broker, coordinators, named)?;
+        Self::parse(response, coordinators, named).map_err(|error| error.at(broker.address()))
     }
 
     /// Like [`Self::fetch`] for both coordinators, but leaves out one whose topic is absent or denied, and says why.
     fn discover(broker: &mut Broker<'_>, test: AccessTest<'_>) -> Result<Discovered, ClusterError> {
-        let response = fetch_metadata(broker, &Coordinator::ALL)?;
+        let response = fetch_metadata(broker, &Coordinator::ALL, &[])?;
         let mut usable = Vec::new();
         let mut obstacles = Vec::new();
         for of in Coordinator::ALL {
@@ -171,7 +199,7 @@ impl Topology {
         }
         let omission =
             obstacles.pop().map(|(of, error)| format!("left out the {} coordinator: {error}", of.name()));
-        let topology = Self::parse(response, &usable).map_err(|error| error.at(broker.address()))?;
+        let topology = Self::parse(response, &usable, &[]).map_err(|error| error.at(broker.address()))?;
         Ok((topology, omission))
     }
 
@@ -182,7 +210,26 @@ impl Topology {
             .flat_map(|topic| (0..topic.partitions).map(|partition| (topic.coordinator, partition)))
     }
 
-    fn parse(mut response: MetadataResponse, coordinators: &[Coordinator]) -> Result<Self, ClusterError> {
+    /// The coordinators' topics, then the named ones.
+    pub(crate) fn all_topics(&self) -> Vec<NamedTopic> {
+        let mut leaders = self.leaders.iter().copied();
+        let internal = self.topics.iter().map(|topic| NamedTopic {
+            name: topic.coordinator.topic().to_owned(),
+            id: topic.id,
+            leaders: leaders.by_ref().take(topic.partitions).collect(),
+        });
+        internal.chain(self.named.iter().cloned()).collect()
+    }
+
+    fn parse(
+        mut response: MetadataResponse,
+        coordinators: &[Coordinator],
+        named: &[String],
+    ) -> Result<Self, ClusterError> {
+        if response.brokers.len() > BROKERS_MAX {
+            return Err(invalid_metadata());
+        }
+        let named = named.iter().map(|name| take_named(&mut response, name)).collect::<Result<_, _>>()?;
         let mut topics = Vec::new();
         let mut partitions = Vec::new();
         let visible: Vec<_> = coordinators.iter().filter(|of| topic_code(&response, **of) == 0).collect();
@@ -200,7 +247,7 @@ impl Topology {
             brokers: broker_addresses(&response),
             cluster_id: response.cluster_id.unwrap_or_default().to_string(),
             topics,
-            leaders: partitions.iter().map(|p| Leader { id: p.leader_id.0, epoch: p.leader_epoch }).collect(),
+            leaders: partitions.iter().map(Leader::from).collect(),
             replicas: partitions
                 .iter()
                 .map(|p| Replicas {
@@ -208,8 +255,25 @@ impl Topology {
                     in_sync: p.isr_nodes.iter().map(|id| id.0).collect(),
                 })
                 .collect(),
+            named,
         })
     }
+}
+
+/// Returns a topic unless the cluster reports it as unknown.
+fn find_topic<'r>(response: &'r mut MetadataResponse, name: &str) -> Option<&'r mut MetadataResponseTopic> {
+    let topic = response.topics.iter_mut().find(|topic| topic.name == Some(topic_name(name)));
+    topic.filter(|topic| topic.error_code != ResponseError::UnknownTopicOrPartition.code())
+}
+
+fn take_named(response: &mut MetadataResponse, name: &str) -> Result<NamedTopic, ClusterError> {
+    let topic = find_topic(response, name).ok_or_else(|| {
+        ClusterError::Retriable(format!(
+            "the cluster has no topic {name}; check the name or, if it was deleted, choose another --out"
+        ))
+    })?;
+    let (id, partitions) = take_partitions(topic, name)?;
+    Ok(NamedTopic { name: name.to_owned(), id, leaders: partitions.iter().map(Leader::from).collect() })
 }
 
 /// Returns the id and the sorted partitions of a coordinator's topic.
@@ -218,32 +282,38 @@ fn take_topic(
     coordinator: Coordinator,
 ) -> Result<(Uuid, Vec<MetadataResponsePartition>), ClusterError> {
     let name = coordinator.topic();
-    let topic = response.topics.iter_mut().find(|topic| topic.name == Some(topic_name(coordinator)));
-    let topic = topic.filter(|topic| topic.error_code != ResponseError::UnknownTopicOrPartition.code());
-    let topic = topic.ok_or_else(|| if_hidden(absent(coordinator)))?;
+    let topic = find_topic(response, name).ok_or_else(|| if_hidden(absent(coordinator)))?;
     if is_denial(topic.error_code) {
         return Err(if_hidden(denied(coordinator, topic.error_code)));
     }
+    take_partitions(topic, name)
+}
+
+fn take_partitions(
+    topic: &mut MetadataResponseTopic,
+    name: &str,
+) -> Result<(Uuid, Vec<MetadataResponsePartition>), ClusterError> {
     ClusterError::check(topic.error_code).map_err(|error| error.map(|text| format!("{name}: {text}")))?;
     let mut partitions = std::mem::take(&mut topic.partitions);
     partitions.cold_sort_by_key(|partition| partition.partition_index);
     let is_numbered = partitions.iter().zip(0..).all(|(partition, index)| partition.partition_index == index);
-    if !is_numbered
-        || !(1..=PARTITIONS_MAX).contains(&partitions.len())
-        || response.brokers.len() > BROKERS_MAX
-    {
-        return Err(ClusterError::Fatal(format!(
-            "invalid metadata: expected 1 to {PARTITIONS_MAX} partitions numbered from 0, and at most {BROKERS_MAX} brokers"
-        )));
+    if !is_numbered || !(1..=PARTITIONS_MAX).contains(&partitions.len()) {
+        return Err(invalid_metadata());
     }
     Ok((Uuid(topic.topic_id.into_bytes()), partitions))
+}
+
+fn invalid_metadata() -> ClusterError {
+    ClusterError::Fatal(format!(
+        "invalid metadata: expected 1 to {PARTITIONS_MAX} partitions numbered from 0, and at most {BROKERS_MAX} brokers"
+    ))
 }
 
 impl<'a> Bootstrap<'a> {
     /// Does not connect yet. Each topology has the topics of `coordinators`.
     pub(crate) fn new(client: &'a Client, coordinators: &[Coordinator]) -> Self {
         let brokers = client.bootstrap.iter().map(|address| client.broker(address)).collect();
-        Self { client, coordinators: coordinators.to_vec(), brokers }
+        Self { client, coordinators: coordinators.to_vec(), named: Vec::new(), brokers }
     }
 
     /// Tries each bootstrap server once.
@@ -251,7 +321,16 @@ impl<'a> Bootstrap<'a> {
         client: &'a Client,
         coordinators: &[Coordinator],
     ) -> Result<(Self, Topology), Failure> {
-        let mut bootstrap = Self::new(client, coordinators);
+        Self::connect_with(client, coordinators, Vec::new())
+    }
+
+    /// Like [`Self::connect`]. Each topology also has the `named` topics.
+    pub(crate) fn connect_with(
+        client: &'a Client,
+        coordinators: &[Coordinator],
+        named: Vec<String>,
+    ) -> Result<(Self, Topology), Failure> {
+        let mut bootstrap = Self { named, ..Self::new(client, coordinators) };
         match bootstrap.topology() {
             Err(_) if client.cancel.is_cancelled() => Err(Failure::Interrupted),
             topology => Ok((bootstrap, topology?)),
@@ -260,7 +339,8 @@ impl<'a> Bootstrap<'a> {
 
     pub(crate) fn topology(&mut self) -> Result<Topology, ClusterError> {
         let coordinators = self.coordinators.clone();
-        self.ask_any(|broker| Topology::fetch(broker, &coordinators))
+        let named = self.named.clone();
+        self.ask_any(|broker| Topology::fetch_with(broker, &coordinators, &named))
             .inspect(|topology| self.add_brokers(topology))
     }
 

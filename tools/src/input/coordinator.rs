@@ -19,6 +19,11 @@ impl Coordinator {
         self.choose(TRANSACTION_STATE_TOPIC, CONSUMER_OFFSETS_TOPIC)
     }
 
+    /// Returns the coordinator whose log is this topic.
+    pub(crate) fn of_topic(topic: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|of| of.topic() == topic)
+    }
+
     /// The word before "coordinator", and the value of `--coordinator`.
     pub(crate) fn name(self) -> &'static str {
         self.choose("transaction", "group")

@@ -1,18 +1,28 @@
-//! The origin and progress of a directory written by `redrive mirror`, in one file for each topic.
+//! The origin and progress of a directory written by `redrive mirror`.
+//!
+//! Each coordinator's topic has a file of its own. The other topics share one, because a topic's name can be too long to
+//! be part of a file name.
 
-use std::fs::File;
-use std::io::{BufReader, Read};
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io;
 use std::path::{Path, PathBuf};
 
-use redrive::internals::replace_file;
+use redrive::internals::{read_small, replace_file};
 use redrive::io::FileSystem;
+use redrive::log_dir::DirectoryName;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::coordinator::Coordinator;
+use super::values::parse_topic;
 use crate::failure::Failure;
+use crate::output::text::cut;
 
-const FILE_BYTES_MAX: u64 = 16 << 20;
+const FILE_BYTES_MAX: usize = 16 << 20;
+const TOPICS_FILE: &str = "redrive-mirror-topics.json";
 
+/// The origin and progress of one topic.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Manifest {
@@ -38,58 +48,130 @@ pub(crate) struct PartitionState {
     pub(crate) as_of_ms: i64,
 }
 
+/// The manifests of a mirror, by topic.
+pub(crate) type Manifests = BTreeMap<String, Manifest>;
+
+/// The content of [`TOPICS_FILE`].
+#[derive(Deserialize, Serialize)]
+struct Topics {
+    version: u32,
+    topics: Manifests,
+}
+
+/// The field that every version of each file has.
+#[derive(Deserialize)]
+struct Versioned {
+    version: u32,
+}
+
 impl Manifest {
     pub(crate) const VERSION: u32 = 1;
 
     /// Returns `None` if `dir` is not a mirror of this coordinator's topic.
     pub(crate) fn read(dir: &Path, of: Coordinator) -> Result<Option<Self>, Failure> {
         let path = path(dir, of);
-        if !path.is_file() {
-            return Ok(None);
-        }
-        let parsed = File::open(&path).and_then(|file| {
-            Ok(serde_json::from_reader::<_, Self>(BufReader::new(file.take(FILE_BYTES_MAX)))?)
-        });
-        let reason = match parsed {
-            Ok(found) if found.version != Self::VERSION => {
-                format!("version {} is not supported", found.version)
-            }
-            Ok(found) if found.partitions.iter().zip(0..).all(|(state, index)| state.partition == index) => {
-                return Ok(Some(found));
-            }
-            Ok(_) => "the partitions are not numbered from 0".to_owned(),
-            Err(error) => error.to_string(),
-        };
-        Err(Failure::Input(format!("cannot read {}: {reason}; mirror into a new directory", path.display())))
+        let manifest: Option<Self> = read_file(&path)?;
+        manifest.iter().try_for_each(|manifest| manifest.check(&path))?;
+        Ok(manifest)
     }
 
-    /// Replaces the file atomically and durably.
-    pub(crate) fn write(&self, dir: &Path, of: Coordinator) -> Result<(), Failure> {
-        let path = path(dir, of);
-        let failed = |source| Failure::Output { to: path.display().to_string(), source };
-        let json = serde_json::to_vec(self).map_err(|error| failed(error.into()))?;
-        replace_file(&FileSystem, &path, &json).map_err(|error| failed(error.source))
+    fn check(&self, path: &Path) -> Result<(), Failure> {
+        check_version(self.version, path)?;
+        let is_numbered = self.partitions.iter().zip(0..).all(|(state, index)| state.partition == index);
+        if is_numbered { Ok(()) } else { Err(unreadable(path, "the partitions are not numbered from 0")) }
     }
+}
+
+/// Returns the manifest of each topic that `dir` mirrors.
+pub(crate) fn read_manifests(dir: &Path) -> Result<Manifests, Failure> {
+    let mut manifests = read_named(dir)?;
+    for of in Coordinator::ALL {
+        manifests.extend(Manifest::read(dir, of)?.map(|manifest| (of.topic().to_owned(), manifest)));
+    }
+    Ok(manifests)
+}
+
+/// Returns the manifests of the topics other than the coordinators'.
+pub(crate) fn read_named(dir: &Path) -> Result<Manifests, Failure> {
+    let path = dir.join(TOPICS_FILE);
+    let Some(Topics { topics, .. }) = read_file(&path)? else { return Ok(Manifests::new()) };
+    for (topic, manifest) in &topics {
+        // The name becomes part of a path.
+        if parse_topic(topic).is_err() || Coordinator::of_topic(topic).is_some() {
+            return Err(unreadable(&path, format_args!("it cannot have the topic {}", cut(topic, 60))));
+        }
+        manifest.check(&path)?;
+    }
+    Ok(topics)
+}
+
+/// Replaces each file atomically and durably.
+pub(crate) fn write_manifests(dir: &Path, manifests: &Manifests) -> Result<(), Failure> {
+    let mut topics = Manifests::new();
+    for (topic, manifest) in manifests {
+        match Coordinator::of_topic(topic) {
+            Some(of) => write_file(&path(dir, of), manifest)?,
+            None => _ = topics.insert(topic.clone(), manifest.clone()),
+        }
+    }
+    if topics.is_empty() {
+        return Ok(());
+    }
+    write_file(&dir.join(TOPICS_FILE), &Topics { version: Manifest::VERSION, topics })
 }
 
 fn path(dir: &Path, of: Coordinator) -> PathBuf {
     dir.join(of.choose("redrive-mirror.json", "redrive-mirror-offsets.json"))
 }
 
+fn read_file<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
+    if !path.is_file() {
+        return Ok(None);
+    }
+    let bytes = read_small(&FileSystem, path, FILE_BYTES_MAX).map_err(|error| unreadable(path, error))?;
+    // Another version may have other fields.
+    let Versioned { version } = serde_json::from_slice(&bytes).map_err(|error| unreadable(path, error))?;
+    check_version(version, path)?;
+    serde_json::from_slice(&bytes).map(Some).map_err(|error| unreadable(path, error))
+}
+
+fn write_file(path: &Path, content: &impl Serialize) -> Result<(), Failure> {
+    let failed = |source| Failure::Output { to: path.display().to_string(), source };
+    let json = serde_json::to_vec(content).map_err(|error| failed(error.into()))?;
+    if json.len() > FILE_BYTES_MAX {
+        return Err(failed(io::Error::other("too many partitions; mirror fewer topics into one directory")));
+    }
+    replace_file(&FileSystem, path, &json).map_err(|error| failed(error.source))
+}
+
+fn check_version(version: u32, path: &Path) -> Result<(), Failure> {
+    if version == Manifest::VERSION {
+        return Ok(());
+    }
+    Err(unreadable(path, format_args!("version {version} is not supported")))
+}
+
+fn unreadable(path: &Path, reason: impl Display) -> Failure {
+    Failure::Input(format!("cannot read {}: {reason}; mirror into a new directory", path.display()))
+}
+
 /// Refuses a mirror, or one of its partition directories, that holds only a prefix of a log.
 pub(super) fn check_complete(dir: &Path) -> Result<(), Failure> {
-    let name = dir.file_name().unwrap_or_default().to_string_lossy();
-    for of in Coordinator::ALL {
-        let only = name.strip_prefix(of.topic()).and_then(|rest| rest.strip_prefix('-')?.parse::<i32>().ok());
-        let root = only.and(dir.parent()).unwrap_or(dir);
-        let partitions = Manifest::read(root, of)?.map(|manifest| manifest.partitions).unwrap_or_default();
-        let is_read = |state: &&PartitionState| only.is_none_or(|only| only == state.partition);
-        if let Some(state) = partitions.iter().filter(is_read).find(|state| !state.complete) {
+    check_partitions(dir, |_, _| true)?;
+    let name = dir.file_name().and_then(|name| DirectoryName::parse(name.to_str()?));
+    let (Some(name), Some(root)) = (name, dir.parent()) else { return Ok(()) };
+    let only = name.topic_partition;
+    check_partitions(root, |topic, partition| topic == only.topic && partition == only.partition)
+}
+
+fn check_partitions(root: &Path, is_read: impl Fn(&str, i32) -> bool) -> Result<(), Failure> {
+    for (topic, manifest) in read_manifests(root)? {
+        let mut incomplete = manifest.partitions.iter().filter(|state| !state.complete);
+        if let Some(state) = incomplete.find(|state| is_read(&topic, state.partition)) {
             return Err(Failure::Input(format!(
-                "{} is an incomplete mirror: partition {} of {} is not fully copied; let `redrive mirror` finish, or run it again",
+                "{} is an incomplete mirror: partition {} of {topic} is not fully copied; let `redrive mirror` finish, or run it again",
                 root.display(),
                 state.partition,
-                of.topic(),
             )));
         }
     }

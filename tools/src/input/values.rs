@@ -8,6 +8,7 @@ use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use jiff::{Span, SpanRelativeTo, Timestamp};
 use redrive::batch::Limits;
+use redrive::log_dir::DirectoryName;
 use redrive::transaction_log::TransactionState;
 
 /// The maximum number of partitions that a list with ranges may expand to.
@@ -112,6 +113,14 @@ pub(crate) fn parse_state(text: &str) -> Result<TransactionState, String> {
     state.ok_or_else(|| {
         format!("the states are {}", TransactionState::ALL.map(TransactionState::name).join(", "))
     })
+}
+
+/// Accepts the names that Kafka allows for a topic. They are safe in a path and on a terminal.
+pub(crate) fn parse_topic(text: &str) -> Result<String, String> {
+    match DirectoryName::parse(&format!("{text}-0")) {
+        Some(_) => Ok(text.to_owned()),
+        None => Err("a topic's name has 1 to 249 ASCII letters, digits, '.', '_' and '-'".to_owned()),
+    }
 }
 
 /// Parses `orders-0`, also with the slash that shell completion appends, or `orders:0` as in kafka-get-offsets.sh.

@@ -18,7 +18,7 @@ use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
 use crate::input::coordinator::Coordinator;
 use crate::input::load::{Format, end_on_interrupt, end_on_lost_pages};
-use crate::input::manifest::Manifest;
+use crate::input::manifest::{Manifest, read_named};
 use crate::input::values::{LimitFlags, parse_millis};
 use crate::output::console::{Console, Style};
 use crate::output::json::ErrorJson;
@@ -121,6 +121,10 @@ pub(crate) fn run_with(
 fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Result<Report, Failure> {
     let inspector = Inspector::open(Arc::new(FileSystem), &args.directories)?;
     let dirs = &inspector.directories().to_vec();
+    if dirs.iter().any(|dir| read_named(dir.root()).is_ok_and(|topics| !topics.is_empty())) {
+        let cause = "a mirror's partitions are copies of different moments; pass --bootstrap-server instead";
+        return Err(Failure::Input(format!("nothing was checked: {cause}")));
+    }
     if inspector.is_live() {
         end_on_lost_pages(console)?;
     }

@@ -16,6 +16,7 @@ use crate::failure::{Failure, Status};
 use crate::input::coordinator::{Coordinator, Coordinators};
 use crate::input::load::Format;
 use crate::input::manifest::{Manifest, PartitionState};
+use crate::input::values::parse_topic;
 use crate::output::console::Console;
 use crate::output::json::write_line;
 use crate::output::text::{counted, duration, sanitize, size};
@@ -30,7 +31,14 @@ pub(crate) struct MirrorArgs {
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
 
-    /// Whose log to copy [default: transaction]
+    /// Topics to copy, separated by commas
+    ///
+    /// The copy has the transaction markers and the log start offset, so `redrive read` works on it at either isolation
+    /// level. It gains partitions that are added later.
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = parse_topic)]
+    topic: Vec<String>,
+
+    /// Whose log to copy [default without --topic: transaction]
     ///
     /// An earlier mirror also updates every log that it already has.
     #[arg(long, value_enum)]
@@ -58,14 +66,15 @@ struct Mirrored {
 
 #[derive(Debug, Serialize)]
 struct MirroredPartition {
-    topic: Coordinator,
+    topic: String,
     #[serde(flatten)]
     state: PartitionState,
 }
 
 pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Failure> {
     let client = args.cluster.service_client(console)?;
-    let scope = Scope { coordinators: args.coordinator.map_or(&[], Coordinators::list), ..Scope::default() };
+    let coordinators = args.coordinator.map_or(&[][..], Coordinators::list);
+    let scope = Scope { coordinators, topics: &args.topic, ..Scope::default() };
     let started = Instant::now();
     let mirror = Mirror::open(&client, &args.out, scope, args.copy, console)?;
     let done = complete(mirror, args.cluster.timeout(), started, console)?;
@@ -135,12 +144,13 @@ fn complete(
     let replicas = &mirror.directory.replicas;
     let bytes = replicas.iter().map(|replica| replica.log.size()).sum();
     let fetched_bytes = replicas.iter().map(|replica| replica.fetched_bytes).sum();
+    let partitions = replicas
+        .iter()
+        .map(|replica| MirroredPartition { topic: replica.topic().to_owned(), state: replica.saved_state() })
+        .collect();
+    let cluster_id = mirror.topology.cluster_id;
     // A failed run also keeps its progress.
-    let (mut cluster_id, mut partitions) = (String::new(), Vec::new());
-    for (topic, manifest) in result.and(mirror.directory.close())? {
-        cluster_id = manifest.cluster_id;
-        partitions.extend(manifest.partitions.into_iter().map(|state| MirroredPartition { topic, state }));
-    }
+    result.and(mirror.directory.close())?;
     Ok(Mirrored {
         cluster_id,
         bytes,

@@ -1,7 +1,6 @@
 //! The log directory of a mirror.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+use std::fmt::Display;
 use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
@@ -13,10 +12,10 @@ use redrive::log_dir::{LogDir, LogManager, OpenOptions};
 use redrive::types::TopicPartition;
 
 use super::replica::Replica;
-use crate::cluster::{Topic, Topology};
+use crate::cluster::{NamedTopic, Topology};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
-use crate::input::manifest::{Manifest, PartitionState};
+use crate::input::manifest::{Manifest, Manifests, PartitionState, read_manifests, write_manifests};
 use crate::output::staging::create_empty_directory;
 use crate::output::text::now_ms;
 use crate::parallel::parallel_map;
@@ -25,10 +24,13 @@ use crate::process::memory::cap_threads;
 /// These threads mostly wait for syncs.
 const IO_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
+/// The largest Fetch response. A segment must hold one, and a smaller segment is deleted sooner and checked faster.
+const SEGMENT_BYTES: u32 = 128 << 20;
+
 pub(super) struct Directory {
     root: LogManager,
-    manifests: BTreeMap<Coordinator, Manifest>,
-    /// In the order of the topology.
+    manifests: Manifests,
+    /// Those of one topic are in ascending order.
     pub(super) replicas: Vec<Replica>,
 }
 
@@ -40,14 +42,13 @@ impl Directory {
         if manifests.is_empty() {
             // The manifest comes first, so that an interrupted run can resume.
             create_empty_directory(path)?;
-            add_manifests(path, &mut manifests, topology)?;
+            extend_manifests(path, &mut manifests, topology)?;
         }
         // Recovery would overwrite the evidence of a lost segment.
         let damaged = damaged_partitions(path);
-        let config = LogConfig { segment_ms: i64::MAX, file_delete_delay_ms: 0, ..LogConfig::default() };
         let options = OpenOptions {
             threads: cap_threads(IO_THREADS),
-            config: &|_| config.clone(),
+            config: &log_config,
             may_reset: true,
             now_ms: now_ms(),
             progress: None,
@@ -60,55 +61,93 @@ impl Directory {
                 )),
                 error => error.into(),
             })?;
-        add_manifests(path, &mut manifests, topology)?;
-        let states = |topic: &Topic| manifests[&topic.coordinator].partitions.clone();
-        let partitions: Vec<_> = topology
-            .topics
-            .iter()
-            .flat_map(|topic| states(topic).into_iter().map(move |state| (topic, state)))
-            .collect();
-        let replicas = parallel_map(&partitions, cap_threads(IO_THREADS), |(topic, state)| {
-            let partition = TopicPartition::new(topic.coordinator.topic(), state.partition);
-            let topic_id = Some(topic.id).filter(|id| id.0 != [0; 16]);
-            let log = root.create(&partition, topic_id, config.clone(), now_ms())?;
-            log.update_high_watermark(log.log_end_offset())?;
-            Ok(Replica::new(log, topic.coordinator, *state, damaged.contains(&partition)))
-        })?;
-        Ok(Self { replicas: replicas.into_iter().collect::<Result<_, Error>>()?, root, manifests })
+        let mut directory = Self { root, manifests, replicas: Vec::new() };
+        directory.add_replicas(topology, &damaged)?;
+        Ok(directory)
     }
 
-    pub(super) fn check_origin(&self, topology: &Topology) -> Result<(), Failure> {
-        check_origin(self.root.path(), &self.manifests, topology)
+    /// Checks that newer metadata describes the same topics, and adds their new partitions.
+    pub(super) fn update(&mut self, topology: &Topology) -> Result<(), Failure> {
+        for topic in &topology.named {
+            let replicas = self.replicas.iter_mut().filter(|replica| replica.topic() == topic.name);
+            replicas.for_each(|replica| replica.confirm(topic.id));
+        }
+        check_origin(self.root.path(), &self.manifests, topology)?;
+        self.add_replicas(topology, &[])
+    }
+
+    /// Opens or creates the log of each partition that has no replica yet.
+    fn add_replicas(&mut self, topology: &Topology, damaged: &[TopicPartition]) -> Result<(), Failure> {
+        extend_manifests(self.root.path(), &mut self.manifests, topology)?;
+        let mut partitions = Vec::new();
+        for topic in topology.all_topics() {
+            let known = self.replicas.iter().filter(|replica| replica.topic() == topic.name).count();
+            let topic_id = Some(topic.id).filter(|id| id.0 != [0; 16]);
+            for state in &self.manifests[&topic.name].partitions[known..] {
+                partitions.push((TopicPartition::new(&topic.name, state.partition), topic_id, *state));
+            }
+        }
+        if partitions.is_empty() {
+            return Ok(());
+        }
+        let replicas = parallel_map(&partitions, cap_threads(IO_THREADS), |(partition, topic_id, state)| {
+            let log = self.root.create(partition, *topic_id, log_config(partition), now_ms())?;
+            log.update_high_watermark(log.log_end_offset())?;
+            Ok(Replica::new(log, *topic_id, *state, damaged.contains(partition)))
+        })?;
+        self.replicas.extend(replicas.into_iter().collect::<Result<Vec<_>, Error>>()?);
+        Ok(())
     }
 
     /// Whether the saved manifest still marks a finished copy as incomplete.
     pub(super) fn has_unsaved_completion(&self) -> bool {
-        let saved = |of: &Replica| self.manifests[&of.coordinator].partitions[of.state.partition as usize];
+        let saved = |of: &Replica| self.manifests[of.topic()].partitions[of.state.partition as usize];
         self.replicas.iter().any(|replica| replica.state.complete && !saved(replica).complete)
     }
 
     /// Flushes the logs, then records their progress.
     pub(super) fn save(&mut self) -> Result<(), Failure> {
-        self.save_after(|replica| replica.log.flush(replica.log.log_end_offset()))?;
-        Ok(self.root.checkpoint()?)
+        self.save_after(|replica| {
+            replica.trim()?;
+            replica.log.flush(replica.log.log_end_offset())
+        })
     }
 
     /// Saves, and leaves the directory as after a clean shutdown.
-    pub(super) fn close(mut self) -> Result<BTreeMap<Coordinator, Manifest>, Failure> {
-        self.save_after(|replica| replica.log.close())?;
-        self.root.close(-1)?;
-        Ok(self.manifests)
+    pub(super) fn close(mut self) -> Result<(), Failure> {
+        self.save_after(|replica| {
+            replica.trim()?;
+            replica.log.close()
+        })?;
+        Ok(self.root.close(-1)?)
     }
 
     fn save_after(&mut self, flush: impl Fn(&Replica) -> Result<(), Error> + Sync) -> Result<(), Failure> {
         parallel_map(&self.replicas, cap_threads(IO_THREADS), flush)?
             .into_iter()
             .collect::<Result<(), _>>()?;
-        self.manifests.iter_mut().try_for_each(|(&of, manifest)| {
-            let replicas = self.replicas.iter().filter(|replica| replica.coordinator == of);
-            manifest.partitions = replicas.map(Replica::saved_state).collect();
-            manifest.write(self.root.path(), of)
-        })
+        // A copy is not complete without its log start offset, which only this checkpoint keeps.
+        self.root.checkpoint()?;
+        for (topic, manifest) in &mut self.manifests {
+            for replica in self.replicas.iter().filter(|replica| replica.topic() == topic) {
+                manifest.partitions[replica.state.partition as usize] = replica.saved_state();
+            }
+        }
+        write_manifests(self.root.path(), &self.manifests)
+    }
+}
+
+/// Only the leader's log start offset deletes records.
+fn log_config(partition: &TopicPartition) -> LogConfig {
+    let default = LogConfig::default();
+    let is_internal = Coordinator::of_topic(&partition.topic).is_some();
+    LogConfig {
+        segment_bytes: if is_internal { default.segment_bytes } else { SEGMENT_BYTES },
+        segment_ms: i64::MAX,
+        retention_ms: -1,
+        retention_bytes: -1,
+        file_delete_delay_ms: 0,
+        ..default
     }
 }
 
@@ -118,55 +157,49 @@ fn damaged_partitions(path: &Path) -> Vec<TopicPartition> {
     damaged.map(|partition| partition.topic_partition.clone()).collect()
 }
 
-/// Returns the manifest of each topic that a directory mirrors.
-pub(super) fn read_manifests(path: &Path) -> Result<BTreeMap<Coordinator, Manifest>, Failure> {
-    let read = |of| Manifest::read(path, of).map(|found| found.map(|manifest| (of, manifest))).transpose();
-    Coordinator::ALL.into_iter().filter_map(read).collect()
-}
-
-fn add_manifests(
-    path: &Path,
-    manifests: &mut BTreeMap<Coordinator, Manifest>,
-    topology: &Topology,
-) -> Result<(), Failure> {
-    for topic in &topology.topics {
-        let Entry::Vacant(entry) = manifests.entry(topic.coordinator) else { continue };
-        let leaders =
-            topology.partitions().zip(&topology.leaders).filter(|((of, _), _)| *of == topic.coordinator);
-        let partitions = leaders.zip(0..).map(|((_, leader), partition)| PartitionState {
-            partition,
-            leader: leader.id,
-            ..PartitionState::default()
-        });
-        let manifest = Manifest {
+/// Saves the topics and partitions that the manifests lack, as incomplete.
+fn extend_manifests(path: &Path, manifests: &mut Manifests, topology: &Topology) -> Result<(), Failure> {
+    let mut has_changed = false;
+    for NamedTopic { name, id, leaders } in topology.all_topics() {
+        let manifest = manifests.entry(name).or_insert_with(|| Manifest {
             version: Manifest::VERSION,
             cluster_id: topology.cluster_id.clone(),
-            topic_id: topic.id.to_string(),
-            partitions: partitions.collect(),
-        };
-        entry.insert(manifest).write(path, topic.coordinator)?;
+            topic_id: id.to_string(),
+            partitions: Vec::new(),
+        });
+        for (leader, partition) in leaders.iter().zip(0..).skip(manifest.partitions.len()) {
+            manifest.partitions.push(PartitionState { partition, leader: leader.id, ..Default::default() });
+            has_changed = true;
+        }
     }
-    Ok(())
+    if has_changed { write_manifests(path, manifests) } else { Ok(()) }
 }
 
-fn check_origin(
-    path: &Path,
-    manifests: &BTreeMap<Coordinator, Manifest>,
-    topology: &Topology,
-) -> Result<(), Failure> {
-    let mirrored =
-        topology.topics.iter().filter_map(|topic| Some((topic, manifests.get(&topic.coordinator)?)));
-    let mut facts = mirrored.flat_map(|(topic, manifest)| {
-        [
-            ("cluster id", manifest.cluster_id.clone(), topology.cluster_id.clone()),
-            ("topic id", manifest.topic_id.clone(), topic.id.to_string()),
-            ("partition count", manifest.partitions.len().to_string(), topic.partitions.to_string()),
-        ]
-    });
-    facts.find(|(_, saved, found)| saved != found).map_or(Ok(()), |(name, saved, found)| {
-        Err(Failure::Input(format!(
-            "{} was mirrored with {name} {saved}, but the cluster has {found}; choose another --out",
+fn check_origin(path: &Path, manifests: &Manifests, topology: &Topology) -> Result<(), Failure> {
+    let refusal = |name: &str, saved: &dyn Display, found: &dyn Display, cause: &str| {
+        Failure::Input(format!(
+            "{} was mirrored with {name} {saved}, but the cluster has {found}{cause}; choose another --out",
             path.display()
-        )))
-    })
+        ))
+    };
+    for topic in topology.all_topics() {
+        let Some(manifest) = manifests.get(&topic.name) else { continue };
+        if manifest.cluster_id != topology.cluster_id {
+            return Err(refusal("cluster id", &manifest.cluster_id, &topology.cluster_id, ""));
+        }
+        // The old records are not replaced, because this may be their only copy.
+        if manifest.topic_id != topic.id.to_string() {
+            let cause = format!(": {} was deleted and created again", topic.name);
+            return Err(refusal("topic id", &manifest.topic_id, &topic.id, &cause));
+        }
+        // More partitions move a coordinator's ids, and its old partitions then hold stale records. For another topic
+        // with a known id, fewer partitions only mean that this broker's metadata lags.
+        let saved = manifest.partitions.len();
+        let found = topic.leaders.len();
+        let is_internal = Coordinator::of_topic(&topic.name).is_some();
+        if is_internal && found != saved || topic.id.0 == [0; 16] && found < saved {
+            return Err(refusal("partition count", &saved, &found, ""));
+        }
+    }
+    Ok(())
 }

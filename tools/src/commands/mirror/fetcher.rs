@@ -2,6 +2,7 @@
 //!
 //! Followers are never read: their high watermarks lag, and each replica is compacted independently.
 
+use std::collections::BTreeMap;
 use std::num::NonZero;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -35,18 +36,21 @@ const FETCH_WAIT: Duration = Duration::from_millis(500);
 const FOLLOW_PAUSE: Duration = Duration::from_millis(50);
 /// The only version that has both divergence detection (KIP-595) and topic names.
 const FETCH_VERSION: i16 = 12;
+/// The first version with topic ids (KIP-516), so that a topic that was created again cannot pass for the old one.
+const TOPIC_ID_FETCH_VERSION: i16 = 13;
 /// The last version that a leader must serve itself, instead of naming a preferred read replica (KIP-392).
 const LEADER_FETCH_VERSION: i16 = 10;
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
+pub(super) const DEFAULT_DELETE_RETENTION_MS: i64 = 86_400_000;
 
 /// The state that the threads of all leaders share.
 pub(super) struct Fetcher<'a> {
     pub(super) client: &'a Client,
     pub(super) follow: bool,
-    /// By coordinator.
-    pub(super) delete_retention_ms: [i64; 2],
+    /// By topic, where it is known.
+    pub(super) delete_retention_ms: BTreeMap<String, i64>,
     /// In bytes per second.
     pub(super) max_rate: Option<NonZero<u64>>,
     /// The time by which the rate limit allows all bytes received so far.
@@ -104,7 +108,9 @@ impl Fetcher<'_> {
         version: i16,
     ) -> Result<(), Failure> {
         let (sent, sent_ms) = (Instant::now(), now_ms());
-        let response = call(broker, replicas, &self.request(replicas, version), version..=version);
+        let prefers_id = version == FETCH_VERSION && replicas[0].topic_id.is_some();
+        let newest = if prefers_id { TOPIC_ID_FETCH_VERSION } else { version };
+        let response = call(broker, replicas, &self.request(replicas, version), version..=newest);
         let response = match response.and_then(|found| ClusterError::check(found.error_code).map(|()| found))
         {
             Ok(response) => response,
@@ -115,6 +121,8 @@ impl Fetcher<'_> {
             self.is_redirected.store(true, Relaxed);
             return Ok(());
         }
+        let has_topic_id = response.responses.first().is_some_and(|topic| !topic.topic_id.is_nil());
+        let delete_retention_ms = self.delete_retention_ms.get(replicas[0].topic()).copied();
         let (mut bytes, mut has_advanced, mut is_at_end) = (0, false, true);
         for replica in &mut *replicas {
             let Some(data) =
@@ -131,9 +139,10 @@ impl Fetcher<'_> {
             let ends_in_gap = is_empty && has_compacted_tail(broker, replica, data)?;
             let context = FetchContext {
                 sent_ms,
-                delete_retention_ms: self.delete_retention_ms[replica.coordinator as usize],
+                delete_retention_ms: delete_retention_ms.unwrap_or(DEFAULT_DELETE_RETENTION_MS),
                 is_empty,
                 ends_in_gap,
+                has_topic_id,
             };
             let before = replica.fetched_bytes;
             replica.apply(data, &context)?;
@@ -164,15 +173,16 @@ impl Fetcher<'_> {
                 .with_last_fetched_epoch(last_epoch.unwrap_or(-1))
                 .with_partition_max_bytes(max_bytes)
         });
+        // Each version sends either the name or the id.
+        let mut topic = FetchTopic::default().with_topic(topic_name(replicas[0].topic()));
+        if let Some(id) = replicas[0].topic_id {
+            topic.topic_id = uuid::Uuid::from_bytes(id.0);
+        }
         FetchRequest::default()
             .with_max_wait_ms(FETCH_WAIT.min(self.client.request_timeout / 2).as_millis() as i32)
             .with_min_bytes(replicas.iter().all(|replica| replica.has_caught_up).into())
             .with_max_bytes(max_bytes)
-            .with_topics(vec![
-                FetchTopic::default()
-                    .with_topic(topic_name(replicas[0].coordinator))
-                    .with_partitions(partitions.collect()),
-            ])
+            .with_topics(vec![topic.with_partitions(partitions.collect())])
     }
 
     fn rate_delay(&self, sent: Instant, bytes: u64) -> Duration {
@@ -190,7 +200,7 @@ fn partitions(response: &FetchResponse) -> impl Iterator<Item = &PartitionData> 
 /// Whether the cleaner has removed every record from the end of the copy to the high watermark.
 ///
 /// An empty response does not prove that, so the leader must also report no newer record (KIP-734). That
-/// check goes by timestamp, so it cannot see records from a leader whose clock lags.
+/// check goes by timestamp, so it cannot see records with older timestamps than earlier ones.
 fn has_compacted_tail(
     broker: &mut Broker<'_>,
     replica: &mut Replica,
@@ -209,7 +219,7 @@ fn has_compacted_tail(
 /// Returns the error code of the smallest Fetch from a coordinator's topic.
 pub(super) fn test_read(broker: &mut Broker<'_>, of: Coordinator) -> Result<i16, ClusterError> {
     let partition = FetchPartition::default().with_partition_max_bytes(1);
-    let topic = FetchTopic::default().with_topic(topic_name(of)).with_partitions(vec![partition]);
+    let topic = FetchTopic::default().with_topic(topic_name(of.topic())).with_partitions(vec![partition]);
     let request = FetchRequest::default().with_max_bytes(1).with_topics(vec![topic]);
     let response = broker.call(&request, FETCH_VERSION..=FETCH_VERSION)?;
     broker.throttle(response.throttle_time_ms);
@@ -236,7 +246,7 @@ fn check_divergence(broker: &mut Broker<'_>, replicas: &mut Vec<&mut Replica>) -
         return Ok(());
     }
     let topic = OffsetForLeaderTopic::default()
-        .with_topic(topic_name(replicas[0].coordinator))
+        .with_topic(topic_name(replicas[0].topic()))
         .with_partitions(partitions);
     let request =
         OffsetForLeaderEpochRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
@@ -288,7 +298,7 @@ fn list_offsets(
             .with_timestamp(timestamp)
     });
     let topic = ListOffsetsTopic::default()
-        .with_name(topic_name(replicas[0].coordinator))
+        .with_name(topic_name(replicas[0].topic()))
         .with_partitions(partitions.collect());
     let request = ListOffsetsRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
     let oldest = if timestamp == MAX_TIMESTAMP { 7 } else { 5 };

@@ -8,9 +8,11 @@ use std::time::Instant;
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::fetch_response::PartitionData;
+use redrive::Error;
 use redrive::batch::BatchFrame;
 use redrive::batch::legacy::LegacyMessage;
 use redrive::log::{AppendError, Log};
+use redrive::log_dir::files::Uuid;
 use redrive::types::Offset;
 
 use crate::cluster::{ClusterError, Leader};
@@ -24,7 +26,8 @@ const RESTARTS_MAX: u32 = 5;
 
 pub(super) struct Replica {
     pub(super) log: Arc<Log>,
-    pub(super) coordinator: Coordinator,
+    /// Set for a topic that users can delete and create again, if the cluster reports it.
+    pub(super) topic_id: Option<Uuid>,
     pub(super) state: PartitionState,
     pub(super) leader_epoch: i32,
     /// The leader epoch in which the copy was last compared with the leader's log.
@@ -39,6 +42,8 @@ pub(super) struct Replica {
     pub(super) invalid: Option<&'static str>,
     /// The time of the first of consecutive errors, and the latest error.
     pub(super) failing: Option<(Instant, String)>,
+    /// Whether it has records that were fetched by the topic's name since the cluster last confirmed the topic id.
+    pub(super) is_unconfirmed: bool,
     pub(super) fetched_bytes: u64,
     restarts: u32,
 }
@@ -51,20 +56,23 @@ pub(super) struct FetchContext {
     pub(super) is_empty: bool,
     /// The leader has confirmed that it has no record from the end of the copy to the high watermark.
     pub(super) ends_in_gap: bool,
+    /// The leader has checked the topic id.
+    pub(super) has_topic_id: bool,
 }
 
 impl Replica {
     pub(super) fn new(
         log: Arc<Log>,
-        coordinator: Coordinator,
+        topic_id: Option<Uuid>,
         state: PartitionState,
         is_damaged: bool,
     ) -> Self {
         let invalid = (is_damaged || log.log_end_offset().0 < state.end_offset)
             .then_some("the local copy has lost records");
+        let is_internal = Coordinator::of_topic(&log.topic_partition().topic).is_some();
         Self {
             log,
-            coordinator,
+            topic_id: topic_id.filter(|_| !is_internal),
             state,
             leader_epoch: -1,
             checked_epoch: None,
@@ -73,9 +81,14 @@ impl Replica {
             is_wanted: true,
             invalid,
             failing: None,
+            is_unconfirmed: false,
             fetched_bytes: 0,
             restarts: 0,
         }
+    }
+
+    pub(super) fn topic(&self) -> &str {
+        &self.log.topic_partition().topic
     }
 
     /// Returns whether the leader is another broker than before.
@@ -127,6 +140,7 @@ impl Replica {
             );
             return Ok(());
         }
+        self.is_unconfirmed |= self.topic_id.is_some() && !context.has_topic_id && !records.is_empty();
         self.append(records)?;
         let reached = if ends_in_gap { data.high_watermark } else { self.log.log_end_offset().0 };
         let latest = (data.high_watermark, context.sent_ms);
@@ -156,6 +170,21 @@ impl Replica {
     /// Marks the copy as having records that the leader lacks.
     pub(super) fn diverge(&mut self) {
         self.invalidate("the leader's log was truncated");
+    }
+
+    /// Takes note of the cluster's current id of the topic, and gives up a copy that may mix two topics.
+    pub(super) fn confirm(&mut self, topic_id: Uuid) {
+        if self.is_unconfirmed && self.topic_id != Some(topic_id) {
+            self.invalidate("the topic was created again during the copy");
+        }
+        self.is_unconfirmed = false;
+    }
+
+    /// Deletes the segments below the log start offset, and the state of idle producers.
+    pub(super) fn trim(&self) -> Result<(), Error> {
+        self.log.remove_expired_producers(now_ms());
+        self.log.delete_old_segments(now_ms())?;
+        self.log.remove_deleted(now_ms()).map(drop)
     }
 
     /// Records a retriable error, or returns a fatal one.
@@ -228,7 +257,8 @@ impl Replica {
 /// Whether an offset from `next` up to the last whole batch has no record.
 fn has_gap(mut records: &[u8], mut next: i64) -> bool {
     while let Ok((batch, rest)) = BatchFrame::parse(records) {
-        next = next.saturating_add(batch.records_count().into());
+        // After `delete_records`, the first batch may begin below the fetch offset.
+        next = next.min(batch.base_offset().0).saturating_add(batch.records_count().into());
         if batch.last_offset().0 >= next {
             return true;
         }

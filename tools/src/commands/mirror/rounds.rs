@@ -1,19 +1,22 @@
 //! The main loop of a mirror.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
+use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{panic, thread};
 
 use parking_lot::Mutex;
 use redrive::transaction_log::partition_for;
 
-use super::directory::{Directory, read_manifests};
-use super::fetcher::{Fetcher, test_read};
+use super::directory::Directory;
+use super::fetcher::{DEFAULT_DELETE_RETENTION_MS, Fetcher, test_read};
+use super::replica::Replica;
 use super::space::{Space, partition_bytes};
-use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Topology};
+use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Leader, Topology};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
+use crate::input::manifest::read_manifests;
 use crate::input::values::parse_size;
 use crate::output::console::{Console, Style};
 use crate::output::text::duration;
@@ -25,7 +28,6 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 const WARNING_DELAY: Duration = Duration::from_secs(2);
 /// The interval between saves, and between metadata requests while nothing fails.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
-const DEFAULT_DELETE_RETENTION_MS: i64 = 86_400_000;
 
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(super) struct CopyFlags {
@@ -45,8 +47,10 @@ pub(super) struct CopyFlags {
 /// What to copy, besides the topics that the directory already mirrors.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Scope<'a> {
-    /// If there are none, a new mirror gets the transaction log.
+    /// If there are neither these nor `topics`, a new mirror gets the transaction log.
     pub(crate) coordinators: &'a [Coordinator],
+    /// Valid topic names.
+    pub(crate) topics: &'a [String],
     /// If there are any, only their partitions are fetched, and the others stay incomplete.
     pub(crate) groups: &'a [String],
     /// Whether to copy each log that the cluster has and the user may read, instead of `coordinators`.
@@ -58,9 +62,9 @@ pub(super) struct Mirror<'a> {
     flags: CopyFlags,
     fetcher: Fetcher<'a>,
     bootstrap: Bootstrap<'a>,
-    topology: Topology,
+    pub(super) topology: Topology,
     /// By address and topic.
-    connections: BTreeMap<(String, Coordinator), Broker<'a>>,
+    connections: BTreeMap<(String, String), Broker<'a>>,
     /// Only a temporary mirror has a limit.
     space: Option<Space>,
 }
@@ -68,26 +72,21 @@ pub(super) struct Mirror<'a> {
 impl<'a> Mirror<'a> {
     pub(super) fn open(
         client: &'a Client,
-        out: &std::path::Path,
+        out: &Path,
         scope: Scope<'_>,
         flags: CopyFlags,
         console: &mut Console,
     ) -> Result<Self, Failure> {
-        let held = read_manifests(out)?;
-        let mut coordinators = Coordinator::ALL.to_vec();
-        coordinators.retain(|of| held.contains_key(of) || scope.coordinators.contains(of));
-        if coordinators.is_empty() {
-            coordinators.push(Coordinator::Transaction);
-        }
+        let (coordinators, named) = wanted_topics(out, scope)?;
         let (bootstrap, topology) = if scope.takes_all_readable {
             discover(client, console)?
         } else {
-            Bootstrap::connect(client, &coordinators)?
+            Bootstrap::connect_with(client, &coordinators, named)?
         };
         let fetcher = Fetcher {
             client,
             follow: flags.follow,
-            delete_retention_ms: [DEFAULT_DELETE_RETENTION_MS; 2],
+            delete_retention_ms: BTreeMap::new(),
             max_rate: flags.max_rate,
             next_fetch: Mutex::new(Instant::now()),
             is_redirected: false.into(),
@@ -119,21 +118,32 @@ impl<'a> Mirror<'a> {
     /// The size of the wanted partitions, if every leader reports it.
     fn bytes_on_leaders(&mut self) -> Option<u64> {
         let mut by_leader = BTreeMap::<_, Vec<_>>::new();
-        let replicas = self.directory.replicas.iter().zip(&self.topology.leaders);
+        let replicas = self.directory.replicas.iter().zip(self.leaders());
         for (replica, leader) in replicas.filter(|(replica, _)| replica.is_wanted) {
             let address = self.topology.brokers.get(&leader.id)?;
             by_leader
-                .entry((address.clone(), replica.coordinator))
+                .entry((address.clone(), replica.topic().to_owned()))
                 .or_default()
                 .push(replica.state.partition);
         }
         let mut total: u64 = 0;
-        for ((address, of), partitions) in by_leader {
-            let connection = self.connections.entry((address.clone(), of));
+        for ((address, topic), partitions) in by_leader {
+            let connection = self.connections.entry((address.clone(), topic.clone()));
             let broker = connection.or_insert_with(|| self.fetcher.client.broker(&address));
-            total = total.saturating_add(partition_bytes(broker, of, &partitions)?);
+            total = total.saturating_add(partition_bytes(broker, &topic, &partitions)?);
         }
         Some(total)
+    }
+
+    /// The leader of each replica, in the same order.
+    fn leaders(&self) -> Vec<Leader> {
+        let topics = self.topology.all_topics();
+        let leader = |replica: &Replica| {
+            let topic = topics.iter().find(|topic| topic.name == replica.topic())?;
+            topic.leaders.get(replica.state.partition as usize).copied()
+        };
+        let offline = Leader { id: -1, epoch: -1 };
+        self.directory.replicas.iter().map(|replica| leader(replica).unwrap_or(offline)).collect()
     }
 
     /// Copies until every partition has caught up or, when following, until the client is cancelled.
@@ -143,6 +153,9 @@ impl<'a> Mirror<'a> {
         loop {
             self.prepare_round(console)?;
             self.round()?;
+            if self.directory.replicas.iter().any(|replica| replica.is_unconfirmed) {
+                self.refresh()?;
+            }
             let (replicas, client) = (&self.directory.replicas, self.fetcher.client);
             let done = replicas.iter().filter(|replica| replica.has_caught_up || !replica.is_wanted).count();
             let is_done = done == replicas.len();
@@ -185,7 +198,7 @@ impl<'a> Mirror<'a> {
     /// Applies leader changes and restarts. Both are saved first, so that a crash cannot hide them.
     fn prepare_round(&mut self, console: &mut Console) -> Result<(), Failure> {
         let mut has_changed = false;
-        for (replica, &leader) in self.directory.replicas.iter_mut().zip(&self.topology.leaders) {
+        for (leader, replica) in self.leaders().into_iter().zip(&mut self.directory.replicas) {
             has_changed |= leader.id >= 0 && replica.set_leader(leader) || replica.invalid.is_some();
         }
         if has_changed {
@@ -204,13 +217,14 @@ impl<'a> Mirror<'a> {
     }
 
     fn round(&mut self) -> Result<(), Failure> {
+        let leaders = self.leaders();
         let Self { directory, fetcher, topology, connections, .. } = self;
         let mut by_leader = BTreeMap::<_, Vec<_>>::new();
-        for (replica, leader) in directory.replicas.iter_mut().zip(&topology.leaders) {
+        for (replica, leader) in directory.replicas.iter_mut().zip(leaders) {
             match topology.brokers.get(&leader.id) {
                 _ if !fetcher.needs(replica) => {}
                 Some(address) => {
-                    by_leader.entry((address.clone(), replica.coordinator)).or_default().push(replica)
+                    by_leader.entry((address.clone(), replica.topic().to_owned())).or_default().push(replica)
                 }
                 None => replica.fail(ClusterError::Retriable(
                     "it has no leader; start one of its replicas".to_owned(),
@@ -250,26 +264,47 @@ impl<'a> Mirror<'a> {
     fn refresh(&mut self) -> Result<(), Failure> {
         match self.bootstrap.topology() {
             Err(ClusterError::Retriable(error)) => tracing::info!(?error, "cannot refresh the metadata"),
-            topology => self.topology = topology?,
+            topology => {
+                self.topology = topology?;
+                self.directory.update(&self.topology)?;
+            }
         }
-        self.directory.check_origin(&self.topology)
+        Ok(())
     }
 
     fn read_retention(&mut self) {
-        for of in self.topology.topics.iter().map(|topic| topic.coordinator) {
-            let assumed = &mut self.fetcher.delete_retention_ms[of as usize];
-            match self
-                .flags
-                .delete_retention_ms
-                .or_else(|| self.bootstrap.topic_config(of, "delete.retention.ms"))
-            {
-                Some(ms) => *assumed = ms,
+        for topic in self.topology.all_topics().into_iter().map(|topic| topic.name) {
+            let configured = || self.bootstrap.topic_config(&topic, "delete.retention.ms");
+            let known = &mut self.fetcher.delete_retention_ms;
+            match self.flags.delete_retention_ms.or_else(configured) {
+                Some(ms) => _ = known.insert(topic, ms),
                 None => {
-                    tracing::info!(topic = of.topic(), assumed = *assumed, "cannot read delete.retention.ms")
+                    let assumed = known.get(&topic).copied().unwrap_or(DEFAULT_DELETE_RETENTION_MS);
+                    tracing::info!(topic, assumed, "cannot read delete.retention.ms");
                 }
             }
         }
     }
+}
+
+/// Returns the coordinators and the other topics that `scope` names or that `out` already has.
+fn wanted_topics(out: &Path, scope: Scope<'_>) -> Result<(Vec<Coordinator>, Vec<String>), Failure> {
+    let mut named = BTreeSet::new();
+    named.extend(read_manifests(out)?.into_keys());
+    named.extend(scope.topics.iter().cloned());
+    let mut coordinators = Coordinator::ALL.to_vec();
+    coordinators.retain(|of| named.remove(of.topic()) || scope.coordinators.contains(of));
+    if coordinators.is_empty() && named.is_empty() {
+        coordinators.push(Coordinator::Transaction);
+    }
+    // `verify` would compare the two, and take each transaction that ended between their fetches for a hanging one.
+    if let Some(topic) = named.first().filter(|_| coordinators.contains(&Coordinator::Transaction)) {
+        return Err(Failure::Usage(format!(
+            "one mirror cannot have both __transaction_state and {topic}, because their copies would be of different \
+             moments; choose another --out for one of them"
+        )));
+    }
+    Ok((coordinators, named.into_iter().collect()))
 }
 
 fn discover<'a>(client: &'a Client, console: &mut Console) -> Result<(Bootstrap<'a>, Topology), Failure> {

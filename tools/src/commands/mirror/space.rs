@@ -9,7 +9,6 @@ use redrive::internals::free_container_memory;
 
 use crate::cluster::{Broker, topic_name};
 use crate::failure::Failure;
-use crate::input::coordinator::Coordinator;
 use crate::output::text::size;
 
 /// The space for a temporary mirror.
@@ -72,16 +71,16 @@ pub(crate) fn unusable(directory: &Path, reason: &str) -> Failure {
 }
 
 /// The total size of some partitions on a broker. `None` unless it reports each, which needs DESCRIBE on the cluster.
-pub(super) fn partition_bytes(broker: &mut Broker<'_>, of: Coordinator, partitions: &[i32]) -> Option<u64> {
+pub(super) fn partition_bytes(broker: &mut Broker<'_>, name: &str, partitions: &[i32]) -> Option<u64> {
     let topic =
-        DescribableLogDirTopic::default().with_topic(topic_name(of)).with_partitions(partitions.to_vec());
+        DescribableLogDirTopic::default().with_topic(topic_name(name)).with_partitions(partitions.to_vec());
     let response =
         broker.call(&DescribeLogDirsRequest::default().with_topics(Some(vec![topic])), 1..=4).ok()?;
     broker.throttle(response.throttle_time_ms);
     let topics = || response.results.iter().flat_map(|directory| &directory.topics);
     let bytes = |index: &i32| {
         let mut replicas =
-            topics().filter(|topic| topic.name == topic_name(of)).flat_map(|topic| &topic.partitions);
+            topics().filter(|topic| topic.name == topic_name(name)).flat_map(|topic| &topic.partitions);
         let current = replicas.find(|replica| replica.partition_index == *index && !replica.is_future_key)?;
         u64::try_from(current.partition_size).ok()
     };

@@ -50,6 +50,7 @@ impl Names {
             }
         }
         Ok(Topology {
+            named: Vec::new(),
             brokers: broker_addresses(&metadata),
             cluster_id: metadata.cluster_id.unwrap_or_default().to_string(),
             topics,

@@ -34,6 +34,7 @@ pub(crate) fn run_with(
     let out = args.out.as_ref().map(|dir| Out::prepare(dir, &args.directories)).transpose()?;
     let logs = broker_log::read(&flags.broker_log)?;
     let scope = Scope {
+        topics: &[],
         coordinators: selected.unwrap_or_default(),
         takes_all_readable: selected.is_none(),
         groups: &[],

@@ -38,7 +38,7 @@ impl Settings {
             console.say(Style::Warning, text);
         };
         let topic = bootstrap
-            .topic_configs(of)
+            .topic_configs(of.topic())
             .map_err(|reason| warn(of.choose("the topic", of.topic()), reason))
             .unwrap_or_default();
         let brokers = topology.broker_configs(client).into_values().collect::<Result<_, _>>();

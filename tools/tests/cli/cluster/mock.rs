@@ -1,5 +1,6 @@
 //! Two mock brokers, with node ids 0 and 1, whose state a test can change at any time.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::TcpListener;
 use std::num::NonZero;
@@ -49,6 +50,8 @@ pub(super) struct State {
     pub(super) lists_empty_topics: bool,
     /// Of `__consumer_offsets`, which is absent if there are none.
     pub(super) offsets: Vec<Partition>,
+    /// The other topics, by name.
+    pub(super) topics: BTreeMap<String, Topic>,
     pub(super) topic_error: i16,
     pub(super) delete_retention_ms: Option<&'static str>,
     /// The size that DescribeLogDirs reports for each partition. Without one, it is denied.
@@ -81,6 +84,12 @@ pub(super) struct State {
     requests: Vec<(i32, ApiKey)>,
 }
 
+#[derive(Default)]
+pub(super) struct Topic {
+    pub(super) id: uuid::Uuid,
+    pub(super) partitions: Vec<Partition>,
+}
+
 pub(super) type Tamper = fn(&mut Vec<u8>);
 
 #[derive(Default)]
@@ -89,7 +98,6 @@ pub(super) struct Partition {
     pub(super) epoch: i32,
     pub(super) start: i64,
     pub(super) end: i64,
-    /// One record each.
     pub(super) batches: Vec<BatchSpec>,
     pub(super) error: i16,
     /// Fetches fail from this offset on.
@@ -158,9 +166,10 @@ impl Partition {
 
     pub(super) fn bytes_from(&self, offset: i64) -> Vec<u8> {
         let range = offset..self.stops_at.or(self.withholds_from).or(self.high_watermark).unwrap_or(self.end);
+        let last_delta = |batch: &BatchSpec| batch.records.last().map_or(0, |record| record.offset_delta);
         self.batches
             .iter()
-            .filter(|batch| range.contains(&batch.base_offset))
+            .filter(|batch| range.contains(&(batch.base_offset + i64::from(last_delta(batch)))))
             .flat_map(BatchSpec::encode)
             .collect()
     }
@@ -221,7 +230,11 @@ fn answer<R: Request>(
 
 impl State {
     fn topic(&self, name: &TopicName) -> &[Partition] {
-        if name.as_str() == "__consumer_offsets" { &self.offsets } else { &self.partitions }
+        match name.as_str() {
+            "__transaction_state" => &self.partitions,
+            "__consumer_offsets" => &self.offsets,
+            name => self.topics.get(name).map_or(&[], |topic| &topic.partitions),
+        }
     }
 
     fn respond(&mut self, id: i32, mut body: Bytes) -> Option<Vec<u8>> {
@@ -298,6 +311,7 @@ impl State {
         let topics = request.topics.iter().flatten().flat_map(|topic| &topic.name).map(|name| {
             MetadataResponseTopic::default()
                 .with_name(Some(name.clone()))
+                .with_topic_id(self.topics.get(name.as_str()).map(|topic| topic.id).unwrap_or_default())
                 .with_error_code(if self.topic(name).is_empty() && !self.lists_empty_topics {
                     3
                 } else {
@@ -390,9 +404,16 @@ impl State {
             return FetchResponse::default().with_throttle_time_ms(10);
         }
         let mut space = request.max_bytes.clamp(200, 1000) as usize;
+        let topic_id = request.topics[0].topic_id;
+        let by_id =
+            self.topics.values().find(|topic| topic.id == topic_id).map(|topic| &topic.partitions[..]);
+        let topic =
+            if version >= 13 { by_id.unwrap_or_default() } else { self.topic(&request.topics[0].topic) };
         let partitions = request.topics[0].partitions.iter().map(|asked| {
-            let partition = &self.topic(&request.topics[0].topic)[asked.partition as usize];
             let mut data = PartitionData::default().with_partition_index(asked.partition);
+            let Some(partition) = topic.get(asked.partition as usize) else {
+                return data.with_error_code(if version >= 13 { 100 } else { 3 });
+            };
             let epoch_end = partition.epoch_end(asked.last_fetched_epoch);
             match partition.error_for(id, asked.current_leader_epoch) {
                 // Kafka checks the ACLs before the leadership.
@@ -412,8 +433,8 @@ impl State {
             data.with_high_watermark(partition.high_watermark.unwrap_or(partition.end))
                 .with_log_start_offset(partition.start)
         });
-        FetchResponse::default()
-            .with_responses(vec![FetchableTopicResponse::default().with_partitions(partitions.collect())])
+        let topic = FetchableTopicResponse::default().with_topic_id(topic_id);
+        FetchResponse::default().with_responses(vec![topic.with_partitions(partitions.collect())])
     }
 
     fn fetch_offsets(&self, broker: i32, request: OffsetFetchRequest) -> OffsetFetchResponse {

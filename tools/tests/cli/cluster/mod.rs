@@ -10,6 +10,7 @@ mod kafka;
 mod live;
 mod login;
 mod mirror;
+mod mirror_topics;
 mod mock;
 mod monitoring;
 mod probe;

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
-use kafka_protocol::messages::{MetadataRequest, MetadataResponse, TopicName};
+use kafka_protocol::messages::{MetadataRequest, MetadataResponse};
 use redrive::internals::ColdCollect;
 use redrive::types::TopicPartition;
 
-use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Leader, broker_addresses};
+use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Leader, broker_addresses, topic_name};
 use crate::failure::Failure;
 use crate::parallel::parallel_map;
 
@@ -127,10 +127,6 @@ pub(super) fn check_data(code: i16) -> Answer<()> {
         return Err(ClusterError::Fatal("the user may not read the topic; add a READ ACL on it".to_owned()));
     }
     ClusterError::check(code)
-}
-
-pub(super) fn topic_name(name: &str) -> TopicName {
-    TopicName(name.to_owned().into())
 }
 
 pub(super) fn retriable(reason: &str) -> ClusterError {

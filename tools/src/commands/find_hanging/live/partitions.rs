@@ -7,8 +7,8 @@ use redrive::internals::ColdCollect;
 use redrive::producer_state::OngoingTransaction;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
-use super::leaders::{Answer, Answers, Led, check_data, retriable, topic_name};
-use crate::cluster::Broker;
+use super::leaders::{Answer, Answers, Led, check_data, retriable};
+use crate::cluster::{Broker, topic_name};
 
 const LATEST: i64 = -1;
 const READ_UNCOMMITTED: i8 = 0;

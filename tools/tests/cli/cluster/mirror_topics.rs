@@ -1,0 +1,278 @@
+//! `mirror --topic` on mock brokers: transactions, and changes to a topic between and during runs.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use kafka_protocol::messages::ApiKey;
+use nix::sys::signal::Signal;
+use redrive_tests::logs::{BatchSpec, RecordSpec, TRANSACTIONAL};
+use serde_json::Value;
+use uuid::Uuid;
+
+use super::mock::{Mock, Partition, Topic};
+use super::session::Session;
+use crate::common::{Run, files, wait_for};
+
+const MIRROR: &str = "mirror @ --topic orders --out copy --format json";
+const MANIFEST: &str = "copy/redrive-mirror-topics.json";
+
+impl Partition {
+    /// Appends one batch. `a=1` is a record and `a` a tombstone. A producer makes the batch transactional.
+    fn write(&mut self, producer: Option<i64>, records: &str) {
+        let record = |(text, delta): (&str, i32)| match text.split_once('=') {
+            Some((key, value)) => RecordSpec::new(delta, key.into(), Some(value.into())),
+            None => RecordSpec::new(delta, text.into(), None),
+        };
+        let records = records.split(' ').zip(0..).map(record).collect();
+        let mut batch = BatchSpec { base_offset: self.end, records, ..BatchSpec::default() };
+        if let Some(producer_id) = producer {
+            batch = BatchSpec { attributes: TRANSACTIONAL, producer_id, producer_epoch: 0, ..batch };
+            batch.base_sequence = 0;
+        }
+        self.end += batch.records.len() as i64;
+        self.batches.push(batch);
+    }
+
+    fn end_transaction(&mut self, producer: i64, commits: bool) {
+        self.batches.push(BatchSpec::marker(self.end, producer, 0, commits, 1));
+        self.end += 1;
+    }
+
+    /// Removes the batches at these offsets, as the cleaner does.
+    fn compact(&mut self, offsets: &[i64]) {
+        self.batches.retain(|batch| !offsets.contains(&batch.base_offset));
+    }
+}
+
+fn topic(id: u128, records: &[&str]) -> Topic {
+    let mut partition = Partition::default();
+    records.iter().for_each(|records| partition.write(None, records));
+    Topic { id: Uuid::from_u128(id), partitions: vec![partition] }
+}
+
+/// A cluster whose topic `orders` has one partition with these batches.
+fn start(records: &[&str]) -> (Mock, Session) {
+    let (mock, session) = Mock::start();
+    mock.state().topics.insert("orders".to_owned(), topic(1, records));
+    (mock, session)
+}
+
+fn change<T>(mock: &Mock, change: impl FnOnce(&mut Vec<Partition>) -> T) -> T {
+    change(&mut mock.state().topics.get_mut("orders").unwrap().partitions)
+}
+
+/// The records of a read, as `a=1 b=2`.
+fn records(run: &Run) -> String {
+    let text = |field: &Value| String::from_utf8(STANDARD.decode(field.as_str()?).unwrap()).ok();
+    let record = |line: &Value| match text(&line["value"]) {
+        Some(value) => format!("{}={value}", text(&line["key"]).unwrap()),
+        None => text(&line["key"]).unwrap(),
+    };
+    run.lines().iter().map(record).collect::<Vec<_>>().join(" ")
+}
+
+fn read(session: &Session, options: &str) -> String {
+    records(&session.run(&format!("read copy {options} --format ndjson")).expect(0))
+}
+
+fn committed(session: &Session) -> String {
+    read(session, "orders-0 --isolation read-committed")
+}
+
+#[test]
+fn aborted_and_open_transactions_stay_hidden_across_runs() {
+    let (mock, session) = start(&["a=1 b=1"]);
+    change(&mock, |partitions| {
+        partitions[0].write(Some(7), "a=aborted");
+        partitions[0].end_transaction(7, false);
+        partitions[0].write(Some(8), "b=open");
+        partitions[0].write(Some(9), "c=1");
+    });
+    assert_eq!(session.run(MIRROR).expect(0).stderr, "");
+    assert_eq!(committed(&session), "a=1 b=1");
+    assert_eq!(read(&session, "orders-0"), "a=1 b=1 a=aborted b=open c=1");
+    assert!(!session.path("copy/__transaction_state-0").exists());
+
+    let tail = change(&mock, |partitions| {
+        partitions[0].end_transaction(8, false);
+        partitions[0].end_transaction(9, true);
+        partitions[0].bytes_from(6).len()
+    });
+    // The topic need not be named again.
+    let json = session.run("mirror @ --out copy --format json").expect(0).json();
+    assert_eq!(json["fetchedBytes"], tail);
+    assert_eq!(json["partitions"][0]["topic"], "orders");
+    assert_eq!(committed(&session), "a=1 b=1 c=1");
+    assert!(session.run("verify copy").expect(0).text().contains("is a mirror"));
+    session.says("find-hanging copy", 3, "copies of different moments");
+}
+
+#[test]
+fn a_tombstone_or_marker_that_expired_between_runs_leaves_no_stale_key() {
+    let (mock, session) = start(&["gone=1", "kept=1"]);
+    change(&mock, |partitions| partitions[0].write(Some(7), "kept=aborted"));
+    session.run(MIRROR).expect(0);
+    // A manifest in version 1, from long ago.
+    let fixture = redrive_tests::corpus::fixtures().join("redrive-mirror-topics-v1.json");
+    fs::copy(fixture, session.path(MANIFEST)).unwrap();
+    assert_eq!(committed(&session), "gone=1 kept=1");
+    change(&mock, |partitions| {
+        partitions[0].write(None, "gone");
+        partitions[0].end_transaction(7, false);
+        partitions[0].write(Some(7), "new=1");
+        partitions[0].end_transaction(7, true);
+        partitions[0].compact(&[0, 2, 3, 4]);
+    });
+    session.says(MIRROR, 0, "orders-0 again: the cleaner may have removed tombstones");
+    assert_eq!(committed(&session), "kept=1 new=1");
+}
+
+#[test]
+fn compaction_soon_after_a_run_costs_only_the_tail() {
+    let (mock, session) = start(&["a=1", "b=1"]);
+    session.run(MIRROR).expect(0);
+    let tail = change(&mock, |partitions| {
+        ["a=2", "a=3", "b"].into_iter().for_each(|record| partitions[0].write(None, record));
+        partitions[0].compact(&[0, 1, 2]);
+        partitions[0].bytes_from(2).len()
+    });
+    let run = session.run(MIRROR).expect(0);
+    assert_eq!(run.stderr, "");
+    assert_eq!(run.json()["fetchedBytes"], tail);
+    assert_eq!(committed(&session), "a=1 b=1 a=3 b");
+}
+
+#[test]
+fn deleted_records_are_hidden_also_inside_a_batch() {
+    let (mock, session) = start(&["a=1 b=1 c=1", "d=1 e=1"]);
+    for (start, expected) in [(1, "b=1 c=1 d=1 e=1"), (4, "e=1"), (5, "")] {
+        change(&mock, |partitions| partitions[0].start = start);
+        assert_eq!(session.run(MIRROR).expect(0).stderr, "");
+        assert_eq!(committed(&session), expected);
+    }
+    change(&mock, |partitions| {
+        partitions[0].write(None, "f=1 g=1");
+        partitions[0].start = 6;
+    });
+    session.says(MIRROR, 0, "starts outside the copy");
+    assert_eq!(committed(&session), "g=1");
+}
+
+#[test]
+fn segments_below_the_log_start_offset_are_deleted_and_old_ones_are_not() {
+    let (mock, session) = start(&["a=1", "b=1"]);
+    session.run(MIRROR).expect(0);
+    let segment = |offset: i64| session.path(&format!("copy/orders-0/{offset:020}.log"));
+    // Rolls the copy's log.
+    fs::write(segment(2), "").unwrap();
+    change(&mock, |partitions| partitions[0].write(None, "c=1"));
+    session.run(MIRROR).expect(0);
+    assert_eq!(committed(&session), "a=1 b=1 c=1");
+    change(&mock, |partitions| partitions[0].start = 2);
+    assert_eq!(session.run(MIRROR).expect(0).stderr, "");
+    assert_eq!(committed(&session), "c=1");
+    assert!(!segment(0).exists());
+}
+
+#[test]
+fn added_partitions_and_topics_are_copied() {
+    let (mock, session) = start(&["a=1"]);
+    let add_partition = |record: &str| {
+        change(&mock, |partitions| {
+            let mut partition = Partition { leader: 1, ..Partition::default() };
+            partition.write(None, record);
+            partitions.push(partition);
+        });
+    };
+    session.run(MIRROR).expect(0);
+    add_partition("b=1");
+    let longest = "t".repeat(249);
+    mock.state().topics.insert(longest.clone(), topic(2, &["t=1"]));
+    session.run(&format!("mirror @ --topic {longest} --out copy")).expect(0);
+    assert_eq!(read(&session, "orders-1"), "b=1");
+    assert_eq!(read(&session, &format!("{longest}-0")), "t=1");
+
+    let mut running = session.spawn("mirror @ --out copy --follow");
+    running.wait_for("caught up");
+    add_partition("c=1");
+    // An election makes the mirror ask for metadata before that is due.
+    change(&mock, |partitions| partitions[0].elect(1));
+    wait_for("the new partition", || session.run("read copy orders-2").text().contains("\"c\": \"1\""));
+    assert!(running.stop(Signal::SIGTERM).expect(0).text().starts_with("mirrored 4 partitions"));
+    assert_eq!(read(&session, &format!("{longest}-0")), "t=1");
+}
+
+#[test]
+fn a_topic_that_was_deleted_or_created_again_leaves_the_copy_unchanged() {
+    let (mock, session) = start(&["a=1"]);
+    session.run(MIRROR).expect(0);
+    let before = files(&session.path("copy"));
+    mock.state().topics.clear();
+    session.says(MIRROR, 3, "the cluster has no topic orders");
+    mock.state().topics.insert("orders".to_owned(), topic(2, &["x=1", "y=1"]));
+    session.says(MIRROR, 3, "orders was deleted and created again; choose another --out");
+    assert_eq!(files(&session.path("copy")), before);
+}
+
+#[test]
+fn a_topic_that_is_created_again_during_a_run_is_never_mixed_with_the_old_one() {
+    for fetches_by_name in [false, true] {
+        let (mock, session) = start(&["a=1"]);
+        mock.state().redirects = fetches_by_name;
+        let mut running = session.spawn("mirror @ --topic orders --out copy --follow");
+        running.wait_for("caught up");
+        mock.wait_for(0, ApiKey::Fetch);
+        mock.state().topics.insert("orders".to_owned(), topic(2, &["x=1", "y=1"]));
+        assert!(running.finish().expect(3).stderr.contains("deleted and created again"));
+        let run = session.run("read copy orders-0 --format ndjson");
+        // By name, the new topic's second record may have been appended before the metadata showed the new id.
+        if !(fetches_by_name && run.stderr.contains("incomplete mirror")) {
+            assert_eq!(records(&run.expect(0)), "a=1");
+        }
+    }
+}
+
+#[test]
+fn an_unfinished_copy_of_a_topic_is_refused() {
+    let (mock, session) = start(&["a=1", "a=2"]);
+    change(&mock, |partitions| partitions[0].stops_at = Some(1));
+    session.says(&format!("{MIRROR} --timeout 0s"), 3, "cannot copy orders-0");
+    for line in ["read copy orders-0", "read copy/orders-0"] {
+        session.says(line, 3, "partition 0 of orders is not fully copied");
+    }
+}
+
+#[test]
+fn invalid_names_and_manifests_are_refused_without_a_change() {
+    let (_mock, session) = start(&["a=1"]);
+    for name in ["../x", "..", "a\x1b[2Jb", "é", "a,", &"t".repeat(250)] {
+        let run = session.run(&format!("mirror @ --out copy --topic {name}")).expect(2);
+        assert!(
+            run.stderr.contains("1 to 249 ASCII letters") && !run.stderr.contains('\x1b'),
+            "{}",
+            run.stderr
+        );
+    }
+    session.says("mirror @ --out copy --topic order", 3, "the cluster has no topic order; check the name");
+    for options in ["--topic orders --coordinator both", "--topic orders,__transaction_state"] {
+        session.says(&format!("mirror @ --out copy {options}"), 2, "one mirror cannot have both");
+    }
+    assert!(!session.path("copy").exists());
+
+    session.run(MIRROR).expect(0);
+    let manifest = session.read(MANIFEST);
+    let edits = BTreeMap::from([
+        ("version 2 is not supported", r#"{"version":2}"#.to_owned()),
+        ("it cannot have the topic ../\\u{1b}", manifest.replace("orders", "../\\u001b")),
+        ("not numbered from 0", manifest.replace("\"partition\":0", "\"partition\":-1")),
+    ]);
+    for (message, text) in edits {
+        fs::write(session.path(MANIFEST), text).unwrap();
+        let before = files(&session.path(""));
+        session.says(MIRROR, 3, message);
+        session.says("read copy orders-0", 3, message);
+        assert_eq!(files(&session.path("")), before);
+    }
+}
