@@ -1,6 +1,6 @@
 //! The keyed hash of transactional ids and other record keys.
 //!
-//! Clients choose the ids, so every hasher has fresh random keys.
+//! Clients choose the ids, so every hasher has random keys, which follow from its [`Seed`].
 //!
 //! Where the ids themselves are compared, a collision only costs time. The hash is then [`Cpu::nh32`] over the id's
 //! 64-byte blocks and its length, followed by a fixed mixing step.
@@ -14,26 +14,45 @@
 //!
 //! A hasher with digests also ends the quick hash with step 2, so that a position in a table adds to their bound.
 
-use std::hash::{BuildHasher, RandomState};
+use std::hash::{BuildHasher, Hasher, RandomState};
 
 use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, padded_block};
 
 /// Number of blocks whose keys are stored. The keys of later blocks are derived on each use.
 const STORED_BLOCKS: usize = if cfg!(miri) { 2 } else { 16 };
 
+/// The source of a hash function's keys. A table's checkpoint stores it, so the quick hash is part of that file's format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Seed(pub(crate) [u64; 2]);
+
+impl Seed {
+    pub(crate) fn random() -> Self {
+        let source = RandomState::new();
+        Self([source.hash_one(0), source.hash_one(1)])
+    }
+
+    /// One key of a block: the SipHash-2-4 of their numbers.
+    fn key(self, block: usize, word: usize) -> u64 {
+        #[expect(deprecated, reason = "unlike DefaultHasher, it has a fixed algorithm and takes a key")]
+        let mut hasher = std::hash::SipHasher::new_with_keys(self.0[0], self.0[1]);
+        hasher.write(&(block as u64).to_be_bytes());
+        hasher.write(&[word as u8]);
+        hasher.finish()
+    }
+}
+
 /// The keys of one hash function.
 #[derive(Debug)]
 struct Keys {
     blocks: Box<[[u64; 8]; STORED_BLOCKS]>,
     last: [u128; 3],
-    source: RandomState,
+    source: Seed,
 }
 
 impl Keys {
-    fn new() -> Self {
-        let source = RandomState::new();
-        let blocks = Box::new(std::array::from_fn(|block| derive(&source, block)));
-        let words = derive(&source, usize::MAX).map(u128::from);
+    fn new(source: Seed) -> Self {
+        let blocks = Box::new(std::array::from_fn(|block| derive(source, block)));
+        let words = derive(source, usize::MAX).map(u128::from);
         Self { blocks, last: std::array::from_fn(|at| words[2 * at] << 64 | words[2 * at + 1]), source }
     }
 
@@ -53,7 +72,7 @@ impl Keys {
         for number in 0..len.div_ceil(BLOCK).max(1) {
             let keys = match self.blocks.get(number) {
                 Some(keys) => keys,
-                None => &derive(&self.source, number),
+                None => &derive(self.source, number),
             };
             let rest = &bytes[number * BLOCK..];
             let block = match rest.first_chunk() {
@@ -118,10 +137,10 @@ pub(crate) fn short_hash(cpu: impl Cpu, keys: &[u64; 8], block: &[u8; BLOCK], le
     (mix(sum.wrapping_add(len as u64)), is_ascii)
 }
 
-/// The keys of a block, from the standard library's keyed hash of their numbers.
+/// The keys of a block.
 #[cold]
-fn derive(source: &RandomState, block: usize) -> [u64; 8] {
-    std::array::from_fn(|word| source.hash_one((block, word)))
+fn derive(source: Seed, block: usize) -> [u64; 8] {
+    std::array::from_fn(|word| source.key(block, word))
 }
 
 /// Hashes ids with its own random keys.
@@ -134,7 +153,17 @@ pub(crate) struct IdHasher {
 
 impl IdHasher {
     pub(crate) fn new(has_digests: bool, cpu: CpuKind) -> Self {
-        Self { position: Keys::new(), digest: has_digests.then(Keys::new), cpu }
+        let random = || Keys::new(Seed::random());
+        Self { position: random(), digest: has_digests.then(random), cpu }
+    }
+
+    /// A hasher without digests. Its hashes are the same for the same seed, on every CPU path.
+    pub(crate) fn with_seed(seed: Seed, cpu: CpuKind) -> Self {
+        Self { position: Keys::new(seed), digest: None, cpu }
+    }
+
+    pub(crate) fn seed(&self) -> Seed {
+        self.position.source
     }
 
     pub(crate) fn has_digests(&self) -> bool {
@@ -231,7 +260,7 @@ mod tests {
             let byte = |at: usize| u64::from(id.get(at).copied().unwrap_or(0));
             let factor = |word: usize| {
                 let value: u64 = (0..8).map(|at| byte(8 * word + at) << (8 * at)).sum();
-                u128::from(value.wrapping_add(source.hash_one((word / 8, word % 8))))
+                u128::from(value.wrapping_add(source.key(word / 8, word % 8)))
             };
             let products =
                 (0..4 * len.div_ceil(64).max(1)).map(|pair| factor(2 * pair) * factor(2 * pair + 1));

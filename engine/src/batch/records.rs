@@ -188,6 +188,31 @@ impl<'a> Records<'a> {
         Self::new(frame, &frame.bytes()[HEADER_LEN..])
     }
 
+    /// The record at the start of `bytes`, which may go on with other records. Without its batch, its offset and timestamp
+    /// are the deltas.
+    #[inline]
+    pub(crate) fn first_of(
+        frame: Option<&BatchFrame<'_>>,
+        bytes: &'a [u8],
+    ) -> Result<Record<'a>, RecordErrorKind> {
+        let deltas = Progress {
+            index: 0,
+            count: 0,
+            base_offset: 0,
+            base_sequence: -1,
+            base_timestamp: 0,
+            append_time: None,
+        };
+        let at = frame.map_or(deltas, |frame| Self::new(frame, bytes).at);
+        // The record is never the last, after which no bytes may follow.
+        Self { bytes, at: Progress { count: i32::MAX, ..at } }.read()
+    }
+
+    /// The bytes of the records that were not read yet.
+    pub(crate) fn rest(&self) -> &'a [u8] {
+        self.bytes
+    }
+
     /// Saves the position.
     pub(crate) fn cursor(&self) -> RecordsCursor {
         RecordsCursor { bytes_left: self.bytes.len(), at: self.at }

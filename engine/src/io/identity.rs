@@ -15,13 +15,27 @@ pub struct FileId(Kind);
 enum Kind {
     /// Device, inode number and birth time. The birth time detects inode reuse.
     Inode((u64, u64, Option<SystemTime>)),
-    /// The weak reference keeps the address from being reused.
-    Memory(Weak<dyn Any + Send + Sync>),
+    /// The weak reference keeps the address from being reused. With it, the [persistent](FileId::persistent) identity of a
+    /// file that starts with all of this one's bytes.
+    Memory(Weak<dyn Any + Send + Sync>, Option<[u64; 2]>),
 }
 
 impl FileId {
     pub(super) fn in_memory<T: Any + Send + Sync>(inode: &Arc<T>) -> Self {
-        Self(Kind::Memory(Arc::<T>::downgrade(inode)))
+        Self::in_overlay(inode, None)
+    }
+
+    /// `base` is the file below an overlay's, if it starts with all of that one's bytes.
+    pub(super) fn in_overlay<T: Any + Send + Sync>(inode: &Arc<T>, base: Option<Self>) -> Self {
+        Self(Kind::Memory(Arc::<T>::downgrade(inode), base.and_then(|base| base.of_content())))
+    }
+
+    /// The [persistent](Self::persistent) identity of the file that holds this one's bytes.
+    pub(crate) fn of_content(&self) -> Option<[u64; 2]> {
+        match self.0 {
+            Kind::Inode(_) => self.persistent(),
+            Kind::Memory(_, base) => base,
+        }
     }
 
     /// The inode number and the birth time in ns, if known. Unlike the device number, they survive a reboot.
@@ -47,7 +61,7 @@ impl PartialEq for FileId {
     fn eq(&self, other: &Self) -> bool {
         match (&self.0, &other.0) {
             (Kind::Inode(one), Kind::Inode(other)) => one == other,
-            (Kind::Memory(one), Kind::Memory(other)) => one.ptr_eq(other),
+            (Kind::Memory(one, _), Kind::Memory(other, _)) => one.ptr_eq(other),
             _ => false,
         }
     }

@@ -582,7 +582,9 @@ impl StorageFile for OverlayFile {
     }
 
     fn id(&self) -> Option<FileId> {
-        Some(FileId::in_memory(&self.inode))
+        let content = self.inode.content.lock();
+        let base = self.base.as_ref().filter(|_| content.len == content.kept);
+        Some(FileId::in_overlay(&self.inode, base.and_then(|base| base.id())))
     }
 
     fn modified_ms(&self) -> io::Result<i64> {

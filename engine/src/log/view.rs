@@ -71,6 +71,11 @@ impl Log {
         }
     }
 
+    /// Whether the log has neither rolled nor replaced or deleted a segment since it gave this view.
+    pub(crate) fn has_segments_of(&self, view: &LogView) -> bool {
+        Arc::ptr_eq(&self.core.view.load(), &view.view)
+    }
+
     /// Reads from one segment, starting at the first batch that ends at or after `start`. Returns at most `bytes_max`
     /// bytes, or the whole first batch if it is larger and `at_least_one` is set.
     ///

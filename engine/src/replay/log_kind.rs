@@ -12,7 +12,7 @@ use crate::types::TopicPartition;
 /// A kind of log, with the settings that only it has.
 pub(super) trait LogKind: Sync {
     /// Fills the map during the scan.
-    type Builder: MapBuilder;
+    type Builder: MapBuilder<Input = ()>;
     /// The map as it is queried.
     type Map;
     /// A loaded or refused partition, as the caller gets it.

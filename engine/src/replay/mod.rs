@@ -14,7 +14,8 @@
 //! *scan* of each partition fills an *index* from ids to record addresses, and a *query* of its [`PartitionMap`] reads the
 //! values back from the log. An *incremental* load scans only what follows a *checkpoint* or an earlier load.
 //!
-//! [`Replay::run_offsets`] scans `__consumer_offsets` in the same way, into an [`OffsetMap`].
+//! [`Replay::run_offsets`] scans `__consumer_offsets` in the same way, into an [`OffsetMap`], and
+//! [`TableSnapshot::load`] a partition of any keyed topic.
 
 mod checkpoint;
 mod compaction;
@@ -37,6 +38,7 @@ mod scan;
 mod scheduler;
 mod settings;
 mod stats;
+mod table;
 #[cfg(test)]
 mod tests;
 mod threads;
@@ -60,6 +62,9 @@ pub use scan::{Cancel, IoChoice, IoUsed};
 pub use settings::Order;
 pub use stats::{
     PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind, UnknownRecord,
+};
+pub use table::{
+    TableCheckpoint, TableCounts, TableRecord, TableRecords, TableSettings, TableSnapshot, TableSummary,
 };
 
 #[doc(hidden)]

@@ -24,7 +24,7 @@ pub(super) struct Published<O> {
 }
 
 /// A partition whose scan has begun.
-struct Started<'a, B> {
+struct Started<'a, B: MapBuilder> {
     scan: PartitionScan<'a, B>,
     log: &'a Arc<LogListing>,
     begun: Instant,
@@ -103,7 +103,7 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
         let _span = tracing::trace_span!("open", partition = job.topic_partition.partition).entered();
         let begun = Instant::now();
         let range = job.take_range(context)?;
-        Ok(Started { scan: PartitionScan::new(range, context)?, log: range.snapshot, begun })
+        Ok(Started { scan: PartitionScan::new(range, &(), context)?, log: range.snapshot, begun })
     }
 
     /// The outcome of a partition whose last chunk is done.
@@ -142,7 +142,7 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
         let totals = Totals::default();
         let context = Context { totals: &totals, threads: 1, ..job.context(self.context) };
         let range = job.take_range(&context)?;
-        scan_partition::<K::Builder, _>(range, &context, |finished| {
+        scan_partition::<K::Builder, _>(range, &(), &context, |finished| {
             self.build_map(&job, range.snapshot, finished, begun)
         })
     }

@@ -19,7 +19,7 @@ use crate::machine::cpu::CpuPath;
 use crate::types::Offset;
 
 /// The default chunk size. Kafka's `transaction.state.log.load.buffer.size` is 5 MiB.
-const CHUNK_BYTES: usize = 1 << 20;
+pub(super) const CHUNK_BYTES: usize = 1 << 20;
 /// The minimum chunk size: a batch header.
 pub(super) const CHUNK_BYTES_MIN: usize = HEADER_LEN;
 

@@ -225,6 +225,11 @@ impl Segment {
         self.log.region(0..self.size()).map_err(|e| self.io("map", e))
     }
 
+    /// Its first `len` bytes, which must have been written. Unlike [`bytes`](Self::bytes), it never flushes a journal.
+    pub(crate) fn first_bytes(&self, len: u64) -> Result<Region, Error> {
+        self.log.region(0..len).map_err(|e| self.io("map", e))
+    }
+
     /// Like [`bytes`](Self::bytes), for a search from `start`. Batches that wait in a journal are not durable, so a
     /// reader neither needs them nor has to sync them.
     pub(super) fn visible_bytes(&self, start: OffsetIndexEntry) -> Result<Region, Error> {

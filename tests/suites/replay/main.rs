@@ -13,4 +13,5 @@ mod offsets;
 mod parallel;
 mod random;
 mod records;
+mod table;
 mod torn_tail;

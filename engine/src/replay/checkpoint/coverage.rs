@@ -8,6 +8,9 @@
 
 use std::ops::{ControlFlow, Range};
 
+use bytes::{Buf, BufMut};
+
+use super::format::count;
 use super::mismatch::Mismatch;
 use crate::error::Error;
 use crate::io::storage::read_full_at;
@@ -45,14 +48,26 @@ pub(crate) struct CoveredSegment {
 impl CoveredSegment {
     /// Identifies a segment that was just replayed. Checks its CRCs again, so that new damage is not recorded as valid.
     pub(crate) fn read(storage: &dyn Storage, info: &SegmentInfo, pace: Pace<'_>) -> Result<Self, Error> {
+        Self::read_after(None, storage, info, pace)
+    }
+
+    /// Like [`read`](Self::read), but skips the bytes of `earlier`, which the segment must start with.
+    pub(crate) fn read_after(
+        earlier: Option<&Self>,
+        storage: &dyn Storage,
+        info: &SegmentInfo,
+        pace: Pace<'_>,
+    ) -> Result<Self, Error> {
+        let earlier = earlier.copied().unwrap_or(Self { leader_epoch: -1, ..Self::default() });
         let SegmentInfo { base_offset, len, ref path, .. } = *info;
         let access = Access::Positioned { buffer_bytes: READ_BYTES as usize };
         let mut reader = SegmentReader::open(storage, path, base_offset, len, access)?;
         let (inode, modified_ms) = stamp(reader.file());
-        let mut covered = Self { base_offset, len, inode, modified_ms, leader_epoch: -1, ..Self::default() };
-        let mut crc = crc32fast::Hasher::new();
-        let mut end = 0;
-        let mut paced = 0;
+        let mut covered = Self { base_offset, len, inode, modified_ms, ..earlier };
+        let mut crc = crc32fast::Hasher::new_with_initial(earlier.crc);
+        let mut end = earlier.len;
+        let mut paced = end;
+        reader.skip_to(end);
         while let Next::Frame(found) = reader.next()?
             && let Frame::Batch(batch) = found.frame
             && batch.verify().is_ok()
@@ -73,9 +88,48 @@ impl CoveredSegment {
         Ok(Self { end_crc, crc: crc.finalize(), ..covered })
     }
 
+    pub(crate) fn encode(&self, body: &mut Vec<u8>) {
+        body.put_i64(self.base_offset.0);
+        body.put_u64(self.len);
+        self.inode.into_iter().for_each(|word| body.put_u64(word));
+        body.put_i64(self.modified_ms);
+        body.put_u64(self.last_batch);
+        body.put_i32(self.leader_epoch);
+        body.put_u32(self.end_crc);
+        body.put_u32(self.crc);
+    }
+
+    pub(crate) fn parse(body: &mut &[u8]) -> Result<Self, Mismatch> {
+        Ok(Self {
+            base_offset: Offset(body.try_get_i64()?),
+            len: count(body)?,
+            inode: [body.try_get_u64()?, body.try_get_u64()?],
+            modified_ms: body.try_get_i64()?,
+            last_batch: count(body)?,
+            leader_epoch: body.try_get_i32()?,
+            end_crc: body.try_get_u32()?,
+            crc: body.try_get_u32()?,
+        })
+    }
+
+    /// Checks that a log starts with the covered bytes. Returns whether all of them were compared.
+    pub(crate) fn check_all(
+        covered: &[Self],
+        storage: &dyn Storage,
+        log: &[SegmentInfo],
+        pace: Pace<'_>,
+    ) -> Result<bool, Mismatch> {
+        let mut is_compared = true;
+        for (number, segment) in covered.iter().enumerate() {
+            let info = log.get(number).ok_or(Mismatch::Segment(segment.base_offset, "is gone"))?;
+            is_compared &= segment.check(storage, info, number + 1 == covered.len(), pace)?;
+        }
+        Ok(is_compared)
+    }
+
     /// Compares with the segment as it is now. Only the last covered segment may have grown. Returns whether the whole
     /// content was compared.
-    pub(super) fn check(
+    fn check(
         &self,
         storage: &dyn Storage,
         info: &SegmentInfo,
@@ -126,7 +180,7 @@ impl CoveredSegment {
 }
 
 fn stamp(file: &dyn StorageFile) -> ([u64; 2], i64) {
-    file.id().and_then(|id| id.persistent()).zip(file.modified_ms().ok()).unwrap_or_default()
+    file.id().and_then(|id| id.of_content()).zip(file.modified_ms().ok()).unwrap_or_default()
 }
 
 fn crc_of(

@@ -12,19 +12,14 @@
 use bytes::{Buf, BufMut};
 
 use super::coverage::CoveredSegment;
+use super::format::{Format, count};
 use super::mismatch::Mismatch;
 use super::table::Layout;
-use crate::machine::crc::crc32c;
 use crate::transaction_log::TransactionState;
 use crate::types::Offset;
 
-const MAGIC: u64 = u64::from_be_bytes(*b"RDRVCKPT");
-const VERSION: u32 = 1;
-pub(super) const PREFIX_LEN: u64 = 20;
-/// Enough for 250,000 segments.
-const BODY_LEN_MAX: u32 = 16 << 20;
-/// A log has at most 2^40 bytes, which also bounds its ids. Counts below this limit can be summed safely.
-const COUNT_MAX: u64 = 1 << 56;
+pub(super) const FORMAT: Format =
+    Format { magic: *b"RDRVCKPT", version: 1, other_magic: "it does not start with RDRVCKPT" };
 
 /// Whether a coordinator has nothing left to do for an id in this state.
 pub(crate) fn is_final(state: TransactionState) -> bool {
@@ -67,29 +62,8 @@ impl Header {
             body.put_u64(len);
             body.put_u32(crc);
         }
-        for segment in &self.segments {
-            body.put_i64(segment.base_offset.0);
-            body.put_u64(segment.len);
-            segment.inode.into_iter().for_each(|word| body.put_u64(word));
-            body.put_i64(segment.modified_ms);
-            body.put_u64(segment.last_batch);
-            body.put_i32(segment.leader_epoch);
-            body.put_u32(segment.end_crc);
-            body.put_u32(segment.crc);
-        }
-        let mut out = MAGIC.to_be_bytes().to_vec();
-        [VERSION, body.len() as u32, crc32c(&body)].into_iter().for_each(|word| out.put_u32(word));
-        [out, body].concat()
-    }
-
-    /// Returns the length and CRC of the body.
-    pub(super) fn parse_prefix(mut prefix: &[u8]) -> Result<(u64, u32), Mismatch> {
-        match (prefix.try_get_u64()?, prefix.try_get_u32()?, prefix.try_get_u32()?) {
-            (MAGIC, VERSION, len @ ..=BODY_LEN_MAX) => Ok((len.into(), prefix.try_get_u32()?)),
-            (MAGIC, VERSION, _) => Err(Mismatch::Corrupt("the header exceeds 16 MiB")),
-            (MAGIC, version, _) => Err(Mismatch::Version(version)),
-            _ => Err(Mismatch::Corrupt("it does not start with RDRVCKPT")),
-        }
+        self.segments.iter().for_each(|segment| segment.encode(&mut body));
+        FORMAT.with_prefix(&body)
     }
 
     pub(super) fn parse(mut body: &[u8]) -> Result<Self, Mismatch> {
@@ -115,16 +89,7 @@ impl Header {
             *section = (count(body)?, body.try_get_u32()?);
         }
         while !body.is_empty() {
-            header.segments.push(CoveredSegment {
-                base_offset: Offset(body.try_get_i64()?),
-                len: count(body)?,
-                inode: [body.try_get_u64()?, body.try_get_u64()?],
-                modified_ms: body.try_get_i64()?,
-                last_batch: count(body)?,
-                leader_epoch: body.try_get_i32()?,
-                end_crc: body.try_get_u32()?,
-                crc: body.try_get_u32()?,
-            });
+            header.segments.push(CoveredSegment::parse(body)?);
         }
         let last = header.segments.last();
         let end = header.end_offset;
@@ -133,10 +98,4 @@ impl Header {
             && last.is_none_or(|last| last.base_offset == end || last.base_offset < end && last.len > 0);
         if is_valid { Ok(header) } else { Err(Mismatch::Corrupt("the header is inconsistent")) }
     }
-}
-
-fn count(body: &mut &[u8]) -> Result<u64, Mismatch> {
-    Some(body.try_get_u64()?)
-        .filter(|count| *count < COUNT_MAX)
-        .ok_or(Mismatch::Corrupt("a count is too large"))
 }

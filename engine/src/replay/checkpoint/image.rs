@@ -4,25 +4,21 @@
 //! stored record   offset i64 │ size in the log u32 │ id length u32 │ value length u32 │ id │ value
 //! ```
 
-use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::OnceLock;
 
 use bytes::{Buf, BufMut};
 
-use super::coverage::Pace;
-use super::header::{Header, PREFIX_LEN};
+use super::coverage::{CoveredSegment, Pace};
+use super::format::{HeaderBytes, TRUNCATED, checked, read};
+use super::header::{FORMAT, Header};
 use super::mismatch::Mismatch;
 use super::table::{BLOCK_LEN, Block, Location};
 use crate::error::Error;
-use crate::io::storage::read_full_at;
 use crate::io::{Region, Storage, StorageFile};
 use crate::log::LogListing;
-use crate::machine::crc::crc32c;
 use crate::transaction_log::TransactionState;
 use crate::types::Offset;
-
-const TRUNCATED: Mismatch = Mismatch::Corrupt("it has the wrong length");
 
 /// A copy of a record in a non-final state. It saves a new coordinator a random read of the log.
 #[derive(Clone, Copy, Debug)]
@@ -80,13 +76,8 @@ pub(crate) struct Image {
 
 impl Image {
     pub(crate) fn open(storage: &dyn Storage, path: &Path, may_map: bool) -> Result<Self, Mismatch> {
-        let file = match storage.open(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Err(Mismatch::Absent),
-            file => file?,
-        };
-        let (len, crc) = Header::parse_prefix(&read(&*file, 0, PREFIX_LEN)?)?;
-        let header = Header::parse(checked(&read(&*file, PREFIX_LEN, len)?, crc)?)?;
-        let sections_at = PREFIX_LEN + len;
+        let HeaderBytes { file, body, end: sections_at } = FORMAT.open(storage, path)?;
+        let header = Header::parse(&body)?;
         let sections: u64 = header.sections.iter().map(|(len, _)| len).sum();
         let table_at = (sections_at + sections).next_multiple_of(BLOCK_LEN as u64);
         let mapping = if may_map { OnceLock::new() } else { OnceLock::from(None) };
@@ -110,12 +101,7 @@ impl Image {
         if log_start_offset != log.log_start_offset() {
             return Err(Mismatch::LogStart(log_start_offset, log.log_start_offset()));
         }
-        let mut is_compared = true;
-        for (number, covered) in segments.iter().enumerate() {
-            let info = log.segments.get(number).ok_or(Mismatch::Segment(covered.base_offset, "is gone"))?;
-            is_compared &= covered.check(storage, info, number + 1 == segments.len(), pace)?;
-        }
-        Ok(is_compared)
+        CoveredSegment::check_all(segments, storage, &log.segments, pace)
     }
 
     /// The records that may be the newest of a canonical id.
@@ -163,15 +149,4 @@ impl Image {
         };
         block.ok_or(TRUNCATED)
     }
-}
-
-fn read(file: &dyn StorageFile, position: u64, len: u64) -> Result<Vec<u8>, Mismatch> {
-    let mut bytes = Vec::new();
-    bytes.try_reserve_exact(len as usize).map_err(std::io::Error::from)?;
-    bytes.resize(len as usize, 0);
-    if read_full_at(file, position, &mut bytes)? == bytes.len() { Ok(bytes) } else { Err(TRUNCATED) }
-}
-
-fn checked(bytes: &[u8], crc: u32) -> Result<&[u8], Mismatch> {
-    if crc32c(bytes) == crc { Ok(bytes) } else { Err(Mismatch::Corrupt("a checksum is wrong")) }
 }

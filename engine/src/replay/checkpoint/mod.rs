@@ -9,6 +9,7 @@
 
 mod checkpoints;
 mod coverage;
+mod format;
 mod header;
 mod image;
 mod mismatch;
@@ -17,6 +18,7 @@ mod writer;
 
 pub use checkpoints::{CheckpointStatus, Checkpoints};
 pub(crate) use coverage::{CoveredSegment, Pace};
+pub(crate) use format::{Format, HeaderBytes, TRUNCATED, checked, count};
 pub(crate) use header::is_final;
 pub(crate) use image::{Image, StoredRecord, StoredRecords};
 pub(crate) use mismatch::Mismatch;

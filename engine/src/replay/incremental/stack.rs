@@ -162,7 +162,7 @@ impl Stack {
             totals: &Totals::default(),
         };
         let range = LogRange { snapshot: &records.snapshot, addresses: &records.addresses, start: &start };
-        let finished = scan_partition::<IndexBuilder, _>(range, &context, Ok)?;
+        let finished = scan_partition::<IndexBuilder, _>(range, &(), &context, Ok)?;
         Ok(Layer::new(finished, start.clone(), Arc::clone(&self.top.hasher), records.clone()))
     }
 

@@ -12,6 +12,8 @@ use crate::machine::prefetch::prefetch_at;
 
 /// The low bits of a note: the length of the id plus one, so that a note is never 0.
 const LEN_BITS: u32 = 20;
+/// The longest id that an arena can hold.
+pub(crate) const ID_BYTES_MAX: usize = (1 << LEN_BITS) - 2;
 
 /// The first size: 256 KiB.
 const FIRST_LINES: usize = if cfg!(test) { 1 << 8 } else { 1 << 12 };
@@ -52,20 +54,20 @@ impl Arena {
     }
 
     /// Bytes of address space.
-    pub(super) fn reserved(&self) -> usize {
+    pub(crate) fn reserved(&self) -> usize {
         self.lines.bytes()
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.is_full.load(Ordering::Relaxed)
     }
 
     /// Doubles the address space. Entries and extents stay valid.
-    pub(super) fn grow(&mut self) -> io::Result<()> {
+    pub(crate) fn grow(&mut self) -> io::Result<()> {
         self.lines.grow(FIRST_LINES.max(2 * self.lines.len())).map(|()| *self.is_full.get_mut() = false)
     }
 
-    pub(super) fn writer<'a>(&'a self, extent: &'a mut Extent) -> Writer<'a> {
+    pub(crate) fn writer<'a>(&'a self, extent: &'a mut Extent) -> Writer<'a> {
         Writer { words: self.lines.flat(), arena: self, extent }
     }
 
@@ -80,7 +82,7 @@ impl Arena {
 }
 
 /// One thread's access to an arena.
-pub(super) struct Writer<'a> {
+pub(crate) struct Writer<'a> {
     words: &'a [AtomicU64],
     arena: &'a Arena,
     extent: &'a mut Extent,
@@ -91,7 +93,7 @@ impl<'a> Writer<'a> {
     /// must grow.
     #[inline(always)]
     #[expect(clippy::host_endian_bytes, reason = "bytes that are stored as words")]
-    pub(super) fn add(&mut self, id: &[u8], len: usize) -> Option<u64> {
+    pub(crate) fn add(&mut self, id: &[u8], len: usize) -> Option<u64> {
         // Ids are written and compared in whole blocks, which may extend past the entry but not past the extent.
         let count = len.div_ceil(8);
         if self.extent.next + count + WORDS > self.extent.end {
@@ -114,20 +116,20 @@ impl<'a> Writer<'a> {
 
     /// The words from the entry of a note on: at least eight.
     #[inline(always)]
-    pub(super) fn entry(&self, note: u64) -> &'a [AtomicU64] {
+    pub(crate) fn entry(&self, note: u64) -> &'a [AtomicU64] {
         &self.words[(note >> LEN_BITS) as usize..]
     }
 }
 
 /// Whether an entry's id is the first `len` bytes of `id`, which has whole blocks.
 #[inline(always)]
-pub(super) fn has_id(cpu: impl Cpu, note: u64, entry: &[AtomicU64], id: &[u8], len: usize) -> bool {
+pub(crate) fn has_id(cpu: impl Cpu, note: u64, entry: &[AtomicU64], id: &[u8], len: usize) -> bool {
     let mut blocks = entry.as_chunks().0.iter().zip(id.as_chunks().0).zip((0..len).step_by(BLOCK));
     has_len(note, len)
         && blocks.all(|((stored, id), at)| cpu.is_like(&cpu.load_shared(stored), id, prefix_mask(len - at)))
 }
 
 #[inline(always)]
-pub(super) fn has_len(note: u64, len: usize) -> bool {
+pub(crate) fn has_len(note: u64, len: usize) -> bool {
     note % (1 << LEN_BITS) == len as u64 + 1
 }

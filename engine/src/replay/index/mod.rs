@@ -24,13 +24,16 @@ mod entry;
 mod identity;
 mod index;
 mod side;
+mod stored;
 mod table;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use arena::{Arena, Extent};
+pub(crate) use arena::{Arena, Extent, ID_BYTES_MAX, Writer, has_id};
 pub(crate) use candidate::{Candidate, CandidateList};
 pub(crate) use entry::{Mark, Newest, sort_by_address};
 pub(crate) use identity::{BatchHead, Keys};
 pub(crate) use index::{ApplyContext, Form, Index};
 pub(crate) use side::{Side, SideRecord};
+pub(crate) use stored::StoredTable;
+pub(crate) use table::{Found, Probe, Shape, Table, Words};

@@ -68,7 +68,7 @@ pub(crate) struct Shape {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Found {
     /// Index of the slot among all words.
-    pub(super) at: usize,
+    pub(crate) at: usize,
     word: u64,
 }
 
@@ -85,6 +85,26 @@ impl Found {
         // The displacement and tag of a slot never change.
         let word = content << CONTENT_SHIFT | self.word & PROBE_MASK;
         words.raise(self.at / WORDS, self.at % WORDS, word) >> CONTENT_SHIFT
+    }
+
+    /// Replaces the slot's current content if `is_older` says so, and returns what was replaced.
+    #[inline(always)]
+    pub(crate) fn replace_if(
+        self,
+        words: &mut impl Words,
+        content: u64,
+        is_older: impl Fn(u64) -> bool,
+    ) -> Option<u64> {
+        let new = content << CONTENT_SHIFT | self.word & PROBE_MASK;
+        loop {
+            let old = words.word(self.at / WORDS, self.at % WORDS);
+            if !is_older(old >> CONTENT_SHIFT) {
+                return None;
+            }
+            if words.replace(self.at / WORDS, self.at % WORDS, old, new) {
+                return Some(old >> CONTENT_SHIFT);
+            }
+        }
     }
 }
 
@@ -110,8 +130,8 @@ pub(crate) enum GrowError {
     Exhausted(u32),
 }
 
-/// Exclusive or shared access to the lines of a table.
-pub(crate) trait Words {
+/// Read access to the lines of a table.
+pub(crate) trait ReadWords {
     /// Whether other threads may be writing.
     const IS_SHARED: bool;
 
@@ -120,12 +140,21 @@ pub(crate) trait Words {
 
     /// Loads a word.
     fn word(&mut self, line: usize, word: usize) -> u64;
+}
 
+/// Exclusive or shared access to the lines of a table.
+pub(crate) trait Words: ReadWords {
     /// Prefetches a line.
     fn prefetch(&self, line: usize);
 
+    /// Writes a word that was read as `old`; false if it has changed since.
+    fn replace(&mut self, line: usize, word: usize, old: u64, new: u64) -> bool;
+
     /// Writes an empty word; false if it is no longer empty.
-    fn claim(&mut self, line: usize, word: usize, value: u64) -> bool;
+    #[inline(always)]
+    fn claim(&mut self, line: usize, word: usize, value: u64) -> bool {
+        self.replace(line, word, 0, value)
+    }
 
     /// Raises a word to at least `value` and returns the previous value.
     fn raise(&mut self, line: usize, word: usize, value: u64) -> u64;
@@ -149,7 +178,7 @@ pub(crate) struct Shared<'t> {
     entries: &'t AtomicUsize,
 }
 
-impl Words for Exclusive<'_> {
+impl ReadWords for Exclusive<'_> {
     const IS_SHARED: bool = false;
 
     #[inline(always)]
@@ -161,15 +190,17 @@ impl Words for Exclusive<'_> {
     fn word(&mut self, line: usize, word: usize) -> u64 {
         self.lines[line].words()[word]
     }
+}
 
+impl Words for Exclusive<'_> {
     #[inline(always)]
     fn prefetch(&self, line: usize) {
         prefetch_at(self.lines, line);
     }
 
     #[inline(always)]
-    fn claim(&mut self, line: usize, word: usize, value: u64) -> bool {
-        self.lines[line].words()[word] = value;
+    fn replace(&mut self, line: usize, word: usize, _old: u64, new: u64) -> bool {
+        self.lines[line].words()[word] = new;
         true
     }
 
@@ -192,7 +223,7 @@ impl Words for Exclusive<'_> {
     }
 }
 
-impl Words for Shared<'_> {
+impl ReadWords for Shared<'_> {
     const IS_SHARED: bool = true;
 
     #[inline(always)]
@@ -205,15 +236,17 @@ impl Words for Shared<'_> {
     fn word(&mut self, line: usize, word: usize) -> u64 {
         self.lines[line].0[word].load(Ordering::Acquire)
     }
+}
 
+impl Words for Shared<'_> {
     #[inline(always)]
     fn prefetch(&self, line: usize) {
         prefetch_for_write(self.lines, line);
     }
 
     #[inline(always)]
-    fn claim(&mut self, line: usize, word: usize, value: u64) -> bool {
-        self.lines[line].0[word].compare_exchange(0, value, Ordering::AcqRel, Ordering::Acquire).is_ok()
+    fn replace(&mut self, line: usize, word: usize, old: u64, new: u64) -> bool {
+        self.lines[line].0[word].compare_exchange(old, new, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
     #[inline(always)]
@@ -233,6 +266,24 @@ impl Words for Shared<'_> {
 }
 
 impl Shape {
+    /// The inverse of [`to_bytes`](Self::to_bytes); `None` if no table has this shape.
+    pub(super) fn from_bytes([bits, first_bits]: [u8; 2]) -> Option<Self> {
+        let bits = u32::from(bits);
+        let first_bits = u32::from(first_bits);
+        let range = BITS_MIN..=BITS_MAX;
+        let is_valid = range.contains(&bits) && range.contains(&first_bits) && bits <= first_bits + TAG_BITS;
+        is_valid.then_some(Self { bits, first_bits })
+    }
+
+    /// Log2 of the number of lines, and of the initial number.
+    pub(crate) fn to_bytes(self) -> [u8; 2] {
+        [self.bits as u8, self.first_bits as u8]
+    }
+
+    pub(super) fn lines(self) -> usize {
+        1 << self.bits
+    }
+
     /// The entries at the maximum load factor.
     #[inline(always)]
     pub(crate) fn capacity(self) -> usize {
@@ -252,7 +303,7 @@ impl Shape {
 
     /// Searches from the key's home to the first empty slot. `is_key` decides on each slot whose tag matches.
     #[inline(always)]
-    pub(crate) fn probe<W: Words>(
+    pub(crate) fn probe<W: ReadWords>(
         self,
         cpu: impl Cpu,
         words: &mut W,
@@ -370,6 +421,12 @@ impl Table {
             Probe::Found(found) => Some(found),
             Probe::Vacant(_) | Probe::Full => None,
         }
+    }
+
+    /// The contents of all entries, in no order.
+    pub(crate) fn contents(&self) -> impl Iterator<Item = u64> {
+        let contents = self.lines.flat().iter().map(|word| word.load(Ordering::Acquire) >> CONTENT_SHIFT);
+        contents.filter(|content| *content != 0)
     }
 
     /// Calls `visit` with the slots of each line.

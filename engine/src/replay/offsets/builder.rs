@@ -107,13 +107,14 @@ impl OffsetsBuilder {
 impl MapBuilder for OffsetsBuilder {
     type Candidates = OffsetCandidates;
     type Built = Built;
+    type Input = ();
 
     /// Mapping a segment again for each of its chunks would make the threads wait for each other.
     fn keeps_mappings(log: &LogListing, context: &Context<'_>) -> bool {
         context.threads > 1 && context.can_keep_mappings(log)
     }
 
-    fn new(partition: &PartitionContext<'_>) -> Result<Self, Error> {
+    fn new(partition: &PartitionContext<'_>, (): &()) -> Result<Self, Error> {
         let PartitionContext { snapshot, context, charge, .. } = partition;
         let chunks = usize::try_from(snapshot.bytes() / context.chunk_bytes as u64).unwrap_or(usize::MAX);
         let count = match context.threads.min(chunks) {

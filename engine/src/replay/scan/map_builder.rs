@@ -23,6 +23,8 @@ pub(crate) struct Scanned<'a> {
 pub(crate) trait MapBuilder: Debug + Send + Sync + Sized {
     type Candidates: Candidates;
     type Built;
+    /// What it must know about the partition besides its bytes.
+    type Input: Debug + Sync;
 
     /// Whether the map refers to the log, so that its segments must stay mapped.
     fn keeps_mappings(_log: &LogListing, _context: &Context<'_>) -> bool {
@@ -30,7 +32,7 @@ pub(crate) trait MapBuilder: Debug + Send + Sync + Sized {
     }
 
     /// An empty map. It replaces any earlier one in the memory budget.
-    fn new(partition: &PartitionContext<'_>) -> Result<Self, Error>;
+    fn new(partition: &PartitionContext<'_>, input: &Self::Input) -> Result<Self, Error>;
 
     /// Applies candidates, and updates the partition's memory use and key count.
     fn apply(

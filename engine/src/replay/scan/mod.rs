@@ -35,7 +35,7 @@ pub use io_mode::{IoChoice, IoUsed};
 pub(super) use map_builder::{MapBuilder, Scanned};
 pub(super) use mappings::Mappings;
 pub(super) use partition_context::{LogRange, PartitionContext};
-pub(super) use partition_scan::{Finished, PartitionScan, scan_partition};
+pub(super) use partition_scan::{Finished, PartitionScan, scan_partition, scan_partition_in_parallel};
 pub use progress::Cancel;
 pub(super) use progress::Totals;
 pub(super) use scan::{

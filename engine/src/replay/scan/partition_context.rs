@@ -1,7 +1,7 @@
 //! The input and the counters of one partition's scan.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
@@ -11,6 +11,9 @@ use super::mappings::Mappings;
 use super::start::Start;
 use crate::log::{Addresses, LogListing};
 use crate::types::Offset;
+
+/// Maximum ratio of the estimated to the current number of keys.
+const GROWTH_MAX: usize = 8;
 
 /// The part of a log that is to be scanned: from `start` to the listed end.
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +54,30 @@ impl<'a> PartitionContext<'a> {
             walked: AtomicU64::new(0),
             key_counts: Mutex::default(),
         }
+    }
+
+    /// Estimates the final number of keys from their growth so far.
+    pub(crate) fn expected_keys(&self, keys: usize) -> usize {
+        let walked = self.walked.load(Ordering::Relaxed);
+        // With several records per key, doubling costs little next to the scan, and a guess is usually too high.
+        if walked / 512 > keys as u64 {
+            return 0;
+        }
+        let half = self.key_counts.lock().iter().rfind(|(at, _)| *at <= walked / 2).copied();
+        let Some((half_at, half_keys)) = half.filter(|(at, _)| *at > 0) else { return 0 };
+        // If keys repeat, the second half added fewer than the first. Extrapolate that decline.
+        let first = half_keys as f64;
+        let second = keys.saturating_sub(half_keys) as f64;
+        let decline = (second / first.max(1.0)).min(1.0);
+        let periods = self.start.remaining(self.snapshot).saturating_sub(walked) as f64
+            / (walked - half_at).max(1) as f64;
+        let more = if decline < 0.99 {
+            second * decline * (1.0 - decline.powf(periods)) / (1.0 - decline)
+        } else {
+            second * periods
+        };
+        // The start of a log may be atypical, so the estimate is capped.
+        keys.saturating_add(more as usize).min(keys.saturating_mul(GROWTH_MAX))
     }
 
     /// The address at which the scan starts.

@@ -7,6 +7,7 @@
 //!
 //! The parallel scan stops at the first problem in log order. [`SlowPath`] continues from there and handles it.
 
+use std::sync::Barrier;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -25,6 +26,7 @@ use super::slow_path::SlowPath;
 use super::source::{Source, Worker};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::replay::stats::{PartitionStats, Phases, SkippedRange};
+use crate::replay::threads::with_pool;
 use crate::types::Offset;
 
 /// Scans a partition on this thread, and returns what `publish` makes of the result.
@@ -35,19 +37,47 @@ use crate::types::Offset;
 /// The reason for refusing the partition, or the error of `publish`.
 pub(crate) fn scan_partition<B: MapBuilder, T>(
     range: LogRange<'_>,
+    input: &B::Input,
     context: &Context<'_>,
     publish: impl FnOnce(Finished<B::Built>) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let scan = PartitionScan::<B>::new(range, context)?;
+    let scan = PartitionScan::<B>::new(range, input, context)?;
     let is_last = scan.work(&mut Worker::new(context));
     debug_assert!(is_last, "no other thread has a chunk");
     scan.finish(publish)
 }
 
+/// Like [`scan_partition`], on the context's threads. They end before this returns.
+pub(crate) fn scan_partition_in_parallel<B: MapBuilder<Built: Send>>(
+    range: LogRange<'_>,
+    input: &B::Input,
+    context: &Context<'_>,
+) -> Result<Finished<B::Built>, Error> {
+    if context.threads == 1 {
+        return scan_partition::<B, _>(range, input, context, Ok);
+    }
+    let mut finished = None;
+    with_pool(context.threads, &mut |pool| {
+        pool.install(|| {
+            let scan = PartitionScan::<B>::new(range, input, context)?;
+            // A thread that helps with a table must not start its own loop from there, so all start theirs first.
+            let all_running = Barrier::new(context.threads);
+            rayon::broadcast(|_| {
+                all_running.wait();
+                scan.work(&mut Worker::new(context));
+            });
+            finished = Some(scan.finish(Ok)?);
+            Ok(())
+        })
+    })?;
+    finished.ok_or(Error::Cancelled)
+}
+
 /// A partition while it is loaded.
 #[derive(Debug)]
-pub(crate) struct PartitionScan<'a, B> {
+pub(crate) struct PartitionScan<'a, B: MapBuilder> {
     partition: PartitionContext<'a>,
+    input: &'a B::Input,
     /// Taken out at the end.
     builder: RwLock<Option<B>>,
     log_start: Offset,
@@ -68,13 +98,18 @@ pub(crate) struct Finished<T> {
 }
 
 impl<'a, B: MapBuilder> PartitionScan<'a, B> {
-    pub(crate) fn new(range: LogRange<'a>, context: &'a Context<'a>) -> Result<Self, Error> {
+    pub(crate) fn new(
+        range: LogRange<'a>,
+        input: &'a B::Input,
+        context: &'a Context<'a>,
+    ) -> Result<Self, Error> {
         let begun = Instant::now();
         let partition = PartitionContext::new(range, context, B::keeps_mappings(range.snapshot, context));
-        let builder = RwLock::new(Some(B::new(&partition)?));
+        let builder = RwLock::new(Some(B::new(&partition, input)?));
         let chunks = Chunks::new(range, context);
         Ok(Self {
             partition,
+            input,
             builder,
             log_start: range.snapshot.log_start_offset(),
             workers: AtomicUsize::new(0),
@@ -339,7 +374,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
     /// Repeats the whole scan on the slow path.
     fn rescan(&self, log_start: Offset) -> Result<SlowPath<'_, B>, Error> {
         let PartitionContext { snapshot, context, start, .. } = self.partition;
-        let builder = B::new(&self.partition)?;
+        let builder = B::new(&self.partition, self.input)?;
         context.totals.take_back(self.partition.walked.swap(0, Ordering::Relaxed));
         let mut slow_path = self.slow_path(builder, log_start);
         for number in 0..snapshot.segments.len() {

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use super::error::ScanError;
-use crate::batch::{Batch, BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record};
+use crate::batch::{Batch, BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, all_spans};
 use crate::error::Reason;
 use crate::hash::IdHasher;
 use crate::log::{Addresses, LogListing, SegmentInfo};
@@ -35,6 +35,11 @@ pub(crate) struct SegmentContext<'a> {
 }
 
 impl<'a> SegmentContext<'a> {
+    /// The highest offset that the segment can hold.
+    pub(crate) fn last_offset(&self) -> Offset {
+        Offset(self.base_offset.0.saturating_add(i64::from(i32::MAX)))
+    }
+
     pub(crate) fn new(
         snapshot: &'a LogListing,
         addresses: &Addresses,
@@ -89,6 +94,18 @@ pub(crate) struct OffsetTracker {
 impl OffsetTracker {
     pub(crate) fn from(expected: Offset) -> Self {
         Self { first: None, expected, expected_before: Offset(0), end: None }
+    }
+
+    /// Takes in a batch that a fast path has accepted, and counts it and the gap before it.
+    #[inline(always)]
+    pub(crate) fn accept(&mut self, frame: &BatchFrame<'_>, stats: &mut PartitionStats) {
+        let base = frame.base_offset();
+        stats.batches += 1;
+        stats.gaps += u64::from(base > self.expected);
+        stats.gap_offsets += base.0.abs_diff(self.expected.0);
+        self.expected_before = self.expected;
+        self.expected = frame.last_offset().next();
+        self.end = Some(self.expected);
     }
 
     /// Appends a range that was scanned separately. False if the offsets overlap.
@@ -194,7 +211,7 @@ pub(crate) struct Scan<'a, C> {
     pub(crate) found: C,
     pub(crate) stats: PartitionStats,
     pub(crate) tracker: OffsetTracker,
-    decompressor: Decompressor,
+    pub(crate) decompressor: Decompressor,
 }
 
 impl<'a, C: Candidates> Scan<'a, C> {
@@ -303,7 +320,7 @@ impl<'a, C: Candidates> Scan<'a, C> {
             }
             self.record_skip(segment.path, base, position, reason.to_string());
         }
-        let largest = Offset(segment.base_offset.0.saturating_add(i64::from(i32::MAX)));
+        let largest = segment.last_offset();
         if last > largest {
             return Err(plain(Reason::OffsetTooLarge { found: last, last: largest }));
         }
@@ -348,7 +365,8 @@ impl<'a, C: Candidates> Scan<'a, C> {
                 (Reason::from_records(fault).map_or_else(ScanError::Unsupported, ScanError::Corrupt), None)
             })?;
             // As in Kafka, one malformed record invalidates its batch, so check the framing of all records first.
-            if frame.records_count() > 1 {
+            // The fast check decides nothing if it fails, and then the loop finds the error.
+            if frame.records_count() > 1 && !all_spans(&frame, records.rest(), |_| {}) {
                 let mut expected = frame.base_offset();
                 for record in records.clone() {
                     let record = record.map_err(|fault| (fault.into(), None))?;

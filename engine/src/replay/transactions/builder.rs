@@ -14,8 +14,6 @@ use crate::replay::scan::{Context, MapBuilder, PartitionContext, Scanned, Start}
 
 /// The initial table has capacity for one id per this many bytes of log.
 const BYTES_PER_INITIAL_ID: u64 = 8 << 10;
-/// Maximum ratio of the estimated to the current number of ids.
-const GROWTH_MAX: usize = 8;
 /// Fewer candidates do not pay for changing the form.
 const NOTES_FROM: usize = 1 << 10;
 /// The limits of an index with optional copies of ids. Larger ones would miss the cache and the TLB as the log does.
@@ -38,12 +36,13 @@ pub(crate) struct IndexBuilder {
 impl MapBuilder for IndexBuilder {
     type Candidates = IdCandidates;
     type Built = (Index, Side);
+    type Input = ();
 
     fn keeps_mappings(log: &LogListing, context: &Context<'_>) -> bool {
         context.can_keep_mappings(log)
     }
 
-    fn new(partition: &PartitionContext<'_>) -> Result<Self, Error> {
+    fn new(partition: &PartitionContext<'_>, (): &()) -> Result<Self, Error> {
         let PartitionContext { snapshot, context, start, .. } = *partition;
         let capacity =
             initial_capacity(snapshot, start).max(context.budget.likely_keys(start.remaining(snapshot)));
@@ -96,7 +95,7 @@ impl MapBuilder for IndexBuilder {
                 // Another thread may have grown the table already.
                 self.change(partition, |index| match index.size() == size {
                     true if index.is_arena_full() => memory::grow_arena(charge, index),
-                    true => memory::grow(charge, index, expected(partition, index.len())),
+                    true => memory::grow(charge, index, partition.expected_keys(index.len())),
                     false => Ok(()),
                 })?;
             }
@@ -161,30 +160,6 @@ impl IndexBuilder {
         change(&mut index)
             .or_else(|error| if may_give_up { self.give_up_notes(&mut index, partition) } else { Err(error) })
     }
-}
-
-/// Estimates the final number of ids from their growth so far.
-fn expected(partition: &PartitionContext<'_>, ids: usize) -> usize {
-    let walked = partition.walked.load(Ordering::Relaxed);
-    // With several records per id, doubling costs little next to the scan, and a guess is usually too high.
-    if walked / 512 > ids as u64 {
-        return 0;
-    }
-    let half = partition.key_counts.lock().iter().rfind(|(at, _)| *at <= walked / 2).copied();
-    let Some((half_at, half_ids)) = half.filter(|(at, _)| *at > 0) else { return 0 };
-    // If ids repeat, the second half added fewer than the first. Extrapolate that decline.
-    let first = half_ids as f64;
-    let second = ids.saturating_sub(half_ids) as f64;
-    let decline = (second / first.max(1.0)).min(1.0);
-    let periods = partition.start.remaining(partition.snapshot).saturating_sub(walked) as f64
-        / (walked - half_at).max(1) as f64;
-    let more = if decline < 0.99 {
-        second * decline * (1.0 - decline.powf(periods)) / (1.0 - decline)
-    } else {
-        second * periods
-    };
-    // The start of a log may be atypical, so the estimate is capped.
-    ids.saturating_add(more as usize).min(ids.saturating_mul(GROWTH_MAX))
 }
 
 fn form_with_notes(context: &Context<'_>) -> Form {

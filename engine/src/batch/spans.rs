@@ -1,0 +1,142 @@
+//! The fast path for the records of a many-record batch: where each one's key is, with every check of its framing.
+//!
+//! # The simple loop
+//!
+//! It accepts exactly the batches that this loop accepts:
+//!
+//! ```text
+//! for each record of `Records`:
+//!     stop if it is malformed, or if its offset does not rise or leaves the batch
+//! ```
+//!
+//! # Why the code differs
+//!
+//! A scan needs no timestamp, sequence or value, and no reason for a failure. So a record without headers is read from two
+//! views of fixed size, one at its start and one after its key, whose bounds checks replace those of the fields. Its lengths
+//! stay zigzag-encoded, 2n for n bytes and 1 for null, and one comparison shows that the fields fill the record. The widths
+//! of the varints rarely change within a batch, so their branches are predicted, and the next record's position does not
+//! wait for them. Any other record goes to [`Records`], alone.
+
+use super::frame::BatchFrame;
+use super::records::Records;
+
+/// Holds the fields before the key, at their longest on the fast path: 3 + 1 + 5 + 3 + 3 bytes.
+const HEAD_LEN: usize = 16;
+/// Holds a value length of three bytes.
+const VALUE_HEAD_LEN: usize = 4;
+/// Null, zigzag-encoded.
+const NULL: usize = 1;
+
+/// A well-formed record. Its positions count from the start of the bytes that it was found in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RecordSpan {
+    pub(crate) start: usize,
+    pub(crate) end: usize,
+    pub(crate) offset_delta: i32,
+    pub(crate) has_key: bool,
+    /// Without a key, the position is arbitrary and the length is 0.
+    pub(crate) key_at: usize,
+    pub(crate) key_len: usize,
+    /// The same for the value.
+    pub(crate) has_value: bool,
+    pub(crate) value_at: usize,
+    pub(crate) value_len: usize,
+}
+
+/// Calls `visit` with each record of a batch, and returns whether all are well-formed, in order, and fill `records`: the
+/// batch's bytes after its header, decompressed. If not, `visit` may have seen some of them.
+#[inline(always)]
+pub(crate) fn all_spans(frame: &BatchFrame<'_>, records: &[u8], mut visit: impl FnMut(&RecordSpan)) -> bool {
+    let mut at = 0;
+    let mut last_delta = -1;
+    // The count is not trusted, but each record moves the position forward.
+    for _ in 0..frame.records_count() {
+        let Some(span) = record_span(records, at).filter(|span| span.offset_delta > last_delta) else {
+            return false;
+        };
+        visit(&span);
+        last_delta = span.offset_delta;
+        at = span.end;
+    }
+    at == records.len() && last_delta <= frame.last_offset_delta()
+}
+
+/// The record that starts at a position, if it is well-formed.
+#[inline(always)]
+pub(crate) fn record_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
+    match common_span(bytes, start) {
+        Some(span) => Some(span),
+        None => any_span(bytes, start),
+    }
+}
+
+/// The span of a record that has a key, no headers and short varints. `None` decides nothing.
+#[inline(always)]
+fn common_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
+    let head: &[u8; HEAD_LEN] = bytes.get(start..)?.first_chunk()?;
+    let (length, attributes_at) = varint(head, 0)?;
+    let delta_at = skip_timestamp(head, attributes_at + 1)?;
+    let (delta, key_length_at) = varint(head, delta_at)?;
+    let (key_length, key_at) = varint(head, key_length_at)?;
+    let key_end = start + key_at + key_length / 2;
+    let value_head: &[u8; VALUE_HEAD_LEN] = bytes.get(key_end..)?.first_chunk()?;
+    let (value_length, value_at) = varint(value_head, 0)?;
+    let value_end = key_end + value_at + value_length / 2;
+    let end = start + attributes_at + length / 2;
+
+    // An odd number is negative. The only one that is accepted here is a null value.
+    let negative = length | delta | key_length | if value_length == NULL { 0 } else { value_length };
+    let has_no_headers = value_end + 1 == end && bytes.get(value_end) == Some(&0);
+    (negative & 1 == 0 && has_no_headers).then_some(RecordSpan {
+        start,
+        end,
+        offset_delta: (delta / 2) as i32,
+        has_key: true,
+        key_at: start + key_at,
+        key_len: key_length / 2,
+        has_value: value_length != NULL,
+        value_at: key_end + value_at,
+        value_len: value_length / 2,
+    })
+}
+
+/// An unsigned varint of at most three bytes, and the position after it. The remainders lose nothing, since a view holds the
+/// longest fields. They show the compiler that no index is out of bounds.
+#[inline(always)]
+fn varint<const N: usize>(view: &[u8; N], at: usize) -> Option<(usize, usize)> {
+    let first = usize::from(view[at % N]);
+    if first < 0x80 {
+        return Some((first, at + 1));
+    }
+    let second = usize::from(view[(at + 1) % N]);
+    if second < 0x80 {
+        return Some((first - 0x80 + (second << 7), at + 2));
+    }
+    let third = usize::from(view[(at + 2) % N]);
+    (third < 0x80).then_some((first & 0x7f | (second & 0x7f) << 7 | third << 14, at + 3))
+}
+
+/// The position after a timestamp delta of at most five bytes: 198 days.
+#[inline(always)]
+fn skip_timestamp(head: &[u8; HEAD_LEN], at: usize) -> Option<usize> {
+    (at..at + 5).find(|at| head[at % HEAD_LEN] < 0x80).map(|last| last + 1)
+}
+
+#[inline(never)]
+fn any_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
+    let record = Records::first_of(None, bytes.get(start..)?).ok()?;
+    let position =
+        |field: Option<&[u8]>| field.map_or(start, |field| field.as_ptr().addr() - bytes.as_ptr().addr());
+    Some(RecordSpan {
+        start,
+        end: start + record.size,
+        // Without a batch, the offset is the delta, which has 32 bits.
+        offset_delta: record.offset.0 as i32,
+        has_key: record.key.is_some(),
+        key_at: position(record.key),
+        key_len: record.key.map_or(0, <[u8]>::len),
+        has_value: record.value.is_some(),
+        value_at: position(record.value),
+        value_len: record.value.map_or(0, <[u8]>::len),
+    })
+}

@@ -1,0 +1,93 @@
+//! What all checkpoint files have in common: a prefix that names their format, and a header with a checksum.
+//!
+//! ```text
+//! magic, 8 bytes │ version u32 │ body length u32 │ CRC-32C of the body u32 │ body
+//! ```
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use bytes::{Buf, BufMut};
+
+use super::mismatch::Mismatch;
+use crate::io::storage::read_full_at;
+use crate::io::{Storage, StorageFile};
+use crate::machine::crc::crc32c;
+
+const PREFIX_LEN: u64 = 20;
+/// Enough for 250,000 segments.
+const BODY_LEN_MAX: u32 = 16 << 20;
+/// A log has at most 2^40 bytes, which also bounds its ids. Counts below this limit can be summed safely.
+const COUNT_MAX: u64 = 1 << 56;
+
+pub(crate) const TRUNCATED: Mismatch = Mismatch::Corrupt("it has the wrong length");
+
+/// A kind of checkpoint file.
+pub(crate) struct Format {
+    pub(crate) magic: [u8; 8],
+    pub(crate) version: u32,
+    /// The reason for rejecting a file of another kind.
+    pub(crate) other_magic: &'static str,
+}
+
+/// An open checkpoint file and its header.
+pub(crate) struct HeaderBytes {
+    pub(crate) file: Box<dyn StorageFile>,
+    /// Its checksum is right.
+    pub(crate) body: Vec<u8>,
+    /// The position after it.
+    pub(crate) end: u64,
+}
+
+impl Format {
+    /// The header with this body.
+    pub(crate) fn with_prefix(&self, body: &[u8]) -> Vec<u8> {
+        let mut header = self.magic.to_vec();
+        header.put_u32(self.version);
+        header.put_u32(body.len() as u32);
+        header.put_u32(crc32c(body));
+        header.put_slice(body);
+        header
+    }
+
+    pub(crate) fn open(&self, storage: &dyn Storage, path: &Path) -> Result<HeaderBytes, Mismatch> {
+        let file = match storage.open(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Err(Mismatch::Absent),
+            file => file?,
+        };
+        let prefix = read(&*file, 0, PREFIX_LEN)?;
+        let mut prefix = &prefix[..];
+        if prefix.try_get_u64()?.to_be_bytes() != self.magic {
+            return Err(Mismatch::Corrupt(self.other_magic));
+        }
+        let version = prefix.try_get_u32()?;
+        if version != self.version {
+            return Err(Mismatch::Version(version));
+        }
+        let len = prefix.try_get_u32()?;
+        if len > BODY_LEN_MAX {
+            return Err(Mismatch::Corrupt("the header exceeds 16 MiB"));
+        }
+        let body = read(&*file, PREFIX_LEN, len.into())?;
+        checked(&body, prefix.try_get_u32()?)?;
+        Ok(HeaderBytes { file, body, end: PREFIX_LEN + u64::from(len) })
+    }
+}
+
+/// Takes a count or a length off the front of a body.
+pub(crate) fn count(body: &mut &[u8]) -> Result<u64, Mismatch> {
+    Some(body.try_get_u64()?)
+        .filter(|count| *count < COUNT_MAX)
+        .ok_or(Mismatch::Corrupt("a count is too large"))
+}
+
+pub(super) fn read(file: &dyn StorageFile, position: u64, len: u64) -> Result<Vec<u8>, Mismatch> {
+    let mut bytes = Vec::new();
+    bytes.try_reserve_exact(len as usize).map_err(std::io::Error::from)?;
+    bytes.resize(len as usize, 0);
+    if read_full_at(file, position, &mut bytes)? == bytes.len() { Ok(bytes) } else { Err(TRUNCATED) }
+}
+
+pub(crate) fn checked(bytes: &[u8], crc: u32) -> Result<&[u8], Mismatch> {
+    if crc32c(bytes) == crc { Ok(bytes) } else { Err(Mismatch::Corrupt("a checksum is wrong")) }
+}

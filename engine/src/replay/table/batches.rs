@@ -1,0 +1,241 @@
+//! Reads the batches that a table's locations point into, and caches the decompressed ones.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::location::Location;
+use super::segments::{Part, Segments, Target};
+use crate::batch::cursor::Frame;
+use crate::batch::{BatchFrame, Decompressor, HEADER_LEN, RecordSpan, all_spans, record_span};
+use crate::error::{Error, Reason};
+use crate::io::Region;
+use crate::segment::SegmentFileKind;
+use crate::types::Offset;
+
+/// Up to this many bytes or offsets ahead, walking over batches is faster than a search in the offset index.
+const NEAR_BYTES: u64 = 4 << 10;
+const NEAR_OFFSETS: u64 = 32;
+/// The memory of a cached batch besides its records.
+const ENTRY_BYTES: usize = 256;
+
+/// A batch whose CRC has been checked.
+#[derive(Debug)]
+pub(super) struct ReadBatch {
+    /// As stored, or converted from an old format.
+    stored: Region,
+    /// The bytes after the header, decompressed.
+    pub(super) records: Region,
+    /// Its addresses in the log.
+    addresses: Range<u64>,
+    /// The ordinals of its offsets.
+    ordinals: Range<u64>,
+    /// The offset delta and position of each record. Empty unless the batch was read for a packed location.
+    starts: Vec<(i32, usize)>,
+}
+
+impl ReadBatch {
+    pub(super) fn frame(&self) -> BatchFrame<'_> {
+        BatchFrame::already_parsed(&self.stored)
+    }
+
+    pub(super) fn offset_of(&self, span: &RecordSpan) -> Offset {
+        Offset(self.frame().base_offset().0.wrapping_add(span.offset_delta.into()))
+    }
+
+    /// Reads the batch of a location. `before` is any other batch, and helps if it is shortly before.
+    fn read(segments: &Segments, location: Location, before: Option<&Self>) -> Result<Self, Error> {
+        let number = location.number();
+        let part = part_of(segments, location);
+        let target = if location.is_packed() {
+            Target::Offset(part.offset_of(number))
+        } else {
+            Target::Position(number - part.address)
+        };
+        let is_near = |before: &&Self| match location.is_packed() {
+            true => number.wrapping_sub(before.ordinals.end) < NEAR_OFFSETS,
+            false => number.wrapping_sub(before.addresses.end) < NEAR_BYTES,
+        };
+        let near = before.filter(is_near).map(|before| before.addresses.end.saturating_sub(part.address));
+        let found = part.find_batch(target, near)?;
+
+        let position = found.position;
+        let offset = found.frame.base_offset();
+        let unsupported = |reason| {
+            let path = part.segment.path(SegmentFileKind::Log);
+            Error::Unsupported { path, offset, position, reason }
+        };
+        let corrupt = |reason| part.segment.corrupt(position, offset, reason);
+        let stored = match found.frame {
+            Frame::Batch(_) => part.bytes()?.slice(position as usize..(position + found.size) as usize),
+            Frame::Legacy(message) => match message.to_batch(&segments.limits) {
+                Ok(batch) => Region::from(batch),
+                Err(fault) if fault.is_unsupported() => return Err(unsupported(fault.to_string())),
+                Err(fault) => return Err(corrupt(Reason::Records(fault.to_string()))),
+            },
+        };
+        let frame = BatchFrame::already_parsed(&stored);
+        let records = if frame.is_packed() {
+            let mut decompressor = Decompressor::new();
+            match frame.without_crc_check().records(&mut decompressor, &segments.limits) {
+                Ok(records) => Region::from(records.rest().to_vec()),
+                Err(fault) => return Err(Reason::from_records(fault).map_or_else(unsupported, corrupt)),
+            }
+        } else {
+            stored.slice(HEADER_LEN..)
+        };
+        let mut starts = Vec::new();
+        if location.is_packed()
+            && !all_spans(&frame, &records, |span| starts.push((span.offset_delta, span.start)))
+        {
+            return Err(part.changed(position));
+        }
+        let addresses = part.address + position..part.address + position + found.size;
+        let ordinals = part.ordinal_of(frame.base_offset())..part.ordinal_of(frame.last_offset()) + 1;
+        Ok(Self { stored, records, addresses, ordinals, starts })
+    }
+
+    /// The record of a location, if it is in this batch.
+    fn span(&self, location: Location) -> Option<RecordSpan> {
+        let number = location.number();
+        let start = if location.is_packed() {
+            let delta = i32::try_from(number.checked_sub(self.ordinals.start)?).ok()?;
+            let found = self.starts.binary_search_by_key(&delta, |(delta, _)| *delta).ok()?;
+            self.starts[found].1
+        } else if self.addresses.contains(&number) {
+            ((number - self.addresses.start) as usize).checked_sub(HEADER_LEN)?
+        } else {
+            return None;
+        };
+        record_span(&self.records, start)
+    }
+
+    fn memory_bytes(&self) -> usize {
+        ENTRY_BYTES + self.records.len() + self.starts.capacity() * size_of::<(i32, usize)>()
+    }
+}
+
+fn part_of(segments: &Segments, location: Location) -> &Part {
+    let number = location.number();
+    if location.is_packed() { segments.part_of_ordinal(number) } else { segments.part_at(number) }
+}
+
+/// The batches of packed records that were read last.
+#[derive(Debug)]
+pub(super) struct BatchCache {
+    bytes_max: usize,
+    entries: Mutex<Entries>,
+}
+
+#[derive(Debug, Default)]
+struct Entries {
+    /// By first ordinal, each with whether it was used again since it was queued.
+    batches: BTreeMap<u64, (Arc<ReadBatch>, bool)>,
+    /// Their first ordinals, in the order of eviction.
+    queue: VecDeque<u64>,
+    bytes: usize,
+}
+
+impl BatchCache {
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self { bytes_max, entries: Mutex::default() }
+    }
+
+    fn get(&self, ordinal: u64) -> Option<Arc<ReadBatch>> {
+        let mut entries = self.entries.lock();
+        let (_, (batch, is_used)) = entries.batches.range_mut(..=ordinal).next_back()?;
+        let holds_it = batch.ordinals.contains(&ordinal);
+        *is_used |= holds_it;
+        holds_it.then(|| Arc::clone(batch))
+    }
+
+    fn insert(&self, batch: &Arc<ReadBatch>) {
+        let Entries { batches, queue, bytes } = &mut *self.entries.lock();
+        let first = batch.ordinals.start;
+        // Another thread may have read it too.
+        if batches.contains_key(&first) {
+            return;
+        }
+        *bytes += batch.memory_bytes();
+        while *bytes > self.bytes_max
+            && let Some(oldest) = queue.pop_front()
+        {
+            match batches.remove(&oldest) {
+                Some((used, true)) => {
+                    batches.insert(oldest, (used, false));
+                    queue.push_back(oldest);
+                }
+                Some((unused, false)) => *bytes -= unused.memory_bytes(),
+                None => debug_assert!(false, "a queued batch is cached"),
+            }
+        }
+        batches.insert(first, (Arc::clone(batch), false));
+        queue.push_back(first);
+    }
+}
+
+/// Reads records by location. It keeps the last batch, so locations in order read each batch once.
+#[derive(Debug, Default)]
+pub(super) struct Cursor {
+    batch: Option<Arc<ReadBatch>>,
+}
+
+impl Cursor {
+    /// A record and its batch. A pass over many records gives no `cache`, so that it evicts nothing.
+    pub(super) fn read(
+        &mut self,
+        segments: &Segments,
+        cache: Option<&BatchCache>,
+        location: Location,
+    ) -> Result<(&Arc<ReadBatch>, RecordSpan), Error> {
+        let before = self.batch.take();
+        if let Some(span) = before.as_ref().and_then(|batch| batch.span(location))
+            && let Some(batch) = before
+        {
+            return Ok((self.batch.insert(batch), span));
+        }
+        let cache = cache.filter(|_| location.is_packed());
+        let batch = match cache.and_then(|cache| cache.get(location.number())) {
+            Some(batch) => batch,
+            None => {
+                let batch = Arc::new(ReadBatch::read(segments, location, before.as_deref())?);
+                cache.inspect(|cache| cache.insert(&batch));
+                batch
+            }
+        };
+        let Some(span) = batch.span(location) else {
+            let part = part_of(segments, location);
+            return Err(part.changed(batch.addresses.start - part.address));
+        };
+        Ok((self.batch.insert(batch), span))
+    }
+
+    /// A record and the bytes that its span refers to. For a plain record, this reads no batch header.
+    #[inline]
+    pub(super) fn fields<'a>(
+        &'a mut self,
+        segments: &'a Segments,
+        cache: Option<&BatchCache>,
+        location: Location,
+    ) -> Result<(&'a Region, RecordSpan), Error> {
+        if location.is_packed() {
+            self.read(segments, cache, location).map(|(batch, span)| (&batch.records, span))
+        } else {
+            segments.plain(location)
+        }
+    }
+
+    /// The key of a record.
+    #[inline]
+    pub(super) fn key<'a>(
+        &'a mut self,
+        segments: &'a Segments,
+        cache: Option<&BatchCache>,
+        location: Location,
+    ) -> Result<&'a [u8], Error> {
+        let (bytes, span) = self.fields(segments, cache, location)?;
+        Ok(&bytes[span.key_at..][..span.key_len])
+    }
+}

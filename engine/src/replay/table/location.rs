@@ -1,0 +1,50 @@
+//! What a table's index stores for a key.
+//!
+//! ```text
+//! │ address or ordinal, 41 bits │ 1 │ packed │ tombstone │
+//! ```
+
+/// Bits of an address or an ordinal.
+pub(super) const NUMBER_BITS: u32 = 41;
+const FLAG_BITS: u32 = 3;
+/// The hash table needs a set bit near the end of every content.
+const PRESENT: u64 = 4;
+const PACKED: u64 = 2;
+const TOMBSTONE: u64 = 1;
+
+/// Where a record is, and whether it is a tombstone.
+///
+/// A *plain* record can be read in place, and is named by its address. A *packed* record has no address, because its batch is
+/// compressed or of an old format. It is named by its *ordinal*: its offset, without the large gaps between segments.
+///
+/// Of two locations of one kind, the later record compares greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Location(pub(super) u64);
+
+impl Location {
+    #[inline(always)]
+    pub(super) fn plain(address: u64, is_tombstone: bool) -> Self {
+        Self(address << FLAG_BITS | PRESENT | u64::from(is_tombstone))
+    }
+
+    #[inline(always)]
+    pub(super) fn packed(ordinal: u64, is_tombstone: bool) -> Self {
+        Self(Self::plain(ordinal, is_tombstone).0 | PACKED)
+    }
+
+    /// The address or the ordinal.
+    #[inline(always)]
+    pub(super) fn number(self) -> u64 {
+        self.0 >> FLAG_BITS
+    }
+
+    #[inline(always)]
+    pub(super) fn is_packed(self) -> bool {
+        self.0 & PACKED != 0
+    }
+
+    #[inline(always)]
+    pub(super) fn is_tombstone(self) -> bool {
+        self.0 & TOMBSTONE != 0
+    }
+}

@@ -1,0 +1,35 @@
+//! The table of one partition of any keyed topic: the latest record of each key.
+//!
+//! A [`TableSnapshot`] is a stack of immutable *layers*, each an index from the keys in one range of the log to the
+//! `location` of their latest records. A load makes one layer. Catching up scans the tail into another, and `merge` keeps
+//! their number logarithmic. So a snapshot costs nothing, and the bottom layer can be a mapped `checkpoint`.
+//!
+//! The shared [scan](super::scan) reads a range of the log. `fast_path` and `candidates` turn its batches into candidates,
+//! `builder` drops those of aborted transactions, and `filler` and `apply` put the others into the shared hash table, from
+//! any number of threads. `segments` and `batches` read the records back.
+
+mod apply;
+mod batches;
+mod builder;
+mod candidates;
+mod checkpoint;
+mod counts;
+mod fast_path;
+mod filler;
+mod layer;
+mod location;
+mod merge;
+mod record;
+mod records;
+mod segments;
+mod settings;
+mod shadows;
+mod snapshot;
+mod state;
+mod tail;
+
+pub use counts::TableCounts;
+pub use record::TableRecord;
+pub use records::TableRecords;
+pub use settings::{TableCheckpoint, TableSettings};
+pub use snapshot::{TableSnapshot, TableSummary};

@@ -1,0 +1,63 @@
+//! A record of a table.
+
+use std::sync::Arc;
+
+use super::batches::ReadBatch;
+use crate::batch::{RecordSpan, Records};
+use crate::io::Region;
+use crate::producer_state::ConsumedRecord;
+use crate::types::Offset;
+
+/// The latest record of a key. It shares its batch, mapped or decompressed, and may outlive its snapshot.
+#[derive(Clone, Debug)]
+pub struct TableRecord {
+    batch: Arc<ReadBatch>,
+    span: RecordSpan,
+}
+
+impl TableRecord {
+    pub(super) fn new((batch, span): (&Arc<ReadBatch>, RecordSpan)) -> Self {
+        Self { batch: Arc::clone(batch), span }
+    }
+
+    /// The key, without a copy.
+    pub fn key(&self) -> Region {
+        self.bytes().slice(self.span.key_at..self.span.key_at + self.span.key_len)
+    }
+
+    /// The value, without a copy. That of a tombstone is empty.
+    pub fn value(&self) -> Region {
+        self.bytes().slice(self.span.value_at..self.span.value_at + self.span.value_len)
+    }
+
+    /// Whether it deletes its key.
+    pub fn is_tombstone(&self) -> bool {
+        !self.span.has_value
+    }
+
+    /// Its offset.
+    pub fn offset(&self) -> Offset {
+        self.batch.offset_of(&self.span)
+    }
+
+    /// Its size in bytes, decompressed.
+    pub fn size(&self) -> usize {
+        self.span.end - self.span.start
+    }
+
+    /// The whole record, with its timestamp, its headers and the header of its batch.
+    pub fn consumed(&self) -> ConsumedRecord<'_> {
+        let batch = self.batch.frame();
+        let record = Records::first_of(Some(&batch), &self.batch.records[self.span.start..]);
+        ConsumedRecord { record: record.expect("a record with a span is well-formed"), batch }
+    }
+
+    /// The bytes that its key, value and headers are in.
+    pub(crate) fn bytes(&self) -> &Region {
+        &self.batch.records
+    }
+
+    pub(super) fn span(&self) -> &RecordSpan {
+        &self.span
+    }
+}

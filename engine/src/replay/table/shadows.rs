@@ -1,0 +1,80 @@
+//! Finds the entries that later layers supersede. Only counting and iterating need them, so catching up reads no older key.
+
+use std::ops::Range;
+
+use super::batches::Cursor;
+use super::layer::Shadowed;
+use super::location::Location;
+use super::state::State;
+use crate::error::Error;
+
+/// The most keys, and about the most bytes of keys, that are looked up together.
+const GROUP_KEYS: usize = 1 << 16;
+const GROUP_BYTES: usize = 4 << 20;
+
+/// A key whose older record has not been found yet.
+struct Sought {
+    hash: u64,
+    /// Its position among the copies.
+    key: Range<usize>,
+    is_found: bool,
+}
+
+/// What the layer with this number supersedes.
+pub(super) fn shadowed_by(state: &State, number: usize) -> Result<&Shadowed, Error> {
+    let layer = &state.scanned.layers[number];
+    if let Some(shadowed) = layer.shadowed.get() {
+        return Ok(shadowed);
+    }
+    let mut shadowed = Shadowed::default();
+    let locations = if number == 0 { Vec::new() } else { layer.sorted_locations() };
+    let mut cursor = Cursor::default();
+    let mut sought = Vec::new();
+    let mut copies = Vec::new();
+    for (done, location) in locations.iter().enumerate() {
+        let key = cursor.key(&state.segments, None, *location)?;
+        let hash = state.lineage.hasher.hash(key);
+        sought.push(Sought { hash, key: copies.len()..copies.len() + key.len(), is_found: false });
+        copies.extend_from_slice(key);
+        if sought.len() >= GROUP_KEYS || copies.len() >= GROUP_BYTES || done + 1 == locations.len() {
+            find_below(state, number, &mut sought, &copies, &mut shadowed.locations)?;
+            sought.clear();
+            copies.clear();
+        }
+    }
+    shadowed.locations.shrink_to_fit();
+    shadowed.values = shadowed.locations.iter().filter(|location| !location.is_tombstone()).count();
+    Ok(layer.shadowed.get_or_init(|| shadowed))
+}
+
+/// Appends the latest location of each key in the layers below one.
+fn find_below(
+    state: &State,
+    number: usize,
+    sought: &mut Vec<Sought>,
+    copies: &[u8],
+    found: &mut Vec<Location>,
+) -> Result<(), Error> {
+    let mut cursor = Cursor::default();
+    for layer in state.scanned.layers[..number].iter().rev() {
+        // Comparing in log order decompresses each batch once.
+        let mut matches = Vec::new();
+        for (at, key) in sought.iter().enumerate() {
+            layer.find(state.lineage.hasher.cpu(), key.hash, |location| {
+                matches.push((location, at));
+                false
+            });
+        }
+        matches.sort_unstable();
+        for (location, at) in matches {
+            let key = &mut sought[at];
+            if *cursor.key(&state.segments, Some(&state.lineage.cache), location)? == copies[key.key.clone()]
+            {
+                key.is_found = true;
+                found.push(location);
+            }
+        }
+        sought.retain(|key| !key.is_found);
+    }
+    Ok(())
+}

@@ -1,0 +1,329 @@
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::batches::{BatchCache, Cursor};
+use super::checkpoint::{self, Resumed};
+use super::counts::TableCounts;
+use super::record::TableRecord;
+use super::records::TableRecords;
+use super::segments::Segments;
+use super::settings::{TableCheckpoint, TableSettings};
+use super::shadows::shadowed_by;
+use super::state::{End, Lineage, Scanned, State, visible_end};
+use super::tail::scan_tail;
+use crate::cold::ColdSort;
+use crate::error::Error;
+use crate::hash::{IdHasher, Seed};
+use crate::io::Region;
+use crate::log::{Log, LogView};
+use crate::machine::cpu::CpuKind;
+use crate::replay::checkpoint::{CheckpointStatus, Mismatch};
+use crate::types::Offset;
+
+/// The latest record of each key in one partition, up to an offset.
+///
+/// It holds what a consumer would have after reading the log from its start offset. Tombstones delete, records without a key
+/// are counted and skipped, and keys are compared byte for byte. Values stay in the log: the index takes 10 to 20 bytes per key,
+/// including deleted keys whose tombstones are still in the log.
+///
+/// A snapshot never changes, and a clone costs a reference count. It pins the log's segments, and so the disk space of those
+/// that are deleted later.
+///
+/// ```
+/// # use redrive::replay::{TableSettings, TableSnapshot};
+/// # fn show(log: &redrive::log::Log) -> Result<(), redrive::Error> {
+/// let table = TableSnapshot::load(log, &TableSettings::default())?;
+/// println!("{} keys below offset {}", table.len()?, table.offset());
+/// // After more appends:
+/// let table = table.catch_up(log)?;
+/// println!("{:?}", table.get(b"order-1")?.as_deref());
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct TableSnapshot(Arc<State>);
+
+/// The sizes of a table's live records, and of the others in its log. Bytes are counted after decompression.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct TableSummary {
+    /// All records that were read.
+    pub counts: TableCounts,
+    /// Keys whose latest record is not a tombstone.
+    pub live_keys: u64,
+    /// The size of those records.
+    pub live_bytes: u64,
+    /// The size of all other records: superseded ones, tombstones, and records without a key.
+    pub dead_bytes: u64,
+    /// The size of the live keys alone.
+    pub key_bytes: u64,
+    /// The size of the live values alone.
+    pub value_bytes: u64,
+    /// The largest live records, by descending size and then by offset.
+    pub largest: Vec<TableRecord>,
+}
+
+impl TableSnapshot {
+    /// Loads a log as it is now. Appends and compaction may continue concurrently.
+    ///
+    /// The load checks every batch that it reads, and is complete or refused. After a checkpoint it reads only the tail, and the
+    /// CRC of an earlier batch is checked when the batch is first used.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] and [`Error::Unsupported`] with the place of the first batch that cannot be read; [`Error::Memory`];
+    /// [`Error::Io`], [`Error::Index`], [`Error::LogTooLong`], [`Error::Threads`]; [`Error::Config`] and
+    /// [`Error::IoUnavailable`] for settings that this machine does not support.
+    pub fn load(log: &Log, settings: &TableSettings) -> Result<Self, Error> {
+        let cpu = CpuKind::select(settings.cpu).map_err(|reason| Error::Config { reason })?;
+        let view = log.view();
+        let partition = log.topic_partition();
+        let mut segments =
+            Segments::new(partition, &view, visible_end(&view.offsets(), settings.isolation), None)?;
+
+        let read = |from| checkpoint::read(from, settings.isolation, &view, &segments, log.storage());
+        let Resumed { seed, scanned, covered, status } = match settings.checkpoint.as_ref().map(read) {
+            Some(Ok(resumed)) => resumed,
+            Some(Err(reason)) => {
+                if !matches!(reason, Mismatch::Absent) {
+                    tracing::info!(%partition, %reason, "cannot use the table's checkpoint; reading the log");
+                }
+                from_the_start(&view, &segments, Some(reason.to_string()))?
+            }
+            None => from_the_start(&view, &segments, None)?,
+        };
+        if status.is_used {
+            segments.skip_to(status.covered_bytes);
+        }
+
+        let lineage = Arc::new(Lineage {
+            settings: settings.clone(),
+            partition: partition.clone(),
+            storage: log.storage(),
+            hasher: Arc::new(IdHasher::with_seed(seed, cpu)),
+            cache: Arc::new(BatchCache::new(settings.cache_bytes)),
+            checkpoint: status,
+            covered: Mutex::new(covered),
+        });
+        Self::with_tail(State { lineage, view, segments: Arc::new(segments), scanned, scanned_bytes: 0 })
+    }
+
+    fn with_tail(mut state: State) -> Result<Self, Error> {
+        scan_tail(&mut state)?;
+        Ok(Self(Arc::new(state)))
+    }
+
+    /// Whether [`catch_up`](Self::catch_up) would change nothing. It costs a few atomic loads.
+    pub fn is_current(&self, log: &Log) -> bool {
+        let offsets = log.offsets();
+        // The segments come last: a truncation replaces them before these offsets can mean other records.
+        visible_end(&offsets, self.0.lineage.settings.isolation) == self.offset()
+            && offsets.log_start_offset == self.log_start_offset()
+            && log.has_segments_of(&self.0.view)
+    }
+
+    /// Whether [`catch_up`](Self::catch_up) would load the whole log again, because it was truncated or compacted, its start
+    /// offset has moved, or it is another log.
+    pub fn is_outdated(&self, log: &Log) -> bool {
+        !self.is_extended_by(&log.view())
+    }
+
+    fn is_extended_by(&self, view: &LogView) -> bool {
+        let offsets = view.offsets();
+        let known = self.0.view.pinned_segments();
+        let current = view.pinned_segments().iter().take(known.len());
+        known.iter().map(Arc::as_ptr).eq(current.map(Arc::as_ptr))
+            && offsets.log_start_offset == self.log_start_offset()
+            && visible_end(&offsets, self.0.lineage.settings.isolation) >= self.offset()
+    }
+
+    /// A snapshot of the log as it is now, with the same settings. This one stays valid, also after an error.
+    ///
+    /// Cost: a scan of the new batches. Now and then also a merge of indexes, which reads one key for each of their entries:
+    /// amortized, a logarithmic number of keys per new record. An [outdated](Self::is_outdated) snapshot costs a load.
+    ///
+    /// # Errors
+    /// As [`load`](Self::load).
+    pub fn catch_up(&self, log: &Log) -> Result<Self, Error> {
+        let State { lineage, segments, scanned, .. } = &*self.0;
+        let view = log.view();
+        if !self.is_extended_by(&view) {
+            return Self::load(log, &lineage.settings);
+        }
+        let end = visible_end(&view.offsets(), lineage.settings.isolation);
+        let segments = Arc::new(Segments::new(&lineage.partition, &view, end, Some(segments))?);
+        let lineage = Arc::clone(lineage);
+        Self::with_tail(State { lineage, view, segments, scanned: scanned.clone(), scanned_bytes: 0 })
+    }
+
+    /// The offset below which it has every record: the last stable offset or, for `read_uncommitted`, the high watermark.
+    pub fn offset(&self) -> Offset {
+        self.0.offset()
+    }
+
+    /// The offset below which it has no record.
+    pub fn log_start_offset(&self) -> Offset {
+        self.0.view.offsets().log_start_offset
+    }
+
+    /// The value of a key, unless it has none or was deleted. The value is not copied: it shares the mapped log, or a
+    /// decompressed batch.
+    ///
+    /// # Errors
+    /// [`Error::Io`], [`Error::Corrupt`], [`Error::Unsupported`] and [`Error::Changed`] if a record cannot be read back.
+    pub fn get(&self, key: &[u8]) -> Result<Option<Region>, Error> {
+        let mut cursor = Cursor::default();
+        let Some(location) = self.0.find(key, &mut cursor)?.filter(|location| !location.is_tombstone())
+        else {
+            return Ok(None);
+        };
+        let (bytes, span) = cursor.fields(&self.0.segments, None, location)?;
+        Ok(Some(bytes.slice(span.value_at..span.value_at + span.value_len)))
+    }
+
+    /// Like [`get`](Self::get), with the whole record. It also finds the record's batch and checks its CRC.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub fn record(&self, key: &[u8]) -> Result<Option<TableRecord>, Error> {
+        Ok(self.latest(key)?.filter(|record| !record.is_tombstone()))
+    }
+
+    /// Like [`record`](Self::record), but a deleted key gives its tombstone, as long as that is in the log.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub fn latest(&self, key: &[u8]) -> Result<Option<TableRecord>, Error> {
+        let mut cursor = Cursor::default();
+        let Some(location) = self.0.find(key, &mut cursor)? else { return Ok(None) };
+        cursor.read(&self.0.segments, None, location).map(TableRecord::new).map(Some)
+    }
+
+    /// The number of keys with a value. The first call after a catch-up, or after a checkpoint's tail, looks up the new keys.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub fn len(&self) -> Result<usize, Error> {
+        let mut len = 0_usize;
+        for (number, layer) in self.0.scanned.layers.iter().enumerate() {
+            len = len.saturating_sub(shadowed_by(&self.0, number)?.values) + layer.entries - layer.tombstones;
+        }
+        Ok(len)
+    }
+
+    /// Whether no key has a value.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub fn is_empty(&self) -> Result<bool, Error> {
+        Ok(self.len()? == 0)
+    }
+
+    /// The latest record of each key with a value, in offset order. It starts with a sort of all entries.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub fn records(&self) -> Result<TableRecords, Error> {
+        TableRecords::live(&self.0)
+    }
+
+    /// The latest record of each key that has changed at or above an offset, in offset order. It includes tombstones, and may
+    /// include superseded records. Amortized over the catch-ups, its cost follows the number of those keys.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub fn changes(&self, from: Offset) -> Result<TableRecords, Error> {
+        TableRecords::changes(&self.0, from)
+    }
+
+    /// The records that were read, including those that a checkpoint covers.
+    pub fn counts(&self) -> TableCounts {
+        self.0.scanned.counts
+    }
+
+    /// Reads every live record to sum their sizes, and keeps the `largest` ones.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub fn summary(&self, largest: usize) -> Result<TableSummary, Error> {
+        let mut summary = TableSummary {
+            counts: self.counts(),
+            live_keys: 0,
+            live_bytes: 0,
+            dead_bytes: 0,
+            key_bytes: 0,
+            value_bytes: 0,
+            largest: Vec::new(),
+        };
+        // The sort is stable, so records of one size stay in offset order.
+        let keep_largest = |records: &mut Vec<TableRecord>| {
+            records.cold_sort_by(|one, other| other.size().cmp(&one.size()));
+            records.truncate(largest);
+        };
+        // A record must exceed this size to be among the largest.
+        let mut threshold = 0;
+        for record in self.records()? {
+            let record = record?;
+            summary.live_keys += 1;
+            summary.live_bytes += record.size() as u64;
+            summary.key_bytes += record.span().key_len as u64;
+            summary.value_bytes += record.span().value_len as u64;
+            if record.size() > threshold {
+                summary.largest.push(record);
+            }
+            if summary.largest.len() / 2 > largest {
+                keep_largest(&mut summary.largest);
+                threshold = summary.largest.last().map_or(usize::MAX, TableRecord::size);
+            }
+        }
+        keep_largest(&mut summary.largest);
+        summary.dead_bytes = summary.counts.record_bytes.saturating_sub(summary.live_bytes);
+        Ok(summary)
+    }
+
+    /// The size of the index in bytes, including a mapped checkpoint. The cache is extra.
+    pub fn memory_bytes(&self) -> u64 {
+        self.0.memory_bytes()
+    }
+
+    /// The bytes of log that the load or catch-up read which made this snapshot.
+    pub fn scanned_bytes(&self) -> u64 {
+        self.0.scanned_bytes
+    }
+
+    /// The bytes of log that it covers, from the segment of the log start offset on.
+    pub fn log_bytes(&self) -> u64 {
+        self.0.segments.parts().iter().map(|part| part.len).sum()
+    }
+
+    /// Whether the last load started from a checkpoint, and otherwise why not.
+    pub fn checkpoint(&self) -> &CheckpointStatus {
+        &self.0.lineage.checkpoint
+    }
+
+    /// Atomically replaces a checkpoint with one of this snapshot, and returns its size in bytes.
+    ///
+    /// It reads the batches that the last checkpoint did not cover. If there were catch-ups, it also reads each key once. Until
+    /// it returns, it holds two more copies of the index, outside the memory budget.
+    ///
+    /// # Errors
+    /// [`Error::Io`]; [`Error::Changed`] if a batch is no longer valid, or is older than message format 2; those of
+    /// [`get`](Self::get).
+    pub fn write_checkpoint(&self, to: &TableCheckpoint) -> Result<u64, Error> {
+        checkpoint::write(&self.0, to)
+    }
+}
+
+/// The start of a load without a checkpoint: the batch that holds the log start offset.
+fn from_the_start(view: &LogView, segments: &Segments, rejected: Option<String>) -> Result<Resumed, Error> {
+    let log_start = view.offsets().log_start_offset;
+    let first = &segments.parts()[0];
+    let base_offset = first.segment.base_offset();
+    let position = if log_start > base_offset { first.segment.position_of_limit(log_start)? } else { 0 };
+    let end = End { part: 0, position: position.min(first.len), next_offset: base_offset };
+    Ok(Resumed {
+        seed: Seed::random(),
+        scanned: Scanned { layers: Vec::new(), counts: TableCounts::default(), end },
+        covered: Vec::new(),
+        status: CheckpointStatus { rejected, is_verified: true, ..CheckpointStatus::default() },
+    })
+}

@@ -1,0 +1,176 @@
+//! A table's checkpoint is a cache.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use redrive::io::FileSystem;
+use redrive::log::Log;
+use redrive::log_dir::LogDir;
+use redrive::replay::{TableCheckpoint, TableSettings, TableSnapshot};
+use redrive::{Error, Isolation, Offset};
+use redrive_tests::corpus::fixtures;
+use redrive_tests::harness::log::{Fixture, NOW, every_batch, log_name, memory, on_disk, places};
+use redrive_tests::logs::{BatchSpec, Codec, TRANSACTIONAL};
+
+use super::model::{Model, append, key, keyed, settings};
+
+const FILE: &str = "redrive-table-checkpoint";
+
+/// Two segments, with updates, a tombstone, a long key, and an aborted transaction whose marker is last.
+fn batches() -> Vec<BatchSpec> {
+    let aborted = BatchSpec {
+        attributes: TRANSACTIONAL,
+        producer_id: 7,
+        producer_epoch: 0,
+        base_sequence: 0,
+        ..keyed(42, Codec::None, 0..3)
+    };
+    vec![
+        keyed(0, Codec::None, 0..20),
+        keyed(20, Codec::None, 10..30),
+        BatchSpec::single(40, key(5), None),
+        BatchSpec::single(41, vec![b'k'; 1200], Some(b"long".to_vec())),
+        aborted,
+        BatchSpec::marker(45, 7, 0, false, 0),
+    ]
+}
+
+/// Writes [`batches`], and returns the settings that use their checkpoint.
+fn written(dir: &Fixture, batches: &[BatchSpec]) -> (Log, TableSettings) {
+    let log = dir.open(&every_batch());
+    append(&log, &batches[..1]);
+    log.roll(NOW).expect("a roll");
+    append(&log, &batches[1..]);
+    let checkpoint = TableCheckpoint { storage: Arc::clone(&dir.storage), path: dir.path(FILE) };
+    let mut settings = settings(1);
+    TableSnapshot::load(&log, &settings)
+        .expect("a table")
+        .write_checkpoint(&checkpoint)
+        .expect("a checkpoint");
+    settings.checkpoint = Some(checkpoint);
+    (log, settings)
+}
+
+#[test]
+fn a_load_after_a_checkpoint_scans_only_the_tail() {
+    for dir in places() {
+        let mut batches = batches();
+        let (log, settings) = written(&dir, &batches);
+        for base_offset in [46, 56] {
+            let tail = keyed(base_offset, Codec::Lz4, base_offset - 21..base_offset - 11);
+            append(&log, std::slice::from_ref(&tail));
+            let table = TableSnapshot::load(&log, &settings).expect("a table");
+            assert_eq!(table.checkpoint().end_offset, Offset(base_offset));
+            assert_eq!(table.scanned_bytes(), tail.encode().len() as u64);
+            batches.push(tail);
+            Model::of(&batches, &log, Isolation::ReadCommitted).check(&table, "resumed");
+            table.write_checkpoint(settings.checkpoint.as_ref().expect("a path")).expect("a checkpoint");
+        }
+    }
+}
+
+#[test]
+fn a_checkpoint_of_another_log_is_rejected() {
+    type Change = fn(&Log, &mut TableSettings, &mut Vec<BatchSpec>);
+    let rows: [(&str, Change); 4] = [
+        ("the other isolation level", |_, settings, _| settings.isolation = Isolation::ReadUncommitted),
+        ("the log start offset has moved from 0 to 3", |log, _, _| {
+            log.increment_log_start_offset(Offset(3)).expect("a log start offset");
+        }),
+        ("was compacted or truncated", |log, _, batches| {
+            log.truncate_to(Offset(42), NOW).expect("a truncation");
+            batches.truncate(4);
+        }),
+        ("was rewritten", |log, _, batches| {
+            log.truncate_to(Offset(45), NOW).expect("a truncation");
+            batches[5] = BatchSpec::marker(45, 7, 0, true, 0);
+            append(log, &batches[5..]);
+        }),
+    ];
+    for (reason, change) in rows {
+        for dir in places() {
+            let mut batches = batches();
+            let (log, mut settings) = written(&dir, &batches);
+            change(&log, &mut settings, &mut batches);
+            let table = TableSnapshot::load(&log, &settings).expect(reason);
+            assert!(
+                table.checkpoint().rejected.as_ref().is_some_and(|found| found.contains(reason)),
+                "{table:?}"
+            );
+            Model::of(&batches, &log, settings.isolation).check(&table, reason);
+        }
+    }
+}
+
+/// The checkpoint ends at the start of an open transaction, before the marker that decides its last records.
+#[test]
+fn a_marker_that_changes_after_the_covered_bytes_rejects_the_checkpoint() {
+    let mut batches = batches();
+    batches[5] = BatchSpec { base_offset: 45, producer_id: 8, ..batches[4].clone() };
+    batches.push(BatchSpec::marker(48, 7, 0, false, 0));
+    let dir = memory().0;
+    let (log, settings) = written(&dir, &batches);
+    log.truncate_to(Offset(48), NOW).expect("a truncation");
+    batches[6] = BatchSpec::marker(48, 7, 0, true, 0);
+    append(&log, &batches[6..]);
+
+    let table = TableSnapshot::load(&log, &settings).expect("a table");
+    assert_eq!(table.checkpoint().rejected.as_deref(), Some("the aborted transactions have changed"));
+    assert_eq!(table.get(&key(0)).expect("a lookup").as_deref(), Some(&b"42"[..]));
+}
+
+#[test]
+fn a_damaged_or_truncated_file_changes_no_answer() {
+    let dir = memory().0;
+    let batches = batches();
+    let (log, settings) = written(&dir, &batches);
+    let model = Model::of(&batches, &log, Isolation::ReadCommitted);
+    let good = dir.file(FILE);
+    let mut used = 0;
+    for at in (0..good.len()).step_by(5) {
+        let mut flipped = good.clone();
+        flipped[at] ^= 1 << (at % 8);
+        for bytes in [&flipped[..], &good[..at]] {
+            dir.put(FILE, bytes);
+            let table = TableSnapshot::load(&log, &settings).expect("a table");
+            used += usize::from(table.checkpoint().is_used);
+            model.check(&table, &format!("byte {at}"));
+        }
+    }
+    assert!(used <= 64 / 5, "{used} files were used, and only their padding has no checksum");
+}
+
+#[test]
+fn damage_that_a_checkpoint_skips_is_found_by_the_lookup() {
+    let dir = on_disk();
+    let (log, settings) = written(&dir, &batches());
+    log.close().expect("a clean shutdown");
+    drop(log);
+    let file = fs::File::options().write(true).open(dir.path(log_name(0))).expect("a segment");
+    let modified = file.metadata().and_then(|metadata| metadata.modified()).expect("a time");
+    file.write_all_at(b"X", 70).expect("a write");
+    file.set_modified(modified).expect("a time");
+
+    // As a tool opens it, through an overlay.
+    let root = LogDir::open(Arc::new(FileSystem), &dir.directory).expect("a directory");
+    let log = root.open_log(&root.partitions()[0]).expect("a log").log;
+    let looked_up = TableSnapshot::load(&log, &settings).and_then(|table| {
+        assert_eq!(table.get(&key(29)).expect("a lookup").as_deref(), Some(&b"39"[..]));
+        table.get(&key(0))
+    });
+    // Without birth times, the load compares the content and then refuses the log itself.
+    assert!(matches!(&looked_up, Err(Error::Corrupt(found)) if found.position == 0), "{looked_up:?}");
+}
+
+#[test]
+fn the_version_1_fixture_is_used() {
+    let dir = memory().0;
+    let batches = batches();
+    let (log, mut settings) = written(&dir, &batches);
+    let path = fixtures().join("table-checkpoint-v1.bin");
+    settings.checkpoint = Some(TableCheckpoint { storage: Arc::new(FileSystem), path });
+    let table = TableSnapshot::load(&log, &settings).expect("a table");
+    assert_eq!((&table.checkpoint().rejected, table.scanned_bytes()), (&None, 0));
+    Model::of(&batches, &log, Isolation::ReadCommitted).check(&table, "the fixture");
+}
