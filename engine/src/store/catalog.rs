@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard, RwLock};
 
-use super::change_file::{self, Action, Change};
 use super::commit_gate::CommitGate;
 use super::config::TopicConfig;
 use super::config_file::ConfigFile;
@@ -21,6 +20,7 @@ use crate::journal::{JournalFiles, create_witness};
 use crate::log::{Log, LogConfig};
 use crate::log_dir::LogManager;
 use crate::log_dir::files::Uuid;
+use crate::log_dir::files::change_file::{self, Action, Change};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;

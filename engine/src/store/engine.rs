@@ -22,11 +22,12 @@ use super::recovery::Recovered;
 use super::requests::Requests;
 use super::services::{high_watermarks, services};
 use super::task::{Executor, block_on, until};
-use super::{change_file, maintenance, recovery};
+use super::{maintenance, recovery};
 use crate::compaction::LogCleaner;
 use crate::coordinator::{ProducerIds, TransactionCoordinator};
 use crate::durability::{Durability, Syncer};
 use crate::error::{Error, panic_message};
+use crate::log_dir::files::change_file;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::ProducerId;
 

@@ -16,7 +16,6 @@ use std::collections::HashSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::change_file::{self, Action, Change};
 use super::config_file::ConfigFile;
 use crate::batch::LOG_OVERHEAD;
 use crate::cold::ColdSort;
@@ -24,6 +23,7 @@ use crate::error::Error;
 use crate::io::storage::{read_full_at, read_small, remove_if_there};
 use crate::io::{EntryKind, Storage};
 use crate::journal::WITNESS;
+use crate::log_dir::files::change_file::{self, Action, Change};
 use crate::log_dir::files::layout::PARTITION_METADATA;
 use crate::log_dir::files::{PartitionMetadata, Uuid};
 use crate::log_dir::{DirectoryName, LogDir, NoticeKind, PartitionDir, discard_partition, remove_tree};

@@ -26,7 +26,6 @@ mod backup;
 mod broker;
 mod buffer;
 mod catalog;
-mod change_file;
 mod commit;
 mod commit_append;
 mod commit_batch;

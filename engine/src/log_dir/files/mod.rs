@@ -25,6 +25,7 @@
 //!
 //! [`layout`] has the file names.
 
+pub(crate) mod change_file;
 pub(super) mod directory_name;
 pub(crate) mod identity;
 pub mod layout;

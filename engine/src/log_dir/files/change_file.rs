@@ -14,10 +14,10 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
+use super::identity::Uuid;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::io::storage::{read_small, remove_if_there, replace_file};
-use crate::log_dir::files::Uuid;
 
 const NAME: &str = "redrive-topic-change";
 const HEADER: &str = "version=1";
@@ -25,21 +25,21 @@ const HEADER: &str = "version=1";
 const BYTES_MAX: usize = 64 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Change {
-    pub(super) topic: String,
-    pub(super) id: Option<Uuid>,
-    pub(super) action: Action,
+pub(crate) struct Change {
+    pub(crate) topic: String,
+    pub(crate) id: Option<Uuid>,
+    pub(crate) action: Action,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(crate) enum Action {
     Create(Vec<i32>),
     AssignId,
     Delete,
 }
 
 /// Returns `None` if there is no file.
-pub(super) fn read(storage: &dyn Storage, directory: &Path) -> Result<Option<Vec<Change>>, Error> {
+pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Option<Vec<Change>>, Error> {
     let path = directory.join(NAME);
     match read_small(storage, &path, BYTES_MAX) {
         Ok(bytes) => parse(&String::from_utf8_lossy(&bytes)).map(Some).map_err(|reason| {
@@ -52,7 +52,7 @@ pub(super) fn read(storage: &dyn Storage, directory: &Path) -> Result<Option<Vec
 }
 
 /// Durably replaces the file, or removes it if there are no changes.
-pub(super) fn write(storage: &dyn Storage, directory: &Path, changes: &[Change]) -> Result<(), Error> {
+pub(crate) fn write(storage: &dyn Storage, directory: &Path, changes: &[Change]) -> Result<(), Error> {
     let path = directory.join(NAME);
     if changes.is_empty() {
         remove_if_there(storage, &path).map_err(Error::io("remove", path))?;
