@@ -204,6 +204,14 @@ impl LogCleaner {
         self.shared.clean_next(clean)
     }
 
+    /// Returns the range that is claimed if `between` runs after a log was found eligible.
+    #[cfg(test)]
+    pub(super) fn claimed_range(&self, between: impl FnOnce(&Arc<Log>)) -> Option<CleaningRange> {
+        let (root, log, _) = self.shared.eligible_logs().pop().expect("an eligible log");
+        between(&log);
+        self.shared.claim(root, log).map(|chosen| chosen.range)
+    }
+
     /// Rolls a log and compacts its cleanable range on this thread, whatever its dirty ratio.
     pub(crate) fn clean_now(&self, log: &Arc<Log>) -> Result<(), Error> {
         let shared = &self.shared;
@@ -313,6 +321,15 @@ impl Shared {
     /// Selects and claims the next log.
     fn choose(&self) -> Option<Chosen<'_>> {
         let mut turns = self.turns.lock();
+        let mut eligible = self.eligible_logs();
+        turns.sort(&mut eligible, |(_, log, dirty_ratio)| (log.topic_partition(), *dirty_ratio));
+        let chosen = eligible.into_iter().find_map(|(root, log, _)| self.claim(root, log))?;
+        turns.take(chosen.log.topic_partition());
+        Some(chosen)
+    }
+
+    /// Returns the logs that need a pass, with their dirty ratios, and updates the metrics.
+    fn eligible_logs(&self) -> Vec<(Arc<LogManager>, Arc<Log>, f64)> {
         let now_ms = (self.clock)();
         let mut eligible = Vec::new();
         let mut dirty_ratio = 0.0_f64;
@@ -322,11 +339,11 @@ impl Shared {
                 continue;
             }
             match cleanable_range(&root, &log, now_ms) {
-                Ok(Some((truncations, found))) => {
+                Ok(Some((_, found))) => {
                     dirty_ratio = dirty_ratio.max(found.dirty_ratio());
                     delay_ms = delay_ms.max(found.compaction_delay_ms);
                     if found.is_eligible {
-                        eligible.push((root, log, truncations, found));
+                        eligible.push((root, log, found.dirty_ratio()));
                     } else {
                         // An earlier failure no longer matters.
                         self.states.succeed(log.topic_partition());
@@ -341,15 +358,18 @@ impl Shared {
         figures.max_compaction_delay_ms = delay_ms;
         drop(figures);
         // A log that is being deleted cancels each pass at once, so selecting it would make this thread spin.
-        eligible.retain(|(_, log, ..)| !log.compaction.is_closed());
-        turns.sort(&mut eligible, |(_, log, _, found)| (log.topic_partition(), found.dirty_ratio()));
-        // A log may have been paused concurrently.
-        let chosen = eligible.into_iter().find_map(|(root, log, truncations, found)| {
-            let busy = self.states.begin(log.topic_partition())?;
-            Some(Chosen { root, log, truncations, range: found.range, busy })
-        })?;
-        turns.take(chosen.log.topic_partition());
-        Some(chosen)
+        eligible.retain(|(_, log, _)| !log.compaction.is_closed());
+        eligible
+    }
+
+    /// Claims a log that was eligible, unless it has been paused or compacted since.
+    fn claim(&self, root: Arc<LogManager>, log: Arc<Log>) -> Option<Chosen<'_>> {
+        let busy = self.states.begin(log.topic_partition())?;
+        // Only the claim keeps other passes out. One on a caller's thread may have merged the segments of the range
+        // that made the log eligible, so the range is found again.
+        let found = cleanable_range(&root, &log, (self.clock)()).inspect_err(|error| self.fail(&log, error));
+        let (truncations, found) = found.ok().flatten().filter(|(_, found)| found.is_eligible)?;
+        Some(Chosen { root, log, truncations, range: found.range, busy })
     }
 
     fn clean(&self, chosen: Chosen<'_>, clean: &mut Clean<'_>) -> Result<CleaningReport, Error> {

@@ -267,3 +267,19 @@ fn the_throttle_limits_all_work_to_one_rate() {
     assert_eq!(Throttle::new(f64::MAX).wait_after(u64::MAX, start), ms(0));
     assert_eq!(Throttle::new(f64::MIN_POSITIVE).wait_after(u64::MAX, start), ms(3_600_000 - 300));
 }
+
+#[test]
+fn a_log_that_a_caller_compacts_during_its_selection_is_not_claimed_with_its_old_range() {
+    let root = root(1);
+    let service = driven(&root);
+    let compact = |log: &Arc<Log>| service.clean_now(log).expect("a pass");
+    assert_eq!(service.claimed_range(compact), None);
+
+    append(&root.logs()[0], 10);
+    let compact_and_append = |log: &Arc<Log>| {
+        compact(log);
+        append(log, 10);
+    };
+    let range = CleaningRange { first_dirty_offset: Offset(20), first_uncleanable_offset: Offset(30) };
+    assert_eq!(service.claimed_range(compact_and_append), Some(range));
+}
