@@ -54,8 +54,6 @@ pub(crate) struct JournalFiles {
     pub(super) numbers: Vec<u64>,
     /// The lowest number for a new file.
     number_min: u64,
-    /// The partition directory that has the witness.
-    witnessed: Option<PathBuf>,
 }
 
 impl JournalFiles {
@@ -78,7 +76,7 @@ impl JournalFiles {
         }
         numbers.cold_sort();
         let storage = Arc::clone(storage);
-        Ok(Self { storage, directory: directory.to_owned(), numbers, number_min, witnessed: None })
+        Ok(Self { storage, directory: directory.to_owned(), numbers, number_min })
     }
 
     /// The number for the first file of this run.
@@ -96,18 +94,6 @@ impl JournalFiles {
 
     pub(crate) fn exist(&self) -> bool {
         !self.numbers.is_empty()
-    }
-
-    pub(super) fn create_witness(&mut self, partition: &Path) -> Result<(), Error> {
-        self.witnessed = Some(partition.to_owned());
-        create_witness(self.storage(), partition)
-    }
-
-    pub(super) fn remove_witness(&self) -> Result<(), Error> {
-        let Some(partition) = &self.witnessed else { return Ok(()) };
-        remove_if_there(self.storage(), &partition.join(WITNESS))
-            .map_err(Error::io("remove", partition.join(WITNESS)))?;
-        self.storage.sync_directory(partition).map_err(Error::sync(partition))
     }
 
     /// Removes the files, the newest last. The first sync also covers what an earlier, failed call has removed.

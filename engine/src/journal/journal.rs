@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::Range;
-use std::path::Path;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -167,9 +166,9 @@ impl Journal {
         })
     }
 
-    /// Creates the [witness file](super::WITNESS) in a partition directory.
-    pub(crate) fn create_witness(&self, partition: &Path) -> Result<(), Error> {
-        self.writer.lock().files.create_witness(partition)
+    /// Returns the journal's first failure, after which it writes nothing.
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        self.guard(|| Ok(()))
     }
 
     /// Makes the queued appends durable with one sync, and writes them to their segments. Callers that arrive during a
@@ -437,18 +436,20 @@ impl JournaledLog {
             || self.journal.is_checkpointing()
     }
 
-    /// Durably records that the log no longer exists.
-    pub(crate) fn delete(&self) -> Result<(), Error> {
+    /// Durably records that the log no longer exists, unless the journal has failed.
+    ///
+    /// A deletion must still free a full disk. The store then keeps its own record of the deletion, from which recovery
+    /// knows why a partition that the journal lists is missing.
+    pub(crate) fn delete(&self) {
         let mut queue = self.journal.queue.lock();
         queue.logs.remove(&self.slot);
         queue.pending.frame.push(&Entry::Deleted(self.slot));
         queue.pending.needs_sync = true;
         drop(queue);
-        // On a full disk the journal may have failed. Without the witness, recovery accepts a missing partition.
-        self.journal.flush().or_else(|_| {
+        if self.journal.flush().is_err() {
+            // They would keep the deleted segments open.
             self.journal.queue.lock().pending.writes.clear();
-            self.journal.writer.lock().files.remove_witness()
-        })
+        }
     }
 
     /// Lets `write` append to the active segment directly, after everything that was queued before.

@@ -200,7 +200,8 @@ impl Log {
         if log.journal.flush().is_ok() && log.is_dirty() && !self.is_poisoned() {
             self.core.sync_active(&self.core.lock_syncs())?;
         }
-        log.delete()
+        log.delete();
+        Ok(())
     }
 
     /// In `PageCache` mode a flush is not synced, so a sync on request has to cover the journal and the segment.

@@ -21,7 +21,7 @@ use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::io::storage::{read_small, replace_file};
 use crate::io::{Entry, EntryKind, FileCache, Storage};
-use crate::journal::{Journal, JournalFiles};
+use crate::journal::{Journal, JournalFiles, create_witness};
 use crate::log::{Log, LogView, compacting_below, marker_path};
 use crate::log_dir::files::layout::{CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, PARTITION_METADATA};
 use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, Uuid};
@@ -177,7 +177,7 @@ fn record_sizes(journal: &Arc<Journal>, root: &LogManager, sources: &[Source]) -
     journal.start()?;
     if let Some(state) = root.logs().iter().find(|log| log.topic_partition().topic == TRANSACTION_STATE_TOPIC)
     {
-        journal.create_witness(&state.directory())?;
+        create_witness(&*state.storage(), &state.directory())?;
     }
     journal.close()
 }

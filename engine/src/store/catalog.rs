@@ -342,6 +342,10 @@ impl Catalog {
         // Freeing large files is slow, and a replica's caller also has a replication log to apply.
         let frees_now = !context.options.is_replicated;
         reserve::retry(storage, root.path(), || Ok(root.delete_all(&names, frees_now, context.now_ms())?))?;
+        // A failed journal still lists the partitions. A stopped store keeps the record that explains their absence.
+        if let Some(Err(error)) = context.journal.as_ref().map(|journal| journal.check()) {
+            context.stopped.set(error.into());
+        }
         // Where every topic has settings, recovery knows the checkpoint entries of a deleted one by their absence.
         if directory.file.topics.len() < self.topics.read().len() {
             reserve::retry(storage, root.path(), || Ok(root.checkpoint()?))?;

@@ -4,7 +4,7 @@
 //! 2. The topic is removed from the settings file, which decides the deletion. From here on, the next open completes it.
 //! 3. Its partitions are removed.
 //! 4. Its positions are deleted, once the commits that were setting any have ended.
-//! 5. The record is removed.
+//! 5. The record is removed. If the store has stopped, steps 4 and 5 are left to the next open.
 //!
 //! No other topic change runs in between, so step 4 never reaches a later topic with the same name.
 

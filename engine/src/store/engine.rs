@@ -27,6 +27,7 @@ use crate::compaction::LogCleaner;
 use crate::coordinator::{ProducerIds, TransactionCoordinator};
 use crate::durability::{Durability, Syncer};
 use crate::error::{Error, panic_message};
+use crate::journal::create_witness;
 use crate::log_dir::files::change_file;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::ProducerId;
@@ -99,7 +100,7 @@ impl Engine {
         if let Some(journal) = &engine.context().journal {
             journal.start()?;
             let state = engine.catalog().state_partitions();
-            state.first().map_or(Ok(()), |first| journal.create_witness(&first.log().directory()))?;
+            state.first().map_or(Ok(()), |first| create_witness(&*storage, &first.log().directory()))?;
             engine.spawn("journal", |requests| run_checkpoints(&requests.catalog.context))?;
         }
         engine.spawn("commit", move |_| run_tasks())?;

@@ -9,13 +9,14 @@ use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::io::Storage;
 use redrive::log::{LeaderRequest, Log, LogConfig, LogState};
 use redrive::log_dir::files::Uuid;
+use redrive::log_dir::{JournalStatus, LogDir};
 use redrive::store::{Store, StoreError, StoreOptions, TopicConfig, block_on};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::scale::scaled;
 
 use super::hooked::hooked;
-use super::image::crash;
+use super::image::{capture, crash, restore};
 use super::support::{
     DAY_MS, DIR, Outcome, assert_verifies, clock, commit, eventually, on, values, with_orders,
 };
@@ -500,5 +501,42 @@ fn a_reconfiguration_does_not_recover_a_log_that_has_failed_in_a_swap() -> Outco
     assert!(disk.content(Path::new(DIR).join("orders-0/00000000000000000000.log.swap")).is_some());
     drop(store.close());
     assert_eq!(values(&quiet(&disk).open(DIR)?.get_topic("orders").ok_or("a topic")?, 0), ["b"]);
+    Ok(())
+}
+
+#[test]
+fn a_deletion_after_the_journal_has_failed_does_not_hide_a_lost_compacted_segment() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let is_full = Arc::new(AtomicBool::new(false));
+    let is_journal_full = Arc::clone(&is_full);
+    let hook = move |call, path: &Path| {
+        let is_journal_write = call == "write_at" && path.to_string_lossy().contains("redrive-journal");
+        match is_journal_write && is_journal_full.load(Ordering::Relaxed) {
+            true => Err(ErrorKind::StorageFull.into()),
+            false => Ok(()),
+        }
+    };
+    let store = prepare(hooked(&disk, hook).clock(clock()))?;
+    let table = store.topic("table", TopicConfig::partitions(1).compacted())?;
+    let producer = store.producer("p")?;
+    for value in ["a", "b"] {
+        commit(&producer, &table, value)?;
+        table.compact()?;
+    }
+    is_full.store(true, Ordering::Relaxed);
+    assert!(matches!(commit(&producer, &table, "c"), Err(StoreError::DiskFull(_))));
+    store.delete_topic("orders")?;
+    crash(&disk, &store, None);
+    let mut image = capture(&disk);
+
+    // `verify` and `recover` know why the partitions are missing, as a store does.
+    let whole = restore(&image);
+    let status = LogDir::open(Arc::new(whole.clone()), Path::new(DIR))?.journal_status()?;
+    assert!(matches!(status, JournalStatus::Complete), "{status:?}");
+    assert!(quiet(&whole).open(DIR)?.get_topic("orders").is_none());
+
+    image.retain(|path, _| !path.to_string_lossy().starts_with("table-0/00000000000000000000."));
+    let refused = quiet(&restore(&image)).open(DIR);
+    assert!(matches!(&refused, Err(error) if error.to_string().contains("table-0")), "{refused:?}");
     Ok(())
 }

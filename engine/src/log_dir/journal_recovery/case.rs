@@ -14,6 +14,7 @@ use super::comparison::{Comparison, ExistingBytes, Patch, Scan, is_recreated};
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::journal::{Contents, StoredJournal};
+use crate::log_dir::files::change_file::{self, Action, Change};
 use crate::log_dir::view::LogDir;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
@@ -124,8 +125,16 @@ impl Findings {
     /// Each log must be exactly what the journal says, once it has the journal's bytes. Together they are then a prefix
     /// of the store's appends that includes every acknowledged one.
     fn crashed(&mut self, dir: &LogDir, logs: &Logs<'_>, scan: Scan) -> Result<(), Error> {
-        // A store records a deletion in the journal before it touches the partition.
-        logs.missing.iter().for_each(|partition| self.refuse_missing(dir, partition));
+        // A store records a deletion in the journal before it touches the partition. If the journal has failed, the
+        // deletion stays in the file of topic changes instead.
+        let changes = change_file::read(&**dir.storage(), dir.root())?.unwrap_or_default();
+        for partition in &logs.missing {
+            let deletes =
+                |change: &Change| change.action == Action::Delete && change.topic == partition.topic;
+            if !changes.iter().any(deletes) {
+                self.refuse_missing(dir, partition);
+            }
+        }
         self.is_vouched = logs.are_all_found();
         let share = FULL_CHECK_BYTES / logs.found.len().max(1) as u64;
         for log in &logs.found {
