@@ -1,6 +1,8 @@
 //! Histories, and the generator that makes one from a seed.
 
 use std::collections::BTreeSet;
+use std::iter::Cycle;
+use std::slice;
 
 use redrive_tests::logs::Rng;
 
@@ -27,7 +29,8 @@ pub(crate) struct Settings {
 }
 
 /// Some states lie too deep for a mix of all operations, such as a truncation to where the cleaner has removed a marker.
-/// A history with a focus has only compacted topics with small segments, and few kinds of operations.
+/// A history with a focus has only compacted topics with small segments, and few kinds of operations. Half of those
+/// histories also follow the focus's [`cycle`](Self::cycle).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Focus {
     Everything,
@@ -397,7 +400,7 @@ impl Settings {
         let repeated_key_rate = match focus {
             Focus::Everything => *random.pick(&[1, 1, 4]),
             Focus::Backups => 8,
-            Focus::Truncations => 1,
+            Focus::Truncations => *random.pick(&[1, 8]),
         };
         Self {
             focus,
@@ -423,12 +426,42 @@ impl Focus {
             _ => 0,
         }
     }
+
+    /// An order of operations that leads towards the deep state. Random steps come between them.
+    fn cycle(self) -> &'static [Operation] {
+        use Operation::{
+            Append, AppendMany, Backup, BrokerEnd, BrokerSend, Compact, DeleteRecords, Refetch, Settle,
+            StepClock,
+        };
+        match self {
+            Self::Everything => &[],
+            Self::Backups => &[AppendMany, AppendMany, AppendMany, Backup],
+            // A transaction spans several segments. It loses its records to a deletion, and then its marker to the
+            // cleaner, which takes two passes.
+            Self::Truncations => &[
+                BrokerSend,
+                AppendMany,
+                BrokerEnd,
+                Append,
+                DeleteRecords,
+                StepClock,
+                Compact,
+                Append,
+                StepClock,
+                Compact,
+                Refetch,
+                Settle,
+            ],
+        }
+    }
 }
 
 struct Generator {
     random: Rng,
     /// Each operation as often as its weight.
     operations: Vec<Operation>,
+    /// Most steps take the next of these, if there are any.
+    cycle: Cycle<slice::Iter<'static, Operation>>,
     faults: Vec<FaultKind>,
     /// One in so many steps has a fault.
     fault_rate: u64,
@@ -456,12 +489,22 @@ impl Generator {
         faults.retain(|kind| *kind != FaultKind::PowerLoss || settings.syncs != Syncs::PageCache);
         let fault_rate = *random.pick(&[2, 4, 4, 8, 1000]);
         let concurrency_rate = *random.pick(&[1, 2, 4, 8]);
-        Self { random, operations, faults, fault_rate, concurrency_rate }
+        let cycle = if random.once_in(2) { settings.focus.cycle() } else { &[] };
+        Self { random, operations, cycle: cycle.iter().cycle(), faults, fault_rate, concurrency_rate }
+    }
+
+    fn choose_operations(&mut self) -> Vec<Operation> {
+        if !self.random.once_in(8)
+            && let Some(next) = self.cycle.next()
+        {
+            return vec![*next];
+        }
+        let count = if self.random.once_in(self.concurrency_rate) { 2 + self.random.below(3) } else { 1 };
+        (0..count).map(|_| *self.random.pick(&self.operations)).collect()
     }
 
     fn step(&mut self) -> Step {
-        let count = if self.random.once_in(self.concurrency_rate) { 2 + self.random.below(3) } else { 1 };
-        let mut operations: Vec<_> = (0..count).map(|_| *self.random.pick(&self.operations)).collect();
+        let mut operations = self.choose_operations();
         // A compaction pass is brief, and would otherwise seldom meet these.
         let meets_compaction = operations.iter().any(|operation| {
             matches!(

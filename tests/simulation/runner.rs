@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use redrive_tests::logs::Rng;
 
-use crate::history::{Fault, FaultKind, History, Mode, Operation, Step};
+use crate::history::{Fault, FaultKind, Focus, History, Mode, Operation, Step};
 use crate::model::Model;
 use crate::observe::{Observer, check_followed_ids, check_replayed_ids, verify};
 use crate::offline;
@@ -19,8 +19,10 @@ use crate::scheduler::{Failure, lock, simulate};
 use crate::trace;
 use crate::world::{Coverage, DIRECTORY, World};
 
-/// The backups of a history that are checked. Each costs as much as two restarts.
+/// The backups that are checked in a history without that focus. Each costs as much as two restarts.
 const BACKUPS_MAX: usize = 2;
+/// The changes to the disk by which an operation may start later than the others of its step.
+const START_DELAY_MAX: u64 = 128;
 /// The simulated time within which decided transactions must get their markers.
 const SETTLING: Duration = Duration::from_secs(60);
 
@@ -151,7 +153,8 @@ impl Runner<'_> {
             thread::sleep(Duration::from_millis(random.below(20)));
         }
         self.end_fault(&operations);
-        for (directory, is_complete) in backups.into_iter().take(BACKUPS_MAX - self.backups.len()) {
+        let limit = if world.settings.focus == Focus::Backups { 3 * BACKUPS_MAX } else { BACKUPS_MAX };
+        for (directory, is_complete) in backups.into_iter().take(limit - self.backups.len()) {
             let model = world.model().during_step(before.as_ref().expect("the model before a backup"));
             self.backups.push(Backup { directory, is_complete, model });
         }
@@ -188,7 +191,11 @@ impl Runner<'_> {
             let (operation, seed) = step.operations[index];
             let mut concurrent: Vec<_> = step.operations.iter().map(|(other, _)| *other).collect();
             concurrent.remove(index);
-            let random = Rng::new(seed);
+            let mut random = Rng::new(seed);
+            // Otherwise an operation's first call would meet only the first calls of the others.
+            if !concurrent.is_empty() && random.once_in(2) {
+                self.let_others_run(random.below(START_DELAY_MAX) as usize);
+            }
             let mut action =
                 Action { world: self.world, process, operation, concurrent, random, backup: None };
             action.run().map(|()| action.backup)
@@ -211,6 +218,13 @@ impl Runner<'_> {
             }),
         };
         results.into_iter().filter_map(Result::transpose).collect()
+    }
+
+    /// Yields until other threads have made so many changes to the disk, or have had enough turns to.
+    fn let_others_run(&self, changes: usize) {
+        let goal = self.world.disk.changes() + changes;
+        let turns = (0..2 * changes).take_while(|_| self.world.disk.changes() < goal);
+        turns.for_each(|_| thread::yield_now());
     }
 
     /// Disarms the disk, and returns whether a fault has struck these operations.

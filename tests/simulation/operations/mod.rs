@@ -18,7 +18,7 @@ pub(crate) use self::broker::Client;
 pub(crate) use self::producer::Prepared;
 pub(crate) use self::reader::Waiter;
 pub(crate) use self::replica::{Replicator, Unfetched, catch_up};
-use crate::history::Operation;
+use crate::history::{Focus, Operation};
 use crate::model::{Place, TOPICS, Target, Write};
 use crate::observe::topic_number;
 use crate::process::Process;
@@ -163,6 +163,12 @@ impl<'a> Action<'a> {
         let partition = self.random.below(topic.partition_count().unsigned_abs().into()) as i32;
         let place = Place { topic: topic_number(&topic), partition };
         Some(Chosen { topic, place })
+    }
+
+    /// Returns the user's topic that a history with a focus mostly works on, instead of the internal ones.
+    fn focused_topic(&mut self) -> Option<Topic> {
+        let is_focused = self.world.settings.focus != Focus::Everything && !self.random.once_in(5);
+        self.choose_partition().filter(|_| is_focused).map(|chosen| chosen.topic)
     }
 
     /// Most histories have few keys, so that compaction removes much. In the others it leaves long runs of records.

@@ -96,14 +96,28 @@ impl Action<'_> {
     pub(super) fn append(&mut self) -> Checked {
         let Some(chosen) = self.choose_partition() else { return Ok(()) };
         if self.operation == Operation::AppendMany {
-            return (0..10 + self.random.below(50)).try_for_each(|_| self.append_to(&chosen, 8));
+            return self.append_many(&chosen);
         }
         let len = *self.random.pick(&[8, 8, 40, 40, 100, 100, 100, LARGE_BYTES]);
-        self.append_to(&chosen, len)
+        let key = self.choose_key();
+        self.append_to(&chosen, key, len)
     }
 
-    fn append_to(&mut self, chosen: &Chosen, len: usize) -> Checked {
-        let key = self.choose_key();
+    /// Some runs have only new keys and some only one, so that compaction leaves full segments and wide gaps.
+    fn append_many(&mut self, chosen: &Chosen) -> Checked {
+        let kind = self.random.below(3);
+        for _ in 0..10 + self.random.below(50) {
+            let key = match kind {
+                0 => format!("key-{}", self.random.below(1 << 20)),
+                1 => "key-0".to_owned(),
+                _ => self.choose_key(),
+            };
+            self.append_to(chosen, key, 8)?;
+        }
+        Ok(())
+    }
+
+    fn append_to(&mut self, chosen: &Chosen, key: String, len: usize) -> Checked {
         let number = self.world.model().begin(Fate::Unknown);
         let serial = self.register(number, chosen, Target::Record { key: key.clone() }, Some(len));
         let value = value(serial, len);

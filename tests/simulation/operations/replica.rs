@@ -139,7 +139,9 @@ impl Action<'_> {
         if lock(&self.world.unfetched).is_some() {
             return Ok(());
         }
-        let partition = self.random.pick(&self.store().broker().partitions()).clone();
+        let focused = self.focused_topic().and_then(|topic| topic.partition(0).ok());
+        let partition =
+            focused.unwrap_or_else(|| self.random.pick(&self.store().broker().partitions()).clone());
         // Transactions wait for the markers of this partition.
         self.world.model().may_have_open = true;
         let result = partition

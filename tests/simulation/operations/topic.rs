@@ -183,7 +183,7 @@ impl Action<'_> {
         if topics.is_empty() {
             return Ok(());
         }
-        let topic = self.random.pick(&topics);
+        let topic = self.focused_topic().unwrap_or_else(|| self.random.pick(&topics).clone());
         self.finish_write(topic.name(), topic.compact()).map(drop)
     }
 
