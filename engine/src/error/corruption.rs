@@ -178,7 +178,7 @@ pub enum BrokerView {
     DropsLog,
     /// Recovery would split the segment here, because an offset is too far above the base offset.
     Splits,
-    /// The broker would fail to load the partition at every startup.
+    /// The broker would fail to load the partition at startup.
     RefusesToLoad,
     /// Recovery would not detect the corruption: it checks only sizes, CRCs and offset ranges.
     Overlooks,
@@ -202,7 +202,7 @@ impl fmt::Display for BrokerView {
             }
             Self::Serves => f.write_str("a broker would skip recovery here and serve the log as is"),
             Self::Splits => f.write_str("a broker's recovery would split the segment here"),
-            Self::RefusesToLoad => f.write_str("a broker would fail to load this partition at every startup"),
+            Self::RefusesToLoad => f.write_str("a broker would fail to load this partition at startup"),
             Self::Overlooks => f.write_str(
                 "a broker's recovery checks only sizes, CRCs and offset ranges and would not detect this",
             ),

@@ -8,7 +8,7 @@ use redrive::log::SegmentRecovery;
 use super::report::{Outcome, PartitionReport, Recovered, Report};
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
-use crate::output::text::{count, counted, sanitize};
+use crate::output::text::{count, counted, numbered, sanitize};
 use crate::output::wrap::Wrap;
 
 /// Maximum number of names shown in a list.
@@ -118,9 +118,9 @@ fn changes(recovered: &Recovered, be: &str, paint: Paint) -> Vec<String> {
     }
     for (reason, (segments, batches)) in by_reason {
         changes.push(format!(
-            "indexes {be}rebuilt for {}, {} batches: {}",
+            "indexes {be}rebuilt for {}, {}: {}",
             counted(segments as u64, "segment"),
-            count(batches),
+            numbered(batches, "batch", "batches"),
             sanitize(&reason)
         ));
     }
