@@ -156,6 +156,11 @@ impl Input<'_> {
             let lists = of.choose("ids", "groups");
             console.say(Style::Bad, format!("the estimate and the lists of {lists} are incomplete: {error}"));
         }
+        report.verify_command = match leaders {
+            // Only the leader's own files have a remedy.
+            Some(_) => "redrive verify LOG_DIR".to_owned(),
+            None => format!("redrive verify {input}"),
+        };
         report.bootstrap_server.clone_from(&flags.cluster.bootstrap_server);
         report.cluster_id = dirs.iter().find_map(|dir| {
             let mirrored = || Some(Manifest::read(dir.root(), of).ok()??.cluster_id);

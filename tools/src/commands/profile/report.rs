@@ -70,6 +70,9 @@ pub(super) struct Report {
     /// The first partition that redrive can read but Kafka cannot load, and why.
     #[serde(skip)]
     pub(super) load_failure: Option<(i32, String)>,
+    /// The command that finds the remedy for a partition that cannot be loaded.
+    #[serde(skip)]
+    pub(super) verify_command: String,
     /// The errors of refused partitions and failed scans.
     #[serde(skip)]
     pub(super) errors: Vec<String>,
@@ -129,6 +132,7 @@ impl Report {
             is_complete: loaded.is_complete && errors.is_empty(),
             lacks_memory: !errors.is_empty() && !has_damage,
             load_failure,
+            verify_command: String::new(),
             errors,
         }
     }
@@ -136,6 +140,11 @@ impl Report {
     /// Whether the memory limit prevented an estimate, and the part that did fit shows no fault.
     pub(super) fn is_inconclusive(&self) -> bool {
         self.lacks_memory && self.load_failure.is_none() && !self.analysis.kafka.is_heap_exceeded()
+    }
+
+    /// Whether a partition is damaged, or Kafka cannot load it.
+    pub(super) fn has_fault(&self) -> bool {
+        self.load_failure.is_some() || !self.is_complete && !self.lacks_memory
     }
 
     /// What `ids` counts.

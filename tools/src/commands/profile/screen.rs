@@ -25,7 +25,9 @@ pub(super) fn write(
     let wrap = wrap.at_most(COLUMNS);
     let paragraph = |text: &str| wrap.lines("  ", 2, text);
     let main = profile.main_section();
-    let findings = main.report.as_ref().map_or(&[][..], |report| &report.analysis.findings);
+    // No advice that shortens a load helps while the load fails.
+    let loadable = main.report.as_ref().filter(|_| !main.has_fault);
+    let findings = loadable.map_or(&[][..], |report| &report.analysis.findings);
 
     let headline = paragraph(&paint.style(profile.verdict.style(), &profile.verdict.headline));
     let mut detail = paragraph(&detail(profile, main));
@@ -42,6 +44,16 @@ pub(super) fn write(
         title = [vec![String::new()], wrap.lines("  1. ", 5, &text)].concat();
         evidence = wrap.lines("     ", 5, &first.evidence);
         action = first_step(first, wrap);
+    } else if main.has_fault {
+        let text = format!("A partition of {} is damaged or fails to load", main.coordinator.topic());
+        title = [vec![String::new()], wrap.lines("  1. ", 5, &paint.style(Style::Bold, text))].concat();
+        action = wrap.lines(
+            "     ",
+            5,
+            "Action: Find the record and its remedy in the log directories of its broker.",
+        );
+        let command = main.report.as_ref().map_or("redrive verify LOG_DIR", |report| &report.verify_command);
+        action.push(format!("       {command}"));
     }
     let footer =
         [vec![String::new()], paragraph(&paint.style(Style::Dim, footer(profile, findings, files)))].concat();

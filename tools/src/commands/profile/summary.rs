@@ -56,12 +56,12 @@ impl Profile {
         Self { lead: verdict.detail.clone(), verdict, sections }
     }
 
-    /// The section whose first cause is shown: the worst verdict, then one that has a cause, then the longer window.
+    /// The section whose first cause is shown: a failing load, then the worst verdict, then one that has a cause, then the longer window.
     pub(super) fn main_section(&self) -> &Section {
         let rank = |section: &Section| {
             let has_cause =
                 section.report.as_ref().is_some_and(|report| !report.analysis.findings.is_empty());
-            (section.verdict.is_bad(), has_cause)
+            (section.has_fault, section.verdict.is_bad(), has_cause)
         };
         let worst =
             self.sections.iter().max_by(|a, b| rank(a).cmp(&rank(b)).then(a.seconds.total_cmp(&b.seconds)));
@@ -85,7 +85,8 @@ fn combine(sections: [&Section; 2]) -> (Verdict, String) {
         () => Tone::Warning,
     };
     // A failure matters more than the comparison.
-    let exceeded = [longer, shorter].into_iter().find(|section| section.verdict.is_bad());
+    let faulty = [longer, shorter].into_iter().find(|section| section.has_fault);
+    let exceeded = faulty.or([longer, shorter].into_iter().find(|section| section.verdict.is_bad()));
     let (headline, comparison) = match exceeded.or(sections.into_iter().find(|section| section.is_open_ended))
     {
         Some(bad) => {

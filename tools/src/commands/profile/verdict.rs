@@ -35,6 +35,9 @@ pub(super) struct Section {
     /// Whether the window is open-ended only because of redrive's own memory limit.
     #[serde(skip)]
     pub(super) is_inconclusive: bool,
+    /// Whether a partition is damaged or cannot be loaded, or its last load in the broker log failed.
+    #[serde(skip)]
+    pub(super) has_fault: bool,
     pub(super) verdict: Verdict,
     /// `None` if only broker logs were given.
     #[serde(flatten)]
@@ -91,6 +94,8 @@ impl Section {
             Coordinator::Transaction => (failed(&log.windows), None),
             Coordinator::Group => (None, Lockout::longest(&log.windows)),
         };
+        let has_fault = report.as_ref().is_some_and(Report::has_fault)
+            || lockout.as_ref().is_some_and(|lockout| lockout.seconds.is_none());
         // A failed load makes the window last until a later load.
         let is_too_long =
             |lockout: &Lockout| lockout.seconds.is_none_or(|seconds| is_over(seconds, max_window));
@@ -149,6 +154,7 @@ impl Section {
             coordinator,
             is_open_ended,
             is_inconclusive,
+            has_fault,
             seconds,
             verdict: Verdict {
                 level,
