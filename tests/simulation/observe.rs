@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
 use redrive::coordinator::CoordinatorError::TransactionalIdNotFound;
-use redrive::inspect::verify::{Severity, Verify};
+use redrive::inspect::verify::{Finding, FindingKind, Severity, Verify};
 use redrive::replay::{Replay, load_offsets};
 use redrive::store::{FetchedOffset, Record};
 use redrive::{Offset, ProducerIdAndEpoch, Store, StoreError, Topic, TopicPartition, Uuid, block_on};
@@ -13,6 +13,7 @@ use redrive::{Offset, ProducerIdAndEpoch, Store, StoreError, Topic, TopicPartiti
 use crate::model::{CLIENT_IDS, Identity, PRODUCER_IDS, Place, READERS, TOPICS, TopicVersion};
 use crate::planted::Bug;
 use crate::rules::{Checked, Invariant, Observation, SeenPartition, SeenRecord};
+use crate::scheduler::lock;
 use crate::world::{DIRECTORY, World};
 
 /// The id of the topic with this number. Kafka reserves the lowest ids.
@@ -226,7 +227,12 @@ pub(crate) fn verify(world: &World, directory: &Path) -> Checked {
     let report = verify.and_then(|verify| verify.run(&AtomicBool::new(false), &mut |_| {}));
     let report = report.map_err(|error| Invariant::Verify.violated(format!("verify failed: {error}")))?;
     world.count_event("verified directories", 1);
-    match report.all_findings().find(|finding| finding.severity == Severity::Error) {
+    let may_end_in_gap = lock(&world.unfetched).is_some();
+    let is_alarm = |finding: &&Finding| match finding.kind {
+        FindingKind::UncertainEnd { .. } => !may_end_in_gap,
+        _ => finding.severity == Severity::Error || finding.is_latent(),
+    };
+    match report.all_findings().find(is_alarm) {
         Some(finding) => Err(Invariant::Verify.violated(format!("{finding:?}"))),
         None => Ok(()),
     }

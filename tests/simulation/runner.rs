@@ -275,9 +275,9 @@ impl Runner<'_> {
             if world.has_bug(Bug::CloseCorruptsSegment) {
                 offline::corrupt_segment(world);
             }
-            // As in Kafka, a follower that was truncated into a compaction gap has a snapshot beyond its last batch.
+            verify(world, Path::new(DIRECTORY))?;
+            // A follower that has not caught up lacks records of the model.
             if lock(&world.unfetched).is_none() {
-                verify(world, Path::new(DIRECTORY))?;
                 check_replayed_ids(world)?;
             }
         }

@@ -72,6 +72,13 @@ impl Finding {
             _ => false,
         }
     }
+
+    /// Whether this is a note about a wrong file that changes no answer now, but can after a truncation or a crash.
+    pub fn is_latent(&self) -> bool {
+        let is_wrong =
+            self.kind.is_wrong_snapshot() || matches!(self.kind, FindingKind::DuplicateSegment { .. });
+        self.severity == Severity::Note && is_wrong
+    }
 }
 
 /// Formats the location and the reason on one line.
@@ -542,6 +549,25 @@ pub enum FindingKind {
         /// Last stable offset computed from the log.
         log: Offset,
     },
+    /// A segment begins with all batches of the previous one, and its base offset is inside the first. A broker serves
+    /// each record once, but a truncation leaves the removed ones readable in the previous segment.
+    #[error("repeats the batches of {}; a broker serves them once, but would truncate only this file", original.display())]
+    DuplicateSegment {
+        /// The previous segment.
+        original: PathBuf,
+    },
+    /// A compacted log was closed cleanly at an offset after its last batch. A follower that was truncated into a
+    /// compaction gap leaves the same files as the loss of the last segment with its indexes.
+    #[error(
+        "the last batch ends at {end}, but the log was closed at {closed_at}: a follower was truncated into a \
+         compaction gap, or the records in between are lost"
+    )]
+    UncertainEnd {
+        /// Offset after the last batch.
+        end: Offset,
+        /// The recovery point, which is also the offset of the last producer snapshot.
+        closed_at: Offset,
+    },
 }
 
 fn or_none(epoch: Option<i32>) -> String {
@@ -646,7 +672,22 @@ impl FindingKind {
             Self::InactiveReplica(_) => "inactive-replica",
             Self::TimeIndexIncomplete { .. } => "time-index-incomplete",
             Self::StableOffsetTooSmall { .. } => "stable-offset-too-small",
+            Self::DuplicateSegment { .. } => "duplicate-segment",
+            Self::UncertainEnd { .. } => "uncertain-end",
         }
+    }
+
+    /// Whether a producer snapshot has contents that a broker would load, although they are wrong.
+    pub(super) fn is_wrong_snapshot(&self) -> bool {
+        matches!(
+            self,
+            Self::RepeatedProducer(_)
+                | Self::SnapshotInsideBatch { .. }
+                | Self::SnapshotEntry { .. }
+                | Self::SnapshotDiffers { .. }
+                | Self::OpenTransactionMissing { .. }
+                | Self::ProducerNotInLog { .. }
+        )
     }
 
     /// The default severity of this kind; see [`Finding::severity`] for the actual one.
@@ -669,6 +710,8 @@ impl FindingKind {
             | Self::ReplicaLags(_)
             | Self::PassedOver(_)
             | Self::PreviewRecords
+            | Self::DuplicateSegment { .. }
+            | Self::UncertainEnd { .. }
             | Self::Changed(_) => Severity::Note,
             _ => Severity::Error,
         }

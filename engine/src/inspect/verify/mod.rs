@@ -19,6 +19,7 @@
 //! Offset and time indexes are sparse, so missing entries are not reported.
 
 mod contents;
+mod duplicates;
 mod endings;
 mod fast;
 mod finding;

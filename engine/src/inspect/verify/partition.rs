@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 
 use super::contents::Contents;
+use super::duplicates::is_duplicate;
 use super::finding::{Finding, FindingKind, Severity};
 use super::indexes::{Indexes, Presence};
 use super::kraft::{check_metadata_log, is_raft_file};
@@ -108,12 +109,15 @@ fn verify_once(
                 check_metadata_log(shared.storage, &snapshot, &raft_files, &mut findings);
             }
             let files = names(shared.storage, &partition.path, &notices, &mut findings);
+            let last_snapshot = files.snapshots.last().map(|(offset, _)| *offset);
             let end = log(shared, dir, &snapshot, files, scan, &mut report, &mut findings)?;
+            let has_final_snapshot = last_snapshot == Some(end);
             // The installation replaces partitions before it updates the checkpoints, and startup completes it.
             let is_final = !is_installing_snapshot(dir);
+            let is_end_uncertain = check_uncertain_end(&snapshot, offsets, &report, &mut findings);
             let has_later_snapshot = findings.has_later_snapshot();
             let is_end_confirmed = offsets.confirms_end(&partition.topic_partition, end, has_later_snapshot);
-            if is_final && !snapshot.segments.is_empty() {
+            if is_final && !is_end_uncertain && !snapshot.segments.is_empty() {
                 offsets.check(dir.root(), &partition.topic_partition, end, is_end_confirmed, &mut findings);
             }
             if is_end_confirmed {
@@ -123,9 +127,12 @@ fn verify_once(
             if is_final
                 && !is_metadata
                 && let Ok(Some(missing)) = dir.missing_records(partition)
-                && !(is_end_confirmed && missing.offsets.start >= end)
+                && !((is_end_confirmed || is_end_uncertain) && missing.offsets.start >= end)
             {
                 findings.push_missing(missing, end);
+            }
+            if has_final_snapshot && snapshot.recovery.clean_shutdown {
+                findings.excuse_older_snapshots(end);
             }
         }
         Err(error) => {
@@ -142,6 +149,21 @@ fn verify_once(
         .findings
         .retain(|finding| !(is_metadata && matches!(finding.kind, FindingKind::Preallocated { .. })));
     Ok(report)
+}
+
+/// Whether the log may end in a compaction gap, or else has lost its end. Reports that as one note.
+fn check_uncertain_end(
+    log: &LogListing,
+    offsets: &RootOffsets,
+    report: &PartitionReport,
+    findings: &mut Findings,
+) -> bool {
+    let (Some(first), Some(last)) = (log.segments.first(), log.segments.last()) else { return false };
+    let end = report.log_end_offset;
+    let has_gaps = report.counts.records < end.0.abs_diff(first.base_offset.0);
+    offsets
+        .closed_in_gap(&log.topic_partition, end, last.base_offset, has_gaps)
+        .is_some_and(|closed_at| findings.merge_uncertain_end(&log.directory, end, closed_at))
 }
 
 /// The files of a partition other than its `.log` files.
@@ -277,6 +299,20 @@ fn log(
     }
     let log_start = log.log_start_offset();
     let first_base = log.segments.first().map_or(Offset(0), |first| first.base_offset);
+    // The position of each segment that the next one duplicates.
+    let mut originals = Vec::new();
+    for (number, pair) in log.segments.windows(2).enumerate() {
+        let [original, copy] = pair else { unreachable!("a window has two segments") };
+        if is_duplicate(storage, original, copy) {
+            originals.push(number);
+            let kind = FindingKind::DuplicateSegment { original: original.path.clone() };
+            findings.push(Location::file(&copy.path), kind);
+            // Recovery of the copy names a snapshot after it, which has the state before the first batch.
+            for (offset, _) in files.snapshots.iter_mut().filter(|(offset, _)| *offset == copy.base_offset) {
+                *offset = original.base_offset;
+            }
+        }
+    }
     // A broker deletes these snapshots unread. Retention leaves those that a clean shutdown wrote.
     files.snapshots.retain(|(offset, _)| *offset > log_start);
     // Retention and DeleteRecords trim the leader epochs before they delete segments or checkpoint the new start offset.
@@ -332,8 +368,25 @@ fn log(
             has_offset_index: presence[0] == Presence::Present,
             is_clean,
             flushed_below,
+            is_duplicate: number > 0 && originals.contains(&(number - 1)),
         };
-        walk.segment(&segment, indexes, scan.as_deref_mut(), findings)?;
+        if originals.contains(&number) {
+            // The batches count once, in the copy. A walk of its own checks the indexes of the original.
+            let base = info.base_offset;
+            let snapshots = Snapshots::new(storage, Vec::new(), base, start.max(base));
+            LogWalk::new(
+                shared,
+                dir.is_held(),
+                (start, aborts_from),
+                None,
+                snapshots,
+                Contents::Opaque,
+                base,
+            )
+            .segment(&segment, indexes, None, findings)?;
+        } else {
+            walk.segment(&segment, indexes, scan.as_deref_mut(), findings)?;
+        }
     }
     for (count, kind) in missing.into_iter().zip([SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex]) {
         if count > 0 {

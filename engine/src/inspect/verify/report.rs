@@ -226,6 +226,50 @@ impl Findings {
         }
     }
 
+    /// Makes notes of the wrong snapshots before `latest`, which is the only one that a clean startup reads. Any other
+    /// fault can make a broker recover a segment from an older snapshot, so then they remain errors.
+    pub(super) fn excuse_older_snapshots(&mut self, latest: Offset) {
+        let is_older = |finding: &Finding| {
+            finding.kind.is_wrong_snapshot() && finding.offset.is_some_and(|offset| offset < latest)
+        };
+        let is_harmless = |finding: &Finding| matches!(finding.kind, FindingKind::ProducersMissing { .. });
+        if !self.kept.iter().all(|finding| is_older(finding) || is_harmless(finding)) {
+            return;
+        }
+        for finding in &mut self.kept {
+            finding.severity = Severity::Note;
+        }
+        // The first error of each kind is kept, so the omitted ones are of these kinds too.
+        for tally in self.files.values_mut() {
+            tally.notes += std::mem::take(&mut tally.errors);
+        }
+    }
+
+    /// If the only signs of lost records are those that a truncation to `closed_at` also leaves, replaces them with one
+    /// note and returns true.
+    pub(super) fn merge_uncertain_end(&mut self, directory: &Path, end: Offset, closed_at: Offset) -> bool {
+        use FindingKind::{EpochBeyondLog, IndexBeyondLog, NoSegment, SnapshotBeyondLog};
+        let is_explained = |finding: &Finding| {
+            matches!(finding.kind, SnapshotBeyondLog { .. } | EpochBeyondLog { .. })
+                && finding.offset.is_some_and(|offset| offset <= closed_at)
+        };
+        // A truncation also shortens or deletes the indexes.
+        let is_other_sign = |finding: &Finding| {
+            finding.severity == Severity::Error && !is_explained(finding)
+                || matches!(finding.kind, NoSegment | IndexBeyondLog { .. })
+        };
+        let is_last_snapshot = |finding: &Finding| {
+            matches!(finding.kind, SnapshotBeyondLog { .. }) && finding.offset == Some(closed_at)
+        };
+        if self.kept.iter().any(is_other_sign) || !self.kept.iter().any(is_last_snapshot) {
+            return false;
+        }
+        self.kept.retain(|finding| !is_explained(finding));
+        let location = Location { offset: Some(end), ..Location::file(directory) };
+        self.push(location, FindingKind::UncertainEnd { end, closed_at });
+        true
+    }
+
     /// Reports a failed read.
     pub(super) fn push_io(&mut self, location: Location<'_>, error: &std::io::Error) {
         let kind = if FileChanged::caused(error) { FindingKind::Changed } else { FindingKind::Unreadable };

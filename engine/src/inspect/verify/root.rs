@@ -126,6 +126,23 @@ impl RootOffsets {
         self.is_clean_shutdown && end.0 > 0 && is_confirmed
     }
 
+    /// The offset after `end` at which a clean shutdown closed a compacted log, if the checkpoints are as a truncation to
+    /// that offset leaves them. `last_base` is the base offset of the last segment.
+    pub(super) fn closed_in_gap(
+        &self,
+        partition: &TopicPartition,
+        end: Offset,
+        last_base: Offset,
+        has_gaps: bool,
+    ) -> Option<Offset> {
+        let closed_at =
+            self.get(RECOVERY_POINTS, partition).filter(|point| self.is_clean_shutdown && *point > end)?;
+        // A truncation lowers the cleaner's offset to the new active segment (LogManager.truncateTo). A follower whose
+        // cleaner has not run yet has none, but copies its leader's gaps.
+        let is_compacted = self.get(CLEANER_OFFSETS, partition).map_or(has_gaps, |dirty| dirty <= last_base);
+        (is_compacted && self.high_watermark(partition) <= Some(closed_at)).then_some(closed_at)
+    }
+
     /// Checks a partition's checkpointed offsets against its log end offset.
     pub(super) fn check(
         &self,

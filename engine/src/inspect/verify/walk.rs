@@ -62,6 +62,8 @@ pub(super) struct SegmentFacts {
     pub(super) is_clean: bool,
     /// Offsets below this are durable, so a crash cannot have torn them.
     pub(super) flushed_below: Offset,
+    /// It [duplicates](super::duplicates) the previous segment, so its first batch begins below the base offset.
+    pub(super) is_duplicate: bool,
 }
 
 /// The walk over the segments of one partition.
@@ -360,7 +362,7 @@ impl<'a> LogWalk<'a> {
             findings.push(location, FindingKind::OffsetGoesBack { expected: self.expected, found });
             self.snapshots.lose_track();
         }
-        if found < base {
+        if found < base && !(segment.is_duplicate && batch.position == 0) {
             findings.push(location, FindingKind::BelowBase { base, found });
         }
         let found = batch.last_offset;

@@ -238,7 +238,7 @@ impl Fixture {
             if finding.kind.name() == "epoch-mismatch" {
                 !is_deleted
             } else {
-                finding.severity != Severity::Note
+                finding.severity != Severity::Note || finding.is_latent()
             }
         };
         if let Some(finding) = report.all_findings().find(is_violation) {

@@ -511,7 +511,9 @@ impl Runner<'_> {
                 let mut wrong = report.all_findings().filter(|finding| {
                     // Leftovers of a failed operation are notes, not errors. Deleted batches can reappear without their
                     // leader epochs.
-                    (finding.severity != Severity::Note || finding.kind.name() == "epoch-mismatch")
+                    (finding.severity != Severity::Note
+                        || finding.is_latent()
+                        || finding.kind.name() == "epoch-mismatch")
                         && !self.concerns_deleted_batches(finding)
                 });
                 wrong.next().map_or(Ok(()), |finding| violated(Invariant::Verified, format!("{finding:?}")))

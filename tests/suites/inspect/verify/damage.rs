@@ -667,3 +667,28 @@ fn a_high_watermark_at_the_start_of_a_lost_last_segment_does_not_excuse_the_loss
     let mut errors = report.all_findings().filter(|finding| finding.severity == Severity::Error);
     assert!(errors.any(|finding| finding.kind.name() == "checkpoint-beyond-log"));
 }
+
+#[test]
+fn a_log_closed_after_its_last_batch_is_an_error_unless_a_truncation_explains_every_file() {
+    const CLEANER: &str = "cleaner-offset-checkpoint";
+    let truncated = small()
+        .without(SNAPSHOT)
+        .file("orders-0/00000000000000000009.snapshot", snapshot(&PRODUCERS))
+        .file("recovery-point-offset-checkpoint", "0\n1\norders 0 9\n")
+        .file(CLEANER, "0\n1\norders 0 0\n");
+    let report = truncated.verify();
+    let findings = report.all_findings().map(|finding| (finding.severity, finding.kind.name()));
+    assert_eq!(Vec::from_iter(findings), [(Severity::Note, "uncertain-end")]);
+
+    let with = |name, bytes: &[u8]| truncated.clone().file(name, bytes);
+    for (why, root) in [
+        ("the log was never compacted", truncated.clone().without(CLEANER)),
+        ("the cleaner stopped at a later segment", with(CLEANER, b"0\n1\norders 0 4\n")),
+        ("a later segment has left its index", with("orders-0/00000000000000000004.index", b"")),
+        ("an index points past the end", with(TIME_INDEX, &time_index(&[(TIME, 1), (TIME + 1, 8)]))),
+        ("the high watermark is later still", with("replication-offset-checkpoint", b"0\n1\norders 0 10\n")),
+        ("the shutdown was not clean", truncated.clone().crashed()),
+    ] {
+        assert!(root.verify().errors() > 0, "{why}");
+    }
+}

@@ -65,7 +65,7 @@ impl Checker {
     fn verify(&mut self, image: &Image, roots: &[PathBuf]) -> (VerifyReport, bool) {
         let inspector = Inspector::open(image.storage(), roots).unwrap().threads(NonZero::<usize>::MIN);
         let (report, cross_check) = inspector.verify(None, &mut |_| {}).unwrap();
-        let errors = report.all_findings().filter(|finding| finding.severity == Severity::Error);
+        let errors = report.all_findings().filter(|finding| is_alarm(finding));
         let is_behind_journal = |finding: &&Finding| {
             matches!(finding.kind, FindingKind::Journal(_)) && self.behind_journal.contains(&finding.path)
         };
@@ -148,10 +148,7 @@ impl Checker {
             let Some(log) = candidates.find_map(|log| log) else { continue };
             let verify = Verify::open(damaged.storage(), [&log.path]).unwrap();
             let found = verify.run(&AtomicBool::new(false), &mut |_| {}).unwrap();
-            if found
-                .all_findings()
-                .any(|finding| finding.kind.name() == kind && finding.severity == Severity::Error)
-            {
+            if found.all_findings().any(|finding| finding.kind.name() == kind && is_alarm(finding)) {
                 self.count(&format!("planted {kind}"), true);
             } else {
                 self.fail(&damaged, &format!("planted {kind} was not found in {:?}", log.path));
@@ -195,4 +192,9 @@ impl Checker {
             assert!(counts.get(event).is_some_and(|count| *count >= floor), "{event}: fewer than {floor}");
         }
     }
+}
+
+/// Whether a finding says that a file is wrong, even if a broker does not read it yet.
+fn is_alarm(finding: &Finding) -> bool {
+    finding.severity == Severity::Error || finding.is_latent()
 }

@@ -113,6 +113,12 @@ impl Coverage<'_> {
         {
             return Some(format!("{} is ahead of a log", shown_path(&finding.path)));
         }
+        if let Some(finding) =
+            self.files.all_findings().find(|one| matches!(one.kind, Kind::UncertainEnd { .. }))
+        {
+            let path = shown_path(&finding.path);
+            return Some(format!("{path} has lost its last records, or was truncated into a compaction gap"));
+        }
         let is_beyond_log = |finding: &&Finding| {
             matches!(
                 finding.kind,

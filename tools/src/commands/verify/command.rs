@@ -3,8 +3,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use redrive::inspect::Inspector;
-use redrive::inspect::verify::{FindingKind, Verify, VerifyProgress};
+use redrive::inspect::verify::{FindingKind, Severity, Verify, VerifyProgress, VerifyReport};
 use redrive::io::FileSystem;
+use redrive::log_dir::PartitionDir;
+use redrive::log_dir::files::layout::RECOVERY_POINTS;
 
 use super::checks::Coverage;
 use super::configuration::Configuration;
@@ -135,6 +137,7 @@ fn check(
     files.findings.extend(configurations.iter().flat_map(|configuration| configuration.conflicts(&dirs)));
     let has_configuration = dirs.iter().all(|dir| configurations.iter().any(|one| one.names(dir)));
     let inputs = Inputs::new(dirs);
+    settle_uncertain_ends(&mut files, &inputs);
     let has_cross_check = transactions.is_ok();
     let checks =
         Coverage { files: &files, inputs: &inputs, is_filtered, has_cross_check, has_configuration }.checks();
@@ -147,6 +150,23 @@ fn check(
         transactions,
         has_partition_count: args.transaction_partitions.is_some(),
     })
+}
+
+/// Only a follower is truncated, so the only replica of a partition has lost its end.
+fn settle_uncertain_ends(files: &mut VerifyReport, inputs: &Inputs) {
+    for report in &mut files.partitions {
+        let partition =
+            PartitionDir { topic_partition: report.topic_partition.clone(), path: report.path.clone() };
+        for finding in &mut report.findings {
+            if let FindingKind::UncertainEnd { end, closed_at } = finding.kind
+                && inputs.is_only_replica(&partition)
+            {
+                let evidence = report.path.with_file_name(RECOVERY_POINTS);
+                finding.kind = FindingKind::MissingRecords { offsets: end..closed_at, evidence };
+                finding.severity = Severity::Error;
+            }
+        }
+    }
 }
 
 fn status(report: &Report) -> Status {

@@ -104,6 +104,8 @@ pub(super) fn fields(kind: &Kind) -> Value {
             json!({ "group": group, "expectedPartition": expected, "partitionCount": partition_count })
         }
         Kind::MissingMetadataSnapshot { log_start } => json!({ "logStartOffset": log_start.0 }),
+        Kind::DuplicateSegment { original } => json!({ "other": path_text(original.as_os_str()) }),
+        Kind::UncertainEnd { end, closed_at } => json!({ "logEndOffset": end.0, "found": closed_at.0 }),
         _ => json!({}),
     }
 }

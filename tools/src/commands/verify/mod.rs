@@ -6,6 +6,7 @@ mod configuration;
 mod fields;
 mod inputs;
 mod json;
+mod order;
 mod remedy;
 mod report;
 mod startup;

@@ -1,4 +1,4 @@
-//! The remedy for each error: its preconditions, the command, and when it takes effect.
+//! The remedy for each error, and for the notes that need one: its preconditions, the command, and when it takes effect.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use redrive::log_dir::files::layout::META_PROPERTIES;
 use redrive::log_dir::{LogDir, PartitionDir};
 
 use super::inputs::{Inputs, METADATA_TOPIC};
-use super::startup::is_log_damaged;
+use super::startup::{is_log_damaged, is_metadata};
 use crate::commands::find_hanging::{Step, advice};
 use crate::output::console::shell_word;
 use crate::output::shell::CommandLine;
@@ -25,7 +25,9 @@ pub(super) fn hanging_remedy(open: &Diagnosis, inputs: &Inputs) -> Vec<Step> {
 }
 
 pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Inputs) -> Vec<Step> {
-    if finding.severity == Severity::Note || finding.is_repaired_at_start {
+    let is_actionable_note =
+        finding.is_latent() || matches!(finding.kind, Kind::TornTail { .. } | Kind::UncertainEnd { .. });
+    if (finding.severity == Severity::Note || finding.is_repaired_at_start) && !is_actionable_note {
         return Vec::new();
     }
     let (path, name) = (&finding.path, finding.topic_partition.as_ref());
@@ -47,6 +49,21 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Inputs) -
                 format!("ls -ld {}", word(path)),
             )]
         }
+        // A clean startup fails on these bytes after it has deleted the marker (LogManager.loadLogs).
+        (Kind::TornTail { .. }, Origin::Broker) if !dir.is_held() && !is_metadata(finding) => {
+            vec![Step::run(
+                "if the broker exited with a CorruptRecordException for this file, start it again: that exit counts as a \
+             crash, so it now truncates these bytes; or truncate them first",
+                format!("redrive recover {} --in-place", word(dir.root())),
+            )]
+        }
+        (Kind::TornTail { .. }, _) => Vec::new(),
+        (Kind::UncertainEnd { .. }, Origin::Broker) => vec![Step::run(
+            "if another broker leads the partition, and this one is in neither Isr nor Elr, start this one: it fetches \
+             what it lacks; otherwise restore the partition from a backup",
+            describe(name.map_or("", |name| &name.topic)),
+        )],
+        (Kind::UncertainEnd { .. }, _) => Vec::new(),
         (Kind::Journal(_), _) => vec![Step::run(
             "copy the directory, then add the journal's records to the logs; this refuses if any are lost",
             format!("redrive recover {} --in-place", word(dir.root())),
@@ -129,6 +146,17 @@ impl Remedy<'_> {
             Kind::Identity(_) | Kind::NodeConflict(_) if topic == METADATA_TOPIC && path.parent() == Some(&report.path) => {
                 vec![self.offline("move it away; a new one is written at startup", self.move_out(&word(path)))]
             }
+            // The copy has every batch of the original, and any that were appended since.
+            Kind::DuplicateSegment { original } => vec![self.offline(
+                "keep one file under the original's name; the next startup rebuilds its indexes",
+                format!(
+                    "rm -f {} {stem}.*index {stem}.snapshot && mv {} {}",
+                    word(&offset_index(original)),
+                    word(path),
+                    word(original),
+                    stem = word(&path.with_extension("")),
+                ),
+            )],
             _ if topic == METADATA_TOPIC => vec![
                 Step::run(
                     "confirm that the quorum has a leader and that this node is not one of its voters; a voter that \
@@ -149,6 +177,13 @@ impl Remedy<'_> {
                  partition without the current TopicId to -stray",
                 describe(topic),
             )],
+            Kind::Frame(_) if report.findings.iter().all(|one| is_after_last_batch(one) || !is_log_damaged(one)) => {
+                vec![self.offline(
+                    "delete the offset index; the next startup truncates these bytes, which loses no record, because \
+                     the next segment begins at this offset",
+                    format!("rm -f {}", word(&offset_index(path))),
+                )]
+            }
             // Rebuilding an index runs log recovery, which would truncate the segment at the corrupt batch.
             _ if report.findings.iter().any(is_log_damaged) => self.for_damaged_log(report),
             // After a clean shutdown, a broker recovers only segments that have no offset index.
@@ -278,6 +313,13 @@ impl Remedy<'_> {
         let root = self.dir.root();
         format!("mv {source} \"$(mktemp -d -p {})\"", word(root.parent().unwrap_or(root)))
     }
+}
+
+/// Whether a finding is about bytes after the last batch of a closed segment, so that no offset is missing.
+fn is_after_last_batch(finding: &Finding) -> bool {
+    let (Kind::Frame(_), Some(offset)) = (&finding.kind, finding.offset) else { return false };
+    let next = finding.path.with_file_name(format!("{:020}.log", offset.0));
+    next != finding.path && next.exists()
 }
 
 /// The offset index of the segment that a file belongs to.

@@ -10,8 +10,9 @@ use serde_json::{Value, json};
 use super::checks::Check;
 use super::fields::fields;
 use super::inputs::Inputs;
+use super::order::Urgency;
 use super::remedy::{hanging_remedy, remedy};
-use super::startup::Prediction;
+use super::startup::{Prediction, Startup};
 use crate::commands::find_hanging::{Step, reason, shown_id, state_of};
 use crate::output::shell::CommandLine;
 use crate::output::text::{count, cut};
@@ -33,6 +34,7 @@ pub(super) struct Report {
 pub(super) struct Row<'a> {
     pub(super) kind: &'static str,
     pub(super) severity: Severity,
+    pub(super) urgency: Urgency,
     pub(super) path: &'a Path,
     pub(super) topic_partition: Option<&'a TopicPartition>,
     pub(super) offset: Option<Offset>,
@@ -54,9 +56,11 @@ impl Report {
         self.files.notes() + self.transactions.as_ref().map_or(0, |check| check.count(Severity::Note))
     }
 
-    /// Whether a limit or a missing codec kept some records from being checked.
+    /// Whether a limit or a missing codec kept some records from being checked, or some may be lost.
     pub(super) fn has_unchecked_records(&self) -> bool {
-        self.files.all_findings().any(|finding| matches!(finding.kind, FindingKind::NotChecked(_)))
+        self.files.all_findings().any(|finding| {
+            matches!(finding.kind, FindingKind::NotChecked(_) | FindingKind::UncertainEnd { .. })
+        })
     }
 
     /// The rows of `findings`, followed by those of the cross-check.
@@ -83,6 +87,7 @@ impl Report {
         Row {
             kind: kind.name(),
             severity,
+            urgency: Urgency::of(finding, Startup::after(finding, &self.inputs.dirs)),
             path,
             topic_partition,
             offset,
@@ -195,6 +200,7 @@ impl Report {
         Row {
             kind,
             severity,
+            urgency: if severity == Severity::Error { Urgency::OtherError } else { Urgency::Doubt },
             path,
             topic_partition,
             offset,

@@ -31,15 +31,16 @@ pub(super) struct Prediction {
 }
 
 impl Startup {
-    fn after(finding: &Finding) -> Self {
-        let is_metadata = finding.topic_partition.as_ref().is_some_and(|name| name.topic == METADATA_TOPIC);
+    /// The outcome of one finding alone.
+    pub(super) fn after(finding: &Finding, dirs: &[LogDir]) -> Self {
         match finding.kind {
             // The checks name these.
             Kind::NotChecked(_) | Kind::Unreadable(_) | Kind::Changed(_) => Self::Ok,
+            _ if finding.is_latent() => Self::NeedsRepair,
             _ if finding.severity == Severity::Note || finding.is_repaired_at_start => Self::Ok,
-            _ if finding.stops_startup() => Self::Fails,
+            _ if finding.stops_startup() || fails_log_load(finding, dirs) => Self::Fails,
             Kind::MissingFile | Kind::GroupLoad(_) => Self::LosesData,
-            _ if is_log_damaged(finding) && is_metadata => Self::Fails,
+            _ if is_log_damaged(finding) && is_metadata(finding) => Self::Fails,
             _ if is_log_damaged(finding) => Self::LosesData,
             _ => Self::NeedsRepair,
         }
@@ -58,17 +59,14 @@ impl Prediction {
         let has_misplaced_id =
             inconsistencies.any(|one| matches!(one.kind, InconsistencyKind::MisplacedId { .. }));
         let best = if has_misplaced_id { Startup::NeedsRepair } else { Startup::Ok };
-        let best = if files.all_findings().any(|finding| fails_log_load(finding, dirs)) {
-            Startup::Fails
-        } else {
-            best
-        };
-        let worst = files.all_findings().map(Startup::after).fold(best, Startup::max);
+        let worst =
+            files.all_findings().map(|finding| Startup::after(finding, dirs)).fold(best, Startup::max);
+        let is_only_latent = !has_misplaced_id && files.errors() == 0;
         let unchecked = checks.iter().filter(|check| check.required).find_map(|check| check.reason.clone());
         let doubt = match worst {
             Startup::Fails | Startup::LosesData => None,
-            Startup::NeedsRepair => dirs.iter().find_map(other_writer),
-            Startup::Ok | Startup::Unknown => unchecked.clone(),
+            Startup::NeedsRepair if !is_only_latent => dirs.iter().find_map(other_writer),
+            Startup::Ok | Startup::Unknown | Startup::NeedsRepair => unchecked.clone(),
         };
         if let Some(why) = doubt {
             let sentence = format!("cannot tell whether a broker will start with all its data: {why}");
@@ -81,6 +79,10 @@ impl Prediction {
                 "a broker will not serve all its data: the group coordinator cannot load a partition"
             }
             Startup::LosesData => "a broker will not have all its data: records are corrupt or missing",
+            Startup::NeedsRepair if is_only_latent => {
+                "a broker will start and serve its records, but may answer wrongly after a truncation or a crash \
+                 until the noted files are repaired"
+            }
             Startup::NeedsRepair if unchecked.is_some() => {
                 "a broker may answer wrongly until the errors are repaired"
             }
@@ -93,6 +95,11 @@ impl Prediction {
         };
         Self { startup: worst, sentence: sentence.to_owned() }
     }
+}
+
+/// Whether a finding is in the metadata log, which KRaft recovers at every startup.
+pub(super) fn is_metadata(finding: &Finding) -> bool {
+    finding.topic_partition.as_ref().is_some_and(|name| name.topic == METADATA_TOPIC)
 }
 
 /// Whether damage is in a place that a broker reads while it loads the log.

@@ -1,11 +1,13 @@
 //! Text output.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
 use redrive::inspect::CrossCheck;
 use redrive::inspect::verify::{LeftOut, Severity};
+use redrive::internals::ColdSort;
 
+use super::order::Urgency;
 use super::report::{Report, Row};
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
@@ -14,18 +16,13 @@ use crate::output::wrap::Wrap;
 
 /// The width of the column of severities.
 const INDENT: usize = 7;
+/// The routine notes that are listed for each kind.
+const ROUTINE_NOTES_MAX: u64 = 2;
 
 /// Writes the findings, then a summary.
 pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
     let Report { files, transactions, .. } = report;
-    let mut rows = report.rows(files.all_findings()).peekable();
-    while let Some(row) = rows.next() {
-        write_row(out, &row, paint, wrap)?;
-        // Consecutive findings with the same remedy share it.
-        if rows.peek().is_none_or(|next| next.remedy != row.remedy) {
-            row.remedy.iter().try_for_each(|step| step.write(out, INDENT, wrap))?;
-        }
-    }
+    write_findings(out, report, paint, wrap)?;
     for LeftOut { path, errors, notes } in report.left_out(files.all_left_out()) {
         writeln!(
             out,
@@ -90,6 +87,34 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
         errors => paint.style(Style::Bad, counted(errors, "error")),
     };
     writeln!(out, "  {verdict}, {}", counted(notes, "note"))
+}
+
+/// Writes the most urgent findings first. A crash leaves routine notes in every partition, which would push those off the
+/// screen, so most are only counted.
+fn write_findings(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
+    let mut rows: Vec<_> = report.rows(report.files.all_findings()).collect();
+    rows.cold_sort_by_key(|row| row.urgency);
+    let mut routine = BTreeMap::<&str, u64>::new();
+    rows.retain(|row| {
+        if row.urgency != Urgency::Routine {
+            return true;
+        }
+        let seen = routine.entry(row.kind).or_default();
+        *seen += 1;
+        *seen <= ROUTINE_NOTES_MAX
+    });
+    for (number, row) in rows.iter().enumerate() {
+        write_row(out, row, paint, wrap)?;
+        // Consecutive findings with the same remedy share it.
+        if rows.get(number + 1).is_none_or(|next| next.remedy != row.remedy) {
+            row.remedy.iter().try_for_each(|step| step.write(out, INDENT, wrap))?;
+        }
+    }
+    for (kind, total) in routine.into_iter().filter(|(_, total)| *total > ROUTINE_NOTES_MAX) {
+        let more = counted(total - ROUTINE_NOTES_MAX, "more note");
+        wrap.write(out, "…      ", INDENT, &format!("{more} [{kind}]; --format ndjson lists all"))?;
+    }
+    Ok(())
 }
 
 fn write_row(out: &mut dyn Write, row: &Row<'_>, paint: Paint, wrap: Wrap) -> io::Result<()> {

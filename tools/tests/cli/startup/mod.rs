@@ -2,6 +2,7 @@
 
 mod answers;
 mod broker;
+mod causes;
 mod mutations;
 pub(crate) mod node;
 mod oracle;

@@ -183,7 +183,7 @@ fn draw(
     partition: Option<i32>,
 ) -> Option<Mutation> {
     let all = files("node", directory, suffix);
-    // A broker reads only the latest snapshot. A wrong earlier one takes effect after a truncation, which no client can cause.
+    // A broker reads only the latest snapshot. `older_snapshots` changes the others.
     let is_snapshot = [".snapshot", ".checkpoint"].contains(&suffix)
         && matches!(damage, Damage::Swapped | Damage::Duplicated);
     let file =
@@ -227,6 +227,22 @@ fn draw(
     Some(Mutation { name: format!("{file} {change}"), partition, apply: Box::new(apply) })
 }
 
+/// Replaces the first producer snapshot of some partitions with another node's, or copies it to the next offset.
+fn older_snapshots() -> impl Iterator<Item = Mutation> {
+    (0..PARTITIONS).map(|partition| {
+        let directory = format!("orders-{partition}");
+        let file = files("node", &directory, ".snapshot").swap_remove(0);
+        let (change, source, target) = if partition % 2 == 0 {
+            let other = files("other", &directory, ".snapshot").pop().unwrap();
+            ("is another node's latest", corpus::nodes().join("other").join(other), file.clone())
+        } else {
+            ("is copied to the next offset", corpus::nodes().join("node").join(&file), duplicate_of(&file))
+        };
+        let apply = move |node: &Node| node.write(&target, fs::read(&source).unwrap());
+        Mutation { name: format!("{file} {change}"), partition: Some(partition), apply: Box::new(apply) }
+    })
+}
+
 /// Every kind of damage to every kind of file, at places that the seed chooses.
 pub(super) fn all() -> Vec<Mutation> {
     let mut rng = Rng::new(SEED);
@@ -267,6 +283,7 @@ pub(super) fn all() -> Vec<Mutation> {
         };
         all.extend(draw(&mut rng, &format!("orders-{partition}"), suffix, damage, Some(partition)));
     }
+    all.extend(older_snapshots());
     let mut names = BTreeSet::new();
     all.retain(|mutation| names.insert(mutation.name.clone()));
     all

@@ -22,10 +22,6 @@ use super::workload::PARTITIONS;
 use super::{broker, mutations, transactions};
 
 const SEQUENCES: usize = 400;
-/// Two segments with the same records. Kafka serves them, but a truncation would shorten only the later one, and leave the
-/// removed records readable in the other. A single node never truncates, so its answers cannot show that.
-const OVERLAPPING_SEGMENTS: &str =
-    "disk1/__cluster_metadata-0/00000000000000000085.log is copied to /00000000000000000086.log";
 
 /// Kafka's answers, by the name of the mutation.
 struct Recording {
@@ -149,7 +145,6 @@ fn a_mutated_node_gets_no_false_all_clear_and_no_false_error() {
         let predicted = report["startup"].as_str().unwrap();
         let answer = answers.get(&mutation.name);
         let is_right = match answer {
-            "serves" if mutation.name == OVERLAPPING_SEGMENTS => predicted != "ok",
             "serves" => report["errors"] == 0,
             "differs" => predicted != "ok",
             _ => ["fails", "unknown"].contains(&predicted),

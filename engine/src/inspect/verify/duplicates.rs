@@ -1,0 +1,55 @@
+//! Recognises a segment that was copied to a higher base offset, which Kafka accepts.
+//!
+//! Recovery checks only that each batch ends at or after the base offset (LogSegment.recover), and a read takes the last
+//! segment that begins at or before its offset (LocalLog.read). So if the copy's name is inside its first batch, both files
+//! load and each record is served once. A truncation shortens only the copy, and leaves the removed records in the original.
+
+use crate::inspect::history::ACCESS;
+use crate::io::Storage;
+use crate::io::storage::read_full_at;
+use crate::log::SegmentInfo;
+use crate::segment::{Frame, Next, SegmentReader};
+use crate::types::Offset;
+
+const CHUNK_BYTES: u64 = 64 << 10;
+
+/// Whether `copy` begins with all bytes of `original`, and has a base offset inside its first batch. A broker may have
+/// appended to it. A read error counts as no, and the scan reports it.
+pub(super) fn is_duplicate(storage: &dyn Storage, original: &SegmentInfo, copy: &SegmentInfo) -> bool {
+    (1..=copy.len).contains(&original.len)
+        && begins_below_base(storage, copy) == Some(true)
+        && has_prefix(storage, copy, original) == Some(true)
+        && first_batch_end(storage, copy).is_some_and(|last| last >= copy.base_offset)
+}
+
+/// The only read of a healthy segment.
+fn begins_below_base(storage: &dyn Storage, segment: &SegmentInfo) -> Option<bool> {
+    let mut first = [0; 8];
+    read_full_at(&*storage.open(&segment.path).ok()?, 0, &mut first).ok()?;
+    Some(Offset(i64::from_be_bytes(first)) < segment.base_offset)
+}
+
+fn has_prefix(storage: &dyn Storage, segment: &SegmentInfo, prefix: &SegmentInfo) -> Option<bool> {
+    let segment_file = storage.open(&segment.path).ok()?;
+    let prefix_file = storage.open(&prefix.path).ok()?;
+    for position in (0..prefix.len).step_by(CHUNK_BYTES as usize) {
+        let len = (prefix.len - position).min(CHUNK_BYTES) as usize;
+        let mut expected = vec![0; len];
+        let mut found = vec![0; len];
+        let is_whole = read_full_at(&*prefix_file, position, &mut expected).ok()? == len
+            && read_full_at(&*segment_file, position, &mut found).ok()? == len;
+        if !is_whole || found != expected {
+            return Some(false);
+        }
+    }
+    Some(true)
+}
+
+/// The last offset of a segment's first batch.
+fn first_batch_end(storage: &dyn Storage, segment: &SegmentInfo) -> Option<Offset> {
+    let mut reader =
+        SegmentReader::open(storage, &segment.path, segment.base_offset, segment.len, ACCESS).ok()?;
+    let Next::Frame(at) = reader.next().ok()? else { return None };
+    let Frame::Batch(frame) = at.frame else { return None };
+    Some(frame.last_offset())
+}

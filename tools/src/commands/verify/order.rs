@@ -1,0 +1,67 @@
+//! The order of findings: causes before their effects, and whatever stops a broker or a coordinator first.
+
+use redrive::inspect::verify::{Finding, FindingKind as Kind, Severity};
+use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
+
+use super::startup::{Startup, is_metadata};
+
+/// What a finding means to an operator, from most to least urgent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Urgency {
+    StopsStartup,
+    StopsCoordinator,
+    LosesData,
+    /// Another file shows a loss, which a corrupt batch may explain.
+    ShowsLoss,
+    OtherError,
+    /// A startup may have failed on it, and the next one repairs it.
+    MayHaveStoppedStartup,
+    /// A note that limits the prediction, or that would be an error without the recovery after a crash.
+    Doubt,
+    /// A note that a healthy broker's directories can have.
+    Routine,
+}
+
+impl Urgency {
+    /// `startup` is the outcome of this finding alone.
+    pub(super) fn of(finding: &Finding, startup: Startup) -> Self {
+        if finding.severity == Severity::Note {
+            return Self::of_note(finding);
+        }
+        let is_coordinator = finding
+            .topic_partition
+            .as_ref()
+            .is_some_and(|name| [TRANSACTION_STATE_TOPIC, CONSUMER_OFFSETS_TOPIC].contains(&&*name.topic));
+        match (startup, &finding.kind) {
+            (Startup::Fails, _) | (_, Kind::Unreadable(_)) => Self::StopsStartup,
+            (
+                _,
+                Kind::CheckpointBeyondLog { .. }
+                | Kind::SnapshotBeyondLog { .. }
+                | Kind::EpochBeyondLog { .. },
+            ) => Self::ShowsLoss,
+            (Startup::LosesData, _) if is_coordinator => Self::StopsCoordinator,
+            (Startup::LosesData, _) => Self::LosesData,
+            _ => Self::OtherError,
+        }
+    }
+
+    fn of_note(finding: &Finding) -> Self {
+        match finding.kind {
+            // A broker that exits while it loads its logs has deleted the clean shutdown marker, so the cause of that
+            // exit now looks like the result of a crash.
+            Kind::TornTail { .. } | Kind::IndexEntryFalse { .. } if !is_metadata(finding) => {
+                Self::MayHaveStoppedStartup
+            }
+            Kind::TornTail { .. }
+            | Kind::NotChecked(_)
+            | Kind::Changed(_)
+            | Kind::PreviewRecords
+            | Kind::DuplicateSegment { .. }
+            | Kind::UncertainEnd { .. } => Self::Doubt,
+            _ if finding.kind.severity() == Severity::Error => Self::Doubt,
+            _ => Self::Routine,
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! The first cause that a command shows, and wrong files that Kafka serves all the same.
+
+use std::fs;
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use super::mutations::directory;
+use super::node::{METADATA_LOG, Node};
+use super::records::commit;
+use crate::common::finish;
+
+const CLEAN_SHUTDOWN: [&str; 2] = ["disk1/.kafka_cleanshutdown", "disk2/.kafka_cleanshutdown"];
+
+fn append_zeros(node: &Node, file: &str) {
+    node.write(file, [node.read(file), vec![0; 4096]].concat());
+}
+
+fn first_line(node: &Node) -> String {
+    node.run("verify").text().lines().next().unwrap().to_owned()
+}
+
+fn findings_of(node: &Node, kind: &str) -> Vec<Value> {
+    node.run("verify --format ndjson").lines().into_iter().filter(|finding| finding["kind"] == kind).collect()
+}
+
+/// Runs the command that `verify` prints for the only finding of a kind.
+fn apply_remedy(node: &Node, kind: &str) {
+    let [finding] = &findings_of(node, kind)[..] else { panic!("{}", node.run("verify").text()) };
+    let command = finding["remedy"][0]["command"].as_str().unwrap();
+    let script = format!("redrive() {{ \"$0\" \"$@\"; }}; {command}");
+    finish(Command::new("sh").args(["-c", &script, env!("CARGO_BIN_EXE_redrive")]));
+}
+
+#[test]
+fn a_zero_tail_is_the_first_cause_before_and_after_the_startup_that_fails_on_it() {
+    for partition in ["__transaction_state-0", "__consumer_offsets-1"] {
+        let node = Node::real();
+        let log = format!("{}/00000000000000000000.log", directory(partition));
+        let intact = node.read(&log);
+        append_zeros(&node, &log);
+        let line = first_line(&node);
+        assert!(line.contains(&log) && line.ends_with("[longer-than-data]"), "{line}");
+
+        // The failed startup deletes the markers, and leaves the indexes that it has opened preallocated.
+        CLEAN_SHUTDOWN.iter().for_each(|marker| fs::remove_file(node.path(marker)).unwrap());
+        for other in ["__consumer_offsets-0", "__consumer_offsets-1", "__transaction_state-0"] {
+            append_zeros(&node, &format!("{}/00000000000000000000.index", directory(other)));
+        }
+        let text = node.run("verify").expect(0).text().to_owned();
+        let line = text.lines().next().unwrap();
+        assert!(line.contains(&log) && line.ends_with("[torn-tail]"), "{text}");
+        assert!(text.contains("1 more note [preallocated]"), "{text}");
+        apply_remedy(&node, "torn-tail");
+        assert_eq!(node.read(&log), intact);
+    }
+}
+
+#[test]
+fn errors_are_listed_by_their_effect_on_startup() {
+    let (key, value) = commit("billing", 0, 31);
+    let node = Node::with_tail(&[(key, value.map(|value| value[..12].to_vec()))]);
+    node.write("disk1/__consumer_offsets-0/notes.txt", "");
+    node.write("disk1/orders-0/00000000000000000000.timeindex", [0; 12]);
+    node.write("disk2/orders-1/leader-epoch-checkpoint", "malformed");
+    let text = node.run("verify").expect(1).text().to_owned();
+    let position = |kind| text.find(&format!("[{kind}]")).unwrap_or_else(|| panic!("no {kind} in {text}"));
+    assert!(["checkpoint", "group-load", "padding", "foreign-name"].map(position).is_sorted(), "{text}");
+}
+
+#[test]
+fn zeros_after_a_closed_segment_are_repaired_without_a_backup() {
+    let node = Node::real();
+    let segment = format!("{}/00000000000000000000", directory("orders-0"));
+    append_zeros(&node, &format!("{segment}.log"));
+    assert!(first_line(&node).ends_with("[bad-frame]"));
+    apply_remedy(&node, "bad-frame");
+    assert!(!node.path(&format!("{segment}.index")).exists());
+}
+
+#[test]
+fn profile_shows_a_failing_load_before_any_cause_of_a_slow_one() {
+    let (key, value) = commit("billing", 0, 31);
+    let mut tail = vec![(key.clone(), value.clone()); 2000];
+    tail.push((key, value.map(|value| value[..12].to_vec())));
+    let node = Node::with_tail(&tail);
+    let text = node.run("profile --max-window 1ms").expect(1).text().to_owned();
+    assert!(text.contains("1. A partition of __consumer_offsets is damaged or fails to load"), "{text}");
+    assert!(text.contains(&format!("redrive verify {}", node.path("disk1").display())), "{text}");
+}
+
+#[test]
+fn a_segment_copied_to_an_offset_inside_its_first_batch_is_a_note_without_an_all_clear() {
+    let node = Node::real();
+    let original = format!("{METADATA_LOG}/00000000000000000085.log");
+    let copy = format!("{METADATA_LOG}/00000000000000000086.log");
+    let bytes = node.read(&original);
+    node.write(&copy, &bytes);
+    let report = node.verify();
+    assert_eq!(json!([report["startup"], report["errors"]]), json!(["needs-repair", 0]), "{report}");
+
+    // A copy that differs is not served once.
+    node.write(&copy, &bytes[..bytes.len() - 72]);
+    assert!(findings_of(&node, "duplicate-segment").is_empty() && node.verify()["errors"] != 0);
+
+    // A broker appends to the copy, and the remedy keeps those batches. The last one here has 72 bytes.
+    node.write(&original, &bytes[..bytes.len() - 72]);
+    node.write(&copy, &bytes);
+    apply_remedy(&node, "duplicate-segment");
+    assert_eq!(node.read(&original), bytes);
+    assert_eq!(node.verify()["startup"], "ok");
+}
+
+#[test]
+fn a_wrong_older_snapshot_is_an_error_only_if_startup_can_read_it() {
+    let node = Node::real();
+    let partition = directory("orders-0");
+    let snapshot = |offset: i64| format!("{partition}/{offset:020}.snapshot");
+    node.write(&snapshot(10), node.read(&snapshot(22)));
+    let report = node.verify();
+    assert_eq!(json!([report["startup"], report["errors"]]), json!(["needs-repair", 0]), "{report}");
+    fs::remove_file(node.path(&snapshot(22))).unwrap();
+    assert_ne!(node.verify()["errors"], 0);
+}
+
+#[test]
+fn an_end_in_a_compaction_gap_is_uncertain_unless_the_replica_is_the_only_one() {
+    let node = Node::healthy();
+    let empty_snapshot = Node::real().read(&format!("{METADATA_LOG}/00000000000000000085.snapshot"));
+    node.write("disk2/orders-1/00000000000000000015.snapshot", empty_snapshot);
+    node.write("disk2/recovery-point-offset-checkpoint", "0\n1\norders 1 15\n");
+    assert_eq!(node.run("verify --format json").expect(1).json()["startup"], "loses-data");
+
+    fs::remove_dir_all(node.path(METADATA_LOG)).unwrap();
+    let report = node.run("verify --format json").expect(3).json();
+    assert_eq!(json!([report["startup"], report["errors"]]), json!(["unknown", 0]));
+    assert_eq!(findings_of(&node, "uncertain-end").len(), 1);
+}
