@@ -55,11 +55,13 @@ pub enum Command {
     /// searched.
     #[command(after_help = EXIT_STATUS)]
     Describe(describe::DescribeArgs),
-    /// Read a partition's records as a consumer sees them
+    /// Read records as a consumer sees them, or the latest of each key
     ///
     /// The whole log counts as replicated, as on a broker with the only replica. The last line on standard error
     /// shows the log's offsets. With read-committed, a missing or incorrect transaction index gives exit status
     /// 1, but the records are still correct.
+    ///
+    /// With --latest, a key that is not found gives exit status 1, and a topic with missing partitions gives 3.
     #[command(after_help = EXIT_STATUS)]
     Read(read::ReadArgs),
     /// Show a partition's producers and open transactions

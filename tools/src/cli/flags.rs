@@ -5,7 +5,7 @@
 
 use std::ffi::OsString;
 
-use clap::builder::ArgPredicate;
+use clap::builder::{ArgPredicate, Resettable};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
 use super::help::with_examples;
@@ -68,7 +68,10 @@ pub(super) fn definition(root: Command) -> Command {
                 &["directories", "threads", "max_decompressed_message_bytes"],
             ),
             "offsets" => or_live(command, "directories", &["directories", "topic", "partition"]),
-            "read" => add::<ReadFlags>(add::<PartitionFlags>(command)),
+            "read" => add::<ReadFlags>(command).mut_arg("topic", |topic| {
+                let help = "Topic; with --partition, replaces TOPIC-N; with --latest alone, selects all its partitions";
+                topic.requires(Resettable::Reset).help(help)
+            }),
             "describe-producers" => add::<PartitionFlags>(command),
             "abort" => add::<AbortFlags>(add::<PartitionFlags>(command)),
             "generate" => add::<GenerateFlags>(command),
@@ -103,8 +106,8 @@ fn with_memory(command: Command) -> Command {
 fn add<T: Args>(command: Command) -> Command {
     let (about, long_about) = (command.get_about().cloned(), command.get_long_about().cloned());
     T::augment_args(command.next_help_heading(None))
-        .about(clap::builder::Resettable::from(about))
-        .long_about(clap::builder::Resettable::from(long_about))
+        .about(Resettable::from(about))
+        .long_about(Resettable::from(long_about))
 }
 
 /// Lets `--bootstrap-server` replace the argument `input`, and refuses the options that need files.

@@ -33,6 +33,9 @@ offsets --bootstrap-server kafka-1:9092 --group billing --as-of 10m --format csv
 checkpoint /var/lib/kafka/data --out checkpoints
 read /var/lib/kafka/data orders-0 --isolation read-committed
 read /var/lib/kafka/data/orders-0 --from 1074 --max-records 10 --show-control
+read /var/lib/kafka/data _schemas-0 --latest --format ndjson
+read /var/lib/kafka/data --topic accounts --latest --key alice --isolation read-committed
+read /var/lib/kafka/data --topic accounts --latest --summary
 describe-producers /var/lib/kafka/data orders-0 --open
 describe-producers /var/lib/kafka/data --topic orders --partition 0
 find-hanging broker-1 broker-2 broker-3

@@ -1,5 +1,6 @@
 //! Opening the log of a single partition.
 
+use std::cell::Cell;
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -33,7 +34,7 @@ pub struct PartitionArgs {
 }
 
 /// The partition as Kafka's tools name it.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub(crate) struct PartitionFlags {
     /// Topic; with --partition, replaces TOPIC-N
     #[arg(long, value_name = "NAME", requires = "number", conflicts_with = "partition")]
@@ -46,6 +47,11 @@ pub(crate) struct PartitionFlags {
 }
 
 impl PartitionFlags {
+    /// The topic, if no partition of it is named.
+    pub(crate) fn whole_topic(&self) -> Option<&str> {
+        self.topic.as_deref().filter(|_| self.number.is_none())
+    }
+
     pub(crate) fn apply(self, args: &mut PartitionArgs) {
         if let (Some(topic), Some(number)) = (self.topic, self.number) {
             args.partition = Some(TopicPartition::new(topic, number));
@@ -87,6 +93,55 @@ pub struct OpenPartition {
     pub is_moving: bool,
 }
 
+/// The directories that a `LOG_DIR` argument stands for.
+pub(crate) struct Inputs {
+    pub(crate) dirs: Vec<LogDir>,
+    /// Whether the argument is one partition, and not a log directory.
+    is_partition: bool,
+    /// Whether it is a loose segment, whose directory is only virtual.
+    pub(crate) is_loose: bool,
+    has_warned_about_broker: Cell<bool>,
+}
+
+impl Inputs {
+    /// A loose segment is presented as `loose_name`.
+    pub(crate) fn open(
+        argument: &Path,
+        loose_name: &TopicPartition,
+        console: &mut Console,
+    ) -> Result<Self, Failure> {
+        let paths = resolve(&[argument.to_owned()], Access::Records, console)?;
+        let is_loose = paths[0].is_file();
+        let (storage, paths) = storage_for(&paths, loose_name, console)?;
+        let dirs = paths.iter().map(|path| LogDir::open(Arc::clone(&storage), path));
+        let dirs = dirs.collect::<Result<Vec<_>, _>>()?;
+        let is_partition = storage.resolve(&paths[0]).is_ok_and(|path| path != dirs[0].root());
+        Ok(Self { dirs, is_partition, is_loose, has_warned_about_broker: Cell::new(false) })
+    }
+
+    pub(crate) fn cluster(&self) -> Result<Cluster<'_>, Error> {
+        Cluster::new(&self.dirs)
+    }
+
+    /// Opens the log of the authoritative replica, and returns whether it still has all its segments.
+    pub(crate) fn open_partition(
+        &self,
+        name: &TopicPartition,
+        console: &mut Console,
+    ) -> Result<(OpenPartition, bool), Failure> {
+        let replica = self.cluster()?.authoritative(name).map_err(Failure::of_log)?;
+        warn_about_replicas(&replica.notices, console);
+        let dir = replica.dir;
+        if dir.is_held() && !self.has_warned_about_broker.replace(true) {
+            end_on_lost_pages(console)?;
+        }
+        let copy = dir.open_log(replica.partition).map_err(Failure::of_log)?;
+        let is_complete =
+            dir.check_complete(replica.partition).map_err(|error| console.say(Style::Bad, error)).is_ok();
+        Ok((OpenPartition { copy, is_moving: dir.is_held() }, is_complete))
+    }
+}
+
 impl PartitionArgs {
     /// Opens the log of the authoritative replica. Warnings go to standard error.
     ///
@@ -99,28 +154,20 @@ impl PartitionArgs {
 
     /// Like [`open`](Self::open), and also returns whether the log still has all its segments.
     pub(crate) fn open_checked(&self, console: &mut Console) -> Result<(OpenPartition, bool), Failure> {
-        let paths = resolve(std::slice::from_ref(&self.directory), Access::Records, console)?;
-        let name = self.partition.clone().unwrap_or_else(|| TopicPartition::new("segment", 0));
-        let (storage, paths) = storage_for(&paths, &name, console)?;
-        let dirs = paths.iter().map(|path| LogDir::open(Arc::clone(&storage), path));
-        let dirs = dirs.collect::<Result<Vec<_>, _>>()?;
-        let cluster = Cluster::new(&dirs)?;
-        let is_partition = storage.resolve(&paths[0]).is_ok_and(|path| path != dirs[0].root());
-        let name = match (&self.partition, &cluster.partitions().collect::<Vec<_>>()[..]) {
-            (Some(name), _) => name,
-            (None, &[only]) if is_partition => only,
+        let (inputs, name) = self.open_inputs(console)?;
+        inputs.open_partition(&name, console)
+    }
+
+    /// Opens the directories, and returns them with the partition that the arguments select.
+    pub(crate) fn open_inputs(&self, console: &mut Console) -> Result<(Inputs, TopicPartition), Failure> {
+        let loose_name = self.partition.clone().unwrap_or_else(|| TopicPartition::new("segment", 0));
+        let inputs = Inputs::open(&self.directory, &loose_name, console)?;
+        let name = match (&self.partition, &inputs.cluster()?.partitions().collect::<Vec<_>>()[..]) {
+            (Some(name), _) => name.clone(),
+            (None, &[only]) if inputs.is_partition => only.clone(),
             (None, _) => return Err(self.unspecified()),
         };
-        let replica = cluster.authoritative(name).map_err(Failure::of_log)?;
-        warn_about_replicas(&replica.notices, console);
-        let (dir, partition) = (replica.dir, replica.partition);
-        if dir.is_held() {
-            end_on_lost_pages(console)?;
-        }
-        let copy = dir.open_log(partition).map_err(Failure::of_log)?;
-        let is_complete =
-            dir.check_complete(partition).map_err(|error| console.say(Style::Bad, error)).is_ok();
-        Ok((OpenPartition { copy, is_moving: dir.is_held() }, is_complete))
+        Ok((inputs, name))
     }
 
     fn unspecified(&self) -> Failure {

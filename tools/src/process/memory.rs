@@ -28,14 +28,14 @@ const THREADS_DIVISOR: u64 = 4;
 const EXHAUSTED_BYTES: u64 = 4 << 20;
 
 /// The option of the commands that do not get it from [`LoadArgs`](crate::load::LoadArgs).
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub(crate) struct MemoryFlags {
     /// Memory limit, such as 512M or 8G
     ///
     /// The command stays within it plus 32 MiB, with fewer threads if necessary, or stops with exit status 3. The
     /// default is the container's free memory, less a reserve; mirror and probe have none.
     #[arg(long, value_name = "SIZE", value_parser = parse_size, hide_short_help = true)]
-    memory: Option<u64>,
+    pub(crate) memory: Option<u64>,
 }
 
 #[derive(Debug)]

@@ -39,6 +39,7 @@ mod profile_causes;
 mod profile_groups;
 mod profile_kafka;
 mod read;
+mod read_latest;
 mod recover;
 mod refusals;
 mod signals;

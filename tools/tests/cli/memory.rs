@@ -5,7 +5,7 @@ use std::io::{Read, Seek};
 use std::path::Path;
 use std::time::Duration;
 
-use redrive_tests::logs::{BatchSpec, Codec, TopicPartitions, TransactionValue};
+use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TopicPartitions, TransactionValue};
 
 use crate::common::{Run, batches, command, data, redrive, value, write_log, write_topic};
 
@@ -92,6 +92,38 @@ fn a_batch_larger_than_the_bound_is_refused_and_not_called_corrupt() {
     {
         assert_refused(bounded(dir.path(), line));
     }
+}
+
+#[test]
+fn latest_values_are_read_within_the_bound_or_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("logs");
+    write_wide_log(&root);
+    let run = |options: &str| {
+        bounded(dir.path(), &format!("read logs {options} --latest --io=pread --threads=256"))
+    };
+    assert_eq!(run("__transaction_state-0").expect(0).text().lines().count(), 2000);
+    let summary = run("--topic=__transaction_state --summary --format=json").expect(0).json();
+    assert_eq!(summary["summary"]["liveKeys"], 2000);
+
+    let large =
+        BatchSpec { codec: Codec::Zstd, ..BatchSpec::single(0, b"k".to_vec(), Some(vec![0; 48 << 20])) };
+    write_topic(&root, "large-0", &[large]);
+    measure(dir.path(), "read logs large-0 --latest").0.expect(0);
+    assert_refused(run("large-0"));
+
+    let batch = |first: i32| {
+        let record =
+            |delta: i32| RecordSpec::new(delta, (first + delta).to_be_bytes().into(), Some(Vec::new()));
+        BatchSpec {
+            base_offset: first.into(),
+            records: (0..1000).map(record).collect(),
+            ..BatchSpec::default()
+        }
+    };
+    write_topic(&root, "keys-0", &Vec::from_iter((0..300_000).step_by(1000).map(batch)));
+    let run = measure(dir.path(), "read logs keys-0 --latest --io=pread --memory=1M").0.expect(3);
+    assert!(run.stdout.is_empty() && run.stderr.contains("--memory is 1.0 MB; raise it"), "{}", run.stderr);
 }
 
 #[test]

@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 
 use crate::common::{Run, data, listing, redrive, write_topic};
 
-fn read(dir: &Path, args: &[&str]) -> Run {
+pub(crate) fn read(dir: &Path, args: &[&str]) -> Run {
     redrive(["read", dir.to_str().expect("text")].iter().chain(args))
 }
 
 /// The offsets of the records that were printed.
-fn offsets(run: &Run) -> Vec<i64> {
+pub(crate) fn offsets(run: &Run) -> Vec<i64> {
     run.lines().iter().map(|line| line["offset"].as_i64().expect("an offset")).collect()
 }
 
@@ -40,7 +40,7 @@ fn short(value: &Value, expected: &Value) -> Value {
 }
 
 /// The first difference between what was printed and what was consumed.
-fn difference(printed: &[Value], consumed: &[Value]) -> Option<String> {
+pub(crate) fn difference(printed: &[Value], consumed: &[Value]) -> Option<String> {
     let pairs = printed.iter().zip(consumed);
     let is_same = |(printed, consumed): &(&Value, &Value)| {
         let consumed = consumed.as_object().expect("an object");
@@ -60,7 +60,7 @@ fn difference(printed: &[Value], consumed: &[Value]) -> Option<String> {
     other.or((printed.len() != consumed.len()).then_some(lengths))
 }
 
-fn consumed(case: &Case, partition: &str, isolation: &str) -> Option<Vec<Value>> {
+pub(crate) fn consumed(case: &Case, partition: &str, isolation: &str) -> Option<Vec<Value>> {
     let text = case.oracle_text(&format!("consumed/{partition}.{isolation}.jsonl"))?;
     Some(text.lines().map(expected).collect())
 }

@@ -3,20 +3,19 @@ use std::io::{self, Write};
 use redrive::Error;
 use redrive::log::LogRecords;
 use redrive::producer_state::{ConsumeOptions, ConsumedRecord, Isolation};
-use redrive::segment::{SegmentFileKind, SegmentFileName};
+use redrive::segment::SegmentFileName;
 use redrive::types::Offset;
 
+use super::checks::{check_transaction_indexes, report};
+use super::latest::{self, LatestFlags, Request};
 use super::record::{RecordJson, write_text};
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, end_on_interrupt};
-use crate::input::partition::{OpenPartition, PartitionArgs, segment_path};
+use crate::input::partition::{OpenPartition, PartitionArgs, PartitionFlags};
 use crate::input::values::{LimitFlags, parse_count, parse_offset};
 use crate::output::console::{Console, Style};
 use crate::output::json::{Elements, ErrorJson, write_json, write_line};
-use crate::output::shell::CommandLine;
-
-/// The maximum number of incorrect transaction indexes that are reported individually.
-const WRONG_INDEXES_MAX: usize = 10;
+use crate::process::memory::MemoryFlags;
 
 /// Options of `redrive read`.
 #[derive(Clone, Debug, clap::Args)]
@@ -56,6 +55,9 @@ pub struct ReadArgs {
 /// Options that are not in [`ReadArgs`].
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct ReadFlags {
+    #[command(flatten)]
+    partition: PartitionFlags,
+
     /// Start at an offset, "earliest" or "latest", as in kafka-console-consumer.sh
     #[arg(long, value_parser = parse_start, conflicts_with = "from", hide_short_help = true)]
     offset: Option<Start>,
@@ -66,6 +68,12 @@ pub(crate) struct ReadFlags {
 
     #[command(flatten)]
     limit: LimitFlags,
+
+    #[command(flatten)]
+    memory: MemoryFlags,
+
+    #[command(flatten)]
+    latest: LatestFlags,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -114,6 +122,24 @@ pub fn run(args: &ReadArgs, console: &mut Console) -> Result<Status, Failure> {
 
 pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console) -> Result<Status, Failure> {
     end_on_interrupt()?;
+    let whole_topic = flags.partition.whole_topic();
+    if flags.latest.is_on() {
+        let request = Request {
+            input: &args.partition,
+            whole_topic,
+            isolation: args.isolation.into(),
+            max_records: args.max_records,
+            format: args.format,
+            limits: flags.limit.limits(),
+            memory: flags.memory.memory,
+        };
+        return latest::run(&request, &flags.latest, console);
+    }
+    if whole_topic.is_some() {
+        return Err(Failure::Usage(
+            "--topic needs --partition <N>, or --latest for the whole topic".to_owned(),
+        ));
+    }
     let (partition, is_complete) = args.partition.open_checked(console)?;
     let from = if flags.from_beginning { Some(Start::Earliest) } else { flags.offset };
     // Given one segment of a partition, start there.
@@ -151,13 +177,7 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
     }
     console.finish(written, status)?;
     if let Some(error) = reading.error.take() {
-        let failure = Failure::of_log(error);
-        console.say(Style::Bad, &failure);
-        if let Failure::Engine(Error::Unsupported { path, .. }) = &failure {
-            let dump = CommandLine::new("dump").path(path).arg("--print-data-log");
-            console.say(Style::Dim, format!("to inspect the segment, run: {dump}"));
-        }
-        status = if failure.code() == 1 { Status::FoundWrong } else { Status::Unreadable };
+        status = report(&Failure::of_log(error), console);
     } else if reading.left > 0 && partition.tell_cuts(console) {
         status = Status::FoundWrong;
     }
@@ -188,31 +208,6 @@ fn start(from: Option<Start>, partition: &OpenPartition, console: &mut Console) 
         );
     }
     Ok(offset)
-}
-
-/// Checks the transaction indexes against the log and reports incorrect ones. Later reads rely on the log.
-fn check_transaction_indexes(partition: &OpenPartition, from: Offset, console: &mut Console) -> Status {
-    let log = &partition.copy.log;
-    let wrong = match log.check_transaction_indexes(from) {
-        Ok(wrong) => wrong,
-        Err(error) => {
-            let sentence = format!(
-                "the output may include aborted records, because part of the log is unreadable: {error}"
-            );
-            console.say(Style::Bad, sentence);
-            return Status::FoundWrong;
-        }
-    };
-    for base_offset in wrong.iter().take(WRONG_INDEXES_MAX) {
-        let path = segment_path(&log.directory(), *base_offset, SegmentFileKind::TransactionIndex);
-        let what = if path.exists() { "is incorrect" } else { "is missing" };
-        let sentence = format!("{} {what}; using the abort markers in the log instead", path.display());
-        console.say(Style::Bad, sentence);
-    }
-    if let Some(more) = wrong.len().checked_sub(WRONG_INDEXES_MAX).filter(|more| *more > 0) {
-        console.say(Style::Bad, format!("{more} more transaction indexes are missing or incorrect"));
-    }
-    if wrong.is_empty() { Status::Fine } else { Status::FoundWrong }
 }
 
 /// A read in progress.

@@ -1,7 +1,12 @@
-//! `redrive read`: the records of a partition as a consumer gets them.
+//! `redrive read`: the records of a partition as a consumer gets them, or the latest record of each key.
 
+mod checks;
 mod command;
+mod latest;
 mod record;
+mod summary;
+mod table;
+mod topic;
 
 pub use command::{IsolationArg, ReadArgs, run};
 pub(crate) use command::{ReadFlags, run_with};

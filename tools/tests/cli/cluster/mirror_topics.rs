@@ -81,6 +81,73 @@ fn committed(session: &Session) -> String {
     read(session, "orders-0 --isolation read-committed")
 }
 
+fn latest(session: &Session) -> String {
+    read(session, "--topic orders --latest --isolation read-committed")
+}
+
+#[test]
+fn a_second_read_of_a_mirror_scans_only_the_tail() {
+    let (mock, session) = start(&["a=1 b=1", "c=1"]);
+    let scanned = |isolation: &str| {
+        let line = format!("read copy orders-0 --latest --summary --isolation {isolation} --format json");
+        session.run(&line).expect(0).json()["summary"]["scannedBytes"].as_u64().unwrap() as usize
+    };
+    let bytes_from = |offset| change(&mock, |partitions| partitions[0].bytes_from(offset).len());
+    session.run(MIRROR).expect(0);
+    for isolation in ["read-committed", "read-uncommitted"] {
+        assert_eq!(scanned(isolation), bytes_from(0));
+        assert_eq!(scanned(isolation), 0);
+    }
+    change(&mock, |partitions| {
+        partitions[0].write(None, "a=2 b");
+        partitions[0].write(Some(7), "c=aborted");
+        partitions[0].end_transaction(7, false);
+    });
+    session.run(MIRROR).expect(0);
+    for isolation in ["read-committed", "read-uncommitted"] {
+        assert_eq!(scanned(isolation), bytes_from(3));
+    }
+    assert_eq!(latest(&session), "c=1 a=2");
+    assert_eq!(read(&session, "orders-0 --latest"), "a=2 c=aborted");
+    assert!(!session.run("verify copy").expect(0).text().contains("checkpoint-uncommitted"));
+
+    // A damaged checkpoint is only a lost cache.
+    let checkpoint = session.path("copy/orders-0/redrive-table-checkpoint");
+    let mut bytes = fs::read(&checkpoint).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(&checkpoint, bytes).unwrap();
+    assert_eq!(latest(&session), "c=1 a=2");
+
+    // With a broker's identity file, the directory is no longer ours to write to.
+    fs::remove_file(&checkpoint).unwrap();
+    fs::write(session.path("copy/meta.properties"), "version=1\nnode.id=1\ncluster.id=mock\n").unwrap();
+    assert_eq!(latest(&session), "c=1 a=2");
+    assert!(!checkpoint.exists());
+}
+
+#[test]
+fn a_checkpoint_is_not_used_for_a_partition_that_was_copied_again() {
+    let (mock, session) = start(&["a=1", "b=1", "c=1"]);
+    session.run(MIRROR).expect(0);
+    assert_eq!(latest(&session), "a=1 b=1 c=1");
+    // The new copy has the same size and the same last batch.
+    mock.state().topics.insert("orders".to_owned(), topic(1, &["a=1", "a=2", "c=1"]));
+    fs::write(session.path("copy/orders-0/00000000000000000000.log"), "").unwrap();
+    session.says(MIRROR, 0, "the local copy has lost records");
+    assert_eq!(latest(&session), "a=2 c=1");
+}
+
+#[test]
+fn a_mirror_states_the_number_of_partitions() {
+    let (mock, session) = start(&["a=1"]);
+    change(&mock, |partitions| partitions.push(Partition::default()));
+    session.run(MIRROR).expect(0);
+    assert_eq!(session.run("read copy --topic orders --latest").expect(0).stderr, "");
+    fs::remove_dir_all(session.path("copy/orders-1")).unwrap();
+    session.says("read copy --topic orders --latest", 3, "lacks 1 partition of orders (1)");
+}
+
 #[test]
 fn aborted_and_open_transactions_stay_hidden_across_runs() {
     let (mock, session) = start(&["a=1 b=1"]);
@@ -117,7 +184,7 @@ fn a_tombstone_or_marker_that_expired_between_runs_leaves_no_stale_key() {
     // A manifest in version 1, from long ago.
     let fixture = redrive_tests::corpus::fixtures().join("redrive-mirror-topics-v1.json");
     fs::copy(fixture, session.path(MANIFEST)).unwrap();
-    assert_eq!(committed(&session), "gone=1 kept=1");
+    assert_eq!(latest(&session), "gone=1 kept=1");
     change(&mock, |partitions| {
         partitions[0].write(None, "gone");
         partitions[0].end_transaction(7, false);
@@ -127,6 +194,7 @@ fn a_tombstone_or_marker_that_expired_between_runs_leaves_no_stale_key() {
     });
     session.says(MIRROR, 0, "orders-0 again: the cleaner may have removed tombstones");
     assert_eq!(committed(&session), "kept=1 new=1");
+    assert_eq!(latest(&session), "kept=1 new=1");
 }
 
 #[test]
@@ -142,6 +210,7 @@ fn compaction_soon_after_a_run_costs_only_the_tail() {
     assert_eq!(run.stderr, "");
     assert_eq!(run.json()["fetchedBytes"], tail);
     assert_eq!(committed(&session), "a=1 b=1 a=3 b");
+    assert_eq!(latest(&session), "a=3");
 }
 
 #[test]
@@ -151,6 +220,7 @@ fn deleted_records_are_hidden_also_inside_a_batch() {
         change(&mock, |partitions| partitions[0].start = start);
         assert_eq!(session.run(MIRROR).expect(0).stderr, "");
         assert_eq!(committed(&session), expected);
+        assert_eq!(latest(&session), expected);
     }
     change(&mock, |partitions| {
         partitions[0].write(None, "f=1 g=1");

@@ -1,0 +1,56 @@
+//! Reports on a log that is damaged or cannot be read.
+
+use redrive::Error;
+use redrive::segment::SegmentFileKind;
+use redrive::types::Offset;
+
+use crate::failure::{Failure, Status};
+use crate::input::partition::{OpenPartition, segment_path};
+use crate::output::console::{Console, Style};
+use crate::output::shell::CommandLine;
+use crate::process::memory;
+
+/// The maximum number of incorrect transaction indexes that are reported individually.
+const WRONG_INDEXES_MAX: usize = 10;
+
+/// Checks the transaction indexes against the log and reports incorrect ones. Later reads rely on the log.
+pub(super) fn check_transaction_indexes(
+    partition: &OpenPartition,
+    from: Offset,
+    console: &mut Console,
+) -> Status {
+    let log = &partition.copy.log;
+    let wrong = match log.check_transaction_indexes(from) {
+        Ok(wrong) => wrong,
+        Err(error) => {
+            let sentence = format!(
+                "the output may include aborted records, because part of the log is unreadable: {error}"
+            );
+            console.say(Style::Bad, sentence);
+            return Status::FoundWrong;
+        }
+    };
+    for base_offset in wrong.iter().take(WRONG_INDEXES_MAX) {
+        let path = segment_path(&log.directory(), *base_offset, SegmentFileKind::TransactionIndex);
+        let what = if path.exists() { "is incorrect" } else { "is missing" };
+        let sentence = format!("{} {what}; using the abort markers in the log instead", path.display());
+        console.say(Style::Bad, sentence);
+    }
+    if let Some(more) = wrong.len().checked_sub(WRONG_INDEXES_MAX).filter(|more| *more > 0) {
+        console.say(Style::Bad, format!("{more} more transaction indexes are missing or incorrect"));
+    }
+    if wrong.is_empty() { Status::Fine } else { Status::FoundWrong }
+}
+
+/// Reports the failure that ended the read of a partition, and returns its status.
+pub(super) fn report(failure: &Failure, console: &mut Console) -> Status {
+    match memory::advice().filter(|_| memory::is_cause_of(failure)) {
+        Some(advice) => console.say(Style::Bad, format!("{failure}; {advice}")),
+        None => console.say(Style::Bad, failure),
+    }
+    if let Failure::Engine(Error::Unsupported { path, .. }) = failure {
+        let dump = CommandLine::new("dump").path(path).arg("--print-data-log");
+        console.say(Style::Dim, format!("to inspect the segment, run: {dump}"));
+    }
+    if failure.code() == 1 { Status::FoundWrong } else { Status::Unreadable }
+}

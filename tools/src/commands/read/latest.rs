@@ -1,0 +1,423 @@
+//! `read --latest`: the newest live record of each key.
+//!
+//! Partitions are loaded and printed one at a time, so the memory is that of the largest one's index.
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::num::NonZero;
+use std::os::unix::ffi::OsStrExt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use redrive::Error;
+use redrive::batch::Limits;
+use redrive::producer_state::Isolation;
+use redrive::replay::{IoChoice, TableRecord, TableSettings, TableSnapshot};
+use redrive::types::TopicPartition;
+use serde::Serialize;
+
+use super::checks::report;
+use super::record::{RecordJson, write_text};
+use super::summary::{Summary, Totals};
+use super::table::{has_uncommitted, load};
+use super::topic::TopicPartitions;
+use crate::failure::{Failure, Status};
+use crate::input::load::Format;
+use crate::input::partition::{Inputs, OpenPartition, PartitionArgs};
+use crate::output::console::{Console, Style};
+use crate::output::json::{Elements, ErrorJson, write_json, write_line};
+use crate::output::text::{counted, quoted};
+use crate::parallel::threads_or_cores;
+use crate::process::memory;
+
+/// Decompressed batches get at most this fraction of the memory that is left.
+const CACHE_DIVISOR: u64 = 8;
+
+#[derive(Debug, Default, clap::Args)]
+#[command(next_help_heading = "Latest values")]
+#[command(group(clap::ArgGroup::new("view").args(["key", "key_hex", "key_base64", "summary"]).requires("latest")))]
+pub(super) struct LatestFlags {
+    /// Show only the newest record of each key, without deleted keys
+    ///
+    /// Records are in offset order. Those without a key are skipped. In a mirror, and nowhere else, it keeps a checkpoint
+    /// so that the next read scans only new records.
+    #[arg(long, conflicts_with_all = ["from", "offset", "show_control"])]
+    latest: bool,
+
+    /// Look up one key, given as text
+    #[arg(long, value_name = "TEXT", allow_negative_numbers = true)]
+    key: Option<OsString>,
+
+    /// Look up one key, given in hexadecimal
+    #[arg(long, value_name = "HEX", value_parser = parse_hex)]
+    key_hex: Option<Box<[u8]>>,
+
+    /// Look up one key, given in base64 as in the JSON output
+    #[arg(long, value_name = "BASE64", value_parser = parse_base64)]
+    key_base64: Option<Box<[u8]>>,
+
+    /// Count live keys, live and dead bytes and tombstones, and list the largest keys
+    #[arg(long, conflicts_with = "max_records")]
+    summary: bool,
+
+    /// Number of threads [default: available cores]
+    #[arg(long, value_name = "N", requires = "latest", hide_short_help = true)]
+    threads: Option<NonZero<usize>>,
+
+    /// I/O mode of the scan; the values that are printed are always mapped
+    #[arg(long, value_enum, default_value_t, requires = "latest", hide_short_help = true)]
+    io: ScanIo,
+}
+
+#[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
+enum ScanIo {
+    /// pread under a running broker, otherwise mmap
+    #[default]
+    Auto,
+    /// Map the files
+    Mmap,
+    /// Buffered reads
+    Pread,
+}
+
+impl LatestFlags {
+    pub(super) fn is_on(&self) -> bool {
+        self.latest
+    }
+
+    fn view(&self) -> View<'_> {
+        let text = self.key.as_ref().map(|key| key.as_bytes());
+        match text.or(self.key_hex.as_deref()).or(self.key_base64.as_deref()) {
+            Some(key) => View::Key(key),
+            None if self.summary => View::Summary,
+            None => View::Records,
+        }
+    }
+}
+
+fn parse_hex(text: &str) -> Result<Box<[u8]>, &'static str> {
+    let byte = |pair: &[u8]| {
+        let &[high, low] = pair else { return None };
+        u8::try_from(char::from(high).to_digit(16)? * 16 + char::from(low).to_digit(16)?).ok()
+    };
+    let digits = text.strip_prefix("0x").unwrap_or(text).as_bytes();
+    digits.chunks(2).map(byte).collect::<Option<_>>().ok_or("write two digits for each byte, like 00ff2a")
+}
+
+fn parse_base64(text: &str) -> Result<Box<[u8]>, &'static str> {
+    STANDARD.decode(text).map(Into::into).map_err(|_| "write it with padding, like YWxpY2U=")
+}
+
+/// The options that `read` also has without `--latest`.
+pub(super) struct Request<'a> {
+    pub(super) input: &'a PartitionArgs,
+    pub(super) whole_topic: Option<&'a str>,
+    pub(super) isolation: Isolation,
+    pub(super) max_records: Option<u64>,
+    pub(super) format: Format,
+    pub(super) limits: Limits,
+    pub(super) memory: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+enum View<'a> {
+    Records,
+    Key(&'a [u8]),
+    Summary,
+}
+
+/// A record of a whole topic.
+#[derive(Serialize)]
+struct Located<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition: Option<i32>,
+    #[serde(flatten)]
+    record: RecordJson<'a>,
+}
+
+/// A partition whose log cannot be opened.
+#[derive(Serialize)]
+struct Refused<'a> {
+    topic: &'a str,
+    partition: i32,
+    error: ErrorJson,
+}
+
+pub(super) fn run(
+    request: &Request<'_>,
+    flags: &LatestFlags,
+    console: &mut Console,
+) -> Result<Status, Failure> {
+    let mut run = Run {
+        request,
+        flags,
+        left: request.max_records.unwrap_or(u64::MAX),
+        status: Status::Fine,
+        has_key: false,
+        has_uncommitted: false,
+        keyless_records: 0,
+        sum: Summary::default(),
+        rows: Vec::new(),
+    };
+    let written = match request.whole_topic {
+        Some(topic) => {
+            let inputs = Inputs::open(&request.input.directory, &TopicPartition::new(topic, 0), console)?;
+            let partitions = TopicPartitions::find(&inputs.dirs, topic)?;
+            // Refuses the directories of different clusters before any output.
+            inputs.cluster()?;
+            let written = run.topic(&inputs, topic, &partitions, console);
+            run.raise(partitions.report(topic, console));
+            written
+        }
+        None => {
+            let (inputs, name) = request.input.open_inputs(console)?;
+            let (partition, is_complete) = inputs.open_partition(&name, console)?;
+            let written = run.partition(&inputs, &partition, is_complete, console);
+            let written = written.and_then(|()| run.end_output(&mut *console.out));
+            if written.is_ok() {
+                console.say(Style::Dim, partition.offsets());
+            }
+            written
+        }
+    };
+    if written.is_ok() {
+        run.conclude(console);
+    }
+    console.finish(written, run.status)
+}
+
+/// The progress through the partitions.
+struct Run<'a> {
+    request: &'a Request<'a>,
+    flags: &'a LatestFlags,
+    /// The number of records that may still be printed.
+    left: u64,
+    status: Status,
+    /// Whether a lookup has found its key.
+    has_key: bool,
+    /// Whether records of aborted or open transactions have counted.
+    has_uncommitted: bool,
+    keyless_records: u64,
+    sum: Summary,
+    /// The summary of each partition, for text.
+    rows: Vec<(i32, Totals)>,
+}
+
+impl Run<'_> {
+    /// Keeps the worst status.
+    fn raise(&mut self, status: Status) {
+        if status.code() > self.status.code() {
+            self.status = status;
+        }
+    }
+
+    /// Whether each partition is printed as a JSON object, and not as lines.
+    fn prints_objects(&self) -> bool {
+        self.request.format == Format::Json || self.request.format == Format::Ndjson && self.flags.summary
+    }
+
+    fn topic(
+        &mut self,
+        inputs: &Inputs,
+        topic: &str,
+        partitions: &TopicPartitions,
+        console: &mut Console,
+    ) -> io::Result<()> {
+        let is_document = self.request.format == Format::Json;
+        if is_document {
+            let out = &mut *console.out;
+            out.write_all(b"{\"topic\":")?;
+            write_json(out, &topic)?;
+            write!(out, ",\"isolation\":\"{}\",\"partitionCount\":", self.request.isolation.name())?;
+            write_json(out, &partitions.count)?;
+            out.write_all(b",\"missingPartitions\":")?;
+            write_json(out, &partitions.missing)?;
+            out.write_all(b",\"partitions\":[")?;
+        }
+        for (index, &number) in partitions.present.iter().enumerate() {
+            if self.left == 0 && (self.has_key || matches!(self.flags.view(), View::Records)) {
+                break;
+            }
+            if index > 0 && self.prints_objects() {
+                console.out.write_all(if is_document { b"," } else { b"\n" })?;
+            }
+            let name = TopicPartition::new(topic, number);
+            match inputs.open_partition(&name, console) {
+                Ok((partition, is_complete)) => self.partition(inputs, &partition, is_complete, console)?,
+                Err(failure) => self.refuse(&name, &failure, console)?,
+            }
+        }
+        if is_document {
+            console.out.write_all(b"]")?;
+            if self.flags.summary {
+                console.out.write_all(b",\"summary\":")?;
+                write_json(&mut *console.out, &self.sum)?;
+            }
+            console.out.write_all(b"}")?;
+        }
+        self.end_output(&mut *console.out)
+    }
+
+    fn refuse(&mut self, name: &TopicPartition, failure: &Failure, console: &mut Console) -> io::Result<()> {
+        self.raise(report(failure, console));
+        console.say(Style::Bad, format!("{name} was refused"));
+        if !self.prints_objects() {
+            return Ok(());
+        }
+        let error = match failure {
+            Failure::Engine(error) | Failure::Damaged(error) => ErrorJson::from(error),
+            other => ErrorJson::unavailable(other),
+        };
+        write_json(&mut *console.out, &Refused { topic: &name.topic, partition: name.partition, error })
+    }
+
+    /// Prints a partition. A JSON object is left without a line break.
+    fn partition(
+        &mut self,
+        inputs: &Inputs,
+        partition: &OpenPartition,
+        is_complete: bool,
+        console: &mut Console,
+    ) -> io::Result<()> {
+        let log = &partition.copy.log;
+        // Any record that is lost may be the latest of its key.
+        let is_damaged = partition.tell_cuts(console) || !is_complete;
+        if is_damaged {
+            self.raise(Status::FoundWrong);
+        }
+        log.set_limits(self.request.limits.clone());
+        let (table, status) =
+            load(partition, &self.settings(partition), !is_damaged && !inputs.is_loose, console);
+        self.raise(status);
+        self.has_uncommitted |= self.request.isolation == Isolation::ReadUncommitted && has_uncommitted(log);
+        self.keyless_records += table.as_ref().map_or(0, |table| table.counts().keyless_records);
+
+        if self.prints_objects() {
+            partition.write_head(&mut *console.out)?;
+            write!(console.out, ",\"isolation\":\"{}\"", self.request.isolation.name())?;
+        }
+        let name = log.topic_partition();
+        let error = match self.flags.view() {
+            View::Summary => self.summarize(table, name.partition, &mut *console.out)?,
+            View::Key(key) => {
+                let record = table.and_then(|table| table.record(key));
+                self.has_key |= matches!(record, Ok(Some(_)));
+                let records = record.map(|record| record.map(Ok).into_iter());
+                self.print(records, name.partition, console)?
+            }
+            View::Records => self.print(table.and_then(|table| table.records()), name.partition, console)?,
+        };
+        if self.prints_objects() {
+            console.out.write_all(b",\"error\":")?;
+            write_json(&mut *console.out, &error.as_ref().map(ErrorJson::from))?;
+            console.out.write_all(b"}")?;
+        }
+        if let Some(error) = error {
+            self.raise(report(&Failure::of_log(error), console));
+            console.say(Style::Bad, format!("{name} was refused"));
+        }
+        Ok(())
+    }
+
+    /// The settings of the next load, with the memory that is left now.
+    fn settings(&self, partition: &OpenPartition) -> TableSettings {
+        let mut settings = TableSettings::default();
+        settings.isolation = self.request.isolation;
+        settings.threads = threads_or_cores(self.flags.threads);
+        settings.io = match self.flags.io {
+            ScanIo::Auto if partition.is_moving => IoChoice::Pread,
+            ScanIo::Pread => IoChoice::Pread,
+            ScanIo::Auto | ScanIo::Mmap => IoChoice::Mmap,
+        };
+        settings.memory_budget = memory::map_budget(self.request.memory, settings.threads);
+        let cache_bytes = memory::share(NonZero::<usize>::MIN) / CACHE_DIVISOR;
+        settings.cache_bytes = settings.cache_bytes.min(usize::try_from(cache_bytes).unwrap_or(usize::MAX));
+        settings
+    }
+
+    /// Prints records, and returns the error that ended them.
+    fn print(
+        &mut self,
+        records: Result<impl Iterator<Item = Result<TableRecord, Error>>, Error>,
+        partition: i32,
+        console: &mut Console,
+    ) -> io::Result<Option<Error>> {
+        let format = self.request.format;
+        let partition = self.request.whole_topic.map(|_| partition);
+        let out = &mut *console.out;
+        if format == Format::Json {
+            out.write_all(b",\"records\":[")?;
+        }
+        let (records, mut error) = match records {
+            Ok(records) => (Some(records), None),
+            Err(error) => (None, Some(error)),
+        };
+        let mut elements = Elements::default();
+        for record in records.into_iter().flatten().take(usize::try_from(self.left).unwrap_or(usize::MAX)) {
+            let Ok(record) = record.map_err(|found| error = Some(found)) else { break };
+            let record = record.consumed();
+            match format {
+                Format::Text => {
+                    partition.iter().try_for_each(|partition| write!(out, "{partition:>4}"))?;
+                    write_text(out, &record, console.paint_out)?;
+                }
+                Format::Json => elements.push(out, &RecordJson::new(&record))?,
+                Format::Ndjson => write_line(out, &Located { partition, record: RecordJson::new(&record) })?,
+            }
+            self.left -= 1;
+        }
+        if format == Format::Json {
+            out.write_all(b"]")?;
+        }
+        Ok(error)
+    }
+
+    /// Adds a partition to the summary, or returns the error that prevents it.
+    fn summarize(
+        &mut self,
+        table: Result<TableSnapshot, Error>,
+        partition: i32,
+        out: &mut dyn Write,
+    ) -> io::Result<Option<Error>> {
+        let summary = table.and_then(|table| Summary::of(&table, partition));
+        if self.prints_objects() {
+            out.write_all(b",\"summary\":")?;
+            write_json(out, &summary.as_ref().ok())?;
+        }
+        let added = summary.map(|summary| {
+            self.rows.push((partition, summary.totals));
+            self.sum.add(summary);
+        });
+        Ok(added.err())
+    }
+
+    fn end_output(&self, out: &mut dyn Write) -> io::Result<()> {
+        if self.prints_objects() {
+            out.write_all(b"\n")?;
+        } else if !self.rows.is_empty() {
+            self.sum.write_text(out, &self.rows)?;
+        }
+        out.flush()
+    }
+
+    /// Says what the output leaves out or should not be taken for.
+    fn conclude(&mut self, console: &mut Console) {
+        if self.has_uncommitted {
+            let sentence =
+                "records of aborted or open transactions count; --isolation read-committed hides them";
+            console.say(Style::Warning, sentence);
+        }
+        match self.flags.view() {
+            View::Records if self.keyless_records > 0 => {
+                let sentence = format!("skipped {} without a key", counted(self.keyless_records, "record"));
+                console.say(Style::Dim, sentence);
+            }
+            View::Key(key) if !self.has_key => {
+                let place = if self.status == Status::Fine { "" } else { " in the part that could be read" };
+                console.say(Style::Bad, format!("the key {} has no value{place}", quoted(key, 200)));
+                self.raise(Status::FoundWrong);
+            }
+            _ => {}
+        }
+    }
+}

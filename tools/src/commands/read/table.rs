@@ -1,0 +1,116 @@
+//! Loads the table of one partition, from a checkpoint if the partition is in a mirror.
+
+use std::fs::{File, TryLockError};
+use std::num::NonZero;
+use std::sync::Arc;
+
+use redrive::Error;
+use redrive::io::FileSystem;
+use redrive::log::Log;
+use redrive::log_dir::files::layout::META_PROPERTIES;
+use redrive::producer_state::Isolation;
+use redrive::replay::{TableCheckpoint, TableSettings, TableSnapshot};
+
+use super::checks::check_transaction_indexes;
+use crate::failure::Status;
+use crate::input::manifest::read_manifests;
+use crate::input::partition::OpenPartition;
+use crate::output::console::{Console, Style};
+use crate::process::memory;
+
+/// A checkpoint costs time for every key, so it is replaced only when the tail has this fraction of the bytes it covers.
+const TAIL_DIVISOR: u64 = 100;
+/// Writing a checkpoint merges the index and encodes it. This multiple of its size is enough for both.
+const WRITE_MEMORY_FACTOR: u64 = 4;
+
+/// Loads a table, and reports problems with the log that do not prevent that.
+///
+/// `may_cache` allows a mirror's checkpoint to be used and updated.
+pub(super) fn load(
+    partition: &OpenPartition,
+    settings: &TableSettings,
+    may_cache: bool,
+    console: &mut Console,
+) -> (Result<TableSnapshot, Error>, Status) {
+    let log = &partition.copy.log;
+    let checkpoint = may_cache.then(|| mirror_checkpoint(log, settings.isolation)).flatten();
+    let resumed = checkpoint.as_ref().and_then(|checkpoint| resume(log, settings, checkpoint));
+    // The run that wrote the checkpoint has checked the indexes before its end.
+    let unchecked = match resumed.as_ref().map(TableSnapshot::checkpoint) {
+        Some(checkpoint) if checkpoint.is_used => checkpoint.end_offset,
+        _ => log.log_start_offset(),
+    };
+    let status = match settings.isolation {
+        Isolation::ReadCommitted => check_transaction_indexes(partition, unchecked, console),
+        Isolation::ReadUncommitted => Status::Fine,
+    };
+    // A table that was loaded with a wrong index may have aborted records.
+    let table =
+        resumed.filter(|_| status == Status::Fine).map_or_else(|| TableSnapshot::load(log, settings), Ok);
+    if let (Ok(table), Some(checkpoint), Status::Fine) = (&table, &checkpoint, status) {
+        update_checkpoint(table, checkpoint, console);
+    }
+    (table, status)
+}
+
+/// Returns the place of the checkpoint, unless the log is in a directory that redrive must not write to.
+fn mirror_checkpoint(log: &Log, isolation: Isolation) -> Option<TableCheckpoint> {
+    let directory = log.directory();
+    let root = directory.parent()?;
+    let is_mirrored = read_manifests(root).ok()?.contains_key(&log.topic_partition().topic);
+    // A mirror that was given to a broker is the broker's.
+    if !is_mirrored || root.join(META_PROPERTIES).exists() {
+        return None;
+    }
+    let name = match isolation {
+        Isolation::ReadCommitted => "redrive-table-checkpoint",
+        Isolation::ReadUncommitted => "redrive-table-checkpoint-uncommitted",
+    };
+    Some(TableCheckpoint { storage: Arc::new(FileSystem), path: directory.join(name) })
+}
+
+/// Loads the table if there is a checkpoint. An error is left to the full load, which follows the check of the indexes.
+fn resume(log: &Log, settings: &TableSettings, checkpoint: &TableCheckpoint) -> Option<TableSnapshot> {
+    if !checkpoint.path.exists() {
+        return None;
+    }
+    let mut settings = settings.clone();
+    settings.checkpoint = Some(checkpoint.clone());
+    let table = TableSnapshot::load(log, &settings).ok()?;
+    if let Some(reason) = &table.checkpoint().rejected {
+        tracing::info!(path = ?checkpoint.path, reason, "did not use a checkpoint");
+    }
+    Some(table)
+}
+
+fn update_checkpoint(table: &TableSnapshot, checkpoint: &TableCheckpoint, console: &mut Console) {
+    if table.scanned_bytes() <= table.checkpoint().covered_bytes / TAIL_DIVISOR {
+        return;
+    }
+    // Concurrent reads would share one temporary file, and one checkpoint is enough.
+    let lock = checkpoint.path.parent().and_then(|directory| File::open(directory).ok());
+    if lock.as_ref().is_some_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock))) {
+        return;
+    }
+    // A cache must not make the command run out of memory.
+    let index_bytes = table.memory_bytes() + table.checkpoint().bytes;
+    let obstacle = if index_bytes * WRITE_MEMORY_FACTOR > memory::share(NonZero::<usize>::MIN) {
+        Some("a checkpoint needs more --memory".to_owned())
+    } else {
+        table.write_checkpoint(checkpoint).err().map(|error| error.to_string())
+    };
+    if let Some(obstacle) = obstacle {
+        console.say(Style::Dim, format!("the next read will scan these records again: {obstacle}"));
+    }
+}
+
+/// Whether the log has records that only `read_uncommitted` shows.
+pub(super) fn has_uncommitted(log: &Log) -> bool {
+    let view = log.view();
+    let offsets = view.offsets();
+    let has_aborted = view.segments().iter().any(|segment| {
+        let aborted = segment.aborted_transactions_from(offsets.log_start_offset);
+        aborted.is_ok_and(|mut aborted| aborted.next().is_some())
+    });
+    has_aborted || offsets.last_stable_offset < offsets.high_watermark
+}

@@ -1,0 +1,95 @@
+//! The partitions that the inputs have of a topic, and those that they lack.
+
+use std::collections::BTreeSet;
+
+use redrive::inspect::Assignments;
+use redrive::log_dir::LogDir;
+use redrive::log_dir::files::Uuid;
+
+use crate::failure::{Failure, Status};
+use crate::input::manifest::read_manifests;
+use crate::output::console::{Console, Style};
+use crate::output::row::ranges;
+use crate::output::text::counted;
+
+/// Bounds the list of missing partitions. A directory's name can have any number.
+const MISSING_MAX: usize = 10_000;
+
+pub(super) struct TopicPartitions {
+    pub(super) present: BTreeSet<i32>,
+    /// The lowest [`MISSING_MAX`] of those that are known to exist.
+    pub(super) missing: BTreeSet<i32>,
+    /// Known from a mirror's manifest or from the cluster's metadata log.
+    pub(super) count: Option<u32>,
+}
+
+impl TopicPartitions {
+    /// # Errors
+    /// The inputs have no partition of the topic, or partitions of two topics with this name.
+    pub(super) fn find(dirs: &[LogDir], topic: &str) -> Result<Self, Failure> {
+        let mut present = BTreeSet::new();
+        let mut topic_id = None;
+        for dir in dirs {
+            for partition in dir.partitions().iter().filter(|one| one.topic_partition.topic == topic) {
+                present.insert(partition.topic_partition.partition);
+                let Some(id) = Assignments::topic_id(dir, partition) else { continue };
+                let (first_id, first_path) = *topic_id.get_or_insert((id, &partition.path));
+                if id != first_id {
+                    return Err(Failure::Input(format!(
+                        "{} and {} have different topic ids, so one is left from a deleted topic; pass only the current \
+                         one's directories",
+                        first_path.display(),
+                        partition.path.display()
+                    )));
+                }
+            }
+        }
+        let Some(&last_present) = present.last() else {
+            let paths: Vec<_> = dirs.iter().map(|dir| dir.root().to_string_lossy()).collect();
+            return Err(Failure::Input(format!(
+                "no partition of topic {topic:?} in {}; check the name and the paths",
+                paths.join(", ")
+            )));
+        };
+        let counts = dirs.iter().filter_map(|dir| stated_count(dir, topic, topic_id.map(|(id, _)| id)));
+        // A topic only gains partitions, so a lower count is out of date.
+        let count = counts.max().filter(|count| *count > last_present.unsigned_abs());
+        let absent = dirs.iter().flat_map(LogDir::absent_partitions).filter(|(name, _)| name.topic == topic);
+        let last_checkpointed = absent.map(|(name, _)| name.partition).max().unwrap_or(0);
+        let last_counted = count.map_or(0, |count| i32::try_from(count - 1).unwrap_or(i32::MAX));
+        let last = last_present.max(last_checkpointed).max(last_counted);
+        let missing = (0..=last).filter(|number| !present.contains(number)).take(MISSING_MAX).collect();
+        Ok(Self { present, missing, count })
+    }
+
+    /// Says which partitions are missing, or that this is unknown.
+    pub(super) fn report(&self, topic: &str, console: &mut Console) -> Status {
+        if !self.missing.is_empty() {
+            let missing = counted(self.missing.len() as u64, "partition");
+            let sentence = format!(
+                "the output is incomplete: the input lacks {missing} of {topic} ({}); add the other brokers' \
+                 directories, separated by commas, or copy the topic with `redrive mirror --topic`",
+                ranges(&self.missing)
+            );
+            console.say(Style::Bad, sentence);
+            return Status::Unreadable;
+        }
+        if self.count.is_none() {
+            let sentence = format!(
+                "found {} of {topic}; it may have more, because the input does not state their number",
+                counted(self.present.len() as u64, "partition")
+            );
+            console.say(Style::Warning, sentence);
+        }
+        Status::Fine
+    }
+}
+
+fn stated_count(dir: &LogDir, topic: &str, topic_id: Option<Uuid>) -> Option<u32> {
+    if let Some(manifest) = read_manifests(dir.root()).ok()?.get(topic) {
+        return u32::try_from(manifest.partitions.len()).ok();
+    }
+    // An unreadable metadata log only leaves the count unknown. `verify` reports it.
+    let topic_id = topic_id?;
+    Some(Assignments::read(dir).ok()??.partition_count(topic_id)?.get())
+}
