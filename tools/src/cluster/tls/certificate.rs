@@ -9,12 +9,14 @@ use der::{Decode, DecodeOwned, Encode, Tag, TagNumber, Tagged};
 use rustls::pki_types::CertificateDer;
 use x509_cert::certificate::{Raw, TbsCertificateInner, Version};
 use x509_cert::ext::pkix::name::{DirectoryString, GeneralName};
-use x509_cert::ext::pkix::{AuthorityKeyIdentifier, ExtendedKeyUsage, SubjectAltName, SubjectKeyIdentifier};
-use x509_cert::name::Name;
+use x509_cert::ext::pkix::{
+    AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, SubjectAltName, SubjectKeyIdentifier,
+};
 use x509_cert::spki::AlgorithmIdentifierOwned;
 
 use super::algorithms::ALGORITHMS;
-use crate::output::text::{cut, utc};
+use super::name::{same_name, shown};
+use crate::output::text::utc;
 
 /// Continues a sentence about a certificate.
 pub(super) const MALFORMED: &str = "has a malformed extension; issue it again";
@@ -41,7 +43,7 @@ impl Extension {
     fn parse(parts: &[AnyRef<'_>]) -> Option<Self> {
         let (id, is_critical, value) = match parts {
             [id, value] => (id, false, value),
-            [id, critical, value] => (id, critical.decode_as().ok()?, value),
+            [id, critical, value] => (id, boolean(critical)?, value),
             _ => return None,
         };
         let has_valid_tags = id.tag() == Tag::ObjectIdentifier && value.tag() == Tag::OctetString;
@@ -64,6 +66,7 @@ impl Certificate {
         let is_valid = algorithm.to_der().ok()? == fields.signature().to_der().ok()?
             && ids.len() == extensions.len()
             && fields.extensions().is_none()
+            && !fields.issuer().is_empty()
             && (fields.version() == Version::V3 || extensions.is_empty());
         is_valid.then(|| Self { der: der.clone().into_owned(), fields, extensions })
     }
@@ -123,9 +126,22 @@ impl Certificate {
         Ok(self.extension::<SubjectAltName>()?.map(|names| names.0).unwrap_or_default())
     }
 
+    /// The number of CAs that may follow this one in a path, or `None` if it is not a CA.
+    pub(super) fn path_length_max(&self) -> Result<Option<usize>, String> {
+        let Some(extension) = self.raw_extension(BasicConstraints::OID) else { return Ok(None) };
+        // By hand, because the `x509-cert` crate refuses a length above 255.
+        let parts = Vec::<AnyRef<'_>>::from_der(&extension.value).map_err(|_| MALFORMED)?;
+        if parts.first().and_then(boolean) != Some(true) {
+            return Ok(None);
+        }
+        let length = parts.get(1).map_or(Ok(i32::MAX), |length| length.decode_as()).map_err(|_| MALFORMED)?;
+        Ok(Some(length.try_into().map_err(|_| MALFORMED)?))
+    }
+
     /// The most specific common name.
     pub(super) fn common_name(&self) -> Option<String> {
-        let name = self.fields.subject().iter().filter(|part| part.oid == rfc4519::COMMON_NAME).last()?;
+        let parts = self.fields.subject().iter_rdn();
+        let name = parts.filter_map(|part| part.iter().find(|one| one.oid == rfc4519::COMMON_NAME)).last()?;
         let text =
             DirectoryString::from_der(&name.value.to_der().ok()?).map(|text| text.value().into_owned());
         text.or_else(|_| String::from_utf8(name.value.value().to_vec())).ok()
@@ -192,18 +208,10 @@ fn algorithm_bytes(algorithm: &AlgorithmIdentifierOwned) -> Option<Vec<u8>> {
     Some(AnyRef::from_der(&algorithm.to_der().ok()?).ok()?.value().to_vec())
 }
 
-pub(super) fn same_name(a: &Name, b: &Name) -> bool {
-    a == b || name_parts(a) == name_parts(b)
-}
-
-/// The parts of a name from the root down. As in Java, case, string types and repeated spaces do not count.
-pub(super) fn name_parts(name: &Name) -> Vec<String> {
-    let canonical = |part: String| part.to_lowercase().split_whitespace().collect::<Vec<_>>().join(" ");
-    name.iter_rdn().map(|part| canonical(part.to_string())).collect()
-}
-
-pub(super) fn shown(name: &Name) -> String {
-    format!("\"{}\"", cut(&name.to_string(), 200))
+/// Like Java, takes any value but zero as true.
+fn boolean(value: &AnyRef<'_>) -> Option<bool> {
+    let [byte] = value.value() else { return None };
+    (value.tag() == Tag::Boolean).then_some(*byte != 0)
 }
 
 /// Follows the issuers from `pool[leaf]`. Among certificates of one name, the next in the pool is taken.

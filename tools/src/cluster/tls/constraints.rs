@@ -8,8 +8,9 @@ use der::oid::db::rfc3280::EMAIL_ADDRESS;
 use x509_cert::ext::pkix::NameConstraints;
 use x509_cert::ext::pkix::name::GeneralName;
 
-use super::certificate::{Certificate, name_parts};
+use super::certificate::Certificate;
 use super::host;
+use super::name::is_in_subtree;
 
 /// Whether every name of the certificate is permitted, and none is excluded.
 pub(super) fn allow(constraints: &NameConstraints, certificate: &Certificate) -> Result<bool, String> {
@@ -94,7 +95,7 @@ fn contains(base: &GeneralName, name: &GeneralName) -> Option<bool> {
             let masked = name.as_bytes().iter().zip(mask).map(|(byte, mask)| byte & mask);
             Some(name.as_bytes().len() == mask.len() && masked.eq(network.iter().copied()))
         }
-        (DirectoryName(base), DirectoryName(name)) => Some(name_parts(name).starts_with(&name_parts(base))),
+        (DirectoryName(base), DirectoryName(name)) => Some(is_in_subtree(name, base)),
         _ => None,
     }
 }

@@ -8,8 +8,12 @@ use x509_cert::ext::pkix::name::GeneralName;
 use super::certificate::Certificate;
 use crate::output::text::{cut, sanitize};
 
-/// An error continues a sentence about the certificate.
-pub(super) fn check(certificate: &Certificate, host: &ServerName<'_>) -> Result<(), String> {
+/// `is_public` says whether the certificate is from a public CA. An error continues a sentence about the certificate.
+pub(super) fn check(
+    certificate: &Certificate,
+    host: &ServerName<'_>,
+    is_public: &dyn Fn() -> bool,
+) -> Result<(), String> {
     let mut addresses = Vec::new();
     let mut templates = Vec::new();
     for name in certificate.alternative_names()? {
@@ -24,13 +28,19 @@ pub(super) fn check(certificate: &Certificate, host: &ServerName<'_>) -> Result<
     }
     let text = host.to_str();
     let name = text.strip_suffix('.').unwrap_or(&text);
+    let is_too_wide = |template: &str| covers_public_suffix(template) && is_public();
     let remedy = match name.parse::<IpAddr>() {
         Ok(address) if addresses.contains(&address.to_canonical()) => return Ok(()),
         Err(_) if !is_domain_name(name) => {
             "as in Java, only a name of letters, digits and hyphens can be checked, so connect by another"
                 .to_owned()
         }
-        Err(_) if templates.iter().any(|template| matches(name, template)) => return Ok(()),
+        Err(_) if templates.iter().any(|template| matches(name, template) && !is_too_wide(template)) => {
+            return Ok(());
+        }
+        Err(_) if templates.iter().any(|template| matches(name, template)) => {
+            "a public CA's wildcard may not cover a public suffix, so issue it again".to_owned()
+        }
         _ if addresses.is_empty() && templates.is_empty() => "add a subject alternative name".to_owned(),
         _ => {
             let names: Vec<_> = addresses.iter().map(IpAddr::to_string).chain(templates).collect();
@@ -39,6 +49,24 @@ pub(super) fn check(certificate: &Certificate, host: &ServerName<'_>) -> Result<
         }
     };
     Err(format!("is not for {name} (ssl.endpoint.identification.algorithm); {remedy}"))
+}
+
+/// Whether the labels after the last wildcard are a common public suffix, such as `com`, `de` or `co.uk`.
+///
+/// Java has the whole Public Suffix List, which as a crate is megabytes of code. Refusing every single
+/// label instead would refuse `*.kafka` from a private CA that is installed on the system.
+fn covers_public_suffix(template: &str) -> bool {
+    const GENERIC: [&str; 9] = ["biz", "com", "edu", "gov", "info", "int", "mil", "net", "org"];
+    const UNDER_COUNTRIES: [&str; 5] = ["ac", "co", "go", "ne", "or"];
+    let is_country = |label: &str| label.len() == 2 && label.bytes().all(|byte| byte.is_ascii_alphabetic());
+    let Some((_, after_wildcard)) = template.rsplit_once('*') else { return false };
+    let after_wildcard = after_wildcard.to_ascii_lowercase();
+    // The first part is the rest of the wildcard's own label.
+    match after_wildcard.split('.').skip(1).collect::<Vec<_>>()[..] {
+        [top] => is_country(top) || GENERIC.contains(&top),
+        [second, top] => is_country(top) && (GENERIC.contains(&second) || UNDER_COUNTRIES.contains(&second)),
+        _ => false,
+    }
 }
 
 fn ip_address(bytes: &[u8]) -> Option<IpAddr> {

@@ -12,7 +12,8 @@ use rustls::sign::CertifiedKey;
 use x509_cert::name::Name;
 
 use super::algorithms::{restricted_to_pss, signing_key};
-use super::certificate::{Certificate, chain, same_name, shown};
+use super::certificate::{Certificate, chain};
+use super::name::{same_name, shown};
 use crate::cluster::keystore::Keystore;
 use crate::output::text::now_ms;
 

@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
+use super::public_cas::{PublicCas, fingerprint};
 use super::verifier::Verifier;
 use super::{Peer, explain};
 
@@ -30,11 +31,16 @@ impl Certificates {
 
     /// A case is "TRUSTED SENT HOST".
     fn verdict(&self, case: &str) -> Result<(), String> {
+        self.verdict_with(case, PublicCas::new())
+    }
+
+    fn verdict_with(&self, case: &str, public_cas: PublicCas) -> Result<(), String> {
         let words: Vec<_> = case.split(' ').collect();
         let list = |names: &str| names.split(',').map(|name| self.0[name].clone()).collect::<Vec<_>>();
         let sent = list(words[1]);
         let host = ServerName::try_from(words[2]).unwrap();
-        let verifier = Verifier::new(&list(words[0]), true, Peer::BROKER);
+        let mut verifier = Verifier::new(&list(words[0]), true, Peer::BROKER);
+        verifier.public_cas = public_cas;
         let result = verifier.verify_server_cert(&sent[0], &sent[1..], &host, &[], UnixTime::now());
         result.map(drop).map_err(|error| explain(&error, Peer::BROKER, None))
     }
@@ -65,7 +71,8 @@ fn listed_chains_get_javas_verdict_and_name_their_cause() {
 }
 
 /// Older JDKs do not compare wildcards with excluded names, nor a wildcard in the common name with any constraint.
-const FIXED_IN_LATER_JDKS: [&str; 4] = [
+const FIXED_IN_LATER_JDKS: [&str; 5] = [
+    "root leaf-suffixes,ca-excludes broker.kafka",
     "root leaf-wildcard,ca-excludes broker.kafka",
     "root leaf-common-wildcard,ca-excludes broker.kafka",
     "root leaf-common-wildcard,ca-elsewhere broker.kafka",
@@ -77,6 +84,40 @@ fn a_wildcard_cannot_escape_name_constraints() {
     let certificates = Certificates::read();
     for case in FIXED_IN_LATER_JDKS {
         assert!(certificates.verdict(case).unwrap_err().contains("outside the name constraints"), "{case}");
+    }
+}
+
+#[test]
+fn a_distrusted_certificate_is_refused_anywhere_in_the_path() {
+    let certificates = Certificates::read();
+    let verdict = |distrusted: &str, case| {
+        let distrusted = fingerprint(&certificates.0[distrusted]).into();
+        certificates.verdict_with(case, PublicCas { distrusted, ..PublicCas::new() })
+    };
+    for (distrusted, subject) in [("root", "CN=Root CA"), ("ca", "CN=Issuing CA"), ("leaf", "CN=A broker")] {
+        // The second is out of order, so that the path is searched for.
+        for case in ["root leaf,ca broker.kafka", "root leaf,root,ca broker.kafka"] {
+            let error = verdict(distrusted, case).unwrap_err();
+            assert!(error.contains(subject) && error.contains("distrust"), "{error}");
+        }
+    }
+    assert_eq!(verdict("stranger", "stranger,root leaf,ca,stranger broker.kafka"), Ok(()));
+}
+
+#[test]
+fn a_public_cas_wildcard_cannot_cover_a_public_suffix() {
+    let certificates = Certificates::read();
+    let verdict = |public: &str, host| {
+        let system = vec![certificates.0[public].clone()].into();
+        let case = format!("root,stranger-old leaf-suffixes,ca {host}");
+        certificates.verdict_with(&case, PublicCas { system, ..PublicCas::new() })
+    };
+    for host in ["a.com", "a.co.uk", "broker.org"] {
+        assert!(verdict("root", host).unwrap_err().contains("may not cover a public suffix"), "{host}");
+        assert_eq!(verdict("stranger-old", host), Ok(()), "{host}");
+    }
+    for host in ["a.kafka", "a.example.co.uk", "a.github.io", "exact.com"] {
+        assert_eq!(verdict("root", host), Ok(()), "{host}");
     }
 }
 

@@ -9,10 +9,12 @@ use x509_cert::ext::pkix::{
     PolicyConstraints, PolicyMappings, SubjectAltName,
 };
 
-use super::certificate::{Certificate, chain, same_name};
+use super::certificate::{Certificate, chain};
 use super::constraints;
 use super::explain::{Peer, signature_problem};
+use super::name::same_name;
 use super::policies::Policies;
+use super::public_cas::PublicCas;
 
 /// The extensions that may be critical.
 const KNOWN_EXTENSIONS: [ObjectIdentifier; 9] = [
@@ -35,13 +37,14 @@ pub(super) struct Validator<'a> {
     pub(super) trusted: &'a [Certificate],
     /// The certificates that the server sent, starting with its own.
     pub(super) sent: &'a [Certificate],
+    pub(super) public_cas: &'a PublicCas,
     pub(super) peer: Peer,
     pub(super) now_ms: i64,
 }
 
 impl<'a> Validator<'a> {
-    /// Succeeds if there is a valid path. Otherwise the error says what is wrong with the most likely one.
-    pub(super) fn validate(&self) -> Result<(), String> {
+    /// Returns the trusted CA of a valid path. Otherwise the error says what is wrong with the most likely one.
+    pub(super) fn validate(&self) -> Result<&'a Certificate, String> {
         let result = match self.path_as_sent() {
             Some(path) => {
                 self.check_with_any_anchor(&path, |anchor| path[path.len() - 1].selects_anchor(anchor))
@@ -75,8 +78,15 @@ impl<'a> Validator<'a> {
     }
 
     /// Extends `path` with each sent issuer in turn. The error is that of the first path that reached a trusted name.
-    fn search(&self, path: &mut Vec<&'a Certificate>, steps_left: &Cell<u32>) -> Result<(), Option<String>> {
-        let Err(mut problem) = self.check_with_any_anchor(path, |_| true) else { return Ok(()) };
+    fn search(
+        &self,
+        path: &mut Vec<&'a Certificate>,
+        steps_left: &Cell<u32>,
+    ) -> Result<&'a Certificate, Option<String>> {
+        let mut problem = match self.check_with_any_anchor(path, |_| true) {
+            Ok(anchor) => return Ok(anchor),
+            Err(problem) => problem,
+        };
         let top = path[path.len() - 1];
         for issuer in self.sent.iter().filter(|issuer| top.has_issuer(issuer) && !self.is_trusted_ca(issuer))
         {
@@ -86,9 +96,11 @@ impl<'a> Validator<'a> {
             }
             steps_left.set(steps_left.get() - 1);
             path.push(issuer);
-            let Err(found) = self.search(path, steps_left) else { return Ok(()) };
+            match self.search(path, steps_left) {
+                Ok(anchor) => return Ok(anchor),
+                Err(found) => problem = problem.or(found),
+            }
             path.pop();
-            problem = problem.or(found);
         }
         Err(problem)
     }
@@ -98,7 +110,7 @@ impl<'a> Validator<'a> {
         &self,
         path: &[&Certificate],
         is_selected: impl Fn(&Certificate) -> bool,
-    ) -> Result<(), Option<String>> {
+    ) -> Result<&'a Certificate, Option<String>> {
         let top = path[path.len() - 1];
         let mut problem = None;
         let mut mismatch = None;
@@ -109,7 +121,7 @@ impl<'a> Validator<'a> {
                 mismatch =
                     Some(self.weak_signature(top, anchor).unwrap_or_else(|| self.not_signed_by_trusted(top)));
             } else {
-                let Err(found) = self.check(path, anchor) else { return Ok(()) };
+                let Err(found) = self.check(path, anchor) else { return Ok(anchor) };
                 problem = Some(found);
             }
         }
@@ -129,6 +141,13 @@ impl<'a> Validator<'a> {
                 .weak_signature(pair[0], pair[1])
                 .unwrap_or_else(|| self.about(pair[0], &forged)));
         }
+        if let Some(distrusted) = path.iter().chain([&anchor]).find(|one| self.public_cas.distrusts(one)) {
+            return Err(format!(
+                "{}'s chain depends on {}, which Java and browsers distrust; get a certificate from another CA",
+                self.peer.name,
+                distrusted.subject()
+            ));
+        }
         // Before version 3, a certificate cannot say whether it is a CA.
         self.check_issuer(anchor, anchor.fields.version() != Version::V3)?;
         let mut policies = Policies::new();
@@ -147,7 +166,7 @@ impl<'a> Validator<'a> {
 
     fn check_issuer(&self, issuer: &Certificate, is_ca_by_position: bool) -> Result<(), String> {
         let about = |problem: String| self.about(issuer, &problem);
-        let is_ca = issuer.extension::<BasicConstraints>().map_err(about)?.is_some_and(|found| found.ca);
+        let is_ca = issuer.path_length_max().map_err(about)?.is_some();
         let usage = issuer.extension::<KeyUsage>().map_err(about)?;
         let needed = if !is_ca && !is_ca_by_position {
             "basicConstraints=CA:TRUE"
@@ -168,9 +187,8 @@ impl<'a> Validator<'a> {
         let about = |problem: String| self.about(issuer, &problem);
         // A self-issued CA certificate, with which a CA changes its key, is exempt from both limits.
         let authorities: Vec<_> = below[1..].iter().filter(|one| !one.is_self_issued()).collect();
-        let basic = issuer.extension::<BasicConstraints>().map_err(about)?;
-        if let Some(max) = basic.and_then(|basic| basic.path_len_constraint)
-            && authorities.len() > max.into()
+        if let Some(max) = issuer.path_length_max().map_err(about)?
+            && authorities.len() > max
         {
             return Err(about(format!(
                 "has more CAs below it than its pathlen of {max} allows; issue the chain again"
@@ -227,6 +245,12 @@ fn check_own_fields(certificate: &Certificate, now_ms: i64) -> Result<(), String
     if let Some(problem) = certificate.date_problem(now_ms) {
         return Err(format!("{problem}; renew it, or check this machine's clock"));
     }
+    check_critical_syntax(certificate)?;
+    let has_critical_names =
+        certificate.raw_extension(SubjectAltName::OID).is_some_and(|one| one.is_critical);
+    if certificate.fields.subject().is_empty() && !has_critical_names {
+        return Err("has no subject, so its alternative names must be critical; issue it again".to_owned());
+    }
     let is_known = |id: &[u8]| KNOWN_EXTENSIONS.iter().any(|known| known.as_bytes() == id);
     let Some(unknown) = certificate.extensions.iter().find(|one| one.is_critical && !is_known(&one.id))
     else {
@@ -234,4 +258,19 @@ fn check_own_fields(certificate: &Certificate, now_ms: i64) -> Result<(), String
     };
     let id = ObjectIdentifier::from_bytes(&unknown.id).map(|id| format!(" {id}")).unwrap_or_default();
     Err(format!("has an unknown critical extension{id}; issue it again"))
+}
+
+/// A critical extension must be readable even where no rule needs it, as in the server's own certificate.
+fn check_critical_syntax(certificate: &Certificate) -> Result<(), String> {
+    let is_critical = |id| certificate.raw_extension(id).is_some_and(|extension| extension.is_critical);
+    if is_critical(BasicConstraints::OID) {
+        certificate.path_length_max()?;
+    }
+    if is_critical(NameConstraints::OID) {
+        certificate.extension::<NameConstraints>()?;
+    }
+    if is_critical(SubjectAltName::OID) {
+        certificate.alternative_names()?;
+    }
+    Ok(())
 }

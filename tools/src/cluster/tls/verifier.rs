@@ -14,6 +14,7 @@ use super::certificate::{Certificate, MALFORMED};
 use super::explain::{Peer, explained};
 use super::host;
 use super::path::Validator;
+use super::public_cas::PublicCas;
 
 /// Java's limit on the certificates that a server sends.
 const SENT_MAX: usize = 10;
@@ -29,13 +30,15 @@ const NETSCAPE_CERTIFICATE_TYPE: ObjectIdentifier = ObjectIdentifier::new_unwrap
 #[derive(Debug)]
 pub(super) struct Verifier {
     trusted: Vec<Certificate>,
+    pub(super) public_cas: PublicCas,
     checks_name: bool,
     peer: Peer,
 }
 
 impl Verifier {
     pub(super) fn new(trusted: &[CertificateDer<'_>], checks_name: bool, peer: Peer) -> Self {
-        Self { trusted: trusted.iter().filter_map(Certificate::parse).collect(), checks_name, peer }
+        let trusted = trusted.iter().filter_map(Certificate::parse).collect();
+        Self { trusted, public_cas: PublicCas::new(), checks_name, peer }
     }
 
     /// `sent` starts with the server's own certificate.
@@ -48,12 +51,16 @@ impl Verifier {
             )));
         }
         // As in Java, a certificate that is itself in the truststore only needs the right name.
+        let mut anchor = own;
         if !self.trusted.iter().any(|trusted| trusted.der == own.der) {
             let now_ms = now.as_secs().cast_signed() * 1000;
-            Validator { trusted: &self.trusted, sent, peer: self.peer, now_ms }.validate()?;
+            let public_cas = &self.public_cas;
+            anchor =
+                Validator { trusted: &self.trusted, sent, public_cas, peer: self.peer, now_ms }.validate()?;
             check_server_usage(own).map_err(about)?;
         }
-        if self.checks_name { host::check(own, name).map_err(about) } else { Ok(()) }
+        let is_public = || self.public_cas.contains(anchor);
+        if self.checks_name { host::check(own, name, &is_public).map_err(about) } else { Ok(()) }
     }
 }
 
