@@ -86,7 +86,12 @@ fn of_container() -> Option<(u64, String)> {
          or choose another limit with --memory",
         size(free)
     );
-    Some((limit.saturating_add(ALLOWANCE).min(free), advice))
+    Some((container_bound(limit, free), advice))
+}
+
+/// Adds the allowance to `limit`. In an almost full container that would take the whole reserve, so an eighth stays free.
+fn container_bound(limit: u64, free: u64) -> u64 {
+    limit.saturating_add(ALLOWANCE).min(free - free / 8)
 }
 
 fn refuse() -> ! {
@@ -139,4 +144,18 @@ pub(crate) fn map_budget(option: Option<u64>, threads: NonZero<usize>) -> Option
 fn at_most(threads: NonZero<usize>, max: u64) -> NonZero<usize> {
     let max = usize::try_from(max).unwrap_or(usize::MAX);
     threads.min(NonZero::new(max).unwrap_or(NonZero::<usize>::MIN))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_allowance_never_takes_a_containers_last_memory() {
+        let bound_mib =
+            |limit_mib: u64, free_mib: u64| container_bound(limit_mib << 20, free_mib << 20) >> 20;
+        assert_eq!(bound_mib(32, 64), 56);
+        assert_eq!(bound_mib(384, 512), 416);
+        assert_eq!(bound_mib(7168, 8192), 7168);
+    }
 }
