@@ -126,7 +126,7 @@ impl Proof {
     }
 }
 
-pub(super) fn hmac<H: EagerHash>(key: &[u8], message: &[u8]) -> Vec<u8> {
+fn hmac<H: EagerHash>(key: &[u8], message: &[u8]) -> Vec<u8> {
     let mac = Hmac::<H>::new_from_slice(key).expect("HMAC takes keys of any length");
     mac.chain_update(message).finalize().into_bytes().to_vec()
 }

@@ -158,7 +158,7 @@ mod tests {
                 assert!(counted <= *count && counted + error >= *count, "{id}: {counted} of {count}");
             }
             let names: Vec<_> = counters.top(2).into_iter().map(|(id, _)| id).collect();
-            assert_eq!(names, ["hot".into(), "warm".into()]);
+            assert_eq!(names, ["hot", "warm"].map(Box::<str>::from));
         }
     }
 

@@ -1,8 +1,7 @@
 //! The login with IAM credentials, as `AWS_MSK_IAM` or as OAUTHBEARER.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
-use jiff::Timestamp;
 use redrive::replay::Cancel;
 use regex_lite::Regex;
 
@@ -66,9 +65,16 @@ impl Provider for Iam {
     fn message(&self, host: &str, cancel: &Cancel) -> Result<Vec<u8>, ClusterError> {
         let credentials = self.credentials.get(cancel)?;
         let region = self.region(host)?;
-        Ok(match self.is_bearer {
-            true => bearer_message(&bearer_token(&credentials, &region, Timestamp::now()), &[]),
-            false => payload(&credentials, host, &region, Timestamp::now()).into_bytes(),
+        let now = SystemTime::now();
+        let message = match self.is_bearer {
+            true => bearer_token(&credentials, &region, now).map(|token| bearer_message(&token, &[])),
+            false => payload(&credentials, host, &region, now).map(String::into_bytes),
+        };
+        message.ok_or_else(|| {
+            ClusterError::Fatal(
+                "cannot sign for a name with control characters; check the broker's name and AWS_REGION"
+                    .to_owned(),
+            )
         })
     }
 

@@ -1,77 +1,79 @@
 //! The presigned request with which a client connects to MSK: AWS Signature Version 4 over a fixed query.
 //!
-//! AWS's signing crate depends on an async runtime, so this applies the `hmac` and `sha2` crates directly.
+//! AWS's `aws-sigv4` crate signs it. That crate has no code that looks for credentials or opens a connection.
 
+use std::time::{Duration, SystemTime};
+
+use aws_sigv4::http_request::{SignableBody, SignableRequest, SignatureLocation, SigningSettings, sign};
+use aws_sigv4::sign::v4::SigningParams;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use jiff::Timestamp;
 use serde_json::{Map, Value};
-use sha2::{Digest, Sha256};
+use tracing::subscriber::{NoSubscriber, with_default};
 
 use super::credentials::Credentials;
-use crate::cluster::sasl::password::hmac;
 use crate::cluster::sasl::token::percent_encode;
 
-const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const SERVICE: &str = "kafka-cluster";
-const VALID_SECONDS: &str = "900";
+const ACTION: &str = "kafka-cluster:Connect";
+const VALIDITY: Duration = Duration::from_secs(900);
 const USER_AGENT: &str = concat!("redrive/", env!("CARGO_PKG_VERSION"));
 
 type Parameters = Vec<(&'static str, String)>;
 
 /// The message of the `AWS_MSK_IAM` mechanism: the parameters of a request to the broker, as JSON.
-pub(super) fn payload(credentials: &Credentials, host: &str, region: &str, now: Timestamp) -> String {
-    let mut parameters = presign(credentials, host, region, now);
+pub(super) fn payload(
+    credentials: &Credentials,
+    host: &str,
+    region: &str,
+    now: SystemTime,
+) -> Option<String> {
+    let mut parameters = presign(credentials, host, region, now)?;
     parameters.push(("version", "2020_10_22".to_owned()));
     parameters.push(("host", host.to_owned()));
     parameters.push(("user-agent", USER_AGENT.to_owned()));
     let fields = parameters.into_iter().map(|(name, value)| (name.to_lowercase(), Value::from(value)));
-    Value::from(fields.collect::<Map<_, _>>()).to_string()
+    Some(Value::from(fields.collect::<Map<_, _>>()).to_string())
 }
 
 /// The token of the OAUTHBEARER form: the URL of a request to the region's endpoint, in base64. It is never requested.
-pub(super) fn bearer_token(credentials: &Credentials, region: &str, now: Timestamp) -> String {
+pub(super) fn bearer_token(credentials: &Credentials, region: &str, now: SystemTime) -> Option<String> {
     let host = format!("kafka.{region}.amazonaws.com");
-    let mut parameters = presign(credentials, &host, region, now);
+    let mut parameters = presign(credentials, &host, region, now)?;
     parameters.push(("User-Agent", USER_AGENT.to_owned()));
-    URL_SAFE_NO_PAD.encode(format!("https://{host}?{}", query(&parameters)))
-}
-
-fn presign(credentials: &Credentials, host: &str, region: &str, now: Timestamp) -> Parameters {
-    let date = now.strftime("%Y%m%d").to_string();
-    let time = now.strftime("%Y%m%dT%H%M%SZ").to_string();
-    let scope_parts = [&date, region, SERVICE, "aws4_request"];
-    let scope = scope_parts.join("/");
-    let mut parameters = vec![
-        ("Action", format!("{SERVICE}:Connect")),
-        ("X-Amz-Algorithm", ALGORITHM.to_owned()),
-        ("X-Amz-Credential", format!("{}/{scope}", credentials.access_key_id)),
-        ("X-Amz-Date", time.clone()),
-        ("X-Amz-Expires", VALID_SECONDS.to_owned()),
-    ];
-    parameters.extend(credentials.session_token.clone().map(|token| ("X-Amz-Security-Token", token)));
-    parameters.push(("X-Amz-SignedHeaders", "host".to_owned()));
-    debug_assert!(parameters.is_sorted_by_key(|(name, _)| *name), "the canonical query is sorted");
-
-    // The method, path, query, headers, their names, and the hash of the empty body.
-    let request =
-        format!("GET\n/\n{}\nhost:{host}\n\nhost\n{}", query(&parameters), hex(&Sha256::digest("")));
-    let signed_text = format!("{ALGORITHM}\n{time}\n{scope}\n{}", hex(&Sha256::digest(request)));
-    let mut key = format!("AWS4{}", credentials.secret_access_key).into_bytes();
-    for part in scope_parts {
-        key = hmac::<Sha256>(&key, part.as_bytes());
-    }
-    parameters.push(("X-Amz-Signature", hex(&hmac::<Sha256>(&key, signed_text.as_bytes()))));
-    parameters
-}
-
-fn query(parameters: &Parameters) -> String {
     let pairs = parameters.iter().map(|(name, value)| format!("{name}={}", percent_encode(value)));
-    pairs.collect::<Vec<_>>().join("&")
+    let query = pairs.collect::<Vec<_>>().join("&");
+    Some(URL_SAFE_NO_PAD.encode(format!("https://{host}?{query}")))
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+/// Returns `None` if `host` cannot be the value of an HTTP header.
+fn presign(credentials: &Credentials, host: &str, region: &str, now: SystemTime) -> Option<Parameters> {
+    let Credentials { access_key_id, secret_access_key, session_token } = credentials.clone();
+    let identity = aws_credential_types::Credentials::new(
+        access_key_id,
+        secret_access_key,
+        session_token,
+        None,
+        "redrive",
+    )
+    .into();
+    let mut settings = SigningSettings::default();
+    settings.signature_location = SignatureLocation::QueryParams;
+    settings.expires_in = Some(VALIDITY);
+    let signing = SigningParams::builder().identity(&identity).region(region).name(SERVICE).time(now);
+    let signing = signing.settings(settings).build().expect("every field is set").into();
+
+    // The host is a header, because a URL could not hold every name that a broker may advertise.
+    let target = format!("/?Action={}", percent_encode(ACTION));
+    let request =
+        SignableRequest::new("GET", target, [("host", host)].into_iter(), SignableBody::empty()).ok()?;
+    // The crate would log the request, which has the session token.
+    let signed = with_default(NoSubscriber::new(), || sign(request, &signing)).ok()?;
+
+    let mut parameters = vec![("Action", ACTION.to_owned())];
+    let (_headers, added) = signed.into_parts().0.into_parts();
+    parameters.extend(added.into_iter().map(|(name, value)| (name, value.into_owned())));
+    Some(parameters)
 }
 
 /// The expected values were printed by AWS's `aws-msk-iam-auth` 2.3.2 for Java, with these dummy keys at this time: by
@@ -96,8 +98,8 @@ mod tests {
         }
     }
 
-    fn time() -> Timestamp {
-        "2026-12-27T09:04:44Z".parse().unwrap()
+    fn time() -> SystemTime {
+        "2026-12-27T09:04:44Z".parse::<jiff::Timestamp>().unwrap().into()
     }
 
     #[test]
@@ -125,9 +127,19 @@ mod tests {
             if let Some(token) = session_token {
                 expected["x-amz-security-token"] = token.into();
             }
-            let found = payload(&credentials(id, session_token), HOST, REGION, time());
+            let found = payload(&credentials(id, session_token), HOST, REGION, time()).unwrap();
             assert_eq!(serde_json::from_str::<Value>(&found).unwrap(), expected);
         }
+    }
+
+    #[test]
+    fn any_address_is_signed_but_not_a_control_character() {
+        let credentials = credentials("AKIDEXAMPLE", None);
+        for host in ["::1", "127.0.0.1", "kafka_1"] {
+            assert!(payload(&credentials, host, REGION, time()).is_some(), "{host}");
+        }
+        assert_eq!(payload(&credentials, "a\u{1}b", REGION, time()), None);
+        assert_eq!(bearer_token(&credentials, "a\u{1}b", time()), None);
     }
 
     #[test]
@@ -145,7 +157,7 @@ mod tests {
         for (id, session_token, url) in
             [("AKIDEXAMPLE", None, permanent), ("ASIDEXAMPLE", Some(SESSION_TOKEN), temporary)]
         {
-            let token = bearer_token(&credentials(id, session_token), REGION, time());
+            let token = bearer_token(&credentials(id, session_token), REGION, time()).unwrap();
             let found = String::from_utf8(URL_SAFE_NO_PAD.decode(token).unwrap()).unwrap();
             assert_eq!(
                 parts(&found),
