@@ -25,6 +25,7 @@ pub(crate) struct Settings {
     pub(crate) id_expiration_ms: i64,
     /// One in so many records has one of a few keys.
     pub(crate) repeated_key_rate: u64,
+    pub(crate) has_strict_offsets: bool,
     pub(crate) properties: Vec<(&'static str, &'static str)>,
 }
 
@@ -410,6 +411,7 @@ impl Settings {
             offsets_partitions,
             id_expiration_ms,
             repeated_key_rate,
+            has_strict_offsets: random.once_in(2),
             properties,
         }
     }

@@ -12,14 +12,17 @@ const SIMULATED: [(&str, &str); 12] = [
          metrics sync check failed close backup position wait_any wait_any_async release_reserve \
          restore_reserve remove_deleted",
     ),
-    ("StoreOptions", "open set durability keep_open_transactions replicated read_only on_append storage"),
+    (
+        "StoreOptions",
+        "open set durability keep_open_transactions replicated read_only strict_offsets on_append storage",
+    ),
     (
         "Topic",
         "name id partition_count config offsets offset_for_time partition read_committed wait wait_async compact \
-         delete_records append append_record",
+         delete_records append append_record append_async append_record_async",
     ),
     ("TopicConfig", "partitions id set properties consumer_offsets"),
-    ("Records", "removed next_offset"),
+    ("Records", "removed beyond_end next_offset"),
     ("Record", "offset timestamp key value headers"),
     ("Producer", "begin"),
     (

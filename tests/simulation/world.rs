@@ -98,6 +98,9 @@ impl<'a> World<'a> {
             .storage(self.disk.mount())
             .durability(durability)
             .set("transactional.id.expiration.ms", id_expiration_ms);
+        if self.settings.has_strict_offsets {
+            options = options.strict_offsets();
+        }
         for (property, value) in &self.settings.properties {
             options = options.set(property, value);
         }

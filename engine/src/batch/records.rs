@@ -109,6 +109,18 @@ pub struct Headers<'a> {
     left: i32,
 }
 
+impl<'a> Headers<'a> {
+    /// The encoded headers that are left, and their number.
+    pub(crate) fn into_encoded(self) -> (&'a [u8], i32) {
+        (self.bytes, self.left)
+    }
+
+    /// The inverse of [`into_encoded`](Self::into_encoded).
+    pub(crate) fn from_encoded(bytes: &'a [u8], count: i32) -> Self {
+        Self { bytes, left: count }
+    }
+}
+
 impl<'a> Iterator for Headers<'a> {
     type Item = Header<'a>;
 

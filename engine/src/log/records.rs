@@ -3,7 +3,7 @@
 use super::fetch::FetchLimits;
 use super::log::Log;
 use super::view::LogView;
-use crate::batch::{FrameError, RecordsError};
+use crate::batch::{FrameError, Record, RecordsError};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Region;
 use crate::producer_state::{
@@ -71,6 +71,13 @@ impl LogRecords {
         self.fetched.as_ref().map_or(self.next_offset, |(records, _)| records.next_offset())
     }
 
+    /// The log end offset, if the start was beyond it. Such a reader gets no records, but has not caught up: its
+    /// offset is from another log, or from records that were truncated.
+    pub fn beyond_end(&self) -> Option<Offset> {
+        let end = self.log.offsets().log_end_offset;
+        (self.next_offset > end).then_some(end)
+    }
+
     /// Returns the next record, or `None` at the limit of the isolation level.
     ///
     /// # Errors
@@ -86,6 +93,21 @@ impl LogRecords {
         let log = &self.log;
         let position = *position;
         records.next().map_err(|fault| corrupt(log, position, fault))
+    }
+
+    /// Passes the next records of one batch to `take`, at most `count_max`, with whether the batch is compressed. If it
+    /// is not, they are in the bytes that [`next_region`](Self::next_region) has just returned.
+    ///
+    /// # Errors
+    /// Same as [`next`](Self::next). The records before the malformed one were passed.
+    #[inline]
+    pub(crate) fn take_from_batch(
+        &mut self,
+        count_max: usize,
+        take: impl FnMut(&Record<'_>, bool),
+    ) -> Result<(), Error> {
+        let Some((records, position)) = &mut self.fetched else { return Ok(()) };
+        records.take_from_batch(count_max, take).map_err(|fault| corrupt(&self.log, *position, fault))
     }
 
     /// Returns the fetched bytes that hold the next record.

@@ -206,6 +206,37 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         Ok(Some(ConsumedRecord { record, batch: BatchFrame::already_parsed(batch) }))
     }
 
+    /// Passes the next records of one batch to `take`, at most `count_max`, with whether the batch is compressed. It
+    /// makes the checks of [`next`](Self::next), but finds the batch once for all of them.
+    ///
+    /// # Errors
+    /// Same as [`next`](Self::next). The records before the malformed one were passed.
+    #[inline]
+    pub(crate) fn take_from_batch(
+        &mut self,
+        count_max: usize,
+        mut take: impl FnMut(&Record<'_>, bool),
+    ) -> Result<(), ConsumeError> {
+        if !self.has_next()? {
+            return Ok(());
+        }
+        self.is_ready = false;
+        let Some(current) = &mut self.batch else { return Ok(()) };
+        let batch = &self.bytes.as_ref()[current.bytes.clone()];
+        let mut records = resume(current, batch, &self.decompressor);
+        for _ in 0..count_max {
+            let Some(record) = records.next() else { break };
+            let record = record.map_err(|fault| fault_at(current, fault))?;
+            // As in `advance`, a record whose offset does not increase is skipped.
+            if record.offset >= self.next_offset {
+                self.next_offset = record.offset.next();
+                take(&record, current.is_packed);
+            }
+        }
+        current.records = records.cursor();
+        Ok(())
+    }
+
     /// Skips filtered records, and returns whether another record follows.
     ///
     /// # Errors

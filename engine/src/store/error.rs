@@ -32,6 +32,19 @@ pub enum StoreError {
     /// The store has no such partition.
     #[error("this store has no partition {} of topic {:?}; create or grow the topic", .0.partition, .0.topic)]
     UnknownPartition(TopicPartition),
+    /// A reader's offset is beyond the end of the log. Only a store with
+    /// [`strict_offsets`](super::StoreOptions::strict_offsets) reports this.
+    #[error(
+        "offset {offset} is beyond the end of {partition}, which is {end}; the topic was recreated, restored or truncated, so read it from the start"
+    )]
+    OffsetBeyondEnd {
+        /// The partition.
+        partition: TopicPartition,
+        /// The reader's offset.
+        offset: i64,
+        /// The log end offset.
+        end: i64,
+    },
     /// A record or transaction exceeds a limit. The record was not added.
     #[error("{bytes} bytes for {partition} exceed the limit of {limit}; send less or raise {property}")]
     TooLarge {
@@ -96,6 +109,7 @@ impl StoreError {
             Self::Storage(error) if matches!(**error, Error::OffsetOutOfRange { .. }) => {
                 kafka::OFFSET_OUT_OF_RANGE
             }
+            Self::OffsetBeyondEnd { .. } => kafka::OFFSET_OUT_OF_RANGE,
             Self::UnknownPartition(_) => kafka::UNKNOWN_TOPIC_OR_PARTITION,
             Self::NotLeader(_) | Self::NotFollower(_) | Self::ReadOnly | Self::Closed => {
                 kafka::NOT_LEADER_OR_FOLLOWER

@@ -27,6 +27,7 @@ pub struct StoreOptions {
     pub(super) is_replicated: bool,
     pub(super) is_read_only: bool,
     pub(super) accepts_data_loss: bool,
+    pub(super) has_strict_offsets: bool,
     pub(super) on_append: Option<Arc<OnAppend>>,
     pub(super) producer_ids: Option<Arc<dyn ProducerIds>>,
     pub(super) markers: Option<Arc<dyn MarkerSender>>,
@@ -45,6 +46,7 @@ impl Default for StoreOptions {
             is_replicated: false,
             is_read_only: false,
             accepts_data_loss: false,
+            has_strict_offsets: false,
             on_append: None,
             producer_ids: None,
             markers: None,
@@ -88,6 +90,14 @@ impl StoreOptions {
     /// aborted. A transaction may then be in only some of its partitions. Copy the directory first.
     pub fn accept_data_loss(mut self) -> Self {
         self.accepts_data_loss = true;
+        self
+    }
+
+    /// Makes every read and wait fail with [`OffsetBeyondEnd`](super::StoreError::OffsetBeyondEnd) if its offset is beyond
+    /// the log end offset, as after a topic was recreated or a backup restored. Otherwise such a wait lasts until the log
+    /// has grown that far, and only [`Records::beyond_end`](super::Records::beyond_end) tells.
+    pub fn strict_offsets(mut self) -> Self {
+        self.has_strict_offsets = true;
         self
     }
 

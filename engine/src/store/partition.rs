@@ -130,13 +130,42 @@ impl Partition {
     ///
     /// # Errors
     /// [`StoreError::NotLeader`] if the role changes; [`StoreError::UnknownPartition`] if the topic is deleted; the error
-    /// that stopped the store.
+    /// that stopped the store; [`StoreError::OffsetBeyondEnd`] with
+    /// [`strict_offsets`](super::StoreOptions::strict_offsets).
     pub async fn wait_for(&self, offset: Offset, isolation: Isolation) -> Result<()> {
-        self.wait_until(self.role(), |offsets| match isolation {
-            Isolation::ReadCommitted => offsets.last_stable_offset > offset,
-            Isolation::ReadUncommitted => offsets.high_watermark > offset,
-        })
-        .await
+        self.wait_as_reader(offset, offset, isolation).await
+    }
+
+    /// Waits until `offset` can be fetched, for a caller whose own offset is `reader`.
+    pub(super) async fn wait_as_reader(
+        &self,
+        reader: Offset,
+        offset: Offset,
+        isolation: Isolation,
+    ) -> Result<()> {
+        let mut checked = Ok(());
+        let wait = self.wait_until(self.role(), |offsets| {
+            checked = self.check_reader(reader, offsets);
+            let readable_end = match isolation {
+                Isolation::ReadCommitted => offsets.last_stable_offset,
+                Isolation::ReadUncommitted => offsets.high_watermark,
+            };
+            checked.is_err() || readable_end > offset
+        });
+        wait.await.and(checked)
+    }
+
+    /// With strict offsets, refuses a reader's offset that is beyond the end of the log.
+    pub(super) fn check_reader(&self, offset: Offset, offsets: LogOffsets) -> Result<()> {
+        if self.0.context.options.has_strict_offsets && offset > offsets.log_end_offset {
+            let partition = self.topic_partition().clone();
+            return Err(StoreError::OffsetBeyondEnd {
+                partition,
+                offset: offset.0,
+                end: offsets.log_end_offset.0,
+            });
+        }
+        Ok(())
     }
 
     /// Appends a client's batch whose transaction the caller has [verified](Log::start_verification) with another
@@ -257,7 +286,10 @@ impl Partition {
         self.follow(|log, now_ms| {
             self.limit_replicated(offset);
             log.truncate_to(offset, now_ms).map(|_| self.limit_replicated(log.log_end_offset()))
-        })
+        })?;
+        // A waiting reader's offset may now be beyond the end.
+        self.notify();
+        Ok(())
     }
 
     /// Removes all records and restarts the log at `start`.
@@ -268,7 +300,9 @@ impl Partition {
         self.follow(|log, now_ms| {
             self.limit_replicated(start);
             log.truncate_fully_and_start_at(start, None, now_ms)
-        })
+        })?;
+        self.notify();
+        Ok(())
     }
 
     /// Creates a follower.

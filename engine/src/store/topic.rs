@@ -1,6 +1,5 @@
 //! Topics and their committed records.
 
-use std::fmt;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +11,8 @@ use super::error::{Result, StoreError};
 use super::maintenance;
 use super::partition::Partition;
 use super::partitioner::partition_for;
+use super::records::Records;
 use super::task::block_for;
-use crate::io::Region;
-use crate::log::LogRecords;
 use crate::log_dir::files::Uuid;
 use crate::producer_state::Isolation::ReadCommitted;
 use crate::types::Offset;
@@ -85,8 +83,8 @@ impl Topic {
         // That may be a marker or an aborted record.
         for record in self.read_committed(partition, first.0..)? {
             let record = record?;
-            if record.timestamp >= timestamp {
-                return Ok(Some(record.offset));
+            if record.timestamp() >= timestamp {
+                return Ok(Some(record.offset()));
             }
         }
         Ok(None)
@@ -99,10 +97,11 @@ impl Topic {
 
     /// Iterates over a snapshot of a partition's committed records in a range of offsets. Offsets have gaps for
     /// markers, aborted records and records that were compacted or deleted. [`Records::removed`] tells whether retention
-    /// has deleted the start of the range.
+    /// has deleted the start of the range, and [`Records::beyond_end`] whether the log ends before it.
     ///
     /// # Errors
-    /// [`StoreError::UnknownPartition`] or [`StoreError::Closed`].
+    /// [`StoreError::UnknownPartition`]; [`StoreError::Closed`]; [`StoreError::OffsetBeyondEnd`] with
+    /// [`strict_offsets`](super::StoreOptions::strict_offsets).
     pub fn read_committed(&self, partition: i32, offsets: impl RangeBounds<i64>) -> Result<Records> {
         if let Err(StoreError::Closed) = self.engine.context().check() {
             return Err(StoreError::Closed);
@@ -112,7 +111,9 @@ impl Topic {
             Bound::Excluded(start) => start.saturating_add(1),
             Bound::Unbounded => 0,
         };
-        let records = self.partition(partition)?.log().records(Offset(start), ReadCommitted);
+        let partition = self.partition(partition)?;
+        let records = partition.log().records(Offset(start), ReadCommitted);
+        partition.check_reader(Offset(start), records.log().offsets())?;
         let end = match offsets.end_bound() {
             Bound::Included(end) => end.saturating_add(1),
             Bound::Excluded(end) => *end,
@@ -121,13 +122,15 @@ impl Topic {
         let removed = start.max(0)..end.min(records.log().offsets().log_start_offset.0);
         let removed = (offsets.start_bound() != Bound::Unbounded && !removed.is_empty()).then_some(removed);
         let end = end.min(records.log().offsets().last_stable_offset.0);
-        Ok(Records { records: Some(records), peeked: None, next_offset: start, end, removed })
+        Ok(Records::new(records, start..end, removed))
     }
 
     /// Blocks until a partition has a committed record at or after `offset`. Returns `false` after `timeout`.
     ///
     /// # Errors
     /// [`StoreError::UnknownPartition`], also if the topic is deleted during the wait; the error that stopped the store.
+    /// An offset beyond the log's end is waited for, unless [`strict_offsets`](super::StoreOptions::strict_offsets)
+    /// makes that [`StoreError::OffsetBeyondEnd`].
     pub fn wait(&self, partition: i32, offset: i64, timeout: Duration) -> Result<bool> {
         Ok(block_for(self.wait_async(partition, offset), timeout).transpose()?.is_some())
     }
@@ -135,9 +138,10 @@ impl Topic {
     /// Like [`wait`](Self::wait), as a future without a timeout. Drop it to cancel the wait.
     pub async fn wait_async(&self, partition: i32, offset: i64) -> Result<()> {
         let partition = self.partition(partition)?;
-        let mut offset = Offset(offset);
+        let reader = Offset(offset);
+        let mut offset = reader;
         loop {
-            partition.wait_for(offset, ReadCommitted).await?;
+            partition.wait_as_reader(reader, offset, ReadCommitted).await?;
             let mut records = partition.log().records(offset, ReadCommitted);
             if records.next()?.is_some() {
                 return Ok(());
@@ -190,136 +194,5 @@ impl Topic {
         maintenance::checkpoint(self.engine.catalog())?;
         partition.notify();
         Ok(log.log_start_offset().0)
-    }
-}
-
-/// An iterator over committed records. It checks each batch's CRC, and ends after an error.
-#[derive(Debug)]
-pub struct Records {
-    records: Option<LogRecords>,
-    peeked: Option<Result<Record>>,
-    next_offset: i64,
-    end: i64,
-    removed: Option<Range<i64>>,
-}
-
-impl Records {
-    /// The requested offsets that retention or [`Topic::delete_records`] has removed, and that the iterator therefore
-    /// skips. A range without a start asks for none of them. They may have held only markers, so resume at
-    /// [`next_offset`](Self::next_offset), not at a record's offset plus one.
-    pub fn removed(&self) -> Option<Range<i64>> {
-        self.removed.clone()
-    }
-
-    /// Returns the offset at which to continue after the records so far. It skips the markers and aborted records that
-    /// follow them, so a reader that has caught up is at the end of the partition.
-    pub fn next_offset(&mut self) -> i64 {
-        if self.peeked.is_none() {
-            self.peeked = self.read();
-        }
-        match &self.peeked {
-            Some(Ok(record)) => record.offset,
-            _ => self.next_offset,
-        }
-    }
-
-    fn read(&mut self) -> Option<Result<Record>> {
-        let next = Record::read(self.records.as_mut()?);
-        let next = next.map(|record| record.filter(|record| record.offset < self.end)).transpose();
-        match &next {
-            Some(Ok(record)) => self.next_offset = record.offset + 1,
-            Some(Err(_)) => self.records = None,
-            None => (self.records, self.next_offset) = (None, self.next_offset.max(self.end)),
-        }
-        next
-    }
-}
-
-impl Iterator for Records {
-    type Item = Result<Record>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.peeked.take().or_else(|| self.read())
-    }
-}
-
-/// A committed record. It refers to the mapped segment without copying, unless its batch is compressed, and stays
-/// valid after compaction, retention and closing.
-#[derive(Clone)]
-pub struct Record {
-    offset: i64,
-    timestamp: i64,
-    bytes: Region,
-    key: Option<Range<usize>>,
-    value: Option<Range<usize>>,
-    headers: Vec<(Range<usize>, Option<Range<usize>>)>,
-}
-
-impl Record {
-    /// The offset in its partition.
-    pub fn offset(&self) -> i64 {
-        self.offset
-    }
-
-    /// The Unix time in ms.
-    pub fn timestamp(&self) -> i64 {
-        self.timestamp
-    }
-
-    /// The key, unless it is null.
-    pub fn key(&self) -> Option<&[u8]> {
-        self.field(&self.key)
-    }
-
-    /// The value, or `None` for a tombstone.
-    pub fn value(&self) -> Option<&[u8]> {
-        self.field(&self.value)
-    }
-
-    /// The names and values of the headers.
-    pub fn headers(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-        self.headers.iter().map(|(name, value)| (&self.bytes[name.clone()], self.field(value)))
-    }
-
-    fn field(&self, range: &Option<Range<usize>>) -> Option<&[u8]> {
-        range.clone().map(|range| &self.bytes[range])
-    }
-
-    fn read(records: &mut LogRecords) -> Result<Option<Self>> {
-        let Some(fetched) = records.next_region()?.cloned() else { return Ok(None) };
-        let Some(record) = records.next()? else { return Ok(None) };
-        let mut copy = record.batch.is_packed().then(|| Vec::with_capacity(record.size));
-        let mut locate = |field: &[u8]| {
-            let start = match &mut copy {
-                _ if field.is_empty() => 0,
-                None => field.as_ptr().addr() - fetched.as_ptr().addr(),
-                Some(copy) => {
-                    copy.extend_from_slice(field);
-                    copy.len() - field.len()
-                }
-            };
-            start..start + field.len()
-        };
-        Ok(Some(Self {
-            offset: record.offset.0,
-            timestamp: record.timestamp,
-            key: record.key.map(&mut locate),
-            value: record.value.map(&mut locate),
-            headers: record
-                .headers()
-                .map(|header| (locate(header.key), header.value.map(&mut locate)))
-                .collect(),
-            bytes: copy.map_or(fetched, Region::from),
-        }))
-    }
-}
-
-impl fmt::Debug for Record {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Record")
-            .field("offset", &self.offset)
-            .field("key", &self.key().map(String::from_utf8_lossy))
-            .field("value", &self.value().map(String::from_utf8_lossy))
-            .finish_non_exhaustive()
     }
 }

@@ -52,7 +52,9 @@ impl Store {
         // A reader that is behind needs no listeners.
         let mut ready = Vec::new();
         for (index, (topic, partition, offset)) in positions.iter().enumerate() {
-            if has_record(&topic.partition(*partition)?, Offset(*offset)) {
+            let partition = topic.partition(*partition)?;
+            partition.check_reader(Offset(*offset), partition.offsets())?;
+            if has_record(&partition, Offset(*offset)) {
                 ready.push(index);
             }
         }

@@ -122,11 +122,12 @@ impl Action<'_> {
         let serial = self.register(number, chosen, Target::Record { key: key.clone() }, Some(len));
         let value = value(serial, len);
         let Chosen { topic, place } = chosen;
-        let appended = if self.random.once_in(2) {
-            topic.append(place.partition, &key, &value)
-        } else {
-            let record = NewRecord { key: Some(key.as_bytes()), value: Some(&value), ..NewRecord::default() };
-            topic.append_record(place.partition, &record)
+        let record = NewRecord { key: Some(key.as_bytes()), value: Some(&value), ..NewRecord::default() };
+        let appended = match self.random.below(6) {
+            0 | 1 => topic.append(place.partition, &key, &value),
+            2 | 3 => topic.append_record(place.partition, &record),
+            4 => block_on(topic.append_async(place.partition, &key, &value)),
+            _ => block_on(topic.append_record_async(place.partition, &record)),
         };
         if let Err(StoreError::TooLarge { .. }) = appended {
             self.world.model().set_fate(number, Fate::Uncommitted);

@@ -65,6 +65,10 @@ impl Action<'_> {
     pub(super) fn read(&mut self) -> Checked {
         let Some(chosen) = self.choose_partition() else { return Ok(()) };
         let from = self.random.below(20) as i64;
+        self.read_beyond_end(&chosen)?;
+        // With strict offsets, a read from beyond the end fails.
+        let end = chosen.topic.offsets(chosen.place.partition).map_or(0, |readable| readable.end);
+        let from = if self.world.settings.has_strict_offsets { from.min(end) } else { from };
         let Some(seen) = self.finish_write("read", read_from(&chosen, from))? else { return Ok(()) };
         let Read { records, next_offset, removed_until, first_at_time } = seen;
         for record in &records {
@@ -86,6 +90,35 @@ impl Action<'_> {
         Invariant::Durability.require(is_found || !is_kept || self.may_be_interrupted(), || {
             format!("the time of offset {last} of {:?} has led to {first_at_time:?}", chosen.place)
         })
+    }
+
+    /// A reader whose offset no history reaches must be told so, and a reader at the start must not.
+    fn read_beyond_end(&mut self, Chosen { topic, place }: &Chosen) -> Checked {
+        let is_strict = self.world.settings.has_strict_offsets;
+        let method = self.random.below(if is_strict { 10 } else { 1 });
+        let is_beyond = |offset| {
+            let result = match method {
+                0..5 => topic
+                    .read_committed(place.partition, offset..)
+                    .map(|records| records.beyond_end().is_some()),
+                _ if offset == 0 => Ok(false),
+                _ => wait_for(self.store(), topic, place.partition, offset, method - 5).map(|()| false),
+            };
+            match result {
+                Err(StoreError::OffsetBeyondEnd { .. }) if is_strict => Ok(true),
+                result => result.map(|is_signalled| is_signalled && !is_strict),
+            }
+        };
+        for (offset, expected) in [(0, false), (1 << 40, true)] {
+            let Some(found) = self.answer("a read", is_beyond(offset), self.may_be_interrupted())? else {
+                continue;
+            };
+            Invariant::Progress.require(found == expected, || {
+                format!("offset {offset} of {place:?} is beyond the end: {found}")
+            })?;
+            self.world.count_event("offsets beyond the end", found.into());
+        }
+        Ok(())
     }
 
     /// Makes the calls that change nothing that the model knows of.

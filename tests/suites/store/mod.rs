@@ -17,6 +17,7 @@ mod limits;
 mod offsets;
 mod positions;
 mod producers;
+mod readers;
 mod services;
 mod support;
 mod topic_changes;
