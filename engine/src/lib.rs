@@ -29,6 +29,7 @@
 //! | task | entry point |
 //! |---|---|
 //! | commit and read transactions | [`Store`] |
+//! | look up the latest value of a key | [`Topic::table`] |
 //! | build a broker: raw batches, coordinator requests, replication | [`Broker`] |
 //! | load the latest state of every transactional id, read-only | [`replay()`] |
 //! | verify files, find hanging transactions | [`inspect::Inspector`] |
@@ -116,8 +117,8 @@ pub use log_dir::{EndedTransaction, files::Uuid};
 pub use producer_state::Isolation;
 pub use replay::replay;
 pub use store::{
-    Ack, Broker, Metrics, Partition, Producer, Result, Store, StoreError, StoreOptions, Topic, TopicConfig,
-    Transaction, block_on,
+    Ack, Broker, Metrics, Partition, Producer, Result, Store, StoreError, StoreOptions, Table, TableOptions,
+    Topic, TopicConfig, Transaction, block_on,
 };
 pub use types::{Offset, ProducerId, TopicPartition};
 

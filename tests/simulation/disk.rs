@@ -177,6 +177,7 @@ fn event(call: Call, path: &Path) -> Option<&'static str> {
         Call::Rename if name.ends_with(".log.swap") => Some("compaction swaps"),
         Call::Rename if name.starts_with("redrive-checkpoint") => Some("index checkpoints"),
         Call::Rename if name.starts_with("redrive-recovery-checkpoint") => Some("recovery checkpoints"),
+        Call::Rename if name.starts_with("redrive-table-checkpoint") => Some("table checkpoints"),
         Call::Remove if name.ends_with(".log.deleted") => Some("deleted segments"),
         Call::Create if name.ends_with(".log") && !name.ends_with("00000.log") => Some("rolls"),
         Call::Write if std::thread::current().name() == Some("redrive-journal") => Some("journal switches"),

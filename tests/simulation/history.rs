@@ -26,6 +26,8 @@ pub(crate) struct Settings {
     /// One in so many records has one of a few keys.
     pub(crate) repeated_key_rate: u64,
     pub(crate) has_strict_offsets: bool,
+    /// Whether tables are compared after every step. Otherwise they fall behind, or a topic has none.
+    pub(crate) checks_tables_often: bool,
     pub(crate) properties: Vec<(&'static str, &'static str)>,
 }
 
@@ -117,6 +119,9 @@ pub(crate) enum Operation {
     WriteInternal,
     Read,
     Wait,
+    /// Opens a table that stays open across steps, checkpoints it or drops it.
+    KeepTable,
+    ReadTable,
     Inspect,
     /// Leaves the store to its background tasks.
     Idle,
@@ -135,7 +140,7 @@ pub(crate) enum Operation {
 }
 
 /// How often each operation is generated, and about how many storage calls it makes.
-const OPERATIONS: [(Operation, u64, u64); 41] = [
+const OPERATIONS: [(Operation, u64, u64); 43] = [
     (Operation::Commit, 30, 16),
     (Operation::CommitMany, 8, 128),
     (Operation::CommitLarge, 3, 16),
@@ -167,6 +172,8 @@ const OPERATIONS: [(Operation, u64, u64); 41] = [
     (Operation::WriteInternal, 2, 8),
     (Operation::Read, 3, 4),
     (Operation::Wait, 4, 4),
+    (Operation::KeepTable, 8, 16),
+    (Operation::ReadTable, 6, 8),
     (Operation::Inspect, 2, 4),
     (Operation::Idle, 4, 64),
     (Operation::StepClock, 6, 64),
@@ -412,6 +419,7 @@ impl Settings {
             id_expiration_ms,
             repeated_key_rate,
             has_strict_offsets: random.once_in(2),
+            checks_tables_often: random.once_in(3),
             properties,
         }
     }
@@ -425,6 +433,7 @@ impl Focus {
             (Self::Truncations, Operation::StepClock | Operation::Compact | Operation::Refetch) => 4,
             (Self::Truncations, Operation::Append | Operation::NewProducer | Operation::Settle) => 2,
             (_, Operation::Commit | Operation::DeleteRecords | Operation::Crash) => 1,
+            (Self::Truncations, Operation::KeepTable | Operation::ReadTable) => 1,
             _ => 0,
         }
     }
@@ -516,6 +525,16 @@ impl Generator {
         });
         if meets_compaction && self.random.once_in(2) {
             operations.push(Operation::Compact);
+        }
+        // So is a table's load.
+        let replaces_segments = operations.iter().any(|operation| {
+            matches!(
+                operation,
+                Operation::Compact | Operation::Refetch | Operation::DeleteRecords | Operation::DeleteTopic
+            )
+        });
+        if replaces_segments && self.random.once_in(6) {
+            operations.push(*self.random.pick(&[Operation::KeepTable, Operation::ReadTable]));
         }
         if let Some(alone) = operations.iter().find(|operation| operation.runs_alone()) {
             operations = vec![*alone];

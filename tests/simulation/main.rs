@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `history` | generates the steps |
 //! | `runner`, `operations/`, `offline` | run them, with the state in `world` and `process` |
-//! | `model`, `rules`, `observe` | check what the store shows |
+//! | `model`, `rules`, `observe`, `tables` | check what the store shows |
 //! | `scheduler`, `disk` | replace the kernel |
 //! | `search`, `planted`, `public_api` | the tests |
 //!
@@ -31,6 +31,7 @@ mod rules;
 mod runner;
 mod scheduler;
 mod search;
+mod tables;
 mod world;
 
 static IS_TRACING: AtomicBool = AtomicBool::new(false);

@@ -11,6 +11,7 @@ use crate::model::Model;
 use crate::observe::{Observer, verify};
 use crate::planted::Bug;
 use crate::rules::{Checked, Invariant, Moment};
+use crate::tables::check_tables;
 use crate::trace;
 use crate::world::{DIRECTORY, World};
 
@@ -62,7 +63,11 @@ fn open_read_only(world: &World, directory: &Path, mut model: Model, fault: Opti
 fn check_opened(world: &World, store: &Store, model: &mut Model, is_read_only: bool) -> Checked {
     // A fault that is still armed may strike during the reads.
     let may_fail = world.disk.is_armed();
-    model.check(&Observer { world, store, may_fail, is_read_only, may_be_truncated: true }.observe()?, OPENED)
+    model.check(
+        &Observer { world, store, may_fail, is_read_only, may_be_truncated: true }.observe()?,
+        OPENED,
+    )?;
+    check_tables(world, store, may_fail)
 }
 
 /// Opens copies of a directory that have each lost a segment. Returns whether there was one to lose.

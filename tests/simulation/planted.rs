@@ -18,11 +18,12 @@ pub(crate) enum Bug {
     WaitMissesRecord,
     BackupLacksTopic,
     LoadStopsEarly,
+    TableAsksOnePartition,
     CloseCorruptsSegment,
     CallbackPanics,
 }
 
-const PLANTED: [(Bug, Invariant); 13] = [
+const PLANTED: [(Bug, Invariant); 14] = [
     (Bug::CommitReturnsEarly, Invariant::Durability),
     (Bug::CommitInTwoParts, Invariant::Atomicity),
     (Bug::DiskIgnoresSyncs, Invariant::Availability),
@@ -34,6 +35,7 @@ const PLANTED: [(Bug, Invariant); 13] = [
     (Bug::WaitMissesRecord, Invariant::Progress),
     (Bug::BackupLacksTopic, Invariant::Backup),
     (Bug::LoadStopsEarly, Invariant::Following),
+    (Bug::TableAsksOnePartition, Invariant::Tables),
     (Bug::CloseCorruptsSegment, Invariant::Verify),
     (Bug::CallbackPanics, Invariant::NoPanic),
 ];

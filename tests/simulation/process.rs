@@ -1,15 +1,15 @@
 //! One process with an open store, from `open` to its close or crash.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 
-use redrive::{Producer, Store, StoreError, TopicConfig};
+use redrive::{Producer, Store, StoreError, Table, TopicConfig};
 
 use crate::history::Mode;
-use crate::operations::{Prepared, Replicator, Waiter, catch_up};
+use crate::operations::{KeptSnapshot, Prepared, Replicator, Waiter, catch_up};
 use crate::planted::Bug;
 use crate::rules::Checked;
 use crate::scheduler::lock;
@@ -25,6 +25,9 @@ pub(crate) struct Process {
     pub(crate) fenced_producers: Mutex<Vec<Producer>>,
     pub(crate) prepared: Mutex<Vec<Prepared>>,
     pub(crate) waiters: Mutex<Vec<Waiter>>,
+    /// By topic number.
+    pub(crate) tables: Mutex<BTreeMap<usize, Table>>,
+    pub(crate) snapshot: Mutex<Option<KeptSnapshot>>,
     /// The topics that the current step changes. Only one operation of a step changes each.
     pub(crate) changed_topics: Mutex<BTreeSet<&'static str>>,
     pub(crate) is_closed: AtomicBool,
@@ -54,6 +57,8 @@ impl Process {
             fenced_producers: Mutex::default(),
             prepared: Mutex::default(),
             waiters: Mutex::default(),
+            tables: Mutex::default(),
+            snapshot: Mutex::default(),
             changed_topics: Mutex::default(),
             is_closed: AtomicBool::new(false),
             replicator,

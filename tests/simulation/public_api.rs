@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The methods that the simulation calls, by type.
-const SIMULATED: [(&str, &str); 12] = [
+const SIMULATED: [(&str, &str); 15] = [
     (
         "Store",
         "options topic create_topic get_topic topic_by_id topics delete_topic producer producer_async properties broker \
@@ -19,8 +19,11 @@ const SIMULATED: [(&str, &str); 12] = [
     (
         "Topic",
         "name id partition_count config offsets offset_for_time partition read_committed wait wait_async compact \
-         delete_records append append_record append_async append_record_async",
+         delete_records append append_record append_async append_record_async table table_with",
     ),
+    ("Table", "get record len is_empty iter snapshot checkpoint stats"),
+    ("TableOptions", "memory_bytes_max cache_bytes threads checkpoints"),
+    ("PartitionSnapshot", "offset get record len is_empty iter"),
     ("TopicConfig", "partitions id set properties consumer_offsets"),
     ("Records", "removed beyond_end next_offset"),
     ("Record", "offset timestamp key value headers"),

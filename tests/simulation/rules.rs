@@ -28,6 +28,8 @@ pub(crate) enum Invariant {
     Backup,
     /// A coordinator that has followed its log agrees with a load of that log.
     Following,
+    /// A table shows the latest committed value of each key, and a snapshot of it never changes.
+    Tables,
     /// `verify` finds no error in a healthy directory.
     Verify,
     /// No thread panics.

@@ -16,6 +16,7 @@ use crate::planted::Bug;
 use crate::process::Process;
 use crate::rules::{Checked, Invariant, Moment};
 use crate::scheduler::{Failure, lock, simulate};
+use crate::tables::check_tables;
 use crate::trace;
 use crate::world::{Coverage, DIRECTORY, World};
 
@@ -303,6 +304,9 @@ impl Runner<'_> {
         let process = self.process();
         let seen = self.observer().observe()?;
         self.world.model().check(&seen, moment)?;
+        if self.world.settings.checks_tables_often || moment.is_settled || moment.is_recovered {
+            check_tables(self.world, &process.store, process.has_faulted)?;
+        }
         let is_stopped = process.is_stopped();
         Invariant::Availability.require(!is_stopped || process.has_faulted, || {
             format!("the store has stopped without a fault: {:?}", process.store.check())

@@ -88,19 +88,25 @@ fn print_coverage(coverage: &Coverage) {
 
 /// Fails if so many histories have reached too little.
 fn check_floors(coverage: &Coverage, histories: u64) {
-    const EVENTS: [&str; 13] = [
+    const EVENTS: [&str; 19] = [
         "checked backups",
         "compaction swaps",
+        "compared tables",
         "deleted segments",
         "ended waits",
         "expired ids",
         "index checkpoints",
         "journal switches",
+        "kept snapshots",
+        "offsets beyond the end",
         "recovery checkpoints",
         "refused directories",
         "replayed ids",
         "rolls",
         "survived faults",
+        "table checkpoints",
+        "tables from checkpoints",
+        "tables with shared keys",
         "verified directories",
     ];
     for event in EVENTS {

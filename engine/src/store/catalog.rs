@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::slice;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard, RwLock};
 
@@ -56,6 +56,10 @@ pub(super) struct TopicState {
     pub(super) config: RwLock<TopicConfig>,
     /// A broker's directory may hold only some of the partitions.
     pub(super) partitions: RwLock<BTreeMap<i32, Partition>>,
+    /// The length of `partitions`, set under its lock, for a table to read without it.
+    pub(super) partitions_len: AtomicUsize,
+    /// Held while a table writes a checkpoint, and while the topic is removed. Taken before `directory`.
+    pub(super) table_files: Mutex<()>,
     /// The commits that set positions in this topic.
     pub(super) position_commits: Arc<CommitGate>,
     /// Whether a write to `__consumer_offsets` has chosen its partition by the count. Set under `directory`.
@@ -271,6 +275,8 @@ impl Catalog {
                 name: name.to_owned(),
                 config: RwLock::new(config.clone()),
                 partitions: RwLock::default(),
+                partitions_len: AtomicUsize::new(0),
+                table_files: Mutex::default(),
                 position_commits: Arc::default(),
                 is_count_fixed: AtomicBool::new(false),
             })
@@ -301,7 +307,9 @@ impl Catalog {
             if !self.context.options.is_replicated {
                 partition.lead(partition.latest_epoch())?;
             }
-            topic.partitions.write().insert(number, partition);
+            let mut partitions = topic.partitions.write();
+            partitions.insert(number, partition);
+            topic.partitions_len.store(partitions.len(), Ordering::Release);
         }
         *topic.config.write() = config;
         self.topics.write().insert(name.to_owned(), Arc::clone(&topic));
@@ -313,12 +321,14 @@ impl Catalog {
         if name == TRANSACTION_STATE_TOPIC {
             return Err(StoreError::invalid_name(name, "the coordinator's topic cannot be deleted"));
         }
+        let topic = self.topic(name);
+        let _table_files = topic.as_ref().map(|topic| topic.table_files.lock());
         let mut directory = self.directory()?;
         match self.context.check() {
             Ok(()) | Err(StoreError::DiskFull(_)) => {}
             Err(error) => return Err(error),
         }
-        let topic = self.topic(name).ok_or_else(|| unknown(name, 0))?;
+        let topic = topic.clone().ok_or_else(|| unknown(name, 0))?;
         // Only recovery can tell whether a failed write has decided the deletion.
         self.remove(&mut directory, &topic).inspect_err(|error| self.context.stopped.set(error.clone()))?;
         Ok(topic)
@@ -359,7 +369,10 @@ impl Catalog {
         let _roles = self.context.roles.write();
         topic.position_commits.close();
         self.topics.write().remove(&topic.name);
-        let partitions = std::mem::take(&mut *topic.partitions.write());
+        let mut listed = topic.partitions.write();
+        let partitions = std::mem::take(&mut *listed);
+        topic.partitions_len.store(0, Ordering::Release);
+        drop(listed);
         partitions.values().for_each(Partition::mark_deleted);
         partitions.values().rev().map(|partition| partition.topic_partition().clone()).collect()
     }

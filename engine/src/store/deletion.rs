@@ -17,7 +17,8 @@ impl Store {
     /// [`UnknownPartition`](super::StoreError::UnknownPartition), and so do open transactions that have records for it. Those that only set a
     /// position in it commit without that position.
     ///
-    /// It also works on a full disk, before or after reopening. The space is free once no [`Record`](super::Record) or
+    /// It also works on a full disk, before or after reopening. The space is free once no [`Record`](super::Record),
+    /// [`PartitionSnapshot`](super::PartitionSnapshot) or
     /// [`Partition`](super::Partition) of the topic is left, or in a replicated store after `file.delete.delay.ms`. A
     /// replicated store leaves the positions to [`Broker::delete_topic_offsets`](super::Broker::delete_topic_offsets).
     ///
@@ -29,6 +30,7 @@ impl Store {
         let catalog = self.0.catalog();
         let _changing = catalog.changing.lock();
         let topic = catalog.delete(name)?;
+        self.0.tables.release(&topic);
         // A replica's commits wait for its caller.
         if !catalog.context.options.is_replicated {
             block_on(topic.position_commits.drained());

@@ -21,6 +21,7 @@ use super::options::StoreOptions;
 use super::recovery::Recovered;
 use super::requests::Requests;
 use super::services::{high_watermarks, services};
+use super::table::Tables;
 use super::task::{Executor, block_on, until};
 use super::{maintenance, recovery};
 use crate::compaction::LogCleaner;
@@ -39,6 +40,7 @@ pub(super) struct Engine {
     pub(super) commits: Arc<CommitQueue>,
     pub(super) producer_ids: Arc<dyn ProducerIds>,
     pub(super) cleaner: Arc<LogCleaner>,
+    pub(super) tables: Arc<Tables>,
     /// Shared by the calls that roll, compact or trim logs on a caller's thread. A close waits for them.
     pub(super) maintaining: RwLock<()>,
     threads: Mutex<Vec<JoinHandle<()>>>,
@@ -143,6 +145,7 @@ impl Engine {
             requests,
             producer_ids,
             cleaner: Arc::new(cleaner),
+            tables: Arc::default(),
             maintaining: RwLock::default(),
             threads: Mutex::default(),
             closed: OnceLock::new(),
@@ -172,7 +175,7 @@ impl Engine {
     }
 
     /// A panic stops the store, and `run` is called once more to release its waiters.
-    fn spawn(&self, task: &'static str, run: impl Fn(&Requests) + Send + 'static) -> Result<()> {
+    pub(super) fn spawn(&self, task: &'static str, run: impl Fn(&Requests) + Send + 'static) -> Result<()> {
         let requests = self.requests.clone();
         let body = move || {
             if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&requests))) {
@@ -234,6 +237,9 @@ impl Engine {
             if thread.thread().id() != thread::current().id() {
                 let _ = thread.join();
             }
+        }
+        if let Err(error) = self.tables.close(self.catalog(), health.is_ok()) {
+            tracing::warn!(%error, "cannot checkpoint a table; its next load will be slower");
         }
         let directory = self.catalog().directory.lock().take().ok_or(StoreError::Closed)?;
         // A deleted partition was not closed cleanly, but a broker would load it as if it had been.

@@ -2,7 +2,7 @@
 //!
 //! | level | types | use |
 //! |---|---|---|
-//! | application | [`Topic`], [`Producer`], [`Transaction`] | commit and read records |
+//! | application | [`Topic`], [`Producer`], [`Transaction`], [`Table`] | commit and read records; look up keys |
 //! | broker | [`Broker`], [`Partition`] | serve Kafka's requests and replicate logs |
 //!
 //! Futures work under any runtime, and [`block_on`] runs one without a runtime.
@@ -57,6 +57,7 @@ mod requests;
 mod reserve;
 mod services;
 mod store;
+mod table;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -76,5 +77,6 @@ pub use producer::{CommittedOffsets, Producer, Transaction};
 pub use record::Record;
 pub use records::Records;
 pub use store::Store;
+pub use table::{PartitionSnapshot, Table, TableIter, TableOptions, TableStats};
 pub use task::block_on;
 pub use topic::Topic;

@@ -4,6 +4,7 @@ mod broker;
 mod producer;
 mod reader;
 mod replica;
+mod table;
 mod topic;
 
 use std::fmt::Display;
@@ -18,6 +19,7 @@ pub(crate) use self::broker::Client;
 pub(crate) use self::producer::Prepared;
 pub(crate) use self::reader::Waiter;
 pub(crate) use self::replica::{Replicator, Unfetched, catch_up};
+pub(crate) use self::table::KeptSnapshot;
 use crate::history::{Focus, Operation};
 use crate::model::{Place, TOPICS, Target, Write};
 use crate::observe::topic_number;
@@ -76,6 +78,8 @@ impl<'a> Action<'a> {
             Operation::WriteInternal => self.write_internal(),
             Operation::Read => self.read(),
             Operation::Wait => self.wait(),
+            Operation::KeepTable => self.keep_table(),
+            Operation::ReadTable => self.read_table(),
             Operation::Inspect => self.inspect(),
             Operation::Idle => self.idle(Duration::ZERO),
             Operation::StepClock => {

@@ -20,5 +20,6 @@ mod producers;
 mod readers;
 mod services;
 mod support;
+mod tables;
 mod topic_changes;
 mod topics;

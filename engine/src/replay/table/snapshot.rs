@@ -171,13 +171,18 @@ impl TableSnapshot {
     /// # Errors
     /// [`Error::Io`], [`Error::Corrupt`], [`Error::Unsupported`] and [`Error::Changed`] if a record cannot be read back.
     pub fn get(&self, key: &[u8]) -> Result<Option<Region>, Error> {
+        self.lookup(key).map(Option::flatten)
+    }
+
+    /// Like [`get`](Self::get), but a tombstone gives `Some(None)`.
+    pub(crate) fn lookup(&self, key: &[u8]) -> Result<Option<Option<Region>>, Error> {
         let mut cursor = Cursor::default();
-        let Some(location) = self.0.find(key, &mut cursor)?.filter(|location| !location.is_tombstone())
-        else {
-            return Ok(None);
-        };
+        let Some(location) = self.0.find(key, &mut cursor)? else { return Ok(None) };
+        if location.is_tombstone() {
+            return Ok(Some(None));
+        }
         let (bytes, span) = cursor.fields(&self.0.segments, None, location)?;
-        Ok(Some(bytes.slice(span.value_at..span.value_at + span.value_len)))
+        Ok(Some(Some(bytes.slice(span.value_at..span.value_at + span.value_len))))
     }
 
     /// Like [`get`](Self::get), with the whole record. It also finds the record's batch and checks its CRC.

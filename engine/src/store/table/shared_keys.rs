@@ -1,0 +1,187 @@
+//! Keys that are in several partitions, after partitions were added or because the writer chose so.
+//!
+//! Each partition has a latest record for such a key, and the newest of those decides: see [`Newest`]. A lookup just asks
+//! every partition. Counting and iterating need the keys whose live records are hidden by another partition's, so
+//! [`SharedKeys`] finds them in one pass, and then keeps up by checking only the keys of new records.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+
+use super::partition::Version;
+use crate::replay::TableRecord;
+use crate::store::error::Result;
+use crate::store::partitioner::partition_for;
+use crate::types::Offset;
+
+/// The memory for a shared key besides its bytes: its slot in a map that may be half full, and its allocation.
+const ENTRY_BYTES: u64 = 64;
+
+/// Picks the record that decides a key, from the latest ones of its partitions in ascending order.
+pub(super) struct Newest<'a> {
+    key: &'a [u8],
+    partition_count: i32,
+    best: Option<(i32, TableRecord)>,
+}
+
+impl<'a> Newest<'a> {
+    pub(super) fn new(key: &'a [u8], partition_count: i32) -> Self {
+        Self { key, partition_count, best: None }
+    }
+
+    /// Offsets of two partitions cannot be compared, so the timestamp decides. In a tie, the partition that the key goes
+    /// to now was most likely written last, and after it the one that was added last.
+    pub(super) fn offer(&mut self, partition: i32, record: TableRecord) {
+        let rank = |partition: i32, record: &TableRecord| {
+            (record.consumed().timestamp, partition == partition_for(self.key, self.partition_count))
+        };
+        if self.best.as_ref().is_none_or(|(other, best)| rank(partition, &record) >= rank(*other, best)) {
+            self.best = Some((partition, record));
+        }
+    }
+
+    /// The partition and its record, unless the key is absent or deleted.
+    pub(super) fn live(self) -> Option<(i32, TableRecord)> {
+        self.best.filter(|(_, record)| !record.is_tombstone())
+    }
+}
+
+/// A key with live records that do not count.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Hidden {
+    /// The partition whose record counts. `None` if a tombstone decides.
+    pub(super) except: Option<i32>,
+    count: u32,
+}
+
+pub(super) type HiddenKeys = HashMap<Box<[u8]>, Hidden>;
+
+#[derive(Debug, Default)]
+pub(super) struct SharedKeys {
+    /// The partition count that broke the ties.
+    partition_count: i32,
+    /// How far each partition is covered: its count of loads, and its offset. No snapshot is kept, as it pins segments.
+    covered: Vec<(u64, Offset)>,
+    /// Iterators share it.
+    pub(super) hidden: Arc<HiddenKeys>,
+    /// The live records that do not count.
+    pub(super) hidden_count: usize,
+    pub(super) memory_bytes: u64,
+}
+
+impl SharedKeys {
+    /// Brings it up to `versions`, which are no older than those of the last call. `reserve` gets its size as that
+    /// changes, and may refuse it.
+    pub(super) fn update(
+        mut self,
+        versions: &[Arc<Version>],
+        partition_count: i32,
+        mut reserve: impl FnMut(&Self) -> Result<()>,
+    ) -> Result<Self> {
+        let covered = std::mem::take(&mut self.covered);
+        let has_only_grown = self.partition_count == partition_count
+            && covered.len() == versions.len()
+            && covered.iter().zip(versions).all(|((loads, _), version)| *loads == version.loads);
+        if has_only_grown {
+            for ((_, offset), version) in covered.iter().zip(versions) {
+                if *offset == version.snapshot.offset() {
+                    continue;
+                }
+                for record in version.snapshot.changes(*offset)? {
+                    self.check(&record?.key(), versions)?;
+                    reserve(&self)?;
+                }
+            }
+        } else {
+            self = Self { partition_count, ..Self::default() };
+            reserve(&self)?;
+            self.find_all(versions, reserve)?;
+        }
+        self.covered = Vec::from_iter(versions.iter().map(|one| (one.loads, one.snapshot.offset())));
+        Ok(self)
+    }
+
+    /// Asking every partition for every key would multiply the cost by their number. A filter of the keys so far leaves
+    /// only those that occur twice, and a few others.
+    fn find_all(
+        &mut self,
+        versions: &[Arc<Version>],
+        mut reserve: impl FnMut(&Self) -> Result<()>,
+    ) -> Result<()> {
+        if versions.iter().filter(|version| version.snapshot.counts().records > 0).count() < 2 {
+            return Ok(());
+        }
+        // A fifth of the indexes' size is about 16 bits for each key.
+        let index_bytes: u64 = versions.iter().map(|version| version.snapshot.memory_bytes()).sum();
+        let mut seen = BloomFilter::new(index_bytes as usize / 5);
+        for Version { snapshot, .. } in versions.iter().map(|version| &**version) {
+            for record in snapshot.changes(snapshot.log_start_offset())? {
+                let key = record?.key();
+                if seen.insert(&key) {
+                    self.check(&key, versions)?;
+                    reserve(self)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates the entry of one key.
+    fn check(&mut self, key: &[u8], versions: &[Arc<Version>]) -> Result<()> {
+        let mut holders = 0;
+        for version in versions {
+            holders += usize::from(version.snapshot.lookup(key)?.is_some());
+        }
+        // It has no entry either, because a partition loses a key only when it is loaded again.
+        if holders < 2 {
+            return Ok(());
+        }
+        let mut newest = Newest::new(key, self.partition_count);
+        let mut live_count = 0;
+        for version in versions {
+            if let Some(record) = version.snapshot.latest(key)? {
+                live_count += u32::from(!record.is_tombstone());
+                newest.offer(version.number, record);
+            }
+        }
+        let except = newest.live().map(|(partition, _)| partition);
+        let count = live_count - u32::from(except.is_some());
+        if count == 0 && !self.hidden.contains_key(key) {
+            return Ok(());
+        }
+        let hidden = Arc::make_mut(&mut self.hidden);
+        let entry_bytes = ENTRY_BYTES + key.len() as u64;
+        if let Some(old) = hidden.remove(key) {
+            self.hidden_count -= old.count as usize;
+            self.memory_bytes -= entry_bytes;
+        }
+        if count > 0 {
+            hidden.insert(key.into(), Hidden { except, count });
+            self.hidden_count += count as usize;
+            self.memory_bytes += entry_bytes;
+        }
+        Ok(())
+    }
+}
+
+/// A Bloom filter that sets three bits of one word for each key.
+struct BloomFilter {
+    words: Vec<u64>,
+    hasher: RandomState,
+}
+
+impl BloomFilter {
+    fn new(bytes: usize) -> Self {
+        Self { words: vec![0; bytes / 8 + 1], hasher: RandomState::new() }
+    }
+
+    /// Adds a key, and returns whether it may have been there.
+    fn insert(&mut self, key: &[u8]) -> bool {
+        let hash = self.hasher.hash_one(key);
+        let bits = 1 << (hash & 63) | 1 << (hash >> 6 & 63) | 1 << (hash >> 12 & 63);
+        let index = (hash >> 18) as usize % self.words.len();
+        let was_there = self.words[index] & bits == bits;
+        self.words[index] |= bits;
+        was_there
+    }
+}
