@@ -47,12 +47,13 @@ fn header_checksum(descriptor: &[u8]) -> u8 {
     (twox_hash::XxHash32::oneshot(0, descriptor) >> 8) as u8
 }
 
+/// Overwrites the start of `out`, which only grows, and returns the length of the result.
 pub(super) fn decompress(
     stored: &[u8],
     out: &mut Vec<u8>,
     limits: &Limits,
     check_header: bool,
-) -> Result<(), CompressionError> {
+) -> Result<usize, CompressionError> {
     let mut rest = stored;
     if take(&mut rest, 4, "the magic number")? != MAGIC {
         return Err(damaged("no frame magic number"));
@@ -77,10 +78,11 @@ pub(super) fn decompress(
     if take(&mut rest, 1, "the header checksum")?[0] != header_checksum(descriptor) && check_header {
         return Err(damaged("header checksum does not match"));
     }
+    let mut len = 0;
     loop {
         let word = take_u32(&mut rest, "a block length")?;
         if word == 0 {
-            return Ok(());
+            return Ok(len);
         }
         let length = (word & 0x7fff_ffff) as usize;
         let plain = word >> 31 != 0;
@@ -93,23 +95,21 @@ pub(super) fn decompress(
         {
             return Err(damaged("block checksum does not match"));
         }
-        let capacity = limits.decompressed_bytes_max.saturating_sub(out.len());
-        let too_large = CompressionError::TooLarge { limit: limits.decompressed_bytes_max };
+        // A sequence byte extends a match by at most 255 bytes, so small blocks need little memory.
+        let most =
+            if plain { block.len() } else { block_bytes_max.min(block.len().saturating_mul(255) + 64) };
+        if out.len() < len + most {
+            out.resize(len + most, 0);
+        }
+        let space = &mut out[len..len + most];
         if plain {
-            if block.len() > capacity {
-                return Err(too_large);
-            }
-            out.extend_from_slice(block);
+            space.copy_from_slice(block);
+            len += most;
         } else {
-            // A sequence byte extends a match by at most 255 bytes, so small blocks need little memory.
-            let most = block_bytes_max.min(block.len().saturating_mul(255) + 64);
-            let start = out.len();
-            out.resize(start + most, 0);
-            let written = lz4_flex::block::decompress_into(block, &mut out[start..]).map_err(damaged)?;
-            out.truncate(start + written);
-            if written > capacity {
-                return Err(too_large);
-            }
+            len += lz4_flex::block::decompress_into(block, space).map_err(damaged)?;
+        }
+        if len > limits.decompressed_bytes_max {
+            return Err(CompressionError::TooLarge { limit: limits.decompressed_bytes_max });
         }
     }
 }

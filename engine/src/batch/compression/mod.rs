@@ -184,6 +184,10 @@ impl CompressionError {
 #[derive(Debug, Default)]
 pub struct Decompressor {
     buffer: Vec<u8>,
+    /// The length of the last output. LZ4 leaves the buffer longer, so that it is zeroed only once.
+    len: usize,
+    #[cfg(feature = "zstd")]
+    zstd: zstd::Context,
 }
 
 impl Decompressor {
@@ -206,7 +210,10 @@ impl Decompressor {
         stored: &[u8],
         limits: &Limits,
     ) -> Result<&[u8], CompressionError> {
-        self.buffer.clear();
+        self.len = 0;
+        if compression != Compression::Lz4 {
+            self.buffer.clear();
+        }
         match compression {
             Compression::None => self.buffer.extend_from_slice(stored),
             #[cfg(feature = "gzip")]
@@ -214,18 +221,21 @@ impl Decompressor {
             #[cfg(feature = "snappy")]
             Compression::Snappy => snappy::decompress(stored, &mut self.buffer, limits)?,
             #[cfg(feature = "lz4")]
-            Compression::Lz4 => lz4::decompress(stored, &mut self.buffer, limits, true)?,
+            Compression::Lz4 => self.len = lz4::decompress(stored, &mut self.buffer, limits, true)?,
             #[cfg(feature = "zstd")]
-            Compression::Zstd => zstd::decompress(stored, &mut self.buffer, limits)?,
+            Compression::Zstd => self.zstd.decompress(stored, &mut self.buffer, limits)?,
             #[cfg(not(all(feature = "gzip", feature = "snappy", feature = "lz4", feature = "zstd")))]
             _ => return Err(CompressionError::Unsupported(compression)),
         }
-        Ok(&self.buffer)
+        if compression != Compression::Lz4 {
+            self.len = self.buffer.len();
+        }
+        Ok(self.decompressed())
     }
 
     /// Returns the last output.
     pub(crate) fn decompressed(&self) -> &[u8] {
-        &self.buffer
+        &self.buffer[..self.len]
     }
 
     /// Decompresses LZ4 without checking the frame's header checksum.
@@ -235,13 +245,13 @@ impl Decompressor {
         stored: &[u8],
         limits: &Limits,
     ) -> Result<&[u8], CompressionError> {
-        self.buffer.clear();
+        self.len = 0;
         #[cfg(not(feature = "lz4"))]
         return Err(CompressionError::Unsupported(Compression::Lz4));
         #[cfg(feature = "lz4")]
         {
-            lz4::decompress(stored, &mut self.buffer, limits, false)?;
-            Ok(&self.buffer)
+            self.len = lz4::decompress(stored, &mut self.buffer, limits, false)?;
+            Ok(self.decompressed())
         }
     }
 }
