@@ -209,11 +209,16 @@ impl IdHasher {
         self.cpu.run(TwoDigests(self, bytes, id.len()))
     }
 
+    /// The hash of the first `len` bytes, for callers outside a [`Work`]. More bytes after them save a copy.
+    pub(crate) fn hash_start(&self, bytes: &[u8], len: usize) -> u64 {
+        self.cpu.run(HashPrefix(self, bytes, len)).0
+    }
+
     /// The hash of an id, for callers outside a [`Work`].
     pub(crate) fn hash(&self, id: &[u8]) -> u64 {
         // Padding once keeps a short id off the multi-block path.
         let bytes = if id.len() < BLOCK { &padded_block(id) } else { id };
-        self.cpu.run(HashPrefix(self, bytes, id.len())).0
+        self.hash_start(bytes, id.len())
     }
 }
 

@@ -60,7 +60,7 @@ pub(crate) use single::{
     SINGLE_HEADER, SingleRecord, first_key_position, has_valid_crc, only_record, short_varint, single_header,
     single_header_on, single_record,
 };
-pub(crate) use spans::{RecordSpan, all_spans, record_span};
+pub(crate) use spans::{RecordSpan, all_spans, known_key, record_span};
 pub(crate) use varint::{read_varint, read_varlong};
 
 #[doc(hidden)]

@@ -51,12 +51,23 @@ pub(crate) fn all_spans(frame: &BatchFrame<'_>, records: &[u8], mut visit: impl 
     let mut last_delta = -1;
     // The count is not trusted, but each record moves the position forward.
     for _ in 0..frame.records_count() {
-        let Some(span) = record_span(records, at).filter(|span| span.offset_delta > last_delta) else {
+        let delta;
+        // A span that could come from either branch would go through memory, which doubles the time of the loop.
+        if let Some(span) = common_span(records, at) {
+            visit(&span);
+            delta = span.offset_delta;
+            at = span.end;
+        } else if let Some(span) = any_span(records, at) {
+            visit(&span);
+            delta = span.offset_delta;
+            at = span.end;
+        } else {
             return false;
-        };
-        visit(&span);
-        last_delta = span.offset_delta;
-        at = span.end;
+        }
+        if delta <= last_delta {
+            return false;
+        }
+        last_delta = delta;
     }
     at == records.len() && last_delta <= frame.last_offset_delta()
 }
@@ -64,10 +75,7 @@ pub(crate) fn all_spans(frame: &BatchFrame<'_>, records: &[u8], mut visit: impl 
 /// The record that starts at a position, if it is well-formed.
 #[inline(always)]
 pub(crate) fn record_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
-    match common_span(bytes, start) {
-        Some(span) => Some(span),
-        None => any_span(bytes, start),
-    }
+    common_span(bytes, start).or_else(|| any_span(bytes, start))
 }
 
 /// The span of a record that has a key, no headers and short varints. `None` decides nothing.
@@ -98,6 +106,18 @@ fn common_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
         value_at: key_end + value_at,
         value_len: value_length / 2,
     })
+}
+
+/// The position and length of the key of a record that was found well-formed before. It reads only the record's start. `None`
+/// decides nothing.
+#[inline(always)]
+pub(crate) fn known_key(record: &[u8]) -> Option<(usize, usize)> {
+    let head: &[u8; HEAD_LEN] = record.first_chunk()?;
+    let (_, attributes_at) = varint(head, 0)?;
+    let delta_at = skip_timestamp(head, attributes_at + 1)?;
+    let (_, key_length_at) = varint(head, delta_at)?;
+    let (key_length, key_at) = varint(head, key_length_at)?;
+    (key_length & 1 == 0).then_some((key_at, key_length / 2))
 }
 
 /// An unsigned varint of at most three bytes, and the position after it. The remainders lose nothing, since a view holds the

@@ -3,7 +3,7 @@
 use super::tidy::{files, root};
 
 /// The modules of `replay` that the scan may name.
-const SHARED: [&str; 3] = ["pieces", "scan", "stats"];
+const SHARED: [&str; 4] = ["pieces", "scan", "stats", "threads"];
 /// The modules that parse the records of one kind of log.
 const RECORD_FORMATS: [&str; 3] = ["transaction_log", "offsets_log", "state_record"];
 

@@ -54,8 +54,7 @@ impl StoredTable {
 
     /// As [`Table::contents`].
     pub(crate) fn contents(&self) -> impl Iterator<Item = u64> {
-        let contents = self.bytes.as_chunks().0.iter().map(|word| u64::from_be_bytes(*word) >> CONTENT_SHIFT);
-        contents.filter(|content| *content != 0)
+        self.bytes.as_chunks().0.iter().map(|word| u64::from_be_bytes(*word) >> CONTENT_SHIFT)
     }
 }
 

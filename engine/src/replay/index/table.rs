@@ -423,10 +423,9 @@ impl Table {
         }
     }
 
-    /// The contents of all entries, in no order.
+    /// The content of each slot, which is 0 if it is empty.
     pub(crate) fn contents(&self) -> impl Iterator<Item = u64> {
-        let contents = self.lines.flat().iter().map(|word| word.load(Ordering::Acquire) >> CONTENT_SHIFT);
-        contents.filter(|content| *content != 0)
+        self.lines.flat().iter().map(|word| word.load(Ordering::Acquire) >> CONTENT_SHIFT)
     }
 
     /// Calls `visit` with the slots of each line.

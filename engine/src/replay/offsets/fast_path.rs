@@ -42,7 +42,7 @@ use crate::batch::{
 use crate::hash::{IdHasher, short_hash};
 use crate::machine::cpu::{BLOCK, Cpu, Work};
 use crate::machine::prefetch::prefetch_far;
-use crate::replay::scan::{FastRead, OffsetTracker, Scan};
+use crate::replay::scan::{FastRead, Scan};
 use crate::types::Offset;
 
 /// How far ahead the log is prefetched.
@@ -72,7 +72,6 @@ impl Work for ReadBatches<'_, '_> {
     fn run<C: Cpu>(self, cpu: C) -> FastRead {
         let Self { scan: Scan { hasher, found, stats, tracker, .. }, window, positions, last_offset } = self;
         let mut at = positions.start;
-        let mut batches = 0;
         while at < positions.end {
             let Ok(frame) = BatchFrame::new(&window[at..]) else { break };
             let base = frame.base_offset();
@@ -100,16 +99,10 @@ impl Work for ReadBatches<'_, '_> {
                 found.updates.truncate(first);
                 break;
             }
-            stats.gaps += u64::from(base > tracker.expected);
-            stats.gap_offsets += base.0.abs_diff(tracker.expected.0);
-            let expected = frame.last_offset().next();
-            let expected_before = tracker.expected;
-            *tracker = OffsetTracker { expected, expected_before, end: Some(expected), ..*tracker };
+            tracker.accept(&frame, stats);
             at += frame.size();
-            batches += 1;
         }
-        stats.batches += batches as u64;
-        if batches > 0 { FastRead::Accepted { end: at } } else { FastRead::Declined { until: at } }
+        if at > positions.start { FastRead::Accepted { end: at } } else { FastRead::Declined { until: at } }
     }
 }
 

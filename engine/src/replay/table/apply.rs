@@ -4,8 +4,8 @@
 //! run of candidates takes three loops. The first probes lines that it has prefetched, inserts the new keys, and prefetches
 //! the older keys of matching tags. The second compares those and updates the slots. The third takes what is left.
 //!
-//! The older key of a plain record is read in the log. That of a packed record would take a decompression, so until the load
-//! ends its slot has a *note*, which names a copy of the key in an arena. A slot never changes its key, so a note stays valid.
+//! The older key of a plain record is read in the log. That of a packed record takes a decompression, unless its slot has a
+//! *note*, which names a copy of the key in an arena. A slot never changes its key, so a note stays valid.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,7 +13,7 @@ use super::batches::{BatchCache, Cursor};
 use super::candidates::{Candidate, Keys};
 use super::location::Location;
 use super::segments::Segments;
-use crate::batch::record_span;
+use crate::batch::known_key;
 use crate::error::Error;
 use crate::machine::cpu::{BLOCK, Cpu, Work, cold_path};
 use crate::machine::lines::WORDS;
@@ -30,11 +30,13 @@ const NOT_COPIED: u64 = u64::MAX;
 /// What a call of [`Apply`] did.
 #[derive(Debug, Default)]
 pub(super) struct Applied {
-    /// The candidates before the table or the arena became full. Some later ones may have been applied too; applying a
+    /// The candidates before the table or the arena became full, or `reads_max` was passed. Some later ones may have been applied too; applying a
     /// candidate twice changes nothing.
     pub(super) candidates: usize,
     /// The change in the number of entries that are tombstones.
     pub(super) tombstones: isize,
+    /// The older keys that were read from packed batches.
+    pub(super) reads: usize,
     /// An older key could not be read. The table must then be discarded.
     pub(super) error: Option<Error>,
 }
@@ -42,13 +44,14 @@ pub(super) struct Applied {
 pub(super) struct Apply<'a, W> {
     pub(super) shape: Shape,
     pub(super) words: W,
-    /// Empty, and without an arena, until there is a packed candidate.
+    /// Empty if there is no arena.
     pub(super) notes: &'a [AtomicU64],
     pub(super) arena: Option<Writer<'a>>,
     pub(super) candidates: &'a [Candidate],
     pub(super) keys: Keys<'a>,
     pub(super) segments: &'a Segments,
     pub(super) cache: &'a BatchCache,
+    pub(super) reads_max: usize,
     pub(super) applied: Applied,
 }
 
@@ -64,7 +67,7 @@ impl<W: Words> Work for Apply<'_, W> {
         let mut matches = Vec::new();
         let mut left = Vec::new();
         candidates.iter().take(AHEAD).for_each(|candidate| self.prefetch(candidate));
-        while self.applied.candidates < candidates.len() {
+        while self.applied.candidates < candidates.len() && self.applied.reads <= self.reads_max {
             let rest = &candidates[self.applied.candidates..];
             let space = shape.capacity().saturating_sub(self.words.len());
             if space < rest.len().min(RUN / 4) {
@@ -136,8 +139,7 @@ impl<'a, W: Words> Apply<'a, W> {
     #[inline(always)]
     fn upsert_all(&mut self, cpu: impl Cpu, candidates: &mut Vec<&Candidate>) -> Option<()> {
         while let Some(&candidate) = candidates.last() {
-            let mut error = None;
-            let Self { shape, words, notes, arena, keys, segments, cache, .. } = self;
+            let Self { shape, words, notes, arena, keys, segments, cache, applied, .. } = self;
             let older = OlderKeys { notes, arena: arena.as_ref(), keys: *keys };
             let probe = shape.probe(
                 cpu,
@@ -147,11 +149,10 @@ impl<'a, W: Words> Apply<'a, W> {
                 |slot| {
                     older.compare(cpu, candidate, slot, &[]).unwrap_or_else(|| {
                         let key = &keys.from(candidate)[..candidate.key_len as usize];
-                        has_key(segments, cache, Location(slot.content()), key, &mut error)
+                        has_key(segments, cache, Location(slot.content()), key, applied)
                     })
                 },
             );
-            self.applied.error = self.applied.error.take().or(error);
             match probe {
                 Probe::Found(slot) => self.update(candidate, slot)?,
                 Probe::Vacant(slot) if self.insert(slot, candidate)? => self.words.count(1),
@@ -180,11 +181,11 @@ impl<'a, W: Words> Apply<'a, W> {
             let record = self.segments.mapped_from(older.number());
             prefetch_at(record, 0);
             prefetch_at(record, BLOCK);
-            // The end of the record, where its framing is checked, is often in the next line.
-            prefetch_at(record, 2 * BLOCK);
+            // A whole block is loaded from the start of the key.
+            prefetch_at(record, BLOCK + 8);
             return record;
         }
-        let note = self.notes[slot.at].load(Ordering::Acquire);
+        let note = self.notes.get(slot.at).map_or(0, |note| note.load(Ordering::Acquire));
         if let Some(arena) = self.arena.as_ref().filter(|_| (1..NOT_COPIED).contains(&note)) {
             prefetch_at(arena.entry(note), 0);
             prefetch_at(arena.entry(note), WORDS - 1);
@@ -201,18 +202,15 @@ impl<'a, W: Words> Apply<'a, W> {
     /// The note for a packed candidate; `None` if the arena must grow.
     #[inline(always)]
     fn make_note(&mut self, candidate: &Candidate) -> Option<u64> {
-        match candidate.key_len as usize {
-            // The key of a packed candidate is a copy, so it can be read in whole blocks.
-            len @ ..=ID_BYTES_MAX => self.arena.as_mut()?.add(self.keys.from(candidate), len),
-            _ => Some(NOT_COPIED),
-        }
+        // The key of a packed candidate is a copy, so it can be read in whole blocks.
+        make_note(self.arena.as_mut()?, self.keys.from(candidate), candidate.key_len as usize)
     }
 
     /// False if another thread took the slot, and `None` if the arena must grow.
     #[inline(always)]
     fn insert(&mut self, slot: Found, candidate: &Candidate) -> Option<bool> {
         let location = candidate.location;
-        let note = if location.is_packed() { self.make_note(candidate)? } else { 0 };
+        let note = if location.is_packed() && self.arena.is_some() { self.make_note(candidate)? } else { 0 };
         if !self.shape.insert(&mut self.words, slot, location.0) {
             return Some(false);
         }
@@ -227,7 +225,9 @@ impl<'a, W: Words> Apply<'a, W> {
     #[inline(always)]
     fn update(&mut self, candidate: &Candidate, slot: Found) -> Option<()> {
         let location = candidate.location;
-        if location.is_packed() && self.notes[slot.at].load(Ordering::Acquire) == 0 {
+        if location.is_packed()
+            && self.notes.get(slot.at).is_some_and(|note| note.load(Ordering::Acquire) == 0)
+        {
             let note = self.make_note(candidate)?;
             self.notes[slot.at].store(note, Ordering::Release);
         }
@@ -249,6 +249,12 @@ impl<'a, W: Words> Apply<'a, W> {
     }
 }
 
+/// Copies the first `len` of some bytes, which have whole blocks, and returns their note. `None` if the arena must grow.
+#[inline(always)]
+pub(super) fn make_note(arena: &mut Writer<'_>, key: &[u8], len: usize) -> Option<u64> {
+    if len <= ID_BYTES_MAX { arena.add(key, len) } else { Some(NOT_COPIED) }
+}
+
 /// What the keys of a table's slots are compared through.
 struct OlderKeys<'a, 'w> {
     notes: &'a [AtomicU64],
@@ -263,30 +269,31 @@ impl OlderKeys<'_, '_> {
         let key = self.keys.from(candidate);
         let len = candidate.key_len as usize;
         if Location(slot.content()).is_packed() {
-            // A note is 0 while the thread that claimed the slot is about to write it.
-            let note = self.notes[slot.at].load(Ordering::Acquire);
+            // A note is also 0 while the thread that claimed the slot is about to write it.
+            let note = self.notes.get(slot.at).map_or(0, |note| note.load(Ordering::Acquire));
             let is_at_hand = (1..NOT_COPIED).contains(&note) && key.len() >= len.next_multiple_of(BLOCK);
             let arena = self.arena.filter(|_| is_at_hand)?;
             return Some(len <= ID_BYTES_MAX && has_id(cpu, note, arena.entry(note), key, len));
         }
-        let older = record_span(record, 0)?;
-        Some(older.key_len == len && cpu.is_same_start(&record[older.key_at..], key, len))
+        let (older_at, older_len) = known_key(record)?;
+        Some(older_len == len && cpu.is_same_start(&record[older_at..], key, len))
     }
 }
 
-/// Whether the record at a location has a key, wherever it is. False, with `error` set, if it cannot be read.
+/// Whether the record at a location has a key, wherever it is. False, with an error noted, if it cannot be read.
 #[inline(never)]
 fn has_key(
     segments: &Segments,
     cache: &BatchCache,
     location: Location,
     key: &[u8],
-    error: &mut Option<Error>,
+    applied: &mut Applied,
 ) -> bool {
+    applied.reads += usize::from(location.is_packed());
     match Cursor::default().key(segments, Some(cache), location) {
         Ok(older) => older == key,
         Err(fault) => {
-            *error = Some(fault);
+            applied.error = Some(fault);
             false
         }
     }

@@ -46,7 +46,12 @@ impl ReadBatch {
     }
 
     /// Reads the batch of a location. `before` is any other batch, and helps if it is shortly before.
-    fn read(segments: &Segments, location: Location, before: Option<&Self>) -> Result<Self, Error> {
+    fn read(
+        segments: &Segments,
+        location: Location,
+        before: Option<&Self>,
+        decompressor: &mut Decompressor,
+    ) -> Result<Self, Error> {
         let number = location.number();
         let part = part_of(segments, location);
         let target = if location.is_packed() {
@@ -78,8 +83,7 @@ impl ReadBatch {
         };
         let frame = BatchFrame::already_parsed(&stored);
         let records = if frame.is_packed() {
-            let mut decompressor = Decompressor::new();
-            match frame.without_crc_check().records(&mut decompressor, &segments.limits) {
+            match frame.without_crc_check().records(decompressor, &segments.limits) {
                 Ok(records) => Region::from(records.rest().to_vec()),
                 Err(fault) => return Err(Reason::from_records(fault).map_or_else(unsupported, corrupt)),
             }
@@ -180,6 +184,7 @@ impl BatchCache {
 #[derive(Debug, Default)]
 pub(super) struct Cursor {
     batch: Option<Arc<ReadBatch>>,
+    decompressor: Decompressor,
 }
 
 impl Cursor {
@@ -200,7 +205,8 @@ impl Cursor {
         let batch = match cache.and_then(|cache| cache.get(location.number())) {
             Some(batch) => batch,
             None => {
-                let batch = Arc::new(ReadBatch::read(segments, location, before.as_deref())?);
+                let batch =
+                    Arc::new(ReadBatch::read(segments, location, before.as_deref(), &mut self.decompressor)?);
                 cache.inspect(|cache| cache.insert(&batch));
                 batch
             }

@@ -91,10 +91,10 @@ impl MapBuilder for LayerBuilder {
         found: &mut KeyCandidates,
         scanned: Scanned<'_>,
     ) -> Result<(), Error> {
-        let has_packed = found.batches.iter().any(|batch| batch.is_packed);
+        let packed_batches = found.batches.iter().filter(|batch| batch.is_packed).count();
         let counts = self.settle(found);
         self.counts.lock().add(&counts);
-        let step = Step { window: scanned.window, has_packed, is_alone: scanned.is_alone };
+        let step = Step { window: scanned.window, packed_batches, is_alone: scanned.is_alone };
         let keys =
             self.filler.apply(found, step, &partition.charge, &|keys| partition.expected_keys(keys))?;
         partition.keys.store(keys, Ordering::Relaxed);

@@ -9,6 +9,8 @@ use crate::types::{Offset, ProducerId};
 
 /// The bit of [`Candidate::key_at`] that says that the key is a copy. No window has 2³¹ bytes.
 pub(super) const COPIED: u32 = 1 << 31;
+/// The bytes of a vector.
+const SHORT_KEY: usize = 32;
 
 /// A record that may be the latest of its key.
 #[derive(Clone, Copy, Debug)]
@@ -63,12 +65,19 @@ pub(crate) struct KeyCandidates {
 }
 
 impl KeyCandidates {
-    /// Copies a key, and returns its [`Candidate::key_at`]. The caller checks [`has_room`](Self::has_room) first.
+    /// Copies the first `len` bytes as a key, and returns its [`Candidate::key_at`]. The caller checks [`has_room`](Self::has_room) first.
     #[inline(always)]
-    pub(super) fn copy_key(&mut self, key: &[u8]) -> u32 {
-        let at = self.copied.len() as u32;
-        self.copied.extend_from_slice(key);
-        at | COPIED
+    pub(super) fn copy_key(&mut self, bytes: &[u8], len: usize) -> u32 {
+        let at = self.copied.len();
+        match bytes.first_chunk::<SHORT_KEY>() {
+            // A copy of fixed size needs no call.
+            Some(short) if len <= SHORT_KEY => {
+                self.copied.extend_from_slice(short);
+                self.copied.truncate(at + len);
+            }
+            _ => self.copied.extend_from_slice(&bytes[..len]),
+        }
+        at as u32 | COPIED
     }
 
     /// Whether positions can name this many more bytes of copies.

@@ -92,7 +92,7 @@ impl Candidates for KeyCandidates {
                 return Err((ScanError::Unsupported("the keys of one batch exceed 2 GiB".to_owned()), None));
             }
             let hash = scan.hasher.hash(key);
-            let key_at = scan.found.copy_key(key);
+            let key_at = scan.found.copy_key(key, key.len());
             let rank = record.offset.0 as u64;
             scan.found.list.push(Candidate { hash, location, rank, key_at, key_len: key.len() as u32 });
             Ok(())
@@ -237,7 +237,7 @@ fn add_records<const IS_PACKED: bool>(
                 _ => long_hash(cpu, hasher, from_key, span.key_len),
             };
             let key_at = if IS_PACKED {
-                found.copy_key(&from_key[..span.key_len])
+                found.copy_key(from_key, span.key_len)
             } else {
                 (block.at + span.key_at) as u32
             };
@@ -245,7 +245,7 @@ fn add_records<const IS_PACKED: bool>(
             found.list.push(Candidate {
                 hash,
                 location: Location::plain(address + span.start as u64, !span.has_value),
-                rank: base_offset + span.offset_delta as u64,
+                rank: base_offset.wrapping_add(span.offset_delta as u64),
                 key_at,
                 key_len: span.key_len as u32,
             });

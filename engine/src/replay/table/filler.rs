@@ -1,22 +1,33 @@
 //! Fills the hash table of one layer from any number of threads, and grows it within the memory budget.
+//!
+//! Copies of packed keys take several times the memory of the table, and a compacted log has few updates that would need them.
+//! So at first an older packed key is read from its batch. Once that is frequent, all packed keys so far are copied, which
+//! decompresses each batch at most once more, and later ones are copied as they arrive.
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicIsize, Ordering};
+use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::apply::{Applied, Apply};
-use super::batches::BatchCache;
+use super::apply::{Applied, Apply, make_note};
+use super::batches::{BatchCache, Cursor};
 use super::candidates::{KeyCandidates, Keys};
 use super::layer::{Layer, Slots};
+use super::location::Location;
 use super::segments::Segments;
 use crate::error::Error;
-use crate::machine::cpu::CpuKind;
+use crate::machine::cpu::{BLOCK, CpuKind};
 use crate::machine::lines::{Line, Lines};
-use crate::replay::index::{Arena, Table};
+use crate::replay::index::{Arena, Extent, Table};
 use crate::replay::pieces::read_while_helping;
 use crate::replay::scan::Charge;
+
+/// Packed keys are copied after this many were read from their batches, and one more for so many scanned batches.
+const READS_MAX: usize = 64;
+const BATCHES_PER_READ: usize = 8;
+/// Keys that are copied between checks of the budget.
+const COPIES_PER_CHARGE: usize = 1 << 10;
 
 /// What older keys are read from.
 #[derive(Clone, Debug)]
@@ -33,6 +44,9 @@ pub(super) struct Filler {
     index: RwLock<Index>,
     /// The entries that are tombstones.
     tombstones: AtomicIsize,
+    packed_batches: AtomicUsize,
+    /// The older keys that were read from packed batches.
+    reads: AtomicUsize,
     /// Held by the thread that is about to change the index. The others help it instead of queueing for the write lock.
     changing: Mutex<()>,
 }
@@ -74,13 +88,40 @@ impl Index {
         self.charge(charge)
     }
 
-    fn start_notes(&mut self, charge: &Charge<'_>) -> Result<(), Error> {
+    /// Adds notes and an arena, and copies the keys of all packed entries. An entry that an error leaves without a note is
+    /// compared in its batch.
+    fn copy_keys(&mut self, charge: &Charge<'_>, source: &Source) -> Result<(), Error> {
         let keys = self.table.len();
-        charge.add(self.table.bytes() as u64, keys)?;
-        let notes = allocate(charge, self.table.lines().len());
-        self.table.replace_notes(notes.map_err(|source| charge.allocation_failed(keys, &source))?);
-        self.arena = Some(Arena::default());
-        Ok(())
+        let failed = |source| charge.allocation_failed(keys, &source);
+        let sorted_bytes = (keys * size_of::<(Location, usize)>()) as u64;
+        charge.add(self.table.bytes() as u64 + sorted_bytes, keys)?;
+        self.table.replace_notes(allocate(charge, self.table.lines().len()).map_err(failed)?);
+        let arena = self.arena.insert(Arena::default());
+
+        let slots = self.table.contents().map(Location).zip(0..);
+        let mut packed: Vec<(Location, usize)> = slots.filter(|(location, _)| location.is_packed()).collect();
+        packed.sort_unstable();
+        let (_, notes) = self.table.shared();
+        let mut cursor = Cursor::default();
+        let mut extent = Extent::default();
+        let mut padded = Vec::new();
+        for (done, (location, slot)) in packed.into_iter().enumerate() {
+            let key = cursor.key(&source.segments, None, location)?;
+            padded.clear();
+            padded.extend_from_slice(key);
+            padded.extend_from_slice(&[0; BLOCK]);
+            let note = loop {
+                match make_note(&mut arena.writer(&mut extent), &padded, key.len()) {
+                    Some(note) => break note,
+                    None => arena.grow().map_err(failed)?,
+                }
+            };
+            notes[slot].store(note, Ordering::Release);
+            if done % COPIES_PER_CHARGE == 0 {
+                charge.set_bytes((self.table.bytes() + arena.bytes()) as u64 + sorted_bytes, keys)?;
+            }
+        }
+        self.charge(charge)
     }
 }
 
@@ -102,7 +143,14 @@ impl Filler {
         let table = Table::with_capacity(capacity, |lines| allocate_charged(charge, lines, &mut refusal));
         let table = table.map_err(|fault| refusal.unwrap_or_else(|| charge.cannot_grow(0, &fault)))?;
         let index = RwLock::new(Index { table, arena: None });
-        Ok(Self { source, index, tombstones: AtomicIsize::new(0), changing: Mutex::new(()) })
+        Ok(Self {
+            source,
+            index,
+            tombstones: AtomicIsize::new(0),
+            packed_batches: AtomicUsize::new(0),
+            reads: AtomicUsize::new(0),
+            changing: Mutex::new(()),
+        })
     }
 
     pub(super) fn segments(&self) -> &Segments {
@@ -119,9 +167,10 @@ impl Filler {
         expected_keys: &dyn Fn(usize) -> usize,
     ) -> Result<usize, Error> {
         let read = || read_while_helping(&self.index, charge.threads());
-        while step.has_packed && read().arena.is_none() {
-            self.change(|index| if index.arena.is_none() { index.start_notes(charge) } else { Ok(()) })?;
-        }
+        let batches =
+            self.packed_batches.fetch_add(step.packed_batches, Ordering::Relaxed) + step.packed_batches;
+        let reads_left =
+            || (READS_MAX + batches / BATCHES_PER_READ).saturating_sub(self.reads.load(Ordering::Relaxed));
         found.pad();
         let keys = Keys([step.window, &found.copied]);
         let Source { segments, cache, cpu } = &self.source;
@@ -135,24 +184,25 @@ impl Filler {
                     let shape = table.shape();
                     let (words, notes) = table.$access();
                     let arena = arena.as_ref().map(|arena| arena.writer(&mut found.extent));
+                    let has_copies = arena.is_some();
+                    let reads_max = if has_copies { usize::MAX } else { reads_left() };
                     let applied = Applied::default();
-                    (
-                        cpu.run(Apply {
-                            shape,
-                            words,
-                            notes,
-                            arena,
-                            candidates,
-                            keys,
-                            segments,
-                            cache,
-                            applied,
-                        }),
-                        size,
-                    )
+                    let work = Apply {
+                        shape,
+                        words,
+                        notes,
+                        arena,
+                        candidates,
+                        keys,
+                        segments,
+                        cache,
+                        reads_max,
+                        applied,
+                    };
+                    (cpu.run(work), size, has_copies)
                 }};
             }
-            let (applied, size) = if step.is_alone {
+            let (applied, size, has_copies) = if step.is_alone {
                 let index = &mut *self.index.write();
                 apply!(index, exclusive)
             } else {
@@ -162,7 +212,10 @@ impl Filler {
             applied.error.map_or(Ok(()), Err)?;
             self.tombstones.fetch_add(applied.tombstones, Ordering::Relaxed);
             candidates = &candidates[applied.candidates..];
-            if !candidates.is_empty() {
+            self.reads.fetch_add(applied.reads, Ordering::Relaxed);
+            if reads_left() == 0 && !has_copies {
+                self.copy_keys(charge)?;
+            } else if !candidates.is_empty() {
                 // Another thread may have grown the index already.
                 self.change(|index| match index.size() == size {
                     true => index.grow(charge, expected_keys(index.table.len())),
@@ -173,6 +226,16 @@ impl Filler {
         let index = read();
         index.charge(charge)?;
         Ok(index.table.len())
+    }
+
+    /// Copies the keys of packed records, those so far and all later ones.
+    pub(super) fn copy_keys(&self, charge: &Charge<'_>) -> Result<(), Error> {
+        while read_while_helping(&self.index, charge.threads()).arena.is_none() {
+            self.change(
+                |index| if index.arena.is_none() { index.copy_keys(charge, &self.source) } else { Ok(()) },
+            )?;
+        }
+        Ok(())
     }
 
     /// Changes the index, unless another thread is about to.
@@ -205,8 +268,8 @@ impl Filler {
 pub(super) struct Step<'a> {
     /// The bytes that their keys are in, unless they are copies.
     pub(super) window: &'a [u8],
-    /// Whether any may be packed.
-    pub(super) has_packed: bool,
+    /// The number of packed batches that they come from.
+    pub(super) packed_batches: usize,
     /// Whether no other thread works on the layer. It is only a hint.
     pub(super) is_alone: bool,
 }

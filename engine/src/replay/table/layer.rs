@@ -58,10 +58,11 @@ impl Layer {
 
     /// Appends the locations of all entries, in no order.
     pub(super) fn push_locations(&self, locations: &mut Vec<Location>) {
+        let is_used = |content: &u64| *content != 0;
         locations.reserve(self.entries);
         match &self.slots {
-            Slots::Built(table) => locations.extend(table.contents().map(Location)),
-            Slots::Stored(table) => locations.extend(table.contents().map(Location)),
+            Slots::Built(table) => locations.extend(table.contents().filter(is_used).map(Location)),
+            Slots::Stored(table) => locations.extend(table.contents().filter(is_used).map(Location)),
         }
     }
 

@@ -44,20 +44,31 @@ pub(super) fn merge(state: &State, layers: &[Arc<Layer>], budget: &Budget) -> Re
     let mut cursor = Cursor::default();
     let apply = |found: &mut KeyCandidates| {
         let has_packed = found.list.iter().any(|candidate| candidate.location.is_packed());
-        filler.apply(found, Step { window: &[], has_packed, is_alone: true }, &charge, &|_| 0)?;
+        // Layers usually share keys, so those of packed records are copied from the start.
+        if has_packed {
+            filler.copy_keys(&charge)?;
+        }
+        filler.apply(found, Step { window: &[], packed_batches: 0, is_alone: true }, &charge, &|_| 0)?;
         found.clear();
         Ok::<(), Error>(())
     };
     for layer in layers {
         for location in layer.sorted_locations() {
-            let key = cursor.key(&state.segments, Some(&state.lineage.cache), location)?;
-            if found.len() >= STEP || found.is_full() || !found.has_room(key.len()) {
+            let (bytes, span) = cursor.fields(&state.segments, Some(&state.lineage.cache), location)?;
+            if found.len() >= STEP || found.is_full() || !found.has_room(span.key_len) {
                 apply(&mut found)?;
             }
-            let hash = state.lineage.hasher.hash(key);
-            let key_at = found.copy_key(key);
+            let from_key = &bytes[span.key_at..];
+            let hash = state.lineage.hasher.hash_start(from_key, span.key_len);
+            let key_at = found.copy_key(from_key, span.key_len);
             // The layers come in log order and have each key once, so a candidate is later than any entry of its key.
-            found.list.push(Candidate { hash, location, rank: u64::MAX, key_at, key_len: key.len() as u32 });
+            found.list.push(Candidate {
+                hash,
+                location,
+                rank: u64::MAX,
+                key_at,
+                key_len: span.key_len as u32,
+            });
         }
         apply(&mut found)?;
     }

@@ -76,3 +76,24 @@ fn dense_batches_and_huge_keys_are_compared_exactly() {
     assert_eq!(table.len().expect("a count"), 5);
     Model::of(&batches, &log, Isolation::ReadCommitted).check(&table, "huge keys");
 }
+
+/// The budget has room for the table, and not for copies of the keys.
+#[test]
+fn keys_of_compressed_batches_are_copied_only_when_updates_are_frequent() {
+    let dir = memory().0;
+    let log = dir.open(&every_batch());
+    let mut batches: Vec<BatchSpec> =
+        (0..30).map(|number| keyed(100 * number, Codec::Lz4, 100 * number..100 * (number + 1))).collect();
+    batches.push(keyed(3000, Codec::Lz4, [5, 1500]));
+    append(&log, &batches);
+    let mut limited = settings(1);
+    limited.memory_budget = Some(60_000);
+    let table = TableSnapshot::load(&log, &limited).expect("a table without copies");
+    Model::of(&batches, &log, Isolation::ReadCommitted).check(&table, "two updates");
+
+    batches.push(keyed(3002, Codec::Lz4, (0..3000).step_by(7)));
+    append(&log, &batches[31..]);
+    assert!(matches!(TableSnapshot::load(&log, &limited), Err(Error::Memory { .. })));
+    let table = TableSnapshot::load(&log, &settings(1)).expect("a table with copies");
+    Model::of(&batches, &log, Isolation::ReadCommitted).check(&table, "many updates");
+}

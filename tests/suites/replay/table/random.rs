@@ -10,12 +10,12 @@ use redrive::log::{Log, LogConfig};
 use redrive::log_dir::LogDir;
 use redrive::replay::{CpuPath, IoChoice, TableCheckpoint, TableSettings, TableSnapshot};
 use redrive::{Isolation, Offset};
-use redrive_tests::corpus;
 use redrive_tests::harness::log::{
     Fixture, NOW, cleanable_from, every_batch, follow, memory, on_disk, with_map_for,
 };
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, Rng, TRANSACTIONAL};
 use redrive_tests::scale::{scaled, seeds};
+use redrive_tests::{corpus, vectors};
 
 use super::model::{Model, append, key, keyed, settings};
 
@@ -273,4 +273,29 @@ fn every_partition_of_the_corpus_gives_the_last_values_of_a_consumer() {
         }
     }
     assert!(keys > 1000, "{keys} keys");
+}
+
+#[test]
+fn messages_of_old_formats_give_the_records_that_kafka_decodes() {
+    let mut keys = 0;
+    for vector in vectors::list("legacy_messages") {
+        let dir = memory().0;
+        let log = dir.open(&every_batch());
+        log.append_as_follower(&vectors::bytes(vector, "hex").expect("a message"), 0, NOW)
+            .expect("an append");
+        log.update_high_watermark(log.log_end_offset()).expect("a high watermark");
+        let table = TableSnapshot::load(&log, &settings(1)).expect("a table");
+        let records = vector["decoded"]["records"].as_array().expect("records");
+        let entries = records.iter().filter_map(|record| Some((vectors::bytes(record, "key_hex")?, record)));
+        for (key, expected) in entries.collect::<BTreeMap<_, _>>() {
+            assert_eq!(
+                table.get(&key).expect("a lookup").as_deref(),
+                vectors::bytes(expected, "value_hex").as_deref()
+            );
+            let offset = table.latest(&key).expect("a lookup").map(|record| record.offset().0);
+            assert_eq!(offset, expected["offset"].as_i64());
+            keys += 1;
+        }
+    }
+    assert!(keys >= 4, "{keys} keys");
 }
