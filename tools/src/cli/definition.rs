@@ -57,7 +57,7 @@ pub enum Command {
     Describe(describe::DescribeArgs),
     /// Read records as a consumer sees them, or the latest of each key
     ///
-    /// The whole log counts as replicated, as on a broker with the only replica. The last line on standard error
+    /// The whole log counts as replicated, as on a broker with the only replica. A line on standard error
     /// shows the log's offsets. With read-committed, a missing or incorrect transaction index gives exit status
     /// 1, but the records are still correct.
     ///

@@ -60,11 +60,12 @@ impl PartitionFlags {
 }
 
 fn parse_partition(text: &str) -> Result<TopicPartition, String> {
-    let (topic, number) = parse_topic_partition(text.trim_start_matches("./"))?;
+    let advice = || "write it like orders-0, or name a topic with --topic".to_owned();
+    let (topic, number) = parse_topic_partition(text.trim_start_matches("./")).map_err(|_| advice())?;
     DirectoryName::parse(&format!("{topic}-{number}"))
         .filter(|name| name.state == DirectoryState::Live)
         .map(|name| name.topic_partition)
-        .ok_or_else(|| "write it like orders-0".to_owned())
+        .ok_or_else(advice)
 }
 
 /// Opens a log directory. A partition directory is a usage error.

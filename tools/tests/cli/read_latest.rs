@@ -295,6 +295,17 @@ fn missing_partitions_are_named_and_the_others_are_printed() {
 }
 
 #[test]
+fn the_metadata_log_gives_the_number_of_partitions() {
+    let node = corpus::nodes().join("node");
+    let options = "--topic orders --latest --summary --format json";
+    let whole = run(&node, options).expect(0).json();
+    assert_eq!(whole["partitionCount"], 24);
+    assert_eq!(whole["partitions"].as_array().unwrap().len(), 24);
+    let one_disk = run(&node.join("disk1"), options).expect(3).json();
+    assert_eq!(one_disk["missingPartitions"], json!([2, 3, 6, 7, 10, 11, 14, 15, 18, 19, 22, 23]));
+}
+
+#[test]
 fn a_corrupt_partition_is_refused_whole_and_the_others_are_printed() {
     let root = topic();
     let mut batches = [batch(0, None, "a=old"), batch(1, None, "a=new"), batch(2, None, "b=1")];
@@ -381,6 +392,7 @@ fn options_that_do_not_apply_are_refused() {
         ("orders-0 --latest --key-hex abc", 2, "two digits for each byte"),
         ("orders-0 --latest --key-hex é", 2, "two digits for each byte"),
         ("orders-0 --latest --key-base64 !", 2, "like YWxpY2U="),
+        ("orders --latest", 2, "name a topic with --topic"),
         ("--latest", 2, "specify a partition"),
         ("--latest --topic order", 3, "no partition of topic \"order\" in "),
         ("orders-2 --latest", 3, "no partition 2 of topic \"orders\" in "),
