@@ -157,6 +157,18 @@ impl Kafka {
         output(javac.args(sources.iter().map(|name| source(name)))).map(drop)
     }
 
+    /// Fetches Kafka Streams and compiles `tests/clients/WordCount.java` into `out`. Returns the jars, for a class path.
+    pub fn compile_word_count(&self, out: &Path) -> io::Result<PathBuf> {
+        let jars = self.jars.with_file_name(format!("streams-jars-{VERSION}"));
+        let mut fetch = Command::new(source("fetch-jars.sh"));
+        output(fetch.arg(&jars).arg(source("../clients/pom.xml")).env("KAFKA_VERSION", VERSION))?;
+        let class_path = jars.join("*");
+        let mut javac = Command::new("javac");
+        javac.args(["-Xlint:all", "-Werror", "-cp"]).arg(&class_path).arg("-d").arg(out);
+        output(javac.arg(source("../clients/WordCount.java")))?;
+        Ok(class_path)
+    }
+
     /// Returns a `java` command with the jars and `class_dirs` on its class path. The caller adds the main class.
     pub fn java(&self, class_dirs: &[&Path]) -> Command {
         // The class archive applies only if the jars come first.

@@ -4,6 +4,7 @@ mod archives;
 mod groups;
 mod rescue;
 mod restart;
+mod tables;
 
 use std::collections::BTreeSet;
 use std::fs;

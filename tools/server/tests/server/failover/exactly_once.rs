@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
 
-use redrive_kafka::{Kafka, Process, VERSION, output, wait_for};
+use redrive_kafka::{Kafka, Process, wait_for};
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::{is_deep, scaled};
 use redrive_wire::{Connection, Producer, Protocol};
@@ -86,14 +86,8 @@ fn check_counts(input: &Records, output: &Records) -> Result<(), String> {
 }
 
 fn word_count(kafka: &Kafka, guarantee: &str, kills: usize, instances: usize) -> (Records, Records) {
-    let (sources, classes) =
-        (Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests"), TempDir::new().unwrap());
-    let jars = kafka.jars().with_file_name(format!("streams-jars-{VERSION}"));
-    let mut fetch = Command::new(sources.join("broker/fetch-jars.sh"));
-    output(fetch.arg(&jars).arg(sources.join("clients/pom.xml")).env("KAFKA_VERSION", VERSION)).unwrap();
-    let (jars, mut javac) = (jars.join("*"), Command::new("javac"));
-    javac.args(["-Xlint:all", "-Werror", "-cp"]).arg(&jars).arg("-d").arg(classes.path());
-    output(javac.arg(sources.join("clients/WordCount.java"))).unwrap();
+    let classes = TempDir::new().unwrap();
+    let jars = kafka.compile_word_count(classes.path()).unwrap();
     run(kills, instances, |instance, servers, dir, _| {
         let mut java = kafka.java(&[classes.path(), &jars]);
         // RocksDB unpacks its library there at each start.
