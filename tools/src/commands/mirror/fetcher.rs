@@ -51,6 +51,8 @@ pub(super) struct Fetcher<'a> {
     pub(super) follow: bool,
     /// By topic, where it is known.
     pub(super) delete_retention_ms: BTreeMap<String, i64>,
+    /// The start of the run, as Unix time in ms.
+    pub(super) started_ms: i64,
     /// In bytes per second.
     pub(super) max_rate: Option<NonZero<u64>>,
     /// The time by which the rate limit allows all bytes received so far.
@@ -123,6 +125,9 @@ impl Fetcher<'_> {
         }
         let has_topic_id = response.responses.first().is_some_and(|topic| !topic.topic_id.is_nil());
         let delete_retention_ms = self.delete_retention_ms.get(replicas[0].topic()).copied();
+        // The coordinators' topics nearly always have the default. Users often shorten it for their own.
+        let is_guessed =
+            delete_retention_ms.is_none() && Coordinator::of_topic(replicas[0].topic()).is_none();
         let (mut bytes, mut has_advanced, mut is_at_end) = (0, false, true);
         for replica in &mut *replicas {
             let Some(data) =
@@ -140,6 +145,7 @@ impl Fetcher<'_> {
             let context = FetchContext {
                 sent_ms,
                 delete_retention_ms: delete_retention_ms.unwrap_or(DEFAULT_DELETE_RETENTION_MS),
+                guessed_since_ms: is_guessed.then_some(self.started_ms),
                 is_empty,
                 ends_in_gap,
                 has_topic_id,

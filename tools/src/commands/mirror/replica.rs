@@ -52,6 +52,8 @@ pub(super) struct Replica {
 pub(super) struct FetchContext {
     pub(super) sent_ms: i64,
     pub(super) delete_retention_ms: i64,
+    /// If the retention is only a guess, the start of this run. A copy from before it may have missed any tombstone.
+    pub(super) guessed_since_ms: Option<i64>,
     /// The partition has no records, and neither a quota nor a size limit explains that.
     pub(super) is_empty: bool,
     /// The leader has confirmed that it has no record from the end of the copy to the high watermark.
@@ -134,7 +136,7 @@ impl Replica {
         let is_compacted = ends_in_gap || has_gap(records, position);
         if self.log.size() == 0 {
             self.state.as_of_ms = if self.state.complete { self.state.as_of_ms } else { context.sent_ms };
-        } else if self.is_stale(context.delete_retention_ms) && is_compacted {
+        } else if self.is_stale(context) && is_compacted {
             self.invalidate(
                 "the cleaner may have removed tombstones that were not copied yet (delete.retention.ms)",
             );
@@ -226,9 +228,10 @@ impl Replica {
     }
 
     /// Whether a tombstone that the copy needs can have expired. Half the retention is a margin for long cleaner passes.
-    fn is_stale(&self, delete_retention_ms: i64) -> bool {
+    fn is_stale(&self, context: &FetchContext) -> bool {
         self.state.as_of_ms == 0
-            || !(0..=delete_retention_ms / 2).contains(&now_ms().saturating_sub(self.state.as_of_ms))
+            || context.guessed_since_ms.is_some_and(|started_ms| self.state.as_of_ms < started_ms)
+            || !(0..=context.delete_retention_ms / 2).contains(&now_ms().saturating_sub(self.state.as_of_ms))
     }
 
     fn append(&mut self, records: &[u8]) -> Result<(), Failure> {

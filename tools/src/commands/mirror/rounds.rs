@@ -19,7 +19,7 @@ use crate::input::coordinator::Coordinator;
 use crate::input::manifest::read_manifests;
 use crate::input::values::parse_size;
 use crate::output::console::{Console, Style};
-use crate::output::text::duration;
+use crate::output::text::{duration, now_ms};
 use crate::process::memory::cap_threads;
 use crate::progress::Bar;
 
@@ -87,6 +87,7 @@ impl<'a> Mirror<'a> {
             client,
             follow: flags.follow,
             delete_retention_ms: BTreeMap::new(),
+            started_ms: now_ms(),
             max_rate: flags.max_rate,
             next_fetch: Mutex::new(Instant::now()),
             is_redirected: false.into(),
@@ -150,6 +151,7 @@ impl<'a> Mirror<'a> {
     pub(super) fn run(&mut self, timeout: Duration, console: &mut Console) -> Result<(), Failure> {
         let (mut saved, mut is_following, mut was_stalled) = (Instant::now(), false, false);
         self.read_retention();
+        self.warn_about_retention(console);
         loop {
             self.prepare_round(console)?;
             self.round()?;
@@ -270,6 +272,18 @@ impl<'a> Mirror<'a> {
             }
         }
         Ok(())
+    }
+
+    fn warn_about_retention(&self, console: &mut Console) {
+        let mut named = self.topology.named.iter().map(|topic| &topic.name);
+        let Some(topic) = named.find(|topic| !self.fetcher.delete_retention_ms.contains_key(*topic)) else {
+            return;
+        };
+        let sentence = format!(
+            "cannot read delete.retention.ms of {topic}, so partitions that were compacted since the last run are copied \
+             again, and this run assumes one day; grant DESCRIBE_CONFIGS, or pass --delete-retention-ms"
+        );
+        console.say(Style::Warning, sentence);
     }
 
     fn read_retention(&mut self) {

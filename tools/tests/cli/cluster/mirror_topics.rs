@@ -55,6 +55,7 @@ fn topic(id: u128, records: &[&str]) -> Topic {
 /// A cluster whose topic `orders` has one partition with these batches.
 fn start(records: &[&str]) -> (Mock, Session) {
     let (mock, session) = Mock::start();
+    mock.state().delete_retention_ms = Some("86400000");
     mock.state().topics.insert("orders".to_owned(), topic(1, records));
     (mock, session)
 }
@@ -195,6 +196,23 @@ fn a_tombstone_or_marker_that_expired_between_runs_leaves_no_stale_key() {
     session.says(MIRROR, 0, "orders-0 again: the cleaner may have removed tombstones");
     assert_eq!(committed(&session), "kept=1 new=1");
     assert_eq!(latest(&session), "kept=1 new=1");
+}
+
+#[test]
+fn with_an_unknown_tombstone_retention_a_gap_between_runs_is_never_trusted() {
+    let (mock, session) = start(&["gone=1", "kept=1"]);
+    mock.state().delete_retention_ms = None;
+    session.says(MIRROR, 0, "cannot read delete.retention.ms of orders");
+    change(&mock, |partitions| partitions[0].write(None, "new=1"));
+    assert!(!session.run(MIRROR).expect(0).stderr.contains("orders-0 again"));
+    assert_eq!(latest(&session), "gone=1 kept=1 new=1");
+    change(&mock, |partitions| {
+        partitions[0].write(None, "gone");
+        partitions[0].write(None, "new=2");
+        partitions[0].compact(&[0, 3]);
+    });
+    session.says(MIRROR, 0, "orders-0 again: the cleaner may have removed tombstones");
+    assert_eq!(latest(&session), "kept=1 new=2");
 }
 
 #[test]
