@@ -61,7 +61,8 @@ pub enum Command {
     /// shows the log's offsets. With read-committed, a missing or incorrect transaction index gives exit status
     /// 1, but the records are still correct.
     ///
-    /// With --latest, a key that is not found gives exit status 1, and a topic with missing partitions gives 3.
+    /// With --latest, a topic with missing partitions gives exit status 3. A lookup gives 1 only if the key has no value,
+    /// and 3 for a damaged log.
     #[command(after_help = EXIT_STATUS)]
     Read(read::ReadArgs),
     /// Show a partition's producers and open transactions

@@ -321,8 +321,10 @@ fn a_corrupt_partition_is_refused_whole_and_the_others_are_printed() {
     for (segment, extension) in segments.iter().flat_map(|one| [(one, "index"), (one, "timeindex")]) {
         fs::write(dir.join(segment.file_name()).with_extension(extension), "").unwrap();
     }
-    for options in ["--latest", "--latest --key a", "--latest --summary", COMMITTED] {
-        let refused = run(root.path(), &format!("orders-2 {options}")).expect(1);
+    for (options, code) in
+        [("--latest", 1), ("--latest --key a", 3), ("--latest --summary", 1), (COMMITTED, 1)]
+    {
+        let refused = run(root.path(), &format!("orders-2 {options}")).expect(code);
         assert!(
             refused.stdout.is_empty() && refused.stderr.contains("CRC does not match"),
             "{}",

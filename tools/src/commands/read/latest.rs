@@ -330,6 +330,11 @@ impl Run<'_> {
             ScanIo::Auto | ScanIo::Mmap => IoChoice::Mmap,
         };
         settings.memory_budget = memory::map_budget(self.request.memory, settings.threads);
+        if !matches!(self.flags.view(), View::Key(_)) {
+            // Reading in offset order sorts the addresses of the live records, outside the index's budget.
+            let for_index = memory::map_budget(None, settings.threads).map(|left| left / 2);
+            settings.memory_budget = settings.memory_budget.into_iter().chain(for_index).min();
+        }
         let cache_bytes = memory::share(NonZero::<usize>::MIN) / CACHE_DIVISOR;
         settings.cache_bytes = settings.cache_bytes.min(usize::try_from(cache_bytes).unwrap_or(usize::MAX));
         settings
@@ -412,10 +417,17 @@ impl Run<'_> {
                 let sentence = format!("skipped {} without a key", counted(self.keyless_records, "record"));
                 console.say(Style::Dim, sentence);
             }
-            View::Key(key) if !self.has_key => {
-                let place = if self.status == Status::Fine { "" } else { " in the part that could be read" };
-                console.say(Style::Bad, format!("the key {} has no value{place}", quoted(key, 200)));
-                self.raise(Status::FoundWrong);
+            View::Key(key) => {
+                let is_certain = self.status == Status::Fine;
+                if !self.has_key {
+                    let place = if is_certain { "" } else { " in the part that could be read" };
+                    console.say(Style::Bad, format!("the key {} has no value{place}", quoted(key, 200)));
+                    self.raise(Status::FoundWrong);
+                }
+                // A script must not take a damaged log for an absent key.
+                if !is_certain {
+                    self.raise(Status::Unreadable);
+                }
             }
             _ => {}
         }
