@@ -26,8 +26,7 @@ pub(crate) struct Settings {
     /// One in so many records has one of a few keys.
     pub(crate) repeated_key_rate: u64,
     pub(crate) has_strict_offsets: bool,
-    /// Whether tables are compared after every step. Otherwise they fall behind, or a topic has none.
-    pub(crate) checks_tables_often: bool,
+    pub(crate) tables: Tables,
     pub(crate) properties: Vec<(&'static str, &'static str)>,
 }
 
@@ -49,6 +48,15 @@ pub(crate) enum Mode {
     KeepsOpenTransactions,
     /// The simulation elects leaders and raises high watermarks.
     Replicated,
+}
+
+/// When tables are compared with their logs. That reads the logs several times, so most histories have no tables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tables {
+    Unused,
+    /// After an open, and after every transaction was ended. In between, they fall behind.
+    AtRest,
+    EveryStep,
 }
 
 /// The durability mode.
@@ -172,8 +180,8 @@ const OPERATIONS: [(Operation, u64, u64); 43] = [
     (Operation::WriteInternal, 2, 8),
     (Operation::Read, 3, 4),
     (Operation::Wait, 4, 4),
-    (Operation::KeepTable, 8, 16),
-    (Operation::ReadTable, 6, 8),
+    (Operation::KeepTable, 16, 16),
+    (Operation::ReadTable, 12, 8),
     (Operation::Inspect, 2, 4),
     (Operation::Idle, 4, 64),
     (Operation::StepClock, 6, 64),
@@ -419,7 +427,13 @@ impl Settings {
             id_expiration_ms,
             repeated_key_rate,
             has_strict_offsets: random.once_in(2),
-            checks_tables_often: random.once_in(3),
+            tables: *random.pick(&[
+                Tables::Unused,
+                Tables::Unused,
+                Tables::Unused,
+                Tables::AtRest,
+                Tables::EveryStep,
+            ]),
             properties,
         }
     }
@@ -433,7 +447,6 @@ impl Focus {
             (Self::Truncations, Operation::StepClock | Operation::Compact | Operation::Refetch) => 4,
             (Self::Truncations, Operation::Append | Operation::NewProducer | Operation::Settle) => 2,
             (_, Operation::Commit | Operation::DeleteRecords | Operation::Crash) => 1,
-            (Self::Truncations, Operation::KeepTable | Operation::ReadTable) => 1,
             _ => 0,
         }
     }
@@ -486,6 +499,7 @@ impl Generator {
         let mut operations = Vec::new();
         for (operation, weight, _) in OPERATIONS {
             let factor = match operation {
+                Operation::KeepTable | Operation::ReadTable => (settings.tables != Tables::Unused).into(),
                 _ if settings.focus != Focus::Everything => settings.focus.factor(operation),
                 Operation::ChangeRole | Operation::Refetch if settings.mode != Mode::Replicated => 0,
                 Operation::Backup | Operation::ReplaceTopic if settings.mode == Mode::Replicated => 0,
@@ -533,7 +547,7 @@ impl Generator {
                 Operation::Compact | Operation::Refetch | Operation::DeleteRecords | Operation::DeleteTopic
             )
         });
-        if replaces_segments && self.random.once_in(6) {
+        if replaces_segments && self.operations.contains(&Operation::ReadTable) && self.random.once_in(3) {
             operations.push(*self.random.pick(&[Operation::KeepTable, Operation::ReadTable]));
         }
         if let Some(alone) = operations.iter().find(|operation| operation.runs_alone()) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use redrive_tests::logs::Rng;
 
-use crate::history::{Fault, FaultKind, Focus, History, Mode, Operation, Step};
+use crate::history::{Fault, FaultKind, Focus, History, Mode, Operation, Step, Tables};
 use crate::model::Model;
 use crate::observe::{Observer, check_followed_ids, check_replayed_ids, verify};
 use crate::offline;
@@ -304,7 +304,7 @@ impl Runner<'_> {
         let process = self.process();
         let seen = self.observer().observe()?;
         self.world.model().check(&seen, moment)?;
-        if self.world.settings.checks_tables_often || moment.is_settled || moment.is_recovered {
+        if self.world.settings.tables == Tables::EveryStep || moment.is_settled || moment.is_recovered {
             check_tables(self.world, &process.store, process.has_faulted)?;
         }
         let is_stopped = process.is_stopped();

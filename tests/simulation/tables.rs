@@ -5,10 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use redrive::store::{PartitionSnapshot, Record};
 use redrive::{Store, StoreError, Table, TableOptions, Topic};
 
+use crate::history::Tables;
 use crate::model::TOPICS;
 use crate::planted::Bug;
 use crate::rules::{Checked, Invariant};
 use crate::world::World;
+
+/// The keys that a comparison looks up, besides those in several partitions. Iteration covers all.
+const LOOKUPS_MAX: usize = 6;
 
 /// A record in a form that can be compared.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,7 +48,7 @@ struct Shown {
     len: usize,
     is_empty: bool,
     records: Vec<Entry>,
-    /// What `get` and `record` return for each key in the logs, and for one that is not.
+    /// What `get` and `record` return for some keys in the logs, and for one that is not.
     lookups: BTreeMap<String, (Option<String>, Option<Entry>)>,
     /// Each partition's snapshot, with its offset.
     partitions: Vec<(i64, Vec<Entry>)>,
@@ -58,6 +62,9 @@ pub(crate) fn options() -> TableOptions {
 /// Compares each topic's table with its logs, while no client writes. A table that the process holds has followed the
 /// logs, and any other is loaded now.
 pub(crate) fn check_tables(world: &World, store: &Store, may_fail: bool) -> Checked {
+    if world.settings.tables == Tables::Unused {
+        return Ok(());
+    }
     for topic in TOPICS.into_iter().filter_map(|name| store.get_topic(name)) {
         match compare(world, &topic) {
             Ok(checked) => checked?,
@@ -74,7 +81,7 @@ fn compare(world: &World, topic: &Topic) -> Result<Checked, StoreError> {
     let table = topic.table_with(options())?;
     let shown = show(world, topic, &table, expected.lookups.keys())?;
     // The cleaner, retention or a marker may have changed the logs.
-    if read_logs(topic)? != logs {
+    if shown != expected && read_logs(topic)? != logs {
         return Ok(Ok(()));
     }
     let partition_records: usize = expected.partitions.iter().map(|(_, records)| records.len()).sum();
@@ -116,7 +123,9 @@ fn expect(topic: &Topic, logs: &[Log]) -> Shown {
         let (partition, record) = records.iter().max_by_key(rank).expect("a record for each key");
         deciding.insert((*partition, record.offset));
         let live = record.value.is_some().then(|| (*record).clone());
-        shown.lookups.insert((*key).to_owned(), (record.value.clone(), live));
+        if records.len() > 1 || shown.lookups.len() < LOOKUPS_MAX {
+            shown.lookups.insert((*key).to_owned(), (record.value.clone(), live));
+        }
     }
     shown.lookups.insert("absent".to_owned(), (None, None));
     for (partition, log) in (0..).zip(logs) {
