@@ -203,6 +203,24 @@ fn keys_disappear_with_the_records_that_retention_and_delete_records_remove() ->
     Ok(())
 }
 
+#[test]
+fn a_table_of_an_emptied_partition_has_every_record_of_the_next_segment() -> Outcome {
+    // Retention would remove the old segment, and so force a reload.
+    let options = in_memory().clock(clock()).set("log.retention.check.interval.ms", DAY_MS);
+    for count in [1, 2, 3] {
+        let (_store, stock) =
+            with_stock(options.clone().storage(Arc::new(CrashStorage::new(0))), one_partition())?;
+        stock.append(0, "a", "1")?;
+        stock.append(0, "b", "2")?;
+        stock.delete_records(0, 2)?;
+        let table = stock.table()?;
+        stock.partition(0)?.log().roll(START_MS)?;
+        (0..count).try_for_each(|key| stock.append(0, key.to_string(), "v").map(drop))?;
+        assert_eq!(contents(&table)?, ["0=v", "1=v", "2=v"][..count].join(" "));
+    }
+    Ok(())
+}
+
 /// The files below a directory that this process has open or mapped although they are deleted.
 fn pinned_files(directory: &std::path::Path) -> usize {
     let links = std::fs::read_dir("/proc/self/fd").expect("a list of descriptors");

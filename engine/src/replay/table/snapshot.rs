@@ -131,7 +131,10 @@ impl TableSnapshot {
         let offsets = view.offsets();
         let known = self.0.view.pinned_segments();
         let current = view.pinned_segments().iter().take(known.len());
+        // If every record was deleted, a roll puts the log start into the new segment, and addresses count from there.
+        let first_new = view.pinned_segments().get(known.len());
         known.iter().map(Arc::as_ptr).eq(current.map(Arc::as_ptr))
+            && first_new.is_none_or(|segment| segment.base_offset() > offsets.log_start_offset)
             && offsets.log_start_offset == self.log_start_offset()
             && visible_end(&offsets, self.0.lineage.settings.isolation) >= self.offset()
     }
