@@ -535,6 +535,11 @@ fn a_deletion_after_the_journal_has_failed_does_not_hide_a_lost_compacted_segmen
     assert!(matches!(status, JournalStatus::Complete), "{status:?}");
     assert!(quiet(&whole).open(DIR)?.get_topic("orders").is_none());
 
+    let mut damaged = image.clone();
+    damaged.insert("redrive-topic-change".into(), b"damaged".to_vec());
+    let status = LogDir::open(Arc::new(restore(&damaged)), Path::new(DIR))?.journal_status()?;
+    assert!(matches!(status, JournalStatus::Inconsistent(_)), "{status:?}");
+
     image.retain(|path, _| !path.to_string_lossy().starts_with("table-0/00000000000000000000."));
     let refused = quiet(&restore(&image)).open(DIR);
     assert!(matches!(&refused, Err(error) if error.to_string().contains("table-0")), "{refused:?}");

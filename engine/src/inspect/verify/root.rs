@@ -203,6 +203,14 @@ fn check_journal(dir: &LogDir, findings: &mut Findings) {
         Ok(JournalStatus::Inconsistent(Error::Inconsistent { path, reason })) => {
             findings.push(Location::file(&path), FindingKind::Journal(reason));
         }
+        // The journal, or another of the store's own files.
+        Err(Error::Io { path, source, .. })
+            if path
+                .strip_prefix(dir.root())
+                .is_ok_and(|name| name.to_string_lossy().starts_with("redrive-")) =>
+        {
+            findings.push_io(Location::file(&path), &source);
+        }
         // An unreadable partition has its own finding, and the parent of a copied one may not be listable.
         _ => {}
     }

@@ -127,7 +127,12 @@ impl Findings {
     fn crashed(&mut self, dir: &LogDir, logs: &Logs<'_>, scan: Scan) -> Result<(), Error> {
         // A store records a deletion in the journal before it touches the partition. If the journal has failed, the
         // deletion stays in the file of topic changes instead.
-        let changes = change_file::read(&**dir.storage(), dir.root())?.unwrap_or_default();
+        let changes = match change_file::read(&**dir.storage(), dir.root()) {
+            Ok(changes) => changes.unwrap_or_default(),
+            Err(error @ Error::Io { .. }) => return Err(error),
+            // A damaged file explains nothing.
+            Err(_) => Vec::new(),
+        };
         for partition in &logs.missing {
             let deletes =
                 |change: &Change| change.action == Action::Delete && change.topic == partition.topic;
