@@ -21,6 +21,8 @@
 //!     }
 //! }
 //! let (files, _cross_check) = inspector.verify(None, &mut |_progress| {})?;
+//! // Notes count too: some name a wrong file, or an end that may be a loss.
+//! files.all_findings().for_each(|finding| println!("{finding}"));
 //! assert_eq!(files.errors(), 0);
 //! # Ok::<(), redrive::Error>(())
 //! ```

@@ -19,7 +19,7 @@ pub(super) fn is_duplicate(storage: &dyn Storage, original: &SegmentInfo, copy: 
     (1..=copy.len).contains(&original.len)
         && begins_below_base(storage, copy) == Some(true)
         && has_prefix(storage, copy, original) == Some(true)
-        && first_batch_end(storage, copy).is_some_and(|last| last >= copy.base_offset)
+        && last_offset_of_first_batch(storage, copy).is_some_and(|last| last >= copy.base_offset)
 }
 
 /// The only read of a healthy segment.
@@ -45,8 +45,7 @@ fn has_prefix(storage: &dyn Storage, segment: &SegmentInfo, prefix: &SegmentInfo
     Some(true)
 }
 
-/// The last offset of a segment's first batch.
-fn first_batch_end(storage: &dyn Storage, segment: &SegmentInfo) -> Option<Offset> {
+fn last_offset_of_first_batch(storage: &dyn Storage, segment: &SegmentInfo) -> Option<Offset> {
     let mut reader =
         SegmentReader::open(storage, &segment.path, segment.base_offset, segment.len, ACCESS).ok()?;
     let Next::Frame(at) = reader.next().ok()? else { return None };

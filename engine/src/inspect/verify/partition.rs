@@ -124,10 +124,14 @@ fn verify_once(
                 findings.excuse_later_snapshots();
             }
             // The scan has reported any file that cannot be read.
+            let is_end_explained = is_end_confirmed || is_end_uncertain;
+            // Only the first loss is returned, so one at an end that is explained would hide the others.
+            let find_missing =
+                if is_end_explained { LogDir::missing_before_end } else { LogDir::missing_records };
             if is_final
                 && !is_metadata
-                && let Ok(Some(missing)) = dir.missing_records(partition)
-                && !((is_end_confirmed || is_end_uncertain) && missing.offsets.start >= end)
+                && let Ok(Some(missing)) = find_missing(dir, partition)
+                && !(is_end_explained && missing.offsets.start >= end)
             {
                 findings.push_missing(missing, end);
             }

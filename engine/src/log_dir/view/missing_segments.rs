@@ -81,6 +81,16 @@ impl LogDir {
         }
     }
 
+    /// As [`missing_records`](Self::missing_records) for a closed log whose end has another explanation than a loss.
+    pub(crate) fn missing_before_end(
+        &self,
+        partition: &PartitionDir,
+    ) -> Result<Option<MissingRecords>, Error> {
+        let evidence = Evidence::read(self, partition, &self.list(&partition.path)?);
+        let (log, _) = self.listing(partition)?;
+        evidence.check(&log, None, true)
+    }
+
     fn find_missing(&self, partition: &PartitionDir) -> Result<Option<MissingRecords>, Error> {
         // Read first, so that concurrent appends cannot put the evidence ahead of the log.
         let evidence = Evidence::read(self, partition, &self.list(&partition.path)?);

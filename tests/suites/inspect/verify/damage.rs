@@ -687,6 +687,17 @@ fn a_log_closed_after_its_last_batch_is_an_error_unless_a_truncation_explains_ev
         ("a later segment has left its index", with("orders-0/00000000000000000004.index", b"")),
         ("an index points past the end", with(TIME_INDEX, &time_index(&[(TIME, 1), (TIME + 1, 8)]))),
         ("the high watermark is later still", with("replication-offset-checkpoint", b"0\n1\norders 0 10\n")),
+        (
+            "the first segment is lost too",
+            Root::default()
+                .clean()
+                .file("orders-0/00000000000000000004.log", log(&[data(4, 7, 2)]))
+                .file("orders-0/00000000000000000009.snapshot", snapshot(&PRODUCERS))
+                .file(EPOCHS, "0\n1\n0 0\n")
+                .file("log-start-offset-checkpoint", "0\n0\n")
+                .file("recovery-point-offset-checkpoint", "0\n1\norders 0 9\n")
+                .file(CLEANER, "0\n1\norders 0 0\n"),
+        ),
         ("the shutdown was not clean", truncated.clone().crashed()),
     ] {
         assert!(root.verify().errors() > 0, "{why}");
