@@ -53,6 +53,25 @@ fn canonical(attribute: &AttributeTypeAndValue) -> String {
     let Some(text) = str::from_utf8(value.value()).ok().filter(|_| is_text) else {
         return format!("{oid}#{}{:?}", value.tag(), value.value());
     };
+    // Java's `trim` also removes control characters.
+    let text = text.trim_matches(|character| character <= ' ');
     let words: Vec<_> = text.split(' ').filter(|word| !word.is_empty()).collect();
     format!("{oid}={}", words.join(" ").to_uppercase().to_lowercase())
+}
+
+#[cfg(test)]
+mod tests {
+    use der::Any;
+
+    use super::*;
+
+    #[test]
+    fn control_characters_around_a_name_do_not_make_it_another() {
+        let of = |text: &str| {
+            let value = Any::new(Tag::Utf8String, text.as_bytes()).expect("a short text");
+            canonical(&AttributeTypeAndValue { oid: TEXT_ATTRIBUTES[0], value })
+        };
+        assert_eq!(of("\n Evil  Corp\t"), of("evil corp"));
+        assert_ne!(of("evil\tcorp"), of("evil corp"));
+    }
 }
