@@ -27,8 +27,7 @@ const DELETE_RETENTION_MS: u64 = 3_600_000;
 pub(super) const SEGMENT_BYTES: u64 = 100 << 20;
 
 /// Depending on the release, the cleaner's death is in either file. Its cause is on the next line.
-const CLEANER_ERRORS: &str =
-    "grep -E -A1 'log-cleaner-thread.*(Error|uncleanable)' server.log* log-cleaner.log*";
+const CLEANER_ERRORS: &str = "grep -E -A1 'log-cleaner-thread.*(Error|uncleanable)|cleaner.enable = false' server.log* log-cleaner.log*";
 const CLEANER_RUNS: &str = "The log cleaner is running on every broker.";
 const REPLICAS_KEEP_UP: &str = "No replica or mirror is more than an hour behind, or it can miss tombstones and transaction markers, and keep a wrong state.";
 const COMMITS_IN_TIME: &str = "The commit interval stays well below the producers' transaction.timeout.ms.";
@@ -168,13 +167,16 @@ impl Advisor<'_> {
                 Self::configure_brokers("log.cleaner.enable=true log.cleaner.threads=1")
             };
             return action(
-                [self.compact_closed(), enable],
+                [enable, self.compact_closed()],
                 &["The cleaner will also compact every other compacted topic."],
                 "With the first compaction pass after each restart.",
             );
         }
         let steps = [
-            step("Look for the cleaner's error in the broker's application logs.", CLEANER_ERRORS),
+            step(
+                "Look in the broker's application logs for the cleaner's error, or for the setting that turns it off.",
+                CLEANER_ERRORS,
+            ),
             step("Check for corruption, and apply the remedy.", verify.option("--topic", self.topic)),
             self.compact_closed(),
             Step {

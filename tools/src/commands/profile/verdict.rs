@@ -35,7 +35,7 @@ pub(super) struct Section {
     /// Whether the window is open-ended only because of redrive's own memory limit.
     #[serde(skip)]
     pub(super) is_inconclusive: bool,
-    /// Whether a partition is damaged or cannot be loaded, or its last load in the broker log failed.
+    /// Whether a partition is damaged or cannot be loaded, or the broker log ends with a group coordinator's failed load.
     #[serde(skip)]
     pub(super) has_fault: bool,
     pub(super) verdict: Verdict,
@@ -94,8 +94,10 @@ impl Section {
             Coordinator::Transaction => (failed(&log.windows), None),
             Coordinator::Group => (None, Lockout::longest(&log.windows)),
         };
-        let has_fault = report.as_ref().is_some_and(Report::has_fault)
-            || lockout.as_ref().is_some_and(|lockout| lockout.seconds.is_none());
+        // A load also fails when the heap runs out, and then the cure is a smaller log.
+        let lacks_heap = report.as_ref().is_some_and(|report| report.analysis.kafka.is_heap_exceeded());
+        let is_locked_out = lockout.as_ref().is_some_and(|lockout| lockout.seconds.is_none());
+        let has_fault = report.as_ref().is_some_and(Report::has_fault) || is_locked_out && !lacks_heap;
         // A failed load makes the window last until a later load.
         let is_too_long =
             |lockout: &Lockout| lockout.seconds.is_none_or(|seconds| is_over(seconds, max_window));
