@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 
 use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, Severity, VerifyReport};
 use redrive::inspect::{Assignments, Diagnosis, Origin};
-use redrive::internals::ColdCollect;
+use redrive::internals::{ColdCollect, ColdSort};
 use redrive::log_dir::files::layout::META_PROPERTIES;
 use redrive::log_dir::{LogDir, PartitionDir};
+use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 
 use super::inputs::{Inputs, METADATA_TOPIC};
 use super::startup::{is_log_damaged, is_metadata};
@@ -37,6 +38,7 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Inputs) -
     let count = files.partitions[first..].partition_point(|report| Some(&report.topic_partition) == name);
     let remedy = Remedy {
         finding,
+        files,
         inputs,
         dir,
         origin: Origin::of(dir),
@@ -50,7 +52,9 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Inputs) -
             )]
         }
         // A clean startup fails on these bytes after it has deleted the marker (LogManager.loadLogs).
-        (Kind::TornTail { .. }, Origin::Broker) if !dir.is_held() && !is_metadata(finding) => {
+        (Kind::TornTail { .. }, Origin::Broker)
+            if !dir.is_held() && !is_metadata(finding) && !has_damaged_log(files, dir) =>
+        {
             vec![Step::run(
                 "if the broker exited with a CorruptRecordException for this file, start it again: that exit counts as a \
              crash, so it now truncates these bytes; or truncate them first",
@@ -60,7 +64,8 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Inputs) -
         (Kind::TornTail { .. }, _) => Vec::new(),
         (Kind::UncertainEnd { .. }, Origin::Broker) => vec![Step::run(
             "if another broker leads the partition, and this one is in neither Isr nor Elr, start this one: it fetches \
-             what it lacks; otherwise restore the partition from a backup",
+             what it lacks; otherwise start or compare the other replicas first, and move this one away before you \
+             restore a backup",
             describe(name.map_or("", |name| &name.topic)),
         )],
         (Kind::UncertainEnd { .. }, _) => Vec::new(),
@@ -118,6 +123,7 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Inputs) -
 
 struct Remedy<'a> {
     finding: &'a Finding,
+    files: &'a VerifyReport,
     inputs: &'a Inputs,
     dir: &'a LogDir,
     origin: Origin,
@@ -146,8 +152,9 @@ impl Remedy<'_> {
             Kind::Identity(_) | Kind::NodeConflict(_) if topic == METADATA_TOPIC && path.parent() == Some(&report.path) => {
                 vec![self.offline("move it away; a new one is written at startup", self.move_out(&word(path)))]
             }
-            // The copy has every batch of the original, and any that were appended since.
-            Kind::DuplicateSegment { original } => vec![self.offline(
+            // The copy has every batch of the original, and any that were appended since. The next startup recovers
+            // it, which would truncate it at a corrupt batch.
+            Kind::DuplicateSegment { original } if report.findings.iter().all(|one| one.path == *original || !is_log_damaged(one)) => vec![self.offline(
                 "keep one file under the original's name; the next startup rebuilds its indexes",
                 format!(
                     "rm -f {} {stem}.*index {stem}.snapshot && mv {} {}",
@@ -208,8 +215,11 @@ impl Remedy<'_> {
         match &self.finding.kind {
             Kind::DuplicatePartition { other } => vec![
                 Step::run(
-                    "if they belong to different brokers, include each meta.properties and change nothing; otherwise \
-                     set STALE to the one that ends earlier",
+                    format!(
+                        "if they belong to different brokers, include each meta.properties and change nothing; \
+                         otherwise set STALE to the one that ends earlier{}",
+                        self.earlier_copy(path, other).unwrap_or_default()
+                    ),
                     format!("ls -l {} {}", word(path), word(other)),
                 ),
                 self.offline("move it away before the next startup", self.move_out("\"${STALE:?}\"")),
@@ -257,12 +267,44 @@ impl Remedy<'_> {
         }
     }
 
+    /// Names the copy of a partition that ends earlier, as the rest of a sentence. A damaged copy may only seem to.
+    fn earlier_copy(&self, one: &Path, other: &Path) -> Option<String> {
+        let intact = |path: &Path| {
+            let report = self.files.partitions.iter().find(|report| report.path == path);
+            report.filter(|report| !report.findings.iter().any(is_log_damaged))
+        };
+        let mut copies = [intact(one)?, intact(other)?];
+        copies.cold_sort_by_key(|copy| copy.log_end_offset);
+        let [earlier, later] = copies;
+        (earlier.log_end_offset < later.log_end_offset).then(|| {
+            format!(
+                ", which is {}: it ends at offset {}, and the other at {}",
+                word(&earlier.path),
+                earlier.log_end_offset,
+                later.log_end_offset
+            )
+        })
+    }
+
     fn for_damaged_log(&self, report: &PartitionReport) -> Vec<Step> {
         let partition = word(&report.path);
         let is_damaged = |replica: &PartitionReport| replica.findings.iter().any(is_log_damaged);
         let has_no_source = self.origin != Origin::Broker
             || self.inputs.is_only_replica(&partition_dir(report))
             || self.replicas.len() > 1 && self.replicas.iter().all(is_damaged);
+        if has_no_source
+            && self.origin == Origin::Broker
+            && report.topic_partition.topic == CONSUMER_OFFSETS_TOPIC
+        {
+            // The offsets that are still readable are newer than those of any backup.
+            return vec![
+                Step::run(
+                    "no intact replica is known; save the offsets that are still readable",
+                    format!("{} > offsets.csv", export(&report.path).arg("--lenient")),
+                ),
+                Step::new("then follow \"Repair the partition\" in the runbook, which commits them again"),
+            ];
+        }
         if has_no_source {
             return vec![
                 self.offline(
@@ -320,6 +362,11 @@ fn is_after_last_batch(finding: &Finding) -> bool {
     let (Kind::Frame(_), Some(offset)) = (&finding.kind, finding.offset) else { return false };
     let next = finding.path.with_file_name(format!("{:020}.log", offset.0));
     next != finding.path && next.exists()
+}
+
+/// Whether recovering the whole directory could truncate a log at a corrupt batch, and so lose the records after it.
+fn has_damaged_log(files: &VerifyReport, dir: &LogDir) -> bool {
+    files.all_findings().any(|finding| finding.path.starts_with(dir.root()) && is_log_damaged(finding))
 }
 
 /// The offset index of the segment that a file belongs to.

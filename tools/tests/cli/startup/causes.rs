@@ -100,11 +100,11 @@ fn a_segment_copied_to_an_offset_inside_its_first_batch_is_a_note_without_an_all
     assert_eq!(json!([report["startup"], report["errors"]]), json!(["needs-repair", 0]), "{report}");
 
     // A copy that differs is not served once.
-    node.write(&copy, &bytes[..bytes.len() - 72]);
+    node.write(&copy, &bytes[..bytes.len() - 87]);
     assert!(findings_of(&node, "duplicate-segment").is_empty() && node.verify()["errors"] != 0);
 
-    // A broker appends to the copy, and the remedy keeps those batches. The last one here has 72 bytes.
-    node.write(&original, &bytes[..bytes.len() - 72]);
+    // A broker appends to the copy, and the remedy keeps those batches. The last one here has 87 bytes.
+    node.write(&original, &bytes[..bytes.len() - 87]);
     node.write(&copy, &bytes);
     apply_remedy(&node, "duplicate-segment");
     assert_eq!(node.read(&original), bytes);
@@ -135,4 +135,54 @@ fn an_end_in_a_compaction_gap_is_uncertain_unless_the_replica_is_the_only_one() 
     let report = node.run("verify --format json").expect(3).json();
     assert_eq!(json!([report["startup"], report["errors"]]), json!(["unknown", 0]));
     assert_eq!(findings_of(&node, "uncertain-end").len(), 1);
+}
+
+#[test]
+fn no_remedy_of_a_note_recovers_a_log_that_has_a_corrupt_batch() {
+    let node = Node::real();
+    CLEAN_SHUTDOWN.iter().for_each(|marker| fs::remove_file(node.path(marker)).unwrap());
+    append_zeros(&node, "disk1/__consumer_offsets-0/00000000000000000000.log");
+    let corrupt = "disk1/orders-0/00000000000000000000.log";
+    let mut bytes = node.read(corrupt);
+    bytes[70] ^= 1;
+    node.write(corrupt, bytes);
+    assert_eq!(findings_of(&node, "torn-tail").len(), 1);
+    let text = node.run("verify").expect(1).text().to_owned();
+    assert!(!text.contains("--in-place"), "{text}");
+
+    // The last batch has 87 bytes, and is only in the copy.
+    let node = Node::real();
+    let original = format!("{METADATA_LOG}/00000000000000000085.log");
+    let mut bytes = node.read(&original);
+    node.write(&original, &bytes[..bytes.len() - 87]);
+    *bytes.last_mut().unwrap() ^= 1;
+    bytes.extend(node.read(&original));
+    node.write(&format!("{METADATA_LOG}/00000000000000000086.log"), bytes);
+    assert_eq!(findings_of(&node, "duplicate-segment").len(), 1);
+    let text = node.run("verify").text().to_owned();
+    assert!(!text.contains("keep one file"), "{text}");
+}
+
+#[test]
+fn the_remedy_for_a_duplicate_partition_names_the_copy_that_ends_earlier() {
+    let node = Node::real();
+    let segment = "orders-0/00000000000000000000.log";
+    fs::create_dir(node.path("disk2/orders-0")).unwrap();
+    node.write(&format!("disk2/{segment}"), node.read(&format!("disk1/{segment}")));
+    let remedy = findings_of(&node, "duplicate-partition")[0]["remedy"].to_string();
+    assert!(remedy.contains("disk2/orders-0: it ends at offset 10, and the other at 22"), "{remedy}");
+}
+
+#[test]
+fn the_remedy_for_the_only_replica_of_corrupt_offsets_exports_them_for_the_repair() {
+    let node = Node::real();
+    let log = "disk1/__consumer_offsets-0/00000000000000000000.log";
+    let mut bytes = node.read(log);
+    bytes[70] ^= 1;
+    node.write(log, bytes);
+    let remedy = findings_of(&node, "crc")[0]["remedy"].to_string();
+    assert!(
+        remedy.contains("--lenient > offsets.csv") && remedy.contains("Repair the partition"),
+        "{remedy}"
+    );
 }
