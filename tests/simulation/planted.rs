@@ -1,6 +1,8 @@
 //! One planted bug for each invariant. They are in the disk and around the store's API, so the engine needs no hooks.
 
-use crate::history::History;
+use std::cmp::Reverse;
+
+use crate::history::{History, Operation};
 use crate::rules::Invariant;
 use crate::runner::run;
 use crate::search::SHORT_RUN;
@@ -40,12 +42,27 @@ const PLANTED: [(Bug, Invariant); 14] = [
     (Bug::CallbackPanics, Invariant::NoPanic),
 ];
 
-/// Returns the first history of the short run in which the bug violates the invariant.
+/// The rare operation without which a bug cannot show, if there is one.
+fn needed_operation(bug: Bug) -> Option<Operation> {
+    match bug {
+        Bug::NewProducerTakesAnotherId => Some(Operation::FencedCommit),
+        Bug::BackupLacksTopic => Some(Operation::Backup),
+        _ => None,
+    }
+}
+
+/// Returns a history of the short run in which the bug violates the invariant. The likeliest are tried first.
 pub(crate) fn find(bug: Bug, invariant: Invariant) -> Option<History> {
     let violates = |history: &History| {
         run(history, Some(bug)).result.is_err_and(|violation| violation.invariant == invariant)
     };
-    (0..SHORT_RUN).map(History::generate).find(violates)
+    let chances = |history: &History| {
+        let operations = history.steps.iter().flat_map(|step| &step.operations);
+        operations.filter(|(operation, _)| Some(*operation) == needed_operation(bug)).count()
+    };
+    let mut histories = Vec::from_iter((0..SHORT_RUN).map(History::generate));
+    histories.sort_by_key(|history| Reverse(chances(history)));
+    histories.into_iter().find(violates)
 }
 
 #[test]
