@@ -105,6 +105,11 @@ impl<'a> LegacyMessage<'a> {
         Ok((Self { bytes: message }, rest))
     }
 
+    /// The message as stored.
+    pub(crate) fn bytes(&self) -> &'a [u8] {
+        self.bytes
+    }
+
     fn u32_at(&self, at: usize) -> u32 {
         self.bytes[at..at + 4].iter().fold(0, |value, &byte| value << 8 | u32::from(byte))
     }

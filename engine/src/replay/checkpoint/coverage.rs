@@ -69,12 +69,16 @@ impl CoveredSegment {
         let mut paced = end;
         reader.skip_to(end);
         while let Next::Frame(found) = reader.next()?
-            && let Frame::Batch(batch) = found.frame
-            && batch.verify().is_ok()
+            && found.frame.verify().is_ok()
         {
-            crc.update(batch.bytes());
+            let bytes = match found.frame {
+                Frame::Batch(batch) => batch.bytes(),
+                Frame::Legacy(message) => message.bytes(),
+            };
+            crc.update(bytes);
             covered.last_batch = found.position;
-            covered.leader_epoch = batch.partition_leader_epoch();
+            // A message of an old format has its CRC there, which serves as well.
+            covered.leader_epoch = (&bytes[EPOCH_AT as usize..]).get_i32();
             end = found.position + found.size;
             if end - paced >= READ_BYTES && pace(end - std::mem::replace(&mut paced, end)).is_break() {
                 return Err(Error::Cancelled);

@@ -45,6 +45,20 @@ impl ReadBatch {
         Offset(self.frame().base_offset().0.wrapping_add(span.offset_delta.into()))
     }
 
+    /// The address after it.
+    pub(super) fn end_address(&self) -> u64 {
+        self.addresses.end
+    }
+
+    /// Reads the batch that has the byte at an address.
+    pub(super) fn at_address(
+        segments: &Segments,
+        address: u64,
+        decompressor: &mut Decompressor,
+    ) -> Result<Self, Error> {
+        Self::read(segments, Location::plain(address, false), None, decompressor)
+    }
+
     /// Reads the batch of a location. `before` is any other batch, and helps if it is shortly before.
     fn read(
         segments: &Segments,

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use super::candidates::KeyCandidates;
 use super::counts::TableCounts;
+use super::estimate::estimate_keys;
 use super::filler::{Filler, Source, Step};
 use super::layer::Layer;
 use super::location::Location;
@@ -20,7 +21,9 @@ use crate::replay::scan::{MapBuilder, PartitionContext, Scanned};
 use crate::types::{Offset, ProducerId};
 
 /// The most keys that a layer has room for at first: 8 MiB. A long log may have few keys.
-const FIRST_CAPACITY_MAX: u64 = 850_000;
+const UNESTIMATED_KEYS_MAX: u64 = 850_000;
+/// The same if a sample of the log shows more: 128 MiB, which bounds what a wrong estimate costs.
+const ESTIMATED_KEYS_MAX: u64 = 13_600_000;
 /// A first table takes at most 20 bytes per key, and so at most an eighth of the free budget.
 const FREE_BYTES_PER_FIRST_KEY: u64 = 160;
 
@@ -80,7 +83,12 @@ impl MapBuilder for LayerBuilder {
         let PartitionContext { snapshot, context, start, charge, .. } = partition;
         // Compaction leaves more offsets than records, and few batches have more records than bytes.
         let records = range.offsets.min(start.remaining(snapshot));
-        let capacity = records.min(FIRST_CAPACITY_MAX).min(context.budget.free() / FREE_BYTES_PER_FIRST_KEY);
+        let mut capacity = records.min(context.budget.free() / FREE_BYTES_PER_FIRST_KEY);
+        if capacity > UNESTIMATED_KEYS_MAX {
+            let addresses = range.address + start.position..range.address + snapshot.bytes();
+            let keys = estimate_keys(&range.source.segments, context.hasher, addresses);
+            capacity = capacity.min(keys.clamp(UNESTIMATED_KEYS_MAX, ESTIMATED_KEYS_MAX));
+        }
         let filler = Filler::new(range.source.clone(), capacity as usize, charge)?;
         Ok(Self { range: range.clone(), filler, counts: Mutex::default() })
     }

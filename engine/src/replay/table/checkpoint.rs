@@ -131,11 +131,11 @@ fn aborted_crc(view: &LogView, isolation: Isolation, end: Offset) -> Result<u32,
 /// Writes the checkpoint of a state, and returns its size.
 pub(super) fn write(state: &State, to: &TableCheckpoint) -> Result<u64, Error> {
     let lineage = &state.lineage;
+    let segments = cover(state)?;
     let layer = match &state.scanned.layers[..] {
         [layer] => Arc::clone(layer),
         layers => Arc::new(merge(state, layers, &Budget::new(None))?),
     };
-    let segments = cover(state)?;
     let mut header = Header {
         seed: lineage.hasher.seed(),
         is_read_committed: lineage.settings.isolation == Isolation::ReadCommitted,

@@ -19,7 +19,7 @@
 //!   vector instructions, 64 bytes at a time, and a plain record's key stays in the window.
 //! - Each plain record prefetches the log ahead of it, and the CRC comes after the records, when their batch is in the
 //!   cache. So memory is read while records are parsed. A compressed batch is checked first, since a codec should not see
-//!   corrupt input.
+//!   corrupt input. Its records prefetch the next batches.
 //! - It reports no errors: it stops at the first batch that it does not accept, and takes back that batch's candidates.
 //!
 //! # Why it cannot read past its chunk
@@ -49,7 +49,7 @@ const CANDIDATES_MAX: usize = 1 << 18;
 
 impl Candidates for KeyCandidates {
     /// The candidates and their keys then stay in the L2 cache.
-    const STEP_BYTES: usize = 256 << 10;
+    const STEP_BYTES: usize = 128 << 10;
 
     fn read_fast(
         scan: &mut Scan<'_, Self>,
@@ -168,13 +168,15 @@ impl Work for ReadBatches<'_, '_> {
                 if !found.has_room(bytes.len()) {
                     break;
                 }
-                let records = Block { bytes, at: 0, len: bytes.len(), address: 0 };
+                let records =
+                    Block { bytes, at: 0, len: bytes.len(), address: 0, next: &window[at + frame.size()..] };
                 cpu.call(
                     #[inline(always)]
                     || add_records::<true>(cpu, hasher, &frame, records, found),
                 )
             } else {
-                let records = Block { bytes: window, at: first, len: frame.size() - HEADER_LEN, address };
+                let records =
+                    Block { bytes: window, at: first, len: frame.size() - HEADER_LEN, address, next: &[] };
                 cpu.call(
                     #[inline(always)]
                     || add_records::<false>(cpu, hasher, &frame, records, found),
@@ -203,6 +205,8 @@ struct Block<'a> {
     len: usize,
     /// The address of the buffer.
     address: u64,
+    /// The log after a packed batch.
+    next: &'a [u8],
 }
 
 /// Adds the candidates of a batch, and counts its records. `None` if one is malformed.
@@ -220,12 +224,16 @@ fn add_records<const IS_PACKED: bool>(
     let base_offset = frame.base_offset().0 as u64;
     let first = found.list.len();
     let mut tombstones = 0;
+    let mut prefetched = 0;
     let is_valid = all_spans(
         frame,
         &bytes[..block.len],
         #[inline(always)]
         |span| {
-            if !IS_PACKED {
+            if IS_PACKED {
+                prefetch_far(block.next, prefetched, 1);
+                prefetched += BLOCK;
+            } else {
                 prefetch_far(bytes, span.start + AHEAD, AHEAD_LINES);
             }
             if !span.has_key {

@@ -14,6 +14,7 @@ mod builder;
 mod candidates;
 mod checkpoint;
 mod counts;
+mod estimate;
 mod fast_path;
 mod filler;
 mod layer;

@@ -13,7 +13,7 @@ use crate::types::Offset;
 
 /// Records of a table's snapshot, in offset order. It ends after an error.
 ///
-/// It holds 8 bytes per key. It reads only batches with such a record, each once, and checks their CRCs.
+/// It holds 8 bytes per key, and up to three times that while it is created. It reads only batches with such a record, each once, and checks their CRCs.
 #[derive(Debug)]
 pub struct TableRecords {
     state: Arc<State>,
@@ -79,7 +79,8 @@ impl TableRecords {
 
     /// The locations must be sorted.
     fn new(state: &Arc<State>, mut locations: Vec<Location>, from: Offset) -> Self {
-        let packed = locations.extract_if(.., |location| location.is_packed()).collect();
+        let mut packed: Vec<Location> = locations.extract_if(.., |location| location.is_packed()).collect();
+        packed.shrink_to_fit();
         locations.shrink_to_fit();
         Self { state: Arc::clone(state), from, plain: Run::new(locations), packed: Run::new(packed) }
     }

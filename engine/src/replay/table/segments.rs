@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use super::location::{Location, NUMBER_BITS};
-use crate::batch::cursor::{BatchCursor, FrameAt};
+use crate::batch::cursor::{BatchCursor, Frame, FrameAt};
 use crate::batch::{Limits, RecordSpan, record_span};
 use crate::error::{Error, Reason};
 use crate::io::{Region, Storage};
@@ -68,23 +68,20 @@ impl Part {
 
     /// The batch that holds a target, after a check of its CRC. `near` is the position of a batch shortly before it.
     pub(super) fn find_batch(&self, target: Target, near: Option<u64>) -> Result<FrameAt<'_>, Error> {
-        let from = match near {
-            Some(position) => position,
-            None => self.indexed_position(target)?,
-        };
+        let from = near.or_else(|| self.indexed_position(target)).unwrap_or(0);
         // The offset index is only a hint.
         self.find_batch_from(from, target).or_else(|_| self.find_batch_from(0, target))
     }
 
-    fn indexed_position(&self, target: Target) -> Result<u64, Error> {
-        let index = self.segment.offset_index()?;
+    fn indexed_position(&self, target: Target) -> Option<u64> {
+        let index = self.segment.offset_index().ok()?;
         let entry = match target {
             Target::Position(position) => {
                 index.first_after(position).checked_sub(1).and_then(|at| index.get(at))
             }
             Target::Offset(offset) => Some(index.lookup(offset)),
         };
-        Ok(entry.and_then(|entry| u64::try_from(entry.position).ok()).unwrap_or(0))
+        u64::try_from(entry?.position).ok()
     }
 
     fn find_batch_from(&self, from: u64, target: Target) -> Result<FrameAt<'_>, Error> {
@@ -93,14 +90,19 @@ impl Part {
             let position = cursor.position();
             let found = cursor.next().map_err(|fault| self.corrupt(position, fault.into()))?;
             let found = found.ok_or_else(|| self.changed(position))?;
-            let holds_target = match target {
+            let reaches_target = match target {
                 Target::Position(position) => position < found.position + found.size,
                 Target::Offset(offset) => offset <= found.frame.last_offset(),
             };
-            if holds_target {
+            if reaches_target {
                 let offset = found.frame.base_offset();
                 found.frame.verify().map_err(|fault| self.segment.corrupt(position, offset, fault.into()))?;
-                return Ok(found);
+                // A compressed message of an old format states only its last offset.
+                let is_past_target = match target {
+                    Target::Position(target) => target < position,
+                    Target::Offset(target) => target < offset && matches!(found.frame, Frame::Batch(_)),
+                };
+                return if is_past_target { Err(self.changed(position)) } else { Ok(found) };
             }
         }
     }

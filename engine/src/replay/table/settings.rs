@@ -27,7 +27,7 @@ pub struct TableSettings {
     pub cpu: CpuPath,
     /// The limit in bytes for the index, above which a load or catch-up fails with [`Error::Memory`](crate::Error::Memory).
     /// While the index grows or merges, the old and the new one both count, and so do copies of the keys from compressed
-    /// batches. The cache and each thread's buffers are extra. Default: no limit.
+    /// batches. The cache, each thread's buffers, and the sorted entries of a merge, count or iteration are extra. Default: no limit.
     pub memory_budget: Option<u64>,
     /// The size in bytes of the cache of decompressed batches. It always holds the last batch. Default 16 MiB.
     pub cache_bytes: usize,

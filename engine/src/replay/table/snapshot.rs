@@ -311,10 +311,11 @@ impl TableSnapshot {
     /// Atomically replaces a checkpoint with one of this snapshot, and returns its size in bytes.
     ///
     /// It reads the batches that the last checkpoint did not cover. If there were catch-ups, it also reads each key once. Until
-    /// it returns, it holds two more copies of the index, outside the memory budget.
+    /// it returns, it holds two more copies of the index, and of the keys in compressed batches one, outside the memory
+    /// budget.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Changed`] if a batch is no longer valid, or is older than message format 2; those of
+    /// [`Error::Io`]; [`Error::Changed`] if a batch is no longer valid; those of
     /// [`get`](Self::get).
     pub fn write_checkpoint(&self, to: &TableCheckpoint) -> Result<u64, Error> {
         checkpoint::write(&self.0, to)

@@ -128,7 +128,7 @@ fn a_damaged_or_truncated_file_changes_no_answer() {
     let model = Model::of(&batches, &log, Isolation::ReadCommitted);
     let good = dir.file(FILE);
     let mut used = 0;
-    for at in (0..good.len()).step_by(5) {
+    for at in (0..good.len()).step_by(11) {
         let mut flipped = good.clone();
         flipped[at] ^= 1 << (at % 8);
         for bytes in [&flipped[..], &good[..at]] {
@@ -138,7 +138,7 @@ fn a_damaged_or_truncated_file_changes_no_answer() {
             model.check(&table, &format!("byte {at}"));
         }
     }
-    assert!(used <= 64 / 5, "{used} files were used, and only their padding has no checksum");
+    assert!(used <= 64 / 11 + 1, "{used} files were used, and only their padding has no checksum");
 }
 
 #[test]

@@ -97,3 +97,22 @@ fn keys_of_compressed_batches_are_copied_only_when_updates_are_frequent() {
     let table = TableSnapshot::load(&log, &settings(1)).expect("a table with copies");
     Model::of(&batches, &log, Isolation::ReadCommitted).check(&table, "many updates");
 }
+
+/// Gaps give the log enough offsets for its keys to be estimated.
+#[test]
+fn an_estimate_of_the_keys_changes_neither_the_answers_nor_the_memory() {
+    let dir = memory().0;
+    let log = dir.open(&LogConfig { segment_bytes: 300_000, ..every_batch() });
+    let batch = |number: i64| {
+        let mut batch =
+            keyed(20_000 * number, Codec::ALL[4 * (number as usize % 2)], 10 * number..10 * number + 20);
+        batch.records[0].value = Some(vec![1; 20_000]);
+        batch
+    };
+    let batches: Vec<BatchSpec> = (0..100).map(batch).collect();
+    append(&log, &batches);
+    let table = TableSnapshot::load(&log, &settings(1)).expect("a table");
+    assert!(table.log_bytes() > 1_000_000);
+    assert_eq!(table.memory_bytes(), 16 << 10);
+    Model::of(&batches, &log, Isolation::ReadCommitted).check(&table, "an estimated log");
+}

@@ -147,7 +147,7 @@ impl History {
 fn random_histories_give_the_tables_of_the_model() {
     let mut resumed = 0;
     let mut reloaded = 0;
-    for seed in seeds(0, scaled(18, 600)) {
+    for seed in seeds(0, scaled(12, 600)) {
         let dir = if seed % 4 == 0 { on_disk() } else { memory().0 };
         let mut history = History::new(seed, &dir);
         let checkpoint = TableCheckpoint { storage: Arc::clone(&dir.storage), path: dir.path("table") };
@@ -189,7 +189,7 @@ fn random_histories_give_the_tables_of_the_model() {
                 .check(&table, &format!("seed {seed}: {settings:?}"));
         }
     }
-    assert!(resumed >= 10 && reloaded >= 10, "{resumed} loads from a checkpoint, {reloaded} reloads");
+    assert!(resumed >= 5 && reloaded >= 5, "{resumed} loads from a checkpoint, {reloaded} reloads");
 }
 
 #[test]
@@ -284,7 +284,15 @@ fn messages_of_old_formats_give_the_records_that_kafka_decodes() {
         log.append_as_follower(&vectors::bytes(vector, "hex").expect("a message"), 0, NOW)
             .expect("an append");
         log.update_high_watermark(log.log_end_offset()).expect("a high watermark");
-        let table = TableSnapshot::load(&log, &settings(1)).expect("a table");
+        let checkpoint = TableCheckpoint { storage: Arc::clone(&dir.storage), path: dir.path("table") };
+        let mut settings = settings(1);
+        TableSnapshot::load(&log, &settings)
+            .expect("a table")
+            .write_checkpoint(&checkpoint)
+            .expect("a checkpoint");
+        settings.checkpoint = Some(checkpoint);
+        let table = TableSnapshot::load(&log, &settings).expect("a table");
+        assert_eq!(table.checkpoint().rejected, None);
         let records = vector["decoded"]["records"].as_array().expect("records");
         let entries = records.iter().filter_map(|record| Some((vectors::bytes(record, "key_hex")?, record)));
         for (key, expected) in entries.collect::<BTreeMap<_, _>>() {

@@ -4,10 +4,10 @@ use redrive::batch::Limits;
 use redrive::log::Log;
 use redrive::replay::{IoChoice, TableSnapshot};
 use redrive::{Error, Isolation, Offset};
-use redrive_tests::harness::log::{Fixture, NOW, every_batch, log_name, memory};
+use redrive_tests::harness::log::{Fixture, NOW, every_batch, index_name, log_name, memory};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, encode_record, reseal};
 
-use super::model::{append, keyed, settings};
+use super::model::{Model, append, keyed, settings};
 
 /// The batches of a sealed segment. The fast path starts at the second.
 fn three(codec: Codec) -> [BatchSpec; 3] {
@@ -112,4 +112,26 @@ fn a_batch_above_the_decompression_limit_is_unsupported() {
     log.set_limits(Limits::default().with_decompressed_bytes_max(20));
     let refused = TableSnapshot::load(&log, &settings(1));
     assert!(matches!(refused, Err(Error::Unsupported { offset: Offset(0), .. })), "{refused:?}");
+}
+
+#[test]
+fn a_wrong_offset_index_changes_no_answer() {
+    for codec in [Codec::None, Codec::Lz4] {
+        let mut batches = three(codec).to_vec();
+        let third = (batches[0].encode().len() + batches[1].encode().len()) as u32;
+        let (dir, log) = with_second(codec, &batches[1].encode());
+        log.close().expect("a clean shutdown");
+        drop(log);
+        batches.push(keyed(15, codec, 0..1));
+        // Offset 1 is said to be in the last batch, or in the middle of the first.
+        for position in [third, 30] {
+            dir.put(index_name(0), &[1_u32.to_be_bytes(), position.to_be_bytes()].concat());
+            let log = dir.open(&every_batch());
+            log.update_high_watermark(Offset(16)).expect("a high watermark");
+            let table = TableSnapshot::load(&log, &settings(1)).expect("a table");
+            Model::of(&batches, &log, Isolation::ReadCommitted)
+                .check(&table, &format!("{codec:?}, byte {position}"));
+            log.close().expect("a clean shutdown");
+        }
+    }
 }

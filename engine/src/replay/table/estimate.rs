@@ -1,0 +1,55 @@
+//! Estimates the number of keys in a long range of a log, so that its table need not grow.
+//!
+//! Growing moves every entry, and each doubling halves the tags that tell keys apart. A false match costs a decompression
+//! if its record is packed. The estimate takes a few milliseconds, and only ever affects time and peak memory.
+
+use std::ops::Range;
+
+use super::batches::ReadBatch;
+use super::segments::Segments;
+use crate::batch::{Decompressor, all_spans};
+use crate::hash::{IdHasher, mix};
+
+/// The most batches, keys per batch and decompressed bytes in a sample.
+const BATCHES: u64 = 192;
+const KEYS_PER_BATCH: usize = 128;
+const BYTES_MAX: usize = 16 << 20;
+
+/// The likely number of keys among some addresses. It is too low if a few keys have most of the records.
+pub(super) fn estimate_keys(segments: &Segments, hasher: &IdHasher, addresses: Range<u64>) -> u64 {
+    let stride = (addresses.end - addresses.start) / BATCHES;
+    let mut decompressor = Decompressor::new();
+    let mut hashes = Vec::new();
+    let mut records_per_byte = Vec::new();
+    let mut bytes = 0;
+    let mut next_address = addresses.start;
+    for number in 0..BATCHES {
+        // Even distances could miss the repeats of a log that updates its keys in turn.
+        let address = addresses.start + number * stride + mix(number) % stride.max(1);
+        if address < next_address || bytes > BYTES_MAX {
+            continue;
+        }
+        // The scan reports a batch that cannot be read.
+        let Ok(batch) = ReadBatch::at_address(segments, address, &mut decompressor) else { return 0 };
+        let frame = batch.frame();
+        let hashes_max = if frame.is_control() { 0 } else { hashes.len() + KEYS_PER_BATCH };
+        all_spans(&frame, &batch.records, |span| {
+            if span.has_key && hashes.len() < hashes_max {
+                hashes.push(hasher.hash_start(&batch.records[span.key_at..], span.key_len));
+            }
+        });
+        records_per_byte.push(f64::from(frame.records_count()) / frame.size() as f64);
+        bytes += batch.records.len();
+        next_address = batch.end_address();
+    }
+
+    // A batch is drawn in proportion to its size, so the mean of these is that of the whole range.
+    let density = records_per_byte.iter().sum::<f64>() / records_per_byte.len().max(1) as f64;
+    let records = density * (addresses.end - addresses.start) as f64;
+    // Among n draws from k keys, about n² / 2k repeat an earlier one.
+    let draws = hashes.len();
+    hashes.sort_unstable();
+    hashes.dedup();
+    let repeats = draws - hashes.len();
+    (records as u64).min((draws * draws / (2 * repeats + 2)) as u64)
+}
