@@ -8,14 +8,14 @@ use std::{env, fmt};
 use clap::ValueEnum;
 use redrive::log::MarkerRequest;
 use redrive::producer_state::Isolation;
-use redrive::replay::{Checkpoints, IoChoice};
+use redrive::replay::{Checkpoints, IoChoice, TableSettings, TableSnapshot};
 use redrive_tools::generate::{Spec, Volume, generate};
 use tempfile::TempDir;
 
 use super::section::{Section, section};
 use crate::data;
 use crate::logs::{self, NOW_MS, ONE_THREAD};
-use crate::scenarios::{checkpoints, committed, compaction, markers};
+use crate::scenarios::{checkpoints, committed, compaction, markers, table_logs};
 use crate::suite::{Outcome, Writer};
 
 const LOG: &str = compaction::LOG;
@@ -36,6 +36,8 @@ pub enum HotPath {
     ReadCommitted,
     /// Compaction by key of a log that is 95% superseded
     Compaction,
+    /// The load of a table from commits of 100 records, each with a new key
+    TableLoad,
 }
 
 impl fmt::Display for HotPath {
@@ -69,6 +71,7 @@ impl HotPath {
             Self::MarkerAppend => {}
             Self::ReadCommitted => committed::write(dir.path(), LOG, 200, records * 200),
             Self::Compaction => compaction::write(dir.path(), LOG, records * 160, compaction::VERSIONS),
+            Self::TableLoad => table_logs::write(dir.path(), "producer", 0..records, records)?,
         }
         Ok(dir)
     }
@@ -116,6 +119,16 @@ impl HotPath {
                 data::copy(&files, dir, copy.path())?;
                 let (log, mut cleaner) = compaction::open(copy.path(), LOG);
                 section(sections, || compaction::pass(&log, &mut cleaner, compaction::VERSIONS));
+            }
+            Self::TableLoad => {
+                // Without a store, no background thread is counted.
+                let log = logs::open(dir, table_logs::PARTITION, true);
+                log.update_high_watermark(log.log_end_offset())?;
+                let mut settings = TableSettings::default();
+                settings.threads = ONE_THREAD;
+                let table = section(sections, || TableSnapshot::load(&log, &settings))?;
+                assert!(!table.is_empty()?);
+                log.close()?;
             }
         }
         Ok(())

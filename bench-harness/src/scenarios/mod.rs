@@ -29,6 +29,8 @@ mod server;
 pub(crate) mod shapes;
 mod standby;
 mod store_scaling;
+mod table;
+pub(crate) mod table_logs;
 mod truncation;
 mod turnover;
 mod updates;
@@ -61,6 +63,7 @@ registry! {
     coordinator,
     embedding,
     commits,
+    table,
     store_scaling,
     restart,
     turnover,

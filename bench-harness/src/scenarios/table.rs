@@ -1,0 +1,350 @@
+//! The table of a keyed topic: its load, memory and lookups, and what it costs a writer.
+
+use std::collections::HashMap;
+use std::fs;
+use std::hint::black_box;
+use std::path::Path;
+
+use redrive::batch::{BatchFrame, Decompressor, Limits};
+use redrive::store::TableOptions;
+use redrive::{Offset, ReadUpTo, Store, Topic};
+use serde::{Deserialize, Serialize};
+
+use super::table_logs::{self, COMMIT_RECORDS, Key, key, scramble, value};
+use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "table",
+    "The table of a keyed topic",
+    "One warm partition with 20-byte keys and 100-byte JSON values, written in commits of 100 records. Each load runs in a \
+     fresh process, from an open store until the first lookup. The `HashMap` is filled from `read_committed`.",
+    run,
+)
+.child(child)
+.gib([2, 6], [2, 5]);
+
+const CHECKPOINT: &str = "redrive-table-checkpoint";
+
+/// What a fresh process measured.
+#[derive(Serialize, Deserialize)]
+struct Measured {
+    seconds: f64,
+    /// The time to count the keys afterwards.
+    count_seconds: f64,
+    /// The growth of its anonymous memory.
+    bytes: f64,
+    /// The keys of a load, or else the records.
+    count: u64,
+}
+
+fn run(b: &mut Bench) -> Outcome {
+    let records = b.size(2_000, 1_000_000, 5_000_000);
+    b.note(format!("Each log has {records} records, and as many keys unless they are updated."));
+    let dir = b.temp_dir()?;
+    table_logs::write(dir.path(), "producer", 0..records, records)?;
+    loads(b, dir.path(), records)?;
+    lookups(b, dir.path(), records)?;
+    reopening(b, dir.path(), records)?;
+    drop(dir);
+    updates(b, records)?;
+    codecs(b, records)?;
+    commits(b)
+}
+
+/// Runs [`child`], and checks its count.
+fn measure(b: &Bench, dir: &Path, what: &str, count: u64) -> Outcome<Measured> {
+    let measured: Measured = b.in_child(&[what, &dir.to_string_lossy()])?;
+    b.same_answer(format!("the count of {what:?}"), measured.count, count)?;
+    Ok(measured)
+}
+
+fn loads(b: &mut Bench, dir: &Path, keys: u64) -> Outcome {
+    for _ in b.rounds() {
+        let one = measure(b, dir, "one thread", keys)?;
+        let two = measure(b, dir, "two threads", keys)?;
+        let map = measure(b, dir, "HashMap", keys)?;
+        b.pair(["load, 1 thread", "HashMap"], Unit::Seconds, [one.seconds, map.seconds])
+            .required(12.0)
+            .goal(30.0);
+        b.record("load, 2 threads", Unit::Seconds, two.seconds);
+        let per_key = [one.bytes, map.bytes].map(|bytes| bytes / keys as f64);
+        b.pair(["memory per key", "HashMap, memory per key"], Unit::Bytes, per_key);
+        let iterator = measure(b, dir, "iterator", keys)?;
+        b.record("read_committed iterator alone", Unit::Seconds, iterator.seconds);
+    }
+    b.speedup("load, 2 threads", "load, 1 thread").required(1.5).goal(1.9);
+    Ok(())
+}
+
+fn updates(b: &mut Bench, records: u64) -> Outcome {
+    let dir = b.temp_dir()?;
+    let keys = records / 10;
+    table_logs::write(dir.path(), "producer", 0..records, keys)?;
+    for _ in b.rounds() {
+        let table = measure(b, dir.path(), "one thread", keys)?;
+        let map = measure(b, dir.path(), "HashMap", keys)?;
+        let cases = ["load, 10 records per key", "HashMap, 10 records per key"];
+        b.pair(cases, Unit::Seconds, [table.seconds, map.seconds]).required(5.0).goal(15.0);
+    }
+    Ok(())
+}
+
+fn codecs(b: &mut Bench, keys: u64) -> Outcome {
+    for codec in ["lz4", "zstd"] {
+        let dir = b.temp_dir()?;
+        table_logs::write(dir.path(), codec, 0..keys, keys)?;
+        let load = format!("load, {codec}");
+        let baseline = format!("only decompressing, {codec}");
+        for _ in b.rounds() {
+            let table = measure(b, dir.path(), "one thread", keys)?;
+            b.record(&load, Unit::Seconds, table.seconds);
+            let decompressing = measure(b, dir.path(), "decompress", keys)?;
+            b.record(&baseline, Unit::Seconds, decompressing.seconds);
+        }
+        b.cost(load, baseline).required(2.0).goal(1.2);
+    }
+    Ok(())
+}
+
+/// Writes a checkpoint, updates 1% of the keys, and loads the log with and without it.
+fn reopening(b: &mut Bench, dir: &Path, keys: u64) -> Outcome {
+    let store = Store::open(dir)?;
+    table_logs::topic(&store)?.table()?.checkpoint()?;
+    store.close()?;
+    drop(store);
+    let path = dir.join(table_logs::PARTITION).join(CHECKPOINT);
+    let checkpoint = fs::read(&path)?;
+    table_logs::write(dir, "producer", keys..keys + keys / 100, keys)?;
+    for _ in b.rounds() {
+        // A store may replace it when it closes.
+        fs::write(&path, &checkpoint)?;
+        let resumed = measure(b, dir, "checkpoint", keys)?;
+        let full = measure(b, dir, "one thread", keys)?;
+        let cases = ["load from a checkpoint, 1% tail", "load without the checkpoint"];
+        b.pair(cases, Unit::Seconds, [resumed.seconds, full.seconds]).required(8.0).goal(40.0);
+        b.record("the same and the first len", Unit::Seconds, resumed.seconds + resumed.count_seconds);
+    }
+    Ok(())
+}
+
+/// A lookup that gives one byte of the value, so that the value is read.
+type Get<'a> = Box<dyn Fn(&Key) -> Outcome<u8> + 'a>;
+
+/// The position of that byte: a digit of the amount.
+const READ_AT: usize = 45;
+
+fn lookups(b: &mut Bench, dir: &Path, keys: u64) -> Outcome {
+    let store = Store::open(dir)?;
+    let table = table_logs::topic(&store)?.table_with(TableOptions::default().checkpoints(false))?;
+    let ours: Get<'_> = Box::new(|key| Ok(table.get(key)?.ok_or("a key is missing")?[READ_AT]));
+    let peers_dir = b.temp_dir()?;
+    let peers = peers::filled(b, peers_dir.path(), keys)?;
+
+    let count = b.size(200, 50_000, 100_000);
+    // The first round maps the pages and fills the caches.
+    for round in 0..=u64::from(b.rounds().end) {
+        let numbers = (0..count).map(|number| scramble(round << 32 | number) % keys);
+        let expected: u64 = numbers.clone().map(|number| u64::from(value(number)[READ_AT])).sum();
+        let sought: Vec<Key> = numbers.map(key).collect();
+        let peers = peers.iter().map(|(name, get)| (format!("{name}, random get"), get));
+        for (case, get) in [("random get".to_owned(), &ours)].into_iter().chain(peers) {
+            let (sum, seconds) =
+                timed(|| sought.iter().map(|key| get(key).map(u64::from)).sum::<Outcome<u64>>());
+            b.same_answer(&case, sum?, expected)?;
+            if round > 0 {
+                b.record(&case, Unit::Seconds, seconds / count as f64);
+            }
+        }
+    }
+    for (name, _) in &peers {
+        b.cost("random get", format!("{name}, random get")).required(1.0).goal(0.3);
+    }
+    Ok(store.close()?)
+}
+
+/// Durable commits to three stores, which take turns so that a slow sync is as likely for each.
+fn commits(b: &mut Bench) -> Outcome {
+    const CASES: [&str; 3] = ["commit without a table", "commit with a table", "commit and a get"];
+    let turns = b.size(1, 20, 30);
+    let commits_per_turn = b.size(2, 20, 20);
+    for _ in b.rounds() {
+        let dir = b.temp_dir()?;
+        let mut writers = Vec::new();
+        for case in CASES {
+            let store = Store::open(dir.path().join(case))?;
+            let topic = table_logs::create_topic(&store, "producer")?;
+            let table = (case != CASES[0]).then(|| topic.table()).transpose()?;
+            writers.push((case, store.producer("writer")?, topic, table, 0.0));
+        }
+        for turn in 0..turns {
+            for (case, producer, topic, table, total) in &mut writers {
+                let commit = |number: u64| -> Outcome {
+                    let first = number * COMMIT_RECORDS;
+                    table_logs::commit(producer, topic, first..first + COMMIT_RECORDS, u64::MAX)?;
+                    if let Some(table) = table.as_ref().filter(|_| *case == CASES[2]) {
+                        table.get(key(first))?.ok_or("a committed key is missing")?;
+                    }
+                    Ok(())
+                };
+                let (result, seconds) =
+                    timed(|| (turn * commits_per_turn..(turn + 1) * commits_per_turn).try_for_each(commit));
+                result?;
+                *total += seconds;
+            }
+        }
+        let commits = turns * commits_per_turn;
+        for (case, _, _, table, total) in writers {
+            if let Some(table) = table {
+                b.same_answer("the number of keys", table.len()? as u64, commits * COMMIT_RECORDS)?;
+            }
+            b.record(case, Unit::Seconds, total / commits as f64);
+        }
+    }
+    b.cost(CASES[1], CASES[0]).required(1.15).goal(1.03);
+    b.cost(CASES[2], CASES[0]);
+    Ok(())
+}
+
+/// Measures one pass over the topic of a store, and prints the result.
+fn child(arguments: &[String]) -> Outcome {
+    let [what, dir] = arguments else { return Err("expected a measurement and a directory".into()) };
+    let store = Store::open(dir)?;
+    let topic = table_logs::topic(&store)?;
+    let full = |threads| TableOptions::default().threads(threads).checkpoints(false);
+    let measured = match what.as_str() {
+        "one thread" => load_table(&topic, full(1))?,
+        "two threads" => load_table(&topic, full(2))?,
+        "checkpoint" => load_table(&topic, TableOptions::default().threads(1))?,
+        "HashMap" => load_map(&topic)?,
+        "iterator" => pass(|| {
+            let mut records = topic.read_committed(0, ..)?;
+            Ok(records.try_fold(0, |count, record| {
+                record.map(|record| count + u64::from(record.value().is_some()))
+            })?)
+        })?,
+        "decompress" => pass(|| decompress(&topic))?,
+        _ => return Err(format!("unknown measurement {what:?}").into()),
+    };
+    println!("{}", serde_json::to_string(&measured)?);
+    Ok(store.close()?)
+}
+
+/// Times work that returns a count.
+fn pass(work: impl FnOnce() -> Outcome<u64>) -> Outcome<Measured> {
+    let before = anonymous_bytes()?;
+    let (count, seconds) = timed(work);
+    Ok(Measured { seconds, count_seconds: 0.0, bytes: (anonymous_bytes()? - before).max(0.0), count: count? })
+}
+
+fn load_table(topic: &Topic, options: TableOptions) -> Outcome<Measured> {
+    let mut loaded = None;
+    let measured = pass(|| {
+        loaded.insert(topic.table_with(options)?).get(key(0))?.ok_or("the first key is missing")?;
+        Ok(0)
+    })?;
+    let table = loaded.ok_or("no table was loaded")?;
+    let (count, count_seconds) = timed(|| table.len());
+    Ok(Measured { count: count? as u64, count_seconds, ..measured })
+}
+
+fn load_map(topic: &Topic) -> Outcome<Measured> {
+    let mut map = HashMap::new();
+    let measured = pass(|| {
+        for record in topic.read_committed(0, ..)? {
+            let record = record?;
+            match (record.key(), record.value()) {
+                (Some(key), Some(value)) => drop(map.insert(key.to_vec(), value.to_vec())),
+                (Some(key), None) => drop(map.remove(key)),
+                (None, _) => {}
+            }
+        }
+        Ok(map.len() as u64)
+    });
+    // The process is about to end, and freeing the entries would take longer than loading them.
+    std::mem::forget(map);
+    measured
+}
+
+/// Decompresses every batch, without checking a CRC or reading a record. Returns the number of records.
+fn decompress(topic: &Topic) -> Outcome<u64> {
+    let view = topic.partition(0)?.log().view();
+    let mut decompressor = Decompressor::new();
+    let mut next = Offset(0);
+    let mut records = 0;
+    while next < view.offsets().last_stable_offset {
+        let read = view.read(next, u32::MAX / 2, ReadUpTo::LastStable, true)?;
+        let mut rest = &read.bytes[..];
+        while !rest.is_empty() {
+            let (frame, after) = BatchFrame::parse(rest)?;
+            black_box(frame.without_crc_check().records(&mut decompressor, &Limits::default())?);
+            records += if frame.is_control() { 0 } else { frame.records_count() as u64 };
+            next = frame.last_offset().next();
+            rest = after;
+        }
+    }
+    Ok(records)
+}
+
+fn anonymous_bytes() -> Outcome<f64> {
+    let status = fs::read_to_string("/proc/self/status")?;
+    let kib = status.split_whitespace().skip_while(|word| *word != "RssAnon:").nth(1);
+    Ok(kib.and_then(|kib| kib.parse::<f64>().ok()).ok_or("no RssAnon in /proc/self/status")? * 1024.0)
+}
+
+#[cfg(not(feature = "peers"))]
+mod peers {
+    use super::{Bench, Get, Outcome, Path};
+
+    pub(super) fn filled(b: &mut Bench, _: &Path, _: u64) -> Outcome<Vec<(&'static str, Get<'static>)>> {
+        b.skip("redb and fjall", "build with --features peers");
+        Ok(Vec::new())
+    }
+}
+
+#[cfg(feature = "peers")]
+mod peers {
+    use fjall::KeyspaceCreateOptions;
+    use redb::{ReadableDatabase, ReadableTable, TableDefinition};
+
+    use super::{Bench, Get, Key, Outcome, Path, READ_AT, key, value};
+
+    const TABLE: TableDefinition<'_, &Key, &[u8]> = TableDefinition::new("state");
+
+    /// The peers with the same keys and values. They are filled in key order, which gives each its best layout.
+    pub(super) fn filled(b: &mut Bench, dir: &Path, keys: u64) -> Outcome<Vec<(&'static str, Get<'static>)>> {
+        b.note("redb and fjall are filled in key order and have their default caches. redb's lookups share one read transaction.");
+        let mut entries: Vec<(Key, u64)> = (0..keys).map(|number| (key(number), number)).collect();
+        entries.sort_unstable();
+        Ok(vec![("redb", redb(dir, &entries)?), ("fjall", fjall(dir, &entries)?)])
+    }
+
+    fn redb(dir: &Path, entries: &[(Key, u64)]) -> Outcome<Get<'static>> {
+        let database = redb::Database::create(dir.join("redb"))?;
+        let txn = database.begin_write()?;
+        let mut table = txn.open_table(TABLE)?;
+        for (key, number) in entries {
+            table.insert(key, &value(*number)[..])?;
+        }
+        drop(table);
+        txn.commit()?;
+        let table = database.begin_read()?.open_table(TABLE)?;
+        Ok(Box::new(move |key| {
+            let _open = &database;
+            Ok(table.get(key)?.ok_or("a key is missing")?.value()[READ_AT])
+        }))
+    }
+
+    fn fjall(dir: &Path, entries: &[(Key, u64)]) -> Outcome<Get<'static>> {
+        let database = fjall::Database::builder(dir.join("fjall")).open()?;
+        let keyspace = database.keyspace("state", KeyspaceCreateOptions::default)?;
+        let mut ingestion = keyspace.start_ingestion()?;
+        for (key, number) in entries {
+            ingestion.write(&key[..], &value(*number)[..])?;
+        }
+        ingestion.finish()?;
+        Ok(Box::new(move |key| {
+            let _open = &database;
+            Ok(keyspace.get(key)?.ok_or("a key is missing")?[READ_AT])
+        }))
+    }
+}
