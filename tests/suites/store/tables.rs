@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::{PartitionSet, TransactionVersion};
@@ -517,27 +517,52 @@ fn without_a_table_or_with_checkpoints_off_no_checkpoint_is_written() -> Outcome
 }
 
 #[test]
-fn a_checkpoint_that_cannot_be_written_is_reported_and_stops_nothing() -> Outcome {
+fn a_checkpoint_that_cannot_be_written_leaves_no_file_and_does_not_fail_the_store() -> Outcome {
     let storage = CrashStorage::new(0);
-    let is_failing = Arc::new(AtomicBool::new(true));
-    let fails = Arc::clone(&is_failing);
-    let options = hooked(&storage, move |_, path| {
-        let is_refused = fails.load(Ordering::SeqCst) && path.ends_with("redrive-table-checkpoint.tmp");
-        if is_refused { Err(ErrorKind::PermissionDenied.into()) } else { Ok(()) }
+    let failures = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&failures);
+    let options = hooked(&storage, move |method, path| {
+        if method == "rename" && path.ends_with("redrive-table-checkpoint.tmp") {
+            counted.fetch_add(1, Ordering::SeqCst);
+            return Err(ErrorKind::PermissionDenied.into());
+        }
+        Ok(())
     });
     let options =
         options.set("redrive.checkpoint.min.bytes", 1).set("log.flush.offset.checkpoint.interval.ms", 5);
     let (store, stock) = with_stock(options, one_partition())?;
     let table = stock.table()?;
     write(&store, &stock, 0, &many(&"v".repeat(100)))?;
+    eventually(|| failures.load(Ordering::SeqCst) > 0);
     assert!(matches!(table.checkpoint(), Err(StoreError::Storage(_))));
-    eventually(|| {
-        matches!(store.check(), Err(StoreError::Background { task: "writing table checkpoints", .. }))
-    });
     write(&store, &stock, 0, "key-0")?;
     assert_eq!(table.len()?, 999);
-    is_failing.store(false, Ordering::SeqCst);
-    eventually(|| storage.content(CHECKPOINT).is_some());
+    store.close()?;
+    assert_eq!(failures.load(Ordering::SeqCst), 3, "in the background, on request and at the close");
+    assert_eq!(storage.content(format!("{CHECKPOINT}.tmp")), None);
+    Ok(())
+}
+
+#[test]
+fn a_directory_that_lacks_a_partition_gives_snapshots_but_no_answer_for_the_whole_topic() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let (store, stock) = with_stock(on(&storage), TopicConfig::partitions(3))?;
+    stock.append(1, "a", "1")?;
+    stock.append(2, "b", "2")?;
+    store.close()?;
+    let mut image = capture(&storage);
+    image.retain(|path, _| path.starts_with("stock-0") || path.starts_with("stock-2"));
+    let store = on(&restore(&image)).open(DIR)?;
+    let table = store.get_topic("stock").ok_or("a topic")?.table()?;
+    for result in
+        [table.get("a").map(drop), table.record("a").map(drop), table.len().map(drop), table.iter().map(drop)]
+    {
+        assert!(
+            matches!(&result, Err(StoreError::UnknownPartition(name)) if name.partition == 1),
+            "{result:?}"
+        );
+    }
+    assert_eq!(show(table.snapshot(2)?.iter())?, ["b=2"]);
     Ok(())
 }
 

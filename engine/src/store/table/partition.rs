@@ -94,6 +94,8 @@ struct Progress {
     scanned_bytes: u64,
     /// The value of `scanned_bytes` up to which a checkpoint would spare the next load.
     checkpointed_bytes: u64,
+    /// The value of `scanned_bytes` at the last attempt to write one. After a failure, the log must grow before the next.
+    attempted_bytes: u64,
     /// Whether the last scan failed. Only a read repeats it, because it may be long and fail again.
     has_failed: bool,
 }
@@ -207,8 +209,10 @@ impl TablePartition {
         }
         let version = self.catch_up(&mut progress)?;
         let scanned_bytes = progress.scanned_bytes;
-        let spared_bytes = scanned_bytes - progress.checkpointed_bytes;
-        drop(progress);
+        let mut spared_bytes = scanned_bytes - progress.checkpointed_bytes;
+        if occasion == Occasion::Periodic {
+            spared_bytes = spared_bytes.min(scanned_bytes - progress.attempted_bytes);
+        }
 
         let bytes_min = context.settings.standby.checkpoint_bytes_min;
         let bytes_min = match occasion {
@@ -220,11 +224,18 @@ impl TablePartition {
         if spared_bytes < bytes_min.max(1) {
             return Ok(());
         }
+        progress.attempted_bytes = scanned_bytes;
+        drop(progress);
+
         if !context.options.durability.is_synced() {
             // Otherwise a power loss could keep the checkpoint, and take the records that it points to.
             self.partition.watch(log.sync())?;
         }
-        version.snapshot.write_checkpoint(file)?;
+        if let Err(error) = version.snapshot.write_checkpoint(file) {
+            // On a full disk, the partial file would take the space that writers still had.
+            let _ = file.storage.remove_file(&file.path.with_extension("tmp"));
+            return Err(error.into());
+        }
         let mut progress = self.progress.lock();
         progress.checkpointed_bytes = progress.checkpointed_bytes.max(scanned_bytes);
         Ok(())

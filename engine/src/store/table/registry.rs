@@ -49,11 +49,12 @@ impl Tables {
     pub(super) fn run(&self, context: &Context) {
         let interval_ms = context.settings.checkpoint_interval_ms.clamp(1, INTERVAL_MS_MAX);
         while block_for(context.stopped.wait(), Duration::from_millis(interval_ms.unsigned_abs())).is_none() {
-            let mut result = Ok(());
             for table in self.all() {
-                result = result.and(table.maintain());
+                // Not a failure of the store, which would then close without its own checkpoints.
+                if let Err(error) = table.maintain() {
+                    tracing::warn!(topic = table.topic.name, %error, "cannot checkpoint a table");
+                }
             }
-            context.report("writing table checkpoints", result);
         }
     }
 

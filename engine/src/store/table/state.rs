@@ -62,6 +62,18 @@ impl TableState {
         self.add_partitions().map(Guard::from_inner)
     }
 
+    /// Like [`partitions`](Self::partitions), for an answer about the whole topic. A directory from a cluster may lack some.
+    #[inline]
+    pub(super) fn all_partitions(&self) -> Result<Guard<Arc<Partitions>>> {
+        let partitions = self.partitions()?;
+        // The partition count of such a topic is its highest number plus one, so only a gap can show.
+        if partitions.last().is_some_and(|last| last.number() as usize >= partitions.len()) {
+            let gap = (0..).zip(partitions.iter()).find(|(number, partition)| *number != partition.number());
+            return Err(self.unknown(gap.map_or(0, |(number, _)| number)));
+        }
+        Ok(partitions)
+    }
+
     #[cold]
     fn add_partitions(&self) -> Result<Arc<Partitions>> {
         let _changing = self.changing.lock();
@@ -106,7 +118,7 @@ impl TableState {
         // Locked first, so that each update gets later versions than the one before it.
         let mut guard = self.shared_keys.lock();
         let (shared_keys, held) = &mut *guard;
-        let partitions = self.partitions()?;
+        let partitions = self.all_partitions()?;
         let versions: Vec<_> =
             partitions.iter().map(|partition| partition.current()).collect::<Result<_>>()?;
         if versions.len() > 1 {

@@ -35,6 +35,7 @@ use crate::store::topic::Topic;
 /// Every read can fail with [`UnknownPartition`](crate::StoreError::UnknownPartition) once the topic is deleted, with
 /// [`Closed`](crate::StoreError::Closed), or with a storage error: [`Memory`](crate::Error::Memory) above the
 /// [budget](TableOptions::memory_bytes_max), or one for an unreadable batch. It never returns an outdated value instead.
+/// If the directory lacks one of the topic's partitions, only snapshots can be read, and other reads name that partition.
 #[derive(Clone)]
 pub struct Table {
     /// Dropped first, so that its last checkpoint is written while the store is open.
@@ -107,7 +108,7 @@ impl Table {
 
     /// Like [`get`](Self::get), with the record's offset, timestamp and headers.
     pub fn record(&self, key: impl AsRef<[u8]>) -> Result<Option<Record>> {
-        Ok(self.newest(&self.state.partitions()?, key.as_ref())?.as_ref().map(to_record))
+        Ok(self.newest(&self.state.all_partitions()?, key.as_ref())?.as_ref().map(to_record))
     }
 
     /// Returns the number of keys that have a value.
@@ -165,7 +166,7 @@ impl Table {
     }
 
     fn value(&self, key: &[u8]) -> Result<Option<Region>> {
-        let partitions = self.state.partitions()?;
+        let partitions = self.state.all_partitions()?;
         let mut only = None;
         for partition in partitions.iter() {
             let Some(value) = partition.with_current(|version| Ok(version.snapshot.lookup(key)?))? else {
