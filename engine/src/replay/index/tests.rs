@@ -272,7 +272,7 @@ fn a_table_grows_until_its_bits_run_out() {
         let hashes: Vec<u64> = (0..40).map(|_| number()).collect();
         for (content, hash) in hashes.iter().enumerate() {
             let shape = table.shape();
-            let is_key = |found: table::Found| found.content() == content as u64 + 1;
+            let is_key = |found: Found| found.content() == content as u64 + 1;
             let Ok(CpuKind::Portable(cpu)) = CpuKind::select(CpuPath::Portable) else {
                 panic!("no portable path")
             };
