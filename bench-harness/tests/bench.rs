@@ -4,6 +4,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
@@ -214,11 +215,70 @@ fn every_scenario_runs_at_smoke_size() {
     assert!(code == Some(0) && output.contains("Skipped Kafka"), "{output}");
     let html = fs::read_to_string(dir.path().join("out/report.html")).expect("a report");
     assert!(html.matches("<svg").count() > scenarios::ALL.len() && !html.contains("NaN"));
-    for benchmark in scenarios::ALL {
+    assert!(!html.contains("binaries.json"), "it needs --binaries");
+    for benchmark in scenarios::ALL.iter().filter(|benchmark| benchmark.name != "binaries") {
         let file = format!("{}.json", benchmark.name);
         let results = Results::read(&dir.path().join("out").join(&file)).expect("a result");
         assert!(html.contains(&file) && results.cases.len() + results.skipped.len() > 0, "{results:?}");
     }
+}
+
+/// Writes a script that stands in for a `redrive` executable. In `body`, `cli` runs this build's CLI.
+fn redrive_script(dir: &Path, name: &str, body: &str) -> String {
+    let path = dir.join(name);
+    let cli = format!(r#"cli() {{ "{}" redrive -- redrive "$@"; }}"#, env!("CARGO_BIN_EXE_bench"));
+    fs::write(&path, format!("#!/bin/sh\n{cli}\n{body}\n")).expect("a script");
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("a mode");
+    path.to_string_lossy().into_owned()
+}
+
+#[test]
+fn two_binaries_take_turns_on_every_log() {
+    // A tmpfs may forbid executing files.
+    let scripts = tempfile::tempdir().expect("a directory");
+    let calls = scripts.path().join("calls");
+    let [old, new] = ["old", "new"].map(|side| {
+        let log = format!(r#"[ "$1" != replay ] || echo {side} "$3" "$5" >> "{}""#, calls.display());
+        redrive_script(scripts.path(), side, &format!("{log}\ncli \"$@\""))
+    });
+    let dir = scratch_dir();
+    let (code, output) = smoke(dir.path(), &["--rounds=2", "--binaries", &old, &new]);
+    assert!(code == Some(0) && output.contains("1 of 1 scenarios"), "{output}");
+
+    let turns = |io| ["old", "new", "new", "old"].map(|side| format!("{side} --threads=1 {io}\n")).concat();
+    let one_log = turns("mmap") + &turns("pread");
+    assert_eq!(fs::read_to_string(calls).expect("the calls"), one_log.repeat(2));
+    let results = Results::read(&dir.path().join("out/binaries.json")).expect("a result");
+    for load in [
+        "compacted, mmap",
+        "compacted, pread",
+        "update-heavy, mmap",
+        "update-heavy, pread",
+        "compacted offsets",
+    ] {
+        let ratio = results.ratios.iter().find(|ratio| ratio.case == format!("{load}, new")).expect(load);
+        assert_eq!(ratio.baseline, format!("{load}, old"));
+        assert_eq!(results.ratio_by_round(ratio).len(), 2, "{load}");
+    }
+}
+
+#[test]
+fn a_binary_with_another_answer_or_a_wrong_path_fails_the_run() {
+    let scripts = tempfile::tempdir().expect("a directory");
+    let script = |name, body| redrive_script(scripts.path(), name, body);
+    let right = script("right", r#"cli "$@""#);
+    for (new, expected_code, reason) in [
+        (script("state", r#"cli "$@" | sed 3s/Complete/Prepare/"#), 1, "the answers differ in row 3"),
+        (script("short", r#"cli "$@" | sed '5,$d'"#), 1, "and no row"),
+        (script("count", r#"cli "$@" | sed 's/"records":/&1/'"#), 1, "the ids and records of"),
+        (script("other", "echo other 1.0"), 1, "is not a `redrive` executable"),
+        ("nowhere".to_owned(), 3, "cannot find nowhere"),
+    ] {
+        let (code, output) = smoke(scratch_dir().path(), &["--binaries", &right, &new]);
+        assert!(code == Some(expected_code) && output.contains(reason), "{new}: {output}");
+    }
+    let (code, output) = smoke(scratch_dir().path(), &["--only=binaries"]);
+    assert!(code == Some(1) && output.contains("--binaries OLD NEW"), "{output}");
 }
 
 #[test]
@@ -373,9 +433,9 @@ fn the_docs_match_the_committed_results() {
 /// Runs `bench report` on a copy of the published results, and returns its output and its HTML.
 fn published_report() -> [String; 2] {
     let dir = tempfile::tempdir().expect("a directory");
-    for benchmark in scenarios::ALL {
-        let file = format!("{}.json", benchmark.name);
-        fs::copy(in_harness(&format!("results/{file}")), dir.path().join(file)).expect("a copy");
+    for entry in fs::read_dir(in_harness("results")).expect("the results") {
+        let entry = entry.expect("an entry");
+        fs::copy(entry.path(), dir.path().join(entry.file_name())).expect("a copy");
     }
     let output = bench(&["report", &dir.path().to_string_lossy()]);
     assert!(output.status.success(), "{}", text(&output.stderr));

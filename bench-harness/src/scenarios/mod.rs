@@ -1,6 +1,7 @@
 //! The scenarios of `bench all`. To add one, declare its module and list it in `registry!`.
 
 pub(crate) mod append;
+mod binaries;
 pub(crate) mod checkpoints;
 mod commits;
 pub(crate) mod committed;
@@ -75,4 +76,5 @@ registry! {
     profile,
     kafka_model,
     offsets_model,
+    binaries,
 }

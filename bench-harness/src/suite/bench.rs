@@ -53,6 +53,8 @@ pub struct Options {
     pub kafka: Option<String>,
     /// A log directory to replay instead of generated ones.
     pub log_dir: Option<PathBuf>,
+    /// An old and a new `redrive` executable, for the `binaries` scenario.
+    pub binaries: Option<[PathBuf; 2]>,
     /// The `bench` executable.
     pub program: PathBuf,
     /// The directory for downloads and builds of peers.
@@ -113,12 +115,17 @@ impl Bench {
 
     /// Returns the rounds to run.
     pub fn rounds(&self) -> Range<u32> {
-        0..self.options.rounds.map_or(self.size(1, 3, 6), NonZero::get)
+        self.rounds_or(self.size(1, 3, 6))
+    }
+
+    /// Returns `default` rounds, unless the user chose a number.
+    pub(crate) fn rounds_or(&self, default: u32) -> Range<u32> {
+        0..self.options.rounds.map_or(default, NonZero::get)
     }
 
     /// Returns at most `max` rounds, for slow cases, unless the user chose a number.
     pub fn rounds_up_to(&self, max: u32) -> Range<u32> {
-        0..self.options.rounds.map_or(self.rounds().end.min(max), NonZero::get)
+        self.rounds_or(self.rounds().end.min(max))
     }
 
     /// Returns the number of available processors.

@@ -12,6 +12,9 @@ use redrive_bench::report;
 use redrive_bench::scenarios::ALL;
 use redrive_bench::suite::{Benchmark, Options, Outcome, Results, Runner, Size};
 
+/// The scenario that runs only with `--binaries`.
+const BINARIES: &str = "binaries";
+
 /// Flags of a run of scenarios.
 #[derive(clap::Args)]
 pub(crate) struct SuiteFlags {
@@ -24,7 +27,7 @@ pub(crate) struct SuiteFlags {
     /// The sizes of the published figures
     #[arg(long)]
     full: bool,
-    /// Rounds [default: 3; 1 with --smoke, 6 with --full]
+    /// Rounds [default: 3; 1 with --smoke, 6 with --full, 9 with --binaries]
     #[arg(long, visible_alias = "repeats", value_name = "N")]
     rounds: Option<NonZero<u32>>,
     /// The Kafka to compare with: broker:VERSION or none [default: broker:4.4.0 for `all` without --smoke]
@@ -56,6 +59,9 @@ pub(crate) struct Selection {
     /// Run only the replay comparison, on this log directory of a stopped broker, a copy or a mirror; it is only read
     #[arg(long, value_name = "DIR", conflicts_with_all = ["only", "skip"])]
     pub(crate) log_dir: Option<PathBuf>,
+    /// Run only the comparison of two redrive executables, which take turns on the same generated logs
+    #[arg(long, num_args = 2, value_names = ["OLD", "NEW"], action = clap::ArgAction::Set, conflicts_with_all = ["only", "skip", "log_dir"])]
+    pub(crate) binaries: Vec<PathBuf>,
 }
 
 pub(crate) fn find(name: &str) -> Outcome<&'static Benchmark> {
@@ -92,11 +98,18 @@ pub(crate) fn run(
     options.kafka = peer.strip_prefix("broker:").map(str::to_owned);
     options.program = std::env::current_exe()?;
     options.cache = cache.to_owned();
-    let mut chosen = if selection.only.is_empty() { ALL.iter().collect() } else { selection.only };
+    let mut chosen = selection.only;
+    if chosen.is_empty() {
+        chosen.extend(ALL.iter().filter(|benchmark| benchmark.name != BINARIES));
+    }
     chosen.retain(|benchmark| selection.skip.iter().all(|skipped| skipped.name != benchmark.name));
     if let Some(log_dir) = &selection.log_dir {
         options.log_dir = Some(read_only(log_dir, flags.out.iter().chain([&data]))?);
         chosen = vec![find("replay")?];
+    }
+    if let [old, new] = &selection.binaries[..] {
+        options.binaries = Some([executable(old)?, executable(new)?]);
+        chosen = vec![find(BINARIES)?];
     }
     if chosen.is_empty() {
         return Err("--skip leaves no scenario to run".into());
@@ -169,6 +182,13 @@ fn save(results: &Results, out: &Path) -> Outcome {
         return Ok(());
     }
     results.write(&path)
+}
+
+/// Resolves a path of `--binaries`, so that a bare file name is not looked up in `PATH`.
+fn executable(path: &Path) -> Outcome<PathBuf> {
+    let missing =
+        |error| format!("cannot find {}: {error}; --binaries takes the paths of two files", path.display());
+    Ok(path.canonicalize().map_err(missing)?)
 }
 
 /// Resolves `--log-dir`, and refuses outputs inside it.

@@ -35,7 +35,8 @@ enum Command {
     /// Run every scenario and write a report; exits with 1 if a scenario fails
     #[command(
         after_help = "Examples:\n  bench all --out results\n  bench all --full --only replay,markers --out results\n  \
-                            bench all --log-dir /backup/kafka-data --out results"
+                            bench all --log-dir /backup/kafka-data --out results\n  \
+                            bench all --binaries old/redrive target/release/redrive"
     )]
     All {
         #[command(flatten)]
