@@ -27,6 +27,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::buffer::{Placed, Write, partition_set};
 use super::commit_append::{Written, append_records};
@@ -38,8 +39,8 @@ use super::holder::Holder;
 use super::producer_requests::{ATTEMPTS, is_fenced, patiently, renew, until_idle};
 use super::requests::Requests;
 use crate::coordinator::CoordinatorError::{
-    ConcurrentTransactions, CoordinatorLoadInProgress, InvalidProducerIdMapping, InvalidTxnState,
-    ProducerFenced, TransactionAbortable,
+    ConcurrentTransactions, CoordinatorLoadInProgress, CoordinatorNotAvailable, InvalidProducerIdMapping,
+    InvalidTxnState, ProducerFenced, TransactionAbortable,
 };
 use crate::coordinator::ProducerIdAndEpoch;
 use crate::coordinator::TransactionVersion::V2;
@@ -293,7 +294,24 @@ async fn decide(
     if !is_committed && is_fenced(requests, id, producer) {
         return Err(ProducerFenced.into());
     }
-    patiently(requests, || requests.end(id, producer, is_committed, V2)).await
+    let may_be_written = AtomicBool::new(false);
+    let end = || async {
+        let answer = requests.end(id, producer, is_committed, V2).await;
+        if let Err(StoreError::Coordinator(CoordinatorNotAvailable)) = answer {
+            may_be_written.store(true, Ordering::Relaxed);
+        }
+        answer
+    };
+    match patiently(requests, end).await {
+        // An attempt that timed out may have committed, and a newer producer taken the id before the next attempt. These
+        // errors would tell the caller that nothing was committed.
+        Err(StoreError::Coordinator(ProducerFenced | InvalidTxnState | TransactionAbortable))
+            if is_committed && may_be_written.load(Ordering::Relaxed) =>
+        {
+            Err(CoordinatorNotAvailable.into())
+        }
+        answer => answer,
+    }
 }
 
 /// Waits for every partition, also after an error, and returns the first error.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use redrive::batch::{BatchBuilder, BatchFrame, NewRecord};
+use redrive::transaction_log::TransactionState;
 use redrive::{Clock, CoordinatorError, Durability, Offset, ReadUpTo, StoreError, TopicConfig, block_on};
 
 use super::support::{
@@ -217,5 +218,77 @@ fn batches_have_the_bytes_that_the_builder_gives_them() -> Outcome {
         .leader_epoch(0)
         .build()?;
     assert!(read.bytes[..] == expected);
+    Ok(())
+}
+
+#[test]
+fn a_commit_that_times_out_and_then_finds_a_newer_producer_is_not_reported_as_uncommitted() -> Outcome {
+    /// Stops the thread named `committing` when it reads the time.
+    #[derive(Debug, Default)]
+    struct Stopping {
+        step_ms: AtomicI64,
+        stops: AtomicBool,
+        has_stopped: AtomicBool,
+    }
+    impl Clock for Stopping {
+        fn now_ms(&self) -> i64 {
+            if std::thread::current().name() == Some("committing") && self.stops.load(Ordering::SeqCst) {
+                self.has_stopped.store(true, Ordering::SeqCst);
+                eventually(|| !self.stops.load(Ordering::SeqCst));
+            }
+            START_MS + self.step_ms.load(Ordering::SeqCst)
+        }
+    }
+    let clock = Arc::new(Stopping::default());
+    let (store, orders) =
+        with_orders(in_memory().replicated().durability(Durability::PageCache).clock(clock.clone()))?;
+    let partitions = store.broker().partitions();
+    partitions.iter().try_for_each(|partition| partition.become_leader(1))?;
+    let replicate =
+        || partitions.iter().for_each(|partition| _ = partition.set_high_watermark(Offset(i64::MAX)));
+    let describe = || store.broker().coordinator().describe("", b"p").ok();
+
+    let result = std::thread::scope(|scope| -> Outcome<_> {
+        let thread = std::thread::Builder::new().name("committing".to_owned());
+        let committing = thread.spawn_scoped(scope, || commit(&store.producer("p")?, &orders, "once"))?;
+        // Replicate everything before the decision, but not the decision.
+        eventually(|| {
+            let ends = Vec::from_iter(partitions.iter().map(|partition| partition.offsets().log_end_offset));
+            let is_deciding =
+                describe().and_then(|id| id.pending_state()) == Some(TransactionState::PrepareCommit);
+            if !is_deciding {
+                partitions
+                    .iter()
+                    .zip(ends)
+                    .for_each(|(partition, end)| _ = partition.set_high_watermark(end));
+            }
+            is_deciding
+        });
+        clock.stops.store(true, Ordering::SeqCst);
+        eventually(|| {
+            // The request's deadline may be set only now, so one step would not be sure to pass it.
+            clock.step_ms.fetch_add(1000, Ordering::SeqCst);
+            store.broker().coordinator().run_maintenance();
+            clock.has_stopped.load(Ordering::SeqCst)
+        });
+
+        // It takes the id at once, but returns only after the commit.
+        let newer = scope.spawn(|| store.producer("p"));
+        eventually(|| {
+            replicate();
+            describe().is_some_and(|id| id.state() == TransactionState::Empty)
+        });
+        clock.stops.store(false, Ordering::SeqCst);
+        eventually(|| {
+            replicate();
+            committing.is_finished() && newer.is_finished()
+        });
+        Ok(committing.join().expect("no panic"))
+    })?;
+    assert_eq!(values(&orders, 1), ["once"]);
+    assert!(
+        matches!(result, Err(StoreError::Coordinator(CoordinatorError::CoordinatorNotAvailable))),
+        "{result:?}"
+    );
     Ok(())
 }
