@@ -130,11 +130,18 @@ pub(crate) fn mix(sum: u64) -> u64 {
     (product >> 64) as u64 ^ product as u64
 }
 
+/// The last step of the quick hash. The sums of numbered ids are evenly spaced, and [`mix`] alone is nearly linear: one seed in a
+/// hundred would put such ids into neighbouring lines of a table.
+#[inline(always)]
+fn finish_quick(sum: u64) -> u64 {
+    mix(sum ^ sum >> 32)
+}
+
 /// [`IdHasher::hash_prefix`] for an id of at most one block.
 #[inline(always)]
 pub(crate) fn short_hash(cpu: impl Cpu, keys: &[u64; 8], block: &[u8; BLOCK], len: usize) -> (u64, bool) {
     let (sum, is_ascii) = cpu.nh32(block, len, keys);
-    (mix(sum.wrapping_add(len as u64)), is_ascii)
+    (finish_quick(sum.wrapping_add(len as u64)), is_ascii)
 }
 
 /// The keys of a block.
@@ -180,7 +187,7 @@ impl IdHasher {
     #[inline(always)]
     pub(crate) fn hash_prefix(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> (u64, bool) {
         let (sum, is_ascii) = self.position.quick_sum(cpu, bytes, len);
-        (if self.has_digests() { self.position.universal(sum.into()) } else { mix(sum) }, is_ascii)
+        (if self.has_digests() { self.position.universal(sum.into()) } else { finish_quick(sum) }, is_ascii)
     }
 
     /// The digest of the first `len` bytes; 0 if the hasher has none.
@@ -321,6 +328,19 @@ mod tests {
                 }
                 assert_ne!(other.two_digests_of(&id), hash, "keys are fresh");
             }
+        }
+    }
+
+    #[test]
+    #[cfg_attr(miri, ignore = "a million hashes")]
+    fn numbered_ids_are_spread_evenly_with_every_seed() {
+        let ids = Vec::from_iter((0..3000).map(|number| format!("key-{number}")));
+        for seed in 0..300 {
+            let hasher = IdHasher::with_seed(Seed([seed, 0]), CpuKind::all()[0]);
+            // Each part stands for 32 of a table's 512 lines, and expects 188 ids with a deviation of 13.
+            let mut parts = [0; 16];
+            ids.iter().for_each(|id| parts[hasher.hash(id.as_bytes()) as usize % 512 / 32] += 1);
+            assert!(parts.iter().all(|ids| *ids < 256), "seed {seed}: {parts:?}");
         }
     }
 }
