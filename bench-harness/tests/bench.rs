@@ -183,7 +183,7 @@ fn each_cpu_path_is_named_in_the_result_or_refused() {
 fn shapes_and_queries_are_compared_with_their_first_row() {
     let scratch = scratch_dir();
     let dir = scratch.path().to_str().expect("UTF-8");
-    for (command, size, count) in [("shapes", "--ids=100", 7), ("queries", "load/smoke", 4)] {
+    for (command, size, count) in [("shapes", "--ids=100", 8), ("queries", "load/smoke", 4)] {
         let output = bench(&[command, size, "--repeats=2", "--data", dir, "--out", dir]);
         assert!(output.status.success(), "{}", text(&output.stderr));
         let result: StoreResult =

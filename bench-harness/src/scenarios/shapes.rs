@@ -13,7 +13,9 @@ use clap::ValueEnum;
 use redrive::batch::{BatchBuilder, BatchFrame, Decompressor, Limits, NewRecord};
 use redrive::log::LogConfig;
 use redrive::replay::CpuPath;
-use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TopicPartitions, Value, encode_key, partition_for};
+use redrive::transaction_log::{
+    TRANSACTION_STATE_TOPIC, TaggedField, TopicPartitions, Value, encode_key, partition_for,
+};
 use redrive::types::TopicPartition;
 use redrive_tools::generate::{Scenario, Spec, Volume, generate};
 
@@ -23,7 +25,7 @@ use crate::logs::{self, NOW_MS, ONE_THREAD};
 use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new("shapes", "Log shapes", "Replay throughput on one thread. Each shape differs from a plain update-heavy log in one respect: 50 \
-     partitions, ids of 80 to 200 bytes, transactions over 200 partitions or 40 topics, expired ids, or small writes.", run).gib([2, 4], [2, 4]);
+     partitions, ids of 80 to 200 bytes, transactions over 200 partitions or 40 topics, expired ids, small writes, or the next Kafka's tagged field.", run).gib([2, 4], [2, 4]);
 
 /// Bytes per append, except for [`Shape::SingleAppends`].
 const APPEND_BYTES: usize = 8 << 20;
@@ -46,6 +48,8 @@ pub enum Shape {
     HalfExpired,
     /// Written one batch per append, as a broker writes
     SingleAppends,
+    /// Each value has the last producer epoch, a tagged field that Kafka adds after 4.4
+    LastEpoch,
 }
 
 impl fmt::Display for Shape {
@@ -74,7 +78,10 @@ fn run(b: &mut Bench) -> Outcome {
     let ids = b.size(40, 30_000, 100_000).try_into()?;
     b.note(format!("The plain log has {ids} ids."));
     for shape in &Shape::value_variants()[1..] {
-        b.speedup(shape, Shape::Plain).required(0.7).goal(0.9);
+        match shape {
+            Shape::LastEpoch => b.speedup(shape, Shape::Plain).required(0.87).goal(0.97),
+            _ => b.speedup(shape, Shape::Plain).required(0.7).goal(0.9),
+        };
     }
     let (run, options) =
         (b.options.clone(), ShapesOptions { shapes: Vec::new(), ids, threads: ONE_THREAD, keep: false });
@@ -118,7 +125,7 @@ fn write(shape: Shape, ids: u64, path: &Path) -> Outcome<(u64, u64)> {
         Shape::FiftyPartitions => spec.partitions = 50.try_into()?,
         Shape::WideTransactions | Shape::ManyTopics => spec.volume = Volume::Ids(ids.div_ceil(4)),
         Shape::HalfExpired => spec.ends.tombstones = 0.5,
-        Shape::Plain | Shape::LongIds | Shape::SingleAppends => {}
+        Shape::Plain | Shape::LongIds | Shape::SingleAppends | Shape::LastEpoch => {}
     }
     let source = path.with_extension("source");
     let summary = generate(&spec, &source, &mut ())?;
@@ -152,7 +159,7 @@ fn write(shape: Shape, ids: u64, path: &Path) -> Outcome<(u64, u64)> {
 
 /// Appends the batch to `out`, with the keys and values of `shape`.
 fn reshape(shape: Shape, frame: BatchFrame<'_>, partitions: NonZero<u32>, out: &mut Vec<u8>) -> Outcome {
-    if !matches!(shape, Shape::LongIds | Shape::WideTransactions | Shape::ManyTopics) {
+    if !matches!(shape, Shape::LongIds | Shape::WideTransactions | Shape::ManyTopics | Shape::LastEpoch) {
         out.extend_from_slice(frame.bytes());
         return Ok(());
     }
@@ -165,6 +172,7 @@ fn reshape(shape: Shape, frame: BatchFrame<'_>, partitions: NonZero<u32>, out: &
             (Shape::LongIds, _) => key = lengthen(&key, partitions)?,
             (Shape::WideTransactions, Some(value)) => *value = widen(value, 1, 200)?,
             (Shape::ManyTopics, Some(value)) => *value = widen(value, 40, 1)?,
+            (Shape::LastEpoch, Some(value)) => *value = with_last_epoch(value)?,
             _ => {}
         }
         builder.push(&NewRecord {
@@ -212,6 +220,16 @@ fn widen(value: &[u8], topics: usize, partitions: i32) -> Outcome<Vec<u8>> {
         };
         *list = (0..topics).map(topic).collect();
     }
+    let mut value = Vec::new();
+    metadata.encode(fields.version, &mut value)?;
+    Ok(value)
+}
+
+fn with_last_epoch(value: &[u8]) -> Outcome<Vec<u8>> {
+    let Value::Known(fields) = Value::parse(value)? else { return Ok(value.to_vec()) };
+    let mut metadata = fields.transaction()?.to_metadata();
+    let data = (metadata.producer_epoch - 1).max(0).to_be_bytes().to_vec();
+    metadata.unknown_tagged_fields.push(TaggedField { tag: 4, data });
     let mut value = Vec::new();
     metadata.encode(fields.version, &mut value)?;
     Ok(value)

@@ -4,11 +4,11 @@ use super::key::STRING_BYTES_MAX;
 use super::reader::write_unsigned_varint;
 use super::schema::ValueVersion;
 use super::state::TransactionState;
-use super::tagged::TaggedField;
+use super::tagged::{TaggedField, TaggedFieldView};
 use super::text::decode_utf8;
 use super::value::{
     CLIENT_TRANSACTION_VERSION_DEFAULT, NO_EPOCH, TAG_CLIENT_TRANSACTION_VERSION, TAG_NEXT_PRODUCER_EPOCH,
-    TAG_NEXT_PRODUCER_ID, TAG_PREVIOUS_PRODUCER_ID, TransactionView, UNKNOWN_TAGS_FROM,
+    TAG_NEXT_PRODUCER_ID, TAG_PREVIOUS_PRODUCER_ID, TransactionView, UNKNOWN_TAGS_FROM, last_producer_epoch,
 };
 use crate::cold::ColdSort;
 use crate::types::ProducerId;
@@ -119,6 +119,12 @@ impl TransactionMetadata {
             client_transaction_version: fields.client_transaction_version,
             unknown_tagged_fields: fields.unknown_tagged_fields().to_owned_fields(),
         }
+    }
+
+    /// See [`ValueFields::last_producer_epoch`](super::ValueFields::last_producer_epoch).
+    pub fn last_producer_epoch(&self) -> Option<i16> {
+        let fields = self.unknown_tagged_fields.iter();
+        last_producer_epoch(fields.map(|field| TaggedFieldView { tag: field.tag, data: &field.data }))
     }
 
     /// Appends the value to `out` in Kafka's canonical form: null partitions only for Empty, ascending tags,

@@ -47,6 +47,9 @@
 //! A known field is read by its type, whatever `size` says, as in Kafka. Unknown tags are preserved,
 //! because a newer Kafka may have written them.
 //!
+//! Kafka after 4.4 adds tag 4, the last producer epoch (i16, default −1; KAFKA-20357). [`ValueFields::last_producer_epoch`]
+//! decodes it. It is also among the unknown fields, where programs written for earlier releases find it.
+//!
 //! ## Parsing and validation
 //!
 //! [`Value::parse`] checks only the schema, so it also reads records that a coordinator would reject.
@@ -72,7 +75,7 @@ pub(crate) use key::STRING_BYTES_MAX;
 pub use key::{IdTooLong, Key, KeyError, encode_key};
 pub use metadata::{EncodeError, TopicPartitions, TransactionMetadata};
 pub use partitioner::partition_for;
-pub(crate) use plain::{is_common_tags_then_zero, plain_producers, plain_state};
+pub(crate) use plain::{is_plain_tags, plain_producers, plain_state};
 pub(crate) use reader::write_unsigned_varint;
 pub use schema::{ValueError, ValueVersion};
 pub use state::{TransactionState, UnknownStateName};

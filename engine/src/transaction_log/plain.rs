@@ -1,20 +1,34 @@
 //! The fast path for validating a value as coordinators write it.
 
+use std::ops::Range;
+
 use super::state::TransactionState;
+use super::value::{
+    KNOWN_TAG_SIZES, TAG_CLIENT_TRANSACTION_VERSION, TAG_NEXT_PRODUCER_ID, TAG_PREVIOUS_PRODUCER_ID,
+};
 use crate::batch::short_varint;
 
-/// The state of a well-formed value with no unknown tags and nothing that [`Value`](super::Value) would warn about.
+/// The smallest unsigned varint that takes two bytes.
+const ONE_BYTE_LIMIT: u8 = 0x80;
+
+/// The state of a well-formed value with nothing that [`Value`](super::Value) would warn about.
 /// `None` only means that the slow path must decide.
 #[inline(always)]
 pub(crate) fn plain_state(value: &[u8]) -> Option<TransactionState> {
+    plain_value(value, |_, _| {})
+}
+
+/// [`plain_state`]. `field` gets the tag and the position of the data of each tagged field but the client's version.
+#[inline(always)]
+fn plain_value(value: &[u8], mut field: impl FnMut(u32, usize)) -> Option<TransactionState> {
     let head = value.first_chunk::<21>()?;
     let state = TransactionState::from_code(head[16].cast_signed())?;
     let is_empty = state == TransactionState::Empty;
     // Two timestamps follow the topics.
     let is_plain = match u16::from_be_bytes([head[0], head[1]]) {
         1 => {
-            let tags = value.get(topics_end_v1(value, is_empty)? + 16..)?;
-            is_common_tags(*value.last_chunk()?, tags.len()) || is_known_tags(tags)
+            let tags_at = topics_end_v1(value, is_empty)? + 16;
+            is_plain_tags(value.get(tags_at..)?, |tag, data| field(tag, tags_at + data.start))
         }
         0 => skip_topics_v0(&value[17..], is_empty)?.len() == 16,
         _ => false,
@@ -68,86 +82,50 @@ fn compact_length(value: &[u8], at: usize) -> Option<(usize, usize)> {
     (1..1 << 14).contains(&stored).then(|| (stored - 1, after))
 }
 
-/// By length, the mask and expected bits of the common tagged fields. The default matches nothing.
-static COMMON_TAGS: [(u128, u128); 16] = {
-    let mut patterns = [(0, 1); 16];
-    patterns[1] = (0xff, 0);
-    patterns[5] = (0xff_ffff_ffff, 0x01_0202_0002);
-    patterns[11] = (0xff_ffff << 64, 0x01_0008 << 64);
-    patterns[15] = (0xff_ffff << 96 | 0xffff_ffff, 0x02_0008 << 96 | 0x0202_0002);
-    patterns
-};
-
-/// Whether the last `len` bytes of a value are one of the four common sets of tagged fields: with or without the
-/// previous producer id (tag 0), and with or without client transaction version 2 (tag 2). They alternate unpredictably,
-/// so their length selects a pattern instead of a branch.
+/// Whether these are the tagged fields of a value and nothing else: in order, and with a count, tags and sizes of one byte.
+/// `free` gets the tag and the place of the data of each field that is valid whatever its data is.
 #[inline(always)]
-fn is_common_tags(end: [u8; 16], len: usize) -> bool {
-    COMMON_TAGS.get(len).is_some_and(|(mask, expected)| u128::from_be_bytes(end) & mask == *expected)
-}
-
-/// [`is_common_tags`] for the first `len` bytes, which a zero must follow, as the header count of a record does.
-#[inline(always)]
-#[expect(clippy::little_endian_bytes, reason = "bytes that are only masked and compared")]
-pub(crate) fn is_common_tags_then_zero(bytes: &[u8; 16], len: usize) -> bool {
-    /// Mask and expected bits. The default matches nothing.
-    static PATTERNS: [[u128; 2]; 16] = {
-        let mut patterns = [[0, 1]; 16];
-        let mut len = 0;
-        while len < 16 {
-            let (mask, expected) = COMMON_TAGS[len];
-            if mask != 0 {
-                let shift = 8 * (15 - len);
-                patterns[len] =
-                    [((mask << 8 | 0xff) << shift).swap_bytes(), (expected << 8 << shift).swap_bytes()];
-            }
-            len += 1;
-        }
-        patterns
-    };
-    PATTERNS.get(len).is_some_and(|[mask, expected]| u128::from_le_bytes(*bytes) & mask == *expected)
-}
-
-/// Whether these are the tagged fields of a value and nothing else, all of them known and in order.
-#[cold]
-fn is_known_tags(bytes: &[u8]) -> bool {
-    let Some((&count, mut rest)) = bytes.split_first() else { return false };
+pub(crate) fn is_plain_tags(bytes: &[u8], mut free: impl FnMut(u32, Range<usize>)) -> bool {
+    let Some(&count @ ..ONE_BYTE_LIMIT) = bytes.first() else { return false };
+    let mut at = 1;
     let mut next_tag = 0;
-    for _ in 0..count.min(5) {
-        let [tag, size, after @ ..] = rest else { return false };
-        let fits = match *tag {
-            0 | 1 => *size == 8,
-            // The client transaction version: 0, 1 or 2.
-            2 => *size == 2 && matches!(after, [0, 0..=2, ..]),
-            3 => *size == 2,
-            _ => false,
+    for _ in 0..count {
+        let Some(&[tag @ ..ONE_BYTE_LIMIT, size @ ..ONE_BYTE_LIMIT, ..]) = bytes.get(at..) else {
+            return false;
         };
-        if !fits || *tag < next_tag {
+        let tag = u32::from(tag);
+        if tag < next_tag || KNOWN_TAG_SIZES.get(tag as usize).is_some_and(|known| size != *known) {
             return false;
         }
+        let data = at + 2..at + 2 + usize::from(size);
+        at = data.end;
         next_tag = tag + 1;
-        let Some(after) = after.get(usize::from(*size)..) else { return false };
-        rest = after;
+        if tag != TAG_CLIENT_TRANSACTION_VERSION {
+            free(tag, data);
+        } else if !matches!(bytes.get(data), Some([0, 0..=2])) {
+            return false;
+        }
     }
-    count <= 4 && rest.is_empty()
+    at == bytes.len()
 }
 
 /// The current and previous producer id (-1 for none) of a valid value that has no next producer id.
 #[inline(always)]
 pub(crate) fn plain_producers(value: &[u8]) -> Option<[i64; 2]> {
-    let is_empty = plain_state(value)? == TransactionState::Empty;
+    let mut previous_at = None;
+    let mut has_next = false;
+    plain_value(value, |tag, at| {
+        previous_at = previous_at.or((tag == TAG_PREVIOUS_PRODUCER_ID).then_some(at));
+        has_next |= tag == TAG_NEXT_PRODUCER_ID;
+    })?;
     let id = |at: usize| Some(i64::from_be_bytes(*value.get(at..)?.first_chunk()?));
-    if value[1] == 0 {
-        return Some([id(2)?, -1]);
-    }
-    let tags = topics_end_v1(value, is_empty)? + 16;
-    is_common_tags(*value.last_chunk()?, value.len() - tags).then_some([id(2)?, id(tags + 3).unwrap_or(-1)])
+    (!has_next).then_some([id(2)?, previous_at.map_or(Some(-1), id)?])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transaction_log::{TopicPartitions, TransactionMetadata, Value, ValueVersion};
+    use crate::transaction_log::{TaggedField, TopicPartitions, TransactionMetadata, Value, ValueVersion};
     use crate::types::ProducerId;
 
     #[test]
@@ -180,6 +158,7 @@ mod tests {
             {
                 for version in [ValueVersion::V0, ValueVersion::V1] {
                     let is_v1 = version == ValueVersion::V1 && number > 0;
+                    let newer = [(4, 2), (9, 5)].map(|(tag, size)| TaggedField { tag, data: vec![3; size] });
                     let metadata = TransactionMetadata {
                         producer_id: ProducerId(7),
                         producer_epoch: 3,
@@ -192,7 +171,7 @@ mod tests {
                         next_producer_id: ProducerId(if is_v1 && number > 1 { 8 } else { -1 }),
                         next_producer_epoch: if is_v1 && number > 1 { 0 } else { -1 },
                         client_transaction_version: if is_v1 { 2 } else { 0 },
-                        unknown_tagged_fields: Vec::new(),
+                        unknown_tagged_fields: newer[..if is_v1 { number } else { 0 }].to_vec(),
                     };
                     let mut value = Vec::new();
                     metadata.encode(version, &mut value).unwrap();

@@ -252,3 +252,18 @@ fn the_status_is_found_without_reading_the_rest() {
     value[1] = 2;
     assert_eq!(status_code(&value), None, "another version may have it elsewhere");
 }
+
+#[test]
+fn the_last_producer_epoch_is_read_only_from_two_bytes_under_tag_4() {
+    let cases =
+        [(4, &[1, 2][..], Some(258)), (4, &[0xff, 0xff], Some(-1)), (4, &[1], None), (5, &[1, 2], None)];
+    for (tag, data, expected) in cases {
+        let unknown_tagged_fields = vec![TaggedField { tag, data: data.to_vec() }];
+        let metadata = TransactionMetadata { unknown_tagged_fields, ..sample(TransactionState::Ongoing) };
+        let value = encoded(&metadata, ValueVersion::V1);
+        assert_eq!(metadata.last_producer_epoch(), expected);
+        assert_eq!(fields(&value).last_producer_epoch(), expected);
+        assert_eq!(plain_state(&value), Some(TransactionState::Ongoing));
+        assert_eq!(fields(&value).transaction().expect("a transaction").to_metadata(), metadata);
+    }
+}

@@ -16,8 +16,10 @@ pub(super) const TAG_NEXT_PRODUCER_ID: u32 = 1;
 pub(super) const TAG_CLIENT_TRANSACTION_VERSION: u32 = 2;
 pub(super) const TAG_NEXT_PRODUCER_EPOCH: u32 = 3;
 pub(super) const UNKNOWN_TAGS_FROM: u32 = 4;
+/// It is stored with the unknown fields.
+pub(crate) const TAG_LAST_PRODUCER_EPOCH: u32 = 4;
 /// The size of each known field, by its tag.
-const KNOWN_TAG_SIZES: [u8; UNKNOWN_TAGS_FROM as usize] = [8, 8, 2, 2];
+pub(super) const KNOWN_TAG_SIZES: [u8; UNKNOWN_TAGS_FROM as usize] = [8, 8, 2, 2];
 
 pub(super) const NO_EPOCH: i16 = -1;
 pub(super) const CLIENT_TRANSACTION_VERSION_DEFAULT: i16 = 0;
@@ -196,6 +198,11 @@ impl<'a> ValueFields<'a> {
         self.tagged_fields
     }
 
+    /// The epoch before the last bump, which Kafka stores after version 4.4. `None` without an i16 under its tag.
+    pub fn last_producer_epoch(&self) -> Option<i16> {
+        last_producer_epoch(self.tagged_fields)
+    }
+
     /// The decoded status; `None` if the code is undefined.
     pub fn state(&self) -> Option<TransactionState> {
         TransactionState::from_code(self.status)
@@ -213,6 +220,11 @@ impl<'a> ValueFields<'a> {
         }
         Ok(TransactionView { state, fields: *self })
     }
+}
+
+pub(super) fn last_producer_epoch<'a>(unknown: impl Iterator<Item = TaggedFieldView<'a>>) -> Option<i16> {
+    let field = unknown.filter(|field| field.tag == TAG_LAST_PRODUCER_EPOCH).last()?;
+    field.data.try_into().ok().map(i16::from_be_bytes)
 }
 
 /// Returns a value's status byte without validating the rest. `None` if the value is too short or its version

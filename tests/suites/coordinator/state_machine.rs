@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 
 use redrive::coordinator::{
-    CoordinatorConfig, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch, Step,
-    TransactionStateMachine, TransactionVersion, TransitMetadata,
+    CoordinatorConfig, CoordinatorError, IllegalTransition, InitProducerId, InitProducerIdRequest,
+    PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine, TransactionVersion, TransitMetadata,
 };
 use redrive::internals::is_valid_transition;
-use redrive::transaction_log::{EncodeError, Key, TransactionState, Value as LogValue, ValueVersion};
+use redrive::transaction_log::{
+    EncodeError, Key, TaggedField, TransactionState, Value as LogValue, ValueVersion,
+};
 use redrive::types::ProducerId;
 use redrive_tests::logs::{Rng, TopicPartitions, TransactionValue, encode_key};
 use redrive_tests::naive::read_value;
@@ -367,5 +369,43 @@ fn partition_sets_behave_like_sets_of_pairs() {
         }
         let by_topic: BTreeSet<&[u8]> = a.iter().map(|(topic, _)| *topic).collect();
         assert!(own.topics().map(|(topic, _)| topic).eq(by_topic));
+    }
+}
+
+/// An id with producer 10 at epoch 1, loaded from a record with or without the last producer epoch 0.
+fn loaded_with_last_epoch(state: TransactionState, has_last_epoch: bool) -> TransactionStateMachine {
+    let mut metadata = loaded(json!({ "state": state.name() })).to_metadata(ValueVersion::V1);
+    metadata.start_timestamp_ms = NOW;
+    metadata.unknown_tagged_fields.extend(has_last_epoch.then(|| TaggedField { tag: 4, data: vec![0, 0] }));
+    TransactionStateMachine::from(&metadata)
+}
+
+#[test]
+fn a_retried_init_is_answered_after_a_load_only_if_the_record_had_the_last_epoch() {
+    let producer = ProducerIdAndEpoch { producer_epoch: 0, ..PRODUCER };
+    let request = InitProducerIdRequest { producer, ..InitProducerIdRequest::new(60_000) };
+    let request = InitProducerId::new(b"id", &request, &CoordinatorConfig::default()).expect("a request");
+    let retry = |has_last_epoch| {
+        let mut transaction = loaded_with_last_epoch(TransactionState::Empty, has_last_epoch);
+        let step = transaction.init_producer_id(&request, TransactionVersion::V2, None, NOW)?;
+        let Step::Append(transit) = step else { panic!("{step:?}") };
+        Ok(transit.target().producer())
+    };
+    assert_eq!([true, false].map(retry), [Ok(PRODUCER), Err(CoordinatorError::ProducerFenced)]);
+}
+
+#[test]
+fn the_next_record_of_an_id_has_the_last_epoch_only_if_the_loaded_one_had() {
+    for has_last_epoch in [true, false] {
+        let mut transaction = loaded_with_last_epoch(TransactionState::CompleteCommit, has_last_epoch);
+        let transit = adding(&mut transaction, 0);
+        let mut value = Vec::new();
+        transit.target().encode(ValueVersion::V1, &mut value).expect("a value");
+        assert_eq!(value.ends_with(&[4, 2, 0, 0]), has_last_epoch);
+        let mut by_metadata = Vec::new();
+        let metadata = transit.target().to_metadata(ValueVersion::V1);
+        metadata.encode(ValueVersion::V1, &mut by_metadata).expect("a value");
+        assert_eq!(value, by_metadata);
+        assert_eq!(transit.target().to_metadata(ValueVersion::V0).last_producer_epoch(), None);
     }
 }

@@ -59,6 +59,9 @@ pub struct Fields<'a> {
     pub next_producer_id: i64,
     pub producer_epoch: i16,
     pub next_producer_epoch: i16,
+    /// Only in records of Kafka after 4.4. It is also among the unknown tagged fields.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_producer_epoch: Option<i16>,
     pub transaction_timeout_ms: i32,
     pub transaction_status: &'static str,
     /// Sorted by the bytes of the topic name, without duplicates. Empty if the stored list is null.
@@ -131,6 +134,7 @@ impl<'a> Fields<'a> {
             next_producer_id: fields.next_producer_id.0,
             producer_epoch: fields.producer_epoch,
             next_producer_epoch: fields.next_producer_epoch,
+            last_producer_epoch: fields.last_producer_epoch(),
             transaction_timeout_ms: fields.transaction_timeout_ms,
             transaction_status: view.state().name(),
             transaction_partitions: topics(view),

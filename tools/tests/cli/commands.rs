@@ -308,7 +308,7 @@ fn filters_select_the_matching_ids() {
 #[test]
 fn describe_shows_every_field_and_the_history() {
     let root = tempfile::tempdir().unwrap();
-    let tagged = TransactionValue { tags: vec![(9, b"new".to_vec())], ..value(1) };
+    let tagged = TransactionValue { tags: vec![(4, vec![0, 7]), (9, b"new".to_vec())], ..value(1) };
     let path = write_log(
         root.path(),
         0,
@@ -321,12 +321,16 @@ fn describe_shows_every_field_and_the_history() {
         "orders-0,3",
         "producer id                 1000",
         "1 min (60000 ms)",
+        "last producer epoch         7",
         "tag 9, base64 bmV3",
     ] {
         assert!(run.text().contains(part), "{part:?} in {}", run.text());
     }
     let document = redrive(["describe", dir, "a", "b", "--format", "json"]).expect(1).json();
-    assert_eq!(document["transactions"][0]["unknownTaggedFields"], json!([{ "tag": 9, "data": "bmV3" }]));
+    assert!(!run.text().contains("tag 4"));
+    assert_eq!(document["transactions"][0]["lastProducerEpoch"], 7);
+    let unknown = json!([{ "tag": 4, "data": "AAc=" }, { "tag": 9, "data": "bmV3" }]);
+    assert_eq!(document["transactions"][0]["unknownTaggedFields"], unknown);
     assert_eq!(document["missing"], json!([{ "transactionalId": "b" }]));
     let run = redrive(["describe", dir, "b"]).expect(1);
     assert_eq!(run.stderr, "redrive: there is no transactional id b\n");

@@ -95,6 +95,7 @@ impl TransactionStateMachine {
             client_transaction_version: TransactionVersion::V0,
             pending: None,
             has_failed_epoch_fence: false,
+            stores_last_epoch: false,
         }
     }
 

@@ -3,8 +3,9 @@
 use super::state_machine::NO_EPOCH;
 use super::{PartitionSet, TransactionStateMachine, TransactionVersion};
 use crate::transaction_log::TransactionState::{CompleteAbort, CompleteCommit, Empty};
+use crate::transaction_log::value::TAG_LAST_PRODUCER_EPOCH;
 use crate::transaction_log::{
-    EncodeError, TopicPartitions, TransactionMetadata, ValueVersion, write_unsigned_varint,
+    EncodeError, TaggedField, TopicPartitions, TransactionMetadata, ValueVersion, write_unsigned_varint,
 };
 use crate::types::ProducerId;
 
@@ -61,12 +62,21 @@ impl TransactionStateMachine {
         }
         let client = self.client_transaction_version;
         write(2, client != TransactionVersion::V0, &client.level().to_be_bytes());
+        write(
+            TAG_LAST_PRODUCER_EPOCH as u8,
+            self.has_last_epoch_to_store(),
+            &self.last_producer_epoch.to_be_bytes(),
+        );
         Ok(())
+    }
+
+    fn has_last_epoch_to_store(&self) -> bool {
+        self.stores_last_epoch && self.last_producer_epoch != NO_EPOCH
     }
 
     /// Returns the record's fields for a value version.
     ///
-    /// Version 0 omits the previous and next producer ids, and the client's transaction version if no transaction is
+    /// Version 0 omits the previous and next producer ids, the last epoch, and the client's transaction version if no transaction is
     /// open. An open version 2 transaction cannot be [encoded](TransactionMetadata::encode) as version 0; this can
     /// arise after a cluster downgrade.
     pub fn to_metadata(&self, version: ValueVersion) -> TransactionMetadata {
@@ -77,6 +87,10 @@ impl TransactionStateMachine {
             topic: topic.to_vec(),
             partition_ids: ids.collect(),
             unknown_tagged_fields: Vec::new(),
+        });
+        let last_epoch = (has_tags && self.has_last_epoch_to_store()).then(|| TaggedField {
+            tag: TAG_LAST_PRODUCER_EPOCH,
+            data: self.last_producer_epoch.to_be_bytes().to_vec(),
         });
         TransactionMetadata {
             producer_id: self.producer_id,
@@ -93,16 +107,17 @@ impl TransactionStateMachine {
                 true => self.client_transaction_version.level(),
                 false => 0,
             },
-            unknown_tagged_fields: Vec::new(),
+            unknown_tagged_fields: Vec::from_iter(last_epoch),
         }
     }
 }
 
 impl From<&TransactionMetadata> for TransactionStateMachine {
-    /// Restores a transaction from its record. The last producer epoch is not stored, so a retried InitProducerId is
-    /// fenced. Unknown tagged fields are dropped, as in Kafka, and so is the reserved next epoch. A PrepareCommit or
+    /// Restores a transaction from its record. If that has no last producer epoch, a retried InitProducerId is
+    /// fenced. Other unknown tagged fields are dropped, as in Kafka, and so is the reserved next epoch. A PrepareCommit or
     /// PrepareAbort transaction must then be completed.
     fn from(metadata: &TransactionMetadata) -> Self {
+        let last_producer_epoch = metadata.last_producer_epoch();
         let topics = metadata.partitions.iter().flatten();
         let partitions =
             topics.flat_map(|topic| topic.partition_ids.iter().map(|id| (topic.topic.as_slice(), *id)));
@@ -118,7 +133,7 @@ impl From<&TransactionMetadata> for TransactionStateMachine {
             },
             transaction_timeout_ms: metadata.transaction_timeout_ms,
             producer_epoch: metadata.producer_epoch,
-            last_producer_epoch: NO_EPOCH,
+            last_producer_epoch: last_producer_epoch.unwrap_or(NO_EPOCH),
             state: metadata.state,
             client_transaction_version: match metadata.client_transaction_version {
                 ..=0 => TransactionVersion::V0,
@@ -127,6 +142,7 @@ impl From<&TransactionMetadata> for TransactionStateMachine {
             },
             pending: None,
             has_failed_epoch_fence: false,
+            stores_last_epoch: last_producer_epoch.is_some(),
         }
     }
 }

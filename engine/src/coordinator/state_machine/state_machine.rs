@@ -46,6 +46,8 @@ pub struct TransactionStateMachine {
     pub(super) client_transaction_version: TransactionVersion,
     pub(super) pending: Option<TransactionState>,
     pub(super) has_failed_epoch_fence: bool,
+    /// Whether the id was loaded from a record with a last producer epoch. Other ids get the bytes that Kafka 4.4 writes.
+    pub(super) stores_last_epoch: bool,
 }
 
 impl TransactionStateMachine {
@@ -69,7 +71,8 @@ impl TransactionStateMachine {
         self.producer_epoch >= EPOCH_EXHAUSTED
     }
 
-    /// The epoch before the last bump, or −1. It identifies retries and is not persisted.
+    /// The epoch before the last bump, or −1. It identifies retries. It is stored only for an id whose loaded record had
+    /// one, as the records of Kafka after 4.4 do.
     pub fn last_producer_epoch(&self) -> i16 {
         self.last_producer_epoch
     }

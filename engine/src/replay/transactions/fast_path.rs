@@ -54,6 +54,7 @@ use std::ops::{Range, RangeInclusive};
 use super::framing::Batches;
 use super::layout::{Ahead, LEAD, SPAN, View, bytes};
 use super::recent::{RecentIds, Records};
+use super::tag_patterns::TagPatterns;
 use super::{checksums, values};
 use crate::batch::single_header_on;
 use crate::hash::IdHasher;
@@ -75,6 +76,7 @@ pub(crate) struct Input<'a> {
 pub(crate) struct Scratch {
     batches: Batches,
     tail: Tail,
+    tags: TagPatterns,
     recent: RecentIds,
     /// The mean size of the last run's batches.
     batch_bytes: usize,
@@ -154,7 +156,7 @@ impl Work for ReadRun<'_> {
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> RunResult {
         let Self { input: Input { window, address, hasher, list }, len, positions, offsets, scratch } = self;
-        let Scratch { batches, tail, recent, batch_bytes } = scratch;
+        let Scratch { batches, tail, tags, recent, batch_bytes } = scratch;
         let rest = &window[positions.start..len];
         if single_header_on(rest, cpu).is_none() {
             return RunResult::Declined { until: positions.start };
@@ -200,7 +202,7 @@ impl Work for ReadRun<'_> {
         // 3. Values.
         let Some((odd_values, ahead)) = cpu.call(
             #[inline(always)]
-            || values::count_odd(view, batches, ahead),
+            || values::count_odd(view, batches, tags, ahead),
         ) else {
             return declined;
         };
@@ -228,11 +230,12 @@ impl Work for ReadRun<'_> {
 mod tests {
     use super::*;
     use crate::batch::{BatchBuilder, BatchFrame, CRC_START, Decompressor, Limits, NewRecord};
-    use crate::machine::cpu::CpuKind;
+    use crate::machine::cpu::{BLOCK, CpuKind};
     use crate::replay::index::Mark;
     use crate::replay::transactions::tombstones::ReadTombstones;
     use crate::transaction_log::{
-        Key, TopicPartitions, TransactionMetadata, TransactionState, Value, ValueVersion, encode_key,
+        Key, TaggedField, TopicPartitions, TransactionMetadata, TransactionState, Value, ValueVersion,
+        encode_key,
     };
     use crate::types::{Offset, ProducerId};
 
@@ -304,6 +307,7 @@ mod tests {
                 partition_ids: vec![0, 1],
                 unknown_tagged_fields: Vec::new(),
             };
+            let tagged = |tag, size| TaggedField { tag, data: vec![1; size] };
             let metadata = TransactionMetadata {
                 producer_id: ProducerId(9),
                 producer_epoch: 1,
@@ -316,7 +320,13 @@ mod tests {
                 next_producer_id: ProducerId::NONE,
                 next_producer_epoch: -1,
                 client_transaction_version: if version == ValueVersion::V1 { 2 } else { 0 },
-                unknown_tagged_fields: Vec::new(),
+                // Those of a later Kafka, and more than a pattern holds.
+                unknown_tagged_fields: match (version, id.len()) {
+                    (ValueVersion::V1, 1) => vec![tagged(4, 2)],
+                    (ValueVersion::V1, 18) => vec![tagged(4, 2), tagged(77, 9)],
+                    (ValueVersion::V1, 59) => vec![tagged(5, 60)],
+                    _ => Vec::new(),
+                },
             };
             metadata.encode(version, &mut value).unwrap();
         }
@@ -398,6 +408,10 @@ mod tests {
                         changed[17..CRC_START].copy_from_slice(&crc.to_be_bytes());
                     }
                     accepted += usize::from(accepts(&changed));
+                    // The next change then meets the pattern of the sample's tagged fields.
+                    if at + BLOCK > sample.len() {
+                        accepts(&followed(sample));
+                    }
                 }
                 accepts(&sample[..at]);
             }

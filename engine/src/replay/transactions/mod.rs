@@ -15,6 +15,7 @@ mod keys_in_log;
 mod layout;
 mod memory;
 mod recent;
+mod tag_patterns;
 mod tombstones;
 mod values;
 

@@ -7,8 +7,9 @@
 
 use super::framing::{Batches, CLASSES};
 use super::layout::{Ahead, STATUS_AT, Span, TOPIC_COUNT_AT, View, bytes, is_in_view};
+use super::tag_patterns::{PATTERN_BYTES, TagPatterns};
 use crate::machine::cpu::cold_path;
-use crate::transaction_log::{TransactionState, Value, is_common_tags_then_zero, plain_state};
+use crate::transaction_log::{TransactionState, Value, plain_state};
 
 /// The number of status codes. Empty has code 0.
 const STATUSES: u8 = TransactionState::ALL.len() as u8;
@@ -20,38 +21,47 @@ const STORED_LENGTH_MAX: usize = i8::MAX as usize;
 const TOPIC_BYTES_MAX: usize = STORED_LENGTH_MAX + 1 + 4 * (STORED_LENGTH_MAX - 1) + 1;
 /// From the last byte of the topics to the tagged fields: that byte, and two timestamps.
 const TAGS_AT: usize = 1 + 2 * 8;
-/// The bytes that are loaded to compare the tagged fields and the header count.
-const TAGS_BYTES: usize = 16;
 /// The bytes from the topic count on that [`is_common`] may load, whatever the lengths are.
 const REACH: usize = 10 << 10;
 
-const _: () = assert!(TOPICS_MAX * TOPIC_BYTES_MAX + TAGS_AT + TAGS_BYTES <= REACH);
+const _: () = assert!(TOPICS_MAX * TOPIC_BYTES_MAX + TAGS_AT + PATTERN_BYTES <= REACH);
 const _: () = assert!(is_in_view(TOPIC_COUNT_AT + REACH));
 
 /// The number of values with warnings. `None` if one is invalid, or if its record has headers.
 #[inline(always)]
-pub(super) fn count_odd(view: &View, batches: &Batches, mut ahead: Ahead) -> Option<(u64, Ahead)> {
+pub(super) fn count_odd(
+    view: &View,
+    batches: &Batches,
+    tags: &mut TagPatterns,
+    mut ahead: Ahead,
+) -> Option<(u64, Ahead)> {
     let mut odd = 0;
     for (stored_count, values) in batches.by_topics.lists() {
         // The usual counts get loops without inner loops.
         odd += match stored_count {
-            1 => count_in_class(view, &mut ahead, values, 1),
-            2 => count_in_class(view, &mut ahead, values, 2),
-            3 => count_in_class(view, &mut ahead, values, 3),
-            4 => count_in_class(view, &mut ahead, values, 4),
-            5 => count_in_class(view, &mut ahead, values, 5),
-            _ => count_in_class(view, &mut ahead, values, stored_count),
+            1 => count_in_class(view, tags, &mut ahead, values, 1),
+            2 => count_in_class(view, tags, &mut ahead, values, 2),
+            3 => count_in_class(view, tags, &mut ahead, values, 3),
+            4 => count_in_class(view, tags, &mut ahead, values, 4),
+            5 => count_in_class(view, tags, &mut ahead, values, 5),
+            _ => count_in_class(view, tags, &mut ahead, values, stored_count),
         }?;
     }
     Some((odd, ahead))
 }
 
 #[inline(always)]
-fn count_in_class(view: &View, ahead: &mut Ahead, values: &[Span], stored_count: usize) -> Option<u64> {
+fn count_in_class(
+    view: &View,
+    tags: &mut TagPatterns,
+    ahead: &mut Ahead,
+    values: &[Span],
+    stored_count: usize,
+) -> Option<u64> {
     let mut odd = 0;
     for &[at, end] in values {
         ahead.step(view);
-        if stored_count >= CLASSES - 1 || !is_common(view, at, end, stored_count) {
+        if stored_count >= CLASSES - 1 || !is_common(view, tags, at, end, stored_count) {
             cold_path();
             odd += u64::from(has_warnings(view.get(at.into()..end.into())?)?);
         }
@@ -59,10 +69,10 @@ fn count_in_class(view: &View, ahead: &mut Ahead, values: &[Span], stored_count:
     Some(odd)
 }
 
-/// [`plain_state`] and no headers, for version 1 with one-byte lengths and the common tags. `at..end` is the value and
+/// [`plain_state`] and no headers, for version 1 with one-byte lengths and short tagged fields. `at..end` is the value and
 /// the header count. False decides nothing.
 #[inline(always)]
-fn is_common(view: &View, at: u16, end: u16, stored_count: usize) -> bool {
+fn is_common(view: &View, tags: &mut TagPatterns, at: u16, end: u16, stored_count: usize) -> bool {
     debug_assert!(stored_count <= TOPICS_MAX + 1);
     let at = usize::from(at);
     let status = view[at + STATUS_AT];
@@ -93,7 +103,7 @@ fn is_common(view: &View, at: u16, end: u16, stored_count: usize) -> bool {
     // The one check of all lengths. The tagged fields must fill the bytes before the header count, which ends the batch. If a
     // length has led past that, the subtraction wraps, and no pattern of tags is so long.
     let tags_len = view[end.into()..].as_ptr().addr().wrapping_sub(rest.as_ptr().addr() + TAGS_AT + 1);
-    is_common_tags_then_zero(bytes::<TAGS_BYTES>(rest, TAGS_AT), tags_len)
+    tags.accepts(bytes(rest, TAGS_AT), tags_len)
 }
 
 /// Validates any value, which is followed by its record's header count. `None` if either is invalid.

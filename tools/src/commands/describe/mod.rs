@@ -323,6 +323,9 @@ impl<'a> Describe<'a> {
         self.named(out, "previous producer id", or_none(fields.previous_producer_id))?;
         self.named(out, "next producer id", or_none(fields.next_producer_id))?;
         self.named(out, "next producer epoch", or_none(fields.next_producer_epoch.into()))?;
+        if let Some(epoch) = fields.last_producer_epoch {
+            self.named(out, "last producer epoch", or_none(epoch.into()))?;
+        }
         self.named(out, "client transaction version", fields.client_transaction_version)?;
         let timeout_ms = fields.transaction_timeout_ms;
         let timeout = u64::try_from(timeout_ms).map_or_else(
@@ -344,7 +347,9 @@ impl<'a> Describe<'a> {
         for (i, marker) in markers.iter().enumerate() {
             self.named(out, if i == 0 { "markers" } else { "" }, marker)?;
         }
-        for field in &fields.unknown_tagged_fields {
+        // The last producer epoch has a line of its own.
+        let is_shown = |tag| tag == 4 && fields.last_producer_epoch.is_some();
+        for field in fields.unknown_tagged_fields.iter().filter(|field| !is_shown(field.tag)) {
             let text = format!("tag {}, base64 {}", field.tag, cut(&field.data, ID_CHARS_MAX));
             self.named(out, "unknown tagged field", text)?;
         }

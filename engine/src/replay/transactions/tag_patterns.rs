@@ -1,0 +1,76 @@
+//! Validates the tagged fields of values by comparing them with earlier ones.
+//!
+//! The simple loop walks the fields, which is [`is_plain_tags`]. But a log has few combinations of fields, and they alternate
+//! unpredictably. So the length of the fields selects a pattern instead of a branch:
+//!
+//! ```text
+//! count │ tag size data                    │ tag size data  │ tag size data  │ header count
+//! 03    │ 00  08   ·· ·· ·· ·· ·· ·· ·· ·· │ 02  02   00 02 │ 04  02   ·· ·· │ 00
+//! ```
+//!
+//! A pattern is copied from the last fields of that length that the simple loop accepted, and omits only data that may have any
+//! value. Whatever matches it would be accepted too. No tag is built in, so those of a later Kafka are as fast as today's.
+
+use crate::machine::cpu::cold_path;
+use crate::transaction_log::is_plain_tags;
+
+/// The bytes that are loaded to compare the tagged fields and the header count. Kafka's usual fields take 19.
+pub(super) const PATTERN_BYTES: usize = 32;
+const WORDS: usize = PATTERN_BYTES / 8;
+
+#[derive(Clone, Copy, Debug)]
+#[repr(align(64))]
+struct Pattern {
+    expected: [u64; WORDS],
+    mask: [u64; WORDS],
+}
+
+/// The patterns by length.
+#[derive(Debug)]
+pub(super) struct TagPatterns {
+    patterns: [Pattern; PATTERN_BYTES],
+    is_set: [bool; PATTERN_BYTES],
+}
+
+impl Default for TagPatterns {
+    fn default() -> Self {
+        Self { patterns: [Pattern { expected: [0; _], mask: [0; _] }; _], is_set: [false; _] }
+    }
+}
+
+impl TagPatterns {
+    /// Whether the first `len` bytes are valid tagged fields without warnings, and a zero follows them, as the header count of a
+    /// record does. False decides nothing.
+    #[inline(always)]
+    pub(super) fn accepts(&mut self, bytes: &[u8; PATTERN_BYTES], len: usize) -> bool {
+        let Some(Pattern { expected, mask }) = self.patterns.get(len) else { return false };
+        let found = words(bytes);
+        let different = (0..WORDS).fold(0, |different, at| different | (found[at] ^ expected[at]) & mask[at]);
+        if self.is_set[len] && different == 0 {
+            return true;
+        }
+        cold_path();
+        self.learn(bytes, len)
+    }
+
+    /// [`accepts`](Self::accepts) by the simple loop. Valid fields become the pattern of their length.
+    #[inline(never)]
+    fn learn(&mut self, bytes: &[u8; PATTERN_BYTES], len: usize) -> bool {
+        let mut mask = [0; PATTERN_BYTES];
+        mask[..=len].fill(0xff);
+        // Data that ends after the fields makes them invalid.
+        let omit = |_, data| mask.get_mut(data).map_or((), |data: &mut [u8]| data.fill(0));
+        let is_valid = bytes[len] == 0 && is_plain_tags(&bytes[..len], omit);
+        if is_valid {
+            self.patterns[len] = Pattern { expected: words(bytes), mask: words(&mask) };
+            self.is_set[len] = true;
+        }
+        is_valid
+    }
+}
+
+#[inline(always)]
+#[expect(clippy::host_endian_bytes, reason = "bytes that are only masked and compared")]
+fn words(bytes: &[u8; PATTERN_BYTES]) -> [u64; WORDS] {
+    std::array::from_fn(|at| u64::from_ne_bytes(bytes.as_chunks().0[at]))
+}
