@@ -433,6 +433,23 @@ fn ids_that_are_only_updated_after_the_start_are_copied_during_a_mapped_load() {
 
 #[test]
 #[cfg_attr(miri, ignore = "megabytes")]
+fn a_mapped_load_copies_updated_ids_only_if_its_budget_has_room() {
+    let storage = MemoryStorage::new();
+    let batches = (0..20_000)
+        .map(|offset| batch(offset, &[(&format!("{:050}", offset * 7 % 2_000), Some(CompleteCommit))]));
+    segment(&storage, 0, 0, &Vec::from_iter(batches));
+    let replay = Replay::open(Arc::new(storage), [ROOT]).expect("a log directory");
+    let replay = replay.io(IoChoice::Mmap).threads(NonZero::<usize>::MIN).chunk_bytes(32 << 10);
+    let has_copies = |budget| {
+        let loaded = replay.clone().memory_budget(Some(budget)).run().expect("a load");
+        assert_eq!(loaded.maps().next().expect("a map").len(), 2_000, "{budget} bytes");
+        loaded.peak_map_bytes > 2_000 * 50
+    };
+    assert_eq!([80 << 10, 256 << 10, 8 << 20].map(has_copies), [false, false, true]);
+}
+
+#[test]
+#[cfg_attr(miri, ignore = "megabytes")]
 fn a_batch_of_very_many_records_keeps_the_last_of_each_id() {
     let storage = MemoryStorage::new();
     let ids = ["a", "b", "c"];

@@ -19,6 +19,8 @@ const NOTES_FROM: usize = 1 << 10;
 /// The limits of an index with optional copies of ids. Larger ones would miss the cache and the TLB as the log does.
 const COPIED_IDS_MAX: usize = 1 << 20;
 const COPIED_BYTES_MAX: usize = 128 << 20;
+/// Optional notes are kept only while this many times their index is free in the budget, for each thread.
+const FREE_PER_INDEX_BYTE: u64 = 8;
 
 /// The index of a partition of `__transaction_state` while it loads.
 #[derive(Debug)]
@@ -128,13 +130,16 @@ impl MapBuilder for IndexBuilder {
 
 impl IndexBuilder {
     /// Whether an index whose log is mapped should have notes. They are faster than keys in the log if most candidates are
-    /// updates, but optional, so they take no memory from a budget.
+    /// updates, but optional, so they take only a small part of what is free in the budget.
     fn wants_notes(&self, index: &Index, candidates: usize, context: &Context<'_>) -> bool {
         let is_useful = index.form() != Form::InLog || candidates > NOTES_FROM.max(2 * index.len());
         let is_small = index.len() <= COPIED_IDS_MAX && index.bytes() <= COPIED_BYTES_MAX;
+        // The next chunk can add its own size in copies.
+        let next_bytes = (index.bytes() as u64).saturating_add(context.chunk_bytes as u64);
+        let fits = next_bytes <= context.budget.free() / FREE_PER_INDEX_BYTE / context.threads as u64;
         is_useful
             && (is_small || context.hasher.has_digests())
-            && context.budget.limit().is_none()
+            && fits
             && !self.has_given_up.load(Ordering::Relaxed)
     }
 
