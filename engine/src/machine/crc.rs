@@ -31,6 +31,13 @@ pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
     Crc::detect().of(bytes)
 }
 
+/// A message that starts after fewer than 32 bytes of padding, and ends after a number of 32-byte blocks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Padded<'a> {
+    pub(crate) bytes: &'a [u8; 512],
+    pub(crate) padding: usize,
+}
+
 /// A CRC-32C kernel that this CPU supports. All give the same result.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Crc {
@@ -170,7 +177,7 @@ static START: [u32; SHORT_MAX + 6] = {
 pub(super) mod x86 {
     use std::arch::x86_64::*;
 
-    use super::{SHORT_MAX, START, fold_by};
+    use super::{Padded, SHORT_MAX, START, fold_by};
 
     /// Factors for the four lanes of a block.
     #[repr(align(64))]
@@ -216,12 +223,24 @@ pub(super) mod x86 {
         }
     }
 
-    /// [`inlined`] for the bytes from `padding` < 32 to the end of `blocks` 32-byte blocks.
+    /// [`inlined`] for messages that end after `blocks` 32-byte blocks.
     ///
     /// # Safety
     /// The CPU has the features of [`kernel`].
     #[inline(always)]
-    pub(crate) unsafe fn padded(bytes: &[u8; 512], padding: usize, blocks: usize) -> u32 {
+    pub(crate) unsafe fn padded_each<const N: usize>(messages: [Padded<'_>; N], blocks: usize) -> [u32; N] {
+        let mut sums = [0; N];
+        for at in 0..N {
+            // SAFETY: guaranteed by the caller.
+            sums[at] = unsafe { padded(messages[at], blocks) };
+        }
+        sums
+    }
+
+    /// # Safety
+    /// The CPU has the features of [`kernel`].
+    #[inline(always)]
+    unsafe fn padded(Padded { bytes, padding }: Padded<'_>, blocks: usize) -> u32 {
         let bytes = &bytes[..32 * blocks.clamp(1, 16)];
         let (first, rest) = bytes.split_at(64 - bytes.len() % 64);
         let rest = rest.as_chunks::<64>().0;
@@ -344,7 +363,7 @@ pub(super) mod x86 {
 pub(super) mod scalar {
     use std::hint::select_unpredictable;
 
-    use super::{START, times, word, x_to};
+    use super::{Padded, START, times, word, x_to};
 
     /// Bytes in each of three interleaved streams. The instruction takes three cycles, and one can start per cycle.
     const STREAM: usize = 128;
@@ -424,10 +443,25 @@ pub(super) mod scalar {
         unsafe { step(step(sum, word(block.as_chunks().0[0])), word(block.as_chunks().0[1])) }
     }
 
+    /// Returns `sum`. The compiler keeps these calls in order; without them it finishes one message before it starts the next.
+    #[inline(always)]
+    fn in_order(sum: u64) -> u64 {
+        #[cfg(not(miri))]
+        let mut sum = sum;
+        #[cfg(not(miri))]
+        // SAFETY: it has no instruction.
+        unsafe {
+            std::arch::asm!("/* {0} */", inout(reg) sum, options(nomem, nostack, preserves_flags));
+        }
+        sum
+    }
+
+    /// Advances the messages in turn, because each instruction waits three cycles for the previous one of its message.
+    ///
     /// # Safety
     /// The CPU has CRC instructions.
     #[inline(always)]
-    pub(crate) unsafe fn padded(bytes: &[u8; 512], padding: usize, blocks: usize) -> u32 {
+    pub(crate) unsafe fn padded<const N: usize>(messages: [Padded<'_>; N], blocks: usize) -> [u32; N] {
         /// By padding: the masks of the first four words, and what the start value adds after them.
         static FIRST: [[u64; 8]; 32] = {
             let mut table = [[0; 8]; 32];
@@ -441,23 +475,26 @@ pub(super) mod scalar {
             }
             table
         };
-        let words = bytes.as_chunks().0;
-        let first = &FIRST[padding];
-        let mut sum = 0;
-        // SAFETY: guaranteed by the caller.
-        unsafe {
-            // Leading zeros do not change a sum that starts at 0, so the start value is added after the first block.
-            for at in 0..4 {
-                sum = step(sum, word(words[at]) & first[at]);
+        let mut sums = [0; N];
+        for at in 0..4 {
+            for (sum, Padded { bytes, padding }) in sums.iter_mut().zip(&messages) {
+                // SAFETY: guaranteed by the caller.
+                *sum = in_order(unsafe { step(*sum, word(bytes.as_chunks().0[at]) & FIRST[*padding][at]) });
             }
-            sum ^= first[4];
-            for block in 1..blocks.min(16) {
-                for at in 0..4 {
-                    sum = step(sum, word(words[4 * block + at]));
+        }
+        // Leading zeros do not change a sum that starts at 0, so the start value is added after the first block.
+        for (sum, message) in sums.iter_mut().zip(&messages) {
+            *sum ^= FIRST[message.padding][4];
+        }
+        for block in 1..blocks.min(16) {
+            for at in 4 * block..4 * block + 4 {
+                for (sum, message) in sums.iter_mut().zip(&messages) {
+                    // SAFETY: guaranteed by the caller.
+                    *sum = in_order(unsafe { step(*sum, word(message.bytes.as_chunks().0[at])) });
                 }
             }
         }
-        !(sum as u32)
+        sums.map(|sum| !(sum as u32))
     }
 
     #[cfg_attr(target_arch = "x86_64", target_feature(enable = "sse4.2"))]

@@ -9,7 +9,7 @@ use std::mem::transmute;
 use std::sync::atomic::AtomicU64;
 
 use super::ops::{BLOCK, Cpu, prefix_mask};
-use crate::machine::crc;
+use crate::machine::crc::{self, Padded};
 
 /// Proof that the CPU has the features that [`Avx2::call`] enables.
 #[derive(Clone, Copy, Debug)]
@@ -59,9 +59,9 @@ impl Cpu for Avx2 {
     }
 
     #[inline(always)]
-    fn crc32c_padded(self, bytes: &[u8; 512], padding: usize, blocks: usize) -> u32 {
+    fn crc32c_padded<const N: usize>(self, messages: [Padded<'_>; N], blocks: usize) -> [u32; N] {
         // SAFETY: `self` proves SSE4.2.
-        unsafe { crc::scalar::padded(bytes, padding, blocks) }
+        unsafe { crc::scalar::padded(messages, blocks) }
     }
 
     #[inline(always)]

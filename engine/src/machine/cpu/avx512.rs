@@ -10,7 +10,7 @@ use std::sync::atomic::AtomicU64;
 
 use super::avx2::Avx2;
 use super::ops::{BLOCK, Cpu};
-use crate::machine::crc;
+use crate::machine::crc::{self, Padded};
 
 /// Proof that the CPU has the features that [`Avx512::call`] enables.
 #[derive(Clone, Copy, Debug)]
@@ -59,9 +59,9 @@ impl Cpu for Avx512 {
     }
 
     #[inline(always)]
-    fn crc32c_padded(self, bytes: &[u8; 512], padding: usize, blocks: usize) -> u32 {
+    fn crc32c_padded<const N: usize>(self, messages: [Padded<'_>; N], blocks: usize) -> [u32; N] {
         // SAFETY: `self` proves every feature of the kernel.
-        unsafe { crc::x86::padded(bytes, padding, blocks) }
+        unsafe { crc::x86::padded_each(messages, blocks) }
     }
 
     #[inline(always)]

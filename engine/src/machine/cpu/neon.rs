@@ -6,7 +6,7 @@ use std::arch::is_aarch64_feature_detected;
 use std::mem::transmute;
 
 use super::ops::{BLOCK, Cpu, prefix_mask};
-use crate::machine::crc;
+use crate::machine::crc::{self, Padded};
 
 /// Proof that the CPU has the features that [`Neon::call`] enables. Rust's `aes` feature includes PMULL.
 #[derive(Clone, Copy, Debug)]
@@ -55,9 +55,9 @@ impl Cpu for Neon {
     }
 
     #[inline(always)]
-    fn crc32c_padded(self, bytes: &[u8; 512], padding: usize, blocks: usize) -> u32 {
+    fn crc32c_padded<const N: usize>(self, messages: [Padded<'_>; N], blocks: usize) -> [u32; N] {
         // SAFETY: `self` proves the CRC extension.
-        unsafe { crc::scalar::padded(bytes, padding, blocks) }
+        unsafe { crc::scalar::padded(messages, blocks) }
     }
 
     #[inline(always)]

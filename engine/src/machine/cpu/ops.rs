@@ -1,5 +1,6 @@
 //! The operations that each CPU path implements.
 
+use crate::machine::crc::Padded;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A loop that is compiled for every CPU path. `run` and everything in its inner loop must be `#[inline(always)]`:
@@ -22,12 +23,11 @@ pub(crate) trait Cpu: Copy {
     /// CRC-32C of `bytes`.
     fn crc32c(self, bytes: &[u8]) -> u32;
 
-    /// CRC-32C of the message that starts after fewer than 32 bytes of `padding`, and ends after `blocks` 32-byte blocks,
-    /// 1 to 16. The branches depend only on the number of blocks, so a caller can make them predictable by sorting its
-    /// input.
+    /// CRC-32C of each message. They end after `blocks` 32-byte blocks, 1 to 16. The branches depend only on that number, so a
+    /// caller can make them predictable by sorting its input.
     #[inline(always)]
-    fn crc32c_padded(self, bytes: &[u8; 512], padding: usize, blocks: usize) -> u32 {
-        self.crc32c(&bytes[padding..32 * blocks])
+    fn crc32c_padded<const N: usize>(self, messages: [Padded<'_>; N], blocks: usize) -> [u32; N] {
+        messages.map(|Padded { bytes, padding }| self.crc32c(&bytes[padding..32 * blocks]))
     }
 
     /// Whether `bytes` has the bits of `expected` where `mask` is set.

@@ -1,6 +1,7 @@
 //! Every supported path against byte-by-byte reference models.
 
 use super::*;
+use crate::machine::crc::Padded;
 
 /// The product of two polynomials over GF(2).
 fn carry_less(a: u64, b: u64) -> u128 {
@@ -34,10 +35,11 @@ impl Work for CheckBytes {
         let one: Vec<u8> = (0..530).map(|at| (at * 29 + 3) as u8 & 0x7f).collect();
         for len in (0..=260_usize).filter(|len| !cfg!(miri) || [0, 9, 40, 64, 65, 257].contains(len)) {
             assert_eq!(cpu.crc32c(&one[..len]), crc32c::crc32c(&one[..len]), "{len} bytes");
-            for (padding, blocks) in [0, 5, 18].map(|at| ((len + at) % 32, 1 + len / 17)) {
-                let sum = cpu.crc32c_padded(one.first_chunk().unwrap(), padding, blocks);
-                assert_eq!(sum, crc32c::crc32c(&one[padding..32 * blocks]), "{blocks} blocks");
-            }
+            let blocks = 1 + len / 17;
+            let messages = [0, 5, 18]
+                .map(|at| Padded { bytes: one[at..].first_chunk().unwrap(), padding: (len + at) % 32 });
+            let sums = messages.map(|Padded { bytes, padding }| crc32c::crc32c(&bytes[padding..32 * blocks]));
+            assert_eq!(cpu.crc32c_padded(messages, blocks), sums, "{blocks} blocks");
             #[expect(clippy::host_endian_bytes, reason = "bytes that are stored as words")]
             let shared =
                 std::array::from_fn(|word| u64::from_ne_bytes(one[len..].as_chunks().0[word]).into());

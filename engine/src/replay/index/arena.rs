@@ -102,7 +102,7 @@ impl<'a> Writer<'a> {
         let at = self.extent.next;
         let mut done = 0;
         self.extent.next += count;
-        prefetch_at(self.words, at + 8 * WORDS);
+        prefetch_at(self.words, at + 32 * WORDS);
         while done < count {
             let stored = &self.words[at + done..at + done + WORDS];
             let block = &id[8 * done..][..BLOCK];

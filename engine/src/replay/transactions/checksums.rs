@@ -14,7 +14,10 @@ use super::framing::{Batches, CLASSES, CRC_BLOCK};
 use super::layout::{Ahead, LEAD, Span, View, bytes, is_in_view};
 use crate::batch::{CRC_START, has_valid_crc};
 use crate::machine::cpu::{BLOCK, Cpu};
+use crate::machine::crc::Padded;
 
+/// The batches whose CRCs are computed together. The CPU does not look far enough ahead to overlap them by itself.
+const TOGETHER: usize = 3;
 /// The position of the stored CRC in a batch.
 const CRC_AT: usize = CRC_START - size_of::<u32>();
 /// The bytes that [`Cpu::crc32c_padded`] is given, of which it uses the first blocks.
@@ -56,16 +59,29 @@ pub(super) fn check(cpu: impl Cpu, view: &View, batches: &Batches, mut ahead: Ah
 #[inline(always)]
 fn differences(cpu: impl Cpu, view: &View, ahead: &mut Ahead, spans: &[Span], blocks: usize) -> u32 {
     let mut wrong = 0;
-    for [start, end] in spans {
-        let start = usize::from(*start);
-        let first = usize::from(end.wrapping_sub((CRC_BLOCK * blocks) as u16));
-        let padding = (start + CRC_START).wrapping_sub(first);
-        // So nothing has wrapped, and the remainder below only tells the compiler so.
-        debug_assert!(padding < CRC_BLOCK, "the batch is of this size class");
-        let lines = blocks / (BLOCK / CRC_BLOCK);
-        (0..lines.max(Ahead::LOOPS) - LINES_OF_OTHER_LOOPS).for_each(|_| ahead.step(view));
-        let sum = cpu.crc32c_padded(bytes::<PADDED_BYTES>(view, first), padding % CRC_BLOCK, blocks);
-        wrong |= sum ^ u32::from_be_bytes(*bytes(view, start + CRC_AT));
+    let (groups, rest) = spans.as_chunks::<TOGETHER>();
+    // The last batch fills up the last group.
+    let last = rest.last().map(|last| std::array::from_fn(|number| *rest.get(number).unwrap_or(last)));
+    for group in groups.iter().chain(&last) {
+        let mut messages = [Padded { bytes: bytes(view, 0), padding: 0 }; TOGETHER];
+        let mut stored = [0; TOGETHER];
+        for number in 0..TOGETHER {
+            let [start, end] = group[number];
+            let start = usize::from(start);
+            let first = usize::from(end.wrapping_sub((CRC_BLOCK * blocks) as u16));
+            let padding = (start + CRC_START).wrapping_sub(first);
+            // So nothing has wrapped, and the remainder below only tells the compiler so.
+            debug_assert!(padding < CRC_BLOCK, "the batch is of this size class");
+            messages[number] =
+                Padded { bytes: bytes::<PADDED_BYTES>(view, first), padding: padding % CRC_BLOCK };
+            stored[number] = u32::from_be_bytes(*bytes(view, start + CRC_AT));
+            let lines = blocks / (BLOCK / CRC_BLOCK);
+            (0..lines.max(Ahead::LOOPS) - LINES_OF_OTHER_LOOPS).for_each(|_| ahead.step(view));
+        }
+        let sums = cpu.crc32c_padded(messages, blocks);
+        for number in 0..TOGETHER {
+            wrong |= sums[number] ^ stored[number];
+        }
     }
     wrong
 }

@@ -13,6 +13,7 @@ use super::layout::{
 };
 use crate::batch::{CRC_START, HEADER_LEN, LOG_OVERHEAD, SINGLE_HEADER, only_record};
 use crate::machine::cpu::{BLOCK, Cpu};
+use crate::machine::prefetch::prefetch_at;
 use crate::replay::index::{Mark, Newest};
 
 /// The most batches in a run: about as many as [`RUN_BYTES`] holds of the smallest with values.
@@ -23,6 +24,9 @@ pub(super) const CLASSES: usize = 16;
 pub(super) const CRC_BLOCK: usize = 32;
 /// Common batches are smaller than this, so that their size class is below the last without a check.
 const COMMON_BYTES: usize = CRC_START + CRC_BLOCK * (CLASSES - 2) + 1;
+/// The distance of the prefetches into the L1 cache, and the lines of a usual batch.
+const NEAR_BYTES: usize = 768;
+const NEAR_LINES: usize = 3;
 /// The smallest length whose zigzag varint has two bytes.
 const TWO_BYTE_LENGTH: usize = 64;
 /// The most bytes after an id if the value length has one byte: that byte, the value and the header count.
@@ -226,6 +230,8 @@ impl Batches {
         let until = until.min(RUN_BYTES);
         while count < BATCHES && start < until {
             ahead.step(view);
+            // The run is in the L2 cache, and the next length must be in L1 when the loop gets there.
+            (0..NEAR_LINES).for_each(|line| prefetch_at(view, start + NEAR_BYTES + line * BLOCK));
             // The mask below checks that the high half of the length is 0.
             let size = LOG_OVERHEAD + usize::from(u16::from_be_bytes(*bytes(view, start + LENGTH_AT + 2)));
             let end = start + size;

@@ -74,6 +74,14 @@ impl RecentIds {
         }
         // `add_short` writes each record to the slot after the last candidate, and then decides whether to keep it.
         list.reserve(count);
+        // Without merges every id is hashed, which is cheapest while it is in registers.
+        if !merges && let Some(keys) = records.hasher.short_keys() {
+            records = cpu.call(
+                #[inline(always)]
+                || records.add_hashed(cpu, *keys, list),
+            );
+        }
+        let unhashed = list.len;
         while !records.singles.is_empty() {
             let cache = &mut self.cache;
             records = match merges {
@@ -108,7 +116,7 @@ impl RecentIds {
         let CandidateList { slots, len, long_ids } = list;
         cpu.call(
             #[inline(always)]
-            || hash_all(cpu, records.hasher, &mut slots[before..*len], long_ids),
+            || hash_all(cpu, records.hasher, &mut slots[unhashed..*len], long_ids),
         )
     }
 }
@@ -127,6 +135,25 @@ impl<'a> Records<'a> {
         // Fibonacci hashing: 2³² divided by the golden ratio.
         let hash = producer_id.wrapping_mul(0x9e37_79b9);
         (&mut cache[hash as usize >> (32 - SLOT_BITS)], hash << 16)
+    }
+
+    /// Adds the records before the first id that is long or not ASCII, with their hashes, and returns the others.
+    #[inline(always)]
+    fn add_hashed(mut self, cpu: impl Cpu, keys: [u64; 8], list: &mut CandidateList) -> Self {
+        let mut added = 0;
+        for (single, candidate) in self.singles.iter().zip(&mut list.slots[list.len..]) {
+            let len @ ..=BLOCK = usize::from(single.id_len) else { break };
+            let head = *bytes(self.view, single.id_at.into());
+            let (hash, true) = short_hash(cpu, &keys, &head, len) else { break };
+            self.ahead.step(self.view);
+            candidate.head = head;
+            candidate.hash = hash;
+            candidate.newest = self.newest(single);
+            candidate.id_len = len as u32;
+            added += 1;
+        }
+        list.len += added;
+        Self { singles: &self.singles[added..], ..self }
     }
 
     /// Adds the records before the first long id, without hashes, and returns the others.
