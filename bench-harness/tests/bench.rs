@@ -223,6 +223,21 @@ fn every_scenario_runs_at_smoke_size() {
     }
 }
 
+#[test]
+fn raft_engine_is_measured_with_the_peers_feature_and_skipped_without() {
+    let dir = scratch_dir();
+    let (code, output) = smoke(dir.path(), &["--only=commits,reopen"]);
+    assert_eq!(code, Some(0), "{output}");
+    for (scenario, ratios) in [("commits", 4), ("reopen", 2)] {
+        let results = Results::read(&dir.path().join(format!("out/{scenario}.json"))).expect("a result");
+        let measured =
+            results.ratios.iter().filter(|ratio| ratio.baseline.starts_with("raft-engine")).count();
+        let is_skipped = results.skipped.keys().any(|peer| peer.contains("raft-engine"));
+        let expected = if cfg!(feature = "peers") { (ratios, false) } else { (0, true) };
+        assert_eq!((measured, is_skipped), expected, "{scenario}");
+    }
+}
+
 /// Writes a script that stands in for a `redrive` executable. In `body`, `cli` runs this build's CLI.
 fn redrive_script(dir: &Path, name: &str, body: &str) -> String {
     let path = dir.join(name);

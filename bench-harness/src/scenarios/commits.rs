@@ -1,4 +1,4 @@
-//! Durable commits through `Store`, against redb and fjall.
+//! Durable commits through `Store`, against redb, fjall and raft-engine.
 
 use std::path::Path;
 use std::thread;
@@ -11,10 +11,12 @@ use crate::suite::{Bench, Benchmark, Outcome, Unit};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "commits",
-    "Durable commits against redb and fjall",
+    "Durable commits against redb, fjall and raft-engine",
     "Wall time per durable commit of 100-byte records with ascending 16-byte keys, with one thread per producer and \
      default options. A partition is a table in redb and a keyspace in fjall, which commits a write batch with \
-     `PersistMode::SyncData`. Each round starts every engine in turn on an empty directory, and reads all records back.",
+     `PersistMode::SyncData`. In raft-engine, each producer appends entries to a Raft group of its own for each \
+     partition, in recycled 16 MiB files. Each round starts every engine in turn on an empty directory, and reads all \
+     records back.",
     run,
 )
 .gib([3, 5], [2, 2]);
@@ -42,16 +44,20 @@ trait Subject: Sized + Sync {
 type Measure = fn(&Bench, Load) -> Outcome<f64>;
 
 #[cfg(feature = "peers")]
-const PEERS: &[(&str, Measure)] = &[("redb", measure::<peers::Redb>), ("fjall", measure::<peers::Fjall>)];
+const PEERS: &[(&str, Measure)] = &[
+    ("redb", measure::<peers::Redb>),
+    ("fjall", measure::<peers::Fjall>),
+    ("raft-engine", measure::<peers::RaftEngine>),
+];
 #[cfg(not(feature = "peers"))]
 const PEERS: &[(&str, Measure)] = &[];
 
 fn run(b: &mut Bench) -> Outcome {
     if PEERS.is_empty() {
-        b.skip("redb and fjall", "build with --features peers");
+        b.skip("redb, fjall and raft-engine", "build with --features peers");
     }
     let one = |records| Load { producers: 1, partitions: 1, records };
-    // The required ratio and the goal, against each peer.
+    // The required ratio and the goal, against the first two peers.
     for (name, load, targets) in [
         ("1 record", one(1), [(1.0, 0.3), (2.0, 0.9)]),
         ("100 records", one(100), [(1.0, 0.3), (2.0, 0.7)]),
@@ -65,10 +71,14 @@ fn run(b: &mut Bench) -> Outcome {
         for _ in b.rounds() {
             let seconds = measure::<Redrive>(b, load)?;
             b.record(name, Unit::Seconds, seconds);
-            for ((peer, measure), (required, goal)) in PEERS.iter().zip(targets) {
-                let (peer, seconds) = (format!("{peer}, {name}"), measure(b, load)?);
+            for (index, (peer, measure)) in PEERS.iter().enumerate() {
+                let peer = format!("{peer}, {name}");
+                let seconds = measure(b, load)?;
                 b.record(&peer, Unit::Seconds, seconds);
-                b.cost(name, peer).required(required).goal(goal);
+                let ratio = b.cost(name, peer);
+                if let Some(&(required, goal)) = targets.get(index) {
+                    ratio.required(required).goal(goal);
+                }
             }
         }
     }
@@ -146,12 +156,17 @@ impl Subject for Redrive {
 
 #[cfg(feature = "peers")]
 mod peers {
+    use std::fs::File;
     use std::path::Path;
+    use std::sync::Mutex;
 
     use fjall::{Keyspace, KeyspaceCreateOptions, PersistMode};
+    use protobuf::well_known_types::BytesValue;
+    use raft_engine::{Config, Engine, LogBatch, ReadableSize};
     use redb::{ReadableDatabase, ReadableTableMetadata, TableDefinition};
 
     use super::{Load, Outcome, Subject, VALUE};
+    use crate::scenarios::raft_engine_peer::{self, Entries, FILE_SIZE};
 
     pub(super) struct Redb(redb::Database, Vec<String>);
 
@@ -202,6 +217,78 @@ mod peers {
 
         fn count(&self) -> Outcome<u64> {
             self.0.iter().map(|keyspace| Ok(keyspace.len()? as u64)).sum()
+        }
+    }
+
+    pub(super) struct RaftEngine {
+        engine: Engine,
+        writers: Vec<Mutex<Writer>>,
+    }
+
+    /// A producer's state. A Raft group has one writer, because its entries must arrive in the order of their indexes.
+    struct Writer {
+        groups: Vec<u64>,
+        last_index: u64,
+        entries: Vec<BytesValue>,
+        batch: LogBatch,
+    }
+
+    /// The group that fills the first file. No producer has it.
+    const FILLER_GROUP: u64 = 0;
+
+    impl Subject for RaftEngine {
+        /// A long-running raft-engine overwrites recycled files, whose syncs are cheaper than those of new ones. This
+        /// puts a new engine in that state.
+        fn open(dir: &Path, load: Load) -> Outcome<Self> {
+            let engine = Engine::open(Config {
+                prefill_for_recycle: true,
+                prefill_limit: Some(ReadableSize(4 * FILE_SIZE.0)),
+                ..raft_engine_peer::config(dir)?
+            })?;
+            // The first file is never a recycled one.
+            let mut filler = LogBatch::default();
+            filler.put(FILLER_GROUP, b"filler".to_vec(), vec![0; FILE_SIZE.0.try_into()?])?;
+            engine.write(&mut filler, true)?;
+            for file in crate::data::files_below(dir)? {
+                File::open(file)?.sync_all()?;
+            }
+
+            let mut groups = FILLER_GROUP + 1..;
+            let writers = (0..load.producers).map(|_| {
+                Mutex::new(Writer {
+                    groups: groups.by_ref().take(load.partitions).collect(),
+                    last_index: 0,
+                    entries: Vec::new(),
+                    batch: LogBatch::default(),
+                })
+            });
+            Ok(Self { engine, writers: writers.collect() })
+        }
+
+        fn commit(&self, producer: usize, keys: &[[u8; 16]]) -> Outcome {
+            let mut writer = self.writers[producer].lock().map_err(|_| "a producer panicked")?;
+            let Writer { groups, last_index, entries, batch } = &mut *writer;
+            entries.resize_with(keys.len(), BytesValue::default);
+            for (entry, key) in entries.iter_mut().zip(keys) {
+                *last_index += 1;
+                Entries::fill(entry, *last_index, key, &VALUE);
+            }
+            for group in groups {
+                batch.add_entries::<Entries>(*group, entries)?;
+            }
+            self.engine.write(batch, true)?;
+            Ok(())
+        }
+
+        fn count(&self) -> Outcome<u64> {
+            let mut count = 0;
+            for group in self.engine.raft_groups() {
+                for index in 1..=self.engine.last_index(group).unwrap_or(0) {
+                    let entry = self.engine.get_entry::<Entries>(group, index)?;
+                    count += u64::from(entry.is_some_and(|entry| Entries::record(&entry).ends_with(&VALUE)));
+                }
+            }
+            Ok(count)
         }
     }
 }

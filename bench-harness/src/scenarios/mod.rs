@@ -22,7 +22,10 @@ mod offsets_model;
 mod partitions;
 mod profile;
 pub(crate) mod queries;
+#[cfg(feature = "peers")]
+mod raft_engine_peer;
 mod recovery;
+mod reopen;
 mod replay;
 mod restart;
 mod scaling;
@@ -67,6 +70,7 @@ registry! {
     table,
     store_scaling,
     restart,
+    reopen,
     turnover,
     standby,
     failover,
