@@ -486,6 +486,26 @@ fn the_targets_flag_shows_a_missed_target_without_failing() {
 }
 
 #[test]
+fn a_range_that_includes_one_is_no_clear_difference_in_text_targets_and_html() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut results = Results::read(Path::new(&in_harness("results/profile.json"))).expect("a result");
+    results.ratios.truncate(1);
+    let ratio = results.ratios[0].required(10.0).clone();
+    results.cases.retain(|case| [&ratio.case, &ratio.baseline].contains(&&case.name));
+    for case in &mut results.cases {
+        case.invalid.clear();
+        case.samples = if case.name == ratio.case { vec![0.5, 3.0, 4.0] } else { vec![1.0; 3] };
+    }
+    results.write(&dir.path().join("profile.json")).expect("written");
+    let stdout = text(&bench(&["report", "--targets", &dir.path().to_string_lossy()]).stdout);
+    let (table, targets) = stdout.split_once("== targets").expect("targets");
+    let html = fs::read_to_string(dir.path().join("report.html")).expect("a report");
+    for output in [table, targets, &html] {
+        assert!(output.contains("no clear difference") && !output.contains("3× slower"), "{output}");
+    }
+}
+
+#[test]
 fn a_run_prints_targets_only_with_the_flag_and_always_saves_them() {
     let dir = scratch_dir();
     for flags in [&["--only=markers"][..], &["--only=markers", "--targets"]] {

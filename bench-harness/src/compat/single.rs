@@ -12,7 +12,7 @@ use self::store::{Row, StoreResult};
 use crate::error::{BenchError, Outcome};
 use crate::facts::Facts;
 use crate::scenarios;
-use crate::spread::Spread;
+use crate::spread::{Spread, UNCLEAR};
 use crate::suite::{Bench, Results, Unit};
 
 type Measured = Result<StoreResult, BenchError>;
@@ -137,7 +137,8 @@ pub mod store {
                     continue;
                 }
                 let [min, median, max] = row.ratios();
-                let _ = writeln!(text, "   {median:>6.2} ({min:.2} … {max:.2}) of {}", row.limit);
+                let ratio = Spread { min, median, max }.ratio_text(|ratio| format!("{ratio:.2}"));
+                let _ = writeln!(text, "   {ratio:>20} of {}", row.limit);
             }
             text
         }
@@ -185,6 +186,7 @@ pub mod durable {
             let (limit, [min, median, max]) = (&row.limit, row.ratios());
             let _ = match median {
                 _ if limit.is_empty() => writeln!(text),
+                _ if Spread { min, median, max }.is_unclear() => writeln!(text, "   {UNCLEAR} from {limit}"),
                 median if median > 1.0 => {
                     let digits = usize::from(median < 10.0);
                     writeln!(text, "   {limit} / {median:.digits$} ({min:.digits$} … {max:.digits$})")
@@ -343,8 +345,9 @@ pub mod queries {
         let mut text = format!("{:22} {:>24} {:>24}\n", "", "seconds (min … max)", "× replay (min … max)");
         for row in &result.rows {
             let seconds = cell(spread(row.nanos.iter().map(|nanos| nanos / 1e9)));
+            let ratio = Spread::of(row.nanos.iter().zip(&row.limit_nanos).map(|(own, replay)| own / replay));
             let ratio =
-                cell(spread(row.nanos.iter().zip(&row.limit_nanos).map(|(own, replay)| own / replay)));
+                ratio.map(|ratio| ratio.ratio_text(|ratio| format!("{ratio:.2}"))).unwrap_or_default();
             let _ = writeln!(text, "{:22} {seconds:>24} {ratio:>24}", row.name);
         }
         text
@@ -433,9 +436,15 @@ mod tests {
             row("sync latency", "", [100_000.0; 3]),
             row("many", "sync latency", [1000.0, 2000.0, 500.0]),
             row("long", "sync latency", [200_000.0, 300_000.0, 800_000.0]),
+            row("noisy", "sync latency", [50_000.0, 200_000.0, 200_000.0]),
         ];
         assert_eq!(row("a", "b", [2e5, 1e5, 4e5]).ratios(), [0.25, 0.5, 1.0]);
-        let text = durable::text(&StoreResult { facts: Facts::default(), rows });
+        let result = StoreResult { facts: Facts::default(), rows };
+        for text in [durable::text(&result), queries::text(&result), result.text()] {
+            let unclear = Vec::from_iter(text.lines().filter(|line| line.contains("no clear difference")));
+            assert!(matches!(unclear[..], [line] if line.starts_with("noisy")), "{text}");
+        }
+        let text = durable::text(&result);
         let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
         assert!(lines[1].ends_with("100.0 … 100.0"), "{text}");
         assert!(lines[2].ends_with("sync latency / 100 (50 … 200)"), "{text}");

@@ -56,10 +56,7 @@ fn line(result: &RunResult, row: &Row, broker: Option<&Row>) -> String {
         }
         _ => None,
     };
-    let spread = |spread: Option<Spread>| {
-        let text = |s: Spread| format!("{} ({} … {})", figure(s.median), figure(s.min), figure(s.max));
-        spread.map_or("—".to_owned(), text)
-    };
+    let spread = |ratio: Option<Spread>| ratio.map_or("—".to_owned(), |ratio| ratio.ratio_text(figure));
     let mut line = format!(
         "{:>9}  {range:>19}  {records:>9}  {:>20}  {:>22}  {:>13}",
         figure(seconds.median),
@@ -269,6 +266,8 @@ mod tests {
         let text = table(&result);
         let line = text.lines().find(|line| line.starts_with("redrive, 1 thread ")).expect("a line");
         assert!(line.contains("0.500 (0.500 … 0.500)") && line.contains("40.0 (40.0 … 40.0)"), "{line}");
+        result.rows[2].samples[0].once.seconds = 0.125;
+        assert!(table(&result).contains("no clear difference (0.500 … 2.00)"));
         assert!(text.contains("same answer: 7 ids, sha-256 aa"), "{text}");
         result.scenario.answer = Some("bb".to_owned());
         assert!(table(&result).contains("WRONG ANSWER"));

@@ -2,14 +2,11 @@
 
 use std::fmt;
 
-use crate::spread::Spread;
+use crate::spread::{Spread, UNCLEAR};
 use crate::suite::{Ratio, Results, Unit, figure};
 
 /// The suffix of a case that is a prediction of its baseline.
 const ESTIMATE: &str = ", estimate";
-
-/// Said of a ratio whose rounds are on both sides of 1.
-pub(super) const UNCLEAR: &str = "no clear difference";
 
 /// A ratio such as `2.5× slower (2.1–3)`.
 #[derive(Clone, Copy, Debug)]
@@ -48,7 +45,7 @@ impl Comparison {
 
     /// Whether the range includes 1, so that the median's direction may be noise.
     pub(super) fn is_unclear(&self) -> bool {
-        self.factor.min <= 1.0 && self.factor.min < self.factor.max
+        self.factor.is_unclear()
     }
 
     /// Formats the median alone.
@@ -68,9 +65,9 @@ impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.median())?;
         if self.is_unclear() {
-            let from = worded(self.factor.min.recip(), self.opposite);
+            let from = worded(self.factor.min.recip().max(1.0), self.opposite);
             let to = worded(self.factor.max, self.direction);
-            return write!(f, " ({from} to {to})");
+            return if from == to { Ok(()) } else { write!(f, " ({from} to {to})") };
         }
         let [min, max] = [self.factor.min, self.factor.max].map(figure);
         if min == max { Ok(()) } else { write!(f, " ({min}–{max})") }
@@ -124,6 +121,8 @@ mod tests {
             ([0.5, 2.0, 8.0], "no clear difference (2× faster to 8× slower)"),
             ([0.25, 0.5, 1.25], "no clear difference (1.25× slower to 4× faster)"),
             ([1.0, 2.0, 8.0], "no clear difference (the same to 8× slower)"),
+            ([1.001, 2.0, 8.0], "no clear difference (the same to 8× slower)"),
+            ([0.999, 1.0, 1.001], "no clear difference"),
             ([1.0, 1.0, 1.0], "the same"),
         ] {
             let mut bench = Bench::standalone(Path::new("."), NonZero::<u32>::MIN);

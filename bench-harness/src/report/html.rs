@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use redrive_tools::html::{self, Axis, Bars, Color, Lines, Page, Tone};
 
-use super::comparison::{Comparison, UNCLEAR, ratios};
+use super::comparison::{Comparison, ratios};
 use super::set::ResultSet;
 use super::tables::{notes, summary, tables};
 use crate::error::{BenchError, Outcome};
-use crate::spread::Spread;
+use crate::spread::{Spread, UNCLEAR};
 use crate::suite::{Results, Unit};
 
 /// Writes `report.html` from the results in `dir`, and returns its path.

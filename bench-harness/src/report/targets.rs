@@ -13,8 +13,8 @@ pub fn targets<'a>(all: impl IntoIterator<Item = &'a Results>) -> String {
     for results in all {
         has_default_size |= results.size == "default";
         for ratio in results.ratios.iter().filter(|ratio| ratio.required.or(ratio.goal).is_some()) {
-            let measured = results.spread(ratio).map(|spread| spread.median);
-            let status = match measured.map(|median| ratio.status(median)) {
+            let measured = results.spread(ratio);
+            let status = match measured.map(|spread| ratio.status(spread.median)) {
                 _ if !results.is_meaningful() => "not checked",
                 None | Some(Some(Status::Missed)) => "MISSED",
                 Some(Some(Status::Met)) => "met",
@@ -25,8 +25,8 @@ pub fn targets<'a>(all: impl IntoIterator<Item = &'a Results>) -> String {
                 required += 1;
                 met += usize::from(status != "MISSED");
             }
-            let factors = [measured, ratio.required, ratio.goal].map(|value| {
-                let comparison = Spread::of(value).and_then(|value| Comparison::of(results, ratio, value));
+            let factors = [measured, Spread::of(ratio.required), Spread::of(ratio.goal)].map(|value| {
+                let comparison = value.and_then(|value| Comparison::of(results, ratio, value));
                 comparison.map(|comparison| comparison.median()).unwrap_or_default()
             });
             let names = [&results.scenario, &ratio.case, &ratio.baseline].map(String::clone);
