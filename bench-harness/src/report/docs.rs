@@ -5,13 +5,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use redrive_tools::html::Chart;
+use redrive_tools::text::counted;
 use serde::Deserialize;
 
 use super::comparison::{Comparison, ratios};
 use super::set::ResultSet;
 use super::tables::kafka_version;
 use crate::error::{BenchError, Outcome};
-use crate::suite::{Ratio, quantity};
+use crate::suite::{KAFKA_SAMPLES_MIN, Ratio, quantity};
 
 const RESULTS: &str = "bench-harness/results";
 /// Followed by a block's name and [`NAME_END`].
@@ -79,20 +80,54 @@ fn cells(set: &ResultSet, row: &[String]) -> Option<Vec<String>> {
     // The median of an even number of rounds depends on the direction, so a declared ratio matches the report.
     let declared =
         ratios(results).into_iter().find(|ratio| ratio.case == *case && ratio.baseline == *baseline);
-    let ratio = declared.unwrap_or_else(|| Ratio {
-        case: case.clone(),
-        baseline: baseline.clone(),
-        is_cost: false,
-        required: None,
-        goal: None,
-    });
+    let ratio = declared.unwrap_or_else(|| Ratio::new(case.clone(), baseline.clone()));
     let comparison = Comparison::measured(results, &ratio)?;
-    Some(vec![median(case)?, [label, &[median(baseline)?]].concat().join(": "), comparison.to_string()])
+    let mut against = [label, &[median(baseline)?]].concat().join(": ");
+    let samples = results.case(baseline)?.valid().count();
+    if baseline.contains("Kafka") && samples < KAFKA_SAMPLES_MIN {
+        against += &format!(" ({})", counted(samples as u64, "sample"));
+    }
+    Some(vec![median(case)?, against, comparison.to_string()])
 }
 
 #[cfg(test)]
 mod tests {
+    use std::num::NonZero;
+
     use super::*;
+    use crate::scenarios::ALL;
+    use crate::suite::{Bench, Results, Unit};
+
+    /// A result of the first scenario, in which redrive took a second in each of three rounds.
+    fn against_kafka(seconds: &[f64]) -> Results {
+        let mut bench = Bench::standalone(Path::new("."), NonZero::<u32>::MIN);
+        for (case, samples) in [("redrive", &[1.0; 3][..]), ("Kafka", seconds)] {
+            for seconds in samples {
+                bench.record(case, Unit::Seconds, *seconds);
+            }
+        }
+        let mut results = bench.finish();
+        results.scenario = ALL[0].name.to_owned();
+        results
+    }
+
+    fn last_line(results: Results, label: &str) -> String {
+        let row = [label, ALL[0].name, "redrive", "Kafka"].map(String::from).to_vec();
+        let figures = Figures { columns: vec![String::new(); 4], rows: vec![row] };
+        let table = markdown(&ResultSet(vec![(&ALL[0], results)]), &figures);
+        table.lines().last().expect("a row").to_owned()
+    }
+
+    #[test]
+    fn a_row_discloses_too_few_samples_of_kafka_and_an_unclear_ratio() {
+        for (seconds, expected) in [
+            (&[4.0][..], "| load | 1 s | 4 s (1 sample) | 4× faster |"),
+            (&[3.0, 4.0, 5.0], "| load | 1 s | 4 s | 4× faster (3–5) |"),
+            (&[0.5, 4.0, 5.0], "| load | 1 s | 4 s | no clear difference (2× slower to 5× faster) |"),
+        ] {
+            assert_eq!(last_line(against_kafka(seconds), "load"), expected);
+        }
+    }
 
     #[test]
     fn blocks_are_replaced_and_malformed_ones_are_refused() {

@@ -50,11 +50,13 @@ fn run(b: &mut Bench) -> Outcome {
     drop(clusters);
     if let Some(kafka) = b.kafka() {
         let kafka = kafka.with_jvm(Jvm::Production { heap_mib: 3072 });
-        let timeline = measure_kafka(b, &kafka, &large)?;
-        record(b, "Kafka", timeline);
+        for _ in 0..b.kafka_rounds() {
+            let timeline = measure_kafka(b, &kafka, &large)?;
+            record(b, "Kafka", timeline);
+        }
         b.note(
             "Kafka has a separate controller, 3 GiB heaps, replication factor 3, min.insync.replicas=2, no fsync, and the default \
-             9 s session timeout. It is killed once, and moves a third of the ids.",
+             9 s session timeout. Each kill has a new cluster, and moves a third of the ids.",
         );
     }
     b.note(format!(

@@ -82,6 +82,8 @@ pub struct Bench {
     pub(crate) options: Options,
     results: Results,
     histograms: BTreeMap<String, Histogram<u64>>,
+    /// The case of each sample, in the order of recording.
+    recorded: Vec<String>,
     /// The reason that the next sample is invalid.
     pub(crate) invalid: Option<String>,
 }
@@ -97,7 +99,7 @@ impl Bench {
         let mut results = Results::new(scenario);
         results.size = options.size_name().to_owned();
         results.machine = Facts::here(&options.scratch);
-        Self { options, results, histograms: BTreeMap::new(), invalid: None }
+        Self { options, results, histograms: BTreeMap::new(), recorded: Vec::new(), invalid: None }
     }
 
     /// Creates a context without a runner, which keeps all its files in `dir`.
@@ -159,6 +161,7 @@ impl Bench {
             cases.push(Case { name, unit, samples: Vec::new(), invalid: BTreeMap::new(), point: None });
         }
         let case = &mut cases[index];
+        self.recorded.push(case.name.clone());
         let invalid =
             self.invalid.take().or_else(|| (!value.is_finite()).then(|| format!("measured {value}")));
         case.invalid.extend(invalid.map(|reason| (case.samples.len(), reason)));
@@ -190,7 +193,7 @@ impl Bench {
             .position(|ratio| ratio.case == case && ratio.baseline == baseline)
             .unwrap_or(ratios.len());
         if index == ratios.len() {
-            ratios.push(Ratio { case, baseline, is_cost: false, required: None, goal: None });
+            ratios.push(Ratio::new(case, baseline));
         }
         &mut ratios[index]
     }
@@ -243,6 +246,14 @@ impl Bench {
         let mut results = self.results;
         let mut ratios = std::mem::take(&mut results.ratios);
         ratios.retain(|ratio| results.case(&ratio.case).and(results.case(&ratio.baseline)).is_some());
+        let first = |case: &String| self.recorded.iter().position(|name| name == case);
+        let last = |case: &String| self.recorded.iter().rposition(|name| name == case);
+        for ratio in &mut ratios {
+            let Ratio { case, baseline, .. } = &*ratio;
+            let is_repeated = first(case) < last(case);
+            ratio.is_sequential =
+                is_repeated && (last(case) < first(baseline) || last(baseline) < first(case));
+        }
         results.ratios = ratios;
         results.latencies.extend(self.histograms.into_iter().map(|(name, histogram)| Latency {
             name,
@@ -292,6 +303,32 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("a file");
         results.write(file.path()).expect("written");
         assert_eq!(Results::read(file.path()).expect("read"), results);
+    }
+
+    #[test]
+    fn cases_that_ran_one_after_the_other_are_not_paired_by_round() {
+        let mut b = Bench::new("test", Options::default());
+        for seconds in [1.0, 2.0, 4.0] {
+            b.pair(["own", "in turn"], Unit::Seconds, [seconds, 2.0 * seconds]);
+        }
+        for seconds in [2.0, 4.0, 8.0] {
+            b.record("afterwards", Unit::Seconds, seconds);
+        }
+        b.speedup("own", "afterwards");
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        b.finish().write(file.path()).expect("written");
+        let results = Results::read(file.path()).expect("read");
+        let spreads = results.ratios.iter().filter_map(|ratio| results.spread(ratio));
+        let ranges = Vec::from_iter(spreads.map(|spread| [spread.min, spread.median, spread.max]));
+        assert_eq!(ranges, [[2.0, 2.0, 2.0], [0.5, 2.0, 8.0]]);
+    }
+
+    #[test]
+    fn kafka_gets_three_samples_except_in_a_smoke_run() {
+        for (size, samples) in [(Size::Smoke, 1), (Size::Default, 3), (Size::Full, 3)] {
+            let options = Options { size, rounds: NonZero::new(1), ..Options::default() };
+            assert_eq!(Bench::new("test", options).kafka_rounds(), samples, "{size:?}");
+        }
     }
 
     #[test]

@@ -16,8 +16,8 @@ pub use benchmark::Benchmark;
 pub use redrive_tools::generate::Scenario as Writer;
 pub use results::{Case, Latency, Point, Ratio, Results, Status};
 pub use runner::{Runner, run_scenario_process};
-pub(crate) use shared::KAFKA_VERSION_NOTE;
 pub use shared::{Dataset, KafkaLoad};
+pub(crate) use shared::{KAFKA_SAMPLES_MIN, KAFKA_VERSION_NOTE};
 pub use unit::Unit;
 pub(crate) use unit::{count, figure, quantity, scale};
 

@@ -107,6 +107,9 @@ pub struct Ratio {
     pub required: Option<f64>,
     /// The target to aim for.
     pub goal: Option<f64>,
+    /// One case ran after the other, so that samples at the same position are not from the same round.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_sequential: bool,
 }
 
 /// The position of a ratio relative to its targets.
@@ -122,6 +125,16 @@ pub enum Status {
 }
 
 impl Ratio {
+    /// Declares a speedup without targets.
+    pub(crate) fn new(case: String, baseline: String) -> Self {
+        Self { case, baseline, is_cost: false, required: None, goal: None, is_sequential: false }
+    }
+
+    /// Whether both cases have a sample of each round.
+    fn is_paired(&self, case: &Case, baseline: &Case) -> bool {
+        !self.is_sequential && case.samples.len() == baseline.samples.len()
+    }
+
     /// Sets the target that must be met.
     pub fn required(&mut self, target: f64) -> &mut Self {
         self.required = Some(target);
@@ -176,13 +189,13 @@ impl Results {
         self.cases.iter().find(|case| case.name == name)
     }
 
-    /// Returns a ratio in each valid round. A baseline with another number of rounds counts with its median.
+    /// Returns a ratio in each valid round. A baseline that did not run in the same rounds counts with its median.
     pub fn ratio_by_round(&self, ratio: &Ratio) -> Vec<f64> {
         let (Some(case), Some(baseline)) = (self.case(&ratio.case), self.case(&ratio.baseline)) else {
             return Vec::new();
         };
         let of_round = |(round, value)| {
-            let base = match case.samples.len() == baseline.samples.len() {
+            let base = match ratio.is_paired(case, baseline) {
                 true => baseline.valid().find(|(other, _)| *other == round)?.1,
                 false => baseline.spread()?.median,
             };
@@ -191,12 +204,12 @@ impl Results {
         case.valid().filter_map(of_round).filter(|ratio: &f64| ratio.is_finite()).collect()
     }
 
-    /// Returns the spread of a ratio over the valid rounds. If the baseline has another number of rounds, the range
+    /// Returns the spread of a ratio over the valid rounds. If the baseline did not run in the same rounds, the range
     /// covers every pair of samples.
     pub fn spread(&self, ratio: &Ratio) -> Option<Spread> {
         let spread = Spread::of(self.ratio_by_round(ratio))?;
         let (case, baseline) = (self.case(&ratio.case)?, self.case(&ratio.baseline)?);
-        if case.samples.len() == baseline.samples.len() {
+        if ratio.is_paired(case, baseline) {
             return Some(spread);
         }
         let base = baseline.spread()?;

@@ -21,6 +21,9 @@ use crate::{broker, data, facts, page_cache};
 /// The prefix of the note that names Kafka's version.
 pub(crate) const KAFKA_VERSION_NOTE: &str = "Kafka is version ";
 
+/// The fewest samples behind a figure of Kafka.
+pub(crate) const KAFKA_SAMPLES_MIN: usize = 3;
+
 /// A log directory that must not be modified.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -124,9 +127,9 @@ impl Bench {
         Ok(self.kafka_loads(data)?.first().copied())
     }
 
-    /// Returns how many new brokers load a log.
+    /// Returns how many new brokers or clusters measure a case. Their times vary too much for a single sample.
     pub(crate) fn kafka_rounds(&self) -> usize {
-        self.size(1, 1, 3)
+        self.size(1, KAFKA_SAMPLES_MIN, KAFKA_SAMPLES_MIN)
     }
 
     /// Returns Kafka's loads of a dataset, or none if Kafka is skipped. They are measured once per run.

@@ -47,7 +47,7 @@ fn run(b: &mut Bench) -> Outcome {
     }
     let Some(kafka) = b.kafka() else { return Ok(()) };
     let mut times = vec![Vec::new(); shapes.len()];
-    for _ in b.rounds_up_to(b.size(1, 1, 3)) {
+    for _ in 0..b.kafka_rounds() {
         for load in observe(b, &kafka, logs.path(), HEAP_MIB, &estimates)? {
             times[load.partition].push(load.seconds);
         }
@@ -62,9 +62,12 @@ fn run(b: &mut Bench) -> Outcome {
     let name = format!("all five in {SMALL_HEAP_MIB} MiB");
     let total = |loads: Vec<Load>| loads.iter().map(|load| load.seconds).sum();
     let estimated = total(estimate(b, logs.path(), SMALL_HEAP_MIB)?);
-    let observed = total(observe(b, &kafka, logs.path(), SMALL_HEAP_MIB, &estimates)?);
+    let mut observed = Vec::new();
+    for _ in 0..b.kafka_rounds() {
+        observed.push(total(observe(b, &kafka, logs.path(), SMALL_HEAP_MIB, &estimates)?));
+    }
     b.record(format!("{name}, estimate"), Unit::Seconds, estimated);
-    compare(b, &name, estimated, vec![observed]);
+    compare(b, &name, estimated, observed);
     b.note("The small-heap case helped to set the heap term, so it is not an independent check.");
     drop(logs);
     refit(b, &kafka)
