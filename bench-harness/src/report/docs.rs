@@ -12,7 +12,7 @@ use super::comparison::{Comparison, ratios};
 use super::set::ResultSet;
 use super::tables::kafka_version;
 use crate::error::{BenchError, Outcome};
-use crate::suite::{KAFKA_SAMPLES_MIN, Ratio, quantity};
+use crate::suite::{KAFKA_SAMPLES_MIN, Ratio, Results, quantity};
 
 const RESULTS: &str = "bench-harness/results";
 /// Followed by a block's name and [`NAME_END`].
@@ -56,7 +56,19 @@ fn replace_blocks(page: &str, block: impl Fn(&str) -> Option<String>) -> Result<
 
 fn conditions(set: &ResultSet) -> String {
     let kafka = kafka_version(set.iter()).map(|version| format!(" The broker is Kafka {version}."));
-    set.conditions() + &kafka.unwrap_or_default()
+    set.conditions() + &other_cpu_paths(set) + &kafka.unwrap_or_default()
+}
+
+/// Names the scenarios that did not run on the most common CPU path, and so ran on another machine.
+fn other_cpu_paths(set: &ResultSet) -> String {
+    let mut by_path: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for results in set.iter() {
+        by_path.entry(&results.cpu_path).or_default().push(format!("`{}`", results.scenario));
+    }
+    let mut paths = Vec::from_iter(by_path);
+    paths.sort_by_key(|(_, scenarios)| scenarios.len());
+    paths.pop();
+    paths.iter().map(|(path, scenarios)| format!(" Only {} ran with {path}.", scenarios.join(", "))).collect()
 }
 
 fn markdown(set: &ResultSet, Figures { columns, rows }: &Figures) -> String {
@@ -64,11 +76,22 @@ fn markdown(set: &ResultSet, Figures { columns, rows }: &Figures) -> String {
     let mut lines = vec![line(columns), "|---".repeat(columns.len()) + "|"];
     for row in rows {
         let values = cells(set, &row[1..]).unwrap_or_else(|| vec!["not measured".to_owned()]);
-        let mut cells = [&row[..1], &values].concat();
+        let run = row.get(1).and_then(|scenario| set.get(scenario)).map(run_conditions).unwrap_or_default();
+        let mut cells = [&[row[0].replace("{run}", &run)], &values[..]].concat();
         cells.resize(columns.len(), String::new());
         lines.push(line(&cells));
     }
     lines.join("\n")
+}
+
+/// Describes a run in a few words, for a figure that may be quoted alone.
+fn run_conditions(results: &Results) -> String {
+    let processors = counted(results.machine.processors as u64, "vCPU");
+    let size = match &*results.size {
+        "full" => "`--full`".to_owned(),
+        other => format!("{other} size"),
+    };
+    format!("{processors} with {}, {size}", results.cpu_path)
 }
 
 /// Returns a case's median, and its baseline's median and their ratio if the row names a baseline.
@@ -96,7 +119,7 @@ mod tests {
 
     use super::*;
     use crate::scenarios::ALL;
-    use crate::suite::{Bench, Results, Unit};
+    use crate::suite::{Bench, Unit};
 
     /// A result of the first scenario, in which redrive took a second in each of three rounds.
     fn against_kafka(seconds: &[f64]) -> Results {
@@ -126,6 +149,61 @@ mod tests {
             (&[0.5, 4.0, 5.0], "| load | 1 s | 4 s | no clear difference (2× slower to 5× faster) |"),
         ] {
             assert_eq!(last_line(against_kafka(seconds), "load"), expected);
+        }
+    }
+
+    #[test]
+    fn a_label_has_the_conditions_of_its_own_result() {
+        for (processors, size, expected) in [
+            (2, "full", "| load; 2 vCPUs with avx2, `--full` |"),
+            (1, "default", "| load; 1 vCPU with avx2, default size |"),
+        ] {
+            let mut results = against_kafka(&[4.0]);
+            results.machine.processors = processors;
+            results.size = size.to_owned();
+            results.cpu_path = "avx2".to_owned();
+            let line = last_line(results, "load; {run}");
+            assert!(line.starts_with(expected), "{line}");
+        }
+    }
+
+    #[test]
+    fn scenarios_from_another_machine_are_named() {
+        let set = |paths: [&str; 3]| {
+            let results = ["a", "b", "c"].into_iter().zip(paths).map(|(scenario, path)| {
+                let mut results = Results::new(scenario);
+                results.cpu_path = path.to_owned();
+                (&ALL[0], results)
+            });
+            ResultSet(results.collect())
+        };
+        assert_eq!(other_cpu_paths(&set(["avx2", "neon", "avx2"])), " Only `b` ran with neon.");
+        assert_eq!(other_cpu_paths(&set(["avx2"; 3])), "");
+    }
+
+    fn published() -> BTreeMap<String, Figures> {
+        toml::from_str(include_str!("figures.toml")).expect("tables")
+    }
+
+    #[test]
+    fn every_headline_has_its_conditions_and_the_failover_includes_detection() {
+        let rows = &published()["headlines"].rows;
+        assert!(rows.iter().all(|row| row[0].contains("{run}")));
+        let failovers = Vec::from_iter(rows.iter().filter(|row| row[1] == "failover"));
+        let [failover] = failovers[..] else { panic!("{failovers:?}") };
+        assert!(failover[0].contains("warm standby, detection included"), "{failover:?}");
+        assert_eq!(failover[2..], ["redrive, kill to first commit", "Kafka, kill to first commit"]);
+    }
+
+    #[test]
+    fn no_published_case_needs_an_option_that_is_off_by_default() {
+        for row in published().values().flat_map(|figures| &figures.rows) {
+            let case = &row[2];
+            for option in ["by hash", "counts deferred", "coalesced", "index-driven"] {
+                assert!(!case.contains(option), "{row:?}");
+            }
+            // The server's other cases have Kafka's number of state partitions.
+            assert!(row[1] != "server" || case.contains("1 state partition"), "{row:?}");
         }
     }
 

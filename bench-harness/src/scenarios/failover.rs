@@ -30,6 +30,8 @@ const PARTITIONS: [i32; 3] = [0, 1, 2];
 const WAIT_LIMIT: Duration = Duration::from_secs(300);
 const PHASES: [&str; 5] = ["detection", "election", "load", "re-drive", "next transaction"];
 const WINDOW: &str = "election to first commit";
+/// The outage as a client sees it, with the detection of the failure.
+const OUTAGE: &str = "kill to first commit";
 const WARM: &str = "the standby is warm";
 const SMALL: &str = "redrive with 1,000 ids";
 
@@ -60,11 +62,12 @@ fn run(b: &mut Bench) -> Outcome {
         );
     }
     b.note(format!(
-        "Each node holds {ids} ids with finished transactions. redrive syncs on a majority, has the default 1 s \
-         election timeout, and moves all ids. Its checkpoint throttle is off. Each kill waits for the nodes to be \
-         idle. Clients retry every 5 ms."
+        "Each node holds {ids} ids with finished transactions. redrive syncs on a majority, has default options with a 1 s \
+         election timeout, and moves all ids. Each kill waits for the nodes to be idle and for their standbys to be \
+         warm. Clients retry every 5 ms."
     ));
     let window = |name| format!("{name}, {WINDOW}");
+    b.speedup(format!("redrive, {OUTAGE}"), format!("Kafka, {OUTAGE}"));
     b.speedup(window("redrive"), window("Kafka")).required(20.0).goal(200.0);
     b.cost(window("redrive"), window(SMALL)).required(1.5).goal(1.0);
     Ok(())
@@ -89,6 +92,7 @@ fn record(b: &mut Bench, name: &str, timeline: Timeline) {
         for ((phase, end), start) in PHASES.iter().zip(timeline).zip([0.0].into_iter().chain(timeline)) {
             b.record(format!("{name}, {phase}"), Unit::Seconds, end - start);
         }
+        b.record(format!("{name}, {OUTAGE}"), Unit::Seconds, timeline[4]);
     }
     b.record(format!("{name}, {WINDOW}"), Unit::Seconds, timeline[4] - timeline[1]);
 }
@@ -143,8 +147,6 @@ impl Nodes {
         let peers = [0, 1, 2].map(|peer| format!("{peer}=127.0.0.1:{}", self.addresses[peer].port() + 1));
         let mut command = b.child(&["--node-id", &node.to_string(), "--peers", &peers.join(",")]);
         command.args(["--listen", &self.addresses[node].to_string(), "--log-dir"]).arg(self.log_dir(node));
-        // A restarted node checks its CRCs sooner, which leaves time for more kills.
-        command.arg("--set=redrive.checkpoint.io.max.bytes.per.second=1e12");
         Ok(Process(command.stdout(Stdio::null()).stderr(File::create(&self.logs[node])?).spawn()?))
     }
 
@@ -340,4 +342,23 @@ fn until_logged(logs: &[PathBuf], message: &str, count: usize) -> Outcome {
             None => Ok((text.matches(message).count() >= count).then_some(())),
         }
     })?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZero;
+
+    use super::*;
+
+    #[test]
+    fn the_outage_includes_the_detection_and_the_window_does_not() {
+        let mut b = Bench::standalone(Path::new("."), NonZero::<u32>::MIN);
+        record(&mut b, "Kafka", [8.0, 9.0, 12.0, 12.5, 13.0]);
+        let results = b.finish();
+        for (case, seconds) in
+            [("Kafka, kill to first commit", 13.0), ("Kafka, election to first commit", 4.0)]
+        {
+            assert_eq!(results.case(case).expect(case).samples, [seconds]);
+        }
+    }
 }
