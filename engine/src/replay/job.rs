@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::checkpoint::{Checkpoints, Image, Mismatch, Pace};
 use super::incremental::{Base, OpenCheckpoint};
 use super::partition_map::PartitionMap;
-use super::query::{LogRecords, OpenLog};
+use super::query::{LogAccess, LogRecords, OpenLog};
 use super::scan::{Context, IoUsed, LogRange};
 use super::stats::{PartitionStats, Skipped, SkippedRange};
 use crate::batch::Limits;
@@ -39,6 +39,8 @@ pub(super) struct Job<'a> {
     /// Opens only the files that were listed.
     storage: Arc<dyn Storage>,
     pub(super) base: Base,
+    /// How the load may read the records that a checkpoint covers.
+    pub(super) covered_access: LogAccess,
     pub(super) topic_partition: TopicPartition,
     pub(super) directory: PathBuf,
     pub(super) notices: Vec<Notice>,
@@ -97,6 +99,7 @@ impl<'a> Job<'a> {
             origin,
             storage,
             base: Base::default(),
+            covered_access: LogAccess::Positioned,
             topic_partition: partition.topic_partition.clone(),
             directory: partition.path.clone(),
             notices,
@@ -139,6 +142,10 @@ impl<'a> Job<'a> {
             Ok(checkpoint) => {
                 self.base.end = checkpoint.end();
                 self.base.checkpoint = Some(Arc::new(checkpoint));
+                // A running broker may truncate a segment, and reading its mapping would then raise SIGBUS.
+                if may_map && matches!(self.origin, Origin::Directory { log_dir, .. } if !log_dir.is_held()) {
+                    self.covered_access = LogAccess::MayMap;
+                }
             }
             Err(reason) => {
                 if !matches!(reason, Mismatch::Absent) {

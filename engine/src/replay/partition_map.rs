@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use super::checkpoint::{Location, is_final};
 use super::incremental::{Stack, Unfinished};
 use super::query::{
-    Cursor, EntryRef, LogRecords, SortedEntries, TransactionEntry, callers_threads, canonical,
+    Cursor, EntryRef, LogAccess, LogRecords, SortedEntries, TransactionEntry, callers_threads, canonical,
     map_on_callers_pool,
 };
 use super::stats::StateCounts;
@@ -77,7 +77,7 @@ impl PartitionMap {
     /// # Errors
     /// Those of a load, and only if the map was loaded from a checkpoint.
     pub fn try_by_state(&self) -> Result<StateCounts, Error> {
-        Ok(self.stack().summary()?.counts)
+        Ok(self.stack().summary(LogAccess::Positioned)?.counts)
     }
 
     /// Memory use in bytes, without a mapped checkpoint.

@@ -149,7 +149,8 @@ impl Replay {
     }
 
     /// Sets where to look for checkpoints. Default [`Checkpoints::Off`]. A load never writes one. The records after a
-    /// checkpoint are read with `pread` in every I/O mode.
+    /// checkpoint are read with `pread` in every I/O mode. [Counting](Self::counts_states) may map cached segments before it,
+    /// if the mode is [`IoChoice::Auto`] or [`IoChoice::Mmap`].
     pub fn checkpoints(mut self, checkpoints: Checkpoints) -> Self {
         self.settings.checkpoints = checkpoints;
         self

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::checkpoint::{CheckpointStatus, Checkpoints};
 use super::incremental::base_checkpoint;
 use super::partition_map::PartitionMap;
-use super::query::TransactionEntry;
+use super::query::{LogAccess, TransactionEntry};
 use super::scan::{IoUsed, Mappings};
 use super::stats::PartitionStats;
 use crate::compaction::types::LivePosition;
@@ -50,7 +50,7 @@ impl Decoded {
     ) -> Self {
         let begun = Instant::now();
         let stack = map.stack();
-        let live_bytes = stack.summary().and_then(|summary| match summary.live_bytes {
+        let live_bytes = stack.summary(LogAccess::Positioned).and_then(|summary| match summary.live_bytes {
             Some(bytes) => Ok(bytes),
             None => stack.whole()?.live_bytes(mapped, is_stopped),
         });

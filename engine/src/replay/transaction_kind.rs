@@ -45,7 +45,7 @@ impl LogKind for TransactionLog {
         let map = PartitionMap::new(Stack::new(job.base.clone(), layer, context.budget.limit()));
         // A layer that starts with the log has its counts already.
         if self.counts_states || !job.base.end.is_resumed() {
-            stats.by_state = map.try_by_state()?;
+            stats.by_state = map.stack().summary(job.covered_access)?.counts;
         }
         stats.map_bytes = map.bytes() as u64;
         Ok((map, stats))

@@ -138,6 +138,43 @@ fn batched_tombstones_in_the_tail_hide_covered_ids() {
     assert_eq!((found.map().unwrap().len(), found.checkpoint().is_used), (24, true));
 }
 
+/// Enough ids in the tail for the radix sort and the mapped reads, and few enough that lookups beat a replay.
+#[test]
+fn counts_after_a_long_scattered_tail_are_exact_without_a_replay() {
+    const COVERED: i64 = 24_000;
+    let mut log = vec![segment(0, 0..9_000, 0), segment(9_000, 9_000..COVERED, 0)];
+    let dir = tempfile::tempdir().unwrap();
+    Root::of(&log).clean().on_disk(dir.path());
+    write(&redrive::replay(dir.path()).unwrap());
+    let file = fs::read(dir.path().join(FILE)).unwrap();
+
+    let rng = &mut Rng::new(1);
+    let mut tail = SegmentFile { base_offset: COVERED, bytes: Vec::new() };
+    for offset in COVERED..COVERED + 1_700 {
+        // Some ids are new, and some come twice.
+        let id = rng.below(COVERED as u64 + 3_000) as i64;
+        tail.bytes.extend(if rng.once_in(8) {
+            BatchSpec::single(offset, encode_key(0, format!("{id:04}").as_bytes()), None).encode()
+        } else {
+            segment(offset, id..id + 1, 0).bytes
+        });
+    }
+    fs::write(dir.path().join(PARTITION).join(tail.file_name()), &tail.bytes).unwrap();
+    log.push(tail);
+
+    let on_disk = redrive::replay(dir.path()).unwrap();
+    let full = run_one(&on_disk);
+    // Mapped, by short reads, and by the long reads for a log that may not be cached.
+    let replays = [on_disk.clone(), on_disk.io(IoChoice::Pread), Root::of(&log).file(FILE, file).replay()];
+    for replay in replays {
+        let found = run_one(&replay.checkpoints(Checkpoints::Auto));
+        assert_eq!(found.stats().unwrap().by_state, full.stats().unwrap().by_state);
+        assert_eq!(found.live_bytes(), full.live_bytes());
+        assert!(found.checkpoint().is_used, "{:?}", found.checkpoint());
+        assert!(found.map().unwrap().bytes() < full.map().unwrap().bytes() / 2, "the log was not replayed");
+    }
+}
+
 #[test]
 fn damage_anywhere_in_the_file_is_reported_and_changes_no_answer() {
     let log = [segment(0, 0..10, 0), segment(10, 5..12, 0)];

@@ -13,12 +13,17 @@ use super::coverage::{CoveredSegment, Pace};
 use super::format::{HeaderBytes, TRUNCATED, checked, read};
 use super::header::{FORMAT, Header};
 use super::mismatch::Mismatch;
-use super::table::{BLOCK_LEN, Block, Location};
+use super::table::{BLOCK_LEN, Block, Location, Probe};
 use crate::error::Error;
 use crate::io::{Region, Storage, StorageFile};
 use crate::log::LogListing;
+use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work};
+use crate::machine::prefetch::prefetch_at;
 use crate::transaction_log::TransactionState;
 use crate::types::Offset;
+
+/// How many lookups ahead a block is prefetched.
+const PREFETCHED_BLOCKS: usize = 4;
 
 /// A copy of a record in a non-final state. It saves a new coordinator a random read of the log.
 #[derive(Clone, Copy, Debug)]
@@ -105,8 +110,18 @@ impl Image {
     }
 
     /// The records that may be the newest of a canonical id.
-    pub(crate) fn candidates(&self, id: &[u8]) -> Result<Vec<Location>, Mismatch> {
-        self.header.layout.candidates(id, |number| self.block(number))
+    pub(crate) fn candidates(&self, cpu: CpuKind, id: &[u8]) -> Result<Vec<Location>, Mismatch> {
+        let found = self.candidates_of_all(cpu, &[id])?;
+        Ok(found.into_iter().map(|(location, _)| location).collect())
+    }
+
+    /// The [`candidates`](Self::candidates) of many ids, each with the index of its id.
+    pub(crate) fn candidates_of_all(
+        &self,
+        cpu: CpuKind,
+        ids: &[&[u8]],
+    ) -> Result<Vec<(Location, usize)>, Mismatch> {
+        cpu.run(Search { image: self, ids })
     }
 
     /// The records of some non-final states.
@@ -141,12 +156,63 @@ impl Image {
         TransactionState::ALL.into_iter().try_for_each(|state| self.stored(&[state]).map(drop))
     }
 
+    fn mapping(&self) -> Option<&[u8]> {
+        self.mapping.get_or_init(|| self.file.map().ok()).as_deref()
+    }
+
+    fn position_of(&self, block: u32) -> u64 {
+        self.table_at + u64::from(block) * BLOCK_LEN as u64
+    }
+
+    fn block_in<'m>(&self, mapping: &'m [u8], number: u32) -> Result<&'m Block, Mismatch> {
+        mapping.get(self.position_of(number) as usize..).and_then(<[u8]>::first_chunk).ok_or(TRUNCATED)
+    }
+
+    /// A copy of a block.
     fn block(&self, number: u32) -> Result<Block, Mismatch> {
-        let position = self.table_at + u64::from(number) * BLOCK_LEN as u64;
-        let block = match self.mapping.get_or_init(|| self.file.map().ok()) {
-            Some(mapping) => mapping.get(position as usize..).and_then(<[u8]>::first_chunk).copied(),
-            None => read(&*self.file, position, BLOCK_LEN as u64)?.first_chunk().copied(),
-        };
-        block.ok_or(TRUNCATED)
+        if let Some(mapping) = self.mapping() {
+            return self.block_in(mapping, number).copied();
+        }
+        let bytes = read(&*self.file, self.position_of(number), BLOCK_LEN as u64)?;
+        bytes.first_chunk().copied().ok_or(TRUNCATED)
+    }
+}
+
+struct Search<'a> {
+    image: &'a Image,
+    ids: &'a [&'a [u8]],
+}
+
+impl Work for Search<'_> {
+    type Output = Result<Vec<(Location, usize)>, Mismatch>;
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) -> Self::Output {
+        let Self { image, ids } = self;
+        let layout = &image.header.layout;
+        let mapping = image.mapping();
+        let mut found = Vec::with_capacity(ids.len());
+        // Each step hashes one id and prefetches its block, and searches for the id of an earlier step.
+        let mut waiting = [Probe::default(); PREFETCHED_BLOCKS];
+        for step in 0..ids.len() + PREFETCHED_BLOCKS {
+            let probe = waiting[step % PREFETCHED_BLOCKS];
+            if let Some(id) = ids.get(step) {
+                let later = layout.probe(id);
+                waiting[step % PREFETCHED_BLOCKS] = later;
+                if let Some(mapping) = mapping {
+                    let position = image.position_of(later.home) as usize;
+                    (0..BLOCK_LEN).step_by(BLOCK).for_each(|line| prefetch_at(mapping, position + line));
+                }
+            }
+            let Some(index) = step.checked_sub(PREFETCHED_BLOCKS) else { continue };
+            let visit = |location| found.push((location, index));
+            match mapping {
+                Some(mapping) => {
+                    layout.search(cpu, probe, |number| image.block_in(mapping, number), visit)?
+                }
+                None => layout.search(cpu, probe, |number| image.block(number), visit)?,
+            }
+        }
+        Ok(found)
     }
 }

@@ -8,9 +8,11 @@
 //! An id's SipHash-2-4 selects a block with its low 32 bits, and supplies the tag from its high bits. A full block
 //! overflows into the next. The hash is independent of replay's, so the format does not change when that is tuned.
 
+use std::borrow::Borrow;
 use std::hash::{BuildHasher, Hasher, RandomState};
 
 use super::mismatch::Mismatch;
+use crate::machine::cpu::Cpu;
 use crate::machine::crc::crc32c;
 use crate::transaction_log::TransactionState;
 
@@ -33,6 +35,14 @@ pub(crate) struct Location {
     pub(crate) batch: u64,
     pub(crate) ordinal: u32,
     pub(crate) state: TransactionState,
+}
+
+/// Where the search for an id starts, and what it looks for.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Probe {
+    tag: u64,
+    /// The number of the first block to search.
+    pub(super) home: u32,
 }
 
 /// The parameters of a table.
@@ -72,14 +82,18 @@ impl Layout {
         STATE_BITS + u32::from(self.address_bits) + u32::from(self.ordinal_bits)
     }
 
-    /// The tag of an id, and the blocks to search in order.
-    fn probe(&self, id: &[u8]) -> (u64, impl Iterator<Item = u32> + use<>) {
+    pub(super) fn probe(&self, id: &[u8]) -> Probe {
         #[expect(deprecated, reason = "unlike DefaultHasher, it has a fixed algorithm and takes a key")]
         let mut hasher = std::hash::SipHasher::new_with_keys(self.key[0], self.key[1]);
         hasher.write(id);
         let hash = hasher.finish();
         let home = ((u64::from(hash as u32) * u64::from(self.blocks)) >> 32) as u32;
-        (hash >> self.tag_shift(), (home..self.blocks).chain(0..home))
+        Probe { tag: hash >> self.tag_shift(), home }
+    }
+
+    /// The blocks to search, in order.
+    fn blocks_from(&self, home: u32) -> impl Iterator<Item = u32> + use<> {
+        (home..self.blocks).chain(0..home)
     }
 
     /// Includes the key and the block number, to detect a block of another file or position.
@@ -89,11 +103,11 @@ impl Layout {
 
     /// Adds one of the records that the layout was made for.
     pub(super) fn insert(&self, table: &mut [Block], id: &[u8], location: Location) {
-        let (tag, numbers) = self.probe(id);
+        let Probe { tag, home } = self.probe(id);
         let slot =
             (tag << self.ordinal_bits | u64::from(location.ordinal)) << self.address_bits | location.batch;
         let slot = slot << STATE_BITS | location.state as u64;
-        for number in numbers {
+        for number in self.blocks_from(home) {
             let block = &mut table[number as usize];
             if let used @ ..SLOTS = usize::from(block[USED_AT]) {
                 block[used * 8..][..8].copy_from_slice(&slot.to_be_bytes());
@@ -118,43 +132,84 @@ impl Layout {
             .ok_or(Mismatch::Corrupt("a table block has a wrong checksum"))
     }
 
-    /// The records whose tag matches an id: usually none or one.
-    pub(super) fn candidates(
+    /// Visits the records whose tag matches: usually none or one.
+    #[inline(always)]
+    pub(super) fn search<B: Borrow<Block>>(
         &self,
-        id: &[u8],
-        read: impl Fn(u32) -> Result<Block, Mismatch>,
-    ) -> Result<Vec<Location>, Mismatch> {
-        let (tag, numbers) = self.probe(id);
-        let mut found = Vec::new();
+        cpu: impl Cpu,
+        probe: Probe,
+        read: impl Fn(u32) -> Result<B, Mismatch>,
+        mut visit: impl FnMut(Location),
+    ) -> Result<(), Mismatch> {
         let low = |word: u64, bits: u8| word & ((1 << bits) - 1);
-        for number in numbers {
+        for number in self.blocks_from(probe.home) {
             let block = read(number)?;
-            let slots = self.slots(number, &block)?;
-            let words = slots.iter().map(|slot| u64::from_be_bytes(*slot));
-            found.extend(words.filter(|slot| slot >> self.tag_shift() == tag).map(|slot| Location {
-                batch: low(slot >> STATE_BITS, self.address_bits),
-                ordinal: low(slot >> STATE_BITS >> self.address_bits, self.ordinal_bits) as u32,
-                state: TransactionState::ALL[slot as usize % (1 << STATE_BITS)],
-            }));
+            let slots = self.slots(number, block.borrow())?;
+            let mut alike = self.alike(cpu, block.borrow(), probe.tag);
+            // With no bit left, the index is 64.
+            while let Some(slot) = slots.get(alike.trailing_zeros() as usize) {
+                alike &= alike - 1;
+                let slot = u64::from_be_bytes(*slot);
+                if slot >> self.tag_shift() == probe.tag {
+                    visit(Location {
+                        batch: low(slot >> STATE_BITS, self.address_bits),
+                        ordinal: low(slot >> STATE_BITS >> self.address_bits, self.ordinal_bits) as u32,
+                        state: TransactionState::ALL[slot as usize % (1 << STATE_BITS)],
+                    });
+                }
+            }
             if slots.len() < SLOTS {
                 break;
             }
         }
-        Ok(found)
+        Ok(())
+    }
+
+    /// A bit for each word of a block whose first four bytes fit a tag. Comparing all words at once is faster than a loop
+    /// that ends at an unpredictable slot.
+    #[inline(always)]
+    #[expect(clippy::little_endian_bytes, reason = "bytes that are only masked and compared")]
+    fn alike(&self, cpu: impl Cpu, block: &Block, tag: u64) -> u64 {
+        let first_bytes = |slot: u64| slot.swap_bytes() as u32;
+        let mask = first_bytes(u64::MAX << self.tag_shift());
+        let value = first_bytes(tag << self.tag_shift());
+        let mut alike = 0;
+        for (number, line) in block.as_chunks::<8>().0.as_chunks::<8>().0.iter().enumerate() {
+            let words = std::array::from_fn(|word| u64::from_le_bytes(line[word]));
+            let (equal, _) = cpu.probe(&words, mask, value);
+            alike |= u64::from(equal) << (8 * number);
+        }
+        alike
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::machine::cpu::{CpuKind, Work};
+
+    struct Search<'a>(Layout, &'a [Block], &'a [u8]);
+
+    impl Work for Search<'_> {
+        type Output = Vec<Location>;
+
+        #[inline(always)]
+        fn run<C: Cpu>(self, cpu: C) -> Vec<Location> {
+            let Self(layout, table, id) = self;
+            let mut found = Vec::new();
+            let read = |number: u32| Ok(&table[number as usize]);
+            layout.search(cpu, layout.probe(id), read, |location| found.push(location)).unwrap();
+            found
+        }
+    }
 
     /// The test vector of the SipHash paper, appendix A.
     #[test]
     fn the_hash_is_siphash_2_4() {
         let layout =
             Layout { key: [0x0706_0504_0302_0100, 0x0f0e_0d0c_0b0a_0908], blocks: 256, ..Layout::default() };
-        let (tag, mut blocks) = layout.probe(&Vec::from_iter(0..15));
-        assert_eq!((tag, blocks.next()), (0xa129_ca61_49be_45e5 >> STATE_BITS, Some(0x49)));
+        let Probe { tag, home } = layout.probe(&Vec::from_iter(0..15));
+        assert_eq!((tag, home), (0xa129_ca61_49be_45e5 >> STATE_BITS, 0x49));
     }
 
     #[test]
@@ -169,8 +224,14 @@ mod tests {
         (0..252).for_each(|id| layout.insert(&mut table, &[id], location(id)));
         layout.seal(&mut table);
         for id in 0..252 {
-            let found = layout.candidates(&[id], |number| Ok(table[number as usize])).unwrap();
-            assert!(found.contains(&location(id)) && found.len() < 20, "{id}: {found:?}");
+            // No block has a free slot, so a search sees them all.
+            let has_tag = |other: &u8| layout.probe(&[*other]).tag == layout.probe(&[id]).tag;
+            let expected: Vec<_> = (0..252).filter(has_tag).map(location).collect();
+            for cpu in CpuKind::all() {
+                let mut found = cpu.run(Search(layout, &table, &[id]));
+                found.sort_by_key(|location| location.ordinal);
+                assert_eq!(found, expected, "{id}");
+            }
         }
         assert!(layout.slots(0, &table[1]).is_err(), "a misplaced block");
         assert!(Layout { key: [3, 2], ..layout }.slots(1, &table[1]).is_err(), "a block of another file");

@@ -11,10 +11,11 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 
 use super::base_checkpoint::OpenCheckpoint;
+use super::changed_ids::{ChangedIds, check_collision};
 use crate::error::{Corruption, Error};
 use crate::log::LogListing;
 use crate::replay::checkpoint::{CheckpointStatus, Mismatch, Pace, StoredRecord, StoredRecords};
-use crate::replay::query::{Cursor, EntryRef, Layer, LogRecords, REPLACED, TransactionEntry, canonical};
+use crate::replay::query::{Cursor, EntryRef, Layer, LogAccess, LogRecords, TransactionEntry, canonical};
 use crate::replay::scan::{
     Budget, Cancel, Context, IoUsed, LogRange, ScanConfig, Start, Totals, scan_partition,
 };
@@ -23,7 +24,7 @@ use crate::replay::transactions::IndexBuilder;
 use crate::transaction_log::TransactionState;
 
 /// Records that a replay reads in the time that it takes to look up an id in all layers.
-const RECORDS_PER_LOOKUP: u64 = 32;
+const RECORDS_PER_LOOKUP: u64 = 12;
 /// Lookups that are too few to matter.
 const FREE_LOOKUPS: u64 = 256;
 
@@ -193,7 +194,7 @@ impl Stack {
         id: &[u8],
         [tail, bottom]: &mut [Cursor; 2],
     ) -> Result<Option<TransactionEntry>, Mismatch> {
-        for layer in self.layers().rev().take_while(|layer| layer.start.is_resumed()) {
+        for layer in self.upper_layers() {
             if let Some(newest) = layer.newest(id, tail)? {
                 return Ok(newest);
             }
@@ -211,17 +212,13 @@ impl Stack {
         let Some(OpenCheckpoint { image, .. }) = self.checkpoint() else {
             return Ok(self.first().get(id, cursor)?);
         };
-        for location in image.candidates(id)? {
-            let records = &self.top.records;
-            let entry = records.entry(self.top.cpu(), cursor, location)?;
+        for location in image.candidates(self.top.cpu(), id)? {
+            let entry = self.top.records.entry(self.top.cpu(), cursor, location)?;
             let found = canonical(entry.stored_id());
             if *found == *id {
                 return Ok(Some(entry));
             }
-            // Another id is a tag collision only if it hashes to this slot too.
-            if !image.candidates(&found)?.contains(&location) {
-                return Err(records.changed(location.batch, REPLACED).into());
-            }
+            check_collision(image, &self.top, &found, location)?;
         }
         Ok(None)
     }
@@ -258,38 +255,49 @@ impl Stack {
     }
 
     /// The totals. The first call looks up the ids of the upper layers, or replays the log if that is faster.
-    pub(crate) fn summary(&self) -> Result<Summary, Error> {
+    pub(crate) fn summary(&self, access: LogAccess) -> Result<Summary, Error> {
         if let Some(summary) =
             self.summary.get().filter(|_| self.whole.get().is_none() && !self.is_rejected())
         {
             return Ok(*summary);
         }
-        let upper = || self.layers().filter(|layer| layer.start.is_resumed());
-        let lookups = upper().map(|layer| layer.index.len() as u64).sum::<u64>();
-        let adjust = || {
-            let mut summary = self.bottom_summary();
-            let mut seen = HashSet::new();
-            let cursor = &mut Cursor::default();
-            for layer in upper().rev() {
-                // Entries first, since the deleted ids may include ids that have one.
-                layer.for_each(&TransactionState::ALL, &mut |entry| {
-                    if seen.insert(Box::<[u8]>::from(canonical(entry.stored_id()))) {
-                        summary.add(entry, 1);
-                    }
-                    ControlFlow::Continue(())
-                })?;
-                layer.deleted_ids(&mut |id| _ = seen.insert(id.into()))?;
-            }
-            for id in &seen {
-                self.get_bottom(id, cursor)?.inspect(|entry| summary.add(entry.as_ref(), -1));
-            }
-            Ok(*self.summary.get_or_init(|| summary))
-        };
+        let lookups = self.upper_layers().map(|layer| layer.index.len() as u64).sum::<u64>();
         let is_faster = lookups <= FREE_LOOKUPS.max(self.top.stats.records / RECORDS_PER_LOOKUP);
-        match is_faster.then(|| self.layered(adjust)).flatten() {
-            Some(summary) => Ok(summary),
+        match is_faster.then(|| self.layered(|| self.layered_summary(access))).flatten() {
+            Some(summary) => Ok(*self.summary.get_or_init(|| summary)),
             None => Ok(Summary { counts: self.whole()?.counts, live_bytes: None }),
         }
+    }
+
+    /// The layers that do not start with the log, newest first.
+    fn upper_layers(&self) -> impl Iterator<Item = &Arc<Layer>> {
+        self.layers().rev().take_while(|layer| layer.start.is_resumed())
+    }
+
+    /// The totals of the bottom, plus the entries of the upper layers, minus the entries that those replace or delete.
+    fn layered_summary(&self, access: LogAccess) -> Result<Summary, Mismatch> {
+        let mut summary = self.bottom_summary();
+        let mut changed = ChangedIds::default();
+        for layer in self.upper_layers() {
+            let mut own = ChangedIds::default();
+            let newer: HashSet<&[u8]> = changed.iter().collect();
+            layer.for_each(&TransactionState::ALL, &mut |entry| {
+                let id = canonical(entry.stored_id());
+                if !newer.contains(&*id) {
+                    summary.add(entry, 1);
+                    own.push(&id);
+                }
+                ControlFlow::Continue(())
+            })?;
+            layer.deleted_ids(&mut |id| own.push(id))?;
+            changed.append(own);
+        }
+        let subtract = &mut |entry: EntryRef<'_>| summary.add(entry, -1);
+        match self.checkpoint() {
+            Some(checkpoint) => changed.find_in_checkpoint(&checkpoint.image, &self.top, access, subtract)?,
+            None => changed.find_in_layer(self.first(), subtract)?,
+        }
+        Ok(summary)
     }
 
     /// Checks the bytes that the checkpoint let the load skip. After a mismatch, a replay decides whether they are

@@ -10,6 +10,6 @@ pub(crate) use entry::canonical;
 pub use entry::{EntryRef, TransactionEntry};
 pub(super) use layer::Layer;
 pub(super) use open_log::{OpenLog, PinnedFiles};
-pub(super) use records::{Cursor, LogRecords, REPLACED};
+pub(super) use records::{Cursor, LogAccess, LogRecords, REPLACED};
 pub use sorted::SortedEntries;
 pub(super) use sorted::{callers_threads, map_on_callers_pool};

@@ -9,9 +9,10 @@ use super::open_log::PinnedFiles;
 use crate::batch::{BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, single_record};
 use crate::compaction::types::LivePosition;
 use crate::error::Error;
-use crate::io::{Storage, StorageFile};
+use crate::io::{Cache, Region, Storage, StorageFile};
 use crate::log::{Addresses, LogListing};
 use crate::machine::cpu::{Cpu, CpuKind, Work};
+use crate::machine::prefetch::{fault_ahead, prefetch_ahead};
 use crate::replay::checkpoint::Location;
 use crate::replay::scan::ReadBuffer;
 use crate::segment::segment::Segment;
@@ -25,6 +26,15 @@ const BATCH_BYTES: u64 = 512;
 const GAP_MAX: u64 = 4 << 10;
 /// The largest read of several batches.
 const READ_BYTES_MAX: u64 = 128 << 10;
+/// Records are *dense* if they are on average at most this far apart. One page fault maps at least as much, and a disk
+/// transfers as much in the time of one random read.
+const DENSE_GAP: u64 = 64 << 10;
+/// Fewer records do not pay for sampling the page cache and for a mapping.
+const DENSE_RECORDS_MIN: usize = 32;
+/// The pages that are sampled to decide whether a segment is cached.
+const CACHE_SAMPLES: usize = 4;
+/// How many records ahead a mapped batch is prefetched.
+const PREFETCHED_RECORDS: usize = 8;
 
 /// The segments that a layer's addresses refer to.
 #[derive(Clone, Debug)]
@@ -45,6 +55,37 @@ pub(crate) struct Cursor {
     file: Option<(Arc<LogListing>, usize, Arc<dyn StorageFile>)>,
     buffer: ReadBuffer,
     decompressor: Decompressor,
+    /// Set if the records are scattered over parts of the log that the load has not read.
+    scattered: Option<LogAccess>,
+    /// How `file` is read.
+    method: Method,
+}
+
+/// The ways in which a query may read the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LogAccess {
+    /// Only positioned reads, because the files may be truncated.
+    Positioned,
+    /// Also mappings of cached segments.
+    MayMap,
+}
+
+/// How the records of one segment are read.
+#[derive(Debug, Default)]
+enum Method {
+    /// One read for records that are at most [`GAP_MAX`] apart.
+    #[default]
+    ShortReads,
+    /// The same up to [`DENSE_GAP`], so that a disk reads sequentially.
+    LongReads,
+    Mapped(Region),
+}
+
+impl Cursor {
+    /// A cursor for one [`LogRecords::read`] of many records that may be far apart, and not cached.
+    pub(crate) fn scattered(access: LogAccess) -> Self {
+        Self { scattered: Some(access), ..Self::default() }
+    }
 }
 
 impl LogRecords {
@@ -95,6 +136,24 @@ impl LogRecords {
         pinned().map_or_else(|| opened.map(Arc::from).map_err(Error::io("open", path)), Ok)
     }
 
+    /// Chooses how to read a segment, whose wanted records start `next`.
+    fn method(&self, file: &dyn StorageFile, number: usize, next: &[Location], access: LogAccess) -> Method {
+        let len = self.snapshot.segments[number].len;
+        let end = self.addresses.start(number) + len;
+        let wanted = &next[..next.partition_point(|record| record.batch < end)];
+        let [first, .., last] = wanted else { return Method::ShortReads };
+        if wanted.len() < DENSE_RECORDS_MIN || last.batch - first.batch > wanted.len() as u64 * DENSE_GAP {
+            return Method::ShortReads;
+        }
+        match (file.cached(len, CACHE_SAMPLES), access) {
+            (Cache::Warm, LogAccess::MayMap) => {
+                file.map_prefix(len).map_or(Method::ShortReads, Method::Mapped)
+            }
+            (Cache::Warm, LogAccess::Positioned) => Method::ShortReads,
+            _ => Method::LongReads,
+        }
+    }
+
     /// Reads the batch at an address, and reads ahead for `next`. Checks the length again, since a broker may have
     /// changed the log.
     fn batch<'c>(&self, cursor: &'c mut Cursor, address: u64, next: &[Location]) -> Result<&'c [u8], Error> {
@@ -109,11 +168,28 @@ impl LogRecords {
             .file
             .as_ref()
             .is_some_and(|(log, open, _)| *open == number && Arc::ptr_eq(log, &self.snapshot));
-        let Cursor { file, buffer, .. } = cursor;
+        let Cursor { file, buffer, scattered, method, .. } = cursor;
         if !is_open {
-            *file = Some((Arc::clone(&self.snapshot), number, self.file(number)?));
+            let opened = self.file(number)?;
+            *method =
+                scattered.map_or(Method::ShortReads, |access| self.method(&*opened, number, next, access));
+            *file = Some((Arc::clone(&self.snapshot), number, opened));
             buffer.begin(0);
         }
+        let gap_max = match method {
+            Method::ShortReads => GAP_MAX,
+            Method::LongReads => DENSE_GAP,
+            Method::Mapped(mapping) => {
+                let rest = mapping.get(position as usize..).unwrap_or_default();
+                if let Some(later) = next.get(PREFETCHED_RECORDS) {
+                    let ahead = (later.batch - address) as usize;
+                    fault_ahead(rest, ahead);
+                    prefetch_ahead(rest, ahead);
+                }
+                let prefix = FramePrefix::parse(rest, rest.len() as u64);
+                return Ok(&rest[..prefix.map_err(|fault| self.changed(address, fault))?.size as usize]);
+            }
+        };
         let Some((.., file)) = file else { return Err(self.changed(address, "it cannot be opened")) };
         let mut want = (left.min(HEADER_LEN as u64)) as usize;
         loop {
@@ -124,7 +200,7 @@ impl LogRecords {
                 buffer.begin(position);
                 let mut last = address;
                 for Location { batch, .. } in next {
-                    if batch.wrapping_sub(last) > GAP_MAX || batch - address > READ_BYTES_MAX {
+                    if batch.wrapping_sub(last) > gap_max || batch - address > READ_BYTES_MAX {
                         break;
                     }
                     last = *batch;
@@ -139,7 +215,7 @@ impl LogRecords {
             let prefix = FramePrefix::parse(&buffer.bytes()[from..], left)
                 .map_err(|fault| self.changed(address, fault))?;
             if from + prefix.size as usize <= buffer.bytes().len() {
-                return Ok(&cursor.buffer.bytes()[from..from + prefix.size as usize]);
+                return Ok(&buffer.bytes()[from..from + prefix.size as usize]);
             }
             want = prefix.size as usize;
         }
