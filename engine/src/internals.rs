@@ -33,11 +33,13 @@ pub use crate::producer_state::reload::{Reload, ReplayRange, gets_snapshot_on_re
 pub use crate::producer_state::rules::ProducerAppendOrigin;
 pub use crate::producer_state::transactions::CompletedTransaction;
 pub use crate::producer_state::verification::VerificationStateEntry;
+pub use crate::replay::walk::{LogWalk, WalkedRecord};
 pub use crate::segment::config::SegmentConfig;
 pub use crate::segment::index::live::{IndexRefusal, LiveOffsetIndex, LiveTimeIndex};
 pub use crate::segment::recover::{Recovered, RecoveryError};
 pub use crate::segment::segment::{BatchPosition, Segment, SegmentRead, TimestampOffset};
 pub use crate::segment::writer::{BatchFacts, Incoming, RollReason, SegmentAppendError, SegmentWriter};
+pub use crate::transaction_log::outline::ValueOutline;
 pub use crate::transaction_log::partitioner::java_string_hash;
 pub use crate::transaction_log::value::status_code;
 

@@ -58,7 +58,7 @@ pub use records::{Header, Headers, Record, RecordError, RecordErrorKind, Records
 pub use sequence::{decrement_sequence, increment_sequence};
 pub(crate) use single::{
     SINGLE_HEADER, SingleRecord, first_key_position, has_valid_crc, only_record, short_varint, single_header,
-    single_header_on, single_record,
+    single_header_on, single_record, single_timestamp,
 };
 pub(crate) use spans::{RecordSpan, all_spans, known_key, record_span};
 pub(crate) use varint::{read_varint, read_varlong};

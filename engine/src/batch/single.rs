@@ -83,6 +83,16 @@ pub(crate) fn single_header_on(bytes: &[u8], cpu: impl Cpu) -> Option<(usize, i6
     }
 }
 
+/// The timestamp of the record in a batch that [`only_record`] accepted.
+#[inline(always)]
+pub(crate) fn single_timestamp(batch: &[u8]) -> Option<i64> {
+    let head = batch.first_chunk::<HEADER_LEN>()?;
+    // Its delta is 0, so it is the base timestamp, or with log append time the maximum timestamp.
+    let is_log_append_time = head[22] & 0x08 != 0;
+    let at = if is_log_append_time { 35 } else { 27 };
+    Some(i64::from_be_bytes(*head[at..].first_chunk()?))
+}
+
 /// Whether the stored CRC of a whole batch is correct.
 #[inline(always)]
 pub(crate) fn has_valid_crc(batch: &[u8], cpu: impl Cpu) -> bool {

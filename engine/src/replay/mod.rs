@@ -44,6 +44,7 @@ mod tests;
 mod threads;
 mod transaction_kind;
 mod transactions;
+pub(crate) mod walk;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
 pub use checkpoint::{CheckpointStatus, Checkpoints};

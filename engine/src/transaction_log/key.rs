@@ -46,6 +46,7 @@ impl<'a> Key<'a> {
     ///
     /// # Errors
     /// [`KeyError`] if the key is truncated or the id length is negative.
+    #[inline]
     pub fn parse(key: &'a [u8]) -> Result<Self, KeyError> {
         let (version, rest) = key.split_first_chunk().ok_or(KeyError::Version(key.len()))?;
         let version = i16::from_be_bytes(*version);

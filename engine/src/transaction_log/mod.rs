@@ -59,6 +59,7 @@
 mod compat;
 mod key;
 mod metadata;
+pub(crate) mod outline;
 pub(crate) mod partitioner;
 mod plain;
 mod reader;

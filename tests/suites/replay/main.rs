@@ -15,3 +15,4 @@ mod random;
 mod records;
 mod table;
 mod torn_tail;
+mod walk;

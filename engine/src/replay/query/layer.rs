@@ -202,6 +202,16 @@ impl Layer {
         wanted
     }
 
+    /// The records with a value that are in compressed or multi-record batches, in log order.
+    pub(crate) fn locate_sides(&self) -> Vec<Location> {
+        if self.index.counts()[Mark::Side.code()] == 0 {
+            return Vec::new();
+        }
+        let mut entries = self.index.with_marks([Mark::Side]);
+        sort_by_address(&mut entries);
+        entries.into_iter().filter_map(|entry| self.wanted(entry)).collect()
+    }
+
     /// The record of an entry; `None` for a tombstone.
     #[inline]
     fn wanted(&self, newest: Newest) -> Option<Location> {

@@ -2,6 +2,7 @@
 
 mod entry;
 mod layer;
+mod live;
 mod open_log;
 mod records;
 mod sorted;
@@ -9,6 +10,7 @@ mod sorted;
 pub(crate) use entry::canonical;
 pub use entry::{EntryRef, TransactionEntry};
 pub(super) use layer::Layer;
+pub(super) use live::LiveRecords;
 pub(super) use open_log::{OpenLog, PinnedFiles};
 pub(super) use records::{Cursor, LogAccess, LogRecords, REPLACED};
 pub use sorted::SortedEntries;

@@ -239,7 +239,7 @@ fn find_open(scan: &mut Scan, map: &OffsetMap, layout: &Layout<'_>, context: &Co
 
 impl Pass<'_> {
     fn add(&mut self, batch: &BatchFrame<'_>, record: &Record<'_>, position: u64) {
-        self.cursor.advance(record, position, &mut self.scan.history);
+        self.cursor.advance(record.offset, record.timestamp, position, &mut self.scan.history);
         let zone = match self.scan.commits.blocked_segment {
             _ if self.cursor.is_in_active => Zone::Active,
             Some(blocked) if self.cursor.segment >= blocked => Zone::Blocked,

@@ -30,7 +30,7 @@ pub(super) struct Transactions {
     identity: &'static str,
     /// The CRC implementation.
     crc: &'static str,
-    /// The additional time to count live bytes.
+    /// The additional time of the scans, which count the live bytes.
     #[serde(rename = "decodeSeconds", serialize_with = "seconds")]
     decoding: Duration,
     #[serde(serialize_with = "by_state")]
@@ -79,7 +79,7 @@ fn patterns(scans: &[Scan]) -> impl Iterator<Item = Group> {
 }
 
 impl Content {
-    pub(super) fn transactions(loaded: &Loaded, scans: &[Scan]) -> Self {
+    pub(super) fn transactions(loaded: &Loaded, scans: &[Scan], decoding: Duration) -> Self {
         let totals = Totals::of(loaded);
         let class = |class: usize| AgeClass {
             age: AGES[class].0,
@@ -88,7 +88,7 @@ impl Content {
         Self::Transactions(Transactions {
             identity: loaded.identity.name(),
             crc: loaded.crc,
-            decoding: loaded.decoding,
+            decoding,
             pending_completion: totals.pending_completion(),
             by_state: totals.by_state,
             largest_ids: top(scans.iter().flat_map(|scan| &scan.latest.largest), |id| id.bytes.into()),

@@ -4,12 +4,12 @@ use hashbrown::HashMap;
 use redrive::internals::ColdSort;
 use serde::Serialize;
 
+use super::pattern::{ID_BYTES_MAX, write_pattern};
+use super::templates::Templates;
 use crate::load_model::Work;
 
 /// The number of patterns per partition. Further ids go to the group [`OTHER`].
 const GROUPS_MAX: usize = 4096;
-/// The bytes of an id that determine its pattern.
-const ID_BYTES_MAX: usize = 256;
 const OTHER: &[u8] = b"(other patterns)";
 
 /// The live ids that share a pattern.
@@ -21,6 +21,9 @@ pub(super) struct Group {
     /// Whether a record of the example lists a topic.
     #[serde(skip)]
     pub(super) example_has_topics: bool,
+    /// The first id whose superseded records list a topic. It is the example if no live record does.
+    #[serde(skip)]
+    pub(super) completed_example: Option<Box<[u8]>>,
     pub(super) ids: u64,
     /// All records of these ids.
     pub(super) records: u64,
@@ -32,10 +35,19 @@ pub(super) struct Group {
 
 impl Group {
     /// Takes an id with a record that lists a topic as the example, unless there already is one.
+    #[inline]
     pub(super) fn offer_example(&mut self, id: &[u8]) {
         if !self.example_has_topics && id.len() <= ID_BYTES_MAX {
             self.example = String::from_utf8_lossy(id).into_owned();
             self.example_has_topics = true;
+        }
+    }
+
+    /// Remembers an id with a completed transaction and superseded records. The record before a completed transaction's
+    /// is its decision, which lists the topics.
+    pub(super) fn offer_completed(&mut self, id: &[u8]) {
+        if self.completed_example.is_none() && id.len() <= ID_BYTES_MAX {
+            self.completed_example = Some(id.into());
         }
     }
 }
@@ -45,13 +57,36 @@ impl Group {
 pub(super) struct Groups {
     pub(super) all: Vec<Group>,
     indexes: HashMap<Box<[u8]>, u16>,
+    templates: Templates,
     pattern: Vec<u8>,
 }
 
 impl Groups {
     /// Returns the index of an id's group, which is created if needed.
+    #[inline(always)]
     pub(super) fn index(&mut self, id: &[u8]) -> u16 {
-        write_pattern(id, &mut self.pattern);
+        self.templates.find(id).unwrap_or_else(|| self.index_and_learn(id))
+    }
+
+    /// Gives the groups whose live records list no topic their completed example.
+    pub(super) fn settle_examples(&mut self) {
+        for group in &mut self.all {
+            if let Some(id) = group.completed_example.take() {
+                group.offer_example(&id);
+            }
+        }
+    }
+
+    #[inline(never)]
+    fn index_and_learn(&mut self, id: &[u8]) -> u16 {
+        // A pattern keeps its index, also that of `OTHER`, so a template never becomes wrong.
+        let index = self.index_by_pattern(id);
+        self.templates.learn(id, index);
+        index
+    }
+
+    fn index_by_pattern(&mut self, id: &[u8]) -> u16 {
+        write_pattern(id, &mut self.pattern, |_| {});
         let fallback = if self.all.len() < GROUPS_MAX { &self.pattern[..] } else { OTHER };
         if let Some(index) = self.indexes.get(&self.pattern[..]).or_else(|| self.indexes.get(fallback)) {
             return *index;
@@ -85,92 +120,41 @@ pub(super) fn merge<'a>(groups: impl Iterator<Item = &'a Group>) -> Vec<Group> {
     merged
 }
 
-const WORD: u8 = 1;
-const DIGIT: u8 = 2;
-const NOT_HEX: u8 = 4;
-const VOWEL: u8 = 8;
-
-/// The flags of each byte. A separator has none.
-static CLASSES: [u8; 256] = {
-    let (mut classes, mut byte) = ([0; 256], 0);
-    while byte < 256 {
-        classes[byte] = match (byte as u8).to_ascii_lowercase() {
-            b'0'..=b'9' => WORD | DIGIT,
-            b'a' | b'e' => WORD | VOWEL,
-            b'b'..=b'd' | b'f' => WORD,
-            b'i' | b'o' | b'u' | b'y' | 128.. => WORD | NOT_HEX | VOWEL,
-            other if other.is_ascii_lowercase() => WORD | NOT_HEX,
-            _ => 0,
-        };
-        byte += 1;
-    }
-    classes
-};
-
-/// Replaces each run of numbers, UUIDs and random suffixes with `*`.
-fn write_pattern(id: &[u8], pattern: &mut Vec<u8>) {
-    pattern.clear();
-    let (mut rest, mut in_run) = (&id[..id.len().min(ID_BYTES_MAX)], false);
-    while !rest.is_empty() {
-        let class = |byte: &u8| CLASSES[usize::from(*byte)];
-        let start = rest.iter().take_while(|byte| class(byte) == 0).count();
-        let classes = rest[start..].iter().map(class).take_while(|class| *class != 0);
-        let (end, flags) = classes.fold((start, 0), |(end, flags), class| (end + 1, flags | class));
-        let kept = fixed_len(&rest[start..end], flags, in_run);
-        let is_variable = start + kept < end;
-        if !(in_run && is_variable && kept == 0) {
-            pattern.extend_from_slice(&rest[..start + kept]);
-            pattern.extend(is_variable.then_some(b'*'));
-        }
-        (rest, in_run) = (&rest[end..], is_variable);
-    }
-    if id.len() > ID_BYTES_MAX && !in_run {
-        pattern.push(b'*');
-    }
-}
-
-/// Returns the length of the prefix of a word that is probably the same in all ids of an application.
-fn fixed_len(word: &[u8], flags: u8, follows_variable: bool) -> usize {
-    let (has, len) = (|flag: u8| flags & flag != 0, word.len());
-    if !has(NOT_HEX) && (has(DIGIT) || len >= 8 || follows_variable && len >= 4) {
-        return 0;
-    }
-    // The random suffix of a Kubernetes pod has no vowels.
-    if follows_variable && len >= 5 && !has(VOWEL) {
-        return 0;
-    }
-    // Short words such as "s3" and "v2" are names.
-    if !has(DIGIT) || len <= 2 {
-        return len;
-    }
-    let letters = word.iter().take_while(|byte| !byte.is_ascii_digit()).count();
-    match word[letters..].iter().all(u8::is_ascii_digit) {
-        true => letters,
-        false if len <= 4 => len,
-        false => 0,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn variable_parts_become_wildcards() {
-        let mut pattern = Vec::new();
-        for (id, expected) in [
-            ("kafka-sink-12-90817", "kafka-sink-*"),
-            ("scoring-abcdefab-1f2e-beef-9a0b-0123456789ab-3", "scoring-*"),
-            ("us-east-1-orders-0_17", "us-east-*-orders-*"),
-            ("billing-7d9f8b6c5-xkqpz", "billing-*"),
-            ("k8s.s3.producer42", "k8s.s3.producer*"),
-            ("feed:Zk3uQp9x:", "feed:*:"),
-            ("注文-7", "注文-*"),
-            ("", ""),
-        ] {
-            write_pattern(id.as_bytes(), &mut pattern);
-            assert_eq!(String::from_utf8_lossy(&pattern), expected);
+    fn templates_give_every_id_the_group_of_its_pattern() {
+        const SAMPLES: [&str; 8] = [
+            "kafka-sink-12-90817",
+            "scoring-abcdefab-1f2e-beef-9a0b-0123456789ab-3",
+            "billing-7d9f8b6c5-xkqpz",
+            "k8s.s3.producer42",
+            "a1-face-1a2-cafe",
+            "0123456789abcdef",
+            "注文-7",
+            "7",
+        ];
+        let mut fast = Groups::default();
+        let mut simple = Groups::default();
+        let mut hits = 0;
+        for sample in SAMPLES.map(str::as_bytes) {
+            for at in 0..sample.len() {
+                for byte in 0..=u8::MAX {
+                    // Each changed id meets only the template of its sample.
+                    fast.templates = Templates::default();
+                    assert_eq!(fast.index(sample), simple.index_by_pattern(sample));
+                    let mut id = sample.to_vec();
+                    id[at] = byte;
+                    hits += usize::from(fast.templates.find(&id).is_some());
+                    assert_eq!(fast.index(&id), simple.index_by_pattern(&id), "{id:?}");
+                }
+            }
+            fast = Groups::default();
+            simple = Groups::default();
         }
+        assert!(hits > 1000, "{hits}");
     }
 
     #[test]

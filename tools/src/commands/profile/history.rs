@@ -1,19 +1,21 @@
-//! The second pass over a loaded partition: superseded records, and whether Kafka's cleaner could remove them.
+//! Statistics of the superseded records, and whether Kafka's cleaner could remove them.
 //!
 //! An id needs a counter only from its first record to its latest, so a compacted log needs almost none.
 
+use std::borrow::Cow;
+use std::hint::select_unpredictable;
 use std::mem;
 
-use redrive::Error;
-use redrive::batch::{HEADER_LEN, Record};
-use redrive::inspect::IdHistory;
+use redrive::batch::HEADER_LEN;
+use redrive::internals::{ValueOutline, WalkedRecord, status_code};
 use redrive::log::SegmentInfo;
-use redrive::transaction_log::{Key, TransactionState, Value, decode_utf8};
+use redrive::transaction_log::{TransactionState, decode_utf8};
 use redrive::types::Offset;
 
 use super::counters::Counters;
+use super::groups::Group;
 use super::ids::{BusiestId, IDS_MAX, rank};
-use super::latest::{Latest, Wide};
+use super::latest::Wide;
 use crate::load_model::Work;
 
 const SAMPLE_RECORDS: u64 = 256;
@@ -60,53 +62,10 @@ impl History {
         let kept = self.cleanable.scaled((keys as f64 / self.cleanable.records.max(1) as f64).min(1.0));
         (self.active, self.cleanable) = (self.active + kept, self.cleanable - kept);
     }
-
-    /// Reads the log, and adds the superseded records to the groups of `latest`. Fails on a corrupt batch even after a
-    /// lenient load, since the counts would be wrong.
-    pub(super) fn read(
-        partition: i32,
-        log: &IdHistory<'_>,
-        layout: &Layout<'_>,
-        latest: &mut Latest,
-        counters: Counters,
-    ) -> Result<Self, Error> {
-        let (offsets, groups) = mem::take(&mut latest.offsets);
-        let mut live = offsets.into_iter().zip(groups).peekable();
-        let mut pass = Pass::new(partition, layout, counters);
-        log.each_record(|record, _, position| {
-            if record.offset >= layout.end {
-                return Ok(());
-            }
-            pass.advance(record, position);
-            let Some(Ok(Key::TransactionalId(id))) = record.key.map(Key::parse) else { return Ok(()) };
-            let id = decode_utf8(id);
-            // A running broker's cleaner may have removed records since the first pass.
-            while live.next_if(|(offset, _)| *offset < record.offset).is_some() {}
-            if let Some((_, group)) = live.next_if(|(offset, _)| *offset == record.offset) {
-                let superseded = pass.counters.take(&id);
-                let group = &mut latest.groups.all[usize::from(group)];
-                group.records += superseded;
-                // The record before a completed transaction's is its decision, which lists the topics.
-                if superseded > 0 && !group.example_has_topics && is_completed(record) {
-                    group.offer_example(id.as_bytes());
-                }
-                pass.rank(&id, superseded + 1);
-            } else {
-                pass.add_superseded(&id, record);
-            }
-            Ok::<_, Error>(())
-        })?;
-        Ok(pass.finish())
-    }
 }
 
-fn is_completed(record: &Record<'_>) -> bool {
-    let Some(Ok(Value::Known(fields))) = record.value.map(Value::parse) else { return false };
-    let completed = [TransactionState::CompleteCommit, TransactionState::CompleteAbort];
-    fields.transaction().is_ok_and(|transaction| completed.contains(&transaction.state()))
-}
-
-struct Pass<'a> {
+/// Collects the [`History`] of a partition of the transaction log.
+pub(super) struct HistoryPass<'a> {
     partition: i32,
     cursor: Cursor<'a>,
     history: History,
@@ -119,6 +78,8 @@ pub(super) struct Cursor<'a> {
     pub(super) segment: usize,
     /// The size of the segments before `segment`.
     bytes_before: u64,
+    /// The lowest offset at which to look for the segment again.
+    segment_end: Offset,
     next_offset: Offset,
     records: u64,
     pub(super) is_in_active: bool,
@@ -127,93 +88,182 @@ pub(super) struct Cursor<'a> {
 impl<'a> Cursor<'a> {
     pub(super) fn new(layout: &'a Layout<'a>) -> (Self, History) {
         let history = History { first_ms: vec![None; layout.segments.len()], ..History::default() };
-        (
-            Self {
-                layout,
-                segment: 0,
-                bytes_before: 0,
-                next_offset: Offset(0),
-                records: 0,
-                is_in_active: false,
-            },
-            history,
-        )
+        let cursor = Self {
+            layout,
+            segment: 0,
+            bytes_before: 0,
+            segment_end: Offset(i64::MIN),
+            next_offset: Offset(0),
+            records: 0,
+            is_in_active: false,
+        };
+        (cursor, history)
     }
 
-    /// Moves to a record. Returns whether it is the first of the active segment.
-    #[inline]
-    pub(super) fn advance(&mut self, record: &Record<'_>, position: u64, history: &mut History) -> bool {
-        let (segments, was_in_active) = (self.layout.segments, self.is_in_active);
-        while segments.get(self.segment + 1).is_some_and(|next| next.base_offset <= record.offset) {
-            self.bytes_before += segments[self.segment].len;
-            self.segment += 1;
+    /// Moves to a record, whose batch is at `position` in its segment. Returns whether it is the first of the active segment.
+    #[inline(always)]
+    pub(super) fn advance(
+        &mut self,
+        offset: Offset,
+        timestamp: i64,
+        position: u64,
+        history: &mut History,
+    ) -> bool {
+        if offset >= self.segment_end {
+            self.enter_segment(offset);
+            history.first_ms[self.segment].get_or_insert(timestamp);
         }
-        history.first_ms[self.segment].get_or_insert(record.timestamp);
         self.records += 1;
         if self.records.is_multiple_of(SAMPLE_RECORDS) {
-            history.sampled_ms.push(record.timestamp);
+            history.sampled_ms.push(timestamp);
         }
-        if mem::replace(&mut self.next_offset, record.offset.next()) != record.offset {
-            (history.last_gap, history.active_since_ms) = (record.offset.0, None);
-        }
+        // In a compacted log, gaps come at random.
+        let is_gap = mem::replace(&mut self.next_offset, offset.next()) != offset;
+        history.last_gap = select_unpredictable(is_gap, offset.0, history.last_gap);
+        let was_in_active = self.is_in_active;
         self.is_in_active |= self.bytes_before + position >= self.layout.closed_bytes;
         if self.is_in_active {
-            history.active_since_ms.get_or_insert(record.timestamp);
+            let since_ms = history.active_since_ms.unwrap_or(timestamp);
+            history.active_since_ms = Some(select_unpredictable(is_gap, timestamp, since_ms));
         }
         self.is_in_active && !was_in_active
     }
+
+    #[cold]
+    fn enter_segment(&mut self, offset: Offset) {
+        let segments = self.layout.segments;
+        while segments.get(self.segment + 1).is_some_and(|next| next.base_offset <= offset) {
+            self.bytes_before += segments[self.segment].len;
+            self.segment += 1;
+        }
+        self.segment_end = segments.get(self.segment + 1).map_or(Offset(i64::MAX), |next| next.base_offset);
+    }
 }
 
-impl<'a> Pass<'a> {
-    fn new(partition: i32, layout: &'a Layout<'a>, counters: Counters) -> Self {
+impl<'a> HistoryPass<'a> {
+    pub(super) fn new(partition: i32, layout: &'a Layout<'a>, counters: Counters) -> Self {
         let (cursor, history) = Cursor::new(layout);
         Self { partition, cursor, history, counters }
     }
 
-    #[inline]
-    fn advance(&mut self, record: &Record<'_>, position: u64) {
-        if self.cursor.advance(record, position, &mut self.history) {
+    /// Adds the next record. If it is live, `group` is that of its id, and gets the id's superseded records.
+    #[inline(always)]
+    pub(super) fn add(&mut self, record: &WalkedRecord<'_>, group: Option<&mut Group>) {
+        if self.cursor.advance(record.offset, record.timestamp, record.position, &mut self.history) {
             self.history
                 .keep_cleanable((self.counters.len() as u64).saturating_sub(self.history.tombstones.records));
         }
+        let Some(id) = record.id.map(canonical) else { return };
+        let Some(group) = group else { return self.add_superseded(&id, record.value, record.size) };
+        let superseded = self.counters.take(&id);
+        group.records += superseded;
+        if superseded > 0 && !group.example_has_topics && record.value.is_some_and(is_completed) {
+            group.offer_completed(&id);
+        }
+        self.rank(&id, superseded + 1);
     }
 
-    fn add_superseded(&mut self, id: &str, record: &Record<'_>) {
+    fn add_superseded(&mut self, id: &[u8], value: Option<&[u8]>, size: usize) {
         self.counters.add(id);
         let history = &mut self.history;
-        let topic_partitions = match &record.value.map(Value::parse) {
-            // They share batches.
-            None => {
-                return history.tombstones +=
-                    Work { records: 1, bytes: record.size as u64, ..Work::default() };
-            }
-            Some(Ok(Value::Known(fields))) => history.wide.measure(id.as_bytes(), fields.partitions(), false),
-            Some(_) => 0,
+        let Some(value) = value else {
+            // Tombstones share batches.
+            history.tombstones += Work { records: 1, bytes: size as u64, ..Work::default() };
+            return;
         };
+        let topic_partitions = ValueOutline::of(value).map_or(0, |value| value.partitions);
+        history.wide.measure(id, topic_partitions, false);
         // Coordinators write each value in its own batch.
-        let bytes = (HEADER_LEN + record.size) as u64;
+        let bytes = (HEADER_LEN + size) as u64;
         let total = if self.cursor.is_in_active { &mut history.active } else { &mut history.cleanable };
         *total += Work { records: 1, bytes, topic_partitions, ..Work::default() };
     }
 
-    #[inline]
-    fn rank(&mut self, id: &str, records: u64) {
-        let stays_ahead = |other: &BusiestId| (other.records, id) > (records, &other.transactional_id);
-        let busy = || BusiestId {
-            partition: self.partition,
-            transactional_id: id.into(),
+    #[inline(always)]
+    fn rank(&mut self, id: &[u8], records: u64) {
+        let stays_ahead = move |other: &BusiestId| {
+            other.records > records
+                || other.records == records && is_after(id, other.transactional_id.as_bytes())
+        };
+        let partition = self.partition;
+        let busy = move || BusiestId {
+            partition,
+            transactional_id: decode_utf8(id).into_owned(),
             records,
             records_error: 0,
         };
         rank(&mut self.history.busiest, stays_ahead, busy);
     }
 
-    fn finish(mut self) -> History {
+    pub(super) fn finish(mut self) -> History {
         // The remaining counters belong to expired ids.
         let counters = mem::replace(&mut self.counters, Counters::new(0));
         let error = counters.error();
         counters.top(IDS_MAX).iter().for_each(|(id, records)| self.rank(id, *records));
         self.history.busiest.iter_mut().for_each(|id| id.records_error = error);
         self.history
+    }
+}
+
+/// The UTF-8 bytes of the text that Kafka decodes from an id.
+#[inline(always)]
+fn canonical(id: &[u8]) -> Cow<'_, [u8]> {
+    if is_ascii(id) {
+        return Cow::Borrowed(id);
+    }
+    match decode_utf8(id) {
+        Cow::Borrowed(_) => Cow::Borrowed(id),
+        Cow::Owned(text) => Cow::Owned(text.into_bytes()),
+    }
+}
+
+/// [`slice::is_ascii`] with one branch on the content, and an overlapping last word instead of a loop over bytes.
+#[inline(always)]
+fn is_ascii(id: &[u8]) -> bool {
+    const HIGH_BITS: u128 = u128::from_be_bytes([0x80; 16]);
+    let Some(last) = id.last_chunk() else { return id.is_ascii() };
+    let all = id
+        .as_chunks()
+        .0
+        .iter()
+        .fold(u128::from_be_bytes(*last), |all, part| all | u128::from_be_bytes(*part));
+    all & HIGH_BITS == 0
+}
+
+/// `id > other`, without a call for ids that differ before their last 16 bytes.
+#[inline(always)]
+fn is_after(id: &[u8], other: &[u8]) -> bool {
+    for (part, other_part) in id.as_chunks().0.iter().zip(other.as_chunks().0) {
+        if part != other_part {
+            return u128::from_be_bytes(*part) > u128::from_be_bytes(*other_part);
+        }
+    }
+    id > other
+}
+
+fn is_completed(value: &[u8]) -> bool {
+    let state = status_code(value).and_then(TransactionState::from_code);
+    matches!(state, Some(TransactionState::CompleteCommit | TransactionState::CompleteAbort))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comparisons_by_words_agree_with_those_by_bytes() {
+        let mut ids = Vec::new();
+        for len in [0, 1, 15, 16, 17, 32, 41] {
+            ids.push(vec![b'm'; len]);
+            for (at, byte) in (0..len).flat_map(|at| [(at, b'a'), (at, 0x80)]) {
+                let mut id = vec![b'm'; len];
+                id[at] = byte;
+                ids.push(id);
+            }
+        }
+        for id in &ids {
+            assert_eq!(is_ascii(id), id.is_ascii(), "{id:?}");
+            ids.iter().for_each(|other| assert_eq!(is_after(id, other), id > other, "{id:?} {other:?}"));
+        }
     }
 }

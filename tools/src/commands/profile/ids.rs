@@ -56,12 +56,17 @@ pub(super) fn owned_id(entry: EntryRef<'_>) -> Id<'static> {
 }
 
 /// Offers a new item to a ranking. `stays_ahead` says whether a ranked item comes before it.
-#[inline]
+#[inline(always)]
 pub(super) fn rank<T>(ranking: &mut Vec<T>, stays_ahead: impl Fn(&T) -> bool, item: impl FnOnce() -> T) {
     if !ranking.get(IDS_MAX - 1).is_some_and(&stays_ahead) {
-        ranking.insert(ranking.partition_point(stays_ahead), item());
-        ranking.truncate(IDS_MAX);
+        insert(ranking, stays_ahead, item);
     }
+}
+
+#[cold]
+fn insert<T>(ranking: &mut Vec<T>, stays_ahead: impl Fn(&T) -> bool, item: impl FnOnce() -> T) {
+    ranking.insert(ranking.partition_point(stays_ahead), item());
+    ranking.truncate(IDS_MAX);
 }
 
 /// Returns the items with the largest keys, in their given order where keys are equal.

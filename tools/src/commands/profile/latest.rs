@@ -1,12 +1,10 @@
-//! The first pass over a loaded partition: the latest record of each id.
+//! Statistics of the latest record of each id.
 
-use std::ops::ControlFlow;
 use std::time::Duration;
 
-use redrive::Error;
-use redrive::replay::{Cancel, EntryRef, PartitionMap};
-use redrive::transaction_log::{Topics, TransactionState, ValueFields};
-use redrive::types::Offset;
+use redrive::internals::ValueOutline;
+use redrive::replay::{Cancel, EntryRef};
+use redrive::transaction_log::TransactionState;
 
 use super::groups::Groups;
 use super::ids::{LargestId, OpenTransaction, owned_id, rank};
@@ -39,6 +37,14 @@ pub(super) struct Context<'a> {
     pub(super) cancel: &'a Cancel,
 }
 
+impl Context<'_> {
+    /// The Unix time in ms before which an idle id should have expired.
+    pub(super) fn expired_before_ms(&self) -> i64 {
+        let idle_ms = self.id_expiration.saturating_add(EXPIRY_INTERVAL).as_millis();
+        self.now_ms.saturating_sub(idle_ms.try_into().unwrap_or(i64::MAX))
+    }
+}
+
 /// Statistics of the records that list at least [`WIDE`] partitions.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Wide {
@@ -50,20 +56,22 @@ pub(super) struct Wide {
 }
 
 impl Wide {
-    /// Returns the number of partitions that a record lists, and counts the record if it is wide.
-    #[inline]
-    pub(super) fn measure(&mut self, id: &[u8], topics: Option<Topics<'_>>, is_live: bool) -> u64 {
-        let width = topics.map_or(0, |topics| topics.map(|topic| topic.partition_ids().len() as u64).sum());
+    /// Counts a record that lists `width` partitions, if it is wide.
+    #[inline(always)]
+    pub(super) fn measure(&mut self, id: &[u8], width: u64, is_live: bool) {
         if width >= WIDE {
-            self.records += 1;
-            self.excess.topic_partitions += width - NARROW;
-            self.excess.bytes += 4 * (width - NARROW);
-            self.excess.live_topic_partitions += u64::from(is_live) * (width - NARROW);
-            if width > self.widest.0 {
-                self.widest = (width, String::from_utf8_lossy(id).into_owned());
-            }
+            self.add(id, width, is_live);
         }
-        width
+    }
+
+    fn add(&mut self, id: &[u8], width: u64, is_live: bool) {
+        self.records += 1;
+        self.excess.topic_partitions += width - NARROW;
+        self.excess.bytes += 4 * (width - NARROW);
+        self.excess.live_topic_partitions += u64::from(is_live) * (width - NARROW);
+        if width > self.widest.0 {
+            self.widest = (width, String::from_utf8_lossy(id).into_owned());
+        }
     }
 }
 
@@ -79,28 +87,34 @@ pub(super) struct Latest {
     pub(super) oldest: Vec<OpenTransaction>,
     /// Open transactions in each class of [`AGES`].
     pub(super) open_by_age: [u64; AGES.len()],
-    /// The offset and group of each record, in log order. The second pass consumes them.
-    pub(super) offsets: (Vec<Offset>, Vec<u16>),
 }
 
-impl Latest {
-    pub(super) fn read(partition: i32, map: &PartitionMap, context: &Context<'_>) -> Result<Self, Error> {
-        let offsets = (Vec::with_capacity(map.len()), Vec::with_capacity(map.len()));
-        let mut latest = Self { offsets, ..Self::default() };
-        let idle_ms = context.id_expiration.saturating_add(EXPIRY_INTERVAL).as_millis();
-        let expired_before = context.now_ms.saturating_sub(idle_ms.try_into().unwrap_or(i64::MAX));
-        map.for_each(&TransactionState::ALL, |entry| {
-            latest.add(partition, entry, context.now_ms, expired_before);
-            if context.cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })?;
-        Ok(latest)
+/// Collects the [`Latest`] of a partition of the transaction log.
+pub(super) struct LatestPass {
+    pub(super) latest: Latest,
+    partition: i32,
+    now_ms: i64,
+    expired_before_ms: i64,
+}
+
+impl LatestPass {
+    pub(super) fn new(partition: i32, context: &Context<'_>) -> Self {
+        let expired_before_ms = context.expired_before_ms();
+        Self { latest: Latest::default(), partition, now_ms: context.now_ms, expired_before_ms }
     }
 
-    fn add(&mut self, partition: i32, entry: EntryRef<'_>, now_ms: i64, expired_before: i64) {
+    /// Adds the next entry in log order, whose group has this index.
+    #[inline(always)]
+    pub(super) fn add(&mut self, entry: EntryRef<'_>, index: u16) {
         // The load has validated the value.
-        let Ok(view) = &entry.view() else { return };
-        let (id, state, bytes) = (entry.stored_id(), entry.state(), entry.stored_bytes());
-        let width = self.wide.measure(id, view.partitions(), true);
+        let Some(value) = ValueOutline::of(entry.value()) else { return };
+        let latest = &mut self.latest;
+        let id = entry.stored_id();
+        let state = entry.state();
+        let bytes = entry.stored_bytes();
+        // Kafka ignores the partitions of an empty transaction.
+        let width = if state == TransactionState::Empty { 0 } else { value.partitions };
+        latest.wide.measure(id, width, true);
         let work = Work {
             records: 1,
             bytes: bytes.into(),
@@ -110,11 +124,8 @@ impl Latest {
             id_bytes: id.len() as u64,
             ..Work::default()
         };
-        self.work += work;
-        let index = self.groups.index(id);
-        self.offsets.0.push(entry.offset());
-        self.offsets.1.push(index);
-        let group = &mut self.groups.all[usize::from(index)];
+        latest.work += work;
+        let group = &mut latest.groups.all[usize::from(index)];
         group.ids += 1;
         group.records += 1;
         group.live_bytes += work.bytes;
@@ -122,26 +133,42 @@ impl Latest {
             group.offer_example(id);
         }
         if state == TransactionState::Ongoing || state.is_pending_completion() {
-            self.add_open(partition, entry, view.fields(), now_ms);
+            let start = Some(value.start_timestamp_ms).filter(|ms| *ms >= 0);
+            self.add_open(
+                entry,
+                start.unwrap_or(value.last_update_timestamp_ms),
+                value.transaction_timeout_ms,
+            );
         } else {
             group.idle += work;
-            if view.fields().last_update_timestamp_ms < expired_before {
-                self.expired += work;
+            if value.last_update_timestamp_ms < self.expired_before_ms {
+                latest.expired += work;
             }
         }
-        let (offset, transaction_status) = (entry.offset().0, state.name());
-        let largest = || LargestId { partition, offset, id: owned_id(entry), transaction_status, bytes };
-        rank(&mut self.largest, |other| other.bytes >= bytes, largest);
+        let partition = self.partition;
+        let largest = move || LargestId {
+            partition,
+            offset: entry.offset().0,
+            id: owned_id(entry),
+            transaction_status: state.name(),
+            bytes,
+        };
+        rank(&mut self.latest.largest, move |other| other.bytes >= bytes, largest);
     }
 
-    fn add_open(&mut self, partition: i32, entry: EntryRef<'_>, fields: &ValueFields<'_>, now_ms: i64) {
-        let start = Some(fields.start_timestamp_ms).filter(|ms| *ms >= 0);
-        let age = age(start.unwrap_or(fields.last_update_timestamp_ms), now_ms).unwrap_or_default();
-        self.open_by_age[AGES.partition_point(|(_, end)| *end <= age.as_secs())] += 1;
-        let (age_ms, timeout_ms) = (age.as_millis() as u64, fields.transaction_timeout_ms);
-        let transaction_status = entry.state().name();
-        let open =
-            || OpenTransaction { partition, id: owned_id(entry), transaction_status, age_ms, timeout_ms };
-        rank(&mut self.oldest, |other| other.age_ms >= age_ms, open);
+    #[inline(always)]
+    fn add_open(&mut self, entry: EntryRef<'_>, since_ms: i64, timeout_ms: i32) {
+        let age = age(since_ms, self.now_ms).unwrap_or_default();
+        self.latest.open_by_age[AGES.partition_point(|(_, end)| *end <= age.as_secs())] += 1;
+        let age_ms = age.as_millis() as u64;
+        let partition = self.partition;
+        let open = move || OpenTransaction {
+            partition,
+            id: owned_id(entry),
+            transaction_status: entry.state().name(),
+            age_ms,
+            timeout_ms,
+        };
+        rank(&mut self.latest.oldest, |other| other.age_ms >= age_ms, open);
     }
 }

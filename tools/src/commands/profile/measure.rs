@@ -3,7 +3,7 @@
 use std::num::NonZero;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use redrive::inspect::Assignments;
 use redrive::io::FileSystem;
@@ -134,11 +134,13 @@ impl Input<'_> {
         // Each branch frees its maps before the next load.
         let (logs, (mut report, mut runs)) = match of {
             Coordinator::Transaction => {
-                let load = loader.run(true, console)?;
+                // The scans count the live bytes.
+                let load = loader.run(false, console)?;
                 let view = LoadView::from(&load.loaded);
                 let logs = self.prepare_scan(&view, &replay.directories()?, console)?;
+                let scanning = Instant::now();
                 let scans = scanner(scan_threads(&view)).transactions(&load, &logs)?;
-                let content = Content::transactions(&load.loaded, &scans);
+                let content = Content::transactions(&load.loaded, &scans, scanning.elapsed());
                 (logs, report(&view, scans, Loader::Transaction, content))
             }
             Coordinator::Group => {

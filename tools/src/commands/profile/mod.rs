@@ -3,7 +3,7 @@
 //!
 //! | step | modules |
 //! |---|---|
-//! | load and scan a log | `measure`, `scan`, `history`, `groups`, `ids`; `latest`, `counters` for transactions; `commits` for offsets |
+//! | load and scan a log | `measure`, `scan`, `history`, `groups`, `pattern`, `templates`, `ids`; `transactions`, `latest`, `counters` for transactions; `commits` for offsets |
 //! | estimate and explain Kafka's window | `analysis`, `estimate`, `broker_log`, `calibration`, `diagnosis`, `settings`, `advice` |
 //! | time further loads | `runs`, `last` |
 //! | present | `report`, `content`, `partition`, `verdict`, `summary`, `screen`, `text`, `html`, `histograms`, `metrics`, `out` |
@@ -30,13 +30,16 @@ mod measure;
 mod metrics;
 mod out;
 mod partition;
+mod pattern;
 mod report;
 mod runs;
 mod scan;
 mod screen;
 mod settings;
 mod summary;
+mod templates;
 mod text;
+mod transactions;
 mod verdict;
 
 pub use args::ProfileArgs;

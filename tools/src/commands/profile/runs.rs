@@ -105,7 +105,6 @@ pub(super) fn more_runs(
     let mut run = |kind: RunKind, loader: &Loader<'_>| -> Result<(), Failure> {
         let begun_ms = now_ms();
         runs.push(match coordinator {
-            // Live bytes are counted after publication and are known by now.
             Coordinator::Transaction => {
                 Run::new(kind, begun_ms, &(&loader.run(false, console)?.loaded).into())
             }

@@ -5,17 +5,18 @@ use std::time::{Duration, Instant};
 
 use redrive::batch::Limits;
 use redrive::inspect::IdHistory;
-use redrive::internals::read_small;
+use redrive::internals::{LogWalk, read_small};
 use redrive::io::FileSystem;
 use redrive::log::LogListing;
 use redrive::log_dir::PinnedLog;
 use redrive::log_dir::files::OffsetCheckpoint;
-use redrive::replay::{LoadedOffsets, OffsetsPartition, PartitionStats, ReplayedPartition};
+use redrive::replay::{LoadedOffsets, OffsetsPartition, PartitionMap, PartitionStats, ReplayedPartition};
 
 use super::commits::{self, Commits};
 use super::counters::Counters;
 use super::history::{History, Layout};
 use super::latest::{Context, Latest};
+use super::transactions;
 use crate::failure::Failure;
 use crate::input::load::Load;
 use crate::load_model::Work;
@@ -38,7 +39,7 @@ pub(super) struct Scan {
     pub(super) commits: Commits,
     /// The size of the live records, or the reason why it is unknown.
     pub(super) live_bytes: Option<Result<u64, String>>,
-    /// The time to count them.
+    /// The time of the scan, which counts them.
     pub(super) decode: Duration,
     /// The size of the active segment. It is unknown for a mirror, which has its own segment boundaries.
     pub(super) active_bytes: Option<u64>,
@@ -97,28 +98,63 @@ impl Scanner<'_> {
         log: Option<&PinnedLog>,
     ) -> Option<Scan> {
         let (map, stats) = outcome.result.as_ref().ok()?;
-        let (name, partition) = (&outcome.topic_partition, outcome.topic_partition.partition);
-        let live_bytes =
-            outcome.live_bytes().map(Ok).or(outcome.decode_error().map(|error| Err(error.to_string())));
-        let mut scan = Scan {
-            partition,
-            live_bytes,
-            decode: outcome.decode_time().unwrap_or_default(),
-            ..Scan::default()
+        let name = &outcome.topic_partition;
+        let started = Instant::now();
+        let mut scan = Scan { partition: name.partition, ..Scan::default() };
+        let walk = LogWalk::new(map, load.loaded.io, self.context.cancel);
+        let read = if !stats.skipped.any() && self.read_in_one_pass(&mut scan, &walk, log, stats) {
+            Ok(())
+        } else {
+            self.read_in_two_passes(&mut scan, load, map, log, stats)
         };
-        let mut read = || -> ReadResult {
-            scan.latest =
-                load.read_map((partition, map), |map| Latest::read(partition, map, &self.context))?;
-            self.read_history(&mut scan, log, stats, |scan, records, layout| {
-                let counters = Counters::new(self.counter_bytes);
-                scan.history = History::read(partition, records, layout, &mut scan.latest, counters)?;
-                Ok(())
-            })
-        };
-        scan.error = read().err().map(|error| format!("{name}: {error}"));
+        scan.error = read.err().map(|error| format!("{name}: {error}"));
+        scan.decode = started.elapsed();
         let counted = scan.latest.work + scan.history.cleanable + scan.history.active;
         scan.work = Work { records: stats.records, bytes: stats.bytes, ids: map.len() as u64, ..counted };
         Some(scan)
+    }
+
+    /// Returns whether that was possible. If not, two passes find out why.
+    fn read_in_one_pass(
+        &self,
+        scan: &mut Scan,
+        walk: &LogWalk<'_>,
+        log: Option<&PinnedLog>,
+        stats: &PartitionStats,
+    ) -> bool {
+        if !log.is_some_and(|log| walk.is_start_of(&log.snapshot)) {
+            return false;
+        }
+        let read = self.read_history(scan, log, stats, |scan, _, layout| {
+            let counters = Counters::new(self.counter_bytes);
+            (scan.latest, scan.history) =
+                transactions::read_all(scan.partition, walk, layout, counters, &self.context)?;
+            scan.live_bytes = Some(Ok(scan.latest.work.bytes));
+            Ok(())
+        });
+        read.is_ok()
+    }
+
+    fn read_in_two_passes(
+        &self,
+        scan: &mut Scan,
+        load: &Load,
+        map: &PartitionMap,
+        log: Option<&PinnedLog>,
+        stats: &PartitionStats,
+    ) -> ReadResult {
+        let partition = scan.partition;
+        let read =
+            load.read_map((partition, map), |map| transactions::read_latest(partition, map, &self.context));
+        let (latest, live) = read.inspect_err(|error| scan.live_bytes = Some(Err(error.to_string())))?;
+        scan.live_bytes = Some(Ok(latest.work.bytes));
+        scan.latest = latest;
+        self.read_history(scan, log, stats, |scan, records, layout| {
+            let counters = Counters::new(self.counter_bytes);
+            scan.history =
+                transactions::read_history(partition, records, layout, counters, &mut scan.latest, live)?;
+            Ok(())
+        })
     }
 
     fn scan_offsets(&self, outcome: &OffsetsPartition, log: Option<&PinnedLog>) -> Option<Scan> {

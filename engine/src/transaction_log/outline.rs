@@ -1,0 +1,93 @@
+//! The fields of a value that statistics need, read without validating the rest again.
+
+use super::value::{STATUS_POSITION, Value};
+
+/// The position of the transaction timeout, the same in both versions.
+const TIMEOUT_POSITION: usize = STATUS_POSITION - 4;
+
+/// A few fields of a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ValueOutline {
+    /// The number of topic partitions that are stored, whatever the state is.
+    pub partitions: u64,
+    /// As in [`ValueFields`](super::ValueFields).
+    pub transaction_timeout_ms: i32,
+    /// As in [`ValueFields`](super::ValueFields).
+    pub last_update_timestamp_ms: i64,
+    /// As in [`ValueFields`](super::ValueFields).
+    pub start_timestamp_ms: i64,
+}
+
+impl ValueOutline {
+    /// Reads a value that a load has validated. `None` if its version is unknown. An invalid value gives `None` or
+    /// meaningless numbers.
+    #[inline(always)]
+    pub fn of(value: &[u8]) -> Option<Self> {
+        Self::of_common(value).or_else(|| Self::parse(value))
+    }
+
+    /// The fast path, for values whose topics have one-byte lengths and no tagged fields, or version 0.
+    #[inline(always)]
+    fn of_common(value: &[u8]) -> Option<Self> {
+        let (head, topics) = value.split_first_chunk::<{ STATUS_POSITION + 1 }>()?;
+        let (partitions, rest) = match head {
+            [0, 0, ..] => count_v0(topics)?,
+            [0, 1, ..] => count_v1(topics)?,
+            _ => return None,
+        };
+        let (last_update, rest) = rest.split_first_chunk()?;
+        Some(Self {
+            partitions,
+            transaction_timeout_ms: i32::from_be_bytes(*head[TIMEOUT_POSITION..].first_chunk()?),
+            last_update_timestamp_ms: i64::from_be_bytes(*last_update),
+            start_timestamp_ms: i64::from_be_bytes(*rest.first_chunk()?),
+        })
+    }
+
+    #[cold]
+    fn parse(value: &[u8]) -> Option<Self> {
+        let Ok(Value::Known(fields)) = Value::parse(value) else { return None };
+        let topics = fields.partitions().into_iter().flatten();
+        Some(Self {
+            partitions: topics.map(|topic| topic.partition_ids().len() as u64).sum(),
+            transaction_timeout_ms: fields.transaction_timeout_ms,
+            last_update_timestamp_ms: fields.last_update_timestamp_ms,
+            start_timestamp_ms: fields.start_timestamp_ms,
+        })
+    }
+}
+
+/// The number of partitions in a list of topics, and the bytes after it.
+#[inline(always)]
+fn count_v0(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    let (topics, mut rest) = bytes.split_first_chunk()?;
+    let mut partitions = 0;
+    // A null list has the count -1.
+    for _ in 0..i32::from_be_bytes(*topics) {
+        let (name, after) = rest.split_first_chunk()?;
+        let (ids, after) = after.get(usize::from(u16::from_be_bytes(*name))..)?.split_first_chunk()?;
+        let ids = u32::from_be_bytes(*ids);
+        partitions += u64::from(ids);
+        rest = after.get((ids as usize).checked_mul(4)?..)?;
+    }
+    Some((partitions, rest))
+}
+
+/// The same for version 1, which stores lengths plus one, and null as 0. As a signed byte, a longer varint is negative.
+#[inline(always)]
+fn count_v1(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    let (topics, mut rest) = bytes.split_first()?;
+    let topics @ 0.. = topics.cast_signed() else { return None };
+    let mut partitions = 0;
+    for _ in 1..topics {
+        let name @ 1.. = rest.first()?.cast_signed() else { return None };
+        let (ids, after) = rest.get(name as usize..)?.split_first()?;
+        let ids @ 1.. = ids.cast_signed() else { return None };
+        let ids = ids as usize - 1;
+        partitions += ids as u64;
+        // The topic's count of tagged fields.
+        let [0, after @ ..] = after.get(4 * ids..)? else { return None };
+        rest = after;
+    }
+    Some((partitions, rest))
+}
