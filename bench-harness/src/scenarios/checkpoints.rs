@@ -16,8 +16,8 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "checkpoints",
     "Load from checkpoints",
     "Time in a fresh process until any id of 50 partitions can be answered and the pending completions are read. A \
-     tail has new records for existing ids. Deferring the counts by state, as an election does, saves a lookup for each. redrive \
-     uses all processors, and Kafka loads on one thread.",
+     tail has new records for existing ids: the oldest ones, or ids that are scattered evenly over the log. Deferring the counts by \
+     state, as an election does, saves a lookup for each. redrive uses all processors, and Kafka loads on one thread.",
     run,
 )
 .gib([1, 23], [2, 4])
@@ -27,8 +27,8 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 const UNFINISHED: usize = 100;
 const TAIL: usize = 200;
 
-/// The pending completions' number and sum of offsets, and the number of records.
-type Answer = (usize, i64, u64);
+/// The pending completions' number and sum of offsets, the number of records, and the ids by state.
+type Answer = (usize, i64, u64, [u64; 8]);
 
 fn partitions(b: &Bench) -> u32 {
     b.size(2, 50, 50)
@@ -38,7 +38,7 @@ fn run(b: &mut Bench) -> Outcome {
     let data = b.dataset(Writer::Distinct, b.size(1_000, 2_000_000, 10_000_000), partitions(b))?;
     let one_percent = (data.records / 100 / u64::from(partitions(b))) as usize;
     let dir = prepare(b, &data, None, 0)?;
-    for (name, tail, required, goal) in [("no tail", 0, 20.0, 100.0), ("1 % tail", one_percent, 10.0, 40.0)] {
+    for (name, tail, required, goal) in [("no tail", 0, 20.0, 100.0), ("1 % tail", one_percent, 8.0, 25.0)] {
         for outcome in redrive::replay(dir.path())?.run()?.partitions {
             append_tail(&outcome, tail)?;
         }
@@ -50,24 +50,46 @@ fn run(b: &mut Bench) -> Outcome {
                 let answer = measure(b, &cases[0], dir.path(), "auto")?;
                 b.cache(dir.path(), cache)?;
                 let expected = measure(b, &cases[1], dir.path(), "off")?;
-                b.same_answer("pending completions and records", answer, expected)?;
+                b.same_answer("pending completions and counts", answer, expected)?;
                 if tail > 0 {
                     b.cache(dir.path(), cache)?;
                     let answer = measure(b, &cases[2], dir.path(), "deferred")?;
-                    b.same_answer("pending completions and records", answer, expected)?;
+                    b.same_answer("pending completions and counts", answer, expected)?;
                 }
             }
-            b.speedup(&cases[0], &cases[1]);
-            b.speedup(&cases[if tail > 0 { 2 } else { 0 }], &cases[1]).required(required).goal(goal);
+            let ratio = b.speedup(&cases[0], &cases[1]);
+            if cache == Cache::Warm || tail == 0 {
+                ratio.required(required).goal(goal);
+            }
+            if tail > 0 {
+                b.speedup(&cases[2], &cases[1]);
+            }
         }
     }
     for kafka in b.kafka_loads(&data)? {
         b.record("Kafka, no tail", Unit::Seconds, kafka.first);
     }
-    b.speedup("1 % tail, warm, checkpoints", "Kafka, no tail");
-    b.speedup("1 % tail, warm, counts deferred", "Kafka, no tail").required(500.0).goal(3000.0);
+    b.speedup("1 % tail, warm, checkpoints", "Kafka, no tail").required(500.0).goal(3000.0);
     b.note(format!("{} ids, unless a case says otherwise.", count(data.ids as f64)));
+    scattered(b, &data)?;
     by_size(b)
+}
+
+/// The counts by state read the covered record of each id in the tail. Here no two of those share a page.
+fn scattered(b: &mut Bench, data: &Dataset) -> Outcome {
+    let dir = prepare(b, data, None, 0)?;
+    for outcome in redrive::replay(dir.path())?.run()?.partitions {
+        append(&outcome, outcome.map().into_iter().flat_map(|map| map.iter()).step_by(100), true)?;
+    }
+    let cases = ["checkpoints", "full replay"].map(|how| format!("scattered 1 % tail, warm, {how}"));
+    for _ in b.rounds() {
+        b.cache(dir.path(), Cache::Warm)?;
+        let answer = measure(b, &cases[0], dir.path(), "auto")?;
+        let expected = measure(b, &cases[1], dir.path(), "off")?;
+        b.same_answer("pending completions and counts", answer, expected)?;
+    }
+    b.speedup(&cases[0], &cases[1]);
+    Ok(())
 }
 
 fn by_size(b: &mut Bench) -> Outcome {
@@ -105,7 +127,8 @@ fn load(arguments: &[String]) -> Outcome {
     };
     let location = if mode == "off" { Checkpoints::Off } else { Checkpoints::Auto };
     let (result, seconds) = timed(|| -> Outcome<_> {
-        let loaded = redrive::replay(root)?.checkpoints(location).counts_states(mode != "deferred").run()?;
+        let replay = redrive::replay(root)?.checkpoints(location);
+        let loaded = if mode == "deferred" { replay.counts_states(false) } else { replay }.run()?;
         let pending =
             loaded.pending_completion().map(|entry| Ok(entry?.offset().0)).collect::<Outcome<Vec<_>>>()?;
         Ok((loaded, pending))
@@ -117,7 +140,13 @@ fn load(arguments: &[String]) -> Outcome {
         return Err(problem.into());
     }
     let records = loaded.partitions.iter().filter_map(|one| Some(one.stats()?.records)).sum();
-    let answer: Answer = (pending.len(), pending.iter().sum(), records);
+    let mut by_state = [0; 8];
+    for map in loaded.maps() {
+        for (total, (_, ids)) in by_state.iter_mut().zip(map.try_by_state()?.iter()) {
+            *total += ids;
+        }
+    }
+    let answer: Answer = (pending.len(), pending.iter().sum(), records, by_state);
     Ok(serde_json::to_writer(std::io::stdout(), &(answer, seconds))?)
 }
 

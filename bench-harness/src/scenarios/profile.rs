@@ -7,7 +7,8 @@ use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, stdout_of, timed};
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "profile",
     "Profiling",
-    "The whole `redrive profile --out` command with its default options, against one replay of the same log.",
+    "The whole `redrive profile` command with its default options, against the whole `redrive replay` command on the same \
+     log. With `--out`, the profile also times a second load.",
     run,
 )
 .gib([1, 2], [1, 3]);
@@ -15,16 +16,24 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 fn run(b: &mut Bench) -> Outcome {
     let data = b.standard_dataset()?;
     for _ in b.rounds() {
-        let replay = b.replay(&data, b.threads(), Cache::Warm)?;
-        b.record("replay", Unit::Seconds, replay.seconds);
-        let (out, mut command) = (b.temp_dir()?, b.redrive());
+        b.cache(&data.root, Cache::Warm)?;
+        for name in ["replay", "profile"] {
+            let mut command = b.redrive();
+            command.arg(name).arg(&data.root);
+            let (stdout, seconds) = timed(|| stdout_of(&mut command));
+            stdout?;
+            b.record(name, Unit::Seconds, seconds);
+        }
+        let out = b.temp_dir()?;
+        let mut command = b.redrive();
         command.args(["profile", "--format", "json", "--out"]).arg(out.path()).arg(&data.root);
         let (stdout, seconds) = timed(|| stdout_of(&mut command));
         let profile: Value = serde_json::from_slice(&stdout?)?;
         b.same_answer("the ids of the only group", profile["idGroups"][0]["ids"].as_u64(), Some(data.ids))?;
-        b.record("profile", Unit::Seconds, seconds);
+        b.record("profile --out", Unit::Seconds, seconds);
     }
     b.note(format!("{} ids, {} threads, warm cache.", redrive_tools::text::count(data.ids), b.threads()));
-    b.cost("profile", "replay").required(10.0);
+    b.cost("profile", "replay").required(3.0).goal(1.5);
+    b.cost("profile --out", "replay");
     Ok(())
 }
