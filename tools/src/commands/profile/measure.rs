@@ -169,7 +169,7 @@ impl Input<'_> {
             dir.meta_properties().and_then(|meta| meta.cluster_id.clone()).or_else(mirrored)
         });
         let is_brief = flags.has_default_runs && report.bytes > REPEATED_BYTES_MAX;
-        let args = ProfileArgs { runs: if is_brief { 1 } else { args.runs }, ..args.clone() };
+        let args = ProfileArgs { runs: if is_brief { args.runs.min(1) } else { args.runs }, ..args.clone() };
         loader.replay = replay;
         more_runs(&mut runs, (of, &loader), &args, report.threads > 1 && !is_brief, &logs, console)?;
         report.set_runs(runs);
