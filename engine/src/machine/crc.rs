@@ -476,15 +476,16 @@ pub(super) mod scalar {
             table
         };
         let mut sums = [0; N];
+        let firsts = messages.map(|message| &FIRST[message.padding]);
         for at in 0..4 {
-            for (sum, Padded { bytes, padding }) in sums.iter_mut().zip(&messages) {
+            for ((sum, message), masks) in sums.iter_mut().zip(&messages).zip(firsts) {
                 // SAFETY: guaranteed by the caller.
-                *sum = in_order(unsafe { step(*sum, word(bytes.as_chunks().0[at]) & FIRST[*padding][at]) });
+                *sum = in_order(unsafe { step(*sum, word(message.bytes.as_chunks().0[at]) & masks[at]) });
             }
         }
         // Leading zeros do not change a sum that starts at 0, so the start value is added after the first block.
-        for (sum, message) in sums.iter_mut().zip(&messages) {
-            *sum ^= FIRST[message.padding][4];
+        for (sum, first) in sums.iter_mut().zip(firsts) {
+            *sum ^= first[4];
         }
         for block in 1..blocks.min(16) {
             for at in 4 * block..4 * block + 4 {
