@@ -125,7 +125,7 @@ pub struct BatchFrame<'a> {
 macro_rules! header_field {
     ($(#[$doc:meta])* $name:ident: $type:ty = $at:literal) => {
         $(#[$doc])*
-        #[inline]
+        #[inline(always)]
         pub fn $name(&self) -> $type {
             const LEN: usize = size_of::<$type>();
             let mut field = [0; LEN];
@@ -178,7 +178,7 @@ impl<'a> BatchFrame<'a> {
     }
 
     /// Checks all field ranges with one branch. The slow path identifies the bad field.
-    #[inline]
+    #[inline(always)]
     fn check_fields(&self) -> Result<(), FrameError> {
         // A negative number shows in its sign bit; the fields that may be −1 are moved up by one.
         let signs = self.base_offset().0

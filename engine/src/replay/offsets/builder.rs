@@ -8,9 +8,11 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
+use super::apply::Apply;
 use super::candidates::OffsetCandidates;
-use super::table::{Apply, Buffers, Table, Update};
+use super::table::Table;
 use super::transactions::{Ended, Event, Open, Span, Transactions};
+use super::update::{Buffers, Update};
 use crate::error::Error;
 use crate::log::LogListing;
 use crate::producer_state::ProducerHash;

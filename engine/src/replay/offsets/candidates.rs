@@ -1,8 +1,8 @@
 //! The updates that one thread has read from `__consumer_offsets` and not yet applied.
 
 use super::shape::Shapes;
-use super::table::Update;
 use super::transactions::{DataBatch, Ended, Event};
+use super::update::Update;
 use crate::batch::BatchFrame;
 
 /// The updates of a part of the log.

@@ -33,9 +33,10 @@
 use std::ops::Range;
 
 use super::candidates::OffsetCandidates;
+use super::row::row_hash;
 use super::shape::{RECORD_BYTES_MIN, View};
-use super::table::{Effect, Update};
 use super::transactions::Event;
+use super::update::{Effect, Update};
 use crate::batch::{
     BatchFrame, Compression, ControlRecord, HEADER_LEN, Records, has_valid_crc, short_varint,
 };
@@ -46,7 +47,8 @@ use crate::replay::scan::{FastRead, Scan};
 use crate::types::Offset;
 
 /// How far ahead the log is prefetched.
-const AHEAD: usize = 8 << 10;
+const AHEAD_MIN: usize = 8 << 10;
+const AHEAD_MAX: usize = 256 << 10;
 /// The cache lines that are prefetched for each record: those of a typical one.
 const AHEAD_LINES: usize = 2;
 /// A lower bound for the size of a record that is cheap to divide by.
@@ -109,6 +111,19 @@ impl Work for ReadBatches<'_, '_> {
 /// Whether a control batch of one marker commits.
 #[inline(always)]
 fn marker(frame: &BatchFrame<'_>) -> Option<bool> {
+    // As a broker writes it: a length of 16, no attributes and deltas; a key of 4 bytes with version 0 and the type; a value
+    // of 6 bytes with version 0 and the coordinator epoch; no headers.
+    match frame.bytes()[HEADER_LEN..] {
+        [32, 0, 0, 0, 8, 0, 0, 0, kind @ (0 | 1), 12, 0, 0, _, _, _, _, 0] if frame.records_count() == 1 => {
+            Some(kind == 1)
+        }
+        _ => parse_marker(frame),
+    }
+}
+
+/// [`marker`] for any encoding. Compaction, for one, gives a marker a timestamp delta.
+#[inline(never)]
+fn parse_marker(frame: &BatchFrame<'_>) -> Option<bool> {
     let record = Records::uncompressed(frame).next()?.ok()?;
     let end = ControlRecord::parse(&record).ok()?.marker?;
     (frame.records_count() == 1 && record.offset == frame.base_offset()).then_some(end.committed)
@@ -126,6 +141,8 @@ fn commits(
 ) -> Option<u64> {
     let mut at = start + HEADER_LEN;
     let end = start + frame.size();
+    // The CRC reads a whole batch before its records are parsed, so this prefetches the next one.
+    let ahead = frame.size().clamp(AHEAD_MIN, AHEAD_MAX);
     let keys = hasher.short_keys()?;
     let first = updates.len();
     let base = frame.base_offset().0;
@@ -145,10 +162,12 @@ fn commits(
         // The cast loses nothing. It shows the compiler that the key starts in the view.
         debug_assert!(shape.update.key_at <= u8::MAX.into());
         let key_at = usize::from(shape.update.key_at as u8);
-        let key_len = shape.update.key_len as usize;
+        // The same for its last byte, which is hashed separately.
+        let stem_len = shape.update.key_len as usize - 1;
+        let last_byte_at = usize::from((key_at + stem_len) as u8);
         // The records of one topic usually have one shape.
         while let Some(slot) = slots.get_mut(done) {
-            prefetch_far(record, AHEAD, AHEAD_LINES);
+            prefetch_far(record, ahead, AHEAD_LINES);
             let (delta, _) = short_varint(record, shape.delta_at.into())?;
             if delta < next_delta {
                 return None;
@@ -156,7 +175,9 @@ fn commits(
             next_delta = delta + 2;
             all_deltas |= delta;
             *slot = shape.update;
-            slot.hash = short_hash(cpu, keys, record[key_at..].first_chunk()?, key_len).0;
+            slot.last_byte = record[last_byte_at];
+            let (stem_hash, _) = short_hash(cpu, keys, record[key_at..].first_chunk()?, stem_len);
+            slot.hash = row_hash(stem_hash, slot.last_byte);
             slot.offset = Offset(base.wrapping_add((delta / 2) as i64));
             // No segment has 2³¹ bytes.
             slot.key_at = (at + key_at) as u32;
@@ -168,9 +189,10 @@ fn commits(
             }
         }
         // `short_hash` has seen only the first block of these keys.
-        if key_len > BLOCK {
+        if stem_len > BLOCK {
             for slot in &mut slots[run_start..done] {
-                slot.hash = hasher.hash_prefix(cpu, &window[slot.key_at as usize..], key_len).0;
+                let (stem_hash, _) = hasher.hash_prefix(cpu, &window[slot.key_at as usize..], stem_len);
+                slot.hash = row_hash(stem_hash, slot.last_byte);
             }
         }
         if shape.update.effect == Effect::Delete {

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::builder::{Built, table_of};
-use super::table::{Entry, Table};
+use super::cell::{Cell, Scratch};
+use super::row::{Row, hash_key};
+use super::table::Table;
 use super::transactions::Open;
 use crate::hash::IdHasher;
 use crate::offsets_log::{ClassicGroup, GroupType, Key, OffsetCommit, OffsetKey};
@@ -120,8 +122,8 @@ pub struct OffsetMap {
 /// The parts of a group, before they are decoded.
 #[derive(Default)]
 struct Parts<'a> {
-    offsets: Vec<(OffsetKey<'a>, Entry<'a>)>,
-    group: Option<Entry<'a>>,
+    offsets: Vec<Row<'a>>,
+    group: Option<Cell<'a>>,
     /// The log offset of each member's record.
     members: Vec<Offset>,
     pending: Vec<PendingOffset>,
@@ -130,13 +132,12 @@ struct Parts<'a> {
 impl OffsetMap {
     pub(super) fn new(built: Built, hasher: Arc<IdHasher>) -> Self {
         let Built { tables, open, transactional_records, group_records, .. } = built;
-        let mut counts = OffsetCounts { transactional_records, group_records, ..OffsetCounts::default() };
-        for entry in tables.iter().flat_map(Table::iter).filter(|entry| entry.key().starts_with(&[0, 1])) {
-            if let Some((_, value)) = entry.live() {
-                counts.offsets += 1;
-                counts.live_bytes += (entry.key().len() + value.len()) as u64;
-            }
-        }
+        let counts = OffsetCounts {
+            offsets: tables.iter().map(|table| table.live().offsets).sum(),
+            live_bytes: tables.iter().map(|table| table.live().bytes).sum(),
+            transactional_records,
+            group_records,
+        };
         let mut open_transactions =
             Vec::from_iter(open.iter().filter(|open| open.first.is_transactional).map(|open| {
                 OpenTransaction {
@@ -155,28 +156,29 @@ impl OffsetMap {
         let key = OffsetKey { group: group.as_bytes(), topic: topic.as_bytes(), partition };
         let mut bytes = Vec::new();
         key.encode(&mut bytes).ok()?;
-        CommittedOffset::new(key, self.entry(self.hasher.hash(&bytes), &bytes)?.live()?)
+        let cell = self.cell(hash_key(&self.hasher, &bytes), &bytes)?;
+        CommittedOffset::new(key, cell.live(&mut Scratch::default())?)
     }
 
-    fn entry(&self, hash: u64, key: &[u8]) -> Option<Entry<'_>> {
+    fn cell(&self, hash: u64, key: &[u8]) -> Option<Cell<'_>> {
         self.tables[table_of(hash, self.tables.len())].get(hash, key)
     }
 
-    /// Every group id in the log, in the order of its UTF-8 bytes. The call sorts all keys, which takes about 60 bytes for
-    /// each; the iterator decodes one group at a time.
+    /// Every group id in the log, in the order of its UTF-8 bytes. The call takes about 300 bytes for each group, and 40
+    /// for up to 16 partitions of each of its topics; the iterator decodes one group at a time.
     pub fn groups(&self) -> impl Iterator<Item = Group> + '_ {
         let mut groups: BTreeMap<Cow<'_, str>, Parts<'_>> = BTreeMap::new();
-        for entry in self.tables.iter().flat_map(Table::iter) {
-            match Key::parse(entry.key()) {
-                Ok(Key::Offset(key)) => {
-                    groups.entry(decode_utf8(key.group)).or_default().offsets.push((key, entry))
-                }
+        for row in self.tables.iter().flat_map(Table::rows) {
+            // Parsing ignores the byte that gives a group or member a row of its own.
+            match Key::parse(row.key()) {
+                Ok(Key::Offset(key)) => groups.entry(decode_utf8(key.group)).or_default().offsets.push(row),
                 Ok(Key::Group { record_type, group }) => {
                     let parts = groups.entry(decode_utf8(group)).or_default();
+                    let cell = row.cell(0);
                     if record_type == GroupType::Classic.main_record() {
-                        parts.group = Some(entry);
+                        parts.group = Some(cell);
                     } else {
-                        parts.members.extend(entry.live().map(|(offset, _)| offset));
+                        parts.members.extend(cell.live_offset());
                     }
                 }
                 Ok(Key::Unknown { .. }) | Err(_) => {}
@@ -188,7 +190,7 @@ impl OffsetMap {
             let buffers = open.held.buffers();
             for update in &open.held.updates {
                 // A tombstone also removes the key from every open transaction.
-                let deleted = self.entry(update.hash, update.key(&buffers)).and_then(Entry::deleted);
+                let deleted = self.cell(update.hash, update.key(&buffers)).and_then(Cell::deleted);
                 if deleted < Some(update.offset)
                     && let Ok(Key::Offset(key)) = Key::parse(update.key(&buffers))
                     && let Some(offset) = CommittedOffset::new(key, (update.offset, update.value(&buffers)))
@@ -214,19 +216,20 @@ impl OffsetMap {
 
 impl Parts<'_> {
     fn decode(self, id: String) -> Group {
-        let Self { mut offsets, group, members, mut pending } = self;
-        offsets.sort_unstable_by_key(|(key, _)| (key.topic, key.partition));
+        let Self { offsets: rows, group, members, mut pending } = self;
         pending.sort_unstable_by(|a, b| {
             let x = &a.offset;
             let y = &b.offset;
             (&x.topic, x.partition, a.producer_id).cmp(&(&y.topic, y.partition, b.producer_id))
         });
-        let deleted = group.and_then(Entry::deleted);
-        let record = group.and_then(Entry::live).and_then(|(_, value)| value.split_first_chunk());
+        let deleted = group.and_then(Cell::deleted);
+        let mut scratch = Scratch::default();
+        let record = group.and_then(|cell| cell.live(&mut scratch));
+        let record = record.and_then(|(_, value)| value.split_first_chunk());
         let stated =
             record.and_then(|(record_type, _)| GroupType::of_record(i16::from_be_bytes(*record_type)));
         // Any offset value creates a simple group, even an aborted one.
-        let is_simple = stated.is_none() && offsets.iter().any(|(_, entry)| entry.written() > deleted);
+        let is_simple = stated.is_none() && rows.iter().any(|row| row.written() > deleted);
         let classic = record.filter(|_| stated == Some(GroupType::Classic));
         let classic = classic.and_then(|(_, value)| ClassicGroup::parse(value).ok());
         Group {
@@ -238,12 +241,28 @@ impl Parts<'_> {
                 None => members.into_iter().filter(|offset| Some(*offset) > deleted).count(),
             },
             classic,
-            commits: offsets.iter().map(|(_, entry)| entry.values()).sum(),
-            offsets: offsets
-                .into_iter()
-                .filter_map(|(key, entry)| CommittedOffset::new(key, entry.live()?))
-                .collect(),
+            commits: rows.iter().map(|row| row.values()).sum(),
+            offsets: committed_offsets(&rows),
             pending,
         }
     }
+}
+
+/// The offsets in the rows of one group, by topic and partition.
+fn committed_offsets(rows: &[Row<'_>]) -> Vec<CommittedOffset> {
+    let mut rows = Vec::from_iter(rows.iter().filter_map(|row| match Key::parse(row.key()) {
+        Ok(Key::Offset(first)) => Some((first, row)),
+        _ => None,
+    }));
+    rows.sort_unstable_by_key(|(first, _)| (first.topic, first.partition));
+    let live = |row: &Row<'_>| row.cells().filter_map(Cell::live_offset).count();
+    let mut offsets = Vec::with_capacity(rows.iter().map(|(_, row)| live(row)).sum());
+    let mut scratch = Scratch::default();
+    for (first, row) in rows {
+        for (cell, column) in row.cells().zip(0..) {
+            let key = OffsetKey { partition: first.partition + column, ..first };
+            offsets.extend(cell.live(&mut scratch).and_then(|live| CommittedOffset::new(key, live)));
+        }
+    }
+    offsets
 }

@@ -7,13 +7,16 @@
 //! | an offset commit's, as record type 1 | the commit | its tombstone |
 //! | a classic group's, for a group of any type | the record type, and the value of a classic group | the tombstone of the group |
 //! | a member's, for the other types of group | none | its tombstone |
+//!
+//! The last two have [`OWN_ROW`] appended.
 
 use std::ops::Range;
 
 use super::candidates::OffsetCandidates;
 use super::fast_path::ReadBatches;
-use super::table::{Effect, Update};
+use super::row::hash_key;
 use super::transactions::Event;
+use super::update::{Effect, Update};
 use crate::batch::{Batch, ControlRecord, Record};
 use crate::error::Reason;
 use crate::hash::IdHasher;
@@ -28,6 +31,9 @@ use crate::types::Offset;
 
 /// The record types of the members of consumer, share and streams groups.
 const MEMBER_RECORDS: [i16; 3] = [5, 10, 19];
+
+/// Ends a key that has no partition, so that the whole key names a [row](super::row), and its value is in the first column.
+const OWN_ROW: u8 = 0;
 
 /// Whether a record about a group decides its type or deletes it, and so replaces any classic metadata.
 pub(crate) fn replaces_group(record_type: i16, value: Option<&[u8]>) -> bool {
@@ -52,12 +58,13 @@ impl OffsetCandidates {
             return Err(ScanError::Unsupported("more than 4 GiB of records in one batch".to_owned()));
         }
         Ok(Update {
-            hash: hasher.hash(&self.copied[key_at..value_at]),
+            hash: hash_key(hasher, &self.copied[key_at..value_at]),
             offset,
             key_at: key_at as u32,
             key_len: (value_at - key_at) as u32,
             value_len: (self.copied.len() - value_at) as u32,
             gap: 0,
+            last_byte: self.copied[value_at - 1],
             is_copied: true,
             effect: if value.is_some() { Effect::Commit } else { Effect::Delete },
         })
@@ -115,7 +122,11 @@ fn read_record(scan: &mut Scan<'_, OffsetCandidates>, record: &Record<'_>) -> Re
         Key::Group { record_type, group } => {
             let group_type = GroupType::of_record(record_type);
             if replaces_group(record_type, value) {
-                let key = |out: &mut Vec<u8>| encode_group_key(decode_utf8(group).as_bytes(), out);
+                let key = |out: &mut Vec<u8>| {
+                    encode_group_key(decode_utf8(group).as_bytes(), out)?;
+                    out.push(OWN_ROW);
+                    Ok(())
+                };
                 let classic = value.filter(|_| group_type == Some(GroupType::Classic)).unwrap_or_default();
                 let update = found.copy(scan.hasher, offset, key, value.map(|_| [&stored[..2], classic]))?;
                 found.group_updates.push(update);
@@ -123,6 +134,7 @@ fn read_record(scan: &mut Scan<'_, OffsetCandidates>, record: &Record<'_>) -> Re
             if MEMBER_RECORDS.contains(&record_type) {
                 let key = |out: &mut Vec<u8>| {
                     out.extend_from_slice(stored);
+                    out.push(OWN_ROW);
                     Ok(())
                 };
                 let update = found.copy(scan.hasher, offset, key, value.map(|_| Default::default()))?;

@@ -34,7 +34,7 @@
 //!           1 v  header count 0        ff
 //! ```
 
-use super::table::{Effect, Update};
+use super::update::{Effect, Update};
 use crate::batch::{read_varint, read_varlong};
 use crate::machine::cpu::{BLOCK, Cpu};
 use crate::offsets_log::{Key, OffsetCommit};

@@ -1,218 +1,85 @@
 //! A hash table from record keys to their newest values and tombstones.
 //!
-//! A bucket is a cache line of eight slots, each with 32 hash bits and the position of an entry. An entry is a header,
-//! the key and space for the value, aligned to a cache line. An update of a typical key touches one bucket and two
-//! lines, all prefetched.
+//! A bucket is a cache line of eight [slots](super::slot), each with the position of a [row](super::row). The row has
+//! the positions of the [cells](super::cell) of up to 16 keys. Rows and cells are appended to one arena, whose fresh pages
+//! are the largest cost of loading a compacted log. Any sequence of updates leaves a bounded number of unused copies: a row
+//! moves at most once, and a cell only to grow by half.
 
 use std::io;
 use std::sync::atomic::Ordering;
 
-use crate::machine::cpu::{BLOCK, Cpu, Work};
+use super::cell::{self, Cell, Full, Scratch};
+use super::common::{Common, VIEW};
+use super::fields::{Rank, UNIT};
+use super::row::{self, COLUMNS, Row};
+use super::slot::{self, bucket, position, tag};
+use super::update::{Buffers, Effect, Update};
 use crate::machine::lines::{Lines, WORDS};
 use crate::machine::pages::Pages;
-use crate::machine::prefetch::{prefetch_at, prefetch_for_write};
-use crate::types::Offset;
 
-/// Positions in an entry's header. The first three are log offsets plus one, or 0 for none.
-const COMMITTED: usize = 0;
-const UNCOMMITTED: usize = 8;
-const DELETED: usize = 16;
-/// These are 32-bit numbers.
-const VALUES: usize = 24;
-const KEY_LEN: usize = 28;
-const VALUE_LEN: usize = KEY_LEN + 4;
-/// The size of the entry in lines.
-const LINES: usize = 36;
-const HEADER: usize = 40;
+/// The table doubles at this many rows for each bucket.
+const ROWS_PER_BUCKET: usize = 5;
+/// The arena starts with zeros. They are the cell of every key that has none, and a row without key and cells.
+const RESERVED_BYTES: usize = row::size(u8::MAX as usize, COLUMNS);
 
-/// The key length of an entry that outgrew its space and was copied. No key is empty.
-const MOVED: u32 = 0;
-/// The table doubles at this many keys for each bucket.
-const KEYS_PER_BUCKET: usize = 5;
-/// Updates whose cache misses overlap.
-const GROUP: usize = 16;
-/// The size of a view of an entry or record, in which one-byte lengths need no bounds checks.
-const VIEW: usize = 1024;
-
-/// What a record does to its key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Effect {
-    /// A plain or committed value.
-    Commit,
-    /// An aborted value, or one whose marker has not been found. It is only counted.
-    Uncommitted,
-    /// A value that was applied as uncommitted, and has now been committed.
-    LateCommit,
-    Delete,
-    /// Moved to its open transaction, and not to be applied now.
-    Held,
+/// The keys that have a committed offset.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Live {
+    pub(super) offsets: u64,
+    /// The size of those keys and their values.
+    pub(super) bytes: u64,
 }
 
-/// A record. Its value starts `gap` bytes after its key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Update {
-    pub(super) hash: u64,
-    pub(super) offset: Offset,
-    pub(super) key_at: u32,
-    pub(super) key_len: u32,
-    pub(super) value_len: u32,
-    pub(super) gap: u8,
-    /// Whether it is in the copied bytes and not in the window.
-    pub(super) is_copied: bool,
-    pub(super) effect: Effect,
-}
-
-/// The window and the copied bytes.
-pub(super) type Buffers<'a> = [&'a [u8]; 2];
-
-impl Update {
-    /// A placeholder.
-    pub(super) const NONE: Self = Self {
-        hash: 0,
-        offset: Offset(0),
-        key_at: 0,
-        key_len: 0,
-        value_len: 0,
-        gap: 0,
-        is_copied: false,
-        effect: Effect::Commit,
-    };
-
-    /// The bytes from the key to the end of its buffer.
+impl Live {
+    /// Notes that a key's value has changed from one length to another. `None` is no value.
     #[inline(always)]
-    fn bytes<'a>(&self, buffers: &Buffers<'a>) -> &'a [u8] {
-        &buffers[usize::from(self.is_copied)][self.key_at as usize..]
-    }
-
-    #[inline(always)]
-    pub(super) fn key<'a>(&self, buffers: &Buffers<'a>) -> &'a [u8] {
-        &self.bytes(buffers)[..self.key_len as usize]
-    }
-
-    /// The position after the value.
-    pub(super) fn end(&self) -> usize {
-        self.key_at as usize + self.key_len as usize + usize::from(self.gap) + self.value_len as usize
-    }
-
-    pub(super) fn value<'a>(&self, buffers: &Buffers<'a>) -> &'a [u8] {
-        &self.bytes(buffers)[self.key_len as usize + usize::from(self.gap)..][..self.value_len as usize]
-    }
-}
-
-/// The bytes from the start of an entry.
-#[derive(Clone, Copy)]
-pub(super) struct Entry<'a>(&'a [u8]);
-
-impl<'a> Entry<'a> {
-    #[inline(always)]
-    fn number(self, at: usize) -> usize {
-        u32::from_be_bytes(self.0[at..at + 4].as_chunks().0[0]) as usize
-    }
-
-    #[inline(always)]
-    fn word(self, at: usize) -> u64 {
-        u64::from_be_bytes(self.0[at..at + 8].as_chunks().0[0])
-    }
-
-    fn offset(self, at: usize) -> Option<Offset> {
-        self.word(at).checked_sub(1).map(|offset| Offset(offset.cast_signed()))
-    }
-
-    pub(super) fn key(self) -> &'a [u8] {
-        &self.0[HEADER..][..self.number(KEY_LEN)]
-    }
-
-    /// The committed value with its log offset, unless a tombstone follows it.
-    pub(super) fn live(self) -> Option<(Offset, &'a [u8])> {
-        let offset = self.offset(COMMITTED).filter(|_| self.word(COMMITTED) > self.word(DELETED))?;
-        Some((offset, &self.0[HEADER + self.number(KEY_LEN)..][..self.number(VALUE_LEN)]))
-    }
-
-    /// The log offset of the last tombstone.
-    pub(super) fn deleted(self) -> Option<Offset> {
-        self.offset(DELETED)
-    }
-
-    /// The log offset of the last value, whether or not it was committed.
-    pub(super) fn written(self) -> Option<Offset> {
-        self.offset(COMMITTED).max(self.offset(UNCOMMITTED))
-    }
-
-    /// How many values the log has.
-    pub(super) fn values(self) -> u64 {
-        self.number(VALUES) as u64
-    }
-}
-
-#[inline(always)]
-fn set_number(entry: &mut [u8], at: usize, number: u32) {
-    entry[at..at + 4].copy_from_slice(&number.to_be_bytes());
-}
-
-/// Raises a log offset in a header, and returns whether it was lower.
-#[inline(always)]
-fn raise(entry: &mut [u8], at: usize, offset: Offset) -> bool {
-    let rank = offset.0.cast_unsigned() + 1;
-    let is_higher = rank > Entry(entry).word(at);
-    if is_higher {
-        entry[at..at + 8].copy_from_slice(&rank.to_be_bytes());
-    }
-    is_higher
-}
-
-/// Applies an update to the entry of its key, which has space for the value.
-fn update_entry(entry: &mut [u8], update: &Update, buffers: &Buffers<'_>) {
-    if matches!(update.effect, Effect::Commit | Effect::Uncommitted) {
-        set_number(entry, VALUES, (Entry(entry).number(VALUES) as u32).saturating_add(1));
-    }
-    match update.effect {
-        Effect::Commit | Effect::LateCommit => {
-            if raise(entry, COMMITTED, update.offset) {
-                set_number(entry, VALUE_LEN, update.value_len);
-                let value = update.value(buffers);
-                entry[HEADER + update.key_len as usize..][..value.len()].copy_from_slice(value);
-            }
+    fn change(&mut self, key: &[u8], before: Option<usize>, after: Option<usize>) {
+        if row::is_offset_key(key) {
+            let bytes = |value_len: Option<usize>| value_len.map_or(0, |len| (key.len() + len) as u64);
+            self.offsets = self.offsets + u64::from(after.is_some()) - u64::from(before.is_some());
+            self.bytes = self.bytes + bytes(after) - bytes(before);
         }
-        Effect::Uncommitted => _ = raise(entry, UNCOMMITTED, update.offset),
-        Effect::Held => {}
-        Effect::Delete => _ = raise(entry, DELETED, update.offset),
     }
 }
 
-/// The hash bits of a slot, which also determine its bucket. Never 0.
-#[inline(always)]
-fn tag(hash: u64) -> u32 {
-    (hash >> 32) as u32 | 1
-}
-
-#[inline(always)]
-fn bucket(tag: u32, buckets: usize) -> usize {
-    ((u64::from(tag) * buckets as u64) >> 32) as usize
-}
-
-#[inline(always)]
-fn position(slot: u64) -> usize {
-    (slot >> 32) as usize * BLOCK
+/// Positions in the arena: a key's row, and its pointer in that row.
+#[derive(Clone, Copy)]
+struct Place {
+    row: usize,
+    pointer: usize,
 }
 
 /// The keys of a partition, or of a share of its hash values.
 #[derive(Debug)]
 pub(super) struct Table {
     buckets: Lines,
-    entries: Pages,
-    /// Bytes of `entries` in use.
+    arena: Pages,
+    /// Bytes of `arena` in use.
     used: usize,
-    len: usize,
+    rows: usize,
+    cells: usize,
+    live: Live,
 }
 
 impl Table {
     pub(super) fn new() -> io::Result<Self> {
-        Ok(Self { buckets: Lines::zeroed(64)?, entries: Pages::zeroed(64 << 10)?, used: 0, len: 0 })
+        Ok(Self {
+            buckets: Lines::zeroed(64)?,
+            arena: Pages::zeroed(64 << 10)?,
+            used: RESERVED_BYTES,
+            rows: 0,
+            cells: 0,
+            live: Live::default(),
+        })
     }
 
-    /// The number of keys, deleted ones included.
+    /// The number of keys with a committed value or a tombstone.
     pub(super) fn len(&self) -> usize {
-        self.len
+        self.cells
+    }
+
+    pub(super) fn live(&self) -> Live {
+        self.live
     }
 
     /// Memory in use.
@@ -220,26 +87,34 @@ impl Table {
         self.buckets.bytes() + self.used
     }
 
-    pub(super) fn get(&self, hash: u64, key: &[u8]) -> Option<Entry<'_>> {
-        let (_, found) = self.find(tag(hash), |at| Entry(&self.entries[at..]).key() == key);
-        Some(Entry(&self.entries[found?..]))
+    /// The cell of a key, if the table has its row.
+    pub(super) fn get(&self, hash: u64, key: &[u8]) -> Option<Cell<'_>> {
+        let (_, found) = self.find(tag(hash), |at| self.row(at).is_for(key));
+        Some(self.row(found?).cell(row::column(*key.last()?)))
     }
 
-    /// All entries, in no particular order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = Entry<'_>> {
-        let mut rest = &self.entries[..self.used];
-        let next = move || rest.split_off(..(!rest.is_empty()).then(|| Entry(rest).number(LINES))? * BLOCK);
-        std::iter::from_fn(next).map(Entry).filter(|entry| entry.number(KEY_LEN) != MOVED as usize)
+    /// All rows, in the order of their memory.
+    pub(super) fn rows(&self) -> impl Iterator<Item = Row<'_>> {
+        let slots = self.buckets.flat().iter().map(|slot| slot.load(Ordering::Relaxed));
+        let mut slots = Vec::from_iter(slots.filter(|slot| *slot != 0));
+        // The position is the upper half.
+        slots.sort_unstable();
+        slots.into_iter().map(|slot| self.row(position(slot)))
     }
 
-    /// The number of a key's slot and the position of its entry, or the number of the first free slot.
-    fn find(&self, tag: u32, is_key: impl Fn(usize) -> bool) -> (usize, Option<usize>) {
+    #[inline(always)]
+    fn row(&self, at: usize) -> Row<'_> {
+        Row::new(&self.arena, at)
+    }
+
+    /// The number of a row's slot and its position, or the number of the first free slot.
+    fn find(&self, tag: u32, is_row: impl Fn(usize) -> bool) -> (usize, Option<usize>) {
         let slots = self.buckets.flat();
         let mut number = bucket(tag, self.buckets.len()) * WORDS;
         loop {
             match slots[number].load(Ordering::Relaxed) {
                 0 => return (number, None),
-                slot if slot as u32 == tag && is_key(position(slot)) => {
+                slot if slot as u32 == tag && is_row(position(slot)) => {
                     return (number, Some(position(slot)));
                 }
                 _ => number = (number + 1) & (slots.len() - 1),
@@ -247,46 +122,168 @@ impl Table {
         }
     }
 
-    /// Applies any update: adds its key, or moves an entry that is too small.
+    /// Lends the table to the [fast path](super::common).
+    #[inline(always)]
+    pub(super) fn with_common<T>(&mut self, work: impl FnOnce(&mut Common<'_>) -> T) -> T {
+        let mut common =
+            Common { buckets: &mut self.buckets, arena: &mut self.arena, used: self.used, added_bytes: 0 };
+        let result = work(&mut common);
+        // It adds only compact cells, each for a new key with a committed offset.
+        let added = (common.used - self.used) / UNIT;
+        self.used = common.used;
+        self.cells += added;
+        self.live.offsets += added as u64;
+        self.live.bytes += common.added_bytes as u64;
+        result
+    }
+
+    /// The position of a row that has a place for the key of the first update. A new row also gets the places for the
+    /// updates that follow directly.
     #[inline(never)]
-    fn apply_one(&mut self, update: &Update, buffers: &Buffers<'_>) -> io::Result<()> {
-        if self.len >= KEYS_PER_BUCKET * self.buckets.len() {
+    pub(super) fn prepare_row(&mut self, updates: &[Update], buffers: &Buffers<'_>) -> io::Result<usize> {
+        if self.rows >= ROWS_PER_BUCKET * self.buckets.len() {
             self.grow()?;
         }
+        let update = &updates[0];
         let key = update.key(buffers);
         let tag = tag(update.hash);
-        let (slot, found) = self.find(tag, |at| Entry(&self.entries[at..]).key() == key);
-        let size = found.map_or(0, |at| Entry(&self.entries[at..]).number(LINES) * BLOCK);
-        let needed = HEADER + key.len() + update.value_len as usize;
-        let mut at = found.unwrap_or_default();
-        if needed > size {
-            // Growing by half bounds the space of all abandoned copies to twice the entry's.
-            let lines = needed.max(size + size / 2).div_ceil(BLOCK);
-            let new = self.allocate(lines)?;
-            if found.is_some() {
-                self.entries.copy_within(at..at + size, new);
-                set_number(&mut self.entries[at..], KEY_LEN, MOVED);
-            } else {
-                set_number(&mut self.entries[new..], KEY_LEN, update.key_len);
-                self.entries[new + HEADER..][..key.len()].copy_from_slice(key);
-                self.len += 1;
+        let (number, found) = self.find(tag, |at| self.row(at).is_for(key));
+        let at = match found {
+            Some(at) if row::column(update.last_byte) < self.row(at).width() => return Ok(at),
+            Some(at) => self.widen(at)?,
+            None => {
+                let run = updates.iter().take(COLUMNS).take_while(|next| next.hash == update.hash);
+                let width = run.map(|next| row::column(next.last_byte) + 1).fold(0, usize::max);
+                let at = self.allocate(row::size(key.len(), width))?;
+                row::write_new(&mut self.arena[at..self.used], key);
+                self.rows += 1;
+                at
             }
-            at = new;
-            set_number(&mut self.entries[at..], LINES, lines as u32);
-            self.buckets.flat()[slot].store(((at / BLOCK) as u64) << 32 | u64::from(tag), Ordering::Relaxed);
+        };
+        self.buckets.flat()[number].store(slot::new(tag, at), Ordering::Relaxed);
+        Ok(at)
+    }
+
+    /// Copies a row to where it has all columns, and returns that position.
+    fn widen(&mut self, at: usize) -> io::Result<usize> {
+        let key_len = self.row(at).key().len();
+        let end = at + row::pointer_at(key_len, self.row(at).width());
+        let new = self.allocate(row::size(key_len, COLUMNS))?;
+        self.arena.copy_within(at..end, new);
+        row::fill_width(&mut self.arena[new..self.used]);
+        // Guesses may still refer to it.
+        row::mark_moved(&mut self.arena[at..]);
+        Ok(new)
+    }
+
+    /// Applies any update to a row that has a place for its key.
+    #[inline(never)]
+    pub(super) fn update(&mut self, row: usize, update: &Update, buffers: &Buffers<'_>) -> io::Result<()> {
+        let place = Place { row, pointer: row + row::pointer_of(update) };
+        let key = update.key(buffers);
+        let rank = Rank::of(update.offset);
+        if matches!(update.effect, Effect::Commit | Effect::Uncommitted) {
+            row::count_value(&mut self.arena[row..]);
         }
-        update_entry(&mut self.entries[at..], update, buffers);
+        match update.effect {
+            Effect::Commit | Effect::LateCommit => self.commit(place, key, rank, update.value(buffers))?,
+            Effect::Uncommitted => row::note_uncommitted(&mut self.arena[row..], rank),
+            Effect::Delete => self.delete(place, key, rank)?,
+            Effect::Held => {}
+        }
         Ok(())
     }
 
-    /// Returns the position of new, zeroed lines.
-    fn allocate(&mut self, lines: usize) -> io::Result<usize> {
-        let end = self.used + lines * BLOCK;
-        u32::try_from(end / BLOCK).map_err(|_| io::ErrorKind::OutOfMemory)?;
-        if end + VIEW > self.entries.len() {
-            self.entries.grow((end + VIEW).next_power_of_two())?;
+    /// The position of a key's cell, and the cell.
+    #[inline(always)]
+    fn cell(&self, place: Place) -> (usize, Cell<'_>) {
+        let at = row::read_pointer(&self.arena, place.pointer);
+        (at, self.row(place.row).cell_at(at))
+    }
+
+    fn commit(&mut self, place: Place, key: &[u8], rank: Rank, value: &[u8]) -> io::Result<()> {
+        if let Some((_, Some(tail))) = cell::split(value) {
+            row::offer_tail(&mut self.arena[place.row..], tail);
+        }
+        let (at, cell) = self.cell(place);
+        if rank <= cell.value_rank() {
+            return Ok(());
+        }
+        let before = cell.live_len();
+        let tombstone_rank = cell.tombstone_rank();
+        match self.row(place.row).head_of(value) {
+            // A full cell stays full, or it would lose its space and its tombstone.
+            Some(head) if at == 0 || cell.is_compact() => {
+                let at = if at == 0 { self.new_cell(place, UNIT)? } else { at };
+                cell::write_compact(&mut self.arena[at..], rank, head, value.len());
+            }
+            _ => self.write_full(place, Full { value_rank: rank, tombstone_rank, value })?,
+        }
+        self.live.change(key, before, (rank > tombstone_rank).then_some(value.len()));
+        Ok(())
+    }
+
+    fn delete(&mut self, place: Place, key: &[u8], rank: Rank) -> io::Result<()> {
+        let (at, cell) = self.cell(place);
+        if rank <= cell.tombstone_rank() {
+            return Ok(());
+        }
+        let value_rank = cell.value_rank();
+        let before = cell.live_len();
+        // A later value may have been applied first.
+        let after = before.filter(|_| value_rank > rank);
+        if at == 0 || cell.is_compact() {
+            let kept = after.and_then(|_| Some(cell.live(&mut Scratch::default())?.1.to_vec()));
+            let value = kept.as_deref().unwrap_or_default();
+            self.write_full(place, Full { value_rank, tombstone_rank: rank, value })?;
+        } else {
+            cell::set_tombstone(&mut self.arena[at..], rank);
+        }
+        self.live.change(key, before, after);
+        Ok(())
+    }
+
+    /// Replaces a key's cell, in its place if there is space.
+    fn write_full(&mut self, place: Place, full: Full<'_>) -> io::Result<()> {
+        let (mut at, cell) = self.cell(place);
+        let mut size = cell.size();
+        let needed = cell::full_size(full.value.len());
+        if needed > size {
+            // Growing by half bounds the space of all abandoned copies to twice the cell's.
+            size = needed.max((size + size / 2).next_multiple_of(UNIT));
+            let had_cell = at != 0;
+            at = self.new_cell(place, size)?;
+            self.cells -= usize::from(had_cell);
+        }
+        full.write(&mut self.arena[at..at + size]);
+        Ok(())
+    }
+
+    /// Points a key to a new cell, and returns its position.
+    #[inline(always)]
+    fn new_cell(&mut self, place: Place, size: usize) -> io::Result<usize> {
+        let at = self.allocate(size)?;
+        row::write_pointer(&mut self.arena, place.pointer, at);
+        self.cells += 1;
+        Ok(at)
+    }
+
+    /// Returns the position of new, zeroed bytes.
+    #[inline(always)]
+    fn allocate(&mut self, size: usize) -> io::Result<usize> {
+        debug_assert!(size.is_multiple_of(UNIT));
+        let end = self.used + size;
+        if end + VIEW > self.arena.len() {
+            self.grow_arena(end + VIEW)?;
         }
         Ok(std::mem::replace(&mut self.used, end))
+    }
+
+    #[cold]
+    fn grow_arena(&mut self, bytes: usize) -> io::Result<()> {
+        let bytes = bytes.next_power_of_two();
+        u32::try_from(bytes / UNIT - 1).map_err(|_| io::ErrorKind::OutOfMemory)?;
+        self.arena.grow(bytes)
     }
 
     fn grow(&mut self) -> io::Result<()> {
@@ -297,96 +294,4 @@ impl Table {
         }
         Ok(())
     }
-}
-
-/// Applies updates to a table, in any order.
-pub(super) struct Apply<'a> {
-    pub(super) table: &'a mut Table,
-    pub(super) updates: &'a [Update],
-    pub(super) buffers: Buffers<'a>,
-}
-
-impl Work for Apply<'_> {
-    type Output = io::Result<()>;
-
-    /// Works on three groups at a time, so that their cache misses overlap. It prefetches the buckets of the third. For the
-    /// second, it guesses each entry from the hash bits in its first bucket, and prefetches it. It updates the entries of
-    /// the first, and leaves wrong guesses and unusual updates to [`Table::apply_one`].
-    #[inline(always)]
-    fn run<C: Cpu>(self, cpu: C) -> io::Result<()> {
-        let Self { table, updates, buffers } = self;
-        let group = |number: usize| updates.chunks(GROUP).nth(number).unwrap_or_default();
-        let mut guesses = [[0; GROUP]; 2];
-        for number in 0..updates.len().div_ceil(GROUP) + 2 {
-            let buckets = &mut table.buckets[..];
-            let entries = &mut table.entries[..];
-            for update in group(number) {
-                prefetch_at(buckets, bucket(tag(update.hash), buckets.len()));
-            }
-            let Some(second) = number.checked_sub(1) else { continue };
-            for (update, guess) in group(second).iter().zip(&mut guesses[second % 2]) {
-                let slots = buckets[bucket(tag(update.hash), buckets.len())].words();
-                let (equal, _) = cpu.probe(slots, u32::MAX, tag(update.hash));
-                *guess = slots[equal.trailing_zeros() as usize % WORDS];
-                prefetch_for_write(entries, position(*guess));
-                prefetch_for_write(entries, position(*guess) + BLOCK);
-            }
-            let Some(first) = number.checked_sub(2) else { continue };
-            let mut left = 0_u32;
-            for (index, (update, &guess)) in group(first).iter().zip(&guesses[first % 2]).enumerate() {
-                if overwrite(cpu, entries, position(guess), update, &buffers).is_none() {
-                    left |= 1 << index;
-                }
-            }
-            while left != 0 {
-                table.apply_one(&group(first)[left.trailing_zeros() as usize], &buffers)?;
-                left &= left - 1;
-            }
-        }
-        Ok(())
-    }
-}
-
-/// [`update_entry`] for the common case: a commit whose key is that of the entry at `at`, and whose key and value are
-/// short and have the lengths of the entry's. Otherwise it changes nothing and returns `None`.
-#[inline(always)]
-fn overwrite(
-    cpu: impl Cpu,
-    entries: &mut [u8],
-    at: usize,
-    update: &Update,
-    buffers: &Buffers<'_>,
-) -> Option<()> {
-    let entry: &mut [u8; VIEW] = entries.get_mut(at..at + VIEW)?.first_chunk_mut()?;
-    let from = update.key_at as usize;
-    let record: &[u8; VIEW] = buffers[usize::from(update.is_copied)].get(from..from + VIEW)?.first_chunk()?;
-    let lengths = u64::from(update.key_len) << 32 | u64::from(update.value_len);
-    let key_len = usize::from(update.key_len as u8);
-    let len = usize::from(update.value_len as u8);
-    if update.effect != Effect::Commit
-        || Entry(entry).word(KEY_LEN) != lengths
-        || lengths & !0xff_0000_00ff != 0
-        || !cpu.is_same_start(&entry[HEADER..], record, key_len)
-    {
-        return None;
-    }
-    let values = (Entry(entry).number(VALUES) as u32).checked_add(1)?;
-    set_number(entry, VALUES, values);
-    if raise(entry, COMMITTED, update.offset) {
-        let to = &mut entry[HEADER + key_len..];
-        let from = &record[key_len + usize::from(update.gap)..];
-        match len {
-            32..=64 => copy_ends::<32>(to, from, len),
-            16..32 => copy_ends::<16>(to, from, len),
-            _ => to[..len].copy_from_slice(&from[..len]),
-        }
-    }
-    Some(())
-}
-
-/// Copies `N` to `2 * N` bytes with two overlapping moves, which is faster than a call.
-#[inline(always)]
-fn copy_ends<const N: usize>(to: &mut [u8], from: &[u8], len: usize) {
-    to[..N].copy_from_slice(&from[..N]);
-    to[len - N..][..N].copy_from_slice(&from[len - N..][..N]);
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::collections::hash_map::{Entry, HashMap};
 use std::ops::Range;
 
-use super::table::{Buffers, Effect, Update};
+use super::update::{Buffers, Effect, Update};
 use crate::producer_state::ProducerHash;
 use crate::types::{Offset, ProducerId};
 

@@ -94,9 +94,9 @@ fn a_map_above_the_memory_budget_is_refused() {
     let offsets = Vec::from_iter((0..5000).map(|partition| (partition, 1)));
     let batches = [commits(0, -1, "g", &offsets[..1]), commits(1, -1, "g", &offsets)];
     let replay = root(&segments(&batches, 2)).replay();
-    let refused = load_one(&replay.clone().memory_budget(Some(200_000)));
+    let refused = load_one(&replay.clone().memory_budget(Some(100_000)));
     assert!(matches!(refused.error(), Some(Error::Memory { .. })), "{:?}", refused.error());
-    assert_state(&load_one(&replay.memory_budget(Some(1_000_000))), &expected(&batches), "within the budget");
+    assert_state(&load_one(&replay.memory_budget(Some(300_000))), &expected(&batches), "within the budget");
 }
 
 #[test]

@@ -55,7 +55,7 @@ pub(super) fn marker(offset: i64, producer_id: i64, commits: bool) -> Written {
     (BatchSpec::marker(offset, producer_id, 3, commits, 0), vec![Step::Marker { commits }])
 }
 
-fn of_producer(producer_id: i64) -> BatchSpec {
+pub(super) fn of_producer(producer_id: i64) -> BatchSpec {
     let (attributes, producer_epoch) = if producer_id < 0 { (0, -1) } else { (TRANSACTIONAL, 3) };
     BatchSpec { producer_id, producer_epoch, attributes, base_sequence: 0, ..BatchSpec::default() }
 }

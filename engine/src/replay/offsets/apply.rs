@@ -1,0 +1,130 @@
+//! Applies updates to a table so that their cache misses overlap.
+//!
+//! It has the effect of this loop:
+//!
+//! ```text
+//! for each update:
+//!     row = table.prepare_row(update)
+//!     table.update(row, update)
+//! ```
+//!
+//! An update reads a bucket, then a row, then a cell. So each step of the loop takes four updates through one stage each, and
+//! the first three stages prefetch what the next one reads. They only guess the row. The last stage compares the whole key
+//! with it, so a wrong or outdated guess costs only time.
+
+use std::io;
+
+use super::common::Common;
+use super::fields::UNIT;
+use super::table::Table;
+use super::update::{Buffers, Update};
+use crate::machine::cpu::{Cpu, Work};
+
+/// The steps between two stages of an update, which should take as long as a cache miss.
+const DISTANCE: usize = 12;
+/// By how many steps each stage follows the prefetch of the bucket.
+const GUESS_LAG: usize = DISTANCE;
+const CELL_LAG: usize = 2 * DISTANCE;
+const APPLY_LAG: usize = 3 * DISTANCE;
+/// The guesses that are kept: those of the updates between the second stage and the last.
+const GUESSES: usize = (APPLY_LAG - GUESS_LAG + 1).next_power_of_two();
+/// A table of this size stays in the L2 cache, where prefetching only costs time.
+const CACHED_BYTES: usize = 512 << 10;
+
+/// Applies updates to a table, in any order.
+pub(super) struct Apply<'a> {
+    pub(super) table: &'a mut Table,
+    pub(super) updates: &'a [Update],
+    pub(super) buffers: Buffers<'a>,
+}
+
+impl Work for Apply<'_> {
+    type Output = io::Result<()>;
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) -> io::Result<()> {
+        let Self { table, updates, buffers } = self;
+        let mut pipeline = Pipeline { updates, buffers, step: 0, guesses: [0; GUESSES] };
+        loop {
+            let prefetches = table.bytes() > CACHED_BYTES;
+            let stopped = cpu.call(
+                #[inline(always)]
+                || {
+                    table.with_common(
+                        #[inline(always)]
+                        |table| pipeline.run(cpu, table, prefetches),
+                    )
+                },
+            );
+            let Some(number) = stopped else { return Ok(()) };
+            let row_at = table.prepare_row(&updates[number..], &buffers)?;
+            table.update(row_at, &updates[number], &buffers)?;
+            pipeline.correct_guesses(number, row_at);
+        }
+    }
+}
+
+struct Pipeline<'a> {
+    updates: &'a [Update],
+    buffers: Buffers<'a>,
+    /// The next step, which is also the number of the update that enters the first stage.
+    step: usize,
+    /// The position of each update's row in units, by its number modulo the length.
+    guesses: [u32; GUESSES],
+}
+
+impl Pipeline<'_> {
+    /// Continues until all updates are applied, or returns the number of one that needs the slow path.
+    #[inline(always)]
+    fn run(&mut self, cpu: impl Cpu, table: &mut Common<'_>, prefetches: bool) -> Option<usize> {
+        let updates = self.updates;
+        let mut guessed_hash = 0;
+        for step in self.step..updates.len() + APPLY_LAG {
+            if prefetches && let Some(update) = updates.get(step) {
+                table.prefetch_bucket(update);
+            }
+            // In the first steps these numbers wrap, and there is no such update.
+            let number = step.wrapping_sub(GUESS_LAG);
+            if let Some(update) = updates.get(number) {
+                // A batch usually has several partitions of one topic in a row.
+                let row_at = if update.hash == guessed_hash {
+                    self.guess(number.wrapping_sub(1))
+                } else {
+                    let row_at = table.guess_row(cpu, update);
+                    if prefetches {
+                        table.prefetch_row(update, row_at);
+                    }
+                    row_at
+                };
+                guessed_hash = update.hash;
+                self.guesses[number % GUESSES] = (row_at / UNIT) as u32;
+            }
+            let number = step.wrapping_sub(CELL_LAG);
+            if prefetches && let Some(update) = updates.get(number) {
+                table.prefetch_cell(update, self.guess(number));
+            }
+            let number = step.wrapping_sub(APPLY_LAG);
+            if let Some(update) = updates.get(number)
+                && table.apply(cpu, update, self.guess(number), &self.buffers).is_none()
+            {
+                self.step = step + 1;
+                return Some(number);
+            }
+        }
+        None
+    }
+
+    #[inline(always)]
+    fn guess(&self, number: usize) -> usize {
+        self.guesses[number % GUESSES] as usize * UNIT
+    }
+
+    /// Gives an update's row to those with the same hash that follow it directly. They were guessed before a new row existed.
+    fn correct_guesses(&mut self, number: usize, row_at: usize) {
+        let hash = self.updates[number].hash;
+        let guessed = self.updates.iter().enumerate().skip(number + 1).take(APPLY_LAG - GUESS_LAG);
+        for (next, _) in guessed.take_while(|(_, update)| update.hash == hash) {
+            self.guesses[next % GUESSES] = (row_at / UNIT) as u32;
+        }
+    }
+}

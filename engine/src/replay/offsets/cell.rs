@@ -1,0 +1,187 @@
+//! The newest value and the newest tombstone of one key.
+//!
+//! An offset commit without metadata has 24 bytes, its *head*. Since Kafka 4.1 the topic id adds a *tail* of 18 bytes,
+//! which is the same for all partitions of the topic. A *compact* cell has only the head, and the tail is in its row. Any
+//! other value, and a key with a tombstone, has a *full* cell.
+//!
+//! ```text
+//!          0          8      9      12       16         24     28          32
+//! compact  │ value's  │ 24 or│ the head, without its first byte, which is 0 │
+//!          │ rank     │ 42   │                                              │
+//! full     │ value's  │ 0    │      │ value's│ tombstone's│ units│ the value …
+//!          │ rank     │      │      │ length │ rank       │      │
+//! ```
+//!
+//! A unit of zeros is therefore a full cell without value, tombstone and space. It stands for every key that has no cell.
+
+use super::fields::{Rank, UNIT, read_u32, write_u32};
+use crate::types::Offset;
+
+const COMMITTED: usize = 0;
+/// The length of a compact cell's value, or [`FULL`].
+const FORM: usize = 8;
+const VALUE_LEN: usize = 12;
+const DELETED: usize = 16;
+const UNITS: usize = 24;
+const VALUE: usize = 28;
+
+const FULL: u8 = 0;
+pub(super) const HEAD_BYTES: usize = 24;
+pub(super) const TAIL_BYTES: usize = 18;
+pub(super) const COMPACT_BYTES_MAX: usize = HEAD_BYTES + TAIL_BYTES;
+
+const _: () = assert!(FORM + HEAD_BYTES == UNIT && VALUE <= UNIT);
+
+pub(super) type Head = [u8; HEAD_BYTES];
+pub(super) type Tail = [u8; TAIL_BYTES];
+
+/// Space in which the value of a compact cell is put together.
+pub(super) struct Scratch([u8; COMPACT_BYTES_MAX]);
+
+impl Default for Scratch {
+    fn default() -> Self {
+        Self([0; _])
+    }
+}
+
+/// The head of a value that fits a compact cell, and its tail if it has one.
+#[inline(always)]
+pub(super) fn split(value: &[u8]) -> Option<(&Head, Option<&Tail>)> {
+    let (head, rest) = value.split_first_chunk::<HEAD_BYTES>()?;
+    let tail = if rest.is_empty() { None } else { Some(rest.try_into().ok()?) };
+    (head[0] == 0).then_some((head, tail))
+}
+
+/// A cell, for reading.
+#[derive(Clone, Copy)]
+pub(super) struct Cell<'a> {
+    /// From the start of the cell to the end of the table.
+    bytes: &'a [u8],
+    tail: &'a Tail,
+}
+
+impl<'a> Cell<'a> {
+    #[inline(always)]
+    pub(super) fn new(bytes: &'a [u8], tail: &'a Tail) -> Self {
+        assert!(bytes.len() >= UNIT, "one check for all fields");
+        Self { bytes, tail }
+    }
+
+    #[inline(always)]
+    pub(super) fn is_compact(self) -> bool {
+        self.bytes[FORM] != FULL
+    }
+
+    /// The space that the cell has, in bytes.
+    pub(super) fn size(self) -> usize {
+        if self.is_compact() { UNIT } else { read_u32(self.bytes, UNITS) * UNIT }
+    }
+
+    /// The last committed value, even if a tombstone follows it.
+    #[inline(always)]
+    pub(super) fn value_rank(self) -> Rank {
+        Rank::read(self.bytes, COMMITTED)
+    }
+
+    #[inline(always)]
+    pub(super) fn tombstone_rank(self) -> Rank {
+        if self.is_compact() { Rank::NONE } else { Rank::read(self.bytes, DELETED) }
+    }
+
+    /// The log offset of the last tombstone.
+    pub(super) fn deleted(self) -> Option<Offset> {
+        self.tombstone_rank().offset()
+    }
+
+    /// The length of the committed value, unless a tombstone follows it.
+    #[inline(always)]
+    pub(super) fn live_len(self) -> Option<usize> {
+        if self.is_compact() {
+            return Some(self.bytes[FORM].into());
+        }
+        (self.value_rank() > self.tombstone_rank()).then(|| read_u32(self.bytes, VALUE_LEN))
+    }
+
+    /// The log offset of that value.
+    pub(super) fn live_offset(self) -> Option<Offset> {
+        self.live_len().and(self.value_rank().offset())
+    }
+
+    /// That value with its log offset.
+    pub(super) fn live<'s>(self, Scratch(scratch): &'s mut Scratch) -> Option<(Offset, &'s [u8])>
+    where
+        'a: 's,
+    {
+        let offset = self.value_rank().offset()?;
+        let len = self.live_len()?;
+        if !self.is_compact() {
+            return Some((offset, &self.bytes[VALUE..][..len]));
+        }
+        scratch[..HEAD_BYTES].copy_from_slice(&self.bytes[FORM..UNIT]);
+        scratch[0] = 0;
+        scratch[HEAD_BYTES..].copy_from_slice(self.tail);
+        Some((offset, &scratch[..len]))
+    }
+}
+
+/// Writes a compact cell for a value of `len` bytes.
+#[inline(always)]
+pub(super) fn write_compact(cell: &mut [u8], rank: Rank, head: &Head, len: usize) {
+    debug_assert!(len == HEAD_BYTES || len == COMPACT_BYTES_MAX);
+    let cell = &mut cell[..UNIT];
+    rank.write(cell, COMMITTED);
+    cell[FORM..].copy_from_slice(head);
+    cell[FORM] = len as u8;
+}
+
+/// The least size of a full cell for a value of `len` bytes.
+pub(super) fn full_size(len: usize) -> usize {
+    (VALUE + len).next_multiple_of(UNIT)
+}
+
+/// The contents of a full cell.
+#[derive(Clone, Copy)]
+pub(super) struct Full<'a> {
+    pub(super) value_rank: Rank,
+    pub(super) tombstone_rank: Rank,
+    /// It does not matter if the tombstone is higher.
+    pub(super) value: &'a [u8],
+}
+
+impl Full<'_> {
+    /// Writes a cell that has all the space of `cell`.
+    pub(super) fn write(self, cell: &mut [u8]) {
+        self.value_rank.write(cell, COMMITTED);
+        cell[FORM] = FULL;
+        write_u32(cell, VALUE_LEN, self.value.len());
+        self.tombstone_rank.write(cell, DELETED);
+        write_u32(cell, UNITS, cell.len() / UNIT);
+        cell[VALUE..][..self.value.len()].copy_from_slice(self.value);
+    }
+}
+
+/// Replaces the value of a full cell by one of the same length.
+#[inline(always)]
+pub(super) fn overwrite_full(cell: &mut [u8], rank: Rank, value: &[u8]) {
+    rank.write(cell, COMMITTED);
+    let to = &mut cell[VALUE..][..value.len()];
+    match value.len() {
+        32..=64 => copy_ends::<32>(to, value),
+        65..=128 => copy_ends::<64>(to, value),
+        16..32 => copy_ends::<16>(to, value),
+        _ => to.copy_from_slice(value),
+    }
+}
+
+/// Copies `N` to `2 * N` bytes with two overlapping moves, which is faster than a call.
+#[inline(always)]
+fn copy_ends<const N: usize>(to: &mut [u8], from: &[u8]) {
+    to[..N].copy_from_slice(&from[..N]);
+    to[from.len() - N..][..N].copy_from_slice(&from[from.len() - N..]);
+}
+
+/// Sets the tombstone of a full cell.
+pub(super) fn set_tombstone(cell: &mut [u8], rank: Rank) {
+    debug_assert_eq!(cell[FORM], FULL);
+    rank.write(cell, DELETED);
+}

@@ -1,0 +1,117 @@
+//! The fast path for applying updates: commits whose row is known, and whose cell is new or keeps its length.
+//!
+//! It has the effect of [`Table::update`](super::table::Table::update). It calls nothing and reads through views of fixed
+//! size, in which lengths of one byte need no bounds checks.
+
+use super::cell::{self, Cell};
+use super::fields::{Rank, UNIT};
+use super::row::{self, Row};
+use super::slot::{bucket, position, tag};
+use super::update::{Buffers, Effect, Update};
+use crate::machine::cpu::{BLOCK, Cpu};
+use crate::machine::lines::{Line, WORDS};
+use crate::machine::prefetch::prefetch_at;
+
+/// The size of a view of a record, row or cell. Closer than this to the end of its buffer, an update takes the slow path.
+pub(super) const VIEW: usize = 768;
+
+/// A table, while the fast path works on it.
+pub(super) struct Common<'a> {
+    pub(super) buckets: &'a mut [Line],
+    pub(super) arena: &'a mut [u8],
+    /// Bytes of `arena` in use.
+    pub(super) used: usize,
+    /// The size of the keys and values that were added.
+    pub(super) added_bytes: usize,
+}
+
+impl Common<'_> {
+    #[inline(always)]
+    pub(super) fn prefetch_bucket(&self, update: &Update) {
+        prefetch_at(self.buckets, bucket(tag(update.hash), self.buckets.len()));
+    }
+
+    /// Guesses the position of an update's row from the hash bits in its first bucket. A wrong guess is the position of
+    /// another row, or 0.
+    #[inline(always)]
+    pub(super) fn guess_row(&mut self, cpu: impl Cpu, update: &Update) -> usize {
+        let slots = self.buckets[bucket(tag(update.hash), self.buckets.len())].words();
+        let (equal, _) = cpu.probe(slots, u32::MAX, tag(update.hash));
+        // Without a match this takes the last slot, which is usually empty.
+        position(slots[(equal | 1 << (WORDS - 1)).trailing_zeros() as usize])
+    }
+
+    #[inline(always)]
+    pub(super) fn prefetch_row(&self, update: &Update, row_at: usize) {
+        prefetch_at(self.arena, row_at);
+        prefetch_at(self.arena, row_at + BLOCK);
+        prefetch_at(self.arena, row_at + row::pointer_of(update));
+    }
+
+    #[inline(always)]
+    pub(super) fn prefetch_cell(&self, update: &Update, row_at: usize) {
+        let pointer_at = row_at + row::pointer_of(update);
+        let Some(pointer) = self.arena.get(pointer_at..pointer_at + row::POINTER_BYTES) else { return };
+        let cell_at = row::read_pointer(pointer, 0);
+        prefetch_at(self.arena, cell_at);
+        if update.value_len as usize > cell::COMPACT_BYTES_MAX {
+            prefetch_at(self.arena, cell_at + BLOCK);
+        }
+    }
+
+    /// Applies an update to the row that was guessed for it. If the update is not common or the guess is wrong, this
+    /// changes nothing and returns `None`.
+    #[inline(always)]
+    pub(super) fn apply(
+        &mut self,
+        cpu: impl Cpu,
+        update: &Update,
+        row_at: usize,
+        buffers: &Buffers<'_>,
+    ) -> Option<()> {
+        let key_len = u8::try_from(update.key_len).ok()?;
+        let value_len = usize::from(u8::try_from(update.value_len).ok()?);
+        let record = view(buffers[usize::from(update.is_copied)], update.key_at as usize)?;
+        let row_bytes = view(self.arena, row_at)?;
+        let row = Row::new(row_bytes, 0);
+        let column = row::column(update.last_byte);
+        if update.effect != Effect::Commit || column >= row.width() || !row.is_for_short(cpu, record, key_len)
+        {
+            return None;
+        }
+        let pointer_at = row::pointer_at(key_len.into(), column);
+        let cell_at = row::read_pointer(row_bytes, pointer_at);
+        let cell = Cell::new(view(self.arena, cell_at)?, row.tail());
+        let value = &record[usize::from(key_len) + usize::from(update.gap)..][..value_len];
+        let rank = Rank::of(update.offset);
+        let is_newer = rank > cell.value_rank();
+        if cell.is_compact() {
+            let head = row.head_of(value).filter(|_| cell.live_len() == Some(value_len))?;
+            if is_newer {
+                cell::write_compact(view_mut(self.arena, cell_at)?, rank, head, value_len);
+            }
+        } else if cell_at == 0 {
+            let head = row.head_of(value).filter(|_| row::is_offset_key(record))?;
+            cell::write_compact(view_mut(self.arena, self.used)?, rank, head, value_len);
+            row::write_pointer(&mut self.arena[row_at..row_at + VIEW], pointer_at, self.used);
+            self.used += UNIT;
+            self.added_bytes += usize::from(key_len) + value_len;
+        } else if cell.live_len() != Some(value_len) {
+            return None;
+        } else if is_newer {
+            cell::overwrite_full(view_mut(self.arena, cell_at)?, rank, value);
+        }
+        row::count_value(&mut self.arena[row_at..row_at + VIEW]);
+        Some(())
+    }
+}
+
+#[inline(always)]
+fn view(bytes: &[u8], at: usize) -> Option<&[u8; VIEW]> {
+    bytes.get(at..at + VIEW)?.first_chunk()
+}
+
+#[inline(always)]
+fn view_mut(bytes: &mut [u8], at: usize) -> Option<&mut [u8; VIEW]> {
+    bytes.get_mut(at..at + VIEW)?.first_chunk_mut()
+}

@@ -1,0 +1,243 @@
+//! What the keys of up to 16 neighbouring partitions have in common.
+//!
+//! The key of an offset commit ends with the partition. Keys that differ only in their last four bits share a *row*, and
+//! those bits are the *column* of each. The row has one copy of the group, the topic and the topic id, and takes one slot
+//! of the hash table.
+//!
+//! ```text
+//! 0        8             16       20      21         22     40
+//! │ values │ uncommitted │ key's  │ width │ has tail │ tail │ the key of column 0 │ a cell for each column │
+//! │        │ rank        │ length │       │          │      │                     │ in the width, as u32   │
+//! ```
+
+use super::cell::{self, Cell, Head, TAIL_BYTES, Tail};
+use super::fields::{Rank, UNIT, read_u32, read_u64, write_u32, write_u64};
+use super::update::Update;
+use crate::hash::IdHasher;
+use crate::machine::cpu::{BLOCK, Cpu};
+use crate::types::Offset;
+
+/// The number of values in the log, whatever became of them.
+const VALUES: usize = 0;
+/// The last value that was aborted, or is still open.
+const UNCOMMITTED: usize = 8;
+const KEY_LEN: usize = 16;
+/// The number of columns that the row has space for; 0 once it was moved.
+const WIDTH: usize = 20;
+const HAS_TAIL: usize = 21;
+const TAIL: usize = 22;
+pub(super) const KEY: usize = TAIL + TAIL_BYTES;
+
+pub(super) const COLUMNS: usize = 16;
+pub(super) const POINTER_BYTES: usize = 4;
+
+/// One more than the longest key that [`Row::is_for_short`] takes.
+const SHORT_KEY_END: usize = 4 * BLOCK;
+/// From position `SHORT_KEY_END - n`, the bits that the keys of `n` bytes in one row have in common.
+static KEY_MASKS: [u8; 2 * SHORT_KEY_END] = {
+    let mut masks = [0; _];
+    let mut at = 0;
+    while at < SHORT_KEY_END {
+        masks[at] = if at == SHORT_KEY_END - 1 { first_in_row(0xff) } else { 0xff };
+        at += 1;
+    }
+    masks
+};
+
+/// Whether a key is that of an offset commit, and not of a group or member.
+#[inline(always)]
+pub(super) fn is_offset_key(key: &[u8]) -> bool {
+    key.starts_with(&[0, 1])
+}
+
+/// The column of a key with this last byte.
+#[inline(always)]
+pub(super) fn column(last_byte: u8) -> usize {
+    usize::from(last_byte) % COLUMNS
+}
+
+/// The last byte of the key of column 0 in the same row.
+#[inline(always)]
+const fn first_in_row(last_byte: u8) -> u8 {
+    last_byte & !(COLUMNS as u8 - 1)
+}
+
+/// The hash of a key's row, from the hash of its *stem*: all bytes but the last.
+#[inline(always)]
+pub(super) fn row_hash(stem_hash: u64, last_byte: u8) -> u64 {
+    // Steps of the golden ratio spread the rows of one stem evenly.
+    let row = u64::from(last_byte) / COLUMNS as u64;
+    stem_hash.wrapping_add(row.wrapping_mul(0x9e37_79b9_7f4a_7c15))
+}
+
+/// The hash of a key's row.
+pub(super) fn hash_key(hasher: &IdHasher, key: &[u8]) -> u64 {
+    let stem_len = key.len() - 1;
+    row_hash(hasher.hash(&key[..stem_len]), key[stem_len])
+}
+
+/// The position of a column's pointer in a row with a key of this length.
+#[inline(always)]
+pub(super) const fn pointer_at(key_len: usize, column: usize) -> usize {
+    KEY + key_len + POINTER_BYTES * column
+}
+
+/// The position of an update's pointer in its row.
+#[inline(always)]
+pub(super) fn pointer_of(update: &Update) -> usize {
+    pointer_at(update.key_len as usize, column(update.last_byte))
+}
+
+/// The size of a row with at least this width.
+pub(super) const fn size(key_len: usize, width: usize) -> usize {
+    pointer_at(key_len, width).next_multiple_of(UNIT)
+}
+
+/// A row, for reading.
+#[derive(Clone, Copy)]
+pub(super) struct Row<'a> {
+    /// All rows and cells of its table.
+    table: &'a [u8],
+    /// From the start of the row to the end of the table.
+    bytes: &'a [u8],
+}
+
+impl<'a> Row<'a> {
+    #[inline(always)]
+    pub(super) fn new(table: &'a [u8], at: usize) -> Self {
+        assert!(at + KEY <= table.len(), "one check for all fields");
+        Self { table, bytes: &table[at..] }
+    }
+
+    /// The key of column 0.
+    pub(super) fn key(self) -> &'a [u8] {
+        &self.bytes[KEY..][..read_u32(self.bytes, KEY_LEN)]
+    }
+
+    #[inline(always)]
+    pub(super) fn width(self) -> usize {
+        self.bytes[WIDTH].into()
+    }
+
+    /// Whether a key belongs in this row.
+    pub(super) fn is_for(self, key: &[u8]) -> bool {
+        let stem_len = key.len() - 1;
+        self.key().split_last() == Some((&first_in_row(key[stem_len]), &key[..stem_len]))
+    }
+
+    /// [`is_for`](Self::is_for) for a key of `key_len` bytes at the start of `record`. Both the row and the record must be
+    /// followed by enough bytes to compare whole blocks.
+    #[inline(always)]
+    pub(super) fn is_for_short(self, cpu: impl Cpu, record: &[u8], key_len: u8) -> bool {
+        let key_len = usize::from(key_len);
+        let masks = &KEY_MASKS[SHORT_KEY_END - key_len..];
+        let own = &self.bytes[KEY..];
+        read_u32(self.bytes, KEY_LEN) == key_len
+            && is_same_block(cpu, own, record, masks, 0)
+            && (key_len <= BLOCK || is_same_block(cpu, own, record, masks, 1))
+            && (key_len <= 2 * BLOCK
+                || is_same_block(cpu, own, record, masks, 2) && is_same_block(cpu, own, record, masks, 3))
+    }
+
+    #[inline(always)]
+    pub(super) fn tail(self) -> &'a Tail {
+        &self.bytes[TAIL..KEY].as_chunks().0[0]
+    }
+
+    /// The head of a value, if the value fits a compact cell of this row.
+    #[inline(always)]
+    pub(super) fn head_of(self, value: &[u8]) -> Option<&Head> {
+        match cell::split(value)? {
+            (head, None) => Some(head),
+            (head, Some(tail)) => {
+                (self.bytes[HAS_TAIL] != 0 && is_same_tail(self.tail(), tail)).then_some(head)
+            }
+        }
+    }
+
+    /// The cell at a position in the table, which must be one of this row's.
+    #[inline(always)]
+    pub(super) fn cell_at(self, at: usize) -> Cell<'a> {
+        Cell::new(&self.table[at..], self.tail())
+    }
+
+    /// The cell of a column.
+    pub(super) fn cell(self, column: usize) -> Cell<'a> {
+        let pointer_at = pointer_at(self.key().len(), column);
+        self.cell_at(if column < self.width() { read_pointer(self.bytes, pointer_at) } else { 0 })
+    }
+
+    /// The cells of the columns within the width.
+    pub(super) fn cells(self) -> impl Iterator<Item = Cell<'a>> {
+        (0..self.width()).map(move |column| self.cell(column))
+    }
+
+    /// How many values the log has for the keys of this row.
+    pub(super) fn values(self) -> u64 {
+        read_u64(self.bytes, VALUES)
+    }
+
+    /// The log offset of the last of them, whether or not it was committed.
+    pub(super) fn written(self) -> Option<Offset> {
+        self.cells().map(Cell::value_rank).fold(Rank::read(self.bytes, UNCOMMITTED), Rank::max).offset()
+    }
+}
+
+/// Compares three overlapping words, which takes fewer instructions than the compiler's code for `==`.
+#[inline(always)]
+fn is_same_tail(one: &Tail, other: &Tail) -> bool {
+    one[..8] == other[..8] && one[8..16] == other[8..16] && one[TAIL_BYTES - 8..] == other[TAIL_BYTES - 8..]
+}
+
+#[inline(always)]
+fn is_same_block(cpu: impl Cpu, one: &[u8], other: &[u8], masks: &[u8], number: usize) -> bool {
+    cpu.is_like(&one.as_chunks().0[number], &other.as_chunks().0[number], &masks.as_chunks().0[number])
+}
+
+/// The position of the cell that a pointer refers to; 0 for none.
+#[inline(always)]
+pub(super) fn read_pointer(bytes: &[u8], at: usize) -> usize {
+    read_u32(bytes, at) * UNIT
+}
+
+#[inline(always)]
+pub(super) fn write_pointer(bytes: &mut [u8], at: usize, cell_at: usize) {
+    write_u32(bytes, at, cell_at / UNIT);
+}
+
+/// Writes a row without values into zeroed bytes.
+pub(super) fn write_new(row: &mut [u8], key: &[u8]) {
+    write_u32(row, KEY_LEN, key.len());
+    row[KEY..][..key.len()].copy_from_slice(key);
+    row[KEY + key.len() - 1] = first_in_row(key[key.len() - 1]);
+    fill_width(row);
+}
+
+/// Gives a row as many columns as fit into `row`.
+pub(super) fn fill_width(row: &mut [u8]) {
+    let pointers = &row[pointer_at(read_u32(row, KEY_LEN), 0)..];
+    row[WIDTH] = COLUMNS.min(pointers.len() / POINTER_BYTES) as u8;
+}
+
+/// Makes a row accept no update.
+pub(super) fn mark_moved(row: &mut [u8]) {
+    row[WIDTH] = 0;
+}
+
+#[inline(always)]
+pub(super) fn count_value(row: &mut [u8]) {
+    write_u64(row, VALUES, read_u64(row, VALUES) + 1);
+}
+
+#[inline(always)]
+pub(super) fn note_uncommitted(row: &mut [u8], rank: Rank) {
+    rank.max(Rank::read(row, UNCOMMITTED)).write(row, UNCOMMITTED);
+}
+
+/// Stores a tail unless the row has one. A tail never changes, because cells depend on it.
+pub(super) fn offer_tail(row: &mut [u8], tail: &Tail) {
+    if row[HAS_TAIL] == 0 {
+        row[HAS_TAIL] = 1;
+        row[TAIL..KEY].copy_from_slice(tail);
+    }
+}

@@ -1,0 +1,25 @@
+//! A slot of the hash table: the position of a row in its upper half, and 32 hash bits in the lower. An empty slot is 0.
+
+use super::fields::UNIT;
+
+/// The hash bits of a slot, which also determine its bucket. Never 0.
+#[inline(always)]
+pub(super) fn tag(hash: u64) -> u32 {
+    (hash >> 32) as u32 | 1
+}
+
+/// The first bucket in which to look for a tag.
+#[inline(always)]
+pub(super) fn bucket(tag: u32, buckets: usize) -> usize {
+    ((u64::from(tag) * buckets as u64) >> 32) as usize
+}
+
+pub(super) fn new(tag: u32, position: usize) -> u64 {
+    ((position / UNIT) as u64) << 32 | u64::from(tag)
+}
+
+/// The position of the slot's row.
+#[inline(always)]
+pub(super) fn position(slot: u64) -> usize {
+    (slot >> 32) as usize * UNIT
+}

@@ -1,0 +1,73 @@
+//! A record that has been read and not yet applied.
+
+use crate::types::Offset;
+
+/// What a record does to its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Effect {
+    /// A plain or committed value.
+    Commit,
+    /// An aborted value, or one whose marker has not been found. It is only counted.
+    Uncommitted,
+    /// A value that was applied as uncommitted, and has now been committed.
+    LateCommit,
+    Delete,
+    /// Moved to its open transaction, and not to be applied now.
+    Held,
+}
+
+/// A record. Its value starts `gap` bytes after its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Update {
+    /// The hash of the key's row.
+    pub(super) hash: u64,
+    pub(super) offset: Offset,
+    pub(super) key_at: u32,
+    pub(super) key_len: u32,
+    pub(super) value_len: u32,
+    pub(super) gap: u8,
+    /// The last byte of the key, which selects its column.
+    pub(super) last_byte: u8,
+    /// Whether it is in the copied bytes and not in the window.
+    pub(super) is_copied: bool,
+    pub(super) effect: Effect,
+}
+
+/// The window and the copied bytes.
+pub(super) type Buffers<'a> = [&'a [u8]; 2];
+
+impl Update {
+    /// A placeholder.
+    pub(super) const NONE: Self = Self {
+        hash: 0,
+        offset: Offset(0),
+        key_at: 0,
+        key_len: 0,
+        value_len: 0,
+        gap: 0,
+        last_byte: 0,
+        is_copied: false,
+        effect: Effect::Commit,
+    };
+
+    /// The bytes from the key to the end of its buffer.
+    #[inline(always)]
+    pub(super) fn bytes<'a>(&self, buffers: &Buffers<'a>) -> &'a [u8] {
+        &buffers[usize::from(self.is_copied)][self.key_at as usize..]
+    }
+
+    #[inline(always)]
+    pub(super) fn key<'a>(&self, buffers: &Buffers<'a>) -> &'a [u8] {
+        &self.bytes(buffers)[..self.key_len as usize]
+    }
+
+    /// The position after the value.
+    pub(super) fn end(&self) -> usize {
+        self.key_at as usize + self.key_len as usize + usize::from(self.gap) + self.value_len as usize
+    }
+
+    #[inline(always)]
+    pub(super) fn value<'a>(&self, buffers: &Buffers<'a>) -> &'a [u8] {
+        &self.bytes(buffers)[self.key_len as usize + usize::from(self.gap)..][..self.value_len as usize]
+    }
+}
