@@ -173,6 +173,10 @@ pub(crate) struct GenerateFlags {
     #[arg(long, value_name = "N", hide_short_help = true)]
     group_keys: Option<NonZero<u32>>,
 
+    /// Partitions of each topic that a group reads [default: 10]
+    #[arg(long, value_name = "N", hide_short_help = true)]
+    topic_partitions: Option<NonZero<u32>>,
+
     /// Length of each offset commit's metadata [default: 0]
     #[arg(long, value_name = "N", hide_short_help = true)]
     metadata_bytes: Option<u16>,
@@ -194,6 +198,7 @@ impl GenerateFlags {
             ("batch-records", self.batch_records.is_some()),
             ("transactional", self.transactional.is_some()),
             ("group-keys", self.group_keys.is_some()),
+            ("topic-partitions", self.topic_partitions.is_some()),
             ("metadata-bytes", self.metadata_bytes.is_some()),
             ("no-topic-ids", self.no_topic_ids),
         ];
@@ -235,6 +240,7 @@ impl GenerateArgs {
         set(&mut spec.batch_records, flags.batch_records);
         set(&mut spec.transactional, flags.transactional);
         set(&mut spec.group_keys, flags.group_keys);
+        set(&mut spec.topic_partitions, flags.topic_partitions);
         set(&mut spec.metadata_bytes, flags.metadata_bytes);
         spec.has_topic_ids = !flags.no_topic_ids;
         spec

@@ -23,8 +23,6 @@ use super::spec::{DAY_MS, EndShares, Scenario, Spec, Volume, some};
 use super::summary::PartitionSummary;
 use super::workload::{Layout, Workload};
 
-/// The partitions of each topic that a group reads.
-const TOPIC_PARTITIONS: u64 = 10;
 const BATCH_RECORDS_MAX: u32 = 10_000;
 const METADATA_BYTES_MAX: u16 = 4096;
 /// The size of a record without metadata and topic id, and of a batch header.
@@ -46,6 +44,8 @@ pub struct OffsetsSpec {
     pub commits: NonZero<u32>,
     /// The keys of each group.
     pub group_keys: NonZero<u32>,
+    /// The partitions of each topic that a group reads.
+    pub topic_partitions: NonZero<u32>,
     /// The commits in each batch, at most 10,000.
     pub batch_records: NonZero<u32>,
     /// The share of batches that are transactions. All of them commit.
@@ -69,7 +69,7 @@ pub struct OffsetsSpec {
 }
 
 impl OffsetsSpec {
-    /// Returns the scenario's defaults: 50 partitions, one thread, and 100,000 keys in groups of 100.
+    /// Returns the scenario's defaults: 50 partitions, one thread, and 100,000 keys in groups of 100 and topics of 10.
     ///
     /// | scenario | commits of each key | batches |
     /// |---|---|---|
@@ -85,6 +85,7 @@ impl OffsetsSpec {
             volume: Volume::Ids(100_000),
             commits: some(if scenario == Scenario::Distinct { 1 } else { 10 }),
             group_keys: some(100),
+            topic_partitions: some(10),
             batch_records: some(if scenario == Scenario::Flink { 100 } else { 10 }),
             transactional: f64::from(scenario == Scenario::Streams),
             window: some(64),
@@ -119,6 +120,10 @@ impl<'a> OffsetsPlan<'a> {
         }
         if metadata_bytes > METADATA_BYTES_MAX {
             return refuse(format!("at most {METADATA_BYTES_MAX} bytes of metadata, not {metadata_bytes}"));
+        }
+        let topic_partitions = spec.topic_partitions;
+        if i32::try_from(topic_partitions.get()).is_err() {
+            return refuse(format!("at most {} partitions in a topic, not {topic_partitions}", i32::MAX));
         }
         let batch_bytes = HEADER_BYTES + spec.transactional * redrive::internals::MARKER_LEN as f64;
         let commit_bytes = RECORD_BYTES
@@ -255,14 +260,15 @@ impl Writer<'_> {
         let mut commit = OffsetCommit::new(0, timestamp);
         (commit.leader_epoch, commit.metadata) = (0, "m".repeat(spec.metadata_bytes.into()));
         let (mut builder, mut count) = (BatchBuilder::new(base), 0);
+        let topic_partitions = u64::from(spec.topic_partitions.get());
         for number in keys {
             [&mut topic, &mut key, &mut value].into_iter().for_each(Vec::clear);
-            let topic_number = number / TOPIC_PARTITIONS;
+            let topic_number = number / topic_partitions;
             let _ = write!(topic, "events-{topic_number:04}");
             commit.offset = base.0 + count;
             commit.topic_id =
                 spec.has_topic_ids.then(|| (u128::from(mix(!topic_number)) << 64 | 1).to_be_bytes());
-            let partition = (number % TOPIC_PARTITIONS) as i32;
+            let partition = (number % topic_partitions) as i32;
             OffsetKey { group: &name, topic: &topic, partition }
                 .encode(&mut key)
                 .expect("the names are short");

@@ -133,6 +133,18 @@ fn generated_offsets_verify_and_equal_the_counts_of_a_replay() {
 }
 
 #[test]
+fn a_generated_group_reads_topics_of_the_given_number_of_partitions() {
+    let root = scratch_dir().unwrap();
+    let out = root.path().join("out");
+    let options = "distinct --ids=3 --topic-partitions=2 --partitions=1";
+    generate_offsets(options, ["--out", out.to_str().unwrap()]);
+    let loaded = redrive::replay(&out).unwrap().run_offsets().unwrap();
+    let group = loaded.maps().flat_map(|map| map.groups()).next().unwrap();
+    let keys = Vec::from_iter(group.offsets.iter().map(|offset| (&offset.topic[..], offset.partition)));
+    assert_eq!(keys, [("events-0000", 0), ("events-0000", 1), ("events-0001", 0)]);
+}
+
+#[test]
 fn generated_offsets_have_the_requested_size_on_any_number_of_threads() {
     let root = scratch_dir().unwrap();
     let [one, three] = [1, 3].map(|threads| {
