@@ -14,14 +14,18 @@ use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, count, quantity};
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "offsets",
     "Replay of consumer offsets",
-    "A full load of one uncompacted partition of `__consumer_offsets` with CRC checks, in a fresh process with a warm \
-     page cache, until any offset can be answered. Each batch has 10 commits of one random group.",
+    "A full load of one partition of `__consumer_offsets` with CRC checks, in a fresh process with a warm page cache, \
+     until any offset can be answered. Unless a case names another shape, the log is uncompacted, and each batch has 10 \
+     commits of one random group.",
     run,
 )
 .gib([5, 5], [8, 8])
 .child(child);
 
 const COMMITS: &str = "update-heavy --transactions=100";
+
+/// The batch size in Kafka's `GroupCoordinatorShardLoadingBenchmark`.
+const LARGE_BATCH: u64 = 2048;
 
 /// One load in a fresh process.
 #[derive(Serialize, Deserialize)]
@@ -41,11 +45,16 @@ impl Load {
 }
 
 fn run(b: &mut Bench) -> Outcome {
+    uncompacted(b)?;
+    compacted(b)?;
+    large_batches(b)
+}
+
+fn uncompacted(b: &mut Bench) -> Outcome {
     let keys = b.size(200, 100_000, 100_000);
     let plain = generate(b, keys, COMMITS)?;
     let transactional = generate(b, keys, &format!("{COMMITS} --transactional=1"))?;
     let short = generate(b, keys, "update-heavy --transactions=10")?;
-    let compacted = generate(b, 10 * keys, "distinct")?;
     let selected = [CpuPath::Auto, resolve_cpu(CpuPath::Auto)?];
     for _ in b.rounds() {
         let own = load(b, plain.path(), 1, CpuPath::Auto)?;
@@ -83,17 +92,65 @@ fn run(b: &mut Bench) -> Outcome {
             b.record(&case, Unit::Seconds, other.seconds);
             b.speedup(case, SINGLE);
         }
-        let other = load(b, compacted.path(), 1, CpuPath::Auto)?;
-        b.record("keys of a compacted log, 1 thread", Unit::PerSecond, other.offsets as f64 / other.seconds);
     }
     b.note("64 transactions are open at once. The resident set includes one mapped segment of 100 MiB.");
     b.speedup(SINGLE, KAFKA).required(15.0).goal(40.0);
-    drop((transactional, short, compacted));
-    if let Some(kafka) = b.kafka() {
-        for _ in 0..b.kafka_rounds() {
-            let seconds = kafka_load(b, &kafka, plain.path())?;
-            b.record(KAFKA, Unit::Seconds, seconds);
-        }
+    drop((transactional, short));
+    record_kafka(b, KAFKA, plain.path())
+}
+
+/// One commit of each key, as the cleaner leaves them.
+fn compacted(b: &mut Bench) -> Outcome {
+    const OWN: &str = "compacted, redrive, 1 thread";
+    const OTHER: &str = "compacted, Kafka, first load";
+    let keys = b.size(2000, 3_000_000, 3_000_000);
+    let logs = generate(b, keys, "distinct")?;
+    for _ in b.rounds() {
+        let own = load(b, logs.path(), 1, CpuPath::Auto)?;
+        b.same_answer("offsets and records when compacted", (own.offsets, own.records), (keys, keys))?;
+        b.record(OWN, Unit::Seconds, own.seconds);
+        b.record("keys of a compacted log, 1 thread", Unit::PerSecond, keys as f64 / own.seconds);
+        b.record("compacted, map size per key", Unit::Bytes, own.map_bytes as f64 / keys as f64);
+        let bytes = quantity(own.bytes as f64, Unit::Bytes);
+        b.note(format!(
+            "The compacted log has {} keys in {bytes}. Each group reads 10 topics of 10 partitions.",
+            count(keys as f64)
+        ));
+    }
+    b.speedup(OWN, OTHER);
+    record_kafka(b, OTHER, logs.path())
+}
+
+/// The shape of Kafka's own benchmark of its loader: in each batch, one group commits partition 0 of the same 2,048 topics.
+fn large_batches(b: &mut Bench) -> Outcome {
+    const OWN: &str = "batches of 2,048, redrive, 1 thread";
+    const OTHER: &str = "batches of 2,048, Kafka, first load";
+    let batches = b.size(4, 8192, 8192);
+    let shape = format!("--batch-records={LARGE_BATCH} --group-keys={LARGE_BATCH} --topic-partitions=1");
+    let logs = generate(b, LARGE_BATCH, &format!("update-heavy --transactions={batches} {shape}"))?;
+    for _ in b.rounds() {
+        let own = load(b, logs.path(), 1, CpuPath::Auto)?;
+        let expected = (LARGE_BATCH, batches * LARGE_BATCH);
+        b.same_answer("offsets and records in large batches", (own.offsets, own.records), expected)?;
+        b.record(OWN, Unit::Seconds, own.seconds);
+        b.note(format!(
+            "The log with batches of 2,048 has {} commits of one group to 2,048 topics in {}, like that of Kafka's \
+             `GroupCoordinatorShardLoadingBenchmark`. Here a new broker reads it from files; that benchmark runs the \
+             loader alone, in a warm JVM and without files.",
+            count(own.records as f64),
+            quantity(own.bytes as f64, Unit::Bytes)
+        ));
+    }
+    b.speedup(OWN, OTHER);
+    record_kafka(b, OTHER, logs.path())
+}
+
+/// Records the loads of a log by new brokers, unless Kafka is skipped.
+fn record_kafka(b: &mut Bench, case: &str, logs: &Path) -> Outcome {
+    let Some(kafka) = b.kafka() else { return Ok(()) };
+    for _ in 0..b.kafka_rounds() {
+        let seconds = kafka_load(b, &kafka, logs)?;
+        b.record(case, Unit::Seconds, seconds);
     }
     Ok(())
 }

@@ -81,10 +81,12 @@ fn run(b: &mut Bench) -> Outcome {
         let kafka = kafka.map(|kafka| kafka.with_jvm(Jvm::Production { heap_mib: HEAP_MIB }));
         for shape in FOR_VALIDATION {
             let name = format!("{}, {generation}.x", shape.0);
-            let (estimate, seconds) = measure(b, shape, generation, kafka.as_ref())?;
+            let (estimate, times) = measure(b, shape, generation, kafka.as_ref(), b.kafka_rounds())?;
             let estimate = estimate["seconds"].as_f64().ok_or("profile gave no estimate")?;
             b.record(format!("{name}, estimate"), Unit::Seconds, estimate);
-            seconds.inspect(|seconds| compare(b, &name, estimate, vec![*seconds]));
+            if !times.is_empty() {
+                compare(b, &name, estimate, times);
+            }
         }
         if let Some(kafka) = kafka.filter(|_| b.size(false, false, true)) {
             refit(b, generation, &kafka)?;
@@ -94,19 +96,20 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-/// Returns the broker's entry in the output of `redrive profile`, and the time of a broker's load.
+/// Returns the broker's entry in the output of `redrive profile`, and the times of `loads` new brokers, if there is a Kafka.
 fn measure(
     b: &Bench,
     (_, keys, options): Shape,
     generation: &str,
     kafka: Option<&Kafka>,
-) -> Outcome<(Value, Option<f64>)> {
+    loads: usize,
+) -> Outcome<(Value, Vec<f64>)> {
     let options = format!("{options} {}", if generation == "3" { "--no-topic-ids" } else { "" });
     let logs = generate(b, keys.div_ceil(b.size(1000, 1, 1)), &options)?;
-    Ok((
-        estimate(b, logs.path(), generation)?,
-        kafka.map(|kafka| kafka_load(b, kafka, logs.path())).transpose()?,
-    ))
+    let estimate = estimate(b, logs.path(), generation)?;
+    let Some(kafka) = kafka else { return Ok((estimate, Vec::new())) };
+    let times: Outcome<_> = (0..loads).map(|_| kafka_load(b, kafka, logs.path())).collect();
+    Ok((estimate, times?))
 }
 
 fn estimate(b: &Bench, logs: &Path, generation: &str) -> Outcome<Value> {
@@ -121,7 +124,8 @@ fn estimate(b: &Bench, logs: &Path, generation: &str) -> Outcome<Value> {
 fn refit(b: &mut Bench, generation: &str, kafka: &Kafka) -> Outcome {
     let mut samples = Vec::new();
     for shape in FOR_FITTING {
-        let (estimate, Some(seconds)) = measure(b, shape, generation, Some(kafka))? else { continue };
+        let (estimate, times) = measure(b, shape, generation, Some(kafka), 1)?;
+        let &[seconds] = &times[..] else { continue };
         b.record(format!("fitting: {}, {generation}.x", shape.0), Unit::Seconds, seconds);
         // The last term is the JVM's warm-up.
         let mut terms = [0.0; TERMS.len() + 1];
