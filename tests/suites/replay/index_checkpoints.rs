@@ -173,6 +173,12 @@ fn counts_after_a_long_scattered_tail_are_exact_without_a_replay() {
         assert!(found.checkpoint().is_used, "{:?}", found.checkpoint());
         assert!(found.map().unwrap().bytes() < full.map().unwrap().bytes() / 2, "the log was not replayed");
     }
+
+    // The lookups would exceed this budget, and so would the replay that takes their place.
+    let within_budget = redrive::replay(dir.path()).unwrap().memory_budget(Some(150_000));
+    let found = run_one(&within_budget.checkpoints(Checkpoints::Auto).counts_states(false));
+    let counts = found.map().unwrap().try_by_state();
+    assert!(matches!(counts, Err(Error::Memory { .. })), "{counts:?}");
 }
 
 #[test]

@@ -27,6 +27,8 @@ use crate::transaction_log::TransactionState;
 const RECORDS_PER_LOOKUP: u64 = 12;
 /// Lookups that are too few to matter.
 const FREE_LOOKUPS: u64 = 256;
+/// The memory that a batch of lookups takes for a typical id: its copy, and its place in the lists of candidates.
+const BYTES_PER_LOOKUP: u64 = 128;
 
 /// The part of a map that a load does not have to replay.
 #[derive(Clone, Debug, Default)]
@@ -254,7 +256,8 @@ impl Stack {
         }
     }
 
-    /// The totals. The first call looks up the ids of the upper layers, or replays the log if that is faster.
+    /// The totals. The first call looks up the ids of the upper layers, or replays the log if that is faster or the
+    /// lookups would exceed the memory budget.
     pub(crate) fn summary(&self, access: LogAccess) -> Result<Summary, Error> {
         if let Some(summary) =
             self.summary.get().filter(|_| self.whole.get().is_none() && !self.is_rejected())
@@ -262,8 +265,10 @@ impl Stack {
             return Ok(*summary);
         }
         let lookups = self.upper_layers().map(|layer| layer.index.len() as u64).sum::<u64>();
-        let is_faster = lookups <= FREE_LOOKUPS.max(self.top.stats.records / RECORDS_PER_LOOKUP);
-        match is_faster.then(|| self.layered(|| self.layered_summary(access))).flatten() {
+        let faster_up_to = self.top.stats.records / RECORDS_PER_LOOKUP;
+        let fitting = self.memory_budget.map_or(u64::MAX, |bytes| bytes / BYTES_PER_LOOKUP);
+        let looks_up = lookups <= FREE_LOOKUPS.max(faster_up_to.min(fitting));
+        match looks_up.then(|| self.layered(|| self.layered_summary(access))).flatten() {
             Some(summary) => Ok(*self.summary.get_or_init(|| summary)),
             None => Ok(Summary { counts: self.whole()?.counts, live_bytes: None }),
         }
