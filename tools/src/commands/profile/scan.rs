@@ -10,7 +10,9 @@ use redrive::io::FileSystem;
 use redrive::log::LogListing;
 use redrive::log_dir::PinnedLog;
 use redrive::log_dir::files::OffsetCheckpoint;
-use redrive::replay::{LoadedOffsets, OffsetsPartition, PartitionMap, PartitionStats, ReplayedPartition};
+use redrive::replay::{
+    IoUsed, LoadedOffsets, OffsetsPartition, PartitionMap, PartitionStats, ReplayedPartition,
+};
 
 use super::commits::{self, Commits};
 use super::counters::Counters;
@@ -101,7 +103,9 @@ impl Scanner<'_> {
         let name = &outcome.topic_partition;
         let started = Instant::now();
         let mut scan = Scan { partition: name.partition, ..Scan::default() };
-        let walk = LogWalk::new(map, load.loaded.io, self.context.cancel);
+        // A broker that has started since the load may truncate a segment under a mapping.
+        let io = if load.loaded.is_moving { IoUsed::Pread } else { load.loaded.io };
+        let walk = LogWalk::new(map, io, self.context.cancel);
         let read = if !stats.skipped.any() && self.read_in_one_pass(&mut scan, &walk, log, stats) {
             Ok(())
         } else {
