@@ -64,6 +64,14 @@ fn a_cleaner_is_stalled_only_when_compaction_is_overdue() {
     // The cleaner keeps each id's last record in the closed segments.
     assert_causes(dir.path(), 0, &["cleanerLagging"], "290 superseded records");
     assert_causes(dir.path(), 5, &["cleanerStalled"], "by 5 h in partition 0");
+    // A week's min.compaction.lag.ms leaves the same files as a dead cleaner, and only a setting ends that.
+    let overdue = profile(dir.path(), &format!(". --format=json --now={}", NOW + 5 * HOUR)).json();
+    let finding = &overdue["findings"][0];
+    assert_eq!(finding["title"], "The log cleaner is not compacting this topic");
+    assert!(
+        finding["steps"][0]["command"].as_str().unwrap().ends_with("min.compaction.lag.ms=0"),
+        "{finding}"
+    );
     fs::write(dir.path().join("cleaner-offset-checkpoint"), "0\n1\n__transaction_state 0 200\n").unwrap();
     assert_causes(dir.path(), 5, &["cleanerLagging"], "min.cleanable.dirty.ratio");
 }

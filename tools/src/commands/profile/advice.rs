@@ -152,8 +152,6 @@ impl Advisor<'_> {
     }
 
     pub(super) fn stalled_cleaner(&self) -> Action {
-        let verify = CommandLine::new("verify LOG_DIR");
-        let verify = if self.has_directories { self.redrive("verify") } else { verify };
         let enable = Self::configure_brokers("log.cleaner.enable=true");
         if self.settings.is_cleaner_off() == Some(true) {
             let has_threads = self
@@ -172,20 +170,40 @@ impl Advisor<'_> {
                 "With the first compaction pass after each restart.",
             );
         }
-        let steps = [
-            step(
-                "Look in the broker's application logs for the cleaner's error, or for the setting that turns it off.",
-                CLEANER_ERRORS,
-            ),
-            step("Check for corruption, and apply the remedy.", verify.option("--topic", self.topic)),
+        let search = "Look in the broker's application logs for the cleaner's error, or for the setting that turns it off.";
+        Self::revive_cleaner([
+            step(search, CLEANER_ERRORS),
+            self.check_for_corruption(),
             self.compact_closed(),
-            Step {
-                text: "If the cleaner is off or has given up, enable it and restart the broker.".to_owned(),
-                ..enable
-            },
-        ];
+        ])
+    }
+
+    /// For overdue compaction when the topic's settings are unknown. Overriding them comes first, because that needs no
+    /// restart and does no harm if they were not the cause.
+    pub(super) fn idle_cleaner(&self) -> Action {
+        let search = "If the log has not shrunk after a few minutes, look in the broker's application logs for the \
+                      cleaner's error, or for the setting that turns it off.";
+        Self::revive_cleaner([
+            self.compact_closed(),
+            step(search, CLEANER_ERRORS),
+            self.check_for_corruption(),
+        ])
+    }
+
+    fn check_for_corruption(&self) -> Step {
+        let verify =
+            if self.has_directories { self.redrive("verify") } else { CommandLine::new("verify LOG_DIR") };
+        step("Check for corruption, and apply the remedy.", verify.option("--topic", self.topic))
+    }
+
+    /// Ends some steps with a restart.
+    fn revive_cleaner(first_steps: [Step; 3]) -> Action {
+        let restart = Step {
+            text: "If the cleaner is off or has given up, enable it and restart the broker.".to_owned(),
+            ..Self::configure_brokers("log.cleaner.enable=true")
+        };
         action(
-            steps,
+            first_steps.into_iter().chain([restart]),
             &["The topic has cleanup.policy=compact, and the other replicas are in sync before a restart."],
             "With the cleaner's next pass, which starts within 15 s if it is running.",
         )

@@ -271,14 +271,29 @@ impl Diagnosis<'_> {
                 duration(overdue),
                 self.superseded(removed)?,
             );
-            Some(("The log cleaner appears to be dead or stuck", evidence))
+            if self.advisor.settings.topic("min.compaction.lag.ms").is_some() {
+                return Some((
+                    "The log cleaner appears to be dead or stuck",
+                    evidence,
+                    self.advisor.stalled_cleaner(),
+                ));
+            }
+            let doubt =
+                " The files do not show whether a setting holds the cleaner back, or it is off or dead.";
+            Some((
+                "The log cleaner is not compacting this topic",
+                evidence + doubt,
+                self.advisor.idle_cleaner(),
+            ))
         };
-        let (title, evidence) = self.cleaner_fault().or_else(overdue)?;
+        let fault =
+            self.cleaner_fault().map(|(title, evidence)| (title, evidence, self.advisor.stalled_cleaner()));
+        let (title, evidence, action) = fault.or_else(overdue)?;
         Some(Candidate {
             cause: "cleanerStalled",
             title,
             evidence,
-            action: self.advisor.stalled_cleaner(),
+            action,
             own_seconds: self.saving(removed),
             predicted_seconds: Self { is_cleaner_repaired: true, ..*self }.cleaned(),
         })
