@@ -14,7 +14,7 @@ pub enum CheckpointError {
     #[error("invalid UTF-8 at byte {0} of the checkpoint file")]
     NotText(usize),
     /// The first line is not the number 0.
-    #[error("checkpoint version {0:?}, only 0 is defined")]
+    #[error("{}", wrong_version(.0))]
     Version(String),
     /// The second line is not a non-negative integer.
     #[error("invalid number of entries {0:?} on line 2")]
@@ -45,6 +45,15 @@ pub enum CheckpointError {
         /// Its start offset.
         start_offset: i64,
     },
+}
+
+fn wrong_version(line: &str) -> String {
+    // A power loss can leave a file of the right size whose contents never reached the disk.
+    if line.starts_with('\0') {
+        "the checkpoint file has zero bytes in place of its version".to_owned()
+    } else {
+        format!("checkpoint version {line:?}, only 0 is defined")
+    }
 }
 
 /// Splits text into lines as Java does: each ends at a line feed, a carriage return, or both; the last may lack it.

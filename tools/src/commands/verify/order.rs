@@ -9,6 +9,8 @@ use super::startup::{Startup, is_metadata};
 /// What a finding means to an operator, from most to least urgent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Urgency {
+    /// The node exits before it opens any topic's log, so no other error has shown yet.
+    StopsNode,
     StopsStartup,
     StopsCoordinator,
     LosesData,
@@ -34,6 +36,10 @@ impl Urgency {
             .as_ref()
             .is_some_and(|name| [TRANSACTION_STATE_TOPIC, CONSUMER_OFFSETS_TOPIC].contains(&&*name.topic));
         match (startup, &finding.kind) {
+            (Startup::Fails, Kind::Identity(_) | Kind::NodeConflict(_) | Kind::QuorumState(_)) => {
+                Self::StopsNode
+            }
+            (Startup::Fails, _) if is_metadata(finding) => Self::StopsNode,
             (Startup::Fails, _) | (_, Kind::Unreadable(_)) => Self::StopsStartup,
             (
                 _,

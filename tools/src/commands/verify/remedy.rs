@@ -84,21 +84,7 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Inputs) -
             ),
             Step::new("then follow \"Group coordinator cannot load\" in the runbook"),
         ],
-        (Kind::MisplacedGroup { group, .. }, _) => vec![
-            Step::run(
-                "the partition count must never change; save the group's offsets",
-                format!("{} > offsets.csv", export(path).option("--group", group)),
-            ),
-            Step::run(
-                "if the group has not committed since the change, stop it and restore them; the old ones stay until \
-                 they expire",
-                format!(
-                    "kafka-consumer-groups.sh --bootstrap-server HOST:PORT --group={} --reset-offsets --from-file \
-                     offsets.csv --execute",
-                    shell_word(group.as_ref())
-                ),
-            ),
-        ],
+        (Kind::MisplacedGroup { .. }, _) => remedy.restore_misplaced_groups(),
         (Kind::ForeignName | Kind::MisleadingName | Kind::InactiveReplica(_), _) => {
             vec![Step::run(
                 "before the next startup, move it out of the log directory",
@@ -132,6 +118,34 @@ struct Remedy<'a> {
 }
 
 impl Remedy<'_> {
+    /// The same for all misplaced groups of a partition, so that it is printed and run once.
+    fn restore_misplaced_groups(&self) -> Vec<Step> {
+        let path = &self.finding.path;
+        let mut save = export(path);
+        let mut restore = "kafka-consumer-groups.sh --bootstrap-server HOST:PORT".to_owned();
+        for finding in
+            self.replicas.iter().filter(|report| report.path == *path).flat_map(|report| &report.findings)
+        {
+            if let Kind::MisplacedGroup { group, .. } = &finding.kind {
+                save = save.option("--group", group);
+                restore += &format!(" --group={}", shell_word(group.as_ref()));
+            }
+        }
+        let number = self.finding.topic_partition.as_ref().map_or(0, |name| name.partition);
+        let file = format!("offsets-{number}.csv");
+        vec![
+            Step::run(
+                "a group moves when partitions are added to the topic, which must never be done; save the offsets of these groups",
+                format!("{save} > {file}"),
+            ),
+            Step::run(
+                "stop the groups and restore the offsets once, leaving out any group that has committed since the \
+                 change; this error remains until the old offsets expire",
+                format!("{restore} --reset-offsets --from-file {file} --execute"),
+            ),
+        ]
+    }
+
     fn steps(&self) -> Vec<Step> {
         let Some(report) = self.replicas.iter().find(|report| report.path.parent() == Some(self.dir.root()))
         else {

@@ -69,6 +69,28 @@ fn errors_are_listed_by_their_effect_on_startup() {
 }
 
 #[test]
+fn a_zeroed_quorum_state_is_listed_before_a_zeroed_checkpoint() {
+    let node = Node::real();
+    node.write("disk2/replication-offset-checkpoint", [0; 100]);
+    node.write(&format!("{METADATA_LOG}/quorum-state"), [0; 100]);
+    assert!(first_line(&node).ends_with("[quorum-state]"), "{}", first_line(&node));
+    assert!(node.run("verify").text().contains("has zero bytes in place of its version [checkpoint]"));
+}
+
+#[test]
+fn the_misplaced_groups_of_a_partition_share_one_remedy() {
+    // The two ids hash to the same partition.
+    let node = Node::with_tail(&[commit("shipping", 3, 5), commit("shippini", 1, 7)]);
+    let text = node.run("verify").expect(1).text().to_owned();
+    let restore = "--group=shipping --group=shippini --reset-offsets --from-file offsets-1.csv";
+    assert_eq!(text.matches(restore).count(), 1, "{text}");
+    let export = findings_of(&node, "misplaced-group")[1]["remedy"][0]["command"].take();
+    let script = format!("redrive() {{ \"$0\" \"$@\"; }}; {}", export.as_str().unwrap());
+    finish(Command::new("sh").args(["-c", &script, env!("CARGO_BIN_EXE_redrive")]).current_dir(node.root()));
+    assert_eq!(node.read("offsets-1.csv"), b"shipping,orders,3,5\nshippini,orders,1,7\n");
+}
+
+#[test]
 fn zeros_after_a_closed_segment_are_repaired_without_a_backup() {
     let node = Node::real();
     let segment = format!("{}/00000000000000000000", directory("orders-0"));
