@@ -401,8 +401,16 @@ impl Load {
     }
 }
 
-/// Reports refused partitions, skipped records, torn tails and replica differences on standard error.
+/// [`warn_about_partitions`], and about a running broker.
 pub(crate) fn warn_about_load(load: &LoadView<'_>, console: &mut Console) {
+    warn_about_partitions(load, console);
+    if load.is_moving {
+        console.say(Style::Warning, RUNNING_BROKER);
+    }
+}
+
+/// Reports refused partitions, skipped records, torn tails and replica differences on standard error.
+pub(crate) fn warn_about_partitions(load: &LoadView<'_>, console: &mut Console) {
     warn_about_replicas(load.partitions.iter().flat_map(|outcome| outcome.notices), console);
     for outcome in &load.partitions {
         let name = outcome.name;
@@ -447,9 +455,6 @@ pub(crate) fn warn_about_load(load: &LoadView<'_>, console: &mut Console) {
         load.partitions.iter().any(|outcome| matches!(outcome.result, Err(Error::Memory { .. })));
     if let Some(advice) = memory::advice().filter(|_| lacks_memory) {
         console.say(Style::Warning, advice);
-    }
-    if load.is_moving {
-        console.say(Style::Warning, RUNNING_BROKER);
     }
 }
 

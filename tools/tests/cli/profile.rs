@@ -15,6 +15,7 @@ use redrive_tests::logs::{BatchSpec, TransactionValue};
 use serde_json::{Value, json};
 
 use crate::common::{batches, listing, redrive, value, write_log};
+use crate::offsets_log::OffsetsLog;
 
 /// Bytes of batches in the log.
 fn len(batches: &[BatchSpec]) -> usize {
@@ -243,6 +244,7 @@ fn damage_is_in_the_exit_status() {
 fn the_page_cache_of_a_running_broker_is_left_alone() {
     let root = tempfile::tempdir().unwrap();
     write_two(root.path());
+    OffsetsLog::at(1_700_000_000_000).commit_often("app", 10, 5000).write(root.path(), 0);
     let lock = fs::File::create(root.path().join(".lock")).unwrap();
     let whole = libc::flock {
         l_type: libc::F_WRLCK as i16,
@@ -257,7 +259,7 @@ fn the_page_cache_of_a_running_broker_is_left_alone() {
     assert!(run.stdout.is_empty() && run.stderr.contains("running broker"), "{}", run.stderr);
     let run = redrive(["profile", path, "--runs", "1", "--format", "json"]).expect(0);
     assert_eq!(run.json()["moving"], true);
-    assert!(run.stderr.contains("not a consistent snapshot"), "{}", run.stderr);
+    assert_eq!(run.stderr.matches("not a consistent snapshot").count(), 1, "{}", run.stderr);
 }
 
 #[test]

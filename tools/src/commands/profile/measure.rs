@@ -1,5 +1,6 @@
 //! Loads and analyses one log, then times further loads.
 
+use std::cell::Cell;
 use std::num::NonZero;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use crate::commands::mirror;
 use crate::failure::Failure;
 use crate::input::clock::Clock;
 use crate::input::coordinator::Coordinator;
-use crate::input::load::{LoadArgs, warn_about_load};
+use crate::input::load::{LoadArgs, RUNNING_BROKER, warn_about_partitions};
 use crate::input::manifest::Manifest;
 use crate::input::view::LoadView;
 use crate::load_model::Loader;
@@ -53,6 +54,8 @@ pub(super) struct Input<'a> {
     pub(super) client: Option<&'a Client>,
     pub(super) args: &'a ProfileArgs,
     pub(super) flags: &'a ProfileFlags,
+    /// Both logs are in the same directories, so a running broker needs only one warning.
+    pub(super) has_warned_about_broker: Cell<bool>,
 }
 
 impl Input<'_> {
@@ -189,7 +192,11 @@ impl Input<'_> {
                     .to_owned(),
             ));
         }
-        warn_about_load(view, console);
+        warn_about_partitions(view, console);
+        if view.is_moving && !self.has_warned_about_broker.get() {
+            console.say(Style::Warning, RUNNING_BROKER);
+            self.has_warned_about_broker.set(true);
+        }
         Ok(view.pin_logs(dirs))
     }
 }
