@@ -1,5 +1,6 @@
 //! The journal: the cost of a commit, and that a directory opens complete or not at all.
 
+use std::io;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use redrive::{
     block_on,
 };
 use redrive_tests::corpus;
+use redrive_tests::harness::hooked::hooked;
 use redrive_tests::scale::scaled;
 
 use super::image::{Image, capture, crash, is_journal, is_segment, restore, without_journal};
@@ -488,6 +490,19 @@ fn an_older_file_of_producer_ids_does_not_reuse_them() -> Outcome {
         };
         assert_ne!(id_of("q")?.producer().producer_id, id_of("p")?.producer().producer_id);
     }
+    Ok(())
+}
+
+#[test]
+fn verify_reports_a_journal_that_cannot_be_read() -> Outcome {
+    let fail_journal = |call, path: &Path| match call {
+        "open" if path.to_string_lossy().contains("redrive-journal") => Err(io::Error::other("a bad sector")),
+        _ => Ok(()),
+    };
+    let storage = hooked(Arc::new(restore(&only_in_journal(4)?)), fail_journal);
+    let report = Verify::open(storage, [DIR])?.run(&AtomicBool::new(false), &mut |_| {})?;
+    let kinds: Vec<_> = report.all_findings().map(|finding| finding.kind.name()).collect();
+    assert!(kinds.contains(&"unreadable"), "{kinds:?}");
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use redrive_tests::corpus::offsets_cases;
 use serde_json::{Value, json};
 
-use crate::common::{batches, value, write_log};
+use crate::common::{batches, command, finish, value, write_log};
 use crate::offsets_log::{HOUR_MS, OffsetsLog, key};
 use crate::profile_kafka::{column, profile};
 
@@ -104,6 +104,27 @@ fn a_refused_offsets_log_fails_the_profile_unless_it_is_left_out() {
     assert!(verdict["headline"].as_str().unwrap().contains("part of __consumer_offsets could not be read"));
     assert_eq!((&verdict["level"], &verdict["longerWindow"]), (&json!("bad"), &Value::Null));
     profile(dir.path(), "data --coordinator=transaction").expect(0);
+}
+
+#[test]
+fn a_load_that_failed_in_a_full_heap_is_not_blamed_on_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    write_both(dir.path());
+    let messages = [
+        "Scheduling loading of metadata from __consumer_offsets-0 with epoch 2",
+        "Failed to load metadata from __consumer_offsets-0 with epoch 2 due to Java heap space.",
+    ];
+    let line =
+        |message| format!("[2026-11-30 19:30:01,000] INFO [GroupCoordinator id=1] {message} (kafka)\n");
+    fs::write(dir.path().join("server.log"), messages.map(line).concat()).unwrap();
+    let screen = |heap: &str| {
+        let args = ["profile", "data", "--broker-log=server.log", "--broker-heap", heap];
+        finish(command().current_dir(dir.path()).args(args)).text().to_owned()
+    };
+    let full = screen("10M");
+    assert!(full.contains("1. The broker's heap is too small"), "{full}");
+    let ample = screen("8G");
+    assert!(ample.contains("1. A partition of __consumer_offsets is damaged or fails to load"), "{ample}");
 }
 
 #[test]
