@@ -19,6 +19,11 @@ fn measure(dir: &Path, line: &str) -> (Run, u64) {
     command.args(line.split(' ')).current_dir(dir);
     let mut child =
         command.stdout(stdout.try_clone().unwrap()).stderr(stderr.try_clone().unwrap()).spawn().unwrap();
+    // `spawn` can return while the child still has the memory of this process.
+    let exe_of = |process: &str| fs::read_link(format!("/proc/{process}/exe")).ok();
+    while exe_of(&child.id().to_string()) == exe_of("self") {
+        std::thread::yield_now();
+    }
     let mut peak_kib = 0;
     while child.try_wait().unwrap().is_none() {
         let status = fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap_or_default();
