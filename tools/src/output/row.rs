@@ -3,12 +3,18 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use redrive::replay::TransactionEntry;
 use redrive::transaction_log::{TaggedFields, TransactionView, ValueError, decode_utf8};
-use serde::Serialize;
+use serde::ser::SerializeMap;
+use serde::{Serialize, Serializer};
 
 use crate::commands::markers::{Marker, MarkerJson};
 use crate::output::json::{base64, base64_unless_text};
+
+/// The tag of `LastProducerEpoch`, which Kafka writes after version 4.4.
+pub(crate) const TAG_LAST_PRODUCER_EPOCH: u32 = 4;
 
 /// The latest state of a transactional id.
 #[derive(Clone, Debug, Serialize)]
@@ -59,9 +65,6 @@ pub struct Fields<'a> {
     pub next_producer_id: i64,
     pub producer_epoch: i16,
     pub next_producer_epoch: i16,
-    /// Only in records of Kafka after 4.4. It is also among the unknown tagged fields.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub last_producer_epoch: Option<i16>,
     pub transaction_timeout_ms: i32,
     pub transaction_status: &'static str,
     /// Sorted by the bytes of the topic name, without duplicates. Empty if the stored list is null.
@@ -69,8 +72,8 @@ pub struct Fields<'a> {
     pub transaction_last_update_timestamp_ms: i64,
     pub transaction_start_timestamp_ms: i64,
     pub client_transaction_version: i16,
-    /// Tagged fields of the value that the schema does not know.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    /// Tagged fields of the value that the schema of Kafka 4.4 does not know.
+    #[serde(flatten, serialize_with = "serialize_tagged")]
     pub unknown_tagged_fields: Vec<Tagged>,
     /// How the value differs from what Kafka writes.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -134,7 +137,6 @@ impl<'a> Fields<'a> {
             next_producer_id: fields.next_producer_id.0,
             producer_epoch: fields.producer_epoch,
             next_producer_epoch: fields.next_producer_epoch,
-            last_producer_epoch: fields.last_producer_epoch(),
             transaction_timeout_ms: fields.transaction_timeout_ms,
             transaction_status: view.state().name(),
             transaction_partitions: topics(view),
@@ -161,6 +163,26 @@ fn topics<'a>(view: &TransactionView<'a>) -> Vec<Topic<'a>> {
             partition_ids,
         })
         .collect()
+}
+
+/// The JSON of the unknown tagged fields. `lastProducerEpoch` is derived from them, because programs may construct [`Fields`], so
+/// it cannot get another field.
+fn serialize_tagged<S: Serializer>(fields: &[Tagged], serializer: S) -> Result<S::Ok, S::Error> {
+    let mut map = serializer.serialize_map(None)?;
+    if let Some(epoch) = last_producer_epoch(fields) {
+        map.serialize_entry("lastProducerEpoch", &epoch)?;
+    }
+    if !fields.is_empty() {
+        map.serialize_entry("unknownTaggedFields", fields)?;
+    }
+    map.end()
+}
+
+/// As [`ValueFields::last_producer_epoch`](redrive::transaction_log::ValueFields::last_producer_epoch).
+pub(crate) fn last_producer_epoch(fields: &[Tagged]) -> Option<i16> {
+    let field = fields.iter().rfind(|field| field.tag == TAG_LAST_PRODUCER_EPOCH)?;
+    let bytes = STANDARD.decode(&field.data).ok()?;
+    bytes.try_into().ok().map(i16::from_be_bytes)
 }
 
 fn tagged(fields: TaggedFields<'_>) -> Vec<Tagged> {

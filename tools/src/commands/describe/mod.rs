@@ -27,7 +27,7 @@ use crate::input::clock::Clock;
 use crate::input::load::{Format, Load, LoadArgs, QueryFlags};
 use crate::output::console::{Console, Paint, Style};
 use crate::output::json::{Elements, write_json, write_line};
-use crate::output::row::{Id, Row, Topic, ranges};
+use crate::output::row::{Id, Row, TAG_LAST_PRODUCER_EPOCH, Topic, last_producer_epoch, ranges};
 use crate::output::text::{age, cut, duration, sanitize, signed, utc};
 
 /// Width of the column of names.
@@ -323,7 +323,8 @@ impl<'a> Describe<'a> {
         self.named(out, "previous producer id", or_none(fields.previous_producer_id))?;
         self.named(out, "next producer id", or_none(fields.next_producer_id))?;
         self.named(out, "next producer epoch", or_none(fields.next_producer_epoch.into()))?;
-        if let Some(epoch) = fields.last_producer_epoch {
+        let last_epoch = last_producer_epoch(&fields.unknown_tagged_fields);
+        if let Some(epoch) = last_epoch {
             self.named(out, "last producer epoch", or_none(epoch.into()))?;
         }
         self.named(out, "client transaction version", fields.client_transaction_version)?;
@@ -348,7 +349,7 @@ impl<'a> Describe<'a> {
             self.named(out, if i == 0 { "markers" } else { "" }, marker)?;
         }
         // The last producer epoch has a line of its own.
-        let is_shown = |tag| tag == 4 && fields.last_producer_epoch.is_some();
+        let is_shown = |tag| tag == TAG_LAST_PRODUCER_EPOCH && last_epoch.is_some();
         for field in fields.unknown_tagged_fields.iter().filter(|field| !is_shown(field.tag)) {
             let text = format!("tag {}, base64 {}", field.tag, cut(&field.data, ID_CHARS_MAX));
             self.named(out, "unknown tagged field", text)?;
