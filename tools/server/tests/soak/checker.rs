@@ -95,18 +95,6 @@ impl Checker {
         if roots.len() == 1 && !hanging.is_empty() {
             self.count("directories in which Kafka dropped a marker", true);
         }
-        // A follower that was away for longer than `delete.retention.ms` really misses markers. The cleaner stops at an open
-        // transaction, so a gap after it shows that the follower has copied its leader's compacted log.
-        let was_missed = |finding: &&Inconsistency| match &finding.kind {
-            InconsistencyKind::Hanging(diagnosis) if self.writer == "Kafka" => {
-                image.has_gap_after(&finding.path, diagnosis.transaction.first_offset)
-            }
-            _ => false,
-        };
-        let (missed, inconsistencies): (Vec<_>, Vec<_>) = inconsistencies.into_iter().partition(was_missed);
-        if !missed.is_empty() {
-            self.count("checks in which a follower had missed a marker", true);
-        }
         let inconsistencies = inconsistencies.iter();
         let errors = errors
             .iter()

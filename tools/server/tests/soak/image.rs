@@ -5,8 +5,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use redrive::Offset;
-use redrive::batch::BatchFrame;
 use redrive::internals::read_small;
 use redrive::io::{EntryKind, Storage};
 use redrive::testing::MemoryStorage;
@@ -48,22 +46,6 @@ impl Image {
         let paths = self.files.range(directory.to_owned()..).map(|(path, _)| path);
         let paths = paths.take_while(|path| path.starts_with(directory));
         paths.filter(|path| path.extension().is_some_and(|own| own == extension)).cloned().collect()
-    }
-
-    /// Whether a partition lacks an offset between two of its batches from `offset` on.
-    pub(crate) fn has_gap_after(&self, directory: &Path, offset: Offset) -> bool {
-        let mut next = offset;
-        for path in self.list(directory, "log") {
-            let mut rest = &self.files[&path][..];
-            while let Ok((frame, after)) = BatchFrame::parse(rest) {
-                if frame.base_offset() > next {
-                    return true;
-                }
-                next = next.max(frame.last_offset().next());
-                rest = after;
-            }
-        }
-        false
     }
 
     /// Writes the log directories to `to/0`, `to/1` and so on.
