@@ -159,7 +159,11 @@ fn remedies_restore_what_a_broker_serves() {
     fs::remove_dir_all(dir.join("money-0")).unwrap();
     apply_remedies(&[&dir], "missing-records", &[("BACKUP", backup.to_str().unwrap())]);
     copy("money-1", &second);
-    copy("meta.properties", &second);
+    // Each disk of a node has its own directory id.
+    let meta = fs::read_to_string(dir.join("meta.properties")).unwrap();
+    let directory_id = meta.lines().find(|line| line.starts_with("directory.id=")).unwrap();
+    let second_meta = meta.replace(directory_id, "directory.id=c2Vjb25kLWRpcmVjdG9yeQ");
+    fs::write(second.join("meta.properties"), second_meta).unwrap();
     apply_remedies(
         &[&dir, &second],
         "duplicate-partition",
