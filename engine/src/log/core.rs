@@ -49,6 +49,16 @@ pub trait LogOwner: Debug + Send + Sync {
         let _ = (partition, offset);
         Ok(())
     }
+
+    /// Returns the checkpointed log start offset, which is 0 without an entry. The default is `None`, for an owner that
+    /// does not know it.
+    ///
+    /// # Errors
+    /// Any error fails the truncation.
+    fn stored_log_start(&self, partition: &TopicPartition) -> Result<Option<Offset>, Error> {
+        let _ = partition;
+        Ok(None)
+    }
 }
 
 /// The segments at one moment.

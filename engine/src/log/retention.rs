@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use super::core::LogOwner;
 use super::log::Log;
 use super::writer::Writer;
 use crate::error::Error;
@@ -80,6 +81,19 @@ impl Log {
         // The view is read first, because a segment is marked as leaving before it leaves the view.
         let in_view = self.core.view.load().segments[0].base_offset();
         self.core.leaving_segments.lock().first().map_or(in_view, |leaving| in_view.min(*leaving))
+    }
+
+    /// The log start offset that a crash would leave, if the owner knows its checkpoint.
+    ///
+    /// A rebuild of the producer state must start here. From a later offset it would forget the transactions that are
+    /// open there: their abort markers would get no index entry, and the cleaner would remove the markers but not the
+    /// records. After a crash, those records would look committed, or open for good.
+    pub(crate) fn durable_log_start(&self, owner: Option<&dyn LogOwner>) -> Result<Offset, Error> {
+        let log_start = self.log_start_offset();
+        let first = self.first_stored_offset();
+        let Some(owner) = owner.filter(|_| log_start > first) else { return Ok(log_start) };
+        let stored = owner.stored_log_start(self.topic_partition())?;
+        Ok(stored.map_or(log_start, |stored| stored.clamp(first, log_start)))
     }
 
     /// Raises the log start to the first segment that stays.

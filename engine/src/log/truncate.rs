@@ -116,10 +116,13 @@ impl Log {
             writer.write_epochs(&*self.core.storage)?;
         }
         let view = self.core.view.load_full();
+        let owner = self.core.owner.lock().clone();
+        let durable_start = self.durable_log_start(owner.as_deref())?;
         let high_watermark = self.high_watermark();
         // Markers above it are still not replicated.
-        let extent = Extent { log_start, end: offset, snapshot_max: high_watermark };
+        let extent = Extent { log_start: durable_start, end: offset, snapshot_max: high_watermark };
         rebuild_producers(&*self.core.storage, writer, &view.segments, extent, now_ms)?;
+        writer.producers.on_log_start_raised(log_start);
         writer.take_snapshot(&*self.core.storage)?;
         self.store_high_watermark(writer, high_watermark);
         Ok(())

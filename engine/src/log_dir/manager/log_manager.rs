@@ -164,6 +164,14 @@ impl LogOwner for OffsetCheckpoints {
         // Also if it is low enough, because the attempt that lowered it may have failed to sync.
         if entries.contains_key(partition) { self.write(LOG_STARTS, &entries) } else { Ok(()) }
     }
+
+    fn stored_log_start(&self, partition: &TopicPartition) -> Result<Option<Offset>, Error> {
+        let _writing = self.recovery_points.lock();
+        let entries = read_checkpoint(&*self.storage, &self.path.join(LOG_STARTS))?;
+        // The attempt that wrote the file may have failed to sync its name.
+        self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))?;
+        Ok(Some(entries.get(partition).copied().unwrap_or(Offset(0))))
+    }
 }
 
 /// Returns whether the entry changed.
@@ -477,15 +485,17 @@ impl LogManager {
             other => return Ok(other),
         }
         let start = old.log_start_offset().min(old.recovery_point());
+        let durable_start = old.durable_log_start(Some(&*self.points))?.min(start);
         let state = LogState {
             recovery_point: old.recovery_point(),
-            log_start_offset: (start > old.first_stored_offset()).then_some(start),
+            log_start_offset: (durable_start > old.first_stored_offset()).then_some(durable_start),
             high_watermark: Some(old.high_watermark()),
             now_ms,
             ..LogState::default()
         };
         let (log, _) =
             Log::open(Arc::clone(&self.storage), &old.directory(), partition.clone(), old.config(), &state)?;
+        log.increment_log_start_offset(start.min(log.high_watermark()))?;
         log.inherit_settings(&old)?;
         log.set_checkpoint_owner(Arc::clone(&self.points) as _);
         self.points.lower_recovery_point(partition, log.recovery_point())?;

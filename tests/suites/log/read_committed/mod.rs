@@ -6,6 +6,7 @@ mod consumer;
 mod corpus;
 mod index_file;
 mod last_stable_offset;
+mod log_start;
 mod random;
 mod restarts;
 mod support;

@@ -1,0 +1,59 @@
+//! Producer state that is rebuilt while the log start offset is above its checkpoint.
+
+use std::num::NonZero;
+use std::path::Path;
+use std::sync::Arc;
+
+use redrive::log::Log;
+use redrive::log_dir::{LogManager, OpenOptions};
+use redrive::testing::{CrashFault, CrashStorage};
+use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::log::{NOW, every_batch, lead_marker};
+
+use super::support::{By, COMMITTED, append, consumed, index, replicate};
+
+fn starting_at(disk: &CrashStorage, log_start: i64, text: &str) -> (LogManager, Arc<Log>) {
+    let threads = NonZero::<usize>::MIN;
+    let options =
+        OpenOptions { threads, config: &|_| every_batch(), may_reset: false, now_ms: NOW, progress: None };
+    let (manager, _) = LogManager::open(Arc::new(disk.clone()), Path::new("/d"), &options).expect("opened");
+    let log = manager.create(&TopicPartition::new("topic", 0), None, every_batch(), NOW).expect("a log");
+    append(&log, text, By::Leader, |_| {});
+    replicate(&log);
+    log.flush(log.log_end_offset()).expect("flushed");
+    log.increment_log_start_offset(Offset(log_start)).expect("an offset");
+    (manager, log)
+}
+
+#[test]
+fn reopening_a_log_keeps_the_aborted_records_that_a_crash_would_bring_back_in_the_index() {
+    for log_start in 1..=8 {
+        let disk = CrashStorage::new(0);
+        let text = "p1 0-1, p2 2 | C(p2)@3 | n 4, p1 5-6, A(p1)@7, n 8";
+        let (manager, log) = starting_at(&disk, log_start, text);
+        disk.set_fault(disk.operations(), CrashFault::Io);
+        assert!(log.roll(NOW).is_err() && log.is_poisoned());
+
+        let log = manager.reopen(log.topic_partition(), NOW).expect("reopened").expect("a log");
+        assert_eq!(log.log_start_offset(), Offset(log_start));
+        assert_eq!(index(&log), [[1, 0, 7, 8]], "log start {log_start}");
+    }
+}
+
+#[test]
+fn a_truncation_keeps_an_open_transaction_whose_records_a_crash_would_bring_back() {
+    for log_start in 1..=6 {
+        let (_manager, log) = starting_at(&CrashStorage::new(0), log_start, "p1 0-1, p2 2 | C(p2)@3, n 4..7");
+        assert!(log.truncate_to(Offset(7), NOW).expect("truncated"));
+        lead_marker(&log, 1, 0, false);
+        assert_eq!(index(&log), [[1, 0, 7, 8]], "log start {log_start}");
+    }
+}
+
+#[test]
+fn a_truncation_forgets_a_transaction_below_the_checkpointed_log_start() {
+    let (manager, log) = starting_at(&CrashStorage::new(0), 4, "p1 0-1, n 2 | n 3..7");
+    manager.checkpoint().expect("written");
+    assert!(log.truncate_to(Offset(7), NOW).expect("truncated"));
+    assert_eq!(consumed(&log, 4, COMMITTED).0, [4, 5, 6]);
+}
