@@ -8,13 +8,13 @@
 //!
 //! No other topic change runs in between, so step 4 never reaches a later topic with the same name.
 
-use super::error::Result;
+use super::error::{Result, StoreError};
 use super::store::Store;
 use super::task::block_on;
 
 impl Store {
     /// Deletes a topic, its records and its readers' positions, atomically. Its waits end with
-    /// [`UnknownPartition`](super::StoreError::UnknownPartition), and so do open transactions that have records for it. Those that only set a
+    /// [`UnknownPartition`](StoreError::UnknownPartition), and so do open transactions that have records for it. Those that only set a
     /// position in it commit without that position.
     ///
     /// It also works on a full disk, before or after reopening. The space is free once no [`Record`](super::Record),
@@ -23,8 +23,8 @@ impl Store {
     /// replicated store leaves the positions to [`Broker::delete_topic_offsets`](super::Broker::delete_topic_offsets).
     ///
     /// # Errors
-    /// [`UnknownPartition`](super::StoreError::UnknownPartition) if there is no such topic;
-    /// [`InvalidName`](super::StoreError::InvalidName) for
+    /// [`UnknownPartition`](StoreError::UnknownPartition) if there is no such topic;
+    /// [`InvalidName`](StoreError::InvalidName) for
     /// `__transaction_state`; a storage error, which stops the store. After reopening, the topic is whole or gone.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         let catalog = self.0.catalog();
@@ -54,9 +54,11 @@ impl Store {
         let catalog = self.0.catalog();
         let context = &catalog.context;
         context.check()?;
-        match self.delete_positions(name) {
-            // The positions carry the id of the deleted topic, and match no other. The record stays for the next open.
-            Err(error) if context.check().is_ok() => {
+        // The second attempt tells a single failed read from a log that cannot be read.
+        match self.delete_positions(name).or_else(|_| self.delete_positions(name)) {
+            // An error that lasts must not keep the store from opening. The record stays for the next open, and
+            // `position` ignores what has the deleted topic's id. A storage error here is a passing one, such as EMFILE.
+            Err(error) if context.check().is_ok() && !matches!(error, StoreError::Storage(_)) => {
                 tracing::warn!(topic = name, %error, "cannot delete the positions of a deleted topic");
                 Ok(())
             }
@@ -71,6 +73,8 @@ impl Store {
         if options.is_replicated {
             return Ok(());
         }
+        self.0.context().check()?;
+        self.0.requests.offsets.forget_failed_loads();
         let broker = self.broker();
         block_on(broker.delete_topic_offsets(topic))?;
         if !options.durability.is_synced() {

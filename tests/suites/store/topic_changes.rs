@@ -194,7 +194,9 @@ fn an_error_at_any_call_while_a_change_is_recovered_does_not_split_it() -> Outco
             let is_reached = calls.fetch_add(failing + 1, Ordering::SeqCst) > failing;
             if let Ok(store) = opened {
                 // The error may have hit a background task, and stopped the store.
-                assert!(describe(&store).ok().is_none_or(|found| found == after), "call {failing}");
+                if let Ok(found) = describe(&store) {
+                    assert_eq!(found, after, "call {failing}");
+                }
                 drop(store.close());
             }
             if failing % 2 == 1 {
@@ -455,20 +457,49 @@ fn a_clean_shutdown_leaves_no_partition_of_a_deleted_topic() -> Outcome {
     assert_verifies(&disk, DIR)
 }
 
-#[test]
-fn a_load_of_the_positions_that_meets_an_io_error_is_repeated() -> Outcome {
-    let disk = CrashStorage::new(0);
-    prepare(quiet(&disk))?.close()?;
-    let is_failing = AtomicBool::new(true);
-    let fail_once = move |_, _: &Path| {
+/// So many loads of the positions meet an I/O error.
+fn failing_loads(disk: &CrashStorage, count: usize) -> StoreOptions {
+    let calls = AtomicUsize::new(0);
+    let fail = move |_, _: &Path| {
         let is_loading = std::thread::current().name() == Some("redrive-offsets");
-        match is_loading && is_failing.swap(false, Ordering::Relaxed) {
+        match is_loading && calls.fetch_add(1, Ordering::Relaxed) < count {
             true => Err(io::Error::from_raw_os_error(nix::libc::EIO)),
             false => Ok(()),
         }
     };
+    hooked(disk, fail).clock(clock())
+}
+
+#[test]
+fn a_deletion_leaves_no_position_although_their_load_meets_an_io_error() -> Outcome {
+    let disk = CrashStorage::new(0);
+    prepare(quiet(&disk))?.close()?;
+    // One fails before the deletion, and one in it.
+    let store = failing_loads(&disk, 2).open(DIR)?;
+    assert!(describe(&store).is_err());
+    delete(&store)?;
+    assert_eq!(describe(&store)?, DELETED);
+    Ok(store.close()?)
+}
+
+#[test]
+fn unreadable_positions_stop_no_open_and_are_deleted_once_they_can_be_read() -> Outcome {
+    let disk = CrashStorage::new(0);
+    prepare(quiet(&disk))?.close()?;
+    let store = failing_loads(&disk, usize::MAX).open(DIR)?;
+    delete(&store)?;
+    store.close()?;
+    failing_loads(&disk, usize::MAX).open(DIR)?.close()?;
+    assert_eq!(settled(&disk, quiet)?, DELETED);
+    Ok(())
+}
+
+#[test]
+fn a_load_of_the_positions_that_meets_an_io_error_is_repeated() -> Outcome {
+    let disk = CrashStorage::new(0);
+    prepare(quiet(&disk))?.close()?;
     let clock = clock();
-    let store = hooked(&disk, fail_once).clock(clock.clone()).open(DIR)?;
+    let store = failing_loads(&disk, 1).clock(clock.clone()).open(DIR)?;
     let orders = store.get_topic("orders").ok_or("a topic")?;
     assert!(matches!(store.position("reader", &orders, 0), Err(StoreError::Unavailable(_))));
     clock.advance(10_000);

@@ -104,6 +104,11 @@ impl Offsets {
         Ok(entry.map(|(_, commit)| commit.clone()))
     }
 
+    /// Makes the next request repeat each load that has failed.
+    pub(in crate::store) fn forget_failed_loads(&self) {
+        self.shards.lock().retain(|_, shard| !matches!(shard.state.get(), Some(Err(_))));
+    }
+
     pub(super) fn led(&self, catalog: &Catalog) -> Vec<Arc<Shard>> {
         let Some(topic) = catalog.topic(CONSUMER_OFFSETS_TOPIC) else { return Vec::new() };
         let partitions = topic.partitions.read().clone();
