@@ -24,7 +24,7 @@ impl Log {
     /// map holds it, and otherwise truncated in place.
     ///
     /// # Errors
-    /// [`Error::NegativeOffset`]; [`Error::Io`]
+    /// [`Error::NegativeOffset`]; [`Error::Io`]; [`Error::Checkpoint`] for a malformed checkpoint of log start offsets.
     pub fn truncate_to(&self, offset: Offset, now_ms: i64) -> Result<bool, Error> {
         check_offset(offset)?;
         self.change(|writer| {
@@ -63,6 +63,9 @@ impl Log {
         } else if offset < self.log_start_offset() {
             self.lower_log_start(offset)?;
         }
+        // Before any segment changes, because a malformed checkpoint does not poison the log.
+        let owner = self.core.owner.lock().clone();
+        let durable_start = self.durable_log_start(owner.as_deref())?.min(offset);
         writer.recovery_checkpoint.truncate(&*self.core.storage, &writer.directory, offset)?;
         if let Some(active) = view.segments.last() {
             writer.savepoints.before_truncation(&writer.producers, active, offset);
@@ -116,8 +119,6 @@ impl Log {
             writer.write_epochs(&*self.core.storage)?;
         }
         let view = self.core.view.load_full();
-        let owner = self.core.owner.lock().clone();
-        let durable_start = self.durable_log_start(owner.as_deref())?;
         let high_watermark = self.high_watermark();
         // Markers above it are still not replicated.
         let extent = Extent { log_start: durable_start, end: offset, snapshot_max: high_watermark };

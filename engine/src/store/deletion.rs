@@ -56,8 +56,8 @@ impl Store {
         context.check()?;
         // The second attempt tells a single failed read from a log that cannot be read.
         match self.delete_positions(name).or_else(|_| self.delete_positions(name)) {
-            // An error that lasts must not keep the store from opening. The record stays for the next open, and
-            // `position` ignores what has the deleted topic's id. A storage error here is a passing one, such as EMFILE.
+            // A damaged log must not keep the store from opening. The record stays for the next open, and `position`
+            // ignores what has the deleted topic's id. `Storage` is an error such as EMFILE, which the user can end.
             Err(error) if context.check().is_ok() && !matches!(error, StoreError::Storage(_)) => {
                 tracing::warn!(topic = name, %error, "cannot delete the positions of a deleted topic");
                 Ok(())

@@ -472,7 +472,8 @@ impl LogManager {
     /// tickets fail. A coordinator must be elected again with the new log.
     ///
     /// # Errors
-    /// As [`Log::open`]. The log then stays poisoned, and the call can be repeated.
+    /// As [`Log::open`], and [`Error::Checkpoint`] for a malformed checkpoint of log start offsets. The log then stays
+    /// poisoned, and the call can be repeated.
     pub fn reopen(&self, partition: &TopicPartition, now_ms: i64) -> Result<Option<Arc<Log>>, Error> {
         let old = match self.log(partition) {
             Some(log) if log.is_poisoned() => log,
@@ -495,7 +496,11 @@ impl LogManager {
         };
         let (log, _) =
             Log::open(Arc::clone(&self.storage), &old.directory(), partition.clone(), old.config(), &state)?;
-        log.increment_log_start_offset(start.min(log.high_watermark()))?;
+        let end = log.log_end_offset();
+        if end < start {
+            return Err(Error::EndsBelowLogStart { partition: partition.clone(), end, log_start: start });
+        }
+        log.increment_log_start_offset(start)?;
         log.inherit_settings(&old)?;
         log.set_checkpoint_owner(Arc::clone(&self.points) as _);
         self.points.lower_recovery_point(partition, log.recovery_point())?;

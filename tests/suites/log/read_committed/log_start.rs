@@ -4,11 +4,13 @@ use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
 
+use redrive::Error;
+use redrive::io::Storage;
 use redrive::log::Log;
 use redrive::log_dir::{LogManager, OpenOptions};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, TopicPartition};
-use redrive_tests::harness::log::{NOW, every_batch, lead_marker};
+use redrive_tests::harness::log::{NOW, every_batch, lead_marker, log_name};
 
 use super::support::{By, COMMITTED, append, consumed, index, replicate};
 
@@ -25,15 +27,18 @@ fn starting_at(disk: &CrashStorage, log_start: i64, text: &str) -> (LogManager, 
     (manager, log)
 }
 
+fn poison(disk: &CrashStorage, log: &Log) {
+    disk.set_fault(disk.operations(), CrashFault::Io);
+    assert!(log.roll(NOW).is_err() && log.is_poisoned());
+}
+
 #[test]
 fn reopening_a_log_keeps_the_aborted_records_that_a_crash_would_bring_back_in_the_index() {
     for log_start in 1..=8 {
         let disk = CrashStorage::new(0);
         let text = "p1 0-1, p2 2 | C(p2)@3 | n 4, p1 5-6, A(p1)@7, n 8";
         let (manager, log) = starting_at(&disk, log_start, text);
-        disk.set_fault(disk.operations(), CrashFault::Io);
-        assert!(log.roll(NOW).is_err() && log.is_poisoned());
-
+        poison(&disk, &log);
         let log = manager.reopen(log.topic_partition(), NOW).expect("reopened").expect("a log");
         assert_eq!(log.log_start_offset(), Offset(log_start));
         assert_eq!(index(&log), [[1, 0, 7, 8]], "log start {log_start}");
@@ -56,4 +61,26 @@ fn a_truncation_forgets_a_transaction_below_the_checkpointed_log_start() {
     manager.checkpoint().expect("written");
     assert!(log.truncate_to(Offset(7), NOW).expect("truncated"));
     assert_eq!(consumed(&log, 4, COMMITTED).0, [4, 5, 6]);
+}
+
+#[test]
+fn a_reopened_log_that_ends_below_its_start_is_refused() {
+    let disk = CrashStorage::new(0);
+    let (manager, log) = starting_at(&disk, 4, "n 0..7");
+    poison(&disk, &log);
+    let segment = log.directory().join(log_name(0));
+    disk.remove_file(&segment).and_then(|()| disk.create_file(&segment)).expect("an empty segment");
+    let reopened = manager.reopen(log.topic_partition(), NOW);
+    assert!(matches!(reopened, Err(Error::EndsBelowLogStart { end: Offset(0), log_start: Offset(4), .. })));
+}
+
+#[test]
+fn a_malformed_checkpoint_fails_a_truncation_before_it_removes_anything() {
+    let disk = CrashStorage::new(0);
+    let (manager, log) = starting_at(&disk, 4, "n 0..7");
+    manager.checkpoint().expect("written");
+    let checkpoint = disk.open_writable(Path::new("/d/log-start-offset-checkpoint")).expect("a file");
+    checkpoint.write_at(0, b"?").expect("written");
+    assert!(matches!(log.truncate_to(Offset(6), NOW), Err(Error::Checkpoint { .. })));
+    assert_eq!(consumed(&log, 4, COMMITTED).0, [4, 5, 6, 7]);
 }
