@@ -16,6 +16,9 @@ use crate::rules::{Checked, Invariant, Observation, SeenPartition, SeenRecord};
 use crate::scheduler::lock;
 use crate::world::{DIRECTORY, World};
 
+/// The leader epoch of the offsets that `Broker` clients commit. Those of `set_position` have none.
+pub(crate) const CLIENT_LEADER_EPOCH: i32 = 0;
+
 /// The id of the topic with this number. Kafka reserves the lowest ids.
 pub(crate) fn topic_id(number: usize) -> Uuid {
     Uuid((1000 + number as u128).to_be_bytes())
@@ -120,6 +123,23 @@ impl Observer<'_> {
             Err(StoreError::Coordinator(TransactionalIdNotFound)) => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Checks that no position is left of a deleted topic, which `Store::position` would hide.
+    pub(crate) fn check_deleted_positions(&self) -> Checked {
+        for reader in READERS {
+            let fetched = block_on(self.store.broker().fetch_offsets(reader, None, false));
+            for (name, fetched) in self.tolerate("fetch_offsets", fetched)?.unwrap_or_default() {
+                let FetchedOffset::Committed(commit) = fetched else { continue };
+                let current = self.store.get_topic(&name.topic).and_then(|topic| topic.id());
+                // A client may commit an offset for any name, also after a deletion.
+                let is_allowed =
+                    commit.leader_epoch == CLIENT_LEADER_EPOCH || commit.topic_id.map(Uuid) == current;
+                Invariant::Topics
+                    .require(is_allowed, || format!("{reader} still has {commit:?} in the deleted {name}"))?;
+            }
+        }
+        Ok(())
     }
 
     /// Compares the group coordinator with a load of its log. No transaction may be open.

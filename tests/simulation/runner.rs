@@ -311,6 +311,10 @@ impl Runner<'_> {
         Invariant::Availability.require(!is_stopped || process.has_faulted, || {
             format!("the store has stopped without a fault: {:?}", process.store.check())
         })?;
+        // A replica leaves the positions to its caller, and a stopped store to the next open.
+        if !is_stopped && !self.world.is_replicated() {
+            self.observer().check_deleted_positions()?;
+        }
         let must_end = |waiter: &mut Waiter| is_stopped || waiter.must_end(&seen);
         let ending: Vec<_> = lock(&process.waiters).extract_if(.., must_end).collect();
         self.world.count_event("ended waits", ending.len() as u64);

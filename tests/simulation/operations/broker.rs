@@ -12,7 +12,7 @@ use redrive::{
 use super::{Action, Chosen};
 use crate::history::Operation;
 use crate::model::{CLIENT_IDS, Fate, Identity, Place, READERS, Target, value};
-use crate::observe::{topic_id, topic_number};
+use crate::observe::{CLIENT_LEADER_EPOCH, topic_id, topic_number};
 use crate::rules::{Checked, Invariant};
 use crate::scheduler::lock;
 
@@ -185,7 +185,14 @@ impl Action<'_> {
         let serial = self.register(transaction, chosen, Target::Position { reader }, Some(0));
         let commit = OffsetCommit::new(serial as i64, self.world.scheduler.now_ms());
         let name = TopicPartition::new(chosen.topic.name(), chosen.place.partition);
-        (name, OffsetCommit { topic_id: Some(topic_id(chosen.place.topic).0), ..commit })
+        (
+            name,
+            OffsetCommit {
+                topic_id: Some(topic_id(chosen.place.topic).0),
+                leader_epoch: CLIENT_LEADER_EPOCH,
+                ..commit
+            },
+        )
     }
 
     fn end(&mut self, session: &mut Session) -> Result<bool, StoreError> {
