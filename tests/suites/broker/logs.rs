@@ -462,9 +462,15 @@ pub(crate) fn tear(log_dir: &Path) {
     let files = files_of(log_dir);
     let last_log = |topic: &str, partition: i32| {
         let files = &files[&TopicPartition::new(topic, partition)];
-        // A broker that is killed while it rolls leaves an empty segment behind.
-        let mut logs = files.iter().rev().filter(|(name, _)| name.ends_with(".log")).map(|(_, path)| path);
-        let last = logs.find(|path| path.metadata().expect("a file").len() > 200).expect("a batch");
+        let mut logs = files.iter().rev().filter(|(name, _)| name.ends_with(".log"));
+        let (name, last) =
+            logs.find(|(_, path)| path.metadata().expect("a file").len() > 200).expect("a batch");
+        // A kill during or just after a roll leaves a segment that is too short to tear. That one is lost instead,
+        // because a broker may read an earlier segment before it recovers it, or not recover it at all.
+        let offset_of = |name: &str| name.split('.').next()?.parse::<i64>().ok();
+        for (_, path) in files.iter().filter(|(other, _)| offset_of(other) > offset_of(name)) {
+            fs::remove_file(path).expect("removed");
+        }
         let file = fs::OpenOptions::new().read(true).write(true).open(last).expect("a log");
         let len = file.metadata().expect("a file").len();
         (file, len)
