@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use redrive::log::{Log, LogConfig};
+use redrive::log::{Log, LogConfig, LogState};
 use redrive::log_dir::{LogManager, OpenOptions};
 use redrive::types::Offset;
-use redrive_tests::harness::log::{Fixture, NOW, log_name, memory};
+use redrive_tests::harness::log::{Fixture, NOW, log_name, memory, producers, state};
 
 use crate::harness::log_dir::partition;
 use crate::harness::notation::{NotationWriter, clean, compacted, records, with_map_for};
@@ -165,4 +165,24 @@ fn a_torn_segment_is_not_taken_for_a_compacted_one() {
         let (_manager, log) = open(&dir, resumes);
         assert_eq!((records(&log), open_transactions(&log)), (vec![1, 2, 3], vec![0]), "resumes {resumes}");
     }
+}
+
+#[test]
+fn the_epoch_of_an_emptied_marker_survives_a_restart_with_an_old_high_watermark() {
+    let dir = memory().0;
+    let log = dir.open(&config());
+    let text = format!("p1 k; C1 | {}; A1.5 | {} | p2 k; C2 |", large("a"), large("b"));
+    NotationWriter::default().append(&log, &text);
+    for pass in 0..3 {
+        clean(&log, &with_map_for(10), 0, NOW + pass * 50_000).expect("a pass");
+    }
+    log.close().expect("closed");
+    drop(log);
+
+    let (log, _) = dir.open_as(&config(), &LogState { high_watermark: Some(Offset(2)), ..state(true) });
+    let epochs = Vec::from_iter(producers(&log).iter().map(|entry| entry.producer_epoch));
+    assert_eq!(epochs, [5, 0]);
+    // The marker at offset 6 is still unreplicated.
+    log.update_high_watermark(Offset(6)).expect("an offset");
+    assert_eq!(log.last_stable_offset(), Offset(5));
 }

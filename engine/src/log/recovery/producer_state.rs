@@ -35,7 +35,7 @@ pub(crate) struct Extent {
     pub(crate) log_start: Offset,
     /// The end offset, at a batch boundary.
     pub(crate) end: Offset,
-    /// Snapshots above this offset are not loaded, because they omit transactions whose markers may be unreplicated.
+    /// Replay starts at no snapshot above this offset, because those omit transactions whose markers may be unreplicated.
     pub(crate) snapshot_max: Offset,
 }
 
@@ -66,7 +66,19 @@ pub(crate) fn rebuild_producers(
     // There is no state to keep at the start of the log.
     *newest_snapshot = reload.candidates.iter().find(is_usable).copied().or(Some(extent.log_start));
     let bases: Vec<Offset> = segments.iter().map(|segment| segment.base_offset()).collect();
-    report.replayed_batches = replay(producers, segments, &reload, |producers, base_offset| {
+    report.replayed_batches = replay(producers, segments, &reload, |producers, base_offset, has_gaps| {
+        // Replay cannot see what compaction has removed, such as the epoch of an emptied marker. A snapshot that was
+        // skipped for being above `snapshot_max` still has it, and lacks only the unreplicated markers.
+        if has_gaps
+            && reload.candidates.binary_search_by(|offset| base_offset.cmp(offset)).is_ok()
+            && base_offset > extent.snapshot_max
+            && let Ok(snapshot) = read_snapshot(storage, directory, base_offset)?
+        {
+            let unreplicated = producers.unreplicated();
+            producers.load_snapshot(&snapshot, base_offset, now_ms);
+            producers.set_unreplicated(unreplicated);
+            forget_cleaned(producers, segments)?;
+        }
         if gets_snapshot_on_rebuild(&bases, base_offset) && producers.is_snapshot_due(*newest_snapshot) {
             write_snapshot(storage, directory, base_offset, &producers.snapshot())?;
             *newest_snapshot = Some(base_offset);
@@ -90,7 +102,7 @@ pub(crate) fn producers_at(
     load(storage, directory, producers, &reload, extent, now_ms)?;
     forget_cleaned(producers, segments)?;
     let before = segments.partition_point(|segment| segment.base_offset() < extent.end);
-    replay(producers, &segments[..before], &reload, |_, _| Ok(()))?;
+    replay(producers, &segments[..before], &reload, |_, _, _| Ok(()))?;
     Ok(())
 }
 
@@ -118,15 +130,17 @@ fn load(
 }
 
 /// Replays the batches after the snapshot and returns their number. Calls `begin` before each segment that is
-/// replayed from its start.
+/// replayed from its start, with whether compaction has removed any record since the snapshot.
 fn replay(
     producers: &mut ProducerStateManager,
     segments: &[Arc<Segment>],
     reload: &Reload,
-    mut begin: impl FnMut(&ProducerStateManager, Offset) -> Result<(), Error>,
+    mut begin: impl FnMut(&mut ProducerStateManager, Offset, bool) -> Result<(), Error>,
 ) -> Result<u64, Error> {
     let mut batches = 0;
     let range = reload.replay_range(producers);
+    let mut next_offset = range.from;
+    let mut has_gaps = false;
     for (number, segment) in segments.iter().enumerate() {
         let next = segments.get(number + 1).map(|next| next.base_offset());
         if next.is_some_and(|next| next <= range.from) || range.is_empty() {
@@ -134,7 +148,8 @@ fn replay(
         }
         if segment.base_offset() > range.from {
             producers.set_map_end_offset(segment.base_offset());
-            begin(producers, segment.base_offset())?;
+            has_gaps |= segment.base_offset() > next_offset;
+            begin(producers, segment.base_offset(), has_gaps)?;
         }
         let path = segment.path(SegmentFileKind::Log);
         segment.visit_from(range.from, |found| {
@@ -142,6 +157,8 @@ fn replay(
             if frame.base_offset() >= range.end {
                 return Ok(ControlFlow::Break(()));
             }
+            has_gaps |= frame.base_offset() > next_offset || !frame.is_full();
+            next_offset = frame.last_offset().next();
             if range.contains(frame.base_offset(), frame.last_offset()) {
                 batches += 1;
                 observe(producers, frame, &path, found.position)?;
