@@ -54,17 +54,23 @@ impl Entry {
     };
 
     pub(super) fn of_snapshot(entry: &ProducerEntry) -> Self {
-        let mut made = Self {
-            last_timestamp: entry.last_timestamp,
-            coordinator_epoch: entry.coordinator_epoch,
-            producer_epoch: entry.producer_epoch,
-            ..Self::EMPTY
-        };
+        let mut made = Self::EMPTY;
+        made.merge_snapshot(entry);
         made.set_current_txn_first_offset(entry.current_txn_first_offset);
-        if let Some(metadata) = entry.last_batch {
-            made.push(CachedBatch { metadata, timestamp: entry.last_timestamp });
-        }
         made
+    }
+
+    /// Takes all but the open transaction from a snapshot. That has only one batch, so the cached batches of the same
+    /// epoch stay.
+    pub(super) fn merge_snapshot(&mut self, entry: &ProducerEntry) {
+        self.last_timestamp = entry.last_timestamp;
+        self.coordinator_epoch = entry.coordinator_epoch;
+        self.set_producer_epoch(entry.producer_epoch);
+        if let Some(metadata) = entry.last_batch
+            && self.last_batch().is_none_or(|last| last.metadata.last_offset < metadata.last_offset)
+        {
+            self.push(CachedBatch { metadata, timestamp: entry.last_timestamp });
+        }
     }
 
     pub(super) fn producer_epoch(&self) -> i16 {

@@ -3,7 +3,10 @@
 use super::entry::{Entry, Table};
 use super::transactions::Transactions;
 use super::verification::{VerificationStateEntry, Verifications};
-use super::{OngoingTransaction, ProducerRejection, ProducerSnapshot, ProducerStateEntry, VerificationGuard};
+use super::{
+    OngoingTransaction, ProducerEntry, ProducerRejection, ProducerSnapshot, ProducerStateEntry,
+    VerificationGuard,
+};
 use crate::types::{Offset, ProducerId};
 
 /// The producer state of one partition, covering all batches below [`map_end_offset`](Self::map_end_offset).
@@ -185,8 +188,7 @@ impl ProducerStateManager {
     pub fn load_snapshot(&mut self, snapshot: &ProducerSnapshot, offset: Offset, now_ms: i64) {
         self.truncate_fully_and_start_at(offset);
         for entry in &snapshot.entries {
-            let age_ms = now_ms.saturating_sub(entry.last_timestamp);
-            if entry.current_txn_first_offset.is_none() && age_ms >= self.producer_id_expiration_ms {
+            if self.has_expired(entry, now_ms) {
                 continue;
             }
             *self.producers.get_or_insert(entry.producer_id) = Entry::of_snapshot(entry);
@@ -197,6 +199,24 @@ impl ProducerStateManager {
         let mut open: Vec<_> = self.producers.iter().filter_map(open).collect();
         open.sort_unstable();
         open.into_iter().for_each(|(first, producer_id)| self.transactions.begin(producer_id, first));
+    }
+
+    /// Completes a replay of a compacted range with the epochs and last batches of the snapshot at its end.
+    ///
+    /// The replayed transactions stay as they are. A snapshot omits those with an unreplicated marker, and can list as
+    /// open one that the cleaner has since removed.
+    pub(crate) fn merge_snapshot(&mut self, snapshot: &ProducerSnapshot, now_ms: i64) {
+        for entry in &snapshot.entries {
+            let is_known = self.producers.get(entry.producer_id).is_some();
+            if is_known || !self.has_expired(entry, now_ms) {
+                self.producers.get_or_insert(entry.producer_id).merge_snapshot(entry);
+            }
+        }
+    }
+
+    fn has_expired(&self, entry: &ProducerEntry, now_ms: i64) -> bool {
+        let age_ms = now_ms.saturating_sub(entry.last_timestamp);
+        entry.current_txn_first_offset.is_none() && age_ms >= self.producer_id_expiration_ms
     }
 
     /// Starts verification for a batch that may open a transaction (`maybeStartTransactionVerification`).

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use redrive::log::{Log, LogConfig, LogState};
 use redrive::log_dir::{LogManager, OpenOptions};
+use redrive::producer_state::ProducerSnapshot;
 use redrive::types::Offset;
-use redrive_tests::harness::log::{Fixture, NOW, log_name, memory, producers, state};
+use redrive_tests::harness::log::{Fixture, NOW, lead, log_name, memory, produced, producers, state};
 
 use crate::harness::log_dir::partition;
 use crate::harness::notation::{NotationWriter, clean, compacted, records, with_map_for};
@@ -185,4 +186,37 @@ fn the_epoch_of_an_emptied_marker_survives_a_restart_with_an_old_high_watermark(
     // The marker at offset 6 is still unreplicated.
     log.update_high_watermark(Offset(6)).expect("an offset");
     assert_eq!(log.last_stable_offset(), Offset(5));
+}
+
+/// Writes and closes a log with a gap at offsets 1 and 2, and then `tail` from offset 4.
+fn closed_with_a_gap(tail: &str) -> Fixture {
+    let dir = memory().0;
+    let log = dir.open(&compacted());
+    NotationWriter::default().append(&log, &format!("n a; gap 2; {tail}"));
+    log.close().expect("closed");
+    dir
+}
+
+fn open_with_high_watermark_0(dir: &Fixture) -> Log {
+    dir.open_as(&compacted(), &LogState { high_watermark: Some(Offset(0)), ..state(true) }).0
+}
+
+#[test]
+fn a_retry_of_an_unreplicated_batch_after_a_gap_is_still_a_duplicate_after_a_restart() {
+    let dir = closed_with_a_gap("i1 a; i1 b; i1 c | n d");
+    let log = open_with_high_watermark_0(&dir);
+    let retry = lead(&log, &produced(0, 1, 1, 0, 1));
+    assert_eq!((retry.first_offset, retry.is_duplicate), (Offset(5), true));
+}
+
+/// Kafka writes such a snapshot when it replays a range from which the marker was removed.
+#[test]
+fn a_later_snapshot_that_lists_a_removed_transaction_does_not_reopen_it() {
+    let dir = closed_with_a_gap("p1 a | n b");
+    dir.edit("00000000000000000005.snapshot", |file| {
+        let mut snapshot = ProducerSnapshot::parse(file).expect("a snapshot");
+        snapshot.entries[0].current_txn_first_offset = Some(Offset(1));
+        *file = snapshot.encode().expect("one entry");
+    });
+    assert_eq!(open_transactions(&open_with_high_watermark_0(&dir)), [4]);
 }

@@ -68,16 +68,13 @@ pub(crate) fn rebuild_producers(
     let bases: Vec<Offset> = segments.iter().map(|segment| segment.base_offset()).collect();
     report.replayed_batches = replay(producers, segments, &reload, |producers, base_offset, has_gaps| {
         // Replay cannot see what compaction has removed, such as the epoch of an emptied marker. A snapshot that was
-        // skipped for being above `snapshot_max` still has it, and lacks only the unreplicated markers.
+        // skipped for being above `snapshot_max` still has it.
         if has_gaps
             && reload.candidates.binary_search_by(|offset| base_offset.cmp(offset)).is_ok()
             && base_offset > extent.snapshot_max
             && let Ok(snapshot) = read_snapshot(storage, directory, base_offset)?
         {
-            let unreplicated = producers.unreplicated();
-            producers.load_snapshot(&snapshot, base_offset, now_ms);
-            producers.set_unreplicated(unreplicated);
-            forget_cleaned(producers, segments)?;
+            producers.merge_snapshot(&snapshot, now_ms);
         }
         if gets_snapshot_on_rebuild(&bases, base_offset) && producers.is_snapshot_due(*newest_snapshot) {
             write_snapshot(storage, directory, base_offset, &producers.snapshot())?;
