@@ -124,9 +124,19 @@ impl<'a> Writer<'a> {
 /// Whether an entry's id is the first `len` bytes of `id`, which has whole blocks.
 #[inline(always)]
 pub(crate) fn has_id(cpu: impl Cpu, note: u64, entry: &[AtomicU64], id: &[u8], len: usize) -> bool {
-    let mut blocks = entry.as_chunks().0.iter().zip(id.as_chunks().0).zip((0..len).step_by(BLOCK));
-    has_len(note, len)
-        && blocks.all(|((stored, id), at)| cpu.is_like(&cpu.load_shared(stored), id, prefix_mask(len - at)))
+    if !has_len(note, len) {
+        return false;
+    }
+    let stored = entry.as_chunks().0;
+    let blocks = id.as_chunks().0;
+    // `Iterator::all` is not always inlined, and each vector instruction in it then becomes a call.
+    for number in 0..len.div_ceil(BLOCK) {
+        let mask = prefix_mask(len - number * BLOCK);
+        if !cpu.is_like(&cpu.load_shared(&stored[number]), &blocks[number], mask) {
+            return false;
+        }
+    }
+    true
 }
 
 #[inline(always)]
