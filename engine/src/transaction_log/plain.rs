@@ -13,14 +13,13 @@ const ONE_BYTE_LIMIT: u8 = 0x80;
 
 /// The state of a well-formed value with nothing that [`Value`](super::Value) would warn about.
 /// `None` only means that the slow path must decide.
+///
+/// `accepts_tags` checks the tagged fields, which run from the position that it gets to the end of the value.
 #[inline(always)]
-pub(crate) fn plain_state(value: &[u8]) -> Option<TransactionState> {
-    plain_value(value, |_, _| {})
-}
-
-/// [`plain_state`]. `field` gets the tag and the position of the data of each tagged field but the client's version.
-#[inline(always)]
-fn plain_value(value: &[u8], mut field: impl FnMut(u32, usize)) -> Option<TransactionState> {
+pub(crate) fn plain_state(
+    value: &[u8],
+    accepts_tags: impl FnOnce(usize) -> bool,
+) -> Option<TransactionState> {
     let head = value.first_chunk::<21>()?;
     let state = TransactionState::from_code(head[16].cast_signed())?;
     let is_empty = state == TransactionState::Empty;
@@ -28,7 +27,7 @@ fn plain_value(value: &[u8], mut field: impl FnMut(u32, usize)) -> Option<Transa
     let is_plain = match u16::from_be_bytes([head[0], head[1]]) {
         1 => {
             let tags_at = topics_end_v1(value, is_empty)? + 16;
-            is_plain_tags(value.get(tags_at..)?, |tag, data| field(tag, tags_at + data.start))
+            tags_at < value.len() && accepts_tags(tags_at)
         }
         0 => skip_topics_v0(&value[17..], is_empty)?.len() == 16,
         _ => false,
@@ -114,10 +113,17 @@ pub(crate) fn is_plain_tags(bytes: &[u8], mut free: impl FnMut(u32, Range<usize>
 pub(crate) fn plain_producers(value: &[u8]) -> Option<[i64; 2]> {
     let mut previous_at = None;
     let mut has_next = false;
-    plain_value(value, |tag, at| {
-        previous_at = previous_at.or((tag == TAG_PREVIOUS_PRODUCER_ID).then_some(at));
-        has_next |= tag == TAG_NEXT_PRODUCER_ID;
-    })?;
+    plain_state(
+        value,
+        #[inline(always)]
+        |tags_at| {
+            is_plain_tags(&value[tags_at..], |tag, data| {
+                previous_at =
+                    previous_at.or((tag == TAG_PREVIOUS_PRODUCER_ID).then_some(tags_at + data.start));
+                has_next |= tag == TAG_NEXT_PRODUCER_ID;
+            })
+        },
+    )?;
     let id = |at: usize| Some(i64::from_be_bytes(*value.get(at..)?.first_chunk()?));
     (!has_next).then_some([id(2)?, previous_at.map_or(Some(-1), id)?])
 }
@@ -127,6 +133,10 @@ mod tests {
     use super::*;
     use crate::transaction_log::{TaggedField, TopicPartitions, TransactionMetadata, Value, ValueVersion};
     use crate::types::ProducerId;
+
+    fn fast_path(value: &[u8]) -> Option<TransactionState> {
+        plain_state(value, |tags_at| is_plain_tags(&value[tags_at..], |_, _| {}))
+    }
 
     #[test]
     fn producer_ids_match_the_full_parser() {
@@ -192,8 +202,8 @@ mod tests {
     #[test]
     fn coordinator_values_are_plain() {
         for value in samples() {
-            assert_eq!(plain_state(&value), slow_path(&value));
-            assert!(plain_state(&value).is_some(), "{value:02x?}");
+            assert_eq!(fast_path(&value), slow_path(&value));
+            assert!(fast_path(&value).is_some(), "{value:02x?}");
         }
     }
 
@@ -203,7 +213,7 @@ mod tests {
         let step = if cfg!(miri) { 101 } else { 1 };
         let mut plain = 0;
         let mut check = |value: &[u8]| {
-            if let Some(state) = plain_state(value) {
+            if let Some(state) = fast_path(value) {
                 assert_eq!(slow_path(value), Some(state), "{value:02x?}");
                 plain += 1;
             }

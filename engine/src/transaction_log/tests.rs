@@ -263,7 +263,8 @@ fn the_last_producer_epoch_is_read_only_from_two_bytes_under_tag_4() {
         let value = encoded(&metadata, ValueVersion::V1);
         assert_eq!(metadata.last_producer_epoch(), expected);
         assert_eq!(fields(&value).last_producer_epoch(), expected);
-        assert_eq!(plain_state(&value), Some(TransactionState::Ongoing));
+        let state = plain_state(&value, |tags_at| is_plain_tags(&value[tags_at..], |_, _| {}));
+        assert_eq!(state, Some(TransactionState::Ongoing));
         assert_eq!(fields(&value).transaction().expect("a transaction").to_metadata(), metadata);
     }
 }

@@ -9,7 +9,7 @@ use super::framing::{Batches, CLASSES};
 use super::layout::{Ahead, STATUS_AT, Span, TOPIC_COUNT_AT, View, bytes, is_in_view};
 use super::tag_patterns::{PATTERN_BYTES, TagPatterns};
 use crate::machine::cpu::cold_path;
-use crate::transaction_log::{TransactionState, Value, plain_state};
+use crate::transaction_log::{TransactionState, Value, is_plain_tags, plain_state};
 
 /// The number of status codes. Empty has code 0.
 const STATUSES: u8 = TransactionState::ALL.len() as u8;
@@ -63,7 +63,7 @@ fn count_in_class(
         ahead.step(view);
         if stored_count >= CLASSES - 1 || !is_common(view, tags, at, end, stored_count) {
             cold_path();
-            odd += u64::from(has_warnings(view.get(at.into()..end.into())?)?);
+            odd += u64::from(has_warnings(view, tags, at, end)?);
         }
     }
     Some(odd)
@@ -108,9 +108,15 @@ fn is_common(view: &View, tags: &mut TagPatterns, at: u16, end: u16, stored_coun
 
 /// Validates any value, which is followed by its record's header count. `None` if either is invalid.
 #[inline(never)]
-fn has_warnings(bytes: &[u8]) -> Option<bool> {
-    let value = bytes.strip_suffix(&[0])?;
-    if plain_state(value).is_some() {
+fn has_warnings(view: &View, tags: &mut TagPatterns, at: u16, end: u16) -> Option<bool> {
+    let at = usize::from(at);
+    let value = view.get(at..end.into())?.strip_suffix(&[0])?;
+    // Large transactions come here, so they use the patterns too.
+    let accepts_tags = |tags_at: usize| {
+        let fields = &value[tags_at..];
+        tags.accepts(bytes(view, at + tags_at), fields.len()) || is_plain_tags(fields, |_, _| {})
+    };
+    if plain_state(value, accepts_tags).is_some() {
         return Some(false);
     }
     let Ok(Value::Known(fields)) = Value::parse(value) else { return None };
