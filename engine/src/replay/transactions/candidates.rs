@@ -59,7 +59,7 @@ impl Candidates for IdCandidates {
         let input = Input { window, address: segment.address + window_at, hasher, list };
         // A segment holds offsets below its base offset plus 2³¹.
         let offsets = tracker.expected.0..=segment.base_offset.0.saturating_add(1 << 31) - 1;
-        let scratch = scratch.get_or_insert_default();
+        let scratch = scratch.get_or_insert_with(Scratch::boxed);
         let run = match rules.cpu.run(ReadRun { input, len, positions, offsets, scratch }) {
             RunResult::Accepted(run) => run,
             RunResult::Declined { until } => return FastRead::Declined { until },

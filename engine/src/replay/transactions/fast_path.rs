@@ -83,6 +83,13 @@ pub(crate) struct Scratch {
 }
 
 impl Scratch {
+    /// It is built on the stack. Inlined, it would make the caller touch dozens of pages of its frame for every run.
+    #[cold]
+    #[inline(never)]
+    pub(crate) fn boxed() -> Box<Self> {
+        Box::default()
+    }
+
     /// Call it before bytes at the same address may be different ones.
     pub(crate) fn forget_window(&mut self) {
         self.tail.addresses = 0..0;

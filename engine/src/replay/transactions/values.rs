@@ -112,11 +112,15 @@ fn has_warnings(view: &View, tags: &mut TagPatterns, at: u16, end: u16) -> Optio
     let at = usize::from(at);
     let value = view.get(at..end.into())?.strip_suffix(&[0])?;
     // Large transactions come here, so they use the patterns too.
-    let accepts_tags = |tags_at: usize| {
-        let fields = &value[tags_at..];
-        tags.accepts(bytes(view, at + tags_at), fields.len()) || is_plain_tags(fields, |_, _| {})
-    };
-    if plain_state(value, accepts_tags).is_some() {
+    let state = plain_state(
+        value,
+        #[inline(always)]
+        |tags_at| {
+            let fields = &value[tags_at..];
+            tags.accepts(bytes(view, at + tags_at), fields.len()) || is_plain_tags(fields, |_, _| {})
+        },
+    );
+    if state.is_some() {
         return Some(false);
     }
     let Ok(Value::Known(fields)) = Value::parse(value) else { return None };
