@@ -134,6 +134,47 @@ fn assert_healthy(dir: &Path) {
 }
 
 #[test]
+fn epochs_that_retention_left_outdated_are_explained_by_the_brokers_log() {
+    let Some(run) = Run::begin_deep() else { return };
+    let broker = run.kafka.start(run.dir.path(), "");
+    let dir = broker.log_dir();
+    drive(&run, &broker, "topics", &["money:1:internal.segment.bytes=8192"]);
+    drive(&run, &broker, "write", &["money"]);
+    broker.stop();
+    let partition = dir.join("money-0");
+    let epochs = partition.join("leader-epoch-checkpoint");
+    // Returns the broker's log.
+    let delete_first_segment = || {
+        let kept = files(&partition, "log").split_off(1);
+        let bytes: u64 = kept.iter().map(|path| path.metadata().unwrap().len()).sum();
+        let start: i64 = kept[0].file_stem().unwrap().to_str().unwrap().parse().unwrap();
+        let limit = format!("log.retention.bytes={bytes}");
+        let settings = [&limit, "log.retention.check.interval.ms=200", "log.initial.task.delay.ms=0"];
+        let broker = run.kafka.start_with(run.dir.path(), "", &settings);
+        wait_for("the rewritten epochs", Duration::from_secs(60), || {
+            fs::read_to_string(&epochs).unwrap().contains(&format!("\n0 {start}\n")).then_some(())
+        });
+        let log = broker.log_file();
+        broker.stop();
+        fs::read_to_string(log).unwrap()
+    };
+
+    // The broker stops before it rewrites the epochs, and its next startup removes the `.deleted` files.
+    let outdated = fs::read(&epochs).unwrap();
+    let log = delete_first_segment();
+    fs::write(&epochs, outdated).unwrap();
+    run.kafka.start(run.dir.path(), "").stop();
+
+    let (status, output) = redrive("verify", &[&dir], "text");
+    assert!(status == 1 && output.contains("[missing-records]"), "{output}");
+    let (_, advice) = output.split_once("search the broker's logs for \"").expect(&output);
+    let (wanted, _) = advice.split_once('"').unwrap();
+    assert!(log.lines().any(|line| line.contains("money-0") && line.contains(wanted)), "{wanted}");
+    delete_first_segment();
+    assert_healthy(&dir);
+}
+
+#[test]
 fn remedies_restore_what_a_broker_serves() {
     let Some(run) = Run::begin_deep() else { return };
     let broker = run.kafka.start(run.dir.path(), "");

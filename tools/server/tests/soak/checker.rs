@@ -24,6 +24,8 @@ pub(crate) struct Checker {
     pub(crate) dropped_markers: BTreeSet<String>,
     /// The partition directories whose last records a kill really left only in the journal.
     pub(crate) behind_journal: BTreeSet<PathBuf>,
+    /// The `.log.deleted` files that stopped nodes have left.
+    deleted_before_stop: BTreeSet<PathBuf>,
     rng: Rng,
 }
 
@@ -35,12 +37,30 @@ impl Checker {
             failures: Vec::new(),
             dropped_markers: BTreeSet::new(),
             behind_journal: BTreeSet::new(),
+            deleted_before_stop: BTreeSet::new(),
             rng: Rng::new(crate::seed()),
         }
     }
 
     pub(crate) fn count(&mut self, event: &str, has_happened: bool) {
         *self.counts.entry(event.to_owned()).or_default() += u64::from(has_happened);
+    }
+
+    /// Remembers the segments that the stopped node of `root` was deleting.
+    pub(crate) fn note_stop(&mut self, image: &Image, root: &Path) {
+        let deleted = image.list(root, "deleted").into_iter();
+        self.deleted_before_stop
+            .extend(deleted.filter(|path| path.to_str().unwrap().ends_with(".log.deleted")));
+    }
+
+    /// Whether Kafka stopped between deleting these records and rewriting its leader epochs. After its next startup, the
+    /// files are the same as after a loss.
+    fn has_outdated_epochs(&self, finding: &Finding) -> bool {
+        let FindingKind::MissingRecords { offsets, evidence } = &finding.kind else { return false };
+        let first_segment = finding.path.join(format!("{:020}.log.deleted", offsets.start.0));
+        self.writer == "Kafka"
+            && evidence.ends_with("leader-epoch-checkpoint")
+            && self.deleted_before_stop.contains(&first_segment)
     }
 
     /// Verifies each directory alone and, if there are several, all together.
@@ -83,6 +103,11 @@ impl Checker {
         let (real, errors): (Vec<_>, Vec<_>) = errors.into_iter().partition(is_kafka_bug);
         if roots.len() == 1 && !real.is_empty() {
             self.count("directories in which a follower hid an abort", true);
+        }
+        let (outdated, errors): (Vec<_>, Vec<_>) =
+            errors.into_iter().partition(|finding| self.has_outdated_epochs(finding));
+        if roots.len() == 1 && !outdated.is_empty() {
+            self.count("directories in which a stop left the epochs outdated", true);
         }
         let inconsistencies = cross_check.iter().flat_map(|check| &check.findings);
         let inconsistencies = inconsistencies.filter(|finding| finding.severity == Severity::Error);

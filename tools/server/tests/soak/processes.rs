@@ -74,6 +74,9 @@ fn soak(
         let image = freeze_and_copy(&running.map(|node| nodes.pid(node)).collect::<Vec<_>>(), roots);
         checker.dropped_markers.extend((0..roots.len()).flat_map(|node| nodes.dropped_markers(node)));
         checker.check(&image);
+        if let Some(node) = stopped {
+            checker.note_stop(&image, &roots[node]);
+        }
     };
     checker.dropped_markers.clear();
     thread::scope(|scope| {

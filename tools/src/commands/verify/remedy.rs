@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, Severity, VerifyReport};
 use redrive::inspect::{Assignments, Diagnosis, Origin};
 use redrive::internals::{ColdCollect, ColdSort};
-use redrive::log_dir::files::layout::META_PROPERTIES;
+use redrive::log_dir::files::layout::{LEADER_EPOCHS, META_PROPERTIES};
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 
@@ -103,6 +103,7 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Inputs) -
             );
             [replace].into_iter().chain(remedy.steps()).collect()
         }
+        (_, Origin::Broker) => remedy.rule_out_retention().into_iter().chain(remedy.steps()).collect(),
         _ => remedy.steps(),
     }
 }
@@ -118,6 +119,22 @@ struct Remedy<'a> {
 }
 
 impl Remedy<'_> {
+    /// Kafka rewrites the leader epochs in the background after it deletes segments. If it stops in between, its next
+    /// startup removes the `.deleted` files and keeps the epochs. Only its log then tells this from lost segments.
+    fn rule_out_retention(&self) -> Option<Step> {
+        let Kind::MissingRecords { offsets, evidence } = &self.finding.kind else { return None };
+        let report = self.replicas.iter().find(|report| report.path == self.finding.path)?;
+        let is_before_start = offsets.end <= report.log_start_offset;
+        (is_before_start && evidence.ends_with(LEADER_EPOCHS)).then(|| {
+            Step::new(format!(
+                "first search the broker's logs for \"Incremented log start offset to {} due to\"; if they have it for this \
+                 partition, the records were deleted on purpose: skip the other steps, and the next deletion clears \
+                 this error",
+                offsets.end
+            ))
+        })
+    }
+
     /// The same for all misplaced groups of a partition, so that it is printed and run once.
     fn restore_misplaced_groups(&self) -> Vec<Step> {
         let path = &self.finding.path;
