@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::num::NonZero;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
@@ -24,8 +25,8 @@ pub(crate) struct Checker {
     pub(crate) dropped_markers: BTreeSet<String>,
     /// The partition directories whose last records a kill really left only in the journal.
     pub(crate) behind_journal: BTreeSet<PathBuf>,
-    /// The `.log.deleted` files that stopped nodes have left.
-    deleted_before_stop: BTreeSet<PathBuf>,
+    /// The offsets before a partition's first segment that a stopped node has left in `.log.deleted` files.
+    deleted_before_stop: Vec<(PathBuf, Range<i64>)>,
     rng: Rng,
 }
 
@@ -37,7 +38,7 @@ impl Checker {
             failures: Vec::new(),
             dropped_markers: BTreeSet::new(),
             behind_journal: BTreeSet::new(),
-            deleted_before_stop: BTreeSet::new(),
+            deleted_before_stop: Vec::new(),
             rng: Rng::new(crate::seed()),
         }
     }
@@ -46,21 +47,29 @@ impl Checker {
         *self.counts.entry(event.to_owned()).or_default() += u64::from(has_happened);
     }
 
-    /// Remembers the segments that the stopped node of `root` was deleting.
+    /// Remembers the first segments that the stopped node of `root` was deleting.
     pub(crate) fn note_stop(&mut self, image: &Image, root: &Path) {
-        let deleted = image.list(root, "deleted").into_iter();
-        self.deleted_before_stop
-            .extend(deleted.filter(|path| path.to_str().unwrap().ends_with(".log.deleted")));
+        let deleted = image.list(root, "deleted");
+        for segment in deleted.iter().filter(|path| path.to_str().unwrap().ends_with(".log.deleted")) {
+            let partition = segment.parent().unwrap();
+            let start = base_offset(segment);
+            let first_kept = image.list(partition, "log").first().map(|path| base_offset(path));
+            if let Some(end) = first_kept.filter(|end| start < *end) {
+                self.deleted_before_stop.push((partition.to_owned(), start..end));
+            }
+        }
     }
 
     /// Whether Kafka stopped between deleting these records and rewriting its leader epochs. After its next startup, the
     /// files are the same as after a loss.
     fn has_outdated_epochs(&self, finding: &Finding) -> bool {
         let FindingKind::MissingRecords { offsets, evidence } = &finding.kind else { return false };
-        let first_segment = finding.path.join(format!("{:020}.log.deleted", offsets.start.0));
+        let covers = |(partition, deleted): &(PathBuf, Range<i64>)| {
+            *partition == finding.path && deleted.contains(&offsets.start.0) && deleted.end == offsets.end.0
+        };
         self.writer == "Kafka"
             && evidence.ends_with("leader-epoch-checkpoint")
-            && self.deleted_before_stop.contains(&first_segment)
+            && self.deleted_before_stop.iter().any(covers)
     }
 
     /// Verifies each directory alone and, if there are several, all together.
