@@ -92,6 +92,14 @@ fn each_kind_of_evidence_proves_a_loss() {
 }
 
 #[test]
+fn outdated_epochs_do_not_hide_a_lost_middle_segment() {
+    let root = log(&[10, 30]).file(EPOCHS, "0\n1\n0 0\n").file(CLEANER, "").recovery_point(40);
+    let outcome = run_one(&root.replay());
+    let Some(Error::MissingRecords(missing)) = outcome.error() else { panic!("{outcome:?}") };
+    assert_eq!(missing.offsets, Offset(20)..Offset(30));
+}
+
+#[test]
 fn compaction_retention_and_truncation_are_not_losses() {
     let compacted = SegmentFile { base_offset: 0, ..segment(5..8, 0) };
     let indexed = |root: Root, offset| root.file(&name(offset, "timeindex"), "entry-in-use");

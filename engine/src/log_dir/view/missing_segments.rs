@@ -127,7 +127,6 @@ impl<'a> Evidence<'a> {
     ) -> Result<Option<MissingRecords>, Error> {
         let mut found: Vec<_> = end.and_then(|end| self.lost_end(log, end)).into_iter().collect();
         found.extend(self.orphan_index(log)?);
-        found.extend(self.lost_start(log));
         // A scan sees no gap before an empty last segment.
         let first = match log.segments.last() {
             _ if has_gaps => 1,
@@ -135,6 +134,8 @@ impl<'a> Evidence<'a> {
             _ => log.segments.len(),
         };
         found.extend(self.lost_middle(log, first.max(1))?);
+        // This comes last, because Kafka's retention can leave the same evidence, which should not hide a real loss.
+        found.extend(self.lost_start(log));
         Ok(found.into_iter().min_by_key(|missing| missing.may_be_unflushed))
     }
 

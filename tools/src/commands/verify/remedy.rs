@@ -128,8 +128,8 @@ impl Remedy<'_> {
         (is_before_start && evidence.ends_with(LEADER_EPOCHS)).then(|| {
             Step::new(format!(
                 "first search the broker's logs for \"Incremented log start offset to {} due to\"; if they have it for this \
-                 partition, the records were deleted on purpose: skip the other steps, and the next deletion clears \
-                 this error",
+                 partition, these records were deleted on purpose: skip the following steps, and verify again after \
+                 the next deletion, which clears this error",
                 offsets.end
             ))
         })
