@@ -248,8 +248,9 @@ impl Replay {
     /// record adds about 56 bytes, and 8 per id; an uncompressed batch of tombstones only 8.
     ///
     /// While a partition loads without mmap, or has more than 256 segments, its table is twice as large, and with
-    /// [`Identity::Exact`] each id is also copied. Without a [`memory_budget`](Self::memory_budget), so is a mapped partition
-    /// whose records are mostly updates, as long as the copies keep it below 128 MiB.
+    /// [`Identity::Exact`] each id is also copied. So is a mapped partition whose records are mostly updates, as long as
+    /// the copies keep it below 128 MiB and 2²⁰ ids, and it takes at most an eighth of each thread's share of the free
+    /// [`memory_budget`](Self::memory_budget).
     ///
     /// Each thread uses about 10 MiB, or enough for the largest batch, and at most two descriptors (four with
     /// io_uring). Each partition keeps at most 256 mappings until the load ends.
@@ -290,8 +291,8 @@ impl Replay {
 
     /// [`run_offsets`](Self::run_offsets) with a cancellation flag, and an observer that is told only the progress.
     ///
-    /// A map holds each key and its newest value: about 150 bytes for a 40-byte key, deleted keys included. The settings
-    /// for checkpoints, identity and counting do not apply.
+    /// A map holds each key and its newest value, deleted keys included. A 40-byte key takes about 46 bytes in a topic of ten
+    /// partitions, and 145 to 210 if the group reads only one. The settings for checkpoints, identity and counting do not apply.
     ///
     /// # Errors
     /// As [`run_with`](Self::run_with).
