@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::history::IdHistory;
 use super::inspector::{Inspector, ReplicaRead};
 use super::scan::{Evidence, Scan, Watch, gcd, narrow};
+use super::server_nodes::ServerLag;
 use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::log_dir::{LogDir, Notice, PartitionDir};
@@ -78,6 +79,7 @@ pub(super) struct Coordinators<'a> {
     pub(super) missing: Vec<i32>,
     /// Time of the last record, if the data partitions may have been copied later.
     pub(super) known_until_ms: Option<i64>,
+    pub(super) server_lag: ServerLag,
     /// By current and by previous producer id.
     by_producer: BTreeMap<ProducerId, Vec<Arc<IdState>>>,
 }
@@ -118,7 +120,7 @@ impl<'a> Coordinators<'a> {
                 .counts_live_bytes(false);
             Coordinator::load(inspector, &replay, dir, partition, watch, depth)
         })?;
-        let mut all = Self { notices, ..Self::default() };
+        let mut all = Self { notices, server_lag: ServerLag::of(&inspector.dirs), ..Self::default() };
         for (name, read) in reads {
             match read {
                 Ok(coordinator) => drop(all.partitions.insert(name.partition, coordinator)),

@@ -11,7 +11,6 @@ use super::coordinators::{
 };
 use super::hanging::{Diagnosis, OpenTransactions, Verdict, diagnose};
 use super::inspector::Inspector;
-use super::origin::is_installing_snapshot;
 use super::producers::Producers;
 use super::scan::{Decision, Watch, gcd};
 use super::verify::{Finding, FindingKind, LeftOut, Severity, Verify, VerifyProgress, VerifyReport};
@@ -147,9 +146,8 @@ impl Inspector {
             .filter_map(|finding| finding.path.parent())
             .collect();
         let stopped_ms = Assignments::partial_cluster_stopped_ms(&self.dirs);
-        let is_installing = self.dirs.iter().any(is_installing_snapshot);
         for producers in data.values() {
-            let is_reliable = !is_installing && !unreliable.contains(&*producers.partition.path);
+            let is_reliable = !unreliable.contains(&*producers.partition.path);
             let open = diagnose(producers, &coordinators)
                 .into_iter()
                 .filter(|open| open.verdict != Verdict::Coordinated);
@@ -173,7 +171,7 @@ impl Inspector {
                 }),
             );
         }
-        check.markers(&watch, &coordinators, is_complete, is_installing || stopped_ms.is_some());
+        check.markers(&watch, &coordinators, is_complete, stopped_ms.is_some());
         coordinators.partitions.values().for_each(|coordinator| check.transactions(&watch, coordinator));
         if !fits(coordinators.divisor()) {
             check.placement(&self.dirs[0], &coordinators, count, partition_count.is_none());
@@ -295,6 +293,7 @@ impl CrossCheck {
                 let log = log.as_ref().ok().filter(|_| number < LISTED_MAX);
                 let offset = log.and_then(|log| Some(log.newest_marker(producer_id).ok()??.offset));
                 let owner = coordinators.owner(producer_id).cloned();
+                let may_lag = may_lag || coordinators.server_lag.may_explain(owner.is_some());
                 let severity = if !may_lag && (is_uncompacted || owner.is_some()) {
                     Severity::Error
                 } else {

@@ -46,6 +46,9 @@ pub struct Diagnosis {
     pub transaction: OngoingTransaction,
     /// Whether a coordinator will complete it.
     pub verdict: Verdict,
+    /// The verdict is [`UndecidedReason::IncompleteLog`] because the inputs are of a `redrive-server` node that may not have
+    /// caught up after a snapshot.
+    pub may_be_catching_up: bool,
     /// The transactional id that has the producer id, or had it before its last rotation.
     pub owner: Option<Arc<IdState>>,
     /// The transaction log shows that this transaction was committed, but its marker is missing. Aborting it would
@@ -71,7 +74,8 @@ pub enum Verdict {
 /// The reason for [`Verdict::Undecided`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UndecidedReason {
-    /// The marker may be in a corrupt or missing part of the data partition.
+    /// The marker may be in a corrupt or missing part of the data partition, or the node
+    /// [may be catching up](Diagnosis::may_be_catching_up).
     IncompleteLog,
     /// No `__transaction_state` partition was loaded.
     NoTransactionLog,
@@ -220,11 +224,16 @@ pub(super) fn diagnose(producers: &Producers<'_>, coordinators: &Coordinators<'_
             }
             _ => Verdict::Hanging,
         };
+        let may_be_catching_up =
+            verdict == Verdict::Hanging && coordinators.server_lag.may_explain(owner.is_some());
+        let verdict =
+            if may_be_catching_up { Verdict::Undecided(UndecidedReason::IncompleteLog) } else { verdict };
         Diagnosis {
             partition: producers.partition.clone(),
             offsets: producers.offsets,
             transaction,
             verdict,
+            may_be_catching_up,
             owner,
             committed: false,
             records: None,

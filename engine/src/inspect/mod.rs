@@ -40,6 +40,7 @@ mod origin;
 pub(crate) mod pool;
 pub(crate) mod producers;
 mod scan;
+pub(crate) mod server_nodes;
 pub mod verify;
 
 #[doc(hidden)]

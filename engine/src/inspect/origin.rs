@@ -1,5 +1,6 @@
 //! The program that wrote a log directory.
 
+use super::server_nodes::RAFT_STATE;
 use crate::log_dir::LogDir;
 
 /// The program that wrote a log directory, according to the files that it keeps there.
@@ -20,7 +21,7 @@ impl Origin {
     /// Cost: five name lookups.
     pub fn of(dir: &LogDir) -> Self {
         let files = [
-            ("redrive-raft-state", Self::Server),
+            (RAFT_STATE, Self::Server),
             ("redrive-store.conf", Self::Store),
             ("redrive-mirror.json", Self::Mirror),
             ("redrive-mirror-offsets.json", Self::Mirror),
@@ -29,9 +30,4 @@ impl Origin {
         let found = files.into_iter().find(|(name, _)| dir.storage().resolve(&dir.root().join(name)).is_ok());
         found.map_or(Self::Broker, |(_, origin)| origin)
     }
-}
-
-/// Whether a server is replacing its partitions with the leader's, one at a time.
-pub(super) fn is_installing_snapshot(dir: &LogDir) -> bool {
-    dir.storage().resolve(&dir.root().join("redrive-raft-snapshot")).is_ok()
 }

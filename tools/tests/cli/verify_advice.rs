@@ -140,6 +140,61 @@ fn an_open_transaction_is_undecided_while_a_server_installs_a_snapshot() {
     let dir = broker(1, &[1], &late_data(7), TIME);
     fs::write(dir.path().join("redrive-raft-snapshot"), "").unwrap();
     assert_eq!(verify(&[&dir], "json").expect(0).json()["undecidedTransactions"], 1);
+    assert_eq!(find_hanging(&dir).expect(3).lines()[0]["kind"], "undecided-transaction");
+}
+
+/// A server's directory with an open transaction. Only producer 7 has a transactional id, which is in a final state.
+fn server_node(state_file: &[u8], producer_id: i64) -> TempDir {
+    let dir = scratch_dir().unwrap();
+    write_topic(dir.path(), "orders-0", &late_data(producer_id));
+    write_log(dir.path(), 0, &batches(&[(b"a", Some(transaction(5, 7, None)))]));
+    fs::write(dir.path().join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":1}").unwrap();
+    fs::write(dir.path().join("redrive-raft-state"), state_file).unwrap();
+    dir
+}
+
+/// The start of the state file of node 300 in a cluster of this size.
+fn raft_state(nodes: u8) -> Vec<u8> {
+    [&b"RDRAFT\0\x02"[..], &[0; 12], &[0xac, 0x02, nodes]].concat()
+}
+
+fn find_hanging(dir: &TempDir) -> crate::common::Run {
+    redrive(["find-hanging", "--format", "ndjson", dir.path().to_str().unwrap()])
+}
+
+#[test]
+fn a_transaction_without_an_id_is_undecided_on_one_node_of_a_server_cluster() {
+    // A state file that cannot be read may be that of a cluster.
+    for state_file in [raft_state(3), Vec::new(), vec![0; 64]] {
+        let dir = server_node(&state_file, 8);
+        assert_eq!(verify(&[&dir], "json").expect(0).json()["undecidedTransactions"], 1);
+        let finding = find_hanging(&dir).expect(3).lines().remove(0);
+        assert_eq!(finding["kind"], "undecided-transaction");
+        assert!(finding.to_string().contains("may still be catching up"), "{finding}");
+    }
+}
+
+#[test]
+fn a_transaction_hangs_on_a_single_server_or_if_the_node_has_its_id() {
+    for (nodes, producer_id) in [(1, 8), (3, 7)] {
+        let dir = server_node(&raft_state(nodes), producer_id);
+        assert_eq!(find_hanging(&dir).expect(1).lines()[0]["kind"], "hanging-transaction");
+    }
+    let dir = server_node(&raft_state(3), 7);
+    assert!(verify(&[&dir], "text").expect(1).text().contains("[hanging-transaction]"));
+}
+
+#[test]
+fn an_offline_abort_is_neither_offered_nor_made_on_a_node_of_a_server_cluster() {
+    for (nodes, is_allowed) in [(1, true), (3, false)] {
+        let dir = server_node(&raft_state(nodes), 7);
+        let advice = find_hanging(&dir).expect(1).lines()[0].to_string();
+        assert_eq!(advice.contains("redrive abort"), is_allowed, "{advice}");
+        let root = dir.path().to_str().unwrap();
+        let abort = redrive(["abort", root, "orders-0", "--producer-id=7", "--dry-run", "--format=json"]);
+        let answer = abort.expect(if is_allowed { 0 } else { 1 }).json().to_string();
+        assert_eq!(answer.contains("other-replica"), !is_allowed, "{answer}");
+    }
 }
 
 #[test]

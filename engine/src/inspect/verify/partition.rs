@@ -18,8 +18,8 @@ use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::inspect::assignment::METADATA_LOG;
 use crate::inspect::inspector::RETRY_PAUSES;
-use crate::inspect::origin::is_installing_snapshot;
 use crate::inspect::scan::Scan;
+use crate::inspect::server_nodes::is_installing_snapshot;
 use crate::io::storage::read_small;
 use crate::io::{EntryKind, Storage};
 use crate::log::{

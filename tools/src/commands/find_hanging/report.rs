@@ -140,6 +140,10 @@ impl Report {
 pub(crate) fn reason(open: &Diagnosis) -> String {
     match (&open.verdict, open.owner.as_deref()) {
         (Verdict::Undecided(doubt), _) => match doubt {
+            UndecidedReason::IncompleteLog if open.may_be_catching_up => {
+                "a redrive-server node may still be catching up from a snapshot, which only all nodes together can rule out"
+                    .to_owned()
+            }
             UndecidedReason::IncompleteLog => {
                 "its marker may be in a corrupt or missing part of the log".to_owned()
             }

@@ -5,6 +5,7 @@ mod cluster;
 mod exactly_once;
 mod full_disks;
 mod groups;
+mod inspection;
 mod isolation;
 mod proxy;
 mod scenarios;
