@@ -15,7 +15,7 @@ const LOADS: [[&str; 3]; 6] = [
     ["replay", "HashMap loader", "plain HashMap loader in Rust"],
     ["replay", "redrive, 1 thread", "redrive, full replay on 1 thread"],
     ["checkpoints", "1 % tail, warm, checkpoints", "redrive, checkpoints, 1% tail, all threads"],
-    ["standby", "takeover", "redrive, warm standby"],
+    ["standby", "takeover", "redrive, warm standby, without detection"],
 ];
 
 /// The results in an output directory of `bench all`, in the order of the scenarios.
