@@ -28,8 +28,8 @@ pub struct ProfileArgs {
     /// Repetitions of each kind of load
     ///
     /// After the first load, the log is loaded N times with all threads, with one thread and, with --cold, from
-    /// a cold cache. Medians are reported. Without this option, a log over 256 MB gets one repetition and no
-    /// single-threaded load.
+    /// a cold cache. Medians are reported. Without this option, the default screen repeats no load, and the
+    /// other outputs give a log over 256 MB one repetition and no single-threaded load.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(0..=1000))]
     pub runs: u32,
 
