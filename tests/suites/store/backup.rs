@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use redrive::Durability;
 use redrive::io::Storage;
@@ -22,9 +23,16 @@ fn a_backup_during_commits_and_compaction_has_whole_transactions() -> Outcome {
     let small = |count| TopicConfig::partitions(count).set("segment.bytes", 4000);
     let (orders, latest) = (store.topic("orders", small(3))?, store.topic("latest", small(1).compacted())?);
     let (acknowledged, is_done) = (AtomicUsize::new(0), AtomicBool::new(false));
+    // Without this limit, a slow backup would let the logs grow, and so make the next one slower still.
+    let commits_max = AtomicUsize::new(0);
     let write = |id: &str| -> Result<(), StoreError> {
         let producer = store.producer(id)?;
         for number in (0..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+            while acknowledged.load(Ordering::SeqCst) >= commits_max.load(Ordering::SeqCst)
+                && !is_done.load(Ordering::Relaxed)
+            {
+                std::thread::sleep(Duration::from_millis(1));
+            }
             let (mut txn, value) = (producer.begin()?, format!("{id}{number:09}"));
             (0..3).try_for_each(|partition| txn.send(&orders, partition, id, &value))?;
             txn.send(&latest, 0, id, &value)?;
@@ -38,7 +46,10 @@ fn a_backup_during_commits_and_compaction_has_whole_transactions() -> Outcome {
             scope.spawn(move || write(id).expect("commits"));
         }
         let back_up = |number: usize| {
-            eventually(|| acknowledged.load(Ordering::SeqCst) > 30 * (number + 1));
+            // The writers are still busy when the backup begins.
+            let start = acknowledged.load(Ordering::SeqCst);
+            commits_max.store(start + 300, Ordering::SeqCst);
+            eventually(|| acknowledged.load(Ordering::SeqCst) > start + 30);
             let (path, before) = (format!("/backups/{number}"), acknowledged.load(Ordering::SeqCst));
             store.backup(&path).map(|()| (path, before))
         };
