@@ -10,7 +10,7 @@ use super::core::{Core, LogOwner, SegmentList};
 use super::epochs::LeaderEpochFileCache;
 use super::offsets::LogOffsets;
 use super::recovery::{CheckpointFile, Extent, RecoveryCheckpoint, check_transaction_indexes, producers_at};
-use super::state_files::remove_snapshot;
+use super::state_files::{list_snapshots, remove_snapshot};
 use super::writer::{SEGMENT_DESCRIPTORS, Writer, jitter, load_indexes, segment_config};
 use crate::batch::Limits;
 use crate::durability::{Durability, SyncTarget, Syncer};
@@ -247,7 +247,9 @@ impl Log {
         let mut producers = ProducerStateManager::new(writer.config.producer_id_expiration_ms);
         let log_start = self.log_start_offset();
         let extent = Extent { log_start, end, snapshot_max: end };
-        producers_at(&*self.core.storage, &writer.directory, &mut producers, &view.segments, extent, 0)?;
+        let storage = &*self.core.storage;
+        let snapshots = list_snapshots(storage, &writer.directory)?;
+        producers_at(storage, &writer.directory, &snapshots, &mut producers, &view.segments, extent, 0)?;
         let mut active = writer.active.as_mut().filter(|_| !self.core.is_poisoned());
         let wrong = check_transaction_indexes(&mut producers, segments, log_start, |segment, entries| {
             match &mut active {

@@ -32,6 +32,7 @@ mod read;
 mod read_committed;
 mod recovery;
 mod recovery_checkpoint;
+mod recovery_cost;
 mod retention;
 mod roll;
 mod support;

@@ -8,8 +8,9 @@
 //! 5. Leader epochs and producer snapshots after the log end are removed. The producer state is rebuilt from the
 //!    newest snapshot and the batches after it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
@@ -27,8 +28,8 @@ use crate::io::{EntryKind, Storage};
 use crate::log::abort_counts::AbortCounts;
 use crate::log::core::{Core, SegmentList};
 use crate::log::state_files::{
-    forget_failed_sync, is_failed_sync_noted, list_snapshots, note_if_failed_sync, read_epochs,
-    remove_snapshot, write_epochs, write_snapshot,
+    forget_failed_sync, is_failed_sync_noted, note_if_failed_sync, read_epochs, remove_snapshot,
+    write_epochs, write_snapshot,
 };
 use crate::log::validate::leader::LogValidator;
 use crate::log::writer::{Writer, jitter, segment_config};
@@ -201,6 +202,8 @@ struct LogLoader {
     state: LogState,
     report: LogRecovery,
     segments: Vec<Arc<Segment>>,
+    /// Offsets of the producer snapshots in the directory. Listing them for each segment would take quadratic time.
+    snapshots: BTreeSet<Offset>,
     /// Segments that cannot be used as they are.
     needs: BTreeMap<Offset, RecoveryReason>,
     /// End offsets of the segments that were checked or recovered, by base offset.
@@ -265,6 +268,7 @@ impl LogLoader {
             state,
             report,
             segments,
+            snapshots: BTreeSet::new(),
             needs,
             ends: BTreeMap::new(),
             abort_counts,
@@ -289,12 +293,16 @@ impl LogLoader {
             kinds.entry(name.offset).or_default().push(name.kind);
         }
         self.segments.clear();
+        self.snapshots.clear();
         // After a split or an overlap repair, the checkpoint no longer applies.
         self.forget_recovery_checkpoint();
         if entries.iter().any(|entry| entry.name == recovery_checkpoint::FILE) {
             self.writer.recovery_checkpoint = CheckpointFile::Unchecked;
         }
         for (base_offset, kinds) in kinds {
+            if kinds.contains(&SegmentFileKind::Snapshot) {
+                self.snapshots.insert(base_offset);
+            }
             if !kinds.contains(&SegmentFileKind::Log) {
                 // Snapshots stand for themselves; an index without its log means nothing.
                 for kind in kinds.into_iter().filter(|kind| *kind != SegmentFileKind::Snapshot) {
@@ -441,7 +449,7 @@ impl LogLoader {
     }
 
     /// The producer state at the start of a segment. Later snapshots are left alone.
-    fn producers_before(&self, number: usize, is_unclean: bool) -> Result<ProducerStateManager, Error> {
+    fn producers_before(&mut self, number: usize, is_unclean: bool) -> Result<ProducerStateManager, Error> {
         let base_offset = self.segments[number].base_offset();
         let log_start = self.log_start();
         let mut producers = ProducerStateManager::new(self.config.producer_id_expiration_ms);
@@ -450,21 +458,21 @@ impl LogLoader {
         } else {
             // Searching the later segments is worth its cost only if the state goes into snapshots.
             let segments = if is_unclean { &self.segments } else { &self.segments[..number] };
+            let snapshots: Vec<Offset> = self.snapshots.iter().copied().collect();
             producer_state::producers_at(
                 &*self.storage,
                 &self.directory,
+                &snapshots,
                 &mut producers,
                 segments,
                 Extent { log_start, end: base_offset, snapshot_max: base_offset },
                 self.state.now_ms,
             )?;
         }
-        if is_unclean
-            && base_offset > log_start
-            && !list_snapshots(&*self.storage, &self.directory)?.contains(&base_offset)
-        {
+        if is_unclean && base_offset > log_start && !self.snapshots.contains(&base_offset) {
             // After an offset gap, the previous segment's snapshot has a different offset.
             write_snapshot(&*self.storage, &self.directory, base_offset, &producers.snapshot())?;
+            self.snapshots.insert(base_offset);
         }
         Ok(producers)
     }
@@ -556,6 +564,9 @@ impl LogLoader {
             self.writer.newest_snapshot = Some(self.log_start());
             self.remove_snapshots_above(recovered.next_offset)?;
             self.writer.take_snapshot(&*self.storage)?;
+            if recovered.next_offset > self.log_start() {
+                self.snapshots.insert(recovered.next_offset);
+            }
         }
         self.report.segments.push(SegmentRecovery {
             base_offset,
@@ -584,8 +595,16 @@ impl LogLoader {
         // From the end, so that a crash leaves no gap.
         let gone: Vec<Arc<Segment>> = gone.into_iter().rev().collect();
         self.report.dropped.extend(gone.iter().rev().map(|segment| segment.base_offset()));
-        self.writer.delete_segments(&*self.storage, &gone, self.state.now_ms)?;
+        self.delete_segments(&gone)?;
         self.sync_directory()
+    }
+
+    /// Deletes segments together with their snapshots.
+    fn delete_segments(&mut self, segments: &[Arc<Segment>]) -> Result<(), Error> {
+        for segment in segments {
+            self.snapshots.remove(&segment.base_offset());
+        }
+        self.writer.delete_segments(&*self.storage, segments, self.state.now_ms)
     }
 
     fn sync_directory(&self) -> Result<(), Error> {
@@ -605,11 +624,11 @@ impl LogLoader {
         self.abort_counts.update(&*self.storage, &self.directory, counts, |base| find(base).is_some())
     }
 
-    fn remove_snapshots_above(&self, offset: Offset) -> Result<(), Error> {
-        for snapshot in list_snapshots(&*self.storage, &self.directory)? {
-            if snapshot > offset {
-                remove_snapshot(&*self.storage, &self.directory, snapshot)?;
-            }
+    fn remove_snapshots_above(&mut self, offset: Offset) -> Result<(), Error> {
+        let above: Vec<Offset> = self.snapshots.range((Excluded(offset), Unbounded)).copied().collect();
+        for snapshot in above {
+            remove_snapshot(&*self.storage, &self.directory, snapshot)?;
+            self.snapshots.remove(&snapshot);
         }
         Ok(())
     }
@@ -625,7 +644,7 @@ impl LogLoader {
                 return Err(Error::EndsBelowLogStart { partition: topic_partition, end, log_start });
             }
             let gone: Vec<Arc<Segment>> = self.segments.drain(..).rev().collect();
-            self.writer.delete_segments(&*self.storage, &gone, self.state.now_ms)?;
+            self.delete_segments(&gone)?;
             self.report.epochs_changed |= self.writer.epochs.clear();
             self.remove_snapshots_above(Offset(-1))?;
             self.forget_recovery_checkpoint();

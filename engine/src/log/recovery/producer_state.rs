@@ -86,16 +86,17 @@ pub(crate) fn rebuild_producers(
 }
 
 /// Rebuilds the producer state for a part of a log, and changes no file. Segments after that part are only searched for
-/// signs of compaction.
+/// signs of compaction. `snapshots` are the offsets of those in the directory, ascending.
 pub(crate) fn producers_at(
     storage: &dyn Storage,
     directory: &Path,
+    snapshots: &[Offset],
     producers: &mut ProducerStateManager,
     segments: &[Arc<Segment>],
     extent: Extent,
     now_ms: i64,
 ) -> Result<(), Error> {
-    let reload = producers.plan_reload(&list_snapshots(storage, directory)?, extent.log_start, extent.end);
+    let reload = producers.plan_reload(snapshots, extent.log_start, extent.end);
     load(storage, directory, producers, &reload, extent, now_ms)?;
     forget_cleaned(producers, segments)?;
     let before = segments.partition_point(|segment| segment.base_offset() < extent.end);
