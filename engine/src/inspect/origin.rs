@@ -1,6 +1,6 @@
 //! The program that wrote a log directory.
 
-use super::server_nodes::RAFT_STATE;
+use super::server_nodes::{RAFT_STATE, may_have_file};
 use crate::log_dir::LogDir;
 
 /// The program that wrote a log directory, according to the files that it keeps there.
@@ -27,7 +27,7 @@ impl Origin {
             ("redrive-mirror-offsets.json", Self::Mirror),
             ("redrive-mirror-topics.json", Self::Mirror),
         ];
-        let found = files.into_iter().find(|(name, _)| dir.storage().resolve(&dir.root().join(name)).is_ok());
+        let found = files.into_iter().find(|(name, _)| may_have_file(dir, name));
         found.map_or(Self::Broker, |(_, origin)| origin)
     }
 }

@@ -5,6 +5,7 @@
 //! it has.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 
 use crate::io::storage::read_full_at;
 use crate::log_dir::LogDir;
@@ -45,7 +46,7 @@ impl ServerLag {
         }
         let mut given = BTreeSet::new();
         let mut nodes = 0;
-        for dir in dirs.iter().filter(|dir| has_file(dir, RAFT_STATE)) {
+        for dir in dirs.iter().filter(|dir| may_have_file(dir, RAFT_STATE)) {
             let Some(membership) = Membership::read(dir) else { return Self::Ids };
             if !dir.is_single_partition() {
                 given.insert(membership.node_id);
@@ -76,16 +77,19 @@ impl Membership {
     }
 }
 
-/// Whether the directory is known to belong to one of several `redrive-server` nodes, each of which has every partition.
-pub fn is_replicated_by_servers(dir: &LogDir) -> bool {
-    Membership::read(dir).is_some_and(|membership| membership.nodes > 1)
+/// Whether the directory may belong to one of several `redrive-server` nodes, each of which has every partition. A state
+/// file that cannot be read counts as that of a cluster.
+pub fn may_be_replicated_by_servers(dir: &LogDir) -> bool {
+    may_have_file(dir, RAFT_STATE) && Membership::read(dir).is_none_or(|membership| membership.nodes > 1)
 }
 
 /// Whether a server is replacing its partitions with the leader's, one at a time.
 pub(super) fn is_installing_snapshot(dir: &LogDir) -> bool {
-    has_file(dir, "redrive-raft-snapshot")
+    may_have_file(dir, "redrive-raft-snapshot")
 }
 
-fn has_file(dir: &LogDir, name: &str) -> bool {
-    dir.storage().resolve(&dir.root().join(name)).is_ok()
+/// A lookup that fails for another reason does not show that the file is absent.
+pub(super) fn may_have_file(dir: &LogDir, name: &str) -> bool {
+    let found = dir.storage().resolve(&dir.root().join(name));
+    !found.is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }

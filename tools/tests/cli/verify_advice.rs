@@ -1,6 +1,7 @@
 //! `redrive verify`: a verdict claims only what the inputs show, and a remedy fits the writer and the replication.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use redrive::{Store, TopicConfig};
@@ -175,6 +176,31 @@ fn a_transaction_without_an_id_is_undecided_on_one_node_of_a_server_cluster() {
 }
 
 #[test]
+fn a_state_file_whose_lookup_fails_may_be_that_of_a_cluster() {
+    let dir = server_node(&[], 8);
+    let state_file = dir.path().join("redrive-raft-state");
+    fs::remove_file(&state_file).unwrap();
+    assert_eq!(find_hanging(&dir).expect(1).lines()[0]["kind"], "hanging-transaction");
+    symlink(&state_file, &state_file).unwrap();
+    assert_eq!(find_hanging(&dir).expect(3).lines()[0]["kind"], "undecided-transaction");
+}
+
+#[test]
+fn a_marker_without_an_id_is_only_a_note_on_one_node_of_a_server_cluster() {
+    for (nodes, producer_id, severity) in [(3, 8, "note"), (1, 8, "error"), (3, 7, "error")] {
+        let dir = server_node(&raft_state(nodes), producer_id);
+        // This epoch is above that of producer 7's id.
+        let marker = BatchSpec::marker(1, producer_id, 9, true, 0);
+        write_topic(dir.path(), "orders-0", &[data(0, producer_id, &["a"]), marker]);
+        let root = dir.path().to_str().unwrap();
+        let run = redrive(["verify", "--format=ndjson", "--transaction-partitions=1", root]);
+        let findings = run.expect(if severity == "note" { 0 } else { 1 }).lines();
+        let found = findings.iter().find(|finding| finding["kind"] == "marker-without-transaction");
+        assert_eq!(found.unwrap()["severity"], severity, "{nodes} nodes, producer {producer_id}");
+    }
+}
+
+#[test]
 fn a_transaction_hangs_on_a_single_server_or_if_the_node_has_its_id() {
     for (nodes, producer_id) in [(1, 8), (3, 7)] {
         let dir = server_node(&raft_state(nodes), producer_id);
@@ -186,8 +212,9 @@ fn a_transaction_hangs_on_a_single_server_or_if_the_node_has_its_id() {
 
 #[test]
 fn an_offline_abort_is_neither_offered_nor_made_on_a_node_of_a_server_cluster() {
-    for (nodes, is_allowed) in [(1, true), (3, false)] {
-        let dir = server_node(&raft_state(nodes), 7);
+    let unreadable = Vec::new();
+    for (state_file, is_allowed) in [(raft_state(1), true), (raft_state(3), false), (unreadable, false)] {
+        let dir = server_node(&state_file, 7);
         let advice = find_hanging(&dir).expect(1).lines()[0].to_string();
         assert_eq!(advice.contains("redrive abort"), is_allowed, "{advice}");
         let root = dir.path().to_str().unwrap();

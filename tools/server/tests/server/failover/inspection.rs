@@ -1,13 +1,18 @@
 //! The verdicts of the inspector on the directories of a cluster.
 
-use std::path::PathBuf;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::inspect::{Inspector, UndecidedReason, Verdict};
+use redrive::internals::may_be_replicated_by_servers;
 use redrive::io::FileSystem;
+use redrive::log_dir::LogDir;
+use redrive_kafka::Kafka;
 use redrive_tests::logs::{BatchSpec, SegmentFile, TRANSACTIONAL, write_partition};
+use redrive_tests::scale::scratch_dir;
 
-use super::cluster::{Cluster, NODES};
+use super::cluster::{Cluster, NODES, TOPIC, client, others};
 use super::workload::Writer;
 
 #[test]
@@ -39,4 +44,46 @@ fn a_transaction_without_an_id_hangs_only_if_all_nodes_are_inspected() {
     assert_eq!(verdicts(&dirs[..2]), undecided);
     assert_eq!(verdicts(&[dirs[0].clone(), dirs[1].clone(), dirs[2].join("orders-0")]), undecided);
     assert_eq!(verdicts(&dirs), [(Verdict::Hanging, false)]);
+}
+
+#[test]
+fn the_number_of_nodes_is_read_from_both_versions_of_the_state_file() {
+    const NODES_AT: usize = 21;
+    for version in ["raft-v1", "raft-v2"] {
+        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(version);
+        let mut bytes = fs::read(fixture.join("redrive-raft-state")).unwrap();
+        assert_eq!(bytes[NODES_AT], 3);
+        let root = scratch_dir().unwrap();
+        write_partition(&root.path().join("orders-0"), &[]).unwrap();
+        for (nodes, is_replicated) in [(3, true), (1, false)] {
+            bytes[NODES_AT] = nodes;
+            fs::write(root.path().join("redrive-raft-state"), &bytes).unwrap();
+            let dir = LogDir::open(Arc::new(FileSystem), root.path()).unwrap();
+            assert_eq!(may_be_replicated_by_servers(&dir), is_replicated, "{version}");
+        }
+    }
+}
+
+/// This is the remedy that `find-hanging` and `abort` print for a cluster.
+#[test]
+fn an_abort_by_kafkas_tool_reaches_every_node() {
+    let Some(kafka) = Kafka::for_test() else { return };
+    let mut cluster = Cluster::running(&[]);
+    Writer::new(&cluster, 0).send();
+    let follower = cluster.addresses[others(cluster.leader())[0]];
+    let arguments =
+        format!("--bootstrap-server {follower} abort --topic {TOPIC} --partition 0 --start-offset 0");
+    kafka.tool("TransactionsCommand", &arguments.split(' ').collect::<Vec<_>>()).unwrap();
+
+    let mut later = Writer::new(&cluster, 1);
+    later.run(1);
+    later.until_complete();
+    assert_eq!(client(&cluster.addresses).read_committed(TOPIC, 0).unwrap(), ["billing-1 000000"]);
+    cluster.until_in_sync();
+    NODES.into_iter().for_each(|node| cluster.stop(node));
+    for node in NODES {
+        let inspector = Inspector::open(Arc::new(FileSystem), &[cluster.dir(node)]).unwrap();
+        let open = inspector.open_transactions(|name| name.topic == TOPIC && name.partition == 0).unwrap();
+        assert!(open.transactions.is_empty(), "node {node}: {open:?}");
+    }
 }
