@@ -12,7 +12,7 @@ pub use crate::coordinator::markers::{MarkerChannels, MarkerStats};
 pub use crate::coordinator::state_machine::{is_valid_transition, known, transactional_id};
 pub use crate::inspect::pool::{parallel_map, pool};
 pub use crate::inspect::producers::truncations;
-pub use crate::inspect::server_nodes::may_be_replicated_by_servers;
+pub use crate::inspect::server_nodes::is_replicated_by_servers;
 pub use crate::io::crash::Sabotage;
 pub use crate::io::storage::{ReplaceError, read_full_at, read_small, remove_if_there, replace_file};
 pub use crate::journal::parse_journal;

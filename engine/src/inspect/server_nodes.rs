@@ -5,17 +5,19 @@
 //! it has.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 
-use crate::io::storage::read_full_at;
+use crate::error::Error;
+use crate::io::storage::read_small;
 use crate::log_dir::LogDir;
 use crate::offsets_log::wire::Reader;
 
 pub(super) const RAFT_STATE: &str = "redrive-raft-state";
+const RAFT_LOG: &str = "redrive-raft-log";
+const RAFT_SNAPSHOT: &str = "redrive-raft-snapshot";
 const MAGICS: [&[u8]; 2] = [b"RDRAFT\0\x01", b"RDRAFT\0\x02"];
-/// In both versions of that file, the magic and a frame header precede two varints: the node's id and the number of nodes.
-const MEMBERSHIP_AT: usize = 8 + 12;
-const VARINT_BYTES_MAX: usize = 5;
+/// The state file grows with the topics and their partitions.
+const STATE_BYTES_MAX: usize = 64 << 20;
 
 /// What the inputs may lack because a node has not caught up with its leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,13 +43,18 @@ impl ServerLag {
     }
 
     pub(super) fn of(dirs: &[LogDir]) -> Self {
-        if dirs.iter().any(is_installing_snapshot) {
+        if dirs.iter().any(|dir| may_have_file(dir, RAFT_SNAPSHOT)) {
             return Self::Partitions;
         }
         let mut given = BTreeSet::new();
         let mut nodes = 0;
-        for dir in dirs.iter().filter(|dir| may_have_file(dir, RAFT_STATE)) {
-            let Some(membership) = Membership::read(dir) else { return Self::Ids };
+        for dir in dirs {
+            let membership = match Membership::read(dir) {
+                Ok(Some(membership)) => membership,
+                Ok(None) => continue,
+                // It may be a node of a cluster.
+                Err(_) => return Self::Ids,
+            };
             if !dir.is_single_partition() {
                 given.insert(membership.node_id);
             }
@@ -64,12 +71,33 @@ struct Membership {
 }
 
 impl Membership {
-    fn read(dir: &LogDir) -> Option<Self> {
-        let file = dir.storage().open(&dir.root().join(RAFT_STATE)).ok()?;
-        let mut bytes = [0; MEMBERSHIP_AT + 2 * VARINT_BYTES_MAX];
-        let len = read_full_at(&*file, 0, &mut bytes).ok()?;
-        MAGICS.iter().find(|magic| bytes.starts_with(magic))?;
-        let mut fields = Reader::new(bytes.get(MEMBERSHIP_AT..len)?, true);
+    /// Returns `None` for a directory that is not a server's.
+    fn read(dir: &LogDir) -> Result<Option<Self>, Error> {
+        let path = dir.root().join(RAFT_STATE);
+        let bytes = match read_small(&**dir.storage(), &path, STATE_BYTES_MAX) {
+            Ok(bytes) => bytes,
+            Err(e) if e.kind() == ErrorKind::NotFound && !may_have_file(dir, RAFT_LOG) => return Ok(None),
+            Err(e) => return Err(Error::io("read", path)(e)),
+        };
+        let Some(membership) = Self::parse(&bytes) else {
+            let damaged = io::Error::new(ErrorKind::InvalidData, "it is damaged, or from a later release");
+            return Err(Error::io("read", path)(damaged));
+        };
+        Ok(Some(membership))
+    }
+
+    /// Both versions of the state file have the magic, the body's length and CRC, a CRC of those two, and the body. That
+    /// starts with two varints: the node's id and the number of nodes.
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let frame = MAGICS.iter().find_map(|magic| bytes.strip_prefix(*magic))?;
+        let (length, rest) = frame.split_first_chunk()?;
+        let (body_crc, rest) = rest.split_first_chunk()?;
+        let (_header_crc, rest) = rest.split_first_chunk::<4>()?;
+        let body = rest.get(..u32::from_be_bytes(*length) as usize)?;
+        if crc32c::crc32c(body) != u32::from_be_bytes(*body_crc) {
+            return None;
+        }
+        let mut fields = Reader::new(body, true);
         let node_id = fields.varint("node id").ok()?;
         let nodes = fields.varint("number of nodes").ok()?;
         let nodes = usize::try_from(nodes).ok().filter(|nodes| *nodes > 0)?;
@@ -77,15 +105,17 @@ impl Membership {
     }
 }
 
-/// Whether the directory may belong to one of several `redrive-server` nodes, each of which has every partition. A state
-/// file that cannot be read counts as that of a cluster.
-pub fn may_be_replicated_by_servers(dir: &LogDir) -> bool {
-    may_have_file(dir, RAFT_STATE) && Membership::read(dir).is_none_or(|membership| membership.nodes > 1)
+/// Whether the directory belongs to one of several `redrive-server` nodes, each of which has every partition.
+///
+/// # Errors
+/// [`Error::Io`] if it is a server's, but its state file is missing, damaged or unreadable.
+pub fn is_replicated_by_servers(dir: &LogDir) -> Result<bool, Error> {
+    Ok(Membership::read(dir)?.is_some_and(|membership| membership.nodes > 1))
 }
 
-/// Whether a server is replacing its partitions with the leader's, one at a time.
+/// Whether a server is known to be replacing its partitions with the leader's, one at a time.
 pub(super) fn is_installing_snapshot(dir: &LogDir) -> bool {
-    may_have_file(dir, "redrive-raft-snapshot")
+    dir.storage().resolve(&dir.root().join(RAFT_SNAPSHOT)).is_ok()
 }
 
 /// A lookup that fails for another reason does not show that the file is absent.

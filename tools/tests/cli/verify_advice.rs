@@ -154,9 +154,12 @@ fn server_node(state_file: &[u8], producer_id: i64) -> TempDir {
     dir
 }
 
-/// The start of the state file of node 300 in a cluster of this size.
+/// The state file of node 300 in a cluster of this size, without the later fields.
 fn raft_state(nodes: u8) -> Vec<u8> {
-    [&b"RDRAFT\0\x02"[..], &[0; 12], &[0xac, 0x02, nodes]].concat()
+    let body = [0xac, 0x02, nodes];
+    let header = [3, crc32c::crc32c(&body)].map(u32::to_be_bytes).concat();
+    let header_crc = crc32c::crc32c_append(8, &header).to_be_bytes();
+    [&b"RDRAFT\0\x02"[..], &header, &header_crc, &body].concat()
 }
 
 fn find_hanging(dir: &TempDir) -> crate::common::Run {
@@ -172,6 +175,22 @@ fn a_transaction_without_an_id_is_undecided_on_one_node_of_a_server_cluster() {
         let finding = find_hanging(&dir).expect(3).lines().remove(0);
         assert_eq!(finding["kind"], "undecided-transaction");
         assert!(finding.to_string().contains("may still be catching up"), "{finding}");
+    }
+}
+
+#[test]
+fn an_offline_abort_is_neither_offered_nor_made_without_a_servers_intact_state_file() {
+    let mut flipped = raft_state(3);
+    *flipped.last_mut().unwrap() = 1;
+    let missing = server_node(&[], 7);
+    fs::rename(missing.path().join("redrive-raft-state"), missing.path().join("redrive-raft-log")).unwrap();
+    for dir in [server_node(&[], 7), server_node(&flipped, 7), missing] {
+        let advice = find_hanging(&dir).expect(1).lines()[0].to_string();
+        assert!(!advice.contains("redrive abort"), "{advice}");
+        let root = dir.path().to_str().unwrap();
+        let abort = redrive(["abort", root, "orders-0", "--producer-id=7", "--in-place"]).expect(3);
+        assert!(abort.stderr.contains("redrive-raft-state"), "{}", abort.stderr);
+        assert_eq!(find_hanging(&dir).expect(1).lines()[0]["kind"], "hanging-transaction");
     }
 }
 
@@ -212,9 +231,8 @@ fn a_transaction_hangs_on_a_single_server_or_if_the_node_has_its_id() {
 
 #[test]
 fn an_offline_abort_is_neither_offered_nor_made_on_a_node_of_a_server_cluster() {
-    let unreadable = Vec::new();
-    for (state_file, is_allowed) in [(raft_state(1), true), (raft_state(3), false), (unreadable, false)] {
-        let dir = server_node(&state_file, 7);
+    for (nodes, is_allowed) in [(1, true), (3, false)] {
+        let dir = server_node(&raft_state(nodes), 7);
         let advice = find_hanging(&dir).expect(1).lines()[0].to_string();
         assert_eq!(advice.contains("redrive abort"), is_allowed, "{advice}");
         let root = dir.path().to_str().unwrap();

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use redrive::Error;
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::inspect::{Inspector, Verdict, assigned_replicas};
-use redrive::internals::may_be_replicated_by_servers;
+use redrive::internals::is_replicated_by_servers;
 use redrive::io::{FileSystem, Overlay, Storage};
 use redrive::log::{AppendError, MarkerRequest};
 use redrive::log_dir::files::layout::CLEAN_SHUTDOWN;
@@ -322,10 +322,15 @@ fn only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<
     if let Some(other) = others.find(|other| other.topic_partition == *name) {
         return Err(refusal(format!("one of them in {}", other.path.display())).into());
     }
-    if dirs.iter().any(|dir| partition.path.starts_with(dir.root()) && may_be_replicated_by_servers(dir)) {
-        let location =
-            "on the other nodes of its redrive-server cluster (assumed if redrive-raft-state is unreadable)";
-        return Err(refusal(location.to_owned()).into());
+    for home in dirs.iter().filter(|dir| partition.path.starts_with(dir.root())) {
+        let is_replicated = is_replicated_by_servers(home).map_err(|error| {
+            Failure::Input(format!(
+                "cannot tell whether other redrive-server nodes have {name}: {error}; make that file readable, or restore it"
+            ))
+        })?;
+        if is_replicated {
+            return Err(refusal("on the other nodes of its redrive-server cluster".to_owned()).into());
+        }
     }
     let mut known = None;
     for dir in dirs {

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io::{self, Write};
 
 use redrive::inspect::{Diagnosis, Verdict, assigned_replicas};
-use redrive::internals::may_be_replicated_by_servers;
+use redrive::internals::is_replicated_by_servers;
 use redrive::log_dir::LogDir;
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, decode_utf8};
 use redrive::types::{Offset, TopicPartition};
@@ -201,7 +201,8 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
     steps
 }
 
-/// Introduces `redrive abort` with its preconditions, unless the partition is in use or known to be replicated.
+/// Introduces `redrive abort` with its preconditions, unless the partition is in use or that command would refuse its
+/// replication.
 fn offline_abort(Diagnosis { partition, .. }: &Diagnosis, dirs: &[LogDir]) -> Option<String> {
     let mut copies = dirs
         .iter()
@@ -209,7 +210,7 @@ fn offline_abort(Diagnosis { partition, .. }: &Diagnosis, dirs: &[LogDir]) -> Op
         .filter(|one| one.topic_partition == partition.topic_partition);
     let mut homes = dirs.iter().filter(|dir| partition.path.starts_with(dir.root()));
     if copies.any(|copy| copy.path != partition.path)
-        || homes.any(|dir| dir.is_held() || may_be_replicated_by_servers(dir))
+        || homes.any(|dir| dir.is_held() || is_replicated_by_servers(dir).unwrap_or(true))
     {
         return None;
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::inspect::{Inspector, UndecidedReason, Verdict};
-use redrive::internals::may_be_replicated_by_servers;
+use redrive::internals::is_replicated_by_servers;
 use redrive::io::FileSystem;
 use redrive::log_dir::LogDir;
 use redrive_kafka::Kafka;
@@ -14,6 +14,7 @@ use redrive_tests::scale::scratch_dir;
 
 use super::cluster::{Cluster, NODES, TOPIC, client, others};
 use super::workload::Writer;
+use crate::harness::TestServer;
 
 #[test]
 fn a_transaction_without_an_id_hangs_only_if_all_nodes_are_inspected() {
@@ -48,23 +49,22 @@ fn a_transaction_without_an_id_hangs_only_if_all_nodes_are_inspected() {
 
 #[test]
 fn the_number_of_nodes_is_read_from_both_versions_of_the_state_file() {
-    const NODES_AT: usize = 21;
+    let is_replicated = |root: &Path| {
+        let dir = LogDir::open(Arc::new(FileSystem), root).unwrap();
+        is_replicated_by_servers(&dir).unwrap()
+    };
     for version in ["raft-v1", "raft-v2"] {
         let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(version);
-        let mut bytes = fs::read(fixture.join("redrive-raft-state")).unwrap();
-        assert_eq!(bytes[NODES_AT], 3);
         let root = scratch_dir().unwrap();
         write_partition(&root.path().join("orders-0"), &[]).unwrap();
-        for (nodes, is_replicated) in [(3, true), (1, false)] {
-            bytes[NODES_AT] = nodes;
-            fs::write(root.path().join("redrive-raft-state"), &bytes).unwrap();
-            let dir = LogDir::open(Arc::new(FileSystem), root.path()).unwrap();
-            assert_eq!(may_be_replicated_by_servers(&dir), is_replicated, "{version}");
-        }
+        fs::copy(fixture.join("redrive-raft-state"), root.path().join("redrive-raft-state")).unwrap();
+        assert!(is_replicated(root.path()), "{version}");
     }
+    let single_node = TestServer::start(&[]).stop();
+    assert!(!is_replicated(single_node.path()));
 }
 
-/// This is the remedy that `find-hanging` and `abort` print for a cluster.
+/// `find-hanging` and `abort` advise this tool on a cluster.
 #[test]
 fn an_abort_by_kafkas_tool_reaches_every_node() {
     let Some(kafka) = Kafka::for_test() else { return };
