@@ -506,3 +506,26 @@ fn a_data_partition_does_not_expire_a_producer_whose_newer_epoch_has_an_open_tra
         assert_eq!((entry.producer_epoch(), entry.current_txn_first_offset()), (1, Some(Offset(2))));
     }
 }
+
+#[test]
+fn an_id_does_not_expire_early_if_its_commit_is_acknowledged_with_an_older_time() {
+    let open = TransactionMetadata { producer_epoch: 2, ..value(Ongoing, &[1]) };
+    let broker = serving(&[("a", open)], V2);
+    let shard = broker.shard("a");
+    // One thread reads the clock, which then steps forward, and another thread appends the commit.
+    let before_step = broker.clock.now_ms();
+    broker.clock.advance(EXPIRATION_MS);
+    let after_step = broker.clock.now_ms();
+    let answer = broker.end("a", producer(4, 2), true, V2);
+    shard.append_waiting(after_step);
+    broker.replicate(0);
+    shard.acknowledge(before_step);
+    assert_eq!(answer.try_recv(), Ok(Ok(producer(4, 3))));
+
+    let [decided] = &shard.take_decided(usize::MAX)[..] else { panic!("one transaction") };
+    shard.markers_written(decided, &decided.partitions, after_step);
+    broker.poll();
+    assert_eq!(broker.state("a"), Some(CompleteCommit));
+    assert_eq!(shard.remove_expired(after_step + EXPIRATION_MS - 1).expect("a scan"), 0);
+    assert_eq!(shard.remove_expired(after_step + EXPIRATION_MS).expect("a scan"), 1);
+}
