@@ -1,6 +1,6 @@
 //! The program that wrote a log directory.
 
-use super::server_nodes::{RAFT_STATE, may_have_file};
+use super::server_nodes::{RAFT_LOG, RAFT_STATE, may_have_file};
 use crate::log_dir::LogDir;
 
 /// The program that wrote a log directory, according to the files that it keeps there.
@@ -18,10 +18,11 @@ pub enum Origin {
 }
 
 impl Origin {
-    /// Cost: five name lookups.
+    /// Cost: six name lookups.
     pub fn of(dir: &LogDir) -> Self {
         let files = [
             (RAFT_STATE, Self::Server),
+            (RAFT_LOG, Self::Server),
             ("redrive-store.conf", Self::Store),
             ("redrive-mirror.json", Self::Mirror),
             ("redrive-mirror-offsets.json", Self::Mirror),

@@ -13,7 +13,7 @@ use crate::log_dir::LogDir;
 use crate::offsets_log::wire::Reader;
 
 pub(super) const RAFT_STATE: &str = "redrive-raft-state";
-const RAFT_LOG: &str = "redrive-raft-log";
+pub(super) const RAFT_LOG: &str = "redrive-raft-log";
 const RAFT_SNAPSHOT: &str = "redrive-raft-snapshot";
 const MAGICS: [&[u8]; 2] = [b"RDRAFT\0\x01", b"RDRAFT\0\x02"];
 /// The state file grows with the topics and their partitions.

@@ -105,9 +105,11 @@ fn a_directory_of_a_store_server_or_mirror_gets_no_all_clear() {
     store.topic("added", TopicConfig::partitions(1)).unwrap();
     store.close().unwrap();
     assert_unknown(&dir, "a redrive Store has written to");
-    for (file, reason) in
-        [("redrive-raft-state", "redrive-server has written to"), ("redrive-mirror.json", "is a mirror")]
-    {
+    for (file, reason) in [
+        ("redrive-raft-state", "redrive-server has written to"),
+        ("redrive-raft-log", "redrive-server has written to"),
+        ("redrive-mirror.json", "is a mirror"),
+    ] {
         let dir = healthy(1, &[1]);
         fs::write(dir.path().join(file), MANIFEST).unwrap();
         assert_unknown(&dir, reason);

@@ -325,7 +325,7 @@ fn only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<
     for home in dirs.iter().filter(|dir| partition.path.starts_with(dir.root())) {
         let is_replicated = is_replicated_by_servers(home).map_err(|error| {
             Failure::Input(format!(
-                "cannot tell whether other redrive-server nodes have {name}: {error}; make that file readable, or restore it"
+                "cannot tell whether other redrive-server nodes have {name}: {error}; start the server, which names the remedy if it cannot use that file either"
             ))
         })?;
         if is_replicated {
