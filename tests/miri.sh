@@ -19,7 +19,8 @@ run=(cargo "+${NIGHTLY:-nightly}" miri test -p redrive --no-default-features --l
 if [ $# -gt 0 ]; then exec "${run[@]}" -- "$@"; fi
 "${run[@]}" --no-run
 # Miri uses one core, so run two halves. Tests of whole logs are too slow here, and other tests cover their unsafe code.
-modules=(producer_state:: segment:: transaction_log:: replay::scan::source replay::scan::budget replay::index)
+modules=(producer_state:: segment:: transaction_log:: replay::scan::source replay::scan::budget replay::index
+  replay::transactions::index)
 loads=(newest_record_of_an_id_counts one_refused_partition_leaves cancelled_load)
 {
   "${run[@]}" -- --skip compaction:: "${modules[@]}"

@@ -75,6 +75,8 @@ pub mod offsets_log;
 
 pub mod error;
 
+mod pool;
+
 mod state_record;
 
 pub mod producer_state;

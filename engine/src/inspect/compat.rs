@@ -1,5 +1,5 @@
 //! Names and paths of earlier releases.
 
 pub use super::UndecidedReason as Doubt;
-pub use super::pool::{parallel_map, pool};
 pub use super::producers::truncations;
+pub use crate::pool::{parallel_map, pool};

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, thread};
 
-use super::pool::parallel_map;
 use crate::batch::Limits;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::log_dir::{Cluster, LogDir, Notice, PartitionDir};
+use crate::pool::parallel_map;
 use crate::replay::Cancel;
 use crate::types::{Offset, TopicPartition};
 

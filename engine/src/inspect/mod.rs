@@ -37,7 +37,6 @@ mod history;
 mod inspector;
 mod markers;
 mod origin;
-pub(crate) mod pool;
 pub(crate) mod producers;
 mod scan;
 pub(crate) mod server_nodes;

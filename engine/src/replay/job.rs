@@ -6,12 +6,14 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::checkpoint::{Checkpoints, Image, Mismatch, Pace};
-use super::incremental::{Base, OpenCheckpoint};
-use super::partition_map::PartitionMap;
-use super::query::{LogAccess, LogRecords, OpenLog};
+use super::checkpoint::{Checkpoints, Mismatch, Pace};
+use super::open_log::OpenLog;
 use super::scan::{Context, IoUsed, LogRange};
 use super::stats::{PartitionStats, Skipped, SkippedRange};
+use super::transactions::checkpoint::Image;
+use super::transactions::incremental::{Base, OpenCheckpoint};
+use super::transactions::partition_map::PartitionMap;
+use super::transactions::query::{LogAccess, LogRecords};
 use crate::batch::Limits;
 use crate::error::{Error, Reason};
 use crate::io::Storage;

@@ -17,22 +17,19 @@
 //! [`Replay::run_offsets`] scans `__consumer_offsets` in the same way, into an [`OffsetMap`], and
 //! [`TableSnapshot::load`] a partition of any keyed topic.
 
+// `transactions`, `offsets` and `table` each serve one kind of log. They share the other modules.
 mod checkpoint;
-mod compaction;
 mod compat;
 mod execute;
-mod incremental;
 mod index;
 mod job;
 mod log_kind;
 mod observer;
 mod offsets;
-mod partition_map;
+mod open_log;
 mod pieces;
 mod plan;
-mod query;
 mod replay;
-mod replayed_partition;
 mod report;
 mod scan;
 mod scheduler;
@@ -42,9 +39,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod threads;
-mod transaction_kind;
-mod transactions;
-pub(crate) mod walk;
+pub(crate) mod transactions;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
 pub use checkpoint::{CheckpointStatus, Checkpoints};
@@ -54,11 +49,7 @@ pub use offsets::{
     PendingOffset,
 };
 pub(crate) use offsets::{awaits_marker, check_offsets_record, replaces_group};
-pub use partition_map::PartitionMap;
-pub(crate) use query::canonical;
-pub use query::{EntryRef, SortedEntries, TransactionEntry};
 pub use replay::{Replay, load_offsets, replay};
-pub use replayed_partition::{Identity, Loaded, ReplayedPartition};
 pub use scan::{Cancel, IoChoice, IoUsed};
 pub use settings::Order;
 pub use stats::{
@@ -67,6 +58,10 @@ pub use stats::{
 pub use table::{
     TableCheckpoint, TableCounts, TableRecord, TableRecords, TableSettings, TableSnapshot, TableSummary,
 };
+pub use transactions::partition_map::PartitionMap;
+pub(crate) use transactions::query::canonical;
+pub use transactions::query::{EntryRef, SortedEntries, TransactionEntry};
+pub use transactions::replayed_partition::{Identity, Loaded, ReplayedPartition};
 
 #[doc(hidden)]
 pub use compat::*;

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::time::Instant;
 
 use super::job::{Job, Origin};
-use super::query::OpenLog;
+use super::open_log::OpenLog;
 use super::scan::{Cancel, IoChoice, IoUsed, io_mode};
 use super::settings::{Order, Settings};
 use super::threads::map_on_threads;

@@ -8,9 +8,9 @@ use std::thread;
 use std::time::Duration;
 
 use super::checkpoint::Checkpoints;
-use super::query::OpenLog;
-use super::replayed_partition::{Identity, ReplayedPartition};
+use super::open_log::OpenLog;
 use super::scan::IoChoice;
+use super::transactions::replayed_partition::{Identity, ReplayedPartition};
 use crate::batch::{HEADER_LEN, Limits};
 use crate::error::Error;
 use crate::io::Storage;

@@ -12,10 +12,10 @@ use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::config_file::{self, ConfigFile};
+use super::broker::services::PRODUCER_IDS;
+use super::config::file::{self as config_file, ConfigFile};
 use super::error::{Result, StoreError};
 use super::recovery::create_directory;
-use super::services::PRODUCER_IDS;
 use super::store::Store;
 use crate::cold::ColdCollect;
 use crate::error::Error;

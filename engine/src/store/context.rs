@@ -9,44 +9,44 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 
 use super::config::Settings;
+use super::config::options::StoreOptions;
 use super::error::{Result, StoreError};
-use super::holder::Holders;
-use super::options::StoreOptions;
+use super::producer::holder::Holders;
 use super::task::{Executor, Promise};
 use crate::coordinator::{Durations, TransactionCoordinator};
 use crate::error::Error;
 use crate::journal::Journal;
 use crate::log::Log;
 
-pub(super) struct Context {
-    pub(super) options: StoreOptions,
-    pub(super) settings: Settings,
-    pub(super) executor: Executor,
+pub(crate) struct Context {
+    pub(crate) options: StoreOptions,
+    pub(crate) settings: Settings,
+    pub(crate) executor: Executor,
     /// `None` in a replicated store, whose replication protocol has a log of its own, and in a read-only one.
-    pub(super) journal: Option<Arc<Journal>>,
-    pub(super) holders: Arc<Holders>,
+    pub(crate) journal: Option<Arc<Journal>>,
+    pub(crate) holders: Arc<Holders>,
     /// Weak, because the coordinator's services refer to this context.
-    pub(super) coordinator: OnceLock<Weak<TransactionCoordinator>>,
+    pub(crate) coordinator: OnceLock<Weak<TransactionCoordinator>>,
     /// Shared by writes and exclusive for role changes, so that no write overlaps one.
-    pub(super) roles: RwLock<()>,
+    pub(crate) roles: RwLock<()>,
     /// The reason why the store no longer accepts writes.
-    pub(super) stopped: Promise<StoreError>,
+    pub(crate) stopped: Promise<StoreError>,
     /// Background tasks whose last run failed.
-    pub(super) failures: Mutex<BTreeMap<&'static str, String>>,
+    pub(crate) failures: Mutex<BTreeMap<&'static str, String>>,
     /// The serial number of the next partition.
-    pub(super) partitions_opened: AtomicUsize,
+    pub(crate) partitions_opened: AtomicUsize,
     /// The number of commits in flight.
-    pub(super) commits: AtomicUsize,
+    pub(crate) commits: AtomicUsize,
     /// Whether new transactions are refused, so that those in flight can drain.
-    pub(super) is_closing: AtomicBool,
+    pub(crate) is_closing: AtomicBool,
     /// Whether a partition of `__transaction_state` was ever refused. Until then, commits need not check for that.
-    pub(super) has_refused: AtomicBool,
-    pub(super) marker_appends: Mutex<Durations>,
-    pub(super) state_appends: Mutex<Durations>,
+    pub(crate) has_refused: AtomicBool,
+    pub(crate) marker_appends: Mutex<Durations>,
+    pub(crate) state_appends: Mutex<Durations>,
 }
 
 impl Context {
-    pub(super) fn new(
+    pub(crate) fn new(
         options: StoreOptions,
         settings: Settings,
         executor: Executor,
@@ -71,46 +71,46 @@ impl Context {
         }
     }
 
-    pub(super) fn now_ms(&self) -> i64 {
+    pub(crate) fn now_ms(&self) -> i64 {
         self.options.clock.now_ms()
     }
 
-    pub(super) fn request_timeout(&self) -> Duration {
+    pub(crate) fn request_timeout(&self) -> Duration {
         Duration::from_millis(self.settings.leadership.config.request_timeout_ms.unsigned_abs().into())
     }
 
-    pub(super) fn coordinator(&self) -> Result<Arc<TransactionCoordinator>> {
+    pub(crate) fn coordinator(&self) -> Result<Arc<TransactionCoordinator>> {
         self.coordinator.get().and_then(Weak::upgrade).ok_or(StoreError::Closed)
     }
 
-    pub(super) fn check(&self) -> Result<()> {
+    pub(crate) fn check(&self) -> Result<()> {
         self.stopped.get().map_or(Ok(()), Err)
     }
 
-    pub(super) fn check_accepting(&self) -> Result<()> {
+    pub(crate) fn check_accepting(&self) -> Result<()> {
         self.check()?;
         if self.is_closing.load(Ordering::Acquire) { Err(StoreError::Closed) } else { Ok(()) }
     }
 
     /// Waits until the journal has space. The caller must not hold `roles`.
-    pub(super) fn admit(&self) -> Result<()> {
+    pub(crate) fn admit(&self) -> Result<()> {
         self.journal.as_ref().map_or(Ok(()), |journal| self.stop_on(journal.admit()))
     }
 
     /// Stops the store after a failure of its journal.
-    pub(super) fn stop_on(&self, result: Result<(), Error>) -> Result<()> {
+    pub(crate) fn stop_on(&self, result: Result<(), Error>) -> Result<()> {
         result.map_err(StoreError::from).inspect_err(|error| self.stopped.set(error.clone()))
     }
 
     /// Stops the store if `log` has failed, because its transactions could never complete.
-    pub(super) fn watch(&self, log: &Log) {
+    pub(crate) fn watch(&self, log: &Log) {
         if let Err(error) = log.check_not_poisoned() {
             self.stopped.set(StoreError::from_log(log, error));
         }
     }
 
     /// Records the result of a background task that is retried.
-    pub(super) fn report(&self, task: &'static str, result: Result<(), impl Display>) {
+    pub(crate) fn report(&self, task: &'static str, result: Result<(), impl Display>) {
         match result.map_err(|error| error.to_string()) {
             Ok(()) => _ = self.failures.lock().remove(task),
             Err(reason) => {

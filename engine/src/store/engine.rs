@@ -11,18 +11,18 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::catalog::{Catalog, Directory};
-use super::commit_queue::CommitQueue;
+use super::broker::requests::Requests;
+use super::broker::services::{high_watermarks, services};
+use super::commit::queue::CommitQueue;
+use super::config::file::ConfigFile;
+use super::config::options::StoreOptions;
 use super::config::{Settings, TopicConfig};
-use super::config_file::ConfigFile;
 use super::context::Context;
 use super::error::{Result, StoreError, ignore_read_only};
-use super::options::StoreOptions;
 use super::recovery::Recovered;
-use super::requests::Requests;
-use super::services::{high_watermarks, services};
 use super::table::Tables;
 use super::task::{Executor, block_on, until};
+use super::topic::catalog::{Catalog, Directory};
 use super::{maintenance, recovery};
 use crate::compaction::LogCleaner;
 use crate::coordinator::{ProducerIds, TransactionCoordinator};
@@ -34,15 +34,15 @@ use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::ProducerId;
 
 /// Owned by the public handles only, so that dropping the last one closes the store.
-pub(super) struct Engine {
-    pub(super) path: PathBuf,
-    pub(super) requests: Requests,
-    pub(super) commits: Arc<CommitQueue>,
-    pub(super) producer_ids: Arc<dyn ProducerIds>,
-    pub(super) cleaner: Arc<LogCleaner>,
-    pub(super) tables: Arc<Tables>,
+pub(crate) struct Engine {
+    pub(crate) path: PathBuf,
+    pub(crate) requests: Requests,
+    pub(crate) commits: Arc<CommitQueue>,
+    pub(crate) producer_ids: Arc<dyn ProducerIds>,
+    pub(crate) cleaner: Arc<LogCleaner>,
+    pub(crate) tables: Arc<Tables>,
     /// Shared by the calls that roll, compact or trim logs on a caller's thread. A close waits for them.
-    pub(super) maintaining: RwLock<()>,
+    pub(crate) maintaining: RwLock<()>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     closed: OnceLock<Result<()>>,
 }
@@ -54,7 +54,7 @@ impl fmt::Debug for Engine {
 }
 
 impl Engine {
-    pub(super) fn open(path: &Path, options: StoreOptions) -> Result<Self> {
+    pub(crate) fn open(path: &Path, options: StoreOptions) -> Result<Self> {
         check_options(&options)?;
         let storage = Arc::clone(&options.storage);
         let path = std::path::absolute(path).map_err(Error::io("open", path))?;
@@ -175,7 +175,7 @@ impl Engine {
     }
 
     /// A panic stops the store, and `run` is called once more to release its waiters.
-    pub(super) fn spawn(&self, task: &'static str, run: impl Fn(&Requests) + Send + 'static) -> Result<()> {
+    pub(crate) fn spawn(&self, task: &'static str, run: impl Fn(&Requests) + Send + 'static) -> Result<()> {
         let requests = self.requests.clone();
         let body = move || {
             if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&requests))) {
@@ -192,15 +192,15 @@ impl Engine {
         Ok(())
     }
 
-    pub(super) fn catalog(&self) -> &Catalog {
+    pub(crate) fn catalog(&self) -> &Catalog {
         &self.requests.catalog
     }
 
-    pub(super) fn context(&self) -> &Arc<Context> {
+    pub(crate) fn context(&self) -> &Arc<Context> {
         &self.catalog().context
     }
 
-    pub(super) fn check(&self) -> Result<()> {
+    pub(crate) fn check(&self) -> Result<()> {
         let context = self.context();
         self.catalog().partitions().iter().for_each(|partition| context.watch(partition.log()));
         context.check()?;
@@ -217,7 +217,7 @@ impl Engine {
         failure.map_or(Ok(()), |(task, reason)| Err(StoreError::Background { task, reason }))
     }
 
-    pub(super) fn close(&self) -> Result<()> {
+    pub(crate) fn close(&self) -> Result<()> {
         self.closed.get_or_init(|| self.shut_down()).clone()
     }
 

@@ -152,7 +152,7 @@ impl StoreError {
     }
 
     /// Converts an error from `log`. [`Error::Poisoned`] has its cause only as text, so the log is asked for that.
-    pub(super) fn from_log(log: &Log, error: impl Into<Self>) -> Self {
+    pub(crate) fn from_log(log: &Log, error: impl Into<Self>) -> Self {
         match error.into() {
             Self::Storage(error) if matches!(*error, Error::Poisoned { .. }) && log.is_disk_full() => {
                 Self::DiskFull(error)
@@ -162,11 +162,11 @@ impl StoreError {
     }
 
     /// A client has tried to write to an internal topic.
-    pub(super) fn coordinator_only(topic: &str) -> Self {
+    pub(crate) fn coordinator_only(topic: &str) -> Self {
         Self::invalid_name(topic, "only the coordinator writes to this topic")
     }
 
-    pub(super) fn invalid_name(name: &str, reason: &'static str) -> Self {
+    pub(crate) fn invalid_name(name: &str, reason: &'static str) -> Self {
         Self::InvalidName { name: name.chars().take(256).collect(), reason }
     }
 }
@@ -192,6 +192,6 @@ impl From<AppendError> for StoreError {
 }
 
 /// Being read-only is not a failure.
-pub(super) fn ignore_read_only(result: Result<()>) -> Result<()> {
+pub(crate) fn ignore_read_only(result: Result<()>) -> Result<()> {
     if matches!(result, Err(StoreError::ReadOnly)) { Ok(()) } else { result }
 }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::catalog::{Catalog, Directory};
 use super::error::Result;
-use super::partition::Partition;
 use super::task::block_for;
+use super::topic::catalog::{Catalog, Directory};
+use super::topic::partition::Partition;
 use crate::error::Error;
 use crate::log::LogOffsets;
 use crate::types::Offset;
@@ -15,7 +15,7 @@ const TICK: Duration = Duration::from_millis(100);
 const RECOVERY_STEP: u64 = 4;
 
 /// Runs until the store stops, then fails everything that still waits.
-pub(super) fn run(catalog: &Catalog) {
+pub(crate) fn run(catalog: &Catalog) {
     let context = &catalog.context;
     let settings = &catalog.context.settings;
     let mut watched = i64::MIN;
@@ -78,7 +78,7 @@ fn apply_retention(catalog: &Catalog, now_ms: i64) -> Result<()> {
 }
 
 /// Removes the partitions whose `file.delete.delay.ms` has passed at `now_ms`.
-pub(super) fn remove_deleted_topics(
+pub(crate) fn remove_deleted_topics(
     catalog: &Catalog,
     directory: &Directory,
     now_ms: i64,
@@ -91,7 +91,7 @@ pub(super) fn remove_deleted_topics(
 }
 
 /// Bounds the bytes that crash recovery has to scan.
-pub(super) fn checkpoint_logs(catalog: &Catalog, is_closing: bool) -> Result<()> {
+pub(crate) fn checkpoint_logs(catalog: &Catalog, is_closing: bool) -> Result<()> {
     let settings = &catalog.context.settings;
     let bytes_min =
         settings.standby.checkpoint_bytes_min.saturating_mul(if is_closing { 1 } else { RECOVERY_STEP });
@@ -121,6 +121,6 @@ fn checkpoint_if_changed(catalog: &Catalog, saved: &mut Vec<(LogOffsets, Offset)
     Ok(())
 }
 
-pub(super) fn checkpoint(catalog: &Catalog) -> Result<()> {
+pub(crate) fn checkpoint(catalog: &Catalog) -> Result<()> {
     Ok(catalog.directory()?.root.checkpoint()?)
 }

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use super::broker::requests::Requests;
 use super::recovery::unfinished;
-use super::requests::Requests;
 use crate::compaction::{CleanerMetrics, LogCleaner};
 use crate::coordinator::{CoordinatorError, Durations, Shard, StandbyStatus};
 use crate::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
@@ -71,7 +71,7 @@ struct Family(&'static str, &'static str, Vec<Sample>);
 struct Sample(&'static str, Option<(&'static str, String)>, f64);
 
 impl Metrics {
-    pub(super) fn collect(requests: &Requests, cleaner: &LogCleaner) -> Self {
+    pub(crate) fn collect(requests: &Requests, cleaner: &LogCleaner) -> Self {
         let context = &requests.catalog.context;
         let states = requests.coordinator.states();
         let windows = states.windows();
@@ -211,7 +211,7 @@ impl fmt::Display for Metrics {
 /// Publishes to the global recorder until the store stops. Histograms are already aggregated, so their buckets are
 /// published as counters.
 #[cfg(feature = "metrics")]
-pub(super) fn publish(requests: &Requests, cleaner: &LogCleaner, directory: &std::path::Path) {
+pub(crate) fn publish(requests: &Requests, cleaner: &LogCleaner, directory: &std::path::Path) {
     let mut pause = Duration::ZERO;
     while super::task::block_for(requests.catalog.context.stopped.wait(), pause).is_none() {
         pause = Duration::from_secs(10);

@@ -21,62 +21,37 @@
 //! | markers | each partition, in parallel | committed; the markers are rewritten |
 //! | CompleteCommit | `__transaction_state` | committed |
 
-mod append;
 mod backup;
 mod broker;
-mod buffer;
-mod catalog;
 mod commit;
-mod commit_append;
-mod commit_batch;
-mod commit_gate;
-mod commit_queue;
 mod config;
-mod config_file;
-mod consistency;
 mod context;
-mod deletion;
 mod engine;
 mod error;
-mod holder;
-mod interrupted;
 mod maintenance;
 mod metrics;
 mod offsets;
-mod options;
-mod partition;
-mod partitioner;
-mod positions;
 mod producer;
-mod producer_requests;
-mod read_only;
-mod record;
-mod records;
 mod recovery;
-mod requests;
-mod reserve;
-mod services;
 mod store;
 mod table;
 mod task;
 #[cfg(test)]
 mod tests;
 mod topic;
-mod user_records;
-mod wait;
 
 pub use self::metrics::Metrics;
-pub use append::Append;
 pub use broker::Broker;
 pub use config::TopicConfig;
+pub use config::options::StoreOptions;
 pub use error::{Result, StoreError};
 pub use offsets::{FetchedOffset, GroupPartition, OffsetsTransaction};
-pub use options::StoreOptions;
-pub use partition::{Ack, Partition};
 pub use producer::{CommittedOffsets, Producer, Transaction};
-pub use record::Record;
-pub use records::Records;
 pub use store::Store;
 pub use table::{PartitionSnapshot, Table, TableIter, TableOptions, TableStats};
 pub use task::block_on;
 pub use topic::Topic;
+pub use topic::append::Append;
+pub use topic::partition::{Ack, Partition};
+pub use topic::record::Record;
+pub use topic::records::Records;

@@ -7,16 +7,17 @@ use std::sync::Arc;
 use parking_lot::MappedMutexGuard;
 
 use super::broker::Broker;
-use super::catalog::{Directory, TopicState};
 use super::config::TopicConfig;
+use super::config::options::StoreOptions;
 use super::engine::Engine;
 use super::error::{Result, StoreError, ignore_read_only};
+use super::maintenance;
 use super::metrics::Metrics;
-use super::options::StoreOptions;
 use super::producer::Producer;
+use super::recovery::{read_only, reserve};
 use super::task::block_on;
 use super::topic::Topic;
-use super::{maintenance, read_only, reserve};
+use super::topic::catalog::{Directory, TopicState};
 use crate::log_dir::files::Uuid;
 
 /// A transactional log store in a Kafka log directory. The [crate documentation](crate) has an example.
@@ -27,7 +28,7 @@ use crate::log_dir::files::Uuid;
 /// A failed write or sync stops the store: writes and waits return that error until it is reopened, and reads keep
 /// working. [`check`](Self::check) also reports failures that are retried.
 #[derive(Clone, Debug)]
-pub struct Store(pub(super) Arc<Engine>);
+pub struct Store(pub(crate) Arc<Engine>);
 
 impl StoreOptions {
     /// Like [`Store::open`], with these options.

@@ -12,7 +12,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::durability::Unpark;
 
-pub(super) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+pub(crate) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// Blocks the calling thread until a future of this crate is ready.
 pub fn block_on<F: IntoFuture>(future: F) -> F::Output {
@@ -20,7 +20,7 @@ pub fn block_on<F: IntoFuture>(future: F) -> F::Output {
 }
 
 /// Like [`block_on`], but returns `None` after `timeout`.
-pub(super) fn block_for<F: IntoFuture>(future: F, timeout: Duration) -> Option<F::Output> {
+pub(crate) fn block_for<F: IntoFuture>(future: F, timeout: Duration) -> Option<F::Output> {
     let deadline = Instant::now().checked_add(timeout);
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut future = pin!(future.into_future());
@@ -36,7 +36,7 @@ pub(super) fn block_for<F: IntoFuture>(future: F, timeout: Duration) -> Option<F
 }
 
 /// Waits until `check` returns a value. It runs again after each notification of `event`.
-pub(super) async fn until<T>(event: &Event, mut check: impl FnMut() -> Option<T>) -> T {
+pub(crate) async fn until<T>(event: &Event, mut check: impl FnMut() -> Option<T>) -> T {
     let mut listener = None;
     loop {
         if let Some(value) = check() {
@@ -50,7 +50,7 @@ pub(super) async fn until<T>(event: &Event, mut check: impl FnMut() -> Option<T>
 }
 
 /// Lets the other tasks of an executor run.
-pub(super) async fn yield_now() {
+pub(crate) async fn yield_now() {
     let mut has_yielded = false;
     std::future::poll_fn(|context| {
         if std::mem::replace(&mut has_yielded, true) {
@@ -64,10 +64,10 @@ pub(super) async fn yield_now() {
 
 /// The sending half of [`oneshot`].
 #[derive(Debug)]
-pub(super) struct Sender<T>(Arc<(Mutex<Option<T>>, Promise<()>)>);
+pub(crate) struct Sender<T>(Arc<(Mutex<Option<T>>, Promise<()>)>);
 
 /// Passes one value to a future, which returns `None` if the sender is dropped instead.
-pub(super) fn oneshot<T>() -> (Sender<T>, impl Future<Output = Option<T>>) {
+pub(crate) fn oneshot<T>() -> (Sender<T>, impl Future<Output = Option<T>>) {
     let shared = Arc::new((Mutex::new(None), Promise::new()));
     (Sender(Arc::clone(&shared)), async move {
         shared.1.wait().await;
@@ -76,7 +76,7 @@ pub(super) fn oneshot<T>() -> (Sender<T>, impl Future<Output = Option<T>>) {
 }
 
 impl<T> Sender<T> {
-    pub(super) fn send(self, value: T) {
+    pub(crate) fn send(self, value: T) {
         *self.0.0.lock() = Some(value);
     }
 }
@@ -89,33 +89,33 @@ impl<T> Drop for Sender<T> {
 
 /// A value that is set once and can be awaited.
 #[derive(Debug)]
-pub(super) struct Promise<T> {
+pub(crate) struct Promise<T> {
     value: OnceLock<T>,
     event: Event,
 }
 
 impl<T: Clone> Promise<T> {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { value: OnceLock::new(), event: Event::new() }
     }
 
     /// Only the first call has an effect.
-    pub(super) fn set(&self, value: T) {
+    pub(crate) fn set(&self, value: T) {
         let _ = self.value.set(value);
         self.event.notify(usize::MAX);
     }
 
-    pub(super) fn get(&self) -> Option<T> {
+    pub(crate) fn get(&self) -> Option<T> {
         self.value.get().cloned()
     }
 
-    pub(super) async fn wait(&self) -> T {
+    pub(crate) async fn wait(&self) -> T {
         until(&self.event, || self.get()).await
     }
 }
 
 /// Runs futures to completion on one thread, so that they do not depend on a caller polling them.
-pub(super) struct Executor(RwLock<Option<channel::Sender<Arc<Task>>>>);
+pub(crate) struct Executor(RwLock<Option<channel::Sender<Arc<Task>>>>);
 
 struct Task {
     future: Mutex<Option<BoxFuture<()>>>,
@@ -131,7 +131,7 @@ impl Wake for Task {
 impl Executor {
     /// Also returns the thread's loop, which ends after [`close`](Self::close) when no task is left. After a panic,
     /// the loop can be run again.
-    pub(super) fn new() -> (Self, impl Fn() + Send + 'static) {
+    pub(crate) fn new() -> (Self, impl Fn() + Send + 'static) {
         let (queue, woken) = channel::unbounded::<Arc<Task>>();
         let run = move || {
             for task in &woken {
@@ -148,13 +148,13 @@ impl Executor {
     }
 
     /// Drops the future and returns false if the executor is closed.
-    pub(super) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) -> bool {
+    pub(crate) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) -> bool {
         let Some(queue) = self.0.read().clone() else { return false };
         Arc::new(Task { future: Mutex::new(Some(Box::pin(future))), queue }).wake();
         true
     }
 
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.0.write().take();
     }
 }

@@ -18,13 +18,13 @@ use crate::cold::{ColdCollect, ColdSort};
 use crate::error::Error;
 use crate::inspect::assignment::{Assignments, METADATA_LOG};
 use crate::inspect::origin::Origin;
-use crate::inspect::pool::parallel_map;
 use crate::inspect::scan::{Scan, Watch};
 use crate::io::Storage;
 use crate::log::LeaderEpochCheckpoint;
 use crate::log_dir::files::layout::LEADER_EPOCHS;
 use crate::log_dir::{Cluster, DirectoryName, LogDir, NoticeKind, PartitionDir};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::pool::parallel_map;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 

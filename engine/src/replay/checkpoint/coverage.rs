@@ -35,14 +35,14 @@ pub(crate) struct CoveredSegment {
     pub(crate) base_offset: Offset,
     pub(crate) len: u64,
     /// Inode number and birth time in ns; zeros if the storage has none.
-    pub(super) inode: [u64; 2],
-    pub(super) modified_ms: i64,
+    pub(crate) inode: [u64; 2],
+    pub(crate) modified_ms: i64,
     /// Position and leader epoch of the last batch.
-    pub(super) last_batch: u64,
-    pub(super) leader_epoch: i32,
+    pub(crate) last_batch: u64,
+    pub(crate) leader_epoch: i32,
     /// Covers the last batch, and at least [`END_BYTES`].
-    pub(super) end_crc: u32,
-    pub(super) crc: u32,
+    pub(crate) end_crc: u32,
+    pub(crate) crc: u32,
 }
 
 impl CoveredSegment {

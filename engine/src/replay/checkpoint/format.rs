@@ -81,7 +81,7 @@ pub(crate) fn count(body: &mut &[u8]) -> Result<u64, Mismatch> {
         .ok_or(Mismatch::Corrupt("a count is too large"))
 }
 
-pub(super) fn read(file: &dyn StorageFile, position: u64, len: u64) -> Result<Vec<u8>, Mismatch> {
+pub(crate) fn read(file: &dyn StorageFile, position: u64, len: u64) -> Result<Vec<u8>, Mismatch> {
     let mut bytes = Vec::new();
     bytes.try_reserve_exact(len as usize).map_err(std::io::Error::from)?;
     bytes.resize(len as usize, 0);

@@ -1,26 +1,11 @@
-//! The index checkpoint file: a partition's map from ids to records, queried in place.
-//!
-//! ```text
-//! │ header │ copies of the records in non-final states, by state │ zeros │ table of 512-byte blocks │
-//! ```
-//!
-//! Integers are big-endian, and every part has its own checksum, so a load reads only the parts that it needs. The file
-//! is a cache: every problem with it is a [`Mismatch`], after which [`replay`](mod@crate::replay) reads the log.
+//! The parts that all checkpoint files share: their location, their prefix, and their validation against the log.
 
 mod checkpoints;
 mod coverage;
 mod format;
-mod header;
-mod image;
 mod mismatch;
-mod table;
-mod writer;
 
 pub use checkpoints::{CheckpointStatus, Checkpoints};
 pub(crate) use coverage::{CoveredSegment, Pace};
-pub(crate) use format::{Format, HeaderBytes, TRUNCATED, checked, count};
-pub(crate) use header::is_final;
-pub(crate) use image::{Image, StoredRecord, StoredRecords};
+pub(crate) use format::{Format, HeaderBytes, TRUNCATED, checked, count, read};
 pub(crate) use mismatch::Mismatch;
-pub(crate) use table::Location;
-pub(crate) use writer::ImageWriter;

@@ -31,7 +31,7 @@ const TAG_BITS: u32 = 15;
 const TAG_MASK: u64 = (1 << TAG_BITS) - 1;
 const DISPLACEMENT_BITS: u32 = 5;
 const DISPLACEMENT_MAX: u64 = (1 << DISPLACEMENT_BITS) - 1;
-pub(super) const CONTENT_SHIFT: u32 = TAG_BITS + DISPLACEMENT_BITS;
+pub(crate) const CONTENT_SHIFT: u32 = TAG_BITS + DISPLACEMENT_BITS;
 /// Displacement and tag of a slot.
 const PROBE_MASK: u64 = (1 << CONTENT_SHIFT) - 1;
 
@@ -267,7 +267,7 @@ impl Words for Shared<'_> {
 
 impl Shape {
     /// The inverse of [`to_bytes`](Self::to_bytes); `None` if no table has this shape.
-    pub(super) fn from_bytes([bits, first_bits]: [u8; 2]) -> Option<Self> {
+    pub(crate) fn from_bytes([bits, first_bits]: [u8; 2]) -> Option<Self> {
         let bits = u32::from(bits);
         let first_bits = u32::from(first_bits);
         let range = BITS_MIN..=BITS_MAX;
@@ -280,7 +280,7 @@ impl Shape {
         [self.bits as u8, self.first_bits as u8]
     }
 
-    pub(super) fn lines(self) -> usize {
+    pub(crate) fn lines(self) -> usize {
         1 << self.bits
     }
 

@@ -10,7 +10,7 @@
 //!          CRC-32 of the aborted transactions u32 │ CRC-32C of the lines u32 │ n × segment
 //! ```
 //!
-//! Integers are big-endian, and the segments are those of an [index checkpoint](crate::replay::checkpoint). A load checks the
+//! Integers are big-endian, and the segments are those of an [index checkpoint](crate::replay::transactions::checkpoint). A load checks the
 //! whole file before it uses any of it.
 
 use std::ops::ControlFlow;

@@ -10,7 +10,7 @@ use crate::batch::{Limits, RecordSpan, record_span};
 use crate::error::{Error, Reason};
 use crate::io::{Region, Storage};
 use crate::log::{LogView, SegmentInfo};
-use crate::replay::query::PinnedFiles;
+use crate::replay::open_log::PinnedFiles;
 use crate::segment::SegmentFileKind;
 use crate::segment::segment::Segment;
 use crate::types::{Offset, TopicPartition};

@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use parking_lot::{Mutex, RwLock};
 
 use super::candidates::IdCandidates;
+use super::index::{ApplyContext, Form, Index, Side};
 use super::memory;
 use crate::error::Error;
 use crate::log::LogListing;
-use crate::replay::index::{ApplyContext, Form, Index, Side};
 use crate::replay::pieces::read_while_helping;
 use crate::replay::scan::{Context, MapBuilder, PartitionContext, Scanned, Start};
 

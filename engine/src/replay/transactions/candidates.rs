@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::fast_path::{Input, ReadRun, RunResult, Scratch};
+use super::index::{CandidateList, Mark, Newest, Side, SideRecord};
 use super::tombstones::ReadTombstones;
 use crate::batch::{Batch, Compression, Record};
-use crate::replay::index::{CandidateList, Extent, Mark, Newest, Side, SideRecord};
+use crate::replay::index::Extent;
 use crate::replay::scan::{
     BatchFailure, Candidates, FastRead, OffsetTracker, Scan, ScanError, SegmentContext, Window,
 };

@@ -52,6 +52,7 @@
 use std::ops::{Range, RangeInclusive};
 
 use super::framing::Batches;
+use super::index::CandidateList;
 use super::layout::{Ahead, LEAD, SPAN, View, bytes};
 use super::recent::{RecentIds, Records};
 use super::tag_patterns::TagPatterns;
@@ -60,7 +61,6 @@ use crate::batch::single_header_on;
 use crate::hash::IdHasher;
 use crate::machine::cpu::{Cpu, Work};
 use crate::machine::prefetch::fault_ahead;
-use crate::replay::index::CandidateList;
 
 /// Bytes of a segment, and where their records go.
 pub(crate) struct Input<'a> {
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
     use crate::batch::{BatchBuilder, BatchFrame, CRC_START, Decompressor, Limits, NewRecord};
     use crate::machine::cpu::{BLOCK, CpuKind};
-    use crate::replay::index::Mark;
+    use crate::replay::transactions::index::Mark;
     use crate::replay::transactions::tombstones::ReadTombstones;
     use crate::transaction_log::{
         Key, TaggedField, TopicPartitions, TransactionMetadata, TransactionState, Value, ValueVersion,

@@ -7,6 +7,7 @@
 
 use std::hint::black_box;
 
+use super::index::{Mark, Newest};
 use super::layout::{
     Ahead, COMMON_ID_AT, ID_IN_KEY_AT, LEAD, LENGTH_AT, LENGTH_LIMIT, RECORD_BODY_AT, RECORD_LENGTH_AT,
     RUN_BYTES, SPAN, STATUS_AT, Span, TOPIC_COUNT_AT, View, bytes, is_in_view,
@@ -14,7 +15,6 @@ use super::layout::{
 use crate::batch::{CRC_START, HEADER_LEN, LOG_OVERHEAD, SINGLE_HEADER, only_record};
 use crate::machine::cpu::{BLOCK, Cpu};
 use crate::machine::prefetch::prefetch_at;
-use crate::replay::index::{Mark, Newest};
 
 /// The most batches in a run: about as many as [`RUN_BYTES`] holds of the smallest with values.
 const BATCHES: usize = 256;

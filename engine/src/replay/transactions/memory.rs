@@ -4,9 +4,10 @@
 
 use std::io;
 
+use super::index::{Form, Index, Side};
 use crate::error::Error;
 use crate::machine::lines::{Line, Lines};
-use crate::replay::index::{Arena, Form, Index, Side};
+use crate::replay::index::Arena;
 use crate::replay::scan::Charge;
 
 fn bytes_of(lines: usize) -> u64 {

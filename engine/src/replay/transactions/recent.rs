@@ -8,11 +8,11 @@
 //! is made by the index.
 
 use super::framing::Single;
+use super::index::{Candidate, CandidateList, Newest};
 use super::layout::{Ahead, PRODUCER_ID_AT, View, bytes, is_in_view};
 use crate::hash::{IdHasher, short_hash};
 use crate::machine::cpu::cold_path;
 use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
-use crate::replay::index::{Candidate, CandidateList, Newest};
 
 /// The position in a value of the lower half of the producer id, which the records of one transaction share.
 const PRODUCER_ID_LOW_AT: usize = PRODUCER_ID_AT + 4;

@@ -13,7 +13,7 @@ use crate::log::validate::AppendOrigin;
 use crate::offsets_log::{ClassicGroup, FormatError, OffsetCommit, OffsetKey, encode_group_key};
 use crate::producer_state::VerificationGuard;
 use crate::store::error::{Result, StoreError};
-use crate::store::partition::{Ack, Partition};
+use crate::store::topic::partition::{Ack, Partition};
 use crate::types::{Offset, TopicPartition};
 
 /// The most that a record takes besides its key and value.

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::error::Error;
 
+use super::user_records::is_untyped;
 use crate::batch::ControlRecord;
 use crate::cold::ColdCollect;
 use crate::offsets_log::{ClassicGroup, Key, OffsetCommit};
 use crate::producer_state::ConsumedRecord;
 use crate::replay::{CommittedOffset, OffsetMap, awaits_marker, check_offsets_record, replaces_group};
-use crate::store::user_records::is_untyped;
 use crate::transaction_log::decode_utf8;
 use crate::types::{Offset, ProducerId, TopicPartition};
 

@@ -20,11 +20,11 @@ use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, partition_for};
 use crate::producer_state::{ConsumeOptions, Isolation};
 use crate::replay::load_offsets;
 use crate::segment::segment::Segment;
-use crate::store::catalog::{Catalog, TopicState};
 use crate::store::config::TopicConfig;
 use crate::store::error::{Result, StoreError};
-use crate::store::partition::{Partition, Role};
 use crate::store::task::block_for;
+use crate::store::topic::catalog::{Catalog, TopicState};
+use crate::store::topic::partition::{Partition, Role};
 use crate::types::{Offset, TopicPartition};
 
 /// Kafka's default for `offsets.topic.num.partitions`.
@@ -43,7 +43,7 @@ impl TopicConfig {
 }
 
 #[derive(Default)]
-pub(in crate::store) struct Offsets {
+pub(crate) struct Offsets {
     shards: Mutex<BTreeMap<i32, Arc<Shard>>>,
     /// Notified when a shard needs a load.
     added: Event,
@@ -53,7 +53,7 @@ pub(in crate::store) struct Offsets {
 
 impl Offsets {
     /// Returns the partition that holds a group. `create` creates the topic if it is missing.
-    pub(in crate::store) fn partition(catalog: &Catalog, group: &str, create: bool) -> Result<Partition> {
+    pub(crate) fn partition(catalog: &Catalog, group: &str, create: bool) -> Result<Partition> {
         if create && !catalog.context.options.is_replicated {
             prepare_for_writes(catalog)?;
         }
@@ -63,7 +63,7 @@ impl Offsets {
     }
 
     /// Runs until the store stops.
-    pub(in crate::store) fn run(&self, catalog: &Catalog) {
+    pub(crate) fn run(&self, catalog: &Catalog) {
         let mut stopped = pin!(catalog.context.stopped.wait());
         while catalog.context.check().is_ok() {
             let mut added = pin!(self.added.listen());
@@ -84,7 +84,7 @@ impl Offsets {
     }
 
     /// Returns a committed offset from a store that has stopped. Only the first call for a partition loads it.
-    pub(in crate::store) fn committed_after_stop(
+    pub(crate) fn committed_after_stop(
         &self,
         partition: &Partition,
         group: &str,
@@ -105,7 +105,7 @@ impl Offsets {
     }
 
     /// Makes the next request repeat each load that has failed.
-    pub(in crate::store) fn forget_failed_loads(&self) {
+    pub(crate) fn forget_failed_loads(&self) {
         self.shards.lock().retain(|_, shard| !matches!(shard.state.get(), Some(Err(_))));
     }
 

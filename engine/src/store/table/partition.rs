@@ -11,7 +11,7 @@ use super::options::TableOptions;
 use crate::error::Error;
 use crate::replay::{TableCheckpoint, TableSettings, TableSnapshot};
 use crate::store::error::Result;
-use crate::store::partition::Partition;
+use crate::store::topic::partition::Partition;
 
 const CHECKPOINT_FILE: &str = "redrive-table-checkpoint";
 

@@ -8,16 +8,16 @@ use parking_lot::Mutex;
 use super::options::TableOptions;
 use super::partition::Occasion;
 use super::state::TableState;
-use crate::store::catalog::{Catalog, TopicState};
 use crate::store::context::Context;
 use crate::store::error::Result;
 use crate::store::task::block_for;
+use crate::store::topic::catalog::{Catalog, TopicState};
 
 /// The longest time for which a table that is not read falls behind its log, or pins deleted segments.
 const INTERVAL_MS_MAX: i64 = 1000;
 
 #[derive(Default)]
-pub(in crate::store) struct Tables {
+pub(crate) struct Tables {
     open: Mutex<Vec<Weak<TableState>>>,
     /// Whether the thread was started, which the first table does.
     pub(super) has_thread: Mutex<bool>,
@@ -59,12 +59,12 @@ impl Tables {
     }
 
     /// Frees the tables of a topic that was deleted.
-    pub(in crate::store) fn release(&self, topic: &Arc<TopicState>) {
+    pub(crate) fn release(&self, topic: &Arc<TopicState>) {
         self.all().filter(|table| Arc::ptr_eq(&table.topic, topic)).for_each(|table| table.release());
     }
 
     /// Frees all tables of a store that has stopped, after checkpointing them if it is healthy.
-    pub(in crate::store) fn close(&self, catalog: &Catalog, is_healthy: bool) -> Result<()> {
+    pub(crate) fn close(&self, catalog: &Catalog, is_healthy: bool) -> Result<()> {
         let mut result = Ok(());
         for table in self.all() {
             result = result.and(table.checkpoint(Occasion::Last, || is_healthy));

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::partition::Version;
 use crate::replay::TableRecord;
 use crate::store::error::Result;
-use crate::store::partitioner::partition_for;
+use crate::store::topic::partitioner::partition_for;
 use crate::types::Offset;
 
 /// The memory for a shared key besides its bytes: its slot in a map that may be half full, and its allocation.

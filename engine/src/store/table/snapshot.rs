@@ -8,7 +8,7 @@ use super::shared_keys::HiddenKeys;
 use crate::io::Region;
 use crate::replay::{TableRecord, TableRecords};
 use crate::store::error::Result;
-use crate::store::record::Record;
+use crate::store::topic::record::Record;
 
 /// One partition of a [`Table`](super::Table) at one offset, from [`Table::snapshot`](super::Table::snapshot).
 ///

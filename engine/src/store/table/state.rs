@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use super::options::TableOptions;
 use super::partition::{Budget, Occasion, TablePartition, Version};
 use super::shared_keys::{HiddenKeys, SharedKeys};
-use crate::store::catalog::TopicState;
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
+use crate::store::topic::catalog::TopicState;
 use crate::types::TopicPartition;
 
 /// In ascending order.

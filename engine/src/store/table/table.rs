@@ -12,8 +12,8 @@ use crate::io::Region;
 use crate::replay::TableRecord;
 use crate::store::engine::Engine;
 use crate::store::error::Result;
-use crate::store::record::Record;
 use crate::store::topic::Topic;
+use crate::store::topic::record::Record;
 
 /// The latest committed value of each key of a topic, from [`Topic::table`].
 ///

@@ -1,0 +1,218 @@
+//! An open checkpoint file.
+//!
+//! ```text
+//! stored record   offset i64 │ size in the log u32 │ id length u32 │ value length u32 │ id │ value
+//! ```
+
+use std::path::Path;
+use std::sync::OnceLock;
+
+use bytes::{Buf, BufMut};
+
+use super::header::{FORMAT, Header};
+use super::table::{BLOCK_LEN, Block, Location, Probe};
+use crate::error::Error;
+use crate::io::{Region, Storage, StorageFile};
+use crate::log::LogListing;
+use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work};
+use crate::machine::prefetch::prefetch_at;
+use crate::replay::checkpoint::Mismatch;
+use crate::replay::checkpoint::{CoveredSegment, Pace};
+use crate::replay::checkpoint::{HeaderBytes, TRUNCATED, checked, read};
+use crate::transaction_log::TransactionState;
+use crate::types::Offset;
+
+/// How many lookups ahead a block is prefetched.
+const PREFETCHED_BLOCKS: usize = 4;
+
+/// A copy of a record in a non-final state. It saves a new coordinator a random read of the log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StoredRecord<'a> {
+    pub(crate) offset: Offset,
+    pub(crate) stored_bytes: u32,
+    pub(crate) id: &'a [u8],
+    pub(crate) value: &'a [u8],
+}
+
+impl<'a> StoredRecord<'a> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_i64(self.offset.0);
+        out.put_u32(self.stored_bytes);
+        out.put_u32(self.id.len() as u32);
+        out.put_u32(self.value.len() as u32);
+        out.put_slice(self.id);
+        out.put_slice(self.value);
+    }
+
+    fn parse(rest: &mut &'a [u8]) -> Result<Self, Mismatch> {
+        let offset = Offset(rest.try_get_i64()?);
+        let stored_bytes = rest.try_get_u32()?;
+        let [id, value] = [rest.try_get_u32()?, rest.try_get_u32()?]
+            .map(|len| rest.split_off(..len as usize).ok_or(Mismatch::Corrupt("a record is truncated")));
+        Ok(Self { offset, stored_bytes, id: id?, value: value? })
+    }
+}
+
+/// Valid records of a checkpoint.
+#[derive(Debug, Default)]
+pub(crate) struct StoredRecords {
+    bytes: Vec<u8>,
+    /// In log order, with their positions in `bytes`.
+    records: Vec<(Offset, TransactionState, usize)>,
+}
+
+impl StoredRecords {
+    pub(crate) fn get(&self, number: usize) -> Option<(TransactionState, StoredRecord<'_>)> {
+        let &(_, state, at) = self.records.get(number)?;
+        Some((state, StoredRecord::parse(&mut &self.bytes[at..]).ok()?))
+    }
+}
+
+/// A checkpoint whose header is valid. The other parts are checked when they are read.
+#[derive(Debug)]
+pub(crate) struct Image {
+    pub(crate) header: Header,
+    file: Box<dyn StorageFile>,
+    /// Mapped by the first lookup; `None` to use positioned reads.
+    mapping: OnceLock<Option<Region>>,
+    sections_at: u64,
+    table_at: u64,
+}
+
+impl Image {
+    pub(crate) fn open(storage: &dyn Storage, path: &Path, may_map: bool) -> Result<Self, Mismatch> {
+        let HeaderBytes { file, body, end: sections_at } = FORMAT.open(storage, path)?;
+        let header = Header::parse(&body)?;
+        let sections: u64 = header.sections.iter().map(|(len, _)| len).sum();
+        let table_at = (sections_at + sections).next_multiple_of(BLOCK_LEN as u64);
+        let mapping = if may_map { OnceLock::new() } else { OnceLock::from(None) };
+        let image = Self { header, file, mapping, sections_at, table_at };
+        if image.file.size()? == image.bytes() { Ok(image) } else { Err(TRUNCATED) }
+    }
+
+    /// The size of the file.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.table_at + self.header.layout.bytes()
+    }
+
+    /// Checks that the log starts with the covered bytes. Returns whether all of them were compared.
+    pub(crate) fn check(
+        &self,
+        storage: &dyn Storage,
+        log: &LogListing,
+        pace: Pace<'_>,
+    ) -> Result<bool, Mismatch> {
+        let Header { log_start_offset, ref segments, .. } = self.header;
+        if log_start_offset != log.log_start_offset() {
+            return Err(Mismatch::LogStart(log_start_offset, log.log_start_offset()));
+        }
+        CoveredSegment::check_all(segments, storage, &log.segments, pace)
+    }
+
+    /// The records that may be the newest of a canonical id.
+    pub(crate) fn candidates(&self, cpu: CpuKind, id: &[u8]) -> Result<Vec<Location>, Mismatch> {
+        let found = self.candidates_of_all(cpu, &[id])?;
+        Ok(found.into_iter().map(|(location, _)| location).collect())
+    }
+
+    /// The [`candidates`](Self::candidates) of many ids, each with the index of its id.
+    pub(crate) fn candidates_of_all(
+        &self,
+        cpu: CpuKind,
+        ids: &[&[u8]],
+    ) -> Result<Vec<(Location, usize)>, Mismatch> {
+        cpu.run(Search { image: self, ids })
+    }
+
+    /// The records of some non-final states.
+    pub(crate) fn stored(&self, states: &[TransactionState]) -> Result<StoredRecords, Mismatch> {
+        let numbers = states.iter().map(|state| *state as usize);
+        let Some((first, last)) = numbers.clone().min().zip(numbers.max()) else {
+            return Ok(StoredRecords::default());
+        };
+        let start = |number: usize| self.header.sections[..number].iter().map(|(len, _)| len).sum::<u64>();
+        let bytes = read(&*self.file, self.sections_at + start(first), start(last + 1) - start(first))?;
+        let mut records = Vec::new();
+        for &state in states {
+            let [at, end] = [0, 1].map(|next| (start(state as usize + next) - start(first)) as usize);
+            let mut rest = checked(&bytes[at..end], self.header.sections[state as usize].1)?;
+            while !rest.is_empty() {
+                let at = end - rest.len();
+                records.push((StoredRecord::parse(&mut rest)?.offset, state, at));
+            }
+        }
+        records.sort_by_key(|(offset, ..)| *offset);
+        Ok(StoredRecords { bytes, records })
+    }
+
+    /// Checks every checksum of the file.
+    pub(crate) fn verify(&self, pace: Pace<'_>) -> Result<(), Mismatch> {
+        for number in 0..self.header.layout.blocks {
+            self.header.layout.slots(number, &self.block(number)?)?;
+            if number % 256 == 255 && pace(256 * BLOCK_LEN as u64).is_break() {
+                return Err(Error::Cancelled.into());
+            }
+        }
+        TransactionState::ALL.into_iter().try_for_each(|state| self.stored(&[state]).map(drop))
+    }
+
+    fn mapping(&self) -> Option<&[u8]> {
+        self.mapping.get_or_init(|| self.file.map().ok()).as_deref()
+    }
+
+    fn position_of(&self, block: u32) -> u64 {
+        self.table_at + u64::from(block) * BLOCK_LEN as u64
+    }
+
+    fn block_in<'m>(&self, mapping: &'m [u8], number: u32) -> Result<&'m Block, Mismatch> {
+        mapping.get(self.position_of(number) as usize..).and_then(<[u8]>::first_chunk).ok_or(TRUNCATED)
+    }
+
+    /// A copy of a block.
+    fn block(&self, number: u32) -> Result<Block, Mismatch> {
+        if let Some(mapping) = self.mapping() {
+            return self.block_in(mapping, number).copied();
+        }
+        let bytes = read(&*self.file, self.position_of(number), BLOCK_LEN as u64)?;
+        bytes.first_chunk().copied().ok_or(TRUNCATED)
+    }
+}
+
+struct Search<'a> {
+    image: &'a Image,
+    ids: &'a [&'a [u8]],
+}
+
+impl Work for Search<'_> {
+    type Output = Result<Vec<(Location, usize)>, Mismatch>;
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) -> Self::Output {
+        let Self { image, ids } = self;
+        let layout = &image.header.layout;
+        let mapping = image.mapping();
+        let mut found = Vec::with_capacity(ids.len());
+        // Each step hashes one id and prefetches its block, and searches for the id of an earlier step.
+        let mut waiting = [Probe::default(); PREFETCHED_BLOCKS];
+        for step in 0..ids.len() + PREFETCHED_BLOCKS {
+            let probe = waiting[step % PREFETCHED_BLOCKS];
+            if let Some(id) = ids.get(step) {
+                let later = layout.probe(id);
+                waiting[step % PREFETCHED_BLOCKS] = later;
+                if let Some(mapping) = mapping {
+                    let position = image.position_of(later.home) as usize;
+                    (0..BLOCK_LEN).step_by(BLOCK).for_each(|line| prefetch_at(mapping, position + line));
+                }
+            }
+            let Some(index) = step.checked_sub(PREFETCHED_BLOCKS) else { continue };
+            let visit = |location| found.push((location, index));
+            match mapping {
+                Some(mapping) => {
+                    layout.search(cpu, probe, |number| image.block_in(mapping, number), visit)?
+                }
+                None => layout.search(cpu, probe, |number| image.block(number), visit)?,
+            }
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,128 @@
+//! The checkpoint at the bottom of a stack: opening one, and writing one from a layer.
+
+use std::ops::ControlFlow;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::error::Error;
+use crate::io::Storage;
+use crate::io::storage::replace_file;
+use crate::log::{LogListing, SegmentInfo};
+use crate::replay::checkpoint::{CheckpointStatus, Checkpoints, CoveredSegment, Mismatch, Pace};
+use crate::replay::scan::Start;
+use crate::replay::stats::PartitionStats;
+use crate::replay::transactions::checkpoint::{Image, ImageWriter, StoredRecord};
+use crate::replay::transactions::query::{Cursor, EntryRef, Layer, canonical};
+
+/// Records that the writer reads between two calls of its pace.
+const RECORDS_PER_STEP: usize = 1024;
+
+/// A checkpoint that matched the log when it was opened.
+#[derive(Debug)]
+pub(crate) struct OpenCheckpoint {
+    pub(crate) image: Image,
+    pub(crate) is_verified: AtomicBool,
+    /// The first mismatch found since.
+    pub(crate) rejected: OnceLock<String>,
+}
+
+impl OpenCheckpoint {
+    pub(crate) fn new(
+        image: Image,
+        storage: &dyn Storage,
+        log: &LogListing,
+        pace: Pace<'_>,
+    ) -> Result<Self, Mismatch> {
+        let is_verified = image.check(storage, log, pace)?.into();
+        Ok(Self { image, is_verified, rejected: OnceLock::new() })
+    }
+
+    /// The end of the part of the log that it covers.
+    pub(crate) fn end(&self) -> Start {
+        let header = &self.image.header;
+        let mut stats = PartitionStats::default();
+        stats.counters().into_iter().zip(header.counters).for_each(|(counter, count)| *counter = count);
+        Start {
+            segment: header.segments.len().saturating_sub(1),
+            position: header.segments.last().map_or(0, |last| last.len),
+            last_batch_end: header.last_batch_end,
+            stats,
+        }
+    }
+
+    pub(crate) fn status(&self) -> CheckpointStatus {
+        let header = &self.image.header;
+        let is_verified = self.is_verified.load(Ordering::Relaxed);
+        match self.rejected.get().cloned() {
+            None => CheckpointStatus {
+                is_used: true,
+                rejected: None,
+                bytes: self.image.bytes(),
+                covered_bytes: header.segments.iter().map(|segment| segment.len).sum(),
+                covered_records: self.end().stats.records,
+                end_offset: header.end_offset,
+                is_verified,
+            },
+            rejected => CheckpointStatus { rejected, is_verified, ..CheckpointStatus::default() },
+        }
+    }
+}
+
+/// Writes the checkpoint of a layer that starts with the log, and returns its size.
+pub(crate) fn write(
+    layer: &Layer,
+    storage: &dyn Storage,
+    checkpoints: &Checkpoints,
+    pace: Pace<'_>,
+) -> Result<u64, Error> {
+    let records = &layer.records;
+    let locations = layer.locate(&|_| true);
+    let log = &records.snapshot;
+    let mut end = layer.end();
+    let refuse =
+        |reason| Error::Config { reason: format!("cannot checkpoint {}: {reason}", log.topic_partition) };
+    let path =
+        checkpoints.path(log).ok_or_else(|| refuse("checkpoints are off; choose where to keep them"))?;
+    if end.stats.skipped.any() || layer.is_by_hash() {
+        return Err(refuse("the map may lack records; load it with exact identity and without lenient mode"));
+    }
+    // A later release may understand them, and would then get a different map from a replay.
+    if end.stats.unknown_records > 0 {
+        return Err(refuse("it has records of unknown versions; use a newer release of redrive"));
+    }
+    let mut writer =
+        ImageWriter::new(&locations).ok_or_else(|| refuse("it is too large; compact it first"))?;
+    let mut unwritten = locations.iter().copied();
+    let mut cursor = Cursor::default();
+    for step in locations.chunks(RECORDS_PER_STEP) {
+        let before = writer.header.live_bytes;
+        records.read(
+            layer.cpu(),
+            &mut cursor,
+            step,
+            &mut |EntryRef { offset, stored_bytes, id, value, .. }| {
+                if let Some(location) = unwritten.next() {
+                    writer.push(&canonical(id), location, StoredRecord { offset, stored_bytes, id, value });
+                }
+                ControlFlow::Continue(())
+            },
+        )?;
+        if pace(writer.header.live_bytes - before).is_break() {
+            return Err(Error::Cancelled);
+        }
+    }
+    let header = &mut writer.header;
+    let files = records.files();
+    for (number, info) in log.segments.iter().enumerate() {
+        let len = if number == end.segment { end.position } else { info.len };
+        header.segments.push(CoveredSegment::read(&*files, &SegmentInfo { len, ..info.clone() }, pace)?);
+    }
+    header.log_start_offset = log.log_start_offset();
+    header.end_offset = end.stats.log_end_offset;
+    header.last_batch_end = end.last_batch_end;
+    header.counters = end.stats.counters().map(|count| *count);
+    let file = writer.finish();
+    replace_file(storage, &path, &file).map_err(|fault| Error::io("write", &path)(fault.source))?;
+    tracing::info!(partition = %log.topic_partition, bytes = file.len(), "wrote a checkpoint");
+    Ok(file.len() as u64)
+}

@@ -1,0 +1,133 @@
+//! The ids that the upper layers of a stack replace or delete, and their entries at its bottom.
+//!
+//! A checkpoint stores only a part of each id's hash, so an exact answer needs the key in the log. One lookup after another
+//! would wait for memory or the disk twice per id. Here the blocks of all ids are searched first, and then all records
+//! are read in log order, so both steps know what to fetch ahead.
+
+use std::collections::HashSet;
+use std::ops::ControlFlow;
+
+use crate::error::Error;
+use crate::replay::checkpoint::Mismatch;
+use crate::replay::transactions::checkpoint::{Image, Location};
+use crate::replay::transactions::query::{Cursor, EntryRef, Layer, LogAccess, REPLACED, canonical};
+
+/// A list of canonical ids, which may repeat.
+#[derive(Debug, Default)]
+pub(super) struct ChangedIds {
+    bytes: Vec<u8>,
+    /// Where each id ends in `bytes`.
+    ends: Vec<usize>,
+}
+
+impl ChangedIds {
+    pub(super) fn push(&mut self, id: &[u8]) {
+        self.bytes.extend_from_slice(id);
+        self.ends.push(self.bytes.len());
+    }
+
+    pub(super) fn append(&mut self, other: Self) {
+        if self.ends.is_empty() {
+            *self = other;
+        } else {
+            other.iter().for_each(|id| self.push(id));
+        }
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        (0..self.ends.len()).map(|number| self.get(number))
+    }
+
+    fn get(&self, number: usize) -> &[u8] {
+        let start = number.checked_sub(1).map_or(0, |previous| self.ends[previous]);
+        &self.bytes[start..self.ends[number]]
+    }
+
+    /// Visits each entry of a layer that has one of the ids, once.
+    pub(super) fn find_in_layer(
+        &self,
+        layer: &Layer,
+        visit: &mut dyn FnMut(EntryRef<'_>),
+    ) -> Result<(), Error> {
+        let cursor = &mut Cursor::default();
+        for id in self.iter().collect::<HashSet<_>>() {
+            if let Some(entry) = layer.get(id, cursor)? {
+                visit(entry.as_ref());
+            }
+        }
+        Ok(())
+    }
+
+    /// The same for a checkpoint, whose log `top` reads.
+    pub(super) fn find_in_checkpoint(
+        &self,
+        image: &Image,
+        top: &Layer,
+        access: LogAccess,
+        visit: &mut dyn FnMut(EntryRef<'_>),
+    ) -> Result<(), Mismatch> {
+        let ids: Vec<_> = self.iter().collect();
+        let mut candidates = image.candidates_of_all(top.cpu(), &ids)?;
+        sort_by_location(&mut candidates);
+        // A record is a candidate more than once if an id repeats, or if tags collide.
+        let by_record = || candidates.chunk_by(|(one, _), (other, _)| one == other);
+        let wanted: Vec<_> = by_record().map(|same| same[0].0).collect();
+
+        let mut unread = by_record();
+        let mut checked = Ok(());
+        top.records.read(top.cpu(), &mut Cursor::scattered(access), &wanted, &mut |entry| {
+            let Some(same) = unread.next() else { return ControlFlow::Break(()) };
+            let found = canonical(entry.stored_id());
+            if same.iter().any(|(_, number)| *ids[*number] == *found) {
+                visit(entry);
+            } else {
+                checked = check_collision(image, top, &found, same[0].0);
+            }
+            if checked.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        checked
+    }
+}
+
+/// Sorts candidates into log order.
+fn sort_by_location(candidates: &mut Vec<(Location, usize)>) {
+    const DIGIT_BITS: u32 = 10;
+    /// Two batches with records differ in the address bits above these.
+    const LOW_BITS: u32 = 6;
+    // A radix sort orders the batches three times as fast as comparisons do.
+    if candidates.len() >= 1 << DIGIT_BITS {
+        let first = candidates[0].0.batch;
+        let different = candidates.iter().fold(0, |bits, (location, _)| bits | (location.batch ^ first));
+        let mut sorted = candidates.clone();
+        for shift in (LOW_BITS..u64::BITS - different.leading_zeros()).step_by(DIGIT_BITS as usize) {
+            let digit = |location: &Location| (location.batch >> shift) as usize % (1 << DIGIT_BITS);
+            let mut next = [0; 1 << DIGIT_BITS];
+            let mut total = 0;
+            candidates.iter().for_each(|(location, _)| next[digit(location)] += 1);
+            next.iter_mut().for_each(|count| total += std::mem::replace(count, total));
+            for candidate in candidates.iter() {
+                let place = &mut next[digit(&candidate.0)];
+                sorted[*place] = *candidate;
+                *place += 1;
+            }
+            std::mem::swap(candidates, &mut sorted);
+        }
+    }
+    // This takes one pass if they are in order already.
+    candidates.sort_unstable_by_key(|(location, _)| (location.batch, location.ordinal));
+}
+
+/// Checks a candidate whose record has another id than the one that was looked up. That is a tag collision only if this id
+/// hashes to the slot too.
+pub(super) fn check_collision(
+    image: &Image,
+    top: &Layer,
+    found: &[u8],
+    location: Location,
+) -> Result<(), Mismatch> {
+    if image.candidates(top.cpu(), found)?.contains(&location) {
+        Ok(())
+    } else {
+        Err(top.records.changed(location.batch, REPLACED).into())
+    }
+}

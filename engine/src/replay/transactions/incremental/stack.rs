@@ -1,0 +1,361 @@
+//! A map in layers: a checkpoint or a replay of the start of the log, and above it replays of what was appended.
+//!
+//! The layers answer lookups, the counts and the ids in non-final states. A query that reads every id costs as much as
+//! a replay anyway, so it replays the whole log into one layer. So does any query that meets a mismatch.
+
+use std::collections::HashSet;
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+
+use super::base_checkpoint::OpenCheckpoint;
+use super::changed_ids::{ChangedIds, check_collision};
+use crate::error::{Corruption, Error};
+use crate::log::LogListing;
+use crate::replay::checkpoint::{CheckpointStatus, Mismatch, Pace};
+use crate::replay::scan::{
+    Budget, Cancel, Context, IoUsed, LogRange, ScanConfig, Start, Totals, scan_partition,
+};
+use crate::replay::stats::StateCounts;
+use crate::replay::transactions::IndexBuilder;
+use crate::replay::transactions::checkpoint::{StoredRecord, StoredRecords};
+use crate::replay::transactions::query::{
+    Cursor, EntryRef, Layer, LogAccess, LogRecords, TransactionEntry, canonical,
+};
+use crate::transaction_log::TransactionState;
+
+/// Records that a replay reads in the time that it takes to look up an id in all layers.
+const RECORDS_PER_LOOKUP: u64 = 12;
+/// Lookups that are too few to matter.
+const FREE_LOOKUPS: u64 = 256;
+/// The memory that a batch of lookups takes for a typical id: its copy, and its place in the lists of candidates.
+const BYTES_PER_LOOKUP: u64 = 128;
+
+/// The part of a map that a load does not have to replay.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Base {
+    pub(crate) checkpoint: Option<Arc<OpenCheckpoint>>,
+    /// Why there is no checkpoint.
+    pub(crate) rejected: Option<String>,
+    /// Oldest first. They follow the checkpoint, unless the first one starts with the log.
+    pub(crate) layers: Vec<Arc<Layer>>,
+    /// Where the load continues.
+    pub(crate) end: Start,
+}
+
+/// Totals over all ids.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Summary {
+    pub(crate) counts: StateCounts,
+    /// Known only if it follows from a checkpoint.
+    pub(crate) live_bytes: Option<u64>,
+}
+
+/// The layers of a map.
+#[derive(Debug)]
+pub(crate) struct Stack {
+    base: Base,
+    pub(crate) top: Arc<Layer>,
+    /// One layer for the whole log. Once it exists, it answers everything.
+    whole: OnceLock<Arc<Layer>>,
+    /// Held during the replay for `whole`; keeps the corruption that it found.
+    replaying: Mutex<Option<Box<Corruption>>>,
+    summary: OnceLock<Summary>,
+    memory_budget: Option<u64>,
+}
+
+impl Stack {
+    pub(crate) fn new(base: Base, top: Layer, memory_budget: Option<u64>) -> Self {
+        let top = Arc::new(top);
+        let whole = if top.start.is_resumed() { OnceLock::new() } else { OnceLock::from(Arc::clone(&top)) };
+        Self { base, top, whole, replaying: Mutex::default(), summary: OnceLock::new(), memory_budget }
+    }
+
+    /// The base for a load of `log`, which extends this map's. Layers that are not much larger than what follows them
+    /// are replayed again, so there are only logarithmically many.
+    pub(crate) fn base_for(&self, log: &LogListing) -> Option<Base> {
+        let mut layers: Vec<_> = match self.whole.get() {
+            Some(whole) => vec![Arc::clone(whole)],
+            None if self.is_rejected() => return None,
+            None => self.layers().cloned().collect(),
+        };
+        let mut end = layers.last()?.end();
+        log.segments.get(end.segment).filter(|segment| segment.len >= end.position)?;
+        while let Some(last) = layers.pop_if(|last| last.start.remaining(log) <= 3 * end.remaining(log)) {
+            end = last.start.clone();
+        }
+        Some(Base { layers, end, ..self.base.clone() })
+    }
+
+    /// The layer that reads the current segments.
+    pub(crate) fn newest(&self) -> &Layer {
+        self.whole.get().unwrap_or(&self.top)
+    }
+
+    /// Oldest first.
+    fn layers(&self) -> impl DoubleEndedIterator<Item = &Arc<Layer>> {
+        self.base.layers.iter().chain([&self.top])
+    }
+
+    /// The checkpoint, if it is the lowest layer.
+    fn checkpoint(&self) -> Option<&OpenCheckpoint> {
+        self.base.checkpoint.as_deref().filter(|_| self.layers().all(|layer| layer.start.is_resumed()))
+    }
+
+    fn is_rejected(&self) -> bool {
+        self.checkpoint().is_some_and(|checkpoint| checkpoint.rejected.get().is_some())
+    }
+
+    pub(crate) fn status(&self) -> CheckpointStatus {
+        let rejected = self.base.rejected.clone();
+        let replayed = CheckpointStatus { rejected, is_verified: true, ..CheckpointStatus::default() };
+        self.base.checkpoint.as_ref().map_or(replayed, |checkpoint| checkpoint.status())
+    }
+
+    /// Memory use in bytes. A checkpoint is only in the page cache.
+    pub(crate) fn bytes(&self) -> usize {
+        let whole = self.whole.get().filter(|_| self.top.start.is_resumed());
+        self.layers().chain(whole).map(|layer| layer.bytes()).sum()
+    }
+
+    /// One layer for the whole log. Replays it on this thread if necessary.
+    pub(crate) fn whole(&self) -> Result<&Layer, Error> {
+        if let Some(whole) = self.whole.get() {
+            return Ok(whole);
+        }
+        let mut corruption = self.replaying.lock();
+        match (self.whole.get(), &*corruption) {
+            (Some(whole), _) => return Ok(whole),
+            (None, Some(found)) => return Err(Error::Corrupt(found.clone())),
+            (None, None) => {}
+        }
+        let replayed = self.replay(LogRecords::clone(&self.top.records), self.memory_budget);
+        if let Err(error @ Error::Corrupt(found)) = &replayed {
+            *corruption = Some(found.clone());
+            self.reject(error);
+        }
+        let whole = Arc::new(replayed?);
+        self.checkpoint().inspect(|checkpoint| checkpoint.is_verified.store(true, Ordering::Relaxed));
+        Ok(self.whole.get_or_init(|| whole))
+    }
+
+    /// The stack that replaces this one after a compaction pass has left `records`.
+    pub(crate) fn reloaded(&self, records: LogRecords) -> Result<Self, Error> {
+        // The budget admitted these ids already. It must not refuse them now that the files have changed.
+        let layer = self.replay(records, None)?;
+        layer.remember_unfinished();
+        // The checkpoint is kept only for its status: the new layer starts with the log.
+        let base = Base { layers: Vec::new(), end: Start::default(), ..self.base.clone() };
+        Ok(Self::new(base, layer, self.memory_budget))
+    }
+
+    /// Replays all of `records` on this thread.
+    fn replay(&self, records: LogRecords, memory_budget: Option<u64>) -> Result<Layer, Error> {
+        let start = Start::default();
+        let context = Context {
+            storage: &*records.files(),
+            io: IoUsed::Pread,
+            rules: ScanConfig { lenient: false, limits: records.limits.clone(), cpu: self.top.cpu() },
+            hasher: &self.top.hasher,
+            threads: 1,
+            segments: records.snapshot.segments.len(),
+            chunk_bytes: 256 << 10,
+            budget: &Budget::new(memory_budget),
+            cancel: &Cancel::new(),
+            is_abandoned: &AtomicBool::new(false),
+            totals: &Totals::default(),
+        };
+        let range = LogRange { snapshot: &records.snapshot, addresses: &records.addresses, start: &start };
+        let finished = scan_partition::<IndexBuilder, _>(range, &(), &context, Ok)?;
+        Ok(Layer::new(finished, start.clone(), Arc::clone(&self.top.hasher), records.clone()))
+    }
+
+    fn reject(&self, reason: &dyn std::fmt::Display) {
+        if self.checkpoint().is_some_and(|checkpoint| checkpoint.rejected.set(reason.to_string()).is_ok()) {
+            let records = &self.top.records;
+            tracing::warn!(partition = %records.snapshot.topic_partition, %reason, "abandoned the checkpoint");
+        }
+    }
+
+    /// Runs a query on the layers. `None` means that [`whole`](Self::whole) must answer it.
+    fn layered<T>(&self, query: impl FnOnce() -> Result<T, Mismatch>) -> Option<T> {
+        if self.whole.get().is_some() || self.is_rejected() {
+            return None;
+        }
+        query().inspect_err(|mismatch| self.reject(mismatch)).ok()
+    }
+
+    /// Looks up a canonical id.
+    pub(crate) fn get(&self, id: &[u8]) -> Result<Option<TransactionEntry>, Error> {
+        let cursors = &mut Default::default();
+        self.layered(|| self.get_layered(id, cursors))
+            .map_or_else(|| self.whole()?.get(id, &mut cursors[0]), Ok)
+    }
+
+    fn get_layered(
+        &self,
+        id: &[u8],
+        [tail, bottom]: &mut [Cursor; 2],
+    ) -> Result<Option<TransactionEntry>, Mismatch> {
+        for layer in self.upper_layers() {
+            if let Some(newest) = layer.newest(id, tail)? {
+                return Ok(newest);
+            }
+        }
+        self.get_bottom(id, bottom)
+    }
+
+    /// The lowest layer above the checkpoint, if there is one.
+    fn first(&self) -> &Layer {
+        self.base.layers.first().unwrap_or(&self.top)
+    }
+
+    /// Looks up an id in the layer or checkpoint that starts with the log.
+    fn get_bottom(&self, id: &[u8], cursor: &mut Cursor) -> Result<Option<TransactionEntry>, Mismatch> {
+        let Some(OpenCheckpoint { image, .. }) = self.checkpoint() else {
+            return Ok(self.first().get(id, cursor)?);
+        };
+        for location in image.candidates(self.top.cpu(), id)? {
+            let entry = self.top.records.entry(self.top.cpu(), cursor, location)?;
+            let found = canonical(entry.stored_id());
+            if *found == *id {
+                return Ok(Some(entry));
+            }
+            check_collision(image, &self.top, &found, location)?;
+        }
+        Ok(None)
+    }
+
+    /// The entries in some non-final states, in log order; `None` if [`whole`](Self::whole) must find them.
+    pub(crate) fn unfinished(&self, states: &[TransactionState]) -> Option<Unfinished> {
+        self.layered(|| {
+            let stored = self.checkpoint().map(|checkpoint| checkpoint.image.stored(states)).transpose()?;
+            let mut found = Unfinished { stored: stored.unwrap_or_default(), ..Unfinished::default() };
+            let cursor = &mut Cursor::default();
+            for layer in self.layers().filter(|layer| layer.index.len() > 0) {
+                let mut entries = Vec::new();
+                for entry in std::mem::take(&mut found) {
+                    if layer.newest(&canonical(entry.stored_id()), cursor)?.is_none() {
+                        entries.push(entry);
+                    }
+                }
+                layer.for_each(states, &mut |entry| {
+                    entries.push(entry.to_entry());
+                    ControlFlow::Continue(())
+                })?;
+                found.entries = entries.into_iter();
+            }
+            Ok(found)
+        })
+    }
+
+    /// The totals of the layer or checkpoint that starts with the log.
+    pub(crate) fn bottom_summary(&self) -> Summary {
+        match self.checkpoint().map(|checkpoint| &checkpoint.image.header) {
+            Some(header) => Summary { counts: StateCounts(header.ids), live_bytes: Some(header.live_bytes) },
+            None => Summary { counts: self.first().counts, live_bytes: None },
+        }
+    }
+
+    /// The totals. The first call looks up the ids of the upper layers, or replays the log if that is faster or the
+    /// lookups would exceed the memory budget.
+    pub(crate) fn summary(&self, access: LogAccess) -> Result<Summary, Error> {
+        if let Some(summary) =
+            self.summary.get().filter(|_| self.whole.get().is_none() && !self.is_rejected())
+        {
+            return Ok(*summary);
+        }
+        let lookups = self.upper_layers().map(|layer| layer.index.len() as u64).sum::<u64>();
+        let faster_up_to = self.top.stats.records / RECORDS_PER_LOOKUP;
+        let fitting = self.memory_budget.map_or(u64::MAX, |bytes| bytes / BYTES_PER_LOOKUP);
+        let looks_up = lookups <= FREE_LOOKUPS.max(faster_up_to.min(fitting));
+        match looks_up.then(|| self.layered(|| self.layered_summary(access))).flatten() {
+            Some(summary) => Ok(*self.summary.get_or_init(|| summary)),
+            None => Ok(Summary { counts: self.whole()?.counts, live_bytes: None }),
+        }
+    }
+
+    /// The layers that do not start with the log, newest first.
+    fn upper_layers(&self) -> impl Iterator<Item = &Arc<Layer>> {
+        self.layers().rev().take_while(|layer| layer.start.is_resumed())
+    }
+
+    /// The totals of the bottom, plus the entries of the upper layers, minus the entries that those replace or delete.
+    fn layered_summary(&self, access: LogAccess) -> Result<Summary, Mismatch> {
+        let mut summary = self.bottom_summary();
+        let mut changed = ChangedIds::default();
+        for layer in self.upper_layers() {
+            let mut own = ChangedIds::default();
+            let newer: HashSet<&[u8]> = changed.iter().collect();
+            layer.for_each(&TransactionState::ALL, &mut |entry| {
+                let id = canonical(entry.stored_id());
+                if !newer.contains(&*id) {
+                    summary.add(entry, 1);
+                    own.push(&id);
+                }
+                ControlFlow::Continue(())
+            })?;
+            layer.deleted_ids(&mut |id| own.push(id))?;
+            changed.append(own);
+        }
+        let subtract = &mut |entry: EntryRef<'_>| summary.add(entry, -1);
+        match self.checkpoint() {
+            Some(checkpoint) => changed.find_in_checkpoint(&checkpoint.image, &self.top, access, subtract)?,
+            None => changed.find_in_layer(self.first(), subtract)?,
+        }
+        Ok(summary)
+    }
+
+    /// Checks the bytes that the checkpoint let the load skip. After a mismatch, a replay decides whether they are
+    /// corrupt.
+    pub(crate) fn verify(&self, pace: Pace<'_>) -> Result<(), Error> {
+        let Some(checkpoint) = self.checkpoint() else { return Ok(()) };
+        let records = &self.top.records;
+        let image = &checkpoint.image;
+        let files = records.files();
+        let mut segments = image.header.segments.iter().zip(&records.snapshot.segments);
+        let checked =
+            image.verify(pace).and_then(|()| match checkpoint.is_verified.load(Ordering::Relaxed) {
+                true => Ok(()),
+                false => segments.try_for_each(|(covered, info)| covered.check_content(&*files, info, pace)),
+            });
+        match checked {
+            Ok(()) => checkpoint.is_verified.store(true, Ordering::Relaxed),
+            Err(Mismatch::Log(Error::Cancelled)) => return Err(Error::Cancelled),
+            Err(mismatch) => self.reject(&mismatch),
+        }
+        if self.is_rejected() { self.whole().map(drop) } else { Ok(()) }
+    }
+}
+
+/// Entries in log order: a checkpoint's, which are copied one at a time, or those of all layers.
+#[derive(Debug, Default)]
+pub(crate) struct Unfinished {
+    stored: StoredRecords,
+    next: usize,
+    entries: std::vec::IntoIter<TransactionEntry>,
+}
+
+impl Iterator for Unfinished {
+    type Item = TransactionEntry;
+
+    fn next(&mut self) -> Option<TransactionEntry> {
+        let Some((state, StoredRecord { offset, stored_bytes, id, value })) = self.stored.get(self.next)
+        else {
+            return self.entries.next();
+        };
+        self.next += 1;
+        Some(EntryRef { offset, state, stored_bytes, id, value }.to_entry())
+    }
+}
+
+impl Summary {
+    fn add(&mut self, entry: EntryRef<'_>, sign: i64) {
+        let count = &mut self.counts.0[entry.state() as usize];
+        *count = count.saturating_add_signed(sign);
+        let bytes = sign * i64::from(entry.stored_bytes());
+        self.live_bytes = self.live_bytes.map(|total| total.saturating_add_signed(bytes));
+    }
+}

@@ -1,0 +1,107 @@
+//! The values that go into the index.
+
+use crate::replay::index::CONTENT_BITS;
+use crate::transaction_log::TransactionState;
+
+/// Bits of an address.
+pub(super) const ADDRESS_BITS: u32 = 40;
+const MARK_BITS: u32 = CONTENT_BITS - ADDRESS_BITS;
+
+/// The kind of a record, known without reading it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mark {
+    /// The only record of an uncompressed batch, with the transaction's state.
+    State(TransactionState),
+    /// The only record of an uncompressed batch, without a value.
+    Tombstone,
+    /// A record of an uncompressed batch of tombstones. Its address is one batch header before the record, so its key
+    /// is found like that of a single record.
+    BatchedTombstone,
+    /// Any other record; see [`Side`](super::Side).
+    Side,
+}
+
+impl Mark {
+    /// A number from 1 to 11.
+    #[inline(always)]
+    pub(crate) fn code(self) -> usize {
+        match self {
+            Self::State(state) => 1 + state as usize,
+            Self::Tombstone => 9,
+            Self::BatchedTombstone => 10,
+            Self::Side => 11,
+        }
+    }
+}
+
+/// An address and its mark in 44 bits, never 0. The address is the upper part, so a newer record compares greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Newest(pub(super) u64);
+
+impl Newest {
+    #[inline(always)]
+    pub(crate) fn new(address: u64, mark: Mark) -> Self {
+        Self(address << MARK_BITS | mark.code() as u64)
+    }
+
+    /// Packs a position below 2²⁸ and a status byte, for [`at`](Self::at).
+    #[inline(always)]
+    pub(crate) fn relative(position: usize, status: u8) -> u32 {
+        ((position as u32) << MARK_BITS) + u32::from(status)
+    }
+
+    /// The record at a [`relative`](Self::relative) position from `base`, which may have wrapped below zero. Its status must be
+    /// that of a valid value, or the code of a tombstone minus one.
+    #[inline(always)]
+    pub(crate) fn at(base: u64, relative: u32) -> Self {
+        Self(((base << MARK_BITS) + 1).wrapping_add(relative.into()))
+    }
+
+    #[inline(always)]
+    pub(crate) fn address(self) -> u64 {
+        self.0 >> MARK_BITS
+    }
+
+    /// The [`Mark::code`], or 0 for an empty slot.
+    #[inline(always)]
+    pub(super) fn code(self) -> usize {
+        self.0 as usize % (1 << MARK_BITS)
+    }
+
+    #[inline(always)]
+    pub(crate) fn mark(self) -> Mark {
+        match self.code() {
+            state @ 1..=8 => Mark::State(TransactionState::ALL[state - 1]),
+            9 => Mark::Tombstone,
+            10 => Mark::BatchedTombstone,
+            _ => Mark::Side,
+        }
+    }
+
+    #[inline(always)]
+    pub(crate) fn is_side(self) -> bool {
+        self.code() == Mark::Side.code()
+    }
+}
+
+/// Sorts entries into log order: a radix sort on the address bits that differ.
+pub(crate) fn sort_by_address(entries: &mut Vec<Newest>) {
+    const DIGIT_BITS: u32 = 10;
+    if entries.len() < 1 << DIGIT_BITS {
+        return entries.sort_unstable();
+    }
+    let different = entries.iter().fold(0, |bits, entry| bits | (entry.address() ^ entries[0].address()));
+    let mut sorted = entries.clone();
+    for shift in (0..u64::BITS - different.leading_zeros()).step_by(DIGIT_BITS as usize) {
+        let digit = |entry: &Newest| (entry.address() >> shift) as usize % (1 << DIGIT_BITS);
+        let mut next = [0; 1 << DIGIT_BITS];
+        let mut total = 0;
+        entries.iter().for_each(|entry| next[digit(entry)] += 1);
+        next.iter_mut().for_each(|count| total += std::mem::replace(count, total));
+        for entry in entries.iter() {
+            sorted[next[digit(entry)]] = *entry;
+            next[digit(entry)] += 1;
+        }
+        std::mem::swap(entries, &mut sorted);
+    }
+}

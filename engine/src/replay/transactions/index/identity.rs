@@ -1,0 +1,264 @@
+//! How each form of the index compares ids.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::candidate::Candidate;
+use super::entry::Newest;
+use super::side::Side;
+use crate::batch::{HEADER_LEN, first_key_position};
+use crate::hash::IdHasher;
+use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
+use crate::machine::lines::WORDS;
+use crate::machine::prefetch::{prefetch, prefetch_at};
+use crate::replay::index::Found;
+use crate::replay::index::arena::{self, Writer};
+
+/// The start of a batch, including a short id.
+pub(crate) type BatchHead = [u8; HEADER_LEN + 10 + BLOCK];
+
+/// The log, for comparing ids with older records.
+pub(crate) trait Keys {
+    /// The log from an address onward, or nothing if it is not in memory.
+    fn from(&self, address: u64) -> &[u8];
+
+    /// The first bytes of [`from`](Self::from), if there are enough.
+    #[inline(always)]
+    fn head(&self, address: u64) -> Option<&BatchHead> {
+        self.from(address).first_chunk()
+    }
+
+    /// Whether the record at an address has this id, as Kafka decodes it.
+    fn is(&self, address: u64, id: &[u8]) -> bool;
+}
+
+/// One form of the index.
+pub(super) trait Identity {
+    /// The location of a slot's id.
+    type Location: Copy + Default;
+
+    /// Prefetches what [`locate`](Self::locate) reads for the slots of a line.
+    #[inline(always)]
+    fn prefetch(&self, _line: usize) {}
+
+    /// Locates the id of a slot and prefetches it.
+    fn locate(&self, slot: Found, candidate: &Candidate) -> Self::Location;
+
+    /// A fast comparison. True means that the ids are equal; false decides nothing.
+    fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, location: Self::Location) -> bool;
+
+    /// Whether the slot has the candidate's id.
+    fn is_key(&mut self, cpu: impl Cpu, candidate: &Candidate, slot: Found) -> bool;
+
+    /// Fills a vacant slot with `claim`, and returns whether that succeeded. `None` if the arena must grow.
+    #[inline(always)]
+    fn insert(&mut self, _: impl Cpu, _: &Candidate, _: Found, claim: impl FnOnce() -> bool) -> Option<bool> {
+        Some(claim())
+    }
+}
+
+pub(super) struct InLog<'a, K> {
+    pub(super) long_ids: &'a [u8],
+    pub(super) keys: &'a K,
+    pub(super) side: &'a Side,
+}
+
+impl<'a, K: Keys> Identity for InLog<'a, K> {
+    type Location = Option<&'a BatchHead>;
+
+    #[inline(always)]
+    fn locate(&self, slot: Found, candidate: &Candidate) -> Self::Location {
+        let older = Newest(slot.content());
+        let head = self.keys.head(older.address()).filter(|_| !older.is_side())?;
+        prefetch_at(head, HEADER_LEN + 2);
+        prefetch_at(head, HEADER_LEN + 66);
+        prefetch_at(head, HEADER_LEN + 73);
+        if candidate.id_len > 64 {
+            (2..5).for_each(|line| prefetch_at(head, HEADER_LEN + 10 + 64 * line));
+        }
+        Some(head)
+    }
+
+    /// After a two-byte record length come three zeros, the key length, the key version and the id length. With a record
+    /// length of any other width, these bytes would mean an empty key, which is never loaded.
+    #[inline(always)]
+    fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, head: Self::Location) -> bool {
+        let (Some(head), len @ ..60) = (head, u64::from(candidate.id_len)) else { return false };
+        let (lead, older) = head[HEADER_LEN + 2..].split_at(8);
+        u64::from_be_bytes(lead.as_chunks().0[0]) == (len + 4) << 33 | len
+            && cpu.is_like(&older.as_chunks().0[0], &candidate.head, prefix_mask(len as usize))
+    }
+
+    #[inline(always)]
+    fn is_key(&mut self, cpu: impl Cpu, candidate: &Candidate, slot: Found) -> bool {
+        let older = Newest(slot.content());
+        let len = candidate.id_len as usize;
+        if older.is_side() {
+            return self.side.is(older.address(), candidate.id(self.long_ids));
+        }
+        let batch = self.keys.from(older.address());
+        // A key is version 0 and the id's length, two bytes each, then the id.
+        if let Some(at) = first_key_position(batch)
+            && let Some((head, id)) = batch[at..].split_first_chunk()
+            && u32::from_be_bytes(*head) as usize == len
+            && cpu.is_same_start(id, candidate.blocks(self.long_ids), len)
+        {
+            return true;
+        }
+        // Different bytes can still decode to the same id.
+        self.keys.is(older.address(), candidate.id(self.long_ids))
+    }
+}
+
+/// What the notes of a form mean. A note is never 0, and `id` has whole blocks.
+pub(super) trait Note {
+    type Location: Copy;
+
+    fn make(&mut self, cpu: impl Cpu, id: &[u8], len: usize) -> Option<u64>;
+
+    /// Locates and prefetches what the comparison reads.
+    fn locate(&self, note: u64, len: usize) -> Option<Self::Location>;
+
+    /// True means that the id is that of the note; false decides nothing.
+    fn is_common(&self, cpu: impl Cpu, location: Self::Location, id: &[u8; BLOCK], len: usize) -> bool;
+
+    fn is_of(&self, cpu: impl Cpu, note: u64, id: &[u8], len: usize) -> bool;
+}
+
+impl<'a> Note for Writer<'a> {
+    type Location = &'a [AtomicU64; WORDS];
+
+    #[inline(always)]
+    fn make(&mut self, _: impl Cpu, id: &[u8], len: usize) -> Option<u64> {
+        self.add(id, len)
+    }
+
+    #[inline(always)]
+    fn locate(&self, note: u64, len: usize) -> Option<Self::Location> {
+        let head: &[_; WORDS] = self.entry(note).first_chunk()?;
+        prefetch(&head[0]);
+        prefetch(&head[WORDS - 1]);
+        if len > BLOCK {
+            (2..4).for_each(|line| prefetch_at(head, line * WORDS - 1));
+            return None;
+        }
+        arena::has_len(note, len).then_some(head)
+    }
+
+    #[inline(always)]
+    fn is_common(&self, cpu: impl Cpu, head: Self::Location, id: &[u8; BLOCK], len: usize) -> bool {
+        cpu.is_like(&cpu.load_shared(head), id, prefix_mask(len))
+    }
+
+    #[inline(always)]
+    fn is_of(&self, cpu: impl Cpu, note: u64, id: &[u8], len: usize) -> bool {
+        arena::has_id(cpu, note, self.entry(note), id, len)
+    }
+}
+
+pub(super) struct Digest<'a>(pub(super) &'a IdHasher);
+
+impl Note for Digest<'_> {
+    type Location = u64;
+
+    #[inline(always)]
+    fn locate(&self, note: u64, _: usize) -> Option<u64> {
+        Some(note)
+    }
+
+    #[inline(always)]
+    fn is_common(&self, cpu: impl Cpu, note: u64, id: &[u8; BLOCK], len: usize) -> bool {
+        len <= BLOCK && self.is_of(cpu, note, id, len)
+    }
+
+    #[inline(always)]
+    fn make(&mut self, cpu: impl Cpu, id: &[u8], len: usize) -> Option<u64> {
+        Some(self.0.digest(cpu, id, len) | 1)
+    }
+
+    #[inline(always)]
+    fn is_of(&self, cpu: impl Cpu, note: u64, id: &[u8], len: usize) -> bool {
+        self.0.digest(cpu, id, len) | 1 == note
+    }
+}
+
+/// A form with notes.
+pub(super) struct Noted<'a, K, N> {
+    pub(super) notes: &'a [AtomicU64],
+    pub(super) meaning: N,
+    pub(super) log: InLog<'a, K>,
+    /// Whether the notes began after the first entries. Those are compared in the log once, and then get a note.
+    pub(super) is_late: bool,
+}
+
+impl<'a, K, N> Noted<'a, K, N> {
+    #[inline(always)]
+    fn id<'c>(&self, candidate: &'c Candidate) -> (&'c [u8], usize)
+    where
+        'a: 'c,
+    {
+        (candidate.blocks(self.log.long_ids), candidate.id_len as usize)
+    }
+}
+
+impl<K: Keys, N: Note> Identity for Noted<'_, K, N> {
+    type Location = Option<N::Location>;
+
+    #[inline(always)]
+    fn prefetch(&self, line: usize) {
+        prefetch_at(self.notes, line * WORDS);
+    }
+
+    #[inline(always)]
+    fn locate(&self, slot: Found, candidate: &Candidate) -> Self::Location {
+        let note = self.notes[slot.at].load(Ordering::Acquire);
+        if note == 0 {
+            crate::machine::cpu::cold_path();
+            self.log.locate(slot, candidate);
+            return None;
+        }
+        self.meaning.locate(note, candidate.id_len as usize)
+    }
+
+    #[inline(always)]
+    fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, location: Self::Location) -> bool {
+        let Some(location) = location else { return false };
+        self.meaning.is_common(cpu, location, &candidate.head, candidate.id_len as usize)
+    }
+
+    #[inline(always)]
+    fn is_key(&mut self, cpu: impl Cpu, candidate: &Candidate, slot: Found) -> bool {
+        let (id, len) = self.id(candidate);
+        loop {
+            match self.notes[slot.at].load(Ordering::Acquire) {
+                0 if self.is_late => break,
+                // The thread that claimed the slot is about to write its note.
+                0 => std::thread::yield_now(),
+                note => return self.meaning.is_of(cpu, note, id, len),
+            }
+        }
+        let is_key = self.log.is_key(cpu, candidate, slot);
+        // Without space for a note, the id is compared in the log again.
+        if is_key && let Some(note) = self.meaning.make(cpu, id, len) {
+            self.notes[slot.at].store(note, Ordering::Release);
+        }
+        is_key
+    }
+
+    #[inline(always)]
+    fn insert(
+        &mut self,
+        cpu: impl Cpu,
+        candidate: &Candidate,
+        slot: Found,
+        claim: impl FnOnce() -> bool,
+    ) -> Option<bool> {
+        let (id, len) = self.id(candidate);
+        // Nothing may fail between the claim and the note.
+        let note = self.meaning.make(cpu, id, len)?;
+        let is_claimed = claim();
+        if is_claimed {
+            self.notes[slot.at].store(note, Ordering::Release);
+        }
+        Some(is_claimed)
+    }
+}

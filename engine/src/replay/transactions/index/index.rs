@@ -1,0 +1,218 @@
+//! The index in its three forms.
+
+use std::io;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use super::apply::Apply;
+use super::candidate::Candidate;
+use super::entry::{Mark, Newest};
+use super::identity::{Digest, InLog, Keys, Noted};
+use super::side::Side;
+use crate::hash::IdHasher;
+use crate::machine::cpu::CpuKind;
+use crate::machine::lines::{Lines, WORDS};
+use crate::replay::index::arena::{Arena, Extent};
+use crate::replay::index::{CONTENT_SHIFT, GrowError, Table};
+use crate::replay::pieces::Threads;
+
+/// How ids are compared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Form {
+    InLog,
+    Arena,
+    ByHash,
+}
+
+/// The index of one partition.
+#[derive(Debug)]
+pub(crate) struct Index {
+    table: Table,
+    form: Form,
+    /// Whether some entries are older than the form, and so have no note.
+    is_late: bool,
+    arena: Option<Arena>,
+    /// Entries by [`Mark::code`], as they were applied.
+    counts: [AtomicUsize; 16],
+}
+
+/// The context for applying candidates.
+pub(crate) struct ApplyContext<'a, K> {
+    pub(crate) hasher: &'a IdHasher,
+    pub(crate) long_ids: &'a [u8],
+    pub(crate) keys: &'a K,
+    pub(crate) side: &'a Side,
+    pub(crate) extent: &'a mut Extent,
+}
+
+/// Applies candidates through `Table::exclusive` or `Table::shared`.
+macro_rules! apply {
+    ($index:ident, $access:ident, $candidates:ident, $with:expr) => {{
+        let ApplyContext { hasher, long_ids, keys, side, extent } = $with;
+        let candidates = $candidates;
+        let cpu = hasher.cpu();
+        let shape = $index.table.shape();
+        let is_late = $index.is_late;
+        let (words, notes) = $index.table.$access();
+        let log = InLog { long_ids, keys, side };
+        let changes = &mut [0; 16];
+        let applied = match ($index.form, &$index.arena) {
+            (Form::InLog, _) => cpu.run(Apply { shape, words, candidates, side, identity: log, changes }),
+            (_, Some(arena)) => {
+                let identity = Noted { notes, meaning: arena.writer(extent), log, is_late };
+                cpu.run(Apply { shape, words, candidates, side, identity, changes })
+            }
+            (_, None) => {
+                let identity = Noted { notes, meaning: Digest(hasher), log, is_late };
+                cpu.run(Apply { shape, words, candidates, side, identity, changes })
+            }
+        };
+        for (count, change) in $index.counts.iter().zip(*changes).filter(|(_, change)| *change != 0) {
+            count.fetch_add(change, Ordering::Relaxed);
+        }
+        applied
+    }};
+}
+
+impl Index {
+    /// An empty index for `capacity` ids, which compares them in the log.
+    pub(crate) fn new(
+        capacity: usize,
+        allocate: impl FnOnce(usize) -> io::Result<Lines>,
+    ) -> Result<Self, GrowError> {
+        let table = Table::with_capacity(capacity, allocate)?;
+        Ok(Self { table, form: Form::InLog, is_late: false, arena: None, counts: Default::default() })
+    }
+
+    pub(crate) fn form(&self) -> Form {
+        self.form
+    }
+
+    /// Changes from [`Form::InLog`] to a form with notes. `notes` is as many zeroed lines as the table has. The log must
+    /// stay available for the entries that exist already.
+    pub(crate) fn start_notes(&mut self, form: Form, notes: Lines, arena: impl FnOnce() -> Arena) {
+        self.table.replace_notes(notes);
+        self.form = form;
+        self.is_late = self.len() > 0;
+        self.arena = (form == Form::Arena).then(arena);
+    }
+
+    /// Returns to [`Form::InLog`], and hands over the memory that it does not need.
+    pub(crate) fn end_notes(&mut self) -> (Lines, Option<Arena>) {
+        self.form = Form::InLog;
+        (self.table.replace_notes(Lines::default()), self.arena.take())
+    }
+
+    /// Number of ids, including deleted ones.
+    pub(crate) fn len(&self) -> usize {
+        self.table.len()
+    }
+
+    /// Memory use in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.table.bytes() + self.arena.as_ref().map_or(0, |arena| arena.bytes())
+    }
+
+    /// Bytes that [`grow`](Self::grow) would allocate.
+    pub(crate) fn bytes_to_grow(&self, ids: usize) -> usize {
+        self.table.bytes_to_grow(ids)
+    }
+
+    /// Number of lines in the table.
+    pub(crate) fn lines(&self) -> usize {
+        self.table.lines().len()
+    }
+
+    /// A number that changes whenever the table or the arena grows.
+    pub(crate) fn size(&self) -> usize {
+        self.lines() + self.arena.as_ref().map_or(0, Arena::reserved)
+    }
+
+    pub(crate) fn is_arena_full(&self) -> bool {
+        self.arena.as_ref().is_some_and(Arena::is_full)
+    }
+
+    /// Only the part of the arena that is in use counts as memory.
+    pub(crate) fn grow_arena(&mut self) -> io::Result<()> {
+        self.arena.iter_mut().try_for_each(Arena::grow)
+    }
+
+    /// Grows the table to hold `ids`, and at least doubles it. Returns the old lines and notes.
+    pub(crate) fn grow(
+        &mut self,
+        ids: usize,
+        threads: Threads,
+        allocate: impl FnMut(usize) -> io::Result<Lines>,
+    ) -> Result<[Lines; 2], GrowError> {
+        self.table.grow(ids, threads, allocate)
+    }
+
+    /// Shrinks an oversized table after the load, if `allocate` permits. Returns the old lines.
+    pub(crate) fn shrink(
+        &mut self,
+        threads: Threads,
+        allocate: impl FnMut(usize) -> io::Result<Lines>,
+    ) -> Option<Lines> {
+        self.table.shrink(threads, allocate)
+    }
+
+    /// Applies candidates until the table or the arena must grow, and returns how many were applied.
+    pub(crate) fn apply_exclusive(
+        &mut self,
+        candidates: &[Candidate],
+        with: ApplyContext<'_, impl Keys>,
+    ) -> usize {
+        apply!(self, exclusive, candidates, with)
+    }
+
+    /// [`apply_exclusive`](Self::apply_exclusive) for one of several concurrent threads.
+    pub(crate) fn apply_shared(&self, candidates: &[Candidate], with: ApplyContext<'_, impl Keys>) -> usize {
+        apply!(self, shared, candidates, with)
+    }
+
+    /// The first entry that matches `hash` and that `is_key` accepts.
+    pub(crate) fn find(
+        &self,
+        cpu: CpuKind,
+        hash: u64,
+        is_key: &mut dyn FnMut(Newest) -> bool,
+    ) -> Option<Newest> {
+        self.table.find(cpu, hash, |slot| is_key(Newest(slot.content()))).map(|slot| Newest(slot.content()))
+    }
+
+    /// Calls `visit` with the newest record of every id, in no order.
+    pub(crate) fn for_each(&self, mut visit: impl FnMut(Newest)) {
+        self.table.for_each_line(|slots| {
+            slots.iter().map(newest).filter(|entry| entry.0 != 0).for_each(&mut visit)
+        });
+    }
+
+    /// Number of entries by [`Mark::code`].
+    pub(crate) fn counts(&self) -> [usize; 16] {
+        self.counts.each_ref().map(|count| count.load(Ordering::Relaxed))
+    }
+
+    /// The entries with one of `marks`, in no order.
+    pub(crate) fn with_marks(&self, marks: impl IntoIterator<Item = Mark>) -> Vec<Newest> {
+        let wanted = marks.into_iter().fold(0_usize, |set, mark| set | 1 << mark.code());
+        let mut found = Vec::new();
+        let mut buffer = [Newest(0); 256];
+        let mut count = 0;
+        self.table.for_each_line(|slots| {
+            for entry in slots.iter().map(newest) {
+                buffer[count % 256] = entry;
+                count += wanted >> entry.code() & 1;
+            }
+            if count > 256 - WORDS {
+                found.extend_from_slice(&buffer[..std::mem::take(&mut count)]);
+            }
+        });
+        found.extend_from_slice(&buffer[..count]);
+        found
+    }
+}
+
+/// The content of a slot.
+#[inline(always)]
+fn newest(word: &AtomicU64) -> Newest {
+    Newest(word.load(Ordering::Acquire) >> CONTENT_SHIFT)
+}

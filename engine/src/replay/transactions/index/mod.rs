@@ -1,0 +1,33 @@
+//! The index from an id to the address of its newest record.
+//!
+//! An address is a byte position in the concatenated segments of a log: 40 bits, 1 TiB. The newest record has the
+//! largest address, so any number of threads can apply records in any order. Entries are never removed: a tombstone is
+//! stored like any other record, and readers skip it.
+//!
+//! While it loads, the index has one of three [forms](Form), which differ in what an id is compared with:
+//!
+//! | form | compared with | bytes per id |
+//! |---|---|---|
+//! | `InLog` | the key of the older record, in the log | 10 to 20 |
+//! | `Arena` | a copy of the id | 20 to 40, plus the id rounded up to 8 |
+//! | `ByHash` | 63 bits of a keyed digest, 15 hash bits and the table position | 20 to 40 |
+//!
+//! The last two keep a *note* for each slot: the position of the copy, or the digest. A loaded index has the first form.
+//!
+//! A table has at least 32 lines, so two ids collide in the last form with a probability of about 2⁻⁸²: 10⁻¹¹ for a
+//! partition of 10 million ids. Each load has fresh keys, so a client cannot choose colliding ids.
+
+mod apply;
+mod candidate;
+mod entry;
+mod identity;
+mod index;
+mod side;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use candidate::{Candidate, CandidateList};
+pub(crate) use entry::{Mark, Newest, sort_by_address};
+pub(crate) use identity::{BatchHead, Keys};
+pub(crate) use index::{ApplyContext, Form, Index};
+pub(crate) use side::{Side, SideRecord};

@@ -1,0 +1,81 @@
+//! `__transaction_state` as a kind of log: from a scanned index to a [`ReplayedPartition`].
+
+use std::sync::{Arc, OnceLock};
+
+use super::IndexBuilder;
+use super::incremental::Stack;
+use super::index::{Index, Side};
+use super::partition_map::PartitionMap;
+use super::query::Layer;
+use super::replayed_partition::{Decoded, ReplayedPartition};
+use crate::error::Error;
+use crate::log::LogListing;
+use crate::replay::job::{Job, Origin};
+use crate::replay::log_kind::{LogKind, Summary};
+use crate::replay::scan::{Cancel, Context, Finished, Mappings};
+use crate::replay::stats::PartitionStats;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+
+pub(in crate::replay) struct TransactionLog {
+    /// Whether a resumed load counts the ids by state before it publishes a map.
+    pub(in crate::replay) counts_states: bool,
+    pub(in crate::replay) counts_live_bytes_on_use: bool,
+}
+
+impl LogKind for TransactionLog {
+    type Builder = IndexBuilder;
+    type Map = PartitionMap;
+    type Outcome = Arc<ReplayedPartition>;
+
+    const TOPIC: &str = TRANSACTION_STATE_TOPIC;
+
+    fn map(
+        &self,
+        finished: Finished<(Index, Side)>,
+        job: &Job<'_>,
+        log: &Arc<LogListing>,
+        context: &Context<'_>,
+    ) -> Result<(PartitionMap, PartitionStats), Error> {
+        let mut stats = finished.stats.clone();
+        let records = job.records(log, context.rules.limits.clone());
+        let layer = Layer::new(finished, job.base.end.clone(), Arc::clone(context.hasher), records);
+        if matches!(job.origin, Origin::Open(_)) {
+            layer.remember_unfinished();
+        }
+        let map = PartitionMap::new(Stack::new(job.base.clone(), layer, context.budget.limit()));
+        // A layer that starts with the log has its counts already.
+        if self.counts_states || !job.base.end.is_resumed() {
+            stats.by_state = map.stack().summary(job.covered_access)?.counts;
+        }
+        stats.map_bytes = map.bytes() as u64;
+        Ok((map, stats))
+    }
+
+    fn outcome(&self, job: &Job<'_>, result: Result<(PartitionMap, PartitionStats), Error>) -> Self::Outcome {
+        Arc::new(ReplayedPartition {
+            topic_partition: job.topic_partition.clone(),
+            directory: job.directory.clone(),
+            notices: job.notices.clone(),
+            result,
+            decoded: OnceLock::new(),
+            counts_on_use: self.counts_live_bytes_on_use,
+            storage: job.origin.storage(),
+        })
+    }
+
+    fn summary(outcome: &Self::Outcome) -> Summary<'_> {
+        let result = outcome.result.as_ref().map(|(_, stats)| (stats.by_state.total(), stats));
+        Summary { partition: &outcome.topic_partition, result }
+    }
+}
+
+/// Computes [`ReplayedPartition::live_bytes`] now. `mapped` is the log as it was loaded.
+pub(in crate::replay) fn count_live_bytes(
+    outcome: &Arc<ReplayedPartition>,
+    mapped: Option<&Mappings<'_>>,
+    cancel: &Cancel,
+) {
+    if let Some(map) = outcome.map() {
+        outcome.decoded.get_or_init(|| Decoded::count(map, mapped, &|| cancel.is_cancelled()));
+    }
+}

@@ -1,0 +1,260 @@
+//! Queries on a loaded partition.
+
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use arc_swap::{ArcSwap, Guard};
+use parking_lot::Mutex;
+
+use super::checkpoint::{Location, is_final};
+use super::incremental::{Stack, Unfinished};
+use super::query::{
+    Cursor, EntryRef, LogAccess, LogRecords, SortedEntries, TransactionEntry, callers_threads, canonical,
+    map_on_callers_pool,
+};
+use crate::error::Error;
+use crate::machine::cpu::CpuKind;
+use crate::replay::stats::StateCounts;
+use crate::transaction_log::TransactionState;
+
+/// The newest state of every transactional id of one partition.
+///
+/// An id is the text that Kafka decodes from the key, so two keys with invalid UTF-8 can be the same id (see
+/// [`decode_utf8`](crate::transaction_log::decode_utf8)). The map holds the state of each id and the position of its
+/// newest record. Ids and values stay in the log: a query reads them and checks their CRC again. It fails with
+/// [`Error::Io`] or [`Error::Changed`] if a broker has deleted or rewritten the segment. To compact the log in this
+/// process and keep the map valid, use [`ReplayedPartition::clean`](crate::replay::ReplayedPartition::clean).
+///
+/// A map that was loaded from a [checkpoint](crate::replay::Checkpoints) replays the whole log, once and on the calling thread,
+/// when it is asked for entries in a final state or meets a mismatch. Its queries can then fail as a load does.
+#[derive(Debug)]
+pub struct PartitionMap {
+    /// Replaced by a compaction pass. A query keeps the stack that it began with, and with it the pinned segments.
+    stack: ArcSwap<Stack>,
+    /// Held during a compaction pass, and while a checkpoint is written.
+    pub(in crate::replay) compacting: Mutex<()>,
+}
+
+impl PartitionMap {
+    pub(in crate::replay) fn new(stack: Stack) -> Self {
+        Self { stack: ArcSwap::from_pointee(stack), compacting: Mutex::default() }
+    }
+
+    pub(in crate::replay) fn stack(&self) -> Guard<Arc<Stack>> {
+        self.stack.load()
+    }
+
+    /// Switches later queries to a stack with the same entries. The caller holds `compacting`.
+    pub(in crate::replay) fn replace(&self, stack: Stack) {
+        debug_assert!(self.compacting.is_locked());
+        self.stack.store(Arc::new(stack));
+    }
+
+    /// Number of ids: the total of [`by_state`](Self::by_state).
+    pub fn len(&self) -> usize {
+        self.by_state().total()
+    }
+
+    /// Whether there are no ids.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Number of ids whose newest record is a tombstone. [`len`](Self::len) does not count them. A checkpoint does not
+    /// store them, so a map that was loaded from one replays the log, and returns 0 if that fails.
+    pub fn tombstones(&self) -> usize {
+        self.stack().whole().map_or(0, |layer| layer.index.len() - layer.counts.total())
+    }
+
+    /// Number of ids in each state. If [`try_by_state`](Self::try_by_state) fails, the counts as of the checkpoint.
+    pub fn by_state(&self) -> StateCounts {
+        self.try_by_state().unwrap_or_else(|_| self.stack().bottom_summary().counts)
+    }
+
+    /// Number of ids in each state, computed now if [`Replay::counts_states`](crate::replay::Replay::counts_states) deferred it.
+    ///
+    /// # Errors
+    /// Those of a load, and only if the map was loaded from a checkpoint.
+    pub fn try_by_state(&self) -> Result<StateCounts, Error> {
+        Ok(self.stack().summary(LogAccess::Positioned)?.counts)
+    }
+
+    /// Memory use in bytes, without a mapped checkpoint.
+    pub fn bytes(&self) -> usize {
+        self.stack().bytes()
+    }
+
+    /// Looks up an id. Cost: one table probe, and one read of the log if the id exists.
+    ///
+    /// # Errors
+    /// [`Error::Io`], [`Error::Changed`].
+    pub fn get(&self, id: impl AsRef<[u8]>) -> Result<Option<TransactionEntry>, Error> {
+        self.stack().get(&canonical(id.as_ref()))
+    }
+
+    /// Every entry, in log order. Cost: one sequential read of the live records, and 24 bytes of memory per entry.
+    ///
+    /// The iterator ends after an error: [`Error::Io`] or [`Error::Changed`].
+    pub fn iter(&self) -> impl Iterator<Item = Result<TransactionEntry, Error>> + '_ {
+        self.entries(|_| true)
+    }
+
+    /// Like [`iter`](Self::iter), for the entries in `states`. Other records are not read.
+    pub fn in_states<'a>(
+        &'a self,
+        states: &'a [TransactionState],
+    ) -> impl Iterator<Item = Result<TransactionEntry, Error>> + 'a {
+        self.entries(|state| states.contains(&state))
+    }
+
+    /// Like [`iter`](Self::iter), for PrepareCommit and PrepareAbort: the transactions that a new coordinator must
+    /// complete.
+    pub fn pending_completion(&self) -> impl Iterator<Item = Result<TransactionEntry, Error>> + '_ {
+        self.entries(TransactionState::is_pending_completion)
+    }
+
+    /// Like [`in_states`](Self::in_states), without an allocation per entry. Stops when `visit` breaks.
+    ///
+    /// # Errors
+    /// [`Error::Io`], [`Error::Changed`].
+    pub fn for_each(
+        &self,
+        states: &[TransactionState],
+        mut visit: impl FnMut(EntryRef<'_>) -> ControlFlow<()>,
+    ) -> Result<(), Error> {
+        let Some(mut entries) = self.unfinished(&|state| states.contains(&state)) else {
+            return self.stack().whole()?.for_each(states, &mut visit);
+        };
+        let _ = entries.try_for_each(|entry| visit(entry.as_ref()));
+        Ok(())
+    }
+
+    /// The entries in `states` that `keep` accepts, sorted by the bytes of the id. When called inside a rayon pool, it
+    /// reads and sorts on that pool's threads.
+    ///
+    /// ```
+    /// # use redrive::transaction_log::TransactionState::Ongoing;
+    /// # let loaded = redrive::replay("../tests/fixtures/txn-state-50")?.run()?;
+    /// for map in loaded.maps() {
+    ///     let open = map.select(&[Ongoing], |entry| entry.id().starts_with("acct-"))?;
+    ///     open.range(0..10).for_each(|entry| println!("{}", entry.id()));
+    /// }
+    /// # Ok::<(), redrive::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Io`], [`Error::Changed`].
+    pub fn select(
+        &self,
+        states: &[TransactionState],
+        keep: impl Fn(EntryRef<'_>) -> bool + Sync,
+    ) -> Result<SortedEntries, Error> {
+        self.select_dyn(states, &keep)
+    }
+
+    fn select_dyn(
+        &self,
+        states: &[TransactionState],
+        keep: &(dyn Fn(EntryRef<'_>) -> bool + Sync),
+    ) -> Result<SortedEntries, Error> {
+        let stack = self.stack();
+        let directory = &stack.top.records.snapshot.directory;
+        let failed = |source| Error::io("sort the ids of", directory)(source);
+        if let Some(entries) = self.unfinished(&|state| states.contains(&state)) {
+            let mut part = SortedEntries::default();
+            let mut kept = entries.filter(|entry| keep(entry.as_ref()));
+            kept.try_for_each(|entry| part.push(entry.as_ref())).map_err(failed)?;
+            return Ok(SortedEntries::sort(vec![part]));
+        }
+        let layer = stack.whole()?;
+        let wanted = layer.locate(&|state| states.contains(&state));
+        let parts = wanted.chunks(wanted.len().div_ceil(callers_threads()).max(256)).collect();
+        let parts = map_on_callers_pool(parts, |wanted| {
+            let mut part = SortedEntries::default();
+            let mut copied = Ok(());
+            layer.records.read(layer.cpu(), &mut Cursor::default(), wanted, &mut |entry| {
+                if keep(entry) {
+                    copied = part.push(entry);
+                }
+                if copied.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            })?;
+            copied.map(|()| part).map_err(failed)
+        });
+        drop(wanted);
+        parts.into_iter().collect::<Result<_, _>>().map(SortedEntries::sort)
+    }
+
+    /// Every entry, sorted by the bytes of the id. [`select`](Self::select) needs less than half the memory.
+    ///
+    /// # Errors
+    /// [`Error::Io`], [`Error::Changed`].
+    pub fn sorted(&self) -> Result<Vec<TransactionEntry>, Error> {
+        let all = self.select(&TransactionState::ALL, |_| true)?;
+        Ok(all.range(0..all.len()).map(EntryRef::to_entry).collect())
+    }
+
+    pub(crate) fn entries(&self, keep: impl Fn(TransactionState) -> bool) -> Entries {
+        self.entries_dyn(&keep)
+    }
+
+    fn entries_dyn(&self, keep: &dyn Fn(TransactionState) -> bool) -> Entries {
+        if let Some(entries) = self.unfinished(keep) {
+            return Box::new(entries.map(Ok));
+        }
+        match self.stack().whole() {
+            Ok(layer) => Box::new(Reader {
+                records: Arc::clone(&layer.records),
+                cpu: layer.cpu(),
+                wanted: layer.locate(keep),
+                next: 0,
+                ready: VecDeque::new(),
+                cursor: Cursor::default(),
+            }),
+            Err(error) => Box::new(std::iter::once(Err(error))),
+        }
+    }
+
+    /// The entries in the accepted states, if the map has several layers and they can supply them.
+    fn unfinished(&self, keep: &dyn Fn(TransactionState) -> bool) -> Option<Unfinished> {
+        let states: Vec<_> = TransactionState::ALL.into_iter().filter(|state| keep(*state)).collect();
+        if states.iter().copied().any(is_final) { None } else { self.stack().unfinished(&states) }
+    }
+}
+
+/// Owned entries in log order.
+pub(crate) type Entries = Box<dyn Iterator<Item = Result<TransactionEntry, Error>> + Send + Sync>;
+
+/// Reads entries from the log.
+struct Reader {
+    records: Arc<LogRecords>,
+    cpu: CpuKind,
+    wanted: Vec<Location>,
+    next: usize,
+    ready: VecDeque<TransactionEntry>,
+    cursor: Cursor,
+}
+
+impl Iterator for Reader {
+    type Item = Result<TransactionEntry, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let Self { records, cpu, wanted, next, ready, cursor } = self;
+        if ready.is_empty() {
+            // One whole batch at a time, so that it is decompressed once.
+            let batch = wanted.get(*next)?.batch;
+            let read = records.read(*cpu, cursor, &wanted[*next..], &mut |entry| {
+                ready.push_back(entry.to_entry());
+                *next += 1;
+                let has_more = wanted.get(*next).is_some_and(|record| record.batch == batch);
+                if has_more { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            });
+            if let Err(error) = read {
+                *next = wanted.len();
+                ready.clear();
+                return Some(Err(error));
+            }
+        }
+        ready.pop_front().map(Ok)
+    }
+}

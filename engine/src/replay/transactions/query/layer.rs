@@ -1,0 +1,303 @@
+//! The index of one replayed range of a log, usually all of it.
+
+use std::ops::ControlFlow;
+use std::sync::{Arc, OnceLock};
+
+use super::entry::{TransactionEntry, canonical};
+use super::records::{Cursor, LogRecords, REPLACED, Visitor};
+use crate::batch::{FramePrefix, Record};
+use crate::compaction::types::LivePosition;
+use crate::error::Error;
+use crate::hash::IdHasher;
+use crate::machine::cpu::CpuKind;
+use crate::machine::prefetch::prefetch_at;
+use crate::replay::scan::{Finished, Start};
+use crate::replay::stats::{PartitionStats, StateCounts};
+use crate::replay::transactions::checkpoint::{Location, is_final};
+use crate::replay::transactions::index::{Index, Keys, Mark, Newest, Side, SideRecord, sort_by_address};
+use crate::transaction_log::{Key, TransactionState};
+use crate::types::Offset;
+
+/// The newest record of every id from `start` to the end of the log as it was loaded. It never changes:
+/// a later load adds a layer, and a compaction pass replaces it.
+#[derive(Debug)]
+pub(crate) struct Layer {
+    pub(crate) index: Index,
+    pub(crate) side: Side,
+    pub(crate) hasher: Arc<IdHasher>,
+    /// Resolves the addresses in `index` and `side`.
+    pub(crate) records: Arc<LogRecords>,
+    /// The records in non-final states, so that an election needs no table scan.
+    unfinished: OnceLock<Vec<Location>>,
+    pub(crate) counts: StateCounts,
+    pub(crate) start: Start,
+    /// Of the whole log, including the part before `start`.
+    pub(crate) stats: PartitionStats,
+    last_batch_end: Option<Offset>,
+}
+
+impl Layer {
+    pub(crate) fn new(
+        finished: Finished<(Index, Side)>,
+        start: Start,
+        hasher: Arc<IdHasher>,
+        records: LogRecords,
+    ) -> Self {
+        let Finished { built: (index, side), stats, last_batch_end } = finished;
+        let mut by_mark = index.counts();
+        if by_mark[Mark::Side.code()] > 0 {
+            index
+                .with_marks([Mark::Side])
+                .into_iter()
+                .for_each(|entry| by_mark[side.mark(entry).code()] += 1);
+        }
+        let counts =
+            StateCounts(TransactionState::ALL.map(|state| by_mark[Mark::State(state).code()] as u64));
+        Self {
+            index,
+            side,
+            hasher,
+            records: Arc::new(records),
+            unfinished: OnceLock::new(),
+            counts,
+            start,
+            stats,
+            last_batch_end,
+        }
+    }
+
+    pub(crate) fn cpu(&self) -> CpuKind {
+        self.hasher.cpu()
+    }
+
+    pub(crate) fn is_by_hash(&self) -> bool {
+        self.hasher.has_digests()
+    }
+
+    /// Where a later load continues.
+    pub(crate) fn end(&self) -> Start {
+        let segments = &self.records.snapshot.segments;
+        let len = segments.last().map_or(0, |last| last.len);
+        Start {
+            segment: segments.len().saturating_sub(1),
+            position: self.stats.tail.as_ref().map_or(len, |torn| torn.position),
+            last_batch_end: self.last_batch_end,
+            stats: self.stats.clone(),
+        }
+    }
+
+    /// Memory use in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.index.bytes() + self.side.bytes()
+    }
+
+    /// Looks up a canonical id.
+    pub(crate) fn get(&self, id: &[u8], cursor: &mut Cursor) -> Result<Option<TransactionEntry>, Error> {
+        let mut found = Ok(None);
+        self.find(id, &mut |newest| {
+            found = self.read_if_id(newest, id, cursor);
+            !matches!(found, Ok(None))
+        });
+        found
+    }
+
+    fn find(&self, id: &[u8], is_key: &mut dyn FnMut(Newest) -> bool) -> bool {
+        self.index.find(self.hasher.cpu(), self.hasher.hash(id), is_key).is_some()
+    }
+
+    /// Reads the record of a slot whose tag matches `id`.
+    fn read_if_id(
+        &self,
+        newest: Newest,
+        id: &[u8],
+        cursor: &mut Cursor,
+    ) -> Result<Option<TransactionEntry>, Error> {
+        let Some(wanted) = self.wanted(newest) else { return Ok(None) };
+        let found = self.records.entry(self.cpu(), cursor, wanted)?;
+        match canonical(found.stored_id()) {
+            stored if *stored == *id => Ok(Some(found)),
+            // Another id is a tag collision only if it hashes to this slot too.
+            other if self.find(&other, &mut |slot| slot == newest) => Ok(None),
+            _ => Err(self.records.changed(wanted.batch, REPLACED)),
+        }
+    }
+
+    /// The newest record of an id in an upper layer: `Some(None)` for a tombstone, and `None`
+    /// if a lower layer decides.
+    pub(crate) fn newest(
+        &self,
+        id: &[u8],
+        cursor: &mut Cursor,
+    ) -> Result<Option<Option<TransactionEntry>>, Error> {
+        let mut batches = Vec::new();
+        self.find(id, &mut |slot| {
+            batches.extend(self.side.batch(slot));
+            false
+        });
+        if !batches.is_empty()
+            && let Some(entry) = self.get(id, cursor)?
+        {
+            return Ok(Some(Some(entry)));
+        }
+        // The newest record has no value, so any tombstone of the id shows that it is deleted.
+        let mut is_deleted = false;
+        for batch in batches {
+            self.records.read_batch(cursor, batch, |record, _, _| {
+                is_deleted |=
+                    record.value.is_none() && id_of(&record).is_some_and(|key| *canonical(key) == *id);
+            })?;
+        }
+        Ok(is_deleted.then_some(None))
+    }
+
+    /// Visits the canonical ids that an upper layer deletes. May repeat them, and add ids that have an entry in it.
+    pub(crate) fn deleted_ids(&self, visit: &mut dyn FnMut(&[u8])) -> Result<(), Error> {
+        let cursor = &mut Cursor::default();
+        let slots = self.index.with_marks([Mark::Tombstone, Mark::BatchedTombstone, Mark::Side]);
+        let mut batches: Vec<_> = slots.into_iter().filter_map(|slot| self.side.batch(slot)).collect();
+        batches.sort_unstable();
+        batches.dedup();
+        batches.into_iter().try_for_each(|batch| {
+            self.records.read_batch(cursor, batch, |record, _, _| {
+                id_of(&record)
+                    .filter(|_| record.value.is_none())
+                    .into_iter()
+                    .for_each(|id| visit(&canonical(id)));
+            })
+        })
+    }
+
+    /// Visits the entries in `states` in log order.
+    pub(crate) fn for_each(&self, states: &[TransactionState], visit: Visitor<'_>) -> Result<(), Error> {
+        let wanted = self.locate(&|state| states.contains(&state));
+        self.records.read(self.cpu(), &mut Cursor::default(), &wanted, visit)
+    }
+
+    /// The records in the states that `keep` accepts, in log order, found from the index alone.
+    pub(crate) fn locate(&self, keep: &dyn Fn(TransactionState) -> bool) -> Vec<Location> {
+        let needs_final = TransactionState::ALL.into_iter().any(|state| keep(state) && is_final(state));
+        match self.unfinished.get() {
+            Some(known) if !needs_final => known.iter().filter(|at| keep(at.state)).copied().collect(),
+            _ => self.scan(keep),
+        }
+    }
+
+    /// Finds the records in non-final states ahead of an election.
+    pub(crate) fn remember_unfinished(&self) {
+        self.unfinished.get_or_init(|| self.scan(&|state| !is_final(state)));
+    }
+
+    fn scan(&self, keep: &dyn Fn(TransactionState) -> bool) -> Vec<Location> {
+        let kept = self.counts.iter().filter(|(state, count)| *count > 0 && keep(*state));
+        let marks: Vec<_> = kept.map(|(state, _)| Mark::State(state)).collect();
+        if marks.is_empty() {
+            return Vec::new();
+        }
+        let mut entries = self.index.with_marks(marks.iter().copied().chain([Mark::Side]));
+        sort_by_address(&mut entries);
+        let mut wanted = Vec::with_capacity(entries.len());
+        for entry in entries {
+            wanted.extend(self.wanted(entry).filter(|record| !entry.is_side() || keep(record.state)));
+        }
+        wanted
+    }
+
+    /// The records with a value that are in compressed or multi-record batches, in log order.
+    pub(crate) fn locate_sides(&self) -> Vec<Location> {
+        if self.index.counts()[Mark::Side.code()] == 0 {
+            return Vec::new();
+        }
+        let mut entries = self.index.with_marks([Mark::Side]);
+        sort_by_address(&mut entries);
+        entries.into_iter().filter_map(|entry| self.wanted(entry)).collect()
+    }
+
+    /// The record of an entry; `None` for a tombstone.
+    #[inline]
+    fn wanted(&self, newest: Newest) -> Option<Location> {
+        let (batch, SideRecord { ordinal, mark }) = match newest.mark() {
+            Mark::Side => self.side.get(newest.address())?,
+            mark => (newest.address(), SideRecord { ordinal: 0, mark }),
+        };
+        let Mark::State(state) = mark else { return None };
+        Some(Location { batch, ordinal, state })
+    }
+
+    /// The position of each id's newest record, including tombstones, in log order.
+    pub(crate) fn live_positions(&self) -> Result<Vec<LivePosition>, Error> {
+        let mut entries = Vec::with_capacity(self.index.len());
+        self.index.for_each(|newest| entries.push(newest));
+        sort_by_address(&mut entries);
+        let mut live = Vec::with_capacity(entries.len());
+        let mut cursor = Cursor::default();
+        while let Some(&newest) = entries.get(live.len()) {
+            let address = newest.address();
+            let missing = || self.records.changed(address, REPLACED);
+            match newest.mark() {
+                Mark::State(_) | Mark::Tombstone => live.push(self.records.position(address, 0)),
+                Mark::Side => {
+                    let (batch, record) = self.side.get(address).ok_or_else(missing)?;
+                    live.push(self.records.position(batch, record.ordinal));
+                }
+                // Only compaction needs the index of such a record in its batch, so the load does not store it.
+                Mark::BatchedTombstone => {
+                    let batch = self.side.batch(newest).ok_or_else(missing)?;
+                    let before = live.len();
+                    let mut record_address = batch;
+                    self.records.read_batch(&mut cursor, batch, |record, ordinal, _| {
+                        if entries.get(live.len()).is_some_and(|next| next.address() == record_address) {
+                            live.push(self.records.position(batch, ordinal));
+                        }
+                        record_address += record.size as u64;
+                    })?;
+                    if live.len() == before {
+                        return Err(missing());
+                    }
+                }
+            }
+        }
+        debug_assert!(live.is_sorted(), "addresses rise in log order");
+        Ok(live)
+    }
+
+    /// Total size of the newest records, each with its share of the batch header. `mapped` is the log as it was loaded.
+    ///
+    /// # Errors
+    /// [`Error::Cancelled`] once `is_stopped` is true, [`Error::Io`], [`Error::Changed`].
+    pub(crate) fn live_bytes(
+        &self,
+        mapped: Option<&impl Keys>,
+        is_stopped: &dyn Fn() -> bool,
+    ) -> Result<u64, Error> {
+        // The length fields are enough if every record has its own mapped batch and compaction has moved nothing.
+        if let Some(mapped) = mapped
+            && let singles = self.index.with_marks(TransactionState::ALL.map(Mark::State))
+            && singles.len() == self.counts.total()
+            && self.records.pinned.get().is_none()
+        {
+            let sum = singles.chunks(64).map(|entries| {
+                entries.iter().for_each(|entry| prefetch_at(mapped.from(entry.address()), 12));
+                let batches = entries.iter().map(|entry| mapped.from(entry.address()));
+                let sizes =
+                    batches.map(|batch| Some(FramePrefix::parse(batch, batch.len() as u64).ok()?.size));
+                sizes.sum::<Option<u64>>().filter(|_| !is_stopped())
+            });
+            if let Some(bytes) = sum.sum() {
+                return Ok(bytes);
+            }
+        }
+        let mut bytes = 0;
+        self.for_each(&TransactionState::ALL, &mut |entry| {
+            bytes += u64::from(entry.stored_bytes);
+            if is_stopped() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        if is_stopped() { Err(Error::Cancelled) } else { Ok(bytes) }
+    }
+}
+
+fn id_of<'r>(record: &Record<'r>) -> Option<&'r [u8]> {
+    match Key::parse(record.key?) {
+        Ok(Key::TransactionalId(id)) => Some(id),
+        _ => None,
+    }
+}

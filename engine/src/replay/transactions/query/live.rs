@@ -1,0 +1,79 @@
+//! Tells a sequential reader of a log which records are the entries of its map, without hashing their ids.
+
+use super::layer::Layer;
+use crate::batch::HEADER_LEN;
+use crate::replay::transactions::checkpoint::Location;
+use crate::replay::transactions::index::Mark;
+
+/// The bytes of log for each bit.
+const GRANULE: u64 = 64;
+/// A record without a key, a value or headers.
+const RECORD_BYTES_MIN: usize = 7;
+/// The words of the bitmap for each line of the index. It then takes at most half as much memory, and filling it again,
+/// which scans the index, happens once per 16 KiB of log and line.
+const WORDS_PER_LINE: usize = 4;
+
+// So no two batches with records start in one granule.
+const _: () = assert!((HEADER_LEN + RECORD_BYTES_MIN) as u64 >= GRANULE);
+
+/// The live records of a layer. They must be asked for in log order.
+pub(crate) struct LiveRecords<'a> {
+    layer: &'a Layer,
+    /// A bit for each granule from `first_granule` on: whether a live single-record batch starts in it.
+    bits: Vec<u64>,
+    first_granule: u64,
+    /// The other live records that have not been asked for.
+    sides: std::iter::Peekable<std::vec::IntoIter<Location>>,
+}
+
+impl<'a> LiveRecords<'a> {
+    pub(crate) fn new(layer: &'a Layer) -> Self {
+        let whole_log = layer.records.snapshot.bytes() / GRANULE / u64::from(u64::BITS) + 1;
+        let words = (layer.index.lines().max(1) * WORDS_PER_LINE).min(whole_log as usize);
+        let sides = layer.locate_sides().into_iter().peekable();
+        let mut live = Self { layer, bits: vec![0; words], first_granule: 0, sides };
+        live.fill_from(0);
+        live
+    }
+
+    /// Whether the only record of the uncompressed batch at an address is live, and not a side entry.
+    #[inline(always)]
+    pub(crate) fn has_single(&mut self, batch: u64) -> bool {
+        let granule = batch / GRANULE;
+        let (word, bit) = place(granule - self.first_granule);
+        match self.bits.get(word) {
+            Some(word) => word & bit != 0,
+            None => {
+                self.fill_from(granule);
+                self.bits[0] & 1 != 0
+            }
+        }
+    }
+
+    /// Whether a record of any batch is live.
+    pub(crate) fn has(&mut self, batch: u64, ordinal: u32) -> bool {
+        let is_side = self.sides.next_if(|side| (side.batch, side.ordinal) == (batch, ordinal)).is_some();
+        is_side || ordinal == 0 && self.has_single(batch)
+    }
+
+    #[cold]
+    fn fill_from(&mut self, first_granule: u64) {
+        self.first_granule = first_granule;
+        let bits = &mut self.bits[..];
+        bits.fill(0);
+        self.layer.index.for_each(|newest| {
+            // An earlier granule wraps around, and is then past the end too.
+            let (word, bit) = place((newest.address() / GRANULE).wrapping_sub(first_granule));
+            if let (Mark::State(_), Some(word)) = (newest.mark(), bits.get_mut(word)) {
+                *word |= bit;
+            }
+        });
+    }
+}
+
+/// The word and the mask of a bit.
+#[inline(always)]
+fn place(number: u64) -> (usize, u64) {
+    let word_bits = u64::from(u64::BITS);
+    ((number / word_bits) as usize, 1 << (number % word_bits))
+}

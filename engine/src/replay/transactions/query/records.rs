@@ -1,0 +1,355 @@
+//! Reading records back from the log after the load.
+
+use std::fmt::Display;
+use std::ops::ControlFlow;
+use std::sync::{Arc, OnceLock};
+
+use super::entry::{EntryRef, TransactionEntry};
+use crate::batch::{BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, single_record};
+use crate::compaction::types::LivePosition;
+use crate::error::Error;
+use crate::io::{Cache, Region, Storage, StorageFile};
+use crate::log::{Addresses, LogListing};
+use crate::machine::cpu::{Cpu, CpuKind, Work};
+use crate::machine::prefetch::{fault_ahead, prefetch_ahead};
+use crate::replay::open_log::PinnedFiles;
+use crate::replay::scan::ReadBuffer;
+use crate::replay::transactions::checkpoint::Location;
+use crate::segment::segment::Segment;
+use crate::transaction_log::value::status_code;
+use crate::transaction_log::{Key, TransactionState};
+use crate::types::Offset;
+
+/// Bytes read for one batch of unknown size.
+const BATCH_BYTES: u64 = 512;
+/// The largest gap between two batches of one read. Copying it costs about as much as a system call.
+const GAP_MAX: u64 = 4 << 10;
+/// The largest read of several batches.
+const READ_BYTES_MAX: u64 = 128 << 10;
+/// Records are *dense* if they are on average at most this far apart. One page fault maps at least as much, and a disk
+/// transfers as much in the time of one random read.
+const DENSE_GAP: u64 = 64 << 10;
+/// Fewer records do not pay for sampling the page cache and for a mapping.
+const DENSE_RECORDS_MIN: usize = 32;
+/// The pages that are sampled to decide whether a segment is cached.
+const CACHE_SAMPLES: usize = 4;
+/// How many records ahead a mapped batch is prefetched.
+const PREFETCHED_RECORDS: usize = 8;
+
+/// The segments that a layer's addresses refer to.
+#[derive(Clone, Debug)]
+pub(crate) struct LogRecords {
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) snapshot: Arc<LogListing>,
+    pub(crate) addresses: Addresses,
+    pub(crate) limits: Limits,
+    /// The open segments, pinned before the first compaction pass because it reuses file names. No descriptor is held
+    /// until then.
+    pub(crate) pinned: OnceLock<Vec<Arc<Segment>>>,
+}
+
+/// A reader's open file and buffers.
+#[derive(Debug, Default)]
+pub(crate) struct Cursor {
+    /// With the log that it belongs to, and its number there.
+    file: Option<(Arc<LogListing>, usize, Arc<dyn StorageFile>)>,
+    buffer: ReadBuffer,
+    decompressor: Decompressor,
+    /// Set if the records are scattered over parts of the log that the load has not read.
+    scattered: Option<LogAccess>,
+    /// How `file` is read.
+    method: Method,
+}
+
+/// The ways in which a query may read the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LogAccess {
+    /// Only positioned reads, because the files may be truncated.
+    Positioned,
+    /// Also mappings of cached segments.
+    MayMap,
+}
+
+/// How the records of one segment are read.
+#[derive(Debug, Default)]
+enum Method {
+    /// One read for records that are at most [`GAP_MAX`] apart.
+    #[default]
+    ShortReads,
+    /// The same up to [`DENSE_GAP`], so that a disk reads sequentially.
+    LongReads,
+    Mapped(Region),
+}
+
+impl Cursor {
+    /// A cursor for one [`LogRecords::read`] of many records that may be far apart, and not cached.
+    pub(crate) fn scattered(access: LogAccess) -> Self {
+        Self { scattered: Some(access), ..Self::default() }
+    }
+}
+
+impl LogRecords {
+    /// A storage in which the paths of `snapshot` lead to the loaded segments.
+    pub(crate) fn files(&self) -> Arc<dyn Storage> {
+        let storage = Arc::clone(&self.storage);
+        match self.pinned.get() {
+            Some(pinned) => Arc::new(PinnedFiles { storage, segments: pinned.clone() }),
+            None => storage,
+        }
+    }
+
+    /// The pinned segments; none before [`pin_if`](Self::pin_if).
+    pub(crate) fn pinned(&self) -> &[Arc<Segment>] {
+        self.pinned.get().map_or(&[], |pinned| pinned)
+    }
+
+    /// Pins the first of `segments`, so that they stay readable when their files are replaced. `is_same` gets each with
+    /// its number.
+    ///
+    /// # Errors
+    /// [`Error::Changed`] if they are not the loaded segments.
+    pub(crate) fn pin_if(
+        &self,
+        segments: &[Arc<Segment>],
+        is_same: &dyn Fn(usize, &Arc<Segment>) -> bool,
+    ) -> Result<(), Error> {
+        let loaded = &self.snapshot.segments;
+        for (number, info) in loaded.iter().enumerate() {
+            let found = segments.get(number).filter(|segment| segment.base_offset() == info.base_offset);
+            if !found.is_some_and(|segment| is_same(number, segment)) {
+                return Err(self.changed(self.addresses.start(number), "another segment has replaced it"));
+            }
+        }
+        self.pinned.get_or_init(|| segments[..loaded.len()].to_vec());
+        Ok(())
+    }
+
+    /// The file of a segment.
+    fn file(&self, number: usize) -> Result<Arc<dyn StorageFile>, Error> {
+        let pinned = || self.pinned.get().and_then(|pinned| pinned.get(number)).map(|segment| segment.file());
+        if let Some(file) = pinned() {
+            return Ok(file);
+        }
+        let path = &self.snapshot.segments[number].path;
+        let opened = self.storage.open(path);
+        // If the segments are still not pinned, no compaction pass has replaced the file.
+        pinned().map_or_else(|| opened.map(Arc::from).map_err(Error::io("open", path)), Ok)
+    }
+
+    /// Chooses how to read a segment, whose wanted records start `next`.
+    fn method(&self, file: &dyn StorageFile, number: usize, next: &[Location], access: LogAccess) -> Method {
+        let len = self.snapshot.segments[number].len;
+        let end = self.addresses.start(number) + len;
+        let wanted = &next[..next.partition_point(|record| record.batch < end)];
+        let [first, .., last] = wanted else { return Method::ShortReads };
+        if wanted.len() < DENSE_RECORDS_MIN || last.batch - first.batch > wanted.len() as u64 * DENSE_GAP {
+            return Method::ShortReads;
+        }
+        match (file.cached(len, CACHE_SAMPLES), access) {
+            (Cache::Warm, LogAccess::MayMap) => {
+                file.map_prefix(len).map_or(Method::ShortReads, Method::Mapped)
+            }
+            (Cache::Warm, LogAccess::Positioned) => Method::ShortReads,
+            _ => Method::LongReads,
+        }
+    }
+
+    /// Reads the batch at an address, and reads ahead for `next`. Checks the length again, since a broker may have
+    /// changed the log.
+    fn batch<'c>(&self, cursor: &'c mut Cursor, address: u64, next: &[Location]) -> Result<&'c [u8], Error> {
+        let (number, position) = self.addresses.locate(address);
+        let segment = &self.snapshot.segments[number];
+        // The address may come from a checkpoint file.
+        let left = segment
+            .len
+            .checked_sub(position)
+            .ok_or_else(|| self.changed(address, "the position is past the end"))?;
+        let is_open = cursor
+            .file
+            .as_ref()
+            .is_some_and(|(log, open, _)| *open == number && Arc::ptr_eq(log, &self.snapshot));
+        let Cursor { file, buffer, scattered, method, .. } = cursor;
+        if !is_open {
+            let opened = self.file(number)?;
+            *method =
+                scattered.map_or(Method::ShortReads, |access| self.method(&*opened, number, next, access));
+            *file = Some((Arc::clone(&self.snapshot), number, opened));
+            buffer.begin(0);
+        }
+        let gap_max = match method {
+            Method::ShortReads => GAP_MAX,
+            Method::LongReads => DENSE_GAP,
+            Method::Mapped(mapping) => {
+                let rest = mapping.get(position as usize..).unwrap_or_default();
+                if let Some(later) = next.get(PREFETCHED_RECORDS) {
+                    let ahead = (later.batch - address) as usize;
+                    fault_ahead(rest, ahead);
+                    prefetch_ahead(rest, ahead);
+                }
+                let prefix = FramePrefix::parse(rest, rest.len() as u64);
+                return Ok(&rest[..prefix.map_err(|fault| self.changed(address, fault))?.size as usize]);
+            }
+        };
+        let Some((.., file)) = file else { return Err(self.changed(address, "it cannot be opened")) };
+        let mut want = (left.min(HEADER_LEN as u64)) as usize;
+        loop {
+            let skip = position
+                .checked_sub(buffer.start)
+                .filter(|skip| skip + want as u64 <= buffer.bytes().len() as u64);
+            if skip.is_none() {
+                buffer.begin(position);
+                let mut last = address;
+                for Location { batch, .. } in next {
+                    if batch.wrapping_sub(last) > gap_max || batch - address > READ_BYTES_MAX {
+                        break;
+                    }
+                    last = *batch;
+                }
+                let most = left.min((last - address + BATCH_BYTES).max(want as u64)) as usize;
+                buffer.fill(&**file, most).map_err(Error::io("read", &segment.path))?;
+                if buffer.bytes().len() < want {
+                    return Err(self.changed(address, "the file was truncated"));
+                }
+            }
+            let from = (position - buffer.start) as usize;
+            let prefix = FramePrefix::parse(&buffer.bytes()[from..], left)
+                .map_err(|fault| self.changed(address, fault))?;
+            if from + prefix.size as usize <= buffer.bytes().len() {
+                return Ok(&buffer.bytes()[from..from + prefix.size as usize]);
+            }
+            want = prefix.size as usize;
+        }
+    }
+
+    /// The position of a record, from the address of its batch and its index there.
+    pub(crate) fn position(&self, batch: u64, index: u32) -> LivePosition {
+        let (number, position) = self.addresses.locate(batch);
+        // No segment has 2^31 bytes.
+        LivePosition {
+            base_offset: self.snapshot.segments[number].base_offset,
+            position: position as u32,
+            index,
+        }
+    }
+
+    /// Calls `visit` with the records in `wanted`, which is in log order. Checks the CRC and state of each again.
+    pub(crate) fn read(
+        &self,
+        cpu: CpuKind,
+        cursor: &mut Cursor,
+        wanted: &[Location],
+        visit: Visitor<'_>,
+    ) -> Result<(), Error> {
+        cpu.run(Read { records: self, cursor, wanted, visit })
+    }
+
+    /// Reads one record.
+    pub(crate) fn entry(
+        &self,
+        cpu: CpuKind,
+        cursor: &mut Cursor,
+        at: Location,
+    ) -> Result<TransactionEntry, Error> {
+        let mut found = None;
+        self.read(cpu, cursor, &[at], &mut |entry| {
+            found = Some(entry.to_entry());
+            ControlFlow::Break(())
+        })?;
+        found.ok_or_else(|| self.changed(at.batch, REPLACED))
+    }
+
+    /// Calls `visit` with each record of a batch, its index, and its share of the batch header.
+    pub(crate) fn read_batch(
+        &self,
+        cursor: &mut Cursor,
+        address: u64,
+        mut visit: impl FnMut(Record<'_>, u32, usize),
+    ) -> Result<(), Error> {
+        let changed = |reason: &dyn Display| self.changed(address, reason);
+        let mut decompressor = std::mem::take(&mut cursor.decompressor);
+        let frame = BatchFrame::new(self.batch(cursor, address, &[])?).map_err(|fault| changed(&fault))?;
+        let batch = frame.verify().map_err(|fault| changed(&fault))?;
+        let share = HEADER_LEN.div_ceil(frame.records_count().max(1) as usize);
+        let records = batch.records(&mut decompressor, &self.limits).map_err(|fault| changed(&fault))?;
+        for (record, ordinal) in records.zip(0..) {
+            visit(record.map_err(|fault| changed(&fault))?, ordinal, share);
+        }
+        cursor.decompressor = decompressor;
+        Ok(())
+    }
+
+    /// The error for a log that has changed at an address.
+    pub(crate) fn changed(&self, address: u64, reason: impl Display) -> Error {
+        let (number, position) = self.addresses.locate(address);
+        Error::Changed {
+            path: self.snapshot.segments[number].path.clone(),
+            position,
+            reason: reason.to_string(),
+        }
+    }
+}
+
+pub(crate) type Visitor<'a> = &'a mut dyn FnMut(EntryRef<'_>) -> ControlFlow<()>;
+
+/// The reason of an [`Error::Changed`].
+pub(crate) const REPLACED: &str = "a different record is at this position";
+
+struct Read<'a> {
+    records: &'a LogRecords,
+    cursor: &'a mut Cursor,
+    wanted: &'a [Location],
+    visit: Visitor<'a>,
+}
+
+impl Work for Read<'_> {
+    type Output = Result<(), Error>;
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) -> Self::Output {
+        let Self { records, cursor, mut wanted, visit } = self;
+        let mut flow = ControlFlow::Continue(());
+        while let Some(&Location { batch: address, ordinal, state }) =
+            wanted.first().filter(|_| flow.is_continue())
+        {
+            let batch = records.batch(cursor, address, wanted)?;
+            let part = |(at, len): (usize, usize)| &batch[at..at + len];
+            if let (0, Some(record)) = (ordinal, single_record(batch, cpu))
+                && let (key, value) = (Some(part(record.key)), record.value.map(part))
+                && let Some(entry) = entry(key, value, Offset(record.offset), record.size, state)
+            {
+                flow = visit(entry);
+                wanted = &wanted[1..];
+                continue;
+            }
+            records.read_batch(cursor, address, |record, ordinal, share| {
+                if let [next, rest @ ..] = wanted
+                    && (next.batch, next.ordinal) == (address, ordinal)
+                    && flow.is_continue()
+                    && let Some(entry) =
+                        entry(record.key, record.value, record.offset, record.size + share, next.state)
+                {
+                    flow = visit(entry);
+                    wanted = rest;
+                }
+            })?;
+            if flow.is_continue() && wanted.first().is_some_and(|next| next.batch == address) {
+                return Err(records.changed(address, REPLACED));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// `None` unless the record is a transaction in the expected state.
+#[inline(always)]
+fn entry<'a>(
+    key: Option<&'a [u8]>,
+    value: Option<&'a [u8]>,
+    offset: Offset,
+    size: usize,
+    state: TransactionState,
+) -> Option<EntryRef<'a>> {
+    let Ok(Key::TransactionalId(id)) = Key::parse(key?) else { return None };
+    let value = value.filter(|value| status_code(value) == Some(state.code()))?;
+    Some(EntryRef { offset, state, stored_bytes: u32::try_from(size).unwrap_or(u32::MAX), id, value })
+}

@@ -1,0 +1,272 @@
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use super::incremental::base_checkpoint;
+use super::partition_map::PartitionMap;
+use super::query::{LogAccess, TransactionEntry};
+use crate::compaction::types::LivePosition;
+use crate::error::Error;
+use crate::io::{Cache, Storage};
+use crate::log_dir::Notice;
+use crate::machine::cpu::CpuPath;
+use crate::replay::checkpoint::{CheckpointStatus, Checkpoints};
+use crate::replay::scan::{IoUsed, Mappings};
+use crate::replay::stats::PartitionStats;
+use crate::types::TopicPartition;
+
+/// The result of loading one partition.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct ReplayedPartition {
+    /// The partition.
+    pub topic_partition: TopicPartition,
+    /// Its directory.
+    pub directory: PathBuf,
+    /// Ignored files in the directory, and notices about other replicas.
+    pub notices: Vec<Notice>,
+    /// The complete map, or the reason for refusing the partition.
+    pub result: Result<(PartitionMap, PartitionStats), Error>,
+    pub(in crate::replay) decoded: OnceLock<Decoded>,
+    pub(in crate::replay) counts_on_use: bool,
+    /// Where checkpoints are written.
+    pub(in crate::replay) storage: Arc<dyn Storage>,
+}
+
+/// Figures computed after the map was published.
+#[derive(Debug)]
+pub(in crate::replay) struct Decoded {
+    pub(in crate::replay) live_bytes: Result<u64, Error>,
+    pub(in crate::replay) elapsed: Duration,
+}
+
+impl Decoded {
+    /// `mapped` is the log as it was loaded.
+    pub(in crate::replay) fn count(
+        map: &PartitionMap,
+        mapped: Option<&Mappings<'_>>,
+        is_stopped: &dyn Fn() -> bool,
+    ) -> Self {
+        let begun = Instant::now();
+        let stack = map.stack();
+        let live_bytes = stack.summary(LogAccess::Positioned).and_then(|summary| match summary.live_bytes {
+            Some(bytes) => Ok(bytes),
+            None => stack.whole()?.live_bytes(mapped, is_stopped),
+        });
+        Self { live_bytes, elapsed: begun.elapsed() }
+    }
+}
+
+impl ReplayedPartition {
+    fn decoded(&self) -> Option<&Decoded> {
+        match self.map().filter(|_| self.counts_on_use) {
+            Some(map) => Some(self.decoded.get_or_init(|| Decoded::count(map, None, &|| false))),
+            None => self.decoded.get(),
+        }
+    }
+
+    /// The map, if the partition was loaded.
+    pub fn map(&self) -> Option<&PartitionMap> {
+        self.result.as_ref().ok().map(|(map, _)| map)
+    }
+
+    /// The statistics, if the partition was loaded.
+    pub fn stats(&self) -> Option<&PartitionStats> {
+        self.result.as_ref().ok().map(|(_, stats)| stats)
+    }
+
+    /// Total size of the newest records: the bytes that a perfect compaction would keep. The first call reads
+    /// those records, and its result is kept. If a broker may compact the log before that, turn
+    /// [`Replay::counts_live_bytes`](crate::replay::Replay::counts_live_bytes) on.
+    ///
+    /// `None` for a refused partition, or if the log could not be read again. With that setting on, also until the whole
+    /// load has ended; with it off, always.
+    pub fn live_bytes(&self) -> Option<u64> {
+        self.decoded().and_then(|decoded| decoded.live_bytes.as_ref().ok().copied())
+    }
+
+    /// The position of each id's newest record, including tombstones, in log order: the input of
+    /// [`Cleaner::clean_by_positions`](crate::compaction::Cleaner::clean_by_positions). Cost: a table scan, a sort, 24 bytes per id,
+    /// and a read of the multi-record tombstone batches.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if the map may lack a live record, because ids were compared by hash or records were skipped;
+    /// [`Error::Io`] or [`Error::Changed`] if a tombstone batch cannot be read again.
+    pub(crate) fn find_live_positions(&self) -> Result<Vec<LivePosition>, Error> {
+        let (map, _) = self.complete()?;
+        let stack = map.stack();
+        let layer = stack.whole()?;
+        if layer.is_by_hash() {
+            return Err(self.unknown("ids were compared by their hashes; load with exact identity"));
+        }
+        layer.live_positions()
+    }
+
+    /// Whether a checkpoint was used, and whether the part of the log that it covers has been checked.
+    pub fn checkpoint(&self) -> CheckpointStatus {
+        self.map().map(|map| map.stack().status()).unwrap_or_default()
+    }
+
+    /// Atomically writes a checkpoint of the loaded records and returns its size: 9.5 bytes per id, plus copies of the
+    /// records in non-final states. Load with [`Replay::durable_only`](crate::replay::Replay::durable_only), or a truncation
+    /// may outdate it.
+    ///
+    /// Cost: two reads of the log, and about 50 bytes of memory per id. `pace` gets the bytes read since its last call,
+    /// and may sleep or cancel.
+    ///
+    /// # Errors
+    /// [`Error::NotLoaded`]; [`Error::Config`] if the map may lack a record; [`Error::Io`], [`Error::Changed`],
+    /// [`Error::Cancelled`].
+    pub fn write_checkpoint(
+        &self,
+        checkpoints: &Checkpoints,
+        pace: &dyn Fn(u64) -> ControlFlow<()>,
+    ) -> Result<u64, Error> {
+        let (map, _) = self.loaded()?;
+        let _no_compaction = map.compacting.lock();
+        base_checkpoint::write(map.stack().whole()?, &*self.storage, checkpoints, pace)
+    }
+
+    /// Checks the checksums of the checkpoint and of the segments that it let the load skip, concurrently with queries.
+    /// Replays the log after a mismatch. `pace` is as in [`write_checkpoint`](Self::write_checkpoint).
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if a full load would have refused the partition; all queries then fail too.
+    /// [`Error::Io`], [`Error::Changed`], [`Error::Cancelled`].
+    pub fn verify_skipped(&self, pace: &dyn Fn(u64) -> ControlFlow<()>) -> Result<(), Error> {
+        self.map().map_or(Ok(()), |map| map.stack().verify(pace))
+    }
+
+    /// The result, for callers that fail if the partition was refused.
+    pub(crate) fn loaded(&self) -> Result<&(PartitionMap, PartitionStats), Error> {
+        let partition = || self.topic_partition.clone();
+        self.result
+            .as_ref()
+            .map_err(|error| Error::NotLoaded { partition: partition(), reason: error.to_string() })
+    }
+
+    /// The map, if it covers every record.
+    pub(in crate::replay) fn complete(&self) -> Result<(&PartitionMap, &PartitionStats), Error> {
+        let (map, stats) = self.loaded()?;
+        if stats.unknown_records + stats.control_batches > 0 || stats.skipped.any() || stats.tail.is_some() {
+            return Err(self.unknown("the load skipped records or a torn tail; use the regular cleaner"));
+        }
+        Ok((map, stats))
+    }
+
+    fn unknown(&self, reason: &str) -> Error {
+        let partition = &self.topic_partition;
+        Error::Config { reason: format!("cannot determine the live records of {partition}: {reason}") }
+    }
+
+    /// Time spent computing [`live_bytes`](Self::live_bytes), which this does first if necessary.
+    pub fn decode_time(&self) -> Option<Duration> {
+        self.decoded().map(|decoded| decoded.elapsed)
+    }
+
+    /// The error from computing [`live_bytes`](Self::live_bytes), which this does first if necessary.
+    pub fn decode_error(&self) -> Option<&Error> {
+        self.decoded().and_then(|decoded| decoded.live_bytes.as_ref().err())
+    }
+
+    /// Why the partition was refused, if it was.
+    pub fn error(&self) -> Option<&Error> {
+        self.result.as_ref().err()
+    }
+}
+
+/// The result of a load: an outcome for every requested partition.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Loaded {
+    /// The topic.
+    pub topic: String,
+    /// Outcomes by partition number.
+    pub partitions: Vec<Arc<ReplayedPartition>>,
+    /// Notices about the log directories, such as ignored entries.
+    pub notices: Vec<Notice>,
+    /// Number of worker threads.
+    pub threads: usize,
+    /// The I/O mode.
+    pub io: IoUsed,
+    /// Sampled page cache residency before the load; [`Cache::Mixed`] if the storage cannot report it.
+    pub cache: Cache,
+    /// How ids were compared.
+    pub identity: Identity,
+    /// The name of the CRC implementation.
+    pub crc: &'static str,
+    /// The CPU path that was used; never [`CpuPath::Auto`].
+    pub cpu: CpuPath,
+    /// Peak memory use of the maps in bytes, including growing tables and temporary copies of ids.
+    pub peak_map_bytes: u64,
+    /// A running broker has locked one of the directories, so the result is not a consistent snapshot.
+    pub is_moving: bool,
+    /// Whether the load skips corrupt ranges instead of refusing their partitions.
+    pub lenient: bool,
+    /// Time from opening the first directory until the last map was published and every id could be queried.
+    pub elapsed: Duration,
+    /// Time spent after that: releasing the log, and counting live bytes if that was requested.
+    pub decoding: Duration,
+}
+
+/// How ids are compared.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Identity {
+    /// By their text.
+    #[default]
+    Exact,
+    /// By 78 bits of a hash with fresh keys for each load, and the table position. This saves the memory for copies of the
+    /// ids during the load, and is about as fast. Two ids of a partition collide with a probability of about 2⁻⁸².
+    Hash,
+}
+
+impl Identity {
+    /// `exact` or `hash`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Exact => "exact",
+            Self::Hash => "hash",
+        }
+    }
+}
+
+impl Loaded {
+    /// Looks up an id in every partition, since the files do not record the topic's partition count. If several
+    /// partitions have the id, which no broker writes, the lowest-numbered one wins.
+    ///
+    /// # Errors
+    /// [`Error::Incomplete`] if the id was not found and a partition was refused; those of [`PartitionMap::get`].
+    pub fn get(&self, id: impl AsRef<[u8]>) -> Result<Option<TransactionEntry>, Error> {
+        let id = id.as_ref();
+        for map in self.maps() {
+            if let Some(entry) = map.get(id)? {
+                return Ok(Some(entry));
+            }
+        }
+        let partitions: Vec<_> = self.refused().map(|outcome| outcome.topic_partition.clone()).collect();
+        if partitions.is_empty() { Ok(None) } else { Err(Error::Incomplete { partitions }) }
+    }
+
+    /// Entries in PrepareCommit and PrepareAbort of all loaded partitions, in no order across partitions.
+    ///
+    /// Ends a partition after an error, as [`PartitionMap::iter`] does.
+    pub fn pending_completion(&self) -> impl Iterator<Item = Result<TransactionEntry, Error>> + '_ {
+        self.maps().flat_map(PartitionMap::pending_completion)
+    }
+
+    /// Partitions that were refused.
+    pub fn refused(&self) -> impl Iterator<Item = &Arc<ReplayedPartition>> {
+        self.partitions.iter().filter(|outcome| outcome.result.is_err())
+    }
+
+    /// Whether every partition was loaded, and nothing was skipped in it.
+    pub fn is_complete(&self) -> bool {
+        self.partitions.iter().all(|outcome| outcome.stats().is_some_and(|stats| !stats.skipped.any()))
+    }
+
+    /// The maps of the loaded partitions.
+    pub fn maps(&self) -> impl Iterator<Item = &PartitionMap> {
+        self.partitions.iter().filter_map(|outcome| outcome.map())
+    }
+}

@@ -1,0 +1,214 @@
+//! The interface for broker authors.
+
+use std::fmt;
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::requests::Requests;
+use super::services::write_markers;
+use crate::batch::BatchFrame;
+use crate::cold::ColdSort;
+use crate::coordinator::{
+    CoordinatorError, InitProducerIdRequest, Listing, PartitionSet, ProducerIdAndEpoch,
+    TransactionCoordinator, TransactionFilter, TransactionStateMachine, TransactionVersion,
+};
+use crate::log::AppendError;
+use crate::log_dir::EndedTransaction;
+use crate::producer_state::VerificationGuard;
+use crate::store::engine::Engine;
+use crate::store::error::{Result, StoreError};
+use crate::store::topic::partition::{Ack, Partition};
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+
+/// Kafka's requests on a [`Store`](crate::store::Store), without the wire format. `examples/broker.rs` shows its use.
+///
+/// A coordinator request waits up to `redrive.hold.max.ms` while its partition loads or the id's previous transaction
+/// completes, so that clients need not back off. Dropping a future is like a client disconnecting: the request may
+/// still take effect. [`StoreError::error_code_for`](crate::store::StoreError::error_code_for) maps errors for the client.
+#[derive(Clone)]
+pub struct Broker {
+    engine: Arc<Engine>,
+    pub(crate) requests: Requests,
+}
+
+impl fmt::Debug for Broker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Broker").field(&self.engine).finish()
+    }
+}
+
+impl Broker {
+    pub(crate) fn new(engine: Arc<Engine>) -> Self {
+        let retry_timeout =
+            Duration::from_millis(engine.context().settings.coordinator.states.hold_ms_max.into());
+        Self { requests: Requests { retry_timeout, ..engine.requests.clone() }, engine }
+    }
+
+    /// Returns a handle whose requests are authorized as `principal`. The default is the empty string.
+    pub fn with_principal(&self, principal: &str) -> Self {
+        let mut broker = self.clone();
+        broker.requests.principal = principal.into();
+        broker
+    }
+
+    /// Returns a partition, or [`UnknownPartition`](crate::store::StoreError::UnknownPartition).
+    pub fn partition(&self, topic: &str, partition: i32) -> Result<Partition> {
+        self.engine.catalog().partition(topic, partition)
+    }
+
+    /// Returns all partitions. Those of `__transaction_state` come last, which is the best order for elections.
+    pub fn partitions(&self) -> Vec<Partition> {
+        let mut partitions = self.engine.catalog().partitions();
+        partitions.cold_sort_by_key(Partition::is_state);
+        partitions
+    }
+
+    /// Returns the coordinator, for its load windows, standby status and marker counters.
+    pub fn coordinator(&self) -> &TransactionCoordinator {
+        &self.requests.coordinator
+    }
+
+    /// Returns the `transaction.version` to advertise in ApiVersions.
+    pub fn transaction_version(&self) -> TransactionVersion {
+        self.engine.context().settings.leadership.transaction_version
+    }
+
+    /// Returns `redrive.hold.max.ms`, for requests that the caller holds itself.
+    pub fn max_hold(&self) -> Duration {
+        self.requests.retry_timeout
+    }
+
+    /// Handles InitProducerId. An idempotent producer has no transactional id.
+    pub async fn init_producer_id(
+        &self,
+        id: Option<&[u8]>,
+        request: &InitProducerIdRequest,
+    ) -> Result<ProducerIdAndEpoch> {
+        if let Some(id) = id {
+            let init = self.requests.init(id, request);
+            return Ok(crate::store::producer::holder::replace(&self.engine.context().holders, id, init)
+                .await?
+                .0);
+        }
+        self.engine.context().check()?;
+        let fresh = self.engine.producer_ids.next().ok_or(CoordinatorError::CoordinatorLoadInProgress)?;
+        Ok(ProducerIdAndEpoch::first(fresh))
+    }
+
+    /// Handles AddPartitionsToTxn. The partitions must be in this store, unless it has its own
+    /// [marker transport](crate::store::StoreOptions::markers).
+    pub async fn add_partitions(
+        &self,
+        id: &[u8],
+        producer: ProducerIdAndEpoch,
+        partitions: &PartitionSet,
+        version: TransactionVersion,
+    ) -> Result<()> {
+        for (topic, number) in partitions.iter() {
+            match self.partition(&String::from_utf8_lossy(topic), number) {
+                Ok(partition) if partition.is_state() => {
+                    self.engine.context().check()?;
+                    return Err(StoreError::coordinator_only(TRANSACTION_STATE_TOPIC));
+                }
+                Err(unknown) if self.engine.context().options.markers.is_none() => return Err(unknown),
+                _ => {}
+            }
+        }
+        self.engine.context().check_accepting()?;
+        self.requests.add(id, producer, partitions, version).await
+    }
+
+    /// Handles AddPartitionsToTxn with `VerifyOnly`, and returns the partitions that are not in the transaction.
+    pub async fn verify_partitions(
+        &self,
+        id: &[u8],
+        producer: ProducerIdAndEpoch,
+        partitions: &PartitionSet,
+    ) -> Result<PartitionSet> {
+        self.requests.retry(id, |shard| ready(shard.verify_partitions(id, producer, partitions))).await
+    }
+
+    /// Handles EndTxn. It returns once the decision is final, and the markers follow. As in Kafka, the client must
+    /// wait for the [`Ack`] of every batch before it commits.
+    pub async fn end_transaction(
+        &self,
+        id: &[u8],
+        producer: ProducerIdAndEpoch,
+        committed: bool,
+        version: TransactionVersion,
+    ) -> Result<ProducerIdAndEpoch> {
+        self.requests.end(id, producer, committed, version).await
+    }
+
+    /// Handles DescribeTransactions for one id.
+    pub async fn describe_transaction(&self, id: &[u8]) -> Result<TransactionStateMachine> {
+        let describe = || self.coordinator().describe(&self.requests.principal, id);
+        match describe() {
+            Err(CoordinatorError::CoordinatorLoadInProgress) => {
+                self.coordinator().states().hold(Some(id), self.engine.context().now_ms()).await?;
+                Ok(describe()?)
+            }
+            described => Ok(described?),
+        }
+    }
+
+    /// Handles ListTransactions. It blocks while it reads the matching ids, and fails during a load.
+    pub fn list_transactions(&self, filter: &TransactionFilter) -> Result<Listing> {
+        Ok(self.coordinator().list(&self.requests.principal, filter)?)
+    }
+
+    /// Handles Produce for one partition, and returns once the batch is written.
+    ///
+    /// `transaction` is the request's transactional id and version. Version 2 adds the partition to the transaction.
+    /// Older versions get TransactionAbortable unless the client has added it (KIP-890).
+    pub async fn append(
+        &self,
+        partition: &Partition,
+        batch: &mut [u8],
+        transaction: Option<(&[u8], TransactionVersion)>,
+    ) -> Result<Ack> {
+        partition.check_writable()?;
+        let frame =
+            BatchFrame::parse(batch).ok().map(|(frame, _)| frame).filter(BatchFrame::is_transactional);
+        let Some((frame, (id, version))) = frame.zip(transaction) else {
+            return partition.append(batch, None);
+        };
+        let producer =
+            ProducerIdAndEpoch { producer_id: frame.producer_id(), producer_epoch: frame.producer_epoch() };
+        let guard = self.verify(partition, id, producer, frame.base_sequence(), version).await?;
+        partition.append(batch, guard)
+    }
+
+    /// Checks with the coordinator that a batch may start a transaction in a partition, unless one is ongoing there.
+    pub(crate) async fn verify(
+        &self,
+        partition: &Partition,
+        id: &[u8],
+        producer: ProducerIdAndEpoch,
+        sequence: i32,
+        version: TransactionVersion,
+    ) -> Result<Option<VerificationGuard>> {
+        let ProducerIdAndEpoch { producer_id, producer_epoch } = producer;
+        let adds = version == TransactionVersion::V2;
+        let now_ms = self.engine.context().now_ms();
+        let guard = partition.log().start_verification(producer_id, sequence, producer_epoch, adds, now_ms);
+        let guard = guard.map_err(AppendError::from)?;
+        if guard.is_some() {
+            let name = partition.topic_partition();
+            let partitions = PartitionSet::from_iter([(&name.topic, name.partition)]);
+            if adds {
+                self.add_partitions(id, producer, &partitions, version).await?;
+            } else if !self.verify_partitions(id, producer, &partitions).await?.is_empty() {
+                return Err(CoordinatorError::TransactionAbortable.into());
+            }
+        }
+        Ok(guard)
+    }
+
+    /// Handles WriteTxnMarkers. Once the high watermarks have passed the markers, it returns Kafka's error code for
+    /// each partition of each transaction.
+    pub async fn write_markers(&self, transactions: &[EndedTransaction]) -> Vec<Vec<i16>> {
+        write_markers(self.engine.catalog(), transactions).await
+    }
+}

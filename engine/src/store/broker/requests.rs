@@ -1,0 +1,135 @@
+//! Awaitable coordinator requests.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use crate::coordinator::CoordinatorError::{
+    ConcurrentTransactions, CoordinatorLoadInProgress, CoordinatorNotAvailable, NotCoordinator,
+};
+use crate::coordinator::{
+    CoordinatorError, InitProducerIdRequest, PartitionSet, PendingAnswer, ProducerIdAndEpoch, Reply, Shard,
+    TransactionCoordinator, TransactionVersion,
+};
+use crate::store::error::{Result, StoreError};
+use crate::store::offsets::Offsets;
+use crate::store::topic::catalog::Catalog;
+use crate::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
+
+#[derive(Clone)]
+pub(crate) struct Requests {
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) coordinator: Arc<TransactionCoordinator>,
+    pub(crate) offsets: Arc<Offsets>,
+    pub(crate) principal: Arc<str>,
+    /// How long a request is retried while its id is busy or loading.
+    pub(crate) retry_timeout: Duration,
+}
+
+impl Requests {
+    pub(crate) async fn init(
+        &self,
+        id: &[u8],
+        request: &InitProducerIdRequest,
+    ) -> Result<ProducerIdAndEpoch> {
+        self.change(id, |shard, now_ms, reply| shard.init_producer_id(id, request, now_ms, reply)).await
+    }
+
+    pub(crate) async fn add(
+        &self,
+        id: &[u8],
+        producer: ProducerIdAndEpoch,
+        partitions: &PartitionSet,
+        version: TransactionVersion,
+    ) -> Result<()> {
+        let add = |shard: &Shard, now_ms, reply| {
+            shard.add_partitions(id, producer, partitions, version, now_ms, reply)
+        };
+        self.change(id, add).await.map(drop)
+    }
+
+    pub(crate) async fn end(
+        &self,
+        id: &[u8],
+        producer: ProducerIdAndEpoch,
+        committed: bool,
+        version: TransactionVersion,
+    ) -> Result<ProducerIdAndEpoch> {
+        self.change(id, |shard, now_ms, reply| {
+            shard.end_transaction(id, producer, committed, version, now_ms, reply)
+        })
+        .await
+    }
+
+    async fn change(&self, id: &[u8], send: impl Fn(&Shard, i64, Reply)) -> Result<ProducerIdAndEpoch> {
+        let context = &self.catalog.context;
+        self.retry(id, |shard| {
+            let (reply, pending) = PendingAnswer::new();
+            let started = Instant::now();
+            send(shard, context.now_ms(), reply);
+            async move {
+                match pending.answer() {
+                    Some(answer) => answer,
+                    None => pending.await.inspect(|_| context.state_appends.lock().record(started.elapsed())),
+                }
+            }
+        })
+        .await
+    }
+
+    /// Repeats a request each time the id's partition makes progress, which is faster than any backoff.
+    pub(crate) async fn retry<T, F>(&self, id: &[u8], attempt: impl Fn(&Shard) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T, CoordinatorError>>,
+    {
+        let context = &self.catalog.context;
+        let started = Instant::now();
+        let number = partition_for(id, context.settings.coordinator.partition_count);
+        let mut progress = None;
+        loop {
+            context.check()?;
+            let result = match self.coordinator.hold(&self.principal, Some(id)).await {
+                Ok(shard) => {
+                    if progress.is_some() {
+                        // The notification can arrive before the coordinator's thread has seen the high watermark.
+                        shard.acknowledge(context.now_ms());
+                    }
+                    attempt(&shard).await
+                }
+                Err(error) => Err(error),
+            };
+            match result {
+                Err(ConcurrentTransactions | CoordinatorLoadInProgress)
+                    if started.elapsed() < self.retry_timeout => {}
+                result => return result.map_err(|error| self.explain(number, error)),
+            }
+            if let Some(progress) = progress.take() {
+                progress.await;
+            }
+            progress = Some(self.catalog.partition(TRANSACTION_STATE_TOPIC, number)?.0.changed.listen());
+        }
+    }
+
+    /// Fails if the id's partition is refused, and so writes no markers.
+    pub(crate) fn check_served(&self, id: &[u8]) -> Result<()> {
+        let context = &self.catalog.context;
+        if !context.has_refused.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let number = partition_for(id, context.settings.coordinator.partition_count);
+        self.coordinator.states().refused().remove(&number).map(StoreError::Unavailable).map_or(Ok(()), Err)
+    }
+
+    /// Replaces a generic error with its cause.
+    pub(crate) fn explain(&self, number: i32, error: CoordinatorError) -> StoreError {
+        if !matches!(error, NotCoordinator | CoordinatorNotAvailable) {
+            return error.into();
+        }
+        let context = &self.catalog.context;
+        if let Ok(partition) = self.catalog.partition(TRANSACTION_STATE_TOPIC, number) {
+            context.watch(partition.log());
+        }
+        let refusal = || self.coordinator.states().refused().remove(&number).map(StoreError::Unavailable);
+        context.stopped.get().or_else(refusal).unwrap_or(error.into())
+    }
+}

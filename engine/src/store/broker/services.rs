@@ -1,0 +1,214 @@
+//! Connects the coordinator to a store's partitions.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Instant;
+
+use crate::coordinator::{
+    CoordinatorObserver, HighWatermarks, MarkerResponse, MarkerSender, PartitionLeader, ProducerIdFile,
+    ProducerIds, Services,
+};
+use crate::error::{Error, kafka};
+use crate::log::{Log, MarkerRequest};
+use crate::log_dir::EndedTransaction;
+use crate::producer_state::ProducerRejection;
+use crate::store::config::options::StoreOptions;
+use crate::store::context::Context;
+use crate::store::error::{Result, StoreError};
+use crate::store::recovery::consistency::OWN_IDS_FROM;
+use crate::store::topic::catalog::Catalog;
+use crate::store::topic::partition::{Partition, Role};
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::{Offset, ProducerId, TopicPartition};
+
+/// The coordinator keeps one marker request in flight per broker id. Rotating through several ids lets new markers
+/// join the next sync instead of waiting for the previous request.
+const MARKER_CHANNELS: u32 = 8;
+pub(crate) const PRODUCER_IDS: &str = "redrive-producer-ids";
+
+/// Reads the file of producer ids.
+pub(crate) fn producer_id_file(options: &StoreOptions, directory: &Path) -> Result<ProducerIdFile, Error> {
+    // Far above the ids of a Kafka controller, which counts from 0, and above those of a lost file.
+    let first = ProducerId((options.clock.now_ms().clamp(0, 1 << 50) << 10).max(OWN_IDS_FROM));
+    ProducerIdFile::open(Arc::clone(&options.storage), &directory.join(PRODUCER_IDS), first)
+}
+
+/// The ids below `next_producer_id` are in use, whatever the file says.
+pub(crate) fn services(
+    catalog: &Arc<Catalog>,
+    directory: &Path,
+    next_producer_id: ProducerId,
+) -> Result<Services> {
+    let context = &catalog.context;
+    let options = catalog.context.options.clone();
+    let local = Arc::new(Local { catalog: Arc::clone(catalog), requests: AtomicU32::new(0) });
+    let producer_ids = match options.producer_ids {
+        Some(producer_ids) => producer_ids,
+        None => {
+            let file = producer_id_file(&context.options, directory)?;
+            file.skip_to(next_producer_id);
+            Arc::new(LocalProducerIds(file, Arc::clone(context)))
+        }
+    };
+    let markers = options.markers.unwrap_or_else(|| local.clone());
+    Ok(Services {
+        authorizer: options.authorizer,
+        clock: options.clock,
+        observer: local,
+        ..Services::new(markers, producer_ids)
+    })
+}
+
+struct LocalProducerIds(ProducerIdFile, Arc<Context>);
+
+impl ProducerIds for LocalProducerIds {
+    fn next(&self) -> Option<ProducerId> {
+        let id = self.0.try_next().unwrap_or_else(|error| {
+            if !error.is_transient() {
+                self.1.stopped.set(error.into());
+            }
+            None
+        })?;
+        if let Some(journal) = &self.1.journal {
+            journal.note_producer_id(ProducerId(id.0.saturating_add(1)));
+        }
+        Some(id)
+    }
+}
+
+struct Local {
+    catalog: Arc<Catalog>,
+    requests: AtomicU32,
+}
+
+/// Only a partition moves its high watermark, because it may have become a follower that is truncating the log.
+pub(crate) fn high_watermarks(catalog: Arc<Catalog>) -> HighWatermarks {
+    HighWatermarks::Owner(Box::new(move |log: &Log| {
+        if (log.high_watermark() < log.log_end_offset() || log.is_poisoned())
+            && let Ok(partition) = catalog.partition(TRANSACTION_STATE_TOPIC, log.topic_partition().partition)
+        {
+            partition.announce();
+            partition.advance();
+        }
+    }))
+}
+
+impl CoordinatorObserver for Local {
+    fn served(&self, partition: i32, epoch: i32) {
+        self.catalog.context.options.observer.served(partition, epoch);
+    }
+
+    fn refused(&self, partition: i32, error: &Error) {
+        let context = &self.catalog.context;
+        // No other broker will write the markers that commits are waiting for.
+        if !context.options.keeps_open_transactions && matches!(error, Error::Corrupt(_)) {
+            context.stopped.set(StoreError::Unavailable(error.to_string()));
+        }
+        context.has_refused.store(true, Ordering::Release);
+        self.catalog.partitions().iter().for_each(Partition::notify);
+        context.options.observer.refused(partition, error);
+    }
+
+    fn maintenance_failed(&self, partition: i32, reason: &str) {
+        let context = &self.catalog.context;
+        if context.check().is_ok() {
+            context.report("id expiration", Err(reason));
+        }
+        context.options.observer.maintenance_failed(partition, reason);
+    }
+}
+
+impl MarkerSender for Local {
+    fn leader(&self, name: &TopicPartition) -> PartitionLeader {
+        match self.catalog.partition(&name.topic, name.partition) {
+            Err(_) => PartitionLeader::Deleted,
+            Ok(partition) if partition.leader_epoch().is_none() => PartitionLeader::Unknown,
+            Ok(partition) if partition.is_state() => PartitionLeader::Broker(0),
+            Ok(_) => {
+                PartitionLeader::Broker((self.requests.load(Ordering::Relaxed) % MARKER_CHANNELS) as i32)
+            }
+        }
+    }
+
+    fn send(&self, _: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
+        self.requests.fetch_add(1, Ordering::Relaxed);
+        let written = write_markers(&self.catalog, transactions);
+        self.catalog.context.executor.spawn(async move { response.answer(written.await) });
+    }
+}
+
+/// Appends markers now, with one write per partition. The future returns their error codes once they are acknowledged.
+pub(crate) fn write_markers(
+    catalog: &Catalog,
+    transactions: &[EndedTransaction],
+) -> impl Future<Output = Vec<Vec<i16>>> + use<> {
+    let context = Arc::clone(&catalog.context);
+    let started = Instant::now();
+    let mut by_partition: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
+    for (row, ended) in transactions.iter().enumerate() {
+        for (column, name) in ended.partitions.iter().enumerate() {
+            let (cells, markers) = by_partition.entry(name).or_default();
+            cells.push((row, column));
+            markers
+                .push(MarkerRequest { marker: ended.marker, transaction_version: ended.transaction_version });
+        }
+    }
+    let appends = by_partition
+        .into_iter()
+        .map(|(name, (cells, markers))| (cells, append_markers(catalog, name, &markers)));
+    let appends: Vec<_> = appends.collect();
+    let mut codes: Vec<_> = transactions.iter().map(|ended| vec![0; ended.partitions.len()]).collect();
+    async move {
+        for (cells, appended) in appends {
+            for (index, (row, column)) in cells.into_iter().enumerate() {
+                codes[row][column] = match &appended {
+                    Ok(appended) => appended.code(index).await,
+                    Err(error) => error.error_code(),
+                };
+            }
+        }
+        context.marker_appends.lock().record(started.elapsed());
+        codes
+    }
+}
+
+struct AppendedMarkers {
+    partition: Partition,
+    role: Role,
+    results: Vec<Result<Offset, ProducerRejection>>,
+}
+
+impl AppendedMarkers {
+    async fn code(&self, index: usize) -> i16 {
+        match &self.results[index] {
+            Ok(offset) => self
+                .partition
+                .acknowledged(self.role, *offset)
+                .await
+                .as_ref()
+                .err()
+                .map_or(kafka::NONE, StoreError::error_code),
+            Err(rejection) => rejection.error_code(),
+        }
+    }
+}
+
+fn append_markers(
+    catalog: &Catalog,
+    name: &TopicPartition,
+    markers: &[MarkerRequest],
+) -> Result<AppendedMarkers> {
+    let partition = catalog.partition(&name.topic, name.partition)?;
+    let _roles = catalog.context.roles.read();
+    let role = partition.role();
+    let epoch = partition.check_writable()?;
+    let appended =
+        partition.watch(partition.log().append_markers(markers, epoch, catalog.context.now_ms()))?;
+    if let Some(ticket) = appended.ticket {
+        partition.announce();
+        partition.advance_after(ticket);
+    }
+    Ok(AppendedMarkers { partition, role, results: appended.results })
+}

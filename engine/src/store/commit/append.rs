@@ -1,0 +1,113 @@
+//! Step 2 of a large or replicated commit: appends its records, and waits until they are acknowledged.
+
+use std::collections::VecDeque;
+
+use super::buffer::{Placed, Write};
+use crate::batch::increment_sequence;
+use crate::coordinator::ProducerIdAndEpoch;
+use crate::log::{AppendInfo, Verified};
+use crate::store::error::Result;
+use crate::store::task::yield_now;
+use crate::store::topic::partition::{Ack, FirstOffset, Partition, Role};
+use crate::types::Offset;
+
+/// The bytes that a transaction appends ahead of their acknowledgement. Other syncs may queue behind that many.
+const UNACKNOWLEDGED_BYTES_MAX: usize = 4 << 20;
+
+/// The result of [`append_records`].
+pub(crate) struct AppendedRecords {
+    pub(crate) placed: Placed,
+    /// Hold these until the markers are visible.
+    pub(crate) written: Vec<Written>,
+    /// `Ok` only if every batch was appended and acknowledged. Otherwise the transaction must abort.
+    pub(crate) result: Result<()>,
+}
+
+/// Appends and frees the batches, and waits for their acknowledgements, also after an error.
+pub(crate) async fn append_records(
+    producer: ProducerIdAndEpoch,
+    writes: impl Iterator<Item = (&mut Write, Verified)>,
+) -> AppendedRecords {
+    let mut placed = Placed::new();
+    let mut written = Vec::new();
+    let mut result = Ok(());
+    let mut acks = VecDeque::<Ack>::new();
+    let mut unacknowledged = 0;
+    for (write, verified) in writes {
+        let partition = write.partition.clone();
+        let mut presence = None;
+        let mut sequence = 0;
+        for index in 0..write.batches.len() {
+            if result.is_err() {
+                break;
+            }
+            let batch = write.seal(index, producer, sequence);
+            sequence = increment_sequence(sequence, batch.count);
+            // Before the append, which starts to hide later records.
+            let presence = presence.get_or_insert_with(|| Written::new(&partition));
+            let appended = partition.append_built(&mut std::mem::take(&mut batch.bytes), verified);
+            match appended {
+                Ok(ack) => {
+                    presence.extend(&ack.info);
+                    placed.push((partition.clone(), ack.info.first_offset.0..ack.info.last_offset.0 + 1));
+                    unacknowledged += ack.info.bytes;
+                    acks.push_back(ack);
+                }
+                Err(error) => result = Err(error),
+            }
+            while unacknowledged > UNACKNOWLEDGED_BYTES_MAX
+                && let Some(ack) = acks.pop_front()
+            {
+                unacknowledged -= ack.info.bytes;
+                result = result.and(ack.await.map(drop));
+            }
+            yield_now().await;
+        }
+        written.extend(presence);
+        write.batches.clear();
+    }
+    for ack in acks {
+        result = result.and(ack.await.map(drop));
+    }
+    AppendedRecords { placed, written, result }
+}
+
+/// A commit's presence in one partition, for which later commits there wait.
+pub(crate) struct Written {
+    pub(crate) partition: Partition,
+    pub(crate) role: Role,
+    first: FirstOffset,
+    /// The offset of the last record so far.
+    pub(crate) last: Offset,
+}
+
+impl Written {
+    fn new(partition: &Partition) -> Self {
+        let first = FirstOffset::AtLeast(partition.log().log_end_offset());
+        partition.0.committing.lock().push(first);
+        Self { partition: partition.clone(), role: partition.role(), first, last: Offset(-1) }
+    }
+
+    fn extend(&mut self, batch: &AppendInfo) {
+        self.last = batch.last_offset;
+        if let FirstOffset::AtLeast(_) = self.first {
+            self.replace(Some(FirstOffset::At(batch.first_offset)));
+        }
+    }
+
+    fn replace(&mut self, first: Option<FirstOffset>) {
+        let mut committing = self.partition.0.committing.lock();
+        if let Some(index) = committing.iter().position(|other| *other == self.first) {
+            committing.swap_remove(index);
+        }
+        committing.extend(first);
+        self.first = first.unwrap_or(self.first);
+    }
+}
+
+impl Drop for Written {
+    fn drop(&mut self) {
+        self.replace(None);
+        self.partition.notify();
+    }
+}

@@ -1,0 +1,398 @@
+//! Takes commits through their five steps together, so that each step costs one write per log and all of them one
+//! sync. The [`commit`](crate::store::commit) module says why the order of the steps makes a commit atomic.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::buffer::{Placed, Write, partition_set};
+use crate::batch::increment_sequence;
+use crate::coordinator::{OrderedTransaction, ProducerIdAndEpoch};
+use crate::journal::Journal;
+use crate::log::MarkerRequest;
+use crate::store::broker::requests::Requests;
+use crate::store::context::Context;
+use crate::store::error::{Result, StoreError};
+use crate::store::topic::partition::Partition;
+use crate::transaction_log::TransactionState::{
+    CompleteAbort, CompleteCommit, Ongoing, PrepareAbort, PrepareCommit,
+};
+use crate::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
+use crate::types::Offset;
+
+/// A commit before step 1. Nothing of it is in any log.
+pub(crate) struct NewCommit {
+    pub(crate) id: Arc<[u8]>,
+    pub(crate) producer: ProducerIdAndEpoch,
+    /// One for each partition.
+    pub(crate) writes: Vec<Write>,
+}
+
+/// A commit from step 1 on. It must be taken through all steps, as a commit or as an abort.
+pub(crate) struct BegunCommit {
+    transaction: OrderedTransaction,
+    pub(crate) writes: Vec<Write>,
+    /// The number of record batches in the transaction.
+    batch_count: usize,
+    /// Those that are in their logs.
+    pub(crate) placed: Placed,
+    /// An error aborts the transaction.
+    pub(crate) result: Result<()>,
+    /// The number of partitions that step 4 has not reached.
+    markers_due: usize,
+}
+
+/// A commit that waits for a batch.
+pub(crate) enum Submission {
+    /// It needs all steps. Its batches are [sealed](NewCommit::seal), and have at most `bytes`.
+    Small { commit: NewCommit, bytes: usize },
+    /// It has taken steps 1 and 2.
+    Large(Box<BegunCommit>),
+}
+
+/// The result of a batch for one commit.
+#[expect(clippy::large_enum_variant, reason = "the large variant is the usual one")]
+pub(crate) enum Verdict {
+    /// All steps are durable. Its `result` says whether it was committed or aborted.
+    Ended(BegunCommit),
+    Refused(Box<Refusal>),
+}
+
+/// A commit that step 1 did not accept. Nothing was written, so it can be submitted again.
+pub(crate) struct Refusal {
+    pub(crate) commit: NewCommit,
+    pub(crate) error: StoreError,
+}
+
+/// Runs the steps. Commits keep their order of arrival in every log.
+pub(crate) struct CommitBatch<'a> {
+    requests: &'a Requests,
+    context: &'a Context,
+    journal: &'a Journal,
+    now_ms: i64,
+}
+
+/// The commits that step 1 refused, each with its index among those that were submitted.
+type Refusals = Vec<(usize, Box<Refusal>)>;
+
+/// Refers to `commits[commit].writes[write]`. Sorts by partition, and then by arrival.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct WriteIndex {
+    partition_serial: usize,
+    commit: usize,
+    write: usize,
+}
+
+/// The offset after a batch's last append to a partition.
+struct QueuedEnd {
+    partition: Partition,
+    end: Offset,
+}
+
+impl<'a> CommitBatch<'a> {
+    /// Waits until the journal has space.
+    pub(crate) fn new(requests: &'a Requests) -> Result<Self> {
+        let context = &*requests.catalog.context;
+        context.admit()?;
+        context.check()?;
+        let journal = context.journal.as_deref().ok_or(StoreError::Closed)?;
+        Ok(Self { requests, context, journal, now_ms: context.now_ms() })
+    }
+
+    /// Returns a verdict for each commit, in order.
+    ///
+    /// The order depends on no sync between the steps. Each adds its appends to the journal's queue, and after any crash
+    /// the logs are recovered to [a prefix of that queue](crate::journal). So a step cannot be durable without all of
+    /// the previous one. That also holds if another thread flushes the journal in the middle of a step.
+    ///
+    /// # Errors
+    /// The store has stopped.
+    pub(crate) fn run(self, submitted: Vec<Submission>) -> Result<Vec<Verdict>> {
+        self.stop_on_error(|| {
+            let started = Instant::now();
+            // No partition is deleted or closed between the steps.
+            let roles = self.context.roles.read();
+            let (mut commits, refusals) = self.queue_ongoing(submitted)?; // step 1
+            let writes = writes_by_partition(&commits);
+            self.queue_records(&mut commits, &writes)?; // step 2
+            let markers = self.queue_prepare(&mut commits)?; // step 3
+            let marker_ends = self.queue_markers(&mut commits, &writes, &markers)?; // step 4
+            let state_ends = self.queue_complete(&mut commits)?; // step 5
+            drop(roles);
+
+            // Until this returns, the batch raises no high watermark and answers no caller.
+            self.journal.flush()?;
+            let elapsed = started.elapsed();
+            self.context.state_appends.lock().record(elapsed);
+            self.context.marker_appends.lock().record(elapsed);
+            self.publish(&mut commits, &marker_ends, &state_ends);
+            Ok(verdicts(commits, refusals))
+        })
+    }
+
+    /// Step 1 for a large commit.
+    pub(crate) fn queue_ongoing_alone(self, commit: NewCommit) -> Result<Result<BegunCommit, Box<Refusal>>> {
+        self.stop_on_error(|| {
+            let mut begun = self.begin(commit);
+            self.queue_states(begun.iter_mut())?;
+            Ok(begun)
+        })
+    }
+
+    /// Step 1: Ongoing. It lists the partitions, so that recovery can abort whatever part of the records exists.
+    fn queue_ongoing(&self, submitted: Vec<Submission>) -> Result<(Vec<BegunCommit>, Refusals)> {
+        let mut commits = Vec::with_capacity(submitted.len());
+        let mut refusals = Refusals::new();
+        for (index, submission) in submitted.into_iter().enumerate() {
+            match submission {
+                Submission::Small { commit, .. } => match self.begin(commit) {
+                    Ok(begun) => commits.push(begun),
+                    Err(refusal) => refusals.push((index, refusal)),
+                },
+                Submission::Large(begun) => commits.push(*begun),
+            }
+        }
+        self.queue_states(commits.iter_mut().filter(|commit| commit.transaction.queued_state().is_none()))?;
+        Ok((commits, refusals))
+    }
+
+    /// Step 2: the records. A large commit has none left.
+    fn queue_records(&self, commits: &mut [BegunCommit], writes: &[WriteIndex]) -> Result<()> {
+        for index in writes {
+            let commit = &mut commits[index.commit];
+            // A record without Ongoing would never get a marker, and would hide all later ones for ever.
+            assert_eq!(commit.transaction.queued_state(), Some(Ongoing));
+            if commit.result.is_ok() {
+                commit.result = queue_write(&mut commit.writes[index.write], &mut commit.placed, self.now_ms);
+            }
+            // A rejected batch aborts only its own transaction, but a failed log has stopped the store.
+            if commit.result.is_err() {
+                self.context.check()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Step 3: PrepareCommit or PrepareAbort, which is the decision. Returns each commit's marker.
+    fn queue_prepare(&self, commits: &mut [BegunCommit]) -> Result<Vec<MarkerRequest>> {
+        let mut markers = Vec::with_capacity(commits.len());
+        for commit in commits.iter_mut() {
+            let is_committed = commit.result.is_ok();
+            // After PrepareCommit, recovery commits whichever records it finds.
+            assert!(!is_committed || commit.placed.len() == commit.batch_count, "a record batch is missing");
+            markers.push(commit.transaction.decide(is_committed, self.now_ms)?);
+        }
+        self.queue_states(commits.iter_mut())?;
+        Ok(markers)
+    }
+
+    /// Step 4: a marker for each partition of each commit.
+    fn queue_markers(
+        &self,
+        commits: &mut [BegunCommit],
+        writes: &[WriteIndex],
+        markers: &[MarkerRequest],
+    ) -> Result<Vec<QueuedEnd>> {
+        let mut ends = Vec::with_capacity(writes.len());
+        let mut partition_markers = Vec::new();
+        for writes in writes.chunk_by(|one, other| one.partition_serial == other.partition_serial) {
+            partition_markers.clear();
+            for index in writes {
+                let commit = &mut commits[index.commit];
+                let marker = markers[index.commit];
+                // Without PrepareCommit, recovery would abort in the partitions that lack their COMMIT marker.
+                let decision = if marker.marker.end.committed { PrepareCommit } else { PrepareAbort };
+                assert_eq!(commit.transaction.queued_state(), Some(decision));
+                partition_markers.push(marker);
+                commit.markers_due -= 1;
+            }
+            let partition = &commits[writes[0].commit].writes[writes[0].write].partition;
+            if let Some(end) = self.queue_markers_in(partition, &partition_markers)? {
+                ends.push(QueuedEnd { partition: partition.clone(), end });
+            }
+        }
+        Ok(ends)
+    }
+
+    /// Step 5: CompleteCommit or CompleteAbort.
+    fn queue_complete(&self, commits: &mut [BegunCommit]) -> Result<Vec<QueuedEnd>> {
+        for commit in commits.iter_mut() {
+            // After this record, recovery writes no more markers.
+            assert_eq!(commit.markers_due, 0);
+            commit.transaction.complete(self.now_ms)?;
+        }
+        self.queue_states(commits.iter_mut())
+    }
+
+    /// Shows the durable transactions to readers, and then releases their ids.
+    fn publish(&self, commits: &mut [BegunCommit], marker_ends: &[QueuedEnd], state_ends: &[QueuedEnd]) {
+        for QueuedEnd { partition, end } in marker_ends {
+            partition.confirm(*end);
+            partition.notify();
+        }
+        let mut transactions = by_shard(commits.iter_mut());
+        for (transactions, QueuedEnd { partition, end }) in
+            transactions.chunk_by_mut(is_same_shard).zip(state_ends)
+        {
+            let shard = Arc::clone(&transactions[0].shard);
+            debug_assert_eq!(shard.partition(), partition.topic_partition().partition);
+            debug_assert!(
+                transactions
+                    .iter()
+                    .all(|one| matches!(one.queued_state(), Some(CompleteCommit | CompleteAbort)))
+            );
+            partition.confirm(*end);
+            shard.finish_ordered(transactions, self.now_ms);
+            partition.notify();
+        }
+    }
+
+    /// Only recovery can end the transactions of a batch that fails halfway, so nothing more may be written.
+    fn stop_on_error<T>(&self, steps: impl FnOnce() -> Result<T>) -> Result<T> {
+        steps().map_err(|error| {
+            self.context.stopped.set(error.clone());
+            // An earlier error is the cause of this one.
+            self.context.stopped.get().unwrap_or(error)
+        })
+    }
+
+    /// Reserves the commit's id in its shard, without writing anything.
+    fn begin(&self, commit: NewCommit) -> Result<BegunCommit, Box<Refusal>> {
+        match self.begin_transaction(&commit) {
+            Ok(transaction) => {
+                let batch_count = commit.writes.iter().map(|write| write.batches.len()).sum();
+                Ok(BegunCommit {
+                    transaction,
+                    batch_count,
+                    placed: Placed::with_capacity(batch_count),
+                    result: Ok(()),
+                    markers_due: commit.writes.len(),
+                    writes: commit.writes,
+                })
+            }
+            Err(error) => Err(Box::new(Refusal { commit, error })),
+        }
+    }
+
+    fn begin_transaction(
+        &self,
+        NewCommit { id, producer, writes }: &NewCommit,
+    ) -> Result<OrderedTransaction> {
+        for write in writes {
+            write.partition.check_writable()?;
+        }
+        let Requests { coordinator, principal, .. } = self.requests;
+        let count = self.context.settings.coordinator.partition_count;
+        let shard = coordinator.shard(principal, Some(id));
+        let shard = shard.map_err(|error| self.requests.explain(partition_for(id, count), error))?;
+        let bytes_max = self.state_partition(shard.partition())?.0.config.load().batch_bytes_max();
+        Ok(shard.begin_ordered(id, *producer, &partition_set(writes), bytes_max, self.now_ms)?)
+    }
+
+    /// Returns the offset after the last marker. A partition that was deleted gets none.
+    fn queue_markers_in(&self, partition: &Partition, markers: &[MarkerRequest]) -> Result<Option<Offset>> {
+        let Some(epoch) = partition.leader_epoch() else { return Ok(None) };
+        let results = partition.watch(partition.log().queue_markers(markers, epoch, self.now_ms))?;
+        let mut end = None;
+        for (result, request) in results.into_iter().zip(markers) {
+            match result {
+                Ok(offset) => end = Some(offset.next()),
+                // The partition has rejected the records too.
+                Err(_) if !request.marker.end.committed => {}
+                Err(rejection) => {
+                    let name = partition.topic_partition();
+                    return Err(StoreError::Unavailable(format!(
+                        "{name} rejected a marker: {rejection}; reopen the store"
+                    )));
+                }
+            }
+        }
+        Ok(end)
+    }
+
+    /// Queues the record of each commit's current state. Returns an end for each shard, in the order of [`by_shard`].
+    fn queue_states<'c>(&self, commits: impl Iterator<Item = &'c mut BegunCommit>) -> Result<Vec<QueuedEnd>> {
+        let mut ends = Vec::new();
+        for transactions in by_shard(commits).chunk_by_mut(is_same_shard) {
+            let shard = Arc::clone(&transactions[0].shard);
+            let partition = self.state_partition(shard.partition())?;
+            let bytes_max = partition.0.config.load().batch_bytes_max();
+            let end = partition.watch(shard.queue_ordered(transactions, bytes_max, self.now_ms))?;
+            ends.push(QueuedEnd { partition, end });
+        }
+        Ok(ends)
+    }
+
+    fn state_partition(&self, number: i32) -> Result<Partition> {
+        self.requests.catalog.partition(TRANSACTION_STATE_TOPIC, number)
+    }
+}
+
+impl NewCommit {
+    /// Compresses and checksums the batches, which step 2 then only copies. Repeat it if `producer` changes.
+    pub(crate) fn seal(&mut self) {
+        for write in &mut self.writes {
+            let mut sequence = 0;
+            for index in 0..write.batches.len() {
+                let batch = write.seal(index, self.producer, sequence);
+                sequence = increment_sequence(sequence, batch.count);
+            }
+        }
+    }
+}
+
+impl BegunCommit {
+    /// The identity of its records, or once it has ended, that for the next transaction.
+    pub(crate) fn producer(&self) -> ProducerIdAndEpoch {
+        self.transaction.producer()
+    }
+}
+
+impl Submission {
+    /// An upper bound for the bytes of records that it adds to the journal.
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Self::Small { bytes, .. } => *bytes,
+            Self::Large(_) => 0,
+        }
+    }
+}
+
+/// Consecutive appends to one log share a journal entry and a write, so steps 2 and 4 go partition by partition.
+fn writes_by_partition(commits: &[BegunCommit]) -> Vec<WriteIndex> {
+    let mut indexes = Vec::with_capacity(commits.len());
+    for (commit, BegunCommit { writes, .. }) in commits.iter().enumerate() {
+        for (write, Write { partition, .. }) in writes.iter().enumerate() {
+            indexes.push(WriteIndex { partition_serial: partition.0.serial, commit, write });
+        }
+    }
+    indexes.sort_unstable();
+    indexes
+}
+
+fn queue_write(Write { partition, batches, .. }: &mut Write, placed: &mut Placed, now_ms: i64) -> Result<()> {
+    for batch in batches {
+        let info = partition.queue_built(&mut batch.bytes, now_ms)?;
+        placed.push((partition.clone(), info.first_offset.0..info.last_offset.0 + 1));
+    }
+    Ok(())
+}
+
+/// Restores the order in which the commits were submitted.
+fn verdicts(commits: Vec<BegunCommit>, refusals: Refusals) -> Vec<Verdict> {
+    let mut verdicts = Vec::from_iter(commits.into_iter().map(Verdict::Ended));
+    for (index, refusal) in refusals {
+        verdicts.insert(index, Verdict::Refused(refusal));
+    }
+    verdicts
+}
+
+/// The commits' transactions, by their partition of `__transaction_state`.
+fn by_shard<'c>(commits: impl Iterator<Item = &'c mut BegunCommit>) -> Vec<&'c mut OrderedTransaction> {
+    let mut transactions = Vec::from_iter(commits.map(|commit| &mut commit.transaction));
+    transactions.sort_by_key(|transaction| transaction.shard.partition());
+    transactions
+}
+
+fn is_same_shard(one: &&mut OrderedTransaction, other: &&mut OrderedTransaction) -> bool {
+    Arc::ptr_eq(&one.shard, &other.shard)
+}

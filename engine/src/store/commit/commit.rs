@@ -1,0 +1,324 @@
+//! Commits a buffered transaction.
+//!
+//! | function | when | what orders the steps |
+//! |---|---|---|
+//! | [`commit_small`] | below 256 KiB | the journal; all five steps run in one [`CommitBatch`] |
+//! | [`commit_large`] | otherwise | the journal, and the acknowledgement of the records |
+//! | [`commit_replicated`] | with replicas or a marker transport | each step waits for the previous one's acknowledgement |
+//!
+//! # Why a crash never shows half of a commit
+//!
+//! Readers see a transaction's records in a partition only once its COMMIT marker is there. The five steps are:
+//!
+//! | step | log | if it is the last that is durable, wholly or in part, recovery |
+//! |---|---|---|
+//! | 1. Ongoing, which lists all partitions | `__transaction_state` | aborts |
+//! | 2. the records | each partition | aborts, in every listed partition |
+//! | 3. PrepareCommit, a single record | `__transaction_state` | writes the COMMIT markers |
+//! | 4. the COMMIT markers | each partition | writes all of them again |
+//! | 5. CompleteCommit | `__transaction_state` | has nothing to do |
+//!
+//! Each row ends with all records visible or none, provided that **no step becomes durable before all of the previous
+//! one**. Then a COMMIT marker anywhere implies PrepareCommit, which implies every record. Each function below says how
+//! it keeps that order, and [`finish_transactions`](crate::store::recovery::finish_transactions) is the last column.
+//!
+//! `Durability::PageCache` syncs nothing, so only a process crash keeps the order. After a power loss,
+//! [`open_root`](crate::store::recovery::open_root) refuses a directory whose logs do not match its journal.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::append::{Written, append_records};
+use super::batch::{BegunCommit, CommitBatch, NewCommit, Refusal, Submission, Verdict};
+use super::buffer::{Placed, Write, partition_set};
+use super::gate::Pass;
+use super::queue::{Caller, CommitQueue};
+use crate::coordinator::CoordinatorError::{
+    ConcurrentTransactions, CoordinatorLoadInProgress, CoordinatorNotAvailable, InvalidProducerIdMapping,
+    InvalidTxnState, ProducerFenced, TransactionAbortable,
+};
+use crate::coordinator::ProducerIdAndEpoch;
+use crate::coordinator::TransactionVersion::V2;
+use crate::log::Verified;
+use crate::store::broker::requests::Requests;
+use crate::store::error::{Result, StoreError};
+use crate::store::producer::holder::Holder;
+use crate::store::producer::requests::{ATTEMPTS, is_fenced, patiently, renew, until_idle};
+use crate::types::Offset;
+
+/// A transaction of this size appends its own records, so that it neither fills the journal nor delays other commits.
+const LARGE_BYTES: usize = 256 << 10;
+
+/// The contents of a transaction.
+#[derive(Debug, Default)]
+pub(crate) struct Buffered {
+    /// By the serial number of their partition.
+    pub(crate) writes: BTreeMap<usize, Write>,
+    /// An upper bound for the size of the records, including positions that are not in `writes` yet.
+    pub(crate) bytes: usize,
+}
+
+#[derive(Debug)]
+pub(crate) struct Outcome {
+    pub(crate) result: Result<Placed>,
+    /// The identity for the next transaction, or why the producer cannot continue.
+    pub(crate) next: Result<ProducerIdAndEpoch>,
+}
+
+impl Outcome {
+    pub(crate) fn fatal(error: StoreError) -> Self {
+        Self { result: Err(error.clone()), next: Err(error) }
+    }
+
+    /// Nothing was written.
+    fn refused(error: StoreError, producer: ProducerIdAndEpoch) -> Self {
+        if error.is_fenced() { Self::fatal(error) } else { Self { result: Err(error), next: Ok(producer) } }
+    }
+}
+
+/// `passes` keep the topics whose positions the transaction sets from being deleted until those are in the log.
+///
+/// # Errors
+/// Here and below, only those after which the producer cannot continue.
+pub(crate) async fn commit(
+    queue: &Arc<CommitQueue>,
+    holder: &Holder,
+    producer: ProducerIdAndEpoch,
+    buffered: Buffered,
+    passes: Vec<Pass>,
+    caller: Caller,
+) -> Result<Outcome> {
+    if buffered.writes.is_empty() {
+        return Ok(Outcome { result: Ok(Vec::new()), next: Ok(producer) });
+    }
+    holder.check()?;
+    let context = &queue.requests.catalog.context;
+    let writes = Vec::from_iter(buffered.writes.into_values());
+    let commit = NewCommit { id: Arc::clone(&holder.id), producer, writes };
+    if context.journal.is_none() || context.options.markers.is_some() {
+        commit_replicated(&queue.requests, holder, commit, passes).await
+    } else if buffered.bytes < LARGE_BYTES {
+        commit_small(queue, holder, commit, buffered.bytes, caller).await
+    } else {
+        commit_large(queue, holder, commit, caller).await
+    }
+}
+
+/// Takes all five steps in [`CommitBatch::run`], where the journal keeps their order.
+async fn commit_small(
+    queue: &Arc<CommitQueue>,
+    holder: &Holder,
+    mut commit: NewCommit,
+    bytes: usize,
+    caller: Caller,
+) -> Result<Outcome> {
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        let producer = commit.producer;
+        // Here, because the thread that runs the batch works for all commits.
+        commit.seal();
+        let refusal = match queue.submit(Submission::Small { commit, bytes }, caller).await? {
+            Verdict::Ended(ended) => return Ok(wait_until_visible(ended).await),
+            Verdict::Refused(refusal) => refusal,
+        };
+        commit = match prepare_retry(&queue.requests, holder, *refusal, attempts).await {
+            Ok(commit) => commit,
+            Err(error) => return Ok(Outcome::refused(error, producer)),
+        };
+    }
+}
+
+/// Takes steps 1 and 2 by itself, and the others in a batch.
+async fn commit_large(
+    queue: &Arc<CommitQueue>,
+    holder: &Holder,
+    mut commit: NewCommit,
+    caller: Caller,
+) -> Result<Outcome> {
+    // Step 1.
+    let mut attempts = 0;
+    let mut begun = loop {
+        attempts += 1;
+        let producer = commit.producer;
+        let refusal = match CommitBatch::new(&queue.requests)?.queue_ongoing_alone(commit)? {
+            Ok(begun) => break begun,
+            Err(refusal) => refusal,
+        };
+        commit = match prepare_retry(&queue.requests, holder, *refusal, attempts).await {
+            Ok(commit) => commit,
+            Err(error) => return Ok(Outcome::refused(error, producer)),
+        };
+    };
+
+    // Step 2. A record batch either follows Ongoing in the journal, or bypasses the journal after flushing it.
+    let producer = begun.producer();
+    let writes = begun.writes.iter_mut().map(|write| (write, Verified::Exclusive));
+    let appended = append_records(producer, writes).await;
+    begun.placed = appended.placed;
+    begun.result = appended.result;
+
+    // Steps 3 to 5. The journal does not order the records that bypassed it, so they must be durable by now.
+    // In `PageCache` mode that only means written.
+    debug_assert!(
+        begun.result.is_err()
+            || begun
+                .placed
+                .iter()
+                .all(|(partition, offsets)| partition.log().durable_offset().0 >= offsets.end)
+    );
+    let Verdict::Ended(ended) = queue.submit(Submission::Large(Box::new(begun)), caller).await? else {
+        unreachable!("only step 1 refuses a commit");
+    };
+    // Its markers are visible, so it no longer holds up later commits.
+    drop(appended.written);
+    Ok(wait_until_visible(ended).await)
+}
+
+/// Has the coordinator take the steps as for a Kafka client. Each starts only when the high watermark has passed the
+/// previous one, which therefore survives a crash and a change of leader.
+async fn commit_replicated(
+    requests: &Requests,
+    holder: &Holder,
+    mut commit: NewCommit,
+    passes: Vec<Pass>,
+) -> Result<Outcome> {
+    let id = &*holder.id;
+
+    // Step 1.
+    let guards = match add_partitions(requests, holder, &mut commit).await {
+        Ok(guards) => guards,
+        Err(error) => return Ok(Outcome::refused(error, commit.producer)),
+    };
+    let producer = commit.producer;
+
+    // Step 2.
+    let appended = append_records(producer, commit.writes.iter_mut().zip(guards)).await;
+    // A deletion of their topic can find the positions now, and must not wait for the caller's marker transport.
+    drop(passes);
+
+    // Step 3. It commits only if every record was acknowledged.
+    let next = match decide(requests, id, producer, appended.result.is_ok()).await {
+        Ok(next) => Some(next),
+        // The coordinator is aborting it. Later commits on these partitions must keep waiting for the markers.
+        Err(StoreError::Coordinator(ProducerFenced | InvalidTxnState)) => None,
+        Err(error) => return Err(error),
+    };
+
+    // Step 4 is the coordinator's, and so is step 5, which the caller need not wait for.
+    let markers = wait_for_markers(requests, id, &appended.written).await;
+    match next {
+        Some(next) => {
+            let result = appended.result.and(markers).map(|()| appended.placed);
+            Ok(Outcome { result, next: Ok(next) })
+        }
+        None => {
+            // After a timeout, the coordinator still accepts the epoch that it has bumped.
+            let next = renew(requests, holder, producer).await?;
+            Ok(Outcome { result: Err(TransactionAbortable.into()), next: Ok(next) })
+        }
+    }
+}
+
+/// Removes the cause of a refusal, or returns it as the error.
+async fn prepare_retry(
+    requests: &Requests,
+    holder: &Holder,
+    Refusal { mut commit, error }: Refusal,
+    attempts: usize,
+) -> Result<NewCommit> {
+    match error {
+        error if attempts > ATTEMPTS => return Err(error),
+        // The id has expired.
+        StoreError::Coordinator(InvalidProducerIdMapping) => {
+            commit.producer = renew(requests, holder, commit.producer).await?;
+        }
+        StoreError::Coordinator(ConcurrentTransactions | CoordinatorLoadInProgress) => {
+            until_idle(requests, &holder.id).await?;
+        }
+        error => return Err(error),
+    }
+    Ok(commit)
+}
+
+/// The markers are durable, but an earlier large commit that is still open in a partition hides the records there.
+async fn wait_until_visible(ended: BegunCommit) -> Outcome {
+    let next = Ok(ended.producer());
+    let mut result = ended.result;
+    for (partition, offsets) in &ended.placed {
+        let last = Offset(offsets.end - 1);
+        result = result.and(partition.wait_visible(partition.role(), last, || Ok(())).await);
+    }
+    Outcome { result: result.map(|()| ended.placed), next }
+}
+
+/// Adds all partitions with one Ongoing record, and returns a guard for each. Takes the id back once if it was lost.
+async fn add_partitions(
+    requests: &Requests,
+    holder: &Holder,
+    commit: &mut NewCommit,
+) -> Result<Vec<Verified>> {
+    match try_add_partitions(requests, commit).await {
+        Err(StoreError::Coordinator(InvalidProducerIdMapping | ProducerFenced)) => {
+            commit.producer = renew(requests, holder, commit.producer).await?;
+            try_add_partitions(requests, commit).await
+        }
+        added => added,
+    }
+}
+
+async fn try_add_partitions(requests: &Requests, commit: &NewCommit) -> Result<Vec<Verified>> {
+    let ProducerIdAndEpoch { producer_id, producer_epoch } = commit.producer;
+    let now_ms = requests.catalog.context.now_ms();
+    // The guards come first. A marker that arrives later voids them, so no record can follow an abort.
+    let mut guards = Vec::with_capacity(commit.writes.len());
+    for Write { partition, .. } in &commit.writes {
+        partition.check_writable()?;
+        let guard = partition.log().start_verification(producer_id, 0, producer_epoch, true, now_ms);
+        guards.push(Verified::By(guard.map_err(|_| ProducerFenced)?));
+    }
+    let partitions = partition_set(&commit.writes);
+    patiently(requests, || requests.add(&commit.id, commit.producer, &partitions, V2)).await?;
+    Ok(guards)
+}
+
+/// Writes PrepareCommit or PrepareAbort, and returns the identity for the next transaction.
+async fn decide(
+    requests: &Requests,
+    id: &[u8],
+    producer: ProducerIdAndEpoch,
+    is_committed: bool,
+) -> Result<ProducerIdAndEpoch> {
+    // Aborting with a fenced epoch would look like a retry, and return the newer producer's epoch.
+    if !is_committed && is_fenced(requests, id, producer) {
+        return Err(ProducerFenced.into());
+    }
+    let may_be_written = AtomicBool::new(false);
+    let end = || async {
+        let answer = requests.end(id, producer, is_committed, V2).await;
+        if let Err(StoreError::Coordinator(CoordinatorNotAvailable)) = answer {
+            may_be_written.store(true, Ordering::Relaxed);
+        }
+        answer
+    };
+    match patiently(requests, end).await {
+        // An attempt that timed out may have committed, and a newer producer taken the id before the next attempt. These
+        // errors would tell the caller that nothing was committed.
+        Err(StoreError::Coordinator(ProducerFenced | InvalidTxnState | TransactionAbortable))
+            if is_committed && may_be_written.load(Ordering::Relaxed) =>
+        {
+            Err(CoordinatorNotAvailable.into())
+        }
+        answer => answer,
+    }
+}
+
+/// Waits for every partition, also after an error, and returns the first error.
+async fn wait_for_markers(requests: &Requests, id: &[u8], written: &[Written]) -> Result<()> {
+    let mut result = Ok(());
+    for Written { partition, role, last, .. } in written {
+        result = result.and(partition.wait_visible(*role, *last, || requests.check_served(id)).await);
+    }
+    result
+}

@@ -1,0 +1,58 @@
+//! Keeps the commits that set positions in a topic apart from its deletion.
+
+use std::sync::Arc;
+
+use event_listener::Event;
+use parking_lot::Mutex;
+
+use crate::store::task::until;
+
+/// A commit either enters before the deletion, which then waits for it, or learns that the topic is deleted.
+#[derive(Debug, Default)]
+pub(crate) struct CommitGate {
+    state: Mutex<Passes>,
+    left: Event,
+}
+
+#[derive(Debug, Default)]
+struct Passes {
+    is_closed: bool,
+    held: usize,
+}
+
+/// Held until the positions of a commit are in the log.
+#[derive(Debug)]
+pub(crate) struct Pass(Arc<CommitGate>);
+
+impl CommitGate {
+    /// Returns `None` if the topic is deleted.
+    pub(crate) fn enter(self: &Arc<Self>) -> Option<Pass> {
+        let mut state = self.state.lock();
+        if state.is_closed {
+            return None;
+        }
+        state.held += 1;
+        Some(Pass(Arc::clone(self)))
+    }
+
+    pub(crate) fn close(&self) {
+        self.state.lock().is_closed = true;
+    }
+
+    /// Waits for the commits that have entered.
+    pub(crate) async fn drained(&self) {
+        until(&self.left, || (self.state.lock().held == 0).then_some(())).await;
+    }
+}
+
+impl Drop for Pass {
+    fn drop(&mut self) {
+        let mut state = self.0.state.lock();
+        state.held -= 1;
+        let is_awaited = state.is_closed;
+        drop(state);
+        if is_awaited {
+            self.0.left.notify(usize::MAX);
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Commit batching: which commits share a [`CommitBatch`], and which thread runs it.
+//!
+//! One batch runs at a time. A blocking commit that finds none running runs alone, on its own thread. All others wait
+//! here, and the store's `commit` thread runs them together as the next batch.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::batch::{CommitBatch, Submission, Verdict};
+use crate::store::broker::requests::Requests;
+use crate::store::error::{Result, StoreError};
+use crate::store::task::{Sender, oneshot};
+
+/// A batch takes no more commits once it has this many bytes of records.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// How a commit was called.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Caller {
+    /// Its thread may block for a sync.
+    Blocking,
+    Async,
+}
+
+pub(crate) struct CommitQueue {
+    pub(crate) requests: Requests,
+    waiting: Mutex<Waiting>,
+    /// Held while a batch has transactions open in the logs.
+    running: Mutex<()>,
+}
+
+#[derive(Default)]
+struct Waiting {
+    commits: VecDeque<(Submission, Sender<Verdict>)>,
+    /// Whether a batch is running or scheduled. If not, `commits` is empty.
+    is_busy: bool,
+}
+
+impl CommitQueue {
+    pub(crate) fn new(requests: Requests) -> Self {
+        Self { requests, waiting: Mutex::default(), running: Mutex::default() }
+    }
+
+    /// Runs a commit in the next batch.
+    ///
+    /// # Errors
+    /// The store has stopped, and the outcome is unknown.
+    pub(crate) async fn submit(self: &Arc<Self>, commit: Submission, caller: Caller) -> Result<Verdict> {
+        let receiver = {
+            let mut waiting = self.waiting.lock();
+            let was_idle = !waiting.is_busy;
+            waiting.is_busy = true;
+            if was_idle && caller == Caller::Blocking {
+                drop(waiting);
+                let _turn = Turn(self);
+                return Ok(self.run(vec![commit])?.pop().expect("each commit has a verdict"));
+            }
+            let (sender, receiver) = oneshot();
+            waiting.commits.push_back((commit, sender));
+            drop(waiting);
+            if was_idle {
+                self.schedule_next();
+            }
+            receiver
+        };
+        let stopped = &self.requests.catalog.context.stopped;
+        receiver.await.ok_or_else(|| stopped.get().unwrap_or(StoreError::Closed))
+    }
+
+    /// Waits for the batch that is running now, if any.
+    pub(crate) fn wait_for_running(&self) {
+        drop(self.running.lock());
+    }
+
+    fn run(&self, commits: Vec<Submission>) -> Result<Vec<Verdict>> {
+        let batch = CommitBatch::new(&self.requests)?;
+        let _running = self.running.lock();
+        batch.run(commits)
+    }
+
+    /// Has the store's thread run the waiting commits, or else marks the queue as idle.
+    fn schedule_next(self: &Arc<Self>) {
+        let mut waiting = self.waiting.lock();
+        if waiting.commits.is_empty() {
+            waiting.is_busy = false;
+            return;
+        }
+        drop(waiting);
+        let queue = Arc::clone(self);
+        if !self.requests.catalog.context.executor.spawn(async move { queue.run_waiting() }) {
+            // The store is closed. A commit fails when its sender is dropped.
+            *self.waiting.lock() = Waiting::default();
+        }
+    }
+
+    fn run_waiting(self: &Arc<Self>) {
+        let _turn = Turn(self);
+        let (commits, senders) = self.take_batch();
+        // After an error the store has stopped, and that is what the commits return.
+        if let Ok(verdicts) = self.run(commits) {
+            senders.into_iter().zip(verdicts).for_each(|(sender, verdict)| sender.send(verdict));
+        }
+    }
+
+    fn take_batch(&self) -> (Vec<Submission>, Vec<Sender<Verdict>>) {
+        let mut waiting = self.waiting.lock();
+        let mut count = 0;
+        let mut bytes = 0;
+        while bytes < BATCH_BYTES
+            && let Some((commit, _)) = waiting.commits.get(count)
+        {
+            count += 1;
+            bytes += commit.bytes();
+        }
+        waiting.commits.drain(..count).unzip()
+    }
+}
+
+/// Held by the thread that runs a batch, so that the next one is scheduled even after a panic.
+struct Turn<'a>(&'a Arc<CommitQueue>);
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let error = StoreError::Background { task: "commit", reason: "a panic".to_owned() };
+            self.0.requests.catalog.context.stopped.set(error);
+        }
+        self.0.schedule_next();
+    }
+}

@@ -1,0 +1,167 @@
+//! `redrive-store.conf`, in the log directory. Brokers ignore it. It is replaced atomically.
+//!
+//! ```text
+//! version=1
+//! transactional.id.expiration.ms=3600000     store properties
+//!
+//! [orders]                                   one section per topic
+//! partitions=2
+//! id=AAECAwQFBgcICQoLDA0ODw                  optional
+//! cleanup.policy=compact                     topic properties
+//! ```
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use super::config::{Properties, Settings, TopicConfig};
+use crate::error::Error;
+use crate::io::Storage;
+use crate::io::storage::{read_small, replace_file};
+use crate::store::error::{Result, StoreError};
+
+pub(crate) const NAME: &str = "redrive-store.conf";
+/// The whole file while a backup is written.
+pub(crate) const UNFINISHED_BACKUP: &str = "unfinished backup\n";
+const HEADER: &str = "version=1";
+const BYTES_MAX: usize = 256 << 20;
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct ConfigFile {
+    pub(crate) properties: Properties,
+    pub(crate) topics: BTreeMap<String, TopicConfig>,
+    /// The text that [`set_topic`](Self::set_topic) last wrote, if nothing has changed since.
+    text: Option<String>,
+}
+
+impl ConfigFile {
+    /// A missing file is empty.
+    pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Self> {
+        let path = directory.join(NAME);
+        match read_small(storage, &path, BYTES_MAX) {
+            Ok(bytes) if bytes == UNFINISHED_BACKUP.as_bytes() => Err(StoreError::InvalidConfig(format!(
+                "{} is an unfinished backup; delete it and back up again",
+                directory.display()
+            ))),
+            Ok(bytes) => Self::parse(&String::from_utf8_lossy(&bytes)).map_err(|reason| {
+                let remedy = "repair the file, or remove it to open without retention and compaction";
+                StoreError::InvalidConfig(format!("{}: {reason}; {remedy}", path.display()))
+            }),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
+            Err(error) => Err(Error::io("read", path)(error).into()),
+        }
+    }
+
+    /// Whether the directory still has these settings.
+    pub(crate) fn is_stored(&self, storage: &dyn Storage, directory: &Path) -> Result<bool, Error> {
+        let path = directory.join(NAME);
+        match read_small(storage, &path, BYTES_MAX) {
+            Ok(bytes) => {
+                Ok(Self::parse(&String::from_utf8_lossy(&bytes)).is_ok_and(|stored| stored == *self))
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(*self == Self::default()),
+            Err(error) => Err(Error::io("read", path)(error)),
+        }
+    }
+
+    fn parse(text: &str) -> Result<Self, String> {
+        if text.lines().next() != Some(HEADER) {
+            return Err(format!("line 1 is not {HEADER}, so it is damaged or needs a newer release"));
+        }
+        // A truncated number could shorten a retention time.
+        if !text.ends_with('\n') {
+            return Err("the last line is incomplete".to_owned());
+        }
+        let mut file = Self::default();
+        let mut topic = None;
+        for (number, line) in (1..).zip(text.lines()).skip(1).filter(|(_, line)| !line.is_empty()) {
+            let parsed = match line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+                Some(name) => {
+                    topic = Some(name);
+                    file.topics.insert(name.to_owned(), TopicConfig::partitions(0)).is_none()
+                }
+                None => file.parse_property(topic, line).is_some(),
+            };
+            if !parsed {
+                return Err(format!("line {number} is neither a new [topic] nor a valid name=value"));
+            }
+        }
+        Settings::parse(&file.properties)
+            .and_then(|_| file.topics.iter().try_for_each(|(name, config)| config.validate(name)))
+            .map_err(|error| error.to_string())?;
+        Ok(file)
+    }
+
+    fn parse_property(&mut self, topic: Option<&str>, line: &str) -> Option<()> {
+        let (name, value) = line.split_once('=')?;
+        match (topic.and_then(|topic| self.topics.get_mut(topic)), name) {
+            (Some(topic), "partitions") => topic.partitions = value.parse().ok()?,
+            (Some(topic), "id") => topic.id = Some(value.parse().ok()?),
+            (Some(topic), _) => _ = topic.properties.insert(name.to_owned(), value.to_owned()),
+            (None, _) => _ = self.properties.insert(name.to_owned(), value.to_owned()),
+        }
+        Some(())
+    }
+
+    /// Applies a change, unless it cannot be stored.
+    pub(crate) fn update(
+        &mut self,
+        storage: &dyn Storage,
+        directory: &Path,
+        change: impl FnOnce(&mut Self),
+    ) -> Result<()> {
+        self.text = None;
+        let mut changed = self.clone();
+        change(&mut changed);
+        if changed != *self {
+            write(storage, directory, &changed.encode())?;
+            *self = changed;
+        }
+        Ok(())
+    }
+
+    /// Like [`update`](Self::update), to set or remove one topic without encoding the others again.
+    pub(crate) fn set_topic(
+        &mut self,
+        storage: &dyn Storage,
+        directory: &Path,
+        name: &str,
+        config: Option<&TopicConfig>,
+    ) -> Result<()> {
+        let old = self.topics.get(name);
+        if old == config {
+            return Ok(());
+        }
+        let mut text = self.text.take().unwrap_or_else(|| self.encode());
+        let encode = |config: Option<_>| config.map(|config| section(name, config)).unwrap_or_default();
+        let start = old.and_then(|_| text.find(&format!("\n[{name}]\n"))).unwrap_or(text.len());
+        text.replace_range(start..start + encode(old).len(), &encode(config));
+        write(storage, directory, &text)?;
+        self.text = Some(text);
+        match config {
+            Some(config) => self.topics.insert(name.to_owned(), config.clone()),
+            None => self.topics.remove(name),
+        };
+        Ok(())
+    }
+
+    pub(crate) fn encode(&self) -> String {
+        let mut text = format!("{HEADER}\n{}", lines(&self.properties));
+        text.extend(self.topics.iter().map(|(name, config)| section(name, config)));
+        text
+    }
+}
+
+fn section(name: &str, config: &TopicConfig) -> String {
+    let id = config.id.map(|id| format!("id={id}\n")).unwrap_or_default();
+    format!("\n[{name}]\npartitions={}\n{id}{}", config.partitions, lines(&config.properties))
+}
+
+fn lines(properties: &Properties) -> String {
+    properties.iter().map(|(name, value)| format!("{name}={value}\n")).collect()
+}
+
+fn write(storage: &dyn Storage, directory: &Path, text: &str) -> Result<()> {
+    let path = directory.join(NAME);
+    Ok(replace_file(storage, &path, text.as_bytes()).map_err(Error::replace(path))?)
+}

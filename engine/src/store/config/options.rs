@@ -1,0 +1,160 @@
+//! Options for opening a store.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::config::Properties;
+use crate::coordinator::{Authorizer, Clock, CoordinatorObserver, MarkerSender, ProducerIds, SystemClock};
+use crate::durability::{Durability, GroupCommit};
+use crate::io::{FileSystem, Storage};
+use crate::types::TopicPartition;
+
+type OnAppend = dyn Fn(&TopicPartition) + Send + Sync;
+
+/// Options for opening a [`Store`](crate::store::Store). Only [properties](Self::set) are stored.
+///
+/// ```
+/// # let dir = tempfile::tempdir()?;
+/// let store = redrive::Store::options().set("transactional.id.expiration.ms", 3_600_000).open(&dir)?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct StoreOptions {
+    pub(crate) properties: Properties,
+    pub(crate) durability: Durability,
+    pub(crate) keeps_open_transactions: bool,
+    pub(crate) is_replicated: bool,
+    pub(crate) is_read_only: bool,
+    pub(crate) accepts_data_loss: bool,
+    pub(crate) has_strict_offsets: bool,
+    pub(crate) on_append: Option<Arc<OnAppend>>,
+    pub(crate) producer_ids: Option<Arc<dyn ProducerIds>>,
+    pub(crate) markers: Option<Arc<dyn MarkerSender>>,
+    pub(crate) authorizer: Arc<dyn Authorizer>,
+    pub(crate) observer: Arc<dyn CoordinatorObserver>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) storage: Arc<dyn Storage>,
+}
+
+impl Default for StoreOptions {
+    fn default() -> Self {
+        Self {
+            properties: Properties::new(),
+            durability: Durability::Group(GroupCommit::default()),
+            keeps_open_transactions: false,
+            is_replicated: false,
+            is_read_only: false,
+            accepts_data_loss: false,
+            has_strict_offsets: false,
+            on_append: None,
+            producer_ids: None,
+            markers: None,
+            authorizer: Arc::new(()),
+            observer: Arc::new(()),
+            clock: Arc::new(SystemClock),
+            storage: Arc::new(FileSystem),
+        }
+    }
+}
+
+impl fmt::Debug for StoreOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoreOptions")
+            .field("properties", &self.properties)
+            .field("durability", &self.durability)
+            .field("is_replicated", &self.is_replicated)
+            .finish_non_exhaustive()
+    }
+}
+
+impl StoreOptions {
+    /// Sets a store property, such as Kafka's `transaction.max.timeout.ms`; `docs/configuration.md` lists them. It is
+    /// stored in the log directory and applies until it is set again.
+    pub fn set(mut self, property: &str, value: impl ToString) -> Self {
+        self.properties.insert(property.to_owned(), value.to_string());
+        self
+    }
+
+    /// Replaces group commit with another mode. With [`Durability::PageCache`] and no replicas, a power loss can lose
+    /// the latest commits, or leave a directory that needs [`accept_data_loss`](Self::accept_data_loss).
+    /// [`Durability::OnFlush`] needs [`replicated`](Self::replicated). Without replicas, a commit requests its sync
+    /// at once, and the thresholds of [`GroupCommit`] delay only other appends.
+    pub fn durability(mut self, durability: Durability) -> Self {
+        self.durability = durability;
+        self
+    }
+
+    /// Opens a directory even if acknowledged records are missing or its files are from different moments. Each log
+    /// keeps its intact start, a missing partition is created empty, and transactions that the coordinator has lost are
+    /// aborted. A transaction may then be in only some of its partitions. Copy the directory first.
+    pub fn accept_data_loss(mut self) -> Self {
+        self.accepts_data_loss = true;
+        self
+    }
+
+    /// Makes every read and wait fail with [`OffsetBeyondEnd`](crate::store::StoreError::OffsetBeyondEnd) if its offset is beyond
+    /// the log end offset, as after a topic was recreated or a backup restored. Otherwise such a wait lasts until the log
+    /// has grown that far, and only [`Records::beyond_end`](crate::store::Records::beyond_end) tells.
+    pub fn strict_offsets(mut self) -> Self {
+        self.has_strict_offsets = true;
+        self
+    }
+
+    /// Leaves undecided transactions open, for a broker whose clients survive its restart. Opening then returns
+    /// without waiting for the coordinator to load and to complete the decided ones.
+    pub fn keep_open_transactions(mut self) -> Self {
+        self.keeps_open_transactions = true;
+        self
+    }
+
+    /// Lets the caller control leadership and high watermarks through [`Partition`](crate::store::Partition). Every
+    /// partition starts as a follower, and open transactions are kept.
+    pub fn replicated(mut self) -> Self {
+        self.is_replicated = true;
+        self.keep_open_transactions()
+    }
+
+    /// Calls `callback` after a leader appends records, markers or transaction state. One call may cover several
+    /// appends. The callback must not block or call the store.
+    pub fn on_append(mut self, callback: impl Fn(&TopicPartition) + Send + Sync + 'static) -> Self {
+        self.on_append = Some(Arc::new(callback));
+        self
+    }
+
+    /// Sets the source of producer ids, which replicas must share. The default is a file in the log directory.
+    pub fn producer_ids(mut self, producer_ids: Arc<dyn ProducerIds>) -> Self {
+        self.producer_ids = Some(producer_ids);
+        self
+    }
+
+    /// Sets the transport for markers. By default they are written to this store's partitions.
+    pub fn markers(mut self, markers: Arc<dyn MarkerSender>) -> Self {
+        self.markers = Some(markers);
+        self
+    }
+
+    /// Sets the authorizer of coordinator requests. The default allows everything.
+    pub fn authorizer(mut self, authorizer: Arc<dyn Authorizer>) -> Self {
+        self.authorizer = authorizer;
+        self
+    }
+
+    /// Sets a receiver of coordinator events.
+    pub fn observer(mut self, observer: Arc<dyn CoordinatorObserver>) -> Self {
+        self.observer = observer;
+        self
+    }
+
+    /// Sets the clock for timestamps, timeouts, retention and expiration.
+    pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
+        self.clock = clock;
+        self
+    }
+
+    /// Replaces the file system, for example with [`CrashStorage`](crate::testing::CrashStorage).
+    pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
+        self.storage = storage;
+        self
+    }
+}

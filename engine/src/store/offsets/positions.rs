@@ -1,0 +1,131 @@
+//! The positions of named readers: Kafka's committed offsets, with the reader as the group.
+
+use std::sync::Arc;
+
+use super::{FetchedOffset, Offsets};
+use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, OffsetKey};
+use crate::producer_state::Isolation::ReadUncommitted;
+use crate::store::engine::Engine;
+use crate::store::error::{Result, StoreError};
+use crate::store::producer::{Position, Transaction};
+use crate::store::store::Store;
+use crate::store::task::block_on;
+use crate::store::topic::Topic;
+use crate::transaction_log::STRING_BYTES_MAX;
+use crate::types::TopicPartition;
+
+impl Transaction {
+    /// Sets the offset at which `reader` resumes a partition, if this transaction commits (Kafka's
+    /// `sendOffsetsToTransaction`). `next` is usually [`Records::next_offset`](crate::store::Records::next_offset).
+    ///
+    /// Positions never expire, and are deleted with their topic, even if that happens before the commit. The first call
+    /// creates `__consumer_offsets`.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let store = redrive::Store::open(&dir)?;
+    /// # let orders = store.topic("orders", redrive::TopicConfig::partitions(1))?;
+    /// let mut txn = store.producer("billing")?.begin()?;
+    /// txn.set_position("billing", &orders, 0, 42)?;
+    /// txn.commit()?;
+    /// assert_eq!(store.position("billing", &orders, 0)?, Some(42));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// [`StoreError::InvalidName`] unless `reader` has 1 to 32,767 bytes; [`StoreError::InvalidConfig`] for a negative
+    /// offset; those of [`send`](Self::send).
+    pub fn set_position(&mut self, reader: &str, topic: &Topic, partition: i32, next: i64) -> Result<()> {
+        let engine = &self.producer.engine;
+        check(engine, reader, topic, partition)?;
+        if next < 0 {
+            return Err(StoreError::InvalidConfig(format!("position {next} is negative; use 0 or more")));
+        }
+        // The id keeps a topic that is created again from inheriting the position.
+        let topic_id = topic.id().map(|id| id.0);
+        let commit = OffsetCommit { topic_id, ..OffsetCommit::new(next, engine.context().now_ms()) };
+        let mut key = Vec::new();
+        let mut value = Vec::new();
+        OffsetKey { group: reader.as_bytes(), topic: topic.name().as_bytes(), partition }
+            .encode(&mut key)
+            .and_then(|()| commit.encode(&mut value))
+            .map_err(|error| StoreError::InvalidConfig(error.to_string()))?;
+        let partition = Offsets::partition(engine.catalog(), reader, true)?;
+        self.push_position(Position {
+            gate: Arc::clone(&topic.state.position_commits),
+            partition,
+            key,
+            value,
+        })
+    }
+}
+
+impl Store {
+    /// Returns the position that a transaction last [committed](Transaction::set_position) for `reader`, or `None`.
+    ///
+    /// Call it after [`producer`](Self::producer), which stops the reader's previous instance from committing another.
+    /// It waits for the positions to load, and for an open transaction that has set this one.
+    ///
+    /// # Errors
+    /// [`StoreError::InvalidName`]; [`StoreError::UnknownPartition`]; [`StoreError::Closed`];
+    /// [`StoreError::Unavailable`] if `__consumer_offsets` is unreadable.
+    pub fn position(&self, reader: &str, topic: &Topic, partition: i32) -> Result<Option<i64>> {
+        block_on(self.position_async(reader, topic, partition))
+    }
+
+    /// Like [`position`](Self::position), as a future.
+    pub async fn position_async(&self, reader: &str, topic: &Topic, partition: i32) -> Result<Option<i64>> {
+        check(&self.0, reader, topic, partition)?;
+        let broker = self.broker();
+        let name = [TopicPartition::new(topic.name(), partition)];
+        let mut may_wait = true;
+        let commit = loop {
+            match self.0.context().check() {
+                Ok(()) => {}
+                Err(StoreError::Closed) => return Err(StoreError::Closed),
+                Err(_) => break self.replayed_position(reader, &name[0])?,
+            }
+            let offsets = Offsets::partition(self.0.catalog(), reader, false).ok();
+            let seen = offsets.map(|offsets| (offsets.offsets().high_watermark, offsets));
+            match broker.fetch_offsets(reader, Some(&name), may_wait).await?.pop() {
+                Some((_, FetchedOffset::Committed(commit))) => break Some(commit),
+                Some((_, FetchedOffset::Unstable)) => {
+                    let Some((end, offsets)) = seen else { continue };
+                    let now = offsets.offsets();
+                    // With no transaction open, the offset is from an idempotent producer, and no marker will come.
+                    may_wait = now.high_watermark != end || now.last_stable_offset != end;
+                    if may_wait {
+                        // Any marker may end the transaction. Those that set the reader's other positions do not matter.
+                        offsets.wait_for(end, ReadUncommitted).await?;
+                    }
+                }
+                _ => break None,
+            }
+        };
+        // The answer may be about a later topic with the same name.
+        topic.partition(partition)?;
+        let is_of_topic =
+            |commit: &OffsetCommit| commit.topic_id.zip(topic.id()).is_none_or(|(a, b)| a == b.0);
+        // A Kafka client commits -1 for no position.
+        Ok(commit.filter(is_of_topic).map(|commit| commit.offset).filter(|offset| *offset >= 0))
+    }
+
+    /// For a store that is read-only or has failed.
+    fn replayed_position(&self, reader: &str, name: &TopicPartition) -> Result<Option<OffsetCommit>> {
+        if self.0.catalog().topic(CONSUMER_OFFSETS_TOPIC).is_none() {
+            return Ok(None);
+        }
+        let partition = Offsets::partition(self.0.catalog(), reader, false)?;
+        self.0.requests.offsets.committed_after_stop(&partition, reader, name)
+    }
+}
+
+fn check(engine: &Arc<Engine>, reader: &str, topic: &Topic, partition: i32) -> Result<()> {
+    if !(1..=STRING_BYTES_MAX).contains(&reader.len()) {
+        return Err(StoreError::invalid_name(reader, "a reader's name has 1 to 32767 bytes"));
+    }
+    if !Arc::ptr_eq(engine, &topic.engine) {
+        return Err(StoreError::invalid_name(topic.name(), "the topic belongs to another store"));
+    }
+    topic.partition(partition).map(drop)
+}

@@ -1,0 +1,45 @@
+//! Checks the records that users write to `__consumer_offsets` themselves.
+//!
+//! Such writes are allowed, because a program may keep Kafka's offsets, or data of its own, in that topic. A key that
+//! does not start with one of Kafka's record types is no group's, and its record is skipped when the topic is read. Any
+//! other record must be readable, or no position in its partition would be.
+
+use crate::batch::{BatchFrame, Decompressor, Limits};
+use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, Key};
+use crate::replay::check_offsets_record;
+use crate::store::error::{Result, StoreError};
+
+/// Whether a key is too short for a record type. Kafka skips an unknown type, but refuses such a key.
+pub(crate) fn is_untyped(key: &[u8]) -> bool {
+    key.len() < size_of::<i16>()
+}
+
+pub(crate) fn check_record(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<()> {
+    let stored = key.unwrap_or_default();
+    if is_untyped(stored)
+        || Key::parse(stored).is_ok_and(|key| check_offsets_record(key, stored, value).is_ok())
+    {
+        return Ok(());
+    }
+    let reason = "the record has the type of an offset or a group, but not its format; use another topic";
+    Err(StoreError::invalid_name(CONSUMER_OFFSETS_TOPIC, reason))
+}
+
+/// A batch that cannot be read passes, because the log rejects it with the reason.
+pub(crate) fn check_batch(batch: &[u8], limits: &Limits) -> Result<()> {
+    let Ok((frame, _)) = BatchFrame::parse(batch) else { return Ok(()) };
+    // Kafka holds back the offsets of every batch with a producer id until a marker, which this one never gets.
+    let stays_pending = frame.producer_id().is_some() && !frame.is_transactional();
+    let Ok(batch) = frame.verify() else { return Ok(()) };
+    let mut decompressor = Decompressor::new();
+    let Ok(records) = batch.records(&mut decompressor, limits) else { return Ok(()) };
+    for record in records.map_while(Result::ok) {
+        check_record(record.key, record.value)?;
+        let is_offset = matches!(record.key.map(Key::parse), Some(Ok(Key::Offset(_))));
+        if stays_pending && is_offset && record.value.is_some() {
+            let reason = "an offset with a producer id needs a transaction; use commit_offsets";
+            return Err(StoreError::invalid_name(CONSUMER_OFFSETS_TOPIC, reason));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,143 @@
+//! Finds data logs that are ahead of `__transaction_state`, in a directory that no journal vouches for.
+//!
+//! Left alone, a transaction that the coordinator does not know would hide all later records for ever, and an epoch
+//! that it has not issued would fence every new producer of that id.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::batch::{EndTransactionMarker, TransactionMarker};
+use crate::error::Error;
+use crate::io::Storage;
+use crate::log::append::CoordinatorRecord;
+use crate::log::{Log, MarkerRequest};
+use crate::log_dir::{LogDir, LogManager, PartitionDir};
+use crate::replay::Replay;
+use crate::store::error::Result;
+use crate::transaction_log::TransactionState::{self, Ongoing};
+use crate::transaction_log::{TRANSACTION_STATE_TOPIC, encode_key};
+use crate::types::{ProducerId, TopicPartition};
+
+/// A store's producer ids start here. Lower ones are Kafka's, and their coordinator may be another broker.
+pub(crate) const OWN_IDS_FROM: i64 = 1 << 40;
+
+/// The coordinator's view of a producer.
+struct Known {
+    transactional_id: Vec<u8>,
+    partition: TopicPartition,
+    epoch: i16,
+    /// Whether deciding a transaction raises the epoch.
+    is_bumped: bool,
+    state: TransactionState,
+}
+
+/// A producer whose records in a log the coordinator cannot account for.
+struct Stray {
+    producer_id: ProducerId,
+    epoch: i16,
+    coordinator_epoch: i32,
+}
+
+/// Refuses such a directory, or returns a producer id above those of all transactional ids. Logs that cannot be read
+/// are left for recovery to report.
+pub(crate) fn check(dir: &LogDir, partitions: &[PartitionDir]) -> Result<ProducerId, Error> {
+    let Ok(known) = known_producers(dir.storage(), dir.root()) else { return Ok(ProducerId(0)) };
+    for partition in partitions.iter().filter(|one| one.topic_partition.topic != TRANSACTION_STATE_TOPIC) {
+        if let Ok(copy) = dir.open_log(partition)
+            && let Some(Stray { producer_id, epoch, .. }) = strays(&copy.log, &known).first()
+        {
+            let reason = format!(
+                "it has a transaction of producer {} with epoch {epoch}, which {TRANSACTION_STATE_TOPIC} lacks",
+                producer_id.0
+            );
+            return Err(Error::Inconsistent { path: partition.path.clone(), reason });
+        }
+    }
+    Ok(ProducerId(known.keys().max().map_or(0, |highest| highest.0.saturating_add(1))))
+}
+
+/// Aborts the open transactions of stray producers, and deletes their transactional ids, which then get new producer
+/// ids. Returns a producer id above all that are in use.
+pub(crate) fn repair(storage: &Arc<dyn Storage>, root: &LogManager, now_ms: i64) -> Result<ProducerId> {
+    let known = known_producers(storage, root.path())?;
+    let logs = root.logs();
+    let found = logs.iter().flat_map(|log| strays(log, &known));
+    let mut latest = BTreeMap::<_, (i16, i32)>::new();
+    for Stray { producer_id, epoch, coordinator_epoch } in found {
+        let entry = latest.entry(producer_id).or_default();
+        *entry = (entry.0.max(epoch), entry.1.max(coordinator_epoch));
+    }
+    let mut highest = known.keys().copied().max();
+    let leader_epoch = |log: &Log| log.leader_epochs().latest_epoch().unwrap_or(0);
+    for log in &logs {
+        highest = highest.max(log.producer_state().entries().map(|entry| entry.producer_id()).max());
+        let markers = log.ongoing_transactions().into_iter().filter_map(|open| {
+            let (epoch, coordinator_epoch) = *latest.get(&open.producer_id)?;
+            let end = EndTransactionMarker { committed: false, coordinator_epoch: coordinator_epoch.max(open.coordinator_epoch) };
+            let producer_epoch = epoch.max(open.producer_epoch).saturating_add(1);
+            let marker = TransactionMarker { producer_id: open.producer_id, producer_epoch, end };
+            tracing::warn!(partition = %log.topic_partition(), offset = %open.first_offset, "aborting a transaction that the coordinator has lost");
+            Some(MarkerRequest { marker, transaction_version: 2 })
+        });
+        log.append_markers(&markers.collect::<Vec<_>>(), leader_epoch(log), now_ms)?;
+        log.sync()?;
+    }
+    for Known { transactional_id, partition, .. } in latest.keys().filter_map(|id| known.get(id)) {
+        let mut key = Vec::new();
+        if let Some(log) = root.log(partition)
+            && encode_key(transactional_id, &mut key).is_ok()
+        {
+            let tombstone = CoordinatorRecord { timestamp_ms: now_ms, key: &key, value: None };
+            log.append_as_coordinator([tombstone], leader_epoch(&log), now_ms)?;
+        }
+    }
+    logs.iter().try_for_each(|log| log.sync())?;
+    Ok(ProducerId(highest.map_or(0, |highest| highest.0.saturating_add(1))))
+}
+
+fn strays(log: &Log, known: &HashMap<ProducerId, Known>) -> Vec<Stray> {
+    let producers = log.producer_state();
+    let strays = producers.entries().filter(|entry| {
+        let known = known.get(&entry.producer_id());
+        let epoch = i32::from(entry.producer_epoch());
+        let is_stray = match (known, entry.current_txn_first_offset()) {
+            (None, open) => open.is_some(),
+            // `redrive abort` may have ended it with the next epoch.
+            (Some(known), open) if known.state == Ongoing => {
+                epoch > i32::from(known.epoch) + i32::from(open.is_none())
+            }
+            (Some(known), open) if known.state.is_pending_completion() => {
+                epoch + i32::from(open.is_some() && known.is_bumped) > i32::from(known.epoch)
+            }
+            (Some(known), open) => open.is_some() || epoch > i32::from(known.epoch),
+        };
+        is_stray && entry.producer_id().0 >= OWN_IDS_FROM
+    });
+    let strays = strays.map(|entry| Stray {
+        producer_id: entry.producer_id(),
+        epoch: entry.producer_epoch(),
+        coordinator_epoch: entry.coordinator_epoch(),
+    });
+    strays.collect()
+}
+
+fn known_producers(storage: &Arc<dyn Storage>, root: &Path) -> Result<HashMap<ProducerId, Known>, Error> {
+    let loaded = Replay::open(Arc::clone(storage), [root])?.run()?;
+    let mut known = HashMap::new();
+    for partition in &loaded.partitions {
+        for entry in partition.loaded()?.0.iter() {
+            let entry = entry?;
+            let metadata = entry.decode(root)?;
+            let value = Known {
+                transactional_id: entry.stored_id().to_vec(),
+                partition: partition.topic_partition.clone(),
+                epoch: metadata.producer_epoch,
+                is_bumped: metadata.client_transaction_version >= 2,
+                state: metadata.state,
+            };
+            known.insert(metadata.producer_id, value);
+        }
+    }
+    Ok(known)
+}

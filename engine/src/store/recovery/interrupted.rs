@@ -1,0 +1,197 @@
+//! What interrupted topic changes have left in a directory.
+//!
+//! | change | the settings file | recovery |
+//! |---|---|---|
+//! | creation or growth | has the new partitions | keeps them |
+//! | | lacks them | removes them |
+//! | an id for existing partitions | has the id | keeps it |
+//! | | lacks it | removes it |
+//! | deletion | has the topic | keeps it; nothing was deleted yet |
+//! | | lacks it | removes its partitions, and later its positions |
+//!
+//! A broker or an older release may have used the directory since, and ignored the change. So a new partition that has
+//! records is kept, and so is a deleted topic that has another id, or has records without the witness file.
+
+use std::collections::HashSet;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use crate::batch::LOG_OVERHEAD;
+use crate::cold::ColdSort;
+use crate::error::Error;
+use crate::io::storage::{read_full_at, read_small, remove_if_there};
+use crate::io::{EntryKind, Storage};
+use crate::journal::WITNESS;
+use crate::log_dir::files::change_file::{self, Action, Change};
+use crate::log_dir::files::layout::PARTITION_METADATA;
+use crate::log_dir::files::{PartitionMetadata, Uuid};
+use crate::log_dir::{DirectoryName, LogDir, NoticeKind, PartitionDir, discard_partition, remove_tree};
+use crate::store::config::file::ConfigFile;
+use crate::types::TopicPartition;
+
+#[derive(Debug, Default)]
+pub(crate) struct Interrupted {
+    /// Whether the directory has a file of changes.
+    pub(crate) is_recorded: bool,
+    /// The partitions that belong to no topic. They may be incomplete, so nothing may read them.
+    pub(crate) partitions: Vec<TopicPartition>,
+    /// The deletions that were decided.
+    pub(crate) deletions: Vec<Change>,
+    /// Their `-delete` directories.
+    renamed: Vec<PathBuf>,
+    /// The partitions with an id that their topic did not get.
+    identified: Vec<PathBuf>,
+}
+
+impl Interrupted {
+    /// It only reads.
+    pub(crate) fn find(dir: &LogDir, file: &ConfigFile) -> Result<Self, Error> {
+        let storage = &**dir.storage();
+        let Some(changes) = change_file::read(storage, dir.root())? else { return Ok(Self::default()) };
+        let mut found = Self { is_recorded: true, ..Self::default() };
+        for change in changes {
+            let stored = file.topics.get(&change.topic);
+            let mut partitions = dir.partitions().to_vec();
+            partitions.retain(|partition| partition.topic_partition.topic == change.topic);
+            match &change.action {
+                Action::Create(numbers) => {
+                    let count = stored.map_or(0, |stored| stored.partitions);
+                    let unused: HashSet<_> = numbers.iter().filter(|number| **number >= count).collect();
+                    partitions.retain(|partition| unused.contains(&partition.topic_partition.partition));
+                    found.undo_creation(storage, partitions)?;
+                }
+                Action::AssignId if stored.is_none_or(|stored| stored.id != change.id) => {
+                    found.undo_assignment(storage, change.id, partitions)?;
+                }
+                Action::Delete if stored.is_none() => found.complete_deletion(dir, change, partitions)?,
+                Action::AssignId | Action::Delete => {}
+            }
+        }
+        // A creation can fail on a full disk, and its topic be deleted next.
+        found.partitions.cold_sort();
+        found.partitions.dedup();
+        Ok(found)
+    }
+
+    /// Whether a partition is one of [`partitions`](Self::partitions).
+    pub(crate) fn has(&self, partition: &TopicPartition) -> bool {
+        self.partitions.binary_search(partition).is_ok()
+    }
+
+    /// Removes what was found. Safe to interrupt and repeat.
+    pub(crate) fn remove(&self, dir: &LogDir) -> Result<(), Error> {
+        if !self.is_recorded {
+            return Ok(());
+        }
+        let storage = &**dir.storage();
+        let sync = |directory: &Path| storage.sync_directory(directory).map_err(Error::sync(directory));
+        // The settings file that decided this may not be durable yet.
+        sync(dir.root())?;
+        for directory in &self.identified {
+            let path = directory.join(PARTITION_METADATA);
+            remove_if_there(storage, &path).map_err(Error::io("remove", path))?;
+            sync(directory)?;
+        }
+        for directory in &self.renamed {
+            // Under that name it only takes up space.
+            if let Err(error) = remove_tree(storage, directory) {
+                tracing::warn!(%error, "cannot remove a partition of a deleted topic");
+            }
+        }
+        for partition in &self.partitions {
+            tracing::info!(%partition, "removing a partition after an interrupted topic change");
+            discard_partition(storage, dir.root(), partition)?;
+        }
+        sync(dir.root())
+    }
+
+    fn undo_creation(&mut self, storage: &dyn Storage, partitions: Vec<PartitionDir>) -> Result<(), Error> {
+        for partition in &partitions {
+            if has_records(storage, &partition.path)? {
+                return Ok(());
+            }
+        }
+        self.partitions.extend(partitions.into_iter().map(|partition| partition.topic_partition));
+        Ok(())
+    }
+
+    fn undo_assignment(
+        &mut self,
+        storage: &dyn Storage,
+        id: Option<Uuid>,
+        partitions: Vec<PartitionDir>,
+    ) -> Result<(), Error> {
+        for PartitionDir { path, .. } in partitions {
+            // One without an id is synced too, because an earlier recovery may have failed to do that.
+            if topic_id(storage, &path)?.is_none_or(|found| Some(found) == id) {
+                self.identified.push(path);
+            }
+        }
+        Ok(())
+    }
+
+    fn complete_deletion(
+        &mut self,
+        dir: &LogDir,
+        change: Change,
+        partitions: Vec<PartitionDir>,
+    ) -> Result<(), Error> {
+        for partition in &partitions {
+            if topic_id(&**dir.storage(), &partition.path)?.is_some_and(|found| Some(found) != change.id)
+                || has_been_opened(&**dir.storage(), &partition.path)?
+            {
+                return Ok(());
+            }
+        }
+        self.partitions.extend(partitions.into_iter().map(|partition| partition.topic_partition));
+        for notice in dir.notices().iter().filter(|notice| notice.kind == NoticeKind::DeleteMarked) {
+            let name = notice.path.file_name().and_then(|name| DirectoryName::parse(name.to_str()?));
+            // A symlink's target is not ours to delete.
+            let is_directory = || dir.storage().resolve(&notice.path).is_ok_and(|path| path == notice.path);
+            if name.is_some_and(|name| name.topic_partition.topic == change.topic) && is_directory() {
+                self.renamed.push(notice.path.clone());
+            }
+        }
+        self.deletions.push(change);
+        Ok(())
+    }
+}
+
+/// Whether another program has opened a partition since its deletion began, and so may have acknowledged more records.
+fn has_been_opened(storage: &dyn Storage, partition: &Path) -> Result<bool, Error> {
+    let witness = partition.join(WITNESS);
+    match storage.resolve(&witness) {
+        Ok(_) => Ok(false),
+        // The deletion itself removes the witness after the records.
+        Err(error) if error.kind() == ErrorKind::NotFound => has_records(storage, partition),
+        Err(error) => Err(Error::io("open", witness)(error)),
+    }
+}
+
+fn has_records(storage: &dyn Storage, partition: &Path) -> Result<bool, Error> {
+    let entries = storage.list(partition).map_err(Error::io("list", partition))?;
+    for entry in entries.iter().filter(|entry| Path::new(&entry.name).extension() == Some("log".as_ref())) {
+        if !matches!(entry.kind, EntryKind::File { .. }) {
+            return Ok(true);
+        }
+        // A preallocated segment has only zeros, and a batch has a length after its offset.
+        let path = partition.join(&entry.name);
+        let mut start = [0; LOG_OVERHEAD];
+        let file = storage.open(&path).map_err(Error::io("open", &path))?;
+        read_full_at(&*file, 0, &mut start).map_err(Error::io("read", &path))?;
+        if start != [0; LOG_OVERHEAD] {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Reads a partition's topic id. A damaged file has none.
+pub(crate) fn topic_id(storage: &dyn Storage, partition: &Path) -> Result<Option<Uuid>, Error> {
+    let path = partition.join(PARTITION_METADATA);
+    match read_small(storage, &path, 4096) {
+        Ok(bytes) => Ok(PartitionMetadata::parse(&bytes).ok().map(|metadata| metadata.topic_id)),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::FileTooLarge) => Ok(None),
+        Err(error) => Err(Error::io("read", path)(error)),
+    }
+}

@@ -1,0 +1,173 @@
+//! Appends outside transactions.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+
+use super::catalog::is_internal;
+use super::partition::{Partition, Role};
+use super::topic::Topic;
+use crate::batch::NewRecord;
+use crate::coordinator::ProducerIdAndEpoch;
+use crate::log::{BYPASS_BYTES_MIN, Verified};
+use crate::store::commit::buffer::Write;
+use crate::store::commit::queue::CommitQueue;
+use crate::store::error::{Result, StoreError};
+use crate::store::task::{BoxFuture, block_on, oneshot};
+use crate::types::Offset;
+
+impl Topic {
+    /// Appends one record with the current time, without a producer or a transaction, and returns its offset once it is
+    /// as durable and visible as a [commit](crate::store::Transaction::commit). Concurrent calls share syncs.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let store = redrive::Store::open(&dir)?;
+    /// let clicks = store.topic("clicks", redrive::TopicConfig::partitions(1))?;
+    /// assert_eq!(clicks.append(0, "user-7", "/home")?, 0);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`send`](crate::store::Transaction::send), after which nothing was appended. After a storage error the record
+    /// may or may not be in the log.
+    pub fn append(&self, partition: i32, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<i64> {
+        let key = Some(key.as_ref());
+        let value = Some(value.as_ref());
+        self.append_record(partition, &NewRecord { key, value, ..NewRecord::default() })
+    }
+
+    /// Like [`append`](Self::append), with headers, a null key or value, or a timestamp. A timestamp of 0 or less means
+    /// now.
+    pub fn append_record(&self, partition: i32, record: &NewRecord<'_>) -> Result<i64> {
+        let context = self.engine.context();
+        let now_ms = context.now_ms();
+        let mut write = self.write_of(partition, record, now_ms)?;
+        let partition = write.partition.clone();
+        let role = partition.role();
+        let batch = &mut write.seal(0, ProducerIdAndEpoch::NONE, 0).bytes;
+        let offset = match context.journal.as_ref().filter(|_| batch.len() < BYPASS_BYTES_MIN) {
+            Some(journal) => {
+                context.admit()?;
+                let roles = context.roles.read();
+                let offset = partition.queue_built(batch, now_ms)?.last_offset;
+                drop(roles);
+                context.stop_on(journal.flush())?;
+                partition.confirm(offset.next());
+                partition.notify();
+                offset
+            }
+            None => block_on(partition.append_built(batch, Verified::Exclusive)?)?.last_offset,
+        };
+        block_on(wait_visible(&self.engine.commits, &partition, role, offset))
+    }
+
+    /// Like [`append`](Self::append), as a future. The append starts now, on the store's thread, and continues if the
+    /// future is dropped. Such appends get their offsets in call order, and share syncs, so start many before awaiting
+    /// them. Each holds its record in memory until it is written.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let store = redrive::Store::open(&dir)?;
+    /// let clicks = store.topic("clicks", redrive::TopicConfig::partitions(1))?;
+    /// let first = clicks.append_async(0, "user-7", "/home");
+    /// let second = clicks.append_async(0, "user-7", "/cart");
+    /// assert_eq!((redrive::block_on(first)?, redrive::block_on(second)?), (0, 1));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn append_async(&self, partition: i32, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Append {
+        let key = Some(key.as_ref());
+        let value = Some(value.as_ref());
+        self.append_record_async(partition, &NewRecord { key, value, ..NewRecord::default() })
+    }
+
+    /// Like [`append_async`](Self::append_async), with the record of [`append_record`](Self::append_record).
+    pub fn append_record_async(&self, partition: i32, record: &NewRecord<'_>) -> Append {
+        let engine = Arc::clone(&self.engine);
+        // Counted before the check in `write_of`, so that a close either waits for this append or refuses it.
+        let in_flight = InFlight::new(Arc::clone(&engine.commits));
+        let (sender, receiver) = oneshot();
+        let started = self.write_of(partition, record, engine.context().now_ms()).map(|write| {
+            // The executor first polls its tasks in the order of these calls, and that poll assigns the offset.
+            engine.context().executor.spawn(async move { sender.send(in_flight.append(write).await) })
+        });
+        Append(Box::pin(async move {
+            started?;
+            let stopped = &engine.context().stopped;
+            receiver.await.unwrap_or_else(|| Err(stopped.get().unwrap_or(StoreError::Closed)))
+        }))
+    }
+
+    /// Checks a user's record, and encodes it as a batch.
+    fn write_of(&self, partition: i32, record: &NewRecord<'_>, now_ms: i64) -> Result<Write> {
+        if is_internal(self.name()) {
+            return Err(StoreError::coordinator_only(self.name()));
+        }
+        let mut write = Write::new(self.partition(partition)?);
+        self.engine.context().check_accepting()?;
+        write.check_size(record)?;
+        write.push(record, now_ms, 0)?;
+        Ok(write)
+    }
+}
+
+/// An append in flight, from [`Topic::append_async`]. Await it for the record's offset.
+#[must_use = "the record can be lost until this has been awaited"]
+pub struct Append(BoxFuture<Result<i64>>);
+
+impl Future for Append {
+    type Output = Result<i64>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        self.0.as_mut().poll(context)
+    }
+}
+
+impl fmt::Debug for Append {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Append").finish_non_exhaustive()
+    }
+}
+
+/// Counts as a commit in flight, which a closing store waits for.
+struct InFlight(Arc<CommitQueue>);
+
+impl InFlight {
+    fn new(commits: Arc<CommitQueue>) -> Self {
+        commits.requests.catalog.context.commits.fetch_add(1, Ordering::AcqRel);
+        Self(commits)
+    }
+
+    /// Leaves the sync to group commit, so that the next append need not wait for it.
+    async fn append(self, mut write: Write) -> Result<i64> {
+        let partition = write.partition.clone();
+        let role = partition.role();
+        let batch = &mut write.seal(0, ProducerIdAndEpoch::NONE, 0).bytes;
+        let ack = partition.append_built(batch, Verified::Exclusive)?;
+        drop(write);
+        let offset = ack.await?.last_offset;
+        wait_visible(&self.0, &partition, role, offset).await
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.0.requests.catalog.context.commits.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// Returns the offset of an acknowledged record, once no commit in flight hides it.
+async fn wait_visible(
+    commits: &CommitQueue,
+    partition: &Partition,
+    role: Role,
+    offset: Offset,
+) -> Result<i64> {
+    if partition.log().last_stable_offset() <= offset {
+        // A batch of commits may hide the record, and the partition knows only of large and replicated ones.
+        commits.wait_for_running();
+    }
+    partition.wait_visible(role, offset, || Ok(())).await.map(|()| offset.0)
+}

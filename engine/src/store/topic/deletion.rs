@@ -1,0 +1,88 @@
+//! Deletes a topic together with its positions.
+//!
+//! 1. Each partition gets a witness file, and the deletion is recorded in `redrive-topic-change`.
+//! 2. The topic is removed from the settings file, which decides the deletion. From here on, the next open completes it.
+//! 3. Its partitions are removed.
+//! 4. Its positions are deleted, once the commits that were setting any have ended.
+//! 5. The record is removed. If the store has stopped, steps 4 and 5 are left to the next open.
+//!
+//! No other topic change runs in between, so step 4 never reaches a later topic with the same name.
+
+use crate::store::error::{Result, StoreError};
+use crate::store::store::Store;
+use crate::store::task::block_on;
+
+impl Store {
+    /// Deletes a topic, its records and its readers' positions, atomically. Its waits end with
+    /// [`UnknownPartition`](StoreError::UnknownPartition), and so do open transactions that have records for it. Those that only set a
+    /// position in it commit without that position.
+    ///
+    /// It also works on a full disk, before or after reopening. The space is free once no [`Record`](crate::store::Record),
+    /// [`PartitionSnapshot`](crate::store::PartitionSnapshot) or
+    /// [`Partition`](crate::store::Partition) of the topic is left, or in a replicated store after `file.delete.delay.ms`. A
+    /// replicated store leaves the positions to [`Broker::delete_topic_offsets`](crate::store::Broker::delete_topic_offsets).
+    ///
+    /// # Errors
+    /// [`UnknownPartition`](StoreError::UnknownPartition) if there is no such topic;
+    /// [`InvalidName`](StoreError::InvalidName) for
+    /// `__transaction_state`; a storage error, which stops the store. After reopening, the topic is whole or gone.
+    pub fn delete_topic(&self, name: &str) -> Result<()> {
+        let catalog = self.0.catalog();
+        let _changing = catalog.changing.lock();
+        let topic = catalog.delete(name)?;
+        self.0.tables.release(&topic);
+        // A replica's commits wait for its caller.
+        if !catalog.context.options.is_replicated {
+            block_on(topic.position_commits.drained());
+        }
+        // The deletion is durable whatever happens now. After a failure the store has stopped, and says so.
+        if let Err(error) = self.finish_deletion(name) {
+            tracing::warn!(topic = name, %error, "the next open will delete the topic's positions");
+        }
+        Ok(())
+    }
+
+    /// Completes the deletions that recovery has found.
+    pub(crate) fn finish_deletions(&self) -> Result<()> {
+        let catalog = self.0.catalog();
+        let deletions = catalog.directory()?.changes.clone();
+        deletions.iter().try_for_each(|deletion| self.finish_deletion(&deletion.topic))
+    }
+
+    /// Steps 4 and 5.
+    fn finish_deletion(&self, name: &str) -> Result<()> {
+        let catalog = self.0.catalog();
+        let context = &catalog.context;
+        context.check()?;
+        // The second attempt tells a single failed read from a log that cannot be read.
+        match self.delete_positions(name).or_else(|_| self.delete_positions(name)) {
+            // A damaged log must not keep the store from opening. The record stays for the next open, and `position`
+            // ignores what has the deleted topic's id. `Storage` is an error such as EMFILE, which the user can end.
+            Err(error) if context.check().is_ok() && !matches!(error, StoreError::Storage(_)) => {
+                tracing::warn!(topic = name, %error, "cannot delete the positions of a deleted topic");
+                Ok(())
+            }
+            deleted => deleted
+                .and_then(|()| catalog.directory()?.end_change(context, name))
+                .inspect_err(|error| context.stopped.set(error.clone())),
+        }
+    }
+
+    fn delete_positions(&self, topic: &str) -> Result<()> {
+        let options = &self.0.context().options;
+        if options.is_replicated {
+            return Ok(());
+        }
+        self.0.context().check()?;
+        self.0.requests.offsets.forget_failed_loads();
+        let broker = self.broker();
+        block_on(broker.delete_topic_offsets(topic))?;
+        if !options.durability.is_synced() {
+            for groups in block_on(broker.group_partitions())? {
+                let partition = groups.partition();
+                partition.watch(partition.log().sync())?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,13 @@
+//! Topics and their partitions: creation, deletion, appends outside transactions, reads and waits.
+
+pub(super) mod append;
+pub(super) mod catalog;
+mod deletion;
+pub(super) mod partition;
+pub(super) mod partitioner;
+pub(super) mod record;
+pub(super) mod records;
+mod topic;
+mod wait;
+
+pub use topic::Topic;

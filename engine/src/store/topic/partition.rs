@@ -1,0 +1,552 @@
+//! One replica: its role, high watermark and waiters (Kafka's Partition).
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
+
+use arc_swap::ArcSwap;
+use event_listener::Event;
+use parking_lot::Mutex;
+
+use crate::batch::BatchFrame;
+use crate::coordinator::{CoordinatorError, Leadership};
+use crate::durability::Ticket;
+use crate::log::validate::{AppendOrigin, AppendRejection, InvalidBatch};
+use crate::log::{
+    AppendError, AppendInfo, Appended, Fetch, FetchLimits, LeaderRequest, Log, LogConfig, LogOffsets,
+    Verified,
+};
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::producer_state::{Isolation, VerificationGuard};
+use crate::store::context::Context;
+use crate::store::error::{Result, StoreError};
+use crate::store::offsets::user_records;
+use crate::store::task::{BoxFuture, until};
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::{Offset, TopicPartition};
+
+/// A partition as a broker sees it. Unlike the other handles, it does not keep its store open.
+///
+/// Changing the role or the high watermark needs a [replicated](crate::store::StoreOptions::replicated) store, and fails
+/// with [`StoreError::InvalidConfig`] otherwise. Every change fails once the store has stopped.
+#[derive(Clone)]
+pub struct Partition(pub(crate) Arc<Replica>);
+
+pub(crate) struct Replica {
+    pub(crate) context: Arc<Context>,
+    /// Unique in the store, unlike the name, which a later topic can have too. Commits order their writes by it.
+    pub(crate) serial: usize,
+    log: Arc<Log>,
+    role: Mutex<Role>,
+    /// The offset that the high watermark advances to, as far as the log is durable.
+    replicated: Mutex<Offset>,
+    /// Notified when the high watermark or role changes, when a coordinator is refused, and when the store stops.
+    pub(crate) changed: Event,
+    /// The log end offset at the last `on_append` call.
+    announced: AtomicI64,
+    /// The first offsets of the [`Producer`](crate::store::Producer) commits that take several steps.
+    pub(crate) committing: Mutex<Vec<FirstOffset>>,
+    /// A copy of the batch size limit, to read without the log's lock.
+    pub(crate) batch_bytes_max: AtomicUsize,
+    /// The same for all settings.
+    pub(crate) config: ArcSwap<LogConfig>,
+}
+
+/// Where a commit's records start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FirstOffset {
+    /// The first batch is being appended.
+    AtLeast(Offset),
+    At(Offset),
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Role {
+    pub(crate) leader_epoch: Option<i32>,
+    /// Distinguishes two leaderships with the same epoch, between which offsets may have been reused.
+    changes: u64,
+    /// Whether the topic is deleted, which is the last role.
+    is_deleted: bool,
+}
+
+/// An append that is written but not yet acknowledged. Await it to wait until the high watermark has passed it.
+/// That fails with [`StoreError::NotLeader`] if the partition's role has changed, and with
+/// [`StoreError::UnknownPartition`] if its topic was deleted.
+#[derive(Debug)]
+#[must_use = "the batch can be lost until this has been awaited"]
+pub struct Ack {
+    /// The assigned offsets and timestamp.
+    pub info: AppendInfo,
+    partition: Partition,
+    role: Role,
+}
+
+impl IntoFuture for Ack {
+    type Output = Result<AppendInfo>;
+    type IntoFuture = BoxFuture<Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let Self { info, partition, role } = self;
+        Box::pin(async move { partition.acknowledged(role, info.last_offset).await.map(|()| info) })
+    }
+}
+
+impl fmt::Debug for Partition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Partition({})", self.topic_partition())
+    }
+}
+
+impl Partition {
+    /// The topic and partition number.
+    pub fn topic_partition(&self) -> &TopicPartition {
+        self.log().topic_partition()
+    }
+
+    /// The leader epoch, or `None` on a follower.
+    pub fn leader_epoch(&self) -> Option<i32> {
+        self.role().leader_epoch
+    }
+
+    /// A consistent set of the log's offsets.
+    pub fn offsets(&self) -> LogOffsets {
+        self.log().offsets()
+    }
+
+    /// The log, for timestamp lookups, producer state and replica reads. Do not write to it directly.
+    pub fn log(&self) -> &Arc<Log> {
+        &self.0.log
+    }
+
+    /// Fetches raw batches without copying, in either role.
+    ///
+    /// # Errors
+    /// Those of [`Log::fetch`].
+    pub fn fetch(&self, offset: Offset, limits: &FetchLimits, isolation: Isolation) -> Result<Fetch> {
+        Ok(self.log().fetch(offset, limits, isolation)?)
+    }
+
+    /// Waits until `offset` can be fetched, for long polling. Drop the future to cancel the wait.
+    ///
+    /// # Errors
+    /// [`StoreError::NotLeader`] if the role changes; [`StoreError::UnknownPartition`] if the topic is deleted; the error
+    /// that stopped the store; [`StoreError::OffsetBeyondEnd`] with
+    /// [`strict_offsets`](crate::store::StoreOptions::strict_offsets).
+    pub async fn wait_for(&self, offset: Offset, isolation: Isolation) -> Result<()> {
+        self.wait_as_reader(offset, offset, isolation).await
+    }
+
+    /// Waits until `offset` can be fetched, for a caller whose own offset is `reader`.
+    pub(crate) async fn wait_as_reader(
+        &self,
+        reader: Offset,
+        offset: Offset,
+        isolation: Isolation,
+    ) -> Result<()> {
+        let mut checked = Ok(());
+        let wait = self.wait_until(self.role(), |offsets| {
+            checked = self.check_reader(reader, offsets);
+            let readable_end = match isolation {
+                Isolation::ReadCommitted => offsets.last_stable_offset,
+                Isolation::ReadUncommitted => offsets.high_watermark,
+            };
+            checked.is_err() || readable_end > offset
+        });
+        wait.await.and(checked)
+    }
+
+    /// With strict offsets, refuses a reader's offset that is beyond the end of the log.
+    pub(crate) fn check_reader(&self, offset: Offset, offsets: LogOffsets) -> Result<()> {
+        if self.0.context.options.has_strict_offsets && offset > offsets.log_end_offset {
+            let partition = self.topic_partition().clone();
+            return Err(StoreError::OffsetBeyondEnd {
+                partition,
+                offset: offset.0,
+                end: offsets.log_end_offset.0,
+            });
+        }
+        Ok(())
+    }
+
+    /// Appends a client's batch whose transaction the caller has [verified](Log::start_verification) with another
+    /// broker's coordinator. With a local coordinator, use [`Broker::append`](crate::store::Broker::append).
+    ///
+    /// # Errors
+    /// [`StoreError::NotLeader`]; [`StoreError::Rejected`], also if the batch starts a transaction without a guard;
+    /// [`StoreError::InvalidName`] for `__transaction_state`, and for a malformed offset or group in `__consumer_offsets`.
+    pub fn append(&self, batch: &mut [u8], guard: Option<VerificationGuard>) -> Result<Ack> {
+        if self.topic_partition().topic == CONSUMER_OFFSETS_TOPIC {
+            user_records::check_batch(batch, &self.log().limits())?;
+        }
+        self.append_from(AppendOrigin::Client, batch, guard)
+    }
+
+    pub(crate) fn append_from(
+        &self,
+        origin: AppendOrigin,
+        batch: &mut [u8],
+        guard: Option<VerificationGuard>,
+    ) -> Result<Ack> {
+        let context = &self.0.context;
+        context.admit()?;
+        let _roles = context.roles.read();
+        let role = self.role();
+        let epoch = self.check_writable()?;
+        check_producer(batch)?;
+        let request = LeaderRequest {
+            origin,
+            verification_guard: guard,
+            ..LeaderRequest::new(epoch, context.now_ms())
+        };
+        let Some(appended) = self.watch(self.log().append_as_leader(batch, &request))? else {
+            return Err(match BatchFrame::parse(batch) {
+                Err(fault) => AppendError::from(AppendRejection::Frame { position: 0, fault }).into(),
+                Ok(_) => CoordinatorError::InvalidRequest.into(),
+            });
+        };
+        Ok(self.appended(appended, role))
+    }
+
+    /// Appends a batch that this store has built.
+    pub(crate) fn append_built(&self, batch: &mut [u8], verified: Verified) -> Result<Ack> {
+        let context = &self.0.context;
+        context.admit()?;
+        let _roles = context.roles.read();
+        let role = self.role();
+        let epoch = self.check_writable()?;
+        let appended = self.watch(self.log().append_built(batch, verified, epoch, context.now_ms()))?;
+        Ok(self.appended(appended.ok_or(CoordinatorError::InvalidRequest)?, role))
+    }
+
+    fn appended(&self, Appended { info, ticket }: Appended, role: Role) -> Ack {
+        self.announce();
+        self.advance_after(ticket);
+        Ack { info, partition: self.clone(), role }
+    }
+
+    /// Queues such a batch in the journal. The caller holds `roles`, and must flush the journal and then
+    /// [`confirm`](Self::confirm).
+    pub(crate) fn queue_built(&self, batch: &mut [u8], now_ms: i64) -> Result<AppendInfo> {
+        self.watch(self.log().queue_built(batch, self.check_writable()?, now_ms))
+    }
+
+    /// Raises the high watermark over queued records after their flush, without waking anyone.
+    pub(crate) fn confirm(&self, end: Offset) {
+        self.announce();
+        self.log().confirm(end);
+        let _ = self.log().increment_high_watermark(end);
+    }
+
+    /// Starts leading, without I/O. On `__transaction_state` this elects the coordinator.
+    ///
+    /// # Errors
+    /// [`StoreError::InvalidConfig`] if the epoch is negative or older than the partition's.
+    pub fn become_leader(&self, epoch: i32) -> Result<()> {
+        self.check_replicated()?;
+        self.lead(epoch)
+    }
+
+    /// Stops leading. Pending acknowledgements fail, and no leader append happens after this returns.
+    pub fn become_follower(&self) -> Result<()> {
+        self.check_replicated()?;
+        self.resign();
+        Ok(())
+    }
+
+    /// Raises the high watermark in either role, at most to the log end offset, and wakes everything that waits for
+    /// it. In the synced durability modes it takes effect as the records become durable.
+    pub fn set_high_watermark(&self, offset: Offset) -> Result<()> {
+        self.check_replicated()?;
+        let mut replicated = self.0.replicated.lock();
+        *replicated = offset.min(self.log().log_end_offset()).max(*replicated);
+        drop(replicated);
+        self.advance();
+        Ok(())
+    }
+
+    /// Appends the leader's batches unchanged. An incomplete last batch is ignored. The leader has accepted them, so an
+    /// append above `segment.bytes` gets a segment of its own instead of an error.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFollower`], or those of [`Log::append_as_follower`].
+    pub fn append_as_follower(&self, batches: &[u8]) -> Result<()> {
+        if let Some(appended) = self.follow(|log, now_ms| {
+            log.append_as_follower_up_to(Some(i32::MAX as u32), batches, i32::MAX, now_ms)
+        })? {
+            self.advance_after(appended.ticket);
+        }
+        Ok(())
+    }
+
+    /// Removes every batch with a record at or after `offset`.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFollower`], or those of [`Log::truncate_to`].
+    pub fn truncate_to(&self, offset: Offset) -> Result<()> {
+        self.follow(|log, now_ms| {
+            self.limit_replicated(offset);
+            log.truncate_to(offset, now_ms).map(|_| self.limit_replicated(log.log_end_offset()))
+        })?;
+        // A waiting reader's offset may now be beyond the end.
+        self.notify();
+        Ok(())
+    }
+
+    /// Removes all records and restarts the log at `start`.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFollower`], or those of [`Log::truncate_fully_and_start_at`].
+    pub fn reset(&self, start: Offset) -> Result<()> {
+        self.follow(|log, now_ms| {
+            self.limit_replicated(start);
+            log.truncate_fully_and_start_at(start, None, now_ms)
+        })?;
+        self.notify();
+        Ok(())
+    }
+
+    /// Creates a follower.
+    pub(crate) fn new(context: Arc<Context>, log: Arc<Log>) -> Self {
+        let replicated = Offset(if context.options.is_replicated { 0 } else { i64::MAX });
+        let partition = Self(Arc::new(Replica {
+            serial: context.partitions_opened.fetch_add(1, Ordering::Relaxed),
+            context,
+            config: ArcSwap::from_pointee(log.config()),
+            log,
+            role: Mutex::default(),
+            replicated: Mutex::new(replicated),
+            changed: Event::new(),
+            announced: AtomicI64::new(0),
+            committing: Mutex::default(),
+            batch_bytes_max: AtomicUsize::new(0),
+        }));
+        partition.config_changed();
+        partition.advance();
+        partition
+    }
+
+    pub(crate) fn config_changed(&self) {
+        let config = self.log().config();
+        self.0.batch_bytes_max.store(config.batch_bytes_max(), Ordering::Relaxed);
+        self.0.config.store(Arc::new(config));
+    }
+
+    pub(crate) fn is_state(&self) -> bool {
+        self.topic_partition().topic == TRANSACTION_STATE_TOPIC
+    }
+
+    pub(crate) fn role(&self) -> Role {
+        *self.0.role.lock()
+    }
+
+    pub(crate) fn latest_epoch(&self) -> i32 {
+        self.log().leader_epochs().latest_epoch().max(self.leader_epoch()).unwrap_or(0)
+    }
+
+    pub(crate) fn lead(&self, epoch: i32) -> Result<()> {
+        let context = &self.0.context;
+        let _roles = context.roles.write();
+        self.check_exists(self.role())?;
+        let name = self.topic_partition();
+        let latest = self.latest_epoch();
+        if epoch < latest {
+            return Err(StoreError::InvalidConfig(format!(
+                "leader epoch {epoch} of {name} is stale; use {latest} or more"
+            )));
+        }
+        self.set_role(Some(epoch));
+        if self.is_state() {
+            let leadership = Leadership { epoch, ..context.settings.leadership };
+            context.coordinator()?.promote(name.partition, leadership)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn resign(&self) {
+        let _roles = self.0.context.roles.write();
+        if self.is_state()
+            && let Ok(coordinator) = self.0.context.coordinator()
+        {
+            coordinator.resign(self.topic_partition().partition, None);
+        }
+        self.set_role(None);
+    }
+
+    /// Ends all writes and waits for good. The caller holds `roles` exclusively.
+    pub(crate) fn mark_deleted(&self) {
+        let mut role = self.0.role.lock();
+        *role = Role { leader_epoch: None, changes: role.changes + 1, is_deleted: true };
+        drop(role);
+        self.notify();
+    }
+
+    fn check_exists(&self, role: Role) -> Result<()> {
+        if role.is_deleted {
+            Err(StoreError::UnknownPartition(self.topic_partition().clone()))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn set_role(&self, leader_epoch: Option<i32>) {
+        let mut role = self.0.role.lock();
+        if role.leader_epoch != leader_epoch {
+            *role = Role { leader_epoch, changes: role.changes + 1, ..*role };
+            self.0.announced.store(-1, Ordering::Relaxed);
+        }
+        drop(role);
+        self.notify();
+    }
+
+    /// Returns the leader epoch if clients may append.
+    pub(crate) fn check_writable(&self) -> Result<i32> {
+        self.0.context.check()?;
+        if self.is_state() {
+            return Err(StoreError::coordinator_only(TRANSACTION_STATE_TOPIC));
+        }
+        let role = self.role();
+        self.check_exists(role)?;
+        role.leader_epoch.ok_or_else(|| StoreError::NotLeader(self.topic_partition().clone()))
+    }
+
+    fn check_replicated(&self) -> Result<()> {
+        if !self.0.context.options.is_replicated {
+            let reason =
+                "the store controls leadership and high watermarks; open it with StoreOptions::replicated";
+            return Err(StoreError::InvalidConfig(reason.to_owned()));
+        }
+        self.0.context.check()
+    }
+
+    fn follow<T, E: Into<StoreError>>(&self, change: impl FnOnce(&Log, i64) -> Result<T, E>) -> Result<T> {
+        let _roles = self.0.context.roles.read();
+        self.check_replicated()?;
+        if self.leader_epoch().is_some() {
+            return Err(StoreError::NotFollower(self.topic_partition().clone()));
+        }
+        self.watch(change(self.log(), self.0.context.now_ms()))
+    }
+
+    fn limit_replicated(&self, offset: Offset) {
+        let mut replicated = self.0.replicated.lock();
+        *replicated = offset.min(*replicated);
+    }
+
+    pub(crate) fn watch<T>(&self, result: Result<T, impl Into<StoreError>>) -> Result<T> {
+        self.0.context.watch(self.log());
+        result.map_err(|error| StoreError::from_log(self.log(), error))
+    }
+
+    /// Calls `on_append` if the log has grown.
+    pub(crate) fn announce(&self) {
+        if let Some(on_append) = &self.0.context.options.on_append {
+            let end = self.log().log_end_offset().0;
+            if self.0.announced.swap(end, Ordering::AcqRel) != end {
+                on_append(self.topic_partition());
+            }
+        }
+    }
+
+    pub(crate) fn advance_after(&self, ticket: Ticket) {
+        let partition = self.clone();
+        ticket.on_done(move |_| partition.advance());
+    }
+
+    /// Raises the high watermark over the records that are both durable and replicated.
+    pub(crate) fn advance(&self) {
+        let Replica { context, log, .. } = &*self.0;
+        context.watch(log);
+        let end =
+            if context.options.durability.is_synced() { log.durable_offset() } else { log.log_end_offset() };
+        if end <= log.high_watermark() {
+            return;
+        }
+        let replicated = self.0.replicated.lock();
+        let target = end.min(*replicated);
+        if target > log.high_watermark() && matches!(log.increment_high_watermark(target), Ok(Some(_))) {
+            drop(replicated);
+            self.notify();
+            if self.is_state()
+                && let Ok(coordinator) = context.coordinator()
+            {
+                coordinator.wake();
+            }
+        }
+    }
+
+    pub(crate) fn notify(&self) {
+        self.0.changed.notify(usize::MAX);
+    }
+
+    pub(crate) async fn acknowledged(&self, role: Role, offset: Offset) -> Result<()> {
+        self.wait_until(role, |offsets| offsets.high_watermark > offset).await
+    }
+
+    /// Waits until the last stable offset passes `offset`. Earlier commits end soon and are waited for. A broker
+    /// client's transaction may stay open for minutes, so it is not.
+    pub(crate) async fn wait_visible(
+        &self,
+        role: Role,
+        offset: Offset,
+        check: impl Fn() -> Result<()>,
+    ) -> Result<()> {
+        if self.log().last_stable_offset() > offset && self.role() == role {
+            return Ok(());
+        }
+        let is_held = || {
+            // Read under the lock: a commit leaves the list only after it has released the offset.
+            let committing = self.0.committing.lock();
+            let offsets = self.offsets();
+            let stable = offsets.last_stable_offset;
+            stable <= offset
+                && committing.iter().any(|first| match *first {
+                    FirstOffset::AtLeast(first) => first <= stable,
+                    // Retention can raise the last stable offset into an open transaction.
+                    FirstOffset::At(first) => first.max(offsets.log_start_offset) == stable,
+                })
+        };
+        let mut checked = Ok(());
+        let wait = self.wait_until(role, |_| {
+            !is_held() || {
+                checked = check();
+                checked.is_err()
+            }
+        });
+        match wait.await {
+            // The records were written, and then deleted with their topic.
+            Err(StoreError::UnknownPartition(_)) => Ok(()),
+            waited => waited.and(checked),
+        }
+    }
+
+    pub(crate) async fn wait_until(
+        &self,
+        role: Role,
+        mut is_done: impl FnMut(LogOffsets) -> bool,
+    ) -> Result<()> {
+        until(&self.0.changed, || {
+            // Read first: the offsets count only if the role is still the same afterwards.
+            let is_done = is_done(self.offsets());
+            let current = self.role();
+            if let Err(deleted) = self.check_exists(current) {
+                return Some(Err(deleted));
+            }
+            if current != role {
+                return Some(Err(StoreError::NotLeader(self.topic_partition().clone())));
+            }
+            if is_done { Some(Ok(())) } else { self.0.context.stopped.get().map(Err) }
+        })
+        .await
+    }
+}
+
+/// Rejects the inconsistent producer fields that a log would store, but that `verify` reports as damage.
+fn check_producer(batch: &[u8]) -> Result<(), AppendError> {
+    let Ok((frame, _)) = BatchFrame::parse(batch) else { return Ok(()) };
+    let (field, value) = match frame.producer_id() {
+        id if id.is_some() && frame.producer_epoch() < 0 => ("producerEpoch", frame.producer_epoch().into()),
+        id if !id.is_some() && frame.is_transactional() => ("producerId", id.0),
+        _ => return Ok(()),
+    };
+    Err(AppendRejection::from(InvalidBatch::Field { field, value }).into())
+}

@@ -1,0 +1,198 @@
+//! Topics and their committed records.
+
+use std::ops::{Bound, Range, RangeBounds};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::catalog::{TopicState, is_internal};
+use super::partition::Partition;
+use super::partitioner::partition_for;
+use super::records::Records;
+use crate::log_dir::files::Uuid;
+use crate::producer_state::Isolation::ReadCommitted;
+use crate::store::config::TopicConfig;
+use crate::store::engine::Engine;
+use crate::store::error::{Result, StoreError};
+use crate::store::maintenance;
+use crate::store::task::block_for;
+use crate::types::Offset;
+
+/// A topic, from [`Store::topic`](crate::store::Store::topic).
+///
+/// ```no_run
+/// # fn follow(orders: &redrive::store::Topic) -> Result<(), redrive::StoreError> {
+/// let mut next = 0;
+/// while orders.wait(0, next, std::time::Duration::from_secs(60))? {
+///     let mut records = orders.read_committed(0, next..)?;
+///     for record in &mut records {
+///         println!("{:?}", record?);
+///     }
+///     next = records.next_offset();
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Topic {
+    pub(crate) engine: Arc<Engine>,
+    pub(crate) state: Arc<TopicState>,
+}
+
+impl Topic {
+    /// The name.
+    pub fn name(&self) -> &str {
+        &self.state.name
+    }
+
+    /// The topic id, if its partitions have one.
+    pub fn id(&self) -> Option<Uuid> {
+        self.state.config.read().id
+    }
+
+    /// The number of partitions. A directory from a cluster may hold only some of them.
+    pub fn partition_count(&self) -> i32 {
+        self.state.config.read().partitions
+    }
+
+    /// The current settings, without the [id](Self::id), so that they can configure another topic.
+    pub fn config(&self) -> TopicConfig {
+        TopicConfig { id: None, ..self.state.config.read().clone() }
+    }
+
+    /// Returns the partition that Kafka's Java producer picks for a key. It changes with the partition count.
+    pub fn partition_for(&self, key: impl AsRef<[u8]>) -> i32 {
+        partition_for(key.as_ref(), self.partition_count())
+    }
+
+    /// Returns the range that [`read_committed`](Self::read_committed) covers now: from the log start offset to the
+    /// last stable offset. Start at its end to read only new records.
+    ///
+    /// # Errors
+    /// [`StoreError::UnknownPartition`].
+    pub fn offsets(&self, partition: i32) -> Result<Range<i64>> {
+        let offsets = self.partition(partition)?.offsets();
+        Ok(offsets.log_start_offset.0..offsets.last_stable_offset.0)
+    }
+
+    /// Returns the offset of the first committed record whose timestamp is at least `timestamp` (Unix time in ms).
+    ///
+    /// # Errors
+    /// Those of [`read_committed`](Self::read_committed) and its iterator.
+    pub fn offset_for_time(&self, partition: i32, timestamp: i64) -> Result<Option<i64>> {
+        let log = Arc::clone(self.partition(partition)?.log());
+        let Some(first) = log.view().first_at_time(timestamp)? else { return Ok(None) };
+        // That may be a marker or an aborted record.
+        for record in self.read_committed(partition, first.0..)? {
+            let record = record?;
+            if record.timestamp() >= timestamp {
+                return Ok(Some(record.offset()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns a partition, or [`StoreError::UnknownPartition`].
+    pub fn partition(&self, partition: i32) -> Result<Partition> {
+        self.state.partition(partition)
+    }
+
+    /// Iterates over a snapshot of a partition's committed records in a range of offsets. Offsets have gaps for
+    /// markers, aborted records and records that were compacted or deleted. [`Records::removed`] tells whether retention
+    /// has deleted the start of the range, and [`Records::beyond_end`] whether the log ends before it.
+    ///
+    /// # Errors
+    /// [`StoreError::UnknownPartition`]; [`StoreError::Closed`]; [`StoreError::OffsetBeyondEnd`] with
+    /// [`strict_offsets`](crate::store::StoreOptions::strict_offsets).
+    pub fn read_committed(&self, partition: i32, offsets: impl RangeBounds<i64>) -> Result<Records> {
+        if let Err(StoreError::Closed) = self.engine.context().check() {
+            return Err(StoreError::Closed);
+        }
+        let start = match offsets.start_bound() {
+            Bound::Included(start) => *start,
+            Bound::Excluded(start) => start.saturating_add(1),
+            Bound::Unbounded => 0,
+        };
+        let partition = self.partition(partition)?;
+        let records = partition.log().records(Offset(start), ReadCommitted);
+        partition.check_reader(Offset(start), records.log().offsets())?;
+        let end = match offsets.end_bound() {
+            Bound::Included(end) => end.saturating_add(1),
+            Bound::Excluded(end) => *end,
+            Bound::Unbounded => i64::MAX,
+        };
+        let removed = start.max(0)..end.min(records.log().offsets().log_start_offset.0);
+        let removed = (offsets.start_bound() != Bound::Unbounded && !removed.is_empty()).then_some(removed);
+        let end = end.min(records.log().offsets().last_stable_offset.0);
+        Ok(Records::new(records, start..end, removed))
+    }
+
+    /// Blocks until a partition has a committed record at or after `offset`. Returns `false` after `timeout`.
+    ///
+    /// # Errors
+    /// [`StoreError::UnknownPartition`], also if the topic is deleted during the wait; the error that stopped the store.
+    /// An offset beyond the log's end is waited for, unless [`strict_offsets`](crate::store::StoreOptions::strict_offsets)
+    /// makes that [`StoreError::OffsetBeyondEnd`].
+    pub fn wait(&self, partition: i32, offset: i64, timeout: Duration) -> Result<bool> {
+        Ok(block_for(self.wait_async(partition, offset), timeout).transpose()?.is_some())
+    }
+
+    /// Like [`wait`](Self::wait), as a future without a timeout. Drop it to cancel the wait.
+    pub async fn wait_async(&self, partition: i32, offset: i64) -> Result<()> {
+        let partition = self.partition(partition)?;
+        let reader = Offset(offset);
+        let mut offset = reader;
+        loop {
+            partition.wait_as_reader(reader, offset, ReadCommitted).await?;
+            let mut records = partition.log().records(offset, ReadCommitted);
+            if records.next()?.is_some() {
+                return Ok(());
+            }
+            offset = records.log().offsets().last_stable_offset.max(offset);
+        }
+    }
+
+    /// Compacts every partition on this thread, including the active segment and whatever the dirty ratio. Tombstones,
+    /// records within `min.compaction.lag.ms` and records from an open transaction on are kept.
+    ///
+    /// # Errors
+    /// [`StoreError::InvalidConfig`] if the topic is not compacted; a storage error.
+    pub fn compact(&self) -> Result<()> {
+        let _maintaining = self.engine.maintaining.read();
+        let partitions = self.state.partitions.read().clone();
+        partitions.values().try_for_each(|partition| {
+            self.engine.context().check()?;
+            if !partition.log().config().cleanup_policy.compact {
+                let reason = format!("topic {} is not compacted; set cleanup.policy=compact", self.name());
+                return Err(StoreError::InvalidConfig(reason));
+            }
+            partition.watch(self.engine.cleaner.clean_now(partition.log()))
+        })
+    }
+
+    /// Durably deletes a partition's records below an offset (Kafka's DeleteRecords), and returns the log start offset.
+    /// Segments with only such records are removed like those that retention deletes.
+    ///
+    /// # Errors
+    /// [`StoreError::UnknownPartition`]; [`StoreError::InvalidName`] for an internal topic; a storage error, which is
+    /// `offset-out-of-range` below 0 or above the high watermark.
+    pub fn delete_records(&self, partition: i32, before: i64) -> Result<i64> {
+        if is_internal(self.name()) {
+            return Err(StoreError::invalid_name(
+                self.name(),
+                "a coordinator needs all records of its topic",
+            ));
+        }
+        let _maintaining = self.engine.maintaining.read();
+        self.engine.context().check()?;
+        let partition = self.partition(partition)?;
+        let log = partition.log();
+        if before < 0 {
+            return Err(log.out_of_range(Offset(before)).into());
+        }
+        partition.watch(log.increment_log_start_offset(Offset(before)))?;
+        // A checkpoint stores the log start offset only as far as the log is flushed.
+        partition.watch(log.flush(log.log_start_offset()))?;
+        maintenance::checkpoint(self.engine.catalog())?;
+        partition.notify();
+        Ok(log.log_start_offset().0)
+    }
+}

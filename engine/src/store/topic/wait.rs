@@ -1,0 +1,123 @@
+//! Waiting for records on several partitions.
+
+use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::partition::Partition;
+use super::topic::Topic;
+use crate::producer_state::Isolation::ReadCommitted;
+use crate::store::error::Result;
+use crate::store::store::Store;
+use crate::store::task::block_for;
+use crate::types::Offset;
+
+impl Store {
+    /// Blocks until any of several partitions, each given as topic, partition and offset, has a committed record at or
+    /// after its offset. Returns the indexes in `positions` of all that have one, or none after `timeout`.
+    ///
+    /// Cost: linear in `positions`, however often partitions change during the wait without becoming ready. Read all
+    /// that are returned before calling again.
+    ///
+    /// ```no_run
+    /// # use {redrive::{Store, store::Topic}, std::time::Duration};
+    /// # fn follow(store: &Store, orders: &Topic, refunds: &Topic) -> Result<(), redrive::StoreError> {
+    /// let mut positions = [(orders, 0, 0), (orders, 1, 0), (refunds, 0, 0)];
+    /// for ready in store.wait_any(&positions, Duration::from_secs(60))? {
+    ///     let (topic, partition, next) = &mut positions[ready];
+    ///     let mut records = topic.read_committed(*partition, *next..)?;
+    ///     for record in &mut records {
+    ///         println!("{:?}", record?);
+    ///     }
+    ///     *next = records.next_offset();
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`Topic::wait`].
+    pub fn wait_any(&self, positions: &[(&Topic, i32, i64)], timeout: Duration) -> Result<Vec<usize>> {
+        block_for(self.wait_any_async(positions), timeout).unwrap_or(Ok(Vec::new()))
+    }
+
+    /// Like [`wait_any`](Self::wait_any), as a future without a timeout. Drop it to cancel the wait.
+    pub async fn wait_any_async(&self, positions: &[(&Topic, i32, i64)]) -> Result<Vec<usize>> {
+        if positions.is_empty() {
+            return Err(self.failed().await);
+        }
+        // A reader that is behind needs no listeners.
+        let mut ready = Vec::new();
+        for (index, (topic, partition, offset)) in positions.iter().enumerate() {
+            let partition = topic.partition(*partition)?;
+            partition.check_reader(Offset(*offset), partition.offsets())?;
+            if has_record(&partition, Offset(*offset)) {
+                ready.push(index);
+            }
+        }
+        if !ready.is_empty() {
+            return Ok(ready);
+        }
+        let waits = positions.iter().map(|(topic, partition, offset)| topic.wait_async(*partition, *offset));
+        first_ready(waits.collect()).await
+    }
+}
+
+/// The wait reports a failed read.
+fn has_record(partition: &Partition, offset: Offset) -> bool {
+    let log = partition.log();
+    log.last_stable_offset() > offset && matches!(log.records(offset, ReadCommitted).next(), Ok(Some(_)))
+}
+
+/// Returns the indexes of the waits that succeed first. Each has its own waker, so only those that were woken are polled.
+async fn first_ready(waits: Vec<impl Future<Output = Result<()>>>) -> Result<Vec<usize>> {
+    let woken = Arc::new(Mutex::new(Woken { indexes: (0..waits.len()).collect(), task: None }));
+    let waker = |index| Waker::from(Arc::new(WakeOne { index, woken: Arc::clone(&woken) }));
+    let mut waits =
+        Vec::from_iter(waits.into_iter().enumerate().map(|(index, wait)| (Box::pin(wait), waker(index))));
+    poll_fn(|context| {
+        let next = Woken { indexes: BTreeSet::new(), task: Some(context.waker().clone()) };
+        let Woken { indexes, .. } = std::mem::replace(&mut *woken.lock(), next);
+        let mut ready = Vec::new();
+        let mut failure = None;
+        for index in indexes {
+            let (wait, waker) = &mut waits[index];
+            match wait.as_mut().poll(&mut Context::from_waker(waker)) {
+                Poll::Ready(Ok(())) => ready.push(index),
+                Poll::Ready(Err(error)) => failure = Some(error),
+                Poll::Pending => {}
+            }
+        }
+        // A stopped store stays readable, so its remaining records come before its error.
+        match failure {
+            _ if !ready.is_empty() => Poll::Ready(Ok(ready)),
+            Some(error) => Poll::Ready(Err(error)),
+            None => Poll::Pending,
+        }
+    })
+    .await
+}
+
+/// The waits to poll next, and the task that does it.
+struct Woken {
+    indexes: BTreeSet<usize>,
+    task: Option<Waker>,
+}
+
+struct WakeOne {
+    index: usize,
+    woken: Arc<Mutex<Woken>>,
+}
+
+impl Wake for WakeOne {
+    fn wake(self: Arc<Self>) {
+        let mut woken = self.woken.lock();
+        woken.indexes.insert(self.index);
+        let task = woken.task.take();
+        drop(woken);
+        task.into_iter().for_each(Waker::wake);
+    }
+}
