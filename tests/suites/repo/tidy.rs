@@ -136,15 +136,17 @@ fn no_file_names_a_path_outside_the_repository() {
 #[test]
 fn every_suite_is_declared() {
     let dir = root().join("tests");
-    let manifest = fs::read_to_string(dir.join("Cargo.toml")).expect("Cargo.toml");
     let in_quotes = |line: &str, before: &str, after: &str| -> Option<String> {
         line.strip_prefix(before)?.strip_suffix(after).map(str::to_owned)
     };
-    let suites = manifest.split("[[test]]\n").skip(1);
-    let mut declared: BTreeSet<PathBuf> = suites
-        .map(|entry| entry.lines().find_map(|line| in_quotes(line, "path = \"", "\"")).expect("a path"))
-        .map(|path| dir.join(path))
-        .collect();
+    let mut declared = BTreeSet::new();
+    for package in [dir.clone(), dir.join("suites/broker")] {
+        let manifest = fs::read_to_string(package.join("Cargo.toml")).expect("Cargo.toml");
+        for entry in manifest.split("[[test]]\n").skip(1) {
+            let path = entry.lines().find_map(|line| in_quotes(line, "path = \"", "\"")).expect("a path");
+            declared.insert(package.join(path));
+        }
+    }
     let sources = files(&[".rs"]).into_iter().filter(|(path, _)| path.starts_with(dir.join("suites")));
     let mut found = BTreeSet::new();
     for (path, text) in sources {
