@@ -1,39 +1,11 @@
 //! How the work of recovery grows with the number of segments.
 
-use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use redrive::io::{Entry, Overlay, Storage, StorageFile};
-use redrive::testing::MemoryStorage;
+use redrive::io::Overlay;
+use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{Fixture, every_batch, follow, memory, range, snapshots, state};
-
-/// A read-only storage that counts how often it lists a directory.
-#[derive(Debug)]
-struct CountingStorage {
-    files: MemoryStorage,
-    listings: AtomicUsize,
-}
-
-impl Storage for CountingStorage {
-    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
-        self.listings.fetch_add(1, Ordering::Relaxed);
-        self.files.list(directory)
-    }
-
-    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        self.files.resolve(path)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        self.files.open(path)
-    }
-
-    fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        self.files.is_locked(path)
-    }
-}
 
 /// Recovers a log with one record in each segment, `step` offsets apart, and returns the number of directory listings.
 fn listings_to_recover(segments: i64, step: i64, is_clean: bool) -> usize {
@@ -46,10 +18,17 @@ fn listings_to_recover(segments: i64, step: i64, is_clean: bool) -> usize {
         dir.put(format!("{base:020}.log"), &range(base, base).encode());
     }
 
-    let counting = Arc::new(CountingStorage { files, listings: AtomicUsize::new(0) });
-    let overlay = Fixture::on(Arc::new(Overlay::new(counting.clone())), &dir.directory);
+    let listings = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&listings);
+    let counting = hooked(Arc::new(files), move |call, _| {
+        if call == "list" {
+            counter.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(())
+    });
+    let overlay = Fixture::on(Arc::new(Overlay::new(counting)), &dir.directory);
     let (_log, report) = overlay.open_as(&every_batch(), &state(is_clean));
-    let listings = counting.listings.load(Ordering::Relaxed);
+    let listings = listings.load(Ordering::Relaxed);
     assert!(report.segments.len() >= bases.len() && !report.lost_records(), "{report:?}");
     if !is_clean {
         let end = (segments - 1) * step + 1;

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::num::NonZero;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -12,13 +11,14 @@ use std::time::Duration;
 
 use redrive::Error;
 use redrive::error::Reason;
-use redrive::io::{Entry, Storage, StorageFile};
+use redrive::io::Storage;
 use redrive::replay::{IoChoice, Replay, ReplayedPartition, UnknownKind};
 use redrive::testing::{Fault, MemoryStorage};
 use redrive::transaction_log::TransactionState::{
     self, CompleteCommit, Ongoing, PrepareAbort, PrepareCommit,
 };
 use redrive::types::Offset;
+use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, Root, run_one};
 use redrive_tests::logs::{
     BatchSpec, Codec, RecordSpec, Rng, SegmentFile, TopicPartitions, TransactionValue, encode_key,
@@ -459,41 +459,19 @@ fn every_record_is_read_once_wherever_the_buffer_ends() {
     }
 }
 
-/// A storage that delays each `open` at random.
-#[derive(Debug)]
-struct Slow {
-    inner: MemoryStorage,
-    state: AtomicU64,
-}
-
-impl Slow {
-    fn wait(&self) {
-        let seed = self.state.fetch_add(1, Ordering::Relaxed);
-        match Rng::new(seed).below(4) {
-            0 => {}
-            1 => thread::yield_now(),
-            micros => thread::sleep(Duration::from_micros(micros * 20)),
+/// Delays the opening of files at random, so that threads finish in varying order.
+fn with_delays(storage: MemoryStorage) -> Arc<dyn Storage> {
+    let seed = AtomicU64::new(1);
+    hooked(Arc::new(storage), move |call, _| {
+        if call == "open" {
+            match Rng::new(seed.fetch_add(1, Ordering::Relaxed)).below(4) {
+                0 => {}
+                1 => thread::yield_now(),
+                micros => thread::sleep(Duration::from_micros(micros * 20)),
+            }
         }
-    }
-}
-
-impl Storage for Slow {
-    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
-        self.inner.list(directory)
-    }
-
-    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        self.inner.resolve(path)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        self.wait();
-        self.inner.open(path)
-    }
-
-    fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        self.inner.is_locked(path)
-    }
+        Ok(())
+    })
 }
 
 #[test]
@@ -509,7 +487,7 @@ fn the_map_does_not_depend_on_thread_count_or_timing() {
     for partition in 0..8 {
         root = root.partition(&format!("__transaction_state-{partition}"), &log.segments);
     }
-    let storage = Arc::new(Slow { inner: root.in_memory(), state: AtomicU64::new(1) });
+    let storage = with_delays(root.in_memory());
     let mut dumps = BTreeSet::new();
     for repetition in 0..scaled(20, 200) {
         for workers in [1, 2, 4, 8] {

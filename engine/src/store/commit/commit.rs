@@ -24,6 +24,10 @@
 //!
 //! `Durability::PageCache` syncs nothing, so only a process crash keeps the order. After a power loss,
 //! [`open_root`](crate::store::recovery::open_root) refuses a directory whose logs do not match its journal.
+//!
+//! There is one exception. If another program, such as Kafka, appends to the logs after a power loss and before a store has
+//! recovered them, the journal can no longer be applied. The commits of its last frame may then be lost, or be in only some
+//! of their partitions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
