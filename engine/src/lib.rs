@@ -36,6 +36,16 @@
 //! | encode and decode Kafka's formats | [`batch`], [`transaction_log`], [`offsets_log`] |
 //! | run the parts on your own threads | [`log_dir::LogManager::open_checked`], [`log::Log`], [`compaction::LogCleaner`], [`coordinator`] |
 //!
+//! # Limits
+//!
+//! - It is not a Kafka client or plugin, and does not speed up Apache Kafka's own load.
+//! - A transaction makes writes atomic, but locks no key and detects no conflict. To read a value and write a new one,
+//!   hold your own lock until the commit returns.
+//! - A transaction is in memory until it commits, and so is the index of a [`Table`]. Tables have no key order.
+//! - A failed write or sync stops all writes of a [`Store`] until it is reopened.
+//! - Reads use mapped files, so a disk error, or another program truncating a segment, raises SIGBUS.
+//! - It runs on Linux, on x86-64 and aarch64. One process at a time can write to a directory.
+//!
 //! # Replay a log directory
 //!
 //! A new transaction coordinator answers `COORDINATOR_LOAD_IN_PROGRESS` until it has replayed its partitions of

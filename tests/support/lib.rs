@@ -32,5 +32,5 @@ pub mod workload;
 struct ReadmeExamples;
 
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/embedding.md")]
+#[doc = include_str!("../../docs/embedding/README.md")]
 struct EmbeddingExamples;
