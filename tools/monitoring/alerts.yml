@@ -1,4 +1,4 @@
-# Prometheus rules for the metrics of `redrive probe` and `redrive profile --metrics-file`. See docs/monitoring.md.
+# Prometheus rules for the metrics of `redrive probe` and `redrive profile --metrics-file`. See docs/operating/monitoring.md.
 groups:
   - name: redrive-probe
     rules:

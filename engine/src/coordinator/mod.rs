@@ -11,7 +11,7 @@
 //! | standby | [`StandbyConfig`] | keeps indexes and checkpoints current, so that elections read only a tail |
 //! | markers | [`MarkerSender`] | sends transaction markers to partition leaders; the coordinator retries failures |
 //!
-//! `docs/differences-from-kafka.md` lists the differences from Kafka 4.4.
+//! `docs/reference/differences-from-kafka.md` lists the differences from Kafka 4.4.
 //!
 //! # Run a coordinator
 //!

@@ -1,4 +1,4 @@
-//! The bytes of a journal file, versions 1 and 2. `docs/durability.md` has the layout.
+//! The bytes of a journal file, versions 1 and 2. `docs/design/file-formats.md` has the layout.
 
 use bytes::{Buf, BufMut};
 

@@ -1,7 +1,7 @@
 //! A small replicated Kafka endpoint for transactional clients, built on redrive.
 //!
 //! It is a reference for embedding [`redrive::Store`] in a broker. [`run`] is the whole program, and [`Server`] runs
-//! it inside another one. See `docs/server.md`.
+//! it inside another one. See `docs/embedding/server.md`.
 
 mod api;
 mod budget;

@@ -5,7 +5,7 @@
 //! may have changed the logs, which the [witness file](crate::journal::WITNESS) tells. One case cannot be checked
 //! completely: see [`Findings::crashed_then_written`].
 //!
-//! `docs/durability.md` lists the refusals for users.
+//! `docs/design/crash-recovery.md` lists the refusals for users.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

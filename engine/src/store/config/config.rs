@@ -22,7 +22,7 @@ pub(crate) type Properties = BTreeMap<String, String>;
 
 /// With the longest topic name, a six-digit partition number would not fit in a file name.
 const PARTITIONS_MAX: i32 = 100_000;
-const UNKNOWN: &str = "unknown property; see docs/configuration.md for the supported ones";
+const UNKNOWN: &str = "unknown property; see docs/reference/configuration.md for the supported ones";
 
 /// The settings of a topic. Defaults are Kafka's, except that `retention.ms` is unlimited.
 ///

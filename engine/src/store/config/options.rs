@@ -69,7 +69,7 @@ impl fmt::Debug for StoreOptions {
 }
 
 impl StoreOptions {
-    /// Sets a store property, such as Kafka's `transaction.max.timeout.ms`; `docs/configuration.md` lists them. It is
+    /// Sets a store property, such as Kafka's `transaction.max.timeout.ms`; `docs/reference/configuration.md` lists them. It is
     /// stored in the log directory and applies until it is set again.
     pub fn set(mut self, property: &str, value: impl ToString) -> Self {
         self.properties.insert(property.to_owned(), value.to_string());

@@ -18,7 +18,7 @@
 //!
 //! So is a directory that is locked or has a malformed settings file, checkpoint or file of producer ids.
 //! `accept_data_loss` overrides the first four checks and `check_recovered`. The losses that no check can see are listed
-//! in `docs/durability.md`.
+//! in `docs/design/crash-recovery.md`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;

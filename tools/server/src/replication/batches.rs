@@ -48,7 +48,7 @@ pub(super) fn rewind(partition: &Partition, end: i64) -> Result {
     let found = offsets.log_end_offset.0;
     if found < end {
         return Err(Error::Invalid(format!(
-            "{name} ends at offset {found}, but was durable up to {end}; see \"Replacing a node\" in docs/replication.md"
+            "{name} ends at offset {found}, but was durable up to {end}; see \"Replacing a node\" in docs/embedding/server.md"
         )));
     }
     if found > end {

@@ -227,5 +227,7 @@ fn read_up_to(input: impl Read, length: usize) -> io::Result<Vec<u8>> {
 }
 
 fn corrupt(position: u64) -> io::Error {
-    io::Error::other(format!("corrupt at byte {position}; see \"Replacing a node\" in docs/replication.md"))
+    io::Error::other(format!(
+        "corrupt at byte {position}; see \"Replacing a node\" in docs/embedding/server.md"
+    ))
 }

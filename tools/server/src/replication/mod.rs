@@ -2,7 +2,7 @@
 //!
 //! The leader appends to its partitions without syncing, and proposes their new batches as one Raft entry. Applying
 //! the entry appends the batches on followers and raises the high watermarks, which acknowledges the writes. Only the
-//! Raft log is synced on that path. See `docs/replication.md`.
+//! Raft log is synced on that path. See `docs/reference/server.md`.
 
 mod batches;
 mod disk_space;

@@ -58,7 +58,7 @@ pub(super) fn load(store: &Store, dir: &Path, node_id: NodeId, voters: BTreeSet<
 }
 
 fn refusal(dir: &Path, reason: &str) -> Error {
-    Error::Invalid(format!("{dir:?} {reason}, or see \"Replacing a node\" in docs/replication.md"))
+    Error::Invalid(format!("{dir:?} {reason}, or see \"Replacing a node\" in docs/embedding/server.md"))
 }
 
 pub(super) fn is_unchanged(store: &Store, state: &State) -> bool {

@@ -147,7 +147,8 @@ fn the_runbook_rescues_a_group_whose_coordinator_cannot_load() {
     let found = session.run("profile --broker-log server.log --format json").expect(0).json();
     assert!(found["verdict"]["detail"].as_str().unwrap().contains("partition 1 failed to load"), "{found}");
 
-    let runbook = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/runbook.md")).unwrap();
+    let runbook =
+        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operating/runbook.md")).unwrap();
     let section =
         runbook.split("\n##").find(|section| section.starts_with("# Move a group to a new id")).unwrap();
     for line in section.split("```text\n").skip(1).flat_map(|rest| rest.split("```").next().unwrap().lines())

@@ -111,7 +111,8 @@ impl Operator {
 
     /// Runs the commands under a heading, except those that set variables. `after` runs after each of them.
     fn follow(&mut self, heading: &str, mut after: impl FnMut(&mut Self, &Run)) {
-        let runbook = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/runbook.md")).unwrap();
+        let runbook =
+            fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operating/runbook.md")).unwrap();
         let (_, rest) = runbook.split_once(&format!("# {heading}\n")).unwrap();
         let section = rest.split("\n##").next().unwrap().replace("\\\n", "");
         let blocks = section.split("```text\n").skip(1).map(|rest| rest.split("```").next().unwrap());

@@ -33,7 +33,8 @@ struct Restart {
 fn the_runbook_restarts_three_brokers() {
     let Some(kafka) = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten() else { return };
     let mut restart = Restart::start(kafka);
-    let runbook = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/runbook.md")).unwrap();
+    let runbook =
+        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operating/runbook.md")).unwrap();
     let section = runbook.split("\n## ").find(|section| section.starts_with("Rolling restart")).unwrap();
     let blocks: Vec<_> =
         section.split("```text\n").skip(1).flat_map(|rest| rest.split("```").next()).collect();
