@@ -32,7 +32,7 @@ pub fn generated_files(repository: &Path) -> Outcome<Vec<(PathBuf, String)>> {
     let set = ResultSet::read(&repository.join(RESULTS))?;
     let tables: BTreeMap<String, Figures> = toml::from_str(include_str!("figures.toml"))?;
     let mut files = vec![(repository.join("docs/images/load-time.svg"), set.load_chart().svg(760)?)];
-    for page in ["docs/performance.md", "README.md"] {
+    for page in ["docs/reference/performance.md", "README.md"] {
         let path = repository.join(page);
         let old = fs::read_to_string(&path).map_err(BenchError::io("read", &path))?;
         let new = replace_blocks(&old, |name| match name {

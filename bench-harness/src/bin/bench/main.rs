@@ -24,7 +24,7 @@ use redrive_bench::{scenarios, shapes};
 
 /// Benchmark redrive against hardware baselines and Kafka
 #[derive(Parser)]
-#[command(after_help = "docs/benchmarks.md has the method, and the commands for contributors.")]
+#[command(after_help = "docs/reference/benchmarks.md has the method, and the commands for contributors.")]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
