@@ -74,7 +74,7 @@ fn print_summary(loaded: &Loaded) -> io::Result<()> {
 /// Reports everything that the summary does not cover.
 fn report_problems(loaded: &Loaded) {
     for notice in &loaded.notices {
-        report("warning", &notice.to_string());
+        report("warning", &format!("{}: {}", notice.path.display(), notice.kind));
     }
     if loaded.is_moving {
         report("warning", "a broker is running on this directory, so this is not a consistent snapshot");
