@@ -48,7 +48,8 @@ mod tests {
     use crate::log::{Addresses, LogListing, RecoveryState, SegmentInfo};
     use crate::machine::cpu::CpuKind;
     use crate::machine::lines::Lines;
-    use crate::replay::index::{ApplyContext, CandidateList, Extent, Index, Mark, Newest, Side};
+    use crate::replay::index::Extent;
+    use crate::replay::transactions::index::{ApplyContext, CandidateList, Index, Mark, Newest, Side};
     use crate::transaction_log::encode_key;
     use crate::types::{Offset, TopicPartition};
 

@@ -9,7 +9,7 @@ use super::*;
 use crate::hash::IdHasher;
 use crate::machine::cpu::{CpuKind, CpuPath};
 use crate::machine::lines::Lines;
-use crate::replay::index::{GrowError, Probe, Table};
+use crate::replay::index::{Arena, Extent, GrowError, Probe, Table};
 use crate::replay::pieces::Threads;
 use crate::transaction_log::TransactionState::{self, CompleteCommit, Ongoing};
 
