@@ -34,3 +34,19 @@ struct ReadmeExamples;
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/embedding/README.md")]
 struct EmbeddingExamples;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/embedding/transactions.md")]
+struct TransactionsExamples;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/embedding/tables.md")]
+struct TablesExamples;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/embedding/running.md")]
+struct RunningExamples;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/embedding/broker.md")]
+struct BrokerExamples;

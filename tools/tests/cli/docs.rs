@@ -1,13 +1,37 @@
-//! Runs the commands of the README and the runbook as written.
+//! Runs the commands of the README and the operator's guide as written, and checks the manual's links.
 //!
 //! A page's `sh` blocks and the `$ ` lines of its `console` blocks run in order in one shell, next to a copy of
 //! `tests/fixtures`. Each must exit with 0, or with N if it ends in `# exits N`. The `cargo` lines are run by `.ci`.
+//! Commands in `text` blocks need a broker, so only their flags are checked here.
 
 use redrive_tests::scale::scratch_dir;
+use std::collections::HashMap;
 use std::io::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::{env, fs, io};
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}
+
+fn read(page: &Path) -> String {
+    fs::read_to_string(page).unwrap_or_else(|error| panic!("{}: {error}", page.display()))
+}
+
+/// The pages of a directory, by name. That puts a guide's `README.md` first.
+fn pages(directory: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(root().join(directory)).expect(directory);
+    let mut pages: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
+    pages.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
+    pages.sort();
+    assert!(!pages.is_empty(), "{directory} has no pages");
+    pages
+}
+
+fn manual() -> impl Iterator<Item = PathBuf> {
+    [".", "docs/operating", "docs/embedding", "docs/reference", "docs/design"].into_iter().flat_map(pages)
+}
 
 fn commands(page: &str) -> Vec<String> {
     let (page, mut block, mut commands) = (page.replace("\\\n", ""), "", Vec::new());
@@ -40,33 +64,33 @@ fn run(commands: &[String], directory: &Path) -> Output {
         .expect("bash")
 }
 
-fn check(page: &str) {
-    let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page)).expect(page);
-    let commands = commands(&text);
-    assert!(commands.iter().any(|command| command.starts_with("redrive ")), "{page}: {commands:?}");
+fn check(pages: &[PathBuf]) {
+    let commands: Vec<_> = pages.iter().flat_map(|page| commands(&read(page))).collect();
+    assert!(commands.iter().any(|command| command.starts_with("redrive ")), "{commands:?}");
     let scratch = scratch_dir().expect("a directory");
     let tests = scratch.path().join("tests");
     fs::create_dir(&tests).expect("a directory");
     let copy = Command::new("cp").arg("-r").arg(redrive_tests::corpus::fixtures()).arg(tests).status();
     assert!(copy.expect("cp").success());
     let output = run(&commands, scratch.path());
-    assert!(output.status.success(), "{page}:\n{}", String::from_utf8_lossy(&output.stdout));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }
 
 #[test]
 fn readme_commands_run() {
-    check("README.md");
+    check(&[root().join("README.md")]);
 }
 
 #[test]
-fn runbook_commands_run() {
+fn the_commands_of_the_operators_guide_run() {
     if let Err(error) = Command::new("zstd").arg("--version").output() {
         let required = env::var("REDRIVE_REQUIRE").unwrap_or_default();
         assert!(!required.split(',').any(|name| name == "runbook"), "the runbook needs zstd: {error}");
         writeln!(io::stderr(), "skipped: the runbook needs zstd: {error}").expect("stderr");
         return;
     }
-    check("docs/runbook.md");
+    // The first page unpacks the sample data for the others.
+    check(&pages("docs/operating"));
 }
 
 #[test]
@@ -79,4 +103,84 @@ fn an_unexpected_exit_status_fails_the_page() {
     ] {
         assert_eq!(run(&commands(page), scratch.path()).status.success(), passes, "{page}");
     }
+}
+
+#[test]
+fn every_flag_in_an_example_is_in_the_help_of_its_command() {
+    let mut helps = HashMap::new();
+    for page in manual() {
+        for line in commands(&read(&page).replace("```text", "```sh")) {
+            let Some(line) = line.trim_start_matches("$ ").strip_prefix("redrive ") else { continue };
+            // A pipe or a quote starts another program's arguments.
+            let mut words = line.split_whitespace().take_while(|word| !word.starts_with(['|', '\'']));
+            let name = words.next().expect("a command");
+            let help = helps.entry(name.to_owned()).or_insert_with(|| help(name));
+            for flag in words.filter(|word| word.starts_with("--")) {
+                let is_known = help.split([' ', '\n', ',', '[', ']']).any(|word| word == flag);
+                assert!(is_known, "{}: {name} has no {flag}", page.display());
+            }
+        }
+    }
+    assert!(helps.contains_key("probe"), "the text blocks were not read");
+}
+
+fn help(command: &str) -> String {
+    let output =
+        Command::new(env!("CARGO_BIN_EXE_redrive")).args([command, "--help"]).output().expect("redrive");
+    assert!(output.status.success(), "there is no command {command}");
+    String::from_utf8(output.stdout).expect("UTF-8")
+}
+
+#[test]
+fn every_page_with_rust_code_is_a_doctest() {
+    let doctests = read(&root().join("tests/support/lib.rs"));
+    for page in manual().filter(|page| read(page).contains("```rust")) {
+        let name = page.strip_prefix(root()).expect("a page of the repository").display();
+        assert!(doctests.contains(&format!("../{name}")), "add {name} to tests/support/lib.rs");
+    }
+}
+
+/// The lines outside code blocks.
+fn prose(page: &str) -> impl Iterator<Item = &str> {
+    page.split("```").step_by(2).flat_map(str::lines)
+}
+
+/// The anchor that GitHub gives a heading.
+fn anchor(heading: &str) -> String {
+    let mut anchor = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+    anchor.retain(|c| c.is_alphanumeric() || c == '-' || c == '_');
+    anchor
+}
+
+fn resolves(page: &Path, link: &str) -> bool {
+    let (file, fragment) = link.split_once('#').unwrap_or((link, ""));
+    let target = if file.is_empty() { page.to_owned() } else { page.with_file_name(file) };
+    let is_named = |line: &str| line.starts_with('#') && anchor(line) == fragment;
+    target.exists() && (fragment.is_empty() || prose(&read(&target)).any(is_named))
+}
+
+fn broken_links(page: &Path) -> Vec<String> {
+    prose(&read(page))
+        .flat_map(|line| line.split("](").skip(1))
+        .filter_map(|rest| rest.split(')').next())
+        .filter(|link| !link.contains("://") && !resolves(page, link))
+        .map(str::to_owned)
+        .collect()
+}
+
+#[test]
+fn every_link_and_anchor_resolves() {
+    for page in manual() {
+        let broken = broken_links(&page);
+        assert!(broken.is_empty(), "{}: {broken:?}", page.display());
+    }
+}
+
+#[test]
+fn a_link_to_a_missing_file_or_heading_is_broken() {
+    let scratch = scratch_dir().expect("a directory");
+    let page = scratch.path().join("a.md");
+    let text = "# `read --latest`\n```sh\n# comment\n```\n[1](a.md#read---latest) [2](b.md) [3](#comment)";
+    fs::write(&page, text).expect("a page");
+    assert_eq!(broken_links(&page), ["b.md", "#comment"]);
 }
