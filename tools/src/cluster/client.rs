@@ -32,6 +32,8 @@ pub(crate) struct Client {
     /// Ends all reads and sleeps.
     pub(crate) cancel: Cancel,
     pub(crate) request_timeout: Duration,
+    /// `--timeout`, if it is given.
+    pub(crate) retry_timeout: Option<Duration>,
     /// Kafka's tools cannot read the properties file.
     pub(crate) is_librdkafka: bool,
     id: String,
@@ -80,6 +82,7 @@ impl Client {
             bootstrap,
             cancel,
             request_timeout,
+            retry_timeout: None,
             is_librdkafka: properties.is_librdkafka,
             id: properties.take("client.id").unwrap_or_else(|| "redrive".to_owned()),
             protocol,
