@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 /// Independent chains of multiplications, more than any multiplier has stages.
 const CHAINS: usize = 8;
-/// Multiplications in one try.
-const STEPS: u32 = 4_000_000;
+/// Multiplications in one try, which takes a few milliseconds with or without optimisation.
+const STEPS: u32 = if cfg!(debug_assertions) { 400_000 } else { 4_000_000 };
 /// Attempts. The best is used, since interference only adds time.
 const TRIES: usize = 3;
 /// Minimum speed-up per thread for valid multi-threaded figures: 1.9 for two threads.

@@ -205,6 +205,14 @@ pub(crate) fn files_below(dir: &Path) -> Result<Vec<PathBuf>, BenchError> {
     Ok(files)
 }
 
+/// A directory for a test. It prefers tmpfs, because syncs would take most of the time on a disk.
+#[cfg(test)]
+pub(crate) fn scratch_dir() -> tempfile::TempDir {
+    let memory =
+        tempfile::tempdir_in("/dev/shm").ok().filter(|dir| crate::facts::free_bytes(dir.path()) > 1 << 30);
+    memory.unwrap_or_else(|| tempfile::tempdir().expect("a directory"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

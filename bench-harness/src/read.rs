@@ -27,8 +27,8 @@ const BLOCK_BYTES: usize = 4 << 20;
 const PASSES: usize = 3;
 /// Maximum size of the memcpy check.
 const COPY_BYTES_MAX: usize = 1 << 30;
-/// Minimum size of the memcpy check, larger than any CPU cache.
-const COPY_BYTES_MIN: usize = 64 << 20;
+/// Minimum size of the memcpy check, larger than any CPU cache. A debug build's samples are invalid anyway.
+const COPY_BYTES_MIN: usize = if cfg!(debug_assertions) { 1 << 20 } else { 64 << 20 };
 /// Bytes per direct read.
 const DIRECT_BYTES: usize = 1 << 20;
 /// Alignment that direct I/O accepts on common disks.

@@ -375,12 +375,10 @@ pub mod shapes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::facts::free_bytes;
+    use crate::data::scratch_dir;
 
     fn check(count: usize, run: impl FnOnce(&Path, NonZero<u32>) -> Measured) -> Vec<Row> {
-        // Syncs would take most of the time on a disk.
-        let memory = tempfile::tempdir_in("/dev/shm").ok().filter(|dir| free_bytes(dir.path()) > 1 << 30);
-        let dir = memory.unwrap_or_else(|| tempfile::tempdir().expect("a directory"));
+        let dir = scratch_dir();
         let rows = run(dir.path(), NonZero::new(2).unwrap()).expect("a run").rows;
         assert_eq!(rows.len(), count, "{rows:?}");
         let is_complete = |nanos: &[f64]| nanos.len() == 2 && nanos.iter().all(|nanos| *nanos > 0.0);
@@ -395,17 +393,26 @@ mod tests {
     }
 
     #[test]
-    fn small_runs_have_every_row() {
+    fn a_small_store_run_has_every_row() {
         let mib = 1 << 20;
         check(8, |dir, repeats| {
             store::run(dir, &store::StoreSize { repeats, append_bytes: mib, recovery_bytes: mib })
         });
+    }
+
+    #[test]
+    fn a_small_coordinator_run_has_every_row() {
         check(6, |dir, repeats| {
             coordinator::run(
                 dir,
-                &coordinator::CoordinatorSize { repeats, transactions: 3, ids: 5000, idle_ids: 5000 },
+                &coordinator::CoordinatorSize { repeats, transactions: 2, ids: 2000, idle_ids: 2000 },
             )
         });
+    }
+
+    #[test]
+    fn small_runs_on_logs_have_a_limit_in_every_row() {
+        let mib = 1 << 20;
         let compared = [
             check(5, |dir, repeats| markers::run(dir, &markers::MarkersSize { repeats, markers: 2000 })),
             check(7, |dir, repeats| clean::run(dir, &clean::CleanSize { repeats, log_bytes: mib })),
@@ -417,6 +424,10 @@ mod tests {
             }),
         ];
         assert!(compared.iter().flatten().all(|row| !row.limit.is_empty()));
+    }
+
+    #[test]
+    fn a_small_durable_run_compares_every_row_with_a_plain_sync() {
         let row_time = Duration::from_millis(5);
         let rows = check(13, |dir, repeats| durable::run(dir, &durable::DurableSize { repeats, row_time }));
         for row in &rows {

@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn the_reference_loader_finds_each_shape() {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = data::scratch_dir();
         for &shape in Shape::value_variants() {
             let root = scratch.path().join(shape.to_string());
             let (ids, _) = write(shape, 600, &root).expect("written");
