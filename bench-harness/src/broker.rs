@@ -36,9 +36,9 @@ use crate::page_cache::{self, Cache};
 
 const LOAD_LIMIT: Duration = Duration::from_secs(1200);
 /// Logged by the controller when it fences a broker.
-const FENCING: &str = "because its session has timed out";
-const BROKER: i32 = 1;
-const CONTROLLER: i32 = 2;
+pub(crate) const FENCING: &str = "because its session has timed out";
+pub(crate) const BROKER: i32 = 1;
+pub(crate) const CONTROLLER: i32 = 2;
 
 /// Finds or downloads Kafka. Its heap may grow to half the memory; the other half caches the log.
 pub(crate) fn fetch(version: &str, cache: &Path) -> Result<Kafka, BenchError> {
@@ -127,6 +127,18 @@ pub fn rows(
     settings: &Settings,
     progress: &mut dyn FnMut(&str),
 ) -> Result<Vec<Row>, BenchError> {
+    rows_in(&settings.data, version, made, answer, settings, progress)
+}
+
+/// Like [`rows`], with the brokers' files below `scratch`.
+pub(crate) fn rows_in(
+    scratch: &Path,
+    version: &str,
+    made: &Made,
+    answer: Option<&Answer>,
+    settings: &Settings,
+    progress: &mut dyn FnMut(&str),
+) -> Result<Vec<Row>, BenchError> {
     let kafka = fetch(version, &settings.data)?;
     let (root, _) = data::prepare(&made.data, &settings.data)?;
     check_answer(&root, answer, settings)?;
@@ -140,8 +152,7 @@ pub fn rows(
         answer: None,
     });
     for round in 0..settings.broker_starts.get() {
-        let dir = tempfile::tempdir_in(&settings.data)
-            .map_err(BenchError::io("create a directory in", &settings.data))?;
+        let dir = tempfile::tempdir_in(scratch).map_err(BenchError::io("create a directory in", scratch))?;
         let (times, invalid) =
             load(&kafka, &root, dir.path()).map_err(|error| BenchError::Broker(error.to_string()))?;
         for (row, seconds) in rows.iter_mut().zip(times) {
@@ -188,6 +199,11 @@ fn loads(log: &str) -> Vec<Load> {
         Some(Load { partition: partition.to_owned(), ids, ms, scheduler_ms: scheduler_ms.parse().ok()? })
     };
     log.lines().filter_map(parse).collect()
+}
+
+/// The ids of the last partition that a broker has loaded.
+pub(crate) fn loaded_ids(log: &str) -> Option<u64> {
+    loads(log).last().map(|load| load.ids)
 }
 
 /// Returns each partition's load with this zero-based index, if any.

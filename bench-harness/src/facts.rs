@@ -3,9 +3,12 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::sync::LazyLock;
 use std::thread;
 
 use serde::{Deserialize, Serialize};
+
+use crate::error::Outcome;
 
 /// CPU features that the engine or a baseline uses.
 const FLAGS: [&str; 10] =
@@ -45,6 +48,9 @@ impl Facts {
 
     /// Describes this machine and the file system of `data`.
     pub fn here(data: &Path) -> Self {
+        // Asking git and rustup takes longer than a small scenario.
+        static COMMIT: LazyLock<String> = LazyLock::new(commit);
+        static RUSTC: LazyLock<String> = LazyLock::new(|| said("rustc", &["--version"]));
         let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let field = |name: &str| -> String {
             let line = cpu.lines().find_map(|line| line.strip_prefix(name)?.trim_start().strip_prefix(':'));
@@ -71,8 +77,8 @@ impl Facts {
                 .join(" on "),
             transparent_huge_pages: read("/sys/kernel/mm/transparent_hugepage/enabled"),
             load_before: read("/proc/loadavg"),
-            commit: commit(),
-            rustc: said("rustc", &["--version"]),
+            commit: COMMIT.clone(),
+            rustc: RUSTC.clone(),
             build: if cfg!(debug_assertions) { "debug" } else { "release" }.to_owned(),
         }
     }
@@ -93,20 +99,26 @@ pub(crate) fn free_bytes(dir: &Path) -> u64 {
     nix::sys::statvfs::statvfs(dir).map_or(0, |disk| disk.blocks_available() * disk.fragment_size())
 }
 
+/// The anonymous resident memory of this process: its heap and stacks, without mapped files.
+pub(crate) fn anonymous_bytes() -> Outcome<f64> {
+    let kib = number_after("/proc/self/status", "RssAnon:").ok_or("the kernel reports no RssAnon")?;
+    Ok(kib as f64 * 1024.0)
+}
+
+/// The bytes that this process has passed to write calls, if the kernel counts them.
+pub(crate) fn written_bytes() -> Option<f64> {
+    number_after("/proc/self/io", "wchar:").map(|bytes| bytes as f64)
+}
+
 /// Reads a field of `/proc/meminfo`, capped by the container's limit.
 fn meminfo(field: &str) -> u64 {
-    let number = |path, after| {
-        fs::read_to_string(path)
-            .ok()?
-            .split_once::<&str>(after)?
-            .1
-            .split_whitespace()
-            .next()?
-            .parse::<u64>()
-            .ok()
-    };
-    (number("/proc/meminfo", field).unwrap_or(0) * 1024)
-        .min(number("/sys/fs/cgroup/memory.max", "").unwrap_or(u64::MAX))
+    let bytes = number_after("/proc/meminfo", field).unwrap_or(0) * 1024;
+    bytes.min(number_after("/sys/fs/cgroup/memory.max", "").unwrap_or(u64::MAX))
+}
+
+fn number_after(path: &str, label: &str) -> Option<u64> {
+    let text = fs::read_to_string(path).ok()?;
+    text.split_once(label)?.1.split_whitespace().next()?.parse().ok()
 }
 
 fn commit() -> String {

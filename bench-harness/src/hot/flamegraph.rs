@@ -45,8 +45,12 @@ fn record(name: &str, scratch: &Path) -> Outcome<String> {
         .map_err(|error| format!("{error}; install perf and set kernel.perf_event_paranoid to 1"))?;
     let sections = if let Ok(path) = HotPath::from_str(name, false) {
         let (input, mut perf) = (path.prepare(scratch, 4_000_000)?, perf("997"));
-        let is_short = matches!(path, HotPath::CheckpointLoad | HotPath::MarkerAppend);
-        path.under(&mut perf, input.path(), if is_short { 300 } else { 5 })?;
+        let repeats = match path {
+            HotPath::CheckpointLoad | HotPath::MarkerAppend => 300,
+            HotPath::Window => 20,
+            _ => 5,
+        };
+        path.under(&mut perf, input.path(), repeats)?;
         serde_json::from_slice(&stdout_of(&mut perf)?)?
     } else {
         let arguments = ["all", "--only", name, "--rounds=1", "--against=none", "--data"];

@@ -60,7 +60,7 @@ pub fn run(file: &Path, mode: Mode, scratch: &Path) -> Outcome<bool> {
     }
     let (repeats, expected) = if mode == Mode::SelfTest { (REPEATS + 1, SLOWER) } else { (REPEATS, OK) };
     let mut has_passed = true;
-    for &path in HotPath::value_variants() {
+    for &path in HotPath::value_variants().iter().filter(|path| path.is_counted()) {
         let (name, counted) = (path.to_string(), count(path, repeats, scratch)?);
         if mode == Mode::Update {
             baseline.instructions.insert(name.clone(), counted);

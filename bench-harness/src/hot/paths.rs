@@ -15,12 +15,13 @@ use tempfile::TempDir;
 use super::section::{Section, section};
 use crate::data;
 use crate::logs::{self, NOW_MS, ONE_THREAD};
+use crate::scenarios::lived_in::history::History;
 use crate::scenarios::{checkpoints, committed, compaction, markers, table_logs};
 use crate::suite::{Outcome, Writer};
 
 const LOG: &str = compaction::LOG;
 
-/// A single-threaded workload on a warm log.
+/// A workload on a warm log, with one thread unless stated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[non_exhaustive]
 pub enum HotPath {
@@ -38,6 +39,8 @@ pub enum HotPath {
     Compaction,
     /// The load of a table from commits of 100 records, each with a new key
     TableLoad,
+    /// A clean restart of a store that got its ids by use, until its first commit, on all threads
+    Window,
 }
 
 impl fmt::Display for HotPath {
@@ -47,6 +50,11 @@ impl fmt::Display for HotPath {
 }
 
 impl HotPath {
+    /// Whether its instruction count is repeatable. That of a whole store depends on the timing of its threads.
+    pub(super) fn is_counted(self) -> bool {
+        self != Self::Window
+    }
+
     /// Writes an input of about `records` records into a new directory below `parent`.
     pub(super) fn prepare(self, parent: &Path, records: u64) -> Outcome<TempDir> {
         let dir = tempfile::tempdir_in(parent)?;
@@ -72,6 +80,8 @@ impl HotPath {
             Self::ReadCommitted => committed::write(dir.path(), LOG, 200, records * 200),
             Self::Compaction => compaction::write(dir.path(), LOG, records * 160, compaction::VERSIONS),
             Self::TableLoad => table_logs::write(dir.path(), "producer", 0..records, records)?,
+            // An id leaves four records in the transaction log.
+            Self::Window => History::flink(records / 4).create(dir.path())?,
         }
         Ok(dir)
     }
@@ -130,6 +140,8 @@ impl HotPath {
                 assert!(!table.is_empty()?);
                 log.close()?;
             }
+            // A restart uses only the first id, whatever the size.
+            Self::Window => section(sections, || History::flink(1).restart(dir))?.store.close()?,
         }
         Ok(())
     }
@@ -144,4 +156,18 @@ fn load(dir: &Path, checkpoints: Checkpoints, sections: &mut Vec<Section>) -> Ou
     })?;
     assert!(loaded.is_complete() && loaded.partitions.iter().all(|one| one.checkpoint().rejected.is_none()));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_has_a_section_and_a_commit_for_each_repeat() -> Outcome {
+        let dir = HotPath::Window.prepare(&env::temp_dir(), 4)?;
+        let sections: Vec<Section> = serde_json::from_str(&HotPath::Window.run(dir.path(), 2)?)?;
+        let orders = redrive::Store::open(&dir)?.get_topic("orders").ok_or("no topic")?;
+        assert_eq!((sections.len(), orders.read_committed(0, ..)?.count()), (2, 3));
+        Ok(())
+    }
 }

@@ -1,17 +1,17 @@
 //! Kills the coordinator of a three-node cluster, and times each phase until clients commit again.
 
-use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::{OnceLock, mpsc};
 use std::thread;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
-use redrive_kafka::{Cluster, Controllers, Jvm, Kafka, Process, QUIET, free_port, output, wait_for};
+use redrive_kafka::{Cluster, Controllers, Jvm, Kafka, QUIET, output};
 use redrive_wire::{Client, Producer, Protocol};
 
-use super::server::cpu_time;
+use super::nodes::{
+    ELECTED, KAFKA_ELECTED, Nodes, WAIT_LIMIT, finish_writeback, first_logged, now, until_idle, until_logged,
+};
 use crate::suite::{Bench, Benchmark, Outcome, Unit};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
@@ -27,12 +27,10 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 
 const PRODUCERS: usize = 8;
 const PARTITIONS: [i32; 3] = [0, 1, 2];
-const WAIT_LIMIT: Duration = Duration::from_secs(300);
 const PHASES: [&str; 5] = ["detection", "election", "load", "re-drive", "next transaction"];
 const WINDOW: &str = "election to first commit";
 /// The outage as a client sees it, with the detection of the failure.
 const OUTAGE: &str = "kill to first commit";
-const WARM: &str = "the standby is warm";
 const SMALL: &str = "redrive with 1,000 ids";
 
 /// The end of each phase, in seconds after the kill.
@@ -45,7 +43,7 @@ fn run(b: &mut Bench) -> Outcome {
     // The window is a few syncs long, and noisy. The clusters take turns, with several kills per round at full size.
     for round in 0..b.rounds().end * b.size(1, 1, 4) {
         for (name, nodes) in &mut clusters {
-            let timeline = nodes.measure(b, round)?;
+            let timeline = measure(b, nodes, round)?;
             record(b, name, timeline);
         }
     }
@@ -97,62 +95,13 @@ fn record(b: &mut Bench, name: &str, timeline: Timeline) {
     b.record(format!("{name}, {WINDOW}"), Unit::Seconds, timeline[4] - timeline[1]);
 }
 
-/// Three servers. Each replicates on the port after its client port.
-struct Nodes {
-    processes: Vec<Process>,
-    addresses: [SocketAddr; 3],
-    logs: [PathBuf; 3],
-    dir: tempfile::TempDir,
-}
-
-impl Nodes {
-    fn start(b: &Bench, data: &Path) -> Outcome<Self> {
-        let dir = b.temp_dir()?;
-        let addresses =
-            [free_port()?, free_port()?, free_port()?].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let logs = ["0.out", "1.out", "2.out"].map(|name| dir.path().join(name));
-        let mut nodes = Self { processes: Vec::new(), addresses, logs, dir };
-        for node in 0..3 {
-            output(Command::new("cp").arg("-R").arg(data).arg(nodes.log_dir(node)))?;
-            nodes.processes.push(nodes.spawn(b, node)?);
-        }
-        nodes.settle(b, 100)?;
-        Ok(nodes)
-    }
-
-    fn measure(&mut self, b: &Bench, round: u32) -> Outcome<Timeline> {
-        let trial = Trial::prepare(b, &self.addresses, round)?;
-        let victim = trial.victim;
-        let process = &mut self.processes[victim].0;
-        let timeline =
-            trial.run(&self.logs, ["election started", "leader elected"], || Ok(process.kill()?))?;
-        process.wait()?;
-        self.processes[victim] = self.spawn(b, victim)?;
-        self.settle(b, 10)?;
-        Ok(timeline)
-    }
-
-    /// A node that has started still catches up and writes checkpoints, on the processors and disk that all nodes share.
-    /// Waits up to `steps` times for that to end, so that it does not run during the next kill.
-    fn settle(&self, b: &Bench, steps: u32) -> Outcome {
-        until_logged(&self.logs, WARM, 3)?;
-        until_idle(
-            &self.processes.iter().map(|process| process.0.id()).collect::<Vec<_>>(),
-            b.size(1, steps, steps),
-        );
-        Ok(())
-    }
-
-    fn spawn(&self, b: &Bench, node: usize) -> Outcome<Process> {
-        let peers = [0, 1, 2].map(|peer| format!("{peer}=127.0.0.1:{}", self.addresses[peer].port() + 1));
-        let mut command = b.child(&["--node-id", &node.to_string(), "--peers", &peers.join(",")]);
-        command.args(["--listen", &self.addresses[node].to_string(), "--log-dir"]).arg(self.log_dir(node));
-        Ok(Process(command.stdout(Stdio::null()).stderr(File::create(&self.logs[node])?).spawn()?))
-    }
-
-    fn log_dir(&self, node: usize) -> PathBuf {
-        self.dir.path().join(node.to_string())
-    }
+fn measure(b: &Bench, nodes: &mut Nodes, round: u32) -> Outcome<Timeline> {
+    let trial = Trial::prepare(b, &nodes.addresses, round)?;
+    let victim = trial.victim;
+    let logs = nodes.logs.clone();
+    let timeline = trial.run(&logs, ["election started", ELECTED], || nodes.kill(victim))?;
+    nodes.restart(b, victim)?;
+    Ok(timeline)
 }
 
 fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<Timeline> {
@@ -167,9 +116,7 @@ fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<Timeline> {
     let addresses = cluster.bootstrap().split(',').map(str::parse).collect::<Result<Vec<_>, _>>()?;
     let trial = Trial::prepare(b, &addresses, 0)?;
     let victim = cluster.broker(trial.victim as i32 + 1);
-    trial.run(&logs, ["Fencing broker", "Elected as the txn coordinator"], || {
-        Ok(victim.signal(nix::sys::signal::SIGKILL)?)
-    })
+    trial.run(&logs, ["Fencing broker", KAFKA_ELECTED], || Ok(victim.signal(nix::sys::signal::SIGKILL)?))
 }
 
 /// Producers that share a coordinator, each with an open transaction.
@@ -181,10 +128,7 @@ struct Trial {
 
 impl Trial {
     fn prepare(b: &Bench, addresses: &[SocketAddr], round: u32) -> Outcome<Self> {
-        if b.size(false, true, true) {
-            // Writeback of the copied or replayed logs would slow the syncs in the window.
-            output(Command::new("sync").arg("-f").arg(b.temp_dir()?.path()))?;
-        }
+        finish_writeback(b)?;
         let (mut client, topic) = (Client::new(addresses), format!("orders-{round}"));
         for address in addresses {
             Client::new(&[*address]).create_topic(&topic, PARTITIONS.len() as i32, 3, &[])?;
@@ -234,17 +178,8 @@ impl Trial {
         })?;
         self.check()?;
         times.sort_by(|a, b| a[2].total_cmp(&b[2]));
-        let ([loaded, redriven, committed], text) = (times[times.len() / 2], read_logs(logs)?);
-        let [detected, elected] = events.map(|event| {
-            let delays = text
-                .lines()
-                .filter(|line| line.contains(event))
-                .filter_map(|line| delay(line, *killed.wait()));
-            delays
-                .filter(|delay| *delay <= loaded)
-                .min_by(f64::total_cmp)
-                .ok_or(format!("no node logged {event:?}"))
-        });
+        let [loaded, redriven, committed] = times[times.len() / 2];
+        let [detected, elected] = events.map(|event| first_logged(logs, event, *killed.wait(), loaded));
         Ok([detected?, elected?, loaded, redriven, committed])
     }
 
@@ -304,44 +239,6 @@ impl Writer {
         self.transaction(true)?;
         Ok([loaded, redriven, now()].map(|time| time - killed))
     }
-}
-
-fn now() -> f64 {
-    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64()
-}
-
-/// The seconds from a Unix time to a line's ISO 8601 timestamp. Working modulo 15 minutes cancels any time zone.
-fn delay(line: &str, since: f64) -> Option<f64> {
-    let (minutes, seconds) = line.split([' ', 'Z']).next()?.get(14..)?.split_once(':')?;
-    let time = minutes.parse::<f64>().ok()? * 60.0 + seconds.replace(',', ".").parse::<f64>().ok()?;
-    Some((time - since).rem_euclid(900.0))
-}
-
-fn read_logs(logs: &[PathBuf]) -> std::io::Result<String> {
-    logs.iter().map(fs::read_to_string).collect()
-}
-
-/// Waits up to `steps` quarters of a second for the processes to use less than a fifth of a core.
-fn until_idle(pids: &[u32], steps: u32) {
-    const STEP: Duration = Duration::from_millis(250);
-    let used = || pids.iter().map(|pid| cpu_time(*pid, "")).sum::<Duration>();
-    for _ in 0..steps {
-        let before = used();
-        thread::sleep(STEP);
-        if used().abs_diff(before) < STEP / 5 {
-            break;
-        }
-    }
-}
-
-fn until_logged(logs: &[PathBuf], message: &str, count: usize) -> Outcome {
-    Ok(wait_for(&format!("{message:?}"), WAIT_LIMIT, || {
-        let text = read_logs(logs)?;
-        match text.lines().find(|line| line.starts_with("error:")) {
-            Some(error) => Err(std::io::Error::other(error)),
-            None => Ok((text.matches(message).count() >= count).then_some(())),
-        }
-    })?)
 }
 
 #[cfg(test)]

@@ -13,9 +13,11 @@ mod failover;
 pub(crate) mod kafka_markers;
 mod kafka_model;
 mod krabka;
+pub(crate) mod lived_in;
 mod many_cores;
 pub(crate) mod markers;
 mod mirror;
+mod nodes;
 mod offsets;
 mod offsets_logs;
 mod offsets_model;
@@ -39,6 +41,9 @@ mod truncation;
 mod turnover;
 mod updates;
 
+/// The scenarios of `bench headlines`, from which the README's figures come.
+pub const HEADLINES: &[crate::suite::Benchmark] = &[replay::BENCHMARK, lived_in::BENCHMARK];
+
 macro_rules! registry {
     ($($module:ident,)*) => {
         /// Every scenario, in the order of runs and reports.
@@ -48,6 +53,7 @@ macro_rules! registry {
 
 registry! {
     replay,
+    lived_in,
     updates,
     offsets,
     scaling,

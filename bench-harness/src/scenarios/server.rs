@@ -99,7 +99,7 @@ pub(super) fn cpu_time(pid: u32, threads: &str) -> Duration {
     Duration::from_millis(10 * ticks.sum::<u64>())
 }
 
-fn start(b: &Bench, dir: &Path, flags: &[&str]) -> Outcome<(Process, SocketAddr)> {
+pub(super) fn start(b: &Bench, dir: &Path, flags: &[&str]) -> Outcome<(Process, SocketAddr)> {
     let mut command = b.child(&["--listen=127.0.0.1:0", "--log-level=warn", "--log-dir"]);
     let (mut process, mut line) =
         (Process(command.arg(dir).args(flags).stdout(Stdio::piped()).spawn()?), String::new());

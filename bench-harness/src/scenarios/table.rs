@@ -11,6 +11,7 @@ use redrive::{Offset, ReadUpTo, Store, Topic};
 use serde::{Deserialize, Serialize};
 
 use super::table_logs::{self, COMMIT_RECORDS, Key, key, scramble, value};
+use crate::facts::anonymous_bytes;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
@@ -283,12 +284,6 @@ fn decompress(topic: &Topic) -> Outcome<u64> {
         }
     }
     Ok(records)
-}
-
-fn anonymous_bytes() -> Outcome<f64> {
-    let status = fs::read_to_string("/proc/self/status")?;
-    let kib = status.split_whitespace().skip_while(|word| *word != "RssAnon:").nth(1);
-    Ok(kib.and_then(|kib| kib.parse::<f64>().ok()).ok_or("no RssAnon in /proc/self/status")? * 1024.0)
 }
 
 #[cfg(not(feature = "peers"))]

@@ -9,6 +9,7 @@ use redrive::durability::Durability;
 use redrive::store::{Store, StoreError, Topic, TopicConfig};
 use redrive::testing::ManualClock;
 
+use crate::facts::anonymous_bytes;
 use crate::suite::{Bench, Benchmark, Outcome, Unit};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
@@ -77,10 +78,4 @@ fn count_ids(store: &Store, expected: usize) -> usize {
         }
         thread::sleep(Duration::from_millis(10));
     }
-}
-
-fn anonymous_bytes() -> Outcome<f64> {
-    let status = std::fs::read_to_string("/proc/self/status")?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next());
-    Ok(kib.ok_or("the kernel reports no RssAnon")?.parse::<f64>()? * 1024.0)
 }

@@ -1,0 +1,109 @@
+//! The client of `redrive-server` and of Kafka. In both clusters, one node leads every partition.
+
+use std::net::SocketAddr;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
+use kafka_protocol::messages::{GroupId, OffsetFetchRequest, TopicName};
+use redrive_wire::{Client, Connection, Producer, Protocol};
+
+use super::history::{History, VALUE};
+use crate::scenarios::nodes::{WAIT_LIMIT, now};
+use crate::suite::Outcome;
+
+/// The last version of OffsetFetch with a single group.
+const OFFSET_FETCH_VERSION: i16 = 7;
+
+/// The application that wrote a history, now over the network.
+pub(super) struct Application {
+    pub(super) history: History,
+    /// The right answer to its OffsetFetch.
+    pub(super) position: i64,
+    pub(super) addresses: Vec<SocketAddr>,
+    pub(super) backoff: Duration,
+}
+
+impl Application {
+    pub(super) fn client(&self) -> Client {
+        let mut client = Client::new(&self.addresses);
+        client.retry_backoff = self.backoff;
+        client.retry_timeout = WAIT_LIMIT;
+        client
+    }
+
+    pub(super) fn leader(&self) -> Outcome<SocketAddr> {
+        Ok(self.client().find_coordinator(&self.history.id(0))?)
+    }
+
+    /// Reads the position, and commits a record with the oldest id. Returns the Unix time at the end of each.
+    pub(super) fn resume(&self) -> Outcome<[f64; 2]> {
+        self.read_position()?;
+        let fetched = now();
+        let mut producer = Producer::init(self.client(), &self.history.id(0), Protocol::V2)?;
+        producer.send(self.history.topic_name(), &[0], &VALUE)?;
+        producer.end(true)?;
+        Ok([fetched, now()])
+    }
+
+    /// Commits with another id for a while, and leaves its last transaction open.
+    pub(super) fn work(&self, duration: Duration) -> Outcome {
+        let mut producer = Producer::init(self.client(), &self.history.id(1), Protocol::V2)?;
+        let started = Instant::now();
+        loop {
+            producer.send(self.history.topic_name(), &[0, 1], &VALUE)?;
+            if started.elapsed() >= duration {
+                return Ok(());
+            }
+            producer.end(true)?;
+        }
+    }
+
+    /// Retries OffsetFetch until it is answered, and checks the answer.
+    pub(super) fn read_position(&self) -> Outcome {
+        let mut client = self.client();
+        let started = Instant::now();
+        loop {
+            let leader = client.find_coordinator(&self.history.id(0))?;
+            match self.fetch(leader) {
+                Ok(position) if position == self.position => return Ok(()),
+                Ok(position) => {
+                    return Err(
+                        format!("OffsetFetch returned {position} instead of {}", self.position).into()
+                    );
+                }
+                Err(error) if started.elapsed() > WAIT_LIMIT => {
+                    return Err(format!("OffsetFetch failed for {WAIT_LIMIT:?}: {error}").into());
+                }
+                Err(_) => thread::sleep(self.backoff),
+            }
+        }
+    }
+
+    /// Asks one node, for as long as it is loading.
+    fn fetch(&self, node: SocketAddr) -> Outcome<i64> {
+        let topic = OffsetFetchRequestTopic::default()
+            .with_name(TopicName(self.history.topic_name().into()))
+            .with_partition_indexes(vec![0]);
+        let request = OffsetFetchRequest::default()
+            .with_group_id(GroupId(self.history.reader(0).into()))
+            .with_topics(Some(vec![topic]))
+            .with_require_stable(true);
+        let mut connection = Connection::connect(node, WAIT_LIMIT)?;
+        let started = Instant::now();
+        loop {
+            let response = connection.call_at(&request, OFFSET_FETCH_VERSION)?;
+            let partition = response.topics.first().and_then(|topic| topic.partitions.first());
+            let error = ResponseError::try_from_code(response.error_code)
+                .or_else(|| ResponseError::try_from_code(partition?.error_code));
+            match error {
+                None => return Ok(partition.ok_or("the response has no partition")?.committed_offset),
+                Some(ResponseError::CoordinatorLoadInProgress) if started.elapsed() < WAIT_LIMIT => {
+                    thread::sleep(self.backoff);
+                }
+                Some(error) => return Err(error.into()),
+            }
+        }
+    }
+}

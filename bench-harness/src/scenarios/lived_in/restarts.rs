@@ -1,0 +1,122 @@
+//! Fills a store, and restarts it after kills and clean shutdowns.
+
+use std::path::Path;
+use std::time::Duration;
+
+use tempfile::TempDir;
+
+use super::history::{History, Shape};
+use super::life::{Ending, Fill, Life, Restart, Task};
+use crate::scenarios::nodes::finish_writeback;
+use crate::scenarios::table_logs::scramble;
+use crate::suite::{Bench, Cache, Outcome, Unit, count, quantity, timed};
+use crate::{logs, page_cache};
+
+pub(super) const CLEAN: &str = "clean restart";
+pub(super) const KILLED: &str = "restart after a kill";
+const COMPACTED: &str = "restart after a compaction and a kill";
+
+/// A closed store, and the answers that a server must give on a copy of it.
+pub(super) struct Used {
+    pub(super) history: History,
+    pub(super) dir: TempDir,
+    pub(super) ids: u64,
+    /// The position of the first reader in partition 0.
+    pub(super) position: i64,
+}
+
+pub(super) fn measure(b: &mut Bench, history: History) -> Outcome<Used> {
+    let dir = b.temp_dir()?;
+    let life = |task| Life { dir: dir.path().to_owned(), history, task };
+    let (fill, seconds) = timed(|| life(Task::Fill).spawn::<Fill>(b));
+    let fill = fill?;
+    record_fill(b, history, &fill, seconds);
+
+    // Each process measures the restart after the previous one's ending.
+    let mut kind = KILLED;
+    let mut acknowledged = fill.acknowledged;
+    let mut slowest = 0_f64;
+    let mut last = None;
+    for (ending, number) in endings(b).into_iter().zip(1_u64..) {
+        let invalid = warm(b, dir.path())?;
+        // A killed process may have begun any transaction of its own range.
+        let task = Task::Restart { acknowledged: Box::new(acknowledged), first: number << 32, ending };
+        let restart: Restart = life(task).spawn(b)?;
+        if invalid.is_none() {
+            slowest = slowest.max(restart.seconds);
+        }
+        record_restart(b, history, kind, &restart, invalid);
+        kind = match ending {
+            Ending::Close => CLEAN,
+            Ending::Kill(_) => KILLED,
+            Ending::KillAfterCompaction => COMPACTED,
+        };
+        acknowledged = restart.acknowledged.clone();
+        last = Some(restart);
+    }
+    b.invalid = (slowest == 0.0).then(|| "no restart had a warm page cache".to_owned());
+    b.record(format!("{history}, slowest restart"), Unit::Seconds, slowest);
+
+    let Restart { ids, position, .. } = last.expect("the last process closes the store");
+    let segments = logs::files(dir.path(), "log")?;
+    let bytes: u64 = segments.iter().flat_map(std::fs::metadata).map(|file| file.len()).sum();
+    b.note(format!(
+        "After its restarts, the {history} store has {} ids and {} of segments.",
+        count(ids as f64),
+        quantity(bytes as f64, Unit::Bytes)
+    ));
+    Ok(Used { history, dir, ids, position })
+}
+
+/// The forced compactions come late, so that the other restarts find the logs as the cleaner keeps them.
+fn endings(b: &Bench) -> Vec<Ending> {
+    // At the default size, this covers the interval of recovery checkpoints, and at the full size that of all others.
+    let longest_ms = b.size(20, 1500, 6000);
+    let kills = b.rounds_or(b.size(1, 6, 20)).map(|round| Ending::Kill(random_delay(round, longest_ms)));
+    let closes = b.rounds().map(|_| Ending::Close);
+    let compactions = b.rounds().map(|_| Ending::KillAfterCompaction);
+    kills.chain(closes).chain(compactions).chain([Ending::Close]).collect()
+}
+
+/// The same in every run.
+pub(super) fn random_delay(round: u32, longest_ms: u64) -> Duration {
+    Duration::from_millis(scramble(round.into()) % longest_ms)
+}
+
+/// Ends the writeback of earlier work and caches the segments. Returns the reason if they are not all cached.
+pub(super) fn warm(b: &Bench, dir: &Path) -> Outcome<Option<String>> {
+    finish_writeback(b)?;
+    Ok(page_cache::bring_and_check(&logs::files(dir, "log")?, Cache::Warm)?.err())
+}
+
+/// Returns the name and number of the things that a shape has many of.
+pub(super) fn bulk(history: History, ids: u64) -> (&'static str, f64) {
+    match history.shape {
+        Shape::Flink => ("id", ids as f64),
+        Shape::Streams => ("offset", history.offsets() as f64),
+    }
+}
+
+fn record_fill(b: &mut Bench, history: History, fill: &Fill, seconds: f64) {
+    let (item, items) = bulk(history, history.transactions);
+    b.record(format!("{history}, {item}s"), Unit::Count, items);
+    b.record(format!("{history}, fill"), Unit::Seconds, seconds);
+    b.record(format!("{history}, fill, longest commit"), Unit::Seconds, fill.acknowledged.longest_seconds);
+    b.record(format!("{history}, fill, heap per {item}"), Unit::Bytes, fill.heap_bytes / items);
+    if let Some(bytes) = fill.written_bytes {
+        b.record(format!("{history}, fill, written per {item}"), Unit::Bytes, bytes / items);
+    }
+}
+
+fn record_restart(b: &mut Bench, history: History, kind: &str, restart: &Restart, invalid: Option<String>) {
+    let (item, items) = bulk(history, restart.ids);
+    b.record(format!("{history}, heap per {item}"), Unit::Bytes, restart.heap_bytes / items);
+
+    let case = format!("{history}, {kind}");
+    let totals = [(case.clone(), restart.seconds), (format!("{case}, open"), restart.open_seconds)];
+    let phases = restart.phases.iter().map(|(phase, seconds)| (format!("{case}, open, {phase}"), *seconds));
+    for (case, seconds) in totals.into_iter().chain(phases) {
+        b.invalid.clone_from(&invalid);
+        b.record(case, Unit::Seconds, seconds);
+    }
+}

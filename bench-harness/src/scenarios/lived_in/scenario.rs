@@ -1,0 +1,67 @@
+//! The sizes and the order of the measurements.
+
+use super::history::{History, Shape, WRITERS};
+use super::kafka::Peer;
+use super::life::Life;
+use super::{restarts, servers};
+use crate::scenarios::server::serve;
+use crate::suite::{Bench, Benchmark, Outcome};
+
+pub(crate) const BENCHMARK: Benchmark = Benchmark::new(
+    "lived-in",
+    "Restart and failover of a store in use",
+    "Two stores are filled through `Store`, so that they have producer state and committed offsets as well as ids. Each \
+     time runs until a client has read a position and committed a record with the oldest id. A restart begins with \
+     `Store::open` in a new process, and a failover with the kill of the leader of three servers. The cache is warm.",
+    run,
+)
+.gib([8, 40], [6, 20])
+.child(child);
+
+fn run(b: &mut Bench) -> Outcome {
+    let flink = History::flink(b.size(200, 1_000_000, 4_000_000));
+    let streams = History::streams(b.size(64, 30_000, 30_000), b.size(4, 100, 100));
+    b.note(format!(
+        "In Flink's shape, each id commits once: a record to one of {} partitions, and a position. In that of Streams, {} \
+         ids commit {} records at a time, and a group's positions in all {} partitions. The fills do not sync, and the \
+         cleaner looks for work every second. Later, {WRITERS} writers commit durably until each kill. The heap is the \
+         process's anonymous memory after the first commit, without mapped files. The servers get copies of the stores after \
+         the last compaction, and have a 1 s election timeout. The replay uses all threads.",
+        flink.partitions,
+        History::STREAMS_IDS,
+        History::STREAMS_RECORDS,
+        streams.partitions
+    ));
+    let mut stores = Vec::new();
+    for history in [flink, streams] {
+        eprintln!("      {history}: fill and restarts");
+        let used = restarts::measure(b, history)?;
+        eprintln!("      {history}: servers");
+        servers::failovers(b, &used)?;
+        if history.shape == Shape::Streams {
+            servers::first_fetches(b, &used)?;
+        }
+        stores.push(used);
+    }
+
+    let Some(kafka) = b.kafka() else { return Ok(()) };
+    b.note(
+        "Kafka gets the same copies. It is one broker with a separate controller, a 2.5 s session timeout, no cleaner and \
+         no fsync. Its restart includes the start of the JVM. For an election, it is suspended until it is fenced. Its heap \
+         is the live objects beyond those of an empty broker.",
+    );
+    let mut peer = Peer::start(b, &kafka)?;
+    for used in &stores {
+        eprintln!("      {}: Kafka", used.history);
+        peer.measure(b, used)?;
+    }
+    Ok(())
+}
+
+/// Takes a [`Life`] as JSON, or the flags of a server.
+fn child(arguments: &[String]) -> Outcome {
+    match arguments {
+        [life] => serde_json::from_str::<Life>(life)?.run(),
+        flags => serve(flags),
+    }
+}

@@ -1,0 +1,96 @@
+//! `redrive-server` on copies of a used store.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::client::Application;
+use super::life::{Life, Task};
+use super::restarts::{Used, random_delay, warm};
+use crate::data;
+use crate::scenarios::nodes::{ELECTED, Nodes, finish_writeback, first_logged, now};
+use crate::scenarios::server;
+use crate::suite::{Bench, Outcome, Unit};
+
+pub(super) const WINDOW: &str = "election to first commit";
+pub(super) const FETCH: &str = "election to first OffsetFetch";
+const OUTAGE: &str = "leader's kill to first commit";
+
+fn application(used: &Used, addresses: &[SocketAddr]) -> Application {
+    Application {
+        history: used.history,
+        position: used.position,
+        addresses: addresses.to_vec(),
+        backoff: Duration::from_millis(2),
+    }
+}
+
+/// Kills the leader of three nodes in each round.
+pub(super) fn failovers(b: &mut Bench, used: &Used) -> Outcome {
+    let history = used.history;
+    let mut nodes = Nodes::start(b, used.dir.path())?;
+    let application = application(used, &nodes.addresses);
+    let mut slowest = 0_f64;
+    let mut stopped = None;
+    for round in b.rounds_or(b.size(1, 5, 15)) {
+        if let Some(node) = stopped {
+            nodes.restart(b, node)?;
+        }
+        application.read_position()?;
+        finish_writeback(b)?;
+        application.work(random_delay(round, b.size(20, 300, 2000)))?;
+        let leader = application.leader()?;
+        let victim = nodes.addresses.iter().position(|address| *address == leader).ok_or("unknown leader")?;
+
+        let killed = now();
+        nodes.kill(victim)?;
+        // The signal is asynchronous, and the victim must not answer.
+        nodes.wait_for_exit(victim)?;
+        stopped = Some(victim);
+        let [fetched, committed] = application.resume()?.map(|time| time - killed);
+        let elected = first_logged(&nodes.logs, ELECTED, killed, fetched)?;
+        b.record(format!("{history}, {OUTAGE}"), Unit::Seconds, committed);
+        b.record(format!("{history}, {FETCH}"), Unit::Seconds, fetched - elected);
+        b.record(format!("{history}, {WINDOW}"), Unit::Seconds, committed - elected);
+        slowest = slowest.max(committed - elected);
+    }
+    b.record(format!("{history}, slowest {WINDOW}"), Unit::Seconds, slowest);
+    Ok(())
+}
+
+/// Compares the first OffsetFetch with a replay of the offsets: on a single node that starts, and after a failover.
+pub(super) fn first_fetches(b: &mut Bench, used: &Used) -> Outcome {
+    let history = used.history;
+    let dir = b.temp_dir()?;
+    data::copy(&data::files_below(used.dir.path())?, used.dir.path(), dir.path())?;
+    let start_and_fetch = |b: &Bench| -> Outcome<f64> {
+        let started = now();
+        let (mut process, address) = server::start(b, dir.path(), &[])?;
+        application(used, &[address]).read_position()?;
+        let seconds = now() - started;
+        kill(Pid::from_raw(process.0.id().try_into()?), Signal::SIGTERM)?;
+        b.same_answer("the server's exit code", process.0.wait()?.code(), Some(0))?;
+        Ok(seconds)
+    };
+    // Only a server's first start has to adopt the directory.
+    start_and_fetch(b)?;
+
+    let cold = format!("{history}, server start to first OffsetFetch");
+    let replay = format!("{history}, replay of the offsets");
+    for _ in b.rounds() {
+        b.invalid = warm(b, dir.path())?;
+        let seconds = start_and_fetch(b)?;
+        b.record(&cold, Unit::Seconds, seconds);
+
+        b.invalid = warm(b, dir.path())?;
+        let life = Life { dir: dir.path().to_owned(), history, task: Task::ReplayOffsets };
+        let (seconds, offsets): (f64, u64) = life.spawn(b)?;
+        b.same_answer("the number of offsets", offsets, history.offsets())?;
+        b.record(&replay, Unit::Seconds, seconds);
+    }
+    b.cost(cold, &replay).required(1.5).goal(0.1);
+    b.cost(format!("{history}, {FETCH}"), replay).required(0.2).goal(0.02);
+    Ok(())
+}

@@ -1,0 +1,135 @@
+//! A cluster of three servers, and the times of the events in servers' logs.
+
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::{Duration, UNIX_EPOCH};
+
+use redrive_kafka::{Process, free_port, output, wait_for};
+
+use super::server::cpu_time;
+use crate::suite::{Bench, Outcome};
+
+pub(super) const WAIT_LIMIT: Duration = Duration::from_secs(300);
+pub(super) const ELECTED: &str = "leader elected";
+pub(super) const KAFKA_ELECTED: &str = "Elected as the txn coordinator";
+const WARM: &str = "the standby is warm";
+
+/// Three servers. Each replicates on the port after its client port.
+pub(super) struct Nodes {
+    processes: Vec<Process>,
+    pub(super) addresses: [SocketAddr; 3],
+    pub(super) logs: [PathBuf; 3],
+    dir: tempfile::TempDir,
+}
+
+impl Nodes {
+    pub(super) fn start(b: &Bench, data: &Path) -> Outcome<Self> {
+        let dir = b.temp_dir()?;
+        let addresses =
+            [free_port()?, free_port()?, free_port()?].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let logs = ["0.out", "1.out", "2.out"].map(|name| dir.path().join(name));
+        let mut nodes = Self { processes: Vec::new(), addresses, logs, dir };
+        for node in 0..3 {
+            output(Command::new("cp").arg("-R").arg(data).arg(nodes.log_dir(node)))?;
+            nodes.processes.push(nodes.spawn(b, node)?);
+        }
+        nodes.settle(b, 100)?;
+        Ok(nodes)
+    }
+
+    /// Sends SIGKILL.
+    pub(super) fn kill(&mut self, node: usize) -> Outcome {
+        Ok(self.processes[node].0.kill()?)
+    }
+
+    pub(super) fn wait_for_exit(&mut self, node: usize) -> Outcome {
+        self.processes[node].0.wait()?;
+        Ok(())
+    }
+
+    /// Starts a killed node again.
+    pub(super) fn restart(&mut self, b: &Bench, node: usize) -> Outcome {
+        self.wait_for_exit(node)?;
+        self.processes[node] = self.spawn(b, node)?;
+        self.settle(b, 10)
+    }
+
+    /// A node that has started still catches up and writes checkpoints, on the processors and disk that all nodes share.
+    /// Waits up to `steps` times for that to end, so that it does not run during the next kill.
+    fn settle(&self, b: &Bench, steps: u32) -> Outcome {
+        until_logged(&self.logs, WARM, 3)?;
+        until_idle(
+            &self.processes.iter().map(|process| process.0.id()).collect::<Vec<_>>(),
+            b.size(0, steps, steps),
+        );
+        Ok(())
+    }
+
+    fn spawn(&self, b: &Bench, node: usize) -> Outcome<Process> {
+        let peers = [0, 1, 2].map(|peer| format!("{peer}=127.0.0.1:{}", self.addresses[peer].port() + 1));
+        let mut command = b.child(&["--node-id", &node.to_string(), "--peers", &peers.join(",")]);
+        command.args(["--listen", &self.addresses[node].to_string(), "--log-dir"]).arg(self.log_dir(node));
+        Ok(Process(command.stdout(Stdio::null()).stderr(File::create(&self.logs[node])?).spawn()?))
+    }
+
+    fn log_dir(&self, node: usize) -> PathBuf {
+        self.dir.path().join(node.to_string())
+    }
+}
+
+/// Syncs the measured disk, because the writeback of copied or replayed logs would slow the syncs in a window.
+pub(super) fn finish_writeback(b: &Bench) -> Outcome {
+    if b.size(false, true, true) {
+        output(Command::new("sync").arg("-f").arg(b.temp_dir()?.path()))?;
+    }
+    Ok(())
+}
+
+/// Returns the seconds from the Unix time `since` until a node first logged `event`, which must be at most `limit`.
+pub(super) fn first_logged(logs: &[PathBuf], event: &str, since: f64, limit: f64) -> Outcome<f64> {
+    let text = read_logs(logs)?;
+    let delays = text.lines().filter(|line| line.contains(event)).filter_map(|line| delay(line, since));
+    let first = delays.filter(|delay| *delay <= limit).min_by(f64::total_cmp);
+    Ok(first.ok_or(format!("no node logged {event:?}"))?)
+}
+
+pub(super) fn now() -> f64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64()
+}
+
+/// The seconds from a Unix time to a line's ISO 8601 timestamp. Working modulo 15 minutes cancels any time zone.
+fn delay(line: &str, since: f64) -> Option<f64> {
+    let (minutes, seconds) = line.split([' ', 'Z']).next()?.get(14..)?.split_once(':')?;
+    let time = minutes.parse::<f64>().ok()? * 60.0 + seconds.replace(',', ".").parse::<f64>().ok()?;
+    Some((time - since).rem_euclid(900.0))
+}
+
+fn read_logs(logs: &[PathBuf]) -> std::io::Result<String> {
+    logs.iter().map(fs::read_to_string).collect()
+}
+
+/// Waits up to `steps` quarters of a second for the processes to use less than a fifth of a core.
+pub(super) fn until_idle(pids: &[u32], steps: u32) {
+    const STEP: Duration = Duration::from_millis(250);
+    let used = || pids.iter().map(|pid| cpu_time(*pid, "")).sum::<Duration>();
+    for _ in 0..steps {
+        let before = used();
+        thread::sleep(STEP);
+        if used().abs_diff(before) < STEP / 5 {
+            break;
+        }
+    }
+}
+
+pub(super) fn until_logged(logs: &[PathBuf], message: &str, count: usize) -> Outcome {
+    Ok(wait_for(&format!("{message:?}"), WAIT_LIMIT, || {
+        let text = read_logs(logs)?;
+        match text.lines().find(|line| line.starts_with("error:")) {
+            Some(error) => Err(std::io::Error::other(error)),
+            None => Ok((text.matches(message).count() >= count).then_some(())),
+        }
+    })?)
+}
