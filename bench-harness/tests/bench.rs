@@ -202,25 +202,77 @@ fn in_harness(path: &str) -> String {
 
 /// Runs `bench all --smoke` with `dir/out` and `dir/data`, and checks that it cleans up.
 fn smoke(dir: &Path, more: &[&str]) -> (Option<i32>, String) {
+    smoke_of("all", dir, more)
+}
+
+fn smoke_of(command: &str, dir: &Path, more: &[&str]) -> (Option<i32>, String) {
     let [out, data] = ["out", "data"].map(|name| format!("--{name}={}/{name}", dir.display()));
-    let output = bench(&[&["all", "--smoke", &out, &data], more].concat());
+    let output = bench(&[&[command, "--smoke", &out, &data], more].concat());
     assert_eq!(fs::read_dir(dir.join("data")).map_or(0, Iterator::count), 0);
     (output.status.code(), text(&[output.stdout, output.stderr].concat()))
 }
 
-#[test]
-fn every_scenario_runs_at_smoke_size() {
-    let dir = scratch_dir();
-    let (code, output) = smoke(dir.path(), &[]);
-    assert!(code == Some(0) && output.contains("Skipped Kafka"), "{output}");
-    let html = fs::read_to_string(dir.path().join("out/report.html")).expect("a report");
-    assert!(html.matches("<svg").count() > scenarios::ALL.len() && !html.contains("NaN"));
-    assert!(!html.contains("binaries.json"), "it needs --binaries");
-    for benchmark in scenarios::ALL.iter().filter(|benchmark| benchmark.name != "binaries") {
-        let file = format!("{}.json", benchmark.name);
-        let results = Results::read(&dir.path().join("out").join(&file)).expect("a result");
-        assert!(html.contains(&file) && results.cases.len() + results.skipped.len() > 0, "{results:?}");
+/// Checks that `dir/out` has the results and the report of these scenarios, and of no others. Counts the charts.
+fn check_report(dir: &Path, names: &[&str]) -> usize {
+    let html = fs::read_to_string(dir.join("out/report.html")).expect("a report");
+    assert!(!html.contains("NaN"));
+    for benchmark in scenarios::ALL {
+        let is_linked = html.contains(&format!("/{}.json", benchmark.name));
+        assert_eq!(is_linked, names.contains(&benchmark.name), "{}", benchmark.name);
     }
+    for name in names {
+        let results = Results::read(&dir.join(format!("out/{name}.json"))).expect("a result");
+        assert!(results.cases.len() + results.skipped.len() > 0, "{results:?}");
+    }
+    html.matches("<svg").count()
+}
+
+#[test]
+fn all_scenarios_beyond_the_headlines_run_at_smoke_size() {
+    // Scenarios often wait, so several runs share them.
+    const RUNS: usize = 3;
+    // No run skips `binaries`, which must be left out without its flag.
+    let names = || scenarios::ALL.iter().map(|benchmark| benchmark.name).filter(|name| *name != "binaries");
+    let run = |first| {
+        let own = Vec::from_iter(names().filter(|name| !HEADLINES.contains(name)).skip(first).step_by(RUNS));
+        let others = Vec::from_iter(names().filter(|name| !own.contains(name)));
+        let dir = scratch_dir();
+        let (code, output) = smoke(dir.path(), &["--skip", &others.join(",")]);
+        assert!(code == Some(0) && output.contains("Skipped Kafka"), "{output}");
+        check_report(dir.path(), &own)
+    };
+    let charts: usize = std::thread::scope(|scope| {
+        let runs: [_; RUNS] = std::array::from_fn(|first| scope.spawn(move || run(first)));
+        runs.into_iter().map(|run| run.join().expect("a passed run")).sum()
+    });
+    assert!(charts > scenarios::ALL.len() - HEADLINES.len(), "{charts}");
+}
+
+const HEADLINES: [&str; 2] = ["replay", "lived-in"];
+
+#[test]
+fn a_headline_run_has_every_restart_and_failover_of_both_shapes() {
+    let dir = scratch_dir();
+    let (code, output) = smoke_of("headlines", dir.path(), &[]);
+    assert!(code == Some(0) && output.contains("Skipped Kafka"), "{output}");
+    assert!(check_report(dir.path(), &HEADLINES) > HEADLINES.len());
+
+    let results = Results::read(&dir.path().join("out/lived-in.json")).expect("a result");
+    let samples = |case: &str| results.case(case).expect(case).samples.clone();
+    assert_eq!([samples("Flink, ids"), samples("Streams, offsets")], [[200.0], [256.0]]);
+    for shape in ["Flink", "Streams"] {
+        let samples = |case: &str| samples(&format!("{shape}, {case}"));
+        let restarts =
+            ["clean restart", "restart after a kill", "restart after a compaction and a kill"].map(samples);
+        assert_eq!(restarts.each_ref().map(Vec::len), [1, 2, 1], "the fill also ends with a kill");
+        assert_eq!(samples("slowest restart"), [restarts.concat().into_iter().fold(0.0, f64::max)]);
+        let nested =
+            ["election to first OffsetFetch", "election to first commit", "leader's kill to first commit"];
+        assert!(nested.map(samples).is_sorted(), "{results:?}");
+    }
+    let against_replay =
+        results.ratios.iter().filter(|ratio| ratio.baseline == "Streams, replay of the offsets");
+    assert_eq!(against_replay.count(), 2);
 }
 
 #[test]
@@ -354,6 +406,21 @@ fn a_hangup_ends_the_run_and_cleans_up() {
     kill(Pid::from_raw(run.id().cast_signed()), Signal::SIGHUP).expect("a signal");
     assert_eq!(run.wait().expect("an exit").code(), Some(3));
     assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 0);
+}
+
+#[test]
+fn a_terminated_matrix_run_keeps_only_its_dataset() {
+    let dir = scratch_dir();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
+    command.args(["run", "load/smoke", "--repeats=1000000", "--threads=1", "--data"]).arg(dir.path());
+    let mut run = command.stderr(Stdio::piped()).spawn().expect("bench starts");
+    let mut progress = BufReader::new(run.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
+    assert!(progress.any(|line| line.starts_with("  read bandwidth")));
+    kill(Pid::from_raw(run.id().cast_signed()), Signal::SIGTERM).expect("a signal");
+    assert!(progress.last().is_some_and(|line| line.ends_with("bench: interrupted")));
+    assert_eq!(run.wait().expect("an exit").code(), Some(3));
+    let left = Vec::from_iter(fs::read_dir(dir.path()).expect("a directory").flatten());
+    assert!(left.len() == 1 && left[0].path().join("made.json").exists(), "{left:?}");
 }
 
 #[test]
@@ -517,13 +584,13 @@ fn a_run_prints_targets_only_with_the_flag_and_always_saves_them() {
 }
 
 #[test]
-fn help_lists_five_commands_and_the_hidden_ones_still_parse() {
+fn help_lists_six_commands_and_the_hidden_ones_still_parse() {
     let help = text(&bench(&["--help"]).stdout);
     let commands =
         help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
     let names = commands.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     let names: Vec<_> = names.filter(|name| !name.is_empty()).collect();
-    assert_eq!(names, ["all", "failover", "report", "compare", "list", "help"]);
+    assert_eq!(names, ["headlines", "all", "failover", "report", "compare", "list", "help"]);
     for hidden in
         "docs flamegraph gate run shapes queries store durable markers clean coordinator committed".split(' ')
     {

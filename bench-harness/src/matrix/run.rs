@@ -2,6 +2,8 @@
 
 use std::fs;
 use std::num::NonZero;
+use std::path::Path;
+use std::time::Duration;
 
 use redrive::replay::CpuPath;
 use redrive_tools::text::now_ms;
@@ -16,6 +18,19 @@ use crate::matrix::result::{FORMAT, Loader, Memory, Probe, Row, RowKey, RunResul
 use crate::matrix::scenario::{Against, Scenario};
 pub use crate::matrix::settings::Settings;
 use crate::page_cache::Cache;
+use crate::suite::{Bench, Benchmark, Options, Outcome, Runner};
+
+/// The scenario of the suite that [`run_supervised`] starts. It is not part of `bench all`.
+#[doc(hidden)]
+pub const BENCHMARK: Benchmark = Benchmark::new(
+    "run",
+    "Replay matrix",
+    "One log, replayed with every combination of settings.",
+    run_requested,
+);
+
+/// Has the load scenario and the CPU path. Like the result, it is in the run's shared directory.
+const REQUEST_FILE: &str = "request.json";
 
 /// A process that is started in each round, and the rows that it fills.
 struct Step {
@@ -25,7 +40,42 @@ struct Step {
     rows: Vec<usize>,
 }
 
-/// Generates the data if needed and runs the scenario. `progress` receives progress lines.
+/// Runs the scenario on the suite's [`Runner`], so that an interrupt or a crash leaves no process and no temporary
+/// file. Progress goes to standard error. Call it before starting any thread.
+///
+/// # Errors
+/// As for [`run_on`], and if the run is interrupted.
+pub fn run_supervised(scenario: &Scenario, settings: &Settings, cpu: CpuPath) -> Outcome<RunResult> {
+    let options = Options {
+        program: settings.program.clone(),
+        broker_starts: Some(settings.broker_starts),
+        ..Options::default()
+    };
+    let runner = Runner::new(options, &settings.data, true)?;
+    let path = runner.shared().join(REQUEST_FILE);
+    fs::write(&path, serde_json::to_vec(&(scenario, cpu.name()))?).map_err(BenchError::io("write", &path))?;
+    match runner.run(&BENCHMARK, Duration::MAX, |_| {})?.error {
+        Some(error) => Err(error.into()),
+        None => Ok(RunResult::read(runner.shared())?),
+    }
+}
+
+fn run_requested(b: &mut Bench) -> Outcome {
+    let options = &b.options;
+    let request = fs::read(options.shared.join(REQUEST_FILE))?;
+    let (scenario, cpu): (Scenario, String) = serde_json::from_slice(&request)?;
+    let settings = Settings {
+        program: options.program.clone(),
+        data: options.datasets.clone(),
+        broker_starts: options.broker_starts.unwrap_or(NonZero::<u32>::MIN),
+    };
+    let machine = options.machine.clone();
+    let mut progress = |line: &str| eprintln!("{line}");
+    let result = measure(scenario, &settings, cpu.parse()?, machine, &options.scratch, &mut progress)?;
+    Ok(result.write(&options.shared)?)
+}
+
+/// Generates the data if needed and runs the scenario from this process. `progress` receives progress lines.
 ///
 /// # Errors
 /// A failed load ends the run. A sample taken under the wrong conditions is kept and marked invalid.
@@ -48,13 +98,24 @@ pub fn run_on(
     progress: &mut dyn FnMut(&str),
 ) -> Result<RunResult, BenchError> {
     fs::create_dir_all(&settings.data).map_err(BenchError::io("create", &settings.data))?;
+    measure(scenario, settings, cpu, Facts::here(&settings.data), &settings.data, progress)
+}
+
+fn measure(
+    scenario: Scenario,
+    settings: &Settings,
+    cpu: CpuPath,
+    machine: Facts,
+    scratch: &Path,
+    progress: &mut dyn FnMut(&str),
+) -> Result<RunResult, BenchError> {
     progress("preparing the log directory");
     let (root, made) = data::prepare(&scenario.data, &settings.data)?;
     let totals = [made.bytes, made.ids, made.records];
     let mut result = RunResult {
         format: FORMAT,
         started_ms: now_ms(),
-        machine: Facts::here(&settings.data),
+        machine,
         data: made,
         probes: Vec::new(),
         rows: Vec::new(),
@@ -89,7 +150,7 @@ pub fn run_on(
         if let Against::Broker(version) = against {
             progress(&format!("starting a broker {version} on the same log"));
             let answer = result.answers().first().copied();
-            let rows = broker::rows(&version, &result.data, answer, settings, progress)?;
+            let rows = broker::rows_in(scratch, &version, &result.data, answer, settings, progress)?;
             result.rows.extend(rows);
         }
     }

@@ -51,6 +51,8 @@ pub struct Options {
     pub rounds: Option<NonZero<u32>>,
     /// The Kafka version to compare with.
     pub kafka: Option<String>,
+    /// Overrides the number of new brokers that load a dataset.
+    pub broker_starts: Option<NonZero<u32>>,
     /// A log directory to replay instead of generated ones.
     pub log_dir: Option<PathBuf>,
     /// An old and a new `redrive` executable, for the `binaries` scenario.
@@ -67,6 +69,8 @@ pub struct Options {
     pub(crate) scratch: PathBuf,
     /// The same in tmpfs.
     pub(crate) memory: Option<PathBuf>,
+    /// The hardware and build, at the start of the scenario.
+    pub(crate) machine: Facts,
 }
 
 impl Options {
@@ -98,7 +102,7 @@ impl Bench {
     pub(crate) fn new(scenario: &str, options: Options) -> Self {
         let mut results = Results::new(scenario);
         results.size = options.size_name().to_owned();
-        results.machine = Facts::here(&options.scratch);
+        results.machine = options.machine.clone();
         Self { options, results, histograms: BTreeMap::new(), recorded: Vec::new(), invalid: None }
     }
 
@@ -106,7 +110,13 @@ impl Bench {
     pub(crate) fn standalone(dir: &Path, rounds: NonZero<u32>) -> Self {
         Self::new(
             "",
-            Options { rounds: Some(rounds), scratch: dir.into(), datasets: dir.into(), ..Options::default() },
+            Options {
+                rounds: Some(rounds),
+                scratch: dir.into(),
+                datasets: dir.into(),
+                machine: Facts::here(dir),
+                ..Options::default()
+            },
         )
     }
 

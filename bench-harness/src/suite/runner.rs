@@ -72,6 +72,11 @@ impl Runner {
         Ok(())
     }
 
+    /// The directory that a scenario knows as [`Options::shared`].
+    pub(crate) fn shared(&self) -> &Path {
+        &self.options.shared
+    }
+
     fn largest_dataset_bytes(&self) -> u64 {
         let bytes = |dir: fs::DirEntry| -> u64 {
             let files = data::files_below(&dir.path().join("logs")).unwrap_or_default();
@@ -97,7 +102,8 @@ impl Runner {
         let scratch = TempDir::with_prefix_in(benchmark.name, &self.root)?;
         let tmpfs = TempDir::with_prefix_in("redrive-bench-", "/dev/shm").ok();
         let memory = tmpfs.as_ref().map(|dir| dir.path().to_owned());
-        let options = Options { memory, scratch: scratch.path().to_owned(), ..self.options.clone() };
+        let machine = facts::Facts::here(scratch.path());
+        let options = Options { memory, machine, scratch: scratch.path().to_owned(), ..self.options.clone() };
         let started = Instant::now();
         let mut child = Command::new(&options.program)
             .args(["scenario", benchmark.name, &serde_json::to_string(&options)?])
@@ -106,7 +112,9 @@ impl Runner {
             .spawn()
             .map_err(BenchError::io("start", &options.program))?;
         let ending = loop {
-            if self.interrupts.recv_timeout(Duration::from_millis(100)).is_ok() {
+            // Notices the end of a short scenario soon, and seldom disturbs a long one.
+            let pause = (started.elapsed() / 20).clamp(Duration::from_millis(2), Duration::from_millis(100));
+            if self.interrupts.recv_timeout(pause).is_ok() {
                 break None;
             } else if let Some(status) = child.try_wait()? {
                 break Some(format!("the process ended without a result ({status})"));

@@ -145,7 +145,14 @@ impl Bench {
             return Ok(Vec::new());
         }
         let mut loads = Vec::new();
-        for _ in 0..self.kafka_rounds() {
+        let starts = self.options.broker_starts.map_or(self.kafka_rounds(), |starts| starts.get() as usize);
+        if starts < self.kafka_rounds() {
+            self.note(format!(
+                "Kafka's times are from {starts} of the usual {} brokers.",
+                self.kafka_rounds()
+            ));
+        }
+        for _ in 0..starts {
             let ([first, warm], uncached) = broker::load(&kafka, &data.root, self.temp_dir()?.path())?;
             if let Some(reason) = uncached {
                 self.note(format!("Kafka's page cache was not fully warm: {reason}."));

@@ -1,4 +1,4 @@
-//! `bench all`.
+//! `bench all`, and the commands that run a part of it.
 
 use std::fs;
 use std::io::{IsTerminal, stderr};
@@ -30,7 +30,7 @@ pub(crate) struct SuiteFlags {
     /// Rounds [default: 3; 1 with --smoke, 6 with --full, 9 with --binaries]
     #[arg(long, visible_alias = "repeats", value_name = "N")]
     rounds: Option<NonZero<u32>>,
-    /// The Kafka to compare with: broker:VERSION or none [default: broker:4.4.0 for `all` without --smoke]
+    /// The Kafka to compare with: broker:VERSION or none [default: broker:4.4.0 for `all` and `headlines` without --smoke]
     #[arg(long, value_name = "PEER", value_parser = peer)]
     against: Option<String>,
     /// Directory for temporary logs, on the disk to measure [default: target/bench-data]
@@ -62,6 +62,9 @@ pub(crate) struct Selection {
     /// Run only the comparison of two redrive executables, which take turns on the same generated logs
     #[arg(long, num_args = 2, value_names = ["OLD", "NEW"], action = clap::ArgAction::Set, conflicts_with_all = ["only", "skip", "log_dir"])]
     pub(crate) binaries: Vec<PathBuf>,
+    /// Whether one broker, instead of three, loads a generated log, except with `--full`.
+    #[arg(skip)]
+    pub(crate) is_brief: bool,
 }
 
 pub(crate) fn find(name: &str) -> Outcome<&'static Benchmark> {
@@ -95,6 +98,7 @@ pub(crate) fn run(
         Size::Default
     };
     options.rounds = flags.rounds;
+    options.broker_starts = (selection.is_brief && !flags.full).then_some(NonZero::<u32>::MIN);
     options.kafka = peer.strip_prefix("broker:").map(str::to_owned);
     options.program = std::env::current_exe()?;
     options.cache = cache.to_owned();

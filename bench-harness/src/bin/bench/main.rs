@@ -18,9 +18,12 @@ use clap::{Parser, Subcommand, ValueEnum};
 use redrive::replay::CpuPath;
 use redrive_bench::error::BenchError;
 use redrive_bench::job::{Job, resolve_cpu};
+use redrive_bench::matrix::run::BENCHMARK as MATRIX;
 use redrive_bench::matrix::scenario::Scenario;
 use redrive_bench::suite::{self, Outcome};
 use redrive_bench::{scenarios, shapes};
+
+const KAFKA: &str = "broker:4.4.0";
 
 /// Benchmark redrive against hardware baselines and Kafka
 #[derive(Parser)]
@@ -32,6 +35,9 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Run the scenarios of the README's figures and write a report, in a few minutes
+    #[command(after_help = "Example:\n  bench headlines --out results")]
+    Headlines(all::SuiteFlags),
     /// Run every scenario and write a report; exits with 1 if a scenario fails
     #[command(
         after_help = "Examples:\n  bench all --out results\n  bench all --full --only replay,markers --out results\n  \
@@ -49,7 +55,7 @@ enum Command {
     Failover(all::SuiteFlags),
     #[command(flatten)]
     Analysis(analysis::Command),
-    /// Run one scenario of `all` in this process
+    /// Run one scenario of `all` or `run` in this process
     #[command(hide = true)]
     Scenario { name: String, options: String },
     /// Run a scenario's child function
@@ -96,12 +102,20 @@ fn main() -> ExitCode {
 
 fn execute(command: Command) -> Outcome<ExitCode> {
     match command {
+        Command::Headlines(flags) => {
+            let only = scenarios::HEADLINES.iter().collect();
+            let selection = all::Selection { only, is_brief: true, ..Default::default() };
+            return all::run(flags, selection, KAFKA, target(&program()?));
+        }
         Command::All { flags, selection } => {
-            return all::run(flags, selection, "broker:4.4.0", target(&program()?));
+            return all::run(flags, selection, KAFKA, target(&program()?));
         }
         Command::Failover(flags) => {
             let selection = all::Selection { only: vec![all::find("failover")?], ..Default::default() };
             return all::run(flags, selection, "none", target(&program()?));
+        }
+        Command::Scenario { name, options } if name == MATRIX.name => {
+            suite::run_scenario_process(&MATRIX, &options)?
         }
         Command::Scenario { name, options } => suite::run_scenario_process(all::find(&name)?, &options)?,
         Command::Child { name, arguments } => all::find(&name)?.run_child(&arguments)?,
@@ -116,7 +130,7 @@ fn execute(command: Command) -> Outcome<ExitCode> {
                 println!("shapes {:18} {}", shape.get_name(), shape.get_help().cloned().unwrap_or_default());
             }
         }
-        Command::Run(arguments) => return Ok(matrix::run(arguments)?),
+        Command::Run(arguments) => return matrix::run(arguments),
         Command::Compat(command) => command.run()?,
         Command::Redrive { arguments } => return Ok(redrive_tools::run(arguments)),
         Command::Analysis(command) => {

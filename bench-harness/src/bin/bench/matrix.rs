@@ -9,10 +9,11 @@ use redrive::replay::CpuPath;
 use redrive_bench::data::Named;
 use redrive_bench::error::BenchError;
 use redrive_bench::job::{IdentityName, IoName, OnCpu};
-use redrive_bench::matrix::run::{Settings, run_on};
+use redrive_bench::matrix::run::{Settings, run_supervised};
 use redrive_bench::matrix::scenario::{Against, Scenario};
 use redrive_bench::matrix::table;
 use redrive_bench::page_cache::Cache;
+use redrive_bench::suite::Outcome;
 use redrive_tools::generate::IdShape;
 
 use crate::{bench_data, cpu_path, program};
@@ -56,7 +57,7 @@ pub(crate) struct RunArguments {
     data: Option<PathBuf>,
 }
 
-pub(crate) fn run(arguments: RunArguments) -> Result<ExitCode, BenchError> {
+pub(crate) fn run(arguments: RunArguments) -> Outcome<ExitCode> {
     let mut scenario = Scenario::find(&arguments.scenario)?;
     fn set<T>(field: &mut T, given: Option<T>) {
         if let Some(given) = given {
@@ -83,7 +84,7 @@ pub(crate) fn run(arguments: RunArguments) -> Result<ExitCode, BenchError> {
     let program = program()?;
     let data = arguments.data.unwrap_or_else(|| bench_data(&program));
     let settings = Settings { data, broker_starts: arguments.broker_starts, program };
-    let result = run_on(scenario, &settings, arguments.cpu, &mut |line| eprintln!("{line}"))?;
+    let result = run_supervised(&scenario, &settings, arguments.cpu)?;
     let table = format!("{}CPU path: {}\n", table::table(&result), arguments.cpu);
     print!("{table}");
     if let Some(out) = &arguments.out {
