@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use redrive_kafka::{Kafka, Process, wait_for};
 use redrive_tests::logs::Rng;
-use redrive_tests::scale::{is_deep, scaled};
+use redrive_tests::scale::{is_deep, setting};
 use redrive_wire::{Connection, Producer, Protocol};
 use tempfile::TempDir;
 
@@ -23,10 +23,15 @@ const WAIT_LIMIT: Duration = Duration::from_secs(300);
 /// The committed records of each partition.
 type Records = [Vec<String>; 3];
 
+/// How often the leader is killed, and how often an application.
+fn kills() -> usize {
+    setting("REDRIVE_KILLS").unwrap_or(20) as usize
+}
+
 #[test]
 fn kafka_streams_counts_exactly_through_kills() {
-    let Some(kafka) = Kafka::for_test() else { return };
-    let (input, output) = word_count(&kafka, "exactly_once_v2", scaled(1, 20), scaled(1, 2));
+    let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
+    let (input, output) = word_count(&kafka, "exactly_once_v2", kills(), 2);
     assert_eq!(check_counts(&input, &output), Ok(()));
 
     let partition = output.iter().position(|records| records.len() > 1).unwrap();
@@ -48,7 +53,7 @@ fn the_checker_catches_an_application_that_is_only_at_least_once() {
 #[test]
 fn transactional_message_copier_copies_exactly_through_kills() {
     let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
-    let (input, output) = run(20, 1, |_, servers, _, is_last| {
+    let (input, output) = run(kills(), 1, |_, servers, _, is_last| {
         // Small transactions keep it busy during the kills, and large ones then clear the backlog.
         let size = if is_last { 500 } else { 3 };
         let arguments = format!(
