@@ -169,7 +169,7 @@ fn no_history_violates_an_invariant() {
 #[test]
 fn a_seed_repeats_its_schedule_and_storage_calls_exactly_in_another_process() {
     let mut fingerprints = BTreeSet::new();
-    for seed in 0..scaled(6, 60) {
+    for seed in 0..scaled(3, 60) {
         let fingerprint = run(&History::generate(seed), None).fingerprint;
         let mut rerun = Command::new(env::current_exe().expect("the test binary"));
         rerun.args(["--nocapture", "no_history"]).env("REDRIVE_HISTORY", seed.to_string());

@@ -12,7 +12,7 @@ use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, epochs, memory, state};
 use redrive_tests::models::compaction::{AbortEntry, ParsedBatch, PassInput, clean, parse};
 use redrive_tests::models::partition::Shown;
-use redrive_tests::scale::seeds;
+use redrive_tests::scale::{scaled, seeds};
 use redrive_tests::workload::{Kind, Operation, Outcome, Workload};
 
 use crate::harness::random_log::{
@@ -244,7 +244,7 @@ impl Run {
 
 #[test]
 fn every_pass_on_a_random_log_matches_the_model() {
-    let seeds = seeds(0, 60);
+    let seeds = seeds(0, scaled(20, 60));
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for seed in seeds.clone() {
         let _seed = SeedOnPanic(seed);

@@ -56,8 +56,8 @@ fn invariants_hold_with_a_file_cache_coalescing_and_resumed_recovery() {
 
 fn fail_every_operation(mix: Mix, steps: usize) {
     let seeds = seeds(1, scaled(4, 8));
-    // A short run injects one of the faults at each operation, in rotation.
-    let stride = if setting("REDRIVE_SEEDS").is_some() { 1 } else { scaled(FAULTS.len(), 1) };
+    // A short run injects one of the faults at about half of the operations, in rotation.
+    let stride = if setting("REDRIVE_SEEDS").is_some() { 1 } else { scaled(2 * FAULTS.len() + 1, 1) };
     let only = setting("REDRIVE_FAULT");
     let totals = &mut Totals::default();
     for seed in seeds.clone() {

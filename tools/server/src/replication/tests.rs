@@ -102,7 +102,7 @@ struct Builder;
 
 impl StoreBuilder<Types, RaftLog, Machine, TempDir> for Builder {
     async fn build(&self) -> std::result::Result<(TempDir, RaftLog, Machine), StorageError<Types>> {
-        let dir = tempdir().unwrap();
+        let dir = redrive_tests::scale::scratch_dir().unwrap();
         let (machine, log) = open(dir.path()).unwrap();
         Ok((dir, log, machine))
     }

@@ -12,6 +12,7 @@ use redrive::Store;
 use redrive::store::StoreOptions;
 use redrive_kafka::{Process, Signal, output};
 use redrive_server::{Config, Server};
+use redrive_tests::scale::scratch_dir;
 use redrive_wire::{Client, Producer, Protocol, connect_tcp, decode_response};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -66,12 +67,12 @@ impl TestServer {
     }
 
     pub(crate) fn with_store(store: StoreOptions, flags: &[&str]) -> Self {
-        Self::in_dir(TempDir::new().unwrap(), store, flags)
+        Self::in_dir(scratch_dir().unwrap(), store, flags)
     }
 
     /// Shuts down, and returns the directory.
     pub(crate) fn stop(mut self) -> TempDir {
-        std::mem::replace(&mut self.dir, TempDir::new().unwrap())
+        std::mem::replace(&mut self.dir, scratch_dir().unwrap())
     }
 
     pub(crate) fn in_dir(dir: TempDir, store: StoreOptions, flags: &[&str]) -> Self {

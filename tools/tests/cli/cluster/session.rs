@@ -28,7 +28,7 @@ pub(super) struct Background {
 
 impl Session {
     pub(super) fn new(bootstrap: String) -> Self {
-        Self { dir: tempfile::tempdir().unwrap(), bootstrap, env: Vec::new() }
+        Self { dir: redrive_tests::scale::scratch_dir().unwrap(), bootstrap, env: Vec::new() }
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {

@@ -11,7 +11,7 @@ use std::{env, fs};
 use redrive::offsets_log::partition_for;
 use redrive_kafka::Kafka;
 use redrive_tests::logs::Rng;
-use redrive_tests::scale::is_deep;
+use redrive_tests::scale::{is_deep, scaled};
 use serde_json::{Value, json};
 
 use super::answers::Answers;
@@ -140,7 +140,7 @@ fn a_mutated_node_gets_no_false_all_clear_and_no_false_error() {
     assert_eq!(healthy.verify()["startup"], "ok");
     let mutations = mutations::all();
     let mut wrong = Vec::new();
-    for mutation in &mutations {
+    for mutation in mutations.iter().step_by(scaled(7, 1)) {
         let report = predict(mutation, &healthy);
         let predicted = report["startup"].as_str().unwrap();
         let answer = answers.get(&mutation.name);

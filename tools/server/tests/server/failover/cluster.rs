@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use kafka_protocol::messages::{MetadataRequest, MetadataResponse};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use redrive_tests::scale::scratch_dir;
 use redrive_wire::Client;
 use tempfile::TempDir;
 
@@ -49,7 +50,7 @@ impl Cluster {
             proxies,
             processes: Default::default(),
             flags,
-            root: TempDir::new().unwrap(),
+            root: scratch_dir().unwrap(),
         }
     }
 
