@@ -93,41 +93,6 @@ impl Segment {
         Ok(matches!(found, Ok(Some(found)) if found.frame.last_offset() == offset).then_some(offset))
     }
 
-    /// The offset and byte position after the last complete batch, or the base offset and 0. Cost: a scan from the
-    /// last index entry.
-    ///
-    /// # Errors
-    /// Same as [`next_offset`](Self::next_offset).
-    pub fn end(&self) -> Result<(Offset, u64), Error> {
-        let index = self.offset_index()?;
-        let mut end = (self.base_offset(), 0);
-        // An index may have entries of batches that do not exist: then the whole segment is scanned.
-        for from in [index.last_offset(), self.base_offset()] {
-            self.visit_from(from, |found| {
-                end = (found.frame.last_offset().next(), found.position + found.size);
-                Ok(ControlFlow::Continue(()))
-            })?;
-            if end.1 > 0 {
-                break;
-            }
-        }
-        Ok(end)
-    }
-
-    /// The offset after the last whole batch that a scan from the first byte meets, without any index.
-    ///
-    /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`] if no batch can be read.
-    pub(crate) fn end_by_walk(&self) -> Result<Offset, Error> {
-        let bytes = self.bytes()?;
-        let mut cursor = BatchCursor::new(&bytes, 0);
-        let mut next = self.base_offset();
-        while let Some(found) = self.next_batch(&mut cursor)? {
-            next = next.max(found.frame.last_offset().next());
-        }
-        Ok(next)
-    }
-
     /// The state suffix of the segment's file names.
     pub fn state(&self) -> SegmentFileState {
         self.location().state

@@ -20,6 +20,7 @@ mod buffer;
 mod check;
 mod compat;
 pub(crate) mod config;
+mod end;
 mod files;
 pub mod index;
 mod listing;
@@ -37,6 +38,7 @@ mod truncate;
 pub(crate) mod writer;
 
 pub use crate::batch::cursor::{Frame, FrameAt};
+pub(crate) use end::SegmentEnd;
 #[doc(inline)]
 pub use index::IndexError;
 pub(crate) use listing::Listing;

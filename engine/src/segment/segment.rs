@@ -10,6 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use super::aborted::AbortedTransactions;
 use super::buffer::WriteBuffer;
 use super::config::SegmentConfig;
+use super::end::SegmentEnd;
 use super::files::{IndexFiles, Location, load_offset_index, load_time_index};
 use super::index::live::{LiveOffsetIndex, LiveTimeIndex};
 use super::index::{AbortedTransaction, IndexError, OffsetIndexEntry, TimeIndexEntry};
@@ -530,15 +531,33 @@ impl Segment {
     /// # Errors
     /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch, except an incomplete last one.
     pub fn next_offset(&self) -> Result<Offset, Error> {
+        Ok(self.end()?.0)
+    }
+
+    /// Like [`next_offset`](Self::next_offset), with the byte position after the last complete batch.
+    ///
+    /// # Errors
+    /// Same as [`next_offset`](Self::next_offset).
+    pub fn end(&self) -> Result<(Offset, u64), Error> {
         let index = self.offset_index()?;
         let last = index.lookup(index.last_offset());
         let bytes = self.bytes()?;
-        let mut cursor = BatchCursor::new(&bytes, self.checked_start(&bytes, last, last.offset)?);
-        let mut next = self.base_offset;
-        while let Some(found) = self.next_batch(&mut cursor)? {
-            next = found.frame.last_offset().next();
+        let end = self.end_from(&bytes, self.checked_start(&bytes, last, last.offset)?)?;
+        Ok((end.next_offset, end.position))
+    }
+
+    /// The offset after the highest one that a scan from the first byte meets, without any index.
+    pub(crate) fn end_by_walk(&self) -> Result<Offset, Error> {
+        Ok(self.end_from(&self.bytes()?, 0)?.offset)
+    }
+
+    /// Tolerates an incomplete last batch, and no other unreadable one.
+    fn end_from(&self, bytes: &[u8], position: u64) -> Result<SegmentEnd, Error> {
+        let end = SegmentEnd::find(BatchCursor::new(bytes, position), self.base_offset)?;
+        match end.fault {
+            None | Some(FrameError::Incomplete { .. }) => Ok(end),
+            Some(fault) => Err(self.frame_fault(end.position, fault)),
         }
-        Ok(next)
     }
 
     // ---- timestamps ----

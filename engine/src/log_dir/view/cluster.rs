@@ -4,12 +4,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::log_dir::{LogDir, Notice, NoticeKind, PartitionDir};
-use super::segments::SegmentEnd;
+use super::segments;
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::log::LeaderEpochEntry;
 use crate::log_dir::files::PartitionMetadata;
 use crate::log_dir::files::layout::PARTITION_METADATA;
+use crate::segment::SegmentEnd;
 use crate::types::{Offset, TopicPartition};
 
 /// The partitions in a set of log directories, each with its replicas.
@@ -90,7 +91,7 @@ impl<'a> Cluster<'a> {
         });
         let mut states = states.collect::<Result<Vec<_>, _>>()?;
         states.cold_sort_by_key(|state| {
-            (Reverse((state.epoch(), state.known_end)), state.end.is_torn, node_id(state.dir))
+            (Reverse((state.epoch(), state.known_end)), state.end.is_torn(), node_id(state.dir))
         });
         let newest = states.first().ok_or_else(|| Error::NoPartitions {
             topic: partition.topic.clone(),
@@ -153,7 +154,7 @@ struct ReplicaState<'a> {
 impl<'a> ReplicaState<'a> {
     fn read(dir: &'a LogDir, partition: &'a PartitionDir) -> Result<Self, Error> {
         let crate::log_dir::PinnedLog { snapshot: log, storage, .. } = dir.pin(partition)?;
-        let mut ends = log.segments.iter().rev().map(|segment| SegmentEnd::find(&*storage, segment));
+        let mut ends = log.segments.iter().rev().map(|segment| segments::end_of(&*storage, segment));
         let end = ends.next().transpose()?.unwrap_or_default();
         let mut last = end.last_batch;
         while last.is_none()
@@ -167,7 +168,7 @@ impl<'a> ReplicaState<'a> {
                 missing.offsets.end,
                 Some(format!("records are missing from offset {}", missing.offsets.start)),
             ),
-            None if end.is_torn && flushed > end.offset => {
+            None if end.is_torn() && flushed > end.offset => {
                 (flushed, Some(format!("corrupt at offset {}", end.offset)))
             }
             None => (end.offset, None),

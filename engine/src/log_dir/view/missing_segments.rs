@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::log_dir::{LogDir, PartitionDir};
-use super::segments::{SegmentEnd, is_contiguous};
+use super::segments::{end_of, is_contiguous};
 use crate::cold::{ColdCollect, ColdSort};
 use crate::error::{Error, MissingRecords};
 use crate::io::storage::read_full_at;
@@ -242,8 +242,8 @@ impl<'a> Evidence<'a> {
     /// The end offset of the first `count` segments, or `None` if the last of them is torn.
     fn end_before(&self, log: &LogListing, count: usize) -> Result<Option<Offset>, Error> {
         let Some(last) = log.segments[..count].last() else { return Ok(Some(log.log_start_offset())) };
-        let end = SegmentEnd::find(&**self.dir.storage(), last)?;
-        Ok((!end.is_torn).then_some(end.offset))
+        let end = end_of(&**self.dir.storage(), last)?;
+        Ok((!end.is_torn()).then_some(end.offset))
     }
 
     /// An unused index is empty or preallocated with zeros, and no entry is negative.

@@ -9,7 +9,8 @@ use crate::io::Storage;
 use crate::io::storage::read_full_at;
 use crate::log::SegmentInfo;
 use crate::segment::{
-    Access, Frame, Next, SegmentFileKind, SegmentFileName, SegmentFileState, SegmentReader, resolve_swaps,
+    Access, Frame, Next, SegmentEnd, SegmentFileKind, SegmentFileName, SegmentFileState, SegmentReader,
+    resolve_swaps,
 };
 use crate::types::Offset;
 
@@ -32,7 +33,7 @@ pub(crate) fn segments(storage: &dyn Storage, files: &[NamedFile]) -> Result<Vec
     let names: Vec<_> = files.iter().map(|file| file.name).collect();
     let (kept, _) = resolve_swaps(&names, |swap| {
         let Some(file) = files.iter().find(|file| file.name == swap) else { return Ok(swap.offset) };
-        Ok(SegmentEnd::scan(&mut open(storage, &file.info)?, swap.offset)?.offset)
+        Ok(SegmentEnd::find(open(storage, &file.info)?, swap.offset)?.offset)
     })?;
     let key = |name: SegmentFileName, kind| (name.offset, kind, name.state == SegmentFileState::Swap);
     let kept: BTreeSet<_> = kept.into_iter().map(|name| key(name, name.kind)).cold_collect();
@@ -45,43 +46,9 @@ pub(crate) fn segments(storage: &dyn Storage, files: &[NamedFile]) -> Result<Vec
     Ok(segments)
 }
 
-/// The end of a segment, found from batch headers without checking CRCs.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct SegmentEnd {
-    /// The offset after the last readable batch, or the base offset.
-    pub(crate) offset: Offset,
-    pub(crate) last_batch: Option<BatchIdentity>,
-    /// Whether unreadable bytes follow the last batch.
-    pub(crate) is_torn: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct BatchIdentity {
-    pub(crate) base_offset: Offset,
-    pub(crate) leader_epoch: i32,
-    max_timestamp: i64,
-}
-
-impl SegmentEnd {
-    /// Scans from the last index entry, or from the start if the index is missing or does not match.
-    pub(crate) fn find(storage: &dyn Storage, segment: &SegmentInfo) -> Result<Self, Error> {
-        Self::scan(&mut open_at_tail(storage, segment)?, segment.base_offset)
-    }
-
-    fn scan(reader: &mut SegmentReader, offset: Offset) -> Result<Self, Error> {
-        let mut end = Self { offset, ..Self::default() };
-        while let Next::Frame(at) = reader.next()? {
-            end.offset = end.offset.max(at.frame.last_offset().next());
-            if let Frame::Batch(frame) = at.frame {
-                end.last_batch = Some(BatchIdentity {
-                    base_offset: frame.base_offset(),
-                    leader_epoch: frame.partition_leader_epoch(),
-                    max_timestamp: frame.max_timestamp(),
-                });
-            }
-        }
-        Ok(Self { is_torn: reader.position() < reader.len(), ..end })
-    }
+/// Scans from the last index entry, or from the start if the index is missing or does not match.
+pub(crate) fn end_of(storage: &dyn Storage, segment: &SegmentInfo) -> Result<SegmentEnd, Error> {
+    SegmentEnd::find(open_at_tail(storage, segment)?, segment.base_offset)
 }
 
 /// Whether a segment has records and shows no sign of compaction.

@@ -1,0 +1,88 @@
+//! The search for the end of a segment, in a mapping or by positioned reads.
+
+use super::reader::{Next, SegmentReader};
+use crate::batch::FrameError;
+use crate::batch::cursor::{BatchCursor, Frame};
+use crate::error::Error;
+use crate::types::Offset;
+
+/// The end of a segment, found from batch headers without checking CRCs.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SegmentEnd {
+    /// The offset after the highest one in a readable batch, or the base offset.
+    pub(crate) offset: Offset,
+    /// The offset after the last readable batch, from which Kafka continues. It is lower only if the offsets go back.
+    pub(super) next_offset: Offset,
+    /// The byte position after that batch.
+    pub(super) position: u64,
+    pub(crate) last_batch: Option<BatchIdentity>,
+    /// Why the bytes at `position` are not a batch, if there are any.
+    pub(super) fault: Option<FrameError>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct BatchIdentity {
+    pub(crate) base_offset: Offset,
+    pub(crate) leader_epoch: i32,
+    max_timestamp: i64,
+}
+
+/// The batches of a segment from some byte position on.
+pub(crate) trait Batches {
+    fn next_position(&self) -> u64;
+
+    fn next_batch(&mut self) -> Result<Next<'_>, Error>;
+}
+
+impl SegmentEnd {
+    /// Reads on until the bytes end or are not a batch.
+    pub(crate) fn find(mut batches: impl Batches, base_offset: Offset) -> Result<Self, Error> {
+        let mut end = Self { offset: base_offset, next_offset: base_offset, ..Self::default() };
+        loop {
+            end.position = batches.next_position();
+            let frame = match batches.next_batch()? {
+                Next::Frame(found) => found.frame,
+                Next::End => return Ok(end),
+                Next::Bad(fault) => return Ok(Self { fault: Some(fault), ..end }),
+            };
+            end.next_offset = frame.last_offset().next();
+            end.offset = end.offset.max(end.next_offset);
+            if let Frame::Batch(frame) = frame {
+                end.last_batch = Some(BatchIdentity {
+                    base_offset: frame.base_offset(),
+                    leader_epoch: frame.partition_leader_epoch(),
+                    max_timestamp: frame.max_timestamp(),
+                });
+            }
+        }
+    }
+
+    /// Whether unreadable bytes follow the last batch.
+    pub(crate) fn is_torn(&self) -> bool {
+        self.fault.is_some()
+    }
+}
+
+impl Batches for SegmentReader {
+    fn next_position(&self) -> u64 {
+        self.position()
+    }
+
+    fn next_batch(&mut self) -> Result<Next<'_>, Error> {
+        self.next()
+    }
+}
+
+impl Batches for BatchCursor<'_> {
+    fn next_position(&self) -> u64 {
+        self.position()
+    }
+
+    fn next_batch(&mut self) -> Result<Next<'_>, Error> {
+        Ok(match self.next() {
+            Ok(Some(found)) => Next::Frame(found),
+            Ok(None) => Next::End,
+            Err(fault) => Next::Bad(fault),
+        })
+    }
+}
