@@ -8,21 +8,25 @@ use super::memory_bound::memory_headroom;
 /// The minimum reserve for everything except the maps.
 const RESERVE_MIN: u64 = 128 << 20;
 
+/// The key in version 1's `memory.stat` of the lowest limit of a group and its ancestors, which a container may not see.
+const INHERITED_LIMIT: &str = "hierarchical_memory_limit";
+
 /// The files of a cgroup's memory controller.
 struct Controller {
-    limit: &'static str,
+    /// Above any of these, the kernel kills or throttles the group's processes.
+    limits: &'static [&'static str],
     usage: &'static str,
     /// The keys in `memory.stat` of the usage that the kernel can reclaim. They exclude tmpfs.
     reclaimable: &'static [&'static str],
 }
 
 const VERSION_1: Controller = Controller {
-    limit: "memory.limit_in_bytes",
+    limits: &["memory.limit_in_bytes"],
     usage: "memory.usage_in_bytes",
     reclaimable: &["total_active_file", "total_inactive_file"],
 };
 const VERSION_2: Controller = Controller {
-    limit: "memory.max",
+    limits: &["memory.max", "memory.high"],
     usage: "memory.current",
     reclaimable: &["active_file", "inactive_file", "slab_reclaimable"],
 };
@@ -38,8 +42,8 @@ pub fn memory_limit() -> Option<u64> {
     }
 }
 
-/// The bytes that this process could still use before a cgroup kills it, or a process that shares its limit. `None` if
-/// no limit is set or readable.
+/// The bytes that this process could still use before a cgroup kills or throttles it, or a process that shares its limit.
+/// `None` if no limit is set or readable.
 pub fn free_container_memory() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     free_in_groups(&groups, Path::new("/sys/fs/cgroup"))
@@ -73,15 +77,14 @@ impl Controller {
     /// `None` if the group has no limit.
     fn free(&self, group: &Path) -> Option<u64> {
         let number = |file| fs::read_to_string(group.join(file)).ok()?.trim().parse::<u64>().ok();
-        // No limit is "max" in version 2, and a huge number in version 1.
-        let limit = number(self.limit).filter(|limit| *limit < 1 << 60)?;
         let statistics = fs::read_to_string(group.join("memory.stat")).unwrap_or_default();
-        let reclaimable = statistics
-            .lines()
-            .filter_map(|line| line.split_once(' '))
-            .filter(|(key, _)| self.reclaimable.contains(key))
-            .filter_map(|(_, bytes)| bytes.parse::<u64>().ok())
-            .fold(0, u64::saturating_add);
+        let statistic = |key: &str| {
+            statistics.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.parse::<u64>().ok())
+        };
+        let limits = self.limits.iter().copied().filter_map(number).chain(statistic(INHERITED_LIMIT));
+        // No limit is "max" in version 2, and a huge number in version 1.
+        let limit = limits.min().filter(|limit| *limit < 1 << 60)?;
+        let reclaimable = self.reclaimable.iter().copied().filter_map(statistic).fold(0, u64::saturating_add);
         let used = number(self.usage).unwrap_or(0).saturating_sub(reclaimable);
         Some(limit.saturating_sub(used))
     }
@@ -145,5 +148,23 @@ mod tests {
         assert_eq!(free("0::/pod/sidecar\n"), Some(1600));
         assert_eq!(free("0::/full\n"), Some(0));
         assert_eq!(free("4:memory:/\n"), Some(1300));
+    }
+
+    #[test]
+    #[cfg_attr(miri, ignore = "Miri has no file system here")]
+    fn a_throttling_limit_and_a_hidden_parents_limit_apply() {
+        let mount = mount_with(&[
+            ("soft/memory.max", "max\n"),
+            ("soft/memory.high", "3000\n"),
+            ("both/memory.max", "2000\n"),
+            ("both/memory.high", "3000\n"),
+            ("memory/memory.limit_in_bytes", "9223372036854771712\n"),
+            ("memory/memory.usage_in_bytes", "100\n"),
+            ("memory/memory.stat", "hierarchical_memory_limit 4000\nhierarchical_memsw_limit 8000\n"),
+        ]);
+        let free = |groups| free_in_groups(groups, mount.path());
+        assert_eq!(free("0::/soft\n"), Some(3000));
+        assert_eq!(free("0::/both\n"), Some(2000));
+        assert_eq!(free("4:memory:/ecs/task/container\n"), Some(3900));
     }
 }
