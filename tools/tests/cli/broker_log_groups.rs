@@ -180,3 +180,28 @@ fn a_load_that_stops_before_the_resignation_is_logged_locks_nothing_out() {
         [(1, &*format!("{SCHEDULED} 2")), (3, stopped), (4, "4 Scheduling unloading of metadata for @")];
     assert_eq!(windows(&entries, 0), json!([[2.0, ["interrupted"]]]));
 }
+
+#[test]
+fn a_pasted_line_is_read_with_any_spaces_and_in_any_encoding() {
+    let line = finished(2, 31_000).replacen('4', "[2026-11-30 19:30:50,000] INFO [GroupCoordinator id=1]", 1);
+    let line = line.replace('@', "__consumer_offsets-7");
+    let pasted = line.replace(' ', "\u{a0}");
+    let marked = format!("\u{feff}{pasted}");
+    let dir = tempfile::tempdir().unwrap();
+    let windows = |bytes: &[u8]| {
+        fs::write(dir.path().join("server.log"), bytes).unwrap();
+        let run = profile(dir.path(), "--broker-log=server.log --format=json --max-window=30s");
+        run.expect(1).json()["consumerOffsets"]["observedWindows"].take()
+    };
+    let expected = windows(line.as_bytes());
+    assert_eq!(expected[0]["seconds"], 31.0);
+    for (name, bytes) in [
+        ("UTF-8", marked.clone().into_bytes()),
+        ("ISO 8859-1", pasted.chars().map(|c| c as u8).collect()),
+        ("UTF-16BE", marked.encode_utf16().flat_map(u16::to_be_bytes).collect()),
+        ("UTF-16LE", marked.encode_utf16().flat_map(|unit| unit.swap_bytes().to_be_bytes()).collect()),
+        ("typography", line.replace(' ', "\u{202f}").replace('-', "\u{2011}\u{200b}").into_bytes()),
+    ] {
+        assert_eq!(windows(&bytes), expected, "{name}");
+    }
+}

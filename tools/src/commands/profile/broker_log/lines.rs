@@ -1,5 +1,6 @@
 //! Splits a broker log into entries and finds their times, whatever its layout.
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal};
 use std::os::unix::fs::FileTypeExt;
@@ -77,7 +78,7 @@ pub(super) fn each_entry(
     loop {
         let chunk = input.fill_buf()?;
         if chunk.is_empty() {
-            return visit(&String::from_utf8_lossy(&entry), first_line);
+            return visit(&plain_text(&entry), first_line);
         }
         for &byte in chunk.iter().filter(|byte| **byte != 0) {
             if matches!(byte, b'\n' | b'\r') {
@@ -88,7 +89,7 @@ pub(super) fn each_entry(
                     _ => byte == b'{' && (previous == b'}' || entry.ends_with(b"},")),
                 };
                 if is_next || entry.len() == ENTRY_BYTES_MAX {
-                    visit(&String::from_utf8_lossy(&entry), first_line)?;
+                    visit(&plain_text(&entry), first_line)?;
                     entry.clear();
                     first_line = line;
                 }
@@ -99,6 +100,27 @@ pub(super) fn each_entry(
         let read = chunk.len();
         input.consume(read);
     }
+}
+
+/// Decodes an entry, and undoes what a browser, a chat or a word processor does to pasted text.
+fn plain_text(entry: &[u8]) -> Cow<'_, str> {
+    if entry.is_ascii() {
+        return String::from_utf8_lossy(entry);
+    }
+    let plain = |c: char| match c {
+        // A soft hyphen, characters without width, and a byte order mark.
+        '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => None,
+        '\u{2010}'..='\u{2013}' => Some('-'),
+        _ if c.is_whitespace() => Some(' '),
+        _ => Some(c),
+    };
+    let mut text = String::with_capacity(entry.len());
+    for chunk in entry.utf8_chunks() {
+        text.extend(chunk.valid().chars().filter_map(plain));
+        // Other bytes count as ISO 8859-1, which is also what remains of UTF-16 without its zeros.
+        text.extend(chunk.invalid().iter().copied().map(char::from).filter_map(plain));
+    }
+    text.into()
 }
 
 /// Whether an object starts the entry, possibly after a byte order mark or an array's punctuation.
