@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use redrive_tests::corpus::offsets_cases;
+use redrive_tests::logs::Rng;
 use serde_json::{Value, json};
 
 use crate::common::{batches, command, finish, value, write_log};
@@ -227,4 +228,28 @@ fn tombstones_and_markers_are_one_cause() {
     let report = diagnose(&log);
     let evidence = report["findings"][0]["evidence"].as_str().unwrap();
     assert!(evidence.starts_with("The log holds 1,000 tombstones and 200 markers"), "{evidence}");
+}
+
+#[test]
+fn a_burst_of_random_group_ids_is_a_cause_before_they_are_a_day_old() {
+    let mut rng = Rng::new(1);
+    for (stem, alphabet) in [
+        ("web-", "0123456789abcdef"),
+        ("console-consumer-", "0123456789"),
+        ("anonymous.", "abcdefghijklmnopqrstuvwxyz"),
+        ("shop_", "GHIJKLMNOPQRSTUVWXYZghijklmnopqrstuvwxyz0123456789-_"),
+        ("", "0123456789abcdef"),
+    ] {
+        let mut log = OffsetsLog::at(START_MS);
+        for _ in 0..1100 {
+            let suffix: String = (0..12).map(|_| char::from(*rng.pick(alphabet.as_bytes()))).collect();
+            log.commit(&format!("{stem}{suffix}"), 2, 1);
+        }
+        assert_eq!(causes(&diagnose(&log)), [""; 0], "groups that have just committed are in use");
+        log.join("busy").now_ms += HOUR_MS;
+        let report = diagnose(log.commit("busy", 2, 1));
+        assert_eq!(causes(&report), ["groupExplosion"], "{stem}");
+        let evidence = report["findings"][0]["evidence"].as_str().unwrap();
+        assert!(evidence.ends_with(&format!(": {stem}* (1,100 groups).")), "{evidence}");
+    }
 }

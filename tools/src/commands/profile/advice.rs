@@ -427,6 +427,15 @@ impl Advisor<'_> {
         action(steps, &[returns, CLEANER_RUNS, REPLICAS_KEEP_UP], effect)
     }
 
+    /// Deletes no group before it is abandoned, because one with a similar id may only be restarting.
+    pub(super) fn group_explosion(&self, example: &str, group_bytes: usize) -> Action {
+        let stop = note(format!(
+            "Give the application that created {example} a stable group.id, or turn off its commits. Take the following steps a day later."
+        ));
+        let Action { steps, preconditions, takes_effect, .. } = self.abandoned_groups(group_bytes);
+        action([stop].into_iter().chain(steps), &[&preconditions], takes_effect)
+    }
+
     pub(super) fn heap(&self, gibibytes: u64) -> Action {
         let text = format!(
             "Raise the heap in each broker's environment, and do a rolling restart. Or reduce the number of {}.",

@@ -16,6 +16,7 @@ use redrive::replay::OffsetMap;
 use redrive::types::Offset;
 use serde::Serialize;
 
+use super::families::Families;
 use super::history::{Cursor, History, Layout};
 use super::ids::{IDS_MAX, rank};
 use super::latest::Context;
@@ -26,6 +27,8 @@ use crate::output::text::{age, sanitize};
 
 /// A group without members is abandoned after this time without a commit.
 pub(super) const ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
+/// A consumer that uses assign() is no member, but commits within the default of `max.poll.interval.ms`.
+pub(super) const IDLE_AFTER: Duration = Duration::from_secs(300);
 /// A group commits too often if it commits a partition again in less than this time.
 pub(super) const FREQUENT_MS: f64 = 1000.0;
 /// The default of `auto.commit.interval.ms`, which the saving for such groups assumes.
@@ -45,8 +48,10 @@ pub(super) struct Commits {
     pub(super) busiest: Vec<BusyGroup>,
     /// The superseded commits that groups would not have written at the usual interval.
     pub(super) excess_records: u64,
-    /// The size of the tombstones that would delete the largest abandoned group.
+    /// The size of the tombstones that would delete the largest idle group.
     pub(super) deletion_bytes_max: usize,
+    /// The groups that are idle, but not yet abandoned.
+    pub(super) recently_idle: Families,
     /// Oldest first.
     pub(super) open: Vec<OpenCommit>,
     /// The index of the segment at which a hanging transaction stops the cleaner.
@@ -91,6 +96,8 @@ struct Activity {
     offsets: u64,
     /// Its index in `latest.groups`, if it is abandoned.
     pattern: Option<u16>,
+    /// Its live records, if it is idle but not yet abandoned.
+    recently_idle: Option<Box<Work>>,
     /// By the hash of their key.
     superseded: HashMap<u64, Series>,
 }
@@ -180,14 +187,19 @@ pub(super) fn read(
             let index = scan.latest.groups.index(group.id.as_bytes());
             scan.latest.groups.all[usize::from(index)].ids += 1;
             scan.latest.expired.groups += 1;
+            index
+        });
+        let is_idle = idle >= Some(IDLE_AFTER);
+        if is_idle {
             let bytes =
                 group.offsets.iter().map(|offset| group.id.len() + offset.topic.len() + TOMBSTONE_BYTES);
             scan.commits.deletion_bytes_max = scan.commits.deletion_bytes_max.max(bytes.sum());
-            index
-        });
+        }
+        let recently_idle =
+            (is_idle && pattern.is_none()).then(|| Box::new(Work { groups: 1, ..Work::default() }));
         groups.insert(
             group.id.into_bytes().into(),
-            Activity { commits: group.commits, offsets, pattern, ..Activity::default() },
+            Activity { commits: group.commits, offsets, pattern, recently_idle, ..Activity::default() },
         );
     }
     live.sort_unstable();
@@ -294,7 +306,7 @@ impl Pass<'_> {
                 let activity = self.groups.get_mut(key.group);
                 if is_live {
                     self.uncleanable_keys += u64::from(zone != Zone::Cleanable);
-                    return add_live(self.scan, live_work, activity.and_then(|activity| activity.pattern));
+                    return add_live(self.scan, live_work, activity);
                 }
                 *superseded(self.scan, zone) += work;
                 if let Some(Activity { superseded, .. }) = activity {
@@ -313,11 +325,11 @@ impl Pass<'_> {
     }
 
     fn finish(self) {
-        let Self { scan, groups, metadata, mut uncleanable_keys, .. } = self;
+        let Self { scan, mut groups, metadata, mut uncleanable_keys, .. } = self;
         for (key, (work, zone)) in metadata {
             let Ok(Key::Group { group, .. }) = Key::parse(&key) else { continue };
             uncleanable_keys += u64::from(zone != Zone::Cleanable);
-            add_live(scan, work, groups.get(group).and_then(|activity| activity.pattern));
+            add_live(scan, work, groups.get_mut(group));
         }
         scan.history.keep_cleanable(uncleanable_keys);
         for (id, activity) in groups.iter().filter(|(_, activity)| activity.commits > 0) {
@@ -327,6 +339,9 @@ impl Pass<'_> {
                 superseded.values().max_by_key(|series| (series.commits, series.first_ms, series.last_ms));
             let interval_ms = busiest.and_then(Series::interval_ms);
             let (partition, group) = (scan.partition, String::from_utf8_lossy(id));
+            if let Some(work) = &activity.recently_idle {
+                scan.commits.recently_idle.add(&group, **work);
+            }
             let stays_ahead = |other: &BusyGroup| (other.commits, &*group) > (commits, &other.group);
             let busy = || BusyGroup { partition, group: group.to_string(), commits, offsets, interval_ms };
             rank(&mut scan.commits.busiest, stays_ahead, busy);
@@ -356,9 +371,13 @@ fn superseded(scan: &mut Scan, zone: Zone) -> &mut Work {
     }
 }
 
-fn add_live(scan: &mut Scan, work: Work, pattern: Option<u16>) {
+fn add_live(scan: &mut Scan, work: Work, activity: Option<&mut Activity>) {
     scan.latest.work += work;
-    if let Some(index) = pattern {
+    let Some(activity) = activity else { return };
+    if let Some(live) = &mut activity.recently_idle {
+        **live += work;
+    }
+    if let Some(index) = activity.pattern {
         scan.latest.expired += work;
         scan.latest.groups.all[usize::from(index)].idle += work;
     }

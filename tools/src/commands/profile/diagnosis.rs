@@ -9,8 +9,9 @@ use serde::Serialize;
 
 use super::advice::{Action, Advisor, SEGMENT_MS};
 use super::broker_log::CleanerFaults;
-use super::commits::{ABANDONED_AFTER, FREQUENT_MS};
+use super::commits::{ABANDONED_AFTER, FREQUENT_MS, IDLE_AFTER};
 use super::estimate::{Brokers, Estimate, broker_name};
+use super::families::Families;
 use super::groups::Group;
 use super::ids::top;
 use super::latest::{NARROW, WIDE};
@@ -97,7 +98,10 @@ impl Diagnosis<'_> {
             Coordinator::Transaction => {
                 (&[Self::expired, Self::explosion, Self::skew, Self::wide], Self::small_segments)
             }
-            Coordinator::Group => (&[Self::frequent_commits, Self::abandoned_groups], Self::blocked_cleaner),
+            Coordinator::Group => (
+                &[Self::frequent_commits, Self::abandoned_groups, Self::group_explosion],
+                Self::blocked_cleaner,
+            ),
         };
         let shared: [Cause<'_>; 3] = [Self::lagging_cleaner, Self::active_segment, Self::tombstones];
         let causes = shared.iter().chain(own).filter(|_| is_long).filter_map(|cause| cause(&self));
@@ -602,12 +606,40 @@ impl Diagnosis<'_> {
                 self.groups.iter().take(3).map(describe).collect::<Vec<_>>().join(", "),
                 if self.groups.len() > 3 { " and others" } else { "" },
             ),
-            action: self.advisor.abandoned_groups(
-                self.scans.iter().fold(1, |bytes, scan| scan.commits.deletion_bytes_max.max(bytes)),
-            ),
+            action: self.advisor.abandoned_groups(self.deletion_bytes_max()),
             own_seconds: self.saving(removed),
             predicted_seconds: self.without_ids(removed),
         })
+    }
+
+    fn group_explosion(&self) -> Option<Candidate> {
+        let large = Families::large(self.scans.iter().map(|scan| &scan.commits.recently_idle), EXPLOSION_IDS);
+        let ranked = large.ranked();
+        let example = cut(&ranked.first()?.1.example, ID_CHARS_MAX);
+        let idle = |scan: &Scan| scan.commits.recently_idle.work_in(&large);
+        let families = ranked.iter().take(3).map(|(stem, family)| {
+            format!("{} ({})", cut(&format!("{stem}*"), ID_CHARS_MAX), counted(family.work.groups, "group"))
+        });
+        Some(Candidate {
+            cause: "groupExplosion",
+            title: "Applications create too many groups",
+            evidence: format!(
+                "{} of all live keys belong to groups without members that were last used {} to {} ago: {}{}.",
+                percent(self.total(idle).ids, self.total(|scan| scan.work).ids),
+                duration(IDLE_AFTER),
+                duration(ABANDONED_AFTER),
+                families.collect::<Vec<_>>().join(", "),
+                if ranked.len() > 3 { " and others" } else { "" },
+            ),
+            action: self.advisor.group_explosion(&example, self.deletion_bytes_max()),
+            own_seconds: self.saving(|scan| if self.is_blocked(scan) { Work::default() } else { idle(scan) }),
+            // The action also deletes the groups that are abandoned already.
+            predicted_seconds: self.without_ids(|scan| idle(scan) + scan.latest.expired),
+        })
+    }
+
+    fn deletion_bytes_max(&self) -> usize {
+        self.scans.iter().fold(1, |bytes, scan| scan.commits.deletion_bytes_max.max(bytes))
     }
 
     fn heap(&self) -> Option<Candidate> {

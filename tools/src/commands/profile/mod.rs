@@ -19,6 +19,7 @@ mod content;
 mod counters;
 mod diagnosis;
 mod estimate;
+mod families;
 mod groups;
 mod histograms;
 mod history;
