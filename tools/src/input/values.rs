@@ -1,5 +1,6 @@
 //! Parsers for option values. They accept any letter case, and values in the form that the commands print.
 
+use std::ops::Range;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -13,6 +14,10 @@ use redrive::transaction_log::TransactionState;
 
 /// The maximum number of partitions that a list with ranges may expand to.
 const PARTITIONS_MAX: usize = 100_000;
+/// The numbers that are Unix time in seconds, from 2001 to 2286. As ms they would be early in 1970.
+const UNIX_SECONDS: Range<i64> = 1_000_000_000..10_000_000_000;
+/// The numbers that are a date of this century without hyphens.
+const COMPACT_DATES: Range<i64> = 20_000_000..21_000_000;
 
 /// The decompression limit of a command that reads records.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
@@ -77,18 +82,21 @@ pub(crate) fn parse_millis(text: &str) -> Result<i64, String> {
     })
 }
 
-/// Parses Unix time in ms, `now`, or an ISO 8601 date with optional time and offset (UTC by default).
+/// Parses Unix time in ms or seconds, `now`, or an ISO 8601 date with optional time and offset (UTC by default).
 pub(crate) fn parse_time(text: &str) -> Result<i64, String> {
     let upper = text.trim().to_ascii_uppercase();
-    if let Ok(ms) = parse_offset(upper.trim_end_matches("MS")) {
-        return Ok(ms);
+    match parse_offset(upper.trim_end_matches("MS")) {
+        Ok(ms) if upper.ends_with("MS") => return Ok(ms),
+        Ok(seconds) if UNIX_SECONDS.contains(&seconds) => return Ok(seconds * 1000),
+        Ok(ms) if !COMPACT_DATES.contains(&ms) => return Ok(ms),
+        _ => {}
     }
     let time = match upper.trim_end_matches("UTC").trim_end() {
         "NOW" => Ok(Timestamp::now()),
         iso => iso.parse::<Timestamp>().or_else(|_| Offset::UTC.to_timestamp(iso.parse::<DateTime>()?)),
     };
     time.ok().map(Timestamp::as_millisecond).filter(|ms| *ms >= 0).ok_or_else(|| {
-        format!("{text:?} is not a time from 1970 on; write Unix time in ms, 2026-12-01, 2026-12-01T08:30:00Z or now")
+        format!("{text:?} is not a time from 1970 on; write Unix time in ms or seconds, 2026-12-01, 2026-12-01T08:30:00Z or now")
     })
 }
 
@@ -213,9 +221,11 @@ mod tests {
     }
 
     #[test]
-    fn times_parse_as_unix_ms_or_iso_dates() {
+    fn times_parse_as_unix_time_or_iso_dates() {
         for text in [
             "1796083200000",
+            "1796083200",
+            "20261201",
             "2026-12-01",
             "2026-12-01t00:00:00z",
             "2026-12-01T01:00+01:00",
@@ -223,7 +233,8 @@ mod tests {
         ] {
             assert_eq!(parse_time(text), Ok(1_796_083_200_000), "{text}");
         }
-        for bad in ["", "-1", "1969-12-31", "2026-02-30", "soon"] {
+        assert_eq!(parse_time("1796083200ms"), Ok(1_796_083_200));
+        for bad in ["", "-1", "20260230", "1969-12-31", "2026-02-30", "soon"] {
             assert!(parse_time(bad).is_err(), "{bad}");
         }
     }

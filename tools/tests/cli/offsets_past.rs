@@ -300,9 +300,27 @@ fn an_answer_without_a_warning_is_right_however_far_compaction_has_come() {
             assert_eq!(run.text(), expected, "seed {seed}");
             exact += 1;
         } else {
-            assert!(run.stderr.contains("compaction"), "seed {seed}: {}", run.stderr);
+            let reason = if time_ms == 0 { "before the log's first record" } else { "compaction" };
+            assert!(run.stderr.contains(reason), "seed {seed}: {}", run.stderr);
             wrong += usize::from(run.text() != expected);
         }
     }
     assert!(exact >= 60 && wrong >= 15, "{exact} exact, {wrong} wrong with a warning");
+}
+
+#[test]
+fn unix_seconds_and_compact_dates_are_understood_and_impossible_times_are_reported() {
+    let mut log = OffsetsLog::at(1_700_000_000_000);
+    log.commit("billing", 1, 5).then(1_700_100_000_000).commit("billing", 1, 8);
+    let export = |time: &str| offsets(&log, &format!("--format=csv --as-of={time}"));
+    for time in ["1700000001", "20231115"] {
+        assert_eq!(export(time).expect(0).text(), "billing,orders,0,5\n", "{time}");
+    }
+    for (time, reason) in [
+        ("2999-01-01", "is in the future"),
+        ("1700000001000000", "is in the future"),
+        ("202311150830", "is before the log's first record"),
+    ] {
+        assert!(export(time).expect(1).stderr.contains(reason), "{time}");
+    }
 }

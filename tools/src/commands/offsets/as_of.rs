@@ -38,6 +38,8 @@ struct Search<'a> {
     time_ms: i64,
     selection: &'a Selection<'a>,
     positions: Positions,
+    /// The time of the first batch.
+    first_ms: Option<i64>,
     /// The first record that was written after the time.
     cut: Option<Offset>,
     /// The end of the last gap up to the cut.
@@ -77,6 +79,7 @@ pub(super) fn load(
     let is_from_broker =
         |directory: &LogDir| matches!(Manifest::read(directory.root(), Coordinator::Group), Ok(None));
     let mut doubts = doubts(&searches, directories.iter().all(is_from_broker));
+    doubts.extend(implausible_time(&searches, time_ms));
     for directory in directories {
         doubts.extend(stale_mirror(&directory, &searches, time_ms));
         // A load that ends early cannot tell lost segments from the ones that it leaves out.
@@ -95,6 +98,23 @@ pub(super) fn load(
     let mut loader = loader.clone();
     loader.replay = loader.replay.until(ends);
     Ok(Past { loaded: loader.run_offsets(console)?, doubts })
+}
+
+/// Reports a time that the log cannot answer for, which is usually in the wrong unit or time zone.
+fn implausible_time(searches: &[Passed<Search<'_>>], time_ms: i64) -> Option<String> {
+    let now_ms = now_ms();
+    // A later record shows that the time has passed on the broker's clock.
+    if time_ms > now_ms && searches.iter().all(|search| search.pass.cut.is_none()) {
+        return Some(format!(
+            "that time is in the future, so these are the latest offsets; it is now {} UTC, and a local time needs its \
+             zone, as in 2026-12-01T08:30+02:00",
+            utc(now_ms)
+        ));
+    }
+    let first_ms = searches.iter().filter_map(|search| search.pass.first_ms).min()?;
+    (time_ms < first_ms).then(|| {
+        format!("that time is before the log's first record, of {} UTC; choose a later one", utc(first_ms))
+    })
 }
 
 /// Reports a mirror that was last updated before the time.
@@ -170,6 +190,7 @@ impl<'a> Search<'a> {
             time_ms,
             selection,
             positions: Positions::default(),
+            first_ms: None,
             cut: None,
             gap_before: None,
             has_gap_after: false,
@@ -194,6 +215,7 @@ impl<'a> Search<'a> {
 
 impl Pass for Search<'_> {
     fn add(&mut self, batch: &BatchFrame<'_>, record: &Record<'_>, follows_gap: bool) {
+        self.first_ms.get_or_insert(batch.max_timestamp());
         let is_late = batch.max_timestamp() > self.time_ms;
         if follows_gap {
             self.last_gap = record.offset;
