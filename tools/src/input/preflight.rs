@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use redrive::Error;
-use redrive::io::{FileSystem, Overlay, PreservingFileSystem, Storage};
+use redrive::io::{FileCache, FileSystem, Overlay, PreservingFileSystem, Storage};
 use redrive::log_dir::LogDir;
 
 /// Checks that `partitions` can be changed without harming the broker, and returns the storage to write through. It
@@ -24,13 +24,18 @@ pub(crate) fn preflight(
         return Err(Error::NotALogDirectory { path: dir.root().to_path_buf(), reason });
     }
     if is_dry_run {
-        return Ok(Arc::new(Overlay::new(Arc::new(FileSystem))));
+        return Ok(within_file_limit(Overlay::new(Arc::new(FileSystem))));
     }
     // Symlinked partitions are refused individually when they are opened.
     for path in partitions.iter().filter(|path| !path.is_symlink()) {
         check_owner(path).map_err(|source| Error::Io { operation: "write to", path: path.into(), source })?;
     }
-    Ok(Arc::new(PreservingFileSystem::default()))
+    Ok(within_file_limit(PreservingFileSystem::default()))
+}
+
+/// Lets logs have more segments than the process may have open files.
+pub(crate) fn within_file_limit(storage: impl Storage + 'static) -> Arc<dyn Storage> {
+    Arc::new(FileCache::new(Arc::new(storage), FileCache::default_limit()))
 }
 
 fn check_owner(partition: &Path) -> io::Result<()> {

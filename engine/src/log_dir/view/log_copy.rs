@@ -1,16 +1,20 @@
 //! Opens logs for reading without changing their files.
 
 use std::io::ErrorKind;
+use std::num::NonZero;
 use std::sync::Arc;
 
 use super::log_dir::{LogDir, PartitionDir};
 use crate::error::Error;
-use crate::io::Overlay;
 use crate::io::storage::read_small;
+use crate::io::{FileCache, Overlay, Storage};
 use crate::log::{Log, LogConfig, LogListing, LogRecovery, LogState, RecoveryPoint, retry_if_changed};
 use crate::log_dir::files::OffsetCheckpoint;
 use crate::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, HIGH_WATERMARKS};
 use crate::types::Offset;
+
+/// Commands open a log on each thread, so one log gets only this fraction of a process's open files.
+const OPEN_FILES_DIVISOR: usize = 8;
 
 /// A partition's log, recovered as a broker would recover it, with all changes kept in memory.
 #[derive(Debug)]
@@ -89,7 +93,7 @@ impl LogDir {
             // Expires no producer: the directory may be old.
             now_ms: 0,
         };
-        let storage = Arc::new(changes.clone());
+        let storage = self.within_file_limit(changes, snapshot.segments.len());
         let config = LogConfig { producer_id_expiration_ms: i64::from(i32::MAX), ..LogConfig::default() };
         let topic_partition = partition.topic_partition.clone();
         let (log, recovery) = Log::open(storage, &partition.path, topic_partition, config, &state)?;
@@ -97,6 +101,15 @@ impl LogDir {
             log.update_high_watermark(log.log_end_offset())?;
         }
         Ok(LogCopy { log, recovery, checkpointed_high_watermark: self.high_watermark(partition)? })
+    }
+
+    /// An open log has a descriptor for each segment, unless its storage closes idle ones.
+    fn within_file_limit(&self, changes: &Overlay, segments: usize) -> Arc<dyn Storage> {
+        let storage = Arc::new(changes.clone());
+        // Only an open file outlives its deletion by a running broker, so as many as possible stay open there.
+        let divisor = if self.is_held() { 1 } else { OPEN_FILES_DIVISOR };
+        let limit = NonZero::new(FileCache::default_limit().get() / divisor).unwrap_or(NonZero::<usize>::MIN);
+        if segments > limit.get() { Arc::new(FileCache::new(storage, limit)) } else { storage }
     }
 
     fn high_watermark(&self, partition: &PartitionDir) -> Result<Option<Offset>, Error> {

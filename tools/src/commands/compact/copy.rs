@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use redrive::Error;
 use redrive::internals::{read_small, replace_file};
@@ -19,6 +18,7 @@ use redrive::segment::{SegmentFileName, SegmentFileState};
 
 use super::cleaning::{Cleaned, Cleaning};
 use super::work::Work;
+use crate::input::preflight::within_file_limit;
 use crate::parallel::parallel_map;
 
 /// Files that are copied unchanged.
@@ -124,7 +124,7 @@ impl Copy<'_> {
             now_ms: 0,
             progress: None,
         };
-        let (root, _) = LogManager::open(Arc::new(FileSystem), self.to, &options)?;
+        let (root, _) = LogManager::open(within_file_limit(FileSystem), self.to, &options)?;
         let step =
             self.work.step("compacting", self.partitions.iter().map(|(_, plan)| plan.bytes_before).sum());
         let cleaned = parallel_map(self.partitions, self.work.threads, |(partition, plan)| {
