@@ -15,10 +15,12 @@
 //! with the `directory.id` of each replica.
 
 use std::collections::{BTreeMap, HashMap};
+use std::io::{self, ErrorKind};
 use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
 
+use super::truncations::truncations;
 use crate::batch::{BatchFrame, Decompressor, Limits};
 use crate::error::Error;
 use crate::io::Storage;
@@ -32,6 +34,7 @@ use crate::producer_state::Isolation;
 use crate::types::{Offset, TopicPartition};
 
 pub(super) const METADATA_LOG: &str = "__cluster_metadata-0";
+const PARTITION_METADATA_BYTES_MAX: usize = 1 << 20;
 const FRAME_VERSION: i32 = 1;
 const TOPIC_RECORD: i32 = 2;
 const PARTITION_RECORD: i32 = 3;
@@ -51,11 +54,34 @@ const BROKER_RESOURCE: u8 = 4;
 /// The result is `None` if `dir` has no metadata log, or the partition's topic id is missing or not in that log.
 ///
 /// # Errors
-/// [`Error::Io`] or [`Error::Corrupt`] if the metadata log cannot be read.
+/// [`Error::Io`] or [`Error::Corrupt`] if the topic id or any part of the metadata log cannot be read.
 pub fn assigned_replicas(dir: &LogDir, partition: &PartitionDir) -> Result<Option<Vec<i32>>, Error> {
-    let Some(topic_id) = Assignments::topic_id(dir, partition) else { return Ok(None) };
-    let number = partition.topic_partition.partition;
-    Ok(Assignments::read(dir)?.and_then(|all| Some(all.replicas(topic_id, number)?.to_vec())))
+    let Some(all) = Assignments::read(dir)? else { return Ok(None) };
+    if all.is_partial {
+        let cause = io::Error::other("its latest snapshot or some of its records are missing or unreadable");
+        return Err(Error::io("read", dir.root().join(METADATA_LOG))(cause));
+    }
+    let path = partition.path.join(PARTITION_METADATA);
+    let metadata = match read_small(&**dir.storage(), &path, PARTITION_METADATA_BYTES_MAX) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        bytes => bytes.and_then(|bytes| PartitionMetadata::parse(&bytes).map_err(io::Error::other)),
+    };
+    let topic_id = metadata.map_err(Error::io("read", path))?.topic_id;
+    Ok(all.replicas(topic_id, partition.topic_partition.partition).map(<[i32]>::to_vec))
+}
+
+/// Whether a directory has a metadata log. A symlink to a disk that is not mounted is an error.
+pub(super) fn has_metadata_log(dir: &LogDir) -> Result<bool, Error> {
+    if dir.has_file(METADATA_LOG)? {
+        return Ok(true);
+    }
+    // The parent of a copied partition may not be listable.
+    let entries = dir.storage().list(dir.root()).unwrap_or_default();
+    if entries.iter().any(|entry| entry.name == METADATA_LOG) {
+        let cause = io::Error::other("it is a symlink whose target does not exist");
+        return Err(Error::io("open", dir.root().join(METADATA_LOG))(cause));
+    }
+    Ok(false)
 }
 
 /// The replicas of every partition of a cluster, as one node last knew them.
@@ -64,6 +90,8 @@ pub struct Assignments {
     topics: HashMap<Uuid, Topic>,
     /// Unix time in ms of the last record. An idle controller writes two each second, so this is when the node stopped.
     newest_ms: i64,
+    /// Whether some records could not be read, so that any assignment may be absent or old.
+    is_partial: bool,
     metadata_version: Option<i16>,
     /// Values by name, for each resource type and name. The brokers' default has an empty resource name.
     settings: HashMap<(u8, String), BTreeMap<String, String>>,
@@ -93,15 +121,18 @@ impl Assignments {
     pub fn read(dir: &LogDir) -> Result<Option<Self>, Error> {
         let storage = dir.storage();
         let directory = dir.root().join(METADATA_LOG);
-        if storage.resolve(&directory).is_err() {
+        if !has_metadata_log(dir)? {
             return Ok(None);
         }
         let (from, snapshot) = newest_snapshot(&**storage, &directory).unwrap_or_default();
         let mut all = Self::default();
-        all.apply_snapshot(&snapshot);
+        all.is_partial = all.apply_snapshot(&snapshot).is_none();
         let dir = LogDir::open(Arc::clone(storage), &directory)?;
         if let Some(log) = dir.partitions().first() {
-            let mut records = dir.open_log(log)?.log.records(from, Isolation::ReadUncommitted);
+            let copy = dir.open_log(log)?;
+            let is_corrupt = truncations(&copy).any(|(_, is_torn)| !is_torn);
+            all.is_partial |= is_corrupt || from < copy.log.log_start_offset();
+            let mut records = copy.log.records(from, Isolation::ReadUncommitted);
             while let Some(record) = records.next()? {
                 all.apply(record.value.unwrap_or_default());
                 all.newest_ms = record.timestamp;
@@ -170,17 +201,19 @@ impl Assignments {
         dirs.iter().filter_map(|dir| Self::read(dir).ok()?).filter(is_partial).map(|all| all.newest_ms).min()
     }
 
-    /// Applies the batches of a snapshot up to the first corrupt one.
-    fn apply_snapshot(&mut self, mut bytes: &[u8]) {
+    /// Applies the batches of a snapshot. Returns `None` at the first corrupt one.
+    fn apply_snapshot(&mut self, mut bytes: &[u8]) -> Option<()> {
         let mut decompressor = Decompressor::new();
-        while let Ok((frame, rest)) = BatchFrame::parse(bytes) {
+        while !bytes.is_empty() {
+            let (frame, rest) = BatchFrame::parse(bytes).ok()?;
             bytes = rest;
-            let Ok(batch) = frame.verify() else { break };
-            let Ok(records) = batch.records(&mut decompressor, &Limits::default()) else { break };
+            let batch = frame.verify().ok()?;
+            let records = batch.records(&mut decompressor, &Limits::default()).ok()?;
             for record in records.map_while(Result::ok).filter(|_| !frame.is_control()) {
                 self.apply(record.value.unwrap_or_default());
             }
         }
+        Some(())
     }
 
     /// Applies a record, unless it is malformed. Each record is read before anything changes.
@@ -257,7 +290,8 @@ fn newest_snapshot(storage: &dyn Storage, directory: &Path) -> Option<(Offset, V
 /// The end offset and the epoch in the name of a snapshot.
 pub(super) fn snapshot_id(name: &str) -> Option<(Offset, i32)> {
     let (offset, epoch) = name.strip_suffix(".checkpoint")?.split_once('-')?;
-    Some((Offset(offset.parse().ok()?), epoch.parse().ok()?))
+    let is_padded = offset.len() == 20 && epoch.len() == 10;
+    is_padded.then_some((Offset(offset.parse().ok()?), epoch.parse().ok()?))
 }
 
 /// Checks the frame of a record's value. Its type and fields depend on the Kafka version, so they are not checked.

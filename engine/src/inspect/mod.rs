@@ -37,9 +37,10 @@ mod history;
 mod inspector;
 mod markers;
 mod origin;
-pub(crate) mod producers;
+mod producers;
 mod scan;
 pub(crate) mod server_nodes;
+pub(crate) mod truncations;
 pub mod verify;
 
 #[doc(hidden)]

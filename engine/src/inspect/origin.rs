@@ -1,6 +1,7 @@
 //! The program that wrote a log directory.
 
-use super::server_nodes::{RAFT_LOG, RAFT_STATE, may_have_file};
+use super::server_nodes::{RAFT_LOG, RAFT_STATE};
+use crate::error::Error;
 use crate::log_dir::LogDir;
 
 /// The program that wrote a log directory, according to the files that it keeps there.
@@ -17,18 +18,35 @@ pub enum Origin {
     Mirror,
 }
 
+/// The files that show each origin, in order of precedence.
+pub(super) const ORIGIN_FILES: [(&str, Origin); 6] = [
+    (RAFT_STATE, Origin::Server),
+    (RAFT_LOG, Origin::Server),
+    ("redrive-store.conf", Origin::Store),
+    ("redrive-mirror.json", Origin::Mirror),
+    ("redrive-mirror-offsets.json", Origin::Mirror),
+    ("redrive-mirror-topics.json", Origin::Mirror),
+];
+
 impl Origin {
+    /// A file whose lookup fails counts as present, so the result is [`Broker`](Self::Broker) only if that is certain.
+    ///
     /// Cost: six name lookups.
     pub fn of(dir: &LogDir) -> Self {
-        let files = [
-            (RAFT_STATE, Self::Server),
-            (RAFT_LOG, Self::Server),
-            ("redrive-store.conf", Self::Store),
-            ("redrive-mirror.json", Self::Mirror),
-            ("redrive-mirror-offsets.json", Self::Mirror),
-            ("redrive-mirror-topics.json", Self::Mirror),
-        ];
-        let found = files.into_iter().find(|(name, _)| may_have_file(dir, name));
+        let found = ORIGIN_FILES.into_iter().find(|(name, _)| dir.has_file(name).unwrap_or(true));
         found.map_or(Self::Broker, |(_, origin)| origin)
+    }
+
+    /// Like [`of`](Self::of), for a caller that states the origin or acts on it.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if a lookup fails on which the result depends.
+    pub fn try_of(dir: &LogDir) -> Result<Self, Error> {
+        for (name, origin) in ORIGIN_FILES {
+            if dir.has_file(name)? {
+                return Ok(origin);
+            }
+        }
+        Ok(Self::Broker)
     }
 }

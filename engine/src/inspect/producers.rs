@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use super::inspector::ReplicaRead;
-use crate::batch::FrameError;
+use super::truncations::truncations;
 use crate::cold::ColdCollect;
 use crate::error::Error;
-use crate::log::{LogOffsets, LogRecovery};
+use crate::log::LogOffsets;
 use crate::log_dir::{LogCopy, LogDir, PartitionDir};
 use crate::producer_state::OngoingTransaction;
-use crate::segment::TruncationReason;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 pub(super) type DataPartitions<'a> = BTreeMap<TopicPartition, Producers<'a>>;
@@ -60,31 +59,4 @@ pub(super) fn open_log(dir: &LogDir, partition: &PartitionDir) -> Result<(LogCop
     let copy = dir.open_log(partition)?;
     let corrupt = truncations(&copy).find_map(|(message, is_torn)| (!is_torn).then_some(message));
     Ok((copy, corrupt.or_else(|| Some(dir.check_complete(partition).err()?.to_string()))))
-}
-
-/// Describes each range that log recovery would truncate, and tells whether it is only a torn tail.
-pub fn truncations(copy: &LogCopy) -> impl Iterator<Item = (String, bool)> {
-    let LogRecovery { segments, dropped, .. } = &copy.recovery;
-    segments.iter().filter_map(|segment| {
-        let cut = segment.cut.as_ref()?;
-        let log = copy.log.view();
-        let kept = log.pinned_segments().iter().find(|kept| kept.base_offset() == segment.base_offset);
-        let later = match dropped.len() {
-            0 => String::new(),
-            1 => " and 1 later segment".to_owned(),
-            count => format!(" and {count} later segments"),
-        };
-        let message = format!(
-            "{}/{:020}.log at offset {}, byte {}: {}; ignoring the last {} bytes of this segment{later}, which a \
-             broker would truncate at startup",
-            copy.log.directory().display(),
-            segment.base_offset.0,
-            kept.and_then(|kept| kept.next_offset().ok()).unwrap_or(segment.base_offset),
-            cut.position,
-            cut.reason,
-            cut.bytes,
-        );
-        let is_torn = matches!(cut.reason, TruncationReason::Frame(FrameError::Incomplete { .. } | FrameError::Length { length: 0, .. }));
-        Some((message, is_torn && dropped.is_empty() && !segment.leaves_gap))
-    })
 }

@@ -14,7 +14,7 @@ use crate::offsets_log::wire::Reader;
 
 pub(super) const RAFT_STATE: &str = "redrive-raft-state";
 pub(super) const RAFT_LOG: &str = "redrive-raft-log";
-const RAFT_SNAPSHOT: &str = "redrive-raft-snapshot";
+pub(super) const RAFT_SNAPSHOT: &str = "redrive-raft-snapshot";
 const MAGICS: [&[u8]; 2] = [b"RDRAFT\0\x01", b"RDRAFT\0\x02"];
 /// The state file grows with the topics and their partitions.
 const STATE_BYTES_MAX: usize = 64 << 20;
@@ -119,7 +119,6 @@ pub(super) fn is_installing_snapshot(dir: &LogDir) -> bool {
 }
 
 /// A lookup that fails for another reason does not show that the file is absent.
-pub(super) fn may_have_file(dir: &LogDir, name: &str) -> bool {
-    let found = dir.storage().resolve(&dir.root().join(name));
-    !found.is_err_and(|error| error.kind() == ErrorKind::NotFound)
+fn may_have_file(dir: &LogDir, name: &str) -> bool {
+    dir.has_file(name).unwrap_or(true)
 }

@@ -1,6 +1,7 @@
 //! `redrive abort`: the marker, the output, and the refusals, which write nothing.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use redrive_tests::corpus;
@@ -294,4 +295,34 @@ fn a_running_brokers_directory_is_refused() {
         Some(3)
     );
     assert!(before == (files(&root), listing(&root)), "something was changed");
+}
+
+#[test]
+fn a_metadata_log_that_cannot_be_read_in_full_prevents_an_abort() {
+    fn with_file(metadata: &Path, name: &str, bytes: &str) {
+        fs::create_dir(metadata).unwrap();
+        fs::write(metadata.join("00000000000000000005.log"), "").unwrap();
+        fs::write(metadata.join(name), bytes).unwrap();
+    }
+    type Damage = fn(&Path);
+    let cases: [(&str, Damage); 4] = [
+        ("its lookup fails", |path| symlink(path, path).unwrap()),
+        ("its disk is not mounted", |path| symlink("absent", path).unwrap()),
+        ("its snapshot is corrupt", |path| {
+            with_file(path, "00000000000000000005-0000000001.checkpoint", "?")
+        }),
+        ("its snapshot is missing", |path| with_file(path, "quorum-state", "")),
+    ];
+    for (case, damage) in cases {
+        let (_dir, root) = hanging();
+        damage(&root.join("__cluster_metadata-0"));
+        let before = files(&root);
+        let run = abort(&root, &["hang-0", "--producer-id", "8", "--in-place"]).expect(3);
+        assert!(
+            run.stderr.contains("cannot tell whether hang-0 has other replicas"),
+            "{case}: {}",
+            run.stderr
+        );
+        assert!(files(&root) == before, "{case}");
+    }
 }

@@ -67,6 +67,7 @@ impl Finding {
             | FindingKind::Producer(_)
             | FindingKind::MissingMetadataSnapshot { .. }
             | FindingKind::QuorumState(_)
+            | FindingKind::DiskFull(_)
             | FindingKind::NodeConflict(_)
             | FindingKind::InactiveReplica(_) => true,
             _ => false,
@@ -450,8 +451,8 @@ pub enum FindingKind {
     /// A file or directory that Kafka did not create. A directory at the top level stops a broker, so it is an error.
     #[error("not a Kafka file or partition directory")]
     ForeignName,
-    /// A foreign file with a segment suffix. A broker fails on it or mistakes it for a segment file.
-    #[error("not a valid segment file name; a broker fails on it or mistakes it for a segment file")]
+    /// A foreign file with the suffix of a segment file or a metadata snapshot. A broker fails on it or mistakes it for one.
+    #[error("not a valid name for a segment file or snapshot; a broker fails on it or mistakes it for one")]
     MisleadingName,
     /// A file from an interrupted or pending operation: `.deleted`, `.cleaned`, `.swap` or `.tmp`.
     #[error("left over from an unfinished deletion, compaction or rewrite")]
@@ -568,6 +569,9 @@ pub enum FindingKind {
         /// The recovery point, which is also the offset of the last producer snapshot.
         closed_at: Offset,
     },
+    /// A log directory's file system has no free block or inode. The CLI checks this, because a storage does not show it.
+    #[error("{0}")]
+    DiskFull(String),
 }
 
 fn or_none(epoch: Option<i32>) -> String {
@@ -674,6 +678,7 @@ impl FindingKind {
             Self::StableOffsetTooSmall { .. } => "stable-offset-too-small",
             Self::DuplicateSegment { .. } => "duplicate-segment",
             Self::UncertainEnd { .. } => "uncertain-end",
+            Self::DiskFull(_) => "disk-full",
         }
     }
 

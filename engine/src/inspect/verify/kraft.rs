@@ -23,6 +23,7 @@ use crate::types::{Offset, TopicPartition};
 /// The records that a controller writes to a new metadata log. It is read at every startup.
 pub(super) const BOOTSTRAP: &str = "bootstrap.checkpoint";
 const QUORUM_STATE: &str = "quorum-state";
+const SNAPSHOT_SUFFIXES: [&str; 3] = [".checkpoint", ".checkpoint.part", ".checkpoint.deleted"];
 const SMALL_FILE_BYTES_MAX: usize = 1 << 20;
 const METADATA_TOPIC_ID: Uuid = Uuid(1_u128.to_be_bytes());
 /// The keys of the control records that begin and end a snapshot.
@@ -32,7 +33,7 @@ const SNAPSHOT_FOOTER: &[u8] = &[0, 0, 0, 4];
 /// Whether a file in the metadata log's directory belongs to KRaft.
 pub(super) fn is_raft_file(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    name == QUORUM_STATE || name.contains(".checkpoint")
+    name == QUORUM_STATE || SNAPSHOT_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
 /// Checks what the metadata log has in addition to any partition. `files` are those that [belong to KRaft](is_raft_file).
@@ -49,6 +50,14 @@ pub(super) fn check_metadata_log(
         // Only the latest snapshot is loaded.
         let severity = if Some(id) == latest { Severity::Error } else { Severity::Note };
         check_snapshot(storage, path, severity, findings);
+    }
+    for path in files.iter().filter(|path| !path.ends_with(QUORUM_STATE)) {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        // Kafka opens the latest snapshot under its usual name, whichever file gave it the id.
+        let hides_latest = |id| name.ends_with(".checkpoint") && Some(id) > latest;
+        if id_by_position(&name).is_none_or(hides_latest) {
+            findings.push(Location::file(path), FindingKind::MisleadingName);
+        }
     }
     let log_start = log.segments.first().map_or(Offset(0), |first| first.base_offset);
     if latest.map_or(Offset(0), |(end, _)| end) < log_start {
@@ -73,6 +82,11 @@ pub(super) fn check_metadata_log(
             format!("the topic id is {topic_id}, but the metadata log's is always {METADATA_TOPIC_ID}");
         findings.push(Location::file(&path), FindingKind::NodeConflict(reason));
     }
+}
+
+/// The id that Kafka reads from any name with a snapshot's suffix, or `None` where it throws (Snapshots.parse).
+fn id_by_position(name: &str) -> Option<(Offset, i32)> {
+    Some((Offset(name.get(..20)?.parse().ok()?), name.get(21..31)?.parse().ok()?))
 }
 
 /// Checks that a snapshot or `bootstrap.checkpoint` is complete, and that its records are cluster metadata.
@@ -133,20 +147,40 @@ fn check_quorum_state(bytes: &[u8]) -> Result<(), String> {
     let text = String::from_utf8_lossy(bytes);
     let line = text.lines().next().ok_or("it is empty")?;
     let version = json_member(line, "data_version").ok_or("it is not a JSON object with a data_version")?;
-    let others: &[&str] = match version {
-        "0" => &["clusterId", "appliedOffset", "currentVoters"],
-        "1" => &["votedDirectoryId"],
-        _ => return Err("its data_version is neither 0 nor 1".to_owned()),
+    let field = |name: &str, kind: &str, is_valid: fn(&str) -> bool| match json_member(line, name) {
+        None => Err(format!("{name} is missing")),
+        Some(value) if is_valid(value) => Ok(()),
+        Some(_) => Err(format!("{name} is not {kind}")),
     };
     for name in ["leaderId", "leaderEpoch", "votedId"] {
-        if json_member(line, name).is_none_or(|value| value.parse::<i32>().is_err()) {
-            return Err(format!("{name} is missing or not an integer"));
+        field(name, "an integer", |value| value.parse::<i32>().is_ok())?;
+    }
+    match version {
+        "0" => {
+            field("clusterId", "a string", |value| unquoted(value).is_some())?;
+            field("appliedOffset", "an integer", |value| {
+                unquoted(value).unwrap_or(value).parse::<i64>().is_ok()
+            })?;
+            field("currentVoters", "a list of voters", is_voter_list)
         }
+        "1" => field("votedDirectoryId", "a directory id", |value| {
+            unquoted(value).is_some_and(|id| id.strip_suffix("==").unwrap_or(id).parse::<Uuid>().is_ok())
+        }),
+        _ => Err("its data_version is neither 0 nor 1".to_owned()),
     }
-    match others.iter().find(|name| json_member(line, name).is_none()) {
-        Some(name) => Err(format!("{name} is missing")),
-        None => Ok(()),
-    }
+}
+
+fn unquoted(value: &str) -> Option<&str> {
+    value.strip_prefix('"')?.strip_suffix('"')
+}
+
+/// Whether a JSON value is like `[{"voterId":1},{"voterId":2}]`.
+fn is_voter_list(value: &str) -> bool {
+    let Some(voters) = value.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) else { return false };
+    voters.trim().split_inclusive('}').all(|voter| {
+        let id = json_member(voter.trim_start_matches([',', ' ']), "voterId");
+        id.is_some_and(|id| unquoted(id).unwrap_or(id).parse::<i32>().is_ok())
+    })
 }
 
 /// Compares whole log directories that have the same node id (MetaPropertiesEnsemble.verify). Each must be given once.

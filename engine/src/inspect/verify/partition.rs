@@ -293,12 +293,14 @@ fn log(
     let is_metadata = log.directory.ends_with(METADATA_LOG);
     let is_kraft = dir.meta_properties().is_some_and(|meta| meta.version == 1)
         || storage.resolve(&dir.root().join(METADATA_LOG)).is_ok();
-    if is_kraft && !is_metadata && log.bytes() > 0 && storage.resolve(&metadata).is_err() {
+    let is_absent =
+        |path: &Path| storage.resolve(path).is_err_and(|error| error.kind() == ErrorKind::NotFound);
+    if is_kraft && !is_metadata && log.bytes() > 0 && is_absent(&metadata) {
         findings.push(Location::file(&metadata), FindingKind::MissingFile);
     }
     // Without the file a broker starts with no epochs, and adds only those of the segments that it recovers.
     let is_rebuilt = log.segments.iter().all(|segment| !segment.has_index);
-    if is_kraft && !is_rebuilt && storage.resolve(&log.directory.join(LEADER_EPOCHS)).is_err() {
+    if is_kraft && !is_rebuilt && is_absent(&log.directory.join(LEADER_EPOCHS)) {
         epochs = Some(LeaderEpochFileCache::default());
     }
     let log_start = log.log_start_offset();

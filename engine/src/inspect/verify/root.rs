@@ -8,7 +8,9 @@ use super::finding::{FindingKind, Severity};
 use super::kraft::{BOOTSTRAP, check_snapshot};
 use super::report::{Findings, Location};
 use crate::error::Error;
-use crate::inspect::assignment::METADATA_LOG;
+use crate::inspect::assignment::{METADATA_LOG, has_metadata_log};
+use crate::inspect::origin::ORIGIN_FILES;
+use crate::inspect::server_nodes::RAFT_SNAPSHOT;
 use crate::io::Storage;
 use crate::io::storage::read_small;
 use crate::log_dir::files::layout::{
@@ -51,6 +53,7 @@ impl RootOffsets {
             };
             findings.push(Location::file(&notice.path), kind);
         }
+        check_lookups(dir, findings);
         check_journal(dir, findings);
         let mut offsets = Self { files: Vec::new(), is_clean_shutdown: dir.is_clean_shutdown() };
         for name in [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS, CLEANER_OFFSETS] {
@@ -96,7 +99,10 @@ impl RootOffsets {
             check_snapshot(storage, &dir.root().join(BOOTSTRAP), Severity::Error, findings);
         }
         // These files mark a broker's own directory. A copy of selected partitions may lack anything.
-        if !dir.is_single_partition() && (has(METADATA_LOG) || has(BOOTSTRAP)) && !has(META_PROPERTIES) {
+        if !dir.is_single_partition()
+            && (has(METADATA_LOG) || has(BOOTSTRAP))
+            && matches!(dir.has_file(META_PROPERTIES), Ok(false))
+        {
             findings.push(Location::file(&path), FindingKind::MissingFile);
         }
         offsets
@@ -183,6 +189,16 @@ pub(super) fn check_absent_partitions(disks: &[&LogDir], findings: &mut Findings
                 evidence: dir.root().join(RECOVERY_POINTS),
             };
             findings.push(Location::file(&dir.root().join(name.to_string())), kind);
+        }
+    }
+}
+
+/// Reports the failed lookups of the files whose presence decides which checks apply.
+fn check_lookups(dir: &LogDir, findings: &mut Findings) {
+    let names = ORIGIN_FILES.into_iter().map(|(name, _)| name).chain([RAFT_SNAPSHOT, BOOTSTRAP]);
+    for lookup in names.map(|name| dir.has_file(name)).chain([has_metadata_log(dir)]) {
+        if let Err(Error::Io { path, source, .. }) = lookup {
+            findings.push_io(Location::file(&path), &source);
         }
     }
 }

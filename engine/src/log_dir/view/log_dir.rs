@@ -371,6 +371,11 @@ impl LogDir {
         absent.into_iter().filter(|(_, offset)| offset.0 > 0).collect()
     }
 
+    /// Whether the log directory has a file or directory. A lookup that fails does not show that it is absent.
+    pub(crate) fn has_file(&self, name: &str) -> Result<bool, Error> {
+        Ok(find_file(&*self.storage, &self.root.join(name))?.is_some())
+    }
+
     pub(crate) fn storage(&self) -> &Arc<dyn Storage> {
         &self.storage
     }

@@ -21,7 +21,7 @@ use crate::commands::find_hanging::{commit_warning, reason, state_of};
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, end_on_interrupt, end_on_lost_pages};
 use crate::input::partition::PartitionArgs;
-use crate::input::preflight::preflight;
+use crate::input::preflight::{preflight, within_file_limit};
 use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
 use crate::output::shell::CommandLine;
@@ -209,7 +209,7 @@ fn abort(
     let open = |storage: Arc<dyn Storage>| LogDir::open(storage, root)?.open_stopped(partition);
     let stopped_at = last_clean_shutdown(root);
     // Every check runs before anything is written.
-    let dry = open(Arc::new(Overlay::new(Arc::new(FileSystem))))?;
+    let dry = open(within_file_limit(Overlay::new(Arc::new(FileSystem))))?;
     let transaction = args.choose(partition, &dry)?;
     if flags.producer_epoch.is_some_and(|epoch| epoch != transaction.producer_epoch)
         || flags.coordinator_epoch.is_some_and(|epoch| epoch.max(0) != transaction.coordinator_epoch.max(0))
@@ -334,7 +334,13 @@ fn only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<
     }
     let mut known = None;
     for dir in dirs {
-        let Some(brokers) = assigned_replicas(dir, partition)? else { continue };
+        let brokers = assigned_replicas(dir, partition).map_err(|error| match error {
+            Error::Io { .. } => Failure::Input(format!(
+                "cannot tell whether {name} has other replicas: {error}; nothing was changed, and `redrive verify` names the remedy"
+            )),
+            other => Failure::of_log(other),
+        })?;
+        let Some(brokers) = brokers else { continue };
         if brokers.len() > 1 {
             let brokers: Vec<_> = brokers.iter().map(ToString::to_string).collect();
             return Err(refusal(format!("on brokers {}", brokers.join(", "))).into());
