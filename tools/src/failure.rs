@@ -28,6 +28,11 @@ impl Status {
             Self::Unreadable => 3,
         }
     }
+
+    /// The one with the higher exit status.
+    pub(crate) fn worst(self, other: Self) -> Self {
+        if other.code() > self.code() { other } else { self }
+    }
 }
 
 /// An error that stopped a command. It displays as one line.

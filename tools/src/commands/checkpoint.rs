@@ -9,6 +9,7 @@ use redrive::replay::{Checkpoints, ReplayedPartition};
 use serde::Serialize;
 
 use crate::failure::{Failure, Status};
+use crate::input::coverage::Coverage;
 use crate::input::load::{Format, IdentityArg, LoadArgs, LoadFlags, shown_path};
 use crate::input::paths::{Access, is_inside, resolve};
 use crate::output::console::{Console, Style};
@@ -45,6 +46,7 @@ struct Report {
     out: String,
     partitions: Vec<Written>,
     refused: Vec<RefusedJson>,
+    coverage: Vec<Coverage>,
 }
 
 #[derive(Serialize)]
@@ -73,7 +75,7 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
     }
     loader.replay = loader.replay.durable_only(true);
     let load = loader.run(false, console)?;
-    load.warn(console);
+    let view = load.report(console);
     std::fs::create_dir_all(&args.out).map_err(|source| Failure::Output { to: out, source })?;
 
     let place = Checkpoints::In(args.out.clone());
@@ -89,8 +91,12 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
         load.pool()?.install(|| load.loaded.partitions.par_iter().filter_map(|one| write(one)).collect());
     load.check_interrupt()?;
 
-    let mut report =
-        Report { out: path_text(args.out.as_os_str()), partitions: Vec::new(), refused: load.refused_json() };
+    let mut report = Report {
+        out: path_text(args.out.as_os_str()),
+        partitions: Vec::new(),
+        refused: view.refused_json(),
+        coverage: view.coverage().to_vec(),
+    };
     for (partition, result) in results {
         match result {
             Ok(written) => report.partitions.push(written),
@@ -102,7 +108,7 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
         }
     }
     let written = report.write(args, &mut *console.out);
-    console.finish(written, if report.refused.is_empty() { Status::Fine } else { Status::FoundWrong })
+    console.finish(written, if report.refused.is_empty() { view.status() } else { Status::FoundWrong })
 }
 
 impl Report {

@@ -7,10 +7,11 @@ use redrive::producer_state::{ProducerStateEntry, ProducerStateManager};
 use serde::Serialize;
 
 use crate::failure::{Failure, Status};
+use crate::input::coverage::Coverage;
 use crate::input::load::{Format, end_on_interrupt};
 use crate::input::partition::{OpenPartition, PartitionArgs};
 use crate::output::console::Console;
-use crate::output::json::{Elements, write_line};
+use crate::output::json::{Elements, write_json, write_line};
 use crate::output::text::{aligned, count, counted, utc};
 
 /// Options of `redrive describe-producers`.
@@ -62,17 +63,19 @@ impl From<ProducerStateEntry<'_>> for ProducerJson {
 /// As [`PartitionArgs::open`]; [`Failure::Output`].
 pub fn run(args: &DescribeProducersArgs, console: &mut Console) -> Result<Status, Failure> {
     end_on_interrupt()?;
-    let (partition, is_complete) = args.partition.open_checked(console)?;
-    let is_damaged = partition.tell_cuts(console) || !is_complete;
+    let (partition, mut coverage) = args.partition.open_checked(console)?;
+    // A producer snapshot stands for the records before the first segment.
+    coverage.ignore_before(partition.copy.log.log_start_offset());
+    coverage.report(console);
     let state = partition.copy.log.producer_state();
     let producers = producers(&state, args.open);
     let out = &mut *console.out;
     let written = match args.format {
         Format::Text => write_table(out, &producers, state.len()),
-        Format::Json => write_document(out, &partition, &producers),
+        Format::Json => write_document(out, &partition, &coverage, &producers),
         Format::Ndjson => producers.iter().try_for_each(|producer| write_line(out, producer)),
     };
-    console.finish(written, if is_damaged { Status::FoundWrong } else { Status::Fine })
+    console.finish(written, coverage.status())
 }
 
 /// Returns the producers, sorted by id.
@@ -86,9 +89,12 @@ fn producers(state: &ProducerStateManager, only_open: bool) -> Vec<ProducerJson>
 fn write_document(
     out: &mut dyn Write,
     partition: &OpenPartition,
+    coverage: &Coverage,
     producers: &[ProducerJson],
 ) -> io::Result<()> {
     partition.write_head(out)?;
+    out.write_all(b",\"coverage\":")?;
+    write_json(out, coverage)?;
     out.write_all(b",\"activeProducers\":[")?;
     let mut elements = Elements::default();
     producers.iter().try_for_each(|producer| elements.push(out, producer))?;

@@ -1,6 +1,5 @@
 //! Loading a coordinator's log: options, progress, warnings and Ctrl-C.
 
-use std::io::{self, Write};
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -126,7 +125,7 @@ fn parse_cpu(name: &str) -> Result<CpuPath, String> {
 /// Options of the commands that load the log and show ages.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct QueryFlags {
-    /// Count ages from this date, Unix time in ms, or "now"
+    /// Count ages from this date, Unix time, or "now"
     ///
     /// The default is the current time for a live cluster or a running broker, and otherwise the last write to the transaction log.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
@@ -313,15 +312,23 @@ pub(crate) fn clean_up_on_interrupt() -> Result<Cancel, Failure> {
 }
 
 impl Load {
-    /// [`Status::FoundWrong`] if a partition was refused or a lenient load skipped something.
+    /// [`Status::FoundWrong`] if a partition was refused or a lenient load skipped something, and
+    /// [`Status::Unreadable`] if a log starts before its first segment.
     pub fn status(&self) -> Status {
-        if self.loaded.is_complete() { Status::Fine } else { Status::FoundWrong }
+        LoadView::from(&self.loaded).status()
     }
 
     /// Reports refused partitions, skipped records, torn tails and replica differences on standard error.
     pub fn warn(&self, console: &mut Console) {
-        warn_about_load(&(&self.loaded).into(), console);
+        self.report(console);
+    }
+
+    /// Like [`Self::warn`], and returns the view whose coverage it reported.
+    pub(crate) fn report(&self, console: &mut Console) -> LoadView<'_> {
+        let view = LoadView::from(&self.loaded);
+        warn_about_load(&view, console);
         self.checkpoint_notes().iter().for_each(|note| console.say(Style::Dim, note));
+        view
     }
 
     /// Describes the use of checkpoints, if they are on: a summary, and the first few rejections.
@@ -382,11 +389,6 @@ impl Load {
         pool(memory::threads_holding(ids_max as u64 * ENTRY_BYTES, threads))
     }
 
-    /// Starts a JSON document up to its array of transactions. The caller closes it with `]}`.
-    pub(crate) fn write_head(&self, out: &mut dyn Write) -> io::Result<()> {
-        LoadView::from(&self.loaded).write_head(out, "transactions")
-    }
-
     /// The refused partitions for JSON.
     pub fn refused_json(&self) -> Vec<RefusedJson> {
         LoadView::from(&self.loaded).refused_json()
@@ -409,48 +411,10 @@ pub(crate) fn warn_about_load(load: &LoadView<'_>, console: &mut Console) {
     }
 }
 
-/// Reports refused partitions, skipped records, torn tails and replica differences on standard error.
+/// Reports the gaps in each partition's coverage, and replica differences, on standard error.
 pub(crate) fn warn_about_partitions(load: &LoadView<'_>, console: &mut Console) {
     warn_about_replicas(load.partitions.iter().flat_map(|outcome| outcome.notices), console);
-    for outcome in &load.partitions {
-        let name = outcome.name;
-        if let Err(error) = outcome.result {
-            console.say(Style::Bad, format!("{name} was refused: {error}"));
-        }
-        let Ok(stats) = outcome.result else { continue };
-        let skipped = &stats.skipped;
-        if skipped.any() {
-            console.say(
-                Style::Bad,
-                format!(
-                    "{name} is corrupt: skipped {} batches and {} single records, {} bytes in total",
-                    skipped.batches, skipped.records, skipped.bytes
-                ),
-            );
-        }
-        if stats.unknown_records > 0 {
-            console.say(
-                    Style::Warning,
-                    format!(
-                        "{name} has {} records with unknown key or value versions; skipped them, as a broker does",
-                        stats.unknown_records
-                    ),
-                );
-        }
-        if let Some(tail) = &stats.tail {
-            console.say(
-                    Style::Warning,
-                    format!(
-                        "{name} ends in a torn append that a broker would truncate: {} at offset {}, byte {}, {} bytes: {}",
-                        tail.path.display(),
-                        tail.offset,
-                        tail.position,
-                        tail.bytes,
-                        tail.reason
-                    ),
-                );
-        }
-    }
+    load.coverage().iter().for_each(|coverage| coverage.report(console));
     let lacks_memory =
         load.partitions.iter().any(|outcome| matches!(outcome.result, Err(Error::Memory { .. })));
     if let Some(advice) = memory::advice().filter(|_| lacks_memory) {

@@ -2,6 +2,7 @@
 
 pub(crate) mod clock;
 pub(crate) mod coordinator;
+pub(crate) mod coverage;
 pub mod load;
 pub(crate) mod manifest;
 pub mod partition;

@@ -1,6 +1,6 @@
 //! Opening the log of a single partition.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use redrive::log_dir::{Cluster, DirectoryName, DirectoryState, LogCopy, LogDir, 
 use redrive::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use redrive::types::{Offset, TopicPartition};
 
+use super::coverage::{Coverage, Evidence, Reason};
 use super::paths::{Access, resolve};
 use super::segment::storage_for;
 use super::values::parse_topic_partition;
@@ -99,8 +100,7 @@ pub(crate) struct Inputs {
     pub(crate) dirs: Vec<LogDir>,
     /// Whether the argument is one partition, and not a log directory.
     is_partition: bool,
-    /// Whether it is a loose segment, whose directory is only virtual.
-    pub(crate) is_loose: bool,
+    evidence: RefCell<Evidence>,
     has_warned_about_broker: Cell<bool>,
 }
 
@@ -112,24 +112,28 @@ impl Inputs {
         console: &mut Console,
     ) -> Result<Self, Failure> {
         let paths = resolve(&[argument.to_owned()], Access::Records, console)?;
-        let is_loose = paths[0].is_file();
         let (storage, paths) = storage_for(&paths, loose_name, console)?;
         let dirs = paths.iter().map(|path| LogDir::open(Arc::clone(&storage), path));
         let dirs = dirs.collect::<Result<Vec<_>, _>>()?;
         let is_partition = storage.resolve(&paths[0]).is_ok_and(|path| path != dirs[0].root());
-        Ok(Self { dirs, is_partition, is_loose, has_warned_about_broker: Cell::new(false) })
+        Ok(Self {
+            dirs,
+            is_partition,
+            evidence: RefCell::default(),
+            has_warned_about_broker: Cell::new(false),
+        })
     }
 
     pub(crate) fn cluster(&self) -> Result<Cluster<'_>, Error> {
         Cluster::new(&self.dirs)
     }
 
-    /// Opens the log of the authoritative replica, and returns whether it still has all its segments.
+    /// Opens the log of the authoritative replica, and returns it with its coverage, which the caller reports.
     pub(crate) fn open_partition(
         &self,
         name: &TopicPartition,
         console: &mut Console,
-    ) -> Result<(OpenPartition, bool), Failure> {
+    ) -> Result<(OpenPartition, Coverage), Failure> {
         let replica = self.cluster()?.authoritative(name).map_err(Failure::of_log)?;
         warn_about_replicas(&replica.notices, console);
         let dir = replica.dir;
@@ -137,9 +141,8 @@ impl Inputs {
             end_on_lost_pages(console)?;
         }
         let copy = dir.open_log(replica.partition).map_err(Failure::of_log)?;
-        let is_complete =
-            dir.check_complete(replica.partition).map_err(|error| console.say(Style::Bad, error)).is_ok();
-        Ok((OpenPartition { copy, is_moving: dir.is_held() }, is_complete))
+        let coverage = self.evidence.borrow_mut().of_log(dir, replica.partition, &copy);
+        Ok((OpenPartition { copy, is_moving: dir.is_held() }, coverage))
     }
 }
 
@@ -150,11 +153,14 @@ impl PartitionArgs {
     /// [`Failure::Usage`] if no partition is specified, [`Failure::Damaged`] if a broker could not open the log,
     /// and [`Failure::Input`] or [`Failure::Engine`] if it is missing or unreadable.
     pub fn open(&self, console: &mut Console) -> Result<OpenPartition, Failure> {
-        self.open_checked(console).map(|(partition, _)| partition)
+        let (partition, coverage) = self.open_checked(console)?;
+        // `tell_cuts` reports the truncations.
+        coverage.report_if(|reason| matches!(reason, Reason::Lost | Reason::Remote), console);
+        Ok(partition)
     }
 
-    /// Like [`open`](Self::open), and also returns whether the log still has all its segments.
-    pub(crate) fn open_checked(&self, console: &mut Console) -> Result<(OpenPartition, bool), Failure> {
+    /// Like [`open`](Self::open), but returns the log's coverage instead of reporting it.
+    pub(crate) fn open_checked(&self, console: &mut Console) -> Result<(OpenPartition, Coverage), Failure> {
         let (inputs, name) = self.open_inputs(console)?;
         inputs.open_partition(&name, console)
     }

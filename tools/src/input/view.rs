@@ -1,9 +1,10 @@
 //! The parts of a finished load that are the same for both coordinators' logs.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::num::NonZero;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use redrive::Error;
@@ -14,6 +15,8 @@ use redrive::replay::{
 };
 use redrive::types::TopicPartition;
 
+use super::coverage::{Coverage, Evidence};
+use crate::failure::Status;
 use crate::output::json::{ErrorJson, RefusedJson, write_json};
 use crate::process::memory;
 
@@ -28,8 +31,9 @@ pub(crate) struct LoadView<'a> {
     pub(crate) is_moving: bool,
     pub(crate) lenient: bool,
     pub(crate) elapsed: Duration,
-    /// No partition was refused, and nothing was skipped.
-    pub(crate) is_complete: bool,
+    /// The partitions that the input is known to lack, if the command answers for the whole topic.
+    pub(crate) missing_partitions: Option<BTreeSet<i32>>,
+    coverage: OnceLock<Vec<Coverage>>,
 }
 
 pub(crate) struct PartitionView<'a> {
@@ -52,7 +56,8 @@ impl<'a> From<&'a Loaded> for LoadView<'a> {
             is_moving: loaded.is_moving,
             lenient: loaded.lenient,
             elapsed: loaded.elapsed,
-            is_complete: loaded.is_complete(),
+            missing_partitions: None,
+            coverage: OnceLock::new(),
         }
     }
 }
@@ -70,7 +75,8 @@ impl<'a> From<&'a LoadedOffsets> for LoadView<'a> {
             is_moving: loaded.is_moving,
             lenient: loaded.lenient,
             elapsed: loaded.elapsed,
-            is_complete: loaded.is_complete(),
+            missing_partitions: None,
+            coverage: OnceLock::new(),
         }
     }
 }
@@ -98,6 +104,19 @@ impl<'a> From<&'a OffsetsPartition> for PartitionView<'a> {
 }
 
 impl LoadView<'_> {
+    /// The coverage of each partition. The first call reads a few small files of each log directory.
+    pub(crate) fn coverage(&self) -> &[Coverage] {
+        self.coverage.get_or_init(|| {
+            let mut evidence = Evidence::default();
+            self.partitions.iter().map(|one| evidence.of_load(one.name, one.directory, one.result)).collect()
+        })
+    }
+
+    /// The worst status of a partition's coverage.
+    pub(crate) fn status(&self) -> Status {
+        self.coverage().iter().map(Coverage::status).fold(Status::Fine, Status::worst)
+    }
+
     /// The statistics of each partition that was not refused.
     pub(crate) fn stats(&self) -> impl Iterator<Item = &PartitionStats> {
         self.partitions.iter().filter_map(|partition| partition.result.ok())
@@ -122,6 +141,12 @@ impl LoadView<'_> {
         write_json(out, &self.topic)?;
         write!(out, ",\"moving\":{},\"lenient\":{},\"refused\":", self.is_moving, self.lenient)?;
         write_json(out, &self.refused_json())?;
+        out.write_all(b",\"coverage\":")?;
+        write_json(out, &self.coverage())?;
+        if let Some(missing) = &self.missing_partitions {
+            out.write_all(b",\"missingPartitions\":")?;
+            write_json(out, missing)?;
+        }
         write!(out, ",\"{name}\":[")
     }
 

@@ -177,6 +177,8 @@ fn records_are_printed_in_each_format() {
         .json();
     let (records, mut head) = (document["records"].clone(), document);
     head.as_object_mut().expect("an object").remove("records");
+    let coverage = head.as_object_mut().expect("an object").remove("coverage").expect("a field");
+    assert_eq!([&coverage["startOffset"], &coverage["endOffset"]], [0, 5]);
     assert_eq!(
         head,
         json!({
@@ -235,7 +237,8 @@ fn a_partition_is_selected_by_name_or_by_path() {
     let run = read(root.path(), &["my-orders-12", "--from", "0", "--format", "ndjson"]).expect(0);
     assert_eq!(offsets(&run), [3, 5, 6, 7]);
     assert!(
-        run.stderr.starts_with("redrive: offset 0 was deleted or, in a tiered topic, moved to remote storage; reading from the first local offset, 3\n"),
+        run.stderr
+            .starts_with("redrive: my-orders-12: the records before the log start offset, 3, were deleted\n"),
         "{}",
         run.stderr
     );
@@ -282,7 +285,7 @@ fn aborted_records_stay_hidden_if_the_transaction_index_is_missing_or_wrong() {
     let run = read(&root, &args).expect(1);
     assert_eq!(difference(&run.lines(), &consumed), None);
     assert!(run.stderr.starts_with(&sentence("is missing")), "{}", run.stderr);
-    assert_eq!(run.stderr.lines().count(), 2);
+    assert_eq!(run.stderr.lines().count(), 3, "the index, an open transaction and the offsets");
     // `read_uncommitted` does not need the index.
     let run = read(&root, &["events-0", "--format", "ndjson"]).expect(0);
     assert_eq!(run.stderr.lines().count(), 1);
@@ -356,4 +359,25 @@ fn records_that_recovery_would_truncate_are_omitted() {
     let run = read(root.path(), &["orders-0", "--format", "ndjson"]).expect(0);
     assert_eq!(offsets(&run), [0, 1, 3, 5, 6]);
     assert!(run.stderr.contains("the file ends 5 bytes before the batch does"), "{}", run.stderr);
+}
+
+#[test]
+fn full_text_prints_long_values_whole_and_keeps_binary_ones_exact() {
+    let root = tempfile::tempdir().unwrap();
+    let long = "é".repeat(1000);
+    let mut batch = data(0, 7, &[&format!("{long}\u{1b}\"")]);
+    batch.records[0].headers = vec![(b"h".to_vec(), Some(b"text".to_vec())); 11];
+    batch.records.push(RecordSpec::new(1, vec![0xff], Some(vec![0xfe])));
+    write_topic(root.path(), "orders-0", &[batch]);
+    for selection in [&["orders-0"][..], &["--topic=orders", "--latest"]] {
+        let print = |format| read(root.path(), &[selection, &["--full-text", format]].concat()).expect(0);
+        let text = print("--format=text");
+        assert!(text.text().contains(&format!(r#""k": "{long}\u{{1b}}\"""#)), "{}", text.text());
+        assert_eq!(text.text().matches(r#""h"="text""#).count(), 11);
+        let lines = print("--format=ndjson").lines();
+        assert_eq!(lines[0]["value"], format!("{long}\u{1b}\""));
+        assert_eq!([&lines[0]["key"], &lines[0]["headers"][0]["value"]], ["k", "text"]);
+        assert!(lines[0].get("valueBase64").is_none());
+        assert_eq!([&lines[1]["keyBase64"], &lines[1]["valueBase64"]], ["/w==", "/g=="]);
+    }
 }

@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use crate::common::{Run, hold, listing, redrive, write_topic};
 use crate::read::{consumed, difference, offsets, read};
 
-fn run(dir: &Path, options: &str) -> Run {
+pub(crate) fn run(dir: &Path, options: &str) -> Run {
     read(dir, &Vec::from_iter(options.split(' ')))
 }
 
@@ -117,7 +117,7 @@ fn every_topic_of_the_corpus_has_the_last_record_of_each_key() {
 }
 
 /// `a=1` is a record, `a` a tombstone, and `=1` has no key. A producer makes the batch transactional.
-fn batch(base_offset: i64, producer: Option<i64>, records: &str) -> BatchSpec {
+pub(crate) fn batch(base_offset: i64, producer: Option<i64>, records: &str) -> BatchSpec {
     let record = |(text, offset_delta): (&str, i32)| {
         let (key, value) =
             text.split_once('=').map_or((text, None), |(key, value)| (key, Some(value.into())));
@@ -164,7 +164,9 @@ fn the_isolation_level_and_the_log_start_offset_decide_which_records_count() {
     assert_eq!(committed.lines()[1], lines("--from 4").lines()[0], "the format is that of a plain read");
     assert_eq!(
         committed.stderr,
-        "redrive: log start offset 0, high watermark 11, last stable offset 9, log end offset 11\n\
+        "redrive: orders-0: an open transaction hides offsets 9 to 10 from read-committed; if it stays open, run \
+         `redrive find-hanging`\n\
+         redrive: log start offset 0, high watermark 11, last stable offset 9, log end offset 11\n\
          redrive: skipped 1 record without a key\n"
     );
     let uncommitted = lines("--latest");

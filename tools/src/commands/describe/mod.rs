@@ -24,7 +24,9 @@ use crate::commands::mirror::Scope;
 use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
+use crate::input::coverage::Coverage;
 use crate::input::load::{Format, Load, LoadArgs, QueryFlags};
+use crate::input::view::LoadView;
 use crate::output::console::{Console, Paint, Style};
 use crate::output::json::{Elements, write_json, write_line};
 use crate::output::row::{Id, Row, TAG_LAST_PRODUCER_EPOCH, Topic, last_producer_epoch, ranges};
@@ -108,7 +110,7 @@ pub(crate) fn run_with(
     let mirror = TemporaryMirror::of(&flags.cluster, Scope::default(), console)?;
     let loader = temporary_mirror::open(mirror.as_ref(), &directories, &args.load, &flags.query, console)?;
     let load = locate::load(&loader, &args.load, &ids, console)?;
-    load.warn(console);
+    let view = load.report(console);
     let ids: Vec<_> = ids.into_iter().flat_map(|id| locate::interpret(&load.loaded, id)).collect();
     let is_live = mirror.is_some();
     let markers = Markers::find(&load, |entry| !is_live && ids.iter().any(|id| *id == entry.id()), console)?;
@@ -128,23 +130,24 @@ pub(crate) fn run_with(
     };
     let written = match args.format {
         Format::Text => describe.text(&mut *console.out),
-        Format::Json => describe.document(&mut *console.out),
+        Format::Json => describe.document(&view, &mut *console.out),
         Format::Ndjson => describe.lines(&mut *console.out),
     };
     load.check_interrupt()?;
     let Describe { missing, broken, .. } = describe;
-    let mut status = load.status();
+    let mut status = view.status();
     if !missing.is_empty() || !broken.is_empty() || !has_all_markers {
-        status = Status::FoundWrong;
+        status = status.worst(Status::FoundWrong);
     }
     // Print the results before the messages about them.
     let ended = console.finish(written, status);
-    let is_complete = load.loaded.refused().next().is_none();
+    let is_complete = view.coverage().iter().all(Coverage::is_complete);
     let count = missing.first().and_then(|_| locate::partition_count(&load.loaded));
     for id in missing {
         let but = match count.and_then(|count| locate::absent_partition(&load.loaded, &id, count)) {
             Some(advice) => format!(" in the input: {advice}"),
             None if is_complete => String::new(),
+            None if load.loaded.refused().next().is_none() => " in the part that could be read".to_owned(),
             None => ", but partitions were refused that may hold it".to_owned(),
         };
         console.say(Style::Bad, format!("there is no transactional id {}{but}", cut(&id, ID_CHARS_MAX)));
@@ -249,8 +252,8 @@ impl<'a> Describe<'a> {
         Ok(())
     }
 
-    fn document(&mut self, out: &mut dyn Write) -> io::Result<()> {
-        self.load.write_head(out)?;
+    fn document(&mut self, view: &LoadView<'_>, out: &mut dyn Write) -> io::Result<()> {
+        view.write_head(out, "transactions")?;
         let mut elements = Elements::default();
         let mut absent = Vec::new();
         for id in &self.ids {

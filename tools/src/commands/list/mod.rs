@@ -16,6 +16,7 @@ use crate::commands::markers::{Markers, MarkersArgs};
 use crate::commands::mirror::Scope;
 use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
+use crate::input::coverage::TopicPartitions;
 use crate::input::load::{Format, LoadArgs, QueryFlags};
 use crate::output::console::{Console, Style};
 use crate::output::text::{count, counted};
@@ -73,7 +74,13 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
     let loader =
         temporary_mirror::open(mirror.as_ref(), &args.directories, &args.load, &flags.query, console)?;
     let load = loader.run(false, console)?;
-    load.warn(console);
+    let mut view = load.report(console);
+    if let Some(partitions) =
+        TopicPartitions::of_load(&load.replay.directories()?, view.topic, &args.load.partition)
+    {
+        partitions.warn(view.topic, "ids", console);
+        view.missing_partitions = Some(partitions.missing);
+    }
     // An age filter asks what is overdue today, as in Kafka, including the time for which the broker has been down.
     let is_current = mirror.is_some() || flags.filters.min_age(&args.filters).is_some();
     let clock = loader.current_clock(flags.query.now, is_current)?;
@@ -86,7 +93,7 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
         )?,
         false => Markers::default(),
     };
-    let status = if markers.tell_unreadable(console) { Status::FoundWrong } else { load.status() };
+    let status = if markers.tell_unreadable(console) { Status::FoundWrong } else { view.status() };
     let pool = load.pool()?;
     let write_rows = |out: &mut dyn Write| {
         pages::write(
@@ -105,7 +112,7 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
     };
     let write = |out: &mut dyn Write| -> io::Result<()> {
         if args.format == Format::Json {
-            load.write_head(out)?;
+            view.write_head(out, "transactions")?;
         }
         let (rows, ids) = (write_rows(out)?, load.loaded.maps().map(|map| map.len() as u64).sum());
         match args.format {

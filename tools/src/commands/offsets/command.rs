@@ -9,16 +9,19 @@ use redrive::internals::ColdCollect;
 use redrive::log_dir::LogDir;
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, GroupType, partition_for};
 use redrive::replay::{Checkpoints, CommittedOffset, Group, LoadedOffsets};
+use redrive::types::TopicPartition;
 
 use super::as_of::{self, Past, parse_past_time};
+use super::ranges::Ranges;
 use super::rows::{self, AsOf, Format, Selected, Source};
 use super::selection::{NAME_CHARS_MAX, Selection};
-use super::{coverage, history};
+use super::{history, missing};
 use crate::cluster::ClusterFlags;
 use crate::commands::mirror::{self, Scope};
 use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::Coordinator;
+use crate::input::coverage::TopicPartitions;
 use crate::input::load::{IdentityArg, LoadArgs, Loader, QueryFlags, warn_about_load};
 use crate::input::paths::{Access, resolve};
 use crate::input::values::parse_duration;
@@ -75,6 +78,13 @@ pub(crate) struct OffsetsArgs {
     #[arg(long, requires = "groups", conflicts_with_all = ["as_of", "idle", "pending", "list_groups"])]
     history: bool,
 
+    /// Check that each offset is within its partition's log
+    ///
+    /// The exit status is 1 if one is out of range, and otherwise 3 if a log is unknown. In log directories, a follower's
+    /// log may end earlier than its leader's.
+    #[arg(long, conflicts_with_all = ["pending", "list_groups", "history", "bootstrap_server"])]
+    check_range: bool,
+
     /// Output format
     #[arg(long, value_enum, default_value_t)]
     format: Format,
@@ -120,20 +130,19 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
         }
         None => Past { loaded, doubts: Vec::new() },
     };
-    // A temporary mirror has every partition, and is no longer needed.
-    let dirs = if mirror.is_some() { Vec::new() } else { loader.replay.directories()? };
-    drop(mirror);
-    print(args, &loaded, &dirs, &doubts, console)
+    print(args, &loader, &loaded, mirror, &doubts, console)
 }
 
 fn print(
     args: &OffsetsArgs,
+    loader: &Loader<'_>,
     loaded: &LoadedOffsets,
-    dirs: &[LogDir],
+    mirror: Option<TemporaryMirror>,
     doubts: &[String],
     console: &mut Console,
 ) -> Result<Status, Failure> {
-    let view = LoadView::from(loaded);
+    let dirs = loader.replay.directories()?;
+    let mut view = LoadView::from(loaded);
     warn_about_load(&view, console);
     if loaded.refused().next().is_some() && !args.load.lenient {
         console.say(
@@ -153,13 +162,17 @@ fn print(
             .extend(found.map(|group| Selected { group, log_partition: outcome.topic_partition.partition }));
     }
     groups.sort_by(|a, b| a.group.id.cmp(&b.group.id));
-    if named.is_empty() && args.load.partition.is_empty() && !dirs.iter().any(LogDir::is_single_partition) {
-        coverage::gaps(dirs, &groups).iter().for_each(|gap| console.say(Style::Warning, gap));
+    if named.is_empty()
+        && let Some(partitions) = TopicPartitions::of_load(&dirs, view.topic, &args.load.partition)
+    {
+        partitions.warn(view.topic, "groups", console);
+        missing::hints(&dirs, &partitions, &groups).iter().for_each(|hint| console.say(Style::Warning, hint));
+        view.missing_partitions = Some(partitions.missing);
     }
     if !args.list_groups {
         warn_about_share_groups(&groups, console);
     }
-    let is_complete = view.is_complete && doubts.is_empty();
+    let is_complete = view.status() == Status::Fine && doubts.is_empty();
     let mut problems = problems(args, &groups, &named);
     problems.extend_from_slice(doubts);
     problems.extend(args.narrow(&mut groups));
@@ -176,15 +189,23 @@ fn print(
         warn_about_formulas(&groups, has_group, console);
     }
 
-    let source = Source { load: &view, as_of: args.as_of.map(|time_ms| AsOf { time_ms, doubts }) };
+    let ranges = args.check_range.then(|| ranges(&groups, &dirs)).transpose()?;
+    // The reader of the output may be slow, and the copy is no longer needed.
+    drop(mirror);
+
+    let as_of = args.as_of.map(|time_ms| AsOf { time_ms, doubts });
+    let source = Source { load: &view, as_of, ranges: ranges.as_ref() };
     let out = &mut *console.out;
     let written = match args.format {
         Format::Csv => rows::csv(out, &groups, has_group),
         format if args.list_groups => rows::groups(out, &groups, format, &source),
         format => rows::offsets(out, &groups, args.pending, format, &source),
     };
-    let is_fine = is_complete && problems.is_empty();
-    let status = console.finish(written, if is_fine { Status::Fine } else { Status::FoundWrong })?;
+    let status = if problems.is_empty() { Status::Fine } else { Status::FoundWrong };
+    let mut status = console.finish(written, status.worst(view.status()))?;
+    if let Some(ranges) = &ranges {
+        status = status.worst(ranges.report(committed(&groups), console));
+    }
     problems.iter().for_each(|problem| console.say(Style::Bad, problem));
     let pending: usize = groups.iter().map(|selected| selected.group.pending.len()).sum();
     if pending > 0 && !args.pending && !args.list_groups {
@@ -193,6 +214,18 @@ fn print(
             .say(Style::Warning, format!("left out {commits} of open transactions; --pending prints them"));
     }
     Ok(status)
+}
+
+/// Each committed offset, with its group's id.
+fn committed(groups: &[Selected]) -> impl Iterator<Item = (&str, &CommittedOffset)> {
+    groups.iter().flat_map(|Selected { group, .. }| group.offsets.iter().map(|offset| (&*group.id, offset)))
+}
+
+/// Finds the logs that the offsets point into. That follows the load, so that no commit is newer than its log's end.
+fn ranges(groups: &[Selected], dirs: &[LogDir]) -> Result<Ranges, Failure> {
+    let partitions =
+        committed(groups).map(|(_, offset)| TopicPartition::new(&offset.topic, offset.partition));
+    Ranges::read(dirs, partitions.cold_collect())
 }
 
 /// Of a temporary mirror, opens only the partitions that were fetched.
@@ -232,11 +265,8 @@ fn warn_about_share_groups(groups: &[Selected], console: &mut Console) {
 
 /// Kafka's tool needs the exact names, so they cannot be escaped. A spreadsheet ignores the quotes around them.
 fn warn_about_formulas(groups: &[Selected], has_group: bool, console: &mut Console) {
-    let rows = groups
-        .iter()
-        .flat_map(|Selected { group, .. }| group.offsets.iter().map(move |offset| (group, offset)));
-    let mut names =
-        rows.flat_map(|(group, offset)| has_group.then_some(&group.id).into_iter().chain([&offset.topic]));
+    let mut names = committed(groups)
+        .flat_map(|(group, offset)| has_group.then_some(group).into_iter().chain([&*offset.topic]));
     if let Some(name) = names.find(|name| name.trim_start().starts_with(['=', '+', '-', '@'])) {
         let name = cut(name, NAME_CHARS_MAX);
         let text = format!(

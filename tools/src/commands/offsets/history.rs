@@ -134,11 +134,11 @@ pub(super) fn print(
             "changes",
             changes.iter(),
             format,
-            &Source { load: &view, as_of: None },
+            &Source { load: &view, as_of: None, ranges: None },
         ),
     };
-    let is_fine = view.is_complete && problems.is_empty();
-    let status = console.finish(written, if is_fine { Status::Fine } else { Status::FoundWrong })?;
+    let status = if problems.is_empty() { Status::Fine } else { Status::FoundWrong };
+    let status = console.finish(written, status.worst(view.status()))?;
     problems.iter().for_each(|problem| console.say(Style::Bad, problem));
     if let Some(ms) = compacted_until_ms {
         let text = format!(

@@ -8,6 +8,7 @@ use redrive::replay::{CommittedOffset, Group};
 use serde::Serialize;
 use unicode_width::UnicodeWidthStr;
 
+use super::ranges::{RangeJson, Ranges};
 use crate::input::view::LoadView;
 use crate::output::json::{write_json, write_line};
 use crate::output::text::{counted, cut, utc};
@@ -18,6 +19,8 @@ const CELL_CHARS_MAX: usize = 80;
 pub(super) struct Source<'a> {
     pub(super) load: &'a LoadView<'a>,
     pub(super) as_of: Option<AsOf<'a>>,
+    /// With `--check-range`.
+    pub(super) ranges: Option<&'a Ranges>,
 }
 
 /// The time of `--as-of`, and the reasons why the rows may differ from the state then.
@@ -62,6 +65,8 @@ struct OffsetRow<'a> {
     producer_epoch: Option<i16>,
     log_partition: i32,
     log_offset: i64,
+    #[serde(flatten)]
+    range: Option<RangeJson>,
 }
 
 #[derive(Serialize)]
@@ -77,8 +82,15 @@ struct GroupRow<'a> {
 }
 
 impl Selected {
-    fn rows(&self, is_pending: bool) -> impl Iterator<Item = OffsetRow<'_>> {
-        let committed = self.group.offsets.iter().filter(move |_| !is_pending).map(|offset| self.row(offset));
+    fn rows<'a>(
+        &'a self,
+        is_pending: bool,
+        ranges: Option<&'a Ranges>,
+    ) -> impl Iterator<Item = OffsetRow<'a>> {
+        let committed = self.group.offsets.iter().filter(move |_| !is_pending).map(move |offset| OffsetRow {
+            range: ranges.map(|ranges| ranges.json(offset)),
+            ..self.row(offset)
+        });
         committed.chain(self.group.pending.iter().filter(move |_| is_pending).map(|pending| OffsetRow {
             producer_id: Some(pending.producer_id.0),
             producer_epoch: Some(pending.producer_epoch),
@@ -99,6 +111,7 @@ impl Selected {
             producer_epoch: None,
             log_partition: self.log_partition,
             log_offset: offset.log_offset.0,
+            range: None,
         }
     }
 }
@@ -110,14 +123,14 @@ pub(super) fn offsets(
     format: Format,
     source: &Source<'_>,
 ) -> io::Result<()> {
-    let rows = || groups.iter().flat_map(|group| group.rows(is_pending));
+    let rows = || groups.iter().flat_map(|group| group.rows(is_pending, source.ranges));
     if format != Format::Text {
         return json(out, "offsets", rows(), format, source);
     }
     let last = if is_pending { "PRODUCER ID" } else { "METADATA" };
     let names = ["GROUP", "TOPIC", "PARTITION", "OFFSET", "LEADER EPOCH", "COMMIT TIME (UTC)", last];
     table(out, names, 2..5, || rows().map(|row| cells(&row)))?;
-    let shown = groups.iter().filter(|group| group.rows(is_pending).next().is_some()).count();
+    let shown = groups.iter().filter(|group| group.rows(is_pending, None).next().is_some()).count();
     let kind = if is_pending { "pending commit" } else { "offset" };
     writeln!(out, "\n{} of {}", counted(rows().count() as u64, kind), counted(shown as u64, "group"))
 }
@@ -208,7 +221,7 @@ pub(super) fn json(
 }
 
 pub(super) fn csv(out: &mut dyn Write, groups: &[Selected], has_group: bool) -> io::Result<()> {
-    groups.iter().flat_map(|group| group.rows(false)).try_for_each(|row| {
+    groups.iter().flat_map(|group| group.rows(false, None)).try_for_each(|row| {
         let group = if has_group { format!("{},", csv_field(row.group)) } else { String::new() };
         writeln!(out, "{group}{},{},{}", csv_field(row.topic), row.partition, row.offset)
     })

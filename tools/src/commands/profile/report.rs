@@ -11,7 +11,9 @@ use super::last::Last;
 use super::partition::{Partition, seconds};
 use super::runs::{Run, Spread, spreads};
 use super::scan::Scan;
+use crate::failure::Status;
 use crate::input::coordinator::Coordinator;
+use crate::input::coverage::Coverage;
 use crate::input::view::{LoadView, PartitionView};
 use crate::output::json::RefusedJson;
 use crate::output::text::sanitize;
@@ -59,6 +61,7 @@ pub(super) struct Report {
     pub(super) content: Content,
     pub(super) partitions: Vec<Partition>,
     refused: Vec<RefusedJson>,
+    coverage: Vec<Coverage>,
     #[serde(flatten)]
     pub(super) analysis: Analysis,
     /// Whether every record was loaded and scanned.
@@ -128,8 +131,9 @@ impl Report {
             content,
             partitions,
             refused: loaded.refused_json(),
+            coverage: loaded.coverage().to_vec(),
             analysis,
-            is_complete: loaded.is_complete && errors.is_empty(),
+            is_complete: loaded.status() == Status::Fine && errors.is_empty(),
             lacks_memory: !errors.is_empty() && !has_damage,
             load_failure,
             verify_command: String::new(),

@@ -1,14 +1,17 @@
 //! Reports on a log that is damaged or cannot be read.
 
+use std::io::{self, Write};
+
 use redrive::Error;
 use redrive::segment::SegmentFileKind;
 use redrive::types::Offset;
 
 use crate::failure::{Failure, Status};
+use crate::input::coverage::Coverage;
 use crate::input::partition::{OpenPartition, segment_path};
 use crate::output::console::{Console, Style};
+use crate::output::json::{ErrorJson, write_json};
 use crate::output::shell::CommandLine;
-use crate::process::memory;
 
 /// The maximum number of incorrect transaction indexes that are reported individually.
 const WRONG_INDEXES_MAX: usize = 10;
@@ -42,15 +45,27 @@ pub(super) fn check_transaction_indexes(
     if wrong.is_empty() { Status::Fine } else { Status::FoundWrong }
 }
 
-/// Reports the failure that ended the read of a partition, and returns its status.
-pub(super) fn report(failure: &Failure, console: &mut Console) -> Status {
-    match memory::advice().filter(|_| memory::is_cause_of(failure)) {
-        Some(advice) => console.say(Style::Bad, format!("{failure}; {advice}")),
-        None => console.say(Style::Bad, failure),
-    }
-    if let Failure::Engine(Error::Unsupported { path, .. }) = failure {
+/// Names the command that shows a batch which `read` does not support.
+pub(super) fn suggest_dump(failure: Option<&Failure>, console: &mut Console) {
+    if let Some(Failure::Engine(Error::Unsupported { path, .. })) = failure {
         let dump = CommandLine::new("dump").path(path).arg("--print-data-log");
         console.say(Style::Dim, format!("to inspect the segment, run: {dump}"));
     }
-    if failure.code() == 1 { Status::FoundWrong } else { Status::Unreadable }
+}
+
+/// Ends a partition's JSON object with its coverage, and the failure that ended its read.
+pub(super) fn end_object(
+    out: &mut dyn Write,
+    coverage: &Coverage,
+    failure: Option<&Failure>,
+) -> io::Result<()> {
+    let error = failure.map(|failure| match failure {
+        Failure::Engine(error) | Failure::Damaged(error) => ErrorJson::from(error),
+        other => ErrorJson::unavailable(other),
+    });
+    out.write_all(b",\"coverage\":")?;
+    write_json(out, coverage)?;
+    out.write_all(b",\"error\":")?;
+    write_json(out, &error)?;
+    out.write_all(b"}")
 }

@@ -6,15 +6,16 @@ use redrive::producer_state::{ConsumeOptions, ConsumedRecord, Isolation};
 use redrive::segment::SegmentFileName;
 use redrive::types::Offset;
 
-use super::checks::{check_transaction_indexes, report};
+use super::checks::{check_transaction_indexes, end_object, suggest_dump};
 use super::latest::{self, LatestFlags, Request};
-use super::record::{RecordJson, write_text};
+use super::record::{Payload, RecordJson, write_text};
 use crate::failure::{Failure, Status};
+use crate::input::coverage::{Coverage, Reason};
 use crate::input::load::{Format, end_on_interrupt};
 use crate::input::partition::{OpenPartition, PartitionArgs, PartitionFlags};
 use crate::input::values::{LimitFlags, parse_count, parse_offset};
 use crate::output::console::{Console, Style};
-use crate::output::json::{Elements, ErrorJson, write_json, write_line};
+use crate::output::json::{Elements, write_line};
 use crate::process::memory::MemoryFlags;
 
 /// Options of `redrive read`.
@@ -47,7 +48,7 @@ pub struct ReadArgs {
 
     /// Output format
     ///
-    /// text truncates long keys and values. json and ndjson have them in full, in base64.
+    /// text truncates long keys and values. json and ndjson have them in full, in base64. See --full-text.
     #[arg(long, value_enum, default_value_t)]
     pub format: Format,
 }
@@ -65,6 +66,12 @@ pub(crate) struct ReadFlags {
     /// Start at the log start offset, as in kafka-console-consumer.sh; this is the default
     #[arg(long, conflicts_with_all = ["from", "offset"], hide_short_help = true)]
     from_beginning: bool,
+
+    /// Print keys, values and headers whole, and in JSON as text
+    ///
+    /// In JSON, those that are not UTF-8 contain U+FFFD, and their stored bytes are added as keyBase64 and valueBase64.
+    #[arg(long)]
+    full_text: bool,
 
     #[command(flatten)]
     limit: LimitFlags,
@@ -123,6 +130,7 @@ pub fn run(args: &ReadArgs, console: &mut Console) -> Result<Status, Failure> {
 pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console) -> Result<Status, Failure> {
     end_on_interrupt()?;
     let whole_topic = flags.partition.whole_topic();
+    let payload = if flags.full_text { Payload::FullText } else { Payload::Default };
     if flags.latest.is_on() {
         let request = Request {
             input: &args.partition,
@@ -130,6 +138,7 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
             isolation: args.isolation.into(),
             max_records: args.max_records,
             format: args.format,
+            payload,
             limits: flags.limit.limits(),
             memory: flags.memory.memory,
         };
@@ -140,21 +149,20 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
             "--topic needs --partition <N>, or --latest for the whole topic".to_owned(),
         ));
     }
-    let (partition, is_complete) = args.partition.open_checked(console)?;
+    let (partition, mut coverage) = args.partition.open_checked(console)?;
     let from = if flags.from_beginning { Some(Start::Earliest) } else { flags.offset };
     // Given one segment of a partition, start there.
     let segment =
         args.partition.directory.file_name().and_then(|name| SegmentFileName::parse(name.to_str()?));
     let from = from.or(segment.map(|segment| Start::At(segment.offset.0)));
-    let start = start(args.from.map(Start::At).or(from), &partition, console)?;
+    let from = args.from.map(Start::At).or(from);
+    let start = start(from, &partition, &mut coverage)?;
     let isolation = Isolation::from(args.isolation);
-    let mut status = match isolation {
+    coverage.isolate(isolation, partition.copy.log.offsets());
+    let status = match isolation {
         Isolation::ReadCommitted => check_transaction_indexes(&partition, start, console),
         Isolation::ReadUncommitted => Status::Fine,
     };
-    if !is_complete {
-        status = Status::FoundWrong;
-    }
 
     let options = ConsumeOptions {
         control_records: args.show_control,
@@ -162,35 +170,37 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
         ..ConsumeOptions::default()
     };
     let records = partition.copy.log.records(start, isolation).options(options);
-    let mut reading = Reading { records, left: args.max_records.unwrap_or(u64::MAX), error: None };
+    let left = args.max_records.unwrap_or(u64::MAX);
+    let next = start.max(partition.copy.log.log_start_offset());
+    let mut reading = Reading { records, left, next, coverage, failure: None };
     let paint = console.paint_out;
     let out = &mut *console.out;
     let written = match args.format {
-        Format::Text => reading.for_each(|record| write_text(out, record, paint)),
-        Format::Json => write_document(out, &partition, isolation, &mut reading),
-        Format::Ndjson => reading.for_each(|record| write_line(out, &RecordJson::new(record))),
+        Format::Text => reading.for_each(|record| write_text(out, record, payload, paint)),
+        Format::Json => write_document(out, &partition, isolation, payload, &mut reading),
+        Format::Ndjson => reading.for_each(|record| write_line(out, &RecordJson::new(record, payload))),
     };
     let written = written.and_then(|()| out.flush());
+    let Reading { coverage, failure, .. } = reading;
+    let status = status.worst(coverage.status());
+    // Deleted offsets are worth a warning only if the user asked for one of them.
+    coverage.report_if(|reason| reason != Reason::Deleted || matches!(from, Some(Start::At(_))), console);
     if written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::BrokenPipe) {
         // The reader closed the pipe, so skip the summary too.
         return Ok(status);
     }
     console.finish(written, status)?;
-    if let Some(error) = reading.error.take() {
-        status = report(&Failure::of_log(error), console);
-    } else if reading.left > 0 && partition.tell_cuts(console) {
-        status = Status::FoundWrong;
-    }
+    suggest_dump(failure.as_ref(), console);
     console.say(Style::Dim, partition.offsets());
     Ok(status)
 }
 
-/// Returns the first offset to read.
-fn start(from: Option<Start>, partition: &OpenPartition, console: &mut Console) -> Result<Offset, Failure> {
+/// Returns the first offset to read, and narrows the coverage to it.
+fn start(from: Option<Start>, partition: &OpenPartition, coverage: &mut Coverage) -> Result<Offset, Failure> {
     let log = &partition.copy.log;
     let (log_start, log_end) = (log.log_start_offset(), log.log_end_offset());
     let offset = match from {
-        None | Some(Start::Earliest) => log_start,
+        None | Some(Start::Earliest) => return Ok(log_start),
         Some(Start::Latest) => log_end,
         Some(Start::At(offset)) => Offset(offset),
     };
@@ -198,15 +208,7 @@ fn start(from: Option<Start>, partition: &OpenPartition, console: &mut Console) 
         let partition = log.topic_partition().clone();
         return Err(Error::OffsetOutOfRange { partition, offset, log_start, log_end }.into());
     }
-    if offset < log_start {
-        console.say(
-            Style::Warning,
-            format!(
-                "offset {offset} was deleted or, in a tiered topic, moved to remote storage; reading from the first \
-                 local offset, {log_start}"
-            ),
-        );
-    }
+    coverage.start_at(offset);
     Ok(offset)
 }
 
@@ -215,8 +217,11 @@ struct Reading {
     records: LogRecords,
     /// The remaining number of records.
     left: u64,
-    /// The error that ended the read.
-    error: Option<Error>,
+    /// The offset after the last record that was read.
+    next: Offset,
+    coverage: Coverage,
+    /// The failure that ended the read.
+    failure: Option<Failure>,
 }
 
 impl Reading {
@@ -224,16 +229,19 @@ impl Reading {
         while self.left > 0 {
             match self.records.next() {
                 Ok(Some(record)) => {
-                    receive(&record)?;
+                    self.next = record.offset.next();
+                    receive(&record).inspect_err(|_| self.coverage.end_at(self.next))?;
                     self.left -= u64::from(!record.batch.is_control());
                 }
-                Ok(None) => break,
+                Ok(None) => return Ok(()),
                 Err(error) => {
-                    self.error = Some(error);
-                    break;
+                    let failure = self.failure.insert(Failure::of_log(error));
+                    self.coverage.fail(Some(self.next), failure);
+                    return Ok(());
                 }
             }
         }
+        self.coverage.end_at(self.next);
         Ok(())
     }
 }
@@ -242,13 +250,14 @@ fn write_document(
     out: &mut dyn Write,
     partition: &OpenPartition,
     isolation: Isolation,
+    payload: Payload,
     reading: &mut Reading,
 ) -> io::Result<()> {
     partition.write_head(out)?;
     write!(out, ",\"isolation\":\"{}\",\"records\":[", isolation.name())?;
     let mut elements = Elements::default();
-    reading.for_each(|record| elements.push(out, &RecordJson::new(record)))?;
-    out.write_all(b"],\"error\":")?;
-    write_json(out, &reading.error.as_ref().map(ErrorJson::from))?;
-    out.write_all(b"}\n")
+    reading.for_each(|record| elements.push(out, &RecordJson::new(record, payload)))?;
+    out.write_all(b"]")?;
+    end_object(out, &reading.coverage, reading.failure.as_ref())?;
+    out.write_all(b"\n")
 }

@@ -1,6 +1,7 @@
 //! `read --latest`: the newest live record of each key.
 //!
-//! Partitions are loaded and printed one at a time, so the memory is that of the largest one's index.
+//! Partitions are loaded and printed one at a time, so the memory is that of the largest one's index, and of
+//! [`SharedKeys`].
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -11,21 +12,23 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use redrive::Error;
 use redrive::batch::Limits;
+use redrive::log::Log;
 use redrive::producer_state::Isolation;
 use redrive::replay::{IoChoice, TableRecord, TableSettings, TableSnapshot};
 use redrive::types::TopicPartition;
 use serde::Serialize;
 
-use super::checks::report;
-use super::record::{RecordJson, write_text};
+use super::checks::{end_object, suggest_dump};
+use super::record::{Payload, RecordJson, write_text};
+use super::shared_keys::SharedKeys;
 use super::summary::{Summary, Totals};
-use super::table::{has_uncommitted, load};
-use super::topic::TopicPartitions;
+use super::table::{has_uncommitted, is_held_back, load};
 use crate::failure::{Failure, Status};
+use crate::input::coverage::{Coverage, Reason, TopicPartitions};
 use crate::input::load::Format;
 use crate::input::partition::{Inputs, OpenPartition, PartitionArgs};
 use crate::output::console::{Console, Style};
-use crate::output::json::{Elements, ErrorJson, write_json, write_line};
+use crate::output::json::{Elements, write_json, write_line};
 use crate::output::text::{counted, quoted};
 use crate::parallel::threads_or_cores;
 use crate::process::memory;
@@ -115,6 +118,7 @@ pub(super) struct Request<'a> {
     pub(super) isolation: Isolation,
     pub(super) max_records: Option<u64>,
     pub(super) format: Format,
+    pub(super) payload: Payload,
     pub(super) limits: Limits,
     pub(super) memory: Option<u64>,
 }
@@ -135,14 +139,6 @@ struct Located<'a> {
     record: RecordJson<'a>,
 }
 
-/// A partition whose log cannot be opened.
-#[derive(Serialize)]
-struct Refused<'a> {
-    topic: &'a str,
-    partition: i32,
-    error: ErrorJson,
-}
-
 pub(super) fn run(
     request: &Request<'_>,
     flags: &LatestFlags,
@@ -154,6 +150,8 @@ pub(super) fn run(
         left: request.max_records.unwrap_or(u64::MAX),
         status: Status::Fine,
         has_key: false,
+        may_hide_key: false,
+        shared_keys: None,
         has_uncommitted: false,
         keyless_records: 0,
         sum: Summary::default(),
@@ -171,8 +169,8 @@ pub(super) fn run(
         }
         None => {
             let (inputs, name) = request.input.open_inputs(console)?;
-            let (partition, is_complete) = inputs.open_partition(&name, console)?;
-            let written = run.partition(&inputs, &partition, is_complete, console);
+            let (partition, coverage) = inputs.open_partition(&name, console)?;
+            let written = run.partition(&partition, coverage, console);
             let written = written.and_then(|()| run.end_output(&mut *console.out));
             if written.is_ok() {
                 console.say(Style::Dim, partition.offsets());
@@ -195,6 +193,10 @@ struct Run<'a> {
     status: Status,
     /// Whether a lookup has found its key.
     has_key: bool,
+    /// Whether its latest record may be among those that were not seen.
+    may_hide_key: bool,
+    /// `None` for a summary or a single partition.
+    shared_keys: Option<SharedKeys>,
     /// Whether records of aborted or open transactions have counted.
     has_uncommitted: bool,
     keyless_records: u64,
@@ -206,9 +208,7 @@ struct Run<'a> {
 impl Run<'_> {
     /// Keeps the worst status.
     fn raise(&mut self, status: Status) {
-        if status.code() > self.status.code() {
-            self.status = status;
-        }
+        self.status = self.status.worst(status);
     }
 
     /// Whether each partition is printed as a JSON object, and not as lines.
@@ -234,8 +234,9 @@ impl Run<'_> {
             write_json(out, &partitions.missing)?;
             out.write_all(b",\"partitions\":[")?;
         }
+        self.shared_keys = (partitions.present.len() > 1 && !self.flags.summary).then(SharedKeys::new);
         for (index, &number) in partitions.present.iter().enumerate() {
-            if self.left == 0 && (self.has_key || matches!(self.flags.view(), View::Records)) {
+            if self.left == 0 && matches!(self.flags.view(), View::Records) {
                 break;
             }
             if index > 0 && self.prints_objects() {
@@ -243,12 +244,16 @@ impl Run<'_> {
             }
             let name = TopicPartition::new(topic, number);
             match inputs.open_partition(&name, console) {
-                Ok((partition, is_complete)) => self.partition(inputs, &partition, is_complete, console)?,
+                Ok((partition, coverage)) => self.partition(&partition, coverage, console)?,
                 Err(failure) => self.refuse(&name, &failure, console)?,
             }
         }
         if is_document {
             console.out.write_all(b"]")?;
+            if let Some(shared_keys) = &self.shared_keys {
+                console.out.write_all(b",\"sharedKeys\":")?;
+                write_json(&mut *console.out, shared_keys)?;
+            }
             if self.flags.summary {
                 console.out.write_all(b",\"summary\":")?;
                 write_json(&mut *console.out, &self.sum)?;
@@ -259,35 +264,26 @@ impl Run<'_> {
     }
 
     fn refuse(&mut self, name: &TopicPartition, failure: &Failure, console: &mut Console) -> io::Result<()> {
-        self.raise(report(failure, console));
-        console.say(Style::Bad, format!("{name} was refused"));
-        if !self.prints_objects() {
-            return Ok(());
+        if self.prints_objects() {
+            console.out.write_all(b"{\"topic\":")?;
+            write_json(&mut *console.out, &name.topic)?;
+            write!(console.out, ",\"partition\":{}", name.partition)?;
         }
-        let error = match failure {
-            Failure::Engine(error) | Failure::Damaged(error) => ErrorJson::from(error),
-            other => ErrorJson::unavailable(other),
-        };
-        write_json(&mut *console.out, &Refused { topic: &name.topic, partition: name.partition, error })
+        self.end_partition(Coverage::new(name, None), Some(failure), console)
     }
 
     /// Prints a partition. A JSON object is left without a line break.
     fn partition(
         &mut self,
-        inputs: &Inputs,
         partition: &OpenPartition,
-        is_complete: bool,
+        mut coverage: Coverage,
         console: &mut Console,
     ) -> io::Result<()> {
         let log = &partition.copy.log;
-        // Any record that is lost may be the latest of its key.
-        let is_damaged = partition.tell_cuts(console) || !is_complete;
-        if is_damaged {
-            self.raise(Status::FoundWrong);
-        }
         log.set_limits(self.request.limits.clone());
-        let (table, status) =
-            load(partition, &self.settings(partition), !is_damaged && !inputs.is_loose, console);
+        let may_cache = coverage.status() == Status::Fine && !coverage.has(Reason::NotGiven);
+        coverage.isolate(self.request.isolation, log.offsets());
+        let (table, status) = load(partition, &self.settings(partition), may_cache, console);
         self.raise(status);
         self.has_uncommitted |= self.request.isolation == Isolation::ReadUncommitted && has_uncommitted(log);
         self.keyless_records += table.as_ref().map_or(0, |table| table.counts().keyless_records);
@@ -297,26 +293,68 @@ impl Run<'_> {
             write!(console.out, ",\"isolation\":\"{}\"", self.request.isolation.name())?;
         }
         let name = log.topic_partition();
-        let error = match self.flags.view() {
-            View::Summary => self.summarize(table, name.partition, &mut *console.out)?,
+        let printed = match self.flags.view() {
+            View::Summary => self.summarize(table, name.partition, &mut *console.out),
             View::Key(key) => {
-                let record = table.and_then(|table| table.record(key));
-                self.has_key |= matches!(record, Ok(Some(_)));
+                let record = table.and_then(|table| self.look_up(key, &table, log, &mut coverage));
                 let records = record.map(|record| record.map(Ok).into_iter());
-                self.print(records, name.partition, console)?
+                self.print(records, name.partition, console)
             }
-            View::Records => self.print(table.and_then(|table| table.records()), name.partition, console)?,
+            View::Records => {
+                let records = table.and_then(|table| {
+                    self.shared_keys
+                        .iter_mut()
+                        .try_for_each(|keys| keys.add_table(name.partition, &table))?;
+                    table.records()
+                });
+                self.print(records, name.partition, console)
+            }
         };
-        if self.prints_objects() {
-            console.out.write_all(b",\"error\":")?;
-            write_json(&mut *console.out, &error.as_ref().map(ErrorJson::from))?;
-            console.out.write_all(b"}")?;
+        // The gaps also apply to the records that a reader got before it closed the pipe.
+        let error = printed.inspect_err(|_| self.report(&coverage, console))?;
+        self.end_partition(coverage, error.map(Failure::of_log).as_ref(), console)
+    }
+
+    /// Returns a key's live record in one partition, and notes whether a gap may hide a later one.
+    fn look_up(
+        &mut self,
+        key: &[u8],
+        table: &TableSnapshot,
+        log: &Log,
+        coverage: &mut Coverage,
+    ) -> Result<Option<TableRecord>, Error> {
+        let latest = table.latest(key)?;
+        if let Some(record) = &latest {
+            coverage.ignore_before(record.offset());
+            self.shared_keys.iter_mut().for_each(|keys| keys.add(log.topic_partition().partition, record));
         }
-        if let Some(error) = error {
-            self.raise(report(&Failure::of_log(error), console));
-            console.say(Style::Bad, format!("{name} was refused"));
+        self.may_hide_key |= coverage.hidden().any(|reason| match reason {
+            Reason::OpenTransaction => is_held_back(log, key).unwrap_or(true),
+            _ => true,
+        });
+        let live = latest.filter(|record| !record.is_tombstone());
+        self.has_key |= live.is_some();
+        Ok(live)
+    }
+
+    fn end_partition(
+        &mut self,
+        mut coverage: Coverage,
+        failure: Option<&Failure>,
+        console: &mut Console,
+    ) -> io::Result<()> {
+        if let Some(failure) = failure {
+            coverage.fail(None, failure);
         }
-        Ok(())
+        self.report(&coverage, console);
+        suggest_dump(failure, console);
+        if self.prints_objects() { end_object(&mut *console.out, &coverage, failure) } else { Ok(()) }
+    }
+
+    fn report(&mut self, coverage: &Coverage, console: &mut Console) {
+        // For a single partition, the line with its offsets shows where the log starts.
+        coverage.report_if(|reason| reason != Reason::Deleted || self.request.whole_topic.is_some(), console);
+        self.raise(coverage.status());
     }
 
     /// The settings of the next load, with the memory that is left now.
@@ -347,7 +385,7 @@ impl Run<'_> {
         partition: i32,
         console: &mut Console,
     ) -> io::Result<Option<Error>> {
-        let format = self.request.format;
+        let Request { format, payload, .. } = *self.request;
         let partition = self.request.whole_topic.map(|_| partition);
         let out = &mut *console.out;
         if format == Format::Json {
@@ -364,10 +402,12 @@ impl Run<'_> {
             match format {
                 Format::Text => {
                     partition.iter().try_for_each(|partition| write!(out, "{partition:>4}"))?;
-                    write_text(out, &record, console.paint_out)?;
+                    write_text(out, &record, payload, console.paint_out)?;
                 }
-                Format::Json => elements.push(out, &RecordJson::new(&record))?,
-                Format::Ndjson => write_line(out, &Located { partition, record: RecordJson::new(&record) })?,
+                Format::Json => elements.push(out, &RecordJson::new(&record, payload))?,
+                Format::Ndjson => {
+                    write_line(out, &Located { partition, record: RecordJson::new(&record, payload) })?
+                }
             }
             self.left -= 1;
         }
@@ -407,6 +447,7 @@ impl Run<'_> {
 
     /// Says what the output leaves out or should not be taken for.
     fn conclude(&mut self, console: &mut Console) {
+        self.shared_keys.iter().for_each(|keys| keys.report(console));
         if self.has_uncommitted {
             let sentence =
                 "records of aborted or open transactions count; --isolation read-committed hides them";
@@ -418,13 +459,13 @@ impl Run<'_> {
                 console.say(Style::Dim, sentence);
             }
             View::Key(key) => {
-                let is_certain = self.status == Status::Fine;
+                let is_certain = self.status == Status::Fine && (self.has_key || !self.may_hide_key);
                 if !self.has_key {
                     let place = if is_certain { "" } else { " in the part that could be read" };
                     console.say(Style::Bad, format!("the key {} has no value{place}", quoted(key, 200)));
                     self.raise(Status::FoundWrong);
                 }
-                // A script must not take a damaged log for an absent key.
+                // A script must not take a damaged or partial log for an absent key.
                 if !is_certain {
                     self.raise(Status::Unreadable);
                 }

@@ -4,9 +4,9 @@ mod checks;
 mod command;
 mod latest;
 mod record;
+mod shared_keys;
 mod summary;
 mod table;
-mod topic;
 
 pub use command::{IsolationArg, ReadArgs, run};
 pub(crate) use command::{ReadFlags, run_with};

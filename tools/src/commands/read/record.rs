@@ -17,6 +17,30 @@ const CHARS_MAX: usize = 200;
 /// The maximum number of headers shown in text.
 const HEADERS_MAX: usize = 10;
 
+/// The form in which keys, values and headers are printed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Payload {
+    /// Truncated in text, and base64 in JSON.
+    Default,
+    /// Whole in text, and in JSON a string if they are valid UTF-8.
+    FullText,
+}
+
+impl Payload {
+    /// The value of a JSON field such as `key`.
+    fn field(self, bytes: &[u8]) -> Cow<'_, str> {
+        match self {
+            Self::Default => base64(bytes).into(),
+            Self::FullText => decode_utf8(bytes),
+        }
+    }
+
+    /// The value of a JSON field such as `keyBase64`, if [`Self::field`] loses bytes.
+    fn exact(self, bytes: Option<&[u8]>) -> Option<String> {
+        bytes.filter(|_| self == Self::FullText).and_then(base64_unless_text)
+    }
+}
+
 /// A record, or a control record.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
@@ -31,8 +55,12 @@ pub(super) struct DataJson<'a> {
     offset: i64,
     timestamp: i64,
     timestamp_type: &'static str,
-    key: Option<String>,
-    value: Option<String>,
+    key: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
+    value: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<String>,
     headers: Vec<HeaderJson<'a>>,
     producer_id: i64,
     producer_epoch: i16,
@@ -47,7 +75,9 @@ struct HeaderJson<'a> {
     /// The stored bytes, if they are not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
-    value: Option<String>,
+    value: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -63,7 +93,7 @@ pub(super) struct ControlJson {
 }
 
 impl<'a> RecordJson<'a> {
-    pub(super) fn new(consumed: &ConsumedRecord<'a>) -> Self {
+    pub(super) fn new(consumed: &ConsumedRecord<'a>, payload: Payload) -> Self {
         let ConsumedRecord { record, batch } = consumed;
         let (producer_id, producer_epoch) = (batch.producer_id().0, batch.producer_epoch());
         if batch.is_control() {
@@ -79,14 +109,17 @@ impl<'a> RecordJson<'a> {
         let headers = record.headers().map(|header| HeaderJson {
             key: decode_utf8(header.key),
             key_base64: base64_unless_text(header.key),
-            value: header.value.map(base64),
+            value: header.value.map(|value| payload.field(value)),
+            value_base64: payload.exact(header.value),
         });
         Self::Data(DataJson {
             offset: record.offset.0,
             timestamp: record.timestamp,
             timestamp_type: if batch.is_log_append_time() { "LogAppendTime" } else { "CreateTime" },
-            key: record.key.map(base64),
-            value: record.value.map(base64),
+            key: record.key.map(|key| payload.field(key)),
+            key_base64: payload.exact(record.key),
+            value: record.value.map(|value| payload.field(value)),
+            value_base64: payload.exact(record.value),
             headers: headers.collect(),
             producer_id,
             producer_epoch,
@@ -105,7 +138,12 @@ fn control(record: &Record<'_>) -> (&'static str, Option<i32>) {
 }
 
 /// A record on one line.
-pub(super) fn write_text(out: &mut dyn Write, consumed: &ConsumedRecord<'_>, paint: Paint) -> io::Result<()> {
+pub(super) fn write_text(
+    out: &mut dyn Write,
+    consumed: &ConsumedRecord<'_>,
+    payload: Payload,
+    paint: Paint,
+) -> io::Result<()> {
     let ConsumedRecord { record, batch } = consumed;
     let time = paint.style(Style::Dim, format_args!("{:<23}", utc(record.timestamp)));
     write!(out, "{:>12}  {time}  ", record.offset.0)?;
@@ -115,20 +153,20 @@ pub(super) fn write_text(out: &mut dyn Write, consumed: &ConsumedRecord<'_>, pai
         let epoch = coordinator_epoch.map_or_else(String::new, |epoch| format!(" coordinator epoch {epoch}"));
         return writeln!(out, "{}  {producer}{epoch}", paint.style(Style::Bold, name));
     }
-    write!(out, "{}: {}", shown(record.key, paint), shown(record.value, paint))?;
+    let chars_max = if payload == Payload::FullText { usize::MAX } else { CHARS_MAX };
+    let shown = |bytes: Option<&[u8]>| {
+        bytes.map_or_else(|| paint.style(Style::Dim, "null"), |bytes| quoted(bytes, chars_max))
+    };
+    write!(out, "{}: {}", shown(record.key), shown(record.value))?;
     for (number, header) in record.headers().enumerate() {
-        if number == HEADERS_MAX {
+        if number == HEADERS_MAX && payload == Payload::Default {
             write!(out, "  … {} headers", record.headers().count())?;
             break;
         }
-        write!(out, "  {}={}", quoted(header.key, CHARS_MAX), shown(header.value, paint))?;
+        write!(out, "  {}={}", quoted(header.key, chars_max), shown(header.value))?;
     }
     if batch.is_transactional() {
         write!(out, "  {}", paint.style(Style::Dim, format_args!("{producer}")))?;
     }
     writeln!(out)
-}
-
-fn shown(bytes: Option<&[u8]>, paint: Paint) -> String {
-    bytes.map_or_else(|| paint.style(Style::Dim, "null"), |bytes| quoted(bytes, CHARS_MAX))
 }

@@ -1,5 +1,6 @@
 //! Loads the table of one partition, from a checkpoint if the partition is in a mirror.
 
+use std::collections::HashMap;
 use std::fs::{File, TryLockError};
 use std::num::NonZero;
 use std::sync::Arc;
@@ -113,4 +114,19 @@ pub(super) fn has_uncommitted(log: &Log) -> bool {
         aborted.is_ok_and(|mut aborted| aborted.next().is_some())
     });
     has_aborted || offsets.last_stable_offset < offsets.high_watermark
+}
+
+/// Whether a key has a record at or above the last stable offset that is not itself in an open transaction.
+pub(super) fn is_held_back(log: &Log, key: &[u8]) -> Result<bool, Error> {
+    let open: HashMap<_, _> =
+        log.ongoing_transactions().iter().map(|one| (one.producer_id, one.first_offset)).collect();
+    let mut records = log.records(log.offsets().last_stable_offset, Isolation::ReadUncommitted);
+    while let Some(record) = records.next()? {
+        if record.key == Some(key)
+            && open.get(&record.batch.producer_id()).is_none_or(|first| record.offset < *first)
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

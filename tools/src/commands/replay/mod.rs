@@ -11,7 +11,9 @@ use serde::Serialize;
 
 use crate::commands::markers::{Markers, MarkersArgs, PartitionMarkers};
 use crate::failure::{Failure, Status};
+use crate::input::coverage::{Coverage, Reason};
 use crate::input::load::{Format, LoadArgs, QueryFlags};
+use crate::input::view::LoadView;
 use crate::output::console::Console;
 use crate::output::json::{ErrorJson, NoticeJson, path_text, write_line};
 
@@ -59,7 +61,12 @@ pub(crate) fn run_with(
         false => None,
     };
     let is_all_readable = !markers.as_ref().is_some_and(|markers| markers.tell_unreadable(console));
-    let status = if is_all_readable { load.status() } else { Status::FoundWrong };
+    let view = LoadView::from(&load.loaded);
+    // The summary itself lists what the load found in the segments.
+    for coverage in view.coverage() {
+        coverage.report_if(|reason| matches!(reason, Reason::Remote), console);
+    }
+    let status = if is_all_readable { view.status() } else { Status::FoundWrong };
     let out = &mut *console.out;
     let markers = markers.as_ref().map(Markers::by_partition);
     let written = match args.format {
@@ -71,7 +78,7 @@ pub(crate) fn run_with(
             loader.clock(flags.now)?,
             console.paint_out,
         ),
-        Format::Json => write_line(out, &ReplayJson::new(&load.loaded, markers)),
+        Format::Json => write_line(out, &ReplayJson::new(&load.loaded, view.coverage(), markers)),
         Format::Ndjson => load
             .loaded
             .partitions
@@ -117,10 +124,11 @@ struct ReplayJson<'a> {
     partitions_refused: usize,
     notices: Vec<NoticeJson>,
     partitions: Vec<PartitionJson>,
+    coverage: &'a [Coverage],
 }
 
 impl<'a> ReplayJson<'a> {
-    fn new(loaded: &'a Loaded, markers: Option<Vec<PartitionMarkers<'a>>>) -> Self {
+    fn new(loaded: &'a Loaded, coverage: &'a [Coverage], markers: Option<Vec<PartitionMarkers<'a>>>) -> Self {
         let totals = Totals::of(loaded);
         Self {
             topic: &loaded.topic,
@@ -143,6 +151,7 @@ impl<'a> ReplayJson<'a> {
             pending_completion: totals.pending_completion(),
             by_state: ByState(totals.by_state),
             markers,
+            coverage,
             partitions_loaded: totals.loaded,
             partitions_refused: totals.refused,
             notices: loaded.notices.iter().map(NoticeJson::from).collect(),

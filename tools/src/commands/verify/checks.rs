@@ -13,6 +13,7 @@ use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use serde::Serialize;
 
 use super::inputs::{Inputs, METADATA_TOPIC, node_id};
+use crate::input::coverage::Evidence;
 use crate::input::load::shown_path;
 
 const SHARE_STATE_TOPIC: &str = "__share_group_state";
@@ -39,7 +40,7 @@ impl Check {
 }
 
 /// The scope of a verification.
-pub(super) struct Coverage<'a> {
+pub(super) struct Scope<'a> {
     pub(super) files: &'a VerifyReport,
     pub(super) inputs: &'a Inputs,
     /// Whether `--topic` or `--partition` was given.
@@ -48,9 +49,11 @@ pub(super) struct Coverage<'a> {
     pub(super) has_cross_check: bool,
     /// Whether every directory was named by a `server.properties`.
     pub(super) has_configuration: bool,
+    /// Why the free disk space may not be enough.
+    pub(super) space_doubt: Option<String>,
 }
 
-impl Coverage<'_> {
+impl Scope<'_> {
     pub(super) fn checks(&self) -> Vec<Check> {
         let configuration = "server.properties was not given; pass it in place of the directories";
         let share_log = format!("the records of {SHARE_STATE_TOPIC} are not decoded");
@@ -64,7 +67,23 @@ impl Coverage<'_> {
             Check::required("group-log", self.group_log()),
             Check::optional("share-log", self.has_topic(SHARE_STATE_TOPIC).then_some(share_log)),
             Check::optional("configuration", (!self.has_configuration).then(|| configuration.to_owned())),
+            Check::required("disk-space", self.space_doubt.clone()),
+            Check::optional("remote-segments", self.remote_segments()),
         ]
+    }
+
+    fn remote_segments(&self) -> Option<String> {
+        let mut evidence = Evidence::default();
+        let mut tiered = self.files.partitions.iter().filter(|one| {
+            one.topic_partition.topic != METADATA_TOPIC
+                && evidence.log_start(&one.topic_partition, &one.path, one.log_start_offset)
+                    < one.log_start_offset
+        });
+        let name = &tiered.next()?.topic_partition;
+        let count = tiered.count() + 1;
+        Some(format!(
+            "logs start before their first local segment ({count} in total, such as {name}), and remote storage is not read"
+        ))
     }
 
     /// The node ids. A directory without one stands for an unknown broker.
@@ -242,10 +261,11 @@ fn is_skipped(finding: &Finding) -> bool {
 /// Says which program other than a broker has written to a directory.
 pub(super) fn other_writer(dir: &LogDir) -> Option<String> {
     let root = shown_path(dir.root());
-    let writer = match Origin::of(dir) {
-        Origin::Broker => return None,
-        Origin::Mirror => return Some(format!("{root} is a mirror, not a broker's log directory")),
-        Origin::Server => "redrive-server",
+    let writer = match Origin::try_of(dir) {
+        Err(error) => return Some(format!("it is unknown which program wrote {root}: {error}")),
+        Ok(Origin::Broker) => return None,
+        Ok(Origin::Mirror) => return Some(format!("{root} is a mirror, not a broker's log directory")),
+        Ok(Origin::Server) => "redrive-server",
         _ => "a redrive Store",
     };
     Some(format!(

@@ -8,10 +8,11 @@ use redrive::io::FileSystem;
 use redrive::log_dir::PartitionDir;
 use redrive::log_dir::files::layout::RECOVERY_POINTS;
 
-use super::checks::Coverage;
+use super::checks::Scope;
 use super::configuration::Configuration;
 use super::inputs::Inputs;
 use super::report::Report;
+use super::space::Space;
 use super::startup::Prediction;
 use super::{json, text};
 use crate::commands::find_hanging::nothing_checked;
@@ -136,11 +137,20 @@ fn check(
     }
     files.findings.extend(configurations.iter().flat_map(|configuration| configuration.conflicts(&dirs)));
     let has_configuration = dirs.iter().all(|dir| configurations.iter().any(|one| one.names(dir)));
+    let Space { findings, doubt: space_doubt } = Space::of(&dirs);
+    files.findings.extend(findings);
     let inputs = Inputs::new(dirs);
     settle_uncertain_ends(&mut files, &inputs);
     let has_cross_check = transactions.is_ok();
-    let checks =
-        Coverage { files: &files, inputs: &inputs, is_filtered, has_cross_check, has_configuration }.checks();
+    let checks = Scope {
+        files: &files,
+        inputs: &inputs,
+        is_filtered,
+        has_cross_check,
+        has_configuration,
+        space_doubt,
+    }
+    .checks();
     let prediction = Prediction::new(&files, transactions.as_ref().ok(), &inputs.dirs, &checks);
     Ok(Report {
         inputs,

@@ -9,6 +9,7 @@ mod json;
 mod order;
 mod remedy;
 mod report;
+mod space;
 mod startup;
 mod text;
 

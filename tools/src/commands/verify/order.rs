@@ -36,9 +36,10 @@ impl Urgency {
             .as_ref()
             .is_some_and(|name| [TRANSACTION_STATE_TOPIC, CONSUMER_OFFSETS_TOPIC].contains(&&*name.topic));
         match (startup, &finding.kind) {
-            (Startup::Fails, Kind::Identity(_) | Kind::NodeConflict(_) | Kind::QuorumState(_)) => {
-                Self::StopsNode
-            }
+            (
+                Startup::Fails,
+                Kind::Identity(_) | Kind::NodeConflict(_) | Kind::QuorumState(_) | Kind::DiskFull(_),
+            ) => Self::StopsNode,
             (Startup::Fails, _) if is_metadata(finding) => Self::StopsNode,
             (Startup::Fails, _) | (_, Kind::Unreadable(_)) => Self::StopsStartup,
             (

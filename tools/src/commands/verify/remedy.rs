@@ -34,23 +34,27 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Inputs) -
     let (path, name) = (&finding.path, finding.topic_partition.as_ref());
     let dirs = inputs.dirs.iter().filter(|dir| path.starts_with(dir.root()));
     let Some(dir) = dirs.max_by_key(|dir| dir.root()) else { return Vec::new() };
+    let check_access = |path: &Path| {
+        vec![Step::run(
+            "check the permissions and the disk, then verify again",
+            format!("ls -ld {}", word(path)),
+        )]
+    };
+    if matches!(finding.kind, Kind::Unreadable(_)) {
+        return check_access(path);
+    }
+    // The remedy for one program's directory can destroy another's data.
+    let Ok(origin) = Origin::try_of(dir) else { return check_access(dir.root()) };
     let first = files.partitions.partition_point(|report| Some(&report.topic_partition) < name);
     let count = files.partitions[first..].partition_point(|report| Some(&report.topic_partition) == name);
-    let remedy = Remedy {
-        finding,
-        files,
-        inputs,
-        dir,
-        origin: Origin::of(dir),
-        replicas: &files.partitions[first..][..count],
-    };
+    let remedy =
+        Remedy { finding, files, inputs, dir, origin, replicas: &files.partitions[first..][..count] };
     match (&finding.kind, remedy.origin) {
-        (Kind::Unreadable(_), _) => {
-            vec![Step::run(
-                "check the permissions and the disk, then verify again",
-                format!("ls -ld {}", word(path)),
-            )]
-        }
+        (Kind::DiskFull(_), _) => vec![Step::run(
+            "enlarge the volume, or delete files on it that are not Kafka's, then start the broker; delete no segment by \
+             hand, and lower the retention once it runs",
+            format!("df -h {0} && df -i {0}", word(path)),
+        )],
         // A clean startup fails on these bytes after it has deleted the marker (LogManager.loadLogs).
         (Kind::TornTail { .. }, Origin::Broker)
             if !dir.is_held() && !is_metadata(finding) && !has_damaged_log(files, dir) =>

@@ -1,6 +1,7 @@
 //! The findings, checks and remedies behind a prediction.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::process::Command;
 
 use redrive::producer_state::ProducerSnapshot;
@@ -206,4 +207,105 @@ fn records_below_the_log_start_offset_are_not_loaded() {
     assert_eq!(errors(&node).len(), 1);
     node.write("disk2/log-start-offset-checkpoint", "0\n1\n__consumer_offsets 1 1\n");
     assert_eq!(node.verify()["startup"], "ok");
+}
+
+#[test]
+fn a_copy_of_a_snapshot_stops_startup_if_kafka_misreads_its_name() {
+    for (name, startup) in [
+        ("backup.checkpoint", "fails"),
+        ("backup.checkpoint.part", "fails"),
+        ("backup.checkpoint.deleted", "fails"),
+        ("100-1.checkpoint", "fails"),
+        ("00000000000000000101-0000000001-copy.checkpoint", "fails"),
+        ("00000000000000000100-0000000001-copy.checkpoint", "ok"),
+        ("00000000000000000101-0000000001-42.checkpoint.part", "ok"),
+        ("backup.checkpoint.old", "ok"),
+    ] {
+        let node = Node::healthy();
+        node.write(&format!("{METADATA_LOG}/{name}"), node.read(SNAPSHOT));
+        assert_eq!(node.verify()["startup"], startup, "{name}");
+        assert!(errors(&node).iter().all(|error| error["kind"] == "misleading-name"), "{name}");
+    }
+}
+
+#[test]
+fn a_quorum_state_with_a_value_of_the_wrong_type_stops_startup() {
+    let file = format!("{METADATA_LOG}/quorum-state");
+    for (old, new, startup) in [
+        (r#""data_version":0"#, r#""votedDirectoryId":"AAAAAAAAAAAAAAAAAAAAAA","data_version":1"#, "ok"),
+        (r#""data_version":0"#, r#""votedDirectoryId":"none","data_version":1"#, "fails"),
+        (r#""clusterId":"""#, r#""clusterId":7"#, "fails"),
+        (r#""appliedOffset":0"#, r#""appliedOffset":"none""#, "fails"),
+        (r#"{"voterId":1}"#, "1", "fails"),
+    ] {
+        let node = Node::healthy();
+        node.replace(&file, old, new);
+        assert_eq!(node.verify()["startup"], startup, "{new}");
+    }
+}
+
+#[test]
+fn a_failed_lookup_is_reported_and_not_taken_for_another_programs_file() {
+    for name in ["redrive-raft-state", "redrive-raft-log", "redrive-raft-snapshot", "redrive-store.conf"] {
+        let node = Node::healthy();
+        symlink(name, node.path("disk1").join(name)).unwrap();
+        assert_eq!(node.verify()["startup"], "unknown", "{name}");
+        node.write("disk1/orders-0/00000000000000000000.timeindex", [0; 12]);
+        let text = node.run("verify").expect(3).text().to_owned();
+        assert!(text.lines().any(|line| line.contains(name) && line.ends_with("[unreadable]")), "{text}");
+        assert!(!text.contains("has written to") && !text.contains("move its directory"), "{text}");
+    }
+}
+
+#[test]
+fn an_encoding_that_hides_a_setting_of_server_properties_is_named() {
+    let node = Node::healthy();
+    let dirs = format!("log.dirs={0}/disk1,{0}/disk2", node.root().display());
+    let utf16 = format!("\u{feff}{dirs}").encode_utf16().flat_map(u16::to_be_bytes).collect();
+    for (bytes, code, message) in [
+        (format!("\u{feff}# A comment\n{dirs}").into_bytes(), 0, ""),
+        (
+            format!("\u{feff}{dirs}").into_bytes(),
+            3,
+            "a byte order mark or a no-break space in the line of log.dirs",
+        ),
+        (format!("node.id=1\u{a0}\n{dirs}").into_bytes(), 3, "in the line of node.id"),
+        (utf16, 3, "is in UTF-16"),
+    ] {
+        node.write("server.properties", bytes);
+        let run = redrive(["verify", node.path("server.properties").to_str().unwrap()]).expect(code);
+        assert!(run.stderr.contains(message), "{}", run.stderr);
+    }
+}
+
+#[test]
+fn a_disk_without_free_blocks_or_inodes_gets_no_all_clear() {
+    let node = Node::healthy();
+    fs::create_dir(node.path("volume")).unwrap();
+    let in_namespace = |script: &str| {
+        let script = format!("mount -t tmpfs -o size=4m,nr_inodes=500 none volume && {script}");
+        let mut unshare = Command::new("unshare");
+        unshare.args(["--map-root-user", "--mount", "sh", "-c", &script, env!("CARGO_BIN_EXE_redrive")]);
+        unshare.current_dir(node.root());
+        unshare
+    };
+    if !in_namespace("true").output().is_ok_and(|run| run.status.success()) {
+        let required = std::env::var("REDRIVE_REQUIRE").unwrap_or_default();
+        assert!(!required.contains("mounts"), "nothing can be mounted here");
+        eprintln!("skipped: nothing can be mounted here");
+        return;
+    }
+    for (fill, code, startup, message) in [
+        ("true", 0, "ok", ""),
+        ("cat /dev/zero >other", 1, "fails", "has no free space"),
+        ("touch $(seq 500)", 1, "fails", "has no free inodes"),
+        ("cat /dev/zero >other; truncate -s -64K other", 0, "unknown", "of free space"),
+        ("touch $(seq 500); rm 1 2", 0, "unknown", "has only 2 free inodes"),
+    ] {
+        let script = format!(
+            "cp -r disk1 disk2 volume && cd volume && {{ {fill}; \"$0\" verify disk1 disk2 --format json; }}"
+        );
+        let run = finish(&mut in_namespace(&script)).expect(code);
+        assert!(run.json()["startup"] == startup && run.text().contains(message), "{fill}: {}", run.text());
+    }
 }

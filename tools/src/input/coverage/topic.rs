@@ -15,18 +15,18 @@ use crate::output::text::counted;
 /// Bounds the list of missing partitions. A directory's name can have any number.
 const MISSING_MAX: usize = 10_000;
 
-pub(super) struct TopicPartitions {
-    pub(super) present: BTreeSet<i32>,
+pub(crate) struct TopicPartitions {
+    pub(crate) present: BTreeSet<i32>,
     /// The lowest [`MISSING_MAX`] of those that are known to exist.
-    pub(super) missing: BTreeSet<i32>,
+    pub(crate) missing: BTreeSet<i32>,
     /// Known from a mirror's manifest or from the cluster's metadata log.
-    pub(super) count: Option<u32>,
+    pub(crate) count: Option<u32>,
 }
 
 impl TopicPartitions {
     /// # Errors
     /// The inputs have no partition of the topic, or partitions of two topics with this name.
-    pub(super) fn find(dirs: &[LogDir], topic: &str) -> Result<Self, Failure> {
+    pub(crate) fn find(dirs: &[LogDir], topic: &str) -> Result<Self, Failure> {
         let mut present = BTreeSet::new();
         let mut topic_id = None;
         for dir in dirs {
@@ -62,8 +62,25 @@ impl TopicPartitions {
         Ok(Self { present, missing, count })
     }
 
+    /// Like [`Self::find`] for a coordinator's topic, unless the user has chosen its partitions by number or by path.
+    pub(crate) fn of_load(dirs: &[LogDir], topic: &str, chosen: &[i32]) -> Option<Self> {
+        let is_whole = chosen.is_empty() && !dirs.iter().any(LogDir::is_single_partition);
+        is_whole.then(|| Self::find(dirs, topic).ok()).flatten()
+    }
+
+    /// Says which partitions of a coordinator's topic are missing. That is no fault: a broker has only its share of them.
+    pub(crate) fn warn(&self, topic: &str, contents: &str, console: &mut Console) {
+        if !self.missing.is_empty() {
+            let sentence = format!(
+                "the {contents} in these partitions of {topic} are missing: {}; add the directories of the other brokers",
+                ranges(&self.missing)
+            );
+            console.say(Style::Warning, sentence);
+        }
+    }
+
     /// Says which partitions are missing, or that this is unknown.
-    pub(super) fn report(&self, topic: &str, console: &mut Console) -> Status {
+    pub(crate) fn report(&self, topic: &str, console: &mut Console) -> Status {
         if !self.missing.is_empty() {
             let missing = counted(self.missing.len() as u64, "partition");
             let sentence = format!(

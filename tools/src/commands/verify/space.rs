@@ -1,0 +1,78 @@
+//! Whether a broker can write to its log directories, as it must before it serves anything.
+
+use std::os::unix::fs::MetadataExt;
+
+use nix::sys::statvfs::{FsFlags, statvfs};
+use redrive::inspect::Origin;
+use redrive::inspect::verify::{Finding, FindingKind, Severity};
+use redrive::log_dir::LogDir;
+
+use crate::input::load::shown_path;
+use crate::output::text::{counted, size};
+
+/// Startup may write a producer snapshot, the leader epochs and two sparse indexes for each partition.
+const FILES_PER_PARTITION: u64 = 4;
+/// An allowance for the checkpoints, the quorum state and the first appends to the metadata log.
+const OTHER_FILES: u64 = 256;
+const BYTES_PER_FILE: u64 = 4096;
+
+/// The state of the file systems that hold brokers' log directories.
+#[derive(Debug, Default)]
+pub(super) struct Space {
+    /// One for each directory on a full file system.
+    pub(super) findings: Vec<Finding>,
+    /// Why it is unknown whether the space is enough.
+    pub(super) doubt: Option<String>,
+}
+
+impl Space {
+    pub(super) fn of(dirs: &[LogDir]) -> Self {
+        let mut space = Self::default();
+        let is_brokers = |dir: &&LogDir| {
+            dir.meta_properties().is_some() && !dir.is_single_partition() && Origin::of(dir) == Origin::Broker
+        };
+        for dir in dirs.iter().filter(is_brokers) {
+            match exhausted(dir) {
+                Ok(None) => {}
+                Ok(Some(resource)) => space.findings.push(Finding {
+                    severity: Severity::Error,
+                    topic_partition: None,
+                    path: dir.root().to_owned(),
+                    position: None,
+                    offset: None,
+                    is_repaired_at_start: false,
+                    kind: FindingKind::DiskFull(format!(
+                        "its file system has no free {resource}, so a broker exits or takes this directory offline"
+                    )),
+                }),
+                Err(doubt) => space.doubt = Some(format!("the file system of {} {doubt}", shown_path(dir.root()))),
+            }
+        }
+        space
+    }
+}
+
+/// Names what a directory's file system has run out of. The error says why startup may fail all the same.
+fn exhausted(dir: &LogDir) -> Result<Option<&'static str>, String> {
+    let found = statvfs(dir.root()).map_err(|error| format!("does not report its free space: {error}"))?;
+    // The broker runs as the directory's owner, and root may use the reserved blocks.
+    let is_roots = dir.root().metadata().is_ok_and(|metadata| metadata.uid() == 0);
+    let blocks = if is_roots { found.blocks_free() } else { found.blocks_available() };
+    // A total of 0 means that there is no limit, as for the inodes of Btrfs.
+    let bytes = (found.blocks() > 0).then(|| blocks.saturating_mul(found.fragment_size()));
+    let inodes = (found.files() > 0).then(|| found.files_available());
+    let files = dir.partitions().len() as u64 * FILES_PER_PARTITION + OTHER_FILES;
+    match (bytes, inodes) {
+        // An image of a disk is always full. A read-only mount of the disk itself shows its real space.
+        (Some(0), _) | (_, Some(0)) if found.flags().contains(FsFlags::ST_RDONLY) => {
+            Err("is read-only, and has no free space".to_owned())
+        }
+        (Some(0), _) => Ok(Some("space")),
+        (_, Some(0)) => Ok(Some("inodes")),
+        (Some(bytes), _) if bytes < files * BYTES_PER_FILE => {
+            Err(format!("has only {} of free space", size(bytes)))
+        }
+        (_, Some(inodes)) if inodes < files => Err(format!("has only {}", counted(inodes, "free inode"))),
+        _ => Ok(None),
+    }
+}

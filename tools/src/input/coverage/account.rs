@@ -1,0 +1,205 @@
+//! The coverage of one partition, and its text, JSON and exit status.
+
+use std::fmt::Display;
+use std::ops::Range;
+
+use redrive::Error;
+use redrive::log::LogOffsets;
+use redrive::producer_state::Isolation;
+use redrive::types::{Offset, TopicPartition};
+use serde::ser::SerializeMap;
+use serde::{Serialize, Serializer};
+
+use crate::failure::{Failure, Status};
+use crate::output::console::{Console, Style};
+use crate::process::memory;
+
+/// Why a command did not see some offsets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Reason {
+    /// They are below the log start offset.
+    Deleted,
+    /// An append did not finish.
+    TornTail,
+    /// Their records have a version that a coordinator skips too.
+    UnknownVersion,
+    /// They are at or above the last stable offset.
+    OpenTransaction,
+    /// The input is only some segments of the partition.
+    NotGiven,
+    /// They are only in the journal of a store that crashed.
+    Journal,
+    /// They are in the log, but before its first local segment.
+    Remote,
+    /// Other files show that their segments existed.
+    Lost,
+    /// Their batches are corrupt, or could not be read.
+    Unreadable,
+}
+
+impl Reason {
+    /// Whether the log has, or should have, records there that count.
+    fn hides_records(self) -> bool {
+        !matches!(self, Self::Deleted | Self::TornTail | Self::UnknownVersion)
+    }
+
+    /// Whether the user was told when the input was resolved, once for all partitions.
+    fn is_announced(self) -> bool {
+        matches!(self, Self::NotGiven | Self::Journal)
+    }
+
+    fn status(self) -> Status {
+        match self {
+            Self::Lost | Self::Unreadable => Status::FoundWrong,
+            Self::Remote => Status::Unreadable,
+            _ => Status::Fine,
+        }
+    }
+}
+
+/// Offsets that were not seen. A bound is `None` if it is unknown.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Gap {
+    reason: Reason,
+    start_offset: Option<i64>,
+    /// Exclusive.
+    end_offset: Option<i64>,
+    message: String,
+    #[serde(skip)]
+    status: Status,
+}
+
+/// The offsets of a partition that a command saw, and the gaps in and around them.
+#[derive(Clone, Debug)]
+pub(crate) struct Coverage {
+    name: TopicPartition,
+    /// `None` if the partition was refused.
+    seen: Option<Range<Offset>>,
+    gaps: Vec<Gap>,
+}
+
+impl Coverage {
+    pub(crate) fn new(name: &TopicPartition, seen: Option<Range<Offset>>) -> Self {
+        Self { name: name.clone(), seen, gaps: Vec::new() }
+    }
+
+    pub(crate) fn add(&mut self, reason: Reason, offsets: Range<Option<Offset>>, message: impl Display) {
+        self.gaps.push(Gap {
+            reason,
+            start_offset: offsets.start.map(|offset| offset.0),
+            end_offset: offsets.end.map(|offset| offset.0),
+            message: message.to_string(),
+            status: reason.status(),
+        });
+    }
+
+    /// Adds the offsets that an error is about.
+    pub(crate) fn add_error(&mut self, error: &Error, message: impl Display) {
+        match error {
+            Error::MissingRecords(lost) => {
+                self.add(Reason::Lost, Some(lost.offsets.start)..Some(lost.offsets.end), message);
+            }
+            Error::Corrupt(at) => self.add(Reason::Unreadable, Some(at.offset)..None, message),
+            _ => self.add(Reason::Unreadable, None..None, message),
+        }
+    }
+
+    /// Records a failure that ended the read at an offset, or that refused the whole partition.
+    pub(crate) fn fail(&mut self, at: Option<Offset>, failure: &Failure) {
+        let mut message = failure.to_string();
+        if let Some(advice) = memory::advice().filter(|_| memory::is_cause_of(failure)) {
+            message = format!("{message}; {advice}");
+        }
+        match at {
+            Some(offset) => self.end_at(offset),
+            None => {
+                self.seen = None;
+                message = format!("{} was refused: {message}", self.name);
+            }
+        }
+        let status = if failure.code() == 1 { Status::FoundWrong } else { Status::Unreadable };
+        let start_offset = at.map(|offset| offset.0);
+        self.gaps.push(Gap { reason: Reason::Unreadable, start_offset, end_offset: None, message, status });
+    }
+
+    /// Leaves out what a consumer with this isolation level cannot read yet.
+    pub(crate) fn isolate(&mut self, isolation: Isolation, offsets: LogOffsets) {
+        let LogOffsets { last_stable_offset: stable, high_watermark: end, .. } = offsets;
+        if isolation == Isolation::ReadUncommitted || stable >= end {
+            return;
+        }
+        let message = format!(
+            "{}: an open transaction hides offsets {stable} to {} from read-committed; if it stays open, run \
+             `redrive find-hanging`",
+            self.name,
+            end.0 - 1
+        );
+        self.add(Reason::OpenTransaction, Some(stable)..Some(end), message);
+        self.seen.iter_mut().for_each(|seen| seen.end = stable);
+    }
+
+    /// Notes that the read began at an offset because the user asked for that.
+    pub(crate) fn start_at(&mut self, offset: Offset) {
+        self.ignore_before(offset);
+        self.seen.iter_mut().for_each(|seen| seen.start = seen.start.max(offset).min(seen.end));
+    }
+
+    /// Notes that the answer does not depend on the records before an offset. Damage is still reported.
+    pub(crate) fn ignore_before(&mut self, offset: Offset) {
+        self.gaps.retain(|gap| {
+            gap.status == Status::FoundWrong || gap.end_offset.is_none_or(|end| end > offset.0)
+        });
+    }
+
+    /// Notes that the read stopped before an offset. A loss is still reported.
+    pub(crate) fn end_at(&mut self, offset: Offset) {
+        self.gaps.retain(|gap| {
+            gap.reason == Reason::Lost || gap.start_offset.is_none_or(|start| start < offset.0)
+        });
+        self.seen.iter_mut().for_each(|seen| seen.end = seen.end.min(offset).max(seen.start));
+    }
+
+    pub(crate) fn has(&self, reason: Reason) -> bool {
+        self.gaps.iter().any(|gap| gap.reason == reason)
+    }
+
+    /// The reasons why records that count were not seen.
+    pub(crate) fn hidden(&self) -> impl Iterator<Item = Reason> {
+        self.gaps.iter().map(|gap| gap.reason).filter(|reason| reason.hides_records())
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.hidden().next().is_none()
+    }
+
+    /// The worst status of a gap.
+    pub(crate) fn status(&self) -> Status {
+        self.gaps.iter().map(|gap| gap.status).fold(Status::Fine, Status::worst)
+    }
+
+    /// Prints the gaps on standard error, except the deleted offsets, which most logs have.
+    pub(crate) fn report(&self, console: &mut Console) {
+        self.report_if(|reason| reason != Reason::Deleted, console);
+    }
+
+    /// Prints some of the gaps on standard error.
+    pub(crate) fn report_if(&self, is_wanted: impl Fn(Reason) -> bool, console: &mut Console) {
+        for gap in self.gaps.iter().filter(|gap| is_wanted(gap.reason) && !gap.reason.is_announced()) {
+            console.say(if gap.status == Status::Fine { Style::Warning } else { Style::Bad }, &gap.message);
+        }
+    }
+}
+
+impl Serialize for Coverage {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("partition", &self.name.partition)?;
+        map.serialize_entry("complete", &self.is_complete())?;
+        map.serialize_entry("startOffset", &self.seen.as_ref().map(|seen| seen.start.0))?;
+        map.serialize_entry("endOffset", &self.seen.as_ref().map(|seen| seen.end.0))?;
+        map.serialize_entry("gaps", &self.gaps)?;
+        map.end()
+    }
+}

@@ -1,0 +1,205 @@
+//! Finds the gaps of a partition, from the result of opening or loading it and from the other files in its log directory.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use redrive::Error;
+use redrive::inspect::Origin;
+use redrive::internals::{read_small, truncations};
+use redrive::io::FileSystem;
+use redrive::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, LEADER_EPOCHS, LOG_STARTS};
+use redrive::log_dir::files::{LeaderEpochCheckpoint, OffsetCheckpoint};
+use redrive::log_dir::{JournalStatus, LogCopy, LogDir, PartitionDir};
+use redrive::replay::PartitionStats;
+use redrive::types::{Offset, TopicPartition};
+
+use super::account::{Coverage, Reason};
+
+/// The source of every [`Coverage`]. It reads the files that a log directory's partitions share only once.
+#[derive(Default)]
+pub(crate) struct Evidence {
+    directories: HashMap<PathBuf, Directory>,
+}
+
+/// What a log directory shows about its partitions.
+#[derive(Default)]
+struct Directory {
+    /// Only a broker moves segments to remote storage.
+    is_brokers: bool,
+    is_clean_shutdown: bool,
+    /// `None` if the checkpoint is missing or unreadable.
+    log_starts: Option<HashMap<TopicPartition, Offset>>,
+    journal: Option<JournalStatus>,
+}
+
+impl Evidence {
+    /// The coverage of a log that was opened for reading.
+    pub(crate) fn of_log(&mut self, dir: &LogDir, partition: &PartitionDir, copy: &LogCopy) -> Coverage {
+        let view = copy.log.view();
+        let offsets = view.offsets();
+        let seen = offsets.log_start_offset..offsets.high_watermark;
+        let mut coverage = self.around(
+            &partition.topic_partition,
+            &partition.path,
+            seen,
+            dir.check_complete(partition).err(),
+        );
+        let truncated = copy.recovery.segments.iter().filter(|segment| segment.cut.is_some());
+        for (segment, (message, is_torn)) in truncated.zip(truncations(copy)) {
+            // Under a running broker, that is an append in flight.
+            if is_torn && dir.is_held() {
+                continue;
+            }
+            let mut rest = view.segments().iter().skip_while(|one| one.base_offset() != segment.base_offset);
+            let start = rest.next().and_then(|kept| kept.next_offset().ok());
+            let end = rest.next().map(|next| next.base_offset());
+            coverage.add(if is_torn { Reason::TornTail } else { Reason::Unreadable }, start..end, message);
+        }
+        coverage
+    }
+
+    /// The coverage of a coordinator's partition that was loaded from the directory `path`, or refused.
+    pub(crate) fn of_load(
+        &mut self,
+        name: &TopicPartition,
+        path: &Path,
+        result: Result<&PartitionStats, &Error>,
+    ) -> Coverage {
+        let stats = match result {
+            Ok(stats) => stats,
+            Err(error) => {
+                let mut coverage = Coverage::new(name, None);
+                coverage.add_error(error, format!("{name} was refused: {error}"));
+                return coverage;
+            }
+        };
+        let mut coverage = self.around(name, path, stats.log_start_offset..stats.log_end_offset, None);
+        let skipped = &stats.skipped;
+        if skipped.any() {
+            let message = format!(
+                "{name} is corrupt: skipped {} batches and {} single records, {} bytes in total",
+                skipped.batches, skipped.records, skipped.bytes
+            );
+            let first = skipped.places.iter().map(|place| place.offset).min();
+            coverage.add(Reason::Unreadable, first..None, message);
+        }
+        if stats.unknown_records > 0 {
+            let message = format!(
+                "{name} has {} records with unknown key or value versions; skipped them, as a broker does",
+                stats.unknown_records
+            );
+            let first = stats.unknown.first().map(|record| record.offset);
+            coverage.add(Reason::UnknownVersion, first..None, message);
+        }
+        if let Some(tail) = &stats.tail {
+            let message = format!(
+                "{name} ends in a torn append that a broker would truncate: {} at offset {}, byte {}, {} bytes: {}",
+                tail.path.display(),
+                tail.offset,
+                tail.position,
+                tail.bytes,
+                tail.reason
+            );
+            coverage.add(Reason::TornTail, Some(tail.offset)..None, message);
+        }
+        coverage
+    }
+
+    /// The log start offset that consumers see, for a partition in the directory `path` whose records begin at `local_start`.
+    pub(crate) fn log_start(&mut self, name: &TopicPartition, path: &Path, local_start: Offset) -> Offset {
+        let directory = self.directory(path);
+        if local_start.0 <= 0 || !directory.is_brokers {
+            return local_start;
+        }
+        // Kafka checkpoints the start of every tiered partition, and keeps the leader epochs of its remote segments.
+        let start = match directory.log_starts.as_ref().map(|starts| starts.get(name).copied()) {
+            None => first_epoch_start(path),
+            Some(None) => None,
+            Some(checkpoint) if directory.is_clean_shutdown => checkpoint,
+            // The checkpoint is written once a minute, but retention trims the epochs at once.
+            Some(checkpoint) => checkpoint.max(first_epoch_start(path)),
+        };
+        start.filter(|start| (Offset(0)..local_start).contains(start)).unwrap_or(local_start)
+    }
+
+    /// Accounts for the offsets that the segments do not have. `loss` is the result of the search for lost ones.
+    fn around(
+        &mut self,
+        name: &TopicPartition,
+        path: &Path,
+        seen: Range<Offset>,
+        loss: Option<Error>,
+    ) -> Coverage {
+        let mut coverage = Coverage::new(name, Some(seen.clone()));
+        let mut local_start = seen.start;
+        if let Some(error) = loss {
+            coverage.add_error(&error, &error);
+            if let Error::MissingRecords(lost) = error {
+                local_start = local_start.min(lost.offsets.start);
+            }
+        }
+        // The directory of loose segments is virtual.
+        if !path.is_dir() {
+            coverage.add(Reason::NotGiven, None..None, "only the given segments were read");
+            return coverage;
+        }
+        let start = self.log_start(name, path, local_start);
+        if start.0 > 0 {
+            let message = format!("{name}: the records before the log start offset, {start}, were deleted");
+            coverage.add(Reason::Deleted, Some(Offset(0))..Some(start), message);
+        }
+        if start < local_start {
+            let message = format!(
+                "{name}: offsets {start} to {} are before the first local segment, so they are in remote storage or, unless \
+                 the topic is tiered, missing; `redrive mirror` fetches them from the cluster",
+                local_start.0 - 1
+            );
+            coverage.add(Reason::Remote, Some(start)..Some(local_start), message);
+        }
+        match &self.directory(path).journal {
+            Some(JournalStatus::Unapplied(partitions)) if partitions.contains(name) => {
+                coverage.add(
+                    Reason::Journal,
+                    Some(seen.end)..None,
+                    "the last records are only in the store's journal",
+                );
+            }
+            Some(JournalStatus::Inconsistent(error)) => coverage.add(Reason::Journal, None..None, error),
+            _ => {}
+        }
+        coverage
+    }
+
+    fn directory(&mut self, partition: &Path) -> &Directory {
+        let root = partition.parent().unwrap_or(partition);
+        self.directories.entry(root.to_owned()).or_insert_with(|| Directory::read(root, partition))
+    }
+}
+
+impl Directory {
+    fn read(root: &Path, partition: &Path) -> Self {
+        // The parent of a copied partition need not be a log directory, and an empty partition cannot be opened alone.
+        let open = |path| LogDir::open(Arc::new(FileSystem), path);
+        let Ok(dir) = open(partition).or_else(|_| open(root)) else { return Self::default() };
+        let is_clean_shutdown = dir.is_clean_shutdown();
+        let log_starts = read_checkpoint(&root.join(LOG_STARTS), OffsetCheckpoint::parse);
+        Self {
+            is_brokers: matches!(Origin::try_of(&dir), Ok(Origin::Broker) | Err(_)),
+            is_clean_shutdown,
+            log_starts: log_starts.map(|checkpoint| checkpoint.entries.into_iter().collect()),
+            journal: if is_clean_shutdown { None } else { dir.journal_status().ok() },
+        }
+    }
+}
+
+fn first_epoch_start(partition: &Path) -> Option<Offset> {
+    let epochs = read_checkpoint(&partition.join(LEADER_EPOCHS), LeaderEpochCheckpoint::parse)?;
+    Some(epochs.entries.first()?.start_offset)
+}
+
+/// Reporting damage in a checkpoint is left to `verify`.
+fn read_checkpoint<T, E>(path: &Path, parse: fn(&[u8]) -> Result<T, E>) -> Option<T> {
+    parse(&read_small(&FileSystem, path, CHECKPOINT_BYTES_MAX).ok()?).ok()
+}
