@@ -145,10 +145,19 @@ impl Observer<'_> {
     /// Compares the group coordinator with a load of its log. No transaction may be open.
     pub(crate) fn check_followed_offsets(&self) -> Checked {
         let broker = self.store.broker();
+        // It catches up on this thread. Its answer depends on the other threads.
+        broker.are_offsets_loaded();
         let partitions = self.tolerate("group_partitions", block_on(broker.group_partitions()))?;
         for partition in partitions.unwrap_or_default() {
             let mut followed = BTreeMap::new();
-            for (group, _) in self.tolerate("groups", block_on(partition.groups()))?.unwrap_or_default() {
+            for (group, metadata) in
+                self.tolerate("groups", block_on(partition.groups()))?.unwrap_or_default()
+            {
+                if let Some(found) = self.tolerate("group", block_on(partition.group(&group)))? {
+                    Invariant::Following.require(found.as_ref() == Some(&metadata), || {
+                        format!("{group} is listed with {metadata:?}, but has {found:?}")
+                    })?;
+                }
                 let offsets = self.tolerate("fetch", block_on(partition.fetch(&group, None, false)))?;
                 for (name, fetched) in offsets.unwrap_or_default() {
                     followed.insert((group.clone(), name), fetched);

@@ -37,7 +37,8 @@ const SIMULATED: [(&str, &str); 15] = [
         "Broker",
         "with_principal partition partitions init_producer_id add_partitions verify_partitions end_transaction \
          describe_transaction list_transactions append write_markers commit_offsets fetch_offsets \
-         wait_for_stable_offsets add_offsets verify_offsets delete_topic_offsets group_partition group_partitions",
+         wait_for_stable_offsets add_offsets verify_offsets delete_topic_offsets group_partition group_partitions \
+         are_offsets_loaded",
     ),
     (
         "Partition",
@@ -46,7 +47,7 @@ const SIMULATED: [(&str, &str); 15] = [
     ),
     (
         "GroupPartition",
-        "partition acknowledged groups fetch commit store_group delete_group delete_offsets expire",
+        "partition acknowledged group groups fetch commit store_group delete_group delete_offsets expire",
     ),
 ];
 

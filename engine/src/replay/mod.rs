@@ -42,13 +42,17 @@ mod threads;
 pub(crate) mod transactions;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
+pub(crate) use checkpoint::Mismatch;
 pub use checkpoint::{CheckpointStatus, Checkpoints};
 pub use observer::{Observer, Progress};
+pub(crate) use offsets::{
+    Anchor, CommittedGroups, GroupedMap, OffsetRef, OffsetsCheckpoint, PackedGroups, SortedOffsets,
+    StoredOffset, StoredPending, awaits_marker, check_offsets_record, replaces_group,
+};
 pub use offsets::{
     CommittedOffset, Group, LoadedOffsets, OffsetCounts, OffsetMap, OffsetsPartition, OpenTransaction,
     PendingOffset,
 };
-pub(crate) use offsets::{awaits_marker, check_offsets_record, replaces_group};
 pub use replay::{Replay, load_offsets, replay};
 pub use scan::{Cancel, IoChoice, IoUsed};
 pub use settings::Order;

@@ -1,6 +1,10 @@
-//! The memory of a buffered transaction.
+//! The memory of a buffered transaction, and of committed offsets.
 
-use redrive::{Store, TopicConfig};
+use std::time::{Duration, Instant};
+
+use redrive::offsets_log::OffsetCommit;
+use redrive::store::block_on;
+use redrive::{Durability, Store, TopicConfig, TopicPartition};
 
 use crate::{ALLOCATOR, ran_in_child};
 
@@ -26,5 +30,38 @@ fn a_full_transaction_uses_little_more_than_buffer_memory() -> Result<(), Box<dy
             "{partitions} × {size}: {sent} records, {peak} bytes"
         );
     }
+    Ok(())
+}
+
+#[test]
+fn committed_offsets_are_packed_and_deleted_ones_are_freed() -> Result<(), Box<dyn std::error::Error>> {
+    if ran_in_child() {
+        return Ok(());
+    }
+    let dir = redrive_tests::scale::scratch_dir()?;
+    let options =
+        Store::options().durability(Durability::PageCache).set("redrive.journal.file.bytes", 1 << 16);
+    let store =
+        options.set("redrive.checkpoint.enable", false).set("redrive.checkpoint.min.bytes", 1).open(&dir)?;
+    let groups = block_on(store.broker().group_partition("any"))?;
+    let offsets =
+        Vec::from_iter((0..100).map(|n| (TopicPartition::new("orders", n), OffsetCommit::new(1, 1))));
+    let ids = Vec::from_iter((100..500).map(|number| number.to_string()));
+    let before = ALLOCATOR.current_usage();
+    let wait_for_bytes_per_offset = |limit: usize| {
+        let started = Instant::now();
+        while let bytes = ALLOCATOR.current_usage().saturating_sub(before) / 40_000
+            && bytes > limit
+        {
+            assert!(started.elapsed() < Duration::from_secs(30), "{bytes} bytes for each offset");
+            std::thread::yield_now();
+        }
+    };
+    ids.iter().try_for_each(|id| block_on(groups.commit(id, &offsets, None)?).map(drop))?;
+    assert_eq!(groups.offset_bytes()?, 40_000 * (19 + 24));
+    wait_for_bytes_per_offset(65);
+    ids.iter().try_for_each(|id| block_on(groups.delete_group(id)?).map(drop))?;
+    assert_eq!(groups.offset_bytes()?, 0);
+    wait_for_bytes_per_offset(12);
     Ok(())
 }

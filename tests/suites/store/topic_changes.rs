@@ -460,8 +460,10 @@ fn a_clean_shutdown_leaves_no_partition_of_a_deleted_topic() -> Outcome {
 /// So many loads of the positions meet an I/O error.
 fn failing_loads(disk: &CrashStorage, count: usize) -> StoreOptions {
     let calls = AtomicUsize::new(0);
-    let fail = move |_, _: &Path| {
-        let is_loading = std::thread::current().name() == Some("redrive-offsets");
+    let fail = move |_, path: &Path| {
+        // A load does without a checkpoint that it cannot read.
+        let is_loading = std::thread::current().name() == Some("redrive-offsets")
+            && !path.ends_with("redrive-offsets-checkpoint");
         match is_loading && calls.fetch_add(1, Ordering::Relaxed) < count {
             true => Err(io::Error::from_raw_os_error(nix::libc::EIO)),
             false => Ok(()),

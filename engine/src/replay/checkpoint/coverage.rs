@@ -22,6 +22,8 @@ use crate::types::Offset;
 /// Called with the bytes processed since the last call. It may sleep, or break to cancel the work.
 pub(crate) type Pace<'a> = &'a dyn Fn(u64) -> ControlFlow<()>;
 
+pub(crate) const UNPACED: Pace<'static> = &|_| ControlFlow::Continue(());
+
 /// Bytes read at once.
 const READ_BYTES: u64 = 128 << 10;
 /// The minimum length of the range that `end_crc` covers.

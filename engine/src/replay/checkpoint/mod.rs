@@ -6,6 +6,6 @@ mod format;
 mod mismatch;
 
 pub use checkpoints::{CheckpointStatus, Checkpoints};
-pub(crate) use coverage::{CoveredSegment, Pace};
+pub(crate) use coverage::{CoveredSegment, Pace, UNPACED};
 pub(crate) use format::{Format, HeaderBytes, TRUNCATED, checked, count, read};
 pub(crate) use mismatch::Mismatch;

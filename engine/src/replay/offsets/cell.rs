@@ -107,6 +107,16 @@ impl<'a> Cell<'a> {
         self.live_len().and(self.value_rank().offset())
     }
 
+    /// What follows the head of that value, in place.
+    pub(super) fn live_rest(self) -> Option<&'a [u8]> {
+        let rest_len = self.live_len()?.saturating_sub(HEAD_BYTES);
+        if self.is_compact() {
+            self.tail.get(..rest_len)
+        } else {
+            self.bytes[VALUE + HEAD_BYTES..].get(..rest_len)
+        }
+    }
+
     /// That value with its log offset.
     pub(super) fn live<'s>(self, Scratch(scratch): &'s mut Scratch) -> Option<(Offset, &'s [u8])>
     where

@@ -112,8 +112,8 @@ pub struct OffsetCounts {
 /// The offsets and groups of one partition of `__consumer_offsets`. It owns its data and reads no file.
 #[derive(Debug)]
 pub struct OffsetMap {
-    tables: Vec<Table>,
-    hasher: Arc<IdHasher>,
+    pub(super) tables: Vec<Table>,
+    pub(super) hasher: Arc<IdHasher>,
     open: Vec<Open>,
     open_transactions: Vec<OpenTransaction>,
     counts: OffsetCounts,
@@ -184,23 +184,34 @@ impl OffsetMap {
                 Ok(Key::Unknown { .. }) | Err(_) => {}
             }
         }
+        self.for_each_pending(|open, key, value| {
+            let pending = CommittedOffset::new(key, value).map(|offset| PendingOffset {
+                producer_id: open.first.producer_id,
+                producer_epoch: open.producer_epoch,
+                offset,
+            });
+            groups.entry(decode_utf8(key.group)).or_default().pending.extend(pending);
+        });
+        groups.into_iter().map(|(id, parts)| parts.decode(id.into_owned()))
+    }
+
+    /// Visits the values of open transactions, each with its log offset.
+    pub(super) fn for_each_pending<'a>(
+        &'a self,
+        mut visit: impl FnMut(&Open, OffsetKey<'a>, (Offset, &[u8])),
+    ) {
         for open in &self.open {
-            let producer_id = open.first.producer_id;
-            let producer_epoch = open.producer_epoch;
             let buffers = open.held.buffers();
             for update in &open.held.updates {
                 // A tombstone also removes the key from every open transaction.
                 let deleted = self.cell(update.hash, update.key(&buffers)).and_then(Cell::deleted);
                 if deleted < Some(update.offset)
                     && let Ok(Key::Offset(key)) = Key::parse(update.key(&buffers))
-                    && let Some(offset) = CommittedOffset::new(key, (update.offset, update.value(&buffers)))
                 {
-                    let pending = PendingOffset { producer_id, producer_epoch, offset };
-                    groups.entry(decode_utf8(key.group)).or_default().pending.push(pending);
+                    visit(open, key, (update.offset, update.value(&buffers)));
                 }
             }
         }
-        groups.into_iter().map(|(id, parts)| parts.decode(id.into_owned()))
     }
 
     /// The transactions without a marker, oldest first. Kafka's cleaner stops at the first of them.

@@ -33,7 +33,7 @@ use crate::types::Offset;
 const MEMBER_RECORDS: [i16; 3] = [5, 10, 19];
 
 /// Ends a key that has no partition, so that the whole key names a [row](super::row), and its value is in the first column.
-const OWN_ROW: u8 = 0;
+pub(super) const OWN_ROW: u8 = 0;
 
 /// Whether a record about a group decides its type or deletes it, and so replaces any classic metadata.
 pub(crate) fn replaces_group(record_type: i16, value: Option<&[u8]>) -> bool {

@@ -16,6 +16,7 @@ use super::slot::{self, bucket, position, tag};
 use super::update::{Buffers, Effect, Update};
 use crate::machine::lines::{Lines, WORDS};
 use crate::machine::pages::Pages;
+use crate::machine::prefetch::prefetch_at;
 
 /// The table doubles at this many rows for each bucket.
 const ROWS_PER_BUCKET: usize = 5;
@@ -89,21 +90,38 @@ impl Table {
 
     /// The cell of a key, if the table has its row.
     pub(super) fn get(&self, hash: u64, key: &[u8]) -> Option<Cell<'_>> {
+        Some(self.row_of(hash, key)?.cell(row::column(*key.last()?)))
+    }
+
+    pub(super) fn row_of(&self, hash: u64, key: &[u8]) -> Option<Row<'_>> {
         let (_, found) = self.find(tag(hash), |at| self.row(at).is_for(key));
-        Some(self.row(found?).cell(row::column(*key.last()?)))
+        found.map(|at| self.row(at))
     }
 
     /// All rows, in the order of their memory.
     pub(super) fn rows(&self) -> impl Iterator<Item = Row<'_>> {
-        let slots = self.buckets.flat().iter().map(|slot| slot.load(Ordering::Relaxed));
-        let mut slots = Vec::from_iter(slots.filter(|slot| *slot != 0));
+        let mut slots = self.used_slots();
         // The position is the upper half.
         slots.sort_unstable();
         slots.into_iter().map(|slot| self.row(position(slot)))
     }
 
+    /// A slot for each row.
+    pub(super) fn used_slots(&self) -> Vec<u64> {
+        let slots = self.buckets.flat().iter().map(|slot| slot.load(Ordering::Relaxed));
+        let mut used = Vec::with_capacity(self.rows);
+        used.extend(slots.filter(|slot| *slot != 0));
+        used
+    }
+
+    /// Prefetches the start of a row's key.
+    pub(super) fn prefetch_key(&self, at: usize) {
+        prefetch_at(&self.arena[..], at);
+        prefetch_at(&self.arena[..], at + 2 * UNIT);
+    }
+
     #[inline(always)]
-    fn row(&self, at: usize) -> Row<'_> {
+    pub(super) fn row(&self, at: usize) -> Row<'_> {
         Row::new(&self.arena, at)
     }
 

@@ -13,7 +13,6 @@
 //! Integers are big-endian, and the segments are those of an [index checkpoint](crate::replay::transactions::checkpoint). A load checks the
 //! whole file before it uses any of it.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
@@ -33,7 +32,7 @@ use crate::machine::crc::crc32c;
 use crate::machine::lines::Line;
 use crate::producer_state::Isolation;
 use crate::replay::checkpoint::{
-    CheckpointStatus, CoveredSegment, Format, HeaderBytes, Mismatch, Pace, TRUNCATED, checked, count,
+    CheckpointStatus, CoveredSegment, Format, HeaderBytes, Mismatch, TRUNCATED, UNPACED, checked, count,
 };
 use crate::replay::index::StoredTable;
 use crate::replay::scan::Budget;
@@ -41,7 +40,6 @@ use crate::types::Offset;
 
 const FORMAT: Format =
     Format { magic: *b"RDRVTABL", version: 1, other_magic: "it does not start with RDRVTABL" };
-const UNPACED: Pace<'static> = &|_| ControlFlow::Continue(());
 
 struct Header {
     seed: Seed,

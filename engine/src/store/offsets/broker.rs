@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use super::group_partition::{GroupPartition, OffsetsTransaction};
 use super::groups::FetchedOffset;
-use super::shard::{Offsets, Shard};
+use super::registry::Offsets;
+use super::shard::Shard;
 use crate::coordinator::{PartitionSet, ProducerIdAndEpoch, TransactionVersion};
 use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit};
 use crate::store::broker::Broker;
@@ -65,8 +66,7 @@ impl Broker {
         shard.acknowledged().await?;
         let mut is_stable = Ok(true);
         let wait = shard.partition.wait_until(shard.role, |_| {
-            is_stable =
-                shard.lock().map(|state| state.groups.by_id.get(group).is_none_or(|group| group.is_stable()));
+            is_stable = shard.lock().map(|state| state.groups.is_stable(group));
             !matches!(is_stable, Ok(false))
         });
         wait.await.and(is_stable.map(drop))
@@ -127,6 +127,13 @@ impl Broker {
             partitions.push(loaded(shard).await?);
         }
         Ok(partitions)
+    }
+
+    /// Whether every partition of `__consumer_offsets` is loaded and current, as leader or as follower, so that an election
+    /// would load nothing. It never waits for a load, and is also false while another thread uses a partition.
+    pub fn are_offsets_loaded(&self) -> bool {
+        let Some(topic) = self.requests.catalog.topic(CONSUMER_OFFSETS_TOPIC) else { return true };
+        self.requests.offsets.all(&topic).iter().all(|followed| followed.is_warm_now())
     }
 
     fn has_offsets(&self) -> bool {

@@ -18,6 +18,8 @@ use crate::types::{Offset, TopicPartition};
 
 /// The most that a record takes besides its key and value.
 const RECORD_OVERHEAD: usize = 24;
+/// A deletion in all groups lets other requests run after this many.
+const GROUPS_PER_LOCK: usize = 128;
 
 /// A record's key, and its value unless it is a tombstone.
 type Encoded = Result<(Vec<u8>, Option<Vec<u8>>), FormatError>;
@@ -71,14 +73,15 @@ impl GroupPartition {
     /// Returns every group that has metadata or offsets. Like every read, it first waits for the writes in flight.
     pub async fn groups(&self) -> Result<Vec<(String, Option<ClassicGroup>)>> {
         self.0.acknowledged().await?;
-        Ok(self
-            .0
-            .lock()?
-            .groups
-            .by_id
-            .iter()
-            .map(|(id, group)| (id.clone(), group.metadata.clone()))
-            .collect())
+        let listing = self.0.lock()?.groups.listing();
+        Ok(listing.groups())
+    }
+
+    /// Returns the metadata that [`groups`](Self::groups) has for one group, or `None` if the group does not exist. It reads
+    /// no other group, so a new coordinator can serve a member before it has listed them all.
+    pub async fn group(&self, group: &str) -> Result<Option<Option<ClassicGroup>>> {
+        self.0.acknowledged().await?;
+        Ok(self.0.lock()?.groups.find(group))
     }
 
     /// Returns a group's offsets for `partitions` in that order, or else for all partitions with a committed offset.
@@ -90,18 +93,25 @@ impl GroupPartition {
     ) -> Result<Vec<(TopicPartition, FetchedOffset)>> {
         self.0.acknowledged().await?;
         let state = self.0.lock()?;
-        let unknown = Default::default();
-        let group = state.groups.by_id.get(group).unwrap_or(&unknown);
-        let fetch = |partition: &TopicPartition| (partition.clone(), group.fetch(partition, require_stable));
+        let groups = &state.groups;
+        let fetched = |name: TopicPartition, commit: Option<OffsetCommit>| {
+            if require_stable && groups.is_pending(group, &name) {
+                return (name, FetchedOffset::Unstable);
+            }
+            (name, commit.map_or(FetchedOffset::None, FetchedOffset::Committed))
+        };
         Ok(match partitions {
-            Some(partitions) => partitions.iter().map(fetch).collect(),
-            None => group.committed.keys().map(fetch).collect(),
+            Some(names) => names.iter().map(|name| fetched(name.clone(), groups.get(group, name))).collect(),
+            None => {
+                groups.offsets(group).into_iter().map(|(name, commit)| fetched(name, Some(commit))).collect()
+            }
         })
     }
 
-    /// Returns about how much memory the committed and pending offsets take, for a caller that limits it.
+    /// Returns about how much memory the committed and pending offsets take, for a caller that limits it. A committed offset
+    /// counts as the size of its key and value.
     pub fn offset_bytes(&self) -> Result<usize> {
-        Ok(self.0.lock()?.groups.offset_bytes)
+        Ok(self.0.lock()?.groups.offset_bytes())
     }
 
     /// Appends offsets atomically. Those of a transaction are pending until its marker.
@@ -118,9 +128,9 @@ impl GroupPartition {
         let records = offsets.iter().map(|(partition, commit)| {
             Ok((offset_key(group, partition)?, Some(encoded(|out| commit.encode(out))?)))
         });
-        let mut state = self.0.lock()?;
+        let _state = self.0.lock()?;
         let ack = self.append(records, transaction, true)?.ok_or(CoordinatorError::InvalidRequest)?;
-        state.committing.insert(group.to_owned(), ack.info.last_offset);
+        self.0.committing.lock().insert(group.to_owned(), ack.info.last_offset);
         Ok(ack)
     }
 
@@ -136,25 +146,34 @@ impl GroupPartition {
     /// Deletes a group with its committed and pending offsets. A commit in flight may survive.
     pub fn delete_group(&self, group: &str) -> Result<Ack> {
         let state = self.0.lock()?;
-        let partitions = state.groups.by_id.get(group).map(|found| found.partitions()).unwrap_or_default();
-        let keys = partitions.into_iter().map(|partition| offset_key(group, partition));
+        let partitions = state.groups.partitions(group, &|_| true);
+        let keys = partitions.iter().map(|partition| offset_key(group, partition));
         Ok(self.delete(keys.chain([group_key(group)]))?.ok_or(CoordinatorError::InvalidRequest)?)
     }
 
     /// Deletes the committed and pending offsets that `is_deleted` selects, of one group or of all. Returns `None` if
-    /// there were none.
+    /// there were none. For all groups it visits every offset, and other requests can run between two groups.
     pub fn delete_offsets(
         &self,
         group: Option<&str>,
         is_deleted: impl Fn(&TopicPartition) -> bool,
     ) -> Result<Option<Ack>> {
-        let state = self.0.lock()?;
-        let is_deleted = &is_deleted;
-        let groups = state.groups.by_id.iter().filter(|(id, _)| group.is_none_or(|group| group == *id));
-        self.delete(groups.flat_map(|(id, group)| {
-            let partitions = group.partitions().into_iter().filter(move |partition| is_deleted(partition));
-            partitions.map(move |partition| offset_key(id, partition))
-        }))
+        let groups = match group {
+            Some(group) => vec![group.to_owned()],
+            None => {
+                let listing = self.0.lock()?.groups.listing();
+                Vec::from_iter(listing.ids())
+            }
+        };
+        let mut last = None;
+        for groups in groups.chunks(GROUPS_PER_LOCK) {
+            let state = self.0.lock()?;
+            let keys = groups.iter().flat_map(|id| {
+                state.groups.partitions(id, &is_deleted).into_iter().map(move |name| offset_key(id, &name))
+            });
+            last = self.delete(keys)?.or(last);
+        }
+        Ok(last)
     }
 
     /// Deletes a group's offsets that `is_expired` selects. It spares partitions with a pending offset, and the whole
@@ -167,17 +186,16 @@ impl GroupPartition {
         is_expired: impl Fn(&TopicPartition, &OffsetCommit) -> bool,
     ) -> Result<bool> {
         let state = self.0.lock()?;
-        let unknown = Default::default();
-        if state.committing.contains_key(group) {
+        if self.0.committing.lock().get(group).is_some_and(|last| *last >= state.next) {
             return Ok(false);
         }
-        let found = state.groups.by_id.get(group).unwrap_or(&unknown);
-        let expired = found
-            .committed
+        let groups = &state.groups;
+        let committed = groups.offsets(group);
+        let expired = committed
             .iter()
-            .filter(|(partition, (_, commit))| !found.is_pending(partition) && is_expired(partition, commit));
-        let keys: Vec<_> = expired.map(|(partition, _)| offset_key(group, partition)).collect();
-        let is_deleted = !has_members && found.is_stable() && keys.len() == found.committed.len();
+            .filter(|(name, commit)| !groups.is_pending(group, name) && is_expired(name, commit));
+        let keys: Vec<_> = expired.map(|(name, _)| offset_key(group, name)).collect();
+        let is_deleted = !has_members && groups.is_stable(group) && keys.len() == committed.len();
         self.delete(keys.into_iter().chain(is_deleted.then(|| group_key(group)))).map(|_| is_deleted)
     }
 

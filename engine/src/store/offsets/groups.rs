@@ -2,19 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::error::Error;
+use std::sync::Arc;
 
+use super::layer::{Layer, OFFSET_BYTES};
 use super::user_records::is_untyped;
 use crate::batch::ControlRecord;
 use crate::cold::ColdCollect;
-use crate::offsets_log::{ClassicGroup, Key, OffsetCommit};
+use crate::offsets_log::{ClassicGroup, GroupType, Key, OffsetCommit};
 use crate::producer_state::ConsumedRecord;
-use crate::replay::{CommittedOffset, OffsetMap, awaits_marker, check_offsets_record, replaces_group};
+use crate::replay::{
+    CommittedGroups, StoredOffset, StoredPending, awaits_marker, check_offsets_record, replaces_group,
+};
 use crate::transaction_log::decode_utf8;
-use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::types::{ProducerId, TopicPartition};
 
-const CLASSIC_GROUP_TYPE: i16 = 2;
-/// About the memory of an entry, without its strings.
-const ENTRY_BYTES: usize = 200;
+/// The size of an offset's key without its two names.
+const KEY_BYTES: usize = 10;
 
 /// The result of an offset fetch for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,68 +30,126 @@ pub enum FetchedOffset {
     Unstable,
 }
 
-/// Each commit with the offset of its record.
-type Entries = BTreeMap<TopicPartition, (Offset, OffsetCommit)>;
-
-#[derive(Default)]
-pub(super) struct StoredGroup {
-    pub(super) metadata: Option<ClassicGroup>,
-    pub(super) committed: Entries,
-    pending: BTreeMap<ProducerId, Entries>,
-}
-
-impl StoredGroup {
-    pub(super) fn fetch(&self, partition: &TopicPartition, require_stable: bool) -> FetchedOffset {
-        match self.committed.get(partition) {
-            _ if require_stable && self.is_pending(partition) => FetchedOffset::Unstable,
-            Some((_, commit)) => FetchedOffset::Committed(commit.clone()),
-            None => FetchedOffset::None,
-        }
-    }
-
-    pub(super) fn is_pending(&self, partition: &TopicPartition) -> bool {
-        self.pending.values().any(|entries| entries.contains_key(partition))
-    }
-
-    pub(super) fn is_stable(&self) -> bool {
-        self.pending.is_empty()
-    }
-
-    /// The partitions with a committed or pending offset.
-    pub(super) fn partitions(&self) -> BTreeSet<&TopicPartition> {
-        self.pending.values().chain([&self.committed]).flat_map(Entries::keys).cold_collect()
-    }
-}
+type Entries = BTreeMap<TopicPartition, StoredOffset>;
 
 /// A group exists while it has metadata or an offset.
-#[derive(Default)]
 pub(super) struct Groups {
-    pub(super) by_id: HashMap<String, StoredGroup>,
+    pub(super) committed: Layer,
+    /// The size of the keys and values of the committed offsets.
+    live_bytes: u64,
+    /// The offsets of open transactions, by group. No map in it is empty.
+    pending: HashMap<String, BTreeMap<ProducerId, Entries>>,
+    /// About their memory.
+    pending_bytes: u64,
     /// The groups in each open transaction.
     transactions: HashMap<ProducerId, BTreeSet<String>>,
-    /// About the memory of all offsets.
-    pub(super) offset_bytes: usize,
+}
+
+/// The groups at one moment, which can be listed without the partition's lock.
+pub(super) struct GroupListing {
+    committed: Layer,
+    pending: BTreeSet<String>,
+}
+
+impl GroupListing {
+    /// Sorted. Some of them may no longer exist.
+    pub(super) fn ids(&self) -> BTreeSet<String> {
+        let committed = self.committed.ids().into_iter().map(|id| decode_utf8(id).into_owned());
+        committed.chain(self.pending.iter().cloned()).cold_collect()
+    }
+
+    pub(super) fn groups(&self) -> Vec<(String, Option<ClassicGroup>)> {
+        let with_metadata = |id: String| {
+            let metadata = find(&self.committed, &id, self.pending.contains(&id))?;
+            Some((id, metadata))
+        };
+        self.ids().into_iter().filter_map(with_metadata).collect()
+    }
 }
 
 impl Groups {
-    pub(super) fn new(map: &OffsetMap) -> Self {
-        let mut groups = Self::default();
-        for group in map.groups() {
-            let committed = group.offsets.into_iter().map(|offset| (None, offset));
-            let pending =
-                group.pending.into_iter().map(|pending| (Some(pending.producer_id), pending.offset));
-            for (producer, offset) in committed.chain(pending) {
-                let CommittedOffset { topic, partition, commit, log_offset, .. } = offset;
-                groups.insert(
-                    &group.id,
-                    producer,
-                    TopicPartition::new(topic, partition),
-                    (log_offset, commit),
-                );
-            }
-            groups.set_metadata(&group.id, group.classic);
-        }
+    pub(super) fn new(
+        committed: Arc<dyn CommittedGroups>,
+        live_bytes: u64,
+        pending: Vec<StoredPending>,
+    ) -> Self {
+        let mut groups = Self {
+            committed: Layer::above(committed),
+            live_bytes,
+            pending: HashMap::new(),
+            pending_bytes: 0,
+            transactions: HashMap::new(),
+        };
+        pending.into_iter().for_each(|pending| groups.hold(pending));
         groups
+    }
+
+    pub(super) fn listing(&self) -> GroupListing {
+        GroupListing {
+            committed: self.committed.clone(),
+            pending: self.pending.keys().cloned().cold_collect(),
+        }
+    }
+
+    /// Returns a group's metadata if the group exists.
+    pub(super) fn find(&self, group: &str) -> Option<Option<ClassicGroup>> {
+        find(&self.committed, group, !self.is_stable(group))
+    }
+
+    pub(super) fn get(&self, group: &str, name: &TopicPartition) -> Option<OffsetCommit> {
+        self.committed.get(group.as_bytes(), name)?.decode()
+    }
+
+    /// A group's committed offsets, by topic and partition.
+    pub(super) fn offsets(&self, group: &str) -> Vec<(TopicPartition, OffsetCommit)> {
+        self.committed.offsets(group.as_bytes()).filter_map(|it| Some((it.name(), it.decode()?))).collect()
+    }
+
+    pub(super) fn is_pending(&self, group: &str, name: &TopicPartition) -> bool {
+        self.pending_of(group).any(|entries| entries.contains_key(name))
+    }
+
+    pub(super) fn is_stable(&self, group: &str) -> bool {
+        !self.pending.contains_key(group)
+    }
+
+    /// The selected partitions that have a committed or pending offset.
+    pub(super) fn partitions(
+        &self,
+        group: &str,
+        is_selected: &dyn Fn(&TopicPartition) -> bool,
+    ) -> BTreeSet<TopicPartition> {
+        let committed = self.committed.offsets(group.as_bytes()).map(|offset| offset.name());
+        let pending = self.pending_of(group).flat_map(Entries::keys).cloned();
+        committed.chain(pending).filter(is_selected).cold_collect()
+    }
+
+    pub(super) fn all_pending(&self) -> Vec<StoredPending> {
+        let mut all = Vec::new();
+        for (group, producers) in &self.pending {
+            for (producer_id, entries) in producers {
+                all.extend(entries.iter().map(|(name, offset)| StoredPending {
+                    producer_id: *producer_id,
+                    group: group.clone(),
+                    name: name.clone(),
+                    offset: offset.clone(),
+                }));
+            }
+        }
+        all
+    }
+
+    pub(super) fn live_bytes(&self) -> u64 {
+        self.live_bytes
+    }
+
+    /// About the memory of all offsets. It does not depend on how they were loaded, or on when they were merged.
+    pub(super) fn offset_bytes(&self) -> usize {
+        (self.live_bytes + self.pending_bytes) as usize
+    }
+
+    fn pending_of(&self, group: &str) -> impl Iterator<Item = &Entries> {
+        self.pending.get(group).into_iter().flat_map(BTreeMap::values)
     }
 
     pub(super) fn apply(&mut self, record: &ConsumedRecord<'_>) -> Result<(), Box<dyn Error>> {
@@ -104,90 +165,102 @@ impl Groups {
             return Ok(());
         }
         let key = Key::parse(stored)?;
-        if let Key::Group { .. } = key {
-            // Most of these are not kept, but a load would refuse a malformed one.
-            check_offsets_record(key, stored, record.value)
-                .map_err(|(part, fault)| format!("{part}: {fault}"))?;
-        }
+        // Values are decoded later, and must not fail then. Others are not kept, but a load would refuse a malformed one.
+        check_offsets_record(key, stored, record.value)
+            .map_err(|(part, fault)| format!("{part}: {fault}"))?;
         match key {
             Key::Offset(key) => {
                 let group = decode_utf8(key.group);
-                let partition = TopicPartition::new(decode_utf8(key.topic), key.partition);
-                let producer = awaits_marker(&record.batch).then_some(producer);
-                match record.value.map(OffsetCommit::parse).transpose()? {
-                    Some(commit) => self.insert(&group, producer, partition, (record.offset, commit)),
-                    None => self.remove(&group, &partition),
+                let name = TopicPartition::new(decode_utf8(key.topic), key.partition);
+                match record
+                    .value
+                    .map(|value| StoredOffset { log_offset: record.offset, value: value.to_vec() })
+                {
+                    Some(offset) if awaits_marker(&record.batch) => {
+                        self.hold(StoredPending {
+                            producer_id: producer,
+                            group: group.into_owned(),
+                            name,
+                            offset,
+                        });
+                    }
+                    Some(offset) => self.commit(&group, name, offset),
+                    None => self.remove(&group, name),
                 }
             }
             Key::Group { record_type, group } if replaces_group(record_type, record.value) => {
-                let classic = record.value.filter(|_| record_type == CLASSIC_GROUP_TYPE);
-                self.set_metadata(&decode_utf8(group), classic.map(ClassicGroup::parse).transpose()?);
+                let classic = record.value.filter(|_| record_type == GroupType::Classic.main_record());
+                self.committed.set_metadata(decode_utf8(group).as_bytes(), classic);
             }
             _ => {}
         }
         Ok(())
     }
 
-    /// Keeps the entry with the later record. That matters only when a transaction commits.
-    fn insert(
-        &mut self,
-        id: &str,
-        producer: Option<ProducerId>,
-        partition: TopicPartition,
-        entry: (Offset, OffsetCommit),
-    ) {
-        let group = self.by_id.entry(id.to_owned()).or_default();
-        let entries = match producer {
-            Some(producer) => {
-                self.transactions.entry(producer).or_default().insert(id.to_owned());
-                group.pending.entry(producer).or_default()
-            }
-            None => &mut group.committed,
-        };
-        let old = entries.get(&partition);
-        if old.is_none_or(|old| old.0 < entry.0) {
-            self.offset_bytes += bytes(&partition, &entry.1);
-            self.offset_bytes -= old.map_or(0, |old| bytes(&partition, &old.1));
-            entries.insert(partition, entry);
+    /// Keeps the offset with the later record. That matters only when a transaction commits.
+    fn commit(&mut self, group: &str, name: TopicPartition, offset: StoredOffset) {
+        let old = self.committed.get(group.as_bytes(), &name);
+        if old.is_some_and(|old| old.log_offset > offset.log_offset) {
+            return;
         }
+        let old_bytes = old.map_or(0, |old| record_bytes(group, &name, old.value_len()));
+        self.live_bytes =
+            self.live_bytes.saturating_sub(old_bytes) + record_bytes(group, &name, offset.value.len());
+        self.committed.set_offset(group.as_bytes(), name, Some(offset));
     }
 
-    fn remove(&mut self, id: &str, partition: &TopicPartition) {
-        let Some(group) = self.by_id.get_mut(id) else { return };
-        for entries in group.pending.values_mut().chain([&mut group.committed]) {
-            self.offset_bytes -= entries.remove(partition).map_or(0, |old| bytes(partition, &old.1));
+    fn hold(&mut self, StoredPending { producer_id, group, name, offset }: StoredPending) {
+        self.transactions.entry(producer_id).or_default().insert(group.clone());
+        let entries = self.pending.entry(group).or_default().entry(producer_id).or_default();
+        self.pending_bytes += pending_bytes(&name, &offset);
+        self.pending_bytes -= entries.get(&name).map_or(0, |old| pending_bytes(&name, old));
+        entries.insert(name, offset);
+    }
+
+    fn remove(&mut self, group: &str, name: TopicPartition) {
+        if let Some(producers) = self.pending.get_mut(group) {
+            producers.retain(|_, entries| {
+                self.pending_bytes -= entries.remove(&name).map_or(0, |old| pending_bytes(&name, &old));
+                !entries.is_empty()
+            });
+            if producers.is_empty() {
+                self.pending.remove(group);
+            }
         }
-        group.pending.retain(|_, entries| !entries.is_empty());
-        self.drop_if_empty(id);
+        if let Some(old) = self.committed.get(group.as_bytes(), &name) {
+            self.live_bytes = self.live_bytes.saturating_sub(record_bytes(group, &name, old.value_len()));
+            self.committed.set_offset(group.as_bytes(), name, None);
+        }
     }
 
     fn complete(&mut self, producer: ProducerId, is_committed: bool) {
-        for id in self.transactions.remove(&producer).unwrap_or_default() {
-            let pending = self.by_id.get_mut(&id).and_then(|group| group.pending.remove(&producer));
-            for (partition, entry) in pending.unwrap_or_default() {
-                self.offset_bytes -= bytes(&partition, &entry.1);
+        for group in self.transactions.remove(&producer).unwrap_or_default() {
+            // Tombstones may have removed its offsets.
+            let Some(producers) = self.pending.get_mut(&group) else { continue };
+            let entries = producers.remove(&producer).unwrap_or_default();
+            if producers.is_empty() {
+                self.pending.remove(&group);
+            }
+            for (name, offset) in entries {
+                self.pending_bytes -= pending_bytes(&name, &offset);
                 if is_committed {
-                    self.insert(&id, None, partition, entry);
+                    self.commit(&group, name, offset);
                 }
             }
-            self.drop_if_empty(&id);
-        }
-    }
-
-    fn set_metadata(&mut self, id: &str, metadata: Option<ClassicGroup>) {
-        self.by_id.entry(id.to_owned()).or_default().metadata = metadata;
-        self.drop_if_empty(id);
-    }
-
-    fn drop_if_empty(&mut self, id: &str) {
-        let is_empty =
-            |group: &StoredGroup| group.metadata.is_none() && group.committed.is_empty() && group.is_stable();
-        if self.by_id.get(id).is_some_and(is_empty) {
-            self.by_id.remove(id);
         }
     }
 }
 
-fn bytes(partition: &TopicPartition, commit: &OffsetCommit) -> usize {
-    ENTRY_BYTES + partition.topic.len() + commit.metadata.len()
+fn find(committed: &Layer, group: &str, has_pending: bool) -> Option<Option<ClassicGroup>> {
+    let metadata = committed.metadata(group.as_bytes()).and_then(|value| ClassicGroup::parse(&value).ok());
+    let exists = metadata.is_some() || has_pending || committed.offsets(group.as_bytes()).next().is_some();
+    exists.then_some(metadata)
+}
+
+fn record_bytes(group: &str, name: &TopicPartition, value_len: usize) -> u64 {
+    (KEY_BYTES + group.len() + name.topic.len() + value_len) as u64
+}
+
+fn pending_bytes(name: &TopicPartition, offset: &StoredOffset) -> u64 {
+    (OFFSET_BYTES + name.topic.len() + offset.value.len()) as u64
 }

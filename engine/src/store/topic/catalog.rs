@@ -58,7 +58,7 @@ pub(crate) struct TopicState {
     pub(crate) partitions: RwLock<BTreeMap<i32, Partition>>,
     /// The length of `partitions`, set under its lock, for a table to read without it.
     pub(crate) partitions_len: AtomicUsize,
-    /// Held while a table writes a checkpoint, and while the topic is removed. Taken before `directory`.
+    /// Held while a checkpoint of a table or of offsets is written, and while the topic is removed. Taken before `directory`.
     pub(crate) table_files: Mutex<()>,
     /// The commits that set positions in this topic.
     pub(crate) position_commits: Arc<CommitGate>,

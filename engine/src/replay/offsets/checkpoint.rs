@@ -1,0 +1,183 @@
+//! The checkpoint of a partition of `__consumer_offsets`: its whole state at one offset.
+//!
+//! ```text
+//! │ header │ the packed groups │ n × pending offset │
+//!
+//! header   "RDRVOFFS" │ version u32 │ body length u32 │ CRC-32C of the body u32 │ body
+//! body     log start offset i64 │ end offset i64 │ live bytes u64 │ length of the groups u64
+//!          CRC-32C of everything after the header u32 │ segment
+//! pending  producer id i64 │ group │ topic │ partition i32 │ log offset i64 │ value
+//! ```
+//!
+//! Integers are big-endian, and the other fields are as in the [packed groups](super::packed). A load checks the whole
+//! file before it uses any of it.
+//!
+//! Unlike the other checkpoints it has values and no addresses, so compaction below its end does not outdate it. It only has
+//! to be of this log's history. So it covers one segment, its *anchor*, which holds the last batch that it has applied.
+//! Compaction may also have removed tombstones and markers after its end: the caller must check that no offset is missing there.
+
+use std::sync::{Arc, Weak};
+
+use bytes::{Buf, BufMut};
+
+use super::packed::{PackedGroups, put_sized, take_sized};
+use super::stored::{StoredOffset, StoredPending};
+use crate::error::Error;
+use crate::io::storage::replace_file;
+use crate::log::{Log, LogView, SegmentInfo};
+use crate::machine::crc::crc32c;
+use crate::replay::checkpoint::{
+    CoveredSegment, Format, HeaderBytes, Mismatch, TRUNCATED, UNPACED, checked, count,
+};
+use crate::replay::open_log::PinnedFiles;
+use crate::segment::SegmentFileKind;
+use crate::segment::segment::Segment;
+use crate::transaction_log::decode_utf8;
+use crate::types::{Offset, ProducerId, TopicPartition};
+
+const FILE: &str = "redrive-offsets-checkpoint";
+const FORMAT: Format =
+    Format { magic: *b"RDRVOFFS", version: 1, other_magic: "it does not start with RDRVOFFS" };
+
+/// The identity of the segment in which a checkpoint ends, up to that end.
+#[derive(Clone)]
+pub(crate) struct Anchor {
+    segment: Weak<Segment>,
+    covered: CoveredSegment,
+}
+
+impl Anchor {
+    /// Reads the part of the segment that `earlier` does not cover. `None` if the log has lost the batch before `end`.
+    pub(crate) fn new(log: &Log, end: Offset, earlier: Option<&Self>) -> Result<Option<Self>, Error> {
+        let Some((files, info)) = segment_up_to(log, end)? else { return Ok(None) };
+        let segment = Arc::downgrade(&files.segments[0]);
+        let earlier = earlier.filter(|earlier| earlier.segment.ptr_eq(&segment));
+        let covered = CoveredSegment::read_after(earlier.map(|it| &it.covered), &files, &info, UNPACED)?;
+        Ok(Some(Self { segment, covered }))
+    }
+
+    /// Whether the segment has not been replaced.
+    pub(crate) fn is_in(&self, view: &LogView) -> bool {
+        view.pinned_segments().iter().rev().any(|segment| Arc::as_ptr(segment) == self.segment.as_ptr())
+    }
+}
+
+/// The contents of the file.
+pub(crate) struct OffsetsCheckpoint {
+    pub(crate) log_start_offset: Offset,
+    /// The offset after the last batch that was applied.
+    pub(crate) end_offset: Offset,
+    /// The size of the keys and values of the committed offsets.
+    pub(crate) live_bytes: u64,
+    pub(crate) anchor: Anchor,
+    pub(crate) groups: PackedGroups,
+    pub(crate) pending: Vec<StoredPending>,
+}
+
+impl OffsetsCheckpoint {
+    /// Reads a log's checkpoint, unless `is_too_old` rejects its end offset.
+    pub(crate) fn read(log: &Log, is_too_old: &dyn Fn(Offset) -> bool) -> Result<Self, Mismatch> {
+        let HeaderBytes { file, body, end } = FORMAT.open(&*log.storage(), &log.directory().join(FILE))?;
+        let body = &mut &body[..];
+        let log_start_offset = Offset(body.try_get_i64()?);
+        let end_offset = Offset(body.try_get_i64()?);
+        let live_bytes = count(body)?;
+        let groups_len = count(body)? as usize;
+        let crc = body.try_get_u32()?;
+        let covered = CoveredSegment::parse(body)?;
+
+        if log_start_offset != log.log_start_offset() {
+            return Err(Mismatch::LogStart(log_start_offset, log.log_start_offset()));
+        }
+        let (files, info) = segment_up_to(log, end_offset)?
+            .filter(|(_, info)| info.len == covered.len)
+            .ok_or(Mismatch::Segment(covered.base_offset, "was compacted or truncated"))?;
+        if is_too_old(end_offset) {
+            return Err(Mismatch::Unsuitable("a replay is faster than applying the records after it"));
+        }
+        CoveredSegment::check_all(&[covered], &files, &[info], UNPACED)?;
+        let anchor = Anchor { segment: Arc::downgrade(&files.segments[0]), covered };
+
+        let bytes = file.map()?;
+        let start = end as usize;
+        let contents = checked(bytes.get(start..).ok_or(TRUNCATED)?, crc)?;
+        let mut rest = contents.get(groups_len..).ok_or(TRUNCATED)?;
+        let groups = PackedGroups(bytes.slice(start..start + groups_len));
+        groups.positions().ok_or(TRUNCATED)?;
+        let mut pending = Vec::new();
+        while !rest.is_empty() {
+            pending.push(take_pending(&mut rest).ok_or(TRUNCATED)?);
+        }
+        Ok(Self { log_start_offset, end_offset, live_bytes, anchor, groups, pending })
+    }
+
+    /// Replaces a log's checkpoint. The caller keeps the directory in place.
+    ///
+    /// The log need not be durable: if a power loss takes its last records, the anchor no longer matches.
+    pub(crate) fn write(&self, log: &Log) -> Result<(), Error> {
+        // The header's length does not depend on the checksum.
+        let mut file = self.header(0);
+        let start = file.len();
+        file.extend_from_slice(&self.groups.0);
+        self.pending.iter().for_each(|pending| put_pending(&mut file, pending));
+        let header = self.header(crc32c(&file[start..]));
+        file[..start].copy_from_slice(&header);
+
+        let storage = log.storage();
+        let path = log.directory().join(FILE);
+        replace_file(&*storage, &path, &file).map_err(|fault| {
+            // On a full disk, the partial file would take the space that writers still had.
+            let _ = storage.remove_file(&path.with_extension("tmp"));
+            Error::io("write", &path)(fault.source)
+        })
+    }
+
+    fn header(&self, crc: u32) -> Vec<u8> {
+        let mut body = Vec::new();
+        body.put_i64(self.log_start_offset.0);
+        body.put_i64(self.end_offset.0);
+        body.put_u64(self.live_bytes);
+        body.put_u64(self.groups.0.len() as u64);
+        body.put_u32(crc);
+        self.anchor.covered.encode(&mut body);
+        FORMAT.with_prefix(&body)
+    }
+}
+
+/// The segment with a batch that ends just before `end`, without the batches after that one.
+fn segment_up_to(log: &Log, end: Offset) -> Result<Option<(PinnedFiles, SegmentInfo)>, Error> {
+    let view = log.view();
+    let Some(segment) = view.pinned_segments().iter().rfind(|segment| segment.base_offset() < end) else {
+        return Ok(None);
+    };
+    let last = Offset(end.0 - 1);
+    let Some(batch) = segment.find(last)?.filter(|batch| batch.last_offset == last) else { return Ok(None) };
+    let info = SegmentInfo {
+        base_offset: segment.base_offset(),
+        path: segment.path(SegmentFileKind::Log),
+        len: batch.position + batch.size,
+        has_index: true,
+    };
+    Ok(Some((PinnedFiles { storage: log.storage(), segments: vec![Arc::clone(segment)] }, info)))
+}
+
+fn put_pending(out: &mut Vec<u8>, pending: &StoredPending) {
+    out.put_i64(pending.producer_id.0);
+    put_sized(out, pending.group.as_bytes());
+    put_sized(out, pending.name.topic.as_bytes());
+    out.put_i32(pending.name.partition);
+    out.put_i64(pending.offset.log_offset.0);
+    put_sized(out, &pending.offset.value);
+}
+
+fn take_pending(bytes: &mut &[u8]) -> Option<StoredPending> {
+    Some(StoredPending {
+        producer_id: ProducerId(bytes.try_get_i64().ok()?),
+        group: decode_utf8(take_sized(bytes)?).into_owned(),
+        name: TopicPartition::new(decode_utf8(take_sized(bytes)?), bytes.try_get_i32().ok()?),
+        offset: StoredOffset {
+            log_offset: Offset(bytes.try_get_i64().ok()?),
+            value: take_sized(bytes)?.to_vec(),
+        },
+    })
+}

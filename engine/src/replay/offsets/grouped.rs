@@ -1,0 +1,157 @@
+//! Lookups by group in the map that a replay has built, without copying its offsets.
+
+use std::collections::HashSet;
+use std::num::NonZero;
+use std::thread;
+
+use super::builder::table_of;
+use super::cell::Scratch;
+use super::map::OffsetMap;
+use super::records::OWN_ROW;
+use super::row::{self, Row, hash_key};
+use super::slot;
+use super::stored::{CommittedGroups, OffsetRef, SortedOffsets, SplitValue, StoredOffset, StoredPending};
+use super::table::Table;
+use crate::cold::ColdSort;
+use crate::hash::IdHasher;
+use crate::offsets_log::{GroupType, Key, OffsetKey, encode_group_key};
+use crate::replay::threads::map_on_threads;
+use crate::transaction_log::decode_utf8;
+use crate::types::TopicPartition;
+
+/// By how many rows the prefetch precedes the read of a key.
+const PREFETCH_ROWS: usize = 16;
+
+/// An [`OffsetMap`] with an index of 8 bytes for each row.
+pub(crate) struct GroupedMap {
+    map: OffsetMap,
+    /// For each table, a sorted [`IndexEntry`] for each row.
+    indexes: Vec<Vec<IndexEntry>>,
+}
+
+/// A [slot](super::slot) with the tag of the row's group and its halves swapped, so that it sorts by that tag.
+type IndexEntry = u64;
+
+impl GroupedMap {
+    pub(crate) fn new(map: OffsetMap) -> Self {
+        let threads = match map.tables.len() {
+            1 => 1,
+            tables => thread::available_parallelism().map_or(1, NonZero::get).min(tables),
+        };
+        let indexes = map_on_threads(&map.tables, threads, |table| index(table, &map.hasher));
+        Self { map, indexes }
+    }
+
+    pub(crate) fn pending(&self) -> Vec<StoredPending> {
+        let mut pending = Vec::new();
+        self.map.for_each_pending(|open, key, (log_offset, value)| {
+            pending.push(StoredPending {
+                producer_id: open.first.producer_id,
+                group: decode_utf8(key.group).into_owned(),
+                name: TopicPartition::new(decode_utf8(key.topic), key.partition),
+                offset: StoredOffset { log_offset, value: value.to_vec() },
+            });
+        });
+        pending
+    }
+
+    /// The size of the keys and values of the committed offsets.
+    pub(crate) fn live_bytes(&self) -> u64 {
+        self.map.counts().live_bytes
+    }
+
+    fn row_of(&self, key: &[u8]) -> Option<Row<'_>> {
+        let hash = hash_key(&self.map.hasher, key);
+        self.map.tables[table_of(hash, self.map.tables.len())].row_of(hash, key)
+    }
+}
+
+impl CommittedGroups for GroupedMap {
+    fn ids(&self) -> Vec<&[u8]> {
+        let rows = self.map.tables.iter().flat_map(Table::rows);
+        let distinct: HashSet<_> = rows.map(group_of).collect();
+        let mut ids = Vec::from_iter(distinct);
+        ids.cold_sort();
+        ids
+    }
+
+    fn metadata(&self, group: &[u8]) -> Option<Vec<u8>> {
+        let mut key = Vec::new();
+        encode_group_key(group, &mut key).ok()?;
+        key.push(OWN_ROW);
+        let mut scratch = Scratch::default();
+        let (_, value) = self.row_of(&key)?.cell(0).live(&mut scratch)?;
+        value.strip_prefix(&GroupType::Classic.main_record().to_be_bytes()).map(<[u8]>::to_vec)
+    }
+
+    fn get(&self, group: &[u8], name: &TopicPartition) -> Option<OffsetRef<'_>> {
+        let mut key = Vec::new();
+        OffsetKey { group, topic: name.topic.as_bytes(), partition: name.partition }.encode(&mut key).ok()?;
+        let row = self.row_of(&key)?;
+        offset_in(row, first_key(row)?, row::column(*key.last()?))
+    }
+
+    fn offsets(&self, group: &[u8]) -> SortedOffsets<'_> {
+        let tag = u64::from(slot::tag(self.map.hasher.hash(group)));
+        let mut rows = Vec::new();
+        for (table, index) in self.map.tables.iter().zip(&self.indexes) {
+            let start = index.partition_point(|entry| entry >> 32 < tag);
+            for entry in index[start..].iter().take_while(|entry| **entry >> 32 == tag) {
+                let row = table.row(slot::position(entry.rotate_left(32)));
+                rows.extend(first_key(row).filter(|first| first.group == group).map(|first| (first, row)));
+            }
+        }
+        rows.cold_sort_by_key(|(first, _)| (first.topic, first.partition));
+        Box::new(rows.into_iter().flat_map(|(first, row)| {
+            (0..row.width()).filter_map(move |column| offset_in(row, first, column))
+        }))
+    }
+
+    fn bytes(&self) -> usize {
+        self.map.tables.iter().map(Table::bytes).sum()
+    }
+}
+
+fn index(table: &Table, hasher: &IdHasher) -> Vec<IndexEntry> {
+    let mut slots = table.used_slots();
+    for number in 0..slots.len() {
+        if let Some(later) = slots.get(number + PREFETCH_ROWS) {
+            table.prefetch_key(slot::position(*later));
+        }
+        let position = slot::position(slots[number]);
+        let tag = slot::tag(hasher.hash(group_of(table.row(position))));
+        slots[number] = slot::new(tag, position).rotate_left(32);
+    }
+    slots.sort_unstable();
+    slots
+}
+
+/// A member's key is stored as the log has it, so it may not be UTF-8. Its group has a row of its own, so any id will do.
+fn group_of(row: Row<'_>) -> &[u8] {
+    match Key::parse(row.key()) {
+        Ok(Key::Offset(key)) => key.group,
+        Ok(Key::Group { record_type, group }) if record_type == GroupType::Classic.main_record() => group,
+        _ => &[],
+    }
+}
+
+/// The key of column 0, in a row of offsets.
+fn first_key(row: Row<'_>) -> Option<OffsetKey<'_>> {
+    match Key::parse(row.key()) {
+        Ok(Key::Offset(key)) => Some(key),
+        _ => None,
+    }
+}
+
+fn offset_in<'a>(row: Row<'a>, first: OffsetKey<'a>, column: usize) -> Option<OffsetRef<'a>> {
+    let cell = row.cell(column);
+    let mut scratch = Scratch::default();
+    let (log_offset, value) = cell.live(&mut scratch)?;
+    let SplitValue { head, head_len, .. } = SplitValue::new(value);
+    Some(OffsetRef {
+        topic: first.topic,
+        partition: first.partition + column as i32,
+        log_offset,
+        value: SplitValue { head, head_len, rest: cell.live_rest()? },
+    })
+}

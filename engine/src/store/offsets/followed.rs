@@ -1,0 +1,302 @@
+//! Loads one partition and keeps it current, as leader and as follower.
+//!
+//! The state is the result of the records below an offset. It is extended only by records whose offsets follow without a
+//! gap, because a gap may have held a tombstone or a marker. After a gap, a truncation of applied records or a change of the
+//! log start offset, the partition is loaded again.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+
+use super::groups::Groups;
+use crate::error::{Error, Reason};
+use crate::log::{Log, LogView};
+use crate::producer_state::{ConsumeOptions, Isolation};
+use crate::replay::{Anchor, GroupedMap, Mismatch, OffsetsCheckpoint, PackedGroups, load_offsets};
+use crate::store::context::Context;
+use crate::store::error::StoreError;
+use crate::store::topic::partition::{Partition, Role};
+use crate::types::Offset;
+
+/// The time after which failed work is repeated.
+const RETRY_MS: u64 = 10_000;
+/// Applying one record takes about as long as replaying this much of the log.
+const REPLAYED_BYTES_PER_RECORD: u64 = 1024;
+/// This many records are applied in a few milliseconds, so they are never worth a load.
+const SHORT_TAIL_RECORDS: u64 = 1 << 14;
+
+pub(super) struct Followed {
+    pub(super) partition: Partition,
+    /// `None` until a load has succeeded. Held during a load.
+    pub(super) state: Mutex<Option<Applied>>,
+    following: Backoff,
+    pub(super) checkpointing: Backoff,
+}
+
+pub(super) struct Applied {
+    pub(super) groups: Groups,
+    pub(super) log_start_offset: Offset,
+    /// The next offset to apply. A checkpoint can put it above a high watermark that a restart has set back.
+    pub(super) next: Offset,
+    /// The log's count of truncations, of which none has removed an applied record.
+    pub(super) truncations: u64,
+    /// The role before that count was read. A leader does not truncate, so the count holds while it leads.
+    role: Role,
+    /// False if replay refuses the log, so that a load is no faster than following.
+    can_replay: bool,
+    /// That of the checkpoint on disk, if this state has read or written one.
+    pub(super) anchor: Option<Anchor>,
+    /// The size of the batches that were applied after that checkpoint.
+    pub(super) tail_bytes: u64,
+}
+
+/// Why a partition cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReadError {
+    #[error(transparent)]
+    Log(#[from] Error),
+    #[error("offset {0}: {1}")]
+    Record(Offset, String),
+}
+
+/// When some work last failed.
+#[derive(Default)]
+pub(super) struct Backoff(Mutex<Option<i64>>);
+
+impl Backoff {
+    pub(super) fn start(&self, context: &Context) {
+        *self.0.lock() = Some(context.now_ms());
+    }
+
+    /// `None` if the work has never failed.
+    pub(super) fn has_passed(&self, context: &Context) -> Option<bool> {
+        let failed_ms = *self.0.lock();
+        failed_ms.map(|failed_ms| context.now_ms().abs_diff(failed_ms) >= RETRY_MS)
+    }
+}
+
+impl Followed {
+    pub(super) fn new(partition: &Partition) -> Self {
+        Self {
+            partition: partition.clone(),
+            state: Mutex::default(),
+            following: Backoff::default(),
+            checkpointing: Backoff::default(),
+        }
+    }
+
+    pub(super) fn context(&self) -> &Context {
+        &self.partition.0.context
+    }
+
+    /// Locks the state at the high watermark, and loads it if necessary. A follower may have truncated the log during the
+    /// call, which only the next call finds.
+    pub(super) fn current(&self) -> Result<MappedMutexGuard<'_, Applied>, ReadError> {
+        let mut state = self.state.lock();
+        if let Some(applied) = &mut *state
+            && !applied.catch_up(&self.partition)?
+        {
+            // Freed first, so that the load needs no second map.
+            *state = None;
+        }
+        match MutexGuard::try_map(state, Option::as_mut) {
+            Ok(applied) => Ok(applied),
+            Err(state) => {
+                let loaded = Applied::load(&self.partition)?;
+                Ok(MutexGuard::map(state, |state| state.insert(loaded)))
+            }
+        }
+    }
+
+    /// Like [`current`](Self::current), but gives up where that would load or fail.
+    pub(super) fn warm(&self) -> Option<MappedMutexGuard<'_, Applied>> {
+        self.caught_up(self.state.lock())
+    }
+
+    /// Like [`warm`](Self::warm), but does not wait for another thread's load either.
+    pub(super) fn is_warm_now(&self) -> bool {
+        self.state.try_lock().is_some_and(|state| self.caught_up(state).is_some())
+    }
+
+    fn caught_up<'a>(&self, state: MutexGuard<'a, Option<Applied>>) -> Option<MappedMutexGuard<'a, Applied>> {
+        let mut applied = MutexGuard::try_map(state, Option::as_mut).ok()?;
+        matches!(applied.catch_up(&self.partition), Ok(true)).then_some(applied)
+    }
+
+    /// Loads the partition before a request needs it, unless that has failed recently.
+    pub(super) fn load_in_background(&self) {
+        if self.following.has_passed(self.context()) != Some(false)
+            && let Err(error) = self.current()
+        {
+            let partition = self.partition.topic_partition();
+            tracing::warn!(%partition, %error, "cannot follow committed offsets");
+            self.following.start(self.context());
+        }
+    }
+
+    pub(super) fn explain(&self, error: ReadError) -> StoreError {
+        match error {
+            ReadError::Log(error) if error.is_transient() => StoreError::Storage(Arc::new(error)),
+            _ => {
+                let name = self.partition.topic_partition();
+                StoreError::Unavailable(format!("cannot read {name}: {error}; run `redrive verify`"))
+            }
+        }
+    }
+}
+
+impl Applied {
+    /// The state before the first record. It must be created before the log is read, to notice every later truncation.
+    fn empty(partition: &Partition) -> Self {
+        let role = partition.role();
+        // A log that has failed or is closed truncates no more.
+        let truncations = partition.log().all_truncations().unwrap_or(0);
+        let log_start_offset = partition.log().log_start_offset();
+        Self {
+            groups: Groups::new(Arc::new(PackedGroups::empty()), 0, Vec::new()),
+            log_start_offset,
+            next: log_start_offset,
+            truncations,
+            role,
+            can_replay: true,
+            anchor: None,
+            tail_bytes: 0,
+        }
+    }
+
+    fn load(partition: &Partition) -> Result<Self, ReadError> {
+        let started = Instant::now();
+        let name = partition.topic_partition();
+        let applied = Self::resume(partition).or_else(|reason| {
+            if !matches!(reason, Mismatch::Absent) {
+                tracing::info!(partition = %name, %reason, "cannot use the checkpoint; replaying the log");
+            }
+            Self::replay(partition)
+        })?;
+        let from_checkpoint = applied.anchor.is_some();
+        let elapsed_ms = started.elapsed().as_secs_f64() * 1e3;
+        tracing::info!(partition = %name, from_checkpoint, elapsed_ms, "loaded committed offsets");
+        Ok(applied)
+    }
+
+    fn resume(partition: &Partition) -> Result<Self, Mismatch> {
+        if !partition.0.context.settings.has_checkpoints() {
+            return Err(Mismatch::Absent);
+        }
+        let empty = Self::empty(partition);
+        let log = partition.log();
+        let checkpoint = OffsetsCheckpoint::read(log, &|end| is_replay_faster(log, end))?;
+        let mut applied = Self {
+            groups: Groups::new(Arc::new(checkpoint.groups), checkpoint.live_bytes, checkpoint.pending),
+            next: checkpoint.end_offset,
+            anchor: Some(checkpoint.anchor),
+            ..empty
+        };
+        match applied.apply(log.view(), false) {
+            Ok(true) => Ok(applied),
+            Ok(false) => Err(Mismatch::Unsuitable("the records after it were compacted")),
+            Err(_) => Err(Mismatch::Unsuitable("the records after it cannot be read")),
+        }
+    }
+
+    fn replay(partition: &Partition) -> Result<Self, ReadError> {
+        let mut applied = Self::empty(partition);
+        let log = partition.log();
+        let view = log.view();
+        let end = readable_end(&view)?;
+        if end <= applied.next {
+            return Ok(applied);
+        }
+        match load_offsets(log, Some(end)).map(GroupedMap::new) {
+            Ok(map) => {
+                let live_bytes = map.live_bytes();
+                let pending = map.pending();
+                applied.groups = Groups::new(Arc::new(map), live_bytes, pending);
+            }
+            // Replay refuses a key without a record type, as Kafka does. Following the log is slower, and skips it.
+            Err(error) if is_bad_key(&error) => {
+                tracing::warn!(%error, "reading the offsets record by record");
+                applied.can_replay = false;
+                applied.apply(view, true)?;
+            }
+            Err(error) => return Err(error.into()),
+        }
+        applied.next = end;
+        Ok(applied)
+    }
+
+    /// Applies the records up to the high watermark. Returns false if the partition must be loaded instead.
+    fn catch_up(&mut self, partition: &Partition) -> Result<bool, ReadError> {
+        let log = partition.log();
+        let role = partition.role();
+        if role != self.role || role.leader_epoch.is_none() {
+            let truncations = log.all_truncations().unwrap_or(self.truncations);
+            if is_truncated(log, self.truncations, self.next) {
+                return Ok(false);
+            }
+            self.truncations = truncations;
+            self.role = role;
+        }
+        let offsets = log.offsets();
+        if offsets.log_start_offset != self.log_start_offset {
+            return Ok(false);
+        }
+        if self.next >= offsets.high_watermark {
+            return Ok(true);
+        }
+        if self.can_replay && is_replay_faster(log, self.next) {
+            return Ok(false);
+        }
+        self.apply(log.view(), false)
+    }
+
+    /// Returns whether it has reached the view's high watermark, and not stopped at a gap.
+    fn apply(&mut self, view: LogView, allows_gaps: bool) -> Result<bool, ReadError> {
+        let high_watermark = view.offsets().high_watermark;
+        let limits = view.limits.clone();
+        let options = ConsumeOptions { control_records: true, limits, ..ConsumeOptions::default() };
+        let mut records = view.into_records(self.next, Isolation::ReadUncommitted).options(options);
+        while let Some(record) = records.next()? {
+            let at = record.offset;
+            if at != self.next && !allows_gaps {
+                return Ok(false);
+            }
+            self.groups.apply(&record).map_err(|error| ReadError::Record(at, error.to_string()))?;
+            self.next = at.next();
+            if at == record.batch.base_offset() {
+                self.tail_bytes += record.batch.size() as u64;
+            }
+        }
+        Ok(self.next >= high_watermark || self.next >= readable_end(records.log())?)
+    }
+}
+
+/// Whether a truncation has reached below `end`, since the log's count of them was `truncations`.
+pub(super) fn is_truncated(log: &Log, truncations: u64, end: Offset) -> bool {
+    log.lowest_truncation_since(truncations).is_some_and(|lowest| lowest < end)
+}
+
+/// Whether replaying the whole log takes less time than applying the records from `next` on.
+fn is_replay_faster(log: &Log, next: Offset) -> bool {
+    let records = u64::try_from(log.high_watermark().0.saturating_sub(next.0)).unwrap_or(0);
+    records > SHORT_TAIL_RECORDS && records > log.size() / REPLAYED_BYTES_PER_RECORD
+}
+
+/// The high watermark, or the start of the batch that it divides.
+fn readable_end(view: &LogView) -> Result<Offset, Error> {
+    let offsets = view.offsets();
+    let end = offsets.high_watermark;
+    match view.pinned_segments().iter().rfind(|segment| segment.base_offset() < end) {
+        Some(segment) if end < offsets.log_end_offset => {
+            Ok(segment.find(end)?.map_or(end, |batch| batch.base_offset.min(end)))
+        }
+        _ => Ok(end),
+    }
+}
+
+/// Whether an intact record has a key that cannot be decoded.
+fn is_bad_key(error: &Error) -> bool {
+    let Error::Corrupt(corruption) = error else { return false };
+    matches!(corruption.reason, Reason::NullKey(_) | Reason::GroupRecord { part: "key", .. })
+}

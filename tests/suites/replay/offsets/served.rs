@@ -1,0 +1,397 @@
+//! The offsets that a store serves from a replayed map, a checkpoint and the changes above them.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+
+use redrive::inspect::verify::Verify;
+use redrive::io::Storage;
+use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit};
+use redrive::store::{FetchedOffset, block_on};
+use redrive::testing::{CrashStorage, ManualClock};
+use redrive::{Durability, Offset, Partition, Store, Topic, TopicConfig, TopicPartition};
+use redrive_tests::corpus::fixtures;
+use redrive_tests::harness::hooked::hooked;
+use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
+use redrive_tests::scale::scaled;
+
+use super::model::{Key, State, Step};
+use super::writer::{Written, commits, expected, marker, of_producer, offset_key, random_batches};
+
+type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
+
+const DIR: &str = "/store";
+const CHECKPOINT: &str = "/store/__consumer_offsets-0/redrive-offsets-checkpoint";
+const FIRST_SEGMENT: &str = "/store/__consumer_offsets-0/00000000000000000000.log";
+const NOW_MS: i64 = 1_900_000_000_000;
+/// Values of `redrive.checkpoint.min.bytes`.
+const ALWAYS: i64 = 1;
+const NEVER: i64 = i64::MAX;
+
+#[derive(Default)]
+struct Observed {
+    /// Each load starts by opening the checkpoint.
+    loads: AtomicUsize,
+    checkpoints: AtomicUsize,
+    has_read_first_segment: AtomicBool,
+    fails_checkpoints: AtomicBool,
+}
+
+impl Observed {
+    fn on_call(&self, method: &str, path: &Path) -> io::Result<()> {
+        let is_loading = thread::current()
+            .name()
+            .is_some_and(|name| name == "redrive-offsets" || name.starts_with("redrive-load-"));
+        let is_temporary = path == Path::new(CHECKPOINT).with_extension("tmp");
+        match method {
+            "open" if path == Path::new(CHECKPOINT) => _ = self.loads.fetch_add(1, SeqCst),
+            "rename" if is_temporary => _ = self.checkpoints.fetch_add(1, SeqCst),
+            "write_at" if is_temporary && self.fails_checkpoints.load(SeqCst) => {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            "map" | "read_at" if is_loading && path == Path::new(FIRST_SEGMENT) => {
+                self.has_read_first_segment.store(true, SeqCst);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// A follower, which leads only while it is checked.
+struct Replica {
+    store: Store,
+    topic: Topic,
+    partition: Partition,
+    observed: Arc<Observed>,
+}
+
+impl Replica {
+    fn open(disk: &CrashStorage, checkpoint_bytes_min: i64) -> Outcome<Self> {
+        let observed = Arc::new(Observed::default());
+        let observer = Arc::clone(&observed);
+        let store = Store::options()
+            .storage(hooked(Arc::new(disk.clone()), move |method, path| observer.on_call(method, path)))
+            .clock(Arc::new(ManualClock::new(NOW_MS)))
+            .replicated()
+            .durability(Durability::PageCache)
+            .set("transaction.state.log.num.partitions", 1)
+            .set("num.io.threads", 1)
+            .set("log.index.size.max.bytes", 4096)
+            .set("log.cleaner.threads", 0)
+            .set("log.cleaner.dedupe.buffer.size", 1 << 16)
+            .set("redrive.checkpoint.min.bytes", checkpoint_bytes_min)
+            .open(DIR)?;
+        let topic = store.topic(CONSUMER_OFFSETS_TOPIC, TopicConfig::consumer_offsets(1))?;
+        Ok(Self { partition: topic.partition(0)?, topic, store, observed })
+    }
+
+    fn append(&self, batches: &[Written]) -> Outcome {
+        Ok(batches.iter().try_for_each(|(batch, _)| self.partition.append_as_follower(&batch.encode()))?)
+    }
+
+    fn replicate(&self, batches: &[Written]) -> Outcome {
+        self.append(batches)?;
+        Ok(self.partition.set_high_watermark(self.partition.offsets().log_end_offset)?)
+    }
+
+    fn wait_until_warm(&self) {
+        let started = Instant::now();
+        while !self.store.broker().are_offsets_loaded() {
+            assert!(started.elapsed() < Duration::from_secs(60), "the follower never loaded its offsets");
+            thread::yield_now();
+        }
+    }
+
+    /// Compares every kind of read with the model's state after a history.
+    fn check(&self, history: &[Written], context: &str) -> Outcome {
+        self.replicate(&[])?;
+        self.partition.become_leader(1000)?;
+        let served = block_on(self.store.broker().group_partition(""))?;
+        let model = expected(history);
+        let mut keys = BTreeSet::new();
+        let mut ids = BTreeSet::new();
+        for step in history.iter().flat_map(|(_, steps)| steps) {
+            match step {
+                Step::Offset(key, _) => _ = (keys.insert(key), ids.insert(&key.0)),
+                Step::Group(id, _) => _ = ids.insert(id),
+                _ => {}
+            }
+        }
+        let pending = BTreeSet::from_iter(model.pending.keys().map(|(_, key)| key));
+        let mut existing = Vec::new();
+        for id in ids {
+            let keys = Vec::from_iter(keys.iter().copied().filter(|key| key.0 == *id));
+            let mut all = Vec::from_iter(keys.iter().map(|key| committed(&model, key)));
+            let names = Vec::from_iter(all.iter().map(|(name, _)| name.clone()));
+            assert_eq!(block_on(served.fetch(id, Some(&names), false))?, all, "{context}");
+            for (key, (_, fetched)) in keys.iter().zip(block_on(served.fetch(id, Some(&names), true))?) {
+                assert_eq!(fetched == FetchedOffset::Unstable, pending.contains(key), "{context}: {key:?}");
+            }
+            all.retain(|(_, fetched)| *fetched != FetchedOffset::None);
+            assert_eq!(block_on(served.fetch(id, None, false))?, all, "{context}");
+
+            let is_classic = model.groups.get(id) == Some(&"classic");
+            let exists = is_classic || !all.is_empty() || keys.iter().any(|key| pending.contains(key));
+            let found = block_on(served.group(id))?;
+            assert_eq!(found.as_ref().map(Option::is_some), exists.then_some(is_classic), "{context}: {id}");
+            existing.extend(found.map(|metadata| (id.clone(), metadata)));
+        }
+        assert_eq!(block_on(served.groups())?, existing, "{context}");
+        Ok(self.partition.become_follower()?)
+    }
+}
+
+fn committed(model: &State, key: &Key) -> (TopicPartition, FetchedOffset) {
+    let commit = model.committed.get(key).map(|(_, value)| OffsetCommit {
+        offset: value.offset,
+        leader_epoch: value.leader_epoch,
+        metadata: value.metadata.clone(),
+        commit_timestamp_ms: value.commit_ms,
+        expire_timestamp_ms: value.expire_ms,
+        topic_id: value.topic_id,
+    });
+    (TopicPartition::new(&key.1, key.2), commit.map_or(FetchedOffset::None, FetchedOffset::Committed))
+}
+
+fn end_of(history: &[Written]) -> i64 {
+    history.last().map_or(0, |(batch, _)| batch.last_offset() + 1)
+}
+
+/// Moves a batch to the end of a history, and closes the gaps between its records.
+fn after(history: &[Written], (mut batch, steps): Written) -> Written {
+    batch.base_offset = end_of(history);
+    batch.records.iter_mut().zip(0..).for_each(|(record, delta)| record.offset_delta = delta);
+    (batch, steps)
+}
+
+fn single(offset: i64, key: Vec<u8>, value: Option<Vec<u8>>, step: Step) -> Written {
+    let records = vec![RecordSpec::new(0, key, value)];
+    (BatchSpec { base_offset: offset, records, ..of_producer(-1) }, vec![step])
+}
+
+#[test]
+fn random_appends_truncations_and_restarts_of_a_follower_equal_the_model() -> Outcome {
+    let (mut checkpoints, mut warm_elections) = (0, 0);
+    for seed in 0..scaled(4, 200) {
+        let (disk, mut rng, mut history) = (CrashStorage::new(seed), Rng::new(seed), Vec::new());
+        let mut batches =
+            random_batches(seed, 400).into_iter().filter(|(batch, _)| batch.records.len() <= 10);
+        let mut replica = Replica::open(&disk, ALWAYS)?;
+        for step in 0..30 {
+            let loads = replica.observed.loads.load(SeqCst);
+            match rng.below(12) {
+                0 | 1 => {
+                    replica.store.close()?;
+                    checkpoints += replica.observed.checkpoints.load(SeqCst);
+                    replica = Replica::open(&disk, *rng.pick(&[ALWAYS, ALWAYS, 2000, NEVER]))?;
+                }
+                2 => {
+                    history.truncate(history.len().saturating_sub(rng.below(6) as usize));
+                    replica.partition.truncate_to(Offset(end_of(&history)))?;
+                }
+                3 => _ = replica.partition.log().roll(NOW_MS)?,
+                4 if rng.once_in(3) => {
+                    history.clear();
+                    replica.partition.reset(Offset(0))?;
+                }
+                _ => {}
+            }
+            for batch in batches.by_ref().take(rng.below(6) as usize) {
+                history.push(after(&history, batch));
+                replica.append(&history[history.len() - 1..])?;
+            }
+            replica.check(&history, &format!("seed {seed}, step {step}"))?;
+            warm_elections += usize::from(replica.observed.loads.load(SeqCst) == loads);
+        }
+    }
+    assert!(checkpoints >= 5 && warm_elections >= 40, "{checkpoints}, {warm_elections}");
+    Ok(())
+}
+
+/// A group with metadata, plain and transactional offsets, and an open transaction. It ends at offset 8.
+fn history() -> Vec<Written> {
+    let classic = [&[0, 3, 0, 0][..], &[0; 4], &[0xff; 4], &[0; 12]].concat();
+    vec![
+        commits(0, -1, "g", &[(0, 10), (1, 11)]),
+        single(2, b"\0\x02\0\x01g".to_vec(), Some(classic), Step::Group("g".into(), "classic")),
+        commits(3, 7, "h", &[(0, 20)]),
+        marker(4, 7, true),
+        commits(5, 8, "g", &[(1, 30), (2, 31)]),
+        commits(7, -1, "g", &[(1, 40)]),
+    ]
+}
+
+/// Writes and closes that history in two segments, so that only a replay reads the first.
+fn written(checkpoint_bytes_min: i64) -> Outcome<CrashStorage> {
+    let disk = CrashStorage::new(0);
+    let replica = Replica::open(&disk, checkpoint_bytes_min)?;
+    replica.append(&history()[..4])?;
+    replica.partition.log().roll(NOW_MS)?;
+    replica.append(&history()[4..])?;
+    replica.check(&history(), "before the close")?;
+    replica.store.close()?;
+    Ok(disk)
+}
+
+/// Opens and checks a store, and returns whether it has replayed its log.
+fn is_replayed(disk: &CrashStorage, history: &[Written], context: &str) -> Outcome<bool> {
+    let replica = Replica::open(disk, NEVER)?;
+    replica.check(history, context)?;
+    replica.store.close()?;
+    Ok(replica.observed.has_read_first_segment.load(SeqCst))
+}
+
+fn put_checkpoint(disk: &CrashStorage, bytes: &[u8]) -> io::Result<()> {
+    let _ = disk.remove_file(Path::new(CHECKPOINT));
+    disk.create_file(Path::new(CHECKPOINT))?.write_at(0, bytes)
+}
+
+#[test]
+fn a_follower_that_drops_only_unreplicated_records_is_elected_without_a_load() -> Outcome {
+    let replica = Replica::open(&written(NEVER)?, NEVER)?;
+    replica.wait_until_warm();
+    replica.append(&[commits(8, -1, "g", &[(0, 99)])])?;
+    replica.partition.truncate_to(Offset(8))?;
+    let tail = vec![marker(8, 8, true), commits(9, -1, "g", &[(5, 50), (6, 60)])];
+    replica.append(&tail)?;
+    // It divides the last batch.
+    replica.partition.set_high_watermark(Offset(10))?;
+    replica.wait_until_warm();
+    replica.check(&[history(), tail].concat(), "after the election")?;
+    assert_eq!(replica.observed.loads.load(SeqCst), 1);
+    Ok(())
+}
+
+#[test]
+fn a_follower_that_restarts_its_log_at_a_later_offset_forgets_the_old_offsets() -> Outcome {
+    let replica = Replica::open(&written(ALWAYS)?, NEVER)?;
+    replica.wait_until_warm();
+    replica.partition.reset(Offset(8))?;
+    let snapshot = [commits(8, -1, "g", &[(3, 1)])];
+    replica.append(&snapshot)?;
+    replica.check(&snapshot, "after the reset")
+}
+
+#[test]
+fn a_long_backlog_is_replayed_instead_of_applied() -> Outcome {
+    let disk = written(ALWAYS)?;
+    let replica = Replica::open(&disk, NEVER)?;
+    replica.wait_until_warm();
+    let offsets = Vec::from_iter((0..1000).map(|number| (number % 40, number.into())));
+    let backlog = Vec::from_iter((0..30).map(|n| commits(8 + 1000 * n, -1, &format!("group-{n}"), &offsets)));
+    replica.append(&backlog)?;
+    replica.check(&[history(), backlog].concat(), "after the backlog")?;
+    assert!(replica.observed.has_read_first_segment.load(SeqCst));
+    Ok(())
+}
+
+#[test]
+fn the_version_1_fixture_is_used_and_its_open_transaction_commits() -> Outcome {
+    let disk = written(NEVER)?;
+    assert!(is_replayed(&disk, &history(), "without a checkpoint")?);
+    put_checkpoint(&disk, &fs::read(fixtures().join("offsets-checkpoint-v1.bin"))?)?;
+    assert!(!is_replayed(&disk, &history(), "the fixture")?);
+    let tail = vec![marker(8, 8, true)];
+    Replica::open(&disk, NEVER)?.replicate(&tail)?;
+    assert!(!is_replayed(&disk, &[history(), tail].concat(), "with a tail")?);
+    Ok(())
+}
+
+#[test]
+fn a_damaged_checkpoint_gives_a_replay() -> Outcome {
+    let disk = written(ALWAYS)?;
+    let intact = disk.content(CHECKPOINT).ok_or("no checkpoint")?;
+    assert!(!is_replayed(&disk, &history(), "intact")?);
+    for position in (0..intact.len()).step_by(scaled(23, 1)) {
+        let mut flipped = intact.clone();
+        flipped[position] ^= 1;
+        for damaged in [&flipped[..], &intact[..position]] {
+            put_checkpoint(&disk, damaged)?;
+            assert!(is_replayed(&disk, &history(), "damaged")?, "byte {position}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_checkpoint_of_records_that_were_replaced_is_not_used() -> Outcome {
+    let disk = written(ALWAYS)?;
+    let mut history = history();
+    history[5] = commits(7, -1, "g", &[(1, 41)]);
+    let replica = Replica::open(&disk, NEVER)?;
+    replica.wait_until_warm();
+    replica.partition.truncate_to(Offset(7))?;
+    replica.append(&history[5..])?;
+    replica.check(&history, "after the truncation")?;
+    replica.store.close()?;
+    assert!(is_replayed(&disk, &history, "after a restart")?);
+    Ok(())
+}
+
+/// Replaces the first segment of a closed store, as compaction does.
+fn rewrite_first_segment(disk: &CrashStorage, batches: &[Written]) -> io::Result<()> {
+    let bytes = Vec::from_iter(batches.iter().flat_map(|(batch, _)| batch.encode()));
+    disk.remove_file(Path::new(FIRST_SEGMENT))?;
+    disk.create_file(Path::new(FIRST_SEGMENT))?.write_at(0, &bytes)
+}
+
+#[test]
+fn a_checkpoint_outlasts_the_compaction_of_earlier_segments() -> Outcome {
+    let disk = written(ALWAYS)?;
+    let mut kept = history();
+    kept[0] = commits(0, -1, "g", &[(0, 10)]);
+    rewrite_first_segment(&disk, &kept[..4])?;
+    assert!(!is_replayed(&disk, &history(), "after the compaction")?);
+    Ok(())
+}
+
+#[test]
+fn a_tombstone_that_was_compacted_away_after_the_checkpoint_still_deletes() -> Outcome {
+    let disk = written(ALWAYS)?;
+    let key = offset_key(1, b"g", "orders", 0);
+    let tombstone = single(8, key, None, Step::Offset(("g".into(), "orders".into(), 0), None));
+    let tail = vec![tombstone, commits(9, -1, "h", &[(0, 21)])];
+    Replica::open(&disk, NEVER)?.replicate(&tail[1..])?;
+    rewrite_first_segment(&disk, &history()[1..4])?;
+    assert!(is_replayed(&disk, &[history(), tail].concat(), "after the compaction")?);
+    Ok(())
+}
+
+#[test]
+fn a_checkpoint_whose_segment_is_compacted_is_written_again_and_passes_verify() -> Outcome {
+    let disk = written(ALWAYS)?;
+    let replica = Replica::open(&disk, ALWAYS)?;
+    let tail = vec![marker(8, 8, true)];
+    replica.append(&tail)?;
+    let history = [history(), tail].concat();
+    replica.check(&history, "before the compaction")?;
+    replica.store.close()?;
+
+    let replica = Replica::open(&disk, ALWAYS)?;
+    replica.wait_until_warm();
+    replica.topic.compact()?;
+    replica.check(&history, "after the compaction")?;
+    replica.store.close()?;
+    assert_eq!([&replica.observed.loads, &replica.observed.checkpoints].map(|it| it.load(SeqCst)), [1, 1]);
+    is_replayed(&disk, &history, "after a restart")?;
+    let report = Verify::open(Arc::new(disk), [DIR])?.run(&AtomicBool::new(false), &mut |_| {})?;
+    let findings = format!("{:?}", Vec::from_iter(report.all_findings()));
+    assert!(!findings.contains("redrive-offsets"), "{findings}");
+    Ok(())
+}
+
+#[test]
+fn a_checkpoint_that_cannot_be_written_leaves_no_file_and_fails_nothing() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let replica = Replica::open(&disk, ALWAYS)?;
+    replica.observed.fails_checkpoints.store(true, SeqCst);
+    replica.append(&history())?;
+    replica.check(&history(), "on a full disk")?;
+    replica.store.close()?;
+    assert_eq!([disk.content(CHECKPOINT), disk.content(format!("{CHECKPOINT}.tmp"))], [None, None]);
+    Ok(())
+}
