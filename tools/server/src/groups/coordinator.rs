@@ -1,6 +1,9 @@
 //! The groups of the leading node: loading, limits, timers and expiry.
+//!
+//! The store keeps offsets and groups current on followers too. After an election a request loads only its own group, and
+//! the others are loaded in the background. Only listing, creating and deleting a group wait for all of its partition.
 
-use std::collections::HashMap;
+use std::collections::hash_map::{Entry, HashMap};
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError::{self, *};
@@ -9,11 +12,12 @@ use kafka_protocol::messages::{
 };
 use parking_lot::{Mutex, MutexGuard};
 use redrive::coordinator::{Clock, SystemClock};
-use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit};
+use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, ClassicGroup, OffsetCommit};
 use redrive::store::{Broker, FetchedOffset, GroupPartition, OffsetsTransaction};
 use redrive::types::TopicPartition;
 use redrive::{StoreError, TopicConfig};
 use tokio::sync::oneshot::{self, Receiver};
+use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
 use super::group::{Group, State};
@@ -31,6 +35,8 @@ const NAME_BYTES_MAX: usize = 1024;
 const PROTOCOLS_MAX: usize = 32;
 /// A member's metadata must fit in the group's record.
 const MEMBER_BYTES_MAX: usize = 1 << 20;
+/// Loading and expiry let requests run after this many groups.
+const GROUPS_PER_LOCK: usize = 128;
 
 type Result<T> = std::result::Result<T, ResponseError>;
 
@@ -43,8 +49,10 @@ pub(crate) struct Coordinator {
 
 #[derive(Default)]
 struct Table {
-    /// The partitions whose groups are loaded.
+    /// The partitions of which any group is loaded.
     partitions: Vec<GroupPartition>,
+    /// Those of which all are. No group of another is deleted, because the rest of its load would bring it back.
+    complete: Vec<GroupPartition>,
     groups: HashMap<String, Group>,
     /// Raised by requests, and recomputed at each tick.
     member_bytes: usize,
@@ -55,7 +63,18 @@ impl Table {
     fn unload(&mut self) {
         if !self.partitions.iter().all(GroupPartition::is_current) {
             self.partitions.retain(GroupPartition::is_current);
+            self.complete.retain(|partition| self.partitions.contains(partition));
             self.groups.retain(|_, group| self.partitions.contains(&group.storage));
+        }
+    }
+
+    /// Adds a group as it was read from its partition. One that is here already may have changed since, and is kept.
+    fn add_stored(&mut self, storage: &GroupPartition, id: String, stored: Option<ClassicGroup>) {
+        if !self.complete.contains(storage)
+            && let Entry::Vacant(entry) = self.groups.entry(id)
+        {
+            let group = Group::new(entry.key(), storage.clone(), stored);
+            self.member_bytes += entry.insert(group).bytes();
         }
     }
 }
@@ -85,18 +104,33 @@ impl Coordinator {
             sleep(TICK).await;
             // Requests report a failure.
             let _ = timeout(TICK, self.load_all()).await;
-            let (mut table, now) = (self.table.lock(), Instant::now());
-            table.unload();
-            table.groups.values_mut().for_each(|group| group.check_timeouts(now));
-            table.member_bytes = table.groups.values().map(Group::bytes).sum();
-            if now >= expired_at + expiry_interval {
-                expired_at = now;
-                table.groups.retain(|id, group| {
-                    let expired = group.expire(retention_ms);
-                    !expired
-                        .inspect_err(|error| tracing::warn!(group = ?id, %error, "cannot expire offsets"))
-                        .unwrap_or(false)
-                });
+            self.check_timeouts();
+            if expired_at.elapsed() >= expiry_interval {
+                expired_at = Instant::now();
+                self.expire(retention_ms).await;
+            }
+        }
+    }
+
+    fn check_timeouts(&self) {
+        let (mut table, now) = (self.table.lock(), Instant::now());
+        table.unload();
+        table.groups.values_mut().for_each(|group| group.check_timeouts(now));
+        table.member_bytes = table.groups.values().map(Group::bytes).sum();
+    }
+
+    async fn expire(&self, retention_ms: i64) {
+        let ids = Vec::from_iter(self.table.lock().groups.keys().cloned());
+        for ids in ids.chunks(GROUPS_PER_LOCK) {
+            yield_now().await;
+            let mut table = self.table.lock();
+            for id in ids {
+                let group = table.groups.get(id).filter(|group| table.complete.contains(&group.storage));
+                match group.map(|group| group.expire(retention_ms)) {
+                    Some(Ok(true)) => _ = table.groups.remove(id),
+                    Some(Err(error)) => tracing::warn!(group = ?id, %error, "cannot expire offsets"),
+                    _ => {}
+                }
             }
         }
     }
@@ -169,6 +203,7 @@ impl Coordinator {
         run: impl FnOnce(&mut Group) -> T,
     ) -> Result<Option<T>> {
         let Some(storage) = self.storage(id).await? else { return Ok(None) };
+        self.hold(self.load_group(&storage, id)).await?;
         Ok(self.lock(&storage)?.groups.get_mut(id).map(run))
     }
 
@@ -185,6 +220,7 @@ impl Coordinator {
 
     pub(crate) async fn delete(&self, id: &str) -> Result<()> {
         let storage = self.storage(id).await?.ok_or(GroupIdNotFound)?;
+        self.hold(self.load(&storage)).await?;
         storage.acknowledged().await.map_err(group_error)?;
         let ack = {
             let mut table = self.lock(&storage)?;
@@ -222,7 +258,7 @@ impl Coordinator {
         ack.await.map(drop).map_err(group_error)
     }
 
-    /// Returns a group's partition once it is loaded, or `None` if `__consumer_offsets` does not exist.
+    /// Returns a group's partition once its offsets are loaded, or `None` if `__consumer_offsets` does not exist.
     pub(crate) async fn storage(&self, id: &str) -> Result<Option<GroupPartition>> {
         if !self.node.is_leader() {
             return Err(NotCoordinator);
@@ -230,14 +266,10 @@ impl Coordinator {
         if self.node.store().get_topic(CONSUMER_OFFSETS_TOPIC).is_none() {
             return Ok(None);
         }
-        let load = async {
-            let storage = self.broker.group_partition(id).await?;
-            self.load(&storage).await.map(|()| Some(storage))
-        };
-        self.hold(load).await
+        self.hold(self.broker.group_partition(id)).await.map(Some)
     }
 
-    /// Like [`storage`](Self::storage), for a request that writes. It creates the topic on first use.
+    /// Like [`storage`](Self::storage), for a request that writes. It creates the topic on first use, and loads the group.
     pub(crate) async fn create(&self, id: &str) -> Result<GroupPartition> {
         if id.len() > NAME_BYTES_MAX {
             return Err(InvalidGroupId);
@@ -246,9 +278,18 @@ impl Coordinator {
         if !self.node.disk().admits_coordinator_records() {
             return Err(CoordinatorNotAvailable);
         }
-        if let Some(storage) = storage {
-            return Ok(storage);
+        let storage = match storage {
+            Some(storage) => storage,
+            None => self.create_topic(id).await?,
+        };
+        if !self.hold(self.load_group(&storage, id)).await? {
+            // A new group counts against the limit for all groups.
+            self.hold(self.load(&storage)).await?;
         }
+        Ok(storage)
+    }
+
+    async fn create_topic(&self, id: &str) -> Result<GroupPartition> {
         let properties = TopicConfig::consumer_offsets(1).properties().clone().into_iter().collect();
         self.node
             .create_topic(CONSUMER_OFFSETS_TOPIC, 1, properties)
@@ -303,23 +344,57 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Nothing is written to a partition before it is loaded here, so concurrent loads read the same groups.
+    /// Nothing is written for a group before it is loaded here, so concurrent loads read the same for each that is not.
     async fn load(&self, storage: &GroupPartition) -> std::result::Result<(), StoreError> {
-        if self.table.lock().partitions.contains(storage) {
+        if self.table.lock().complete.contains(storage) {
             return Ok(());
         }
-        let groups = storage.groups().await?;
-        let mut table = self.table.lock();
-        table.unload();
-        if storage.is_current() && !table.partitions.contains(storage) {
-            table.partitions.push(storage.clone());
-            for (id, stored) in groups {
-                let group = Group::new(&id, storage.clone(), stored);
-                table.member_bytes += group.bytes();
-                table.groups.insert(id, group);
+        let mut groups = storage.groups().await?.into_iter();
+        loop {
+            let mut table = self.lock_for_load(storage)?;
+            for (id, stored) in groups.by_ref().take(GROUPS_PER_LOCK) {
+                table.add_stored(storage, id, stored);
+            }
+            if groups.as_slice().is_empty() && !table.complete.contains(storage) {
+                table.complete.push(storage.clone());
+            }
+            if table.complete.contains(storage) {
+                return Ok(());
             }
         }
-        Ok(())
+    }
+
+    /// Loads one group unless it is loaded, and returns whether it exists.
+    async fn load_group(&self, storage: &GroupPartition, id: &str) -> std::result::Result<bool, StoreError> {
+        {
+            let table = self.table.lock();
+            let is_loaded = table.groups.get(id).is_some_and(|group| group.storage == *storage);
+            if is_loaded || table.complete.contains(storage) {
+                return Ok(is_loaded);
+            }
+        }
+        let stored = storage.group(id).await?;
+        let mut table = self.lock_for_load(storage)?;
+        if let Some(stored) = stored {
+            table.add_stored(storage, id.to_owned(), stored);
+        }
+        Ok(table.groups.contains_key(id))
+    }
+
+    /// Locks the table, without the groups of earlier leaderships.
+    fn lock_for_load(
+        &self,
+        storage: &GroupPartition,
+    ) -> std::result::Result<MutexGuard<'_, Table>, StoreError> {
+        let mut table = self.table.lock();
+        table.unload();
+        if !storage.is_current() {
+            return Err(StoreError::NotLeader(storage.partition().topic_partition().clone()));
+        }
+        if !table.partitions.contains(storage) {
+            table.partitions.push(storage.clone());
+        }
+        Ok(table)
     }
 
     fn lock(&self, storage: &GroupPartition) -> Result<MutexGuard<'_, Table>> {

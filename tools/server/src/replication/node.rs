@@ -470,7 +470,9 @@ async fn purge(raft: Raft, log: RaftLog, peers: Arc<Peers>, disk: Arc<DiskSpace>
 async fn report_warm(store: Store) -> Result {
     let broker = store.broker();
     let is_warm = |status: &StandbyStatus| status.indexed_offset.is_some() && status.is_verified;
-    while !block_in_place(|| broker.coordinator().standby_status()).values().all(is_warm) {
+    while !block_in_place(|| {
+        broker.coordinator().standby_status().values().all(is_warm) && broker.are_offsets_loaded()
+    }) {
         sleep(Duration::from_millis(100)).await;
     }
     tracing::info!("the standby is warm");

@@ -3,6 +3,7 @@
 use std::convert::identity;
 
 use kafka_protocol::messages::{JoinGroupRequest, SyncGroupRequest};
+use redrive::Store;
 
 use crate::harness::{TestServer, eventually};
 use crate::requests::groups::Member;
@@ -91,4 +92,23 @@ fn reading_creates_no_offsets_topic() {
     assert_eq!((socket.committed(&member), socket.heartbeat(&member)), (Ok(-1), 25));
     let code = || server.connect().call(&metadata(&["__consumer_offsets"]), 9).topics[0].error_code;
     assert_eq!((code(), socket.commit_offset(&member.commit(0, 1), 9), code()), (3, 0, 0));
+}
+
+#[test]
+fn groups_that_no_request_has_named_since_a_restart_are_served_and_count_against_the_limit() {
+    let flags = ["--max-groups=3"];
+    let server = TestServer::start(&flags);
+    let mut socket = server.connect();
+    let member = socket.form(Member::new("g"), identity);
+    let [kept, deleted, new] = ["kept", "deleted", "new"].map(Member::new);
+    assert_eq!([&kept, &deleted].map(|member| socket.commit_offset(&member.commit(0, 1), 9)), [0, 0]);
+
+    let server = TestServer::in_dir(server.stop(), Store::options(), &flags);
+    let mut socket = server.connect();
+    eventually("the load", || socket.committed(&kept) == Ok(1));
+    assert_eq!(socket.commit_offset(&member.commit(0, 2), 9), 0);
+    assert_eq!(socket.commit_offset(&new.commit(0, 1), 9), 44);
+    assert_eq!(socket.call(&deleted.delete(), 2).results[0].error_code, 0);
+    assert_eq!(socket.commit_offset(&new.commit(0, 1), 9), 0);
+    assert_eq!(socket.group_state(&member), ("Stable".to_owned(), 1));
 }
