@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use redrive::internals::java_properties;
+
 use super::client::Client;
 use super::properties::{Properties, read_file};
 use super::sasl::Command;
@@ -51,7 +53,7 @@ impl ClusterFlags {
         let bytes = path.map(read_file).transpose().map_err(Failure::Input)?.unwrap_or_default();
         let in_file = |text: String| format!("{}: {text}", path.unwrap_or(Path::new("")).display());
         let invalid = |text| Failure::Usage(in_file(text));
-        let mut properties = Properties::parse(&bytes).map_err(invalid)?;
+        let mut properties = Properties::parse(&bytes, java_properties).map_err(invalid)?;
         let client = Client::new(
             bootstrap,
             &mut properties,

@@ -3,21 +3,15 @@
 //! FindCoordinator would create the coordinator's topic, so only a probe of named ids sends it. A coordinator is the
 //! leader of its partition, so Metadata is enough.
 
-#![cfg_attr(
-    not(all(feature = "oauth", feature = "msk-iam")),
-    allow(dead_code, reason = "some helpers serve only the logins of these features")
-)]
-
 mod client;
 pub(crate) mod configs;
 mod error;
 mod flags;
-mod keystore;
-mod properties;
 mod sasl;
 mod socket;
-mod tls;
 mod topology;
+
+use redrive_security::{properties, tls};
 
 pub(crate) use client::{Broker, Client};
 pub(crate) use configs::Configs;

@@ -1,49 +1,15 @@
-//! A TCP stream whose reads can be cancelled.
+//! The sockets of `redrive-security`, with this program's cancellation.
 
-use std::io::{self, ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use redrive::replay::Cancel;
-use redrive_wire::connect_tcp;
+use redrive_security::socket;
+pub(crate) use redrive_security::socket::{CANCEL_INTERVAL, Wait};
 
-use crate::output::text::duration;
-
-/// How often a blocked thread checks for cancellation.
-pub(super) const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A read that returns later than this was not running, because the process was paused or starved.
-const READ_TIME_MAX: Duration = Duration::from_millis(250);
-
-/// How long a request has waited for the broker. Another thread can read it while the request blocks.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Wait {
-    /// Whether the request is the first on its connection, so that the wait includes the handshakes.
-    pub(crate) is_connecting: bool,
-    /// The time in which the broker sent nothing, without pauses of this process.
-    pub(crate) silence: Duration,
-    /// When the broker was last found silent.
-    pub(crate) silent_at: Option<Instant>,
-}
-
-pub(super) struct Socket {
-    stream: TcpStream,
-    /// The longest wait for the next byte.
-    timeout: Duration,
-    cancel: Cancel,
-    wait: Arc<Mutex<Wait>>,
-}
-
-impl Wait {
-    /// Adds the time since `started`, up to `max`, and returns it.
-    fn add_silence(&mut self, started: Instant, max: Duration) -> Duration {
-        let time = started.elapsed().min(max);
-        (self.silence, self.silent_at) = (self.silence + time, Some(started + time));
-        time
-    }
-}
+pub(super) enum Socket {}
 
 impl Socket {
     pub(super) fn connect(
@@ -51,50 +17,7 @@ impl Socket {
         timeout: Duration,
         cancel: Cancel,
         wait: Arc<Mutex<Wait>>,
-    ) -> io::Result<Self> {
-        if cancel.is_cancelled() {
-            return Err(io::Error::other("interrupted"));
-        }
-        let (started, limit) = (Instant::now(), timeout.min(CONNECT_TIMEOUT));
-        let stream = connect_tcp(address, limit).inspect_err(|error| {
-            if error.kind() != ErrorKind::ConnectionRefused {
-                wait.lock().add_silence(started, limit);
-            }
-        })?;
-        stream.set_read_timeout(Some(CANCEL_INTERVAL))?;
-        Ok(Self { stream, timeout, cancel, wait })
-    }
-}
-
-impl Read for Socket {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut silence = Duration::ZERO;
-        while !self.cancel.is_cancelled() {
-            let started = Instant::now();
-            match self.stream.read(buffer) {
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    silence += self.wait.lock().add_silence(started, READ_TIME_MAX);
-                }
-                result => return result,
-            }
-            if silence >= self.timeout {
-                return Err(io::Error::other(format!(
-                    "no response in {} (request.timeout.ms)",
-                    duration(self.timeout)
-                )));
-            }
-        }
-        Err(io::Error::other("interrupted"))
-    }
-}
-
-impl Write for Socket {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.stream.write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.stream.flush()
+    ) -> io::Result<socket::Socket> {
+        socket::Socket::connect(address, timeout, cancel.flag().into(), wait)
     }
 }

@@ -1,0 +1,12 @@
+//! Truststores and keystores in JKS, JCEKS, PKCS12 and PEM format.
+//!
+//! The content decides the format, because Java also opens a PKCS12 file whose declared type is JKS, and the reverse.
+
+mod decrypt;
+mod jks;
+mod pem;
+mod pkcs12;
+mod settings;
+mod store;
+
+pub(crate) use settings::{Keystore, keystore, truststore};

@@ -1,0 +1,119 @@
+//! The settings that name truststores and keystores. Java's take precedence over librdkafka's.
+
+use std::path::Path;
+
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use super::store::{Store, StoreError};
+use crate::properties::{Properties, read_file};
+
+/// The client's keys and certificates, in no particular order.
+pub(crate) struct Keystore {
+    /// The settings that they came from.
+    pub(crate) source: String,
+    pub(crate) certificates: Vec<CertificateDer<'static>>,
+    pub(crate) keys: Vec<PrivateKeyDer<'static>>,
+}
+
+/// A setting whose value is a path if its name ends in `.location`, and otherwise PEM text.
+struct Source {
+    key: &'static str,
+    value: String,
+}
+
+/// Returns the configured CA certificates, or else the system's.
+pub(crate) fn truststore(properties: &mut Properties) -> Result<Vec<CertificateDer<'static>>, String> {
+    let password = store_password(properties, "ssl.truststore")?;
+    let keys = ["ssl.truststore.location", "ssl.truststore.certificates", "ssl.ca.location", "ssl.ca.pem"];
+    let source = Source::first(properties, &keys);
+    let certificates = match &source {
+        Some(Source { key: "ssl.ca.location", value }) if Path::new(value).is_dir() => {
+            rustls_native_certs::load_certs_from_paths(None, Some(Path::new(value))).certs
+        }
+        Some(source) if (source.key, &*source.value) != ("ssl.ca.location", "probe") => {
+            source.read(password.as_deref(), "ssl.truststore.password")?.certificates
+        }
+        _ => rustls_native_certs::load_native_certs().certs,
+    };
+    match source {
+        _ if !certificates.is_empty() => Ok(certificates),
+        Some(source) => Err(format!("found no CA certificate in {}", source.key)),
+        None => Err("found no CA certificate on this system; set ssl.truststore.location".to_owned()),
+    }
+}
+
+/// Returns the client's keystore, if one is configured.
+pub(crate) fn keystore(properties: &mut Properties) -> Result<Option<Keystore>, String> {
+    let password = store_password(properties, "ssl.keystore")?;
+    let whole = Source::first(properties, &["ssl.keystore.location"]);
+    let parts = [
+        ["ssl.keystore.key", "ssl.key.location", "ssl.key.pem"],
+        ["ssl.keystore.certificate.chain", "ssl.certificate.location", "ssl.certificate.pem"],
+    ]
+    .map(|keys| Source::first(properties, &keys));
+    let sources = whole.map_or_else(|| parts.into_iter().flatten().collect(), |whole| vec![whole]);
+    if sources.is_empty() {
+        return Ok(None);
+    }
+    let mut store = Store::default();
+    for source in &sources {
+        store.append(source.read(password.as_deref(), "ssl.keystore.password")?);
+    }
+    let source = sources.iter().map(|source| source.key).collect::<Vec<_>>().join(" and ");
+    let key_password = properties.take("ssl.key.password");
+    let opened = store.keys.iter().map(|key| {
+        let with_store_password = || key.open(password.as_deref().unwrap_or_default());
+        key_password
+            .as_ref()
+            .and_then(|password| key.open(password).ok())
+            .map_or_else(with_store_password, Ok)
+    });
+    let (keys, errors): (Vec<_>, Vec<_>) = opened.partition(Result::is_ok);
+    match errors.into_iter().find_map(Result::err) {
+        _ if !keys.is_empty() => Ok(Some(Keystore {
+            source,
+            certificates: store.certificates,
+            keys: keys.into_iter().flatten().collect(),
+        })),
+        Some(StoreError::Password) => {
+            Err(format!("cannot decrypt the private key in {source}; check ssl.key.password"))
+        }
+        Some(error) => Err(format!("cannot read the private key in {source}: {error}")),
+        None => Err(format!("found no private key in {source}")),
+    }
+}
+
+fn store_password(properties: &mut Properties, prefix: &str) -> Result<Option<String>, String> {
+    properties.take_choice(&format!("{prefix}.type"), &["JKS", "PKCS12", "PEM", "JCEKS"])?;
+    Ok(properties.take(&format!("{prefix}.password")))
+}
+
+impl Source {
+    /// Removes all of `keys`, and returns the first that is set.
+    fn first(properties: &mut Properties, keys: &[&'static str]) -> Option<Self> {
+        let set: Vec<_> =
+            keys.iter().filter_map(|&key| Some(Self { key, value: properties.take(key)? })).collect();
+        set.into_iter().next()
+    }
+
+    fn read(&self, password: Option<&str>, password_key: &str) -> Result<Store, String> {
+        let Self { key, value } = self;
+        if !key.ends_with(".location") {
+            return super::pem::parse(value).map_err(|_| {
+                format!("{key} is not complete PEM text; in Java's syntax, end each line but the last with a backslash")
+            });
+        }
+        // The path is quoted below, so it must not be a secret that a stray backslash has joined to it.
+        if value.contains("-----BEGIN") || value.contains("password") && value.contains('=') {
+            return Err(format!("{key} must be the path of a file"));
+        }
+        let bytes = read_file(Path::new(value)).map_err(|error| format!("{key}: {error}"))?;
+        Store::parse(&bytes, password).map_err(|error| match error {
+            StoreError::Password if password.is_none() => {
+                format!("{key}: {value} is encrypted; set {password_key}")
+            }
+            StoreError::Password => format!("{key}: cannot open {value}: {error}; check {password_key}"),
+            _ => format!("{key}: cannot open {value}: {error}"),
+        })
+    }
+}

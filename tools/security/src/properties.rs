@@ -1,0 +1,170 @@
+//! Kafka's `client.properties`, or its librdkafka counterpart. Any value may be a secret, so messages name only keys and file paths.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+
+use crate::text::counted;
+
+const FILE_BYTES_MAX: u64 = 4 << 20;
+/// Prefixes of settings that only librdkafka has.
+const LIBRDKAFKA_KEYS: [&str; 13] = [
+    "https.ca.",
+    "sasl.oauthbearer.client.id",
+    "sasl.oauthbearer.client.secret",
+    "sasl.oauthbearer.extensions",
+    "sasl.oauthbearer.grant.type",
+    "sasl.oauthbearer.method",
+    "sasl.mechanisms",
+    "sasl.username",
+    "sasl.password",
+    "ssl.ca.",
+    "ssl.certificate.",
+    "ssl.key.location",
+    "ssl.key.pem",
+];
+/// Prefixes of settings that only the Java client has.
+const JAVA_KEYS: [&str; 5] =
+    ["sasl.jaas.config", "sasl.login.", "ssl.truststore.", "ssl.keystore.type", "ssl.keystore.key"];
+/// How the JAAS options without a dot begin.
+const JAAS_PREFIXES: [&str; 7] = ["aws", "client", "extension_", "password", "scope", "unsecured", "user"];
+
+/// The settings that have not been used yet.
+#[derive(Default)]
+pub struct Properties {
+    values: BTreeMap<String, String>,
+    /// The file is in librdkafka's format: UTF-8 lines of `key=value`, without escapes.
+    pub is_librdkafka: bool,
+    /// The names of the options in `sasl.jaas.config` that the login has not used.
+    pub(crate) unused_jaas: Vec<String>,
+}
+
+impl Properties {
+    /// Parses a file in either format. `java_properties` parses the syntax of `java.util.Properties`, and gives U+FFFD
+    /// for a malformed escape.
+    pub fn parse(
+        bytes: &[u8],
+        java_properties: fn(&[u8]) -> HashMap<String, String>,
+    ) -> Result<Self, String> {
+        if bytes.contains(&0) {
+            return Err("this is a binary or UTF-16 file; pass client properties in ASCII".to_owned());
+        }
+        let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+        let mut values: BTreeMap<_, _> = java_properties(bytes).into_iter().collect();
+        let has = |keys: &[&str]| values.keys().any(|key| keys.iter().any(|known| key.starts_with(known)));
+        let is_librdkafka = has(&LIBRDKAFKA_KEYS) && !has(&JAVA_KEYS);
+        if is_librdkafka {
+            let text = String::from_utf8_lossy(bytes);
+            values.clear();
+            let lines = text.lines().map(trim).zip(1..);
+            for (line, number) in lines.filter(|(line, _)| !line.is_empty() && !line.starts_with('#')) {
+                // Ignoring a line such as "security.protocol: SSL" would weaken the connection.
+                let pair = line.split_once('=').filter(|(key, _)| !trim(key).contains([':', ' ', '\t']));
+                let (key, value) = pair.ok_or_else(|| {
+                    format!("line {number} is not key=value, which a file with librdkafka's settings needs")
+                })?;
+                values.insert(trim(key).to_owned(), value.to_owned());
+            }
+        } else if let Some((key, _)) =
+            values.iter().find(|(key, value)| is_name(key) && value.contains('\u{fffd}'))
+        {
+            return Err(format!(
+                "{key} has a malformed \\u escape, or a surrogate pair, which is not supported"
+            ));
+        }
+        // As in Kafka's tools, the command line overrides the servers.
+        values.retain(|key, _| !["bootstrap.servers", "metadata.broker.list"].contains(&key.as_str()));
+        Ok(Self { values, is_librdkafka, ..Self::default() })
+    }
+
+    /// Fails if one of these is set. Ignoring them would change the credentials or weaken the connection.
+    pub fn refuse(&mut self, keys: &[&str]) -> Result<(), String> {
+        match keys.iter().find(|key| self.take(key).is_some()) {
+            Some(key) => Err(format!("{key} is not supported; connect with settings that do not need it")),
+            None => Ok(()),
+        }
+    }
+
+    /// Removes a setting and returns its value, unless that is empty.
+    pub fn take(&mut self, key: &str) -> Option<String> {
+        self.values.remove(key).map(|value| trim(&value).to_owned()).filter(|value| !value.is_empty())
+    }
+
+    /// Removes a setting and returns its value as it is.
+    pub(crate) fn take_raw(&mut self, key: &str) -> Option<String> {
+        self.values.remove(key)
+    }
+
+    /// Removes the settings with a prefix, and returns them without it.
+    pub(crate) fn take_prefixed(&mut self, prefix: &str) -> Vec<(String, String)> {
+        let mut taken = Vec::new();
+        self.values.retain(|key, value| {
+            let name = key.strip_prefix(prefix);
+            taken.extend(name.map(|name| (name.to_owned(), value.clone())));
+            name.is_none()
+        });
+        taken
+    }
+
+    /// Removes a setting that must be one of `choices`. The first is the default.
+    pub fn take_choice(&mut self, key: &str, choices: &[&'static str]) -> Result<&'static str, String> {
+        let Some(value) = self.values.remove(key) else { return Ok(choices[0]) };
+        let choice = choices.iter().find(|choice| choice.eq_ignore_ascii_case(value.trim()));
+        choice
+            .copied()
+            .ok_or_else(|| format!("this value of {key} is not supported; choose from {choices:?}"))
+    }
+
+    /// Names the remaining settings. Other lines are only counted, because they may be part of a wrapped secret.
+    pub fn unused(&self) -> Option<String> {
+        let named =
+            self.values.iter().filter(|(key, value)| (is_name(key) || *key == "acks") && !value.is_empty());
+        let mut names: Vec<_> = named.map(|(key, _)| key.clone()).collect();
+        if names.len() < self.values.len() {
+            names.push(counted(self.values.len() - names.len(), "unrecognised line"));
+        }
+        let (options, others): (Vec<_>, Vec<_>) =
+            self.unused_jaas.iter().partition(|name| is_jaas_name(name));
+        names.extend(options.iter().map(|name| format!("{name} in sasl.jaas.config")));
+        if !others.is_empty() {
+            names.push(counted(others.len(), "unrecognised JAAS option"));
+        }
+        (!names.is_empty()).then(|| names.join(", "))
+    }
+
+    pub(crate) fn into_keys(self) -> impl Iterator<Item = String> {
+        self.values.into_keys()
+    }
+}
+
+impl FromIterator<(String, String)> for Properties {
+    fn from_iter<I: IntoIterator<Item = (String, String)>>(settings: I) -> Self {
+        Self { values: settings.into_iter().collect(), ..Self::default() }
+    }
+}
+
+fn is_name(key: &str) -> bool {
+    key.contains('.') && key.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'.'))
+}
+
+/// Anything else may be part of a secret that lacks its quotes.
+fn is_jaas_name(name: &str) -> bool {
+    let is_word = name.bytes().all(|byte| byte.is_ascii_alphabetic() || byte == b'_');
+    is_name(name) || is_word && JAAS_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// Java's `trim`, which keeps a no-break space.
+fn trim(text: &str) -> &str {
+    text.trim_matches(|c| c <= ' ')
+}
+
+/// Reads a file of settings, certificates or keys.
+pub fn read_file(path: &Path) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    match File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
+        Ok(len) if len as u64 <= FILE_BYTES_MAX => Ok(bytes),
+        Ok(_) => Err(format!("{} is larger than 4 MiB; check the path", path.display())),
+        Err(error) => Err(format!("cannot read {}: {error}", path.display())),
+    }
+}

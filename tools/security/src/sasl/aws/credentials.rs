@@ -1,0 +1,171 @@
+//! AWS credentials from the environment, a profile or a command.
+//!
+//! AWS's libraries also ask STS, SSO and the metadata addresses of instances and containers. For those sources, the error
+//! gives the command that exports their credentials.
+
+use serde_json::Value;
+
+use super::profile::{Profile, selected_name, variable};
+use crate::cancel::Cancel;
+use crate::error::LoginError;
+use crate::properties::Properties;
+use crate::sasl::cache::Lease;
+use crate::sasl::command::{BeforeSpawn, Command};
+use crate::text::shell_word;
+
+#[derive(Clone)]
+pub(super) struct Credentials {
+    pub(super) access_key_id: String,
+    pub(super) secret_access_key: String,
+    pub(super) session_token: Option<String>,
+}
+
+pub(super) enum Source {
+    Command(Command),
+    /// The order of AWS's login module, which starts with the profile in `awsProfileName`.
+    Chain {
+        profile: Option<String>,
+    },
+}
+
+type Fetched = Result<Lease<Credentials>, LoginError>;
+
+impl Source {
+    pub(super) fn new(
+        jaas: &mut Properties,
+        profile: Option<String>,
+        command: Option<Command>,
+    ) -> Result<Self, String> {
+        match (command, jaas.take("awsRoleArn")) {
+            (Some(command), _) => Ok(Self::Command(command)),
+            // Java tries a named profile before the role.
+            (None, Some(role)) if !profile.as_deref().is_some_and(is_local) => {
+                Err(assume_role_advice(&role, jaas.take("awsRoleExternalId").is_some()))
+            }
+            (None, _) => Ok(Self::Chain { profile }),
+        }
+    }
+
+    pub(super) fn fetch(&self, before_spawn: BeforeSpawn, cancel: &Cancel) -> Fetched {
+        let named = match self {
+            Self::Command(command) => return from_process(command, "--token-command", before_spawn, cancel),
+            Self::Chain { profile } => profile.as_deref(),
+        };
+        if let Some(name) = named {
+            let profile = Profile::read(name)?;
+            // One that cannot be used here yields only to exported credentials. Another profile is another identity.
+            match from_profile(&profile, before_spawn, cancel) {
+                Some(fetched) => return fetched,
+                None if profile.is_empty() => {}
+                None => return from_environment().unwrap_or_else(|| Err(missing(Some(name)))),
+            }
+        }
+        if let Some(fetched) = from_environment() {
+            return fetched;
+        }
+        // Java prefers a web identity to the profile.
+        if variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_some() {
+            return Err(missing(None));
+        }
+        from_profile(&Profile::read(&selected_name())?, before_spawn, cancel)
+            .unwrap_or_else(|| Err(missing(None)))
+    }
+}
+
+fn from_environment() -> Option<Fetched> {
+    let value = Credentials {
+        access_key_id: variable("AWS_ACCESS_KEY_ID")?,
+        secret_access_key: variable("AWS_SECRET_ACCESS_KEY")?,
+        session_token: variable("AWS_SESSION_TOKEN"),
+    };
+    // `aws configure export-credentials` sets it. It may be left over from keys that were replaced by permanent ones.
+    let expiry = variable("AWS_CREDENTIAL_EXPIRATION").filter(|_| value.session_token.is_some());
+    Some(Ok(Lease { value, expires_ms: expiry.as_deref().and_then(parse_time) }))
+}
+
+/// Whether a profile has credentials that need no request to AWS.
+fn is_local(name: &str) -> bool {
+    Profile::read(name).is_ok_and(|profile| {
+        !needs_request(&profile)
+            && profile.get("credential_process").or(profile.get("aws_access_key_id")).is_some()
+    })
+}
+
+/// The keys in a profile with a role or a single sign-on only serve to get the real credentials.
+fn needs_request(profile: &Profile) -> bool {
+    ["role_arn", "sso_account_id", "sso_role_name"].iter().any(|key| profile.get(key).is_some())
+}
+
+fn from_profile(profile: &Profile, before_spawn: BeforeSpawn, cancel: &Cancel) -> Option<Fetched> {
+    if needs_request(profile) {
+        return None;
+    }
+    if let Some(command) = profile.get("credential_process") {
+        return Some(from_process(
+            &Command::new(command.to_owned()),
+            "credential_process",
+            before_spawn,
+            cancel,
+        ));
+    }
+    let value = Credentials {
+        access_key_id: profile.get("aws_access_key_id")?.to_owned(),
+        secret_access_key: profile.get("aws_secret_access_key")?.to_owned(),
+        session_token: profile.get("aws_session_token").map(str::to_owned),
+    };
+    Some(Ok(Lease { value, expires_ms: None }))
+}
+
+fn from_process(command: &Command, name: &str, before_spawn: BeforeSpawn, cancel: &Cancel) -> Fetched {
+    parse_process_output(&command.output(name, before_spawn, cancel)?).ok_or_else(|| {
+        LoginError::Fatal(format!(
+            "for MSK IAM, {name} must print JSON with AccessKeyId and SecretAccessKey, and optionally SessionToken \
+             and an RFC 3339 Expiration"
+        ))
+    })
+}
+
+fn parse_process_output(output: &[u8]) -> Option<Lease<Credentials>> {
+    let json: Value = serde_json::from_slice(output).ok()?;
+    // `aws sts assume-role` prints the same fields inside an object.
+    let json = json.get("Credentials").unwrap_or(&json);
+    let field = |name: &str| json[name].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
+    let value = Credentials {
+        access_key_id: field("AccessKeyId")?,
+        secret_access_key: field("SecretAccessKey")?,
+        session_token: field("SessionToken"),
+    };
+    let expires_ms = match field("Expiration") {
+        Some(time) => Some(parse_time(&time)?),
+        None => None,
+    };
+    Some(Lease { value, expires_ms })
+}
+
+fn parse_time(text: &str) -> Option<i64> {
+    text.parse::<jiff::Timestamp>().ok().map(jiff::Timestamp::as_millisecond)
+}
+
+fn missing(profile: Option<&str>) -> LoginError {
+    let option = profile.map(|name| format!(" --profile {}", shell_word(name))).unwrap_or_default();
+    let export = format!("aws configure export-credentials{option}");
+    LoginError::Fatal(format!(
+        "found no AWS keys in the environment or the profile, and redrive asks no metadata address, STS or SSO for them; \
+         run eval \"$({export} --format env)\" first, or, to have them renewed, pass --token-command {}",
+        shell_word(&export)
+    ))
+}
+
+fn assume_role_advice(role: &str, has_external_id: bool) -> String {
+    // Anything else may be a secret that a missing quote has joined to the value.
+    let is_arn = role.starts_with("arn:") && !role.contains(char::is_whitespace);
+    let command = format!(
+        "aws sts assume-role --role-arn {} --role-session-name redrive{} --output json",
+        shell_word(if is_arn { role } else { "ARN" }),
+        if has_external_id { " --external-id ID" } else { "" }
+    );
+    format!(
+        "redrive does not call STS for the awsRoleArn in sasl.jaas.config; pass --token-command {}",
+        shell_word(&command)
+    )
+}

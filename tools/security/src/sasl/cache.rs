@@ -1,0 +1,209 @@
+//! Credentials that all connections share, and that are renewed before they expire.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::cancel::Cancel;
+use crate::error::LoginError;
+use crate::text::{now_ms, utc};
+
+/// Credentials are given up this long before they expire, so that they do not expire in flight.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
+/// The shortest time between two fetches, however often the connections fail.
+const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// Credentials that do not state their expiry are fetched again for a connection that opens after this time.
+const UNKNOWN_LIFETIME: Duration = Duration::from_secs(60);
+/// Keeps the sums with an `Instant` from overflowing.
+const LIFETIME_MAX: Duration = Duration::from_secs(365 * 86_400);
+
+/// Credentials as their source returns them.
+pub(super) struct Lease<T> {
+    pub(super) value: T,
+    /// Unix time in ms, if the source states it.
+    pub(super) expires_ms: Option<i64>,
+}
+
+pub(super) type Fetch<T> = Box<dyn Fn(&Cancel) -> Result<Lease<T>, LoginError> + Send + Sync>;
+
+pub(super) struct Cache<T> {
+    /// The subject of messages, such as "the token".
+    noun: &'static str,
+    fetch: Fetch<T>,
+    held: Mutex<Option<Held<T>>>,
+    /// The last fetch if it failed, and when. The thread that fetches holds this lock, and takes `held` after it.
+    failure: Mutex<Option<(LoginError, Instant)>>,
+}
+
+#[derive(Clone)]
+struct Held<T> {
+    value: T,
+    fetched: Instant,
+    renew_at: Instant,
+    expires: Option<Instant>,
+}
+
+impl<T: Clone> Cache<T> {
+    pub(super) fn new(noun: &'static str, fetch: Fetch<T>) -> Self {
+        Self { noun, fetch, held: Mutex::default(), failure: Mutex::default() }
+    }
+
+    /// Returns the credentials. From half their lifetime on it fetches new ones, and keeps the old while that fails.
+    pub(super) fn get(&self, cancel: &Cancel) -> Result<T, LoginError> {
+        self.get_at(&Instant::now, cancel)
+    }
+
+    /// Brings the next renewal forward.
+    pub(super) fn renew_by(&self, time: Instant) {
+        if let Some(held) = &mut *self.held.lock() {
+            held.renew_by(time);
+        }
+    }
+
+    /// A broker ends a session no later than its credentials expire, which is all that is known about some.
+    pub(super) fn limit_unknown_lifetime(&self, session: Duration) {
+        if let Some(held) = self.held.lock().as_mut().filter(|held| held.expires.is_none()) {
+            // A connection is replaced after half of its session, and must then find the renewal due.
+            held.renew_by(Instant::now() + session.min(LIFETIME_MAX) / 4);
+        }
+    }
+
+    fn get_at(&self, now: &dyn Fn() -> Instant, cancel: &Cancel) -> Result<T, LoginError> {
+        let mut failure = match self.unexpired(now()) {
+            Some(held) if now() < held.renew_at => return Ok(held.value),
+            // While one thread renews them, the others do not wait.
+            Some(held) => match self.failure.try_lock() {
+                Some(failure) => failure,
+                None => return Ok(held.value),
+            },
+            None => self.failure.lock(),
+        };
+        // Another thread may have fetched before this one got the lock.
+        if let Some(held) = self.unexpired(now()).filter(|held| now() < held.renew_at) {
+            return Ok(held.value);
+        }
+        let error = match &*failure {
+            Some((error, at)) if now() < *at + FETCH_INTERVAL_MIN => error.clone(),
+            _ => match (self.fetch)(cancel).and_then(|lease| self.hold(lease, now())) {
+                Ok(value) => {
+                    *failure = None;
+                    return Ok(value);
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot get {}", self.noun);
+                    *failure = Some((error.clone(), now()));
+                    error
+                }
+            },
+        };
+        self.unexpired(now()).map(|held| held.value).ok_or(error)
+    }
+
+    fn unexpired(&self, now: Instant) -> Option<Held<T>> {
+        self.held.lock().clone().filter(|held| held.expires.is_none_or(|expires| now < expires))
+    }
+
+    fn hold(&self, lease: Lease<T>, now: Instant) -> Result<T, LoginError> {
+        let lifetime = lease.expires_ms.map(|expires_ms| self.usable_time(expires_ms)).transpose()?;
+        tracing::debug!(?lifetime, "got {}", self.noun);
+        *self.held.lock() = Some(Held {
+            value: lease.value.clone(),
+            fetched: now,
+            renew_at: now + lifetime.map_or(UNKNOWN_LIFETIME, |time| time / 2).max(FETCH_INTERVAL_MIN),
+            expires: lifetime.map(|lifetime| now + lifetime),
+        });
+        Ok(lease.value)
+    }
+
+    fn usable_time(&self, expires_ms: i64) -> Result<Duration, LoginError> {
+        let left = Duration::from_millis(expires_ms.saturating_sub(now_ms()).try_into().unwrap_or(0));
+        left.min(LIFETIME_MAX).checked_sub(EXPIRY_MARGIN).ok_or_else(|| {
+            LoginError::Fatal(format!(
+                "{} expired at {} UTC; renew the source, or check this machine's clock",
+                self.noun,
+                utc(expires_ms.max(0))
+            ))
+        })
+    }
+}
+
+impl<T> Held<T> {
+    fn renew_by(&mut self, time: Instant) {
+        self.renew_at = self.renew_at.min(time.max(self.fetched + FETCH_INTERVAL_MIN));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+
+    use super::*;
+
+    /// A source whose credentials are the number of the fetch, with a clock that the test sets.
+    struct Fixture {
+        cache: Cache<u32>,
+        fetches: Arc<AtomicU32>,
+        is_down: Arc<AtomicBool>,
+        start: Instant,
+    }
+
+    impl Fixture {
+        fn new(lifetime_ms: Option<i64>) -> Self {
+            let fetches = Arc::new(AtomicU32::new(0));
+            let is_down = Arc::new(AtomicBool::new(false));
+            let counter = Arc::clone(&fetches);
+            let switch = Arc::clone(&is_down);
+            let fetch = move |_: &Cancel| {
+                let value = counter.fetch_add(1, Relaxed) + 1;
+                match switch.load(Relaxed) {
+                    true => Err(LoginError::Retriable("down".to_owned())),
+                    false => {
+                        Ok(Lease { value, expires_ms: lifetime_ms.map(|ms| now_ms().saturating_add(ms)) })
+                    }
+                }
+            };
+            Self { cache: Cache::new("the token", Box::new(fetch)), fetches, is_down, start: Instant::now() }
+        }
+
+        fn at(&self, seconds: u64) -> Result<u32, String> {
+            let now = self.start + Duration::from_secs(seconds);
+            self.cache.get_at(&|| now, &Cancel::default()).map_err(|error| error.to_string())
+        }
+    }
+
+    #[test]
+    fn credentials_are_renewed_at_half_their_lifetime() {
+        let fixture = Fixture::new(Some(3_600_000));
+        assert_eq!([0, 1700, 1800, 1801].map(|seconds| fixture.at(seconds).unwrap()), [1, 1, 2, 2]);
+    }
+
+    #[test]
+    fn a_failed_renewal_keeps_the_old_credentials_until_they_expire() {
+        let fixture = Fixture::new(Some(3_600_000));
+        assert_eq!(fixture.at(0), Ok(1));
+        fixture.is_down.store(true, Relaxed);
+        assert_eq!([2000, 2000, 2000, 3500].map(|seconds| fixture.at(seconds).unwrap()), [1; 4]);
+        assert_eq!(fixture.fetches.load(Relaxed), 3, "calls in the same second share one attempt");
+        assert_eq!(fixture.at(3600), Err("down".to_owned()));
+        fixture.is_down.store(false, Relaxed);
+        assert_eq!(fixture.at(3601), Ok(5));
+    }
+
+    #[test]
+    fn a_rejection_brings_the_renewal_forward_but_not_into_the_same_second() {
+        let fixture = Fixture::new(Some(i64::MAX));
+        assert_eq!(fixture.at(0), Ok(1));
+        fixture.cache.renew_by(fixture.start);
+        assert_eq!([0, 1].map(|seconds| fixture.at(seconds).unwrap()), [1, 2]);
+    }
+
+    #[test]
+    fn an_unknown_lifetime_is_a_minute_and_a_past_expiry_is_an_error() {
+        let fixture = Fixture::new(None);
+        assert_eq!([0, 59, 60].map(|seconds| fixture.at(seconds).unwrap()), [1, 1, 2]);
+        for lifetime_ms in [-5000, i64::MIN] {
+            assert!(Fixture::new(Some(lifetime_ms)).at(0).unwrap_err().starts_with("the token expired at "));
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! The request to an OAuth token endpoint, as each login handler would send it.
+
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value;
+
+use super::cache::{Fetch, Lease};
+use super::http::{Response, Server};
+use super::settings::{Handler, Settings};
+use super::token::{Stored, parse_response, percent_encode};
+use crate::cancel::Cancel;
+use crate::error::LoginError;
+use crate::properties::Properties;
+use crate::tls::Peer;
+
+const JWT_ASSERTION: &str = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";
+const CLIENT_ID: &str = "sasl.oauthbearer.client.credentials.client.id";
+const CLIENT_SECRET: &str = "sasl.oauthbearer.client.credentials.client.secret";
+const ASSERTION_FILE: &str = "sasl.oauthbearer.assertion.file";
+/// The error codes of RFC 6749 and RFC 8707. Other text from the endpoint is not shown.
+const ERROR_CODES: [&str; 8] = [
+    "access_denied",
+    "invalid_client",
+    "invalid_grant",
+    "invalid_request",
+    "invalid_scope",
+    "invalid_target",
+    "unauthorized_client",
+    "unsupported_grant_type",
+];
+
+/// A request for a token.
+#[derive(Default)]
+struct Grant {
+    /// The client's id and secret, for HTTP Basic authentication.
+    basic: Option<String>,
+    /// Encoded `name=value` pairs.
+    fields: Vec<String>,
+    /// Fields whose values may be rotated in their files.
+    stored_fields: Vec<(&'static str, Stored)>,
+}
+
+/// `key` is the setting that holds `url`.
+pub(super) fn from_endpoint(
+    settings: &mut Settings<'_>,
+    key: &str,
+    url: &str,
+    is_jwt_bearer: bool,
+    timeout: Duration,
+) -> Result<Fetch<String>, String> {
+    let grant = match settings.handler {
+        Handler::Strimzi => Grant::as_strimzi(settings)?,
+        _ => Grant::as_kafka(settings, is_jwt_bearer)?,
+    };
+    let (mut tls, truststore) = tls_settings(settings);
+    let peer = Peer { name: "the token endpoint", truststore };
+    let server = Server::new(url, &mut tls, peer, timeout).map_err(|error| format!("{key}: {error}"))?;
+    Ok(Box::new(move |cancel| grant.request(&server, cancel)))
+}
+
+/// Returns the endpoint's TLS settings under the keys of a broker's, and the setting that names its truststore.
+///
+/// No client applies the brokers' truststore to the endpoint.
+fn tls_settings(settings: &mut Settings<'_>) -> (Properties, &'static str) {
+    let as_broker = |(name, value): (String, String)| (format!("ssl.{name}"), value);
+    if settings.handler == Handler::Strimzi {
+        let names = [
+            "truststore.location",
+            "truststore.certificates",
+            "truststore.password",
+            "truststore.type",
+            "endpoint.identification.algorithm",
+        ];
+        let read = |name: &str| Some((name.to_owned(), settings.strimzi_raw(&format!("oauth.ssl.{name}"))?));
+        let tls = names.into_iter().filter_map(read).map(as_broker).collect();
+        return (tls, "oauth.ssl.truststore.location in sasl.jaas.config");
+    }
+    if settings.file.is_librdkafka {
+        return (
+            settings.file.take_prefixed("https.").into_iter().map(as_broker).collect(),
+            "https.ca.location",
+        );
+    }
+    // Kafka's handler checks the host name whatever this says.
+    settings.jaas.take("ssl.endpoint.identification.algorithm");
+    let tls = settings.jaas.take_prefixed("ssl.").into_iter().map(as_broker).collect();
+    (tls, "ssl.truststore.location in sasl.jaas.config")
+}
+
+impl Grant {
+    /// Kafka prefers its settings to the older JAAS options. librdkafka has shorter keys.
+    fn as_kafka(settings: &mut Settings<'_>, is_jwt_bearer: bool) -> Result<Self, String> {
+        let Settings { file, jaas, .. } = settings;
+        let id = file.take(CLIENT_ID).or(file.take("sasl.oauthbearer.client.id")).or(jaas.take("clientId"));
+        let secret = file.take(CLIENT_SECRET).or(file.take("sasl.oauthbearer.client.secret"));
+        let secret = secret.or(jaas.take("clientSecret"));
+        let scope = file.take("sasl.oauthbearer.scope").or(jaas.take("scope"));
+        let encodes = file.take_choice("sasl.oauthbearer.header.urlencode", &["false", "true"])? == "true";
+        let assertion = file.take(ASSERTION_FILE).map(|path| Stored::File { key: ASSERTION_FILE, path });
+        if assertion.is_none()
+            && (is_jwt_bearer || file.take("sasl.oauthbearer.assertion.claim.iss").is_some())
+        {
+            return Err(format!(
+                "redrive does not sign assertions; set {ASSERTION_FILE}, or pass --token-command with a command that \
+                 prints the token"
+            ));
+        }
+
+        let mut grant = Self::default();
+        match (assertion, id, secret) {
+            (Some(assertion), ..) if is_jwt_bearer => {
+                grant.add("grant_type", Some("urn:ietf:params:oauth:grant-type:jwt-bearer"));
+                grant.stored_fields.push(("assertion", assertion));
+                grant.add("scope", scope.as_deref());
+            }
+            (Some(assertion), id, _) => {
+                grant.add_client_assertion(id.as_deref(), assertion, JWT_ASSERTION);
+                grant.add("scope", scope.as_deref());
+            }
+            (None, Some(id), Some(secret)) => {
+                // Without the setting, even the scope is sent as it is written, so users encode it themselves.
+                let encode = |text: String| if encodes { percent_encode(&text) } else { text };
+                grant.basic = Some(format!("{}:{}", encode(id), encode(secret)));
+                grant.add("grant_type", Some("client_credentials"));
+                grant.fields.extend(scope.map(|scope| format!("scope={}", encode(scope))));
+            }
+            _ if file.is_librdkafka => {
+                return Err("set sasl.oauthbearer.client.id and sasl.oauthbearer.client.secret".to_owned());
+            }
+            _ => {
+                return Err(format!(
+                    "set {CLIENT_ID} and {CLIENT_SECRET}, or clientId and clientSecret in sasl.jaas.config; a JAAS \
+                     file in KAFKA_OPTS is not read"
+                ));
+            }
+        }
+        Ok(grant)
+    }
+
+    /// Strimzi takes the first of a refresh token, a user's password, a client secret and a client assertion.
+    fn as_strimzi(settings: &mut Settings<'_>) -> Result<Self, String> {
+        let id = settings.strimzi("oauth.client.id").ok_or("set oauth.client.id in sasl.jaas.config")?;
+        let secret = settings.strimzi("oauth.client.secret");
+        let username = settings.strimzi("oauth.password.grant.username");
+        let mut stored = |inline, key| {
+            let file = settings.strimzi(key).map(|path| Stored::File { key, path });
+            file.or(settings.strimzi(inline).map(Stored::Inline))
+        };
+        let refresh_token = stored("oauth.refresh.token", "oauth.refresh.token.location");
+        let assertion = stored("oauth.client.assertion", "oauth.client.assertion.location");
+
+        let mut grant = Self { basic: secret.map(|secret| format!("{id}:{secret}")), ..Self::default() };
+        if let Some(refresh_token) = refresh_token {
+            grant.add("grant_type", Some("refresh_token"));
+            grant.add("client_id", Some(&id));
+            grant.stored_fields.push(("refresh_token", refresh_token));
+        } else if let Some(username) = username {
+            let password = settings.strimzi("oauth.password.grant.password");
+            let password = password.ok_or("set oauth.password.grant.password in sasl.jaas.config")?;
+            grant.basic.get_or_insert_with(|| format!("{id}:"));
+            grant.add("grant_type", Some("password"));
+            grant.add("username", Some(&username));
+            grant.add("password", Some(&password));
+        } else if grant.basic.is_some() {
+            grant.add("grant_type", Some("client_credentials"));
+        } else if let Some(assertion) = assertion {
+            let kind = settings.strimzi("oauth.client.assertion.type");
+            grant.add_client_assertion(Some(&id), assertion, kind.as_deref().unwrap_or(JWT_ASSERTION));
+        } else {
+            return Err("set oauth.client.secret in sasl.jaas.config, or OAUTH_CLIENT_SECRET".to_owned());
+        }
+        grant.add("scope", settings.strimzi("oauth.scope").as_deref());
+        grant.add("audience", settings.strimzi("oauth.audience").as_deref());
+        Ok(grant)
+    }
+
+    fn add(&mut self, name: &str, value: Option<&str>) {
+        self.fields.extend(value.map(|value| format!("{name}={}", percent_encode(value))));
+    }
+
+    fn add_client_assertion(&mut self, id: Option<&str>, assertion: Stored, kind: &str) {
+        self.add("grant_type", Some("client_credentials"));
+        self.add("client_id", id);
+        self.add("client_assertion_type", Some(kind));
+        self.stored_fields.push(("client_assertion", assertion));
+    }
+
+    fn request(&self, server: &Server, cancel: &Cancel) -> Result<Lease<String>, LoginError> {
+        let mut fields = self.fields.clone();
+        for (name, stored) in &self.stored_fields {
+            fields.push(format!("{name}={}", percent_encode(&stored.read()?)));
+        }
+        let authorization = self.basic.as_ref().map(|pair| format!("Basic {}", STANDARD.encode(pair)));
+        let response = server.post_form(authorization.as_deref(), &fields.join("&"), cancel);
+        let token = response.and_then(|response| token_in(&response));
+        token.map_err(|error| error.map(|text| format!("token endpoint {}: {text}", server.address())))
+    }
+}
+
+fn token_in(Response { status, body }: &Response) -> Result<Lease<String>, LoginError> {
+    let json = serde_json::from_slice::<Value>(body).unwrap_or_default();
+    let code = ERROR_CODES.into_iter().find(|code| json["error"] == *code);
+    let answer = format!("HTTP {status}{}", code.map(|code| format!(" ({code})")).unwrap_or_default());
+    let remedy = match (status, code) {
+        (200..300, _) => match parse_response(body) {
+            Some(token) => return Ok(token),
+            None => "the response has no access_token, so check the URL",
+        },
+        (408 | 429 | 500.., _) => return Err(LoginError::Retriable(format!("{answer}; try again later"))),
+        (300..400, _) => "redirects are not followed, so set the final URL",
+        (_, Some("invalid_scope" | "invalid_target")) => "check the scope and audience",
+        (_, Some("invalid_grant")) => "check the refresh token, password or assertion",
+        (400 | 401 | 403, _) => "check the client id and secret, and that the client may use this grant",
+        _ => "check the URL",
+    };
+    Err(LoginError::Fatal(format!("{answer}; {remedy}")))
+}

@@ -1,0 +1,243 @@
+//! One HTTP POST, over the same sockets and TLS rules as the connections to brokers. `ureq-proto` does the framing.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustls::StreamOwned;
+use ureq_proto::BodyMode;
+use ureq_proto::client::state::RecvResponse;
+use ureq_proto::client::{Call, RecvResponseResult, SendRequestResult};
+use ureq_proto::http::{Request, Uri};
+
+use crate::cancel::Cancel;
+use crate::error::LoginError;
+use crate::properties::Properties;
+use crate::socket::Socket;
+use crate::tls::{Peer, Tls, explain};
+
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// Ends a response that trickles in without ever being silent for long.
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(60);
+const BUFFER_BYTES: usize = 16 << 10;
+
+pub(super) struct Server {
+    url: Uri,
+    host: String,
+    port: u16,
+    tls: Option<Tls>,
+    peer: Peer,
+    timeout: Duration,
+}
+
+pub(super) struct Response {
+    pub(super) status: u16,
+    pub(super) body: Vec<u8>,
+}
+
+impl Server {
+    pub(super) fn new(
+        url: &str,
+        tls: &mut Properties,
+        peer: Peer,
+        timeout: Duration,
+    ) -> Result<Self, String> {
+        const FORM: &str = "write it like https://login.example.com/token";
+        let url: Uri = url.parse().map_err(|_| FORM)?;
+        let authority = url.authority().filter(|authority| !authority.as_str().contains('@')).ok_or(FORM)?;
+        let (tls, default_port) = match url.scheme_str() {
+            Some("https") => (Some(Tls::new(tls, peer)?), 443),
+            Some("http") => (None, 80),
+            _ => return Err(FORM.to_owned()),
+        };
+        let has_port = authority.as_str() != authority.host();
+        let port = if has_port { authority.port_u16().ok_or(FORM)? } else { default_port };
+        let host = authority.host().trim_matches(['[', ']']).to_owned();
+        Ok(Self { url, host, port, tls, peer, timeout })
+    }
+
+    /// The part of the URL that may be shown. Its path and query may hold a secret.
+    pub(super) fn address(&self) -> String {
+        format!("{}:{}", self.url.host().unwrap_or_default(), self.port)
+    }
+
+    pub(super) fn post_form(
+        &self,
+        authorization: Option<&str>,
+        form: &str,
+        cancel: &Cancel,
+    ) -> Result<Response, LoginError> {
+        let (request, call) = self.encode(authorization, form).ok_or_else(|| {
+            LoginError::Fatal("cannot write the request; check the URL and the credentials".to_owned())
+        })?;
+        let socket = self.connect(cancel)?;
+        let response = match &self.tls {
+            None => exchange(socket, &request, call),
+            Some(tls) => {
+                let connection = tls.connect(&self.host).map_err(LoginError::Fatal)?;
+                exchange(StreamOwned::new(connection, socket), &request, call)
+            }
+        };
+        response.map_err(|error| match error.downcast::<rustls::Error>() {
+            Ok(rustls::Error::InvalidMessage(_)) => {
+                LoginError::Fatal("it does not speak TLS; check the URL's scheme and port".to_owned())
+            }
+            Ok(error) => LoginError::Fatal(format!("TLS failed: {}", explain(&error, self.peer, None))),
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                LoginError::Fatal(format!("{error}; check the URL's scheme and port"))
+            }
+            Err(error) => LoginError::Retriable(error.to_string()),
+        })
+    }
+
+    /// Returns the bytes of the request, and the parser of its response.
+    fn encode(&self, authorization: Option<&str>, form: &str) -> Option<(Vec<u8>, Call<RecvResponse>)> {
+        let mut request = Request::post(&self.url)
+            .header("accept", "application/json")
+            .header("connection", "close")
+            .header("content-type", "application/x-www-form-urlencoded")
+            .header("content-length", form.len())
+            .header("user-agent", concat!("redrive/", env!("CARGO_PKG_VERSION")));
+        if let Some(authorization) = authorization {
+            request = request.header("authorization", authorization);
+        }
+        let mut call = Call::new(request.body(()).ok()?).ok()?.proceed();
+        let mut bytes = vec![0; 4 * BUFFER_BYTES];
+        let head_len = call.write(&mut bytes).ok()?;
+        bytes.truncate(head_len);
+        let SendRequestResult::SendBody(mut call) = call.proceed().ok()?? else { return None };
+        bytes.extend_from_slice(form.as_bytes());
+        call.consume_direct_write(form.len()).ok()?;
+        Some((bytes, call.proceed()?))
+    }
+
+    fn connect(&self, cancel: &Cancel) -> Result<Socket, LoginError> {
+        let unreachable = |error: io::Error| {
+            LoginError::Retriable(format!("cannot connect: {error}; check the URL (no proxy is used)"))
+        };
+        // The name is resolved once, so that the addresses that are checked are those that are used.
+        let addresses: Vec<SocketAddr> =
+            (&*self.host, self.port).to_socket_addrs().map_err(unreachable)?.collect();
+        if addresses.iter().any(|address| is_metadata_address(address.ip())) {
+            return Err(LoginError::Fatal(
+                "redrive never contacts an instance or container metadata address; pass --token-command with a \
+                 command that prints the token"
+                    .to_owned(),
+            ));
+        }
+        let mut socket = Err(ErrorKind::AddrNotAvailable.into());
+        for address in addresses {
+            let connect =
+                |_| Socket::connect(&address.to_string(), self.timeout, cancel.clone(), Arc::default());
+            socket = socket.or_else(connect);
+        }
+        socket.map_err(unreachable)
+    }
+}
+
+/// Whether a cloud serves the credentials of instances or containers at this address. Most use a link-local one.
+fn is_metadata_address(address: IpAddr) -> bool {
+    const ALIBABA: Ipv4Addr = Ipv4Addr::new(100, 100, 100, 200);
+    match address.to_canonical() {
+        IpAddr::V4(address) => address.is_link_local() || address == ALIBABA,
+        IpAddr::V6(address) => {
+            let is_amazon_or_google = matches!(address.segments(), [0xfd00, 0xec2, ..] | [0xfd20, 0xce, ..]);
+            address.is_unicast_link_local() || is_amazon_or_google
+        }
+    }
+}
+
+fn exchange(
+    mut stream: impl Read + Write,
+    request: &[u8],
+    mut call: Call<RecvResponse>,
+) -> io::Result<Response> {
+    // The parser's message could quote the response.
+    let malformed = |_| io::Error::new(ErrorKind::InvalidData, "the response is not HTTP");
+    let truncated = || io::Error::other("it closed the connection before the end of the response");
+    stream.write_all(request)?;
+    stream.flush()?;
+    let mut input = Input { stream, unparsed: Vec::new(), received: 0, started: Instant::now() };
+
+    let status = loop {
+        let (used, head) = call.try_response(&input.unparsed, false).map_err(malformed)?;
+        input.unparsed.drain(..used);
+        match head {
+            Some(head) => break head.status().as_u16(),
+            None if used == 0 && !input.read_more()? => return Err(truncated()),
+            None => {}
+        }
+    };
+
+    let mut body = Vec::new();
+    let Some(RecvResponseResult::RecvBody(mut call)) = call.proceed() else {
+        return Ok(Response { status, body });
+    };
+    let ends_with_stream = matches!(call.body_mode(), BodyMode::CloseDelimited);
+    let mut buffer = vec![0; BUFFER_BYTES];
+    while ends_with_stream || !call.can_proceed() {
+        let (used, produced) = call.read(&input.unparsed, &mut buffer).map_err(malformed)?;
+        input.unparsed.drain(..used);
+        body.extend_from_slice(&buffer[..produced]);
+        if used == 0 && !input.read_more()? {
+            if ends_with_stream || call.is_ended_chunked() {
+                break;
+            }
+            return Err(truncated());
+        }
+    }
+    Ok(Response { status, body })
+}
+
+struct Input<S> {
+    stream: S,
+    unparsed: Vec<u8>,
+    received: usize,
+    started: Instant,
+}
+
+impl<S: Read> Input<S> {
+    /// Returns false at the end of the stream.
+    fn read_more(&mut self) -> io::Result<bool> {
+        if self.received > RESPONSE_BYTES_MAX {
+            return Err(io::Error::new(ErrorKind::InvalidData, "the response is larger than 1 MiB"));
+        }
+        if self.started.elapsed() > RESPONSE_TIME_MAX {
+            return Err(io::Error::other("the response took over a minute"));
+        }
+        let mut buffer = [0; BUFFER_BYTES];
+        let len = match self.stream.read(&mut buffer) {
+            // Many servers close without a TLS alert. A truncated body is not valid JSON, so it is noticed.
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => 0,
+            result => result?,
+        };
+        self.unparsed.extend_from_slice(&buffer[..len]);
+        self.received += len;
+        Ok(len > 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Only the predicate is tested, so that not even a broken check can make a test connect.
+    #[test]
+    fn metadata_addresses_are_told_from_others() {
+        let is_metadata = |text: &str| is_metadata_address(text.parse().unwrap());
+        for address in [
+            "169.254.169.254",
+            "169.254.170.2",
+            "::ffff:169.254.170.23",
+            "fd00:ec2::254",
+            "fd20:ce::254",
+            "fe80::1",
+        ] {
+            assert!(is_metadata(address), "{address}");
+        }
+        for address in ["127.0.0.1", "::1", "10.0.0.1", "169.253.0.1", "fd00:1::1"] {
+            assert!(!is_metadata(address), "{address}");
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! The choice of a mechanism, and the exchange that authenticates a connection.
+
+use std::fmt::Display;
+use std::io::{Read, Write};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::{SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest};
+use redrive_wire::Connection;
+use sha2::{Sha256, Sha512};
+
+use super::command::{BeforeSpawn, Command};
+use super::oauth::Bearer;
+use super::password::{Password, Scram};
+use super::settings::{Handler, Settings};
+use super::token::Provider;
+use crate::cancel::Cancel;
+use crate::error::{ExchangeError, LoginError};
+use crate::properties::Properties;
+
+const MECHANISMS: [&str; 5] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER", "AWS_MSK_IAM"];
+
+/// A mechanism and its credentials, which all connections to a cluster share.
+pub struct Sasl {
+    mechanism: &'static str,
+    credentials: Credentials,
+    /// A starting broker can reject valid credentials, so a failure after a success is retried.
+    has_succeeded: AtomicBool,
+}
+
+enum Credentials {
+    Password(Password),
+    Renewable(Box<dyn Provider>),
+}
+
+/// The start of an exchange. It is prepared before connecting, because a token may take long to get.
+pub struct Opening<'a>(Exchange<'a>);
+
+enum Exchange<'a> {
+    OneMessage(Vec<u8>),
+    Scram(Scram<'a>),
+}
+
+impl Sasl {
+    /// Takes the `sasl.*` settings. `command` replaces their source of tokens.
+    ///
+    /// `timeout` is the longest silence of a token endpoint.
+    pub fn new(
+        properties: &mut Properties,
+        command: Option<Command>,
+        timeout: Duration,
+        before_spawn: BeforeSpawn,
+    ) -> Result<Self, String> {
+        let mechanism = mechanism(properties, command.is_some())?;
+        let credentials = match mechanism {
+            "OAUTHBEARER" | "AWS_MSK_IAM" => {
+                let mut settings = Settings::new(properties, command.is_some(), before_spawn)?;
+                let provider = match mechanism == "AWS_MSK_IAM" || settings.handler == Handler::Aws {
+                    true => iam(&mut settings, mechanism, command)?,
+                    false => Box::new(Bearer::new(&mut settings, command, timeout)?),
+                };
+                settings.file.unused_jaas = settings.jaas.into_keys().collect();
+                Credentials::Renewable(provider)
+            }
+            _ if command.is_some() => {
+                return Err(format!("--token-command needs sasl.mechanism=OAUTHBEARER, not {mechanism}"));
+            }
+            _ => Credentials::Password(Password::new(properties)?),
+        };
+        Ok(Self { mechanism, credentials, has_succeeded: false.into() })
+    }
+
+    /// Gets the credentials for a connection to `host`, and renews them if that is due.
+    pub fn prepare(&self, host: &str, cancel: &Cancel) -> Result<Opening<'_>, LoginError> {
+        let exchange = match &self.credentials {
+            Credentials::Password(password) if self.mechanism == "PLAIN" => {
+                Exchange::OneMessage(password.plain_message())
+            }
+            Credentials::Password(password) => {
+                Exchange::Scram(Scram::new(password).map_err(|error| self.failed(error))?)
+            }
+            Credentials::Renewable(provider) => match provider.message(host, cancel) {
+                Ok(message) => Exchange::OneMessage(message),
+                Err(LoginError::Fatal(reason)) => return Err(self.failed(reason)),
+                Err(error) => return Err(error.map(|reason| self.failure_text(reason))),
+            },
+        };
+        Ok(Opening(exchange))
+    }
+
+    /// Authenticates a new connection, and returns the session's lifetime if it is limited (KIP-368).
+    pub fn authenticate(
+        &self,
+        connection: &mut Connection<impl Read + Write>,
+        opening: Opening<'_>,
+    ) -> Result<Option<Duration>, ExchangeError> {
+        self.handshake(connection)?;
+        let last = match opening.0 {
+            Exchange::OneMessage(message) => self.send_one_message(connection, message)?,
+            Exchange::Scram(scram) => self.prove_password(connection, &scram)?,
+        };
+        self.has_succeeded.store(true, Relaxed);
+        let lifetime_ms = last.session_lifetime_ms;
+        let lifetime = (lifetime_ms > 0).then(|| Duration::from_millis(lifetime_ms.unsigned_abs()));
+        if let (Credentials::Renewable(provider), Some(lifetime)) = (&self.credentials, lifetime) {
+            provider.limit_unknown_lifetime(lifetime);
+        }
+        Ok(lifetime)
+    }
+
+    fn handshake(&self, connection: &mut Connection<impl Read + Write>) -> Result<(), ExchangeError> {
+        let request = SaslHandshakeRequest::default().with_mechanism(self.mechanism.into());
+        let response = connection.call_at(&request, 1)?;
+        match &response.mechanisms[..] {
+            _ if response.error_code == 0 => Ok(()),
+            [] => Err(self.failed("the listener does not use SASL; check security.protocol").into()),
+            enabled => Err(self.failed(format!("set sasl.mechanism to one of {enabled:?}")).into()),
+        }
+    }
+
+    fn send_one_message(
+        &self,
+        connection: &mut Connection<impl Read + Write>,
+        message: Vec<u8>,
+    ) -> Result<SaslAuthenticateResponse, ExchangeError> {
+        let response = self.exchange(connection, message)?;
+        // A broker rejects a token with a challenge that describes the error, not with an error code (RFC 7628).
+        if self.mechanism == "OAUTHBEARER" && !response.auth_bytes.is_empty() {
+            // Only this acknowledgement makes the broker log the failure. The answer to it adds nothing.
+            let _ = self.exchange(connection, vec![1]);
+            let lacks_scope = String::from_utf8_lossy(&response.auth_bytes).contains("insufficient_scope");
+            let reason = match lacks_scope {
+                true => "the broker needs a token with another scope",
+                false => "the broker rejected the token",
+            };
+            return Err(self.rejected(reason).into());
+        }
+        Ok(response)
+    }
+
+    fn prove_password(
+        &self,
+        connection: &mut Connection<impl Read + Write>,
+        scram: &Scram<'_>,
+    ) -> Result<SaslAuthenticateResponse, ExchangeError> {
+        let challenge = self.exchange(connection, scram.first_message())?.auth_bytes;
+        let proof = match self.mechanism {
+            "SCRAM-SHA-256" => scram.prove::<Sha256>(&challenge),
+            _ => scram.prove::<Sha512>(&challenge),
+        };
+        let proof = proof.map_err(|error| self.failed(error))?;
+        let response = self.exchange(connection, proof.message.clone().into_bytes())?;
+        proof.verify_broker(&response.auth_bytes).map_err(|error| self.failed(error))?;
+        Ok(response)
+    }
+
+    fn exchange(
+        &self,
+        connection: &mut Connection<impl Read + Write>,
+        message: Vec<u8>,
+    ) -> Result<SaslAuthenticateResponse, ExchangeError> {
+        let response =
+            connection.call(&SaslAuthenticateRequest::default().with_auth_bytes(message.into()))?;
+        let code = response.error_code;
+        let Some(error) = ResponseError::try_from_code(code) else { return Ok(response) };
+        // The broker's own message is not shown, because it may quote the credentials.
+        Err(self.rejected(format!("error {code} ({error})")).into())
+    }
+
+    fn rejected(&self, reason: impl Display) -> LoginError {
+        let remedy = match &self.credentials {
+            Credentials::Password(password) => &password.remedy,
+            Credentials::Renewable(provider) => {
+                // They may have been revoked before their expiry.
+                provider.renew_by(Instant::now());
+                provider.remedy()
+            }
+        };
+        self.failed(format!("{reason}; {remedy}"))
+    }
+
+    fn failed(&self, reason: impl Display) -> LoginError {
+        let text = self.failure_text(reason);
+        if self.has_succeeded.load(Relaxed) { LoginError::Retriable(text) } else { LoginError::Fatal(text) }
+    }
+
+    fn failure_text(&self, reason: impl Display) -> String {
+        format!("{} authentication failed: {reason}", self.mechanism)
+    }
+}
+
+fn mechanism(properties: &mut Properties, has_command: bool) -> Result<&'static str, String> {
+    let key = if properties.is_librdkafka { "sasl.mechanisms" } else { "sasl.mechanism" };
+    let librdkafka_name = properties.take("sasl.mechanisms");
+    let name = properties.take("sasl.mechanism").or(librdkafka_name).map(|name| name.to_uppercase());
+    let kerberos = |origin: &str| {
+        format!(
+            "GSSAPI is not supported as {key}{origin}: Kerberos needs the system's GSSAPI library, which redrive does \
+             not link; use a listener with mutual TLS or one of {MECHANISMS:?}, or run on a broker's log directories"
+        )
+    };
+    match name.as_deref() {
+        None if has_command => Ok("OAUTHBEARER"),
+        None => Err(kerberos(", and is its default")),
+        Some("GSSAPI") => Err(kerberos("")),
+        Some(name) => MECHANISMS
+            .into_iter()
+            .find(|known| *known == name)
+            .ok_or_else(|| format!("this value is not supported as {key}; choose from {MECHANISMS:?}")),
+    }
+}
+
+#[cfg(feature = "msk-iam")]
+fn iam(
+    settings: &mut Settings<'_>,
+    mechanism: &str,
+    command: Option<Command>,
+) -> Result<Box<dyn Provider>, String> {
+    Ok(Box::new(super::aws::Iam::new(settings, mechanism == "OAUTHBEARER", command)?))
+}
+
+#[cfg(not(feature = "msk-iam"))]
+fn iam(_: &mut Settings<'_>, _: &str, _: Option<Command>) -> Result<Box<dyn Provider>, String> {
+    Err("this build cannot sign for MSK IAM; build redrive with the Cargo feature msk-iam".to_owned())
+}

@@ -1,0 +1,231 @@
+//! A parsed X.509 certificate of any version.
+
+use std::collections::BTreeSet;
+
+use der::asn1::{AnyRef, BitStringRef, ObjectIdentifier};
+use der::oid::AssociatedOid;
+use der::oid::db::{rfc4519, rfc5280, rfc5912};
+use der::{Decode, DecodeOwned, Encode, Tag, TagNumber, Tagged};
+use rustls::pki_types::CertificateDer;
+use x509_cert::certificate::{Raw, TbsCertificateInner, Version};
+use x509_cert::ext::pkix::name::{DirectoryString, GeneralName};
+use x509_cert::ext::pkix::{
+    AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, SubjectAltName, SubjectKeyIdentifier,
+};
+use x509_cert::spki::AlgorithmIdentifierOwned;
+
+use super::algorithms::ALGORITHMS;
+use super::name::{same_name, shown};
+use crate::text::utc;
+
+/// Continues a sentence about a certificate.
+pub(super) const MALFORMED: &str = "has a malformed extension; issue it again";
+/// The smallest RSA key that ring accepts.
+const RSA_BITS_MIN: usize = 2048;
+
+#[derive(Clone, Debug)]
+pub(super) struct Certificate {
+    pub(super) der: CertificateDer<'static>,
+    /// All but the extensions.
+    pub(super) fields: TbsCertificateInner<Raw>,
+    pub(super) extensions: Vec<Extension>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Extension {
+    /// The bytes of the identifier. The `der` crate refuses long ones, such as those made from a UUID.
+    pub(super) id: Vec<u8>,
+    pub(super) is_critical: bool,
+    pub(super) value: Vec<u8>,
+}
+
+impl Extension {
+    fn parse(parts: &[AnyRef<'_>]) -> Option<Self> {
+        let (id, is_critical, value) = match parts {
+            [id, value] => (id, false, value),
+            [id, critical, value] => (id, boolean(critical)?, value),
+            _ => return None,
+        };
+        let has_valid_tags = id.tag() == Tag::ObjectIdentifier && value.tag() == Tag::OctetString;
+        has_valid_tags.then(|| Self { id: id.value().to_vec(), is_critical, value: value.value().to_vec() })
+    }
+}
+
+impl Certificate {
+    pub(super) fn parse(der: &CertificateDer<'_>) -> Option<Self> {
+        const EXTENSIONS: Tag = Tag::ContextSpecific { constructed: true, number: TagNumber(3) };
+        let [signed, algorithm, _] = Vec::<AnyRef<'_>>::from_der(der).ok()?[..] else { return None };
+        let mut parts: Vec<AnyRef<'_>> = signed.decode_as().ok()?;
+        let list = parts.pop_if(|last| last.tag() == EXTENSIONS);
+        let list = list.map_or(Ok(Vec::new()), |list| Vec::<Vec<AnyRef<'_>>>::from_der(list.value())).ok()?;
+        let extensions: Vec<_> = list.iter().map(|parts| Extension::parse(parts)).collect::<Option<_>>()?;
+        let fields = TbsCertificateInner::<Raw>::from_der(&parts.to_der().ok()?).ok()?;
+
+        // Nothing may be open to two readings: the outer algorithm is not signed, and an extension could be repeated.
+        let ids: BTreeSet<_> = extensions.iter().map(|extension| &extension.id).collect();
+        let is_valid = algorithm.to_der().ok()? == fields.signature().to_der().ok()?
+            && ids.len() == extensions.len()
+            && fields.extensions().is_none()
+            && !fields.issuer().is_empty()
+            && (fields.version() == Version::V3 || extensions.is_empty());
+        is_valid.then(|| Self { der: der.clone().into_owned(), fields, extensions })
+    }
+
+    pub(super) fn subject(&self) -> String {
+        shown(self.fields.subject())
+    }
+
+    pub(super) fn issuer(&self) -> String {
+        shown(self.fields.issuer())
+    }
+
+    pub(super) fn public_key(&self) -> &[u8] {
+        self.fields.subject_public_key_info().subject_public_key.raw_bytes()
+    }
+
+    pub(super) fn key_type(&self) -> ObjectIdentifier {
+        self.fields.subject_public_key_info().algorithm.oid
+    }
+
+    pub(super) fn key_algorithm(&self) -> Option<Vec<u8>> {
+        algorithm_bytes(&self.fields.subject_public_key_info().algorithm)
+    }
+
+    pub(super) fn signature_algorithm(&self) -> Option<Vec<u8>> {
+        algorithm_bytes(self.fields.signature())
+    }
+
+    pub(super) fn is_signed_by(&self, issuer: &Self) -> bool {
+        let verify = || {
+            // The signature covers the bytes as they were sent, which encoding the fields again might not give.
+            let [signed, _, signature] = Vec::<AnyRef<'_>>::from_der(&self.der).ok()?[..] else {
+                return None;
+            };
+            let signature = signature.decode_as::<BitStringRef<'_>>().ok()?.as_bytes()?;
+            let key = issuer.key_algorithm()?;
+            let id = self.signature_algorithm()?;
+            let (_, algorithm) = ALGORITHMS
+                .iter()
+                .find(|(_, one)| *one.signature_alg_id() == *id && *one.public_key_alg_id() == *key)?;
+            algorithm.verify_signature(issuer.public_key(), &signed.to_der().ok()?, signature).ok()
+        };
+        verify().is_some()
+    }
+
+    pub(super) fn raw_extension(&self, id: ObjectIdentifier) -> Option<&Extension> {
+        self.extensions.iter().find(|extension| extension.id == id.as_bytes())
+    }
+
+    /// An error continues a sentence about the certificate.
+    pub(super) fn extension<T: AssociatedOid + DecodeOwned>(&self) -> Result<Option<T>, String> {
+        let Some(extension) = self.raw_extension(T::OID) else { return Ok(None) };
+        T::from_der(&extension.value).map(Some).map_err(|_| MALFORMED.to_owned())
+    }
+
+    pub(super) fn alternative_names(&self) -> Result<Vec<GeneralName>, String> {
+        Ok(self.extension::<SubjectAltName>()?.map(|names| names.0).unwrap_or_default())
+    }
+
+    /// The number of CAs that may follow this one in a path, or `None` if it is not a CA.
+    pub(super) fn path_length_max(&self) -> Result<Option<usize>, String> {
+        let Some(extension) = self.raw_extension(BasicConstraints::OID) else { return Ok(None) };
+        // By hand, because the `x509-cert` crate refuses a length above 255.
+        let parts = Vec::<AnyRef<'_>>::from_der(&extension.value).map_err(|_| MALFORMED)?;
+        if parts.first().and_then(boolean) != Some(true) {
+            return Ok(None);
+        }
+        let length = parts.get(1).map_or(Ok(i32::MAX), |length| length.decode_as()).map_err(|_| MALFORMED)?;
+        Ok(Some(length.try_into().map_err(|_| MALFORMED)?))
+    }
+
+    /// The most specific common name.
+    pub(super) fn common_name(&self) -> Option<String> {
+        let parts = self.fields.subject().iter_rdn();
+        let name = parts.filter_map(|part| part.iter().find(|one| one.oid == rfc4519::COMMON_NAME)).last()?;
+        let text =
+            DirectoryString::from_der(&name.value.to_der().ok()?).map(|text| text.value().into_owned());
+        text.or_else(|_| String::from_utf8(name.value.value().to_vec())).ok()
+    }
+
+    pub(super) fn is_self_issued(&self) -> bool {
+        self.has_issuer(self)
+    }
+
+    /// Compares only names.
+    pub(super) fn has_issuer(&self, issuer: &Self) -> bool {
+        same_name(self.fields.issuer(), issuer.fields.subject())
+    }
+
+    /// Compares names and key identifiers, but checks no signature.
+    pub(super) fn names_as_issuer(&self, issuer: &Self) -> bool {
+        let wanted = self.extension::<AuthorityKeyIdentifier>().ok().flatten();
+        let found = issuer.extension::<SubjectKeyIdentifier>().ok().flatten();
+        let ids = wanted.and_then(|id| id.key_identifier).zip(found);
+        self.has_issuer(issuer) && ids.is_none_or(|(wanted, found)| wanted == found.0)
+    }
+
+    /// Java also compares the serial number of a trusted version 3 certificate, if this one names it.
+    pub(super) fn selects_anchor(&self, anchor: &Self) -> bool {
+        let wanted = self.extension::<AuthorityKeyIdentifier>().ok().flatten();
+        let serial = wanted.and_then(|id| id.authority_cert_serial_number);
+        let serial = serial.filter(|_| anchor.fields.version() == Version::V3);
+        self.names_as_issuer(anchor)
+            && serial.is_none_or(|serial| serial.as_bytes() == anchor.fields.serial_number().as_bytes())
+    }
+
+    /// Says why the certificate is not valid at this time.
+    pub(super) fn date_problem(&self, now_ms: i64) -> Option<String> {
+        let validity = self.fields.validity();
+        let [from, until] =
+            [validity.not_before, validity.not_after].map(|time| time.to_unix_duration().as_millis() as i64);
+        if now_ms > until {
+            return Some(format!("expired at {} UTC", utc(until)));
+        }
+        (now_ms < from).then(|| format!("is not valid before {} UTC", utc(from)))
+    }
+
+    pub(super) fn allows_client_auth(&self) -> bool {
+        let usage = self.extension::<ExtendedKeyUsage>().ok().flatten();
+        let allowed = [rfc5912::ID_KP_CLIENT_AUTH, rfc5280::ANY_EXTENDED_KEY_USAGE];
+        usage.is_none_or(|usage| usage.0.iter().any(|one| allowed.contains(one)))
+    }
+
+    /// Says why an RSA key is too short.
+    pub(super) fn key_problem(&self) -> Option<String> {
+        let numbers = Vec::<der::asn1::UintRef<'_>>::from_der(self.public_key()).ok()?;
+        let bits = 8 * numbers.first()?.as_bytes().len();
+        (bits < RSA_BITS_MIN).then(|| {
+            format!(
+                "{} has a {bits}-bit RSA key; replace it with one of at least {RSA_BITS_MIN} bits",
+                self.subject()
+            )
+        })
+    }
+}
+
+/// An AlgorithmIdentifier without its header, as rustls compares it.
+fn algorithm_bytes(algorithm: &AlgorithmIdentifierOwned) -> Option<Vec<u8>> {
+    Some(AnyRef::from_der(&algorithm.to_der().ok()?).ok()?.value().to_vec())
+}
+
+/// Like Java, takes any value but zero as true.
+fn boolean(value: &AnyRef<'_>) -> Option<bool> {
+    let [byte] = value.value() else { return None };
+    (value.tag() == Tag::Boolean).then_some(*byte != 0)
+}
+
+/// Follows the issuers from `pool[leaf]`. Among certificates of one name, the next in the pool is taken.
+pub(super) fn chain(pool: &[Certificate], leaf: usize) -> Vec<&Certificate> {
+    const LENGTH_MAX: usize = 10;
+    let mut chain = vec![&pool[leaf]];
+    while let Some(last) = chain.last().filter(|last| !last.is_self_issued() && chain.len() < LENGTH_MAX) {
+        let mut others = pool[leaf..].iter().chain(&pool[..leaf]);
+        match others
+            .find(|other| last.names_as_issuer(other) && chain.iter().all(|used| used.der != other.der))
+        {
+            Some(issuer) => chain.push(issuer),
+            None => break,
+        }
+    }
+    chain
+}

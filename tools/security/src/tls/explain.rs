@@ -1,0 +1,84 @@
+//! The cause and remedy of a failed handshake.
+
+use std::sync::Arc;
+
+use der::oid::db::rfc5912;
+use rustls::{AlertDescription, Error, OtherError, PeerMisbehaved};
+
+use super::algorithms::ALGORITHMS;
+use super::certificate::Certificate;
+
+/// The words for the other end of a connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Peer {
+    pub(crate) name: &'static str,
+    /// The setting that names its CAs.
+    pub(crate) truststore: &'static str,
+}
+
+impl Peer {
+    /// A Kafka broker.
+    pub const BROKER: Self = Self { name: "the broker", truststore: "ssl.truststore.location" };
+
+    /// Completes a sentence about one of its certificates.
+    pub(super) fn about(self, certificate: &Certificate, problem: &str) -> String {
+        format!("{}'s certificate {} {problem}", self.name, certificate.subject())
+    }
+}
+
+/// Wraps a finished message, which [`explain`] returns as it is.
+pub(super) fn explained(message: String) -> Error {
+    Error::Other(OtherError(Arc::from(Box::<dyn std::error::Error + Send + Sync>::from(message))))
+}
+
+/// Gives the cause and remedy of an error.
+///
+/// `identity` describes the answer to the broker's request for a client certificate, if it made one.
+pub fn explain(error: &Error, peer: Peer, identity: Option<&str>) -> String {
+    use PeerMisbehaved::{SignedHandshakeWithUnadvertisedSigScheme, SignedKxWithWrongAlgorithm};
+    let name = peer.name;
+    let remedy: &str = match (error, identity) {
+        (Error::Other(message), _) => return message.0.to_string(),
+        (Error::AlertReceived(AlertDescription::ProtocolVersion), _) => {
+            "check ssl.protocol and ssl.enabled.protocols on both sides"
+        }
+        (Error::AlertReceived(_), Some(identity)) => identity,
+        (Error::AlertReceived(_) | Error::PeerIncompatible(_), _) => &format!(
+            "{name} must offer TLS 1.2 or 1.3 with ECDHE and AES-GCM or ChaCha20, and an RSA, P-256, P-384, P-521 or \
+             Ed25519 key; check ssl.enabled.protocols and ssl.cipher.suites on both sides"
+        ),
+        (Error::PeerMisbehaved(SignedKxWithWrongAlgorithm | SignedHandshakeWithUnadvertisedSigScheme), _) => {
+            &format!(
+                "{name}'s kind of key is not supported with this TLS version; an RSA-PSS key needs TLSv1.3"
+            )
+        }
+        (Error::InvalidCertificate(_), _) => &format!("check {name}'s keystore"),
+        _ => "check that security.protocol matches the listener",
+    };
+    format!("{error}; {remedy}")
+}
+
+/// Continues a sentence about a certificate whose signature cannot be checked.
+pub(super) fn signature_problem(certificate: &Certificate, issuer: &Certificate) -> Option<String> {
+    let algorithm = certificate.signature_algorithm()?;
+    let key = issuer.key_algorithm()?;
+    let mut usable = ALGORITHMS.iter().filter(|one| *one.1.signature_alg_id() == *algorithm).peekable();
+    if usable.peek().is_some() {
+        let problem =
+            "comes from a CA with an unsupported kind of key; use RSA, P-256, P-384, P-521 or Ed25519";
+        return usable.all(|one| *one.1.public_key_alg_id() != *key).then(|| problem.to_owned());
+    }
+    let name = match certificate.fields.signature().oid {
+        rfc5912::SHA_1_WITH_RSA_ENCRYPTION => "SHA-1".to_owned(),
+        rfc5912::MD_5_WITH_RSA_ENCRYPTION => "MD5".to_owned(),
+        rfc5912::ID_RSASSA_PSS => {
+            "RSA-PSS parameters other than SHA-2 with a salt as long as the hash".to_owned()
+        }
+        other if other.to_string() == "1.2.840.10045.4.1" => "SHA-1".to_owned(),
+        other => format!("the algorithm {other}"),
+    };
+    Some(format!(
+        "is signed with {name}, which is not supported; issue it again with RSA or ECDSA and SHA-256, or add the \
+         server's own certificate to the truststore"
+    ))
+}

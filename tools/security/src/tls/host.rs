@@ -1,0 +1,113 @@
+//! Whether a certificate is for a host, by the rules of Java's `HostnameChecker`.
+
+use std::net::IpAddr;
+
+use rustls::pki_types::ServerName;
+use x509_cert::ext::pkix::name::GeneralName;
+
+use super::certificate::Certificate;
+use crate::text::cut;
+
+/// `is_public` says whether the certificate is from a public CA. An error continues a sentence about the certificate.
+pub(super) fn check(
+    certificate: &Certificate,
+    host: &ServerName<'_>,
+    is_public: &dyn Fn() -> bool,
+) -> Result<(), String> {
+    let mut addresses = Vec::new();
+    let mut templates = Vec::new();
+    for name in certificate.alternative_names()? {
+        match name {
+            GeneralName::IpAddress(bytes) => addresses.extend(ip_address(bytes.as_bytes())),
+            GeneralName::DnsName(name) => templates.push(name.to_string()),
+            _ => {}
+        }
+    }
+    if templates.is_empty() {
+        templates.extend(certificate.common_name().filter(|name| name.parse::<IpAddr>().is_err()));
+    }
+    let text = host.to_str();
+    let name = text.strip_suffix('.').unwrap_or(&text);
+    let is_too_wide = |template: &str| covers_public_suffix(template) && is_public();
+    let remedy = match name.parse::<IpAddr>() {
+        Ok(address) if addresses.contains(&address.to_canonical()) => return Ok(()),
+        Err(_) if !is_domain_name(name) => {
+            "as in Java, only a name of letters, digits and hyphens can be checked, so connect by another"
+                .to_owned()
+        }
+        Err(_) if templates.iter().any(|template| matches(name, template) && !is_too_wide(template)) => {
+            return Ok(());
+        }
+        Err(_) if templates.iter().any(|template| matches(name, template)) => {
+            "a public CA's wildcard may not cover a public suffix, so issue it again".to_owned()
+        }
+        _ if addresses.is_empty() && templates.is_empty() => "add a subject alternative name".to_owned(),
+        _ => {
+            let names: Vec<_> = addresses.iter().map(IpAddr::to_string).chain(templates).collect();
+            let names = cut(&names.join(", "), 400);
+            format!("connect by one of its names, {names}, or add a subject alternative name")
+        }
+    };
+    Err(format!("is not for {name} (ssl.endpoint.identification.algorithm); {remedy}"))
+}
+
+/// Whether the labels after the last wildcard are a common public suffix, such as `com`, `de` or `co.uk`.
+///
+/// Java has the whole Public Suffix List, which as a crate is megabytes of code. Refusing every single
+/// label instead would refuse `*.kafka` from a private CA that is installed on the system.
+fn covers_public_suffix(template: &str) -> bool {
+    const GENERIC: [&str; 9] = ["biz", "com", "edu", "gov", "info", "int", "mil", "net", "org"];
+    const UNDER_COUNTRIES: [&str; 5] = ["ac", "co", "go", "ne", "or"];
+    let is_country = |label: &str| label.len() == 2 && label.bytes().all(|byte| byte.is_ascii_alphabetic());
+    let Some((_, after_wildcard)) = template.rsplit_once('*') else { return false };
+    let after_wildcard = after_wildcard.to_ascii_lowercase();
+    // The first part is the rest of the wildcard's own label.
+    match after_wildcard.split('.').skip(1).collect::<Vec<_>>()[..] {
+        [top] => is_country(top) || GENERIC.contains(&top),
+        [second, top] => is_country(top) && (GENERIC.contains(&second) || UNDER_COUNTRIES.contains(&second)),
+        _ => false,
+    }
+}
+
+fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
+    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok().map(|address| address.to_canonical())
+}
+
+/// Whether this is a domain name, in which `*` may stand for letters.
+pub(super) fn is_template(template: &str) -> bool {
+    is_domain_name(&template.replace('*', "z"))
+}
+
+fn is_domain_name(name: &str) -> bool {
+    name.split('.').all(|label| {
+        let has_valid_characters = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        has_valid_characters
+            && (1..=63).contains(&label.len())
+            && !label.starts_with('-')
+            && !label.ends_with('-')
+    })
+}
+
+/// A `*` stands for any part of one label, in any label but the last.
+pub(super) fn matches(name: &str, template: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let template = template.to_ascii_lowercase();
+    let labels: Vec<_> = name.split('.').collect();
+    let patterns: Vec<_> = template.split('.').collect();
+    is_template(&template)
+        && patterns.last().is_some_and(|last| !last.contains('*'))
+        && labels.len() == patterns.len()
+        && labels.iter().zip(patterns).all(|(label, pattern)| label_matches(label, pattern))
+}
+
+fn label_matches(label: &str, pattern: &str) -> bool {
+    let mut parts = pattern.split('*');
+    let Some(mut rest) = parts.next().and_then(|first| label.strip_prefix(first)) else { return false };
+    let Some(last) = parts.next_back() else { return rest.is_empty() };
+    for part in parts {
+        let Some((_, after)) = rest.split_once(part) else { return false };
+        rest = after;
+    }
+    rest.ends_with(last)
+}
