@@ -38,6 +38,8 @@ pub struct Properties {
     pub is_librdkafka: bool,
     /// The names of the options in `sasl.jaas.config` that the login has not used.
     pub(crate) unused_jaas: Vec<String>,
+    /// Sentences about settings that may not do what the user intends. The caller should show them.
+    pub warnings: Vec<String>,
 }
 
 impl Properties {

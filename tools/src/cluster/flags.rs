@@ -59,8 +59,12 @@ impl ClusterFlags {
             &mut properties,
             self.token_command.clone(),
             cancel_on_signal(forced_exit)?,
-        )
-        .map_err(invalid)?;
+        );
+        // A warning may explain the error.
+        for warning in &properties.warnings {
+            console.say(Style::Warning, in_file(warning.clone()));
+        }
+        let client = client.map_err(invalid)?;
         if let Some(unused) = properties.unused() {
             console
                 .say(Style::Warning, in_file(format!("ignoring unsupported or unused settings: {unused}")));
