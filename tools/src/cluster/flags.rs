@@ -30,7 +30,9 @@ pub(crate) struct ClusterFlags {
     #[arg(long, value_name = "COMMAND", requires = "command_config", hide_short_help = true)]
     token_command: Option<Command>,
 
-    /// How long to wait for an unavailable leader [default: 30s]
+    /// How long to retry an unavailable broker, leader or token endpoint [default: 30s]
+    ///
+    /// If it is given, a topic that does not exist yet is also awaited.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "bootstrap_server", hide_short_help = true)]
     timeout: Option<Duration>,
 }
@@ -64,7 +66,8 @@ impl ClusterFlags {
         for warning in &properties.warnings {
             console.say(Style::Warning, in_file(warning.clone()));
         }
-        let client = client.map_err(invalid)?;
+        let mut client = client.map_err(invalid)?;
+        client.retry_timeout = self.timeout;
         if let Some(unused) = properties.unused() {
             console
                 .say(Style::Warning, in_file(format!("ignoring unsupported or unused settings: {unused}")));
