@@ -16,9 +16,71 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: redrive, instance: a}
             exp_annotations:
-              summary: 2 of the probed coordinators have not answered for a minute
+              summary: 2 of the probed coordinators have been unavailable for a minute
               description: The cause is in redrive_probe_unavailable_seconds_total. If a load does not end, run redrive verify.
       - {eval_time: 7m, alertname: RedriveCoordinatorUnavailable}
+
+  - name: the short windows of a rolling restart do not add up, on several partitions or on one
+    interval: 1m
+    input_series:
+      - series: 'redrive_probe_available{cluster_id="c",partition="0"}'
+        values: 1 0 1 1 0 0 1
+      - series: 'redrive_probe_windows_total{cluster_id="c",partition="0"}'
+        values: 0 1 1 1 2 3 3
+      - series: 'redrive_probe_available{cluster_id="c",partition="1"}'
+        values: 1 1 0 1 1 1 1
+    alert_rule_test:
+      - {eval_time: 2m, alertname: RedriveCoordinatorUnavailable}
+      - {eval_time: 5m, alertname: RedriveCoordinatorUnavailable}
+
+  - name: of two clusters in one node_exporter, the one with the outage is named
+    interval: 1m
+    input_series:
+      - series: 'redrive_probe_available{instance="a",cluster_id="first",partition="0"}'
+        values: 1 1 1
+      - series: 'redrive_probe_available{instance="a",cluster_id="second",partition="0"}'
+        values: 1 0 0
+      - series: 'redrive_probe_windows_total{instance="a",cluster_id="second",partition="0"}'
+        values: 0 1 1
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: RedriveCoordinatorUnavailable
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a, cluster_id: second}
+            exp_annotations:
+              summary: 1 of the probed coordinators have been unavailable for a minute
+              description: The cause is in redrive_probe_unavailable_seconds_total. If a load does not end, run redrive verify.
+
+  - name: a lone leader fires after a quarter of an hour, and not during a restart
+    interval: 1m
+    input_series:
+      - series: 'redrive_probe_writes_in_doubt{cluster_id="c",partition="0"}'
+        values: 0 1x8 0 1x20
+    alert_rule_test:
+      - {eval_time: 9m, alertname: RedriveWritesInDoubt}
+      - eval_time: 28m
+        alertname: RedriveWritesInDoubt
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster_id: c}
+            exp_annotations:
+              summary: 1 of the probed coordinators have no in-sync follower, and may be unable to write
+              description: Start the missing replicas. With DESCRIBE_CONFIGS on the topic, the probe checks min.insync.replicas.
+
+  - name: a probe that never reaches its cluster fires
+    interval: 1m
+    input_series:
+      - series: 'redrive_probe_waiting{bootstrap_server="kafka-1:9092"}'
+        values: 1x6 stale
+    alert_rule_test:
+      - {eval_time: 3m, alertname: RedriveProbeWaiting}
+      - eval_time: 6m
+        alertname: RedriveProbeWaiting
+        exp_alerts:
+          - exp_labels: {severity: critical, bootstrap_server: "kafka-1:9092"}
+            exp_annotations:
+              summary: The probe has found no coordinator since it started
+              description: The cluster is down, unreachable or unused, or has too few brokers. See the probe's warnings.
+      - {eval_time: 8m, alertname: RedriveProbeWaiting}
 
   - name: the causes of one partition add up, and partitions do not
     interval: 1m
@@ -196,3 +258,13 @@ tests:
             exp_annotations:
               summary: The profile of __transaction_state is missing or over three hours old
               description: The scheduled redrive profile fails or does not run, so its other alerts cannot fire.
+
+  - name: a profile whose exporter has moved to another address does not fire
+    interval: 1m
+    input_series:
+      - series: 'redrive_profile_timestamp_seconds{cluster_id="c",topic="__transaction_state",instance="old"}'
+        values: 0x10 stale
+      - series: 'redrive_profile_timestamp_seconds{cluster_id="c",topic="__transaction_state",instance="new"}'
+        values: _x11 660+60x200
+    alert_rule_test:
+      - {eval_time: 3h20m, alertname: RedriveProfileStale}

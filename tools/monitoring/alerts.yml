@@ -2,17 +2,22 @@
 groups:
   - name: redrive-probe
     rules:
+      # One partition must stay in one window. A `for` clause would add up the short windows of a rolling restart.
       - alert: RedriveCoordinatorUnavailable
-        expr: count by (job, instance) (redrive_probe_available == 0)
-        for: 1m
+        expr: |
+          count by (job, instance, cluster_id) (
+            redrive_probe_available == 0 and redrive_probe_available offset 1m == 0
+            unless max_over_time(redrive_probe_available[1m]) == 1
+            unless redrive_probe_windows_total > redrive_probe_windows_total offset 1m
+          )
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value }} of the probed coordinators have not answered for a minute"
+          summary: "{{ $value }} of the probed coordinators have been unavailable for a minute"
           description: The cause is in redrive_probe_unavailable_seconds_total. If a load does not end, run redrive verify.
 
       - alert: RedriveCoordinatorWindowLong
-        expr: max by (job, instance) (sum without (cause) (increase(redrive_probe_unavailable_seconds_total[10m]))) > 30
+        expr: max by (job, instance, cluster_id) (sum without (cause) (increase(redrive_probe_unavailable_seconds_total[10m]))) > 30
         labels:
           severity: warning
         annotations:
@@ -20,13 +25,31 @@ groups:
           description: If it was loading, run redrive profile before the next restart.
 
       - alert: RedriveProbeUnobserved
-        expr: max by (job, instance) (rate(redrive_probe_unobserved_seconds_total[5m])) > 0.5
+        expr: max by (job, instance, cluster_id) (rate(redrive_probe_unobserved_seconds_total[5m])) > 0.5
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: The probe misses over half of the time
           description: It is throttled, starved of CPU or cannot log in, so it may miss an outage. See its warnings.
+
+      - alert: RedriveWritesInDoubt
+        expr: count by (job, instance, cluster_id) (min_over_time(redrive_probe_writes_in_doubt[10m]) == 1)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} of the probed coordinators have no in-sync follower, and may be unable to write"
+          description: Start the missing replicas. With DESCRIBE_CONFIGS on the topic, the probe checks min.insync.replicas.
+
+      - alert: RedriveProbeWaiting
+        expr: redrive_probe_waiting == 1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The probe has found no coordinator since it started
+          description: The cluster is down, unreachable or unused, or has too few brokers. See the probe's warnings.
 
       # node_exporter keeps serving the probe.prom of a probe that has ended, so the series alone proves nothing.
       - alert: RedriveProbeStopped
@@ -86,7 +109,7 @@ groups:
 
       # For an hourly schedule. The range also finds a file, or one of its two logs, that is gone.
       - alert: RedriveProfileStale
-        expr: time() - max_over_time(redrive_profile_timestamp_seconds[1d]) > 3 * 3600
+        expr: time() - max by (cluster_id, topic) (max_over_time(redrive_profile_timestamp_seconds[1d])) > 3 * 3600
         labels:
           severity: warning
         annotations:

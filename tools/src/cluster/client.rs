@@ -1,11 +1,13 @@
-//! Authenticated connections that reopen on demand.
+//! Authenticated connections that are reused, and reopen on demand.
+
+mod retry;
 
 use std::io::{ErrorKind, Read, Write};
 use std::num::NonZero;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{mem, thread};
 
 use kafka_protocol::messages::ApiVersionsRequest;
 use kafka_protocol::protocol::Request;
@@ -21,6 +23,8 @@ use super::socket::{CANCEL_INTERVAL, Socket, Wait};
 use super::tls::{Peer, Tls};
 
 const THROTTLE_MS_MAX: i32 = 300_000;
+/// Brokers close a connection that is idle for longer (`connections.max.idle.ms`).
+const IDLE_MAX: Duration = Duration::from_secs(600);
 
 trait Stream: Read + Write + Send {}
 
@@ -40,17 +44,26 @@ pub(crate) struct Client {
     protocol: &'static str,
     tls: Option<Tls>,
     sasl: Option<Sasl>,
+    /// The connections that are not in use, and since when. Each new one costs a login, whose rate brokers may limit.
+    idle: Mutex<Vec<(Instant, Channel)>>,
 }
 
-/// A connection to one broker. It is opened by the first request, and again after a failure.
+/// A connection to one broker. It is opened by the first request, and again after a failure. When this is dropped, the
+/// client keeps the connection for its next user.
 pub(crate) struct Broker<'a> {
     client: &'a Client,
+    channel: Channel,
+    lacks_credentials: bool,
+}
+
+/// The part of a [`Broker`] that is reused.
+#[derive(Default)]
+struct Channel {
     address: String,
     session: Option<Session>,
     has_answered: bool,
-    lacks_credentials: bool,
     /// The broker reads no request before this time.
-    throttled_until: Instant,
+    throttled_until: Option<Instant>,
     wait: Arc<Mutex<Wait>>,
 }
 
@@ -88,19 +101,20 @@ impl Client {
             protocol,
             sasl: uses_sasl.then(|| Sasl::new(properties, token_command, request_timeout)).transpose()?,
             tls: protocol.ends_with("SSL").then(|| Tls::new(properties, Peer::BROKER)).transpose()?,
+            idle: Mutex::default(),
         })
     }
 
+    /// Takes an idle connection to this address, or prepares a new one.
     pub(crate) fn broker(&self, address: &str) -> Broker<'_> {
-        Broker {
-            client: self,
-            address: address.to_owned(),
-            session: None,
-            has_answered: false,
-            lacks_credentials: false,
-            throttled_until: Instant::now(),
-            wait: Arc::default(),
-        }
+        let mut idle = self.idle.lock();
+        idle.retain(|(since, _)| since.elapsed() < IDLE_MAX);
+        let channel = match idle.iter().rposition(|(_, channel)| channel.address == address) {
+            Some(index) => idle.remove(index).1,
+            None => Channel { address: address.to_owned(), ..Channel::default() },
+        };
+        *channel.wait.lock() = Wait::default();
+        Broker { client: self, channel, lacks_credentials: false }
     }
 
     /// Sleeps, or returns early if the client is cancelled.
@@ -165,22 +179,35 @@ impl Client {
 
 impl Broker<'_> {
     pub(crate) fn address(&self) -> &str {
-        &self.address
+        &self.channel.address
     }
 
     /// The wait of the current or last request.
     pub(crate) fn wait(&self) -> Arc<Mutex<Wait>> {
-        Arc::clone(&self.wait)
+        Arc::clone(&self.channel.wait)
     }
 
-    /// Whether the last request failed for want of a token, which says nothing about the broker.
+    /// Whether the last request failed for want of a token or at a limit on logins. Neither is an outage of the broker.
     pub(crate) fn lacks_credentials(&self) -> bool {
         self.lacks_credentials
     }
 
     /// Delays the next request by a response's `throttle_time_ms`, for which the broker mutes the connection (KIP-219).
     pub(crate) fn throttle(&mut self, ms: i32) {
-        self.throttled_until = Instant::now() + Duration::from_millis(ms.clamp(0, THROTTLE_MS_MAX) as u64);
+        let time = Duration::from_millis(ms.clamp(0, THROTTLE_MS_MAX) as u64);
+        self.channel.throttled_until = Some(Instant::now() + time);
+    }
+
+    /// The time for which the next request would be delayed.
+    pub(crate) fn throttle_left(&self) -> Duration {
+        self.channel
+            .throttled_until
+            .map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
+    }
+
+    /// False before the first request, and after one that got no valid response.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.channel.session.is_some()
     }
 
     /// Sends a request at the highest of `versions` that the broker supports. It may be sent twice.
@@ -190,22 +217,38 @@ impl Broker<'_> {
         versions: RangeInclusive<i16>,
     ) -> Result<R::Response, ClusterError> {
         self.try_call(request, versions)
-            .map_err(|error| error.map(|text| format!("{}: {text}", self.address)))
+            .map_err(|error| error.map(|text| format!("{}: {text}", self.channel.address)))
     }
 
-    /// Whether the broker has any version of an API.
-    pub(crate) fn supports<R: Request>(&mut self) -> Result<bool, ClusterError> {
-        // This opens the connection, which learns the versions.
-        self.call(&ApiVersionsRequest::default(), 0..=0)?;
-        Ok(self.session.as_ref().is_some_and(|session| session.connection.version::<R>(0..=i16::MAX).is_ok()))
+    /// Whether the broker has any of these versions of an API.
+    pub(crate) fn supports<R: Request>(
+        &mut self,
+        versions: RangeInclusive<i16>,
+    ) -> Result<bool, ClusterError> {
+        if !self.is_connected() {
+            // This opens the connection, which learns the versions.
+            self.call(&ApiVersionsRequest::default(), 0..=0)?;
+        }
+        Ok(self
+            .channel
+            .session
+            .as_ref()
+            .is_some_and(|session| session.connection.version::<R>(versions).is_ok()))
     }
 
     fn open(&mut self) -> Result<Session, ClusterError> {
         let client = self.client;
-        let opening =
-            client.sasl.as_ref().map(|sasl| sasl.prepare(host(&self.address), &client.cancel)).transpose();
+        let opening = client
+            .sasl
+            .as_ref()
+            .map(|sasl| sasl.prepare(host(&self.channel.address), &client.cancel))
+            .transpose();
         self.lacks_credentials = opening.is_err();
-        client.open(&self.address, opening?, self.wait(), self.has_answered)
+        let session = client.open(&self.channel.address, opening?, self.wait(), self.channel.has_answered);
+        // Amazon MSK has no error code for its limit.
+        self.lacks_credentials =
+            matches!(&session, Err(ClusterError::Retriable(text)) if text.contains("Too many connects"));
+        session
     }
 
     fn try_call<R: Request>(
@@ -213,24 +256,39 @@ impl Broker<'_> {
         request: &R,
         versions: RangeInclusive<i16>,
     ) -> Result<R::Response, ClusterError> {
-        self.client.sleep(self.throttled_until.saturating_duration_since(Instant::now()));
+        self.client.sleep(self.throttle_left());
         // The broker drops a connection that is used after its SASL session has expired.
         let mut current =
-            self.session.take().filter(|session| session.opened.elapsed() < session.lifetime / 2);
+            self.channel.session.take().filter(|session| session.opened.elapsed() < session.lifetime / 2);
         loop {
             let is_connecting = current.is_none();
-            *self.wait.lock() = Wait { is_connecting, ..Wait::default() };
+            *self.channel.wait.lock() = Wait { is_connecting, ..Wait::default() };
             let mut session = current.take().map_or_else(|| self.open(), Ok)?;
-            let version = session.connection.version::<R>(versions.clone())?;
+            let version = match session.connection.version::<R>(versions.clone()) {
+                Ok(version) => version,
+                Err(error) => {
+                    self.channel.session = Some(session);
+                    return Err(error.into());
+                }
+            };
             match session.connection.call_at(request, version) {
                 // Brokers and proxies close idle connections. Only a new one shows whether the broker is down.
                 Err(error) if !is_connecting && is_closed(&error) => {}
                 response => {
-                    let response = response.map_err(|error| self.client.explain(error, self.has_answered))?;
-                    (self.session, self.has_answered) = (Some(session), true);
+                    let response =
+                        response.map_err(|error| self.client.explain(error, self.channel.has_answered))?;
+                    (self.channel.session, self.channel.has_answered) = (Some(session), true);
                     return Ok(response);
                 }
             }
+        }
+    }
+}
+
+impl Drop for Broker<'_> {
+    fn drop(&mut self) {
+        if self.channel.has_answered {
+            self.client.idle.lock().push((Instant::now(), mem::take(&mut self.channel)));
         }
     }
 }

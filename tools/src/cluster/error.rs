@@ -13,6 +13,9 @@ pub(crate) enum ClusterError {
     /// A retry with fresh metadata may succeed.
     #[error("{0}")]
     Retriable(String),
+    /// A topic does not exist. A client may be about to create it, but more often the name is wrong or it is unused.
+    #[error("{0}")]
+    Absent(String),
     #[error("{0}")]
     Fatal(String),
 }
@@ -32,6 +35,8 @@ impl ClusterError {
             ResponseError::GroupAuthorizationFailed => Self::Fatal(format!(
                 "{text}; add a prefixed DESCRIBE ACL on these groups, or pass another --id-prefix"
             )),
+            // Kafka sends it when a read from remote storage fails, and its consumer retries.
+            ResponseError::UnknownServerError => Self::Retriable(format!("{text}; see the broker's log")),
             _ if error.is_retriable() => Self::Retriable(text),
             _ => Self::Fatal(text),
         })
@@ -51,6 +56,7 @@ impl ClusterError {
     pub(crate) fn map(self, rewrite: impl FnOnce(String) -> String) -> Self {
         match self {
             Self::Retriable(text) => Self::Retriable(rewrite(text)),
+            Self::Absent(text) => Self::Absent(rewrite(text)),
             Self::Fatal(text) => Self::Fatal(rewrite(text)),
         }
     }
@@ -77,9 +83,10 @@ impl ClusterError {
                 }
                 Err(error) => Self::Retriable(format!("{error}{suffix}")),
             },
-            ClientError::Unsupported(_) => {
-                Self::Fatal(format!("{error}; connect to a broker listener of Kafka 3.0 or newer"))
-            }
+            ClientError::Unsupported(_) => Self::Fatal(format!(
+                "{error}; redrive needs the APIs of Kafka 3.0 or newer, so it does not support older brokers, a \
+                 controller's listener, or services with older APIs, such as Azure Event Hubs"
+            )),
             _ => Self::Fatal(format!("invalid response: {error}")),
         }
     }

@@ -13,6 +13,7 @@ use super::client::{Broker, Client};
 use super::error::ClusterError;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
+use crate::output::console::Console;
 
 /// Each partition costs open files, and each broker may cost a thread.
 const PARTITIONS_MAX: usize = 10_000;
@@ -30,6 +31,8 @@ pub(crate) struct Topology {
     pub(crate) replicas: Vec<Replicas>,
     /// The other topics that were asked for.
     pub(crate) named: Vec<NamedTopic>,
+    /// The coordinator that [`Bootstrap::discover`] left out because its topic does not exist.
+    pub(crate) absent: Option<Coordinator>,
 }
 
 /// Any topic, with its leaders.
@@ -50,11 +53,28 @@ pub(crate) struct Topic {
 }
 
 /// The node ids of a partition's replicas.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Replicas {
     /// The preferred leader is first.
     pub(crate) assigned: Vec<i32>,
     pub(crate) in_sync: Vec<i32>,
+}
+
+impl Replicas {
+    /// Whether the leader rejects writes with `acks=all`, as all those of a coordinator are. Kafka lowers
+    /// `min.insync.replicas` to the replication factor.
+    pub(crate) fn is_below(&self, min_isr: usize) -> bool {
+        self.in_sync.len() < min_isr.min(self.assigned.len())
+    }
+}
+
+impl From<&MetadataResponsePartition> for Replicas {
+    fn from(partition: &MetadataResponsePartition) -> Self {
+        Self {
+            assigned: partition.replica_nodes.iter().map(|id| id.0).collect(),
+            in_sync: partition.isr_nodes.iter().map(|id| id.0).collect(),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +96,7 @@ pub(crate) struct Bootstrap<'a> {
     coordinators: Vec<Coordinator>,
     named: Vec<String>,
     /// The one that answered last is first.
-    brokers: Vec<Broker<'a>>,
+    addresses: Vec<String>,
 }
 
 pub(crate) fn topic_name(name: &str) -> TopicName {
@@ -144,11 +164,18 @@ fn if_hidden(error: ClusterError) -> ClusterError {
     })
 }
 
-fn absent(of: Coordinator) -> ClusterError {
+/// The broker setting with the replication factor of a coordinator's topic.
+pub(super) fn replication_setting(of: Coordinator) -> &'static str {
+    of.choose("transaction.state.log.replication.factor", "offsets.topic.replication.factor")
+}
+
+fn absent(of: Coordinator, live_brokers: usize) -> ClusterError {
     let client = of.choose("transactional producer", "consumer group");
-    ClusterError::Retriable(format!(
-        "the cluster has no {}, or hides it as some managed services do; Kafka creates it for the first {client}",
-        of.topic()
+    ClusterError::Absent(format!(
+        "the cluster has no {}, or hides it as some managed services do; Kafka creates it for the first {client}, unless \
+         {} (3 by default) exceeds the number of brokers ({live_brokers} running)",
+        of.topic(),
+        replication_setting(of)
     ))
 }
 
@@ -174,7 +201,7 @@ impl Topology {
         for of in Coordinator::ALL {
             match topic_code(&response, of) {
                 code if code == ResponseError::UnknownTopicOrPartition.code() => {
-                    obstacles.push((of, absent(of)))
+                    obstacles.push((of, absent(of, response.brokers.len())))
                 }
                 code if is_denial(code) => obstacles.push((of, denied(of, code))),
                 _ => usable.push(of),
@@ -193,14 +220,15 @@ impl Topology {
         if usable.is_empty() {
             let reasons = obstacles.iter().map(|(_, error)| error.to_string()).collect::<Vec<_>>().join(". ");
             let is_denied = obstacles.iter().any(|(_, error)| matches!(error, ClusterError::Fatal(_)));
-            let error =
-                if is_denied { ClusterError::Fatal(reasons) } else { ClusterError::Retriable(reasons) };
+            let error = if is_denied { ClusterError::Fatal(reasons) } else { ClusterError::Absent(reasons) };
             return Err(if_hidden(error).at(broker.address()));
         }
+        let absent =
+            obstacles.iter().find(|(_, error)| matches!(error, ClusterError::Absent(_))).map(|(of, _)| *of);
         let omission =
             obstacles.pop().map(|(of, error)| format!("left out the {} coordinator: {error}", of.name()));
         let topology = Self::parse(response, &usable, &[]).map_err(|error| error.at(broker.address()))?;
-        Ok((topology, omission))
+        Ok((Self { absent, ..topology }, omission))
     }
 
     /// The partitions of each topic in turn.
@@ -248,13 +276,8 @@ impl Topology {
             cluster_id: response.cluster_id.unwrap_or_default().to_string(),
             topics,
             leaders: partitions.iter().map(Leader::from).collect(),
-            replicas: partitions
-                .iter()
-                .map(|p| Replicas {
-                    assigned: p.replica_nodes.iter().map(|id| id.0).collect(),
-                    in_sync: p.isr_nodes.iter().map(|id| id.0).collect(),
-                })
-                .collect(),
+            replicas: partitions.iter().map(Replicas::from).collect(),
+            absent: None,
             named,
         })
     }
@@ -268,7 +291,7 @@ fn find_topic<'r>(response: &'r mut MetadataResponse, name: &str) -> Option<&'r 
 
 fn take_named(response: &mut MetadataResponse, name: &str) -> Result<NamedTopic, ClusterError> {
     let topic = find_topic(response, name).ok_or_else(|| {
-        ClusterError::Retriable(format!(
+        ClusterError::Absent(format!(
             "the cluster has no topic {name}; check the name or, if it was deleted, choose another --out"
         ))
     })?;
@@ -282,7 +305,8 @@ fn take_topic(
     coordinator: Coordinator,
 ) -> Result<(Uuid, Vec<MetadataResponsePartition>), ClusterError> {
     let name = coordinator.topic();
-    let topic = find_topic(response, name).ok_or_else(|| if_hidden(absent(coordinator)))?;
+    let live_brokers = response.brokers.len();
+    let topic = find_topic(response, name).ok_or_else(|| if_hidden(absent(coordinator, live_brokers)))?;
     if is_denial(topic.error_code) {
         return Err(if_hidden(denied(coordinator, topic.error_code)));
     }
@@ -312,16 +336,21 @@ fn invalid_metadata() -> ClusterError {
 impl<'a> Bootstrap<'a> {
     /// Does not connect yet. Each topology has the topics of `coordinators`.
     pub(crate) fn new(client: &'a Client, coordinators: &[Coordinator]) -> Self {
-        let brokers = client.bootstrap.iter().map(|address| client.broker(address)).collect();
-        Self { client, coordinators: coordinators.to_vec(), named: Vec::new(), brokers }
+        Self {
+            client,
+            coordinators: coordinators.to_vec(),
+            named: Vec::new(),
+            addresses: client.bootstrap.clone(),
+        }
     }
 
-    /// Tries each bootstrap server once.
+    /// Fetches the first topology, with retries.
     pub(crate) fn connect(
         client: &'a Client,
         coordinators: &[Coordinator],
+        console: &mut Console,
     ) -> Result<(Self, Topology), Failure> {
-        Self::connect_with(client, coordinators, Vec::new())
+        Self::connect_with(client, coordinators, Vec::new(), console)
     }
 
     /// Like [`Self::connect`]. Each topology also has the `named` topics.
@@ -329,12 +358,11 @@ impl<'a> Bootstrap<'a> {
         client: &'a Client,
         coordinators: &[Coordinator],
         named: Vec<String>,
+        console: &mut Console,
     ) -> Result<(Self, Topology), Failure> {
         let mut bootstrap = Self { named, ..Self::new(client, coordinators) };
-        match bootstrap.topology() {
-            Err(_) if client.cancel.is_cancelled() => Err(Failure::Interrupted),
-            topology => Ok((bootstrap, topology?)),
-        }
+        let topology = client.retry_and_warn(console, || bootstrap.topology())?;
+        Ok((bootstrap, topology))
     }
 
     pub(crate) fn topology(&mut self) -> Result<Topology, ClusterError> {
@@ -352,33 +380,30 @@ impl<'a> Bootstrap<'a> {
         Ok((topology, omission))
     }
 
-    /// Asks the known brokers in turn until one answers.
+    /// Asks each known broker at most once, until one answers.
     pub(crate) fn ask_any<T>(
         &mut self,
         request: impl Fn(&mut Broker<'_>) -> Result<T, ClusterError>,
     ) -> Result<T, ClusterError> {
         let mut errors = Vec::new();
-        while errors.len() < self.brokers.len() {
-            match request(&mut self.brokers[0]) {
+        let mut absent = None;
+        for _ in 0..self.addresses.len() {
+            match request(&mut self.client.broker(&self.addresses[0])) {
                 Err(ClusterError::Retriable(error)) => errors.push(error),
+                // This broker's metadata may lag.
+                Err(error @ ClusterError::Absent(_)) => absent = Some(error),
                 result => return result,
             }
-            self.brokers.rotate_left(1);
+            self.addresses.rotate_left(1);
         }
         errors.truncate(3);
-        Err(ClusterError::Retriable(errors.join(". ")))
-    }
-
-    /// The broker that answered last.
-    pub(super) fn current(&mut self) -> &mut Broker<'a> {
-        &mut self.brokers[0]
+        Err(absent.unwrap_or_else(|| ClusterError::Retriable(errors.join(". "))))
     }
 
     fn add_brokers(&mut self, topology: &Topology) {
         for address in topology.brokers.values() {
-            if self.brokers.len() < BROKERS_MAX && self.brokers.iter().all(|known| known.address() != address)
-            {
-                self.brokers.push(self.client.broker(address));
+            if self.addresses.len() < BROKERS_MAX && !self.addresses.contains(address) {
+                self.addresses.push(address.clone());
             }
         }
     }

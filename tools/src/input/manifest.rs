@@ -4,8 +4,9 @@
 //! be part of a file name.
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use redrive::internals::{read_small, replace_file};
@@ -46,6 +47,59 @@ pub(crate) struct PartitionState {
     /// Unix time in ms. A complete copy has every record committed before it. For an incomplete copy it is the start of
     /// the first fetch, or 0 after a leader change.
     pub(crate) as_of_ms: i64,
+    /// The smallest `delete.retention.ms` that was seen since `as_of_ms`. Raising the setting does not extend the life of
+    /// a tombstone that has been cleaned once (KIP-534).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) delete_retention_ms: Option<i64>,
+    /// The leader had no record from the end of the copy up to this offset.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) empty_until: Option<i64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) missed: Option<Missed>,
+}
+
+/// A range in which the cleaner removed records before they were copied, possibly with a tombstone or marker that the
+/// copy needs. The copy lacks no live key, but it may have a deleted one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Missed {
+    pub(crate) from_offset: i64,
+    /// Exclusive.
+    pub(crate) to_offset: i64,
+    pub(crate) cause: MissedCause,
+}
+
+/// In ascending order of risk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum MissedCause {
+    /// No tombstone can have expired, unless `delete.retention.ms` was lowered and restored between two runs.
+    BetweenRuns,
+    /// The copy took longer than `delete.retention.ms` allows, and no second copy has confirmed it.
+    DuringCopy,
+}
+
+impl PartitionState {
+    /// The offsets in which a tombstone may have been missed.
+    pub(crate) fn unseen(&self) -> Option<Range<i64>> {
+        self.missed.map(|missed| missed.from_offset..missed.to_offset)
+    }
+}
+
+impl Display for Missed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "offsets {} to {} were compacted ", self.from_offset, self.to_offset.saturating_sub(1))?;
+        f.write_str(match self.cause {
+            MissedCause::BetweenRuns => {
+                "between two runs of the mirror, so a deleted key may remain if delete.retention.ms was lowered in that \
+                 time; to rule that out, mirror into a new directory"
+            }
+            MissedCause::DuringCopy => {
+                "before the mirror reached them, and their tombstones may have expired, so a deleted key may remain; \
+                 raise delete.retention.ms, and mirror into a new directory"
+            }
+        })
+    }
 }
 
 /// The manifests of a mirror, by topic.

@@ -77,7 +77,7 @@ pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Fa
     let scope = Scope { coordinators, topics: &args.topic, ..Scope::default() };
     let started = Instant::now();
     let mirror = Mirror::open(&client, &args.out, scope, args.copy, console)?;
-    let done = complete(mirror, args.cluster.timeout(), started, console)?;
+    let done = complete(mirror, started, console)?;
     let out = &mut *console.out;
     let written = match args.format {
         Format::Text => writeln!(
@@ -107,7 +107,7 @@ pub(crate) fn copy(
     let space = Space::of(&directory)?;
     let copied = Mirror::open(&client, out, scope, CopyFlags::default(), console).and_then(|mut mirror| {
         mirror.confine(space, console)?;
-        complete(mirror, cluster.timeout(), Instant::now(), console)
+        complete(mirror, Instant::now(), console)
     });
     match copied {
         Ok(_) => Ok(client),
@@ -134,13 +134,8 @@ pub(crate) fn leaders(dir: &Path, of: Coordinator) -> Option<BTreeMap<i32, i32>>
     )
 }
 
-fn complete(
-    mut mirror: Mirror<'_>,
-    timeout: Duration,
-    started: Instant,
-    console: &mut Console,
-) -> Result<Mirrored, Failure> {
-    let result = mirror.run(timeout, console);
+fn complete(mut mirror: Mirror<'_>, started: Instant, console: &mut Console) -> Result<Mirrored, Failure> {
+    let result = mirror.run(console).inspect(|()| mirror.warn_about_missed(console));
     let replicas = &mirror.directory.replicas;
     let bytes = replicas.iter().map(|replica| replica.log.size()).sum();
     let fetched_bytes = replicas.iter().map(|replica| replica.fetched_bytes).sum();

@@ -1,11 +1,12 @@
-//! Fetches the partitions of one leader and topic.
+//! Fetches the partitions of one leader, over one connection.
 //!
 //! Followers are never read: their high watermarks lag, and each replica is compacted independently.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::num::NonZero;
 use std::ops::RangeInclusive;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
@@ -22,6 +23,7 @@ use parking_lot::Mutex;
 use redrive::internals::ColdSort;
 use redrive::types::Offset;
 
+use super::gaps::Compaction;
 use super::replica::{FetchContext, Replica};
 use crate::cluster::{Broker, Client, ClusterError, topic_name};
 use crate::failure::Failure;
@@ -30,7 +32,8 @@ use crate::output::text::now_ms;
 use crate::progress::Bar;
 
 const ROUND: Duration = Duration::from_secs(1);
-const FETCH_BYTES: u64 = 4 << 20;
+pub(super) const FETCH_BYTES_MAX: u64 = 4 << 20;
+const FETCH_BYTES_MIN: u64 = 1 << 10;
 const FETCH_WAIT: Duration = Duration::from_millis(500);
 /// The pause after a fetch that reached the end of every partition. Without it, each commit would cost a request.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(50);
@@ -43,20 +46,24 @@ const LEADER_FETCH_VERSION: i16 = 10;
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
-pub(super) const DEFAULT_DELETE_RETENTION_MS: i64 = 86_400_000;
+const EARLIEST_LOCAL: i64 = -4;
+/// The first version of ListOffsets with [`EARLIEST_LOCAL`] (KIP-405).
+const EARLIEST_LOCAL_VERSION: i16 = 8;
 
 /// The state that the threads of all leaders share.
 pub(super) struct Fetcher<'a> {
     pub(super) client: &'a Client,
     pub(super) follow: bool,
-    /// By topic, where it is known.
-    pub(super) delete_retention_ms: BTreeMap<String, i64>,
+    /// By topic.
+    pub(super) compaction: BTreeMap<String, Compaction>,
     /// The start of the run, as Unix time in ms.
     pub(super) started_ms: i64,
     /// In bytes per second.
     pub(super) max_rate: Option<NonZero<u64>>,
     /// The time by which the rate limit allows all bytes received so far.
     pub(super) next_fetch: Mutex<Instant>,
+    /// The size of a fetch. It shrinks under a quota, because a broker discards a response that would exceed that.
+    pub(super) fetch_bytes: AtomicU64,
     /// Whether a leader has named a preferred read replica.
     pub(super) is_redirected: AtomicBool,
     pub(super) bar: Bar,
@@ -67,11 +74,51 @@ impl Fetcher<'_> {
         replica.is_wanted && (self.follow || !replica.has_caught_up)
     }
 
-    /// Fetches until the round is over, or each replica has finished or failed.
+    /// Fetches each topic in turn, until the round is over, or each replica has finished or failed.
     pub(super) fn round(
         &self,
         broker: &mut Broker<'_>,
+        mut topics: Vec<Vec<&mut Replica>>,
+    ) -> Result<(), Failure> {
+        let started = Instant::now();
+        // A quota can end a round early. A topic that it has held back is first, or it could time out while others advance.
+        topics.cold_sort_by_key(|replicas| {
+            let failing_for = replicas
+                .iter()
+                .filter_map(|replica| replica.failing.as_ref().map(|(since, _)| started - *since));
+            (Reverse(failing_for.max()), replicas.iter().map(|replica| lag_order(replica)).min())
+        });
+        while !topics.is_empty() && started.elapsed() < ROUND {
+            // The topics share the waits, and none waits while another has a backlog.
+            let is_following = topics.iter().flatten().all(|replica| replica.has_caught_up);
+            let wait_share = if is_following { 1.0 / topics.len() as f64 } else { 0.0 };
+            for index in 0..topics.len() {
+                // A long throttle time must not keep the main thread from warning, or from timing out.
+                self.client.sleep(broker.throttle_left().min(ROUND));
+                if !broker.throttle_left().is_zero() || self.client.cancel.is_cancelled() {
+                    return Ok(());
+                }
+                let replicas = topics[index].iter_mut().map(|replica| &mut **replica).collect();
+                self.turn(broker, replicas, wait_share)?;
+                // A broker that has failed would cost a timeout for every further topic.
+                if !broker.is_connected() {
+                    return Ok(());
+                }
+                topics[index].retain(|replica| {
+                    self.needs(replica) && replica.invalid.is_none() && replica.failing.is_none()
+                });
+            }
+            topics.retain(|replicas| !replicas.is_empty());
+        }
+        Ok(())
+    }
+
+    /// Sends one Fetch for replicas of one topic, after the requests that must precede it.
+    fn turn(
+        &self,
+        broker: &mut Broker<'_>,
         mut replicas: Vec<&mut Replica>,
+        wait_share: f64,
     ) -> Result<(), Failure> {
         if replicas.iter().any(|replica| replica.target.is_none()) {
             list_offsets(broker, &mut replicas, EARLIEST, |replica, offset| {
@@ -84,23 +131,16 @@ impl Fetcher<'_> {
                 Ok(())
             })?;
         }
-        let started = Instant::now();
-        while started.elapsed() < ROUND && !self.client.cancel.is_cancelled() {
-            let version = if self.is_redirected.load(Relaxed) { LEADER_FETCH_VERSION } else { FETCH_VERSION };
-            if version == LEADER_FETCH_VERSION {
-                check_divergence(broker, &mut replicas)?;
-            }
-            if replicas.is_empty() {
-                break;
-            }
-            // The broker fills the response in request order, so the copy that lags most is first.
-            replicas.cold_sort_by_key(|replica| (replica.has_caught_up, replica.state.as_of_ms));
-            self.fetch(broker, &mut replicas, version)?;
-            replicas.retain(|replica| {
-                self.needs(replica) && replica.invalid.is_none() && replica.failing.is_none()
-            });
+        let version = if self.is_redirected.load(Relaxed) { LEADER_FETCH_VERSION } else { FETCH_VERSION };
+        if version == LEADER_FETCH_VERSION {
+            check_divergence(broker, &mut replicas)?;
         }
-        Ok(())
+        if replicas.is_empty() {
+            return Ok(());
+        }
+        // The broker fills the response in request order.
+        replicas.cold_sort_by_key(|replica| lag_order(replica));
+        self.fetch(broker, &mut replicas, version, wait_share)
     }
 
     fn fetch(
@@ -108,44 +148,47 @@ impl Fetcher<'_> {
         broker: &mut Broker<'_>,
         replicas: &mut [&mut Replica],
         version: i16,
+        wait_share: f64,
     ) -> Result<(), Failure> {
         let (sent, sent_ms) = (Instant::now(), now_ms());
         let prefers_id = version == FETCH_VERSION && replicas[0].topic_id.is_some();
         let newest = if prefers_id { TOPIC_ID_FETCH_VERSION } else { version };
-        let response = call(broker, replicas, &self.request(replicas, version), version..=newest);
+        let response = call(broker, replicas, &self.request(replicas, version, wait_share), version..=newest);
         let response = match response.and_then(|found| ClusterError::check(found.error_code).map(|()| found))
         {
             Ok(response) => response,
             Err(error) => return fail_all(replicas, &error),
         };
         broker.throttle(response.throttle_time_ms);
+        let is_throttled = response.throttle_time_ms > 0;
+        self.adapt_fetch_size(is_throttled);
         if partitions(&response).any(|data| data.preferred_read_replica.0 >= 0) {
             self.is_redirected.store(true, Relaxed);
             return Ok(());
         }
         let has_topic_id = response.responses.first().is_some_and(|topic| !topic.topic_id.is_nil());
-        let delete_retention_ms = self.delete_retention_ms.get(replicas[0].topic()).copied();
-        // The coordinators' topics nearly always have the default. Users often shorten it for their own.
-        let is_guessed =
-            delete_retention_ms.is_none() && Coordinator::of_topic(replicas[0].topic()).is_none();
+        let compaction = self.compaction.get(replicas[0].topic()).copied().unwrap_or_default();
         let (mut bytes, mut has_advanced, mut is_at_end) = (0, false, true);
         for replica in &mut *replicas {
             let Some(data) =
                 partitions(&response).find(|data| data.partition_index == replica.state.partition)
             else {
-                if response.throttle_time_ms <= 0 {
-                    replica.fail(omitted())?;
-                }
+                replica.fail(if is_throttled { throttled(replica) } else { omitted() })?;
                 continue;
             };
             // A broker returns the first batch that it finds even if that exceeds the size limits (KIP-74).
             bytes += data.records.as_ref().map_or(0, |records| records.len() as u64);
-            let is_empty = bytes == 0 && response.throttle_time_ms <= 0;
-            let ends_in_gap = is_empty && has_compacted_tail(broker, replica, data)?;
+            let is_behind = data.error_code == 0 && replica.log.log_end_offset().0 < data.high_watermark;
+            if is_throttled && is_behind && bytes == 0 {
+                replica.fail(throttled(replica))?;
+                continue;
+            }
+            let is_empty = bytes == 0;
+            let ends_in_gap = is_empty && is_behind && has_compacted_tail(broker, replica, compaction)?;
             let context = FetchContext {
                 sent_ms,
-                delete_retention_ms: delete_retention_ms.unwrap_or(DEFAULT_DELETE_RETENTION_MS),
-                guessed_since_ms: is_guessed.then_some(self.started_ms),
+                compaction,
+                started_ms: self.started_ms,
                 is_empty,
                 ends_in_gap,
                 has_topic_id,
@@ -162,14 +205,29 @@ impl Fetcher<'_> {
             )));
         }
         self.bar.add_bytes(bytes);
-        let pause = if self.follow && (is_at_end || bytes == 0) { FOLLOW_PAUSE } else { Duration::ZERO };
+        let pause = if self.follow && (is_at_end || bytes == 0) {
+            FOLLOW_PAUSE.mul_f64(wait_share)
+        } else {
+            Duration::ZERO
+        };
         self.client.sleep(self.rate_delay(sent, bytes).max(pause));
         Ok(())
     }
 
-    fn request(&self, replicas: &[&mut Replica], version: i16) -> FetchRequest {
-        let max_bytes =
-            self.max_rate.map_or(FETCH_BYTES, |rate| (rate.get() / 10).clamp(1, FETCH_BYTES)) as i32;
+    fn adapt_fetch_size(&self, is_throttled: bool) {
+        // Another thread's update may be lost, which only delays the adaptation.
+        let bytes = self.fetch_bytes.load(Relaxed);
+        let bytes = if is_throttled { bytes / 4 } else { bytes + bytes / 4 };
+        self.fetch_bytes.store(bytes.clamp(FETCH_BYTES_MIN, FETCH_BYTES_MAX), Relaxed);
+    }
+
+    fn request(&self, replicas: &[&mut Replica], version: i16, wait_share: f64) -> FetchRequest {
+        let size = self.fetch_bytes.load(Relaxed);
+        let max_bytes = self.max_rate.map_or(size, |rate| (rate.get() / 10).clamp(1, size)) as i32;
+        let waits = wait_share > 0.0 && replicas.iter().all(|replica| replica.failing.is_none());
+        // Even a fetch that does not wait for new records needs time: older brokers limit a remote read to it.
+        let max_wait =
+            FETCH_WAIT.min(self.client.request_timeout / 2).mul_f64(if waits { wait_share } else { 1.0 });
         let partitions = replicas.iter().map(|replica| {
             let last_epoch = replica.log.leader_epochs().latest_epoch().filter(|_| version == FETCH_VERSION);
             FetchPartition::default()
@@ -185,8 +243,8 @@ impl Fetcher<'_> {
             topic.topic_id = uuid::Uuid::from_bytes(id.0);
         }
         FetchRequest::default()
-            .with_max_wait_ms(FETCH_WAIT.min(self.client.request_timeout / 2).as_millis() as i32)
-            .with_min_bytes(replicas.iter().all(|replica| replica.has_caught_up).into())
+            .with_max_wait_ms(max_wait.as_millis() as i32)
+            .with_min_bytes(waits.into())
             .with_max_bytes(max_bytes)
             .with_topics(vec![topic.with_partitions(partitions.collect())])
     }
@@ -199,27 +257,48 @@ impl Fetcher<'_> {
     }
 }
 
+/// Sorts the copy that lags most first.
+fn lag_order(replica: &Replica) -> (bool, i64) {
+    (replica.has_caught_up, replica.state.as_of_ms)
+}
+
 fn partitions(response: &FetchResponse) -> impl Iterator<Item = &PartitionData> {
     response.responses.iter().take(1).flat_map(|topic| &topic.partitions)
 }
 
 /// Whether the cleaner has removed every record from the end of the copy to the high watermark.
 ///
-/// An empty response does not prove that, so the leader must also report no newer record (KIP-734). That
-/// check goes by timestamp, so it cannot see records with older timestamps than earlier ones.
+/// An empty response does not prove that: a remote read that is slow or over its quota gives one too. So the leader must
+/// also report no newer record (KIP-734). That check sees only local segments. It goes by timestamp, so it cannot see
+/// records with older timestamps than earlier ones either.
 fn has_compacted_tail(
     broker: &mut Broker<'_>,
     replica: &mut Replica,
-    data: &PartitionData,
+    compaction: Compaction,
 ) -> Result<bool, Failure> {
-    let (position, mut is_compacted) = (replica.log.log_end_offset().0, false);
-    if data.error_code == 0 && position < data.high_watermark {
-        list_offsets(broker, &mut vec![replica], MAX_TIMESTAMP, |_, newest| {
-            is_compacted = newest < position;
-            Ok(())
-        })?;
-    }
-    Ok(is_compacted)
+    let position = replica.log.log_end_offset().0;
+    let is_local =
+        match broker.supports::<ListOffsetsRequest>(EARLIEST_LOCAL_VERSION..=EARLIEST_LOCAL_VERSION) {
+            Ok(true) => list_offset(broker, replica, EARLIEST_LOCAL)?.is_some_and(|start| start <= position),
+            // Kafka does not tier compacted topics.
+            Ok(false) => compaction.is_enabled || Coordinator::of_topic(replica.topic()).is_some(),
+            Err(_) => false,
+        };
+    Ok(is_local && list_offset(broker, replica, MAX_TIMESTAMP)?.is_some_and(|newest| newest < position))
+}
+
+/// Returns `None` if the request fails.
+fn list_offset(
+    broker: &mut Broker<'_>,
+    replica: &mut Replica,
+    timestamp: i64,
+) -> Result<Option<i64>, Failure> {
+    let mut found = None;
+    list_offsets(broker, &mut vec![replica], timestamp, |_, offset| {
+        found = Some(offset);
+        Ok(())
+    })?;
+    Ok(found)
 }
 
 /// Returns the error code of the smallest Fetch from a coordinator's topic.
@@ -307,9 +386,13 @@ fn list_offsets(
         .with_name(topic_name(replicas[0].topic()))
         .with_partitions(partitions.collect());
     let request = ListOffsetsRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
-    let oldest = if timestamp == MAX_TIMESTAMP { 7 } else { 5 };
+    let versions = match timestamp {
+        EARLIEST_LOCAL => EARLIEST_LOCAL_VERSION..=EARLIEST_LOCAL_VERSION,
+        MAX_TIMESTAMP => 7..=7,
+        _ => 5..=7,
+    };
     let response =
-        call(broker, replicas, &request, oldest..=7).inspect(|found| broker.throttle(found.throttle_time_ms));
+        call(broker, replicas, &request, versions).inspect(|found| broker.throttle(found.throttle_time_ms));
     for replica in std::mem::take(replicas) {
         let offset = response.as_ref().map_err(Clone::clone).and_then(|response| {
             let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
@@ -343,6 +426,15 @@ fn call<R: Request>(
 
 fn fail_all(replicas: &mut [&mut Replica], error: &ClusterError) -> Result<(), Failure> {
     replicas.iter_mut().try_for_each(|replica| replica.fail(error.clone()))
+}
+
+fn throttled(replica: &Replica) -> ClusterError {
+    ClusterError::Retriable(format!(
+        "broker {} throttles the fetch at offset {}, and never sends a batch that exceeds the quota of about 10 s; raise \
+         the client's consumer_byte_rate or request_percentage",
+        replica.state.leader,
+        replica.log.log_end_offset()
+    ))
 }
 
 fn omitted() -> ClusterError {

@@ -9,20 +9,21 @@ use std::time::Instant;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::fetch_response::PartitionData;
 use redrive::Error;
-use redrive::batch::BatchFrame;
-use redrive::batch::legacy::LegacyMessage;
 use redrive::log::{AppendError, Log};
 use redrive::log_dir::files::Uuid;
 use redrive::types::Offset;
 
+use super::gaps::{Compaction, Gaps, Tally, may_expire};
 use crate::cluster::{ClusterError, Leader};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
-use crate::input::manifest::PartitionState;
+use crate::input::manifest::{Missed, MissedCause, PartitionState};
 use crate::output::text::now_ms;
 
 /// The limit on restarts without catching up in between.
 const RESTARTS_MAX: u32 = 5;
+/// After this many restarts, a copy that the previous one does not confirm is kept, with the offsets that it missed.
+const CONFIRMATIONS_MAX: u32 = 3;
 
 pub(super) struct Replica {
     pub(super) log: Arc<Log>,
@@ -46,14 +47,18 @@ pub(super) struct Replica {
     pub(super) is_unconfirmed: bool,
     pub(super) fetched_bytes: u64,
     restarts: u32,
+    /// Set while a first copy is under way that began in this run, on the present leader.
+    tally: Option<Tally>,
+    /// That of the previous copy, if this one is to confirm it.
+    earlier_tally: Option<Tally>,
 }
 
 /// The circumstances of a Fetch response.
 pub(super) struct FetchContext {
     pub(super) sent_ms: i64,
-    pub(super) delete_retention_ms: i64,
-    /// If the retention is only a guess, the start of this run. A copy from before it may have missed any tombstone.
-    pub(super) guessed_since_ms: Option<i64>,
+    pub(super) compaction: Compaction,
+    /// The start of the run.
+    pub(super) started_ms: i64,
     /// The partition has no records, and neither a quota nor a size limit explains that.
     pub(super) is_empty: bool,
     /// The leader has confirmed that it has no record from the end of the copy to the high watermark.
@@ -86,6 +91,8 @@ impl Replica {
             is_unconfirmed: false,
             fetched_bytes: 0,
             restarts: 0,
+            tally: None,
+            earlier_tally: None,
         }
     }
 
@@ -99,9 +106,11 @@ impl Replica {
         if has_moved && !self.state.complete {
             // Replicas are cleaned independently. This one may long since have dropped tombstones that the other had.
             self.state.as_of_ms = 0;
+            self.tally = None;
         }
         if has_moved || leader.epoch != self.leader_epoch {
             self.target = None;
+            self.earlier_tally = None;
         }
         (self.state.leader, self.leader_epoch) = (leader.id, leader.epoch);
         has_moved
@@ -116,6 +125,8 @@ impl Replica {
             self.log.truncate_fully_and_start_at(start, None, now_ms())?;
         } else if (self.log.log_start_offset()..=self.log.high_watermark()).contains(&start) {
             self.log.increment_log_start_offset(start)?;
+            // The records that a missed tombstone would delete precede it.
+            self.state.missed.take_if(|missed| missed.to_offset <= start.0);
         } else {
             self.invalidate("the leader's log starts outside the copy");
         }
@@ -131,42 +142,66 @@ impl Replica {
         if let Err(error) = ClusterError::check(data.error_code) {
             return self.fail(error);
         }
+        let failing = self.failing.take();
         let (records, position) = (data.records.as_deref().unwrap_or_default(), self.log.log_end_offset().0);
         let ends_in_gap = context.ends_in_gap;
-        let is_compacted = ends_in_gap || has_gap(records, position);
-        if self.log.size() == 0 {
-            self.state.as_of_ms = if self.state.complete { self.state.as_of_ms } else { context.sent_ms };
-        } else if self.is_stale(context) && is_compacted {
-            self.invalidate(
-                "the cleaner may have removed tombstones that were not copied yet (delete.retention.ms)",
-            );
+        let next = position.max(self.state.empty_until.unwrap_or(0));
+        let gaps = match ends_in_gap {
+            true => Gaps::whole(next..data.high_watermark),
+            false => Gaps::find(records, next, data.high_watermark),
+        };
+        if self.log.size() == 0 && !self.state.complete {
+            self.state.as_of_ms = context.sent_ms;
+            self.state.delete_retention_ms = context.compaction.delete_retention_ms;
+            self.tally = Some(Tally::new(position));
+        }
+        if let Some(gaps) = &gaps {
+            self.account_for(gaps, context);
+        }
+        if self.invalid.is_some() {
             return Ok(());
         }
         self.is_unconfirmed |= self.topic_id.is_some() && !context.has_topic_id && !records.is_empty();
         self.append(records)?;
         let reached = if ends_in_gap { data.high_watermark } else { self.log.log_end_offset().0 };
+        self.state.empty_until = Some(reached.max(next)).filter(|end| *end > self.log.log_end_offset().0);
         let latest = (data.high_watermark, context.sent_ms);
         // The cleaner may have removed a key's record in favour of one beyond the target. That one is below the present
         // high watermark, so the copy has every key once it gets there without another gap.
-        if is_compacted && self.target.is_some_and(|(offset, _)| offset < latest.0) {
+        if gaps.is_some() && self.target.is_some_and(|(offset, _)| offset < latest.0) {
             self.target = Some(latest);
         }
         match self.target {
             Some((offset, as_of_ms)) if reached >= offset => {
+                self.end_first_copy();
+                if self.invalid.is_some() {
+                    return Ok(());
+                }
+                if reached >= latest.0 {
+                    // Only tombstones that are yet to be written matter from here on.
+                    self.state.delete_retention_ms = context.compaction.delete_retention_ms;
+                }
                 self.state.as_of_ms = if reached >= latest.0 { latest.1 } else { as_of_ms };
                 (self.state.complete, self.has_caught_up, self.restarts, self.target) =
                     (true, true, 0, Some(latest));
             }
             _ if context.is_empty => {
+                self.failing = failing;
                 return self.fail(ClusterError::Retriable(format!(
-                    "broker {} returns no records at offset {position}, before the end of its log; check that broker's log",
+                    "broker {} returns no records at offset {position}, before the end of its log; check that broker's log and, \
+                     with tiered storage, remote.fetch.max.wait.ms and the remote fetch quota",
                     self.state.leader
                 )));
             }
             _ => {}
         }
-        self.failing = None;
         self.set_log_start(Offset(data.log_start_offset))
+    }
+
+    /// Takes note of the topic's present settings.
+    pub(super) fn set_compaction(&mut self, compaction: Compaction) {
+        let earlier = self.state.delete_retention_ms.filter(|_| !compaction.is_declared);
+        self.state.delete_retention_ms = earlier.into_iter().chain(compaction.delete_retention_ms).min();
     }
 
     /// Marks the copy as having records that the leader lacks.
@@ -201,7 +236,11 @@ impl Replica {
     pub(super) fn saved_state(&self) -> PartitionState {
         let end_offset = self.log.log_end_offset().0;
         match self.invalid {
-            Some(_) => PartitionState { end_offset: 0, complete: false, as_of_ms: 0, ..self.state },
+            Some(_) => PartitionState {
+                partition: self.state.partition,
+                leader: self.state.leader,
+                ..Default::default()
+            },
             None => PartitionState { end_offset, ..self.state },
         }
     }
@@ -209,7 +248,7 @@ impl Replica {
     pub(super) fn restart(&mut self, reason: &str) -> Result<(), Failure> {
         if self.restarts == RESTARTS_MAX {
             return Err(self.failure(&format!(
-                "gave up after {RESTARTS_MAX} restarts because {reason}; retry on a stable cluster, with a higher --max-rate or delete.retention.ms"
+                "gave up after {RESTARTS_MAX} restarts because {reason}; retry on a stable cluster, or with a higher --max-rate"
             )));
         }
         self.log.truncate_fully_and_start_at(Offset(0), None, now_ms())?;
@@ -225,13 +264,56 @@ impl Replica {
 
     fn invalidate(&mut self, reason: &'static str) {
         (self.invalid, self.has_caught_up) = (Some(reason), false);
+        self.tally = None;
+        self.earlier_tally = None;
     }
 
-    /// Whether a tombstone that the copy needs can have expired. Half the retention is a margin for long cleaner passes.
-    fn is_stale(&self, context: &FetchContext) -> bool {
-        self.state.as_of_ms == 0
-            || context.guessed_since_ms.is_some_and(|started_ms| self.state.as_of_ms < started_ms)
-            || !(0..=context.delete_retention_ms / 2).contains(&now_ms().saturating_sub(self.state.as_of_ms))
+    /// Gives up the copy if it has probably missed a tombstone in these gaps, and records them if it possibly has.
+    fn account_for(&mut self, gaps: &Gaps, context: &FetchContext) {
+        if let Some(tally) = &mut self.tally {
+            tally.add(gaps);
+        }
+        if self.log.size() == 0 {
+            return;
+        }
+        let is_resumed = self.state.as_of_ms < context.started_ms;
+        // The coordinators' topics nearly always have the default retention. Users often shorten it for their own.
+        let is_guessed =
+            context.compaction.delete_retention_ms.is_none() && Coordinator::of_topic(self.topic()).is_none();
+        let is_stale = self.state.as_of_ms == 0
+            || is_resumed && is_guessed
+            || may_expire(now_ms().saturating_sub(self.state.as_of_ms), self.state.delete_retention_ms);
+        if is_stale && self.tally.is_some() {
+            // A restart would be no faster. The next copy can confirm this one once it is whole.
+            self.record_missed(gaps, MissedCause::DuringCopy);
+        } else if is_stale {
+            self.invalidate(
+                "the cleaner may have removed tombstones that were not copied yet (delete.retention.ms)",
+            );
+        } else if is_resumed && !context.compaction.is_declared {
+            self.record_missed(gaps, MissedCause::BetweenRuns);
+        }
+    }
+
+    fn record_missed(&mut self, gaps: &Gaps, cause: MissedCause) {
+        let first = Missed { from_offset: gaps.span.start, to_offset: gaps.span.end, cause };
+        let missed = self.state.missed.get_or_insert(first);
+        missed.to_offset = missed.to_offset.max(gaps.span.end);
+        missed.cause = missed.cause.max(cause);
+    }
+
+    /// Compares a first copy that was too slow for the retention with the previous one, or asks for another.
+    fn end_first_copy(&mut self) {
+        let earlier = self.earlier_tally.take();
+        let Some(tally) = self.tally.take().filter(|_| self.state.unseen().is_some()) else { return };
+        if earlier.is_some_and(|earlier| tally.confirms(earlier)) {
+            self.state.missed = None;
+        } else if self.restarts < CONFIRMATIONS_MAX {
+            self.invalidate(
+                "delete.retention.ms is so short that only two equal copies rule out a missed tombstone",
+            );
+            self.earlier_tally = Some(tally);
+        }
     }
 
     fn append(&mut self, records: &[u8]) -> Result<(), Failure> {
@@ -255,18 +337,4 @@ impl Replica {
         self.log.start_writeback();
         Ok(())
     }
-}
-
-/// Whether an offset from `next` up to the last whole batch has no record.
-fn has_gap(mut records: &[u8], mut next: i64) -> bool {
-    while let Ok((batch, rest)) = BatchFrame::parse(records) {
-        // After `delete_records`, the first batch may begin below the fetch offset.
-        next = next.min(batch.base_offset().0).saturating_add(batch.records_count().into());
-        if batch.last_offset().0 >= next {
-            return true;
-        }
-        records = rest;
-    }
-    // Messages of format 0 or 1 are not counted, so they may hide one.
-    LegacyMessage::parse(records).is_ok()
 }

@@ -10,22 +10,20 @@ use parking_lot::Mutex;
 use redrive::transaction_log::partition_for;
 
 use super::directory::Directory;
-use super::fetcher::{DEFAULT_DELETE_RETENTION_MS, Fetcher, test_read};
+use super::fetcher::{FETCH_BYTES_MAX, Fetcher, test_read};
+use super::gaps::Compaction;
 use super::replica::Replica;
 use super::space::{Space, partition_bytes};
-use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Leader, Topology};
+use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Configs, Leader, Topology};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::manifest::read_manifests;
 use crate::input::values::parse_size;
 use crate::output::console::{Console, Style};
-use crate::output::text::{duration, now_ms};
+use crate::output::text::now_ms;
 use crate::process::memory::cap_threads;
 use crate::progress::Bar;
 
-const RETRY_BACKOFF: Duration = Duration::from_millis(200);
-/// A planned leader change is over sooner, and needs no warning.
-const WARNING_DELAY: Duration = Duration::from_secs(2);
 /// The interval between saves, and between metadata requests while nothing fails.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -39,7 +37,7 @@ pub(super) struct CopyFlags {
     #[arg(long, alias = "rate-limit", value_name = "SIZE", value_parser = parse_rate)]
     max_rate: Option<NonZero<u64>>,
 
-    /// The topic's delete.retention.ms [default: the cluster's, or 1 day without DESCRIBE_CONFIGS]
+    /// The topic's lowest delete.retention.ms since the last run [default: the cluster's, or 1 day without DESCRIBE_CONFIGS]
     #[arg(long, value_name = "MS", hide_short_help = true)]
     delete_retention_ms: Option<i64>,
 }
@@ -63,8 +61,8 @@ pub(super) struct Mirror<'a> {
     fetcher: Fetcher<'a>,
     bootstrap: Bootstrap<'a>,
     pub(super) topology: Topology,
-    /// By address and topic.
-    connections: BTreeMap<(String, String), Broker<'a>>,
+    /// By address.
+    connections: BTreeMap<String, Broker<'a>>,
     /// Only a temporary mirror has a limit.
     space: Option<Space>,
 }
@@ -81,12 +79,13 @@ impl<'a> Mirror<'a> {
         let (bootstrap, topology) = if scope.takes_all_readable {
             discover(client, console)?
         } else {
-            Bootstrap::connect_with(client, &coordinators, named)?
+            Bootstrap::connect_with(client, &coordinators, named, console)?
         };
         let fetcher = Fetcher {
             client,
             follow: flags.follow,
-            delete_retention_ms: BTreeMap::new(),
+            compaction: BTreeMap::new(),
+            fetch_bytes: FETCH_BYTES_MAX.into(),
             started_ms: now_ms(),
             max_rate: flags.max_rate,
             next_fetch: Mutex::new(Instant::now()),
@@ -117,7 +116,7 @@ impl<'a> Mirror<'a> {
     }
 
     /// The size of the wanted partitions, if every leader reports it.
-    fn bytes_on_leaders(&mut self) -> Option<u64> {
+    fn bytes_on_leaders(&self) -> Option<u64> {
         let mut by_leader = BTreeMap::<_, Vec<_>>::new();
         let replicas = self.directory.replicas.iter().zip(self.leaders());
         for (replica, leader) in replicas.filter(|(replica, _)| replica.is_wanted) {
@@ -129,8 +128,7 @@ impl<'a> Mirror<'a> {
         }
         let mut total: u64 = 0;
         for ((address, topic), partitions) in by_leader {
-            let connection = self.connections.entry((address.clone(), topic.clone()));
-            let broker = connection.or_insert_with(|| self.fetcher.client.broker(&address));
+            let broker = &mut self.fetcher.client.broker(&address);
             total = total.saturating_add(partition_bytes(broker, &topic, &partitions)?);
         }
         Some(total)
@@ -148,9 +146,12 @@ impl<'a> Mirror<'a> {
     }
 
     /// Copies until every partition has caught up or, when following, until the client is cancelled.
-    pub(super) fn run(&mut self, timeout: Duration, console: &mut Console) -> Result<(), Failure> {
+    pub(super) fn run(&mut self, console: &mut Console) -> Result<(), Failure> {
         let (mut saved, mut is_following, mut was_stalled) = (Instant::now(), false, false);
-        self.read_retention();
+        // A mirror can do without the settings, and says so.
+        if let Err(error) = self.fetcher.client.retry(|| self.read_compaction()) {
+            tracing::info!(%error, "cannot read the topics' settings");
+        }
         self.warn_about_retention(console);
         loop {
             self.prepare_round(console)?;
@@ -168,30 +169,36 @@ impl<'a> Mirror<'a> {
             if let Some(space) = &self.space {
                 space.check(replicas.iter().map(|replica| replica.log.size()).sum())?;
             }
-            if let Some(failure) = self.stalled(timeout).filter(|_| !is_following) {
-                return Err(Failure::Input(format!(
-                    "{failure}; gave up after {} (--timeout)",
-                    duration(timeout)
-                )));
+            if let Some(failure) = self.stalled(client.timeout()).filter(|_| !is_following) {
+                return Err(Failure::Input(client.timed_out(&failure.to_string())));
             }
-            let stalled = self.stalled(timeout.min(WARNING_DELAY));
+            let stalled = self.stalled(client.warning_delay());
             if let Some(failure) = stalled.as_ref().filter(|_| !was_stalled) {
                 console.say(Style::Warning, format!("{failure}; still retrying"));
             }
             was_stalled = stalled.is_some();
             let is_due = saved.elapsed() >= SAVE_INTERVAL;
-            if is_due || replicas.iter().any(|replica| replica.failing.is_some() || replica.invalid.is_some())
+            let newest_failure =
+                replicas.iter().filter_map(|replica| Some(replica.failing.as_ref()?.0)).max();
+            if let Some(since) = newest_failure {
+                // The pause holds up every partition, so it grows only if none is healthy.
+                let is_healthy = |replica: &Replica| self.fetcher.needs(replica) && replica.failing.is_none();
+                client.back_off(if replicas.iter().any(is_healthy) { Instant::now() } else { since });
+            }
+            if is_due || newest_failure.is_some() || replicas.iter().any(|replica| replica.invalid.is_some())
             {
-                client.sleep(RETRY_BACKOFF);
                 self.refresh()?;
             }
             if is_due || is_done && self.directory.has_unsaved_completion() {
                 self.directory.save()?;
-                self.read_retention();
+                if let Err(error) = self.read_compaction() {
+                    tracing::info!(%error, "cannot refresh the topics' settings");
+                }
                 saved = Instant::now();
             }
             if is_done && !is_following {
                 (is_following, self.fetcher.bar) = (true, Bar::new("", false));
+                self.warn_about_missed(console);
                 console.say(Style::Good, "caught up; following until Ctrl-C");
             }
         }
@@ -221,12 +228,13 @@ impl<'a> Mirror<'a> {
     fn round(&mut self) -> Result<(), Failure> {
         let leaders = self.leaders();
         let Self { directory, fetcher, topology, connections, .. } = self;
-        let mut by_leader = BTreeMap::<_, Vec<_>>::new();
+        let mut by_leader = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
         for (replica, leader) in directory.replicas.iter_mut().zip(leaders) {
             match topology.brokers.get(&leader.id) {
                 _ if !fetcher.needs(replica) => {}
                 Some(address) => {
-                    by_leader.entry((address.clone(), replica.topic().to_owned())).or_default().push(replica)
+                    let topics = by_leader.entry(address.clone()).or_default();
+                    topics.entry(replica.topic().to_owned()).or_default().push(replica);
                 }
                 None => replica.fail(ClusterError::Retriable(
                     "it has no leader; start one of its replicas".to_owned(),
@@ -235,7 +243,7 @@ impl<'a> Mirror<'a> {
         }
         connections.retain(|key, _| by_leader.contains_key(key));
         for key in by_leader.keys() {
-            connections.entry(key.clone()).or_insert_with(|| fetcher.client.broker(&key.0));
+            connections.entry(key.clone()).or_insert_with(|| fetcher.client.broker(key));
         }
         // Each thread holds a stack and a response, so under a memory bound the leaders take turns.
         let batch_len = cap_threads(NonZero::<usize>::MAX).get();
@@ -245,7 +253,9 @@ impl<'a> Mirror<'a> {
             thread::scope(|scope| {
                 let batch = work.by_ref().take(batch_len);
                 let threads: Vec<_> = batch
-                    .map(|(broker, replicas)| scope.spawn(move || fetcher.round(broker, replicas)))
+                    .map(|(broker, topics)| {
+                        scope.spawn(move || fetcher.round(broker, topics.into_values().collect()))
+                    })
                     .collect();
                 threads
                     .into_iter()
@@ -265,7 +275,9 @@ impl<'a> Mirror<'a> {
 
     fn refresh(&mut self) -> Result<(), Failure> {
         match self.bootstrap.topology() {
-            Err(ClusterError::Retriable(error)) => tracing::info!(?error, "cannot refresh the metadata"),
+            Err(ClusterError::Retriable(error) | ClusterError::Absent(error)) => {
+                tracing::info!(?error, "cannot refresh the metadata")
+            }
             topology => {
                 self.topology = topology?;
                 self.directory.update(&self.topology)?;
@@ -276,7 +288,8 @@ impl<'a> Mirror<'a> {
 
     fn warn_about_retention(&self, console: &mut Console) {
         let mut named = self.topology.named.iter().map(|topic| &topic.name);
-        let Some(topic) = named.find(|topic| !self.fetcher.delete_retention_ms.contains_key(*topic)) else {
+        let Some(topic) = named.find(|topic| self.fetcher.compaction[*topic].delete_retention_ms.is_none())
+        else {
             return;
         };
         let sentence = format!(
@@ -286,18 +299,38 @@ impl<'a> Mirror<'a> {
         console.say(Style::Warning, sentence);
     }
 
-    fn read_retention(&mut self) {
+    /// Reads each topic's settings. One that cannot be read keeps its last value. Returns only transient errors.
+    fn read_compaction(&mut self) -> Result<(), ClusterError> {
+        let declared_ms = self.flags.delete_retention_ms;
+        let mut result = Ok(());
         for topic in self.topology.all_topics().into_iter().map(|topic| topic.name) {
-            let configured = || self.bootstrap.topic_config(&topic, "delete.retention.ms");
-            let known = &mut self.fetcher.delete_retention_ms;
-            match self.flags.delete_retention_ms.or_else(configured) {
-                Some(ms) => _ = known.insert(topic, ms),
-                None => {
-                    let assumed = known.get(&topic).copied().unwrap_or(DEFAULT_DELETE_RETENTION_MS);
-                    tracing::info!(topic, assumed, "cannot read delete.retention.ms");
+            let unknown = Compaction::new(&Configs::new(), declared_ms);
+            let known = self.fetcher.compaction.entry(topic.clone()).or_insert(unknown);
+            // After one failure, each further topic would cost another timeout.
+            match result.clone().and_then(|()| self.bootstrap.ask_any(|broker| broker.topic_configs(&topic)))
+            {
+                Ok(configs) => *known = Compaction::new(&configs, declared_ms),
+                Err(ClusterError::Fatal(error)) => {
+                    tracing::info!(topic, error, "cannot read the topic's settings")
                 }
+                Err(error) => result = Err(error),
+            }
+            for replica in self.directory.replicas.iter_mut().filter(|replica| replica.topic() == topic) {
+                replica.set_compaction(*known);
             }
         }
+        result
+    }
+
+    /// Names a partition that may have missed a tombstone, and counts the others.
+    pub(super) fn warn_about_missed(&self, console: &mut Console) {
+        let all = self.directory.replicas.iter().filter_map(|replica| Some((replica, replica.state.missed?)));
+        let Some((replica, missed)) = all.clone().max_by_key(|(_, missed)| missed.cause) else { return };
+        let others = match all.count() - 1 {
+            0 => String::new(),
+            count => format!(" (and {count} more)"),
+        };
+        console.say(Style::Warning, format!("{}{others}: {missed}", replica.log.topic_partition()));
     }
 }
 
@@ -323,10 +356,7 @@ fn wanted_topics(out: &Path, scope: Scope<'_>) -> Result<(Vec<Coordinator>, Vec<
 
 fn discover<'a>(client: &'a Client, console: &mut Console) -> Result<(Bootstrap<'a>, Topology), Failure> {
     let mut bootstrap = Bootstrap::new(client, &Coordinator::ALL);
-    let (topology, omission) = match bootstrap.discover(&test_read) {
-        Err(_) if client.cancel.is_cancelled() => return Err(Failure::Interrupted),
-        discovered => discovered?,
-    };
+    let (topology, omission) = client.retry_and_warn(console, || bootstrap.discover(&test_read))?;
     omission.iter().for_each(|omission| console.say(Style::Warning, omission));
     Ok((bootstrap, topology))
 }

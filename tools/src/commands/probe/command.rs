@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use std::{mem, thread};
 
@@ -12,13 +13,13 @@ use redrive::internals::replace_file;
 use redrive::io::FileSystem;
 use serde::Serialize;
 
+use super::discovery::Discovery;
 use super::gate::{Gate, Goal};
 use super::names::Names;
-use super::poller::{LinkId, Poller};
-use super::question::test_access;
+use super::poller::{LinkId, Poller, Settings};
 use super::windows::{Report, Window};
 use super::{formats, http};
-use crate::cluster::{Bootstrap, Client, ClusterError, ClusterFlags, Topology};
+use crate::cluster::{Client, ClusterFlags};
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::Coordinators;
 use crate::input::values::parse_duration;
@@ -31,14 +32,14 @@ use crate::output::wrap::Wrap;
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const TICK: Duration = Duration::from_millis(20);
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
-/// How often a closed gate may say why, or try the bootstrap servers again.
+/// How often a closed gate may say why.
 const GATE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("bootstrap_server", |arg| arg.required(true)))]
 #[command(mut_arg("timeout", |arg| {
     arg.default_value_if("wait_for", ArgPredicate::IsPresent, "10m")
-        .help("How long to wait for the first coordinator [default: 30s], or for --wait-for [default: 10m]")
+        .help("How long to wait for the first coordinator [default: 30s, or no limit with --metrics-listen], or for --wait-for [default: 10m]")
 }))]
 pub(crate) struct ProbeArgs {
     #[command(flatten)]
@@ -113,10 +114,11 @@ enum Format {
 struct Probe<'a> {
     args: &'a ProbeArgs,
     client: &'a Client,
-    poller: &'a Poller<'a>,
     started: Instant,
     gate: Option<Gate>,
     printed: usize,
+    /// Whether every partition has been probed, apart from those of a coordinator that appeared later.
+    has_covered: bool,
 }
 
 /// A line of `--format ndjson`.
@@ -132,45 +134,64 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
     let names = Names::new(&args.transactional_ids, &args.groups);
     if names.is_some() && args.wait_for > Some(Goal::Serving) {
         return Err(Failure::Usage(
-            "named ids do not show their replicas, so with --group or --transactional-id use --wait-for serving".to_owned(),
+            "named ids may not show their replicas, so with --group or --transactional-id use --wait-for serving".to_owned(),
         ));
     }
-    let client = &args.cluster.service_client(console)?;
+    let mut client = args.cluster.service_client(console)?;
+    let is_exporter = args.metrics_listen.is_some() && args.wait_for.is_none();
+    if is_exporter {
+        // After a reboot it may start before the cluster, whose absence it then has to report.
+        let limit = args.duration.map_or(Duration::MAX, |time| time.max(client.timeout()));
+        client.retry_timeout.get_or_insert(limit);
+    }
+    let client = &client;
     let started = Instant::now();
     let endpoint = args.metrics_listen.map(http::bind).transpose()?;
-    let topology = connect(args, names.as_ref(), client, console)?;
-    args.out.as_deref().map(create_empty_directory).transpose()?;
-    let poller = &Poller::new(
-        client,
-        topology,
-        names.as_ref(),
-        &args.id_prefix,
-        args.interval,
-        args.wait_for.is_some(),
-    );
+    let settings = Settings {
+        names: names.as_ref(),
+        id_prefix: &args.id_prefix,
+        interval: args.interval,
+        watches_replicas: args.wait_for.is_some(),
+        is_exporter,
+    };
     let gate = args.wait_for.map(|goal| Gate::new(goal, args.stable_for));
-    let mut probe = Probe { args, client, poller, started, gate, printed: 0 };
-    let render = |out: &mut dyn Write| {
-        let report = poller.state.lock().snapshot();
-        formats::prometheus(out, &report)
+    let mut probe = Probe { args, client, started, gate, printed: 0, has_covered: false };
+    let connected = OnceLock::<Poller<'_>>::new();
+    let render = |out: &mut dyn Write| match connected.get().map(|poller| poller.state.lock().snapshot()) {
+        Some(report) => formats::prometheus(out, &report),
+        None => formats::prometheus_while_waiting(out, &client.bootstrap.join(",")),
     };
     let (result, report) = thread::scope(|scope| {
-        let serving = endpoint.as_ref().map_or(Ok(()), |(listener, address)| {
-            console.say(Style::Dim, format!("serving metrics at http://{address}/metrics"));
-            thread::Builder::new().spawn_scoped(scope, || http::serve(listener, client, &render)).map(drop)
-        });
-        let spawn = |id| thread::Builder::new().spawn_scoped(scope, move || poller.run(id)).map(drop);
-        let result = serving.map_err(no_thread).and_then(|()| probe.supervise(console, spawn));
+        let mut observe = || -> Result<_, Failure> {
+            if let Some((listener, address)) = &endpoint {
+                console.say(Style::Dim, format!("serving metrics at http://{address}/metrics"));
+                spawn(scope, || http::serve(listener, client, &render))?;
+            }
+            let mut discovery = Discovery::new(client, args.coordinator, settings);
+            let poller = discovery.connect(console)?;
+            args.out.as_deref().map(create_empty_directory).transpose()?;
+            let poller = connected.get_or_init(|| poller);
+            spawn(scope, move || discovery.run(poller))?;
+            let result = probe.supervise(poller, console, |id| spawn(scope, move || poller.run(id)));
+            Ok((result, poller.state.lock().snapshot()))
+        };
+        let observed = observe();
+        // The scope waits for the other threads, also after an error.
         client.cancel.cancel();
-        (result, poller.state.lock().snapshot())
-    });
+        observed
+    })?;
     // A gate that has run out of time reports its obstacle instead.
-    if args.wait_for.is_none() && !report.covers_all() {
+    if args.wait_for.is_none() && !probe.has_covered {
         return result.and(Err(Failure::Interrupted));
     }
     if !report.has_answers() {
-        let reason = "no coordinator answered; check the brokers and their advertised.listeners";
-        return result.and(Err(Failure::Input(reason.to_owned())));
+        let mut reason =
+            "no coordinator answered; check the brokers and their advertised.listeners".to_owned();
+        if names.is_some() {
+            reason += ", and that offsets.topic.replication.factor and transaction.state.log.replication.factor do not \
+                       exceed the number of brokers";
+        }
+        return result.and(Err(Failure::Input(reason)));
     }
     // Observations made before a failure are still reported.
     let saved = args.out.as_deref().map_or(Ok(()), |dir| save(dir, &report));
@@ -190,51 +211,15 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
     console.finish(written, if is_too_long || is_closed { Status::FoundWrong } else { Status::Fine })
 }
 
-/// Fetches the first metadata. A gate keeps trying, because its bootstrap server may be the one that restarts.
-fn connect(
-    args: &ProbeArgs,
-    names: Option<&Names>,
-    client: &Client,
-    console: &mut Console,
-) -> Result<Topology, Failure> {
-    let mut bootstrap = Bootstrap::new(client, args.coordinator.unwrap_or(Coordinators::Both).list());
-    let started = Instant::now();
-    let mut has_warned = false;
-    loop {
-        let discovered = match (names, args.coordinator) {
-            (Some(names), _) => {
-                bootstrap.ask_any(|broker| names.locate(broker)).map(|topology| (topology, None))
-            }
-            (None, Some(_)) => bootstrap.topology().map(|topology| (topology, None)),
-            (None, None) => bootstrap.discover(&|broker, of| test_access(broker, of, &args.id_prefix)),
-        };
-        match discovered {
-            Err(_) if client.cancel.is_cancelled() => return Err(Failure::Interrupted),
-            Err(ClusterError::Retriable(error))
-                if args.wait_for.is_some() && started.elapsed() < args.cluster.timeout() =>
-            {
-                if !mem::replace(&mut has_warned, true) {
-                    console.say(Style::Warning, format!("{error}; still retrying"));
-                }
-                client.sleep(GATE_INTERVAL);
-            }
-            discovered => {
-                let (topology, omission) = discovered?;
-                omission.iter().for_each(|omission| console.say(Style::Warning, omission));
-                return Ok(topology);
-            }
-        }
-    }
-}
-
 impl Probe<'_> {
     /// Starts a thread for each new broker and prints windows as they end, until it is time to stop.
     fn supervise(
         &mut self,
+        poller: &Poller<'_>,
         console: &mut Console,
-        spawn: impl Fn(LinkId) -> io::Result<()>,
+        spawn: impl Fn(LinkId) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let Self { args, client, poller, .. } = *self;
+        let Self { args, client, .. } = *self;
         let (started, mut saved, mut running, mut is_probing) =
             (Instant::now(), Instant::now(), BTreeSet::new(), false);
         let (cluster_id, mut said) =
@@ -242,16 +227,19 @@ impl Probe<'_> {
         while !client.cancel.is_cancelled() {
             let mut state = poller.state.lock();
             state.fatal.take().map_or(Ok(()), Err)?;
-            let links = |&id: &i32| poller.coordinators.iter().map(move |&coordinator| (id, coordinator));
+            let links = |&id: &i32| state.topology.topics.iter().map(move |topic| (id, topic.coordinator));
             let mut new = state.topology.brokers.keys().flat_map(links).filter(|&link| running.insert(link));
-            new.try_for_each(&spawn).map_err(no_thread)?;
+            new.try_for_each(&spawn)?;
             state.observe_silent_brokers();
             let outcome = self.gate.as_mut().and_then(|gate| gate.update(&state));
             let (warnings, report) = (mem::take(&mut state.warnings), &state.report);
             let windows = report.unseen(&mut self.printed);
             let all = counted(report.partitions.len() as u64, report.noun());
             let was_probing = mem::replace(&mut is_probing, report.covers_all());
-            let limit = if report.has_answers() { args.duration } else { Some(args.cluster.timeout()) };
+            let limit = if report.has_answers() { args.duration } else { Some(client.timeout()) };
+            self.has_covered |= is_probing;
+            // Without a login, a partition is neither available nor in a window.
+            let is_locked_out = !self.has_covered && state.links.values().any(|link| link.lacks_credentials);
             let due = args.out.as_ref().filter(|_| saved.elapsed() >= SAVE_INTERVAL);
             let due = due.map(|dir| (dir, state.snapshot()));
             drop(state);
@@ -278,8 +266,8 @@ impl Probe<'_> {
                 return Ok(());
             }
             match self.gate.as_ref().and_then(|gate| gate.obstacle.as_ref()) {
-                Some(obstacle) if self.started.elapsed() >= args.cluster.timeout() => {
-                    let limit = duration(args.cluster.timeout());
+                Some(obstacle) if self.started.elapsed() >= client.timeout() => {
+                    let limit = duration(client.timeout());
                     console.say(Style::Bad, format!("not ready after {limit} (--timeout): {obstacle}"));
                     return Ok(());
                 }
@@ -287,7 +275,12 @@ impl Probe<'_> {
                     console.say(Style::Dim, format!("waiting: {obstacle}"));
                     said = (Instant::now(), obstacle.clone());
                 }
-                None if is_probing && limit.is_some_and(|limit| started.elapsed() >= limit) => return Ok(()),
+                None if is_locked_out && started.elapsed() >= client.timeout() => {
+                    return Err(Failure::Input(client.timed_out("cannot log in to every coordinator")));
+                }
+                None if self.has_covered && limit.is_some_and(|limit| started.elapsed() >= limit) => {
+                    return Ok(());
+                }
                 _ => {}
             }
             client.sleep(TICK);
@@ -297,8 +290,12 @@ impl Probe<'_> {
     }
 }
 
-fn no_thread(error: io::Error) -> Failure {
-    Failure::Input(format!("cannot start a thread: {error}"))
+fn spawn<'scope>(
+    scope: &'scope thread::Scope<'scope, '_>,
+    work: impl FnOnce() + Send + 'scope,
+) -> Result<(), Failure> {
+    let spawned = thread::Builder::new().spawn_scoped(scope, work);
+    spawned.map(drop).map_err(|error| Failure::Input(format!("cannot start a thread: {error}")))
 }
 
 fn print(

@@ -14,6 +14,7 @@ use crate::output::metrics::{Dialect, Kind, Labels, Metrics};
 use crate::output::text::{counted, duration, sanitize, utc};
 
 const TABLE_ROWS_MAX: usize = 100;
+const PREFIX: &str = "redrive_probe_";
 
 pub(super) fn window_line(window: &Window) -> String {
     let subject = window.subject.describe(window.topic);
@@ -63,24 +64,35 @@ pub(super) fn prometheus(out: &mut dyn Write, report: &Report) -> io::Result<()>
     metrics(out, report, Dialect::Prometheus)
 }
 
+/// The metrics of a probe that has not found a coordinator yet.
+pub(super) fn prometheus_while_waiting(out: &mut dyn Write, bootstrap_server: &str) -> io::Result<()> {
+    let mut metrics = Metrics::new(out, Dialect::Prometheus, PREFIX);
+    waiting(&mut metrics, vec![("bootstrap_server", bootstrap_server.to_owned())], true)?;
+    metrics.finish()
+}
+
+fn waiting(metrics: &mut Metrics<'_>, labels: Labels, is_waiting: bool) -> io::Result<()> {
+    let help = "1 until the probe has reached the cluster and found a coordinator's topic.";
+    metrics.family("waiting", Kind::Gauge, help, [(labels, is_waiting.into())])
+}
+
 fn metrics(out: &mut dyn Write, report: &Report, dialect: Dialect) -> io::Result<()> {
-    let mut metrics = Metrics::new(out, dialect, "redrive_probe_");
+    let mut metrics = Metrics::new(out, dialect, PREFIX);
     let cluster = ("cluster_id", report.cluster_id.clone());
     let info = vec![cluster.clone(), ("bootstrap_server", report.bootstrap_server.clone())];
+    waiting(&mut metrics, info.clone(), false)?;
     metrics.family("cluster_info", Kind::Gauge, "The probed cluster.", [(info, 1.0)])?;
     let help = "The Unix time of these values.";
     metrics.family("timestamp_seconds", Kind::Gauge, help, [(vec![cluster], seconds(report.end_ms))])?;
 
-    // A new label would end the series of a probe that watches only the transaction log.
-    let names_topics = report.has(Coordinator::Group);
     let each = |value: fn(&Partition) -> Option<f64>| {
-        report.partitions.iter().filter_map(move |one| Some((labels(one, names_topics), value(one)?)))
+        report.partitions.iter().filter_map(move |one| Some((labels(report, one), value(one)?)))
     };
     let available = each(|one| one.is_probed().then(|| one.open.is_none().into()));
     metrics.family(
         "available",
         Kind::Gauge,
-        "Whether the coordinator answered the last probe.",
+        "Whether the coordinator answered the last probe, and has enough in-sync replicas to write.",
         available,
     )?;
     metrics.family(
@@ -89,11 +101,13 @@ fn metrics(out: &mut dyn Write, report: &Report, dialect: Dialect) -> io::Result
         "Windows of unavailability.",
         each(|one| Some(one.windows as f64)),
     )?;
+    let help = "1 if only the leader is in sync, and min.insync.replicas cannot be read.";
+    metrics.family("writes_in_doubt", Kind::Gauge, help, each(|one| Some(one.writes_in_doubt.into())))?;
     let longest = each(|one| Some(seconds(one.longest_ms)));
     metrics.family("longest_window_seconds", Kind::Gauge, "The longest window.", longest)?;
     let by_cause = report.partitions.iter().flat_map(|one| {
         Cause::ALL.map(|cause| {
-            let mut labels = labels(one, names_topics);
+            let mut labels = labels(report, one);
             labels.push(("cause", cause.name().to_owned()));
             (labels, seconds(one.unavailable_ms[cause as usize]))
         })
@@ -109,14 +123,15 @@ fn metrics(out: &mut dyn Write, report: &Report, dialect: Dialect) -> io::Result
     metrics.finish()
 }
 
-fn labels(partition: &Partition, names_topic: bool) -> Labels {
+/// Every series has the cluster id, because node_exporter drops one that another cluster's file also has.
+fn labels(report: &Report, partition: &Partition) -> Labels {
+    let cluster = ("cluster_id", report.cluster_id.clone());
     let topic = partition.topic;
     match &partition.subject {
-        Subject::Partition(number) if names_topic => {
-            vec![("topic", topic.topic().to_owned()), ("partition", number.to_string())]
+        Subject::Partition(number) => {
+            vec![cluster, ("topic", topic.topic().to_owned()), ("partition", number.to_string())]
         }
-        Subject::Partition(number) => vec![("partition", number.to_string())],
-        Subject::Name(name) => vec![(topic.choose("transactional_id", "group"), name.to_string())],
+        Subject::Name(name) => vec![cluster, (topic.choose("transactional_id", "group"), name.to_string())],
     }
 }
 
@@ -186,6 +201,7 @@ fn timeline(report: &Report, topic: Coordinator, origin_ms: u64) -> Bars {
         ("not available (15)", Color::Red),
         ("not coordinator (16)", Color::Blue),
         ("loading (14)", Color::Orange),
+        ("below min ISR (19)", Color::PaleOrange),
     ];
     let mut bars = Bars::new(Axis::clock(origin_ms).title(&format!("UTC, from {}", clock(origin_ms))));
     bars.headings("Partition", "Unavailable");

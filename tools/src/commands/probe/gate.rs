@@ -6,12 +6,13 @@ use std::time::Duration;
 use redrive::internals::ColdCollect;
 
 use super::poller::State;
+use super::windows::{Cause, USUAL_MIN_ISR};
 use crate::output::text::{counted, duration};
 
 /// A state to wait for. Each includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(super) enum Goal {
-    /// Every coordinator answers
+    /// Every coordinator answers, and has enough in-sync replicas to write
     Serving,
     /// Also, every replica of their topics is in the ISR, and its broker answers
     InSync,
@@ -56,10 +57,11 @@ impl Gate {
             ));
             return None;
         }
+        let caveat = unchecked_writes(state);
         if state.is_named {
-            return Some(
-                "ready: the coordinator of each named id answers; other ids were not checked".to_owned(),
-            );
+            return Some(format!(
+                "ready: the coordinator of each named id answers; other ids were not checked{caveat}"
+            ));
         }
         let in_sync = if self.goal >= Goal::InSync { ", and every replica is in sync" } else { "" };
         let failback = pending_failback(state).unwrap_or_else(|| "no failback is pending".to_owned());
@@ -67,13 +69,16 @@ impl Gate {
             [only] => format!("{} coordinator", only.coordinator.name()),
             _ => "coordinator".to_owned(),
         };
-        Some(format!("ready: every {covered} answers{in_sync}; {failback}"))
+        Some(format!("ready: every {covered} answers{in_sync}; {failback}{caveat}"))
     }
 
     fn find_obstacle(&self, state: &State) -> Option<String> {
         let unavailable =
             state.report.partitions.iter().zip(&state.topology.leaders).filter(|(partition, leader)| {
-                partition.open.is_some() || partition.coordinator != Some(leader.id)
+                match partition.open.as_ref().and_then(|window| window.phases.last()) {
+                    Some(phase) => phase.cause != Cause::NotEnoughReplicas,
+                    None => partition.coordinator != Some(leader.id),
+                }
             });
         let unavailable: Vec<_> = unavailable.map(|(partition, _)| partition).collect();
         if let Some(first) = unavailable.first() {
@@ -83,6 +88,15 @@ impl Gate {
                 counted(unavailable.len() as u64, state.report.noun()),
                 first.subject.describe(first.topic),
                 phase.map_or("not probed yet", |phase| phase.cause.name())
+            ));
+        }
+        if let Some(obstacle) = failing_writes(state) {
+            return Some(obstacle);
+        }
+        if let (Some(obstacle), [other]) = (&state.creation_obstacle, &state.topology.topics[..]) {
+            return Some(format!(
+                "{obstacle}; if no client needs it, pass --coordinator {}",
+                other.coordinator.name()
             ));
         }
         for id in self.required_brokers(state) {
@@ -106,6 +120,47 @@ impl Gate {
     fn required_brokers(&self, state: &State) -> BTreeSet<i32> {
         let replicas = state.topology.replicas.iter().filter(|_| self.goal >= Goal::InSync);
         replicas.flat_map(|replicas| &replicas.assigned).copied().cold_collect()
+    }
+}
+
+/// Describes the partitions whose coordinator answers, but lacks the replicas to write.
+fn failing_writes(state: &State) -> Option<String> {
+    let partitions = state.report.partitions.iter().zip(&state.topology.replicas);
+    let mut failing = partitions.filter(|(partition, replicas)| {
+        // A broker that has crashed stays in the ISR until it is fenced, and acknowledges nothing.
+        let is_silent =
+            |id: i32| state.links.get(&(id, partition.topic)).is_some_and(|link| link.answered_ms.is_none());
+        let mut replicas = (*replicas).clone();
+        replicas.in_sync.retain(|&id| !is_silent(id));
+        partition.open.is_some() || replicas.is_below(partition.min_isr.unwrap_or(USUAL_MIN_ISR))
+    });
+    let (first, _) = failing.next()?;
+    let all = counted(1 + failing.count() as u64, state.report.noun());
+    let example = first.subject.describe(first.topic);
+    Some(match first.min_isr {
+        Some(min_isr) => format!(
+            "writes fail for {all}, such as {example}: fewer replicas than min.insync.replicas={min_isr} are in sync and \
+             answer; start the others"
+        ),
+        None => format!(
+            "writes may fail for {all}, such as {example}: only the leader is in sync, and min.insync.replicas is \
+             unknown; start the other replicas, or grant DESCRIBE_CONFIGS on {}",
+            first.topic.topic()
+        ),
+    })
+}
+
+/// The end of a verdict that cannot vouch for writes.
+fn unchecked_writes(state: &State) -> &'static str {
+    let mut partitions = state.report.partitions.iter().zip(&state.topology.replicas);
+    if state.topology.replicas.iter().any(|of| of.assigned.is_empty()) {
+        "; the ISR is hidden, so writes were not checked"
+    } else if partitions
+        .any(|(partition, of)| partition.min_isr.is_none() && of.in_sync.len() < of.assigned.len())
+    {
+        "; min.insync.replicas cannot be read, and writes may fail if it is above 2"
+    } else {
+        ""
     }
 }
 

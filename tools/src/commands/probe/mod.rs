@@ -1,6 +1,7 @@
 //! `redrive probe`: records when the coordinators of a live cluster are unavailable.
 
 mod command;
+mod discovery;
 mod formats;
 mod gate;
 mod http;

@@ -2,36 +2,54 @@
 //! coordinators' topics, which some clusters hide.
 
 use std::collections::BTreeSet;
+use std::num::NonZero;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::{FindCoordinatorRequest, MetadataRequest};
+use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::{FindCoordinatorRequest, MetadataRequest, MetadataResponse};
 use kafka_protocol::protocol::StrBytes;
 use redrive::log_dir::files::Uuid;
+use redrive::transaction_log::partition_for;
 
 use crate::cluster::{
-    BROKERS_MAX, Broker, ClusterError, Leader, Replicas, Topic, Topology, broker_addresses,
+    BROKERS_MAX, Broker, ClusterError, Leader, Replicas, Topic, Topology, broker_addresses, topic_name,
 };
 use crate::input::coordinator::Coordinator;
 
 /// The named ids, sorted by coordinator. Each takes the place of a partition.
-pub(super) struct Names(BTreeSet<(Coordinator, StrBytes)>);
+pub(super) struct Names {
+    ids: BTreeSet<(Coordinator, StrBytes)>,
+    /// By coordinator. Its topic is then no longer asked for, because brokers log each denial.
+    is_denied: [AtomicBool; Coordinator::ALL.len()],
+}
 
 impl Names {
     /// `None` if there are none.
     pub(super) fn new(transactional_ids: &[String], groups: &[String]) -> Option<Self> {
         let ids = transactional_ids.iter().map(|id| (Coordinator::Transaction, id.clone().into()));
         let groups = groups.iter().map(|id| (Coordinator::Group, id.clone().into()));
-        Some(Self(ids.chain(groups).collect())).filter(|names| !names.0.is_empty())
+        let ids: BTreeSet<_> = ids.chain(groups).collect();
+        (!ids.is_empty()).then(|| Self { ids, is_denied: Default::default() })
     }
 
-    pub(super) fn ids(&self) -> impl Iterator<Item = &StrBytes> {
-        self.0.iter().map(|(_, id)| id)
+    pub(super) fn ids(&self, coordinator: Coordinator) -> Vec<StrBytes> {
+        self.ids.iter().filter(|(of, _)| *of == coordinator).map(|(_, id)| id.clone()).collect()
     }
 
-    /// Asks one broker. The topology has no replicas, and each epoch is 0.
-    pub(super) fn locate(&self, broker: &mut Broker<'_>) -> Result<Topology, ClusterError> {
-        let request =
-            MetadataRequest::default().with_topics(Some(Vec::new())).with_allow_auto_topic_creation(false);
+    /// Asks one broker about the ids of these coordinators. Each epoch is 0, and a hidden topic has no replicas.
+    pub(super) fn locate(
+        &self,
+        broker: &mut Broker<'_>,
+        coordinators: &[Coordinator],
+    ) -> Result<Topology, ClusterError> {
+        let wanted = coordinators
+            .iter()
+            .filter(|&&of| !self.is_denied[of as usize].load(Relaxed) && !self.ids(of).is_empty());
+        let wanted = wanted.map(|of| MetadataRequestTopic::default().with_name(Some(topic_name(of.topic()))));
+        let request = MetadataRequest::default()
+            .with_topics(Some(wanted.collect()))
+            .with_allow_auto_topic_creation(false);
         let metadata = broker.call(&request, 9..=12)?;
         broker.throttle(metadata.throttle_time_ms);
         if metadata.brokers.len() > BROKERS_MAX {
@@ -41,12 +59,15 @@ impl Names {
         }
         let mut topics = Vec::new();
         let mut leaders = Vec::new();
-        for coordinator in Coordinator::ALL {
-            let ids: Vec<_> =
-                self.0.iter().filter(|(of, _)| *of == coordinator).map(|(_, id)| id.clone()).collect();
+        let mut replicas = Vec::new();
+        for &coordinator in coordinators {
+            let ids = self.ids(coordinator);
             if !ids.is_empty() {
                 topics.push(Topic { coordinator, id: Uuid([0; 16]), partitions: ids.len() });
                 leaders.extend(find_coordinators(broker, coordinator, &ids)?);
+                replicas.extend(
+                    ids.iter().map(|id| self.replicas(&metadata, coordinator, id).unwrap_or_default()),
+                );
             }
         }
         Ok(Topology {
@@ -54,9 +75,21 @@ impl Names {
             brokers: broker_addresses(&metadata),
             cluster_id: metadata.cluster_id.unwrap_or_default().to_string(),
             topics,
-            replicas: vec![Replicas { assigned: Vec::new(), in_sync: Vec::new() }; leaders.len()],
+            replicas,
             leaders,
+            absent: None,
         })
+    }
+
+    /// The replicas of an id's partition, if the metadata shows them.
+    fn replicas(&self, metadata: &MetadataResponse, of: Coordinator, id: &StrBytes) -> Option<Replicas> {
+        let topic = metadata.topics.iter().find(|topic| topic.name == Some(topic_name(of.topic())))?;
+        if topic.error_code == ResponseError::TopicAuthorizationFailed.code() {
+            self.is_denied[of as usize].store(true, Relaxed);
+        }
+        let count = NonZero::new(topic.partitions.len() as u32).filter(|_| topic.error_code == 0)?;
+        let index = partition_for(id.as_bytes(), count);
+        topic.partitions.iter().find(|partition| partition.partition_index == index).map(Replicas::from)
     }
 }
 
@@ -81,7 +114,9 @@ fn find_coordinators(
         let found = found.ok_or_else(|| fatal("the response omits it"))?;
         match ResponseError::try_from_code(found.error_code) {
             None => Ok(Leader { id: found.node_id.0, epoch: 0 }),
-            Some(error) if error.is_retriable() => Ok(Leader { id: -1, epoch: 0 }),
+            _ if matches!(ClusterError::check(found.error_code), Err(ClusterError::Retriable(_))) => {
+                Ok(Leader { id: -1, epoch: 0 })
+            }
             Some(
                 ResponseError::GroupAuthorizationFailed | ResponseError::TransactionalIdAuthorizationFailed,
             ) => Err(fatal("add a DESCRIBE ACL on it")),

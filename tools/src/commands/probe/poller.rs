@@ -8,7 +8,7 @@
 //! Only a broker's own errors and silence open a window. Throttling, a handshake that succeeds and a pause of this
 //! process leave its partitions unobserved instead.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,26 +17,32 @@ use parking_lot::Mutex;
 
 use super::names::Names;
 use super::question::{ask, probe_ids};
-use super::windows::{Cause, DELAY_MS_MAX, Partition, Report, Subject};
+use super::windows::{Cause, DELAY_MS_MAX, Partition, Report, Subject, USUAL_MIN_ISR};
 use crate::cluster::{Broker, Client, ClusterError, Leader, Topology, Wait};
 use crate::input::coordinator::Coordinator;
 use crate::output::text::now_ms;
 
 /// The interval between metadata requests while every coordinator answers.
-const METADATA_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const METADATA_INTERVAL: Duration = Duration::from_secs(5);
 /// A longer handshake counts as no response. Kafka's clients have the same `socket.connection.setup.timeout.ms`.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
 pub(super) struct Poller<'a> {
     client: &'a Client,
-    interval: Duration,
-    /// Whether every poll also fetches the metadata.
-    watches_replicas: bool,
-    pub(super) coordinators: Vec<Coordinator>,
-    /// By partition.
-    ids: Vec<StrBytes>,
-    names: Option<&'a Names>,
+    settings: Settings<'a>,
     pub(super) state: Mutex<State>,
+}
+
+/// What to poll, and how.
+#[derive(Clone, Copy)]
+pub(super) struct Settings<'a> {
+    pub(super) names: Option<&'a Names>,
+    pub(super) id_prefix: &'a str,
+    pub(super) interval: Duration,
+    /// Whether every poll also fetches the metadata.
+    pub(super) watches_replicas: bool,
+    /// Whether a broker that refuses the connection from the start is an outage, and not the end of the probe.
+    pub(super) is_exporter: bool,
 }
 
 pub(super) struct State {
@@ -50,6 +56,12 @@ pub(super) struct State {
     pub(super) fatal: Option<ClusterError>,
     /// Messages for the main thread to print.
     pub(super) warnings: Vec<String>,
+    /// Why the clients of the coordinator that is not watched cannot work.
+    pub(super) creation_obstacle: Option<String>,
+    /// The warnings that are given only once.
+    warned: BTreeSet<String>,
+    /// The id to ask about, by partition.
+    ids: Vec<StrBytes>,
     started: Instant,
 }
 
@@ -61,49 +73,76 @@ pub(super) type LinkId = (i32, Coordinator);
 pub(super) struct Link {
     /// When the last request was answered, or `None` if it failed.
     pub(super) answered_ms: Option<u64>,
+    /// Whether it failed for want of a login.
+    pub(super) lacks_credentials: bool,
     /// The wait of the request in flight.
     wait: Arc<Mutex<Wait>>,
-    was_throttled: bool,
+    /// The broker's `min.insync.replicas` for the coordinator's topic, if it could be read.
+    min_isr: Option<usize>,
+    min_isr_read: Option<Instant>,
 }
 
 impl<'a> Poller<'a> {
-    pub(super) fn new(
-        client: &'a Client,
-        topology: Topology,
-        names: Option<&'a Names>,
-        id_prefix: &str,
-        interval: Duration,
-        watches_replicas: bool,
-    ) -> Self {
-        let coordinators = topology.topics.iter().map(|topic| topic.coordinator).collect();
-        let ids: Vec<_> = match names {
-            Some(names) => names.ids().cloned().collect(),
-            None => topology.topics.iter().flat_map(|topic| probe_ids(id_prefix, topic.partitions)).collect(),
-        };
-        let partition = |((topic, number), id): (_, &StrBytes)| {
-            let subject =
-                if names.is_some() { Subject::Name(id.to_string()) } else { Subject::Partition(number) };
-            Partition { topic, subject, ..Partition::default() }
-        };
+    pub(super) fn new(client: &'a Client, topology: &Topology, settings: Settings<'a>) -> Self {
         let report = Report {
             cluster_id: topology.cluster_id.clone(),
             bootstrap_server: client.bootstrap.join(","),
             start_ms: now_ms().unsigned_abs(),
-            interval_ms: interval.as_millis() as u64,
-            partitions: topology.partitions().zip(&ids).map(partition).collect(),
+            interval_ms: settings.interval.as_millis() as u64,
             ..Report::default()
         };
-        let mut state = State {
+        let state = State {
             report,
-            topology,
-            is_named: names.is_some(),
+            topology: Topology {
+                topics: Vec::new(),
+                leaders: Vec::new(),
+                replicas: Vec::new(),
+                ..topology.clone()
+            },
+            is_named: settings.names.is_some(),
             links: BTreeMap::new(),
             fatal: None,
             warnings: Vec::new(),
+            creation_obstacle: None,
+            warned: BTreeSet::new(),
+            ids: Vec::new(),
             started: Instant::now(),
         };
+        let poller = Self { client, settings, state: Mutex::new(state) };
+        poller.watch(topology);
+        poller
+    }
+
+    /// Adds the brokers and coordinators that are not watched yet. The other partitions keep their indexes.
+    pub(super) fn watch(&self, found: &Topology) {
+        let mut state = self.state.lock();
+        state.topology.brokers.extend(found.brokers.clone());
+        let mut end = 0;
+        for topic in &found.topics {
+            let range = end..end + topic.partitions;
+            end = range.end;
+            if state.report.has(topic.coordinator) {
+                continue;
+            }
+            let ids = match self.settings.names {
+                Some(names) => names.ids(topic.coordinator),
+                None => probe_ids(self.settings.id_prefix, topic.partitions),
+            };
+            for (number, id) in ids.iter().enumerate() {
+                let subject =
+                    if state.is_named { Subject::Name(id.to_string()) } else { Subject::Partition(number) };
+                state.report.partitions.push(Partition {
+                    topic: topic.coordinator,
+                    subject,
+                    ..Partition::default()
+                });
+            }
+            state.ids.extend(ids);
+            state.topology.topics.push(*topic);
+            state.topology.leaders.extend_from_slice(&found.leaders[range.clone()]);
+            state.topology.replicas.extend_from_slice(&found.replicas[range]);
+        }
         state.observe_offline();
-        Self { client, interval, watches_replicas, coordinators, ids, names, state: Mutex::new(state) }
     }
 
     /// Polls one coordinator until the client is cancelled.
@@ -117,7 +156,7 @@ impl<'a> Poller<'a> {
                 broker = self.client.broker(&state.topology.brokers[&id]);
                 state.links.entry(link).or_default().wait = broker.wait();
             }
-            let refreshes = self.watches_replicas
+            let refreshes = self.settings.watches_replicas
                 || refreshed.is_none_or(|at| at.elapsed() >= METADATA_INTERVAL)
                 || state.suspects_an_election();
             drop(state);
@@ -125,13 +164,16 @@ impl<'a> Poller<'a> {
             let was_logged_out = broker.lacks_credentials();
             let result = self.poll(link, &mut broker, refreshes);
             let mut state = self.state.lock();
+            state.links.entry(link).or_default().lacks_credentials = broker.lacks_credentials();
             match result {
                 Ok(has_sent) => has_answered |= has_sent,
                 Err(_) if self.client.cancel.is_cancelled() => return,
                 // Later ones count as outages: a restarting broker may reject credentials that it has not loaded yet.
-                Err(error @ ClusterError::Fatal(_)) if !has_answered => state.fatal = Some(error),
+                Err(error @ ClusterError::Fatal(_)) if !has_answered && !self.settings.is_exporter => {
+                    state.fatal = Some(error)
+                }
                 // The broker was not asked, so this time is unobserved, and not a window.
-                Err(error) if has_answered && broker.lacks_credentials() => {
+                Err(error) if broker.lacks_credentials() => {
                     if !was_logged_out {
                         state
                             .warnings
@@ -150,7 +192,7 @@ impl<'a> Poller<'a> {
             }
             state.observe_offline();
             drop(state);
-            self.client.sleep(self.interval.saturating_sub(started.elapsed()));
+            self.client.sleep(self.settings.interval.saturating_sub(started.elapsed()));
         }
     }
 
@@ -162,36 +204,76 @@ impl<'a> Poller<'a> {
         refreshes: bool,
     ) -> Result<bool, ClusterError> {
         if refreshes {
-            let topology = match self.names {
-                Some(names) => names.locate(broker)?,
-                None => Topology::fetch(broker, &self.coordinators)?,
+            let topology = match self.settings.names {
+                Some(names) => names.locate(broker, &[coordinator]),
+                None => Topology::fetch(broker, &[coordinator]),
+            };
+            let topology = match topology {
+                // This broker has not learnt of a new topic yet.
+                Err(ClusterError::Absent(_)) => None,
+                topology => Some(topology?),
             };
             let mut state = self.state.lock();
             state.answer(link);
-            state.merge(id, topology);
+            if let Some(topology) = topology {
+                state.merge(link, topology);
+            }
         }
-        let asked = self.state.lock().led_by(link);
+        let state = self.state.lock();
+        let asked = state.led_by(link);
+        let ids: Vec<_> = asked.iter().map(|&partition| state.ids[partition].clone()).collect();
+        let reads_min_isr = state.needs_min_isr(link, &asked);
+        drop(state);
         if asked.is_empty() {
             return Ok(refreshes);
         }
-        let response = ask(broker, coordinator, asked.iter().map(|&partition| self.ids[partition].clone()))?;
+        if reads_min_isr {
+            self.read_min_isr(link, broker)?;
+        }
+        let response = ask(broker, coordinator, ids.iter().cloned())?;
         let mut state = self.state.lock();
         let now_ms = state.answer(link);
-        if u128::try_from(response.throttle_time_ms).is_ok_and(|ms| ms > self.interval.as_millis()) {
-            state.warn_of_quota(link);
+        if u128::try_from(response.throttle_time_ms).is_ok_and(|ms| ms > self.settings.interval.as_millis()) {
+            state.warn_once(format!(
+                "broker {id} throttles the probe, which may miss short windows; raise the client's request_percentage quota"
+            ));
         }
-        for partition in asked {
-            match response.cause(&self.ids[partition]) {
+        for (partition, asked) in asked.into_iter().zip(&ids) {
+            match response.cause(asked) {
                 _ if state.topology.leaders[partition].id != id => {}
-                Ok(cause) => state.report.observe(partition, now_ms, cause.map_or(Ok(id), Err)),
+                Ok(cause) => {
+                    let cause = cause.or(state.check_isr(partition));
+                    state.report.observe(partition, now_ms, cause.map_or(Ok(id), Err));
+                }
                 Err(error) => {
-                    let (address, asked) = (broker.address(), self.ids[partition].as_str());
+                    let (address, asked) = (broker.address(), asked.as_str());
                     state.fatal =
                         Some(error.map(|text| format!("{address}: cannot describe {asked}: {text}")));
                 }
             }
         }
         Ok(true)
+    }
+
+    /// Asks the leader, because a broker's own default applies if the topic has no value.
+    fn read_min_isr(
+        &self,
+        id @ (_, coordinator): LinkId,
+        broker: &mut Broker<'_>,
+    ) -> Result<(), ClusterError> {
+        let configs = broker.topic_configs(coordinator.topic());
+        let mut state = self.state.lock();
+        let link = state.links.entry(id).or_default();
+        link.min_isr_read = Some(Instant::now());
+        match configs {
+            Ok(configs) => {
+                link.min_isr = configs.get("min.insync.replicas").and_then(|text| text.parse().ok())
+            }
+            Err(error) if !broker.is_connected() => return Err(error),
+            Err(error) => tracing::debug!(%error, "cannot read min.insync.replicas"),
+        }
+        state.answer(id);
+        Ok(())
     }
 }
 
@@ -280,12 +362,45 @@ impl State {
         *link.wait.lock() = Wait::default();
     }
 
-    fn warn_of_quota(&mut self, link @ (id, _): LinkId) {
-        if !std::mem::replace(&mut self.links.entry(link).or_default().was_throttled, true) {
-            self.warnings.push(format!(
-                "broker {id} throttles the probe, which may miss short windows; raise the client's request_percentage quota"
-            ));
+    pub(super) fn warn_once(&mut self, warning: String) {
+        if self.warned.insert(warning.clone()) {
+            self.warnings.push(warning);
         }
+    }
+
+    /// The setting is read once, and again only while it matters, because brokers log each denied request.
+    fn needs_min_isr(&self, id: LinkId, partitions: &[usize]) -> bool {
+        let mut replicas = partitions.iter().map(|&partition| &self.topology.replicas[partition]);
+        match self.links.get(&id).and_then(|link| link.min_isr_read) {
+            None => replicas.any(|of| !of.assigned.is_empty()),
+            Some(at) => {
+                at.elapsed() >= METADATA_INTERVAL && replicas.any(|of| of.in_sync.len() < of.assigned.len())
+            }
+        }
+    }
+
+    /// Returns a cause if a partition's ISR is known to be too small for writes, and warns if it may be.
+    fn check_isr(&mut self, partition: usize) -> Option<Cause> {
+        let min_isr = self.links.get(&self.link(partition)).and_then(|link| link.min_isr);
+        let replicas = &self.topology.replicas[partition];
+        let is_below = replicas.is_below(min_isr.unwrap_or(USUAL_MIN_ISR));
+        let state = &mut self.report.partitions[partition];
+        state.min_isr = min_isr;
+        state.writes_in_doubt = is_below && min_isr.is_none();
+        let topic = state.topic.topic();
+        match min_isr {
+            Some(_) if is_below => return Some(Cause::NotEnoughReplicas),
+            Some(min_isr) if (1..min_isr).contains(&replicas.assigned.len()) => self.warn_once(format!(
+                "{topic} has fewer replicas than min.insync.replicas={min_isr}; Kafka 4 allows that, but older brokers may \
+                 reject every write"
+            )),
+            None if is_below => self.warn_once(format!(
+                "only the leader of a partition of {topic} is in sync, so writes may fail unnoticed; grant \
+                 DESCRIBE_CONFIGS on the topic, to check min.insync.replicas"
+            )),
+            _ => {}
+        }
+        None
     }
 
     fn led_by(&self, id: LinkId) -> Vec<usize> {
@@ -294,10 +409,8 @@ impl State {
 
     /// Brokers learn of an election at different times, so the highest leader epoch wins. The ISR can change within
     /// an epoch, so the leader's view of it wins.
-    fn merge(&mut self, from: i32, found: Topology) {
-        if let Some((topic, _)) =
-            found.topics.iter().zip(&self.topology.topics).find(|(now, before)| now != before)
-        {
+    fn merge(&mut self, (from, coordinator): LinkId, found: Topology) {
+        if let Some(topic) = found.topics.iter().find(|topic| !self.topology.topics.contains(topic)) {
             let reason = format!(
                 "the id or partition count of {} has changed; start the probe again",
                 topic.coordinator.topic()
@@ -306,7 +419,8 @@ impl State {
             return;
         }
         self.topology.brokers.extend(found.brokers);
-        for (partition, (leader, replicas)) in found.leaders.into_iter().zip(found.replicas).enumerate() {
+        let first = self.topology.partitions().take_while(|(of, _)| *of != coordinator).count();
+        for (partition, (leader, replicas)) in (first..).zip(found.leaders.into_iter().zip(found.replicas)) {
             let known = self.topology.leaders[partition];
             let leader = if self.is_named { self.with_epoch(partition, leader, from) } else { leader };
             if leader.epoch < known.epoch {

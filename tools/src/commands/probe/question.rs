@@ -74,8 +74,10 @@ impl Answer {
             Some(ResponseError::CoordinatorLoadInProgress) => Ok(Some(Cause::Loading)),
             Some(ResponseError::NotCoordinator) => Ok(Some(Cause::NotCoordinator)),
             Some(ResponseError::TransactionalIdNotFound | ResponseError::GroupIdNotFound) => Ok(None),
-            Some(error) if error.is_retriable() => Ok(Some(Cause::NotAvailable)),
-            _ => ClusterError::check(code).map(|()| None),
+            _ => match ClusterError::check(code) {
+                Err(ClusterError::Retriable(_)) => Ok(Some(Cause::NotAvailable)),
+                result => result.map(|()| None),
+            },
         }
     }
 }

@@ -14,6 +14,8 @@ const PHASES_MAX: usize = 64;
 /// A broker that is silent for this long counts as unavailable since the request was sent. A probe that is late by more,
 /// for any other reason, leaves the partition unobserved.
 pub(super) const DELAY_MS_MAX: u64 = 1000;
+/// The default of `transaction.state.log.min.isr`, and the usual `min.insync.replicas` of a replicated cluster.
+pub(super) const USUAL_MIN_ISR: usize = 2;
 
 /// The reason why a client cannot use a coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,6 +25,8 @@ pub(super) enum Cause {
     NotAvailable,
     NotCoordinator,
     Loading,
+    /// It answers, but cannot write: the ISR is below `min.insync.replicas`.
+    NotEnoughReplicas,
 }
 
 /// Everything observed so far. Times are Unix time in ms.
@@ -64,6 +68,10 @@ pub(super) struct Partition {
     pub(super) unavailable_ms: [u64; Cause::ALL.len()],
     /// The time in which the probe was throttled, connecting or paused.
     pub(super) unobserved_ms: u64,
+    /// The leader's `min.insync.replicas`, if it could be read.
+    pub(super) min_isr: Option<usize>,
+    /// Whether that is unknown, and the ISR is too small for its usual value.
+    pub(super) writes_in_doubt: bool,
     /// The time of the last result, or 0 before the first.
     #[serde(skip)]
     pub(super) observed_ms: u64,
@@ -121,8 +129,14 @@ impl Subject {
 }
 
 impl Cause {
-    pub(super) const ALL: [Self; 5] =
-        [Self::Disconnected, Self::NoResponse, Self::NotAvailable, Self::NotCoordinator, Self::Loading];
+    pub(super) const ALL: [Self; 6] = [
+        Self::Disconnected,
+        Self::NoResponse,
+        Self::NotAvailable,
+        Self::NotCoordinator,
+        Self::Loading,
+        Self::NotEnoughReplicas,
+    ];
 
     pub(super) fn name(self) -> &'static str {
         match self {
@@ -131,6 +145,7 @@ impl Cause {
             Self::NotAvailable => "COORDINATOR_NOT_AVAILABLE",
             Self::NotCoordinator => "NOT_COORDINATOR",
             Self::Loading => "COORDINATOR_LOAD_IN_PROGRESS",
+            Self::NotEnoughReplicas => "NOT_ENOUGH_REPLICAS",
         }
     }
 }
@@ -223,12 +238,13 @@ impl Report {
         self.partitions.iter().all(Partition::is_probed)
     }
 
-    /// Whether any coordinator was found serving or loading.
+    /// Whether any coordinator was found serving, loading or unable to write.
     pub(super) fn has_answers(&self) -> bool {
-        let is_loading = |open: &Window| open.time_ms(Cause::Loading).is_some();
+        let is_answer =
+            |open: &Window| open.time_ms(Cause::Loading).or(open.time_ms(Cause::NotEnoughReplicas)).is_some();
         self.partitions
             .iter()
-            .any(|partition| partition.coordinator.is_some() || partition.open.iter().any(is_loading))
+            .any(|partition| partition.coordinator.is_some() || partition.open.iter().any(is_answer))
     }
 
     pub(super) fn longest_ms(&self) -> u64 {
@@ -292,7 +308,7 @@ mod tests {
             report.windows.iter().map(|w| (w.start_ms, w.duration_ms, w.from_broker, w.to_broker)).collect();
         assert_eq!(windows, [(10, 90, Some(1), Some(2)), (200, 5, Some(2), None)]);
         assert_eq!(report.windows[0].time_ms(Loading), Some(70));
-        assert_eq!((report.partitions[0].unavailable_ms, report.longest_ms()), ([20, 5, 0, 0, 70], 90));
+        assert_eq!((report.partitions[0].unavailable_ms, report.longest_ms()), ([20, 5, 0, 0, 70, 0], 90));
     }
 
     #[test]

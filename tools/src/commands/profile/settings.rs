@@ -10,6 +10,7 @@ use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::load_model::Loader;
 use crate::output::console::{Console, Style};
+use crate::output::text::counted;
 
 pub(super) const CLEANER_RATE: &str = "log.cleaner.io.max.bytes.per.second";
 /// The settings of a topic that can keep the cleaner away from it.
@@ -30,19 +31,29 @@ pub(super) struct Settings {
 impl Settings {
     /// Reads what the cluster allows, and warns about the rest.
     pub(super) fn read(client: &Client, of: Coordinator, console: &mut Console) -> Result<Self, Failure> {
-        let (mut bootstrap, topology) = Bootstrap::connect(client, &[of])?;
+        let (mut bootstrap, topology) = Bootstrap::connect(client, &[of], console)?;
         let mut warn = |what: &str, reason| {
             let text = format!(
                 "cannot read the configuration of {what}: {reason}; some advice may already be applied"
             );
             console.say(Style::Warning, text);
         };
-        let topic = bootstrap
-            .topic_configs(of.topic())
+        let topic = client
+            .retry(|| bootstrap.ask_any(|broker| broker.topic_configs(of.topic())))
             .map_err(|reason| warn(of.choose("the topic", of.topic()), reason))
             .unwrap_or_default();
-        let brokers = topology.broker_configs(client).into_values().collect::<Result<_, _>>();
+        let brokers = client.retry(|| topology.broker_configs(client).collect());
         let brokers: Vec<Configs> = brokers.map_err(|reason| warn("the brokers", reason)).unwrap_or_default();
+        let min_isr = topic.get("min.insync.replicas").and_then(|text| text.parse().ok()).unwrap_or(0);
+        let below = topology.replicas.iter().filter(|replicas| replicas.is_below(min_isr)).count();
+        if below > 0 {
+            let text = format!(
+                "writes fail in {} of {}, whose ISR is below min.insync.replicas={min_isr}; start the missing replicas",
+                counted(below as u64, "partition"),
+                of.topic()
+            );
+            console.say(Style::Warning, text);
+        }
         let rates = brokers.iter().filter_map(|configs| configs.get(CLEANER_RATE)?.parse().ok());
         Ok(Self { topic, cleaner_rate: rates.reduce(f64::min), brokers })
     }

@@ -71,7 +71,13 @@ fn a_log_that_the_acls_deny_is_left_out_with_a_warning() {
 
     mock.state().offsets.iter_mut().for_each(|partition| partition.error = 30);
     session.says(GATE, 0, "left out the group coordinator");
-    assert!(!session.run("probe @ --duration 0s --format openmetrics").expect(0).text().contains("topic="));
+    assert!(
+        !session
+            .run("probe @ --duration 0s --format openmetrics")
+            .expect(0)
+            .text()
+            .contains("__consumer_offsets")
+    );
     session.says("probe @ --coordinator both", 3, "DESCRIBE ACL on these groups");
     session.says("probe @ --id-prefix other-", 3, "DESCRIBE ACL on these transactional ids");
 }
@@ -195,7 +201,7 @@ fn a_load_of_the_group_coordinator_is_a_window_of_its_topic_alone() {
         (column(&json!(windows), "topic"), &windows[0]["partition"]),
         (json!(["__consumer_offsets"]), &json!(1))
     );
-    let metric = r#"redrive_probe_available{topic="__consumer_offsets",partition="1"} 1"#;
+    let metric = r#"redrive_probe_available{cluster_id="mock",topic="__consumer_offsets",partition="1"} 1"#;
     assert!(session.read("report/probe.prom").contains(metric));
 }
 

@@ -4,15 +4,14 @@ use kafka_protocol::messages::ApiKey;
 use nix::sys::signal::Signal;
 use serde_json::json;
 
-use super::mock::{Mock, Partition};
+use super::mock::Mock;
 use super::session::Session;
 
 /// Both hash to partition 1, which broker 1 leads.
 const NAMES: &str = "--group redrive-a --transactional-id redrive-c";
 
 fn start(error: i16) -> (Mock, Session) {
-    let (mock, session) = Mock::start();
-    mock.state().offsets = [0, 1].map(|leader| Partition { leader, ..Partition::default() }).into();
+    let (mock, session) = Mock::with_both_coordinators();
     mock.state().topic_error = error;
     (mock, session)
 }
@@ -53,8 +52,15 @@ fn a_failover_of_named_ids_is_recorded_by_name() {
     let found = json!([window["name"], window["partition"], window["fromBroker"], window["toBroker"]]);
     assert_eq!(found, json!(["redrive-a", null, 1, 0]));
     let metrics = session.read("out/probe.prom");
-    assert!(metrics.contains("redrive_probe_windows_total{group=\"redrive-a\"} 1\n"), "{metrics}");
-    assert!(metrics.contains("redrive_probe_windows_total{transactional_id=\"redrive-c\"} 0\n"), "{metrics}");
+    assert!(
+        metrics.contains("redrive_probe_windows_total{cluster_id=\"mock\",group=\"redrive-a\"} 1\n"),
+        "{metrics}"
+    );
+    assert!(
+        metrics
+            .contains("redrive_probe_windows_total{cluster_id=\"mock\",transactional_id=\"redrive-c\"} 0\n"),
+        "{metrics}"
+    );
 }
 
 #[test]
@@ -68,6 +74,7 @@ fn a_gate_on_named_ids_waits_for_their_coordinators_and_claims_no_more() {
     mock.state().partitions[1].elect(0);
     let stderr = waiting.finish().expect(0).stderr;
     assert!(stderr.contains("other ids were not checked") && !stderr.contains("failback"), "{stderr}");
+    assert!(stderr.contains("writes were not checked"), "{stderr}");
     session.says(&format!("{gate} in-sync"), 2, "use --wait-for serving");
     session.says("probe @ --group secret", 3, "coordinator of group secret: add a DESCRIBE ACL");
 }

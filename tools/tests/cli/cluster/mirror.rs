@@ -235,12 +235,13 @@ fn a_gap_after_the_tombstone_retention_restarts_the_partition() {
 #[test]
 fn the_retention_comes_from_the_flag_or_the_cluster() {
     let (mock, session) = mirrored();
-    // Unlike 0, this has expired even within one millisecond.
-    mock.state().delete_retention_ms = Some("-2");
+    mock.state().delete_retention_ms = Some("0");
     mock.state().partitions[0].end += 5;
     assert_eq!(session.run("mirror @ --out copy --delete-retention-ms 3600000").expect(0).stderr, "");
-    session.says(MIRROR, 3, "gave up after 5 restarts");
-    session.says("list copy", 3, "incomplete mirror");
+    assert_eq!(session.run(MIRROR).expect(0).stderr, "", "this gap is known");
+    mock.state().partitions[0].end += 5;
+    session.says(MIRROR, 0, "state-0 again: the cleaner may have removed tombstones");
+    assert_eq!(ids(&session), 40);
 }
 
 #[test]

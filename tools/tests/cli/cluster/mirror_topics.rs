@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use kafka_protocol::messages::ApiKey;
 use nix::sys::signal::Signal;
 use redrive_tests::logs::{BatchSpec, RecordSpec, TRANSACTIONAL};
-use serde_json::Value;
+use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::mock::{Mock, Partition, Topic};
@@ -216,7 +216,7 @@ fn with_an_unknown_tombstone_retention_a_gap_between_runs_is_never_trusted() {
 }
 
 #[test]
-fn compaction_soon_after_a_run_costs_only_the_tail() {
+fn compaction_soon_after_a_run_costs_only_the_tail_and_is_recorded() {
     let (mock, session) = start(&["a=1", "b=1"]);
     session.run(MIRROR).expect(0);
     let tail = change(&mock, |partitions| {
@@ -225,10 +225,135 @@ fn compaction_soon_after_a_run_costs_only_the_tail() {
         partitions[0].bytes_from(2).len()
     });
     let run = session.run(MIRROR).expect(0);
-    assert_eq!(run.stderr, "");
+    assert!(
+        run.stderr.contains("orders-0: offsets 2 to 2 were compacted between two runs"),
+        "{}",
+        run.stderr
+    );
+    let missed = json!({"fromOffset": 2, "toOffset": 3, "cause": "between-runs"});
+    assert_eq!(run.json()["partitions"][0]["missed"], missed);
     assert_eq!(run.json()["fetchedBytes"], tail);
     assert_eq!(committed(&session), "a=1 b=1 a=3 b");
     assert_eq!(latest(&session), "a=3");
+}
+
+#[test]
+fn missed_offsets_are_remembered_until_they_are_deleted() {
+    let (mock, session) = start(&["a=1", "b=1", "c=1"]);
+    session.run(MIRROR).expect(0);
+    let fixture = redrive_tests::corpus::fixtures().join("redrive-mirror-topics-v1-missed.json");
+    fs::copy(fixture, session.path(MANIFEST)).unwrap();
+    session.says(MIRROR, 0, "offsets 1 to 1 were compacted between two runs");
+    change(&mock, |partitions| partitions[0].start = 2);
+    assert_eq!(session.run(MIRROR).expect(0).stderr, "");
+}
+
+#[test]
+fn a_retention_that_was_raised_between_runs_leaves_no_stale_key() {
+    let (mock, session) = start(&["gone=1", "kept=1"]);
+    mock.state().delete_retention_ms = Some("1");
+    session.run(MIRROR).expect(0);
+    mock.state().delete_retention_ms = Some("86400000");
+    change(&mock, |partitions| {
+        partitions[0].write(None, "gone");
+        partitions[0].write(None, "new=1");
+        partitions[0].compact(&[0, 2]);
+    });
+    let json = session.run(MIRROR).expect(0).json();
+    assert_eq!(latest(&session), "kept=1 new=1");
+    assert_eq!(json["partitions"][0]["deleteRetentionMs"], 86_400_000);
+}
+
+/// Tombstones expire at once, and a copy needs several fetches. Offset 30 is a gap, and 31 the tombstone of `gone`.
+fn start_without_retention() -> (Mock, Session) {
+    let (mock, session) = start(&[&["gone=1"][..], &["a=1"; 30], &["gone", "a=2"]].concat());
+    mock.state().delete_retention_ms = Some("0");
+    change(&mock, |partitions| partitions[0].compact(&[30]));
+    (mock, session)
+}
+
+#[test]
+fn an_idle_topic_without_tombstone_retention_is_confirmed_by_a_second_copy() {
+    let (_mock, session) = start_without_retention();
+    let run = session.run(MIRROR).expect(0);
+    assert_eq!(run.stderr.matches("orders-0 again").count(), 1, "{}", run.stderr);
+    assert_eq!(run.json()["partitions"][0]["missed"], Value::Null);
+    assert_eq!(latest(&session), "a=2");
+}
+
+#[test]
+fn a_tombstone_that_expires_during_the_second_copy_leaves_no_stale_key() {
+    let (mock, session) = start_without_retention();
+    let run = copy_while_compacting(&mock, &session, &[&[], &[0, 31]]);
+    assert_eq!(run.json()["partitions"][0]["missed"], Value::Null);
+    assert_eq!(latest(&session), "a=2");
+}
+
+#[test]
+fn a_topic_that_is_compacted_during_every_copy_is_kept_with_its_missed_offsets() {
+    let (mock, session) = start_without_retention();
+    let run = copy_while_compacting(&mock, &session, &[&[29], &[28], &[27], &[26]]);
+    let missed = json!({"fromOffset": 26, "toOffset": 31, "cause": "during-copy"});
+    assert_eq!(run.json()["partitions"][0]["missed"], missed);
+    assert!(run.stderr.contains("a deleted key may remain; raise delete.retention.ms"), "{}", run.stderr);
+}
+
+/// Removes the next of these sets of offsets in the middle of each copy.
+fn copy_while_compacting(mock: &Mock, session: &Session, passes: &[&[i64]]) -> Run {
+    // Each stop is before the last one, so that only the next copy reaches it.
+    change(mock, |partitions| partitions[0].stops_at = Some(20));
+    let running = session.spawn(MIRROR);
+    for (index, offsets) in passes.iter().enumerate() {
+        let prefix = change(mock, |partitions| partitions[0].bytes_from(0));
+        let segment = session.path("copy/orders-0/00000000000000000000.log");
+        wait_for("the stop", || fs::read(&segment).is_ok_and(|bytes| bytes == prefix));
+        change(mock, |partitions| {
+            partitions[0].compact(offsets);
+            partitions[0].stops_at = (index + 1 < passes.len()).then_some(19 - index as i64);
+        });
+    }
+    running.finish().expect(0)
+}
+
+#[test]
+fn an_empty_read_from_remote_storage_is_not_taken_for_a_compacted_tail() {
+    // Only version 8 shows where the local log starts.
+    for version in [7, 8] {
+        let (mock, session) = start(&["a=1", "b=1", "c=1"]);
+        mock.state().newest_version = Some((ApiKey::ListOffsets, version));
+        change(&mock, |partitions| {
+            partitions[0].local_start = 3;
+            partitions[0].withholds_from = Some(1);
+        });
+        session.says(MIRROR, 3, "remote.fetch.max.wait.ms");
+        session.says("read copy --topic orders --latest", 3, "incomplete mirror");
+        let running = session.spawn(MIRROR);
+        mock.wait_for(0, ApiKey::Fetch);
+        change(&mock, |partitions| partitions[0].withholds_from = None);
+        running.finish().expect(0);
+        assert_eq!(latest(&session), "a=1 b=1 c=1");
+    }
+}
+
+#[test]
+fn an_older_broker_shows_a_compacted_tail_by_the_cleanup_policy() {
+    let (mock, session) = start(&["a=1", "b"]);
+    mock.state().newest_version = Some((ApiKey::ListOffsets, 7));
+    mock.state().settings.push(("cleanup.policy", "compact"));
+    change(&mock, |partitions| partitions[0].compact(&[1]));
+    assert_eq!(session.run(MIRROR).expect(0).json()["partitions"][0]["emptyUntil"], 2);
+}
+
+#[test]
+fn the_topics_of_one_leader_share_a_connection() {
+    let (mock, session) = start(&["a=1"]);
+    let names: Vec<_> = (2..14).map(|id| format!("t{id}")).collect();
+    mock.state()
+        .topics
+        .extend(names.iter().zip(2..).map(|(name, id)| (name.clone(), topic(id, &["a=1"; 20]))));
+    session.run(&format!("mirror @ --out copy --topic {}", names.join(","))).expect(0);
+    assert_eq!(mock.requests(0, ApiKey::ApiVersions), 1);
+    assert_eq!(read(&session, "t13-0"), ["a=1"; 20].join(" "));
 }
 
 #[test]

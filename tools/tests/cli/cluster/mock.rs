@@ -54,10 +54,18 @@ pub(super) struct State {
     pub(super) topics: BTreeMap<String, Topic>,
     pub(super) topic_error: i16,
     pub(super) delete_retention_ms: Option<&'static str>,
+    /// Further settings of every topic and broker. Without any, DescribeConfigs is denied.
+    pub(super) settings: Vec<(&'static str, &'static str)>,
+    /// The newest version of this API.
+    pub(super) newest_version: Option<(ApiKey, i16)>,
+    /// Whether FindCoordinator is expected although the topics are visible.
+    pub(super) has_named_ids: bool,
     /// The size that DescribeLogDirs reports for each partition. Without one, it is denied.
     pub(super) partition_bytes: Option<i64>,
     /// The number of fetches to answer with only a throttle time.
     pub(super) throttled: u32,
+    /// A fetch of more bytes is answered with only a throttle time.
+    pub(super) quota_bytes: Option<i32>,
     /// The throttle time of this API's responses, for which the connection is then muted.
     pub(super) quota: Option<(ApiKey, u16)>,
     /// The time in ms that this API takes.
@@ -97,10 +105,12 @@ pub(super) struct Partition {
     pub(super) leader: i32,
     pub(super) epoch: i32,
     pub(super) start: i64,
+    /// Earlier offsets are in remote storage.
+    pub(super) local_start: i64,
     pub(super) end: i64,
     pub(super) batches: Vec<BatchSpec>,
     pub(super) error: i16,
-    /// Fetches fail from this offset on.
+    /// Fetches end before this offset, and fail at it.
     pub(super) stops_at: Option<i64>,
     /// Fetches return no records from this offset on, and no error.
     pub(super) withholds_from: Option<i64>,
@@ -134,6 +144,13 @@ impl Mock {
         (Self(state), Session::new(format!("127.0.0.1:{}", ports[0])))
     }
 
+    /// Like [`Self::start`], with two empty partitions of `__consumer_offsets`.
+    pub(super) fn with_both_coordinators() -> (Self, Session) {
+        let (mock, session) = Self::start();
+        mock.state().offsets = [0, 1].map(|leader| Partition { leader, ..Partition::default() }).into();
+        (mock, session)
+    }
+
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock()
     }
@@ -165,7 +182,13 @@ impl Partition {
     }
 
     pub(super) fn bytes_from(&self, offset: i64) -> Vec<u8> {
-        let range = offset..self.stops_at.or(self.withholds_from).or(self.high_watermark).unwrap_or(self.end);
+        let range = offset
+            ..self
+                .stops_at
+                .filter(|stop| *stop >= offset)
+                .or(self.withholds_from)
+                .or(self.high_watermark)
+                .unwrap_or(self.end);
         let last_delta = |batch: &BatchSpec| batch.records.last().map_or(0, |record| record.offset_delta);
         self.batches
             .iter()
@@ -244,7 +267,11 @@ impl State {
         let mut response = match key {
             _ if self.down == Some(id) => return None,
             ApiKey::ApiVersions => answer(header, body, |_: ApiVersionsRequest| {
-                let keys = (0..70).map(|key| ApiVersion::default().with_api_key(key).with_max_version(20));
+                let newest = |key| {
+                    self.newest_version.filter(|(of, _)| *of as i16 == key).map_or(20, |(_, version)| version)
+                };
+                let keys =
+                    (0..70).map(|key| ApiVersion::default().with_api_key(key).with_max_version(newest(key)));
                 ApiVersionsResponse::default().with_api_keys(keys.collect())
             }),
             ApiKey::SaslHandshake => answer(header, body, |request: SaslHandshakeRequest| {
@@ -263,7 +290,7 @@ impl State {
             ApiKey::OffsetFetch => answer(header, body, |request| self.fetch_offsets(id, request)),
             ApiKey::DescribeLogDirs => answer(header, body, |request| self.log_dirs(request)),
             // Kafka would create the topic, so only a cluster that hides it should get this.
-            ApiKey::FindCoordinator if self.topic_error != 0 => {
+            ApiKey::FindCoordinator if self.topic_error != 0 || self.has_named_ids => {
                 answer(header, body, |request| self.find_coordinators(request))
             }
             _ => panic!("{key:?} is not known to be read-only"),
@@ -327,13 +354,15 @@ impl State {
     }
 
     fn configs(&self) -> DescribeConfigsResponse {
-        let config = DescribeConfigsResourceResult::default().with_name("delete.retention.ms".into());
-        DescribeConfigsResponse::default().with_results(vec![match self.delete_retention_ms {
-            Some(ms) => {
-                DescribeConfigsResult::default().with_configs(vec![config.with_value(Some(ms.into()))])
-            }
-            None => DescribeConfigsResult::default().with_error_code(29),
-        }])
+        let retention = self.delete_retention_ms.map(|ms| ("delete.retention.ms", ms));
+        let configs = self.settings.iter().copied().chain(retention).map(|(name, value)| {
+            DescribeConfigsResourceResult::default().with_name(name.into()).with_value(Some(value.into()))
+        });
+        let mut result = DescribeConfigsResult::default().with_configs(configs.collect());
+        if result.configs.is_empty() {
+            result.error_code = 29;
+        }
+        DescribeConfigsResponse::default().with_results(vec![result])
     }
 
     fn log_dirs(&self, request: DescribeLogDirsRequest) -> DescribeLogDirsResponse {
@@ -374,7 +403,13 @@ impl State {
                 .with_partition_index(asked.partition_index)
                 .with_error_code(partition.error_for(id, asked.current_leader_epoch))
                 .with_offset(match asked.timestamp {
-                    -3 => partition.batches.last().map_or(-1, |batch| batch.base_offset),
+                    -4 => partition.local_start.max(partition.start),
+                    -3 => partition
+                        .batches
+                        .last()
+                        .map(|batch| batch.base_offset)
+                        .filter(|offset| *offset >= partition.local_start)
+                        .unwrap_or(-1),
                     -2 => partition.start,
                     _ => partition.end,
                 })
@@ -399,8 +434,8 @@ impl State {
     /// Returns at most 1,000 bytes, and like Kafka truncates the last batch.
     fn fetch(&mut self, id: i32, request: &FetchRequest, version: i16) -> FetchResponse {
         assert_eq!(request.replica_id.0, -1, "a follower's fetch would move the high watermark");
-        if self.throttled > 0 {
-            self.throttled -= 1;
+        if self.throttled > 0 || self.quota_bytes.is_some_and(|bytes| request.max_bytes > bytes) {
+            self.throttled = self.throttled.saturating_sub(1);
             return FetchResponse::default().with_throttle_time_ms(10);
         }
         let mut space = request.max_bytes.clamp(200, 1000) as usize;

@@ -14,4 +14,6 @@ mod mirror_topics;
 mod mock;
 mod monitoring;
 mod probe;
+mod readiness;
+mod retries;
 mod session;

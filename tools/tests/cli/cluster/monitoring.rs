@@ -76,6 +76,20 @@ fn the_rules_and_the_dashboard_use_exactly_the_exported_metrics() {
     assert_eq!(metric_names(&used.concat()), metric_names(&exported));
 }
 
+#[test]
+fn the_files_of_two_clusters_share_no_series() {
+    let [first, second] = ["first", "second"].map(|cluster_id| {
+        let (mock, session) = Mock::start();
+        mock.state().cluster_id = cluster_id;
+        session.run("probe @ --duration 0s --out report").expect(0);
+        let text = session.read("report/probe.prom");
+        let samples = text.lines().filter(|line| !line.starts_with('#'));
+        samples.map(|line| line.rsplit_once(' ').unwrap().0.to_owned()).collect::<BTreeSet<_>>()
+    });
+    assert!(first.len() > 10);
+    assert_eq!(first.intersection(&second).next(), None);
+}
+
 struct Prometheus {
     port: u16,
     _process: Process,
@@ -126,9 +140,13 @@ fn prometheus_scrapes_both_commands_raises_alerts_and_answers_the_dashboard() {
     let _probe = session.spawn(&format!("probe @ --metrics-listen {probe_port} --out report"));
     session.run("profile @ --metrics-file kafka.prom --max-window 1h").expect(0);
     let targets = [probe_port, exporter_port].map(|port| format!("127.0.0.1:{port}"));
+    // The test cannot wait for the minute that an outage must last.
+    let rules = fs::read_to_string(format!("{DIR}/alerts.yml")).unwrap();
+    fs::write(session.path("alerts.yml"), rules.replace("offset 1m", "offset 3s").replace("[1m]", "[3s]"))
+        .unwrap();
     let config = json!({
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
-        "rule_files": [format!("{DIR}/alerts.yml")],
+        "rule_files": ["alerts.yml"],
         "scrape_configs": [{"job_name": "redrive", "static_configs": [{"targets": targets}]}],
     });
     fs::write(session.path("prometheus.yml"), config.to_string()).unwrap();

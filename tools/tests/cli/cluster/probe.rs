@@ -60,7 +60,7 @@ fn a_failover_is_one_window_in_every_format() {
     assert_eq!(causes(window), ["DISCONNECTED", "COORDINATOR_NOT_AVAILABLE", "NOT_COORDINATOR", loading]);
     let ms = json["partitions"][0]["unavailableMs"][loading].as_f64().unwrap();
     let sample = format!(
-        "redrive_probe_unavailable_seconds_total{{partition=\"0\",cause=\"{loading}\"}} {}\n",
+        "redrive_probe_unavailable_seconds_total{{cluster_id=\"<script>\",topic=\"__transaction_state\",partition=\"0\",cause=\"{loading}\"}} {}\n",
         ms / 1000.0
     );
     assert!(ms > 0.0 && metrics.contains(&sample));
@@ -102,7 +102,12 @@ fn the_rate_is_bounded_while_a_partition_is_offline() {
     let window = json["windows"].as_array().unwrap().iter().find(|window| window["partition"] == 0).unwrap();
     assert_eq!((causes(window), &window["toBroker"]), (vec!["COORDINATOR_NOT_AVAILABLE"], &Value::Null));
     let metrics = session.run("probe @ --duration 0s --format openmetrics").expect(0);
-    assert!(metrics.text().contains("available{partition=\"0\"} 0\n") && metrics.text().ends_with("# EOF\n"));
+    assert!(
+        metrics
+            .text()
+            .contains("available{cluster_id=\"mock\",topic=\"__transaction_state\",partition=\"0\"} 0\n")
+    );
+    assert!(metrics.text().ends_with("# EOF\n"));
     assert!(metrics.text().contains("# TYPE redrive_probe_windows counter\n"));
     session.says("probe @ --interval 1ms", 2, "at least 10ms");
 }
@@ -229,7 +234,7 @@ fn metrics_are_served_on_loopback_despite_slow_and_large_requests() {
     for line in [
         "HTTP/1.1 200 OK",
         "# TYPE redrive_probe_unavailable_seconds_total counter",
-        r#"redrive_probe_available{partition="1"} 0"#,
+        r#"redrive_probe_available{cluster_id="a\"b",topic="__transaction_state",partition="1"} 0"#,
         &format!(
             r#"redrive_probe_cluster_info{{cluster_id="a\"b",bootstrap_server="{}"}} 1"#,
             session.bootstrap
@@ -246,6 +251,7 @@ fn metrics_are_served_on_loopback_despite_slow_and_large_requests() {
 #[test]
 fn the_gate_opens_after_the_load_the_isr_and_the_failback() {
     let (mock, session) = Mock::start();
+    mock.state().settings.push(("min.insync.replicas", "1"));
     mock.state().partitions[1].elect(0);
     mock.state().partitions[1].error = 14;
     mock.state().down = Some(1);

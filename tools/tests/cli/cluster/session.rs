@@ -51,9 +51,12 @@ impl Session {
         run
     }
 
+    /// Asserts the exit status and a message. A live command that is to fail does not retry, unless it has a `--timeout`.
     #[track_caller]
     pub(super) fn says(&self, line: &str, code: i32, message: &str) {
-        let run = self.run(line);
+        let is_live = line.contains('@') || line.contains("--bootstrap-server");
+        let timeout = if is_live && code == 3 && !line.contains("--timeout") { "--timeout 0s" } else { "" };
+        let run = self.run(&format!("{line} {timeout}"));
         assert!(
             run.code == Some(code) && run.stderr.contains(message),
             "no {message:?} in {:?}: {}",
@@ -88,14 +91,9 @@ impl Session {
             if self.path("client.properties").exists() { "--command-config client.properties" } else { "" };
         let line = line.replace('@', &format!("--bootstrap-server {} {config}", self.bootstrap));
         let mut command = command();
+        // The credentials, CAs and proxies of the user who runs the tests stay out of reach.
+        command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
         command.args(line.split_whitespace()).current_dir(&self.dir).env("TMPDIR", self.dir.path());
-        // The credentials and CAs of the user who runs the tests stay out of reach.
-        for (name, _) in std::env::vars_os() {
-            if ["AWS_", "OAUTH_", "SSL_CERT_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix))
-            {
-                command.env_remove(name);
-            }
-        }
         command.env("HOME", self.dir.path()).envs(self.env.clone());
         command
     }

@@ -49,10 +49,10 @@ pub(in crate::commands::find_hanging) fn check(
     console: &mut Console,
 ) -> Result<Report, Failure> {
     let client = &flags.client(console)?;
-    let (bootstrap, topology) = Bootstrap::connect(client, &[Coordinator::Transaction])?;
+    let (bootstrap, topology) = Bootstrap::connect(client, &[Coordinator::Transaction], console)?;
     let mut check = Check {
         args,
-        leaders: Leaders { client, bootstrap, timeout: flags.timeout() },
+        leaders: Leaders { client, bootstrap },
         coordinator_partitions: NonZero::new(topology.leaders.len() as u32).unwrap_or(NonZero::<u32>::MIN),
         now_ms: args.now.unwrap_or_else(now_ms),
         failed: BTreeMap::new(),

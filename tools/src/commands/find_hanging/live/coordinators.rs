@@ -70,7 +70,7 @@ impl Coordinators {
             }
         }
         if !all.hides_ids && producer_ids.iter().any(|id| !all.owners.contains_key(id)) {
-            match leaders.bootstrap.ask_any(has_denied_id) {
+            match leaders.client.retry(|| leaders.bootstrap.ask_any(has_denied_id)) {
                 Ok(Some(is_denied)) => all.hides_ids = is_denied,
                 Ok(None) | Err(_) => all.hides_acls = true,
             }
@@ -82,7 +82,7 @@ impl Coordinators {
 /// Whether an ACL on a name or prefix keeps the user from describing some id. `None` if the ACLs cannot be read.
 fn has_denied_id(broker: &mut Broker<'_>) -> Answer<Option<bool>> {
     // A server without this API has no ACLs.
-    if !broker.supports::<DescribeAclsRequest>()? {
+    if !broker.supports::<DescribeAclsRequest>(0..=i16::MAX)? {
         return Ok(Some(false));
     }
     let request = DescribeAclsRequest::default()
@@ -148,7 +148,9 @@ impl Query<'_> {
 
 fn describe(broker: &mut Broker<'_>, ids: Vec<TransactionalId>) -> Answer<Vec<TransactionState>> {
     let request = DescribeTransactionsRequest::default().with_transactional_ids(ids);
-    let states = broker.call(&request, 0..=0)?.transaction_states;
+    let response = broker.call(&request, 0..=0)?;
+    broker.throttle(response.throttle_time_ms);
+    let states = response.transaction_states;
     let answered: BTreeSet<_> = states.iter().map(|state| &state.transactional_id).cold_collect();
     let is_complete = request.transactional_ids.iter().all(|id| answered.contains(id));
     if is_complete { Ok(states) } else { Err(retriable("the coordinator's response omits an id")) }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
@@ -18,7 +18,6 @@ use crate::parallel::parallel_map;
 const THREADS: NonZero<usize> = NonZero::new(16).unwrap();
 /// The partitions in one request. Each can have thousands of producers.
 const PARTITIONS_PER_REQUEST: usize = 200;
-const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 pub(super) type Answer<T> = Result<T, ClusterError>;
 pub(super) type Answers<T> = BTreeMap<TopicPartition, Answer<T>>;
@@ -28,12 +27,15 @@ pub(super) type Led = [(TopicPartition, Leader)];
 pub(super) struct Leaders<'a> {
     pub(super) client: &'a Client,
     pub(super) bootstrap: Bootstrap<'a>,
-    pub(super) timeout: Duration,
 }
 
 impl Leaders<'_> {
     /// Describes these topics, or all that the user may see. Creates none.
     pub(super) fn metadata(&mut self, topics: Option<BTreeSet<&str>>) -> Answer<MetadataResponse> {
+        self.client.retry(|| self.metadata_once(topics.clone()))
+    }
+
+    fn metadata_once(&mut self, topics: Option<BTreeSet<&str>>) -> Answer<MetadataResponse> {
         let topic = |name| MetadataRequestTopic::default().with_name(Some(topic_name(name)));
         let request = MetadataRequest::default()
             .with_topics(topics.map(|names| names.into_iter().map(topic).collect()))
@@ -69,11 +71,11 @@ impl Leaders<'_> {
             if client.cancel.is_cancelled() {
                 return Err(Failure::Interrupted);
             }
-            pending.retain(|name| matches!(answers[name], Err(ClusterError::Retriable(_))));
-            if pending.is_empty() || started.elapsed() >= self.timeout {
-                break;
+            pending
+                .retain(|name| answers[name].as_ref().is_err_and(|error| client.may_retry(error, started)));
+            if !pending.is_empty() {
+                client.back_off(started);
             }
-            client.sleep(RETRY_BACKOFF);
         }
         Ok(answers)
     }
@@ -84,7 +86,7 @@ impl Leaders<'_> {
         partitions: &BTreeSet<TopicPartition>,
         answers: &mut Answers<T>,
     ) -> Vec<(String, Vec<(TopicPartition, Leader)>)> {
-        let metadata = self.metadata(Some(partitions.iter().map(|name| &*name.topic).cold_collect()));
+        let metadata = self.metadata_once(Some(partitions.iter().map(|name| &*name.topic).cold_collect()));
         let found = metadata.map(|metadata| {
             (broker_addresses(&metadata), leaders(&metadata).cold_collect::<BTreeMap<_, _>>())
         });

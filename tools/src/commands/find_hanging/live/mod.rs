@@ -8,5 +8,7 @@ mod check;
 mod coordinators;
 mod leaders;
 mod partitions;
+mod ranges;
 
 pub(super) use check::check;
+pub(crate) use ranges::log_ranges;

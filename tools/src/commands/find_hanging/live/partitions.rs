@@ -1,5 +1,7 @@
 //! The open transactions and offsets of data partitions.
 
+use std::ops::Range;
+
 use kafka_protocol::messages::describe_producers_request::TopicRequest;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::{DescribeProducersRequest, ListOffsetsRequest};
@@ -11,6 +13,7 @@ use super::leaders::{Answer, Answers, Led, check_data, retriable};
 use crate::cluster::{Broker, topic_name};
 
 const LATEST: i64 = -1;
+const EARLIEST: i64 = -2;
 const READ_UNCOMMITTED: i8 = 0;
 const READ_COMMITTED: i8 = 1;
 
@@ -54,7 +57,7 @@ pub(super) fn open_transactions(
 pub(super) fn confirm(broker: &mut Broker<'_>, led: &Led) -> Answer<Answers<Confirmed>> {
     let open = open_transactions(broker, led)?;
     let (mut stable, mut end) =
-        (offsets(broker, led, READ_COMMITTED)?, offsets(broker, led, READ_UNCOMMITTED)?);
+        (offsets(broker, led, LATEST, READ_COMMITTED)?, offsets(broker, led, LATEST, READ_UNCOMMITTED)?);
     let confirmed = open.into_iter().filter_map(|(name, open)| {
         let (stable, end) = (stable.remove(&name)?, end.remove(&name)?);
         Some((
@@ -65,13 +68,24 @@ pub(super) fn confirm(broker: &mut Broker<'_>, led: &Led) -> Answer<Answers<Conf
     Ok(confirmed.cold_collect())
 }
 
-fn offsets(broker: &mut Broker<'_>, led: &Led, isolation: i8) -> Answer<Answers<i64>> {
+/// The offsets from each log's start to its high watermark.
+pub(super) fn offset_ranges(broker: &mut Broker<'_>, led: &Led) -> Answer<Answers<Range<i64>>> {
+    let starts = offsets(broker, led, EARLIEST, READ_UNCOMMITTED)?;
+    let mut ends = offsets(broker, led, LATEST, READ_UNCOMMITTED)?;
+    let ranges = starts.into_iter().filter_map(|(name, start)| {
+        let end = ends.remove(&name)?;
+        Some((name, start.and_then(|start| Ok(start..end?))))
+    });
+    Ok(ranges.cold_collect())
+}
+
+fn offsets(broker: &mut Broker<'_>, led: &Led, timestamp: i64, isolation: i8) -> Answer<Answers<i64>> {
     let topics = by_topic(led).map(|same| {
         let partitions = same.iter().map(|(name, leader)| {
             ListOffsetsPartition::default()
                 .with_partition_index(name.partition)
                 .with_current_leader_epoch(leader.epoch)
-                .with_timestamp(LATEST)
+                .with_timestamp(timestamp)
         });
         ListOffsetsTopic::default()
             .with_name(topic_name(&same[0].0.topic))
@@ -82,7 +96,9 @@ fn offsets(broker: &mut Broker<'_>, led: &Led, isolation: i8) -> Answer<Answers<
         .with_isolation_level(isolation)
         .with_topics(topics.collect());
     let mut answers = Answers::new();
-    for topic in broker.call(&request, 5..=7)?.topics {
+    let response = broker.call(&request, 5..=7)?;
+    broker.throttle(response.throttle_time_ms);
+    for topic in response.topics {
         for found in topic.partitions {
             let offset = check_data(found.error_code).and_then(|()| match found.offset {
                 0.. => Ok(found.offset),

@@ -1,0 +1,103 @@
+//! Offsets that the cleaner removed before they were fetched.
+//!
+//! A gap is harmless unless it held the tombstone or marker of a record that was copied earlier. There are two proofs
+//! that it did not:
+//!
+//! - The copy was up to date so recently that no tombstone can have expired since.
+//! - Two successive copies from one replica lack the same number of offsets. The cleaner only ever removes records, so
+//!   every record of the first copy still existed after that had ended, and a tombstone outlives the records it deletes.
+
+use std::ops::Range;
+
+use redrive::batch::BatchFrame;
+use redrive::batch::legacy::LegacyMessage;
+
+use crate::cluster::Configs;
+
+const DEFAULT_DELETE_RETENTION_MS: i64 = 86_400_000;
+
+/// What is known of a topic's compaction.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Compaction {
+    /// Whether `cleanup.policy` is known to include it.
+    pub(super) is_enabled: bool,
+    pub(super) delete_retention_ms: Option<i64>,
+    /// Whether the retention is `--delete-retention-ms`, which also covers the time between two runs.
+    pub(super) is_declared: bool,
+}
+
+impl Compaction {
+    pub(super) fn new(configs: &Configs, declared_ms: Option<i64>) -> Self {
+        Self {
+            is_enabled: configs.get("cleanup.policy").is_some_and(|policy| policy.contains("compact")),
+            delete_retention_ms: declared_ms.or_else(|| configs.get("delete.retention.ms")?.parse().ok()),
+            is_declared: declared_ms.is_some(),
+        }
+    }
+}
+
+/// Whether a tombstone can expire in this time. Half the retention is a margin for long cleaner passes.
+pub(super) fn may_expire(elapsed_ms: i64, delete_retention_ms: Option<i64>) -> bool {
+    !(0..delete_retention_ms.unwrap_or(DEFAULT_DELETE_RETENTION_MS) / 2).contains(&elapsed_ms)
+}
+
+/// The gaps of one Fetch response.
+pub(super) struct Gaps {
+    /// Includes them all.
+    pub(super) span: Range<i64>,
+    /// The number of offsets without a record, if it is known.
+    pub(super) offsets: Option<i64>,
+}
+
+impl Gaps {
+    /// A range without any record.
+    pub(super) fn whole(span: Range<i64>) -> Option<Self> {
+        (!span.is_empty()).then(|| Self { offsets: Some(span.end - span.start), span })
+    }
+
+    /// Finds the offsets without a record, from `next` up to the last whole batch.
+    pub(super) fn find(mut records: &[u8], mut next: i64, high_watermark: i64) -> Option<Self> {
+        let mut span: Option<Range<i64>> = None;
+        let mut offsets: i64 = 0;
+        while let Ok((batch, rest)) = BatchFrame::parse(records) {
+            let base = batch.base_offset().0;
+            let end = batch.last_offset().0.saturating_add(1);
+            // After `delete_records`, the first batch may begin below the fetch offset.
+            let before = base.saturating_sub(next).max(0);
+            let within = end.saturating_sub(base).saturating_sub(batch.records_count().into()).max(0);
+            if before > 0 || within > 0 {
+                span.get_or_insert(next..next).end = if within > 0 { end } else { base };
+                offsets = offsets.saturating_add(before).saturating_add(within);
+            }
+            next = end;
+            records = rest;
+        }
+        // Messages of format 0 or 1 are not counted, so they may hide a gap.
+        if LegacyMessage::parse(records).is_ok() {
+            return Some(Self { span: span.map_or(next, |span| span.start)..high_watermark, offsets: None });
+        }
+        span.map(|span| Self { span, offsets: Some(offsets) })
+    }
+}
+
+/// The gaps of a copy that was made from its start in this run, from one leader.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Tally {
+    start_offset: i64,
+    offsets: Option<i64>,
+}
+
+impl Tally {
+    pub(super) fn new(start_offset: i64) -> Self {
+        Self { start_offset, offsets: Some(0) }
+    }
+
+    pub(super) fn add(&mut self, gaps: &Gaps) {
+        self.offsets = self.offsets.zip(gaps.offsets).and_then(|(sum, more)| sum.checked_add(more));
+    }
+
+    /// Whether the cleaner has removed nothing between an earlier copy and this one.
+    pub(super) fn confirms(self, earlier: Self) -> bool {
+        self.start_offset == earlier.start_offset && self.offsets.is_some() && self.offsets == earlier.offsets
+    }
+}
