@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use redrive::inspect::Origin;
 use redrive::io::FileSystem;
+use redrive::log_dir::{JournalStatus, LogDir};
 use redrive::replay::{Loaded, Replay};
 use redrive::transaction_log::TransactionState;
 
@@ -16,34 +18,62 @@ Replays __transaction_state in a broker's log directories, and prints a summary.
 For options and other commands, install the CLI: cargo install --locked --path tools";
 
 // The exit codes of `redrive replay`.
+const BAD_DATA: u8 = 1;
 const BAD_USAGE: u8 = 2;
-const NOT_LOADED: u8 = 3;
+const NO_ANSWER: u8 = 3;
 
 fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+    if arguments.iter().any(|argument| argument == "--help" || argument == "-h") {
+        let _ = writeln!(io::stdout(), "{USAGE}");
+        return ExitCode::SUCCESS;
+    }
     let has_option = arguments.iter().any(|argument| argument.as_encoded_bytes().starts_with(b"-"));
     if arguments.is_empty() || has_option {
         eprintln!("{USAGE}");
-        let wants_help = arguments.iter().any(|argument| argument == "--help" || argument == "-h");
-        return if wants_help { ExitCode::SUCCESS } else { ExitCode::from(BAD_USAGE) };
+        return ExitCode::from(BAD_USAGE);
     }
     match replay(arguments.into_iter().map(PathBuf::from).collect()) {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(code) => code,
         Err(error) => {
             report("error", &error.to_string());
-            ExitCode::from(NOT_LOADED)
+            ExitCode::from(NO_ANSWER)
         }
     }
 }
 
-fn replay(directories: Vec<PathBuf>) -> Result<(), Box<dyn std::error::Error>> {
-    let loaded = Replay::open(Arc::new(FileSystem), directories)?.run()?;
-    print_summary(&loaded)?;
-    report_problems(&loaded);
-    if !loaded.is_complete() {
-        return Err("the summary omits the refused partitions; `redrive verify` names the remedies".into());
+fn replay(directories: Vec<PathBuf>) -> Result<ExitCode, Box<dyn std::error::Error>> {
+    let replay = Replay::open(Arc::new(FileSystem), directories)?;
+    for directory in replay.directories()? {
+        check_has_all_records(&directory)?;
     }
-    Ok(())
+    let loaded = replay.run()?;
+    if let Err(error) = print_summary(&loaded)
+        && error.kind() != io::ErrorKind::BrokenPipe
+    {
+        return Err(error.into());
+    }
+    report_problems(&loaded);
+    if loaded.is_complete() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    report("error", "the summary omits the refused partitions; `redrive verify` names the remedies");
+    Ok(ExitCode::from(BAD_DATA))
+}
+
+/// Refuses a directory whose logs may be intact and still lack records. Only the CLI can say which are missing.
+fn check_has_all_records(directory: &LogDir) -> Result<(), Box<dyn std::error::Error>> {
+    let root = directory.root().display();
+    if Origin::try_of(directory)? == Origin::Mirror {
+        return Err(format!("{root} is a mirror, which may be incomplete; use `redrive replay`").into());
+    }
+    match directory.journal_status()? {
+        JournalStatus::Complete => Ok(()),
+        JournalStatus::Inconsistent(error) => Err(error.into()),
+        _ => {
+            Err(format!("{root}: some records are only in the store's journal; use `redrive recover`").into())
+        }
+    }
 }
 
 fn print_summary(loaded: &Loaded) -> io::Result<()> {
@@ -73,7 +103,8 @@ fn print_summary(loaded: &Loaded) -> io::Result<()> {
 
 /// Reports everything that the summary does not cover.
 fn report_problems(loaded: &Loaded) {
-    for notice in &loaded.notices {
+    let of_partitions = loaded.partitions.iter().flat_map(|partition| &partition.notices);
+    for notice in loaded.notices.iter().chain(of_partitions) {
         report("warning", &format!("{}: {}", notice.path.display(), notice.kind));
     }
     if loaded.is_moving {

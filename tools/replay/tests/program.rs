@@ -33,7 +33,7 @@ fn a_corrupt_partition_is_named_and_fails_the_run() {
     fs::write(dir.path().join(segment), bytes).unwrap();
 
     let (code, text) = run(dir.path());
-    assert_eq!(code, 3, "{text}");
+    assert_eq!(code, 1, "{text}");
     assert!(text.contains("__transaction_state-0 was refused"), "{text}");
 }
 
@@ -43,6 +43,16 @@ fn a_directory_without_the_log_fails_the_run() {
     let (code, text) = run(dir.path());
     assert_eq!(code, 3, "{text}");
     assert!(text.contains(dir.path().to_str().unwrap()), "{text}");
+}
+
+#[test]
+fn a_mirror_is_left_to_the_cli() {
+    let dir = scratch_dir().unwrap();
+    fs::create_dir(dir.path().join("__transaction_state-0")).unwrap();
+    fs::write(dir.path().join("redrive-mirror.json"), "{}").unwrap();
+    let (code, text) = run(dir.path());
+    assert_eq!(code, 3, "{text}");
+    assert!(text.contains("is a mirror"), "{text}");
 }
 
 #[test]
