@@ -247,7 +247,7 @@ fn an_interrupted_copy_leaves_no_files() {
     let ids: Vec<Vec<u8>> = (0..4_000).map(|id| format!("id-{id}").into_bytes()).collect();
     let records: Vec<_> = ids.iter().map(|id| (&id[..], Some(value.clone()))).collect();
     let segment = write_log(&root, 0, &batches(&records));
-    for partition in 1..6 {
+    for partition in 1..redrive_tests::scale::scaled(6, 16) {
         let copy = root.join(format!("__transaction_state-{partition}"));
         fs::create_dir(&copy).unwrap();
         fs::hard_link(&segment, copy.join(segment.file_name().expect("a name"))).expect("a link");
