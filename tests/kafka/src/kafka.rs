@@ -152,8 +152,18 @@ impl Kafka {
 
     /// Compiles Java sources into `out`. Relative paths start at `tests/broker`.
     pub fn compile(&self, sources: &[&str], out: &Path) -> io::Result<()> {
+        self.compile_with(&[], sources, out)
+    }
+
+    /// Like [`Self::compile`], and fails on any warning about the sources.
+    pub fn compile_strictly(&self, sources: &[&str], out: &Path) -> io::Result<()> {
+        // The jars bring annotation processors, and name optional jars that are absent.
+        self.compile_with(&["-Xlint:all,-path", "-Werror", "-proc:none"], sources, out)
+    }
+
+    fn compile_with(&self, flags: &[&str], sources: &[&str], out: &Path) -> io::Result<()> {
         let mut javac = Command::new("javac");
-        javac.args(["-encoding", "UTF-8", "-cp"]).arg(self.jars.join("*")).arg("-d").arg(out);
+        javac.args(flags).args(["-encoding", "UTF-8", "-cp"]).arg(self.jars.join("*")).arg("-d").arg(out);
         output(javac.args(sources.iter().map(|name| source(name)))).map(drop)
     }
 

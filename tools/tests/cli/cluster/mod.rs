@@ -13,6 +13,7 @@ mod mirror;
 mod mirror_topics;
 mod mock;
 mod monitoring;
+mod oracle;
 mod probe;
 mod readiness;
 mod retries;
