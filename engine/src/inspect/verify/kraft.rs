@@ -147,26 +147,28 @@ fn check_quorum_state(bytes: &[u8]) -> Result<(), String> {
     let text = String::from_utf8_lossy(bytes);
     let line = text.lines().next().ok_or("it is empty")?;
     let version = json_member(line, "data_version").ok_or("it is not a JSON object with a data_version")?;
+    let required: &[&str] = match version {
+        "0" => &["leaderId", "leaderEpoch", "votedId", "clusterId", "appliedOffset", "currentVoters"],
+        "1" => &["leaderId", "leaderEpoch", "votedId", "votedDirectoryId"],
+        _ => return Err("its data_version is neither 0 nor 1".to_owned()),
+    };
+    // Kafka also parses the fields of the other version, if they are there.
     let field = |name: &str, kind: &str, is_valid: fn(&str) -> bool| match json_member(line, name) {
-        None => Err(format!("{name} is missing")),
-        Some(value) if is_valid(value) => Ok(()),
-        Some(_) => Err(format!("{name} is not {kind}")),
+        None if required.contains(&name) => Err(format!("{name} is missing")),
+        Some(value) if !is_valid(value) => Err(format!("{name} is not {kind}")),
+        _ => Ok(()),
     };
     for name in ["leaderId", "leaderEpoch", "votedId"] {
         field(name, "an integer", |value| value.parse::<i32>().is_ok())?;
     }
+    field("clusterId", "a string", |value| unquoted(value).is_some())?;
+    field("appliedOffset", "an integer", |value| unquoted(value).unwrap_or(value).parse::<i64>().is_ok())?;
+    field("votedDirectoryId", "a directory id", |value| {
+        unquoted(value).is_some_and(|id| id.strip_suffix("==").unwrap_or(id).parse::<Uuid>().is_ok())
+    })?;
     match version {
-        "0" => {
-            field("clusterId", "a string", |value| unquoted(value).is_some())?;
-            field("appliedOffset", "an integer", |value| {
-                unquoted(value).unwrap_or(value).parse::<i64>().is_ok()
-            })?;
-            field("currentVoters", "a list of voters", is_voter_list)
-        }
-        "1" => field("votedDirectoryId", "a directory id", |value| {
-            unquoted(value).is_some_and(|id| id.strip_suffix("==").unwrap_or(id).parse::<Uuid>().is_ok())
-        }),
-        _ => Err("its data_version is neither 0 nor 1".to_owned()),
+        "0" => field("currentVoters", "a list of voters", is_voter_list),
+        _ => field("currentVoters", "allowed in version 1", |value| matches!(value, "[]" | "null")),
     }
 }
 

@@ -231,9 +231,12 @@ fn a_copy_of_a_snapshot_stops_startup_if_kafka_misreads_its_name() {
 #[test]
 fn a_quorum_state_with_a_value_of_the_wrong_type_stops_startup() {
     let file = format!("{METADATA_LOG}/quorum-state");
+    let voters = r#""currentVoters":[{"voterId":1}],"data_version":0"#;
     for (old, new, startup) in [
-        (r#""data_version":0"#, r#""votedDirectoryId":"AAAAAAAAAAAAAAAAAAAAAA","data_version":1"#, "ok"),
-        (r#""data_version":0"#, r#""votedDirectoryId":"none","data_version":1"#, "fails"),
+        (voters, r#""votedDirectoryId":"AAAAAAAAAAAAAAAAAAAAAA","data_version":1"#, "ok"),
+        (voters, r#""votedDirectoryId":"none","data_version":1"#, "fails"),
+        (r#""data_version":0"#, r#""votedDirectoryId":"AAAAAAAAAAAAAAAAAAAAAA","data_version":1"#, "fails"),
+        (r#""data_version":0"#, r#""votedDirectoryId":"none","data_version":0"#, "fails"),
         (r#""clusterId":"""#, r#""clusterId":7"#, "fails"),
         (r#""appliedOffset":0"#, r#""appliedOffset":"none""#, "fails"),
         (r#"{"voterId":1}"#, "1", "fails"),
