@@ -134,7 +134,7 @@ fn a_gate_names_the_log_that_it_has_not_seen_and_needs_one_that_is_selected() {
     OffsetsLog::at(START_MS).commit("app", 1, 1).write(dir.path(), 0);
     assert!(profile(dir.path(), ".").expect(0).text().contains("The log is healthy."));
     let found = profile(dir.path(), ". --max-window=1h --format=json").expect(0).json();
-    assert!(found["verdict"]["detail"].as_str().unwrap().ends_with("nothing of __transaction_state."));
+    assert!(found["verdict"]["detail"].as_str().unwrap().ends_with("the input has no __transaction_state."));
     let both = profile(dir.path(), ". --max-window=1h --coordinator=both").expect(3);
     assert!(both.stderr.contains("__transaction_state"));
 }

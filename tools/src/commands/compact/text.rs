@@ -88,7 +88,7 @@ fn write_sum(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> 
         };
         let (before, after, cache) = (duration(before), duration(after), load.cache.name());
         let times = format!("{before} before (measured, page cache: {cache}), {after} after ({how})");
-        wrap.write(out, "  load: ", 4, &times)?;
+        wrap.write(out, "  redrive's load: ", 4, &times)?;
     }
     if report.refused() > 0 {
         let refused = counted(report.refused() as u64, "partition") + " refused";

@@ -304,13 +304,14 @@ impl Advisor<'_> {
             step(find, self.history(&group.example)),
             note(
                 "Give each producer a stable transactional.id. For Flink, use the Kafka sink's POOLING naming \
-                 strategy, or checkpoint less often within the precondition above.",
+                 strategy, or checkpoint less often within the limit above.",
             ),
             self.compact(Reach::Tombstones),
         ];
         let effect = format!(
             "Not at once. The old ids expire {} after their last use, and then need a segment roll and a compaction \
-             pass. {TOMBSTONES_STAY} Pass a shorter --id-expiration to see what expiring them sooner would save.",
+             pass. {TOMBSTONES_STAY} A lower transactional.id.expiration.ms gives the same saving sooner; \
+             --id-expiration changes the estimate only for ids that are already an hour past that age.",
             duration(expiration)
         );
         action(steps, &[flink, CLEANER_RUNS, REPLICAS_KEEP_UP], effect)

@@ -89,7 +89,7 @@ fn detail(profile: &Profile, main: &Section) -> String {
 }
 
 fn first_step(finding: &Finding, wrap: Wrap) -> Vec<String> {
-    let mut lines = wrap.lines("     ", 5, &format!("Preconditions: {}", finding.action.preconditions));
+    let mut lines = wrap.lines("     ", 5, &format!("First check: {}", finding.action.preconditions));
     let steps = &finding.action.steps;
     if let Some(step) = steps.first() {
         let label = if steps.len() > 1 { format!("Step 1 of {}", steps.len()) } else { "Action".to_owned() };

@@ -51,7 +51,11 @@ impl Profile {
         let mut verdict = sections[0].verdict.clone();
         if names_other_log {
             let other = sections[0].coordinator.choose(Coordinator::Group, Coordinator::Transaction);
-            verdict.detail += &format!(" The input has nothing of {}.", other.topic());
+            verdict.detail += &format!(
+                " The {} coordinator is not covered: the input has no {}.",
+                other.name(),
+                other.topic()
+            );
         }
         Self { lead: verdict.detail.clone(), verdict, sections }
     }

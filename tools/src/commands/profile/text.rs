@@ -114,7 +114,7 @@ fn kafka(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::
         let title = format!("{} (the fix {})", paint.style(Style::Bold, finding.title), saving(finding));
         wrap.write(out, &format!("  {rank}. "), 5, &title)?;
         wrap.paragraph(out, 5, &finding.evidence)?;
-        wrap.paragraph(out, 5, &format!("Preconditions: {}", finding.action.preconditions))?;
+        wrap.paragraph(out, 5, &format!("First check: {}", finding.action.preconditions))?;
         for step in &finding.action.steps {
             wrap.paragraph(out, 5, &format!("Action: {}", step.text))?;
             step.command.iter().try_for_each(|command| writeln!(out, "       {command}"))?;
