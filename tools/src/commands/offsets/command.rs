@@ -81,8 +81,8 @@ pub(crate) struct OffsetsArgs {
     /// Check that each offset is within its partition's log
     ///
     /// The exit status is 1 if one is out of range, and otherwise 3 if a log is unknown. In log directories, a follower's
-    /// log may end earlier than its leader's.
-    #[arg(long, conflicts_with_all = ["pending", "list_groups", "history", "bootstrap_server"])]
+    /// log may end earlier than its leader's. A live cluster needs DESCRIBE on the topics.
+    #[arg(long, conflicts_with_all = ["pending", "list_groups", "history"])]
     check_range: bool,
 
     /// Output format
@@ -189,7 +189,7 @@ fn print(
         warn_about_formulas(&groups, has_group, console);
     }
 
-    let ranges = args.check_range.then(|| ranges(&groups, &dirs)).transpose()?;
+    let ranges = args.check_range.then(|| ranges(&groups, mirror.as_ref(), &dirs)).transpose()?;
     // The reader of the output may be slow, and the copy is no longer needed.
     drop(mirror);
 
@@ -222,10 +222,13 @@ fn committed(groups: &[Selected]) -> impl Iterator<Item = (&str, &CommittedOffse
 }
 
 /// Finds the logs that the offsets point into. That follows the load, so that no commit is newer than its log's end.
-fn ranges(groups: &[Selected], dirs: &[LogDir]) -> Result<Ranges, Failure> {
+fn ranges(groups: &[Selected], mirror: Option<&TemporaryMirror>, dirs: &[LogDir]) -> Result<Ranges, Failure> {
     let partitions =
         committed(groups).map(|(_, offset)| TopicPartition::new(&offset.topic, offset.partition));
-    Ranges::read(dirs, partitions.cold_collect())
+    match mirror {
+        Some(mirror) => Ranges::fetch(&mirror.client, partitions.cold_collect()),
+        None => Ranges::read(dirs, partitions.cold_collect()),
+    }
 }
 
 /// Of a temporary mirror, opens only the partitions that were fetched.

@@ -7,12 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use redrive::inspect::Origin;
+use redrive::internals::ColdCollect;
 use redrive::log_dir::{Cluster, LogDir};
 use redrive::replay::CommittedOffset;
 use redrive::types::TopicPartition;
 use serde::Serialize;
 
 use super::selection::NAME_CHARS_MAX;
+use crate::cluster::Client;
+use crate::commands::find_hanging::log_ranges;
 use crate::failure::{Failure, Status};
 use crate::input::coverage::{Evidence, Reason};
 use crate::output::console::{Console, Style};
@@ -22,7 +25,7 @@ use crate::output::text::{counted, cut};
 const MESSAGES_MAX: u64 = 20;
 
 /// The log start and end offsets of each partition, or why they are unknown.
-pub(super) struct Ranges(pub(super) BTreeMap<TopicPartition, Result<Range<i64>, String>>);
+pub(super) struct Ranges(BTreeMap<TopicPartition, Result<Range<i64>, String>>);
 
 /// The fields that a row gets. They are `None` where the log is unknown.
 #[derive(Serialize)]
@@ -44,6 +47,12 @@ impl Ranges {
             ranges.insert(name, range);
         }
         Ok(Self(ranges))
+    }
+
+    /// Asks the leader of each partition.
+    pub(super) fn fetch(client: &Client, partitions: BTreeSet<TopicPartition>) -> Result<Self, Failure> {
+        let answers = log_ranges(client, partitions)?.into_iter();
+        Ok(Self(answers.map(|(name, range)| (name, range.map_err(|error| error.to_string()))).cold_collect()))
     }
 
     fn of(&self, offset: &CommittedOffset) -> Option<&Range<i64>> {
