@@ -313,7 +313,7 @@ pub(crate) fn clean_up_on_interrupt() -> Result<Cancel, Failure> {
 
 impl Load {
     /// [`Status::FoundWrong`] if a partition was refused or a lenient load skipped something, and
-    /// [`Status::Unreadable`] if a log starts before its first segment.
+    /// [`Status::Unreadable`] if a log starts before its first segment, or a mirror is likely to lack a tombstone.
     pub fn status(&self) -> Status {
         LoadView::from(&self.loaded).status()
     }

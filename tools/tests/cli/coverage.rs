@@ -183,3 +183,25 @@ fn a_key_in_several_partitions_is_pointed_out_unless_all_have_deleted_it() {
     );
     assert!(!read("--key own").stderr.contains("several partitions"));
 }
+
+#[test]
+fn offsets_that_a_mirror_missed_put_only_earlier_values_in_doubt() {
+    let root = tempfile::tempdir().unwrap();
+    write_topic(root.path(), "orders-0", &[batch(0, None, "early=1"), batch(3, None, "late=1")]);
+    let missed = json!({ "fromOffset": 1, "toOffset": 3, "cause": "between-runs" });
+    let state = json!({ "partition": 0, "leader": 1, "endOffset": 4, "complete": true, "asOfMs": 1, "missed": missed });
+    let orders = json!({ "version": 1, "clusterId": "c", "topicId": "t", "partitions": [state] });
+    let manifest = json!({ "version": 1, "topics": { "orders": orders } });
+    fs::write(root.path().join("redrive-mirror-topics.json"), manifest.to_string()).unwrap();
+    let look_up = |key: &str| run(root.path(), &format!("orders-0 --latest --format json --key {key}"));
+    let early = look_up("early").expect(0);
+    assert_eq!(brief(&early.json()["coverage"]), json!([false, 0, 4, [["missed-by-mirror", 1, 3]]]));
+    assert!(early.stderr.contains("a deleted key may remain"), "{}", early.stderr);
+    assert_eq!(brief(&look_up("late").expect(0).json()["coverage"]), json!([true, 0, 4, []]));
+    look_up("absent").expect(1);
+
+    let likely = manifest.to_string().replace("between-runs", "during-copy");
+    fs::write(root.path().join("redrive-mirror-topics.json"), likely).unwrap();
+    look_up("early").expect(3);
+    look_up("late").expect(0);
+}

@@ -11,9 +11,8 @@ use super::last::Last;
 use super::partition::{Partition, seconds};
 use super::runs::{Run, Spread, spreads};
 use super::scan::Scan;
-use crate::failure::Status;
 use crate::input::coordinator::Coordinator;
-use crate::input::coverage::Coverage;
+use crate::input::coverage::{Coverage, Reason};
 use crate::input::view::{LoadView, PartitionView};
 use crate::output::json::RefusedJson;
 use crate::output::text::sanitize;
@@ -104,6 +103,10 @@ impl Report {
             scans.iter().find_map(|scan| Some((scan.partition, scan.commits.load_failure.clone()?)));
         let partition = |(stats, scan)| Partition::new(coordinator, loaded.topic, stats, scan);
         let partitions: Vec<_> = loaded.stats().zip(scans).map(partition).collect();
+        // The other gaps hardly change the time of a load.
+        let mut hidden = loaded.coverage().iter().flat_map(Coverage::hidden);
+        let lacks_records =
+            hidden.any(|reason| matches!(reason, Reason::Lost | Reason::Unreadable | Reason::Remote));
         Self {
             coordinator,
             topic: loaded.topic.to_owned(),
@@ -133,7 +136,7 @@ impl Report {
             refused: loaded.refused_json(),
             coverage: loaded.coverage().to_vec(),
             analysis,
-            is_complete: loaded.status() == Status::Fine && errors.is_empty(),
+            is_complete: !lacks_records && errors.is_empty(),
             lacks_memory: !errors.is_empty() && !has_damage,
             load_failure,
             verify_command: String::new(),

@@ -330,6 +330,8 @@ impl Run<'_> {
         }
         self.may_hide_key |= coverage.hidden().any(|reason| match reason {
             Reason::OpenTransaction => is_held_back(log, key).unwrap_or(true),
+            // The cleaner never removes a live record.
+            Reason::MissedByMirror => false,
             _ => true,
         });
         let live = latest.filter(|record| !record.is_tombstone());

@@ -64,7 +64,7 @@ pub(crate) fn run_with(
     let view = LoadView::from(&load.loaded);
     // The summary itself lists what the load found in the segments.
     for coverage in view.coverage() {
-        coverage.report_if(|reason| matches!(reason, Reason::Remote), console);
+        coverage.report_if(|reason| matches!(reason, Reason::Remote | Reason::MissedByMirror), console);
     }
     let status = if is_all_readable { view.status() } else { Status::FoundWrong };
     let out = &mut *console.out;

@@ -26,6 +26,8 @@ pub(crate) enum Reason {
     UnknownVersion,
     /// They are at or above the last stable offset.
     OpenTransaction,
+    /// The cleaner removed them before a mirror could copy them, and one may have been a tombstone.
+    MissedByMirror,
     /// The input is only some segments of the partition.
     NotGiven,
     /// They are only in the journal of a store that crashed.
@@ -86,12 +88,23 @@ impl Coverage {
     }
 
     pub(crate) fn add(&mut self, reason: Reason, offsets: Range<Option<Offset>>, message: impl Display) {
+        self.add_as(reason.status(), reason, offsets, message);
+    }
+
+    /// Like [`Self::add`], where the status depends on more than the reason.
+    pub(super) fn add_as(
+        &mut self,
+        status: Status,
+        reason: Reason,
+        offsets: Range<Option<Offset>>,
+        message: impl Display,
+    ) {
         self.gaps.push(Gap {
             reason,
             start_offset: offsets.start.map(|offset| offset.0),
             end_offset: offsets.end.map(|offset| offset.0),
             message: message.to_string(),
-            status: reason.status(),
+            status,
         });
     }
 
@@ -120,8 +133,7 @@ impl Coverage {
             }
         }
         let status = if failure.code() == 1 { Status::FoundWrong } else { Status::Unreadable };
-        let start_offset = at.map(|offset| offset.0);
-        self.gaps.push(Gap { reason: Reason::Unreadable, start_offset, end_offset: None, message, status });
+        self.add_as(status, Reason::Unreadable, at..None, message);
     }
 
     /// Leaves out what a consumer with this isolation level cannot read yet.

@@ -16,6 +16,8 @@ use redrive::replay::PartitionStats;
 use redrive::types::{Offset, TopicPartition};
 
 use super::account::{Coverage, Reason};
+use crate::failure::Status;
+use crate::input::manifest::{Manifests, MissedCause, read_manifests};
 
 /// The source of every [`Coverage`]. It reads the files that a log directory's partitions share only once.
 #[derive(Default)]
@@ -32,6 +34,8 @@ struct Directory {
     /// `None` if the checkpoint is missing or unreadable.
     log_starts: Option<HashMap<TopicPartition, Offset>>,
     journal: Option<JournalStatus>,
+    /// Empty unless it is a mirror.
+    manifests: Manifests,
 }
 
 impl Evidence {
@@ -158,7 +162,20 @@ impl Evidence {
             );
             coverage.add(Reason::Remote, Some(start)..Some(local_start), message);
         }
-        match &self.directory(path).journal {
+        let directory = self.directory(path);
+        let mut mirrored =
+            directory.manifests.get(&name.topic).into_iter().flat_map(|topic| &topic.partitions);
+        if let Some(state) = mirrored.find(|state| state.partition == name.partition)
+            && let Some((offsets, missed)) = state.unseen().zip(state.missed)
+        {
+            let offsets = Some(Offset(offsets.start))..Some(Offset(offsets.end));
+            let status = match missed.cause {
+                MissedCause::BetweenRuns => Status::Fine,
+                MissedCause::DuringCopy => Status::Unreadable,
+            };
+            coverage.add_as(status, Reason::MissedByMirror, offsets, format!("{name}: {missed}"));
+        }
+        match &directory.journal {
             Some(JournalStatus::Unapplied(partitions)) if partitions.contains(name) => {
                 coverage.add(
                     Reason::Journal,
@@ -189,6 +206,8 @@ impl Directory {
             is_brokers: matches!(Origin::try_of(&dir), Ok(Origin::Broker) | Err(_)),
             is_clean_shutdown,
             log_starts: log_starts.map(|checkpoint| checkpoint.entries.into_iter().collect()),
+            // An unreadable manifest has refused the input already.
+            manifests: read_manifests(root).unwrap_or_default(),
             journal: if is_clean_shutdown { None } else { dir.journal_status().ok() },
         }
     }
