@@ -9,4 +9,4 @@ mod pkcs12;
 mod settings;
 mod store;
 
-pub(crate) use settings::{Keystore, keystore, truststore};
+pub(crate) use settings::{Keystore, Rules, keystore, truststore};

@@ -15,6 +15,15 @@ pub(crate) struct Keystore {
     pub(crate) keys: Vec<PrivateKeyDer<'static>>,
 }
 
+/// The client whose checks apply to a server's certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rules {
+    /// For the CAs in a Java truststore.
+    Java,
+    /// For the CAs in librdkafka's settings, and the system's.
+    OpenSsl,
+}
+
 /// A setting whose value is a path if its name ends in `.location`, and otherwise PEM text.
 struct Source {
     key: &'static str,
@@ -22,7 +31,9 @@ struct Source {
 }
 
 /// Returns the configured CA certificates, or else the system's.
-pub(crate) fn truststore(properties: &mut Properties) -> Result<Vec<CertificateDer<'static>>, String> {
+pub(crate) fn truststore(
+    properties: &mut Properties,
+) -> Result<(Vec<CertificateDer<'static>>, Rules), String> {
     let password = store_password(properties, "ssl.truststore")?;
     let keys = ["ssl.truststore.location", "ssl.truststore.certificates", "ssl.ca.location", "ssl.ca.pem"];
     let source = Source::first(properties, &keys);
@@ -35,8 +46,10 @@ pub(crate) fn truststore(properties: &mut Properties) -> Result<Vec<CertificateD
         }
         _ => rustls_native_certs::load_native_certs().certs,
     };
+    let is_java = source.as_ref().is_some_and(|source| source.key.starts_with("ssl.truststore."));
+    let rules = if is_java { Rules::Java } else { Rules::OpenSsl };
     match source {
-        _ if !certificates.is_empty() => Ok(certificates),
+        _ if !certificates.is_empty() => Ok((certificates, rules)),
         Some(source) => Err(format!("found no CA certificate in {}", source.key)),
         None => Err("found no CA certificate on this system; set ssl.truststore.location".to_owned()),
     }

@@ -1,6 +1,7 @@
 //! The content of a store, in any format.
 
-use der::Decode;
+use der::asn1::AnyRef;
+use der::{Decode, Tag, Tagged};
 use pkcs12::pbe_params::EncryptedPrivateKeyInfo;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -43,7 +44,7 @@ impl Store {
     pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Self, StoreError> {
         match bytes {
             [0xfe, 0xed, 0xfe, 0xed, ..] | [0xce, 0xce, 0xce, 0xce, ..] => jks::parse(bytes, password),
-            [0x30, 0x80..=0x84, ..] if x509_cert::Certificate::from_der(bytes).is_ok() => {
+            [0x30, 0x80..=0x84, ..] if is_certificate(bytes) => {
                 Ok(Self { certificates: vec![bytes.to_vec().into()], keys: Vec::new() })
             }
             // The second pattern is the version of a store so small that its length has one byte.
@@ -56,6 +57,12 @@ impl Store {
         self.certificates.extend(other.certificates);
         self.keys.extend(other.keys);
     }
+}
+
+/// Checks only the outer structure: the signed fields, the algorithm and the signature.
+fn is_certificate(der: &[u8]) -> bool {
+    let parts = Vec::<AnyRef<'_>>::from_der(der).unwrap_or_default();
+    parts.iter().map(Tagged::tag).eq([Tag::Sequence, Tag::Sequence, Tag::BitString])
 }
 
 impl StoredKey {

@@ -55,7 +55,7 @@ pub(super) fn from_endpoint(
         _ => Grant::as_kafka(settings, is_jwt_bearer)?,
     };
     let (mut tls, truststore) = tls_settings(settings);
-    let peer = Peer { name: "the token endpoint", truststore };
+    let peer = Peer { name: "the token endpoint", truststore, needs_root: false };
     let server = Server::new(url, &mut tls, peer, timeout).map_err(|error| format!("{key}: {error}"))?;
     Ok(Box::new(move |cancel| grant.request(&server, cancel)))
 }

@@ -59,6 +59,10 @@ impl Certificate {
         let list = parts.pop_if(|last| last.tag() == EXTENSIONS);
         let list = list.map_or(Ok(Vec::new()), |list| Vec::<Vec<AnyRef<'_>>>::from_der(list.value())).ok()?;
         let extensions: Vec<_> = list.iter().map(|parts| Extension::parse(parts)).collect::<Option<_>>()?;
+        // The version is optional, and comes before the serial number, the algorithm and the issuer.
+        let validity_index = if parts.first()?.tag() == Tag::Integer { 3 } else { 4 };
+        let validity = clamped_validity(*parts.get(validity_index)?).ok()?;
+        parts[validity_index] = AnyRef::from_der(&validity).ok()?;
         let fields = TbsCertificateInner::<Raw>::from_der(&parts.to_der().ok()?).ok()?;
 
         // Nothing may be open to two readings: the outer algorithm is not signed, and an extension could be repeated.
@@ -123,7 +127,12 @@ impl Certificate {
     }
 
     pub(super) fn alternative_names(&self) -> Result<Vec<GeneralName>, String> {
-        Ok(self.extension::<SubjectAltName>()?.map(|names| names.0).unwrap_or_default())
+        match self.extension::<SubjectAltName>()? {
+            Some(names) if names.0.is_empty() => {
+                Err("has an empty list of alternative names; issue it again".to_owned())
+            }
+            names => Ok(names.map(|names| names.0).unwrap_or_default()),
+        }
     }
 
     /// The number of CAs that may follow this one in a path, or `None` if it is not a CA.
@@ -156,6 +165,11 @@ impl Certificate {
         same_name(self.fields.issuer(), issuer.fields.subject())
     }
 
+    /// Whether this is an edition of the same CA, such as a renewed or cross-signed one.
+    pub(super) fn has_same_name_and_key(&self, other: &Self) -> bool {
+        self.public_key() == other.public_key() && same_name(self.fields.subject(), other.fields.subject())
+    }
+
     /// Compares names and key identifiers, but checks no signature.
     pub(super) fn names_as_issuer(&self, issuer: &Self) -> bool {
         let wanted = self.extension::<AuthorityKeyIdentifier>().ok().flatten();
@@ -164,13 +178,20 @@ impl Certificate {
         self.has_issuer(issuer) && ids.is_none_or(|(wanted, found)| wanted == found.0)
     }
 
-    /// Java also compares the serial number of a trusted version 3 certificate, if this one names it.
-    pub(super) fn selects_anchor(&self, anchor: &Self) -> bool {
+    /// Also compares the issuer's serial number, if this certificate names it.
+    pub(super) fn identifies_issuer(&self, issuer: &Self) -> bool {
         let wanted = self.extension::<AuthorityKeyIdentifier>().ok().flatten();
         let serial = wanted.and_then(|id| id.authority_cert_serial_number);
-        let serial = serial.filter(|_| anchor.fields.version() == Version::V3);
-        self.names_as_issuer(anchor)
-            && serial.is_none_or(|serial| serial.as_bytes() == anchor.fields.serial_number().as_bytes())
+        self.names_as_issuer(issuer)
+            && serial.is_none_or(|serial| serial.as_bytes() == issuer.fields.serial_number().as_bytes())
+    }
+
+    /// Java compares the serial number of a trusted certificate only from version 3 on.
+    pub(super) fn selects_anchor(&self, anchor: &Self) -> bool {
+        match anchor.fields.version() {
+            Version::V3 => self.identifies_issuer(anchor),
+            _ => self.names_as_issuer(anchor),
+        }
     }
 
     /// Says why the certificate is not valid at this time.
@@ -184,10 +205,16 @@ impl Certificate {
         (now_ms < from).then(|| format!("is not valid before {} UTC", utc(from)))
     }
 
+    /// Whether the extended key usage is absent, or lists one of `wanted`.
+    pub(super) fn allows_any_usage(&self, wanted: &[ObjectIdentifier]) -> Result<bool, String> {
+        let Some(extension) = self.raw_extension(ExtendedKeyUsage::OID) else { return Ok(true) };
+        // As bytes, because a private usage may be longer than the `der` crate allows.
+        let usages = Vec::<AnyRef<'_>>::from_der(&extension.value).map_err(|_| MALFORMED)?;
+        Ok(usages.iter().any(|usage| wanted.iter().any(|one| one.as_bytes() == usage.value())))
+    }
+
     pub(super) fn allows_client_auth(&self) -> bool {
-        let usage = self.extension::<ExtendedKeyUsage>().ok().flatten();
-        let allowed = [rfc5912::ID_KP_CLIENT_AUTH, rfc5280::ANY_EXTENDED_KEY_USAGE];
-        usage.is_none_or(|usage| usage.0.iter().any(|one| allowed.contains(one)))
+        self.allows_any_usage(&[rfc5912::ID_KP_CLIENT_AUTH, rfc5280::ANY_EXTENDED_KEY_USAGE]).unwrap_or(true)
     }
 
     /// Says why an RSA key is too short.
@@ -201,6 +228,23 @@ impl Certificate {
             )
         })
     }
+}
+
+/// Moves dates before 1970, which the `der` crate refuses, to the start of that year.
+fn clamped_validity(validity: AnyRef<'_>) -> der::Result<Vec<u8>> {
+    let mut times: Vec<AnyRef<'_>> = validity.decode_as()?;
+    for time in &mut times {
+        let is_early = match (time.tag(), time.value()) {
+            // Two digits stand for the years from 1950 to 2049.
+            (Tag::UtcTime, text @ [b'5' | b'6', .., b'Z']) => text.len() == 13,
+            (Tag::GeneralizedTime, text @ [.., b'Z']) => text.len() == 15 && text < b"1970".as_slice(),
+            _ => false,
+        };
+        if is_early && time.value().iter().rev().skip(1).all(u8::is_ascii_digit) {
+            *time = AnyRef::new(Tag::UtcTime, b"700101000000Z")?;
+        }
+    }
+    times.to_der()
 }
 
 /// An AlgorithmIdentifier without its header, as rustls compares it.

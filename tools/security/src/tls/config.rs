@@ -27,7 +27,10 @@ impl Tls {
         let checks_name = properties
             .take_choice("ssl.endpoint.identification.algorithm", &["https", "", "none"])?
             == "https";
-        let verifier = Verifier::new(&truststore(properties)?, checks_name, peer);
+        let (trusted, rules) = truststore(properties)?;
+        let peer =
+            if properties.is_librdkafka { Peer { truststore: "ssl.ca.location", ..peer } } else { peer };
+        let verifier = Verifier::new(&trusted, rules, checks_name, peer);
         let identities =
             Arc::new(keystore(properties)?.map(Identities::new).transpose()?.unwrap_or_default());
         let config = ClientConfig::builder_with_provider(Arc::new(provider(properties)?))

@@ -1,4 +1,4 @@
-//! The name constraints of an intermediate CA (RFC 5280, section 4.2.1.10), as Java applies them.
+//! The name constraints of a CA (RFC 5280, section 4.2.1.10), as Java applies them.
 
 use std::mem::discriminant;
 use std::net::IpAddr;
@@ -13,14 +13,20 @@ use super::host;
 use super::name::is_in_subtree;
 
 /// Whether every name of the certificate is permitted, and none is excluded.
-pub(super) fn allow(constraints: &NameConstraints, certificate: &Certificate) -> Result<bool, String> {
+///
+/// With `has_host_name`, its common name stands in for a missing DNS name or address.
+pub(super) fn allow(
+    constraints: &NameConstraints,
+    certificate: &Certificate,
+    has_host_name: bool,
+) -> Result<bool, String> {
     let permitted = constraints.permitted_subtrees.as_deref().unwrap_or_default();
     let excluded = constraints.excluded_subtrees.as_deref().unwrap_or_default();
     // RFC 5280 forbids distances.
     if permitted.iter().chain(excluded).any(|tree| tree.minimum != 0 || tree.maximum.is_some()) {
         return Ok(false);
     }
-    for name in names(certificate)? {
+    for name in names(certificate, has_host_name)? {
         let is_same_kind = |base: &&GeneralName| discriminant(*base) == discriminant(&name);
         let mut permitted = permitted.iter().map(|tree| &tree.base).filter(is_same_kind).peekable();
         let mut excluded = excluded.iter().map(|tree| &tree.base).filter(is_same_kind);
@@ -37,7 +43,7 @@ pub(super) fn allow(constraints: &NameConstraints, certificate: &Certificate) ->
 }
 
 /// The subject and the alternative names, and the parts of the subject that stand in for a missing kind.
-fn names(certificate: &Certificate) -> Result<Vec<GeneralName>, String> {
+fn names(certificate: &Certificate, has_host_name: bool) -> Result<Vec<GeneralName>, String> {
     let subject = certificate.fields.subject();
     let mut names = certificate.alternative_names()?;
     if names.is_empty() {
@@ -46,15 +52,25 @@ fn names(certificate: &Certificate) -> Result<Vec<GeneralName>, String> {
             addresses.filter_map(|part| Ia5String::new(part.value.value()).ok()).map(GeneralName::Rfc822Name),
         );
     }
-    if let Some(name) = certificate.common_name().and_then(|name| as_general_name(&name))
+    if has_host_name
+        && let Some(name) = certificate.common_name().and_then(|name| as_general_name(&name))
         && !names.iter().any(|other| discriminant(other) == discriminant(&name))
     {
         names.push(name);
     }
+    // An IPv4-mapped address matches a host by its IPv4 form, so that must be allowed too.
+    let unmapped: Vec<_> = names.iter().filter_map(unmapped_address).collect();
+    names.extend(unmapped);
     if !subject.is_empty() {
         names.push(GeneralName::DirectoryName(subject.clone()));
     }
     Ok(names)
+}
+
+fn unmapped_address(name: &GeneralName) -> Option<GeneralName> {
+    let GeneralName::IpAddress(bytes) = name else { return None };
+    let IpAddr::V6(address) = host::ip_address(bytes.as_bytes())? else { return None };
+    OctetString::new(address.to_ipv4_mapped()?.octets().to_vec()).ok().map(GeneralName::IpAddress)
 }
 
 fn as_general_name(common_name: &str) -> Option<GeneralName> {

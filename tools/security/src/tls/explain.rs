@@ -8,17 +8,20 @@ use rustls::{AlertDescription, Error, OtherError, PeerMisbehaved};
 use super::algorithms::ALGORITHMS;
 use super::certificate::Certificate;
 
-/// The words for the other end of a connection.
+/// The other end of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Peer {
     pub(crate) name: &'static str,
     /// The setting that names its CAs.
     pub(crate) truststore: &'static str,
+    /// Whether OpenSSL's rules need a self-signed CA. librdkafka does, but not curl, which calls its token endpoint.
+    pub(crate) needs_root: bool,
 }
 
 impl Peer {
     /// A Kafka broker.
-    pub const BROKER: Self = Self { name: "the broker", truststore: "ssl.truststore.location" };
+    pub const BROKER: Self =
+        Self { name: "the broker", truststore: "ssl.truststore.location", needs_root: true };
 
     /// Completes a sentence about one of its certificates.
     pub(super) fn about(self, certificate: &Certificate, problem: &str) -> String {

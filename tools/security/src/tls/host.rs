@@ -1,4 +1,4 @@
-//! Whether a certificate is for a host, by the rules of Java's `HostnameChecker`.
+//! Whether a certificate is for a host, by the rules of Java's `HostnameChecker` from JDK 19 on.
 
 use std::net::IpAddr;
 
@@ -6,12 +6,15 @@ use rustls::pki_types::ServerName;
 use x509_cert::ext::pkix::name::GeneralName;
 
 use super::certificate::Certificate;
+use super::openssl;
+use crate::keystore::Rules;
 use crate::text::cut;
 
 /// `is_public` says whether the certificate is from a public CA. An error continues a sentence about the certificate.
 pub(super) fn check(
     certificate: &Certificate,
     host: &ServerName<'_>,
+    rules: Rules,
     is_public: &dyn Fn() -> bool,
 ) -> Result<(), String> {
     let mut addresses = Vec::new();
@@ -29,23 +32,33 @@ pub(super) fn check(
     let text = host.to_str();
     let name = text.strip_suffix('.').unwrap_or(&text);
     let is_too_wide = |template: &str| covers_public_suffix(template) && is_public();
+    let is_allowed = |template: &str| rules == Rules::Java || openssl::allows_wildcard(name, template);
+    let matching: Vec<_> =
+        templates.iter().filter(|template| matches(name, template) && is_allowed(template)).collect();
+    // Only Java takes an IPv4-mapped address for its IPv4 form.
+    let compared = |address: &IpAddr| if rules == Rules::Java { address.to_canonical() } else { *address };
     let remedy = match name.parse::<IpAddr>() {
-        Ok(address) if addresses.contains(&address.to_canonical()) => return Ok(()),
+        Ok(address) if addresses.iter().any(|one| compared(one) == compared(&address)) => return Ok(()),
         Err(_) if !is_domain_name(name) => {
             "as in Java, only a name of letters, digits and hyphens can be checked, so connect by another"
                 .to_owned()
         }
-        Err(_) if templates.iter().any(|template| matches(name, template) && !is_too_wide(template)) => {
+        Err(_) if matching.iter().any(|template| !is_too_wide(template)) => {
             return Ok(());
         }
-        Err(_) if templates.iter().any(|template| matches(name, template)) => {
+        Err(_) if !matching.is_empty() => {
             "a public CA's wildcard may not cover a public suffix, so issue it again".to_owned()
         }
-        _ if addresses.is_empty() && templates.is_empty() => "add a subject alternative name".to_owned(),
+Err(_) if templates.iter().any(|template| matches(name, template)) => {
+"without a Java truststore, a wildcard must be like *.example.com, so add a subject alternative name".to_owned()
+}
+_ if addresses.is_empty() && templates.is_empty() => "add a subject alternative name".to_owned(),
         _ => {
-            let names: Vec<_> = addresses.iter().map(IpAddr::to_string).chain(templates).collect();
+let has_late_wildcard = templates.iter().any(|template| template.split('.').skip(1).any(|label| label.contains('*')));
+let note = if has_late_wildcard { "; only the first label may have a wildcard" } else { "" };
+let names: Vec<_> = addresses.iter().map(IpAddr::to_string).chain(templates).collect();
             let names = cut(&names.join(", "), 400);
-            format!("connect by one of its names, {names}, or add a subject alternative name")
+            format!("connect by one of its names, {names}, or add a subject alternative name{note}")
         }
     };
     Err(format!("is not for {name} (ssl.endpoint.identification.algorithm); {remedy}"))
@@ -69,9 +82,9 @@ fn covers_public_suffix(template: &str) -> bool {
     }
 }
 
-fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
+pub(super) fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok().map(|address| address.to_canonical())
+    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 /// Whether this is a domain name, in which `*` may stand for letters.
@@ -89,16 +102,15 @@ fn is_domain_name(name: &str) -> bool {
     })
 }
 
-/// A `*` stands for any part of one label, in any label but the last.
+/// A `*` stands for any part of the first label, unless that is the only one.
 pub(super) fn matches(name: &str, template: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let template = template.to_ascii_lowercase();
-    let labels: Vec<_> = name.split('.').collect();
-    let patterns: Vec<_> = template.split('.').collect();
-    is_template(&template)
-        && patterns.last().is_some_and(|last| !last.contains('*'))
-        && labels.len() == patterns.len()
-        && labels.iter().zip(patterns).all(|(label, pattern)| label_matches(label, pattern))
+    let is_match = match (name.split_once('.'), template.split_once('.')) {
+        (Some((label, domain)), Some((pattern, rest))) => domain == rest && label_matches(label, pattern),
+        _ => name == template,
+    };
+    is_match && is_template(&template)
 }
 
 fn label_matches(label: &str, pattern: &str) -> bool {

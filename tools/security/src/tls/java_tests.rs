@@ -12,20 +12,26 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use super::public_cas::{PublicCas, fingerprint};
 use super::verifier::Verifier;
 use super::{Peer, explain};
+use crate::keystore::Rules;
 
-const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/chains");
+pub(super) const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/chains");
 
 /// Certificates by name.
-struct Certificates(BTreeMap<String, CertificateDer<'static>>);
+pub(super) struct Certificates(BTreeMap<String, CertificateDer<'static>>);
 
 impl Certificates {
-    fn read() -> Self {
+    pub(super) fn read() -> Self {
         let text = fs::read_to_string(format!("{DIR}/certificates.txt")).unwrap();
         let entries = text.lines().map(|line| line.split_once(' ').unwrap());
         Self(entries.map(|(name, der)| (name.to_owned(), STANDARD.decode(der).unwrap().into())).collect())
     }
 
-    fn named(&self, level: &str) -> impl Iterator<Item = &String> {
+    /// The names are separated by commas.
+    pub(super) fn list(&self, names: &str) -> Vec<CertificateDer<'static>> {
+        names.split(',').map(|name| self.0[name].clone()).collect()
+    }
+
+    pub(super) fn named(&self, level: &str) -> impl Iterator<Item = &String> {
         self.0.keys().filter(move |name| name.starts_with(level))
     }
 
@@ -36,10 +42,9 @@ impl Certificates {
 
     fn verdict_with(&self, case: &str, public_cas: PublicCas) -> Result<(), String> {
         let words: Vec<_> = case.split(' ').collect();
-        let list = |names: &str| names.split(',').map(|name| self.0[name].clone()).collect::<Vec<_>>();
-        let sent = list(words[1]);
+        let sent = self.list(words[1]);
         let host = ServerName::try_from(words[2]).unwrap();
-        let mut verifier = Verifier::new(&list(words[0]), true, Peer::BROKER);
+        let mut verifier = Verifier::new(&self.list(words[0]), Rules::Java, true, Peer::BROKER);
         verifier.public_cas = public_cas;
         let result = verifier.verify_server_cert(&sent[0], &sent[1..], &host, &[], UnixTime::now());
         result.map(drop).map_err(|error| explain(&error, Peer::BROKER, None))
@@ -47,8 +52,8 @@ impl Certificates {
 }
 
 /// Each case, and "ok" or a part of its error.
-fn listed_cases() -> Vec<(String, String)> {
-    let text = fs::read_to_string(format!("{DIR}/cases.txt")).unwrap();
+pub(super) fn listed_cases(file: &str) -> Vec<(String, String)> {
+    let text = fs::read_to_string(format!("{DIR}/{file}")).unwrap();
     let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let rows = lines.map(|line| line.split_whitespace().collect::<Vec<_>>());
     rows.map(|words| (words[..3].join(" "), words[3..].join(" "))).collect()
@@ -57,7 +62,7 @@ fn listed_cases() -> Vec<(String, String)> {
 #[test]
 fn listed_chains_get_javas_verdict_and_name_their_cause() {
     let certificates = Certificates::read();
-    let cases = listed_cases();
+    let cases = listed_cases("cases.txt");
     assert!(cases.len() > 100);
     let mut wrong = Vec::new();
     for (case, expected) in cases {
@@ -85,6 +90,27 @@ fn a_wildcard_cannot_escape_name_constraints() {
     for case in FIXED_IN_LATER_JDKS {
         assert!(certificates.verdict(case).unwrap_err().contains("outside the name constraints"), "{case}");
     }
+}
+
+/// JDK 17 accepts the first two, and JDK 25 the last.
+#[test]
+fn names_that_either_jdk_refuses_are_refused() {
+    let certificates = Certificates::read();
+    for (case, cause) in [
+        ("root leaf-patterns,ca a.b.svc.local", "only the first label may have a wildcard"),
+        ("root empty-names,ca broker.kafka", "has an empty list of alternative names"),
+        ("root mapped,ca-no-ipv4 127.0.0.1", "outside the name constraints"),
+    ] {
+        assert!(certificates.verdict(case).unwrap_err().contains(cause), "{case}");
+    }
+}
+
+#[test]
+fn an_ipv4_mapped_address_cannot_escape_name_constraints() {
+    let certificates = Certificates::read();
+    assert_eq!(certificates.verdict("root mapped,ca 127.0.0.1"), Ok(()));
+    let error = certificates.verdict("root mapped,ca-no-loopback 127.0.0.1").unwrap_err();
+    assert!(error.contains("outside the name constraints"), "{error}");
 }
 
 #[test]
@@ -127,7 +153,7 @@ fn the_jdk_agrees_on_every_combination_of_certificates() {
         return;
     }
     let certificates = Certificates::read();
-    let mut cases: Vec<_> = listed_cases().into_iter().map(|(case, _)| case).collect();
+    let mut cases: Vec<_> = listed_cases("cases.txt").into_iter().map(|(case, _)| case).collect();
     for ca in certificates.named("ca") {
         cases.extend(certificates.named("leaf").map(|leaf| format!("root {leaf},{ca} broker.kafka")));
         cases.extend(certificates.named("root").map(|root| format!("{root} leaf-policy,{ca} broker.kafka")));

@@ -12,9 +12,10 @@ use x509_cert::ext::pkix::{
 use super::certificate::{Certificate, chain};
 use super::constraints;
 use super::explain::{Peer, signature_problem};
-use super::name::same_name;
+use super::openssl;
 use super::policies::Policies;
 use super::public_cas::PublicCas;
+use crate::keystore::Rules;
 
 /// The extensions that may be critical.
 const KNOWN_EXTENSIONS: [ObjectIdentifier; 9] = [
@@ -38,6 +39,7 @@ pub(super) struct Validator<'a> {
     /// The certificates that the server sent, starting with its own.
     pub(super) sent: &'a [Certificate],
     pub(super) public_cas: &'a PublicCas,
+    pub(super) rules: Rules,
     pub(super) peer: Peer,
     pub(super) now_ms: i64,
 }
@@ -45,7 +47,7 @@ pub(super) struct Validator<'a> {
 impl<'a> Validator<'a> {
     /// Returns the trusted CA of a valid path. Otherwise the error says what is wrong with the most likely one.
     pub(super) fn validate(&self) -> Result<&'a Certificate, String> {
-        let result = match self.path_as_sent() {
+        let result = match self.path_as_sent().filter(|_| self.rules == Rules::Java) {
             Some(path) => {
                 self.check_with_any_anchor(&path, |anchor| path[path.len() - 1].selects_anchor(anchor))
             }
@@ -71,10 +73,7 @@ impl<'a> Validator<'a> {
 
     /// A trusted CA may be sent in another edition, such as a cross-signed one. It is never a part of the path.
     fn is_trusted_ca(&self, sent: &Certificate) -> bool {
-        self.trusted.iter().any(|anchor| {
-            anchor.public_key() == sent.public_key()
-                && same_name(anchor.fields.subject(), sent.fields.subject())
-        })
+        self.trusted.iter().any(|anchor| anchor.has_same_name_and_key(sent))
     }
 
     /// Extends `path` with each sent issuer in turn. The error is that of the first path that reached a trusted name.
@@ -130,7 +129,7 @@ impl<'a> Validator<'a> {
 
     /// Checks a path whose last certificate `anchor` has signed.
     ///
-    /// Like Java, it ignores the dates and constraints of the anchor, and the extended key usage of all CAs.
+    /// Java ignores the dates and constraints of the anchor, and the extended key usage of all CAs.
     fn check(&self, path: &[&Certificate], anchor: &Certificate) -> Result<(), String> {
         if let Some(pair) = path.windows(2).find(|pair| !pair[0].is_signed_by(pair[1])) {
             let forged = format!(
@@ -161,7 +160,26 @@ impl<'a> Validator<'a> {
                 self.check_constraints(certificate, &path[..index])?;
             }
         }
-        Ok(())
+        match self.rules {
+            Rules::Java => Ok(()),
+            Rules::OpenSsl => self.check_as_openssl(path, anchor),
+        }
+    }
+
+    /// Checks the limits that Java ignores.
+    fn check_as_openssl(&self, path: &[&Certificate], anchor: &Certificate) -> Result<(), String> {
+        check_own_fields(anchor, self.now_ms).map_err(|problem| self.about(anchor, &problem))?;
+        self.check_constraints(anchor, path)?;
+        let chain = [path, &[anchor]].concat();
+        for certificate in &chain {
+            openssl::check_usage(certificate).map_err(|problem| self.about(certificate, &problem))?;
+        }
+        if let Some(pair) = chain.windows(2).find(|pair| !pair[0].identifies_issuer(pair[1])) {
+            return Err(self.not_signed_by_trusted(pair[0]));
+        }
+        openssl::check_with_webpki(&chain, self.now_ms).map_err(|error| {
+            self.about(path[0], &format!("fails webpki's validation ({error}); issue the chain again"))
+        })
     }
 
     fn check_issuer(&self, issuer: &Certificate, is_ca_by_position: bool) -> Result<(), String> {
@@ -182,7 +200,7 @@ impl<'a> Validator<'a> {
         ))
     }
 
-    /// Applies an intermediate CA's limits to the certificates below it, which start with the server's.
+    /// Applies a CA's limits to the certificates below it, which start with the server's.
     fn check_constraints(&self, issuer: &Certificate, below: &[&Certificate]) -> Result<(), String> {
         let about = |problem: String| self.about(issuer, &problem);
         // A self-issued CA certificate, with which a CA changes its key, is exempt from both limits.
@@ -196,7 +214,9 @@ impl<'a> Validator<'a> {
         }
         let Some(limits) = issuer.extension::<NameConstraints>().map_err(about)? else { return Ok(()) };
         for certificate in [&below[0]].into_iter().chain(authorities) {
-            if !constraints::allow(&limits, certificate)
+            // OpenSSL does not take a CA's common name for a host name.
+            let has_host_name = self.rules == Rules::Java || certificate.der == below[0].der;
+            if !constraints::allow(&limits, certificate, has_host_name)
                 .map_err(|problem| self.about(certificate, &problem))?
             {
                 let problem = format!(
@@ -216,7 +236,7 @@ impl<'a> Validator<'a> {
     }
 
     fn not_signed_by_trusted(&self, top: &Certificate) -> String {
-        let Peer { name, truststore } = self.peer;
+        let Peer { name, truststore, .. } = self.peer;
         let problem = format!(
             "was not signed by the trusted {}; set {truststore} to a file with {name}'s CA as it is now",
             top.issuer()
@@ -225,10 +245,11 @@ impl<'a> Validator<'a> {
     }
 
     fn untrusted(&self) -> String {
-        let Peer { name, truststore } = self.peer;
+        let Peer { name, truststore, .. } = self.peer;
         let chain = chain(self.sent, 0);
+        let ca = if self.rules == Rules::OpenSsl && self.peer.needs_root { "root CA" } else { "CA" };
         let problem = format!(
-            "comes from {}, which is not trusted; set {truststore} to a file with {name}'s CA, and any intermediate CA \
+            "comes from {}, which is not trusted; set {truststore} to a file with {name}'s {ca}, and any intermediate CA \
              that {name} does not send",
             chain[chain.len() - 1].issuer()
         );
@@ -241,7 +262,7 @@ impl<'a> Validator<'a> {
 }
 
 /// An error continues a sentence about the certificate.
-fn check_own_fields(certificate: &Certificate, now_ms: i64) -> Result<(), String> {
+pub(super) fn check_own_fields(certificate: &Certificate, now_ms: i64) -> Result<(), String> {
     if let Some(problem) = certificate.date_problem(now_ms) {
         return Err(format!("{problem}; renew it, or check this machine's clock"));
     }

@@ -18,6 +18,7 @@ use super::algorithms::{P521, provider, restricted_to_pss, signing_key};
 use super::certificate::Certificate;
 use super::verifier::{Verifier, verify_handshake};
 use super::{Peer, Tls, explain};
+use crate::keystore::Rules;
 use crate::properties::Properties;
 
 const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/tls");
@@ -71,7 +72,7 @@ impl ClientCertVerifier for AsksForCa {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        Verifier::new(&[], false, Peer::BROKER).supported_verify_schemes()
+        Verifier::new(&[], Rules::Java, false, Peer::BROKER).supported_verify_schemes()
     }
 }
 
@@ -154,6 +155,18 @@ fn broker_certificates_that_java_accepts_are_accepted() {
 }
 
 #[test]
+fn librdkafkas_settings_accept_private_certificates_within_their_roots_constraints() {
+    let with = |name| handshake("ssl.ca.location=@/roots.pem", broker(name, false), "localhost");
+    let names = "node rsa p521 pss ed25519 v1 cn-only ca-true by-intermediate by-v1 by-p256-sha512 by-p521 by-pss by-pss-key";
+    for name in names.split(' ') {
+        assert_eq!(with(name), Ok(String::new()), "{name}");
+    }
+    handshake("ssl.ca.location=@/self-signed.pem", broker("self-signed", false), "localhost").unwrap();
+    fails(with("cn-constrained"), "outside the name constraints");
+    fails(with("by-other"), "set ssl.ca.location to a file with the broker's root CA");
+}
+
+#[test]
 fn rejected_broker_certificates_name_the_cause() {
     for (name, host, cause) in [
         (
@@ -187,7 +200,7 @@ fn rejected_broker_certificates_name_the_cause() {
 
 #[test]
 fn a_broker_certificate_with_any_changed_byte_is_rejected() {
-    let verifier = Verifier::new(&certificates("ca"), true, Peer::BROKER);
+    let verifier = Verifier::new(&certificates("ca"), Rules::Java, true, Peer::BROKER);
     let name = ServerName::try_from("localhost").unwrap();
     let is_accepted =
         |der: &[u8]| verifier.verify_server_cert(&der.into(), &[], &name, &[], UnixTime::now()).is_ok();

@@ -1,20 +1,20 @@
 //! Verifies a server's certificate and handshake.
 
 use der::Decode;
-use der::asn1::{AnyRef, BitStringRef, ObjectIdentifier};
-use der::oid::AssociatedOid;
+use der::asn1::{BitStringRef, ObjectIdentifier};
 use der::oid::db::{rfc5280, rfc5912};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, PeerMisbehaved, SignatureScheme};
-use x509_cert::ext::pkix::{ExtendedKeyUsage, KeyUsage};
+use x509_cert::ext::pkix::KeyUsage;
 
 use super::algorithms::{ALGORITHMS, for_handshake};
 use super::certificate::{Certificate, MALFORMED};
 use super::explain::{Peer, explained};
-use super::host;
-use super::path::Validator;
+use super::path::{Validator, check_own_fields};
 use super::public_cas::PublicCas;
+use super::{host, openssl};
+use crate::keystore::Rules;
 
 /// Java's limit on the certificates that a server sends.
 const SENT_MAX: usize = 10;
@@ -30,15 +30,28 @@ const NETSCAPE_CERTIFICATE_TYPE: ObjectIdentifier = ObjectIdentifier::new_unwrap
 #[derive(Debug)]
 pub(super) struct Verifier {
     trusted: Vec<Certificate>,
+    /// The truststore's certificates that cannot end a path, but can be a part of one.
+    intermediates: Vec<Certificate>,
+    rules: Rules,
     pub(super) public_cas: PublicCas,
     checks_name: bool,
     peer: Peer,
 }
 
 impl Verifier {
-    pub(super) fn new(trusted: &[CertificateDer<'_>], checks_name: bool, peer: Peer) -> Self {
-        let trusted = trusted.iter().filter_map(Certificate::parse).collect();
-        Self { trusted, public_cas: PublicCas::new(), checks_name, peer }
+    pub(super) fn new(trusted: &[CertificateDer<'_>], rules: Rules, checks_name: bool, peer: Peer) -> Self {
+        let needs_root = rules == Rules::OpenSsl && peer.needs_root;
+        let certificates = trusted.iter().filter_map(Certificate::parse);
+        let (trusted, intermediates) = certificates.partition(|one| !needs_root || one.names_as_issuer(one));
+        Self { trusted, intermediates, public_cas: PublicCas::new(), rules, checks_name, peer }
+    }
+
+    /// The server's certificate and its possible issuers. OpenSSL prefers the truststore's edition of a CA.
+    fn with_stored_intermediates(&self, sent: &[Certificate]) -> Vec<Certificate> {
+        let is_stored =
+            |one: &Certificate| self.intermediates.iter().any(|stored| stored.has_same_name_and_key(one));
+        let others = sent[1..].iter().filter(|one| !is_stored(one));
+        sent[..1].iter().chain(&self.intermediates).chain(others).cloned().collect()
     }
 
     /// `sent` starts with the server's own certificate.
@@ -50,33 +63,39 @@ impl Verifier {
                 "comes in a chain of more than {SENT_MAX}; remove the unused certificates"
             )));
         }
-        // As in Java, a certificate that is itself in the truststore only needs the right name.
-        let mut anchor = own;
-        if !self.trusted.iter().any(|trusted| trusted.der == own.der) {
-            let now_ms = now.as_secs().cast_signed() * 1000;
-            let public_cas = &self.public_cas;
-            anchor =
-                Validator { trusted: &self.trusted, sent, public_cas, peer: self.peer, now_ms }.validate()?;
-            check_server_usage(own).map_err(about)?;
+        let now_ms = now.as_secs().cast_signed() * 1000;
+        let sent = &self.with_stored_intermediates(sent);
+        let Self { trusted, public_cas, .. } = self;
+        let validator = Validator { trusted, sent, public_cas, rules: self.rules, peer: self.peer, now_ms };
+        let is_pinned = trusted.iter().any(|trusted| trusted.der == own.der);
+        let anchor = if is_pinned { own } else { validator.validate()? };
+        match (is_pinned, self.rules) {
+            // In Java, a certificate that is itself in the truststore only needs the right name.
+            (true, Rules::Java) => {}
+            (true, Rules::OpenSsl) => {
+                check_own_fields(own, now_ms).map_err(about)?;
+                openssl::check_usage(own).map_err(about)?;
+                let exchanges_keys = |usage: &KeyUsage| {
+                    usage.digital_signature() || usage.key_encipherment() || usage.key_agreement()
+                };
+                check_server_usage(own, exchanges_keys).map_err(about)?;
+            }
+            // With ECDHE, the only key exchange offered, the server signs.
+            (false, _) => check_server_usage(own, KeyUsage::digital_signature).map_err(about)?,
         }
         let is_public = || self.public_cas.contains(anchor);
-        if self.checks_name { host::check(own, name, &is_public).map_err(about) } else { Ok(()) }
+        if self.checks_name { host::check(own, name, self.rules, &is_public).map_err(about) } else { Ok(()) }
     }
 }
 
 /// The rules of Java's `EndEntityChecker`. An error continues a sentence about the certificate.
-fn check_server_usage(certificate: &Certificate) -> Result<(), String> {
+fn check_server_usage(certificate: &Certificate, is_usable: fn(&KeyUsage) -> bool) -> Result<(), String> {
     let lacks = |usage: &str| Err(format!("lacks {usage}; issue it again"));
-    // With ECDHE, the only key exchange offered, the server signs.
-    if certificate.extension::<KeyUsage>()?.is_some_and(|usage| !usage.digital_signature()) {
+    if certificate.extension::<KeyUsage>()?.is_some_and(|usage| !is_usable(&usage)) {
         return lacks("the key usage digitalSignature");
     }
-    if let Some(extension) = certificate.raw_extension(ExtendedKeyUsage::OID) {
-        // As bytes, because a private usage may be longer than the `der` crate allows.
-        let usages = Vec::<AnyRef<'_>>::from_der(&extension.value).map_err(|_| MALFORMED)?;
-        if !usages.iter().any(|usage| SERVER_USAGES.iter().any(|known| known.as_bytes() == usage.value())) {
-            return lacks("the extended key usage serverAuth");
-        }
+    if !certificate.allows_any_usage(&SERVER_USAGES)? {
+        return lacks("the extended key usage serverAuth");
     }
     if let Some(extension) = certificate.raw_extension(NETSCAPE_CERTIFICATE_TYPE) {
         let types = BitStringRef::from_der(&extension.value).map_err(|_| MALFORMED)?;

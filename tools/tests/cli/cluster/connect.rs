@@ -216,6 +216,21 @@ fn tls_checks_both_certificates() {
     check(&[ca, &chain, &key], 2, "check ssl.key.password");
 }
 
+#[test]
+fn the_systems_cas_get_librdkafkas_checks_and_a_truststore_gets_javas() {
+    let (mock, mut session) = Mock::start();
+    session.create_certificates();
+    serve_tls(&mock, &session, "node", false);
+    // Only Java trusts a certificate without its root.
+    session.configure(&[SSL, "ssl.truststore.location=node.pem"]);
+    session.run(MIRROR).expect(0);
+    session.configure(&[SSL]);
+    for (file, code, message) in [("node.pem", 3, "the broker's root CA"), ("ca.pem", 0, "")] {
+        session.env = vec![("SSL_CERT_FILE", file.to_owned())];
+        session.says(MIRROR, code, message);
+    }
+}
+
 /// One listener per kind of broker certificate, each of which requires a client certificate.
 #[test]
 fn kafka_completes_handshakes_with_every_kind_of_certificate() {
