@@ -19,6 +19,7 @@
 )]
 
 mod cancel;
+mod encoding;
 mod error;
 mod keystore;
 pub mod properties;

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
+use crate::encoding::{decode, latin1, plain_spaces, trim_odd_spaces};
 use crate::text::counted;
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -53,11 +54,12 @@ impl Properties {
             return Err("this is a binary or UTF-16 file; pass client properties in ASCII".to_owned());
         }
         let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+        let bytes = &with_plain_keys(bytes);
         let mut values: BTreeMap<_, _> = java_properties(bytes).into_iter().collect();
         let has = |keys: &[&str]| values.keys().any(|key| keys.iter().any(|known| key.starts_with(known)));
         let is_librdkafka = has(&LIBRDKAFKA_KEYS) && !has(&JAVA_KEYS);
         if is_librdkafka {
-            let text = String::from_utf8_lossy(bytes);
+            let text = decode(bytes);
             values.clear();
             let lines = text.lines().map(trim).zip(1..);
             for (line, number) in lines.filter(|(line, _)| !line.is_empty() && !line.starts_with('#')) {
@@ -77,7 +79,17 @@ impl Properties {
         }
         // As in Kafka's tools, the command line overrides the servers.
         values.retain(|key, _| !["bootstrap.servers", "metadata.broker.list"].contains(&key.as_str()));
-        Ok(Self { values, is_librdkafka, ..Self::default() })
+        let mut warnings = Vec::new();
+        for (key, value) in &mut values {
+            if !is_secret(key) {
+                *value = trim_odd_spaces(value).to_owned();
+            } else if is_name(key) && trim_odd_spaces(value) != value.as_str() {
+                warnings.push(format!(
+                    "{key} starts or ends with a no-break or invisible space, which counts as part of it"
+                ));
+            }
+        }
+        Ok(Self { values, is_librdkafka, warnings, ..Self::default() })
     }
 
     /// Fails if one of these is set. Ignoring them would change the credentials or weaken the connection.
@@ -144,6 +156,24 @@ impl FromIterator<(String, String)> for Properties {
     fn from_iter<I: IntoIterator<Item = (String, String)>>(settings: I) -> Self {
         Self { values: settings.into_iter().collect(), ..Self::default() }
     }
+}
+
+/// Replaces the no-break and invisible spaces before each line's value. An unrecognised key could turn TLS off.
+fn with_plain_keys(file: &[u8]) -> Vec<u8> {
+    let mut plain = Vec::with_capacity(file.len());
+    for line in file.split_inclusive(|byte| b"\r\n".contains(byte)) {
+        let key_len = line.iter().position(|byte| b"=:\"'".contains(byte)).unwrap_or(line.len());
+        let (key, rest) = line.split_at(key_len);
+        let plain_key = plain_spaces(&latin1(key));
+        // Other text is no key, and its bytes may only look like a space.
+        plain.extend_from_slice(if plain_key.is_ascii() { plain_key.as_bytes() } else { key });
+        plain.extend_from_slice(rest);
+    }
+    plain
+}
+
+fn is_secret(key: &str) -> bool {
+    key.ends_with(".password") || key.ends_with(".secret")
 }
 
 fn is_name(key: &str) -> bool {

@@ -8,5 +8,7 @@ mod pem;
 mod pkcs12;
 mod settings;
 mod store;
+mod system;
 
 pub(crate) use settings::{Keystore, Rules, keystore, truststore};
+pub(crate) use system::system_cas;

@@ -4,8 +4,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 use super::store::{Store, StoreError, StoredKey};
+use crate::encoding::plain_spaces;
 
 pub(super) fn parse(text: &str) -> Result<Store, StoreError> {
+    let text = plain_spaces(text);
     let (mut store, mut blocks) = (Store::default(), text.split("-----BEGIN ").skip(1).peekable());
     blocks.peek().ok_or(StoreError::Malformed)?;
     for block in blocks {

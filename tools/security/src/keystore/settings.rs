@@ -5,6 +5,7 @@ use std::path::Path;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::store::{Store, StoreError};
+use super::system;
 use crate::properties::{Properties, read_file};
 
 /// The client's keys and certificates, in no particular order.
@@ -39,12 +40,12 @@ pub(crate) fn truststore(
     let source = Source::first(properties, &keys);
     let certificates = match &source {
         Some(Source { key: "ssl.ca.location", value }) if Path::new(value).is_dir() => {
-            rustls_native_certs::load_certs_from_paths(None, Some(Path::new(value))).certs
+            system::in_directory(Path::new(value))
         }
         Some(source) if (source.key, &*source.value) != ("ssl.ca.location", "probe") => {
             source.read(password.as_deref(), "ssl.truststore.password")?.certificates
         }
-        _ => rustls_native_certs::load_native_certs().certs,
+        _ => system::system_cas(),
     };
     let is_java = source.as_ref().is_some_and(|source| source.key.starts_with("ssl.truststore."));
     let rules = if is_java { Rules::Java } else { Rules::OpenSsl };

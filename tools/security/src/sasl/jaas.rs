@@ -2,11 +2,14 @@
 
 use std::collections::HashMap;
 
+use crate::encoding::strip_odd_space;
+
 type Options = HashMap<String, String>;
 
 /// Returns the options of the login module. An error never quotes the text.
 ///
 /// Two things that Kafka refuses are accepted: a missing final semicolon, and an unquoted value with any characters.
+/// Outside quotes, a no-break space separates words. In Kafka it is a letter, which hides the next option.
 pub(super) fn options(config: &str) -> Result<Options, &'static str> {
     parse(config, false).or_else(|_| parse(config, true))
 }
@@ -51,7 +54,7 @@ impl Tokens<'_> {
     fn next(&mut self) -> Result<Token, &'static str> {
         let starts_word = |c: char| c.is_ascii_alphabetic() || "_$".contains(c) || c >= '\u{a0}';
         loop {
-            self.take_while(|c| c <= ' ');
+            self.skip_spaces();
             if let Some(comment) = self.rest.strip_prefix("/*") {
                 self.rest = comment.split_once("*/").map_or("", |(_, rest)| rest);
             } else if self.rest.starts_with('/') {
@@ -59,7 +62,7 @@ impl Tokens<'_> {
                 self.take_while(|c| !"\r\n".contains(c));
             } else if self.rest.starts_with(starts_word) {
                 return Ok(Token::Text(
-                    self.take_while(|c| starts_word(c) || c.is_ascii_digit() || ".-".contains(c)),
+                    self.take_word(|c| starts_word(c) || c.is_ascii_digit() || ".-".contains(c)),
                 ));
             } else {
                 return match self.take_if(|_| true) {
@@ -71,10 +74,10 @@ impl Tokens<'_> {
     }
 
     fn value(&mut self) -> Result<Token, &'static str> {
-        self.take_while(|c| c <= ' ');
+        self.skip_spaces();
         let is_bare = |c: char| c > ' ' && !";\"'".contains(c);
         if self.is_lenient && self.rest.starts_with(is_bare) && !self.rest.starts_with("/*") {
-            return Ok(Token::Text(self.take_while(is_bare)));
+            return Ok(Token::Text(self.take_word(is_bare)));
         }
         self.next()
     }
@@ -108,6 +111,22 @@ impl Tokens<'_> {
             'v' => '\x0b',
             other => other,
         })
+    }
+
+    fn skip_spaces(&mut self) {
+        while let Some(rest) = self.rest.strip_prefix(|c| c <= ' ').or_else(|| strip_odd_space(self.rest)) {
+            self.rest = rest;
+        }
+    }
+
+    fn take_word(&mut self, accepts: impl Fn(char) -> bool) -> String {
+        let mut word = String::new();
+        while strip_odd_space(self.rest).is_none()
+            && let Some(c) = self.take_if(&accepts)
+        {
+            word.push(c);
+        }
+        word
     }
 
     fn take_if(&mut self, accepts: impl Fn(char) -> bool) -> Option<char> {

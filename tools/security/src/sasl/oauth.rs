@@ -128,7 +128,9 @@ fn from_command(command: Command, before_spawn: BeforeSpawn) -> Fetch<String> {
 fn from_stored(stored: Stored, key: &'static str) -> Fetch<String> {
     Box::new(move |_| {
         token::parse(stored.read()?.as_bytes()).ok_or_else(|| {
-            LoginError::Fatal(format!("{key} must give one token, or JSON with an access_token"))
+            LoginError::Fatal(format!(
+                "{key} must give one token, or JSON with an access_token, in UTF-8 or UTF-16"
+            ))
         })
     })
 }

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::cache::Lease;
 use crate::cancel::Cancel;
+use crate::encoding::decode_plain;
 use crate::error::LoginError;
 use crate::properties::read_file;
 use crate::text::now_ms;
@@ -39,7 +40,7 @@ impl Stored {
         match self {
             Self::Inline(secret) => Ok(secret.clone()),
             Self::File { key, path } => match read_file(Path::new(path)) {
-                Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).trim().to_owned()),
+                Ok(bytes) => Ok(decode_plain(&bytes).trim().to_owned()),
                 // The setting may hold the secret itself by mistake.
                 Err(error) => Err(LoginError::Fatal(error.replacen(path, &format!("the file in {key}"), 1))),
             },
@@ -59,15 +60,15 @@ pub(super) fn bearer_message(token: &str, extensions: &[(String, String)]) -> Ve
 
 /// Parses a bare token, or a token endpoint's JSON.
 pub(super) fn parse(text: &[u8]) -> Option<Lease<String>> {
-    match text.trim_ascii() {
-        json @ [b'{', ..] => parse_response(json),
-        bare => lease(str::from_utf8(bare).ok()?, None),
+    match decode_plain(text).trim() {
+        json if json.starts_with('{') => parse_response(json.as_bytes()),
+        bare => lease(bare, None),
     }
 }
 
 /// Parses a token endpoint's JSON. As in Kafka, an `id_token` stands in for a missing `access_token`.
 pub(super) fn parse_response(json: &[u8]) -> Option<Lease<String>> {
-    let response: Value = serde_json::from_slice(json).ok()?;
+    let response: Value = serde_json::from_str(&decode_plain(json)).ok()?;
     let field = |name: &str| response[name].as_str().map(str::trim).filter(|token| !token.is_empty());
     lease(field("access_token").or_else(|| field("id_token"))?, milliseconds(&response["expires_in"]))
 }

@@ -7,6 +7,7 @@ use rustls::pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
 
 use super::certificate::Certificate;
+use crate::keystore::system_cas;
 
 #[derive(Debug)]
 pub(super) struct PublicCas {
@@ -27,7 +28,7 @@ impl PublicCas {
     }
 
     pub(super) fn contains(&self, certificate: &Certificate) -> bool {
-        self.system.get_or_init(|| rustls_native_certs::load_native_certs().certs).contains(&certificate.der)
+        self.system.get_or_init(system_cas).contains(&certificate.der)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Client properties, TLS, SASL and connection errors. `Session::run` checks that no password is printed.
 
+mod encodings;
 mod kafka_oauth;
 
 use std::sync::Arc;

@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::profile::{Profile, selected_name, variable};
 use crate::cancel::Cancel;
+use crate::encoding::decode_plain;
 use crate::error::LoginError;
 use crate::properties::Properties;
 use crate::sasl::cache::Lease;
@@ -126,7 +127,7 @@ fn from_process(command: &Command, name: &str, before_spawn: BeforeSpawn, cancel
 }
 
 fn parse_process_output(output: &[u8]) -> Option<Lease<Credentials>> {
-    let json: Value = serde_json::from_slice(output).ok()?;
+    let json: Value = serde_json::from_str(&decode_plain(output)).ok()?;
     // `aws sts assume-role` prints the same fields inside an object.
     let json = json.get("Credentials").unwrap_or(&json);
     let field = |name: &str| json[name].as_str().filter(|text| !text.is_empty()).map(str::to_owned);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::env;
 use std::path::PathBuf;
 
+use crate::encoding::decode_plain;
 use crate::error::LoginError;
 use crate::properties::read_file;
 
@@ -28,7 +29,7 @@ impl Profile {
         for (key, file) in [("AWS_CONFIG_FILE", "config"), ("AWS_SHARED_CREDENTIALS_FILE", "credentials")] {
             if let Some(path) = path(key, file).filter(|path| path.exists()) {
                 let bytes = read_file(&path).map_err(LoginError::Fatal)?;
-                profile.add(&String::from_utf8_lossy(&bytes), name, file == "config");
+                profile.add(&decode_plain(&bytes), name, file == "config");
             }
         }
         Ok(profile)
@@ -47,7 +48,7 @@ impl Profile {
         let mut is_inside = false;
         // The indentation of the last setting. A line with more continues that setting, as under `s3 =`.
         let mut indentation = usize::MAX;
-        for line in text.trim_start_matches('\u{feff}').lines() {
+        for line in text.lines() {
             let content = line.trim();
             let depth = line.len() - line.trim_start().len();
             if let Some((section, _)) = content.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
