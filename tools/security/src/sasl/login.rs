@@ -3,10 +3,12 @@
 use std::fmt::Display;
 use std::io::{Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::{SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest};
+use parking_lot::Mutex;
 use redrive_wire::Connection;
 use sha2::{Sha256, Sha512};
 
@@ -18,8 +20,12 @@ use super::token::Provider;
 use crate::cancel::Cancel;
 use crate::error::{ExchangeError, LoginError};
 use crate::properties::Properties;
+use crate::socket::CANCEL_INTERVAL;
 
 const MECHANISMS: [&str; 5] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER", "AWS_MSK_IAM"];
+/// Amazon MSK limits the logins in each second, and rejects the others with this text and the code of a wrong password.
+const RATE_LIMIT_TEXT: &str = "Too many connects";
+const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(1);
 
 /// A mechanism and its credentials, which all connections to a cluster share.
 pub struct Sasl {
@@ -27,6 +33,8 @@ pub struct Sasl {
     credentials: Credentials,
     /// A starting broker can reject valid credentials, so a failure after a success is retried.
     has_succeeded: AtomicBool,
+    /// No login starts before this time.
+    paused_until: Mutex<Instant>,
 }
 
 enum Credentials {
@@ -68,11 +76,17 @@ impl Sasl {
             }
             _ => Credentials::Password(Password::new(properties)?),
         };
-        Ok(Self { mechanism, credentials, has_succeeded: false.into() })
+        Ok(Self { mechanism, credentials, has_succeeded: false.into(), paused_until: Instant::now().into() })
     }
 
     /// Gets the credentials for a connection to `host`, and renews them if that is due.
+    ///
+    /// It first waits for up to a second if a broker has just limited the rate of logins.
     pub fn prepare(&self, host: &str, cancel: &Cancel) -> Result<Opening<'_>, LoginError> {
+        let paused_until = *self.paused_until.lock();
+        while Instant::now() < paused_until && !cancel.is_cancelled() {
+            thread::sleep(CANCEL_INTERVAL);
+        }
         let exchange = match &self.credentials {
             Credentials::Password(password) if self.mechanism == "PLAIN" => {
                 Exchange::OneMessage(password.plain_message())
@@ -162,10 +176,23 @@ impl Sasl {
     ) -> Result<SaslAuthenticateResponse, ExchangeError> {
         let response =
             connection.call(&SaslAuthenticateRequest::default().with_auth_bytes(message.into()))?;
+        self.check_rate_limit(&response)?;
         let code = response.error_code;
         let Some(error) = ResponseError::try_from_code(code) else { return Ok(response) };
         // The broker's own message is not shown, because it may quote the credentials.
         Err(self.rejected(format!("error {code} ({error})")).into())
+    }
+
+    fn check_rate_limit(&self, response: &SaslAuthenticateResponse) -> Result<(), LoginError> {
+        let message = response.error_message.as_deref().unwrap_or_default();
+        // With OAUTHBEARER, the reason may be in the challenge.
+        let challenge = String::from_utf8_lossy(&response.auth_bytes);
+        if !message.contains(RATE_LIMIT_TEXT) && !challenge.contains(RATE_LIMIT_TEXT) {
+            return Ok(());
+        }
+        *self.paused_until.lock() = Instant::now() + RATE_LIMIT_PAUSE;
+        let reason = format!("the broker limits the rate of logins ({RATE_LIMIT_TEXT}); try again later");
+        Err(LoginError::Retriable(self.failure_text(reason)))
     }
 
     fn rejected(&self, reason: impl Display) -> LoginError {

@@ -2,10 +2,12 @@
 
 use std::fs;
 use std::net::TcpListener;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use kafka_protocol::messages::ApiKey;
+use kafka_protocol::messages::{ApiKey, SaslAuthenticateResponse};
+use kafka_protocol::protocol::Encodable;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -15,6 +17,7 @@ use super::session::{SECRET, Session};
 use crate::common::{files, wait_for};
 
 const MIRROR: &str = "mirror @ --out copy -vvv";
+const WITHOUT_RETRY: &str = "mirror @ --out copy -vvv --timeout 0s";
 const WITH_COMMAND: &str = "mirror @ --out copy -vvv --token-command sh<token.sh";
 const SASL: &str = "security.protocol=SASL_PLAINTEXT";
 const OAUTH: &str = "sasl.mechanism=OAUTHBEARER";
@@ -312,7 +315,7 @@ fn endpoint_responses_are_parsed_or_refused_without_being_quoted() {
         ("hunter2\r\n\r\n".to_owned(), 3, "is not HTTP"),
     ] {
         issuer.respond_with(move |_| bytes.clone());
-        session.says(MIRROR, code, message);
+        session.says(WITHOUT_RETRY, code, message);
     }
 }
 
@@ -505,4 +508,61 @@ fn iam_without_local_keys_prints_the_export_command_and_asks_no_metadata_service
     }
     service.set_nonblocking(true).unwrap();
     assert!(service.accept().is_err() && mock.state().logins.is_empty());
+}
+
+#[test]
+fn an_unusable_aws_profile_never_falls_back_silently() {
+    let (mock, mut session) = Mock::start();
+    write(
+        &session,
+        ".aws/config",
+        "[default]\nregion=us-east-1\naws_access_key_id=A\naws_secret_access_key=hunter2\n[profile sso]\nsso_account_id=1",
+    );
+    let exported = [("AWS_ACCESS_KEY_ID", "EXPORTED"), ("AWS_SECRET_ACCESS_KEY", SECRET)];
+    for (options, variables, code, message) in [
+        ("awsProfileName=typo", &[][..], 0, "trying the default credentials, which may be another identity"),
+        ("awsProfileName=sso", &exported, 0, "trying those in the environment"),
+        ("awsProfileName=typo awsAddDefaultProviders=false", &exported, 3, "awsProfileName is not in AWS's"),
+        ("awsProfileName=sso awsAddDefaultProviders=false", &exported, 3, "export-credentials --profile sso"),
+        ("awsProfileName=default awsAddDefaultProviders=false", &[], 0, ""),
+        ("awsAddDefaultProviders=false", &[], 2, "leaves no credentials"),
+        ("", &[("AWS_PROFILE", "typo")], 3, "the profile in AWS_PROFILE is not in"),
+    ] {
+        mock.state().logins.clear();
+        session.env = variables.iter().map(|&(name, value)| (name, value.to_owned())).collect();
+        session.configure(&[SASL, IAM, &jaas(options)]);
+        session.says("mirror @ --out copy", code, message);
+        assert_eq!(mock.state().logins.is_empty(), code != 0, "{options}");
+    }
+}
+
+#[test]
+fn a_limit_on_the_login_rate_is_named_and_is_not_final() {
+    static HAS_REJECTED: AtomicBool = AtomicBool::new(false);
+    fn reject(frame: &mut Vec<u8>) {
+        // The length, the correlation id and the header's empty tags.
+        frame.truncate(9);
+        let message = Some("[hunter2]: Too many connects".into());
+        let response = SaslAuthenticateResponse::default().with_error_code(58).with_error_message(message);
+        response.encode(frame, 2).unwrap();
+        let len = u32::try_from(frame.len() - 4).unwrap();
+        frame[..4].copy_from_slice(&len.to_be_bytes());
+    }
+    let (mock, mut session) = Mock::start();
+    write(
+        &session,
+        ".aws/config",
+        "[default]\nregion=us-east-1\naws_access_key_id=A\naws_secret_access_key=hunter2",
+    );
+    session.configure(&[SASL, IAM]);
+    mock.state().tamper = Some((ApiKey::SaslAuthenticate, reject));
+    session.says(WITHOUT_RETRY, 3, "the broker limits the rate of logins (Too many connects)");
+
+    mock.state().tamper = Some((ApiKey::SaslAuthenticate, |frame| {
+        if !HAS_REJECTED.swap(true, Relaxed) {
+            reject(frame);
+        }
+    }));
+    session.bootstrap = format!("{0},{0}", session.bootstrap);
+    session.run(MIRROR).expect(0);
 }

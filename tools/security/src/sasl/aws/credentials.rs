@@ -9,10 +9,12 @@ use super::profile::{Profile, selected_name, variable};
 use crate::cancel::Cancel;
 use crate::encoding::decode_plain;
 use crate::error::LoginError;
-use crate::properties::Properties;
 use crate::sasl::cache::Lease;
 use crate::sasl::command::{BeforeSpawn, Command};
+use crate::sasl::settings::Settings;
 use crate::text::shell_word;
+
+const ABSENT: &str = "is not in AWS's config or credentials file";
 
 #[derive(Clone)]
 pub(super) struct Credentials {
@@ -23,54 +25,86 @@ pub(super) struct Credentials {
 
 pub(super) enum Source {
     Command(Command),
-    /// The order of AWS's login module, which starts with the profile in `awsProfileName`.
-    Chain {
-        profile: Option<String>,
-    },
+    /// The profile in `awsProfileName`. If it disappears, no other identity takes its place.
+    Profile(String),
+    /// The environment, in place of this profile, which needs a request to AWS.
+    ExportedFor(String),
+    /// The environment, and then the profile that it selects.
+    DefaultChain,
 }
 
 type Fetched = Result<Lease<Credentials>, LoginError>;
 
 impl Source {
+    /// Follows the order of AWS's login module, and warns where that falls back to another identity.
     pub(super) fn new(
-        jaas: &mut Properties,
+        settings: &mut Settings<'_>,
         profile: Option<String>,
         command: Option<Command>,
     ) -> Result<Self, String> {
-        match (command, jaas.take("awsRoleArn")) {
-            (Some(command), _) => Ok(Self::Command(command)),
-            // Java tries a named profile before the role.
-            (None, Some(role)) if !profile.as_deref().is_some_and(is_local) => {
-                Err(assume_role_advice(&role, jaas.take("awsRoleExternalId").is_some()))
+        let Settings { file, jaas, .. } = settings;
+        let role = jaas.take("awsRoleArn");
+        let may_fall_back = jaas.take_choice("awsAddDefaultProviders", &["true", "false"])? == "true";
+        let name = match (command, profile, role) {
+            (Some(command), ..) => return Ok(Self::Command(command)),
+            (None, Some(name), _) if is_local(&name) => return Ok(Self::Profile(name)),
+            (None, _, Some(role)) => {
+                return Err(assume_role_advice(&role, jaas.take("awsRoleExternalId").is_some()));
             }
-            (None, _) => Ok(Self::Chain { profile }),
-        }
+            (None, Some(name), None) => name,
+            (None, None, None) if may_fall_back => return Ok(Self::DefaultChain),
+            (None, None, None) => {
+                return Err(
+                    "awsAddDefaultProviders=false leaves no credentials; set awsProfileName".to_owned()
+                );
+            }
+        };
+        let (source, problem, substitute) = match Profile::read(&name) {
+            Ok(found) if may_fall_back && found.is_empty() => {
+                (Self::DefaultChain, ABSENT, "the default credentials")
+            }
+            Ok(_) if may_fall_back => {
+                (Self::ExportedFor(name), "has no usable keys", "those in the environment")
+            }
+            // The first fetch says why it is unusable.
+            _ => return Ok(Self::Profile(name)),
+        };
+        file.warnings.push(format!(
+            "the profile in awsProfileName {problem}; trying {substitute}, which may be another identity \
+             (awsAddDefaultProviders=false forbids this)"
+        ));
+        Ok(source)
     }
 
     pub(super) fn fetch(&self, before_spawn: BeforeSpawn, cancel: &Cancel) -> Fetched {
-        let named = match self {
-            Self::Command(command) => return from_process(command, "--token-command", before_spawn, cancel),
-            Self::Chain { profile } => profile.as_deref(),
-        };
-        if let Some(name) = named {
-            let profile = Profile::read(name)?;
-            // One that cannot be used here yields only to exported credentials. Another profile is another identity.
-            match from_profile(&profile, before_spawn, cancel) {
-                Some(fetched) => return fetched,
-                None if profile.is_empty() => {}
-                None => return from_environment().unwrap_or_else(|| Err(missing(Some(name)))),
+        match self {
+            Self::Command(command) => from_process(command, "--token-command", before_spawn, cancel),
+            Self::Profile(name) => {
+                let profile = Profile::read(name)?;
+                if profile.is_empty() {
+                    return Err(absent("awsProfileName"));
+                }
+                from_profile(&profile, before_spawn, cancel).unwrap_or_else(|| Err(unusable(name)))
+            }
+            Self::ExportedFor(name) => from_environment().unwrap_or_else(|| Err(missing(Some(name)))),
+            Self::DefaultChain => {
+                from_environment().unwrap_or_else(|| from_selected_profile(before_spawn, cancel))
             }
         }
-        if let Some(fetched) = from_environment() {
-            return fetched;
-        }
-        // Java prefers a web identity to the profile.
-        if variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_some() {
-            return Err(missing(None));
-        }
-        from_profile(&Profile::read(&selected_name())?, before_spawn, cancel)
-            .unwrap_or_else(|| Err(missing(None)))
     }
+}
+
+fn from_selected_profile(before_spawn: BeforeSpawn, cancel: &Cancel) -> Fetched {
+    // Java prefers a web identity to the profile.
+    if variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_some() {
+        return Err(missing(None));
+    }
+    let name = selected_name();
+    let profile = Profile::read(&name)?;
+    if profile.is_empty() && name != "default" {
+        return Err(absent("AWS_PROFILE"));
+    }
+    from_profile(&profile, before_spawn, cancel).unwrap_or_else(|| Err(missing(None)))
 }
 
 fn from_environment() -> Option<Fetched> {
@@ -147,9 +181,24 @@ fn parse_time(text: &str) -> Option<i64> {
     text.parse::<jiff::Timestamp>().ok().map(jiff::Timestamp::as_millisecond)
 }
 
-fn missing(profile: Option<&str>) -> LoginError {
+fn absent(setting: &str) -> LoginError {
+    LoginError::Fatal(format!("the profile in {setting} {ABSENT}; check its name"))
+}
+
+fn unusable(profile: &str) -> LoginError {
+    let export = shell_word(&export_command(Some(profile)));
+    LoginError::Fatal(format!(
+        "the profile in awsProfileName has no usable keys; pass --token-command {export}"
+    ))
+}
+
+fn export_command(profile: Option<&str>) -> String {
     let option = profile.map(|name| format!(" --profile {}", shell_word(name))).unwrap_or_default();
-    let export = format!("aws configure export-credentials{option}");
+    format!("aws configure export-credentials{option}")
+}
+
+fn missing(profile: Option<&str>) -> LoginError {
+    let export = export_command(profile);
     LoginError::Fatal(format!(
         "found no AWS keys in the environment or the profile, and redrive asks no metadata address, STS or SSO for them; \
          run eval \"$({export} --format env)\" first, or, to have them renewed, pass --token-command {}",

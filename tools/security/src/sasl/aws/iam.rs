@@ -16,6 +16,13 @@ use crate::sasl::token::{Provider, bearer_message};
 
 const REGION: &str =
     r"\b(eusc-)?[a-z]{2}(-gov|-iso[a-z]?)?-(central|east|west|(north|south)(east|west)?)-[0-9]+\b";
+/// The regions that count in a name outside Amazon's domains, where `qa-east-1` may be anything.
+const KNOWN_REGIONS: &str = "af-south-1 ap-east-1 ap-east-2 ap-northeast-1 ap-northeast-2 ap-northeast-3 ap-south-1 \
+    ap-south-2 ap-southeast-1 ap-southeast-2 ap-southeast-3 ap-southeast-4 ap-southeast-5 ap-southeast-6 ap-southeast-7 \
+    ca-central-1 ca-west-1 cn-north-1 cn-northwest-1 eu-central-1 eu-central-2 eu-isoe-west-1 eu-north-1 eu-south-1 \
+    eu-south-2 eu-west-1 eu-west-2 eu-west-3 eusc-de-east-1 il-central-1 me-central-1 me-south-1 mx-central-1 sa-east-1 \
+    us-east-1 us-east-2 us-gov-east-1 us-gov-west-1 us-iso-east-1 us-iso-west-1 us-isob-east-1 us-isob-west-1 \
+    us-isof-east-1 us-isof-south-1 us-west-1 us-west-2";
 
 pub(in crate::sasl) struct Iam {
     credentials: Cache<Credentials>,
@@ -32,7 +39,7 @@ impl Iam {
         command: Option<Command>,
     ) -> Result<Self, String> {
         let profile = settings.jaas.take("awsProfileName");
-        let source = Source::new(&mut settings.jaas, profile.clone(), command)?;
+        let source = Source::new(settings, profile.clone(), command)?;
         let before_spawn = settings.before_spawn;
         Ok(Self {
             credentials: Cache::new(
@@ -62,7 +69,11 @@ impl Iam {
 
 /// Takes the last match, because the cluster's own name comes first and may look like a region.
 fn region_in(pattern: &Regex, host: &str) -> Option<String> {
-    pattern.find_iter(host).last().map(|region| region.as_str().to_owned())
+    let regions = pattern.find_iter(host).filter(|region| {
+        let is_amazons = host[region.end()..].starts_with(".amazonaws.");
+        is_amazons || KNOWN_REGIONS.split(' ').any(|known| known == region.as_str())
+    });
+    regions.last().map(|region| region.as_str().to_owned())
 }
 
 impl Provider for Iam {
@@ -109,6 +120,9 @@ mod tests {
             ("boot-a1.c3.kafka-serverless.us-gov-west-1.amazonaws.com", Some("us-gov-west-1")),
             ("b-2.a.b.c2.kafka.cn-northwest-1.amazonaws.com.cn", Some("cn-northwest-1")),
             ("kafka.my-env-1.example.com", None),
+            ("b-1.kafka.qa-east-1.corp.test", None),
+            ("b-1.eu-west-1.us-central-1.corp.test", Some("eu-west-1")),
+            ("b-1.a.b.c2.kafka.eu-north-9.amazonaws.com", Some("eu-north-9")),
             ("127.0.0.1", None),
         ] {
             assert_eq!(region_in(&pattern, host).as_deref(), region, "{host}");
