@@ -1,5 +1,6 @@
 //! The request to an OAuth token endpoint, as each login handler would send it.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use base64::Engine;
@@ -36,6 +37,10 @@ const ERROR_CODES: [&str; 8] = [
 struct Grant {
     /// The client's id and secret, for HTTP Basic authentication.
     basic: Option<String>,
+    /// The same without percent-encoding, if that differs and the handler's versions disagree.
+    raw_basic: Option<String>,
+    /// Whether the endpoint last accepted `raw_basic`. Repeated failures could lock the client out.
+    prefers_raw: AtomicBool,
     /// Encoded `name=value` pairs.
     fields: Vec<String>,
     /// Fields whose values may be rotated in their files.
@@ -56,7 +61,10 @@ pub(super) fn from_endpoint(
     };
     let (mut tls, truststore) = tls_settings(settings);
     let peer = Peer { name: "the token endpoint", truststore, needs_root: false };
-    let server = Server::new(url, &mut tls, peer, timeout).map_err(|error| format!("{key}: {error}"))?;
+    // librdkafka calls the endpoint with curl. Java ignores the environment's proxy.
+    let uses_proxy = settings.file.is_librdkafka;
+    let server =
+        Server::new(url, &mut tls, peer, timeout, uses_proxy).map_err(|error| format!("{key}: {error}"))?;
     Ok(Box::new(move |cancel| grant.request(&server, cancel)))
 }
 
@@ -116,6 +124,7 @@ impl Grant {
                 grant.add("scope", scope.as_deref());
             }
             (Some(assertion), id, _) => {
+                grant.add("grant_type", Some("client_credentials"));
                 grant.add_client_assertion(id.as_deref(), assertion, JWT_ASSERTION);
                 grant.add("scope", scope.as_deref());
             }
@@ -151,7 +160,13 @@ impl Grant {
         let refresh_token = stored("oauth.refresh.token", "oauth.refresh.token.location");
         let assertion = stored("oauth.client.assertion", "oauth.client.assertion.location");
 
-        let mut grant = Self { basic: secret.map(|secret| format!("{id}:{secret}")), ..Self::default() };
+        let grant_type = settings.strimzi("oauth.client.credentials.grant.type");
+        let grant_type = grant_type.as_deref().unwrap_or("client_credentials");
+
+        let mut grant = Self::default();
+        if let Some(secret) = &secret {
+            grant.set_strimzi_basic(&id, secret);
+        }
         if let Some(refresh_token) = refresh_token {
             grant.add("grant_type", Some("refresh_token"));
             grant.add("client_id", Some(&id));
@@ -159,14 +174,15 @@ impl Grant {
         } else if let Some(username) = username {
             let password = settings.strimzi("oauth.password.grant.password");
             let password = password.ok_or("set oauth.password.grant.password in sasl.jaas.config")?;
-            grant.basic.get_or_insert_with(|| format!("{id}:"));
+            grant.set_strimzi_basic(&id, secret.as_deref().unwrap_or_default());
             grant.add("grant_type", Some("password"));
             grant.add("username", Some(&username));
             grant.add("password", Some(&password));
         } else if grant.basic.is_some() {
-            grant.add("grant_type", Some("client_credentials"));
+            grant.add("grant_type", Some(grant_type));
         } else if let Some(assertion) = assertion {
             let kind = settings.strimzi("oauth.client.assertion.type");
+            grant.add("grant_type", Some(grant_type));
             grant.add_client_assertion(Some(&id), assertion, kind.as_deref().unwrap_or(JWT_ASSERTION));
         } else {
             return Err("set oauth.client.secret in sasl.jaas.config, or OAUTH_CLIENT_SECRET".to_owned());
@@ -176,12 +192,18 @@ impl Grant {
         Ok(grant)
     }
 
+    /// Strimzi 0.18 encodes both parts, as RFC 6749 requires. Older versions do not, and some endpoints rely on that.
+    fn set_strimzi_basic(&mut self, id: &str, secret: &str) {
+        let encoded = format!("{}:{}", percent_encode(id), percent_encode(secret));
+        self.raw_basic = Some(format!("{id}:{secret}")).filter(|raw| *raw != encoded);
+        self.basic = Some(encoded);
+    }
+
     fn add(&mut self, name: &str, value: Option<&str>) {
         self.fields.extend(value.map(|value| format!("{name}={}", percent_encode(value))));
     }
 
     fn add_client_assertion(&mut self, id: Option<&str>, assertion: Stored, kind: &str) {
-        self.add("grant_type", Some("client_credentials"));
         self.add("client_id", id);
         self.add("client_assertion_type", Some(kind));
         self.stored_fields.push(("client_assertion", assertion));
@@ -192,16 +214,47 @@ impl Grant {
         for (name, stored) in &self.stored_fields {
             fields.push(format!("{name}={}", percent_encode(&stored.read()?)));
         }
-        let authorization = self.basic.as_ref().map(|pair| format!("Basic {}", STANDARD.encode(pair)));
-        let response = server.post_form(authorization.as_deref(), &fields.join("&"), cancel);
+        let response = self.post(server, &fields.join("&"), cancel);
         let token = response.and_then(|response| token_in(&response));
-        token.map_err(|error| error.map(|text| format!("token endpoint {}: {text}", server.address())))
+        token.map_err(|error| error.map(|text| format!("token endpoint {}: {text}", server.route())))
+    }
+
+    /// Tries the other form of the client's credentials if the endpoint rejects the first.
+    fn post(&self, server: &Server, form: &str, cancel: &Cancel) -> Result<Response, LoginError> {
+        let post = |is_raw: bool| {
+            let basic = if is_raw { &self.raw_basic } else { &self.basic };
+            let authorization = basic.as_ref().map(|pair| format!("Basic {}", STANDARD.encode(pair)));
+            server.post_form(authorization.as_deref(), form, cancel)
+        };
+        let prefers_raw = self.prefers_raw.load(Relaxed);
+        let response = post(prefers_raw)?;
+        if self.raw_basic.is_none() || !may_reject_client(&response) {
+            return Ok(response);
+        }
+        let response = post(!prefers_raw)?;
+        if !may_reject_client(&response) {
+            self.prefers_raw.store(!prefers_raw, Relaxed);
+        }
+        Ok(response)
     }
 }
 
-fn token_in(Response { status, body }: &Response) -> Result<Lease<String>, LoginError> {
+fn error_code(body: &[u8]) -> Option<&'static str> {
     let json = serde_json::from_slice::<Value>(body).unwrap_or_default();
-    let code = ERROR_CODES.into_iter().find(|code| json["error"] == *code);
+    ERROR_CODES.into_iter().find(|code| json["error"] == *code)
+}
+
+/// Not every endpoint says `invalid_client`.
+fn may_reject_client(response: &Response) -> bool {
+    let has_other_cause = matches!(
+        error_code(&response.body),
+        Some("invalid_grant" | "invalid_scope" | "invalid_target" | "unsupported_grant_type")
+    );
+    matches!(response.status, 400 | 401 | 403) && !has_other_cause
+}
+
+fn token_in(Response { status, body }: &Response) -> Result<Lease<String>, LoginError> {
+    let code = error_code(body);
     let answer = format!("HTTP {status}{}", code.map(|code| format!(" ({code})")).unwrap_or_default());
     let remedy = match (status, code) {
         (200..300, _) => match parse_response(body) {
@@ -209,6 +262,7 @@ fn token_in(Response { status, body }: &Response) -> Result<Lease<String>, Login
             None => "the response has no access_token, so check the URL",
         },
         (408 | 429 | 500.., _) => return Err(LoginError::Retriable(format!("{answer}; try again later"))),
+        (407, _) => "check the user and password in the proxy's URL",
         (300..400, _) => "redirects are not followed, so set the final URL",
         (_, Some("invalid_scope" | "invalid_target")) => "check the scope and audience",
         (_, Some("invalid_grant")) => "check the refresh token, password or assertion",

@@ -1,16 +1,18 @@
 //! One HTTP POST, over the same sockets and TLS rules as the connections to brokers. `ureq-proto` does the framing.
 
+use std::env;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustls::StreamOwned;
+use rustls::{AlertDescription, StreamOwned};
 use ureq_proto::BodyMode;
 use ureq_proto::client::state::RecvResponse;
 use ureq_proto::client::{Call, RecvResponseResult, SendRequestResult};
 use ureq_proto::http::{Request, Uri};
 
+use super::proxy::Proxy;
 use crate::cancel::Cancel;
 use crate::error::LoginError;
 use crate::properties::Properties;
@@ -27,6 +29,7 @@ pub(super) struct Server {
     host: String,
     port: u16,
     tls: Option<Tls>,
+    proxy: Option<Proxy>,
     peer: Peer,
     timeout: Duration,
 }
@@ -42,6 +45,7 @@ impl Server {
         tls: &mut Properties,
         peer: Peer,
         timeout: Duration,
+        uses_proxy: bool,
     ) -> Result<Self, String> {
         const FORM: &str = "write it like https://login.example.com/token";
         let url: Uri = url.parse().map_err(|_| FORM)?;
@@ -54,12 +58,24 @@ impl Server {
         let has_port = authority.as_str() != authority.host();
         let port = if has_port { authority.port_u16().ok_or(FORM)? } else { default_port };
         let host = authority.host().trim_matches(['[', ']']).to_owned();
-        Ok(Self { url, host, port, tls, peer, timeout })
+        let proxy = match uses_proxy {
+            true => Proxy::for_host(&host, tls.is_some(), &|name| env::var(name).ok())?,
+            false => None,
+        };
+        Ok(Self { url, host, port, tls, proxy, peer, timeout })
     }
 
     /// The part of the URL that may be shown. Its path and query may hold a secret.
-    pub(super) fn address(&self) -> String {
+    fn address(&self) -> String {
         format!("{}:{}", self.url.host().unwrap_or_default(), self.port)
+    }
+
+    /// The address and any proxy, for messages.
+    pub(super) fn route(&self) -> String {
+        match &self.proxy {
+            Some(proxy) => format!("{} through the proxy in {}", self.address(), proxy.variable),
+            None => self.address(),
+        }
     }
 
     pub(super) fn post_form(
@@ -83,6 +99,9 @@ impl Server {
             Ok(rustls::Error::InvalidMessage(_)) => {
                 LoginError::Fatal("it does not speak TLS; check the URL's scheme and port".to_owned())
             }
+            Ok(error @ rustls::Error::AlertReceived(AlertDescription::InternalError)) => {
+                LoginError::Retriable(format!("TLS failed: {error}; try again later"))
+            }
             Ok(error) => LoginError::Fatal(format!("TLS failed: {}", explain(&error, self.peer, None))),
             Err(error) if error.kind() == ErrorKind::InvalidData => {
                 LoginError::Fatal(format!("{error}; check the URL's scheme and port"))
@@ -102,7 +121,14 @@ impl Server {
         if let Some(authorization) = authorization {
             request = request.header("authorization", authorization);
         }
-        let mut call = Call::new(request.body(()).ok()?).ok()?.proceed();
+        // In a tunnel, only the endpoint reads the request, and it must not get the proxy's password.
+        let proxy = self.proxy.as_ref().filter(|_| self.tls.is_none());
+        if let Some(authorization) = proxy.and_then(|proxy| proxy.authorization.as_deref()) {
+            request = request.header("proxy-authorization", authorization);
+        }
+        let mut call = Call::new(request.body(()).ok()?).ok()?;
+        call.absolute_form(proxy.is_some());
+        let mut call = call.proceed();
         let mut bytes = vec![0; 4 * BUFFER_BYTES];
         let head_len = call.write(&mut bytes).ok()?;
         bytes.truncate(head_len);
@@ -113,19 +139,52 @@ impl Server {
     }
 
     fn connect(&self, cancel: &Cancel) -> Result<Socket, LoginError> {
-        let unreachable = |error: io::Error| {
-            LoginError::Retriable(format!("cannot connect: {error}; check the URL (no proxy is used)"))
-        };
-        // The name is resolved once, so that the addresses that are checked are those that are used.
-        let addresses: Vec<SocketAddr> =
-            (&*self.host, self.port).to_socket_addrs().map_err(unreachable)?.collect();
-        if addresses.iter().any(|address| is_metadata_address(address.ip())) {
-            return Err(LoginError::Fatal(
-                "redrive never contacts an instance or container metadata address; pass --token-command with a \
-                 command that prints the token"
-                    .to_owned(),
-            ));
+        let Some(proxy) = &self.proxy else { return self.connect_to(&self.host, self.port, cancel) };
+        // The name may be one that only the proxy can resolve.
+        refuse_metadata(&resolve(&self.host, self.port).unwrap_or_default())?;
+        let mut socket = self.connect_to(&proxy.host, proxy.port, cancel)?;
+        if self.tls.is_some() {
+            self.open_tunnel(&mut socket, proxy)?;
         }
+        Ok(socket)
+    }
+
+    fn open_tunnel(&self, socket: &mut Socket, proxy: &Proxy) -> Result<(), LoginError> {
+        let (request, call) = self
+            .encode_tunnel(proxy)
+            .ok_or_else(|| LoginError::Fatal("cannot write the request; check the proxy's URL".to_owned()))?;
+        let response = exchange(socket, &request, call).map_err(|error| match error.kind() {
+            ErrorKind::InvalidData => LoginError::Fatal(format!("{error}; check the proxy's URL")),
+            _ => LoginError::Retriable(error.to_string()),
+        })?;
+        let answer = format!("the proxy answered HTTP {}", response.status);
+        match response.status {
+            200..300 => Ok(()),
+            408 | 429 | 500.. => Err(LoginError::Retriable(format!("{answer}; try again later"))),
+            _ => Err(LoginError::Fatal(format!("{answer}; check its user and password, or set no_proxy"))),
+        }
+    }
+
+    fn encode_tunnel(&self, proxy: &Proxy) -> Option<(Vec<u8>, Call<RecvResponse>)> {
+        let mut request = Request::connect(self.address()).header("host", self.address());
+        if let Some(authorization) = &proxy.authorization {
+            request = request.header("proxy-authorization", authorization);
+        }
+        let mut call = Call::new(request.body(()).ok()?).ok()?.proceed();
+        let mut bytes = vec![0; BUFFER_BYTES];
+        let len = call.write(&mut bytes).ok()?;
+        bytes.truncate(len);
+        let SendRequestResult::RecvResponse(call) = call.proceed().ok()?? else { return None };
+        Some((bytes, call))
+    }
+
+    fn connect_to(&self, host: &str, port: u16, cancel: &Cancel) -> Result<Socket, LoginError> {
+        let suspect = if self.proxy.is_some() { "the proxy's URL" } else { "the URL (no proxy is used)" };
+        let unreachable =
+            |error: io::Error| LoginError::Retriable(format!("cannot connect: {error}; check {suspect}"));
+        // The name is resolved once, so that the addresses that are checked are those that are used.
+        let addresses = resolve(host, port).map_err(unreachable)?;
+        refuse_metadata(&addresses)?;
         let mut socket = Err(ErrorKind::AddrNotAvailable.into());
         for address in addresses {
             let connect =
@@ -134,6 +193,21 @@ impl Server {
         }
         socket.map_err(unreachable)
     }
+}
+
+fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    Ok((host, port).to_socket_addrs()?.collect())
+}
+
+fn refuse_metadata(addresses: &[SocketAddr]) -> Result<(), LoginError> {
+    if addresses.iter().any(|address| is_metadata_address(address.ip())) {
+        return Err(LoginError::Fatal(
+            "redrive never contacts an instance or container metadata address; pass --token-command with a \
+             command that prints the token"
+                .to_owned(),
+        ));
+    }
+    Ok(())
 }
 
 /// Whether a cloud serves the credentials of instances or containers at this address. Most use a link-local one.

@@ -15,6 +15,8 @@ mod jaas;
 mod login;
 mod oauth;
 mod password;
+#[cfg(feature = "oauth")]
+mod proxy;
 mod settings;
 mod token;
 

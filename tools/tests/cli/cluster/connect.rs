@@ -2,6 +2,7 @@
 
 mod encodings;
 mod kafka_oauth;
+mod proxy;
 
 use std::sync::Arc;
 

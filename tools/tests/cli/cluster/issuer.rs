@@ -91,6 +91,7 @@ fn serve(state: &Mutex<State>, stream: impl Read + Write) -> io::Result<()> {
     };
     assert!(head.starts_with("POST /realms/kafka/token HTTP/1.1\r\n"), "{head}");
     assert_eq!(header("content-type"), Some("application/x-www-form-urlencoded"));
+    assert_eq!(header("proxy-authorization"), None);
     let mut body = vec![0; header("content-length").unwrap().parse().unwrap()];
     stream.read_exact(&mut body)?;
     let basic =

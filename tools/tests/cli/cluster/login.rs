@@ -67,7 +67,7 @@ fn each_client_file_sends_its_own_clients_request() {
         &client_assertion_type=urn%3Aietf%3Aparams%3Aoauth%3Aclient-assertion-type%3Ajwt-bearer&client_assertion=hunter2.a";
     let new_keys = "sasl.oauthbearer.client.credentials.client.id=ops
         sasl.oauthbearer.client.credentials.client.secret=hunter2+\nsasl.oauthbearer.scope=a/b";
-    let rows: [(&[&str], &str, &str); 10] = [
+    let rows: [(&[&str], &str, &str); 12] = [
         (
             &[
                 KAFKA,
@@ -142,6 +142,22 @@ fn each_client_file_sends_its_own_clients_request() {
             "",
         ),
         (&[STRIMZI, &strimzi("oauth.client.assertion.location=assertion")], client_assertion, ""),
+        (
+            &[
+                STRIMZI,
+                &strimzi("oauth.client.secret='hunter2+/=' oauth.client.credentials.grant.type=custom"),
+            ],
+            "ops:hunter2%2B%2F%3D grant_type=custom",
+            "",
+        ),
+        (
+            &[
+                STRIMZI,
+                &strimzi("oauth.client.assertion=hunter2.a oauth.client.credentials.grant.type=custom"),
+            ],
+            &client_assertion.replace("client_credentials", "custom"),
+            "",
+        ),
     ];
     for (index, (lines, request, extensions)) in rows.into_iter().enumerate() {
         session.configure(&[&[SASL, OAUTH], lines].concat());
@@ -158,6 +174,30 @@ fn each_client_file_sends_its_own_clients_request() {
     assert_eq!(issuer.requests().last().unwrap(), "ops:hunter2-variable grant_type=client_credentials");
     let stored = files(&session.path("copy"));
     assert!(stored.values().all(|bytes| !String::from_utf8_lossy(bytes).contains(SECRET)));
+}
+
+#[test]
+fn strimzis_secret_is_sent_raw_only_after_the_encoded_one_is_rejected() {
+    let (_mock, session) = Mock::start();
+    for (secret, error, code, sent) in [
+        ("hunter2+", "invalid_client", 0, &["hunter2%2B", "hunter2+"][..]),
+        ("hunter2+", "invalid_scope", 3, &["hunter2%2B"]),
+        ("hunter2", "invalid_client", 3, &["hunter2"]),
+    ] {
+        let issuer = Issuer::start("http");
+        issuer.respond_with(move |number| match number {
+            1 => response(400, &json!({"error": error}).to_string()),
+            _ => token_response(SECRET, 3600),
+        });
+        let uri = &issuer.url;
+        let options =
+            format!("oauth.token.endpoint.uri='{uri}' oauth.client.id=a oauth.client.secret='{secret}'");
+        session.configure(&[SASL, OAUTH, STRIMZI, &jaas(&options)]);
+        session.run(MIRROR).expect(code);
+        let expected: Vec<_> =
+            sent.iter().map(|secret| format!("a:{secret} grant_type=client_credentials")).collect();
+        assert_eq!(issuer.requests(), expected);
+    }
 }
 
 #[test]
