@@ -21,6 +21,9 @@
 mod cancel;
 mod encoding;
 mod error;
+#[cfg(feature = "fuzz")]
+#[doc(hidden)]
+pub mod fuzz;
 mod keystore;
 pub mod properties;
 pub mod sasl;

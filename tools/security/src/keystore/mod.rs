@@ -3,6 +3,8 @@
 //! The content decides the format, because Java also opens a PKCS12 file whose declared type is JKS, and the reverse.
 
 mod decrypt;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 mod jks;
 mod pem;
 mod pkcs12;

@@ -111,7 +111,11 @@ impl Server {
     }
 
     /// Returns the bytes of the request, and the parser of its response.
-    fn encode(&self, authorization: Option<&str>, form: &str) -> Option<(Vec<u8>, Call<RecvResponse>)> {
+    pub(super) fn encode(
+        &self,
+        authorization: Option<&str>,
+        form: &str,
+    ) -> Option<(Vec<u8>, Call<RecvResponse>)> {
         let mut request = Request::post(&self.url)
             .header("accept", "application/json")
             .header("connection", "close")
@@ -222,7 +226,7 @@ fn is_metadata_address(address: IpAddr) -> bool {
     }
 }
 
-fn exchange(
+pub(super) fn exchange(
     mut stream: impl Read + Write,
     request: &[u8],
     mut call: Call<RecvResponse>,

@@ -9,6 +9,8 @@ mod cache;
 mod command;
 #[cfg(feature = "oauth")]
 mod endpoint;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 #[cfg(feature = "oauth")]
 mod http;
 mod jaas;

@@ -22,7 +22,7 @@ pub(super) struct Password {
 /// One SCRAM exchange.
 pub(super) struct Scram<'a> {
     credentials: &'a Password,
-    nonce: String,
+    pub(super) nonce: String,
 }
 
 /// The client's final message, and the answer that only a broker with the user's credentials can give.

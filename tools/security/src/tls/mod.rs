@@ -12,6 +12,8 @@ mod certificate;
 mod config;
 mod constraints;
 mod explain;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 mod host;
 mod identity;
 #[cfg(test)]

@@ -160,7 +160,7 @@ fn from_process(command: &Command, name: &str, before_spawn: BeforeSpawn, cancel
     })
 }
 
-fn parse_process_output(output: &[u8]) -> Option<Lease<Credentials>> {
+pub(super) fn parse_process_output(output: &[u8]) -> Option<Lease<Credentials>> {
     let json: Value = serde_json::from_str(&decode_plain(output)).ok()?;
     // `aws sts assume-role` prints the same fields inside an object.
     let json = json.get("Credentials").unwrap_or(&json);

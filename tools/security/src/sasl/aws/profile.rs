@@ -44,7 +44,7 @@ impl Profile {
     }
 
     /// Adds the settings of a profile from one file. In `config`, its section is `[profile NAME]` or `[default]`.
-    fn add(&mut self, text: &str, name: &str, is_config: bool) {
+    pub(super) fn add(&mut self, text: &str, name: &str, is_config: bool) {
         let mut is_inside = false;
         // The indentation of the last setting. A line with more continues that setting, as under `s3 =`.
         let mut indentation = usize::MAX;

@@ -1,0 +1,17 @@
+//! The fuzzer's entry to AWS's files and the output of a credential process.
+
+use super::credentials::parse_process_output;
+use super::profile::Profile;
+use crate::encoding::decode_plain;
+
+pub(crate) fn aws(bytes: &[u8]) {
+    let text = decode_plain(bytes);
+    for is_config in [false, true] {
+        let mut profile = Profile::default();
+        profile.add(&text, "ops", is_config);
+        assert!(profile.is_empty() || text.contains("ops"), "another profile was read");
+    }
+    if let Some(lease) = parse_process_output(bytes) {
+        assert!(!lease.value.secret_access_key.is_empty());
+    }
+}

@@ -1,0 +1,51 @@
+//! The fuzzer's entry to certificates and keys.
+
+use der::asn1::AnyRef;
+use der::{Decode, Encode, SliceReader};
+use rustls::client::danger::ServerCertVerifier;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use x509_cert::ext::pkix::NameConstraints;
+
+use super::algorithms::signing_key;
+use super::certificate::Certificate;
+use super::policies::Policies;
+use super::verifier::Verifier;
+use super::{Peer, constraints, explain, host, path};
+use crate::keystore::Rules;
+use crate::text::now_ms;
+
+pub(crate) fn key(key: &PrivateKeyDer<'_>) {
+    if let Ok((_, public)) = signing_key(key) {
+        assert!(!public.is_empty());
+    }
+}
+
+/// The input is the certificates that a server sends, and then the trusted one.
+pub(crate) fn certificate(bytes: &[u8]) {
+    let Ok(mut reader) = SliceReader::new(bytes) else { return };
+    let next = || AnyRef::decode(&mut reader).ok()?.to_der().ok();
+    let chain: Vec<_> = std::iter::from_fn(next).map(CertificateDer::from).collect();
+    let [own, intermediates @ .., trusted] = &chain[..] else { return };
+    let name = ServerName::try_from("broker.kafka").expect("a valid name");
+    for rules in [Rules::Java, Rules::OpenSsl] {
+        let verifier = Verifier::new(std::slice::from_ref(trusted), rules, true, Peer::BROKER);
+        if let Err(error) = verifier.verify_server_cert(own, intermediates, &name, &[], UnixTime::now()) {
+            assert!(!explain(&error, Peer::BROKER, None).contains(char::is_control));
+        }
+    }
+
+    // A changed certificate fails at its signature, so the later checks are also called directly.
+    let chain: Vec<_> = chain.iter().filter_map(Certificate::parse).collect();
+    let mut policies = Policies::new();
+    for (index, certificate) in chain.iter().enumerate().rev() {
+        let _ = path::check_own_fields(certificate, now_ms());
+        if index + 1 < chain.len() && policies.add(certificate, index == 0).is_err() {
+            policies = Policies::new();
+        }
+        if let Ok(Some(limits)) = certificate.extension::<NameConstraints>() {
+            let _ = constraints::allow(&limits, &chain[0], true);
+        }
+        let is_for_host = |rules| host::check(certificate, &name, rules, &|| true).is_ok();
+        assert!(is_for_host(Rules::Java) || !is_for_host(Rules::OpenSsl));
+    }
+}
