@@ -9,6 +9,8 @@ use crate::encoding::{decode, latin1, plain_spaces, trim_odd_spaces};
 use crate::text::counted;
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
+/// A line that the user's own client would not understand must not turn this off.
+pub(crate) const NAME_CHECK: &str = "ssl.endpoint.identification.algorithm";
 /// Prefixes of settings that only librdkafka has.
 const LIBRDKAFKA_KEYS: [&str; 13] = [
     "https.ca.",
@@ -54,6 +56,8 @@ impl Properties {
             return Err("this is a binary or UTF-16 file; pass client properties in ASCII".to_owned());
         }
         let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+        let as_written = java_properties(bytes);
+        let has_odd_spaces = has_odd_space(&decode(bytes));
         let bytes = &with_plain_keys(bytes);
         let mut values: BTreeMap<_, _> = java_properties(bytes).into_iter().collect();
         let has = |keys: &[&str]| values.keys().any(|key| keys.iter().any(|known| key.starts_with(known)));
@@ -88,6 +92,22 @@ impl Properties {
                     "{key} starts or ends with a no-break or invisible space, which counts as part of it"
                 ));
             }
+        }
+        let skips_name_check =
+            values.get(NAME_CHECK).is_some_and(|value| !trim(value).eq_ignore_ascii_case("https"));
+        if has_odd_spaces
+            && skips_name_check
+            && as_written.get(NAME_CHECK).is_none_or(|value| has_odd_space(value))
+        {
+            return Err(format!("{NAME_CHECK} has a no-break or invisible space; type its line again"));
+        }
+        if has_odd_spaces
+            && as_written
+                .iter()
+                .any(|(key, value)| has_odd_space(key) || !is_secret(key) && has_odd_space(value))
+        {
+            warnings
+                .push("Kafka's clients may read this file differently: it has no-break spaces".to_owned());
         }
         Ok(Self { values, is_librdkafka, warnings, ..Self::default() })
     }
@@ -170,6 +190,10 @@ fn with_plain_keys(file: &[u8]) -> Vec<u8> {
         plain.extend_from_slice(rest);
     }
     plain
+}
+
+fn has_odd_space(text: &str) -> bool {
+    plain_spaces(text) != text
 }
 
 fn is_secret(key: &str) -> bool {

@@ -4,7 +4,14 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 use super::store::{Store, StoreError, StoredKey};
-use crate::encoding::plain_spaces;
+use crate::encoding::{decode_plain, plain_spaces};
+
+/// A block whose first line is commented out is skipped.
+pub(super) fn parse_file(bytes: &[u8]) -> Result<Store, StoreError> {
+    let text = decode_plain(bytes);
+    let lines = text.split_inclusive(['\r', '\n']).filter(|line| !line.trim_start().starts_with('#'));
+    parse(&lines.collect::<String>())
+}
 
 pub(super) fn parse(text: &str) -> Result<Store, StoreError> {
     let text = plain_spaces(text);

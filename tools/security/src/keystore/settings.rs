@@ -51,6 +51,9 @@ pub(crate) fn truststore(
     let rules = if is_java { Rules::Java } else { Rules::OpenSsl };
     match source {
         _ if !certificates.is_empty() => Ok((certificates, rules)),
+        Some(Source { key, value }) if Path::new(&value).is_dir() => {
+            Err(format!("found no CA certificate in {key}; run openssl rehash on that directory"))
+        }
         Some(source) => Err(format!("found no CA certificate in {}", source.key)),
         None => Err("found no CA certificate on this system; set ssl.truststore.location".to_owned()),
     }

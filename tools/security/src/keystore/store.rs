@@ -7,7 +7,6 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::decrypt::{decrypt, decrypt_traditional};
 use super::{jks, pem};
-use crate::encoding::decode;
 
 #[derive(Default)]
 pub(super) struct Store {
@@ -50,7 +49,7 @@ impl Store {
             }
             // The second pattern is the version of a store so small that its length has one byte.
             [0x30, 0x80..=0x84, ..] | [0x30, _, 2, 1, 3, ..] => super::pkcs12::parse(bytes, password),
-            _ => pem::parse(&decode(bytes)),
+            _ => pem::parse_file(bytes),
         }
     }
 

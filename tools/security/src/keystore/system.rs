@@ -6,24 +6,30 @@ use std::{env, fs};
 use rustls::pki_types::CertificateDer;
 
 use super::pem;
-use crate::encoding::decode;
 use crate::properties::read_file;
 
 pub(crate) fn system_cas() -> Vec<CertificateDer<'static>> {
-    let mut certificates = rustls_native_certs::load_native_certs().certs;
-    // That crate reads the user's files too, but misses a certificate that is not in plain ASCII.
-    if let Some(file) = env::var_os("SSL_CERT_FILE") {
-        certificates.extend(in_file(Path::new(&file)));
+    let file = env::var_os("SSL_CERT_FILE");
+    let directories = env::var_os("SSL_CERT_DIR").filter(|list| !list.is_empty());
+    // The crate would read these too, but only in plain ASCII, and with every file of a directory.
+    if file.is_none() && directories.is_none() {
+        return rustls_native_certs::load_native_certs().certs;
     }
-    if let Some(directories) = env::var_os("SSL_CERT_DIR") {
-        certificates.extend(env::split_paths(&directories).flat_map(|path| in_directory(&path)));
-    }
-    distinct(certificates)
+    let mut certificates = file.map(|file| in_file(Path::new(&file))).unwrap_or_default();
+    certificates.extend(directories.iter().flat_map(env::split_paths).flat_map(|path| in_directory(&path)));
+    certificates
 }
 
+/// Like OpenSSL, reads only the names that `openssl rehash` creates, such as `5ed36f99.0`.
 pub(super) fn in_directory(path: &Path) -> Vec<CertificateDer<'static>> {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
-    distinct(entries.flat_map(|entry| in_file(&entry.path())).collect())
+    let hashed = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_hashed_name));
+    hashed.flat_map(|entry| in_file(&entry.path())).collect()
+}
+
+fn is_hashed_name(name: &str) -> bool {
+    let Some((hash, number)) = name.split_once('.') else { return false };
+    hash.len() == 8 && hash.bytes().all(|byte| byte.is_ascii_hexdigit()) && number.parse::<u32>().is_ok()
 }
 
 fn in_file(path: &Path) -> Vec<CertificateDer<'static>> {
@@ -31,13 +37,5 @@ fn in_file(path: &Path) -> Vec<CertificateDer<'static>> {
     if !path.is_file() {
         return Vec::new();
     }
-    let text = decode(&read_file(path).unwrap_or_default());
-    pem::parse(&text).unwrap_or_default().certificates
-}
-
-/// A directory usually has each CA under its name, under its hash and in a bundle.
-fn distinct(mut certificates: Vec<CertificateDer<'static>>) -> Vec<CertificateDer<'static>> {
-    certificates.sort_unstable_by(|a, b| a[..].cmp(&b[..]));
-    certificates.dedup();
-    certificates
+    pem::parse_file(&read_file(path).unwrap_or_default()).unwrap_or_default().certificates
 }

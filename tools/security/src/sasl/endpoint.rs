@@ -232,7 +232,7 @@ impl Grant {
             return Ok(response);
         }
         let response = post(!prefers_raw)?;
-        if !may_reject_client(&response) {
+        if (200..300).contains(&response.status) {
             self.prefers_raw.store(!prefers_raw, Relaxed);
         }
         Ok(response)

@@ -49,14 +49,15 @@ pub(super) fn check(
         Err(_) if !matching.is_empty() => {
             "a public CA's wildcard may not cover a public suffix, so issue it again".to_owned()
         }
-Err(_) if templates.iter().any(|template| matches(name, template)) => {
-"without a Java truststore, a wildcard must be like *.example.com, so add a subject alternative name".to_owned()
-}
-_ if addresses.is_empty() && templates.is_empty() => "add a subject alternative name".to_owned(),
+        Err(_) if templates.iter().any(|template| matches(name, template)) => {
+            "without a Java truststore, a wildcard must be like *.example.com".to_owned()
+        }
+        _ if addresses.is_empty() && templates.is_empty() => "add a subject alternative name".to_owned(),
         _ => {
-let has_late_wildcard = templates.iter().any(|template| template.split('.').skip(1).any(|label| label.contains('*')));
-let note = if has_late_wildcard { "; only the first label may have a wildcard" } else { "" };
-let names: Vec<_> = addresses.iter().map(IpAddr::to_string).chain(templates).collect();
+            let has_late_wildcard =
+                templates.iter().any(|template| template.split('.').skip(1).any(|label| label.contains('*')));
+            let note = if has_late_wildcard { "; only the first label may have a wildcard" } else { "" };
+            let names: Vec<_> = addresses.iter().map(IpAddr::to_string).chain(templates).collect();
             let names = cut(&names.join(", "), 400);
             format!("connect by one of its names, {names}, or add a subject alternative name{note}")
         }

@@ -63,12 +63,11 @@ impl Case {
     fn kcat_sends_request(&self, dir: &Path) -> bool {
         let listener = TcpListener::bind((LOOPBACK, 0)).unwrap();
         let algorithm = if self.host == LOOPBACK { "https" } else { "none" };
-        let settings = format!(
-            "security.protocol=ssl\nssl.ca.location=trusted.pem\nssl.endpoint.identification.algorithm={algorithm}\n"
-        );
-        fs::write(dir.join("kcat.conf"), settings).unwrap();
+        fs::write(dir.join("kcat.conf"), "security.protocol=ssl\nssl.ca.location=trusted.pem\n").unwrap();
         let mut kcat = Command::new("kcat");
         kcat.args(["-L", "-m", "30", "-F", "kcat.conf", "-b", &listener.local_addr().unwrap().to_string()]);
+        // kcat ignores this setting in a file.
+        kcat.args(["-X", &format!("ssl.endpoint.identification.algorithm={algorithm}")]);
         let _kcat = Process(kcat.current_dir(dir).stderr(Stdio::null()).spawn().expect("kcat is installed"));
 
         let key = PrivateKeyDer::from_pem_file(format!("{DIR}/../tls/node.key")).unwrap();
@@ -139,6 +138,7 @@ fn a_token_endpoints_chain_may_end_at_an_intermediate_ca_within_its_limits() {
     let peer = Peer { needs_root: false, ..Peer::BROKER };
     let verdict = |case| Case::new(&certificates, case).verdict(Rules::OpenSsl, peer);
     assert_eq!(verdict("ca leaf broker.kafka"), Ok(()));
+    assert!(verdict("ca-v1 leaf broker.kafka").unwrap_err().contains("is not a CA"));
     assert!(verdict("ca-elsewhere leaf broker.kafka").unwrap_err().contains("outside the name constraints"));
 }
 

@@ -148,7 +148,10 @@ impl<'a> Validator<'a> {
             ));
         }
         // Before version 3, a certificate cannot say whether it is a CA.
-        self.check_issuer(anchor, anchor.fields.version() != Version::V3)?;
+        // OpenSSL then takes only a trusted root for one.
+        let is_java = self.rules == Rules::Java;
+        let may_be_old = is_java || anchor.is_self_issued();
+        self.check_issuer(anchor, may_be_old && anchor.fields.version() != Version::V3)?;
         let mut policies = Policies::new();
         for (index, certificate) in path.iter().enumerate().rev() {
             let about = |problem: String| self.about(certificate, &problem);
@@ -156,7 +159,7 @@ impl<'a> Validator<'a> {
             policies.add(certificate, index == 0).map_err(about)?;
             if index > 0 {
                 let is_old_root = certificate.fields.version() != Version::V3 && certificate.is_self_issued();
-                self.check_issuer(certificate, is_old_root && index == path.len() - 1)?;
+                self.check_issuer(certificate, is_java && is_old_root && index == path.len() - 1)?;
                 self.check_constraints(certificate, &path[..index])?;
             }
         }

@@ -230,9 +230,19 @@ fn truststores_are_read_by_their_content() {
     fails(with("ca.p12", ""), "is encrypted; set ssl.truststore.password");
     fails(with("node.key", ""), "found no CA certificate in ssl.truststore.location");
     fails(with("make.sh", ""), "is not in JKS, PKCS12 or PEM format");
-    for location in ["@/ca.pem", "@"] {
-        handshake(&format!("ssl.ca.location={location}"), broker("node", false), IP).unwrap();
-    }
+}
+
+#[test]
+fn a_ca_without_a_hashed_name_or_in_a_comment_is_not_trusted() {
+    let dir = tempfile::tempdir().unwrap();
+    let pem = std::fs::read_to_string(format!("{DIR}/ca.pem")).unwrap();
+    let with = |name: &str, prefix: &str| {
+        std::fs::write(dir.path().join(name), format!("{prefix}{pem}")).unwrap();
+        handshake(&format!("ssl.ca.location={}", dir.path().display()), broker("node", false), IP)
+    };
+    fails(with("ca.pem.disabled", ""), "run openssl rehash");
+    fails(with("a6f51ff4.0", "#"), "found no CA certificate");
+    with("a6f51ff4.0", "# a comment\n").unwrap();
 }
 
 #[test]

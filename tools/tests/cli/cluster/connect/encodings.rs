@@ -80,6 +80,7 @@ fn pem_files_are_read_in_every_encoding() {
         for file in ["ca.pem", "node.pem", "node.key"] {
             fs::write(session.path("saved").join(file), encode(&session.read(file))).unwrap();
         }
+        fs::copy(session.path("saved/ca.pem"), session.path("saved/a6f51ff4.0")).unwrap();
         for ca in ["ssl.ca.location=saved", ""] {
             session.configure(&[
                 SSL,
@@ -105,10 +106,16 @@ fn no_break_spaces_in_properties_hide_no_setting_and_change_no_password() {
         );
         for encode in BYTE_ENCODINGS {
             fs::write(session.path("client.properties"), encode(&text)).unwrap();
-            assert_eq!(session.run("mirror @ --out copy").expect(0).stderr, "");
+            let stderr = session.run("mirror @ --out copy").expect(0).stderr;
+            assert!(!stderr.contains("ignoring"), "{stderr}");
+            assert_eq!(stderr.contains("it has no-break spaces"), encode(&text).contains(&0xa0), "{stderr}");
         }
     }
     mock.state().credentials = "\0a\0hunter2\u{a0}".as_bytes();
     session.configure(&[SASL, "sasl.mechanism=PLAIN", "sasl.username=a", "sasl.password=hunter2\u{a0}"]);
     session.says(MIRROR, 0, "sasl.password starts or ends with a no-break");
+    for line in [" ssl.endpoint.identification.algorithm=", "ssl.endpoint.identification.algorithm= "] {
+        session.configure(&[SSL, &pasted(line)]);
+        session.says(MIRROR, 2, "type its line again");
+    }
 }
