@@ -79,10 +79,6 @@ impl ClusterFlags {
     pub(crate) fn token_placeholder(&self) -> &'static str {
         if self.token_command.is_some() { " --token-command COMMAND" } else { "" }
     }
-
-    pub(crate) fn timeout(&self) -> Duration {
-        self.timeout.unwrap_or(Duration::from_secs(30))
-    }
 }
 
 /// Checks `host:port`, and drops a listener name such as `SSL://`. The error does not quote it: a URL may hold a password.
