@@ -257,6 +257,36 @@ fn renewal_evicts_idle_ids_from_memory_without_changing_their_state() {
     assert_eq!(broker.shard(id).describe(ids[7].as_bytes()), before);
 }
 
+#[test]
+fn an_id_that_is_evicted_soon_after_a_change_keeps_its_last_epoch() {
+    let (broker, ids) = loaded(1, 2, IdleValues::InLog);
+    let shard = broker.shard(&ids[0][0]);
+    for (id, version) in ids[0].iter().zip([TransactionVersion::V2, TransactionVersion::V1]) {
+        let producer = broker.begin(id, &[0], version);
+        shard.end_transaction(
+            id.as_bytes(),
+            producer,
+            true,
+            version,
+            broker.clock.now_ms(),
+            Box::new(|_| {}),
+        );
+        broker.poll();
+        broker.cluster.request().written();
+        broker.poll();
+    }
+    let describe = || [0, 1].map(|number| broker.transaction(&ids[0][number]).expect("an id"));
+    let before = describe();
+    assert_eq!(before[0].last_producer_epoch(), before[0].producer().producer_epoch - 1);
+    assert_eq!(before[1].last_producer_epoch(), -1);
+    for (step_ms, decoded) in [(1000, 2), (1, 0), (890_000, 0)] {
+        broker.clock.advance(step_ms);
+        assert!(broker.coordinator.states().renew(0, broker.clock.now_ms()).expect("a load"));
+        assert_eq!(shard.decoded(), decoded);
+        assert_eq!(describe(), before);
+    }
+}
+
 /// Compacts the whole log.
 fn clean(log: &Log, now_ms: i64) {
     log.roll(now_ms).expect("a roll");

@@ -9,6 +9,7 @@ use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
 use super::expired::ExpiredRecords;
+use super::last_epochs::LastEpochs;
 use crate::coordinator::state_machine::TransactionStateMachine;
 use crate::error::Error;
 use crate::hash::IdHasher;
@@ -41,6 +42,7 @@ pub(super) struct TransactionalIds {
     removed_at: Option<Arc<[u8]>>,
     /// Must be consulted for every entry of the loaded map.
     pub(super) expired: ExpiredRecords,
+    last_epochs: LastEpochs,
 }
 
 /// Hashes canonical ids for the table of slots. It needs no lock.
@@ -73,6 +75,7 @@ impl TransactionalIds {
             removed: BTreeMap::new(),
             removed_at: None,
             expired: ExpiredRecords::default(),
+            last_epochs: LastEpochs::default(),
         }
     }
 
@@ -184,7 +187,9 @@ impl TransactionalIds {
     /// [`Error::Corrupt`] for a value that cannot be decoded.
     pub(super) fn load(&mut self, entry: &TransactionEntry) -> Result<usize, Error> {
         let metadata = entry.decode(self.loaded().map_or(Path::new(""), |loaded| &loaded.directory))?;
-        Ok(self.set(entry.stored_id(), TransactionStateMachine::from(&metadata), entry.offset()))
+        let transaction =
+            TransactionStateMachine::restore(&metadata, self.last_epochs.contains(entry.offset()));
+        Ok(self.set(entry.stored_id(), transaction, entry.offset()))
     }
 
     /// Removes an id for which there is a tombstone.
@@ -256,15 +261,27 @@ impl TransactionalIds {
         self.removed_at.is_some()
     }
 
-    /// Evicts the idle ids in `slots` whose latest record is in the loaded map.
-    pub(super) fn evict(&mut self, slots: Range<usize>, is_idle: impl Fn(&TransactionStateMachine) -> bool) {
+    /// Evicts the idle ids in `slots` whose latest record is in the loaded map. Those that were updated at or after
+    /// `retries_since_ms` keep their last epoch.
+    pub(super) fn evict(
+        &mut self,
+        slots: Range<usize>,
+        retries_since_ms: i64,
+        is_idle: impl Fn(&TransactionStateMachine) -> bool,
+    ) {
         let Some((_, loaded_to)) = self.loaded else { return };
         let loaded = Offset(0)..loaded_to;
+        self.last_epochs.prune(retries_since_ms);
         for slot in slots {
-            let is_left = |known: &DecodedId| loaded.contains(&known.offset) && is_idle(&known.transaction);
-            if self.get(slot).is_some_and(is_left) {
-                self.evict_one(slot);
+            let Some(DecodedId { transaction, offset, .. }) = &self.known[slot] else { continue };
+            if !loaded.contains(offset) || !is_idle(transaction) {
+                continue;
             }
+            let updated_ms = transaction.last_update_timestamp_ms();
+            if updated_ms >= retries_since_ms && transaction.is_last_epoch_previous() {
+                self.last_epochs.insert(*offset, updated_ms);
+            }
+            self.evict_one(slot);
         }
     }
 }

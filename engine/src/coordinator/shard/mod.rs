@@ -7,6 +7,7 @@ mod completion;
 mod expiration;
 mod expired;
 mod ids;
+mod last_epochs;
 mod listing;
 mod marker_redrive;
 mod ordered;

@@ -39,6 +39,9 @@ pub enum IdleValues {
     Decoded,
 }
 
+/// An id stays decoded for at least this long after a change.
+const ACTIVE_MS: i64 = 1000;
+
 /// Ids scanned per lock acquisition.
 const SLOTS_PER_CHUNK: usize = 1024;
 
@@ -560,8 +563,8 @@ impl Shard {
     }
 
     /// Adopts a newer load of the same log and evicts idle decoded ids, concurrently with requests. The log must have
-    /// had only appends since that load started. Ids changed within `transaction.max.timeout.ms` stay decoded, because
-    /// retries need state that records do not store.
+    /// had only appends since that load started. Ids changed within the last second stay decoded. The state that
+    /// retries need and records do not store is kept for at least `transaction.max.timeout.ms`.
     ///
     /// Returns `false` with [`IdleValues::Decoded`], or while some of the loaded records are unacknowledged.
     pub fn renew(&self, loaded: &Arc<ReplayedPartition>, now_ms: i64) -> bool {
@@ -572,10 +575,13 @@ impl Shard {
             return false;
         }
         let since = now_ms.saturating_sub(self.leadership.config.transaction_timeout_ms_max.into());
+        let active_since = now_ms.saturating_sub(ACTIVE_MS);
+        let version = self.leadership.transaction_version.value_version();
         let is_idle = |transaction: &TransactionStateMachine| {
+            let updated_ms = transaction.last_update_timestamp_ms();
             transaction.pending_state().is_none()
                 && is_valid_transition(transaction.state(), Dead)
-                && transaction.last_update_timestamp_ms() < since
+                && (updated_ms < since || updated_ms < active_since && transaction.is_restorable(version))
         };
         let outdated = self.inner.lock().ids.renew(Arc::clone(loaded), stats.log_end_offset);
         // Unmapping it is too slow to do under the lock.
@@ -583,7 +589,7 @@ impl Shard {
         while self.inner.lock().ids.prune_removed(DELETIONS_PER_CHUNK) {
             self.yield_to_requests();
         }
-        self.chunks().for_each(|(mut inner, slots)| inner.ids.evict(slots, is_idle));
+        self.chunks().for_each(|(mut inner, slots)| inner.ids.evict(slots, since, is_idle));
         true
     }
 

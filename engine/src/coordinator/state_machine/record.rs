@@ -70,6 +70,25 @@ impl TransactionStateMachine {
         Ok(())
     }
 
+    /// Whether the last epoch is the one before the current epoch, as it is after most bumps.
+    pub(crate) fn is_last_epoch_previous(&self) -> bool {
+        self.producer_epoch > 0 && self.last_producer_epoch == self.producer_epoch - 1
+    }
+
+    /// Restores a transaction from its record and [`is_last_epoch_previous`](Self::is_last_epoch_previous).
+    pub(crate) fn restore(metadata: &TransactionMetadata, is_last_epoch_previous: bool) -> Self {
+        let mut transaction = Self::from(metadata);
+        if is_last_epoch_previous {
+            transaction.last_producer_epoch = transaction.producer_epoch - 1;
+        }
+        transaction
+    }
+
+    /// Whether [`restore`](Self::restore) would return exactly this state.
+    pub(crate) fn is_restorable(&self, version: ValueVersion) -> bool {
+        Self::restore(&self.to_metadata(version), self.is_last_epoch_previous()) == *self
+    }
+
     fn has_last_epoch_to_store(&self) -> bool {
         self.stores_last_epoch && self.last_producer_epoch != NO_EPOCH
     }
