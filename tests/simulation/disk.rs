@@ -178,6 +178,14 @@ fn event(call: Call, path: &Path) -> Option<&'static str> {
         Call::Rename if name.starts_with("redrive-checkpoint") => Some("index checkpoints"),
         Call::Rename if name.starts_with("redrive-recovery-checkpoint") => Some("recovery checkpoints"),
         Call::Rename if name.starts_with("redrive-table-checkpoint") => Some("table checkpoints"),
+        Call::Rename if name.starts_with("redrive-offsets-checkpoint") => Some("offsets checkpoints"),
+        // Retention can also roll a log on that thread, but rarely does.
+        Call::Rename
+            if name.ends_with(".snapshot.tmp")
+                && std::thread::current().name() == Some("redrive-maintain") =>
+        {
+            Some("deferred snapshots")
+        }
         Call::Remove if name.ends_with(".log.deleted") => Some("deleted segments"),
         Call::Create if name.ends_with(".log") && !name.ends_with("00000.log") => Some("rolls"),
         Call::Write if std::thread::current().name() == Some("redrive-journal") => Some("journal switches"),
@@ -375,6 +383,10 @@ where
 impl WritableFile for File<Arc<dyn WritableFile>> {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         self.call(Call::Write, || self.file.write_at(position, bytes))?;
+        if lock(&self.path).ends_with("redrive-recovery-checkpoint.tmp") && bytes[4..8] == 2_u32.to_be_bytes()
+        {
+            *lock(&self.mount.disk.state).events.entry("checkpoints with idle producers").or_default() += 1;
+        }
         trace(|| format!("      bytes {position}..{}", position + bytes.len() as u64));
         Ok(())
     }

@@ -26,6 +26,7 @@ mod offline;
 mod operations;
 mod planted;
 mod process;
+mod producers;
 mod public_api;
 mod rules;
 mod runner;

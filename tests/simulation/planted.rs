@@ -17,6 +17,7 @@ pub(crate) enum Bug {
     PositionInOwnCommit,
     IdsExpireEarly,
     NewProducerTakesAnotherId,
+    ProducersExpireEarly,
     WaitMissesRecord,
     BackupLacksTopic,
     LoadStopsEarly,
@@ -25,7 +26,7 @@ pub(crate) enum Bug {
     CallbackPanics,
 }
 
-const PLANTED: [(Bug, Invariant); 14] = [
+const PLANTED: [(Bug, Invariant); 15] = [
     (Bug::CommitReturnsEarly, Invariant::Durability),
     (Bug::CommitInTwoParts, Invariant::Atomicity),
     (Bug::DiskIgnoresSyncs, Invariant::Availability),
@@ -34,6 +35,7 @@ const PLANTED: [(Bug, Invariant); 14] = [
     (Bug::PositionInOwnCommit, Invariant::Positions),
     (Bug::IdsExpireEarly, Invariant::Ids),
     (Bug::NewProducerTakesAnotherId, Invariant::Fencing),
+    (Bug::ProducersExpireEarly, Invariant::Producers),
     (Bug::WaitMissesRecord, Invariant::Progress),
     (Bug::BackupLacksTopic, Invariant::Backup),
     (Bug::LoadStopsEarly, Invariant::Following),

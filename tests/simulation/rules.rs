@@ -22,6 +22,8 @@ pub(crate) enum Invariant {
     Ids,
     /// A fenced producer commits nothing.
     Fencing,
+    /// A partition knows the epoch and sequence of each producer in its log, until that expires.
+    Producers,
     /// Every call, wait and transaction ends.
     Progress,
     /// A backup opens, and equals the store at a moment during the call.

@@ -14,6 +14,7 @@ use crate::offline;
 use crate::operations::{Action, Waiter};
 use crate::planted::Bug;
 use crate::process::Process;
+use crate::producers::check_producers;
 use crate::rules::{Checked, Invariant, Moment};
 use crate::scheduler::{Failure, lock, simulate};
 use crate::tables::check_tables;
@@ -306,6 +307,9 @@ impl Runner<'_> {
         self.world.model().check(&seen, moment)?;
         if self.world.settings.tables == Tables::EveryStep || moment.is_settled || moment.is_recovered {
             check_tables(self.world, &process.store, process.has_faulted)?;
+        }
+        if !process.has_faulted && (moment.is_settled || moment.is_recovered) {
+            check_producers(self.world, &process.store)?;
         }
         let is_stopped = process.is_stopped();
         Invariant::Availability.require(!is_stopped || process.has_faulted, || {

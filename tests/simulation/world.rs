@@ -101,6 +101,12 @@ impl<'a> World<'a> {
         if self.settings.has_strict_offsets {
             options = options.strict_offsets();
         }
+        // With frequent checkpoints, the few producers of a history are treated as many.
+        if self.settings.properties.contains(&("redrive.checkpoint.min.bytes", "1")) {
+            options = options.keep_active_producers(0);
+        } else if self.settings.properties.contains(&("redrive.checkpoint.min.bytes", "256")) {
+            options = options.keep_active_producers(1);
+        }
         for (property, value) in &self.settings.properties {
             options = options.set(property, value);
         }

@@ -1,14 +1,13 @@
 //! Retention rules for batches (Kafka's Cleaner.cleanInto and MemoryRecords.filterTo; KIP-534).
 
-use std::collections::HashMap;
 use std::ops::Range;
 
 use super::marks::Marks;
 use super::transactions::Role;
 use crate::batch::legacy::LegacyRecord;
 use crate::batch::{BatchBuilder, BatchFrame, BuildError, Compression, NewRecord, Record};
-use crate::log::{LastRecord, LogConfig};
-use crate::types::{Offset, ProducerId};
+use crate::log::{LastRecords, LogConfig};
+use crate::types::Offset;
 
 /// The inputs, other than keys, that apply to a whole group of segments.
 #[derive(Debug)]
@@ -17,7 +16,7 @@ pub(super) struct Rules<'a> {
     pub(super) config: &'a LogConfig,
     pub(super) high_watermark: Offset,
     /// Each producer's last record.
-    pub(super) last_records: HashMap<ProducerId, LastRecord>,
+    pub(super) last_records: LastRecords,
 }
 
 /// The action for a batch.
@@ -99,7 +98,7 @@ impl Rules<'_> {
     /// Whether an empty batch must be kept: it is its producer's last, or the log would end below the high watermark.
     fn needs_header(&self, frame: &BatchFrame<'_>) -> bool {
         let is_last =
-            self.last_records.get(&frame.producer_id()).is_some_and(|last| match last.last_data_offset {
+            self.last_records.get(frame.producer_id()).is_some_and(|last| match last.last_data_offset {
                 Some(offset) => offset == frame.last_offset(),
                 None => frame.is_control() && frame.producer_epoch() == last.producer_epoch,
             });

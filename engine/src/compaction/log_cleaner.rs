@@ -131,14 +131,16 @@ impl LogCleaner {
         config: LogCleanerConfig,
         clock: impl Fn() -> i64 + Send + Sync + 'static,
     ) -> Result<Self, Error> {
-        Self::start_method(roots, config, Box::new(clock), Cleaner::clean)
+        Self::start_method(roots, config, Box::new(clock), Cleaner::clean, Duration::ZERO)
     }
 
+    /// The threads wait for `delay` before their first pass.
     pub(crate) fn start_method(
         roots: Vec<Arc<LogManager>>,
         config: LogCleanerConfig,
         clock: Box<dyn Fn() -> i64 + Send + Sync>,
         method: Method,
+        delay: Duration,
     ) -> Result<Self, Error> {
         let settings = config.cleaner;
         let make = move || {
@@ -147,7 +149,7 @@ impl LogCleaner {
                 Box::new(move |log, range, now, pace| method(&mut cleaner, log, range, now, pace));
             Ok(clean)
         };
-        Self::start_with(roots, config, clock, Arc::new(make))
+        Self::start_with(roots, config, clock, Arc::new(make), delay)
     }
 
     pub(super) fn start_with(
@@ -155,6 +157,7 @@ impl LogCleaner {
         config: LogCleanerConfig,
         clock: Box<dyn Fn() -> i64 + Send + Sync>,
         make: Arc<MakeClean>,
+        delay: Duration,
     ) -> Result<Self, Error> {
         let has_range = config.io_max_bytes_per_second > 0.0 && config.retry_ms >= 1;
         if !has_range {
@@ -181,7 +184,7 @@ impl LogCleaner {
             let make = Arc::clone(&make);
             let handle = std::thread::Builder::new()
                 .name(format!("redrive-clean-{number}"))
-                .spawn(move || shared.work(&*make))
+                .spawn(move || shared.work(&*make, delay))
                 .map_err(|source| Error::Threads { threads, source })?;
             cleaner.threads.lock().push(handle);
         }
@@ -282,7 +285,8 @@ impl Drop for LogCleaner {
 }
 
 impl Shared {
-    fn work(&self, make: &MakeClean) {
+    fn work(&self, make: &MakeClean, delay: Duration) {
+        self.states.idle(self.states.releases(), delay);
         let mut clean = None;
         while !self.states.is_ending() {
             if clean.is_none() {

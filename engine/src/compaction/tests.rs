@@ -74,7 +74,7 @@ fn start(
         let clean: Box<Clean<'static>> = Box::new(move |log, range, _, pace| clean(log, range, pace));
         Ok(clean)
     };
-    LogCleaner::start_with(vec![Arc::clone(root)], config, Box::new(|| NOW), Arc::new(make))
+    LogCleaner::start_with(vec![Arc::clone(root)], config, Box::new(|| NOW), Arc::new(make), Duration::ZERO)
         .expect("a service")
 }
 

@@ -4,6 +4,7 @@ use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::loading::LoadedLog;
 use crate::compaction::{Cleaner, CleaningRange, CleaningReport, LogCleaner, LogCleanerConfig};
@@ -23,7 +24,7 @@ impl LogCleaner {
         config: LogCleanerConfig,
         clock: impl Fn() -> i64 + Send + Sync + 'static,
     ) -> Result<Self, Error> {
-        Self::start_method(roots, config, Box::new(clock), Cleaner::clean_indexed)
+        Self::start_method(roots, config, Box::new(clock), Cleaner::clean_indexed, Duration::ZERO)
     }
 }
 

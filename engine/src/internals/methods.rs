@@ -12,6 +12,7 @@ use crate::error::Error;
 use crate::io::crash::CrashStorage;
 use crate::log::Log;
 use crate::producer_state::{ProducerRejection, ProducerStateEntry, ProducerStateManager, VerificationGuard};
+use crate::store::StoreOptions;
 use crate::types::{Offset, ProducerId};
 
 #[doc(hidden)]
@@ -33,7 +34,26 @@ impl<'a> ProducerStateEntry<'a> {
 }
 
 #[doc(hidden)]
+impl StoreOptions {
+    pub fn keep_active_producers(mut self, count: usize) -> Self {
+        self.active_producers_min = Some(count);
+        self
+    }
+}
+
+#[doc(hidden)]
+impl Log {
+    pub fn keep_active_producers(&self, count: usize) {
+        self.set_active_producers_min(count);
+    }
+}
+
+#[doc(hidden)]
 impl ProducerStateManager {
+    pub fn keep_active_producers(&mut self, count: usize) {
+        self.set_active_min(count);
+    }
+
     pub fn begin_append(&self, origin: ProducerAppendOrigin) -> AppendAnalysis {
         self.begin_analysis(origin)
     }

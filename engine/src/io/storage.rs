@@ -411,19 +411,33 @@ pub fn read_small(storage: &dyn Storage, path: &Path, bytes_max: usize) -> io::R
 /// # Errors
 /// [`ReplaceError`]; `path` may then have either content.
 pub fn replace_file(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Result<(), ReplaceError> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".tmp");
-    let temporary = PathBuf::from(temporary);
+    replace_file_with(storage, path, &|file| file.write_at(0, bytes))
+}
+
+/// Like [`replace_file`], with the content that `write` gives the new file.
+pub(crate) fn replace_file_with(
+    storage: &dyn Storage,
+    path: &Path,
+    write: &dyn Fn(&dyn WritableFile) -> io::Result<()>,
+) -> Result<(), ReplaceError> {
+    let temporary = temporary_path(path);
     let fault = |is_sync| move |source| ReplaceError { is_sync, source };
     remove_if_there(storage, &temporary).map_err(fault(false))?;
     let file = storage.create_file(&temporary).map_err(fault(false))?;
-    file.write_at(0, bytes).map_err(fault(false))?;
+    write(&*file).map_err(fault(false))?;
     file.sync_data().map_err(fault(true))?;
     storage.rename(&temporary, path).map_err(fault(false))?;
     match path.parent() {
         Some(directory) => storage.sync_directory(directory).map_err(fault(true)),
         None => Ok(()),
     }
+}
+
+/// The name under which [`replace_file`] writes the new file.
+pub(crate) fn temporary_path(path: &Path) -> PathBuf {
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".tmp");
+    temporary.into()
 }
 
 /// The reason why a file was not replaced.

@@ -73,6 +73,12 @@ pub(super) struct SegmentList {
 
 impl SegmentList {
     pub(super) fn new(directory: PathBuf, segments: Vec<Arc<Segment>>) -> Self {
+        assert!(!segments.is_empty(), "{} has no segment", directory.display());
+        assert!(
+            segments.is_sorted_by(|one, next| one.base_offset() < next.base_offset()),
+            "the segments of {} are out of order",
+            directory.display()
+        );
         Self { directory, segments, with_aborts: OnceLock::new() }
     }
 

@@ -3,16 +3,22 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use super::compaction_gate::CompactionGate;
 use super::config::LogConfig;
 use super::core::{Core, LogOwner, SegmentList};
 use super::epochs::LeaderEpochFileCache;
 use super::offsets::LogOffsets;
-use super::recovery::{CheckpointFile, Extent, RecoveryCheckpoint, check_transaction_indexes, producers_at};
+use super::recovery::{
+    CheckpointFile, Extent, check_transaction_indexes, producers_at, remove_stray_snapshots,
+};
 use super::state_files::{list_snapshots, remove_snapshot};
-use super::writer::{SEGMENT_DESCRIPTORS, Writer, jitter, load_indexes, segment_config};
+use super::writer::{
+    DeferredSnapshot, SEGMENT_DESCRIPTORS, Writer, can_rebuild_snapshot, jitter, load_indexes, segment_config,
+};
 use crate::batch::Limits;
+use crate::cold::ColdCollect;
 use crate::durability::{Durability, SyncTarget, Syncer};
 use crate::error::Error;
 use crate::io::Storage;
@@ -21,6 +27,9 @@ use crate::segment::config::SegmentConfig;
 use crate::segment::segment::Segment;
 use crate::segment::writer::SegmentWriter;
 use crate::types::{Offset, ProducerId, TopicPartition};
+
+/// The writer lock is unfair, so without a pause expiration would take it again before a waiting append wakes up.
+const EXPIRATION_PAUSE: Duration = Duration::from_micros(100);
 
 /// One partition's log, shared by all threads that use it.
 ///
@@ -35,6 +44,8 @@ use crate::types::{Offset, ProducerId, TopicPartition};
 pub struct Log {
     pub(super) core: Arc<Core>,
     pub(super) writer: Mutex<Writer>,
+    /// Held while it or a recovery checkpoint is written. Taken after the writer lock, and before the sync lock.
+    pub(super) deferred_snapshot: parking_lot::Mutex<DeferredSnapshot>,
     pub(crate) compaction: CompactionGate,
 }
 
@@ -199,9 +210,29 @@ impl Log {
     }
 
     /// Removes producers and verifications that have been idle for `producer.id.expiration.ms`, and returns the
-    /// number of producers. Call it about every ten minutes.
+    /// number of producers. Call it about every ten minutes. Appends can run concurrently.
     pub fn remove_expired_producers(&self, now_ms: i64) -> usize {
-        self.lock().producers.remove_expired(now_ms)
+        let mut removed = 0;
+        let mut next = None;
+        loop {
+            let mut writer = self.lock();
+            let before = writer.producers.len();
+            next = writer.producers.remove_some_expired(next, now_ms);
+            let count = before - writer.producers.len();
+            drop(writer);
+            removed += count;
+            if next.is_none() {
+                return removed;
+            }
+            if count > 0 {
+                std::thread::sleep(EXPIRATION_PAUSE);
+            }
+        }
+    }
+
+    /// Sets the number of producers that stay active in any case.
+    pub(crate) fn set_active_producers_min(&self, count: usize) {
+        self.lock().producers.set_active_min(count);
     }
 
     /// Sets whether a client batch that starts a transaction needs a verification guard
@@ -248,7 +279,7 @@ impl Log {
         let log_start = self.log_start_offset();
         let extent = Extent { log_start, end, snapshot_max: end };
         let storage = &*self.core.storage;
-        let snapshots = list_snapshots(storage, &writer.directory)?;
+        let snapshots = list_snapshots(storage, &writer.directory)?.into_iter().cold_collect();
         producers_at(storage, &writer.directory, &snapshots, &mut producers, &view.segments, extent, 0)?;
         let mut active = writer.active.as_mut().filter(|_| !self.core.is_poisoned());
         let wrong = check_transaction_indexes(&mut producers, segments, log_start, |segment, entries| {
@@ -367,7 +398,7 @@ impl Log {
         self.compaction.close();
         let mut writer = self.lock();
         // Waits for a recovery checkpoint, which is written under the old name.
-        drop(self.core.lock_syncs());
+        let mut deferred = self.deferred_snapshot.lock();
         self.leave_journal()?;
         let segments = self.core.view.load().segments.clone();
         segments.iter().for_each(|segment| load_indexes(segment));
@@ -385,12 +416,12 @@ impl Log {
             }
         }
         writer.active = None;
+        *deferred = None;
         // Remaining handles to this log must not keep the log directory locked.
         self.core.owner.lock().take();
         self.core.mark_deleted(&syncing);
         self.publish(&writer, segments);
-        drop(syncing);
-        drop(writer);
+        drop((syncing, deferred, writer));
         self.core.notify();
         Ok(())
     }
@@ -452,6 +483,8 @@ impl Log {
     /// # Errors
     /// [`Error::OffsetOutOfRange`] above the high watermark; [`Error::Io`], where leader epochs cannot be written.
     pub fn increment_log_start_offset(&self, offset: Offset) -> Result<bool, Error> {
+        // It is tried again if the new start depends on it.
+        let _ = self.write_deferred_snapshot();
         self.change(|writer| {
             if offset > self.high_watermark() {
                 return Err(self.out_of_range(offset));
@@ -463,6 +496,10 @@ impl Log {
     pub(super) fn raise_log_start(&self, writer: &mut Writer, offset: Offset) -> Result<bool, Error> {
         if offset <= self.log_start_offset() {
             return Ok(false);
+        }
+        let sealed = self.core.view.load().segments.iter().rev().nth(1).map(|sealed| sealed.base_offset());
+        if sealed.is_some_and(|sealed| !can_rebuild_snapshot(sealed, offset)) {
+            self.settle_snapshots()?;
         }
         writer.producers.on_log_start_raised(offset);
         self.change_offsets(writer, |offsets| {
@@ -489,7 +526,7 @@ impl Log {
         }
         // Setting the clock back must not extend the delay.
         let latest_ms = now_ms.saturating_add(writer.config.file_delete_delay_ms);
-        let count = writer.deleted.len();
+        let held = writer.deleted.clone();
         let mut result = Ok(());
         writer.deleted.retain_mut(|(segment, due_ms)| {
             *due_ms = latest_ms.min(*due_ms);
@@ -498,7 +535,10 @@ impl Log {
             result = std::mem::replace(&mut result, Ok(())).and(removed);
             is_left
         });
-        result.map(|()| count - writer.deleted.len())
+        let count = held.len() - writer.deleted.len();
+        // In this order, because closing the last handle of a large file frees it, which is slow.
+        drop((writer, held));
+        result.map(|()| count)
     }
 
     // ---- rolling, flushing, closing ----
@@ -518,6 +558,7 @@ impl Log {
     }
 
     pub(super) fn roll_at(&self, writer: &mut Writer, base_offset: Offset, now_ms: i64) -> Result<(), Error> {
+        self.settle_snapshots()?;
         let newest_snapshot = writer.newest_snapshot;
         let rolled = self.start_segment(writer, base_offset, now_ms);
         if let Some(active) = &writer.active
@@ -537,6 +578,7 @@ impl Log {
     fn start_segment(&self, writer: &mut Writer, base_offset: Offset, now_ms: i64) -> Result<(), Error> {
         let mut segments = self.core.view.load().segments.clone();
         let config = writer.active().config().clone();
+        let mut defers_snapshot = false;
         let active = writer.active();
         if active.base_offset() == base_offset {
             // The active segment is empty, and its indexes have no capacity.
@@ -558,7 +600,14 @@ impl Log {
                 sealed.sync().inspect_err(|error| self.core.fail_unless_transient(error))?;
             }
             writer.producers.set_map_end_offset(base_offset);
-            writer.take_snapshot(&*self.core.storage)?;
+            // A log with a recovery checkpoint will get another, which writes the snapshot.
+            defers_snapshot = matches!(writer.recovery_checkpoint, CheckpointFile::At(_))
+                && writer.producers.is_large()
+                && writer.producers.is_snapshot_due(writer.newest_snapshot)
+                && can_rebuild_snapshot(sealed.base_offset(), self.log_start_offset());
+            if !defers_snapshot {
+                writer.take_snapshot(&*self.core.storage)?;
+            }
         }
         let config = SegmentConfig { segment_jitter_ms: jitter(writer.config.segment_jitter_ms), ..config };
         let active = SegmentWriter::create(
@@ -568,6 +617,10 @@ impl Log {
             config,
             now_ms,
         )?;
+        if defers_snapshot {
+            *self.deferred_snapshot.lock() = Some(writer.producers.clone());
+            writer.newest_snapshot = Some(base_offset);
+        }
         segments.push(Arc::clone(active.segment()));
         writer.active = Some(active);
         writer.is_directory_dirty.store(true, Ordering::Release);
@@ -590,42 +643,6 @@ impl Log {
         flushed
     }
 
-    /// Flushes the log and records its end and producer state, so that
-    /// [`LogManager::open_resuming`](crate::log_dir::LogManager::open_resuming) scans only later batches after a crash. Does
-    /// nothing, and returns false, unless the active segment has grown by `min_bytes` since the last checkpoint.
-    ///
-    /// Cost: up to seven syncs, which delay tickets, and 46 bytes per producer. Appends can run concurrently.
-    ///
-    /// # Errors
-    /// As [`flush`](Self::flush), and [`Error::Closed`]. Failing to write the checkpoint file does not poison the log.
-    pub fn checkpoint_recovery(&self, min_bytes: u64) -> Result<bool, Error> {
-        let mut writer = self.lock();
-        self.check_writable(&writer)?;
-        let segment = Arc::clone(writer.active().segment());
-        let covered = match writer.recovery_checkpoint {
-            CheckpointFile::At(point) if point.base_offset == segment.base_offset() => point.position.into(),
-            _ => 0,
-        };
-        if writer.active().size().saturating_sub(covered) < min_bytes.max(1) {
-            return Ok(false);
-        }
-        let checkpoint = RecoveryCheckpoint::new(segment.resume_point()?, &writer.producers);
-        segment.write_buffered()?;
-        writer.recovery_checkpoint = CheckpointFile::At(checkpoint.point);
-        // Keeps truncations out until the file is written.
-        let syncing = self.core.lock_syncs();
-        drop(writer);
-        let flushed = self.core.check().and_then(|()| match checkpoint.point.next_offset {
-            end if end > self.recovery_point() => self.core.flush_locked(&syncing, end),
-            // A resumed recovery leaves its index entries unflushed.
-            _ => segment.flush().inspect_err(|error| self.core.fail_unless_transient(error)),
-        });
-        let written = flushed.and_then(|()| checkpoint.write(&*self.core.storage, &self.directory()));
-        drop((segment, syncing));
-        self.core.notify();
-        written.map(|()| true).inspect_err(|_| self.lock().recovery_checkpoint = CheckpointFile::Unchecked)
-    }
-
     /// Flushes the log, trims the index files and writes a producer snapshot. The log stays readable. A second call
     /// does nothing.
     ///
@@ -634,6 +651,7 @@ impl Log {
     pub fn close(&self) -> Result<(), Error> {
         let result = self.change(|writer| {
             let end = self.log_end_offset();
+            self.settle_snapshots()?;
             let syncing = self.core.lock_syncs();
             self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
             if writer.are_epochs_dirty {
@@ -648,6 +666,10 @@ impl Log {
             writer.producers.set_map_end_offset(end);
             writer.take_snapshot(&*self.core.storage)?;
             let directory = &writer.directory;
+            if writer.producers.is_large() {
+                // The next open would remove the snapshot of the previous close, and unlinking a large file is slow.
+                remove_stray_snapshots(&*self.core.storage, directory, &self.core.view.load().segments)?;
+            }
             self.core.storage.sync_directory(directory).map_err(Error::sync(directory))?;
             self.core.closed(&syncing, end);
             Ok(())
@@ -667,6 +689,7 @@ impl Log {
     pub(crate) fn retire(&self) {
         self.compaction.close();
         let mut writer = self.lock();
+        *self.deferred_snapshot.lock() = None;
         let syncing = self.core.lock_syncs();
         self.core.view.load().segments.iter().for_each(|segment| load_indexes(segment));
         // Otherwise a reader of this log would write them into the reopened one.

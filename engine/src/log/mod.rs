@@ -38,6 +38,7 @@
 mod abort_counts;
 mod addresses;
 pub(crate) mod append;
+mod checkpoints;
 mod compaction_gate;
 mod compaction_marker;
 mod compat;
@@ -68,7 +69,7 @@ pub(crate) use addresses::Addresses;
 pub(crate) use compaction_marker::{compacting_below, marker_path};
 pub(crate) use journaled::{BYPASS_BYTES_MIN, Verified};
 pub(crate) use recovery::{RECOVERY_CHECKPOINT, resume_point};
-pub(crate) use replace::LastRecord;
+pub(crate) use replace::LastRecords;
 pub(crate) use state_files::{note_if_failed_sync, read_epochs};
 
 pub use append::{AppendError, AppendInfo, Appended, LeaderRequest};

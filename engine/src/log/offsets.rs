@@ -17,6 +17,12 @@ pub struct LogOffsets {
     pub log_end_offset: Offset,
 }
 
+impl LogOffsets {
+    fn are_ordered(&self) -> bool {
+        [self.log_start_offset, self.last_stable_offset, self.high_watermark, self.log_end_offset].is_sorted()
+    }
+}
+
 /// A sequence lock: one writer at a time, and readers that retry instead of blocking.
 #[derive(Debug)]
 pub(super) struct PublishedOffsets {
@@ -33,6 +39,7 @@ const SPINS: u32 = 64;
 
 impl PublishedOffsets {
     pub(super) fn new(offsets: LogOffsets) -> Self {
+        debug_assert!(offsets.are_ordered(), "{offsets:?}");
         Self {
             stamp: AtomicU64::new(0),
             log_start: AtomicI64::new(offsets.log_start_offset.0),
@@ -72,6 +79,7 @@ impl PublishedOffsets {
 
     /// For one thread at a time.
     pub(super) fn write(&self, offsets: LogOffsets) {
+        debug_assert!(offsets.are_ordered(), "{offsets:?}");
         let stamp = self.stamp.load(Ordering::Relaxed);
         self.stamp.store(stamp + 1, Ordering::Relaxed);
         // Release: a reader that sees one of these sees the odd stamp as well.

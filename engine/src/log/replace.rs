@@ -13,7 +13,6 @@
 //! - A failure from step 2 on poisons the log, and only recovery touches the files again.
 //! - A `.cleaned` file is created only in a log that is not poisoned, and after earlier renames are durable.
 
-use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -23,6 +22,7 @@ use super::recovery::remove_left_over;
 use super::state_files;
 use super::writer::{Writer, load_indexes, segment_config};
 use crate::error::Error;
+use crate::producer_state::ProducerStateManager;
 use crate::segment::SegmentFileState;
 use crate::segment::segment::Segment;
 use crate::segment::writer::SegmentWriter;
@@ -37,17 +37,27 @@ pub(crate) struct LastRecord {
     pub(crate) producer_epoch: i16,
 }
 
+/// The last record of each producer, at one moment.
+#[derive(Debug)]
+pub(crate) struct LastRecords(ProducerStateManager);
+
+impl LastRecords {
+    pub(crate) fn get(&self, producer_id: ProducerId) -> Option<LastRecord> {
+        let entry = self.0.snapshot_entry(producer_id)?;
+        let last_data_offset = entry.last_batch.map(|batch| batch.last_offset);
+        Some(LastRecord { last_data_offset, producer_epoch: entry.producer_epoch })
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
 impl Log {
     /// Where each producer was seen last. The batches there must stay, if only as headers: after a restart they are all that
     /// is known of their producers.
-    pub(crate) fn last_records(&self) -> HashMap<ProducerId, LastRecord> {
-        let writer = self.lock();
-        let entries = writer.producers.entries();
-        let last = entries.map(|entry| {
-            let last_data_offset = entry.newest_batch().map(|batch| batch.metadata.last_offset);
-            (entry.producer_id(), LastRecord { last_data_offset, producer_epoch: entry.producer_epoch() })
-        });
-        last.collect()
+    pub(crate) fn last_records(&self) -> LastRecords {
+        LastRecords(self.producer_state())
     }
 
     /// Creates a `.cleaned` segment to replace all or part of `old`. Returns `None` if `old` is no longer in the log.
@@ -102,10 +112,12 @@ impl Log {
         new: &[Arc<Segment>],
         now_ms: i64,
     ) -> Result<bool, Error> {
+        self.checkpoint_after_roll()?;
         self.change(|writer| {
             let view = self.core.view.load_full();
             let Some(range) = range_of(&view, old, after) else { return Ok(Ok(false)) };
             self.core.check_descriptors(2)?;
+            self.settle_snapshots()?;
             let syncing = self.core.lock_syncs();
             match self.prepare_swap(&syncing, writer, &view, new) {
                 Ok(()) => {}
@@ -165,6 +177,10 @@ impl Log {
         let new_end = new.last().map_or(Ok(Offset(0)), |last| last.next_offset())?;
         let before = &view.segments[..range.start];
         let after = &view.segments[range.end..];
+        debug_assert!(
+            new_end <= after[0].base_offset(),
+            "a compacted segment overlaps the next at {new_end}"
+        );
         self.publish(writer, [before, new, after].concat());
         self.journal_segments()?;
         let due_ms = now_ms.saturating_add(writer.config.file_delete_delay_ms);

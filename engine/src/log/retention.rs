@@ -58,6 +58,8 @@ impl Log {
     /// # Errors
     /// [`Error::Io`], which keeps earlier deletions and leaves no gap; [`Error::Closed`]; [`Error::Poisoned`].
     pub fn delete_old_segments(&self, now_ms: i64) -> Result<DeletedSegments, Error> {
+        // On a full disk, the segments that the snapshot does not depend on must still be deleted.
+        let _ = self.write_deferred_snapshot();
         let passes = self.change(|writer| self.raise_to_kept(writer, now_ms))?;
         let mut deleted = DeletedSegments::default();
         while let Some(segment) = self.change(|writer| self.delete_first(writer, now_ms))? {

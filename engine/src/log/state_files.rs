@@ -8,9 +8,11 @@ use super::epochs::LeaderEpochFileCache;
 use super::leader_epoch_file::LeaderEpochCheckpoint;
 use crate::cold::ColdSort;
 use crate::error::Error;
-use crate::io::storage::{read_small, remove_if_there, replace_file};
-use crate::io::{EntryKind, FileChanged, SYNC_FAILED, Storage};
-use crate::producer_state::ProducerSnapshot;
+use crate::io::storage::{
+    read_full_at, read_small, remove_if_there, replace_file, replace_file_with, temporary_path,
+};
+use crate::io::{EntryKind, FileChanged, SYNC_FAILED, Storage, WritableFile};
+use crate::producer_state::{ProducerSnapshot, ProducerStateManager, encode_in_pieces};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
 
@@ -83,6 +85,43 @@ pub(super) fn write_snapshot(
         .encode()
         .map_err(|fault| Error::io("write", &path)(std::io::Error::new(ErrorKind::FileTooLarge, fault)))?;
     replace_file(storage, &path, &bytes).map_err(Error::replace(path))
+}
+
+/// Like [`write_snapshot`], for a state at its end offset, and in bounded memory.
+pub(super) fn write_producers(
+    storage: &dyn Storage,
+    directory: &Path,
+    producers: &ProducerStateManager,
+) -> Result<(), Error> {
+    let path = snapshot_path(directory, producers.map_end_offset());
+    let write = |file: &dyn WritableFile| {
+        encode_in_pieces(producers.len(), producers.snapshot_entries(), |position, piece| {
+            file.write_at(position, piece)?;
+            // One large burst at the end would delay the syncs of commits.
+            file.start_writeback();
+            Ok(())
+        })
+    };
+    replace_large_file(storage, &path, &write)
+}
+
+/// Replaces a file atomically. After a failure it removes the temporary file, which may have filled the disk.
+pub(super) fn replace_large_file(
+    storage: &dyn Storage,
+    path: &Path,
+    write: &dyn Fn(&dyn WritableFile) -> std::io::Result<()>,
+) -> Result<(), Error> {
+    let replaced = replace_file_with(storage, path, write).map_err(Error::replace(path));
+    replaced.inspect_err(|_| _ = storage.remove_file(&temporary_path(path)))
+}
+
+/// The CRC in a snapshot's header, which identifies its content, or `None` if that cannot be read.
+pub(super) fn snapshot_crc(storage: &dyn Storage, directory: &Path, offset: Offset) -> Option<u32> {
+    let file = storage.open(&snapshot_path(directory, offset)).ok()?;
+    let mut crc = [0; 4];
+    // It follows the version.
+    let read = read_full_at(&*file, 2, &mut crc).ok()?;
+    (read == crc.len()).then_some(u32::from_be_bytes(crc))
 }
 
 /// A snapshot, or why it cannot be used.

@@ -36,6 +36,7 @@ impl Log {
                 return Ok(false);
             }
             self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
+            self.settle_snapshots()?;
             let syncing = self.core.lock_syncs();
             self.truncate_segments(&syncing, writer, offset, now_ms)
                 .inspect_err(|error| self.lose(writer, error))?;
@@ -95,6 +96,7 @@ impl Log {
         segments[last] = Arc::clone(writer.active().segment());
         let log_start = self.log_start_offset().min(offset);
         let (data_end, _) = writer.active().segment().end()?;
+        debug_assert!(data_end <= offset, "a truncation to {offset} has left records up to {data_end}");
         self.core.offsets.write(LogOffsets {
             log_start_offset: log_start,
             last_stable_offset: log_start,
@@ -228,7 +230,7 @@ impl Log {
     /// to `offset`.
     ///
     /// # Errors
-    /// [`Error::NegativeOffset`]; [`Error::Io`]
+    /// [`Error::NegativeOffset`]; [`Error::OffsetOutOfRange`] if `log_start` is above `offset`; [`Error::Io`]
     pub fn truncate_fully_and_start_at(
         &self,
         offset: Offset,
@@ -238,6 +240,15 @@ impl Log {
         let log_start = log_start.unwrap_or(offset);
         check_offset(offset)?;
         check_offset(log_start)?;
+        if log_start > offset {
+            let partition = self.topic_partition().clone();
+            return Err(Error::OffsetOutOfRange {
+                partition,
+                offset: log_start,
+                log_start: Offset(0),
+                log_end: offset,
+            });
+        }
         self.change(|writer| self.restart_at(writer, offset, log_start, now_ms))
     }
 
@@ -249,6 +260,7 @@ impl Log {
         now_ms: i64,
     ) -> Result<(), Error> {
         self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
+        self.settle_snapshots()?;
         self.restart_locked(&self.core.lock_syncs(), writer, offset, log_start, now_ms)
             .inspect_err(|error| self.lose(writer, error))
     }

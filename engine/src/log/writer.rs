@@ -36,6 +36,15 @@ pub(super) enum Bypass {
     Never,
 }
 
+/// The producer state at the base offset of the active segment, until its snapshot is written.
+pub(super) type DeferredSnapshot = Option<ProducerStateManager>;
+
+/// Whether the snapshot at the end of the segment that starts at `base_offset` could be rebuilt with all its producers.
+/// A rebuild ignores a snapshot at or below the log start offset, and the batches below it.
+pub(super) fn can_rebuild_snapshot(base_offset: Offset, log_start: Offset) -> bool {
+    base_offset > log_start || log_start == Offset(0)
+}
+
 /// State that only the writing thread uses.
 #[derive(Debug)]
 pub(super) struct Writer {
@@ -127,7 +136,7 @@ impl Writer {
     pub(super) fn take_snapshot(&mut self, storage: &dyn Storage) -> Result<(), Error> {
         let end = self.producers.map_end_offset();
         if self.producers.is_snapshot_due(self.newest_snapshot) {
-            state_files::write_snapshot(storage, &self.directory, end, &self.producers.snapshot())?;
+            state_files::write_producers(storage, &self.directory, &self.producers)?;
             self.newest_snapshot = Some(end);
         }
         Ok(())

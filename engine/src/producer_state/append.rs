@@ -102,6 +102,7 @@ impl ProducerStateManager {
         }
         let content = Content::of(frame)?;
         let installed = self.producers.get(producer_id);
+        let installed = installed.as_deref();
         let known =
             analysis.known(producer_id).or_else(|| installed.map(Known::of)).unwrap_or(Known::NOTHING);
         let verification = self.verifications.get(producer_id);
@@ -165,6 +166,7 @@ impl ProducerStateManager {
                 Content::EmptyControl => {}
             }
         }
+        self.producers.evict_if_due();
         self.map_end_offset = log_end_offset;
         completed
     }
@@ -249,6 +251,7 @@ impl ProducerStateManager {
                 _ => {}
             }
             entry.append(&data);
+            self.producers.evict_if_due();
         }
         self.map_end_offset = frame.last_offset().next();
         Ok(None)

@@ -1,8 +1,5 @@
-//! Per-producer state (Kafka's ProducerStateEntry) and the table that stores it.
+//! Per-producer state (Kafka's ProducerStateEntry).
 
-use std::collections::HashMap;
-
-use super::hash::ProducerHash;
 use super::{BatchMetadata, ProducerEntry};
 use crate::types::{Offset, ProducerId};
 
@@ -58,6 +55,17 @@ impl Entry {
         made.merge_snapshot(entry);
         made.set_current_txn_first_offset(entry.current_txn_first_offset);
         made
+    }
+
+    pub(super) fn to_snapshot(&self, producer_id: ProducerId) -> ProducerEntry {
+        ProducerEntry {
+            producer_id,
+            producer_epoch: self.producer_epoch,
+            last_batch: self.last_batch().map(|batch| batch.metadata),
+            last_timestamp: self.last_timestamp,
+            coordinator_epoch: self.coordinator_epoch,
+            current_txn_first_offset: self.current_txn_first_offset(),
+        }
     }
 
     /// Takes all but the open transaction from a snapshot. That has only one batch, so the cached batches of the same
@@ -128,8 +136,8 @@ impl Entry {
 /// A borrowed view of one producer's state (Kafka's ProducerStateEntry).
 #[derive(Clone, Copy, Debug)]
 pub struct ProducerStateEntry<'a> {
-    producer_id: ProducerId,
-    entry: &'a Entry,
+    pub(super) producer_id: ProducerId,
+    pub(super) entry: &'a Entry,
 }
 
 impl<'a> ProducerStateEntry<'a> {
@@ -170,130 +178,7 @@ impl<'a> ProducerStateEntry<'a> {
 
     /// Converts the entry to its snapshot form.
     pub fn to_snapshot(&self) -> ProducerEntry {
-        ProducerEntry {
-            producer_id: self.producer_id,
-            producer_epoch: self.entry.producer_epoch,
-            last_batch: self.entry.last_batch().map(|batch| batch.metadata),
-            last_timestamp: self.entry.last_timestamp,
-            coordinator_epoch: self.entry.coordinator_epoch,
-            current_txn_first_offset: self.entry.current_txn_first_offset(),
-        }
-    }
-}
-
-/// Producer id → entry.
-///
-/// A hash map's load factor is between 7/16 and 7/8, so an inline value costs up to 2.3 times its size. The
-/// map therefore holds only slot numbers, and the slots are in a vector that grows by an eighth.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Table {
-    numbers: HashMap<ProducerId, u32, ProducerHash>,
-    slots: Vec<Entry>,
-    free: Vec<u32>,
-}
-
-impl Table {
-    pub(super) fn len(&self) -> usize {
-        self.numbers.len()
-    }
-
-    /// All slot numbers are below this.
-    pub(super) fn slots(&self) -> usize {
-        self.slots.len()
-    }
-
-    /// Its hash keys, which are cheaper to copy than to generate.
-    pub(super) fn hasher(&self) -> ProducerHash {
-        *self.numbers.hasher()
-    }
-
-    pub(super) fn get(&self, producer_id: ProducerId) -> Option<&Entry> {
-        self.number(producer_id).map(|number| self.at(number))
-    }
-
-    /// The producer's slot number, which is stable until any entry is removed.
-    #[inline]
-    pub(super) fn number(&self, producer_id: ProducerId) -> Option<u32> {
-        self.numbers.get(&producer_id).copied()
-    }
-
-    #[inline]
-    pub(super) fn at(&self, number: u32) -> &Entry {
-        &self.slots[number as usize]
-    }
-
-    #[inline]
-    pub(super) fn at_mut(&mut self, number: u32) -> &mut Entry {
-        &mut self.slots[number as usize]
-    }
-
-    pub(super) fn view(&self, producer_id: ProducerId) -> Option<ProducerStateEntry<'_>> {
-        self.get(producer_id).map(|entry| ProducerStateEntry { producer_id, entry })
-    }
-
-    pub(super) fn iter(&self) -> impl Iterator<Item = ProducerStateEntry<'_>> {
-        self.numbers.iter().map(|(&producer_id, &number)| ProducerStateEntry {
-            producer_id,
-            entry: &self.slots[number as usize],
-        })
-    }
-
-    /// Returns the entry, inserting an empty one if needed.
-    pub(super) fn get_or_insert(&mut self, producer_id: ProducerId) -> &mut Entry {
-        let number = self.insert(producer_id);
-        self.at_mut(number)
-    }
-
-    /// Returns the slot number, inserting an empty entry if needed.
-    pub(super) fn insert(&mut self, producer_id: ProducerId) -> u32 {
-        let slots = &mut self.slots;
-        let free = &mut self.free;
-        *self.numbers.entry(producer_id).or_insert_with(|| {
-            free.pop().unwrap_or_else(|| {
-                if slots.len() == slots.capacity() {
-                    slots.reserve_exact((slots.len() / 8).max(4));
-                }
-                slots.push(Entry::EMPTY);
-                u32::try_from(slots.len() - 1).expect("4 billion entries do not fit the memory")
-            })
-        })
-    }
-
-    pub(super) fn clear(&mut self) {
-        *self = Self::default();
-    }
-
-    /// Removes the entries that fail `keep` and returns their count. Shrinks once three quarters of the slots
-    /// are unused.
-    pub(super) fn retain(&mut self, mut keep: impl FnMut(&Entry) -> bool) -> usize {
-        let before = self.numbers.len();
-        let slots = &mut self.slots;
-        let free = &mut self.free;
-        self.numbers.retain(|_, number| {
-            let slot = &mut slots[*number as usize];
-            let keeps = keep(slot);
-            if !keeps {
-                *slot = Entry::EMPTY;
-                free.push(*number);
-            }
-            keeps
-        });
-        if self.numbers.len() * 4 < self.slots.len() {
-            self.shrink();
-        }
-        before - self.numbers.len()
-    }
-
-    fn shrink(&mut self) {
-        let mut slots = Vec::with_capacity(self.numbers.len());
-        for number in self.numbers.values_mut() {
-            let entry = std::mem::replace(&mut self.slots[*number as usize], Entry::EMPTY);
-            *number = u32::try_from(slots.len()).expect("there are fewer than before");
-            slots.push(entry);
-        }
-        self.slots = slots;
-        self.free = Vec::new();
-        self.numbers.shrink_to_fit();
+        self.entry.to_snapshot(self.producer_id)
     }
 }
 
@@ -319,25 +204,5 @@ mod tests {
         }
         entry.set_producer_epoch(1);
         assert!(entry.batches().next().is_none() && entry.last_batch().is_none());
-    }
-
-    #[test]
-    fn slots_are_reused_and_released() {
-        let mut table = Table::default();
-        let fill = |table: &mut Table, ids: std::ops::Range<i64>| {
-            ids.for_each(|id| table.get_or_insert(ProducerId(id)).last_timestamp = id);
-        };
-        fill(&mut table, 0..1000);
-        assert_eq!(table.retain(|entry| entry.last_timestamp % 2 == 0), 500);
-        fill(&mut table, 2000..2500);
-        assert_eq!((table.len(), table.slots.len()), (1000, 1000));
-        assert_eq!(table.retain(|entry| entry.last_timestamp % 100 == 0), 985);
-        assert_eq!((table.len(), table.slots.len(), table.free.len()), (15, 15, 0));
-        for view in table.iter() {
-            assert_eq!(view.last_timestamp(), view.producer_id().0);
-        }
-        fill(&mut table, 5000..5001);
-        assert_eq!(table.get(ProducerId(5000)).map(|entry| entry.last_timestamp), Some(5000));
-        assert!(table.get(ProducerId(1)).is_none());
     }
 }

@@ -1,6 +1,8 @@
 //! The producer state of one partition (Kafka's ProducerStateManager).
 
-use super::entry::{Entry, Table};
+use super::entry::Entry;
+use super::idle::IdleProducers;
+use super::table::{ACTIVE_PRODUCERS_MIN, Table};
 use super::transactions::Transactions;
 use super::verification::{VerificationStateEntry, Verifications};
 use super::{
@@ -10,11 +12,12 @@ use super::{
 use crate::types::{Offset, ProducerId};
 
 /// The producer state of one partition, covering all batches below [`map_end_offset`](Self::map_end_offset).
-/// It has a single writer, and `clone` is a deep copy.
+/// It has a single writer. A clone is independent, but shares the bytes of idle producers.
 ///
-/// A producer takes 75 to 102 bytes with one cached batch, and 171 to 198 with two to five, depending on the
-/// load factor. An open transaction adds about 30 bytes, and one with an unreplicated marker about 50. Only
-/// [expiration](Self::remove_expired) bounds the number of producers.
+/// An active producer takes 83 to 111 bytes with one cached batch, and 96 more with two to five. An open transaction
+/// adds about 30 bytes, and one with an unreplicated marker about 50. Beyond 1,024 producers, those without an open
+/// transaction become idle: they are encoded without loss, in about 6 bytes plus 4 to 10 for each cached batch. Up to
+/// 100,000 more stay active if they keep appending. Only [expiration](Self::remove_expired) bounds the number of producers.
 #[derive(Clone, Debug)]
 pub struct ProducerStateManager {
     pub(super) producers: Table,
@@ -30,7 +33,7 @@ impl ProducerStateManager {
     /// (`producer.id.expiration.ms`, at least 1) is how long a producer is retained after its last timestamp.
     pub fn new(producer_id_expiration_ms: i64) -> Self {
         Self {
-            producers: Table::default(),
+            producers: Table::new(ACTIVE_PRODUCERS_MIN),
             transactions: Transactions::default(),
             verifications: Verifications::default(),
             map_end_offset: Offset(0),
@@ -46,14 +49,14 @@ impl ProducerStateManager {
         self.verifies_transactions = is_on;
     }
 
-    /// Looks up a producer's state.
+    /// Looks up a producer's state. An idle producer and up to 127 others then stay decoded, at 64 bytes or more each.
     pub fn entry(&self, producer_id: ProducerId) -> Option<ProducerStateEntry<'_>> {
         self.producers.view(producer_id)
     }
 
-    /// Iterates over all producers, in arbitrary order.
+    /// Iterates over all producers, in arbitrary order. Idle ones then stay decoded, as after [`entry`](Self::entry).
     pub fn entries(&self) -> impl Iterator<Item = ProducerStateEntry<'_>> {
-        self.producers.iter()
+        self.producers.views()
     }
 
     /// The number of producers.
@@ -100,7 +103,7 @@ impl ProducerStateManager {
     /// The open transactions, in ascending order of first offset.
     pub fn ongoing_transactions(&self) -> impl Iterator<Item = OngoingTransaction> {
         self.transactions.open().map(|(first_offset, producer_id)| {
-            let entry = self.producers.get(producer_id);
+            let entry = self.producers.active(producer_id);
             OngoingTransaction {
                 producer_id,
                 producer_epoch: entry.map_or(-1, Entry::producer_epoch),
@@ -131,13 +134,72 @@ impl ProducerStateManager {
     }
 
     /// Removes producers and verifications older than `producer.id.expiration.ms`, and returns the number of
-    /// producers removed. A producer with an open transaction never expires. Scans all entries.
+    /// producers removed. A producer with an open transaction never expires. Scans all active producers.
     pub fn remove_expired(&mut self, now_ms: i64) -> usize {
+        let before = self.len();
+        let mut next = self.remove_some_expired(None, now_ms);
+        while next.is_some() {
+            next = self.remove_some_expired(next, now_ms);
+        }
+        before - self.len()
+    }
+
+    /// One short step of [`remove_expired`](Self::remove_expired). Start with `None`, and pass each result to the next
+    /// step until it is `None`.
+    pub(crate) fn remove_some_expired(
+        &mut self,
+        from: Option<ProducerId>,
+        now_ms: i64,
+    ) -> Option<ProducerId> {
         let expiration_ms = self.producer_id_expiration_ms;
         let is_expired = |timestamp: i64| now_ms.saturating_sub(timestamp) >= expiration_ms;
-        self.verifications.remove_expired(is_expired);
-        self.producers
-            .retain(|entry| entry.current_txn_first_offset().is_some() || !is_expired(entry.last_timestamp))
+        if from.is_none() {
+            self.verifications.remove_expired(is_expired);
+            self.producers.retain_active(|entry| {
+                entry.current_txn_first_offset().is_some() || !is_expired(entry.last_timestamp)
+            });
+        }
+        let page_rows = self.producers.page_rows();
+        self.producers.idle.remove_expired(from.unwrap_or(ProducerId(i64::MIN)), is_expired, page_rows)
+    }
+
+    /// Sets the number of producers that stay active in any case.
+    pub(crate) fn set_active_min(&mut self, count: usize) {
+        self.producers.active_min = count;
+    }
+
+    /// Whether there are so many producers that snapshots are worth avoiding.
+    pub(crate) fn is_large(&self) -> bool {
+        self.producers.idle.len() > 0 || self.len() > self.producers.active_min
+    }
+
+    /// The stored size of the idle producers.
+    pub(crate) fn idle_bytes(&self) -> usize {
+        self.producers.idle.stored_bytes()
+    }
+
+    /// Removes and returns all producers without an open transaction.
+    pub(crate) fn split_off_idle(&mut self) -> IdleProducers {
+        self.producers.evict(usize::MAX);
+        std::mem::take(&mut self.producers.idle)
+    }
+
+    /// Reverses [`split_off_idle`](Self::split_off_idle). Returns false if `idle` cannot be from this state.
+    pub(crate) fn join_idle(&mut self, idle: IdleProducers) -> bool {
+        let is_disjoint = self.producers.idle.len() == 0
+            && self.producers.active_views().all(|active| idle.get(active.producer_id()).is_none());
+        if is_disjoint {
+            self.producers.idle = idle;
+        }
+        is_disjoint
+    }
+
+    /// A copy that has only the producers with an open transaction, which suffices to rebuild transaction indexes.
+    pub(crate) fn only_open(&self) -> Self {
+        let open = self.transactions.open().filter_map(|(_, producer_id)| self.snapshot_entry(producer_id));
+        let mut copy = Self::new(self.producer_id_expiration_ms);
+        copy.load_snapshot(&ProducerSnapshot { entries: open.collect() }, self.map_end_offset, 0);
+        copy
     }
 
     /// Drops a producer's open transaction when none of its batches remain in the log.
@@ -170,7 +232,9 @@ impl ProducerStateManager {
 
     /// Returns to an earlier copy of the state. Keeps the settings and pending verifications.
     pub(crate) fn restore(&mut self, earlier: &Self) {
+        let active_min = self.producers.active_min;
         self.producers.clone_from(&earlier.producers);
+        self.producers.active_min = active_min;
         self.transactions.clone_from(&earlier.transactions);
         self.map_end_offset = earlier.map_end_offset;
     }
@@ -178,25 +242,31 @@ impl ProducerStateManager {
     /// Takes a snapshot, sorted by producer id, with only the latest batch of each producer. Its file is
     /// named after [`map_end_offset`](Self::map_end_offset).
     pub fn snapshot(&self) -> ProducerSnapshot {
-        let mut entries: Vec<_> = self.producers.iter().map(|entry| entry.to_snapshot()).collect();
-        entries.sort_unstable_by_key(|entry| entry.producer_id);
+        let mut entries = Vec::with_capacity(self.len());
+        entries.extend(self.snapshot_entries());
         ProducerSnapshot { entries }
+    }
+
+    /// The entries of a [snapshot](Self::snapshot). No idle producer stays decoded.
+    pub(crate) fn snapshot_entries(&self) -> impl Iterator<Item = ProducerEntry> {
+        self.producers.snapshot_entries()
+    }
+
+    /// Like [`snapshot_entries`](Self::snapshot_entries), for one producer.
+    pub(crate) fn snapshot_entry(&self, producer_id: ProducerId) -> Option<ProducerEntry> {
+        self.producers.get(producer_id).map(|entry| entry.to_snapshot(producer_id))
     }
 
     /// Replaces the state with a snapshot, skipping expired producers. `offset` comes from the file name.
     /// Transactions that ended before it are treated as replicated.
     pub fn load_snapshot(&mut self, snapshot: &ProducerSnapshot, offset: Offset, now_ms: i64) {
         self.truncate_fully_and_start_at(offset);
-        for entry in &snapshot.entries {
-            if self.has_expired(entry, now_ms) {
-                continue;
-            }
-            *self.producers.get_or_insert(entry.producer_id) = Entry::of_snapshot(entry);
-        }
+        let entries = snapshot.entries.iter().filter(|entry| !self.has_expired(entry, now_ms)).collect();
+        self.producers.load(entries);
         // Register open transactions last, because a later duplicate entry overrides an earlier one.
         let open =
             |entry: ProducerStateEntry<'_>| Some((entry.current_txn_first_offset()?, entry.producer_id()));
-        let mut open: Vec<_> = self.producers.iter().filter_map(open).collect();
+        let mut open: Vec<_> = self.producers.active_views().filter_map(open).collect();
         open.sort_unstable();
         open.into_iter().for_each(|(first, producer_id)| self.transactions.begin(producer_id, first));
     }
@@ -210,6 +280,7 @@ impl ProducerStateManager {
             let is_known = self.producers.get(entry.producer_id).is_some();
             if is_known || !self.has_expired(entry, now_ms) {
                 self.producers.get_or_insert(entry.producer_id).merge_snapshot(entry);
+                self.producers.evict_if_due();
             }
         }
     }

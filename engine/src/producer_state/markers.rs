@@ -11,7 +11,7 @@ use crate::batch::TransactionMarker;
 use crate::machine::prefetch::prefetch;
 use crate::types::{Offset, ProducerId};
 
-/// The slot number of a producer that has no state yet.
+/// The slot number of a producer that is idle or has no state yet.
 const UNKNOWN: u32 = u32::MAX;
 /// Markers whose producers are looked up together, so that their cache misses overlap.
 const LOOKUPS: usize = 64;
@@ -107,7 +107,7 @@ impl ProducerStateManager {
                         .map(|()| *is_there = true)
                         .map_err(NotTaken::Rejected),
                     None if unknown.contains(&marker.producer_id) => Err(NotTaken::IsThere),
-                    None => check(marker, &content, &Known::NOTHING, version)
+                    None => check(marker, &content, &self.known_if_idle(marker.producer_id), version)
                         .map(|()| _ = unknown.insert(marker.producer_id))
                         .map_err(NotTaken::Rejected),
                 };
@@ -150,7 +150,12 @@ impl ProducerStateManager {
             }
         }
         self.transactions.end_all(&mut completed);
+        self.producers.evict_if_due();
         self.map_end_offset = log_end_offset;
         completed
+    }
+
+    fn known_if_idle(&self, producer_id: ProducerId) -> Known {
+        self.producers.idle.get(producer_id).as_ref().map_or(Known::NOTHING, Known::of)
     }
 }

@@ -25,12 +25,15 @@ mod committed;
 mod compat;
 pub(crate) mod entry;
 mod hash;
+mod idle;
 mod manager;
 mod markers;
+mod page;
 mod rejection;
 pub(crate) mod reload;
 pub(crate) mod rules;
 mod snapshot;
+mod table;
 pub(crate) mod transactions;
 pub(crate) mod verification;
 
@@ -39,9 +42,11 @@ pub use committed::{
 };
 pub use entry::{BATCHES_RETAINED, ProducerStateEntry};
 pub(crate) use hash::ProducerHash;
+pub(crate) use idle::IdleProducers;
 pub use manager::ProducerStateManager;
 pub(crate) use markers::{MarkerGroup, NotTaken};
 pub use rejection::{ProducerRejection, SequenceRule};
+pub(crate) use snapshot::encode_in_pieces;
 pub use snapshot::{BatchMetadata, ProducerEntry, ProducerSnapshot, SnapshotError};
 pub use transactions::{AbortedTransaction, LATE_TRANSACTION_BUFFER_MS, OngoingTransaction};
 pub use verification::VerificationGuard;

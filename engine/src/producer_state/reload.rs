@@ -32,8 +32,7 @@ impl Reload {
     /// The batches to replay, once a candidate is loaded or all have failed. Afterwards, pass the range's end
     /// to [`set_map_end_offset`](ProducerStateManager::set_map_end_offset).
     pub fn replay_range(&self, state: &ProducerStateManager) -> ReplayRange {
-        let from = state.map_end_offset();
-        ReplayRange { from, end: self.end, is_from_snapshot: from > self.log_start }
+        ReplayRange::new(state, self.log_start, self.end)
     }
 }
 
@@ -48,6 +47,11 @@ pub struct ReplayRange {
 }
 
 impl ReplayRange {
+    pub(crate) fn new(state: &ProducerStateManager, log_start: Offset, end: Offset) -> Self {
+        let from = state.map_end_offset();
+        Self { from, end, is_from_snapshot: from > log_start }
+    }
+
     /// Whether there is nothing to replay.
     pub fn is_empty(&self) -> bool {
         self.from >= self.end

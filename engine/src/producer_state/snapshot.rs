@@ -4,11 +4,14 @@
 use crate::batch::decrement_sequence;
 use crate::types::{Offset, ProducerId};
 use std::collections::HashSet;
+use std::io;
 
 const VERSION: i16 = 1;
 const CRC_FROM: usize = 6;
 const HEADER_BYTES: usize = 10;
 const ENTRY_BYTES: usize = 46;
+/// Entries that [`encode_in_pieces`] buffers.
+const PIECE_ENTRIES: usize = 16_384;
 
 /// A corrupt snapshot. Kafka deletes the file and falls back to the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -193,6 +196,31 @@ impl ProducerSnapshot {
         let mut seen = HashSet::with_capacity(self.entries.len());
         self.entries.iter().map(|entry| entry.producer_id).find(|&id| !seen.insert(id))
     }
+}
+
+/// Encodes a snapshot file of `count` entries in bounded memory. `write` gets each piece and its position.
+pub(crate) fn encode_in_pieces(
+    count: usize,
+    mut entries: impl Iterator<Item = ProducerEntry>,
+    mut write: impl FnMut(u64, &[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    let declared = i32::try_from(count).map_err(|_| io::ErrorKind::FileTooLarge)?;
+    let mut first = [&VERSION.to_be_bytes()[..], &[0; 4], &declared.to_be_bytes()].concat();
+    entries.by_ref().take(PIECE_ENTRIES).for_each(|entry| entry.write(&mut first));
+    let mut crc = crc32c::crc32c(&first[CRC_FROM..]);
+    let mut position = first.len();
+    let mut piece = Vec::new();
+    for _ in 1..count.div_ceil(PIECE_ENTRIES) {
+        piece.clear();
+        entries.by_ref().take(PIECE_ENTRIES).for_each(|entry| entry.write(&mut piece));
+        crc = crc32c::crc32c_append(crc, &piece);
+        write(position as u64, &piece)?;
+        position += piece.len();
+    }
+    debug_assert_eq!(position, HEADER_BYTES + count * ENTRY_BYTES);
+    // The first piece is written last, because it has the CRC.
+    first[2..CRC_FROM].copy_from_slice(&crc.to_be_bytes());
+    write(0, &first)
 }
 
 #[cfg(test)]

@@ -41,6 +41,7 @@ pub(crate) struct Context {
     pub(crate) is_closing: AtomicBool,
     /// Whether a partition of `__transaction_state` was ever refused. Until then, commits need not check for that.
     pub(crate) has_refused: AtomicBool,
+    pub(crate) open_phases: OnceLock<Vec<(&'static str, Duration)>>,
     pub(crate) marker_appends: Mutex<Durations>,
     pub(crate) state_appends: Mutex<Durations>,
 }
@@ -66,6 +67,7 @@ impl Context {
             commits: AtomicUsize::new(0),
             is_closing: AtomicBool::new(false),
             has_refused: AtomicBool::new(false),
+            open_phases: OnceLock::new(),
             marker_appends: Mutex::default(),
             state_appends: Mutex::default(),
         }

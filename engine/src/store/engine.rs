@@ -19,12 +19,12 @@ use super::config::options::StoreOptions;
 use super::config::{Settings, TopicConfig};
 use super::context::Context;
 use super::error::{Result, StoreError, ignore_read_only};
-use super::recovery::Recovered;
+use super::recovery::{Leftovers, Phases, Recovered};
 use super::table::Tables;
 use super::task::{Executor, block_on, until};
 use super::topic::catalog::{Catalog, Directory};
 use super::{maintenance, recovery};
-use crate::compaction::LogCleaner;
+use crate::compaction::{Cleaner, LogCleaner};
 use crate::coordinator::{ProducerIds, TransactionCoordinator};
 use crate::durability::{Durability, Syncer};
 use crate::error::{Error, panic_message};
@@ -55,6 +55,7 @@ impl fmt::Debug for Engine {
 
 impl Engine {
     pub(crate) fn open(path: &Path, options: StoreOptions) -> Result<Self> {
+        let mut phases = Phases::start();
         check_options(&options)?;
         let storage = Arc::clone(&options.storage);
         let path = std::path::absolute(path).map_err(Error::io("open", path))?;
@@ -63,8 +64,8 @@ impl Engine {
         let mut wanted = file.clone();
         wanted.properties.extend(options.properties.clone());
         let mut settings = Settings::parse(&wanted.properties)?;
-        let Recovered { root, journal, next_producer_id, interrupted } =
-            recovery::open_root(&path, &options, &settings, &file)?;
+        let Recovered { root, journal, next_producer_id, interrupted, leftovers } =
+            recovery::open_root(&path, &options, &settings, &file, &mut phases)?;
         let root = Arc::new(root);
         let mut topics = recovery::find_topics(&root, &settings, &mut wanted)?;
         recovery::forget_deleted(&root, &topics, &wanted, &interrupted)?;
@@ -106,7 +107,7 @@ impl Engine {
             engine.spawn("journal", |requests| run_checkpoints(&requests.catalog.context))?;
         }
         engine.spawn("commit", move |_| run_tasks())?;
-        engine.start()?;
+        engine.start(phases, leftovers)?;
         Ok(engine)
     }
 
@@ -130,8 +131,10 @@ impl Engine {
             high_watermarks(Arc::clone(&catalog)),
         ));
         let _ = context.coordinator.set(Arc::downgrade(&coordinator));
-        let cleaner =
-            LogCleaner::start_indexed(vec![root], context.settings.cleaner.clone(), move || clock.now_ms())?;
+        let config = context.settings.cleaner.clone();
+        let delay = maintenance::STARTUP_DELAY.min(Duration::from_millis(config.backoff_ms));
+        let now_ms = Box::new(move || clock.now_ms());
+        let cleaner = LogCleaner::start_method(vec![root], config, now_ms, Cleaner::clean_indexed, delay)?;
         let requests = Requests {
             catalog,
             coordinator,
@@ -152,9 +155,12 @@ impl Engine {
         })
     }
 
-    fn start(&self) -> Result<()> {
+    fn start(&self, mut phases: Phases, leftovers: Leftovers) -> Result<()> {
         self.requests.coordinator.states().elections_known();
-        self.spawn("maintain", |requests| maintenance::run(&requests.catalog))?;
+        let leftovers = Mutex::new(leftovers);
+        self.spawn("maintain", move |requests| {
+            maintenance::run(&requests.catalog, std::mem::take(&mut leftovers.lock()))
+        })?;
         self.spawn("offsets", |requests| requests.offsets.run(&requests.catalog))?;
         self.spawn("serve", |requests| requests.coordinator.serve())?;
         self.spawn("standby", |requests| requests.coordinator.run_standby())?;
@@ -162,9 +168,12 @@ impl Engine {
         for _ in 0..2 {
             self.spawn("load", |requests| requests.coordinator.work())?;
         }
+        phases.finish("start");
         if !self.context().options.keeps_open_transactions {
             recovery::finish_transactions(&self.requests)?;
         }
+        phases.finish("transactions");
+        let _ = self.context().open_phases.set(phases.finished);
         #[cfg(feature = "metrics")]
         {
             let cleaner = Arc::clone(&self.cleaner);

@@ -1,8 +1,9 @@
 //! Periodic tasks.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::error::Result;
+use super::recovery::Leftovers;
 use super::task::block_for;
 use super::topic::catalog::{Catalog, Directory};
 use super::topic::partition::Partition;
@@ -10,12 +11,15 @@ use crate::error::Error;
 use crate::log::LogOffsets;
 use crate::types::Offset;
 
+/// Heavy work that can wait leaves the cores to the loads for this long after a start.
+pub(crate) const STARTUP_DELAY: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(100);
 /// A recovery checkpoint delays commits by several syncs, so a running store waits for this multiple of the minimum.
 const RECOVERY_STEP: u64 = 4;
 
 /// Runs until the store stops, then fails everything that still waits.
-pub(crate) fn run(catalog: &Catalog) {
+pub(crate) fn run(catalog: &Catalog, mut leftovers: Leftovers) {
+    let started = Instant::now();
     let context = &catalog.context;
     let settings = &catalog.context.settings;
     let mut watched = i64::MIN;
@@ -27,6 +31,9 @@ pub(crate) fn run(catalog: &Catalog) {
     while block_for(context.stopped.wait(), tick).is_none() {
         // Lets waiting requests check their deadlines.
         catalog.state_partitions().iter().for_each(Partition::notify);
+        if started.elapsed() >= STARTUP_DELAY {
+            leftovers.clear();
+        }
         if context.options.is_read_only {
             continue;
         }
@@ -100,7 +107,10 @@ pub(crate) fn checkpoint_logs(catalog: &Catalog, is_closing: bool) -> Result<()>
         if !settings.has_checkpoints() || !is_closing && catalog.context.check().is_err() {
             break;
         }
-        match partition.log().checkpoint_recovery(bytes_min) {
+        if let Some(count) = catalog.context.options.active_producers_min {
+            partition.log().set_active_producers_min(count);
+        }
+        match partition.log().checkpoint_recovery_if_due(bytes_min, is_closing) {
             // A closed log belongs to a topic that is being deleted.
             Ok(_) | Err(Error::Closed { .. }) => {}
             Err(error) => result = Err(error.into()),

@@ -19,6 +19,17 @@ const BUCKETS: [f64; 13] = [0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Metrics {
+    /// `txnlog_open_phase_seconds`, by `phase`: the consecutive phases of opening the store. Each is also a tracing event.
+    ///
+    /// | phase | work |
+    /// |---|---|
+    /// | `check` | locks the directory, reads the journal, and checks that the logs are complete |
+    /// | `journal` | completes the logs from the journal |
+    /// | `logs` | opens and recovers the logs, and loads their producer state |
+    /// | `sync` | syncs the recovered logs |
+    /// | `start` | starts the topics, a new journal and the threads |
+    /// | `transactions` | waits for the coordinator's load and ends unfinished transactions, unless those are kept open |
+    pub open_phases: Vec<(&'static str, Duration)>,
     /// `txnlog_partition_load_seconds`: from an election until the partition is served.
     pub partition_load: Durations,
     /// `txnlog_load_queue_wait_seconds`: from an election until its load starts.
@@ -77,6 +88,7 @@ impl Metrics {
         let windows = states.windows();
         let now_ms = context.now_ms();
         let mut metrics = Self {
+            open_phases: context.open_phases.get().cloned().unwrap_or_default(),
             partition_load: windows.elected,
             load_queue_wait: windows.queued,
             cleaner: cleaner.metrics(),
@@ -146,7 +158,11 @@ impl Metrics {
                     .into(),
             )
         };
+        let phases = self.open_phases.iter();
+        let phases =
+            phases.map(|&(phase, time)| Sample("", Some(("phase", phase.to_owned())), time.as_secs_f64()));
         vec![
+            Family("open_phase_seconds", "gauge", phases.collect()),
             histogram("partition_load_seconds", &self.partition_load),
             histogram("load_queue_wait_seconds", &self.load_queue_wait),
             by_state(

@@ -18,6 +18,7 @@ mod descriptor_limit;
 mod disk_space;
 mod epoch_cache;
 mod high_watermark;
+mod idle_producers;
 mod index_repair;
 mod interrupted_compaction;
 mod io_errors;

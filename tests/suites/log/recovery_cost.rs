@@ -5,7 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use redrive::io::Overlay;
 use redrive_tests::harness::hooked::hooked;
-use redrive_tests::harness::log::{Fixture, every_batch, follow, memory, range, snapshots, state};
+use redrive_tests::harness::log::{
+    Fixture, every_batch, follow, memory, produced, range, snapshots, state, transactional,
+};
+use redrive_tests::logs::BatchSpec;
 
 /// Recovers a log with one record in each segment, `step` offsets apart, and returns the number of directory listings.
 fn listings_to_recover(segments: i64, step: i64, is_clean: bool) -> usize {
@@ -47,4 +50,37 @@ fn recovering_ten_times_the_segments_lists_the_directory_no_more_often() {
             assert_eq!(many, few, "step {step}, clean: {is_clean}");
         }
     }
+}
+
+/// Opens a log that has only its `.log` files, with one aborted transaction across all of them, and counts storage calls.
+fn calls_to_rebuild_indexes(segments: i64) -> usize {
+    let (dir, files) = memory();
+    for base in 0..segments {
+        let batch = match base + 1 < segments {
+            true => transactional(produced(base, 1, 9, 0, base as i32)),
+            false => BatchSpec::marker(base, 9, 0, false, 0),
+        };
+        files.write(dir.path(format!("{base:020}.log")), batch.encode());
+    }
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&calls);
+    let counting = hooked(Arc::new(files), move |_, _| {
+        counter.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    });
+    let (log, _) = Fixture::on(counting, &dir.directory).open_as(&every_batch(), &state(true));
+    let view = log.view();
+    let aborted = view.segments().last().expect("a segment").aborted_transactions().expect("an index");
+    assert_eq!(
+        Vec::from_iter(aborted.map(|one| (one.first_offset.0, one.last_offset.0))),
+        [(0, segments - 1)]
+    );
+    calls.load(Ordering::Relaxed)
+}
+
+#[test]
+fn rebuilding_the_indexes_of_ten_times_the_segments_takes_ten_times_the_reads() {
+    let few = calls_to_rebuild_indexes(20);
+    let many = calls_to_rebuild_indexes(200);
+    assert!(many <= 11 * few, "{few} and {many} calls");
 }

@@ -30,6 +30,11 @@ fn batches(producer_id: i64, count: i32) -> Vec<Vec<u8>> {
 
 fn state_of(producers: i64, batches_each: i32) -> ProducerStateManager {
     let mut state = ProducerStateManager::new(1000);
+    state.keep_active_producers(20_000);
+    fill(state, producers, batches_each)
+}
+
+fn fill(mut state: ProducerStateManager, producers: i64, batches_each: i32) -> ProducerStateManager {
     for producer_id in 0..producers {
         for batch in batches(producer_id, batches_each) {
             state.replay(&BatchFrame::new(&batch).expect("a batch")).expect("in order");
@@ -46,7 +51,7 @@ fn a_producer_stays_within_its_memory_bound_and_frees_it_on_expiry() {
     // A table of 2^n slots doubles when it is more than 7/8 full.
     let (fullest, emptiest) = (14_336, 14_337);
     for (producers, batches, limit) in
-        [(fullest, 1, 90), (fullest, 2, 190), (fullest, 9, 190), (emptiest, 1, 120), (emptiest, 9, 200)]
+        [(fullest, 1, 90), (fullest, 2, 190), (fullest, 9, 190), (emptiest, 1, 120), (emptiest, 9, 210)]
     {
         let (state, bytes, _) = bytes_of(|| state_of(producers, batches));
         let each = bytes / usize::try_from(producers).expect("positive");
@@ -55,6 +60,8 @@ fn a_producer_stays_within_its_memory_bound_and_frees_it_on_expiry() {
         assert!(each <= limit, "{each} bytes");
         assert!(each >= 56, "{each} bytes is too few: nothing was measured");
     }
+    let (state, _, peak) = bytes_of(|| fill(ProducerStateManager::new(1000), 50_000, 1));
+    assert!(peak / state.len() <= 16, "{peak} bytes for producers that are mostly idle");
     let (_, bytes, _) = bytes_of(|| state_of(1, 1));
     println!("one producer with one batch: {bytes} bytes");
     assert!(bytes <= 400, "{bytes} bytes for one producer");

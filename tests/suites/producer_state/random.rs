@@ -58,8 +58,11 @@ struct Pair {
 
 impl Pair {
     fn new(seed: u64) -> Self {
+        let mut state = ProducerStateManager::new(EXPIRATION_MS);
+        // With a low limit, producers keep moving between slots and pages.
+        state.keep_active_producers([1024, 0, 1, 0, 3][seed as usize % 5]);
         Self {
-            state: ProducerStateManager::new(EXPIRATION_MS),
+            state,
             model: ProducerModel::new(EXPIRATION_MS),
             log: Vec::new(),
             snapshots: BTreeMap::new(),
@@ -431,5 +434,45 @@ fn producer_state_matches_the_model_after_every_random_step() {
         ("reloaded", 300),
     ] {
         assert!(seen.get(what).is_some_and(|&times| times >= scaled(min / 10, min)), "{what}: {seen:?}");
+    }
+}
+
+#[test]
+fn many_idle_producers_with_extreme_values_have_the_same_state_as_active_ones() {
+    for seed in 0..scaled(4, 100) {
+        let mut rng = Rng::new(seed);
+        let mut states = [[0, 7, 40, 128][seed as usize % 4], 10_000].map(|active| {
+            let mut state = ProducerStateManager::new(EXPIRATION_MS);
+            state.keep_active_producers(active);
+            state
+        });
+        for step in 0..4000 {
+            let number = rng.below(1500).cast_signed();
+            let batch = Batch {
+                producer_id: *rng.pick(&[number % 40, number, number << 40, i64::MAX - number]),
+                epoch: *rng.pick(&[0, 0, 0, 0, 0, 0, 1, i16::MAX]),
+                sequence: *rng.pick(&[-1, 0, 200, i32::MAX]),
+                base: step << 40,
+                last: (step << 40) + number,
+                time: *rng.pick(&[-1, step, step, step + 2000, i64::MAX]),
+                transactional: false,
+                kind: Kind::Data,
+            };
+            let bytes = encode(&batch);
+            for state in &mut states {
+                state.replay(&BatchFrame::new(&bytes).expect("a batch")).expect("a valid batch");
+            }
+            if step % 500 == 499 {
+                let [idle, active] = states.each_mut().map(|state| {
+                    let removed = state.remove_expired(step);
+                    let entries = state.snapshot().entries.into_iter().map(|entry| {
+                        let view = state.entry(entry.producer_id).expect("a producer");
+                        (entry, Vec::from_iter(view.batches().copied()))
+                    });
+                    (removed, state.len(), Vec::from_iter(entries))
+                });
+                assert!(idle == active, "seed {seed}, step {step}");
+            }
+        }
     }
 }

@@ -133,3 +133,15 @@ fn a_deletion_does_not_wait_for_the_markers_of_a_commit_with_a_position() -> Out
     assert_eq!(block_on(store.broker().fetch_offsets("reader", None, true))?, []);
     Ok(())
 }
+
+#[test]
+fn each_phase_of_opening_a_store_is_a_metric() -> Outcome {
+    let metrics = with_orders(in_memory())?.0.metrics();
+    let names = Vec::from_iter(metrics.open_phases.iter().map(|(name, _)| *name));
+    assert_eq!(names, ["check", "journal", "logs", "sync", "start", "transactions"]);
+    let seconds = metrics.open_phases[2].1.as_secs_f64();
+    assert!(
+        metrics.to_string().contains(&format!("txnlog_open_phase_seconds{{phase=\"logs\"}} {seconds}\n"))
+    );
+    Ok(())
+}

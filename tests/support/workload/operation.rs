@@ -224,7 +224,11 @@ impl Operation {
                 return Ok(Outcome::Deleted { has_moved, segments });
             }
             Self::RemoveDeleted(time_ms) => _ = log.remove_deleted(time_ms)?,
-            Self::CheckpointRecovery => _ = log.checkpoint_recovery(0)?,
+            Self::CheckpointRecovery => {
+                // With a low limit, a few producers suffice for idle ones, version 2 of the file and deferred snapshots.
+                log.keep_active_producers([0, 1, 1024][log.log_end_offset().0 as usize % 3]);
+                log.checkpoint_recovery(0)?;
+            }
             Self::ExpireProducers => return Ok(Outcome::Expired(log.remove_expired_producers(now_ms))),
             Self::Compact { range, keys_max } => {
                 let mut cleaner = Cleaner::new(&with_map_for(keys_max))?;

@@ -99,7 +99,7 @@ fn find_cleaned(open: &[Open], segments: &[Arc<Segment>], end: Offset) -> Result
 }
 
 /// The segments from the one that holds `offset`.
-fn segments_from(segments: &[Arc<Segment>], offset: Offset) -> &[Arc<Segment>] {
+pub(super) fn segments_from(segments: &[Arc<Segment>], offset: Offset) -> &[Arc<Segment>] {
     &segments[segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1)..]
 }
 

@@ -18,8 +18,9 @@ use std::sync::{Arc, Mutex};
 use super::cleaned_transactions::forget_cleaned;
 use super::first_epochs::with_first_epochs;
 use super::overlap::{self, Repair};
-use super::producer_state::{self, Extent, ProducerReport, rebuild_producers};
+use super::producer_state::{self, Extent, rebuild_producers};
 use super::recovery_checkpoint::{self, CheckpointFile, RecoveryCheckpoint};
+use super::report::{LogRecovery, RecoveryReason, SegmentRecovery};
 use super::split::split;
 use super::temporary_files::tidy_up;
 use crate::batch::coordinator::CoordinatorBatches;
@@ -29,10 +30,10 @@ use crate::log::abort_counts::AbortCounts;
 use crate::log::core::{Core, SegmentList};
 use crate::log::state_files::{
     forget_failed_sync, is_failed_sync_noted, note_if_failed_sync, read_epochs, remove_snapshot,
-    write_epochs, write_snapshot,
+    snapshot_crc, write_epochs, write_producers,
 };
 use crate::log::validate::leader::LogValidator;
-use crate::log::writer::{Writer, jitter, segment_config};
+use crate::log::writer::{DeferredSnapshot, Writer, can_rebuild_snapshot, jitter, segment_config};
 use crate::log::{Log, LogConfig, LogOffsets};
 use crate::producer_state::{MarkerGroup, ProducerStateManager};
 use crate::segment::config::SegmentConfig;
@@ -40,7 +41,7 @@ use crate::segment::recover::RecoveryError;
 use crate::segment::segment::Segment;
 use crate::segment::writer::SegmentWriter;
 use crate::segment::{
-    NeedsRecovery, RebuildFiles, ResumePoint, SegmentFileKind, SegmentFileName, SegmentFileState, Truncation,
+    RebuildFiles, ResumePoint, SegmentFileKind, SegmentFileName, SegmentFileState, Truncation,
 };
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
@@ -60,80 +61,6 @@ pub struct LogState {
     pub may_reset: bool,
     /// The current Unix time in ms.
     pub now_ms: i64,
-}
-
-/// A report of the recovery that opening a log needed.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LogRecovery {
-    /// The names of leftover or redundant files that were removed or renamed.
-    pub tidied: Vec<String>,
-    /// Segments that were recovered, in order.
-    pub segments: Vec<SegmentRecovery>,
-    /// Base offsets of the segments that were deleted because an earlier one was truncated.
-    pub dropped: Vec<Offset>,
-    /// Whether the log ended below its log start, and was emptied.
-    pub was_reset: bool,
-    /// How the producer state was rebuilt.
-    pub producers: ProducerReport,
-    /// Whether leader epochs were changed.
-    pub epochs_changed: bool,
-    /// Whether a sync failed when the log was last open. If so, everything from the recovery point on was rewritten,
-    /// because the page cache may have held data that never reached the disk.
-    pub sync_had_failed: bool,
-}
-
-/// One recovered segment.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SegmentRecovery {
-    /// Its base offset.
-    pub base_offset: Offset,
-    /// The reason for the recovery.
-    pub why: RecoveryReason,
-    /// Batches that were kept.
-    pub batches: u64,
-    /// A truncation made by recovery.
-    pub cut: Option<Truncation>,
-    /// Whether the segment was truncated but later ones were kept, leaving an offset gap.
-    pub leaves_gap: bool,
-}
-
-/// The reason why a segment was recovered.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum RecoveryReason {
-    /// It may hold unflushed data.
-    #[error("it may hold unflushed data after an unclean shutdown")]
-    Unclean,
-    /// An index file is missing or cannot be used.
-    #[error(transparent)]
-    Files(#[from] NeedsRecovery),
-    /// Its time index is missing, without which a broker finds no timestamps in it.
-    #[error("the time index is missing")]
-    NoTimeIndex,
-    /// Its last batch is incomplete despite a clean shutdown.
-    #[error("its last batch is incomplete despite a clean shutdown")]
-    TornTail,
-    /// Its offset index refers to batches that do not exist.
-    #[error("its offset index does not match its batches")]
-    WrongIndex,
-    /// It was split from a segment whose relative offsets overflowed.
-    #[error("it was split from a segment whose relative offsets overflowed")]
-    Split,
-    /// An index file has entries that the batches contradict, or lacks its last entry.
-    #[error("its {} file does not match its batches", .0.suffix())]
-    IndexMismatch(SegmentFileKind),
-    /// Its offsets reach into the next segment.
-    #[error("it overlaps the next segment")]
-    Overlap,
-}
-
-impl LogRecovery {
-    /// Whether records were lost, or may have been.
-    pub fn lost_records(&self) -> bool {
-        self.was_reset
-            || !self.dropped.is_empty()
-            || self.segments.iter().any(|segment| segment.cut.is_some())
-    }
 }
 
 impl Log {
@@ -211,8 +138,17 @@ struct LogLoader {
     abort_counts: AbortCounts,
     /// The point at which the scan of its segment starts. The writer's savepoint has the producer state there.
     resume: Option<ResumePoint>,
-    /// Whether the scan of the active segment was resumed. It is then unflushed, and needs no producer snapshot.
+    /// Whether the scan of the active segment was resumed. It is then unflushed.
     is_resumed: bool,
+    /// Whether the producer state at the log end was derived from the checkpoint, and so needs no snapshot.
+    is_state_from_checkpoint: bool,
+    /// Whether the crash came between a roll and its deferred snapshot. Recovery then continues from the checkpoint in the
+    /// previous segment, and defers that snapshot again.
+    is_roll_unfinished: bool,
+    deferred_snapshot: DeferredSnapshot,
+    /// The open transactions at the start of the last flushed segment whose indexes were rebuilt. Without them and
+    /// without snapshots, each such segment would replay all earlier ones.
+    open_before_rebuilt: Option<ProducerStateManager>,
     writer: Writer,
 }
 
@@ -274,6 +210,10 @@ impl LogLoader {
             abort_counts,
             resume: None,
             is_resumed: false,
+            is_state_from_checkpoint: false,
+            is_roll_unfinished: false,
+            deferred_snapshot: None,
+            open_before_rebuilt: None,
             writer,
         })
     }
@@ -283,6 +223,10 @@ impl LogLoader {
         let entries = self.storage.list(&self.directory).map_err(Error::io("list", &self.directory))?;
         let mut kinds: BTreeMap<Offset, Vec<SegmentFileKind>> = BTreeMap::new();
         for entry in &entries {
+            if entry.name.as_encoded_bytes().ends_with(b".snapshot.tmp") {
+                // A crash has interrupted its write. It only takes up space.
+                let _ = self.storage.remove_file(&self.directory.join(&entry.name));
+            }
             let name = entry.name.to_str().and_then(SegmentFileName::parse);
             let Some(name) = name.filter(|name| name.state == SegmentFileState::Live) else { continue };
             if !matches!(entry.kind, EntryKind::File { .. }) {
@@ -294,6 +238,7 @@ impl LogLoader {
         }
         self.segments.clear();
         self.snapshots.clear();
+        self.open_before_rebuilt = None;
         // After a split or an overlap repair, the checkpoint no longer applies.
         self.forget_recovery_checkpoint();
         if entries.iter().any(|entry| entry.name == recovery_checkpoint::FILE) {
@@ -335,14 +280,23 @@ impl LogLoader {
         if self.report.sync_had_failed || matches!(self.writer.recovery_checkpoint, CheckpointFile::Absent) {
             return Ok(());
         }
-        if let Some(checkpoint @ RecoveryCheckpoint { point, .. }) =
-            RecoveryCheckpoint::read(&*self.storage, &self.directory)
+        let expiration_ms = self.config.producer_id_expiration_ms;
+        if let Some(RecoveryCheckpoint { point, producers }) =
+            RecoveryCheckpoint::read(&*self.storage, &self.directory, expiration_ms, self.state.now_ms)
             && let Some(segment) =
                 self.segments.iter().rfind(|segment| segment.base_offset() == point.base_offset)
-            && segment.matches(&point)?
+            && self.matches(segment, &point)?
         {
-            let expiration_ms = self.config.producer_id_expiration_ms;
-            self.writer.savepoints.push(checkpoint.into_producers(expiration_ms, self.state.now_ms));
+            if let [.., sealed, active] = &self.segments[..] {
+                self.is_roll_unfinished = !self.state.clean_shutdown
+                    // A new segment may have no index files yet.
+                    && self.needs.keys().all(|base| *base == active.base_offset())
+                    && producers.is_large()
+                    && point.base_offset == sealed.base_offset()
+                    && !self.snapshots.contains(&active.base_offset())
+                    && can_rebuild_snapshot(sealed.base_offset(), self.log_start());
+            }
+            self.writer.savepoints.push(producers);
             self.writer.recovery_checkpoint = CheckpointFile::At(point);
             self.state.recovery_point = self.state.recovery_point.max(point.next_offset);
             self.resume = Some(point);
@@ -352,8 +306,26 @@ impl LogLoader {
         Ok(())
     }
 
+    fn matches(&self, segment: &Segment, point: &ResumePoint) -> Result<bool, Error> {
+        match point.position {
+            0 => Ok(snapshot_crc(&*self.storage, &self.directory, point.base_offset) == Some(point.tail_crc)),
+            _ => segment.matches(point),
+        }
+    }
+
+    /// Whether a segment is the active one, and the checkpoint leads to the producer state at its start.
+    fn follows_checkpoint(&self, number: usize) -> bool {
+        let base_offset = self.segments[number].base_offset();
+        let is_at_start =
+            self.resume.is_some_and(|point| point.base_offset == base_offset && point.position == 0);
+        number + 1 == self.segments.len()
+            && (self.is_roll_unfinished || is_at_start && base_offset > self.log_start())
+    }
+
     fn forget_recovery_checkpoint(&mut self) {
         self.resume = None;
+        self.is_roll_unfinished = false;
+        self.deferred_snapshot = None;
         self.writer.savepoints.clear();
     }
 
@@ -453,25 +425,38 @@ impl LogLoader {
         let base_offset = self.segments[number].base_offset();
         let log_start = self.log_start();
         let mut producers = ProducerStateManager::new(self.config.producer_id_expiration_ms);
+        let follows_checkpoint = is_unclean && self.follows_checkpoint(number);
         if self.writer.producers.map_end_offset() == base_offset && number > 0 {
-            producers = self.writer.producers.clone();
+            std::mem::swap(&mut producers, &mut self.writer.producers);
         } else {
+            let earlier = match is_unclean {
+                true => self.writer.savepoints.newest().filter(|_| follows_checkpoint),
+                false => self.open_before_rebuilt.as_ref(),
+            };
+            if let Some(earlier) = earlier {
+                producers.restore(earlier);
+            }
+            // Unlike the checkpoint, a snapshot lacks the transactions with unreplicated markers.
+            let snapshot_max = if follows_checkpoint { producers.map_end_offset() } else { base_offset };
             // Searching the later segments is worth its cost only if the state goes into snapshots.
             let segments = if is_unclean { &self.segments } else { &self.segments[..number] };
-            let snapshots: Vec<Offset> = self.snapshots.iter().copied().collect();
             producer_state::producers_at(
                 &*self.storage,
                 &self.directory,
-                &snapshots,
+                &self.snapshots,
                 &mut producers,
                 segments,
-                Extent { log_start, end: base_offset, snapshot_max: base_offset },
+                Extent { log_start, end: base_offset, snapshot_max },
                 self.state.now_ms,
             )?;
         }
-        if is_unclean && base_offset > log_start && !self.snapshots.contains(&base_offset) {
+        if !is_unclean {
+            self.open_before_rebuilt = Some(producers.only_open());
+        } else if follows_checkpoint && self.is_roll_unfinished {
+            self.deferred_snapshot = Some(producers.clone());
+        } else if base_offset > log_start && !self.snapshots.contains(&base_offset) {
             // After an offset gap, the previous segment's snapshot has a different offset.
-            write_snapshot(&*self.storage, &self.directory, base_offset, &producers.snapshot())?;
+            write_producers(&*self.storage, &self.directory, &producers)?;
             self.snapshots.insert(base_offset);
         }
         Ok(producers)
@@ -486,6 +471,7 @@ impl LogLoader {
     ) -> Result<Option<bool>, Error> {
         let segment = Arc::clone(&self.segments[number]);
         let base_offset = segment.base_offset();
+        let follows_checkpoint = is_unclean && self.follows_checkpoint(number);
         let (resume, scanned, mut producers) = if why == RecoveryReason::Unclean
             && let Some(point) = self.resume.filter(|point| point.base_offset == base_offset)
             && let Some(producers) = self.writer.savepoints.newest()
@@ -498,6 +484,8 @@ impl LogLoader {
             }
             (Some(point), scanned, producers)
         } else {
+            // A scan of an earlier segment from its start does not continue from the checkpoint.
+            self.is_roll_unfinished &= number + 1 == self.segments.len();
             (None, segment.unscanned(&self.segment_config), self.producers_before(number, is_unclean)?)
         };
         let epochs = &mut self.writer.epochs;
@@ -556,8 +544,11 @@ impl LogLoader {
             tracing::warn!(?path, position, bytes, %reason, "recovery truncated the segment");
         }
         producers.set_map_end_offset(recovered.next_offset);
-        if self.is_resumed {
+        self.is_state_from_checkpoint = self.is_resumed || follows_checkpoint;
+        if self.is_state_from_checkpoint {
             self.writer.savepoints.push(producers);
+        } else if self.is_roll_unfinished {
+            self.writer.producers = producers;
         } else if is_unclean {
             self.writer.producers = producers;
             // There is no state to keep at the start of the log.
@@ -685,7 +676,7 @@ impl LogLoader {
             Extent { log_start, end, snapshot_max: high_watermark },
             now_ms,
         )?;
-        if !self.is_resumed {
+        if !self.is_state_from_checkpoint {
             self.writer.take_snapshot(&*self.storage)?;
         }
         let recovery_point =
@@ -714,9 +705,12 @@ impl LogLoader {
         let dirty = Arc::clone(&self.writer.is_directory_dirty);
         let core = Core::new(self.storage, topic_partition, view, offsets, synced, self.abort_counts, dirty);
         self.writer.deferred_epochs = Arc::clone(&core.deferred_epochs);
-        Ok((
-            Log { core: Arc::new(core), writer: Mutex::new(self.writer), compaction: Default::default() },
-            self.report,
-        ))
+        let log = Log {
+            core: Arc::new(core),
+            writer: Mutex::new(self.writer),
+            deferred_snapshot: self.deferred_snapshot.into(),
+            compaction: Default::default(),
+        };
+        Ok((log, self.report))
     }
 }

@@ -6,13 +6,17 @@ mod loader;
 mod overlap;
 mod producer_state;
 mod recovery_checkpoint;
+mod report;
 mod split;
 mod temporary_files;
 
 pub(super) use cleaned_transactions::{forget_cleaned, forget_cleaned_in_snapshots};
-pub use loader::{LogRecovery, LogState, RecoveryReason, SegmentRecovery};
+pub use loader::LogState;
 pub use producer_state::ProducerReport;
-pub(super) use producer_state::{Extent, check_transaction_indexes, producers_at, rebuild_producers};
+pub(super) use producer_state::{
+    Extent, check_transaction_indexes, producers_at, rebuild_producers, remove_stray_snapshots,
+};
 pub(super) use recovery_checkpoint::{CheckpointFile, RecoveryCheckpoint};
 pub(crate) use recovery_checkpoint::{FILE as RECOVERY_CHECKPOINT, resume_point};
+pub use report::{LogRecovery, RecoveryReason, SegmentRecovery};
 pub(super) use temporary_files::remove_left_over;

@@ -1,16 +1,17 @@
 //! Producer state out of snapshots and batches (ProducerStateManager.truncateAndReload, UnifiedLog.rebuildProducerState).
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::cleaned_transactions::forget_cleaned;
+use super::cleaned_transactions::{forget_cleaned, segments_from};
 use crate::batch::BatchFrame;
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Storage;
-use crate::log::state_files::{list_snapshots, read_snapshot, remove_snapshot, write_snapshot};
+use crate::log::state_files::{list_snapshots, read_snapshot, remove_snapshot, write_producers};
 use crate::log::writer::Writer;
-use crate::producer_state::reload::{Reload, gets_snapshot_on_rebuild, stray_snapshots};
+use crate::producer_state::reload::{ReplayRange, gets_snapshot_on_rebuild, stray_snapshots};
 use crate::producer_state::transactions::CompletedTransaction;
 use crate::producer_state::{ProducerRejection, ProducerStateManager};
 use crate::segment::index::AbortedTransaction;
@@ -52,10 +53,15 @@ pub(crate) fn rebuild_producers(
     for offset in &reload.outside {
         remove_snapshot(storage, directory, *offset)?;
     }
-    let mut report = load(storage, directory, producers, &reload, extent, now_ms)?;
-    if let Some(savepoint) = savepoints.newest()
-        && (producers.map_end_offset().next()..=extent.end).contains(&savepoint.map_end_offset())
-    {
+    let savepoint = savepoints.newest();
+    let savepoint =
+        savepoint.filter(|state| (extent.log_start.next()..=extent.end).contains(&state.map_end_offset()));
+    // A small snapshot is read even if the savepoint is as new, so that a damaged one is replaced.
+    let superseded = savepoint.filter(|state| state.is_large()).map(ProducerStateManager::map_end_offset);
+    let candidates = reload.candidates.iter().copied();
+    let candidates = candidates.filter(|offset| *offset <= extent.snapshot_max && Some(*offset) > superseded);
+    let mut report = load(storage, directory, producers, candidates, now_ms)?;
+    if let Some(savepoint) = savepoint.filter(|state| state.map_end_offset() > producers.map_end_offset()) {
         producers.restore(savepoint);
     }
     forget_cleaned(producers, segments)?;
@@ -66,7 +72,7 @@ pub(crate) fn rebuild_producers(
     // There is no state to keep at the start of the log.
     *newest_snapshot = reload.candidates.iter().find(is_usable).copied().or(Some(extent.log_start));
     let bases: Vec<Offset> = segments.iter().map(|segment| segment.base_offset()).collect();
-    report.replayed_batches = replay(producers, segments, &reload, |producers, base_offset, has_gaps| {
+    report.replayed_batches = replay(producers, segments, extent, |producers, base_offset, has_gaps| {
         // Replay cannot see what compaction has removed, such as the epoch of an emptied marker. A snapshot that was
         // skipped for being above `snapshot_max` still has it.
         if has_gaps
@@ -77,7 +83,7 @@ pub(crate) fn rebuild_producers(
             producers.merge_snapshot(&snapshot, now_ms);
         }
         if gets_snapshot_on_rebuild(&bases, base_offset) && producers.is_snapshot_due(*newest_snapshot) {
-            write_snapshot(storage, directory, base_offset, &producers.snapshot())?;
+            write_producers(storage, directory, producers)?;
             *newest_snapshot = Some(base_offset);
         }
         Ok(())
@@ -86,35 +92,39 @@ pub(crate) fn rebuild_producers(
 }
 
 /// Rebuilds the producer state for a part of a log, and changes no file. Segments after that part are only searched for
-/// signs of compaction. `snapshots` are the offsets of those in the directory, ascending.
+/// signs of compaction. `snapshots` are the offsets of those in the directory. `producers` is empty, or an earlier
+/// state that serves unless there is a newer snapshot.
 pub(crate) fn producers_at(
     storage: &dyn Storage,
     directory: &Path,
-    snapshots: &[Offset],
+    snapshots: &BTreeSet<Offset>,
     producers: &mut ProducerStateManager,
     segments: &[Arc<Segment>],
     extent: Extent,
     now_ms: i64,
 ) -> Result<(), Error> {
-    let reload = producers.plan_reload(snapshots, extent.log_start, extent.end);
-    load(storage, directory, producers, &reload, extent, now_ms)?;
+    if !(extent.log_start.next()..=extent.end).contains(&producers.map_end_offset()) {
+        producers.truncate_fully_and_start_at(extent.log_start);
+    }
+    let known = producers.map_end_offset();
+    let candidates = snapshots.range(..=extent.snapshot_max).rev().copied();
+    load(storage, directory, producers, candidates.take_while(|offset| *offset > known), now_ms)?;
     forget_cleaned(producers, segments)?;
     let before = segments.partition_point(|segment| segment.base_offset() < extent.end);
-    replay(producers, &segments[..before], &reload, |_, _, _| Ok(()))?;
+    replay(producers, &segments[..before], extent, |_, _, _| Ok(()))?;
     Ok(())
 }
 
-/// Loads the newest readable snapshot that the extent allows.
+/// Loads the first readable snapshot of the candidates.
 fn load(
     storage: &dyn Storage,
     directory: &Path,
     producers: &mut ProducerStateManager,
-    reload: &Reload,
-    extent: Extent,
+    candidates: impl Iterator<Item = Offset>,
     now_ms: i64,
 ) -> Result<ProducerReport, Error> {
     let mut report = ProducerReport::default();
-    for &offset in reload.candidates.iter().filter(|offset| **offset <= extent.snapshot_max) {
+    for offset in candidates {
         match read_snapshot(storage, directory, offset)? {
             Ok(snapshot) => {
                 producers.load_snapshot(&snapshot, offset, now_ms);
@@ -132,18 +142,14 @@ fn load(
 fn replay(
     producers: &mut ProducerStateManager,
     segments: &[Arc<Segment>],
-    reload: &Reload,
+    extent: Extent,
     mut begin: impl FnMut(&mut ProducerStateManager, Offset, bool) -> Result<(), Error>,
 ) -> Result<u64, Error> {
     let mut batches = 0;
-    let range = reload.replay_range(producers);
+    let range = ReplayRange::new(producers, extent.log_start, extent.end);
     let mut next_offset = range.from;
     let mut has_gaps = false;
-    for (number, segment) in segments.iter().enumerate() {
-        let next = segments.get(number + 1).map(|next| next.base_offset());
-        if next.is_some_and(|next| next <= range.from) || range.is_empty() {
-            continue;
-        }
+    for segment in segments_from(segments, range.from).iter().take_while(|_| !range.is_empty()) {
         if segment.base_offset() > range.from {
             producers.set_map_end_offset(segment.base_offset());
             has_gaps |= segment.base_offset() > next_offset;

@@ -125,6 +125,7 @@ impl<'a> Comparison<'a> {
     /// Checks that the batches before the journal's bytes are intact, and lead up to those.
     pub(super) fn check_batches(&self, scan: Scan) -> Result<Option<String>, Error> {
         let checkpoint = match scan {
+            Scan::FromCheckpoint if self.listing.recovery.clean_shutdown => None,
             Scan::FromCheckpoint => resume_point(self.storage, &self.listing.directory),
             Scan::Whole | Scan::FromRecoveryPoint => None,
         };

@@ -28,6 +28,8 @@ pub struct StoreOptions {
     pub(crate) is_read_only: bool,
     pub(crate) accepts_data_loss: bool,
     pub(crate) has_strict_offsets: bool,
+    /// Lets the simulation make a few producers idle.
+    pub(crate) active_producers_min: Option<usize>,
     pub(crate) on_append: Option<Arc<OnAppend>>,
     pub(crate) producer_ids: Option<Arc<dyn ProducerIds>>,
     pub(crate) markers: Option<Arc<dyn MarkerSender>>,
@@ -47,6 +49,7 @@ impl Default for StoreOptions {
             is_read_only: false,
             accepts_data_loss: false,
             has_strict_offsets: false,
+            active_producers_min: None,
             on_append: None,
             producer_ids: None,
             markers: None,

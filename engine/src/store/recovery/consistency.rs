@@ -71,7 +71,7 @@ pub(crate) fn repair(storage: &Arc<dyn Storage>, root: &LogManager, now_ms: i64)
     let mut highest = known.keys().copied().max();
     let leader_epoch = |log: &Log| log.leader_epochs().latest_epoch().unwrap_or(0);
     for log in &logs {
-        highest = highest.max(log.producer_state().entries().map(|entry| entry.producer_id()).max());
+        highest = highest.max(log.producer_state().snapshot_entries().map(|entry| entry.producer_id).max());
         let markers = log.ongoing_transactions().into_iter().filter_map(|open| {
             let (epoch, coordinator_epoch) = *latest.get(&open.producer_id)?;
             let end = EndTransactionMarker { committed: false, coordinator_epoch: coordinator_epoch.max(open.coordinator_epoch) };
@@ -98,10 +98,10 @@ pub(crate) fn repair(storage: &Arc<dyn Storage>, root: &LogManager, now_ms: i64)
 
 fn strays(log: &Log, known: &HashMap<ProducerId, Known>) -> Vec<Stray> {
     let producers = log.producer_state();
-    let strays = producers.entries().filter(|entry| {
-        let known = known.get(&entry.producer_id());
-        let epoch = i32::from(entry.producer_epoch());
-        let is_stray = match (known, entry.current_txn_first_offset()) {
+    let strays = producers.snapshot_entries().filter(|entry| {
+        let known = known.get(&entry.producer_id);
+        let epoch = i32::from(entry.producer_epoch);
+        let is_stray = match (known, entry.current_txn_first_offset) {
             (None, open) => open.is_some(),
             // `redrive abort` may have ended it with the next epoch.
             (Some(known), open) if known.state == Ongoing => {
@@ -112,12 +112,12 @@ fn strays(log: &Log, known: &HashMap<ProducerId, Known>) -> Vec<Stray> {
             }
             (Some(known), open) => open.is_some() || epoch > i32::from(known.epoch),
         };
-        is_stray && entry.producer_id().0 >= OWN_IDS_FROM
+        is_stray && entry.producer_id.0 >= OWN_IDS_FROM
     });
     let strays = strays.map(|entry| Stray {
-        producer_id: entry.producer_id(),
-        epoch: entry.producer_epoch(),
-        coordinator_epoch: entry.coordinator_epoch(),
+        producer_id: entry.producer_id,
+        epoch: entry.producer_epoch,
+        coordinator_epoch: entry.coordinator_epoch,
     });
     strays.collect()
 }

@@ -2,10 +2,14 @@
 
 pub(super) mod consistency;
 mod interrupted;
+mod leftovers;
+mod phases;
 pub(super) mod read_only;
 mod recovery;
 pub(super) mod reserve;
 
+pub(super) use leftovers::Leftovers;
+pub(super) use phases::Phases;
 pub(super) use recovery::{
     Recovered, create_directory, find_topics, finish_transactions, forget_deleted, open_root,
     state_partitions, unfinished,

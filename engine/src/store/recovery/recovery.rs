@@ -31,6 +31,8 @@ use rayon::prelude::*;
 
 use super::consistency;
 use super::interrupted::{Interrupted, topic_id};
+use super::leftovers::{self, Leftovers};
+use super::phases::Phases;
 use crate::coordinator::{Shard, TransactionFilter};
 use crate::error::Error;
 use crate::io::storage::exists;
@@ -75,6 +77,7 @@ pub(crate) struct Recovered {
     pub(crate) next_producer_id: ProducerId,
     /// Their partitions are removed.
     pub(crate) interrupted: Interrupted,
+    pub(crate) leftovers: Leftovers,
 }
 
 /// Recovers every log. Transactions span logs, so it fails if one is unreadable or incomplete, and what can be known of
@@ -84,6 +87,7 @@ pub(crate) fn open_root(
     options: &StoreOptions,
     settings: &Settings,
     file: &ConfigFile,
+    phases: &mut Phases,
 ) -> Result<Recovered> {
     let config = |TopicPartition { topic, .. }: &TopicPartition| {
         let stored = file.topics.get(topic).and_then(|config| config.log_config(topic, settings).ok());
@@ -94,12 +98,15 @@ pub(crate) fn open_root(
     // Under the lock, the directory would look like a running broker's, which is checked less strictly.
     let unlocked = LogDir::open(Arc::clone(&options.storage), path).ok();
     let mut prepared = Prepared::default();
+    let mut leftovers = Leftovers::new();
     let mut before_recovery = |dir: &LogDir| {
         // `file` was read without the directory's lock.
         if !file.is_stored(&**dir.storage(), dir.root())? {
             return Err(Error::HeldByBroker { path: path.to_owned() });
         }
-        prepared = prepare(dir, unlocked.as_ref().unwrap_or(dir), options, file, resumes)?;
+        prepared = prepare(dir, unlocked.as_ref().unwrap_or(dir), options, file, resumes, phases)?;
+        phases.finish("journal");
+        leftovers = leftovers::hold(dir);
         Ok(())
     };
     let open = OpenOptions {
@@ -112,13 +119,21 @@ pub(crate) fn open_root(
     let storage = Arc::new(FileCache::new(Arc::clone(&options.storage), settings.open_files_max));
     let (root, _) = LogManager::open_with(storage, path, &open, &|_| Ok(()), resumes, &mut before_recovery)?;
     let root = root.into_complete()?;
+    phases.finish("logs");
     let Prepared { interrupted, plan, unused_from } = prepared;
     // The new journal will start from the logs' ends, and the old one is then reused.
     if options.durability.is_synced() || !options.is_replicated {
         sync_recovered(root.logs(), settings.recovery_threads)?;
     }
+    phases.finish("sync");
     let Some(plan) = plan else {
-        return Ok(Recovered { root, journal: None, next_producer_id: ProducerId(0), interrupted });
+        return Ok(Recovered {
+            root,
+            journal: None,
+            next_producer_id: ProducerId(0),
+            interrupted,
+            leftovers,
+        });
     };
     let mut next_producer_id = plan.next_producer_id().max(unused_from.unwrap_or(ProducerId(0)));
     if !accepts_loss {
@@ -134,7 +149,7 @@ pub(crate) fn open_root(
             next_producer_id,
         )
     });
-    Ok(Recovered { root, journal, next_producer_id, interrupted })
+    Ok(Recovered { root, journal, next_producer_id, interrupted, leftovers })
 }
 
 /// What was found before crash recovery.
@@ -155,10 +170,12 @@ fn prepare(
     options: &StoreOptions,
     file: &ConfigFile,
     resumes: bool,
+    phases: &mut Phases,
 ) -> Result<Prepared, Error> {
     let interrupted = Interrupted::find(dir, file)?;
     // A replica gets missing records from its leader.
     if options.is_replicated {
+        phases.finish("check");
         JournalRecovery::take_over(dir, options.accepts_data_loss)?;
         interrupted.remove(dir)?;
         return Ok(Prepared { interrupted, plan: None, unused_from: None });
@@ -176,6 +193,7 @@ fn prepare(
         }
         Err(error) => return Err(error),
     };
+    phases.finish("check");
     plan.apply()?;
     interrupted.remove(dir)?;
     Ok(Prepared { interrupted, plan: Some(plan), unused_from })
@@ -418,7 +436,8 @@ fn finish(requests: &Requests, shard: &Shard, id: &[u8]) -> Result<bool> {
 
 /// Handles a coordinator that wrote markers under an epoch and crashed before its own log recorded that epoch.
 fn raise_epochs(requests: &Requests) -> Result<bool> {
-    let newest = |log: &Log| log.producer_state().entries().map(|entry| entry.coordinator_epoch()).max();
+    let newest =
+        |log: &Log| log.producer_state().snapshot_entries().map(|entry| entry.coordinator_epoch).max();
     let epoch = requests
         .catalog
         .partitions()

@@ -1,0 +1,135 @@
+//! Writing recovery checkpoints and deferred producer snapshots, concurrently with appends.
+//!
+//! A roll takes a snapshot in Kafka's format, at 46 bytes per producer. With many producers it only keeps a copy of the
+//! state, and the next checkpoint writes the file. Until then, redrive and Kafka can both rebuild that snapshot from the
+//! previous one and the sealed segment. So it is written before anything that changes those or skips them: a compaction
+//! swap, a new log start offset, a truncation, another roll, a recovery checkpoint and a close.
+
+use std::sync::Arc;
+
+use super::log::Log;
+use super::recovery::{CheckpointFile, RecoveryCheckpoint};
+use super::state_files::{snapshot_crc, write_producers};
+use super::writer::{DeferredSnapshot, Writer};
+use crate::error::Error;
+use crate::segment::ResumePoint;
+
+/// Log bytes that must be appended for each byte of idle producers in a checkpoint.
+const LOG_BYTES_PER_BYTE: u64 = 4;
+
+impl Log {
+    /// Flushes the log and records its end and producer state, so that
+    /// [`LogManager::open_resuming`](crate::log_dir::LogManager::open_resuming) scans only later batches after a crash.
+    /// Writes no checkpoint, and returns false, unless the active segment has grown by `min_bytes` since the last one.
+    ///
+    /// Once a log with over 1,024 producers has a checkpoint, its rolls leave their producer snapshot to the next call.
+    ///
+    /// Cost: up to seven syncs, of which five delay tickets. The file has 46 bytes per producer, or
+    /// [far fewer](crate::producer_state::ProducerStateManager) if there are many. Appends can run concurrently.
+    ///
+    /// # Errors
+    /// As [`flush`](Self::flush), and [`Error::Closed`]. Failing to write the checkpoint file does not poison the log.
+    pub fn checkpoint_recovery(&self, min_bytes: u64) -> Result<bool, Error> {
+        self.write_deferred_snapshot()?;
+        let mut writer = self.lock();
+        self.check_writable(&writer)?;
+        let segment = Arc::clone(writer.active().segment());
+        let Some(point) = self.next_resume_point(&mut writer, min_bytes)? else { return Ok(false) };
+        let checkpoint = RecoveryCheckpoint { point, producers: writer.producers.clone() };
+        segment.write_buffered()?;
+        writer.recovery_checkpoint = CheckpointFile::At(point);
+        // Keeps truncations out until the file is written.
+        let mut deferred = self.deferred_snapshot.lock();
+        let syncing = self.core.lock_syncs();
+        drop(writer);
+        let flushed = self.core.check().and_then(|()| match point.next_offset {
+            end if end > self.recovery_point() => self.core.flush_locked(&syncing, end),
+            // A resumed recovery leaves its index entries unflushed.
+            _ => segment.flush().inspect_err(|error| self.core.fail_unless_transient(error)),
+        });
+        drop((segment, syncing));
+        let written = flushed
+            // The log may have rolled since the start of this call.
+            .and_then(|()| self.write_deferred_locked(&mut deferred))
+            .and_then(|()| checkpoint.write(&*self.core.storage, &self.directory()));
+        drop(deferred);
+        self.core.notify();
+        written.map(|()| true).inspect_err(|_| self.lock().recovery_checkpoint = CheckpointFile::Unchecked)
+    }
+
+    /// Like [`checkpoint_recovery`](Self::checkpoint_recovery), but adapts `min_bytes` to the idle producers. Each
+    /// checkpoint has all of them, so the interval grows with their size, and the bytes written stay linear.
+    pub(crate) fn checkpoint_recovery_if_due(&self, min_bytes: u64, is_closing: bool) -> Result<bool, Error> {
+        let mut writer = self.lock();
+        self.check_writable(&writer)?;
+        let has_checkpoint = covered_bytes(&mut writer).is_some();
+        let min_bytes = match writer.producers.is_large() {
+            // Otherwise the next open would load the newer snapshot, which is many times larger.
+            true if is_closing || !has_checkpoint => 0,
+            true => min_bytes.max(LOG_BYTES_PER_BYTE * writer.producers.idle_bytes() as u64),
+            false => min_bytes,
+        };
+        drop(writer);
+        self.checkpoint_recovery(min_bytes)
+    }
+
+    /// The end of the log, unless it is too close to the last checkpoint.
+    fn next_resume_point(&self, writer: &mut Writer, min_bytes: u64) -> Result<Option<ResumePoint>, Error> {
+        let covered = covered_bytes(writer);
+        if writer.active().size().saturating_sub(covered.unwrap_or(0)) >= min_bytes.max(1) {
+            return writer.active().segment().resume_point().map(Some);
+        }
+        let base_offset = writer.active().base_offset();
+        let replaces_snapshot = min_bytes == 0
+            && covered.is_none()
+            && writer.producers.is_large()
+            && writer.producers.map_end_offset() == base_offset;
+        if replaces_snapshot
+            && let Some(tail_crc) = snapshot_crc(&*self.core.storage, &writer.directory, base_offset)
+        {
+            return Ok(Some(ResumePoint { tail_crc, ..writer.active().segment().resume_point()? }));
+        }
+        Ok(None)
+    }
+
+    /// Call it before a compaction swap, which would invalidate a checkpoint from before the last roll.
+    pub(super) fn checkpoint_after_roll(&self) -> Result<(), Error> {
+        if self.deferred_snapshot.lock().is_some() {
+            self.checkpoint_recovery(0)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the snapshot that a roll has deferred, if any. The caller holds no lock, so appends continue. A change that
+    /// depends on the snapshot must also call [`settle_snapshots`](Self::settle_snapshots).
+    pub(super) fn write_deferred_snapshot(&self) -> Result<(), Error> {
+        let written = self.settle_snapshots();
+        self.core.notify();
+        written
+    }
+
+    /// Waits for a checkpoint or snapshot that is being written, and writes a deferred one. No other starts while the
+    /// caller holds the writer lock. It must not hold the sync lock.
+    pub(super) fn settle_snapshots(&self) -> Result<(), Error> {
+        self.write_deferred_locked(&mut self.deferred_snapshot.lock())
+    }
+
+    fn write_deferred_locked(&self, deferred: &mut DeferredSnapshot) -> Result<(), Error> {
+        let Some(producers) = deferred else { return Ok(()) };
+        self.core.check()?;
+        write_producers(&*self.core.storage, &self.directory(), producers).inspect_err(|error| {
+            // The sync of the directory may also have lost the new segment's name.
+            if error.is_failed_sync() {
+                self.core.fail_unless_transient(error);
+            }
+        })?;
+        *deferred = None;
+        Ok(())
+    }
+}
+
+/// The position of the last checkpoint, if that is in the active segment.
+fn covered_bytes(writer: &mut Writer) -> Option<u64> {
+    let CheckpointFile::At(point) = writer.recovery_checkpoint else { return None };
+    (point.base_offset == writer.active().base_offset()).then_some(point.position.into())
+}

@@ -1,0 +1,259 @@
+//! A page of idle producers: up to 128 delta-encoded rows, by ascending producer id. Memory and the recovery checkpoint
+//! have the same rows, so loading a page decodes none.
+//!
+//! | position | type | field of a stored page |
+//! |---|---|---|
+//! | 0 | 2 × i64 | the producer ids of the first and last row |
+//! | 16 | 2 × i64 | the min and max of the rows' last timestamps |
+//! | 32 | u128 | bit n is set if row n is live |
+//! | 48 | u32 | the size of the rows, which follow |
+//!
+//! The fields of a row are zigzag varints, as in a record. Differences wrap around, and the first row follows one of zeros.
+//!
+//! | field of a row | relative to |
+//! |---|---|
+//! | producer id; last timestamp | the previous row |
+//! | twice the size of the batches, plus 1 if an epoch differs from the previous row's | |
+//! | producer epoch and coordinator epoch, if one differs | |
+//! | for each cached batch, oldest first: last sequence; last offset | the previous batch, or 0 |
+//! | its offset delta | |
+//! | its timestamp | the row's last timestamp |
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::{Buf, BufMut};
+
+use super::BatchMetadata;
+use super::entry::{CachedBatch, Entry};
+use crate::batch::varint::{read_varint, read_varlong, write_varint, write_varlong};
+use crate::types::{Offset, ProducerId};
+
+pub(super) const ROWS_MAX: usize = u128::BITS as usize;
+const HEADER_BYTES: usize = 52;
+
+/// A producer without an open transaction.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Row<'a> {
+    pub(super) producer_id: ProducerId,
+    pub(super) last_timestamp: i64,
+    producer_epoch: i16,
+    coordinator_epoch: i32,
+    /// They depend on no other row, so a lookup skips them and a merge copies them.
+    batches: &'a [u8],
+}
+
+impl<'a> Row<'a> {
+    const ZERO: Self = Self {
+        producer_id: ProducerId(0),
+        last_timestamp: 0,
+        producer_epoch: 0,
+        coordinator_epoch: 0,
+        batches: &[],
+    };
+
+    /// Converts entries to rows, whose batches are stored in `buffer`.
+    pub(super) fn of_entries(entries: &[(ProducerId, Entry)], buffer: &'a mut Vec<u8>) -> Vec<Self> {
+        let ranges = Vec::from_iter(entries.iter().map(|(_, entry)| {
+            assert!(entry.current_txn_first_offset().is_none(), "a row cannot hold an open transaction");
+            let start = buffer.len();
+            write_batches(entry, buffer);
+            start..buffer.len()
+        }));
+        let buffer: &'a [u8] = buffer;
+        let rows = entries.iter().zip(ranges).map(|((producer_id, entry), range)| Self {
+            producer_id: *producer_id,
+            last_timestamp: entry.last_timestamp,
+            producer_epoch: entry.producer_epoch(),
+            coordinator_epoch: entry.coordinator_epoch,
+            batches: &buffer[range],
+        });
+        rows.collect()
+    }
+
+    pub(super) fn to_entry(self) -> Entry {
+        let mut entry = Entry::EMPTY;
+        entry.last_timestamp = self.last_timestamp;
+        entry.coordinator_epoch = self.coordinator_epoch;
+        entry.set_producer_epoch(self.producer_epoch);
+        let mut bytes = self.batches;
+        let mut previous = BEFORE_FIRST_BATCH;
+        while let Some(batch) = read_batch(&mut bytes, previous, self.last_timestamp) {
+            previous = batch.metadata;
+            entry.push(batch);
+        }
+        entry
+    }
+
+    fn write(&self, previous: &Self, out: &mut Vec<u8>) {
+        let has_epochs = self.producer_epoch != previous.producer_epoch
+            || self.coordinator_epoch != previous.coordinator_epoch;
+        write_varlong(self.producer_id.0.wrapping_sub(previous.producer_id.0), out);
+        write_varlong(self.last_timestamp.wrapping_sub(previous.last_timestamp), out);
+        write_varint(2 * self.batches.len() as i32 + i32::from(has_epochs), out);
+        if has_epochs {
+            write_varint(self.producer_epoch.into(), out);
+            write_varint(self.coordinator_epoch, out);
+        }
+        out.extend_from_slice(self.batches);
+    }
+
+    /// Reads the row after this one.
+    #[inline(always)]
+    fn read_next(mut self, bytes: &mut &'a [u8]) -> Option<Self> {
+        self.producer_id.0 = self.producer_id.0.wrapping_add(read_varlong(bytes)?);
+        self.last_timestamp = self.last_timestamp.wrapping_add(read_varlong(bytes)?);
+        let size_and_flag = read_varint(bytes)? as usize;
+        if size_and_flag % 2 == 1 {
+            self.producer_epoch = read_varint(bytes)? as i16;
+            self.coordinator_epoch = read_varint(bytes)?;
+        }
+        self.batches = bytes.split_off(..size_and_flag / 2)?;
+        Some(self)
+    }
+}
+
+const BEFORE_FIRST_BATCH: BatchMetadata =
+    BatchMetadata { last_sequence: 0, last_offset: Offset(0), offset_delta: 0 };
+
+fn write_batches(entry: &Entry, out: &mut Vec<u8>) {
+    let mut previous = BEFORE_FIRST_BATCH;
+    for CachedBatch { metadata, timestamp } in entry.batches() {
+        write_varint(metadata.last_sequence.wrapping_sub(previous.last_sequence), out);
+        write_varlong(metadata.last_offset.0.wrapping_sub(previous.last_offset.0), out);
+        write_varint(metadata.offset_delta, out);
+        write_varlong(timestamp.wrapping_sub(entry.last_timestamp), out);
+        previous = *metadata;
+    }
+}
+
+fn read_batch(bytes: &mut &[u8], previous: BatchMetadata, last_timestamp: i64) -> Option<CachedBatch> {
+    let metadata = BatchMetadata {
+        last_sequence: previous.last_sequence.wrapping_add(read_varint(bytes)?),
+        last_offset: Offset(previous.last_offset.0.wrapping_add(read_varlong(bytes)?)),
+        offset_delta: read_varint(bytes)?,
+    };
+    Some(CachedBatch { metadata, timestamp: last_timestamp.wrapping_add(read_varlong(bytes)?) })
+}
+
+/// Clones share the rows, which never change. The bounds include rows that are no longer live.
+#[derive(Debug)]
+pub(super) struct Page {
+    pub(super) first_id: ProducerId,
+    pub(super) last_id: ProducerId,
+    pub(super) min_timestamp: i64,
+    pub(super) max_timestamp: i64,
+    /// A bit for each row that has not been removed.
+    live: u128,
+    rows: Arc<[u8]>,
+    /// Filled only for the public accessors, which return references. A log never calls those on its own state.
+    decoded: OnceLock<Box<[(ProducerId, Entry)]>>,
+}
+
+impl Clone for Page {
+    fn clone(&self) -> Self {
+        Self { rows: Arc::clone(&self.rows), decoded: OnceLock::new(), ..*self }
+    }
+}
+
+impl Page {
+    /// Encodes 1 to [`ROWS_MAX`] rows.
+    pub(super) fn new(rows: &[Row<'_>]) -> Self {
+        assert!(
+            rows.is_sorted_by(|one, next| one.producer_id < next.producer_id),
+            "producer ids must ascend"
+        );
+        let mut bytes = Vec::with_capacity(8 * rows.len());
+        let mut previous = &Row::ZERO;
+        for row in rows {
+            row.write(previous, &mut bytes);
+            previous = row;
+        }
+        let timestamps = || rows.iter().map(|row| row.last_timestamp);
+        Self {
+            first_id: rows[0].producer_id,
+            last_id: previous.producer_id,
+            min_timestamp: timestamps().fold(i64::MAX, i64::min),
+            max_timestamp: timestamps().fold(i64::MIN, i64::max),
+            live: u128::MAX >> (ROWS_MAX - rows.len()),
+            rows: bytes.into(),
+            decoded: OnceLock::new(),
+        }
+    }
+
+    /// Takes a page off the front of `bytes`, whose checksum the caller has verified.
+    pub(super) fn read(bytes: &mut &[u8]) -> Option<Self> {
+        let mut header = bytes.split_off(..HEADER_BYTES)?;
+        Some(Self {
+            first_id: ProducerId(header.get_i64()),
+            last_id: ProducerId(header.get_i64()),
+            min_timestamp: header.get_i64(),
+            max_timestamp: header.get_i64(),
+            live: header.get_u128(),
+            rows: bytes.split_off(..header.get_u32() as usize)?.into(),
+            decoded: OnceLock::new(),
+        })
+    }
+
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
+        out.put_i64(self.first_id.0);
+        out.put_i64(self.last_id.0);
+        out.put_i64(self.min_timestamp);
+        out.put_i64(self.max_timestamp);
+        out.put_u128(self.live);
+        out.put_u32(self.rows.len() as u32);
+        out.put_slice(&self.rows);
+    }
+
+    pub(super) fn stored_bytes(&self) -> usize {
+        HEADER_BYTES + self.rows.len()
+    }
+
+    /// The number of live rows.
+    pub(super) fn len(&self) -> usize {
+        self.live.count_ones() as usize
+    }
+
+    /// The live rows.
+    pub(super) fn rows(&self) -> impl Iterator<Item = Row<'_>> {
+        self.numbered_rows().filter(|(number, _)| self.is_live(*number)).map(|(_, row)| row)
+    }
+
+    /// The live rows as entries, which stay in memory until the page changes.
+    pub(super) fn decoded(&self) -> &[(ProducerId, Entry)] {
+        self.decoded.get_or_init(|| self.rows().map(|row| (row.producer_id, row.to_entry())).collect())
+    }
+
+    pub(super) fn get(&self, producer_id: ProducerId) -> Option<Entry> {
+        self.find(producer_id).map(|(_, row)| row.to_entry())
+    }
+
+    pub(super) fn remove(&mut self, producer_id: ProducerId) -> Option<Entry> {
+        let (number, row) = self.find(producer_id)?;
+        let entry = row.to_entry();
+        self.live &= !(1 << number);
+        self.decoded.take();
+        Some(entry)
+    }
+
+    fn find(&self, producer_id: ProducerId) -> Option<(usize, Row<'_>)> {
+        // The usual case for a new producer, because ids are issued in ascending order.
+        if producer_id > self.last_id {
+            return None;
+        }
+        let next = self.numbered_rows().find(|(_, row)| row.producer_id >= producer_id);
+        next.filter(|(number, row)| row.producer_id == producer_id && self.is_live(*number))
+    }
+
+    fn is_live(&self, number: usize) -> bool {
+        self.live & (1 << number) != 0
+    }
+
+    fn numbered_rows(&self) -> impl Iterator<Item = (usize, Row<'_>)> {
+        let mut bytes = &self.rows[..];
+        let mut row = Row::ZERO;
+        (0..ROWS_MAX).map_while(move |number| {
+            row = row.read_next(&mut bytes)?;
+            Some((number, row))
+        })
+    }
+}

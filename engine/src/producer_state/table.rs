@@ -1,0 +1,285 @@
+//! Producer id → entry. A producer is either *active*, with a decoded entry in a slot, or *idle*, in an encoded page.
+//!
+//! A change makes a producer active. Once too many are, each insertion moves a cursor over the slots, which evicts the
+//! producers without an open transaction to the pages. An eviction loses nothing, so no answer depends on it.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+
+use super::entry::Entry;
+use super::hash::ProducerHash;
+use super::idle::IdleProducers;
+use super::page::{Page, ROWS_MAX};
+use super::{ProducerEntry, ProducerStateEntry};
+use crate::types::ProducerId;
+
+/// The default number of producers that stay active in any case.
+pub(super) const ACTIVE_PRODUCERS_MIN: usize = 1024;
+/// Producers that keep returning get up to this many times more slots.
+const RETURNING_FACTOR: usize = 100;
+/// Entries of a snapshot that are decoded at a time.
+const LOAD_ENTRIES: usize = 32 * ROWS_MAX;
+
+/// A hash map's load factor is between 7/16 and 7/8, so an inline value costs up to 2.3 times its size. The
+/// map therefore holds only slot numbers, and the slots are in a vector that grows by an eighth.
+#[derive(Clone, Debug)]
+pub(super) struct Table {
+    numbers: HashMap<ProducerId, u32, ProducerHash>,
+    /// A free slot keeps the id of its last producer.
+    slots: Vec<(ProducerId, Entry)>,
+    free: Vec<u32>,
+    pub(super) idle: IdleProducers,
+    pub(super) active_min: usize,
+    /// Slots beyond `active_min`. An idle producer that returns adds one and a new producer takes one away, so a large
+    /// working set stays active, and ids that are used once do not.
+    extra_slots: usize,
+    /// Insertions since the cursor last moved.
+    inserted: usize,
+    cursor: usize,
+}
+
+impl Table {
+    pub(super) fn new(active_min: usize) -> Self {
+        Self {
+            numbers: HashMap::default(),
+            slots: Vec::new(),
+            free: Vec::new(),
+            idle: IdleProducers::default(),
+            active_min,
+            extra_slots: 0,
+            inserted: 0,
+            cursor: 0,
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.numbers.len() + self.idle.len()
+    }
+
+    /// All slot numbers are below this.
+    pub(super) fn slots(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// Its hash keys, which are cheaper to copy than to generate.
+    pub(super) fn hasher(&self) -> ProducerHash {
+        *self.numbers.hasher()
+    }
+
+    #[inline]
+    pub(super) fn get(&self, producer_id: ProducerId) -> Option<Cow<'_, Entry>> {
+        match self.active(producer_id) {
+            Some(entry) => Some(Cow::Borrowed(entry)),
+            None => self.idle.get(producer_id).map(Cow::Owned),
+        }
+    }
+
+    /// Every producer with an open transaction is active.
+    #[inline]
+    pub(super) fn active(&self, producer_id: ProducerId) -> Option<&Entry> {
+        self.number(producer_id).map(|number| self.at(number))
+    }
+
+    /// An active producer's slot number, which is stable until any entry is removed or evicted.
+    #[inline]
+    pub(super) fn number(&self, producer_id: ProducerId) -> Option<u32> {
+        self.numbers.get(&producer_id).copied()
+    }
+
+    #[inline]
+    pub(super) fn at(&self, number: u32) -> &Entry {
+        &self.slots[number as usize].1
+    }
+
+    #[inline]
+    pub(super) fn at_mut(&mut self, number: u32) -> &mut Entry {
+        &mut self.slots[number as usize].1
+    }
+
+    /// Unlike [`get`](Self::get), it keeps an idle producer's page decoded.
+    pub(super) fn view(&self, producer_id: ProducerId) -> Option<ProducerStateEntry<'_>> {
+        let entry = self.active(producer_id).or_else(|| {
+            let entries = self.idle.page_of(producer_id)?.decoded();
+            let index = entries.binary_search_by_key(&producer_id, |(id, _)| *id).ok()?;
+            Some(&entries[index].1)
+        })?;
+        Some(ProducerStateEntry { producer_id, entry })
+    }
+
+    /// Like [`view`](Self::view), for all producers.
+    pub(super) fn views(&self) -> impl Iterator<Item = ProducerStateEntry<'_>> {
+        let idle = self.idle.pages().flat_map(Page::decoded);
+        self.active_views().chain(idle.map(|(id, entry)| ProducerStateEntry { producer_id: *id, entry }))
+    }
+
+    pub(super) fn active_views(&self) -> impl Iterator<Item = ProducerStateEntry<'_>> {
+        self.numbers
+            .iter()
+            .map(|(&producer_id, &number)| ProducerStateEntry { producer_id, entry: self.at(number) })
+    }
+
+    /// All producers, by ascending id.
+    pub(super) fn snapshot_entries(&self) -> impl Iterator<Item = ProducerEntry> {
+        let mut active = Vec::from_iter(self.active_views().map(|entry| entry.to_snapshot()));
+        active.sort_unstable_by_key(|entry| entry.producer_id);
+        let mut active = active.into_iter().peekable();
+        let mut idle = self.idle.pages().flat_map(Page::rows).peekable();
+        std::iter::from_fn(move || {
+            match idle.next_if(|row| active.peek().is_none_or(|entry| row.producer_id < entry.producer_id)) {
+                Some(row) => Some(row.to_entry().to_snapshot(row.producer_id)),
+                None => active.next(),
+            }
+        })
+    }
+
+    /// Like [`insert`](Self::insert), but returns the entry.
+    #[inline]
+    pub(super) fn get_or_insert(&mut self, producer_id: ProducerId) -> &mut Entry {
+        let number = self.insert(producer_id);
+        self.at_mut(number)
+    }
+
+    /// Makes a producer active, with an empty entry if it is unknown, and returns its slot number.
+    #[inline]
+    pub(super) fn insert(&mut self, producer_id: ProducerId) -> u32 {
+        self.number(producer_id).unwrap_or_else(|| self.activate(producer_id))
+    }
+
+    /// Replaces the contents. Of entries with the same id, the last one counts.
+    pub(super) fn load(&mut self, mut entries: Vec<&ProducerEntry>) {
+        self.clear();
+        if !entries.is_sorted_by(|one, next| one.producer_id < next.producer_id) {
+            entries.reverse();
+            entries.sort_by_cached_key(|entry| entry.producer_id);
+            entries.dedup_by_key(|entry| entry.producer_id);
+        }
+        let are_few = entries.len() <= self.active_min;
+        let mut idle = Vec::new();
+        for chunk in entries.chunks(LOAD_ENTRIES) {
+            for entry in chunk {
+                if are_few || entry.current_txn_first_offset.is_some() {
+                    *self.get_or_insert(entry.producer_id) = Entry::of_snapshot(entry);
+                } else {
+                    idle.push((entry.producer_id, Entry::of_snapshot(entry)));
+                }
+            }
+            self.idle.insert(&idle, self.page_rows());
+            idle.clear();
+        }
+        self.inserted = 0;
+    }
+
+    pub(super) fn clear(&mut self) {
+        *self = Self::new(self.active_min);
+    }
+
+    /// Call it after insertions, once their slot numbers are no longer needed. Its cost is linear in their number.
+    #[inline]
+    pub(super) fn evict_if_due(&mut self) {
+        // In groups, so that producers with consecutive ids share the rewrite of a page.
+        if self.inserted > self.active_min / 4 {
+            let inserted = std::mem::take(&mut self.inserted);
+            if self.numbers.len() > self.active_min + self.extra_slots {
+                self.evict(2 * inserted);
+            }
+        }
+    }
+
+    /// Moves the cursor over `count` slots, or all of them.
+    #[inline(never)]
+    pub(super) fn evict(&mut self, count: usize) {
+        let mut evicted = Vec::new();
+        for _ in 0..count.min(self.slots.len()) {
+            let number = if self.cursor < self.slots.len() { self.cursor as u32 } else { 0 };
+            self.cursor = number as usize + 1;
+            let (producer_id, entry) = &mut self.slots[number as usize];
+            if entry.current_txn_first_offset().is_none() && self.numbers.get(producer_id) == Some(&number) {
+                self.numbers.remove(producer_id);
+                self.free.push(number);
+                evicted.push((*producer_id, std::mem::replace(entry, Entry::EMPTY)));
+            }
+        }
+        evicted.sort_unstable_by_key(|(producer_id, _)| *producer_id);
+        self.idle.insert(&evicted, self.page_rows());
+    }
+
+    /// Removes the active producers that fail `keep`. Shrinks once three quarters of the slots are unused.
+    pub(super) fn retain_active(&mut self, mut keep: impl FnMut(&Entry) -> bool) {
+        let slots = &mut self.slots;
+        let free = &mut self.free;
+        self.numbers.retain(|_, number| {
+            let (_, entry) = &mut slots[*number as usize];
+            let keeps = keep(entry);
+            if !keeps {
+                *entry = Entry::EMPTY;
+                free.push(*number);
+            }
+            keeps
+        });
+        if self.numbers.len() * 4 < self.slots.len() {
+            self.shrink();
+        }
+    }
+
+    /// Pages are small when `active_min` is, so that tests with a few producers split and merge them.
+    pub(super) fn page_rows(&self) -> usize {
+        self.active_min.clamp(2, ROWS_MAX)
+    }
+
+    #[inline(never)]
+    fn activate(&mut self, producer_id: ProducerId) -> u32 {
+        let returning = self.idle.remove(producer_id);
+        self.extra_slots = match returning {
+            Some(_) => (self.extra_slots + 1).min(RETURNING_FACTOR * self.active_min),
+            None => self.extra_slots.saturating_sub(1),
+        };
+        let number = self.free.pop().unwrap_or_else(|| {
+            if self.slots.len() == self.slots.capacity() {
+                self.slots.reserve_exact((self.slots.len() / 8).max(4));
+            }
+            self.slots.push((producer_id, Entry::EMPTY));
+            u32::try_from(self.slots.len() - 1).expect("4 billion entries do not fit the memory")
+        });
+        self.slots[number as usize] = (producer_id, returning.unwrap_or(Entry::EMPTY));
+        self.numbers.insert(producer_id, number);
+        self.inserted += 1;
+        number
+    }
+
+    fn shrink(&mut self) {
+        let mut slots = Vec::with_capacity(self.numbers.len());
+        for (producer_id, number) in &mut self.numbers {
+            let entry = std::mem::replace(&mut self.slots[*number as usize].1, Entry::EMPTY);
+            *number = u32::try_from(slots.len()).expect("there are fewer than before");
+            slots.push((*producer_id, entry));
+        }
+        self.slots = slots;
+        self.free = Vec::new();
+        self.numbers.shrink_to_fit();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slots_are_reused_and_released() {
+        let mut table = Table::new(ACTIVE_PRODUCERS_MIN);
+        let fill = |table: &mut Table, ids: std::ops::Range<i64>| {
+            ids.for_each(|id| table.get_or_insert(ProducerId(id)).last_timestamp = id);
+        };
+        fill(&mut table, 0..1000);
+        table.retain_active(|entry| entry.last_timestamp % 2 == 0);
+        fill(&mut table, 2000..2500);
+        assert_eq!((table.len(), table.slots.len()), (1000, 1000));
+        table.retain_active(|entry| entry.last_timestamp % 100 == 0);
+        assert_eq!((table.len(), table.slots.len(), table.free.len()), (15, 15, 0));
+        for view in table.views() {
+            assert_eq!(view.last_timestamp(), view.producer_id().0);
+        }
+        fill(&mut table, 5000..5001);
+        assert_eq!(table.get(ProducerId(5000)).map(|entry| entry.last_timestamp), Some(5000));
+        assert!(table.get(ProducerId(1)).is_none());
+    }
+}

@@ -1,0 +1,48 @@
+//! Keeps the cost of freeing large leftover files out of a restart.
+//!
+//! Recovery unlinks the files that retention and compaction have left, and dropping their cached pages takes about half a
+//! second per GiB. The kernel does that only once a file is closed, so the store holds them open until it is serving.
+
+use std::ffi::OsStr;
+use std::path::Path;
+
+use nix::sys::statvfs::statvfs;
+
+use crate::io::{EntryKind, StorageFile};
+use crate::log_dir::LogDir;
+use crate::segment::{SegmentFileName, SegmentFileState};
+
+const FILE_BYTES_MIN: u64 = 4 << 20;
+/// Each takes a descriptor.
+const FILES_MAX: usize = 32;
+/// With less disk space, recovery or the first commits may need that of the files.
+const FREE_BYTES_MIN: u128 = 4 << 30;
+
+pub(crate) type Leftovers = Vec<Box<dyn StorageFile>>;
+
+/// Opens the large files that recovery is going to unlink. Errors are ignored, because they only cost time.
+pub(super) fn hold(dir: &LogDir) -> Leftovers {
+    if free_bytes(dir.root()) < FREE_BYTES_MIN {
+        return Vec::new();
+    }
+    let storage = dir.storage();
+    let paths = dir.partitions().iter().flat_map(|partition| {
+        let mut entries = storage.list_some_lengths(&partition.path, &is_leftover).unwrap_or_default();
+        entries.retain(|entry| {
+            matches!(entry.kind, EntryKind::File { len: FILE_BYTES_MIN.. }) && is_leftover(&entry.name)
+        });
+        entries.into_iter().map(move |entry| partition.path.join(entry.name))
+    });
+    paths.filter_map(|path| storage.open(&path).ok()).take(FILES_MAX).collect()
+}
+
+fn is_leftover(name: &OsStr) -> bool {
+    let state = name.to_str().and_then(SegmentFileName::parse).map(|name| name.state);
+    matches!(state, Some(SegmentFileState::Deleted | SegmentFileState::Cleaned))
+}
+
+/// 0 for a directory that is not in the operating system's file system.
+fn free_bytes(directory: &Path) -> u128 {
+    statvfs(directory)
+        .map_or(0, |disk| u128::from(disk.blocks_available()) * u128::from(disk.fragment_size()))
+}

@@ -1,0 +1,327 @@
+//! Logs with so many producers that most are idle: their recovery checkpoints and deferred snapshots.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+
+use redrive::batch::{EndTransactionMarker, TransactionMarker};
+use redrive::compaction::Cleaner;
+use redrive::log::{Log, LogConfig, LogRecovery, MarkerRequest};
+use redrive::log_dir::LogManager;
+use redrive::producer_state::ProducerSnapshot;
+use redrive::types::{Offset, ProducerId};
+use redrive_tests::harness::hooked::hooked;
+use redrive_tests::harness::log::{
+    Fixture, NOW, cleanable_from, follow, lead, lead_at, memory, produced, producers, snapshots,
+    transactional, with_map_for,
+};
+use redrive_tests::logs::BatchSpec;
+
+use crate::support::{open_options, test_partition};
+
+const FILE: &str = "redrive-recovery-checkpoint";
+const DAY_MS: i64 = 86_400_000;
+
+fn open_at(dir: &Fixture, now_ms: i64) -> (LogManager, Arc<Log>, LogRecovery) {
+    let options = open_options(1, now_ms, &|_| LogConfig::default());
+    let root = dir.directory.parent().expect("a log directory");
+    let (manager, mut recovery) =
+        LogManager::open_resuming(Arc::clone(&dir.storage), root, &options, &|_| Ok(())).expect("opened");
+    let log = manager.create(&test_partition(), None, LogConfig::default(), now_ms).expect("a log");
+    (manager, log, recovery.partitions.remove(&test_partition()).unwrap_or_default())
+}
+
+fn open(dir: &Fixture) -> (LogManager, Arc<Log>, LogRecovery) {
+    open_at(dir, NOW)
+}
+
+/// Producer n writes sequence 7 of epoch 3 at offset n.
+fn batch(id: i64) -> BatchSpec {
+    BatchSpec { base_timestamp: NOW + id % 2, ..produced(id, 1, id, 3, 7) }
+}
+
+fn append(log: &Log, ids: Range<i64>) {
+    follow(log, &Vec::from_iter(ids.map(batch)));
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+}
+
+/// A log with 40 producers, and a checkpoint after the first 30.
+fn checkpointed(dir: &Fixture) -> (LogManager, Arc<Log>) {
+    let (manager, log, _) = open(dir);
+    log.keep_active_producers(8);
+    append(&log, 0..30);
+    assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+    append(&log, 30..40);
+    (manager, log)
+}
+
+/// Each producer's retry is a duplicate, and neither its earlier epoch nor a gap in its sequence is accepted.
+#[track_caller]
+fn assert_known(log: &Log, count: i64) {
+    assert_eq!(log.producer_state().len() as i64, count);
+    for id in 0..count {
+        let retry = lead(log, &produced(0, 1, id, 3, 7));
+        assert_eq!((retry.is_duplicate, retry.first_offset), (true, Offset(id)));
+        let refusal = |batch| lead_at(log, &batch, 0, NOW).expect_err("a refusal").error_name();
+        assert_eq!(refusal(produced(0, 1, id, 2, 8)), Some("INVALID_PRODUCER_EPOCH"));
+        assert_eq!(refusal(produced(0, 1, id, 3, 9)), Some("OUT_OF_ORDER_SEQUENCE_NUMBER"));
+        let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
+        let marker = TransactionMarker { producer_id: ProducerId(id), producer_epoch: 2, end };
+        let appended = log.append_markers(&[MarkerRequest { marker, transaction_version: 1 }], 0, NOW);
+        assert!(appended.expect("a log").results[0].is_err());
+    }
+}
+
+fn ids_in_snapshot(dir: &Fixture, offset: i64) -> Vec<i64> {
+    let snapshot = ProducerSnapshot::parse(&dir.file(format!("{offset:020}.snapshot"))).expect("a snapshot");
+    snapshot.entries.iter().map(|entry| entry.producer_id.0).collect()
+}
+
+#[test]
+fn a_clean_restart_knows_every_producer_without_reading_a_snapshot() {
+    let dir = memory().0;
+    let (manager, log, _) = open(&dir);
+    append(&log, 0..17_000);
+    log.checkpoint_recovery(0).expect("a checkpoint");
+    manager.close(1).expect("a clean shutdown");
+    assert!(dir.file(FILE).len() < 10 * 17_000);
+    assert_eq!(ids_in_snapshot(&dir, 17_000), Vec::from_iter(0..17_000));
+    let (_manager, log, recovery) = open(&dir);
+    assert_eq!((recovery.producers.snapshot, recovery.producers.replayed_batches), (None, 0));
+    assert_known(&log, 17_000);
+}
+
+#[test]
+fn damage_to_any_byte_of_a_checkpoint_loses_no_producer() {
+    let dir = memory().0;
+    drop(checkpointed(&dir));
+    for at in (0..dir.file(FILE).len()).step_by(7) {
+        let dir = memory().0;
+        drop(checkpointed(&dir));
+        dir.edit(FILE, |bytes| if at % 3 == 0 { bytes.truncate(at) } else { bytes[at] ^= 1 });
+        let (_manager, log, recovery) = open(&dir);
+        assert_eq!(recovery.segments[0].batches, 40);
+        assert_known(&log, 40);
+    }
+}
+
+#[test]
+fn version_2_is_written_and_read() {
+    let dir = memory().0;
+    let (manager, log) = checkpointed(&dir);
+    follow(
+        &log,
+        &[transactional(produced(40, 2, 5, 3, 8)), produced(42, 3, 6, 3, 8), produced(45, 1, 7, 4, 0)],
+    );
+    log.checkpoint_recovery(0).expect("a checkpoint");
+    let before = producers(&log);
+    drop((manager, log));
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/recovery-checkpoint-v2.bin");
+    assert_eq!(dir.file(FILE), std::fs::read(fixture).expect("the fixture"));
+    let (_manager, log, recovery) = open(&dir);
+    assert_eq!(recovery.segments[0].batches, 0);
+    assert_eq!(producers(&log), before);
+    assert_eq!(log.ongoing_transactions()[0].first_offset, Offset(40));
+    // Unlike a snapshot, it also has a producer's earlier batches.
+    assert_eq!(lead(&log, &produced(0, 1, 6, 3, 7)).first_offset, Offset(6));
+}
+
+#[test]
+fn changes_by_a_program_that_ignores_the_checkpoint_are_not_hidden_by_it() {
+    for (truncated_to, end) in [(40, 50), (35, 36), (20, 25)] {
+        for is_closed in [false, true] {
+            let dir = memory().0;
+            checkpointed(&dir).0.close(1).expect("a clean shutdown");
+            let stale = dir.file(FILE);
+            dir.remove(FILE);
+            let (manager, log, _) = open(&dir);
+            log.truncate_to(Offset(truncated_to), NOW).expect("a truncation");
+            append(&log, truncated_to..end);
+            drop(log);
+            if is_closed {
+                manager.close(1).expect("a clean shutdown")
+            } else {
+                drop(manager)
+            }
+            dir.put(FILE, &stale);
+            assert_known(&open(&dir).1, end);
+        }
+    }
+}
+
+#[test]
+fn idle_producers_expire_in_a_running_log_and_when_a_checkpoint_is_loaded() {
+    let dir = memory().0;
+    let (manager, log, _) = open(&dir);
+    // Small pages, so that expiration takes several steps.
+    log.keep_active_producers(3);
+    append(&log, 0..2000);
+    log.checkpoint_recovery(0).expect("a checkpoint");
+    let ids = |log: &Log| Vec::from_iter(producers(log).iter().map(|entry| entry.producer_id.0));
+    let odd = Vec::from_iter((1..2000).step_by(2));
+    assert_eq!([-1, 0].map(|ms| log.remove_expired_producers(NOW + DAY_MS + ms)), [0, 1000]);
+    assert_eq!(ids(&log), odd);
+    drop((manager, log));
+    assert_eq!(ids(&open_at(&dir, NOW + DAY_MS).1), odd);
+}
+
+#[test]
+fn a_deferred_snapshot_is_written_before_anything_that_depends_on_it() {
+    let changes: [fn(&Log); 6] = [
+        |log| _ = log.checkpoint_recovery(u64::MAX).expect("no checkpoint"),
+        |log| _ = log.roll(NOW).expect("a roll"),
+        |log| _ = log.truncate_to(Offset(42), NOW).expect("a truncation"),
+        |log| _ = log.increment_log_start_offset(Offset(35)).expect("an offset"),
+        |log| log.close().expect("closed"),
+        |log| {
+            let mut cleaner = Cleaner::new(&with_map_for(100)).expect("a cleaner");
+            let pace = |_| std::ops::ControlFlow::Continue(());
+            cleaner.clean(log, cleanable_from(log, 0), NOW, &pace).expect("a pass");
+        },
+    ];
+    for change in changes {
+        let dir = memory().0;
+        let (_manager, log) = checkpointed(&dir);
+        log.roll(NOW).expect("a roll");
+        append(&log, 40..45);
+        assert!(snapshots(&dir).is_empty());
+        change(&log);
+        assert_eq!(ids_in_snapshot(&dir, 40), Vec::from_iter(0..40));
+    }
+}
+
+#[test]
+fn a_snapshot_with_producers_whose_records_are_deleted_is_not_deferred() {
+    let dir = memory().0;
+    let (_manager, log) = checkpointed(&dir);
+    log.increment_log_start_offset(Offset(35)).expect("an offset");
+    log.roll(NOW).expect("a roll");
+    assert_eq!(ids_in_snapshot(&dir, 40), Vec::from_iter(0..40));
+}
+
+#[test]
+fn a_crash_before_a_deferred_snapshot_loses_no_producer() {
+    for (is_flushed, has_checkpoint) in [(false, true), (true, true), (false, false), (true, false)] {
+        let dir = memory().0;
+        let (manager, log) = checkpointed(&dir);
+        log.roll(NOW).expect("a roll");
+        append(&log, 40..45);
+        if is_flushed {
+            log.flush(Offset(45)).expect("flushed");
+            manager.checkpoint().expect("written");
+        }
+        drop((manager, log));
+        if !has_checkpoint {
+            dir.remove(FILE);
+        }
+        let (_manager, log, _) = open(&dir);
+        assert_known(&log, 45);
+        // With a checkpoint, the restart waits for no snapshot.
+        assert_eq!(snapshots(&dir).is_empty(), has_checkpoint);
+        log.checkpoint_recovery(0).expect("a checkpoint");
+        assert_eq!(ids_in_snapshot(&dir, 40), Vec::from_iter(0..40));
+    }
+}
+
+#[test]
+fn appends_and_syncs_complete_while_a_snapshot_or_checkpoint_is_written() {
+    let (dir, files) = memory();
+    let (paused, pauses) = mpsc::channel::<mpsc::Sender<()>>();
+    let is_armed = Arc::new(AtomicBool::new(false));
+    let armed = Arc::clone(&is_armed);
+    let pausing = hooked(Arc::new(files), move |call, path| {
+        let name = path.to_string_lossy();
+        let is_watched = name.contains(".snapshot") || name.contains(FILE);
+        if call == "write_at" && is_watched && armed.load(Ordering::Relaxed) {
+            let (resume, resumed) = mpsc::channel();
+            paused.send(resume).expect("a test");
+            resumed.recv_timeout(std::time::Duration::from_secs(60)).expect("an append that is not blocked");
+        }
+        Ok(())
+    });
+    let dir = Fixture::on(pausing, &dir.directory);
+    let (_manager, log) = checkpointed(&dir);
+    is_armed.store(true, Ordering::Relaxed);
+    log.roll(NOW).expect("a roll");
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert!(log.checkpoint_recovery(0).expect("a checkpoint")));
+        for id in [40, 41] {
+            let resume = pauses.recv().expect("a write");
+            append(&log, id..id + 1);
+            log.sync().expect("a sync");
+            resume.send(()).expect("a paused write");
+        }
+    });
+    assert_eq!(ids_in_snapshot(&dir, 40), Vec::from_iter(0..40));
+}
+
+#[test]
+fn a_checkpoint_at_the_start_of_a_segment_spares_a_restart_the_snapshot() {
+    for (end, is_closed) in [(40, true), (40, false), (45, false)] {
+        let dir = memory().0;
+        let (manager, log) = checkpointed(&dir);
+        log.roll(NOW).expect("a roll");
+        assert_eq!([0, 0].map(|min_bytes| log.checkpoint_recovery(min_bytes).expect("a log")), [true, false]);
+        append(&log, 40..end);
+        drop(log);
+        if is_closed {
+            manager.close(1).expect("a clean shutdown")
+        } else {
+            drop(manager)
+        }
+        let (_manager, log, recovery) = open(&dir);
+        assert_eq!((recovery.producers.snapshot, snapshots(&dir)), (None, vec![40]));
+        assert_known(&log, end);
+    }
+}
+
+#[test]
+fn a_checkpoint_of_other_producers_at_the_same_offset_is_ignored() {
+    for is_rolled in [false, true] {
+        let [dir, other] = [0, 1000].map(|first_id| {
+            let dir = memory().0;
+            let (manager, log, _) = open(&dir);
+            log.keep_active_producers(8);
+            follow(
+                &log,
+                &Vec::from_iter((0..40).map(|id| BatchSpec { producer_id: first_id + id, ..batch(id) })),
+            );
+            if is_rolled {
+                log.roll(NOW).expect("a roll");
+            }
+            assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+            manager.close(1).expect("a clean shutdown");
+            dir
+        });
+        dir.put(FILE, &other.file(FILE));
+        assert_known(&open(&dir).1, 40);
+    }
+}
+
+#[test]
+fn a_deferred_snapshot_that_does_not_fit_leaves_no_file_and_lets_retention_free_the_disk() {
+    let (dir, files) = memory();
+    let is_full = Arc::new(AtomicBool::new(false));
+    let full = Arc::clone(&is_full);
+    let failing = hooked(Arc::new(files), move |call, path| {
+        let fails = call == "write_at"
+            && path.to_string_lossy().contains(".snapshot")
+            && full.load(Ordering::Relaxed);
+        if fails { Err(std::io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+    });
+    let dir = Fixture::on(failing, &dir.directory);
+    let (_manager, log) = checkpointed(&dir);
+    for id in 40..43 {
+        log.roll(NOW).expect("a roll");
+        append(&log, id..id + 1);
+    }
+    is_full.store(true, Ordering::Relaxed);
+    assert!(log.checkpoint_recovery(0).is_err());
+    assert!(dir.with_suffix(".tmp").is_empty());
+    log.increment_log_start_offset(Offset(40)).expect("an offset");
+    assert_eq!(log.delete_old_segments(NOW).expect("retention").count(), 1);
+    is_full.store(false, Ordering::Relaxed);
+    assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+    assert_eq!(ids_in_snapshot(&dir, 42), Vec::from_iter(0..42));
+}
