@@ -78,8 +78,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, bootstrap_server: "kafka-1:9092"}
             exp_annotations:
-              summary: The probe has found no coordinator since it started
-              description: The cluster is down, unreachable or unused, or has too few brokers. See the probe's warnings.
+              summary: The probe has not reached its coordinators since it started
+              description: The cluster is down, unreachable or unused, has too few brokers, or the login fails. See the probe's warnings.
       - {eval_time: 8m, alertname: RedriveProbeWaiting}
 
   - name: the causes of one partition add up, and partitions do not

@@ -48,8 +48,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The probe has found no coordinator since it started
-          description: The cluster is down, unreachable or unused, or has too few brokers. See the probe's warnings.
+          summary: The probe has not reached its coordinators since it started
+          description: The cluster is down, unreachable or unused, has too few brokers, or the login fails. See the probe's warnings.
 
       # node_exporter keeps serving the probe.prom of a probe that has ended, so the series alone proves nothing.
       - alert: RedriveProbeStopped

@@ -13,13 +13,13 @@ use kafka_protocol::messages::ApiVersionsRequest;
 use kafka_protocol::protocol::Request;
 use parking_lot::Mutex;
 use redrive::replay::Cancel;
+use redrive_security::socket::{CANCEL_INTERVAL, Socket, Wait};
 use redrive_wire::{ClientError, Connection};
 use rustls::StreamOwned;
 
 use super::error::ClusterError;
 use super::properties::Properties;
 use super::sasl::{Command, Opening, Sasl};
-use super::socket::{CANCEL_INTERVAL, Socket, Wait};
 use super::tls::{Peer, Tls};
 
 const THROTTLE_MS_MAX: i32 = 300_000;
@@ -156,8 +156,8 @@ impl Client {
     ) -> Result<Session, ClusterError> {
         tracing::debug!(?address, self.protocol, "connecting");
         let opened = Instant::now();
-        let socket =
-            Socket::connect(address, self.request_timeout, self.cancel.clone(), wait).map_err(|error| {
+        let socket = Socket::connect(address, self.request_timeout, self.cancel.flag().into(), wait)
+            .map_err(|error| {
                 ClusterError::Retriable(format!(
                     "cannot connect: {error}; check the address and that the broker is running"
                 ))

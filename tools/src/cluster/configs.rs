@@ -9,6 +9,7 @@ use redrive::internals::ColdCollect;
 use super::client::{Broker, Client};
 use super::error::ClusterError;
 use super::topology::{Topology, replication_setting};
+use crate::input::coordinator::Coordinator;
 use crate::output::text::counted;
 
 const TOPIC_RESOURCE: i8 = 2;
@@ -35,11 +36,24 @@ impl Topology {
             .map(|(id, address)| describe(&mut client.broker(address), BROKER_RESOURCE, id.to_string()))
     }
 
-    /// Says why Kafka cannot create the absent coordinator's topic, if the brokers' configuration shows that.
-    pub(crate) fn creation_obstacle(&self, client: &Client) -> Option<String> {
-        let of = self.absent?;
+    /// Says why Kafka cannot create the absent coordinator's topic, if the brokers' configuration shows that. Returns only
+    /// transient errors.
+    pub(crate) fn creation_obstacle(&self, client: &Client) -> Result<Option<String>, ClusterError> {
+        let Some(of) = self.absent else { return Ok(None) };
+        let mut result = Ok(None);
+        for configs in self.broker_configs(client) {
+            match configs {
+                Ok(configs) => return Ok(self.lack_of_brokers(of, &configs)),
+                Err(ClusterError::Fatal(_)) => return Ok(None),
+                Err(error) => result = Err(error),
+            }
+        }
+        result
+    }
+
+    fn lack_of_brokers(&self, of: Coordinator, configs: &Configs) -> Option<String> {
         let setting = replication_setting(of);
-        let factor: usize = self.broker_configs(client).find_map(Result::ok)?.get(setting)?.parse().ok()?;
+        let factor: usize = configs.get(setting)?.parse().ok()?;
         // The controller also places replicas on brokers that are down.
         let assigned = self.replicas.iter().flat_map(|replicas| &replicas.assigned);
         let brokers = self.brokers.keys().chain(assigned).cold_collect::<BTreeSet<i32>>().len();

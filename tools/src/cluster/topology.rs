@@ -61,7 +61,7 @@ pub(crate) struct Replicas {
 }
 
 impl Replicas {
-    /// Whether the leader rejects writes with `acks=all`, as all those of a coordinator are. Kafka lowers
+    /// Whether the leader rejects writes with `acks=all`, as all those of a coordinator are. Since 3.7, Kafka lowers
     /// `min.insync.replicas` to the replication factor.
     pub(crate) fn is_below(&self, min_isr: usize) -> bool {
         self.in_sync.len() < min_isr.min(self.assigned.len())

@@ -59,7 +59,7 @@ pub(crate) struct PartitionState {
 }
 
 /// A range in which the cleaner removed records before they were copied, possibly with a tombstone or marker that the
-/// copy needs. The copy lacks no live key, but it may have a deleted one.
+/// copy needs. The copy may then have a deleted key, or lack the end of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Missed {
@@ -92,11 +92,11 @@ impl Display for Missed {
         f.write_str(match self.cause {
             MissedCause::BetweenRuns => {
                 "between two runs of the mirror, so a deleted key may remain if delete.retention.ms was lowered in that \
-                 time; to rule that out, mirror into a new directory"
+                 time; pass its lowest value to `mirror --delete-retention-ms`, or mirror into a new directory"
             }
             MissedCause::DuringCopy => {
                 "before the mirror reached them, and their tombstones may have expired, so a deleted key may remain; \
-                 raise delete.retention.ms, and mirror into a new directory"
+                 raise delete.retention.ms, and run `mirror` again"
             }
         })
     }

@@ -73,16 +73,18 @@ impl Client {
         mut request: impl FnMut() -> Result<T, ClusterError>,
         mut before_retry: impl FnMut(&ClusterError),
     ) -> Result<T, ClusterError> {
-        let started = Instant::now();
+        let mut first_failure = None;
         loop {
-            match request() {
-                Err(error) if self.may_retry(&error, started) => before_retry(&error),
-                Err(error) if self.is_transient(&error) && !self.cancel.is_cancelled() => {
-                    return Err(error.map(|text| self.timed_out(&text)));
-                }
+            let error = match request() {
+                Err(error) if self.is_transient(&error) && !self.cancel.is_cancelled() => error,
                 result => return result,
+            };
+            let since = *first_failure.get_or_insert_with(Instant::now);
+            if !self.may_retry(&error, since) {
+                return Err(error.map(|text| self.timed_out(&text)));
             }
-            self.back_off(started);
+            before_retry(&error);
+            self.back_off(since);
         }
     }
 

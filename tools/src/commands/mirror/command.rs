@@ -15,7 +15,7 @@ use crate::cluster::{Client, ClusterFlags};
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::{Coordinator, Coordinators};
 use crate::input::load::Format;
-use crate::input::manifest::{Manifest, PartitionState};
+use crate::input::manifest::{Manifest, MissedCause, PartitionState};
 use crate::input::values::parse_topic;
 use crate::output::console::Console;
 use crate::output::json::write_line;
@@ -143,9 +143,14 @@ fn complete(mut mirror: Mirror<'_>, started: Instant, console: &mut Console) -> 
         .iter()
         .map(|replica| MirroredPartition { topic: replica.topic().to_owned(), state: replica.saved_state() })
         .collect();
+    let unconfirmed = replicas
+        .iter()
+        .find(|replica| replica.state.missed.is_some_and(|missed| missed.cause == MissedCause::DuringCopy))
+        .map(|replica| replica.failure("the cleaner changed it during every attempt; to accept that, pass a larger --delete-retention-ms"));
     let cluster_id = mirror.topology.cluster_id;
     // A failed run also keeps its progress.
     result.and(mirror.directory.close())?;
+    unconfirmed.map_or(Ok(()), Err)?;
     Ok(Mirrored {
         cluster_id,
         bytes,

@@ -14,7 +14,7 @@ use redrive::batch::legacy::LegacyMessage;
 
 use crate::cluster::Configs;
 
-const DEFAULT_DELETE_RETENTION_MS: i64 = 86_400_000;
+pub(super) const DEFAULT_DELETE_RETENTION_MS: i64 = 86_400_000;
 
 /// What is known of a topic's compaction.
 #[derive(Clone, Copy, Debug, Default)]

@@ -13,7 +13,7 @@ use redrive::log::{AppendError, Log};
 use redrive::log_dir::files::Uuid;
 use redrive::types::Offset;
 
-use super::gaps::{Compaction, Gaps, Tally, may_expire};
+use super::gaps::{Compaction, DEFAULT_DELETE_RETENTION_MS, Gaps, Tally, may_expire};
 use crate::cluster::{ClusterError, Leader};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
@@ -74,8 +74,12 @@ impl Replica {
         state: PartitionState,
         is_damaged: bool,
     ) -> Self {
-        let invalid = (is_damaged || log.log_end_offset().0 < state.end_offset)
-            .then_some("the local copy has lost records");
+        let invalid = if is_damaged || log.log_end_offset().0 < state.end_offset {
+            Some("the local copy has lost records")
+        } else {
+            let unconfirmed = state.missed.filter(|missed| missed.cause == MissedCause::DuringCopy);
+            unconfirmed.map(|_| "the last copy may have missed tombstones")
+        };
         let is_internal = Coordinator::of_topic(&log.topic_partition().topic).is_some();
         Self {
             log,
@@ -200,8 +204,18 @@ impl Replica {
 
     /// Takes note of the topic's present settings.
     pub(super) fn set_compaction(&mut self, compaction: Compaction) {
+        let seen_ms = self.state.delete_retention_ms.unwrap_or(DEFAULT_DELETE_RETENTION_MS);
         let earlier = self.state.delete_retention_ms.filter(|_| !compaction.is_declared);
         self.state.delete_retention_ms = earlier.into_iter().chain(compaction.delete_retention_ms).min();
+        if compaction.is_declared
+            && self.state.missed.is_some_and(|missed| missed.cause == MissedCause::BetweenRuns)
+        {
+            // The earlier runs were frequent enough for the value that they saw, but perhaps not for a lower one.
+            match compaction.delete_retention_ms >= Some(seen_ms) {
+                true => self.state.missed = None,
+                false => self.invalidate("--delete-retention-ms is lower than earlier runs assumed"),
+            }
+        }
     }
 
     /// Marks the copy as having records that the leader lacks.

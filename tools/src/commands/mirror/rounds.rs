@@ -149,7 +149,7 @@ impl<'a> Mirror<'a> {
     pub(super) fn run(&mut self, console: &mut Console) -> Result<(), Failure> {
         let (mut saved, mut is_following, mut was_stalled) = (Instant::now(), false, false);
         // A mirror can do without the settings, and says so.
-        if let Err(error) = self.fetcher.client.retry(|| self.read_compaction()) {
+        if let Err(error) = self.fetcher.client.retry_and_warn(console, || self.read_compaction()) {
             tracing::info!(%error, "cannot read the topics' settings");
         }
         self.warn_about_retention(console);

@@ -39,7 +39,7 @@ const GATE_INTERVAL: Duration = Duration::from_secs(1);
 #[command(mut_arg("bootstrap_server", |arg| arg.required(true)))]
 #[command(mut_arg("timeout", |arg| {
     arg.default_value_if("wait_for", ArgPredicate::IsPresent, "10m")
-        .help("How long to wait for the first coordinator [default: 30s, or no limit with --metrics-listen], or for --wait-for [default: 10m]")
+        .help("How long to wait for the first coordinator [default: 30s, or no limit with --metrics-listen or --out], or for --wait-for [default: 10m]")
 }))]
 pub(crate) struct ProbeArgs {
     #[command(flatten)]
@@ -138,7 +138,7 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
         ));
     }
     let mut client = args.cluster.service_client(console)?;
-    let is_exporter = args.metrics_listen.is_some() && args.wait_for.is_none();
+    let is_exporter = (args.metrics_listen.is_some() || args.out.is_some()) && args.wait_for.is_none();
     if is_exporter {
         // After a reboot it may start before the cluster, whose absence it then has to report.
         let limit = args.duration.map_or(Duration::MAX, |time| time.max(client.timeout()));
@@ -147,6 +147,7 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
     let client = &client;
     let started = Instant::now();
     let endpoint = args.metrics_listen.map(http::bind).transpose()?;
+    args.out.as_deref().map(create_empty_directory).transpose()?;
     let settings = Settings {
         names: names.as_ref(),
         id_prefix: &args.id_prefix,
@@ -169,7 +170,6 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
             }
             let mut discovery = Discovery::new(client, args.coordinator, settings);
             let poller = discovery.connect(console)?;
-            args.out.as_deref().map(create_empty_directory).transpose()?;
             let poller = connected.get_or_init(|| poller);
             spawn(scope, move || discovery.run(poller))?;
             let result = probe.supervise(poller, console, |id| spawn(scope, move || poller.run(id)));

@@ -80,11 +80,15 @@ impl<'a> Discovery<'a> {
     }
 
     fn check_absent(&self, topology: &Topology, poller: &Poller<'_>) {
-        let obstacle = topology.creation_obstacle(self.client);
+        let found = topology.creation_obstacle(self.client);
         let mut state = poller.state.lock();
-        if let Some(obstacle) = &obstacle {
+        if let Ok(Some(obstacle)) = &found {
             state.warn_once(obstacle.clone());
         }
+        // A check that has failed is an obstacle too, and so is repeated.
+        let obstacle = found.unwrap_or_else(|error| {
+            Some(format!("cannot check that the absent topic can be created: {error}"))
+        });
         state.creation_obstacle = obstacle;
     }
 }

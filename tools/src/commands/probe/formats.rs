@@ -72,7 +72,7 @@ pub(super) fn prometheus_while_waiting(out: &mut dyn Write, bootstrap_server: &s
 }
 
 fn waiting(metrics: &mut Metrics<'_>, labels: Labels, is_waiting: bool) -> io::Result<()> {
-    let help = "1 until the probe has reached the cluster and found a coordinator's topic.";
+    let help = "1 until the probe has found a coordinator's topic, and has a result for each partition.";
     metrics.family("waiting", Kind::Gauge, help, [(labels, is_waiting.into())])
 }
 
@@ -80,7 +80,7 @@ fn metrics(out: &mut dyn Write, report: &Report, dialect: Dialect) -> io::Result
     let mut metrics = Metrics::new(out, dialect, PREFIX);
     let cluster = ("cluster_id", report.cluster_id.clone());
     let info = vec![cluster.clone(), ("bootstrap_server", report.bootstrap_server.clone())];
-    waiting(&mut metrics, info.clone(), false)?;
+    waiting(&mut metrics, info.clone(), !report.covers_all())?;
     metrics.family("cluster_info", Kind::Gauge, "The probed cluster.", [(info, 1.0)])?;
     let help = "The Unix time of these values.";
     metrics.family("timestamp_seconds", Kind::Gauge, help, [(vec![cluster], seconds(report.end_ms))])?;

@@ -63,13 +63,17 @@ impl Gate {
                 "ready: the coordinator of each named id answers; other ids were not checked{caveat}"
             ));
         }
+        let others = match state.topology.topics.len() {
+            1 => " (the other coordinator was not checked)",
+            _ => "",
+        };
         let in_sync = if self.goal >= Goal::InSync { ", and every replica is in sync" } else { "" };
         let failback = pending_failback(state).unwrap_or_else(|| "no failback is pending".to_owned());
         let covered = match &state.topology.topics[..] {
             [only] => format!("{} coordinator", only.coordinator.name()),
             _ => "coordinator".to_owned(),
         };
-        Some(format!("ready: every {covered} answers{in_sync}; {failback}{caveat}"))
+        Some(format!("ready: every {covered} answers{in_sync}; {failback}{caveat}{others}"))
     }
 
     fn find_obstacle(&self, state: &State) -> Option<String> {
@@ -140,7 +144,7 @@ fn failing_writes(state: &State) -> Option<String> {
     Some(match first.min_isr {
         Some(min_isr) => format!(
             "writes fail for {all}, such as {example}: fewer replicas than min.insync.replicas={min_isr} are in sync and \
-             answer; start the others"
+             answer; start the others, or lower that setting"
         ),
         None => format!(
             "writes may fail for {all}, such as {example}: only the leader is in sync, and min.insync.replicas is \

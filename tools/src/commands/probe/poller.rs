@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
 
@@ -80,6 +81,8 @@ pub(super) struct Link {
     /// The broker's `min.insync.replicas` for the coordinator's topic, if it could be read.
     min_isr: Option<usize>,
     min_isr_read: Option<Instant>,
+    /// Whether the broker applies it even to a partition with fewer replicas, as Kafka did before 3.7.
+    is_min_isr_strict: bool,
 }
 
 impl<'a> Poller<'a> {
@@ -262,12 +265,17 @@ impl<'a> Poller<'a> {
         broker: &mut Broker<'_>,
     ) -> Result<(), ClusterError> {
         let configs = broker.topic_configs(coordinator.topic());
+        // Kafka 4 has removed this setting, and 3.7 has added that version.
+        let is_before_3_7 =
+            configs.as_ref().is_ok_and(|configs| configs.contains_key("message.format.version"))
+                && !broker.supports::<FetchRequest>(16..=16)?;
         let mut state = self.state.lock();
         let link = state.links.entry(id).or_default();
         link.min_isr_read = Some(Instant::now());
         match configs {
             Ok(configs) => {
-                link.min_isr = configs.get("min.insync.replicas").and_then(|text| text.parse().ok())
+                link.min_isr = configs.get("min.insync.replicas").and_then(|text| text.parse().ok());
+                link.is_min_isr_strict = is_before_3_7;
             }
             Err(error) if !broker.is_connected() => return Err(error),
             Err(error) => tracing::debug!(%error, "cannot read min.insync.replicas"),
@@ -373,27 +381,28 @@ impl State {
         let mut replicas = partitions.iter().map(|&partition| &self.topology.replicas[partition]);
         match self.links.get(&id).and_then(|link| link.min_isr_read) {
             None => replicas.any(|of| !of.assigned.is_empty()),
-            Some(at) => {
-                at.elapsed() >= METADATA_INTERVAL && replicas.any(|of| of.in_sync.len() < of.assigned.len())
+            Some(at) if at.elapsed() < METADATA_INTERVAL => false,
+            Some(_) => {
+                replicas.any(|of| of.in_sync.len() < of.assigned.len())
+                    || partitions.iter().any(|&partition| self.report.partitions[partition].open.is_some())
             }
         }
     }
 
     /// Returns a cause if a partition's ISR is known to be too small for writes, and warns if it may be.
     fn check_isr(&mut self, partition: usize) -> Option<Cause> {
-        let min_isr = self.links.get(&self.link(partition)).and_then(|link| link.min_isr);
+        let link = self.links.get(&self.link(partition))?;
+        let min_isr = link.min_isr;
         let replicas = &self.topology.replicas[partition];
-        let is_below = replicas.is_below(min_isr.unwrap_or(USUAL_MIN_ISR));
+        let required = min_isr.unwrap_or(USUAL_MIN_ISR);
+        let is_below = replicas.is_below(required)
+            || link.is_min_isr_strict && (1..required).contains(&replicas.assigned.len());
         let state = &mut self.report.partitions[partition];
         state.min_isr = min_isr;
         state.writes_in_doubt = is_below && min_isr.is_none();
         let topic = state.topic.topic();
         match min_isr {
             Some(_) if is_below => return Some(Cause::NotEnoughReplicas),
-            Some(min_isr) if (1..min_isr).contains(&replicas.assigned.len()) => self.warn_once(format!(
-                "{topic} has fewer replicas than min.insync.replicas={min_isr}; Kafka 4 allows that, but older brokers may \
-                 reject every write"
-            )),
             None if is_below => self.warn_once(format!(
                 "only the leader of a partition of {topic} is in sync, so writes may fail unnoticed; grant \
                  DESCRIBE_CONFIGS on the topic, to check min.insync.replicas"

@@ -32,17 +32,20 @@ impl Settings {
     /// Reads what the cluster allows, and warns about the rest.
     pub(super) fn read(client: &Client, of: Coordinator, console: &mut Console) -> Result<Self, Failure> {
         let (mut bootstrap, topology) = Bootstrap::connect(client, &[of], console)?;
+        let topic =
+            client.retry_and_warn(console, || bootstrap.ask_any(|broker| broker.topic_configs(of.topic())));
+        let brokers = client.retry_and_warn(console, || topology.broker_configs(client).collect());
+        if client.cancel.is_cancelled() {
+            return Err(Failure::Interrupted);
+        }
         let mut warn = |what: &str, reason| {
             let text = format!(
                 "cannot read the configuration of {what}: {reason}; some advice may already be applied"
             );
             console.say(Style::Warning, text);
         };
-        let topic = client
-            .retry(|| bootstrap.ask_any(|broker| broker.topic_configs(of.topic())))
-            .map_err(|reason| warn(of.choose("the topic", of.topic()), reason))
-            .unwrap_or_default();
-        let brokers = client.retry(|| topology.broker_configs(client).collect());
+        let topic =
+            topic.map_err(|reason| warn(of.choose("the topic", of.topic()), reason)).unwrap_or_default();
         let brokers: Vec<Configs> = brokers.map_err(|reason| warn("the brokers", reason)).unwrap_or_default();
         let min_isr = topic.get("min.insync.replicas").and_then(|text| text.parse().ok()).unwrap_or(0);
         let below = topology.replicas.iter().filter(|replicas| replicas.is_below(min_isr)).count();

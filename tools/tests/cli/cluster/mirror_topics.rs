@@ -249,6 +249,19 @@ fn missed_offsets_are_remembered_until_they_are_deleted() {
 }
 
 #[test]
+fn a_declared_retention_settles_the_missed_offsets() {
+    for (retention_ms, is_copied_again) in [(86_400_000, false), (60_000, true)] {
+        let (_mock, session) = start(&["a=1", "b=1", "c=1"]);
+        session.run(MIRROR).expect(0);
+        let fixture = redrive_tests::corpus::fixtures().join("redrive-mirror-topics-v1-missed.json");
+        fs::copy(fixture, session.path(MANIFEST)).unwrap();
+        let run = session.run(&format!("{MIRROR} --delete-retention-ms {retention_ms}")).expect(0);
+        assert_eq!(run.json()["partitions"][0]["missed"], Value::Null);
+        assert_eq!(run.stderr.contains("orders-0 again"), is_copied_again);
+    }
+}
+
+#[test]
 fn a_retention_that_was_raised_between_runs_leaves_no_stale_key() {
     let (mock, session) = start(&["gone=1", "kept=1"]);
     mock.state().delete_retention_ms = Some("1");
@@ -284,18 +297,20 @@ fn an_idle_topic_without_tombstone_retention_is_confirmed_by_a_second_copy() {
 #[test]
 fn a_tombstone_that_expires_during_the_second_copy_leaves_no_stale_key() {
     let (mock, session) = start_without_retention();
-    let run = copy_while_compacting(&mock, &session, &[&[], &[0, 31]]);
+    let run = copy_while_compacting(&mock, &session, &[&[], &[0, 31]]).expect(0);
     assert_eq!(run.json()["partitions"][0]["missed"], Value::Null);
     assert_eq!(latest(&session), "a=2");
 }
 
 #[test]
-fn a_topic_that_is_compacted_during_every_copy_is_kept_with_its_missed_offsets() {
+fn a_topic_that_is_compacted_during_every_copy_fails_and_keeps_its_missed_offsets() {
     let (mock, session) = start_without_retention();
-    let run = copy_while_compacting(&mock, &session, &[&[29], &[28], &[27], &[26]]);
+    let run = copy_while_compacting(&mock, &session, &[&[29], &[28], &[27], &[26]]).expect(3);
     let missed = json!({"fromOffset": 26, "toOffset": 31, "cause": "during-copy"});
-    assert_eq!(run.json()["partitions"][0]["missed"], missed);
+    let manifest: Value = serde_json::from_str(&session.read(MANIFEST)).unwrap();
+    assert_eq!(manifest["topics"]["orders"]["partitions"][0]["missed"], missed);
     assert!(run.stderr.contains("a deleted key may remain; raise delete.retention.ms"), "{}", run.stderr);
+    assert_eq!(session.run(MIRROR).expect(0).json()["partitions"][0]["missed"], Value::Null);
 }
 
 /// Removes the next of these sets of offsets in the middle of each copy.
@@ -312,7 +327,7 @@ fn copy_while_compacting(mock: &Mock, session: &Session, passes: &[&[i64]]) -> R
             partitions[0].stops_at = (index + 1 < passes.len()).then_some(19 - index as i64);
         });
     }
-    running.finish().expect(0)
+    running.finish()
 }
 
 #[test]

@@ -56,6 +56,8 @@ pub(super) struct State {
     pub(super) delete_retention_ms: Option<&'static str>,
     /// Further settings of every topic and broker. Without any, DescribeConfigs is denied.
     pub(super) settings: Vec<(&'static str, &'static str)>,
+    /// The error code instead of that denial.
+    pub(super) configs_error: Option<i16>,
     /// The newest version of this API.
     pub(super) newest_version: Option<(ApiKey, i16)>,
     /// Whether FindCoordinator is expected although the topics are visible.
@@ -360,7 +362,7 @@ impl State {
         });
         let mut result = DescribeConfigsResult::default().with_configs(configs.collect());
         if result.configs.is_empty() {
-            result.error_code = 29;
+            result.error_code = self.configs_error.unwrap_or(29);
         }
         DescribeConfigsResponse::default().with_results(vec![result])
     }

@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::mem;
 use std::net::TcpStream;
 
+use kafka_protocol::messages::ApiKey;
 use nix::sys::signal::Signal;
 
 use super::mock::{Mock, Partition, State};
@@ -67,6 +68,24 @@ fn a_small_isr_is_an_outage_only_below_a_known_minimum() {
         let profile = session.run("profile @ --runs 0").expect(0);
         assert_eq!(profile.stderr.contains("writes fail in 2 partitions"), available == 0);
     }
+}
+
+#[test]
+fn before_kafka_3_7_a_minimum_above_the_replication_factor_is_an_outage() {
+    for (fetch_version, available) in [(15, 0), (16, 1)] {
+        let (mock, session) = start(Some("3"));
+        mock.state().settings.push(("message.format.version", "3.0-IV1"));
+        mock.state().newest_version = Some((ApiKey::Fetch, fetch_version));
+        let run = session.run("probe @ --duration 0s --format openmetrics").expect(0);
+        assert_eq!(samples(run.text(), "available"), [available; 4]);
+    }
+}
+
+#[test]
+fn a_failed_check_of_the_replication_factor_keeps_the_gate_closed() {
+    let (mock, session) = Mock::start();
+    mock.state().configs_error = Some(-1);
+    session.spawn(GATE).wait_for("waiting: cannot check that the absent topic can be created");
 }
 
 #[test]

@@ -71,19 +71,19 @@ impl Coordinators {
         }
         if !all.hides_ids && producer_ids.iter().any(|id| !all.owners.contains_key(id)) {
             match leaders.client.retry(|| leaders.bootstrap.ask_any(has_denied_id)) {
-                Ok(Some(is_denied)) => all.hides_ids = is_denied,
-                Ok(None) | Err(_) => all.hides_acls = true,
+                Ok(is_denied) => all.hides_ids = is_denied,
+                Err(_) => all.hides_acls = true,
             }
         }
         Ok(all)
     }
 }
 
-/// Whether an ACL on a name or prefix keeps the user from describing some id. `None` if the ACLs cannot be read.
-fn has_denied_id(broker: &mut Broker<'_>) -> Answer<Option<bool>> {
+/// Whether an ACL on a name or prefix keeps the user from describing some id.
+fn has_denied_id(broker: &mut Broker<'_>) -> Answer<bool> {
     // A server without this API has no ACLs.
     if !broker.supports::<DescribeAclsRequest>(0..=i16::MAX)? {
-        return Ok(Some(false));
+        return Ok(false);
     }
     let request = DescribeAclsRequest::default()
         .with_resource_type_filter(TRANSACTIONAL_ID_RESOURCE)
@@ -94,18 +94,17 @@ fn has_denied_id(broker: &mut Broker<'_>) -> Answer<Option<bool>> {
         .with_operation(ANY)
         .with_permission_type(ANY);
     let response = broker.call(&request, 1..=3)?;
-    match response.error_code {
-        0 => {}
-        code if code == SecurityDisabled.code() => return Ok(Some(false)),
-        _ => return Ok(None),
+    if response.error_code == SecurityDisabled.code() {
+        return Ok(false);
     }
+    ClusterError::check(response.error_code)?;
     let ids = response.resources.iter().map(|resource| {
         let suffix = if resource.pattern_type == PREFIXED { "unused-by-redrive" } else { "" };
         TransactionalId(format!("{}{suffix}", resource.resource_name).into())
     });
     // Kafka checks the ACLs first, so this broker need not be their coordinator.
     let states = describe(broker, ids.cold_collect::<BTreeSet<_>>().into_iter().collect())?;
-    Ok(Some(states.iter().any(|state| state.error_code == TransactionalIdAuthorizationFailed.code())))
+    Ok(states.iter().any(|state| state.error_code == TransactionalIdAuthorizationFailed.code()))
 }
 
 struct Query<'a> {

@@ -49,7 +49,8 @@ impl Leaders<'_> {
         partitions: impl IntoIterator<Item = TopicPartition>,
         request: impl Fn(&mut Broker<'_>, &Led) -> Answer<Answers<T>> + Sync,
     ) -> Result<Answers<T>, Failure> {
-        let (started, mut answers) = (Instant::now(), Answers::new());
+        let mut answers = Answers::new();
+        let mut first_failure = None;
         let mut pending: BTreeSet<_> = partitions.into_iter().cold_collect();
         while !pending.is_empty() {
             let (client, by_leader) = (self.client, self.group(&pending, &mut answers));
@@ -71,10 +72,10 @@ impl Leaders<'_> {
             if client.cancel.is_cancelled() {
                 return Err(Failure::Interrupted);
             }
-            pending
-                .retain(|name| answers[name].as_ref().is_err_and(|error| client.may_retry(error, started)));
+            let since = *first_failure.get_or_insert_with(Instant::now);
+            pending.retain(|name| answers[name].as_ref().is_err_and(|error| client.may_retry(error, since)));
             if !pending.is_empty() {
-                client.back_off(started);
+                client.back_off(since);
             }
         }
         Ok(answers)

@@ -94,8 +94,15 @@ impl Oracle {
         let [gate, named_gate, mirror, list, describe, offsets, profile, hanging] = &runs;
         let writes = works("transaction") && works("commit");
         let reads_logs = works("transaction-log") && works("offsets-log");
-        // A user who may not see the coordinators' topics has to name the ids.
-        agree("the gate", gate, &[0], writes && reads_logs);
+        // If the ACLs hide one coordinator, the verdict is about the other alone.
+        let is_partial =
+            gate.stderr.contains("left out the transaction coordinator: __transaction_state: error 29");
+        assert!(
+            !is_partial || gate.stderr.contains("the other coordinator was not checked"),
+            "{}",
+            gate.stderr
+        );
+        agree("the gate", gate, &[0], if is_partial { works("commit") } else { writes });
         agree("the gate on named ids", named_gate, &[0], writes);
         agree("mirror", mirror, &[0], works("topic"));
         agree("list", list, &[0], works("transaction-log"));

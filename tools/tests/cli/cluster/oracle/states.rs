@@ -209,7 +209,7 @@ fn partly_authorized(fixture: &mut Fixture) {
     let allow =
         |operation, resource_type, name| admin::allow(cluster, "shop", operation, resource_type, name);
     // A consumer, which may also read the offsets' log.
-    allow(READ, GROUP, ID);
+    allow(READ, GROUP, "*");
     allow(READ, TOPIC, "scratch");
     allow(READ, TOPIC, "__consumer_offsets");
     oracle.compare("plain", &["transaction", "topic", "transaction-log"]);
