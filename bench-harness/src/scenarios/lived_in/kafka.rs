@@ -1,33 +1,40 @@
 //! A Kafka broker on copies of used stores.
 //!
-//! The broker creates the topics, and its files are then replaced while it is stopped. For an election, it is suspended
-//! until it is fenced. Like a follower, it then has its producer state in memory, and loads both coordinators' logs.
+//! The broker creates the topics, and its files are then replaced while it is stopped. For an election, it is fenced until
+//! its next heartbeat. Like a follower, it then has its producer state in memory, and loads both coordinators' logs.
 
-use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
+use std::{fs, thread};
 
-use redrive_kafka::{Broker, Cluster, Controllers, Kafka, QUIET, Signal, output};
+use kafka_protocol::messages::BrokerHeartbeatRequest;
+use redrive_kafka::{Broker, Cluster, Controllers, Kafka, QUIET, output};
+use redrive_wire::Connection;
 use tempfile::TempDir;
 
 use super::client::Application;
 use super::history::Shape;
 use super::restarts::{CLEAN, KILLED, Used, bulk, random_delay, warm};
 use super::servers::{FETCH, WINDOW};
-use crate::broker::{BROKER, CONTROLLER, FENCING, loaded_ids};
+use crate::broker::{BROKER, CONTROLLER, loaded_ids};
 use crate::data;
 use crate::scenarios::nodes::{KAFKA_ELECTED, WAIT_LIMIT, first_logged, now};
 use crate::suite::{Bench, Outcome, Unit};
 
-const SETTINGS: [&str; 5] = [
+const SETTINGS: [&str; 4] = [
     "transaction.state.log.num.partitions=1",
     "offsets.topic.num.partitions=1",
     "log.cleaner.enable=false",
     // With the defaults, a killed broker would wait up to 9 s for its old session to end.
-    "broker.session.timeout.ms=2500",
-    "broker.heartbeat.interval.ms=200",
+    "broker.session.timeout.ms=3000",
 ];
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(300);
+const ELECTION_ATTEMPTS: usize = 10;
+/// Precedes the broker's epoch in its log.
+const REGISTERED: &str = "Successfully registered broker 1 with broker epoch ";
+/// Kafka 4 continues with "of metadata", and Kafka 3 with "offsets". The transaction coordinator has a number there.
+const OFFSETS_LOADED: &str = "Finished loading of";
 
 /// One broker and its controller.
 pub(super) struct Peer {
@@ -40,8 +47,9 @@ pub(super) struct Peer {
 impl Peer {
     pub(super) fn start(b: &mut Bench, kafka: &Kafka) -> Outcome<Self> {
         let dir = b.temp_dir()?;
-        let settings = |_| QUIET.iter().chain(&SETTINGS).map(ToString::to_string).collect();
-        let cluster = Cluster::start(kafka, dir.path(), 1, Controllers::Dedicated, settings)?;
+        let mut settings = Vec::from_iter(QUIET.iter().chain(&SETTINGS).map(ToString::to_string));
+        settings.push(format!("broker.heartbeat.interval.ms={}", HEARTBEAT_INTERVAL.as_millis()));
+        let cluster = Cluster::start(kafka, dir.path(), 1, Controllers::Dedicated, |_| settings.clone())?;
         let mut peer = Self { cluster, empty_heap_bytes: None, _dir: dir };
         peer.cluster.create_transaction_log(None)?;
         peer.cluster.create_offsets_log(None)?;
@@ -57,33 +65,28 @@ impl Peer {
             addresses: vec![self.broker().address().parse()?],
             backoff: Duration::from_millis(20),
         };
-        // Each sample takes many seconds, so the default size repeats only the cases of the README.
-        let other_rounds = b.size(1, 1, b.kafka_rounds()) as u32;
-        let rounds = if history.shape == Shape::Flink { b.kafka_rounds() as u32 } else { other_rounds };
+        // Each sample takes up to half a minute, so the default size repeats only the cases of the README.
+        let all = b.kafka_rounds() as u32;
+        let few = b.size(1, 1, all);
+        let (kills, elections) = match history.shape {
+            Shape::Flink => (all, all),
+            Shape::Streams => (b.size(0, 0, all), few),
+        };
 
         self.create_topic(&application)?;
-        for round in 0..other_rounds {
+        for round in 0..few {
             self.broker().stop()?;
             if round == 0 {
                 replace_logs(used.dir.path(), &self.broker().log_dir())?;
             }
             self.restart(b, &application, used, CLEAN)?;
         }
-        for round in 0..rounds {
+        for round in 0..kills {
             application.work(random_delay(round, 300))?;
-            // The collection can outlast the broker's session, which is harmless just before a kill.
-            if let Some((bytes, empty)) = self.heap_bytes(b).zip(self.empty_heap_bytes) {
-                let (item, items) = bulk(history, used.ids);
-                record(b, used, &format!("heap per {item}"), Unit::Bytes, (bytes - empty) / items);
-            }
             self.broker().kill();
             self.restart(b, &application, used, KILLED)?;
         }
-        // These come last, so that the heap has no state of an earlier leadership.
-        for _ in 0..rounds {
-            self.elect(b, &application, used)?;
-        }
-        Ok(())
+        (0..elections).try_for_each(|_| self.elect(b, &application, used))
     }
 
     fn broker(&mut self) -> &mut Broker {
@@ -108,27 +111,68 @@ impl Peer {
         let [_, committed] = application.resume()?;
         b.invalid = self.check_loads(b, used, 0)?.or(invalid);
         record(b, used, case, Unit::Seconds, committed - started);
+
+        if let Some((bytes, empty)) = self.heap_bytes(b).zip(self.empty_heap_bytes) {
+            let (item, items) = bulk(used.history, used.ids);
+            record(b, used, &format!("heap per {item}"), Unit::Bytes, (bytes - empty) / items);
+        }
+        // The collection may have outlasted the broker's session, and so have caused another load.
+        thread::sleep(HEARTBEAT_INTERVAL);
+        application.resume()?;
         Ok(())
     }
 
     fn elect(&mut self, b: &mut Bench, application: &Application, used: &Used) -> Outcome {
-        let fencings = self.cluster.broker(CONTROLLER).log()?.matches(FENCING).count();
-        self.broker().signal(Signal::SIGSTOP)?;
-        wait_for_another(self.cluster.broker(CONTROLLER), FENCING, fencings)?;
-        let elections = self.broker().log()?.matches(KAFKA_ELECTED).count();
+        for _ in 0..ELECTION_ATTEMPTS {
+            if self.try_election(b, application, used)? {
+                return Ok(());
+            }
+        }
+        Err(format!("Kafka did not load its offsets again in {ELECTION_ATTEMPTS} elections").into())
+    }
 
-        let resumed = now();
-        self.broker().signal(Signal::SIGCONT)?;
+    /// Has the controller fence the broker, whose next heartbeat gets it elected again.
+    fn fence(&mut self) -> Outcome {
+        let log = self.broker().log()?;
+        let epoch = log.split_once(REGISTERED).and_then(|(_, rest)| rest.split_whitespace().next());
+        let epoch = epoch.ok_or("Kafka did not log its broker epoch")?.parse()?;
+        let request = BrokerHeartbeatRequest::default()
+            .with_broker_id(BROKER.into())
+            .with_broker_epoch(epoch)
+            .with_current_metadata_offset(epoch)
+            .with_want_fence(true);
+        let controller = ("127.0.0.1", self.cluster.broker(CONTROLLER).port() + 1);
+        let response = Connection::connect(controller, WAIT_LIMIT)?.call(&request)?;
+        if response.error_code != 0 || !response.is_fenced {
+            return Err(format!("the controller did not fence the broker: {response:?}").into());
+        }
+        Ok(())
+    }
+
+    /// Records nothing and returns false if the group coordinator kept its state. That happens if the broker learns of
+    /// its fencing and of its election at once.
+    fn try_election(&mut self, b: &mut Bench, application: &Application, used: &Used) -> Outcome<bool> {
+        let log = self.broker().log()?;
+        let elections = log.matches(KAFKA_ELECTED).count();
+        let offset_loads = log.matches(OFFSETS_LOADED).count();
+
+        let fenced = now();
+        self.fence()?;
         // Until it learns that it was fenced, the broker answers from its old state.
-        wait_for_another(self.broker(), KAFKA_ELECTED, elections)?;
-        let [fetched, committed] = application.resume()?.map(|time| time - resumed);
-        let elected = first_logged(&[self.broker().log_file()], KAFKA_ELECTED, resumed, fetched)?;
+        let is_elected = |log: &str| (log.matches(KAFKA_ELECTED).count() > elections).then_some(());
+        self.broker().wait_for("the election", WAIT_LIMIT, is_elected)?;
+        let [fetched, committed] = application.resume()?.map(|time| time - fenced);
+        if self.broker().log()?.matches(OFFSETS_LOADED).count() == offset_loads {
+            eprintln!("      Kafka kept its offsets; repeating the election");
+            return Ok(false);
+        }
+        let elected = first_logged(&[self.broker().log_file()], KAFKA_ELECTED, fenced, fetched)?;
         let invalid = self.check_loads(b, used, elections)?;
         for (case, end) in [(FETCH, fetched), (WINDOW, committed)] {
             b.invalid.clone_from(&invalid);
             record(b, used, case, Unit::Seconds, end - elected);
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Checks the ids of the last load. Returns a reason to exclude the sample if it had more than one election.
@@ -157,11 +201,6 @@ fn record(b: &mut Bench, used: &Used, case: &str, unit: Unit, value: f64) {
     let baseline = format!("{}, Kafka, {case}", used.history);
     b.record(&baseline, unit, value);
     b.speedup(format!("{}, {case}", used.history), baseline);
-}
-
-fn wait_for_another(node: &mut Broker, message: &str, seen: usize) -> Outcome {
-    let is_logged = |log: &str| (log.matches(message).count() > seen).then_some(());
-    Ok(node.wait_for(&format!("{message:?}"), WAIT_LIMIT, is_logged)?)
 }
 
 /// Empties a stopped broker's partitions, and copies a closed store's files and offset checkpoints into its directory.

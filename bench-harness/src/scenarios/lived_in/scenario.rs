@@ -15,11 +15,11 @@ pub(crate) const BENCHMARK: Benchmark = Benchmark::new(
      `Store::open` in a new process, and a failover with the kill of the leader of three servers. The cache is warm.",
     run,
 )
-.gib([8, 40], [6, 20])
+.gib([5, 20], [5, 12])
 .child(child);
 
 fn run(b: &mut Bench) -> Outcome {
-    let flink = History::flink(b.size(200, 1_000_000, 4_000_000));
+    let flink = History::flink(b.size(200, 500_000, 2_000_000));
     let streams = History::streams(b.size(64, 30_000, 30_000), b.size(4, 100, 100));
     b.note(format!(
         "In Flink's shape, each id commits once: a record to one of {} partitions, and a position. In that of Streams, {} \
@@ -46,8 +46,8 @@ fn run(b: &mut Bench) -> Outcome {
 
     let Some(kafka) = b.kafka() else { return Ok(()) };
     b.note(
-        "Kafka gets the same copies. It is one broker with a separate controller, a 2.5 s session timeout, no cleaner and \
-         no fsync. Its restart includes the start of the JVM. For an election, it is suspended until it is fenced. Its heap \
+        "Kafka gets the same copies. It is one broker with a separate controller, a 3 s session timeout, no cleaner and \
+         no fsync. Its restart includes the start of the JVM. For an election, it is fenced until its next heartbeat. Its heap \
          is the live objects beyond those of an empty broker.",
     );
     let mut peer = Peer::start(b, &kafka)?;
