@@ -131,7 +131,8 @@ impl Assignments {
         if let Some(log) = dir.partitions().first() {
             let copy = dir.open_log(log)?;
             let is_corrupt = truncations(&copy).any(|(_, is_torn)| !is_torn);
-            all.is_partial |= is_corrupt || from < copy.log.log_start_offset();
+            let has_loss = dir.missing_records(log)?.is_some_and(|lost| lost.offsets.end > from);
+            all.is_partial |= is_corrupt || has_loss || from < copy.log.log_start_offset();
             let mut records = copy.log.records(from, Isolation::ReadUncommitted);
             while let Some(record) = records.next()? {
                 all.apply(record.value.unwrap_or_default());
@@ -209,8 +210,8 @@ impl Assignments {
             bytes = rest;
             let batch = frame.verify().ok()?;
             let records = batch.records(&mut decompressor, &Limits::default()).ok()?;
-            for record in records.map_while(Result::ok).filter(|_| !frame.is_control()) {
-                self.apply(record.value.unwrap_or_default());
+            for record in records.filter(|_| !frame.is_control()) {
+                self.apply(record.ok()?.value.unwrap_or_default());
             }
         }
         Some(())

@@ -305,7 +305,11 @@ fn a_metadata_log_that_cannot_be_read_in_full_prevents_an_abort() {
         fs::write(metadata.join(name), bytes).unwrap();
     }
     type Damage = fn(&Path);
-    let cases: [(&str, Damage); 4] = [
+    let cases: [(&str, Damage); 5] = [
+        ("its last segment is lost", |path| {
+            with_file(path, "leader-epoch-checkpoint", "0\n2\n1 0\n2 9\n");
+            fs::rename(path.join("00000000000000000005.log"), path.join("00000000000000000000.log")).unwrap();
+        }),
         ("its lookup fails", |path| symlink(path, path).unwrap()),
         ("its disk is not mounted", |path| symlink("absent", path).unwrap()),
         ("its snapshot is corrupt", |path| {
