@@ -13,6 +13,7 @@ use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use serde::Serialize;
 
 use super::inputs::{Inputs, METADATA_TOPIC, node_id};
+use super::space::read_only_mount;
 use crate::input::coverage::Evidence;
 use crate::input::load::shown_path;
 
@@ -69,6 +70,7 @@ impl Scope<'_> {
             Check::optional("configuration", (!self.has_configuration).then(|| configuration.to_owned())),
             Check::required("disk-space", self.space_doubt.clone()),
             Check::optional("remote-segments", self.remote_segments()),
+            Check::optional("writable", read_only_mount(&self.inputs.dirs)),
         ]
     }
 

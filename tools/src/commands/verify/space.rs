@@ -6,6 +6,7 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use redrive::inspect::Origin;
 use redrive::inspect::verify::{Finding, FindingKind, Severity};
 use redrive::log_dir::LogDir;
+use redrive::log_dir::files::layout::META_PROPERTIES;
 
 use crate::input::load::shown_path;
 use crate::output::text::{counted, size};
@@ -52,20 +53,33 @@ impl Space {
     }
 }
 
+/// Describes a directory on a read-only mount. That is usual for an inspection, but a disk error also causes it.
+pub(super) fn read_only_mount(dirs: &[LogDir]) -> Option<String> {
+    let dir = dirs
+        .iter()
+        .find(|dir| statvfs(dir.root()).is_ok_and(|found| found.flags().contains(FsFlags::ST_RDONLY)))?;
+    Some(format!(
+        "{} is mounted read-only here, and a broker must be able to write to it",
+        shown_path(dir.root())
+    ))
+}
+
 /// Names what a directory's file system has run out of. The error says why startup may fail all the same.
 fn exhausted(dir: &LogDir) -> Result<Option<&'static str>, String> {
     let found = statvfs(dir.root()).map_err(|error| format!("does not report its free space: {error}"))?;
-    // The broker runs as the directory's owner, and root may use the reserved blocks.
-    let is_roots = dir.root().metadata().is_ok_and(|metadata| metadata.uid() == 0);
-    let blocks = if is_roots { found.blocks_free() } else { found.blocks_available() };
+    // A volume's top directory often belongs to root, so a file shows the broker's user. Root may use reserved blocks.
+    let is_roots = dir.root().join(META_PROPERTIES).metadata().is_ok_and(|metadata| metadata.uid() == 0);
     // A total of 0 means that there is no limit, as for the inodes of Btrfs.
-    let bytes = (found.blocks() > 0).then(|| blocks.saturating_mul(found.fragment_size()));
+    let bytes = (found.blocks() > 0).then(|| found.blocks_available().saturating_mul(found.fragment_size()));
     let inodes = (found.files() > 0).then(|| found.files_available());
     let files = dir.partitions().len() as u64 * FILES_PER_PARTITION + OTHER_FILES;
     match (bytes, inodes) {
         // An image of a disk is always full. A read-only mount of the disk itself shows its real space.
         (Some(0), _) | (_, Some(0)) if found.flags().contains(FsFlags::ST_RDONLY) => {
             Err("is read-only, and has no free space".to_owned())
+        }
+        (Some(0), _) if is_roots && found.blocks_free() > 0 => {
+            Err("has no free space outside the reserve for root".to_owned())
         }
         (Some(0), _) => Ok(Some("space")),
         (_, Some(0)) => Ok(Some("inodes")),

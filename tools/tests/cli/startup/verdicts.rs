@@ -300,6 +300,7 @@ fn a_disk_without_free_blocks_or_inodes_gets_no_all_clear() {
     }
     for (fill, code, startup, message) in [
         ("true", 0, "ok", ""),
+        ("mount -o remount,bind,ro .", 0, "ok", "is mounted read-only"),
         ("cat /dev/zero >other", 1, "fails", "has no free space"),
         ("touch $(seq 500)", 1, "fails", "has no free inodes"),
         ("cat /dev/zero >other; truncate -s -64K other", 0, "unknown", "of free space"),
