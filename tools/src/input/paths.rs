@@ -35,9 +35,6 @@ const DEPTH_MAX: usize = 8;
 /// The number of directories that a search may visit.
 const VISITS_MAX: usize = 20_000;
 const PROPERTIES_BYTES_MAX: usize = 1 << 20;
-/// The settings that commands take from a broker's configuration.
-const USED_SETTINGS: [&str; 6] =
-    ["log.dirs", "log.dir", "metadata.log.dir", "node.id", "broker.id", "process.roles"];
 /// Archive suffixes, and the commands that unpack them.
 const ARCHIVES: [(&[&str], &str); 7] = [
     (&[".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst"], "tar -xf"),
@@ -219,8 +216,9 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
     Failure::Input(format!("cannot open {}: {error}; {advice}", path.display()))
 }
 
-/// Returns the settings in a broker configuration file, and nothing for any other path.
-pub(crate) fn broker_settings(path: &Path) -> Result<HashMap<String, String>, Failure> {
+/// Returns the settings in a broker configuration file, and nothing for any other path. Fails if the file's encoding
+/// hides one of the `used` settings.
+pub(crate) fn broker_settings(path: &Path, used: &[&str]) -> Result<HashMap<String, String>, Failure> {
     if !path.is_file() || is_partition_file(file_name(path)) || unpack_advice(path).is_some() {
         return Ok(HashMap::new());
     }
@@ -228,7 +226,7 @@ pub(crate) fn broker_settings(path: &Path) -> Result<HashMap<String, String>, Fa
     let bytes = read_small(&FileSystem, path, PROPERTIES_BYTES_MAX).unwrap_or_default();
     let settings = java_properties(&bytes);
     let is_configuration = file_name(path).ends_with(".properties") && !is_root_file(file_name(path));
-    match encoding_fault(&bytes, &settings).filter(|_| is_configuration) {
+    match encoding_fault(&bytes, &settings, used).filter(|_| is_configuration) {
         Some(fault) => Err(Failure::Input(format!(
             "{} {fault}, which Kafka misreads too; save it in the encoding ASCII or ISO 8859-1, with plain spaces",
             path.display()
@@ -237,15 +235,15 @@ pub(crate) fn broker_settings(path: &Path) -> Result<HashMap<String, String>, Fa
     }
 }
 
-/// Describes an encoding that hides one of [`USED_SETTINGS`]. Java reads each byte of the file as one character.
-fn encoding_fault(bytes: &[u8], settings: &HashMap<String, String>) -> Option<String> {
+/// Describes an encoding that hides one of the `used` settings. Java reads each byte of the file as one character.
+fn encoding_fault(bytes: &[u8], settings: &HashMap<String, String>, used: &[&str]) -> Option<String> {
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
         return Some("is in UTF-16".to_owned());
     }
     let hidden = settings.iter().filter_map(|(key, value)| {
         let name = key.trim_matches(|c: char| !c.is_ascii());
         let is_garbled = name != key || value.contains('\u{a0}');
-        (is_garbled && USED_SETTINGS.contains(&name)).then_some(name)
+        (is_garbled && used.contains(&name)).then_some(name)
     });
     hidden.min().map(|name| format!("has a byte order mark or a no-break space in the line of {name}"))
 }
@@ -258,7 +256,7 @@ pub(crate) fn log_dirs(settings: &HashMap<String, String>) -> Vec<PathBuf> {
 
 /// Returns the log directories of a broker configuration file, and nothing for any other path.
 fn configured_dirs(path: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let dirs = log_dirs(&broker_settings(path)?);
+    let dirs = log_dirs(&broker_settings(path, &["log.dirs", "log.dir"])?);
     match dirs.iter().find(|dir| matches!(dir.try_exists(), Ok(false))) {
         None => Ok(dirs),
         Some(missing) => Err(Failure::Input(format!(

@@ -27,7 +27,8 @@ impl Configuration {
     pub(super) fn read_all(arguments: &[PathBuf]) -> Result<Vec<Self>, Failure> {
         let mut all = Vec::new();
         for path in arguments.iter().flat_map(|argument| split(argument)) {
-            let settings = broker_settings(&path)?;
+            let settings =
+                broker_settings(&path, &["metadata.log.dir", "node.id", "broker.id", "process.roles"])?;
             let log_dirs: Vec<_> = log_dirs(&settings).iter().map(|dir| canonical(dir)).collect();
             let Some(first) = log_dirs.first() else { continue };
             let setting =
