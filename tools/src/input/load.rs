@@ -19,6 +19,7 @@ use redrive::types::TopicPartition;
 use signal_hook::consts::SIGBUS;
 
 use super::clock::Clock;
+use super::coverage::{Coverage, Reason};
 use super::segment::storage_for;
 use super::values::{LimitFlags, parse_size, parse_time};
 use super::view::LoadView;
@@ -414,7 +415,7 @@ pub(crate) fn warn_about_load(load: &LoadView<'_>, console: &mut Console) {
 /// Reports the gaps in each partition's coverage, and replica differences, on standard error.
 pub(crate) fn warn_about_partitions(load: &LoadView<'_>, console: &mut Console) {
     warn_about_replicas(load.partitions.iter().flat_map(|outcome| outcome.notices), console);
-    load.coverage().iter().for_each(|coverage| coverage.report(console));
+    Coverage::report_all(load.coverage(), |reason| reason != Reason::Deleted, console);
     let lacks_memory =
         load.partitions.iter().any(|outcome| matches!(outcome.result, Err(Error::Memory { .. })));
     if let Some(advice) = memory::advice().filter(|_| lacks_memory) {

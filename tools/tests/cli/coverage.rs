@@ -108,8 +108,10 @@ fn a_whole_topic_names_each_partition_that_is_limited_at_either_end() {
     }
     // Only `b` has a value that waits for another producer's transaction.
     for (key, code) in [("a", 0), ("b", 3), ("open", 1), ("unknown", 1)] {
-        read(&format!("--key {key}")).expect(code);
+        run(root.path(), &format!("orders-1 --latest --isolation read-committed --key {key}")).expect(code);
     }
+    // Nothing shows that the topic has only these partitions.
+    read("--key unknown").expect(3);
 }
 
 #[test]
@@ -204,4 +206,22 @@ fn offsets_that_a_mirror_missed_put_only_earlier_values_in_doubt() {
     fs::write(root.path().join("redrive-mirror-topics.json"), likely).unwrap();
     look_up("early").expect(3);
     look_up("late").expect(0);
+}
+
+#[test]
+fn a_topic_that_was_tiered_since_the_last_checkpoint_has_remote_offsets() {
+    let root = late_start(None, 0);
+    fs::write(root.path().join(LOG_STARTS), "0\n0\n").unwrap();
+    fs::write(root.path().join("orders-0/00000000000000000000.log.deleted"), "").unwrap();
+    let read = run(root.path(), "orders-0 --latest --format json").expect(3).json();
+    assert_eq!(brief(&read["coverage"]), json!([false, 100, 102, [["remote", 0, 100]]]));
+}
+
+#[test]
+fn a_bare_copy_of_later_segments_does_not_show_that_earlier_ones_were_deleted() {
+    let root = late_start(None, 0);
+    fs::remove_file(root.path().join("orders-0/leader-epoch-checkpoint")).unwrap();
+    let read = run(root.path(), "orders-0 --latest --format json").expect(0).json();
+    assert_eq!(brief(&read["coverage"]), json!([false, 100, 102, [["unknown-start", null, 100]]]));
+    run(root.path(), "orders-0 --latest --key other").expect(3);
 }

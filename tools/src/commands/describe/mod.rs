@@ -24,7 +24,7 @@ use crate::commands::mirror::Scope;
 use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
-use crate::input::coverage::Coverage;
+use crate::input::coverage::{Coverage, Reason};
 use crate::input::load::{Format, Load, LoadArgs, QueryFlags};
 use crate::input::view::LoadView;
 use crate::output::console::{Console, Paint, Style};
@@ -141,7 +141,9 @@ pub(crate) fn run_with(
     }
     // Print the results before the messages about them.
     let ended = console.finish(written, status);
-    let is_complete = view.coverage().iter().all(Coverage::is_complete);
+    // The cleaner never removes a live record, so a mirror has every id.
+    let is_complete =
+        view.coverage().iter().flat_map(Coverage::hidden).all(|reason| reason == Reason::MissedByMirror);
     let count = missing.first().and_then(|_| locate::partition_count(&load.loaded));
     for id in missing {
         let but = match count.and_then(|count| locate::absent_partition(&load.loaded, &id, count)) {

@@ -21,7 +21,7 @@ use crate::commands::mirror::{self, Scope};
 use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::Coordinator;
-use crate::input::coverage::TopicPartitions;
+use crate::input::coverage::{Coverage, TopicPartitions};
 use crate::input::load::{IdentityArg, LoadArgs, Loader, QueryFlags, warn_about_load};
 use crate::input::paths::{Access, resolve};
 use crate::input::values::parse_duration;
@@ -172,7 +172,7 @@ fn print(
     if !args.list_groups {
         warn_about_share_groups(&groups, console);
     }
-    let is_complete = view.status() == Status::Fine && doubts.is_empty();
+    let is_complete = view.coverage().iter().all(Coverage::is_complete) && doubts.is_empty();
     let mut problems = problems(args, &groups, &named);
     problems.extend_from_slice(doubts);
     problems.extend(args.narrow(&mut groups));

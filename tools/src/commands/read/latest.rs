@@ -163,6 +163,7 @@ pub(super) fn run(
             let partitions = TopicPartitions::find(&inputs.dirs, topic)?;
             // Refuses the directories of different clusters before any output.
             inputs.cluster()?;
+            run.may_hide_key = partitions.count.is_none();
             let written = run.topic(&inputs, topic, &partitions, console);
             run.raise(partitions.report(topic, console));
             written
@@ -330,10 +331,14 @@ impl Run<'_> {
         }
         self.may_hide_key |= coverage.hidden().any(|reason| match reason {
             Reason::OpenTransaction => is_held_back(log, key).unwrap_or(true),
-            // The cleaner never removes a live record.
-            Reason::MissedByMirror => false,
+            // The cleaner never removes a live record, but it may have removed the marker that commits one.
+            Reason::MissedByMirror => self.request.isolation == Isolation::ReadCommitted,
             _ => true,
         });
+        // An acknowledged record there may have replaced the one that was found.
+        if coverage.has(Reason::Journal) {
+            self.raise(Status::Unreadable);
+        }
         let live = latest.filter(|record| !record.is_tombstone());
         self.has_key |= live.is_some();
         Ok(live)

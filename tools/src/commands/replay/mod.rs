@@ -63,9 +63,11 @@ pub(crate) fn run_with(
     let is_all_readable = !markers.as_ref().is_some_and(|markers| markers.tell_unreadable(console));
     let view = LoadView::from(&load.loaded);
     // The summary itself lists what the load found in the segments.
-    for coverage in view.coverage() {
-        coverage.report_if(|reason| matches!(reason, Reason::Remote | Reason::MissedByMirror), console);
-    }
+    Coverage::report_all(
+        view.coverage(),
+        |reason| matches!(reason, Reason::Remote | Reason::UnknownStart),
+        console,
+    );
     let status = if is_all_readable { view.status() } else { Status::FoundWrong };
     let out = &mut *console.out;
     let markers = markers.as_ref().map(Markers::by_partition);

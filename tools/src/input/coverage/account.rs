@@ -28,6 +28,8 @@ pub(crate) enum Reason {
     OpenTransaction,
     /// The cleaner removed them before a mirror could copy them, and one may have been a tombstone.
     MissedByMirror,
+    /// They are before the first segment, and no file shows whether they were deleted.
+    UnknownStart,
     /// The input is only some segments of the partition.
     NotGiven,
     /// They are only in the journal of a store that crashed.
@@ -194,6 +196,23 @@ impl Coverage {
     /// Prints the gaps on standard error, except the deleted offsets, which most logs have.
     pub(crate) fn report(&self, console: &mut Console) {
         self.report_if(|reason| reason != Reason::Deleted, console);
+    }
+
+    /// Like [`Self::report_if`] for a whole topic. A mirror tends to miss offsets in every partition, so only the worst is named.
+    pub(crate) fn report_all(all: &[Self], is_wanted: impl Fn(Reason) -> bool, console: &mut Console) {
+        for coverage in all {
+            coverage.report_if(|reason| reason != Reason::MissedByMirror && is_wanted(reason), console);
+        }
+        let missed = all.iter().filter(|coverage| coverage.has(Reason::MissedByMirror));
+        if let Some(worst) = missed.clone().max_by_key(|coverage| coverage.status().code()) {
+            worst.report_if(|reason| reason == Reason::MissedByMirror, console);
+        }
+        if let count @ 2.. = missed.count() {
+            console.say(
+                Style::Warning,
+                format!("the mirror missed offsets in {count} partitions; --format json lists them"),
+            );
+        }
     }
 
     /// Prints some of the gaps on standard error.

@@ -1,12 +1,13 @@
 //! Finds the gaps of a partition, from the result of opening or loading it and from the other files in its log directory.
 
+use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::inspect::Origin;
+use redrive::inspect::{Assignments, Origin};
 use redrive::internals::{read_small, truncations};
 use redrive::io::FileSystem;
 use redrive::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, LEADER_EPOCHS, LOG_STARTS};
@@ -17,6 +18,7 @@ use redrive::types::{Offset, TopicPartition};
 
 use super::account::{Coverage, Reason};
 use crate::failure::Status;
+use crate::input::coordinator::Coordinator;
 use crate::input::manifest::{Manifests, MissedCause, read_manifests};
 
 /// The source of every [`Coverage`]. It reads the files that a log directory's partitions share only once.
@@ -28,8 +30,12 @@ pub(crate) struct Evidence {
 /// What a log directory shows about its partitions.
 #[derive(Default)]
 struct Directory {
-    /// Only a broker moves segments to remote storage.
-    is_brokers: bool,
+    /// `None` if it cannot be opened.
+    dir: Option<LogDir>,
+    /// Whether redrive wrote it, which moves no segment to remote storage.
+    is_own: bool,
+    /// The cluster metadata, which is read only if the checkpoints leave a doubt.
+    metadata: OnceCell<Option<Assignments>>,
     is_clean_shutdown: bool,
     /// `None` if the checkpoint is missing or unreadable.
     log_starts: Option<HashMap<TopicPartition, Offset>>,
@@ -113,19 +119,12 @@ impl Evidence {
 
     /// The log start offset that consumers see, for a partition in the directory `path` whose records begin at `local_start`.
     pub(crate) fn log_start(&mut self, name: &TopicPartition, path: &Path, local_start: Offset) -> Offset {
-        let directory = self.directory(path);
-        if local_start.0 <= 0 || !directory.is_brokers {
-            return local_start;
-        }
-        // Kafka checkpoints the start of every tiered partition, and keeps the leader epochs of its remote segments.
-        let start = match directory.log_starts.as_ref().map(|starts| starts.get(name).copied()) {
-            None => first_epoch_start(path),
-            Some(None) => None,
-            Some(checkpoint) if directory.is_clean_shutdown => checkpoint,
-            // The checkpoint is written once a minute, but retention trims the epochs at once.
-            Some(checkpoint) => checkpoint.max(first_epoch_start(path)),
-        };
-        start.filter(|start| (Offset(0)..local_start).contains(start)).unwrap_or(local_start)
+        self.directory(path).log_start(name, path, local_start).unwrap_or(local_start)
+    }
+
+    /// The coverage of a partition that a mirror has just saved in the directory `path`.
+    pub(crate) fn of_mirror(&mut self, name: &TopicPartition, path: &Path, seen: Range<Offset>) -> Coverage {
+        self.around(name, path, seen, None)
     }
 
     /// Accounts for the offsets that the segments do not have. `loss` is the result of the search for lost ones.
@@ -149,8 +148,16 @@ impl Evidence {
             coverage.add(Reason::NotGiven, None..None, "only the given segments were read");
             return coverage;
         }
-        let start = self.log_start(name, path, local_start);
-        if start.0 > 0 {
+        let directory = self.directory(path);
+        let known_start = directory.log_start(name, path, local_start);
+        let start = known_start.unwrap_or(local_start);
+        if known_start.is_none() {
+            let message = format!(
+                "{name}: the first segment starts at offset {start}, and without {LEADER_EPOCHS} it is unknown whether the \
+                 log has earlier records; copy the whole partition"
+            );
+            coverage.add(Reason::UnknownStart, None..Some(start), message);
+        } else if start.0 > 0 {
             let message = format!("{name}: the records before the log start offset, {start}, were deleted");
             coverage.add(Reason::Deleted, Some(Offset(0))..Some(start), message);
         }
@@ -162,7 +169,6 @@ impl Evidence {
             );
             coverage.add(Reason::Remote, Some(start)..Some(local_start), message);
         }
-        let directory = self.directory(path);
         let mut mirrored =
             directory.manifests.get(&name.topic).into_iter().flat_map(|topic| &topic.partitions);
         if let Some(state) = mirrored.find(|state| state.partition == name.partition)
@@ -203,12 +209,40 @@ impl Directory {
         let is_clean_shutdown = dir.is_clean_shutdown();
         let log_starts = read_checkpoint(&root.join(LOG_STARTS), OffsetCheckpoint::parse);
         Self {
-            is_brokers: matches!(Origin::try_of(&dir), Ok(Origin::Broker) | Err(_)),
+            is_own: Origin::try_of(&dir).is_ok_and(|origin| origin != Origin::Broker),
+            metadata: OnceCell::new(),
             is_clean_shutdown,
             log_starts: log_starts.map(|checkpoint| checkpoint.entries.into_iter().collect()),
             // An unreadable manifest has refused the input already.
             manifests: read_manifests(root).unwrap_or_default(),
             journal: if is_clean_shutdown { None } else { dir.journal_status().ok() },
+            dir: Some(dir),
+        }
+    }
+
+    /// As [`Evidence::log_start`], but `None` if no file shows it.
+    fn log_start(&self, name: &TopicPartition, path: &Path, local_start: Offset) -> Option<Offset> {
+        if local_start.0 <= 0 || self.is_own {
+            return Some(local_start);
+        }
+        // Kafka checkpoints the start of every tiered partition, and keeps the leader epochs of its remote segments.
+        let start = match self.log_starts.as_ref().map(|starts| starts.get(name).copied()) {
+            None => Some(first_epoch_start(path)?),
+            Some(checkpoint) if self.is_clean_shutdown => checkpoint,
+            // The checkpoint is written once a minute, so it may lack a new topic or the last deletion.
+            Some(None) => first_epoch_start(path)
+                .filter(|start| *start < local_start && self.may_be_tiered(&name.topic)),
+            Some(checkpoint) => checkpoint.max(first_epoch_start(path)),
+        };
+        Some(start.filter(|start| (Offset(0)..local_start).contains(start)).unwrap_or(local_start))
+    }
+
+    fn may_be_tiered(&self, topic: &str) -> bool {
+        match self.metadata.get_or_init(|| Assignments::read(self.dir.as_ref()?).ok()?) {
+            Some(metadata) => metadata
+                .topic_setting(topic, "remote.storage.enable")
+                .is_some_and(|value| value.eq_ignore_ascii_case("true")),
+            None => Coordinator::of_topic(topic).is_none(),
         }
     }
 }

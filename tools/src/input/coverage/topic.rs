@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use redrive::inspect::Assignments;
+use redrive::inspect::{Assignments, Origin};
 use redrive::log_dir::LogDir;
 use redrive::log_dir::files::Uuid;
 
@@ -19,7 +19,7 @@ pub(crate) struct TopicPartitions {
     pub(crate) present: BTreeSet<i32>,
     /// The lowest [`MISSING_MAX`] of those that are known to exist.
     pub(crate) missing: BTreeSet<i32>,
-    /// Known from a mirror's manifest or from the cluster's metadata log.
+    /// Known from a mirror's manifest, a store's directory or the cluster's metadata log.
     pub(crate) count: Option<u32>,
 }
 
@@ -105,6 +105,14 @@ impl TopicPartitions {
 fn stated_count(dir: &LogDir, topic: &str, topic_id: Option<Uuid>) -> Option<u32> {
     if let Some(manifest) = read_manifests(dir.root()).ok()?.get(topic) {
         return u32::try_from(manifest.partitions.len()).ok();
+    }
+    // Each node of a server has every partition, and so does a store unless it has adopted one broker's share.
+    if !dir.is_single_partition()
+        && matches!(Origin::try_of(dir), Ok(Origin::Server | Origin::Store))
+        && dir.meta_properties().is_none()
+    {
+        let last = dir.partitions().iter().rfind(|one| one.topic_partition.topic == topic)?;
+        return Some(last.topic_partition.partition.unsigned_abs() + 1);
     }
     // An unreadable metadata log only leaves the count unknown. `verify` reports it.
     let topic_id = topic_id?;
