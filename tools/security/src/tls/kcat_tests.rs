@@ -145,7 +145,8 @@ fn a_token_endpoints_chain_may_end_at_an_intermediate_ca_within_its_limits() {
 #[test]
 fn no_chain_that_kcat_refuses_is_accepted() {
     /// Java and kcat accept these, but webpki does not.
-    const NONSTANDARD: [&str; 3] = ["ca-long-pathlen", "ca-loose-boolean", "leaf-gated"];
+    const NONSTANDARD: [&str; 4] =
+        ["ca-long-pathlen", "ca-loose-boolean", "leaf-gated", "leaf-odd,ca-excludes"];
     if !redrive_tests::scale::is_deep() {
         return;
     }
