@@ -8,7 +8,6 @@ pub(crate) mod configs;
 mod error;
 mod flags;
 mod sasl;
-mod socket;
 mod topology;
 
 use redrive_security::{properties, tls};
@@ -17,7 +16,7 @@ pub(crate) use client::{Broker, Client};
 pub(crate) use configs::Configs;
 pub(crate) use error::ClusterError;
 pub(crate) use flags::ClusterFlags;
-pub(crate) use socket::Wait;
+pub(crate) use redrive_security::socket::Wait;
 pub(crate) use topology::{
     BROKERS_MAX, Bootstrap, Leader, NamedTopic, Replicas, Topic, Topology, broker_addresses, topic_name,
 };
