@@ -140,7 +140,7 @@ fn random_requests_with_compaction_and_restarts_equal_the_model() -> Outcome {
     let mut seen = BTreeMap::new();
     for seed in 0..scaled(3, 100) {
         let (storage, mut rng, mut model) = (CrashStorage::new(seed), Rng::new(seed), Model::default());
-        let open = || on(&storage).keep_open_transactions().open(DIR);
+        let open = || on(&storage).set("redrive.checkpoint.min.bytes", 1).keep_open_transactions().open(DIR);
         let mut store = open()?;
         let config =
             TopicConfig::consumer_offsets(2).set("segment.bytes", 1024).set("delete.retention.ms", 0);

@@ -10,6 +10,7 @@ use std::time::Instant;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use super::groups::Groups;
+use super::pause::{Backoff, Rest};
 use crate::error::{Error, Reason};
 use crate::log::{Log, LogView};
 use crate::producer_state::{ConsumeOptions, Isolation};
@@ -19,8 +20,6 @@ use crate::store::error::StoreError;
 use crate::store::topic::partition::{Partition, Role};
 use crate::types::Offset;
 
-/// The time after which failed work is repeated.
-const RETRY_MS: u64 = 10_000;
 /// Applying one record takes about as long as replaying this much of the log.
 const REPLAYED_BYTES_PER_RECORD: u64 = 1024;
 /// This many records are applied in a few milliseconds, so they are never worth a load.
@@ -32,6 +31,9 @@ pub(super) struct Followed {
     pub(super) state: Mutex<Option<Applied>>,
     following: Backoff,
     pub(super) checkpointing: Backoff,
+    /// A follower that copies a compacted log meets a gap in every append.
+    loading: Rest,
+    pub(super) merging: Rest,
 }
 
 pub(super) struct Applied {
@@ -39,10 +41,15 @@ pub(super) struct Applied {
     pub(super) log_start_offset: Offset,
     /// The next offset to apply. A checkpoint can put it above a high watermark that a restart has set back.
     pub(super) next: Offset,
-    /// The log's count of truncations, of which none has removed an applied record.
-    pub(super) truncations: u64,
+    /// The log's count of truncations, of which none has removed an applied record. `None` if the log had failed or
+    /// was closed before the load, and so truncates no more.
+    pub(super) truncations: Option<u64>,
     /// The role before that count was read. A leader does not truncate, so the count holds while it leads.
     role: Role,
+    /// The log end offset at that time. A leader applies its own records after it, however many, and keeps its state.
+    inherited_end: Offset,
+    /// When the state was loaded or last extended.
+    pub(super) changed_ms: i64,
     /// False if replay refuses the log, so that a load is no faster than following.
     can_replay: bool,
     /// That of the checkpoint on disk, if this state has read or written one.
@@ -60,22 +67,6 @@ pub(super) enum ReadError {
     Record(Offset, String),
 }
 
-/// When some work last failed.
-#[derive(Default)]
-pub(super) struct Backoff(Mutex<Option<i64>>);
-
-impl Backoff {
-    pub(super) fn start(&self, context: &Context) {
-        *self.0.lock() = Some(context.now_ms());
-    }
-
-    /// `None` if the work has never failed.
-    pub(super) fn has_passed(&self, context: &Context) -> Option<bool> {
-        let failed_ms = *self.0.lock();
-        failed_ms.map(|failed_ms| context.now_ms().abs_diff(failed_ms) >= RETRY_MS)
-    }
-}
-
 impl Followed {
     pub(super) fn new(partition: &Partition) -> Self {
         Self {
@@ -83,6 +74,8 @@ impl Followed {
             state: Mutex::default(),
             following: Backoff::default(),
             checkpointing: Backoff::default(),
+            loading: Rest::default(),
+            merging: Rest::default(),
         }
     }
 
@@ -124,10 +117,11 @@ impl Followed {
         matches!(applied.catch_up(&self.partition), Ok(true)).then_some(applied)
     }
 
-    /// Loads the partition before a request needs it, unless that has failed recently.
+    /// Loads the partition before a request needs it, unless that was tried recently.
     pub(super) fn load_in_background(&self) {
         if self.following.has_passed(self.context()) != Some(false)
-            && let Err(error) = self.current()
+            && self.loading.is_over()
+            && let Err(error) = self.loading.after(|| self.current())
         {
             let partition = self.partition.topic_partition();
             tracing::warn!(%partition, %error, "cannot follow committed offsets");
@@ -150,8 +144,7 @@ impl Applied {
     /// The state before the first record. It must be created before the log is read, to notice every later truncation.
     fn empty(partition: &Partition) -> Self {
         let role = partition.role();
-        // A log that has failed or is closed truncates no more.
-        let truncations = partition.log().all_truncations().unwrap_or(0);
+        let truncations = partition.log().all_truncations().ok();
         let log_start_offset = partition.log().log_start_offset();
         Self {
             groups: Groups::new(Arc::new(PackedGroups::empty()), 0, Vec::new()),
@@ -159,6 +152,8 @@ impl Applied {
             next: log_start_offset,
             truncations,
             role,
+            inherited_end: partition.log().log_end_offset(),
+            changed_ms: partition.0.context.now_ms(),
             can_replay: true,
             anchor: None,
             tail_bytes: 0,
@@ -231,12 +226,13 @@ impl Applied {
         let log = partition.log();
         let role = partition.role();
         if role != self.role || role.leader_epoch.is_none() {
-            let truncations = log.all_truncations().unwrap_or(self.truncations);
+            let truncations = log.all_truncations().ok().or(self.truncations);
             if is_truncated(log, self.truncations, self.next) {
                 return Ok(false);
             }
             self.truncations = truncations;
             self.role = role;
+            self.inherited_end = log.log_end_offset();
         }
         let offsets = log.offsets();
         if offsets.log_start_offset != self.log_start_offset {
@@ -245,9 +241,10 @@ impl Applied {
         if self.next >= offsets.high_watermark {
             return Ok(true);
         }
-        if self.can_replay && is_replay_faster(log, self.next) {
+        if self.can_replay && self.next < self.inherited_end && is_replay_faster(log, self.next) {
             return Ok(false);
         }
+        self.changed_ms = partition.0.context.now_ms();
         self.apply(log.view(), false)
     }
 
@@ -273,8 +270,8 @@ impl Applied {
 }
 
 /// Whether a truncation has reached below `end`, since the log's count of them was `truncations`.
-pub(super) fn is_truncated(log: &Log, truncations: u64, end: Offset) -> bool {
-    log.lowest_truncation_since(truncations).is_some_and(|lowest| lowest < end)
+pub(super) fn is_truncated(log: &Log, truncations: Option<u64>, end: Offset) -> bool {
+    truncations.and_then(|count| log.lowest_truncation_since(count)).is_some_and(|lowest| lowest < end)
 }
 
 /// Whether replaying the whole log takes less time than applying the records from `next` on.

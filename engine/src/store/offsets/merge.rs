@@ -7,6 +7,7 @@
 //!
 //! So requests wait only for steps 1 and 3, which copy no committed offset. Only one merge runs at a time.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -15,11 +16,20 @@ use crate::error::Error;
 use crate::replay::{Anchor, CommittedGroups, OffsetsCheckpoint, PackedGroups};
 use crate::store::topic::catalog::TopicState;
 
-/// Changes are merged once they take this much memory, and this fraction of that of the state below them.
+/// Changes are merged once they take this much memory, and this fraction of that of the state below them. Soon after
+/// a merge, they may take as much as that state.
 const CHANGED_BYTES_MIN: u64 = 1 << 20;
 const CHANGED_FRACTION: u64 = 4;
-/// A checkpoint takes two syncs, so a running store waits for this multiple of the minimum.
+/// A checkpoint takes a sync, so a running store waits for this multiple of the minimum.
 const CHECKPOINT_STEP: u64 = 4;
+/// A load prefers a replay to a checkpoint whose tail is more than about this fraction of the log.
+const USABLE_TAIL_FRACTION: u64 = 16;
+/// A state of this size is checkpointed however short its log is.
+const SMALL_STATE_BYTES: u64 = 2 << 20;
+/// A log without a new record for this long is idle.
+const IDLE_MS: u64 = 10_000;
+/// Each attempt on a nearly full disk briefly takes the space that appends need.
+const FULL_DISK_RETRY_MS: u64 = 3_600_000;
 
 #[derive(Clone, Copy)]
 pub(super) enum Occasion {
@@ -32,7 +42,10 @@ impl Followed {
     pub(super) fn is_merge_due(&self, applied: &Applied) -> bool {
         let committed = &applied.groups.committed;
         let bytes_min = self.context().settings.standby.checkpoint_bytes_min.min(CHANGED_BYTES_MIN);
-        committed.changed_bytes() as u64 > bytes_min.max(committed.below.bytes() as u64 / CHANGED_FRACTION)
+        let below_bytes = committed.below.bytes() as u64;
+        // While the same offsets are committed again and again, merging sooner would save little memory.
+        let bytes_max = if self.merging.is_over() { below_bytes / CHANGED_FRACTION } else { below_bytes };
+        committed.changed_bytes() as u64 > bytes_min.max(bytes_max)
             || self.is_checkpoint_due(applied, Occasion::Periodic)
     }
 
@@ -45,20 +58,29 @@ impl Followed {
             return false;
         }
         let bytes_min = context.settings.standby.checkpoint_bytes_min.max(1);
-        let (log_bytes_min, tail_bytes_min) = match occasion {
-            Occasion::Last => (bytes_min, bytes_min),
+        let bytes_min = match occasion {
+            Occasion::Last => bytes_min,
             Occasion::Periodic if self.checkpointing.has_passed(context) == Some(false) => return false,
-            Occasion::Periodic => {
-                let step = bytes_min.saturating_mul(CHECKPOINT_STEP);
-                // These checkpoints write about half as much as the log, at most.
-                (step, step.max(2 * applied.groups.committed.below.bytes() as u64))
-            }
+            Occasion::Periodic => bytes_min.saturating_mul(CHECKPOINT_STEP),
         };
         let log = self.partition.log();
-        match &applied.anchor {
-            Some(anchor) if anchor.is_in(&log.view()) => applied.tail_bytes >= tail_bytes_min,
-            _ => log.size() >= log_bytes_min,
+        if !applied.anchor.as_ref().is_some_and(|anchor| anchor.is_in(&log.view())) {
+            return log.size() >= bytes_min;
         }
+        applied.tail_bytes >= bytes_min
+            && (matches!(occasion, Occasion::Last) || self.is_worth_renewing(applied))
+    }
+
+    fn is_worth_renewing(&self, applied: &Applied) -> bool {
+        let state_bytes = applied.groups.committed.below.bytes() as u64;
+        let usable_tail_bytes = self.partition.log().size() / USABLE_TAIL_FRACTION;
+        if state_bytes <= SMALL_STATE_BYTES.max(usable_tail_bytes) {
+            // These checkpoints write at most half as much as the log.
+            return applied.tail_bytes >= 2 * state_bytes;
+        }
+        // At that rate, the checkpoint of a larger state would be too old for most loads.
+        applied.tail_bytes >= usable_tail_bytes
+            && self.context().now_ms().abs_diff(applied.changed_ms) >= IDLE_MS
     }
 
     /// A failure is not one of the store, which works without the checkpoint.
@@ -66,12 +88,24 @@ impl Followed {
         if let Err(error) = self.try_merge(topic, occasion) {
             let partition = self.partition.topic_partition();
             tracing::warn!(%partition, %error, "cannot checkpoint committed offsets; their next load will be slower");
-            self.checkpointing.start(self.context());
+            match error {
+                Error::Io { source, .. }
+                    if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) =>
+                {
+                    self.checkpointing.start_for(self.context(), FULL_DISK_RETRY_MS);
+                }
+                _ => self.checkpointing.start(self.context()),
+            }
         }
     }
 
     fn try_merge(&self, topic: &TopicState, occasion: Occasion) -> Result<(), Error> {
-        let Some(mut applied) = self.warm() else { return Ok(()) };
+        // A follower that has fallen behind loads now, so that its next start does not.
+        let may_load = matches!(occasion, Occasion::Last)
+            && self.context().settings.has_checkpoints()
+            && self.state.lock().is_some();
+        let applied = if may_load { self.current().ok() } else { self.warm() };
+        let Some(mut applied) = applied else { return Ok(()) };
         let is_checkpoint_due = self.is_checkpoint_due(&applied, occasion);
         if !is_checkpoint_due && matches!(occasion, Occasion::Last) {
             return Ok(());
@@ -83,7 +117,7 @@ impl Followed {
         let earlier = applied.anchor.clone();
         drop(applied);
 
-        let groups = PackedGroups::of(&*frozen);
+        let groups = self.merging.after(|| PackedGroups::of(&*frozen));
         let packed: Arc<dyn CommittedGroups> = Arc::new(groups.clone());
         self.change_above(&frozen, |applied| applied.groups.committed.below = Arc::clone(&packed));
         // Frees the old state, outside the lock.

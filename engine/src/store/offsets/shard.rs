@@ -5,7 +5,8 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::{MappedMutexGuard, Mutex};
 
-use super::followed::{Applied, Backoff, Followed, ReadError};
+use super::followed::{Applied, Followed, ReadError};
+use super::pause::Backoff;
 use crate::error::Error;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::{Partition, Role};

@@ -11,7 +11,7 @@ use redrive::inspect::verify::Verify;
 use redrive::io::Storage;
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit};
 use redrive::store::{FetchedOffset, block_on};
-use redrive::testing::{CrashStorage, ManualClock};
+use redrive::testing::{CrashFault, CrashStorage, ManualClock};
 use redrive::{Durability, Offset, Partition, Store, Topic, TopicConfig, TopicPartition};
 use redrive_tests::corpus::fixtures;
 use redrive_tests::harness::hooked::hooked;
@@ -198,10 +198,20 @@ fn random_appends_truncations_and_restarts_of_a_follower_equal_the_model() -> Ou
                     history.clear();
                     replica.partition.reset(Offset(0))?;
                 }
+                5 => {
+                    replica.partition.log().sync()?;
+                    disk.set_fault(disk.operations(), CrashFault::Stop);
+                    drop(replica.store.close());
+                    disk.power_loss(seed);
+                    disk.clear_fault();
+                    replica = Replica::open(&disk, ALWAYS)?;
+                }
                 _ => {}
             }
             for batch in batches.by_ref().take(rng.below(6) as usize) {
-                history.push(after(&history, batch));
+                let (mut batch, steps) = after(&history, batch);
+                batch.base_offset += i64::from(!history.is_empty() && rng.once_in(20));
+                history.push((batch, steps));
                 replica.append(&history[history.len() - 1..])?;
             }
             replica.check(&history, &format!("seed {seed}, step {step}"))?;
@@ -277,15 +287,30 @@ fn a_follower_that_restarts_its_log_at_a_later_offset_forgets_the_old_offsets() 
 }
 
 #[test]
-fn a_long_backlog_is_replayed_instead_of_applied() -> Outcome {
+fn a_long_backlog_is_replayed_and_checkpointed_by_a_follower_that_closes() -> Outcome {
     let disk = written(ALWAYS)?;
-    let replica = Replica::open(&disk, NEVER)?;
+    let replica = Replica::open(&disk, ALWAYS)?;
     replica.wait_until_warm();
     let offsets = Vec::from_iter((0..1000).map(|number| (number % 40, number.into())));
     let backlog = Vec::from_iter((0..30).map(|n| commits(8 + 1000 * n, -1, &format!("group-{n}"), &offsets)));
-    replica.append(&backlog)?;
-    replica.check(&[history(), backlog].concat(), "after the backlog")?;
+    replica.replicate(&backlog)?;
+    replica.store.close()?;
     assert!(replica.observed.has_read_first_segment.load(SeqCst));
+    assert!(!is_replayed(&disk, &[history(), backlog].concat(), "after the backlog")?);
+    Ok(())
+}
+
+#[test]
+fn a_leader_keeps_its_state_through_a_burst_of_commits() -> Outcome {
+    let replica = Replica::open(&written(ALWAYS)?, NEVER)?;
+    replica.partition.become_leader(1)?;
+    let served = block_on(replica.store.broker().group_partition(""))?;
+    let offsets =
+        Vec::from_iter((0..1000).map(|n| (TopicPartition::new("orders", n), OffsetCommit::new(1, 1))));
+    (0..20).try_for_each(|_| served.commit("burst", &offsets, None).map(drop))?;
+    replica.replicate(&[])?;
+    assert_eq!(block_on(served.fetch("burst", None, true))?.len(), 1000);
+    assert_eq!(replica.observed.loads.load(SeqCst), 1);
     Ok(())
 }
 
@@ -377,7 +402,12 @@ fn a_checkpoint_whose_segment_is_compacted_is_written_again_and_passes_verify() 
     replica.check(&history, "after the compaction")?;
     replica.store.close()?;
     assert_eq!([&replica.observed.loads, &replica.observed.checkpoints].map(|it| it.load(SeqCst)), [1, 1]);
-    is_replayed(&disk, &history, "after a restart")?;
+
+    // The log has one segment now. A store that had replayed it would write another checkpoint.
+    let replica = Replica::open(&disk, ALWAYS)?;
+    replica.check(&history, "after a restart")?;
+    replica.store.close()?;
+    assert_eq!(replica.observed.checkpoints.load(SeqCst), 0);
     let report = Verify::open(Arc::new(disk), [DIR])?.run(&AtomicBool::new(false), &mut |_| {})?;
     let findings = format!("{:?}", Vec::from_iter(report.all_findings()));
     assert!(!findings.contains("redrive-offsets"), "{findings}");

@@ -4,6 +4,8 @@
 //! the others are loaded in the background. Only listing, creating and deleting a group wait for all of its partition.
 
 use std::collections::hash_map::{Entry, HashMap};
+use std::future::poll_fn;
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError::{self, *};
@@ -17,7 +19,7 @@ use redrive::store::{Broker, FetchedOffset, GroupPartition, OffsetsTransaction};
 use redrive::types::TopicPartition;
 use redrive::{StoreError, TopicConfig};
 use tokio::sync::oneshot::{self, Receiver};
-use tokio::task::yield_now;
+use tokio::task::{block_in_place, yield_now};
 use tokio::time::{sleep, timeout};
 
 use super::group::{Group, State};
@@ -35,7 +37,7 @@ const NAME_BYTES_MAX: usize = 1024;
 const PROTOCOLS_MAX: usize = 32;
 /// A member's metadata must fit in the group's record.
 const MEMBER_BYTES_MAX: usize = 1 << 20;
-/// Loading and expiry let requests run after this many groups.
+/// Loading and expiry release the table after this many groups.
 const GROUPS_PER_LOCK: usize = 128;
 
 type Result<T> = std::result::Result<T, ResponseError>;
@@ -45,6 +47,8 @@ pub(crate) struct Coordinator {
     node: Node,
     broker: Broker,
     table: Mutex<Table>,
+    /// Held while the groups of a partition are listed, so that concurrent requests do not repeat that.
+    listing: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
@@ -92,7 +96,13 @@ impl<T> Waiting<T> {
 
 impl Coordinator {
     pub(crate) fn new(options: Options, node: Node) -> Self {
-        Self { options, broker: node.store().broker(), node, table: Mutex::default() }
+        Self {
+            options,
+            broker: node.store().broker(),
+            node,
+            table: Mutex::default(),
+            listing: Default::default(),
+        }
     }
 
     /// Loads the groups after an election, and removes the members and offsets that have expired.
@@ -344,21 +354,31 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Nothing is written for a group before it is loaded here, so concurrent loads read the same for each that is not.
+    /// Loads all groups of a partition, unless they are loaded.
     async fn load(&self, storage: &GroupPartition) -> std::result::Result<(), StoreError> {
-        if self.table.lock().complete.contains(storage) {
+        let is_complete = || self.table.lock().complete.contains(storage);
+        if is_complete() {
             return Ok(());
         }
+        let _listing = self.listing.lock().await;
+        if is_complete() {
+            return Ok(());
+        }
+        // The time grows with the groups, so the worker first hands its other tasks to another thread.
+        let mut add_all = pin!(self.add_all(storage));
+        poll_fn(|context| block_in_place(|| add_all.as_mut().poll(context))).await
+    }
+
+    /// Nothing is written for a group before it is loaded here, so the listing stays true for each that is not.
+    async fn add_all(&self, storage: &GroupPartition) -> std::result::Result<(), StoreError> {
         let mut groups = storage.groups().await?.into_iter();
         loop {
             let mut table = self.lock_for_load(storage)?;
             for (id, stored) in groups.by_ref().take(GROUPS_PER_LOCK) {
                 table.add_stored(storage, id, stored);
             }
-            if groups.as_slice().is_empty() && !table.complete.contains(storage) {
+            if groups.as_slice().is_empty() {
                 table.complete.push(storage.clone());
-            }
-            if table.complete.contains(storage) {
                 return Ok(());
             }
         }
