@@ -14,8 +14,9 @@ use super::space::{Space, unusable};
 use crate::cluster::{Client, ClusterFlags};
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::{Coordinator, Coordinators};
+use crate::input::coverage::{Coverage, Evidence};
 use crate::input::load::Format;
-use crate::input::manifest::{Manifest, MissedCause, PartitionState};
+use crate::input::manifest::{Manifest, PartitionState};
 use crate::input::values::parse_topic;
 use crate::output::console::Console;
 use crate::output::json::write_line;
@@ -69,6 +70,7 @@ struct MirroredPartition {
     topic: String,
     #[serde(flatten)]
     state: PartitionState,
+    coverage: Coverage,
 }
 
 pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Failure> {
@@ -77,7 +79,7 @@ pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Fa
     let scope = Scope { coordinators, topics: &args.topic, ..Scope::default() };
     let started = Instant::now();
     let mirror = Mirror::open(&client, &args.out, scope, args.copy, console)?;
-    let done = complete(mirror, started, console)?;
+    let done = complete(mirror, &args.out, started, console)?;
     let out = &mut *console.out;
     let written = match args.format {
         Format::Text => writeln!(
@@ -107,7 +109,7 @@ pub(crate) fn copy(
     let space = Space::of(&directory)?;
     let copied = Mirror::open(&client, out, scope, CopyFlags::default(), console).and_then(|mut mirror| {
         mirror.confine(space, console)?;
-        complete(mirror, Instant::now(), console)
+        complete(mirror, out, Instant::now(), console)
     });
     match copied {
         Ok(_) => Ok(client),
@@ -134,23 +136,42 @@ pub(crate) fn leaders(dir: &Path, of: Coordinator) -> Option<BTreeMap<i32, i32>>
     )
 }
 
-fn complete(mut mirror: Mirror<'_>, started: Instant, console: &mut Console) -> Result<Mirrored, Failure> {
+fn complete(
+    mut mirror: Mirror<'_>,
+    out: &Path,
+    started: Instant,
+    console: &mut Console,
+) -> Result<Mirrored, Failure> {
     let result = mirror.run(console).inspect(|()| mirror.warn_about_missed(console));
     let replicas = &mirror.directory.replicas;
     let bytes = replicas.iter().map(|replica| replica.log.size()).sum();
     let fetched_bytes = replicas.iter().map(|replica| replica.fetched_bytes).sum();
-    let partitions = replicas
+    let copies: Vec<_> = replicas
         .iter()
-        .map(|replica| MirroredPartition { topic: replica.topic().to_owned(), state: replica.saved_state() })
+        .map(|replica| {
+            let log = &replica.log;
+            (
+                log.topic_partition().clone(),
+                log.log_start_offset()..log.log_end_offset(),
+                replica.saved_state(),
+            )
+        })
         .collect();
-    let unconfirmed = replicas
-        .iter()
-        .find(|replica| replica.state.missed.is_some_and(|missed| missed.cause == MissedCause::DuringCopy))
-        .map(|replica| replica.failure("the cleaner changed it during every attempt; to accept that, pass a larger --delete-retention-ms"));
     let cluster_id = mirror.topology.cluster_id;
     // A failed run also keeps its progress.
     result.and(mirror.directory.close())?;
-    unconfirmed.map_or(Ok(()), Err)?;
+    let mut evidence = Evidence::default();
+    let mut partitions = Vec::new();
+    for (name, offsets, state) in copies {
+        let coverage = evidence.of_mirror(&name, &out.join(name.to_string()), offsets);
+        if coverage.status() != Status::Fine {
+            return Err(Failure::Input(format!(
+                "cannot copy {name}: the cleaner changed it during every attempt; to accept that, pass a larger \
+                 --delete-retention-ms"
+            )));
+        }
+        partitions.push(MirroredPartition { topic: name.topic, state, coverage });
+    }
     Ok(Mirrored {
         cluster_id,
         bytes,

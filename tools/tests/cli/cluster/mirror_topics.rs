@@ -232,6 +232,7 @@ fn compaction_soon_after_a_run_costs_only_the_tail_and_is_recorded() {
     );
     let missed = json!({"fromOffset": 2, "toOffset": 3, "cause": "between-runs"});
     assert_eq!(run.json()["partitions"][0]["missed"], missed);
+    assert_eq!(run.json()["partitions"][0]["coverage"]["gaps"][0]["reason"], "missed-by-mirror");
     assert_eq!(run.json()["fetchedBytes"], tail);
     assert_eq!(committed(&session), "a=1 b=1 a=3 b");
     assert_eq!(latest(&session), "a=3");
