@@ -15,8 +15,8 @@ use crate::shared::{self, all_topics, arguments, make_topics, written_topics};
 use redrive::batch::{BatchBuilder, BatchFrame, Compression, EndTransactionMarker, NewRecord};
 use redrive::internals::CoordinatorRecord;
 use redrive::log::validate::AppendOrigin;
-use redrive::log::{AppendInfo, LeaderRequest, Log};
-use redrive::types::{ProducerId, TopicPartition};
+use redrive::log::{AppendInfo, LeaderRequest, Log, LogConfig};
+use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::logs::{Rng, reseal};
 
 /// Ids of producers that no broker of these tests gives out.
@@ -70,7 +70,7 @@ impl<'l> Leader<'l> {
 
     /// A batch of so many records, of a producer if one is named.
     fn batch(&mut self, codec: Compression, producer: Option<(i64, i16)>, in_transaction: bool) -> Vec<u8> {
-        let mut builder = BatchBuilder::new(redrive::types::Offset(0));
+        let mut builder = BatchBuilder::new(Offset(0));
         builder.compression(codec);
         let count = 1 + self.rng.below(6);
         if let Some((id, epoch)) = producer {
@@ -101,7 +101,7 @@ impl<'l> Leader<'l> {
     }
 
     fn marker(&mut self, id: i64, epoch: i16, committed: bool) {
-        let mut builder = BatchBuilder::new(redrive::types::Offset(0));
+        let mut builder = BatchBuilder::new(Offset(0));
         builder.producer(ProducerId(id), epoch, -1).transactional().control();
         let marker = EndTransactionMarker { committed, coordinator_epoch: 0 };
         builder.push_marker(self.now_ms, marker).expect("a marker");
@@ -261,6 +261,44 @@ fn a_broker_continues_logs_that_redrive_created() {
     root.close(broker_epoch).expect("a close");
     assert_is_rich(&ours, 150, &TOPICS.map(|topic| topic.name));
     assert_broker_continues(&run, dir, &ours, Shutdown::Clean);
+}
+
+#[test]
+fn a_broker_knows_every_idle_producer_after_a_crash_before_a_deferred_snapshot() {
+    let Some(run) = Run::begin_deep() else { return };
+    let log_dir = shared::empty_topics(&run);
+    let (root, _) = logs::open_with(&log_dir, &|_| LogConfig::default(), now_ms());
+    let partition = TopicPartition::new("plain", 0);
+    let log = root.log(&partition).expect("a log");
+    let mut leader = Leader::of(&log, 0);
+    for number in 1..=17_050 {
+        let mut batch = BatchBuilder::new(Offset(0));
+        batch.producer(ProducerId(FIRST_PRODUCER_ID + number), 2, 0);
+        batch.push(&NewRecord { timestamp: leader.now_ms, ..NewRecord::default() }).expect("a record");
+        leader.append(&batch.build().expect("a batch"), AppendOrigin::Client);
+        // This snapshot is large enough to be written in pieces.
+        if number == 17_000 {
+            assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+            log.roll(leader.now_ms).expect("a roll");
+        }
+    }
+    log.flush(acknowledge(&log)).expect("a flush");
+    // The broker can learn of these producers only from that snapshot.
+    log.increment_log_start_offset(Offset(16_800)).expect("an offset");
+    assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+    log.roll(leader.now_ms).expect("a roll");
+    root.checkpoint().expect("checkpoints");
+    assert!(!log.directory().join("00000000000000017050.snapshot").exists());
+    let ours = find(&root);
+    drop((log, root));
+
+    let broker = run.kafka.start(run.dir.path(), "");
+    let served = parse_served(&run.kafka.drive_by(Driver::Store, &broker, "read", &all_topics()));
+    broker.stop();
+    assert_eq!(served[&partition].producers.len(), 17_050);
+    assert!(served[&partition].producers == ours[&partition].producers);
+    // The broker's own snapshot is in hash order.
+    assert!(find(&open(&log_dir, now_ms()).0)[&partition].producers == ours[&partition].producers);
 }
 
 /// A broker is killed while it appends, and some of its logs are torn, as by a loss of power. Redrive recovers them, and
