@@ -325,3 +325,19 @@ fn a_deferred_snapshot_that_does_not_fit_leaves_no_file_and_lets_retention_free_
     assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
     assert_eq!(ids_in_snapshot(&dir, 42), Vec::from_iter(0..42));
 }
+
+#[test]
+fn version_1_with_many_producers_is_loaded_and_then_replaced_without_an_append() {
+    let dir = memory().0;
+    let (manager, log, _) = open(&dir);
+    log.keep_active_producers(2000);
+    append(&log, 0..1100);
+    log.checkpoint_recovery(0).expect("a checkpoint");
+    assert_eq!(dir.file(FILE)[4..8], [0, 0, 0, 1]);
+    drop((manager, log));
+    let (_manager, log, recovery) = open(&dir);
+    assert_eq!(recovery.segments[0].batches, 0);
+    assert_known(&log, 1100);
+    assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+    assert_eq!(dir.file(FILE)[4..8], [0, 0, 0, 2]);
+}

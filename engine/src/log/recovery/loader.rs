@@ -281,7 +281,7 @@ impl LogLoader {
             return Ok(());
         }
         let expiration_ms = self.config.producer_id_expiration_ms;
-        if let Some(RecoveryCheckpoint { point, producers }) =
+        if let Some((RecoveryCheckpoint { point, producers }, file)) =
             RecoveryCheckpoint::read(&*self.storage, &self.directory, expiration_ms, self.state.now_ms)
             && let Some(segment) =
                 self.segments.iter().rfind(|segment| segment.base_offset() == point.base_offset)
@@ -297,7 +297,7 @@ impl LogLoader {
                     && can_rebuild_snapshot(sealed.base_offset(), self.log_start());
             }
             self.writer.savepoints.push(producers);
-            self.writer.recovery_checkpoint = CheckpointFile::At(point);
+            self.writer.recovery_checkpoint = file;
             self.state.recovery_point = self.state.recovery_point.max(point.next_offset);
             self.resume = Some(point);
         } else {

@@ -49,7 +49,7 @@ pub(crate) struct RecoveryCheckpoint {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CheckpointFile {
     Absent,
-    /// A file may exist, with unknown content.
+    /// A file may exist, with unknown or outdated content.
     Unchecked,
     At(ResumePoint),
 }
@@ -61,13 +61,14 @@ pub(crate) fn resume_point(storage: &dyn Storage, directory: &Path) -> Option<Re
 }
 
 impl RecoveryCheckpoint {
-    /// Skips expired producers. Returns `None` for a file that is unreadable, damaged or of another version.
+    /// Returns the checkpoint without expired producers, and the state of its file. Returns `None` for a file that is
+    /// unreadable, damaged or of another version.
     pub(crate) fn read(
         storage: &dyn Storage,
         directory: &Path,
         expiration_ms: i64,
         now_ms: i64,
-    ) -> Option<Self> {
+    ) -> Option<(Self, CheckpointFile)> {
         let bytes = read_small(storage, &directory.join(FILE), BYTES_MAX).ok()?;
         let Header { has_pages, point, unreplicated } = Header::parse(&bytes)?;
         let (pairs, mut rest) = bytes[HEADER_BYTES..].split_at_checked(unreplicated * 16)?;
@@ -81,7 +82,10 @@ impl RecoveryCheckpoint {
             return None;
         }
         producers.remove_expired(now_ms);
-        Some(Self { point, producers })
+        // An earlier release wrote it. It is slow to load, so it must be replaced even if the log does not grow.
+        let is_outdated = !has_pages && producers.is_large();
+        let file = if is_outdated { CheckpointFile::Unchecked } else { CheckpointFile::At(point) };
+        Some((Self { point, producers }, file))
     }
 
     pub(crate) fn write(self, storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
