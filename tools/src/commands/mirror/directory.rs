@@ -16,6 +16,7 @@ use crate::cluster::{NamedTopic, Topology};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::manifest::{Manifest, Manifests, PartitionState, read_manifests, write_manifests};
+use crate::input::preflight::within_file_limit;
 use crate::output::staging::create_empty_directory;
 use crate::output::text::now_ms;
 use crate::parallel::parallel_map;
@@ -54,7 +55,7 @@ impl Directory {
             progress: None,
         };
         let (root, _) =
-            LogManager::open(Arc::new(FileSystem), path, &options).map_err(|error| match error {
+            LogManager::open(within_file_limit(FileSystem), path, &options).map_err(|error| match error {
                 Error::HeldByBroker { .. } => Failure::Input(format!(
                     "another process is writing to {}; stop it, or choose another --out",
                     path.display()

@@ -92,19 +92,19 @@ impl Fetcher<'_> {
             // The topics share the waits, and none waits while another has a backlog.
             let is_following = topics.iter().flatten().all(|replica| replica.has_caught_up);
             let wait_share = if is_following { 1.0 / topics.len() as f64 } else { 0.0 };
-            for index in 0..topics.len() {
+            for topic in &mut topics {
                 // A long throttle time must not keep the main thread from warning, or from timing out.
                 self.client.sleep(broker.throttle_left().min(ROUND));
                 if !broker.throttle_left().is_zero() || self.client.cancel.is_cancelled() {
                     return Ok(());
                 }
-                let replicas = topics[index].iter_mut().map(|replica| &mut **replica).collect();
+                let replicas = topic.iter_mut().map(|replica| &mut **replica).collect();
                 self.turn(broker, replicas, wait_share)?;
                 // A broker that has failed would cost a timeout for every further topic.
                 if !broker.is_connected() {
                     return Ok(());
                 }
-                topics[index].retain(|replica| {
+                topic.retain(|replica| {
                     self.needs(replica) && replica.invalid.is_none() && replica.failing.is_none()
                 });
             }

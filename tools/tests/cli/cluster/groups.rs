@@ -243,3 +243,19 @@ fn a_bound_with_room_for_one_thread_still_copies_from_every_leader() {
     let offsets = session.run("offsets @ --format csv --memory 1M").expect(0);
     assert_eq!(offsets.text(), "a,orders,0,19\nb,orders,0,19\n");
 }
+
+#[test]
+fn a_live_offset_is_checked_against_the_range_of_its_leader() {
+    let (mock, session) = start();
+    let line = "offsets @ --group a --check-range";
+    session.says(line, 3, "orders-0: the cluster has no such partition");
+    for (start, end, code, message) in [
+        (19, 19, 0, ""),
+        (20, 30, 1, "before the log start offset, 20"),
+        (0, 18, 1, "after the log end offset, 18"),
+    ] {
+        let partition = Partition { leader: 1, start, end, ..Partition::default() };
+        mock.state().topics.entry("orders".to_owned()).or_default().partitions = vec![partition];
+        session.says(line, code, message);
+    }
+}

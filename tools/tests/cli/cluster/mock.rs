@@ -416,8 +416,11 @@ impl State {
                     _ => partition.end,
                 })
         });
-        ListOffsetsResponse::default()
-            .with_topics(vec![ListOffsetsTopicResponse::default().with_partitions(partitions.collect())])
+        ListOffsetsResponse::default().with_topics(vec![
+            ListOffsetsTopicResponse::default()
+                .with_name(request.topics[0].name.clone())
+                .with_partitions(partitions.collect()),
+        ])
     }
 
     fn epoch_ends(&self, id: i32, request: &OffsetForLeaderEpochRequest) -> OffsetForLeaderEpochResponse {
