@@ -87,9 +87,7 @@ impl Broker {
     ) -> Result<ProducerIdAndEpoch> {
         if let Some(id) = id {
             let init = self.requests.init(id, request);
-            return Ok(crate::store::producer::holder::replace(&self.engine.context().holders, id, init)
-                .await?
-                .0);
+            return crate::store::producer::holder::replace(&self.engine.context().holders, id, init).await;
         }
         self.engine.context().check()?;
         let fresh = self.engine.producer_ids.next().ok_or(CoordinatorError::CoordinatorLoadInProgress)?;

@@ -15,8 +15,8 @@ use crate::store::task::Promise;
 /// The identity that a commit leaves for the next one, or why the producer cannot continue.
 pub(crate) type Next = Arc<Promise<Result<ProducerIdAndEpoch>>>;
 
-/// The latest holder of each id, while it exists.
-pub(crate) type Holders = Mutex<HashMap<Arc<[u8]>, Weak<Holder>>>;
+/// The holders of each id, oldest first: the latest, and the fenced ones that may still have a commit in flight.
+pub(crate) type Holders = Mutex<HashMap<Arc<[u8]>, Vec<Weak<Holder>>>>;
 
 /// The state that a producer's clones share.
 pub(crate) struct Holder {
@@ -47,14 +47,14 @@ impl Drop for Challenge<'_> {
     }
 }
 
-/// Runs `init` for a new producer, and fences the previous holder for good. Returns once that one's commits have ended,
-/// and so are visible.
+/// Runs `init` for a new producer, and fences the previous holder for good. Returns once the commits of all earlier
+/// holders have ended, and so are visible.
 pub(crate) async fn take(
     holders: &Arc<Holders>,
     id: &[u8],
     init: impl Future<Output = Result<ProducerIdAndEpoch>>,
 ) -> Result<Arc<Holder>> {
-    let (first, previous) = replace(holders, id, init).await?;
+    let first = replace(holders, id, init).await?;
     let latest = Arc::new(Promise::new());
     latest.set(Ok(first));
     let holder = Holder {
@@ -66,38 +66,54 @@ pub(crate) async fn take(
         challengers: AtomicUsize::new(0),
     };
     let holder = Arc::new(holder);
-    let rival = {
-        let mut holders = holders.lock();
-        let rival = holders.get(id).and_then(Weak::upgrade);
-        // Concurrent calls can get here in another order than they got their epochs.
-        if rival.as_ref().is_some_and(|rival| !rival.fence_for(first)) {
-            holder.is_replaced.store(true, Ordering::Release);
-        } else {
-            holders.insert(Arc::clone(&holder.id), Arc::downgrade(&holder));
-        }
-        rival
-    };
-    // With the map unlocked, because dropping a holder locks it.
-    drop(rival);
-    if let Some(latest) = previous.map(|previous| Arc::clone(&previous.latest.lock())) {
-        let _ = latest.wait().await;
+    // The previous holder is not enough: it may still be waiting here itself, or its request may have been cancelled.
+    for commit in register(&holder) {
+        let _ = commit.wait().await;
     }
     Ok(holder)
 }
 
-/// Runs `init`, and if it succeeds fences and returns the id's holder.
+/// Makes `holder` the latest of its id, and returns the commits that earlier ones have in flight.
+fn register(holder: &Arc<Holder>) -> Vec<Next> {
+    let mut holders = holder.holders.lock();
+    let of_id = holders.entry(Arc::clone(&holder.id)).or_default();
+    let earlier = Vec::from_iter(of_id.iter().filter_map(Weak::upgrade));
+    let mut in_flight = Vec::new();
+    // Concurrent calls can get here in another order than they got their epochs.
+    if earlier.last().is_some_and(|rival| !rival.fence_for(holder.first)) {
+        holder.is_replaced.store(true, Ordering::Release);
+    } else {
+        of_id.clear();
+        for fenced in &earlier {
+            // A commit that starts after this finds its holder fenced.
+            let commit = Arc::clone(&fenced.latest.lock());
+            if commit.get().is_none() {
+                in_flight.push(commit);
+                of_id.push(Arc::downgrade(fenced));
+            }
+        }
+        of_id.push(Arc::downgrade(holder));
+    }
+    // Before `earlier`, because dropping a holder locks the map.
+    drop(holders);
+    in_flight
+}
+
+/// Runs `init`, and if it succeeds fences the id's holder.
 pub(crate) async fn replace(
     holders: &Holders,
     id: &[u8],
     init: impl Future<Output = Result<ProducerIdAndEpoch>>,
-) -> Result<(ProducerIdAndEpoch, Option<Arc<Holder>>)> {
-    let previous = holders.lock().get(id).and_then(Weak::upgrade);
+) -> Result<ProducerIdAndEpoch> {
+    let previous = holders.lock().get(id).and_then(|of_id| of_id.last()?.upgrade());
     // It lasts until the holder is fenced, which leaves that no moment in which to take the id back.
     let challenge = previous.as_deref().map(Challenge::new);
     let producer = init.await?;
-    let is_fenced = previous.as_ref().is_some_and(|previous| previous.fence_for(producer));
+    if let Some(previous) = &previous {
+        previous.fence_for(producer);
+    }
     drop(challenge);
-    Ok((producer, previous.filter(|_| is_fenced)))
+    Ok(producer)
 }
 
 impl Holder {
@@ -131,7 +147,7 @@ impl Holder {
 impl Drop for Holder {
     fn drop(&mut self) {
         let mut holders = self.holders.lock();
-        if holders.get(&self.id).is_some_and(|latest| latest.strong_count() == 0) {
+        if holders.get(&self.id).is_some_and(|of_id| of_id.iter().all(|holder| holder.strong_count() == 0)) {
             holders.remove(&self.id);
         }
     }
