@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -94,6 +95,11 @@ impl Context {
         if self.is_closing.load(Ordering::Acquire) { Err(StoreError::Closed) } else { Ok(()) }
     }
 
+    /// Whether the store was closed. `stopped` does not show that if the store had failed before.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closing.load(Ordering::Acquire) && self.check().is_err()
+    }
+
     /// Waits until the journal has space. The caller must not hold `roles`.
     pub(crate) fn admit(&self) -> Result<()> {
         self.journal.as_ref().map_or(Ok(()), |journal| self.stop_on(journal.admit()))
@@ -102,6 +108,15 @@ impl Context {
     /// Stops the store after a failure of its journal.
     pub(crate) fn stop_on(&self, result: Result<(), Error>) -> Result<()> {
         result.map_err(StoreError::from).inspect_err(|error| self.stopped.set(error.clone()))
+    }
+
+    /// Runs steps of a commit, and stops the store if they panic, because their open transaction would hide all later
+    /// records. `thread::panicking` cannot tell that: a destructor may commit while an unrelated panic unwinds.
+    pub(crate) fn stop_on_panic<T>(&self, steps: impl FnOnce() -> T) -> T {
+        catch_unwind(AssertUnwindSafe(steps)).unwrap_or_else(|panic| {
+            self.stopped.set(StoreError::Background { task: "commit", reason: "a panic".to_owned() });
+            resume_unwind(panic)
+        })
     }
 
     /// Stops the store if `log` has failed, because its transactions could never complete.

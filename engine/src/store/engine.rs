@@ -234,6 +234,7 @@ impl Engine {
         let context = self.context();
         self.drain();
         let health = self.check();
+        context.is_closing.store(true, Ordering::Release);
         context.stopped.set(StoreError::Closed);
         self.requests.coordinator.shut_down();
         context.executor.close();

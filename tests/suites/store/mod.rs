@@ -17,6 +17,7 @@ mod limits;
 mod offsets;
 mod positions;
 mod producers;
+mod races;
 mod readers;
 mod services;
 mod support;

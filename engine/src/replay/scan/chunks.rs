@@ -180,6 +180,8 @@ impl Chunks {
 }
 
 /// Wakes the threads that wait for a chunk whose worker panicked. The panic propagates to the caller.
+///
+/// A worker that returns forgets it. `thread::panicking` would also hold for a load in a destructor during another panic.
 pub(super) struct CloseOnPanic<'a> {
     pub(super) chunks: &'a Chunks,
     pub(super) segment: usize,
@@ -187,10 +189,8 @@ pub(super) struct CloseOnPanic<'a> {
 
 impl Drop for CloseOnPanic<'_> {
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.chunks.lock().close(self.segment, End::Failed(Error::Cancelled));
-            self.chunks.turn.notify_all();
-        }
+        self.chunks.lock().close(self.segment, End::Failed(Error::Cancelled));
+        self.chunks.turn.notify_all();
     }
 }
 

@@ -150,7 +150,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         while let Some(chunk) = ahead.take().or_else(|| self.chunks.take()) {
             let guard = CloseOnPanic { chunks: &self.chunks, segment: chunk.segment };
             let result = self.chunk(chunk, worker, &mut source, &mut ahead);
-            drop(guard);
+            std::mem::forget(guard);
             worker.direct.end();
             is_last |= self.chunks.complete(chunk, result);
         }

@@ -75,9 +75,11 @@ impl CommitQueue {
     }
 
     fn run(&self, commits: Vec<Submission>) -> Result<Vec<Verdict>> {
-        let batch = CommitBatch::new(&self.requests)?;
-        let _running = self.running.lock();
-        batch.run(commits)
+        self.requests.catalog.context.stop_on_panic(|| {
+            let batch = CommitBatch::new(&self.requests)?;
+            let _running = self.running.lock();
+            batch.run(commits)
+        })
     }
 
     /// Has the store's thread run the waiting commits, or else marks the queue as idle.
@@ -123,10 +125,6 @@ struct Turn<'a>(&'a Arc<CommitQueue>);
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            let error = StoreError::Background { task: "commit", reason: "a panic".to_owned() };
-            self.0.requests.catalog.context.stopped.set(error);
-        }
         self.0.schedule_next();
     }
 }

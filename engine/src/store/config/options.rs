@@ -119,7 +119,7 @@ impl StoreOptions {
     }
 
     /// Calls `callback` after a leader appends records, markers or transaction state. One call may cover several
-    /// appends. The callback must not block or call the store.
+    /// appends. The callback must not block or call the store. If it panics during a commit, the store stops.
     pub fn on_append(mut self, callback: impl Fn(&TopicPartition) + Send + Sync + 'static) -> Self {
         self.on_append = Some(Arc::new(callback));
         self

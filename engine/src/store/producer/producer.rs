@@ -258,7 +258,7 @@ impl Transaction {
         let passes = self.admit_positions()?;
         let Producer { engine, holder } = self.producer;
         let running = Running::new(Arc::clone(&engine.commits), holder, passes)?;
-        block_on(running.run(self.buffered, Caller::Blocking))
+        engine.context().stop_on_panic(|| block_on(running.run(self.buffered, Caller::Blocking)))
     }
 
     fn spawn(mut self) -> impl Future<Output = Result<Placed>> + Send + 'static {

@@ -77,7 +77,7 @@ impl TableState {
     #[cold]
     fn add_partitions(&self) -> Result<Arc<Partitions>> {
         let _changing = self.changing.lock();
-        if let Err(StoreError::Closed) = self.context.check() {
+        if self.context.is_closed() {
             return Err(StoreError::Closed);
         }
         let wanted = self.topic.partitions.read().clone();

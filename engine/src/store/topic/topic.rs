@@ -15,7 +15,7 @@ use crate::store::engine::Engine;
 use crate::store::error::{Result, StoreError};
 use crate::store::maintenance;
 use crate::store::task::block_for;
-use crate::types::Offset;
+use crate::types::{Offset, TopicPartition};
 
 /// A topic, from [`Store::topic`](crate::store::Store::topic).
 ///
@@ -103,7 +103,7 @@ impl Topic {
     /// [`StoreError::UnknownPartition`]; [`StoreError::Closed`]; [`StoreError::OffsetBeyondEnd`] with
     /// [`strict_offsets`](crate::store::StoreOptions::strict_offsets).
     pub fn read_committed(&self, partition: i32, offsets: impl RangeBounds<i64>) -> Result<Records> {
-        if let Err(StoreError::Closed) = self.engine.context().check() {
+        if self.engine.context().is_closed() {
             return Err(StoreError::Closed);
         }
         let start = match offsets.start_bound() {
@@ -154,10 +154,14 @@ impl Topic {
     /// records within `min.compaction.lag.ms` and records from an open transaction on are kept.
     ///
     /// # Errors
-    /// [`StoreError::InvalidConfig`] if the topic is not compacted; a storage error.
+    /// [`StoreError::InvalidConfig`] if the topic is not compacted; [`StoreError::UnknownPartition`] if it was deleted; a
+    /// storage error.
     pub fn compact(&self) -> Result<()> {
         let _maintaining = self.engine.maintaining.read();
         let partitions = self.state.partitions.read().clone();
+        if partitions.is_empty() {
+            return Err(StoreError::UnknownPartition(TopicPartition::new(self.name(), 0)));
+        }
         partitions.values().try_for_each(|partition| {
             self.engine.context().check()?;
             if !partition.log().config().cleanup_policy.compact {
