@@ -32,6 +32,20 @@ pub struct OpenTransactions {
     pub damage: Vec<String>,
     /// Replicas that lag, diverge or are damaged.
     pub notices: Vec<Notice>,
+    /// The replica that was read of each data partition.
+    pub replicas: Vec<CheckedReplica>,
+}
+
+/// A replica that was searched for open transactions.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct CheckedReplica {
+    /// Its directory.
+    pub partition: PartitionDir,
+    /// Its offsets.
+    pub offsets: LogOffsets,
+    /// Why it could be read only in part, if so.
+    pub damage: Option<String>,
 }
 
 /// An open transaction in one partition, checked against coordinator state.
@@ -101,6 +115,11 @@ impl Inspector {
         let data = self.read_data(select, false, &mut report)?;
         report.partitions = data.len();
         report.damage = data.values().filter_map(|one| one.damage.clone()).collect();
+        report.replicas = Vec::from_iter(data.values().map(|one| CheckedReplica {
+            partition: one.partition.clone(),
+            offsets: one.offsets,
+            damage: one.damage.clone(),
+        }));
         let watch = Watch::new(&data);
         let mut coordinators = Coordinators::default();
         let mut is_settled = watch.producers.is_empty();

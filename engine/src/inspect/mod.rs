@@ -48,7 +48,7 @@ pub use assignment::Assignments;
 pub use assignment::assigned_replicas;
 pub use coordinators::IdState;
 pub use cross_check::{CrossCheck, Inconsistency, InconsistencyKind};
-pub use hanging::{Diagnosis, OpenTransactions, UndecidedReason, Verdict};
+pub use hanging::{CheckedReplica, Diagnosis, OpenTransactions, UndecidedReason, Verdict};
 pub use history::{HistoryRecord, IdHistory};
 pub use inspector::Inspector;
 pub use markers::MarkerState;

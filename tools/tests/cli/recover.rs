@@ -531,6 +531,7 @@ fn records_that_are_only_in_a_stores_journal_are_reported_until_recovery_adds_th
         let warned = on(name, path).stderr;
         assert!(warned.contains("3 partitions, which are only in the store's journal"), "{name}: {warned}");
     }
+    assert!(on("find-hanging", "").expect(3).text().contains("2 partitions not fully checked"));
     assert!(on("verify", "").expect(1).text().contains("redrive recover"));
     assert_eq!(run(dir.path(), &["--in-place"]).status, 0);
     let read = on("read", "orders-0").expect(0);

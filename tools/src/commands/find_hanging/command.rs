@@ -17,6 +17,7 @@ use crate::cluster::ClusterFlags;
 use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
 use crate::input::coordinator::Coordinator;
+use crate::input::coverage::Evidence;
 use crate::input::load::{Format, end_on_interrupt, end_on_lost_pages};
 use crate::input::manifest::{Manifest, read_named};
 use crate::input::values::{LimitFlags, parse_millis};
@@ -154,7 +155,9 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
     for (partition, error) in &open.refused {
         console.say(Style::Bad, format!("{partition} was refused: {error}"));
     }
-    open.damage.iter().for_each(|message| console.say(Style::Bad, message));
+    let mut evidence = Evidence::default();
+    let coverage = Vec::from_iter(open.replicas.iter().map(|replica| evidence.of_search(replica)));
+    coverage.iter().for_each(|coverage| coverage.report(console));
     for notice in &open.notices {
         console.say(Style::Warning, format!("{}: {}", notice.path.display(), notice.kind));
     }
@@ -191,7 +194,7 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
             .into_iter()
             .map(|(name, error)| Refused::new(name, ErrorJson::from(&error)))
             .collect(),
-        damaged: open.damage.len(),
+        coverage,
         hides_topics: false,
     })
 }

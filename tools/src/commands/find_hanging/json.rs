@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::advice::Step;
 use super::report::{Finding, Refused, Report};
+use crate::input::coverage::Coverage;
 use crate::output::json::{path_text, write_line};
 use crate::output::row::Id;
 
@@ -51,6 +52,8 @@ struct ReportJson<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     topics_hidden: Option<bool>,
     refused: &'a [Refused],
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    coverage: &'a [Coverage],
     findings: Vec<FindingJson<'a>>,
 }
 
@@ -98,6 +101,7 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
         open_transactions: report.open_transactions,
         topics_hidden: report.cluster_id.as_ref().map(|_| report.hides_topics),
         refused: &report.refused,
+        coverage: &report.coverage,
         findings: report.findings.iter().map(|finding| FindingJson::new(report, finding)).collect(),
     };
     write_line(out, &document)

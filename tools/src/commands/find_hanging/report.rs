@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use super::advice::Step;
 use crate::failure::Status;
+use crate::input::coverage::Coverage;
 use crate::output::json::ErrorJson;
 use crate::output::row::ranges;
 use crate::output::text::{cut, utc};
@@ -27,8 +28,8 @@ pub(super) struct Report {
     pub(super) partitions: usize,
     pub(super) open_transactions: usize,
     pub(super) refused: Vec<Refused>,
-    /// The number of partitions that were read only in part.
-    pub(super) damaged: usize,
+    /// One for each data partition whose log was read, so none for a live cluster.
+    pub(super) coverage: Vec<Coverage>,
     /// ACLs may have hidden topics.
     pub(super) hides_topics: bool,
     /// Sorted by partition and first offset.
@@ -114,12 +115,14 @@ impl Report {
 
     /// Number of partitions that could not be checked in full.
     pub(super) fn incomplete(&self) -> usize {
-        self.refused.len() + self.damaged
+        self.refused.len() + self.coverage.iter().filter(|coverage| !coverage.is_complete()).count()
     }
 
-    /// An incomplete log is a problem in the data, whereas a leader that does not answer only leaves the result open.
+    /// A damaged log is a problem in the data, whereas a leader that does not answer only leaves the result open.
     pub(super) fn status(&self) -> Status {
-        let has_damage = self.cluster_id.is_none() && self.incomplete() > 0;
+        let has_refused_log = self.cluster_id.is_none() && !self.refused.is_empty();
+        let has_damage =
+            has_refused_log || self.coverage.iter().any(|coverage| coverage.status() == Status::FoundWrong);
         if self.count(Kind::Hanging) + self.count(Kind::Late) > 0 || has_damage {
             Status::FoundWrong
         } else if self.count(Kind::Undecided) + self.incomplete() > 0 || self.hides_topics {

@@ -226,6 +226,7 @@ impl Coverage {
 impl Serialize for Coverage {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("topic", &self.name.topic)?;
         map.serialize_entry("partition", &self.name.partition)?;
         map.serialize_entry("complete", &self.is_complete())?;
         map.serialize_entry("startOffset", &self.seen.as_ref().map(|seen| seen.start.0))?;

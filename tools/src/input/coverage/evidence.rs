@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::inspect::{Assignments, Origin};
+use redrive::inspect::{Assignments, CheckedReplica, Origin};
 use redrive::internals::{read_small, truncations};
 use redrive::io::FileSystem;
 use redrive::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, LEADER_EPOCHS, LOG_STARTS};
@@ -66,6 +66,19 @@ impl Evidence {
             let start = rest.next().and_then(|kept| kept.next_offset().ok());
             let end = rest.next().map(|next| next.base_offset());
             coverage.add(if is_torn { Reason::TornTail } else { Reason::Unreadable }, start..end, message);
+        }
+        coverage
+    }
+
+    /// The coverage of a search for open transactions.
+    pub(crate) fn of_search(&mut self, replica: &CheckedReplica) -> Coverage {
+        let CheckedReplica { partition, offsets, damage, .. } = replica;
+        let seen = offsets.log_start_offset..offsets.high_watermark;
+        let mut coverage = self.around(&partition.topic_partition, &partition.path, seen, None);
+        // A broker moves a segment to remote storage only after its transactions have ended.
+        coverage.ignore_before(offsets.log_start_offset);
+        if let Some(message) = damage {
+            coverage.add(Reason::Unreadable, None..None, message);
         }
         coverage
     }

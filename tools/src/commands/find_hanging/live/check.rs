@@ -96,7 +96,7 @@ pub(in crate::commands::find_hanging) fn check(
         partitions,
         open_transactions,
         refused: refused.collect(),
-        damaged: 0,
+        coverage: Vec::new(),
         hides_topics,
         findings,
     })
