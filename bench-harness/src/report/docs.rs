@@ -21,10 +21,15 @@ const NAME_END: &str = " -->\n";
 const END: &str = "<!-- end -->";
 
 /// A table of `figures.toml`.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 struct Figures {
     columns: Vec<String>,
     rows: Vec<Vec<String>>,
+    /// Whether a line below the table has the hardware and links to the results, for the README.
+    states_conditions: bool,
+    /// Whether to leave out the baseline's own figure, because another table has it.
+    omits_baseline: bool,
 }
 
 /// Returns each generated file of the repository with the contents that it should have.
@@ -56,49 +61,88 @@ fn replace_blocks(page: &str, block: impl Fn(&str) -> Option<String>) -> Result<
 
 fn conditions(set: &ResultSet) -> String {
     let kafka = kafka_version(set.iter()).map(|version| format!(" The broker is Kafka {version}."));
-    set.conditions() + &other_cpu_paths(set) + &kafka.unwrap_or_default()
+    let sentences = [
+        set.conditions(),
+        exceptions(set, |results| format!("with {}", results.cpu_path)),
+        exceptions(set, run_conditions),
+        kafka.unwrap_or_default(),
+    ];
+    sentences.concat()
 }
 
-/// Names the scenarios that did not run on the most common CPU path, and so ran on another machine.
-fn other_cpu_paths(set: &ResultSet) -> String {
-    let mut by_path: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+/// Names the scenarios that did not run under the most common condition.
+fn exceptions(set: &ResultSet, condition: fn(&Results) -> String) -> String {
+    let mut by_condition: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for results in set.iter() {
-        by_path.entry(&results.cpu_path).or_default().push(format!("`{}`", results.scenario));
+        by_condition.entry(condition(results)).or_default().push(format!("`{}`", results.scenario));
     }
-    let mut paths = Vec::from_iter(by_path);
-    paths.sort_by_key(|(_, scenarios)| scenarios.len());
-    paths.pop();
-    paths.iter().map(|(path, scenarios)| format!(" Only {} ran with {path}.", scenarios.join(", "))).collect()
+    let mut groups = Vec::from_iter(by_condition);
+    groups.sort_by_key(|(_, scenarios)| scenarios.len());
+    groups.pop();
+    groups
+        .iter()
+        .map(|(condition, scenarios)| format!(" Only {} ran {condition}.", scenarios.join(", ")))
+        .collect()
 }
 
-fn markdown(set: &ResultSet, Figures { columns, rows }: &Figures) -> String {
+fn run_conditions(results: &Results) -> String {
+    format!("at {} size and commit {}", results.size, results.machine.short_commit())
+}
+
+fn markdown(set: &ResultSet, figures: &Figures) -> String {
+    let Figures { columns, rows, .. } = figures;
     let line = |cells: &[String]| format!("| {} |", cells.join(" | "));
     let mut lines = vec![line(columns), "|---".repeat(columns.len()) + "|"];
     for row in rows {
-        let values = cells(set, &row[1..]).unwrap_or_else(|| vec!["not measured".to_owned()]);
-        let run = row.get(1).and_then(|scenario| set.get(scenario)).map(run_conditions).unwrap_or_default();
-        let mut cells = [&[row[0].replace("{run}", &run)], &values[..]].concat();
+        let mut cells = match label(set, row).zip(cells(set, &row[1..])) {
+            Some((label, values)) => [vec![label], values].concat(),
+            None => vec![row[0].clone(), "not measured".to_owned()],
+        };
+        if figures.omits_baseline && cells.len() > 2 {
+            cells.remove(2);
+        }
         cells.resize(columns.len(), String::new());
         lines.push(line(&cells));
+    }
+    if figures.states_conditions {
+        lines.extend([String::new(), table_conditions(set, rows)]);
     }
     lines.join("\n")
 }
 
-/// Describes a run in a few words, for a figure that may be quoted alone.
-fn run_conditions(results: &Results) -> String {
-    let processors = counted(results.machine.processors as u64, "vCPU");
-    let size = match &*results.size {
-        "full" => "`--full`".to_owned(),
-        other => format!("{other} size"),
-    };
-    format!("{processors} with {}, {size}", results.cpu_path)
+/// Describes the runs behind a table's rows. Each machine is named once.
+fn table_conditions(set: &ResultSet, rows: &[Vec<String>]) -> String {
+    let used = || set.iter().filter(|results| rows.iter().any(|row| row[1] == results.scenario));
+    let mut by_machine: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for results in used() {
+        let Results { scenario, machine, cpu_path, .. } = results;
+        let processors = counted(machine.processors as u64, "vCPU");
+        let run = format!("[`{scenario}`]({RESULTS}/{scenario}.json) {}", run_conditions(results));
+        by_machine.entry(format!("{} ({processors}, {cpu_path})", machine.cpu)).or_default().push(run);
+    }
+    let machines =
+        by_machine.iter().map(|(machine, runs)| format!("Measured on {machine}: {}.", runs.join("; ")));
+    let kafka = kafka_version(used()).map(|version| format!("The broker is Kafka {version}."));
+    Vec::from_iter(machines.chain(kafka)).join(" ")
+}
+
+/// Returns a row's label, in which `{CASE}` stands for the median of that case.
+fn label(set: &ResultSet, row: &[String]) -> Option<String> {
+    let Some((before, rest)) = row[0].split_once('{') else { return Some(row[0].clone()) };
+    let (case, after) = rest.split_once('}')?;
+    Some(format!("{before}{}{after}", median(set.get(&row[1])?, case)?))
+}
+
+fn median(results: &Results, case: &str) -> Option<String> {
+    let case = results.case(case)?;
+    Some(quantity(case.spread()?.median, case.unit))
 }
 
 /// Returns a case's median, and its baseline's median and their ratio if the row names a baseline.
 fn cells(set: &ResultSet, row: &[String]) -> Option<Vec<String>> {
     let [scenario, case, rest @ ..] = row else { return None };
     let results = set.get(scenario)?;
-    let median = |name| results.case(name).and_then(|case| Some(quantity(case.spread()?.median, case.unit)));
+    let median = |case| median(results, case);
     let [baseline, label @ ..] = rest else { return Some(vec![median(case)?]) };
     // The median of an even number of rounds depends on the direction, so a declared ratio matches the report.
     let declared =
@@ -118,7 +162,7 @@ mod tests {
     use std::num::NonZero;
 
     use super::*;
-    use crate::scenarios::ALL;
+    use crate::scenarios::{ALL, HEADLINES};
     use crate::suite::{Bench, Unit};
 
     /// A result of the first scenario, in which redrive took a second in each of three rounds.
@@ -134,10 +178,13 @@ mod tests {
         results
     }
 
-    fn last_line(results: Results, label: &str) -> String {
+    fn one_row(label: &str) -> Figures {
         let row = [label, ALL[0].name, "redrive", "Kafka"].map(String::from).to_vec();
-        let figures = Figures { columns: vec![String::new(); 4], rows: vec![row] };
-        let table = markdown(&ResultSet(vec![(&ALL[0], results)]), &figures);
+        Figures { columns: vec![String::new(); 4], rows: vec![row], ..Figures::default() }
+    }
+
+    fn last_line(results: Results, figures: &Figures) -> String {
+        let table = markdown(&ResultSet(vec![(&ALL[0], results)]), figures);
         table.lines().last().expect("a row").to_owned()
     }
 
@@ -148,23 +195,40 @@ mod tests {
             (&[3.0, 4.0, 5.0], "| load | 1 s | 4 s | 4× faster (3–5) |"),
             (&[0.5, 4.0, 5.0], "| load | 1 s | 4 s | no clear difference (2× slower to 5× faster) |"),
         ] {
-            assert_eq!(last_line(against_kafka(seconds), "load"), expected);
+            assert_eq!(last_line(against_kafka(seconds), &one_row("load")), expected);
         }
     }
 
     #[test]
-    fn a_label_has_the_conditions_of_its_own_result() {
-        for (processors, size, expected) in [
-            (2, "full", "| load; 2 vCPUs with avx2, `--full` |"),
-            (1, "default", "| load; 1 vCPU with avx2, default size |"),
+    fn a_label_quotes_a_case_and_a_table_can_omit_its_baseline() {
+        for (figures, expected) in [
+            (one_row("in {redrive} flat"), "| in 1 s flat | 1 s | 4 s | 4× faster |"),
+            (one_row("{unknown}"), "| {unknown} | not measured |  |  |"),
+            (Figures { omits_baseline: true, ..one_row("load") }, "| load | 1 s | 4× faster |  |"),
         ] {
-            let mut results = against_kafka(&[4.0]);
-            results.machine.processors = processors;
+            assert_eq!(last_line(against_kafka(&[4.0; 3]), &figures), expected);
+        }
+    }
+
+    #[test]
+    fn a_table_states_its_machine_once_and_the_size_and_commit_of_each_result() {
+        let runs = [("a", "full", "111"), ("b", "default", "222"), ("c", "full", "111")];
+        let set = ResultSet(Vec::from(runs.map(|(scenario, size, commit)| {
+            let mut results = Results::new(scenario);
             results.size = size.to_owned();
             results.cpu_path = "avx2".to_owned();
-            let line = last_line(results, "load; {run}");
-            assert!(line.starts_with(expected), "{line}");
-        }
+            results.machine.cpu = "EPYC".to_owned();
+            results.machine.processors = 2;
+            results.machine.commit = commit.to_owned();
+            (&ALL[0], results)
+        })));
+        let rows = ["a", "b", "b"].map(|scenario| vec![String::new(), scenario.to_owned()]);
+        assert_eq!(
+            table_conditions(&set, &rows),
+            "Measured on EPYC (2 vCPUs, avx2): [`a`](bench-harness/results/a.json) at full size and commit 111; \
+             [`b`](bench-harness/results/b.json) at default size and commit 222."
+        );
+        assert!(conditions(&set).ends_with(" Only `b` ran at default size and commit 222."));
     }
 
     #[test]
@@ -177,8 +241,8 @@ mod tests {
             });
             ResultSet(results.collect())
         };
-        assert_eq!(other_cpu_paths(&set(["avx2", "neon", "avx2"])), " Only `b` ran with neon.");
-        assert_eq!(other_cpu_paths(&set(["avx2"; 3])), "");
+        assert!(conditions(&set(["avx2", "neon", "avx2"])).ends_with(". Only `b` ran with neon."));
+        assert!(!conditions(&set(["avx2"; 3])).contains("Only"));
     }
 
     fn published() -> BTreeMap<String, Figures> {
@@ -186,13 +250,16 @@ mod tests {
     }
 
     #[test]
-    fn every_headline_has_its_conditions_and_the_failover_includes_detection() {
-        let rows = &published()["headlines"].rows;
-        assert!(rows.iter().all(|row| row[0].contains("{run}")));
-        let failovers = Vec::from_iter(rows.iter().filter(|row| row[1] == "failover"));
-        let [failover] = failovers[..] else { panic!("{failovers:?}") };
+    fn the_headlines_come_from_their_command_and_disclose_generated_logs_and_detection() {
+        let Figures { rows, states_conditions, .. } = &published()["headlines"];
+        assert!(*states_conditions);
+        for row in rows {
+            assert!(HEADLINES.iter().any(|benchmark| benchmark.name == row[1]), "{row:?}");
+            assert_eq!(row[0].contains("generated"), row[1] != "lived-in", "{row:?}");
+        }
+        let failover = rows.iter().find(|row| row[0].contains("failover")).expect("a failover");
         assert!(failover[0].contains("warm standby, detection included"), "{failover:?}");
-        assert_eq!(failover[2..], ["redrive, kill to first commit", "Kafka, kill to first commit"]);
+        assert_eq!(failover[2], "Flink, leader's kill to first commit");
     }
 
     #[test]
