@@ -248,3 +248,13 @@ fn truncation_after_a_restart_deletes_later_segments() {
         assert_eq!(bounds(&log), singles(0..target));
     }
 }
+
+#[test]
+fn a_full_truncation_with_the_log_start_above_the_end_is_refused_and_keeps_the_log() {
+    let (dir, _) = memory();
+    let log = dir.open(&every_batch());
+    follow(&log, &[range(0, 2)]);
+    let refused = log.truncate_fully_and_start_at(Offset(10), Some(Offset(11)), NOW);
+    assert!(matches!(refused, Err(Error::OffsetOutOfRange { offset: Offset(11), .. })), "{refused:?}");
+    assert_eq!(log.log_start_offset()..log.log_end_offset(), Offset(0)..Offset(3));
+}

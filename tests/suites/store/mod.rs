@@ -13,6 +13,7 @@ mod image;
 mod internal_data;
 mod interrupted_work;
 mod journal;
+mod leftovers;
 mod limits;
 mod offsets;
 mod positions;
