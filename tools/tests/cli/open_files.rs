@@ -10,7 +10,7 @@ use crate::read_latest::batch;
 
 #[test]
 fn a_log_with_more_segments_than_open_files_is_read_recovered_and_changed() {
-    let count = scaled(150, 15_000) as i64;
+    let count: i64 = scaled(150, 15_000);
     let script = format!("ulimit -n {} && exec \"$0\" \"$@\"", scaled(100, 1024));
     let dir = scratch_dir().unwrap();
     let segment = |base_offset| {
