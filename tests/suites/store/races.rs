@@ -120,7 +120,7 @@ fn a_table_loads_during_an_unrelated_panic() -> Outcome {
 }
 
 #[test]
-fn a_table_answers_closed_after_its_failed_store_is_closed() -> Outcome {
+fn reads_answer_closed_after_a_failed_store_is_closed() -> Outcome {
     let fail_on_orders = |partition: &TopicPartition| assert!(&*partition.topic != "orders", "planted");
     let (store, orders) = with_orders(in_memory().on_append(fail_on_orders))?;
     let stock = store.topic("stock", TopicConfig::partitions(1).compacted())?;
@@ -131,6 +131,9 @@ fn a_table_answers_closed_after_its_failed_store_is_closed() -> Outcome {
     assert!(store.close().is_err());
     let apples = table.get("apples");
     assert!(matches!(apples, Err(StoreError::Closed)), "{apples:?}");
+    assert!(matches!(stock.read_committed(0, ..), Err(StoreError::Closed)));
+    assert!(matches!(stock.offset_for_time(0, i64::MAX), Err(StoreError::Closed)));
+    assert!(matches!(store.position("reader", &stock, 0), Err(StoreError::Closed)));
     Ok(())
 }
 

@@ -82,7 +82,7 @@ impl Store {
         let commit = loop {
             match self.0.context().check() {
                 Ok(()) => {}
-                Err(StoreError::Closed) => return Err(StoreError::Closed),
+                Err(_) if self.0.context().is_closed() => return Err(StoreError::Closed),
                 Err(_) => break self.replayed_position(reader, &name[0])?,
             }
             let offsets = Offsets::partition(self.0.catalog(), reader, false).ok();

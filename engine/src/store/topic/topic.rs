@@ -78,6 +78,9 @@ impl Topic {
     /// # Errors
     /// Those of [`read_committed`](Self::read_committed) and its iterator.
     pub fn offset_for_time(&self, partition: i32, timestamp: i64) -> Result<Option<i64>> {
+        if self.engine.context().is_closed() {
+            return Err(StoreError::Closed);
+        }
         let log = Arc::clone(self.partition(partition)?.log());
         let Some(first) = log.view().first_at_time(timestamp)? else { return Ok(None) };
         // That may be a marker or an aborted record.
