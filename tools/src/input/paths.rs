@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
+use redrive::inspect::Origin;
 use redrive::internals::{ColdSort, java_properties, read_small};
 use redrive::io::FileSystem;
 use redrive::log_dir::files::layout::{CLEAN_SHUTDOWN, LEADER_EPOCHS, META_PROPERTIES, PARTITION_METADATA};
@@ -90,13 +91,25 @@ pub(crate) fn resolve(
     Ok(resolved)
 }
 
+/// Compares a directory with its journal. A store's journal that cannot be read may have any record, so it counts as
+/// inconsistent. Other directories have none, and the parent of a copied partition need not be readable.
+pub(crate) fn journal_status(dir: &LogDir) -> JournalStatus {
+    if dir.is_clean_shutdown() {
+        return JournalStatus::Complete;
+    }
+    dir.journal_status().unwrap_or_else(|error| match Origin::try_of(dir) {
+        Ok(Origin::Store | Origin::Server) => JournalStatus::Inconsistent(error),
+        _ => JournalStatus::Complete,
+    })
+}
+
 /// Reports each crashed store whose logs are not what it acknowledged. `paths` are log or partition directories.
 fn warn_about_journals(paths: &[PathBuf], console: &mut Console) {
     let mut seen = HashSet::new();
     let dirs = paths.iter().filter_map(|path| LogDir::open(Arc::new(FileSystem), path).ok());
-    for dir in dirs.filter(|dir| !dir.is_clean_shutdown() && seen.insert(dir.root().to_owned())) {
-        match dir.journal_status() {
-            Ok(JournalStatus::Unapplied(partitions)) => {
+    for dir in dirs.filter(|dir| seen.insert(dir.root().to_owned())) {
+        match journal_status(&dir) {
+            JournalStatus::Unapplied(partitions) => {
                 let (root, count) = (dir.root(), counted(partitions.len() as u64, "partition"));
                 let recover = CommandLine::new("recover").path(root);
                 let text = format!(
@@ -105,7 +118,7 @@ fn warn_about_journals(paths: &[PathBuf], console: &mut Console) {
                 console
                     .say(Style::Warning, format!("{}: {text}; run `{recover} --in-place`", root.display()));
             }
-            Ok(JournalStatus::Inconsistent(error)) => console.say(Style::Warning, error),
+            JournalStatus::Inconsistent(error) => console.say(Style::Warning, error),
             _ => {}
         }
     }

@@ -223,5 +223,6 @@ fn a_bare_copy_of_later_segments_does_not_show_that_earlier_ones_were_deleted() 
     fs::remove_file(root.path().join("orders-0/leader-epoch-checkpoint")).unwrap();
     let read = run(root.path(), "orders-0 --latest --format json").expect(0).json();
     assert_eq!(brief(&read["coverage"]), json!([false, 100, 102, [["unknown-start", null, 100]]]));
+    assert!(other("find-hanging", root.path()).expect(3).text().contains("1 partition not fully checked"));
     run(root.path(), "orders-0 --latest --key other").expect(3);
 }

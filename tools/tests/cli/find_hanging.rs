@@ -396,3 +396,17 @@ fn ages_under_a_running_broker_count_from_the_current_time() {
         (&json!(true), &json!("late-transaction"))
     );
 }
+
+#[test]
+fn a_journal_that_the_logs_do_not_match_leaves_a_transaction_undecided() {
+    let dir = tempfile::tempdir().unwrap();
+    let roots = [dir.path().to_owned()];
+    write_log(&roots[0], 0, &batches(&[(b"billing", Some(transaction(4, 7, None)))]));
+    write_topic(&roots[0], "orders-0", &late_data(7));
+    let hanging = found(&find(&roots, &["--format", "ndjson"]).expect(1), "hanging-transaction");
+    assert_eq!(hanging.len(), 1);
+
+    let journal = "redrive-journal-0";
+    fs::copy(corpus::fixtures().join("journal-v1").join(journal), roots[0].join(journal)).unwrap();
+    assert_eq!(found(&find(&roots, &["--format", "ndjson"]).expect(3), "undecided-transaction"), hanging);
+}

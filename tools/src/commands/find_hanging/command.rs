@@ -4,9 +4,9 @@ use std::num::NonZero;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use redrive::inspect::{Diagnosis, Inspector, Verdict};
+use redrive::inspect::{Diagnosis, Inspector, UndecidedReason, Verdict};
 use redrive::io::FileSystem;
-use redrive::log_dir::LogDir;
+use redrive::log_dir::{JournalStatus, LogDir};
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::TopicPartition;
 
@@ -20,6 +20,7 @@ use crate::input::coordinator::Coordinator;
 use crate::input::coverage::Evidence;
 use crate::input::load::{Format, end_on_interrupt, end_on_lost_pages};
 use crate::input::manifest::{Manifest, read_named};
+use crate::input::paths::journal_status;
 use crate::input::values::{LimitFlags, parse_millis};
 use crate::output::console::{Console, Style};
 use crate::output::json::ErrorJson;
@@ -131,11 +132,17 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
     }
     let select = |name: &TopicPartition| args.selects(name);
     let bar = Bar::new("find-hanging", console.shows_progress);
-    let open = inspector
+    let mut open = inspector
         .threads(threads_or_cores(args.threads))
         .limits(flags.limits())
         .progress(move |done, total| bar.partitions(done, total))
         .open_transactions(select)?;
+    // A store's journal may have the marker or the id's state, and an abort would then discard committed records.
+    if dirs.iter().any(|dir| !matches!(journal_status(dir), JournalStatus::Complete)) {
+        for hanging in open.transactions.iter_mut().filter(|one| one.verdict == Verdict::Hanging) {
+            hanging.verdict = Verdict::Undecided(UndecidedReason::IncompleteLog);
+        }
+    }
     let has_segments = dirs.iter().any(|dir| {
         let mut selected = dir.partitions().iter().filter(|one| select(&one.topic_partition));
         selected.any(|one| !dir.listing(one).is_ok_and(|(log, _)| log.segments.is_empty()))

@@ -20,6 +20,7 @@ use super::account::{Coverage, Reason};
 use crate::failure::Status;
 use crate::input::coordinator::Coordinator;
 use crate::input::manifest::{Manifests, MissedCause, read_manifests};
+use crate::input::paths::journal_status;
 
 /// The source of every [`Coverage`]. It reads the files that a log directory's partitions share only once.
 #[derive(Default)]
@@ -76,7 +77,9 @@ impl Evidence {
         let seen = offsets.log_start_offset..offsets.high_watermark;
         let mut coverage = self.around(&partition.topic_partition, &partition.path, seen, None);
         // A broker moves a segment to remote storage only after its transactions have ended.
-        coverage.ignore_before(offsets.log_start_offset);
+        if coverage.has(Reason::Remote) {
+            coverage.ignore_before(offsets.log_start_offset);
+        }
         if let Some(message) = damage {
             coverage.add(Reason::Unreadable, None..None, message);
         }
@@ -228,7 +231,7 @@ impl Directory {
             log_starts: log_starts.map(|checkpoint| checkpoint.entries.into_iter().collect()),
             // An unreadable manifest has refused the input already.
             manifests: read_manifests(root).unwrap_or_default(),
-            journal: if is_clean_shutdown { None } else { dir.journal_status().ok() },
+            journal: Some(journal_status(&dir)),
             dir: Some(dir),
         }
     }
