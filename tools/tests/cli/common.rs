@@ -63,12 +63,17 @@ pub(crate) fn redrive<A: AsRef<OsStr>>(args: impl IntoIterator<Item = A>) -> Run
 
 /// Runs a prepared command to its end, and fails if it hangs.
 pub(crate) fn finish(command: &mut Command) -> Run {
+    finish_within(HANGS_AFTER, command)
+}
+
+/// Like [`finish`], for a command that may take longer.
+pub(crate) fn finish_within(limit: Duration, command: &mut Command) -> Run {
     let child =
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the command can be started");
     let pid = nix::unistd::Pid::from_raw(child.id().cast_signed());
     let (done, is_done) = std::sync::mpsc::channel();
     let watch = std::thread::spawn(move || {
-        let hangs = is_done.recv_timeout(HANGS_AFTER).is_err();
+        let hangs = is_done.recv_timeout(limit).is_err();
         if hangs {
             let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL);
         }

@@ -1,12 +1,16 @@
 //! Logs with more segments than the process may have open files.
 
 use std::process::Command;
+use std::time::Duration;
 
 use redrive_tests::logs::{SegmentFile, write_partition};
 use redrive_tests::scale::{scaled, scratch_dir};
 
-use crate::common::finish;
+use crate::common::finish_within;
 use crate::read_latest::batch;
+
+/// Recovery syncs several files for each segment, and a deep run has 15,000 segments on a disk.
+const TIME_LIMIT: Duration = Duration::from_secs(600);
 
 #[test]
 fn a_log_with_more_segments_than_open_files_is_read_recovered_and_changed() {
@@ -24,7 +28,7 @@ fn a_log_with_more_segments_than_open_files_is_read_recovered_and_changed() {
     let run = |args: &str| {
         let mut command = Command::new("sh");
         command.args(["-c", &script, env!("CARGO_BIN_EXE_redrive")]).args(args.split(' '));
-        finish(command.current_dir(dir.path())).expect(0)
+        finish_within(TIME_LIMIT, command.current_dir(dir.path())).expect(0)
     };
     let records = |args: &str| run(args).text().lines().count() as i64;
     run("recover d --dry-run");
