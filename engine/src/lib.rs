@@ -71,6 +71,8 @@ pub mod types;
 
 pub(crate) mod cold;
 
+mod threshold;
+
 pub(crate) mod machine;
 
 pub(crate) mod hash;

@@ -10,10 +10,11 @@ use crate::producer_state::{
     CommittedRecords, ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation,
 };
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// The fetch size, which also bounds the memory for aborted transactions.
-const FETCH_BYTES: u32 = 4 << 20;
+const FETCH_BYTES: Threshold<u32> = Threshold::new(4 << 20, &[1, 300, 2000]);
 
 /// The records that a consumer would receive from a snapshot of a log, in offset order. Each is borrowed until the
 /// next call.
@@ -121,7 +122,7 @@ impl LogRecords {
                 self.next_offset = records.next_offset();
                 self.fetched = None;
             }
-            let limits = FetchLimits { bytes_max: FETCH_BYTES, at_least_one: true };
+            let limits = FetchLimits { bytes_max: FETCH_BYTES.get(), at_least_one: true };
             let fetch = self.log.fetch(self.next_offset, &limits, self.isolation)?;
             let Some(position) = fetch.position else { return Ok(None) };
             self.fetched = Some((fetch.records().options(self.options.clone()), position));
