@@ -10,6 +10,7 @@ use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::{read_full_at, remove_if_there};
 use crate::io::{EntryKind, Storage, WritableFile};
+use crate::threshold::Threshold;
 use crate::types::ProducerId;
 
 const PREFIX: &str = "redrive-journal-";
@@ -25,9 +26,7 @@ pub(crate) const WITNESS: &str = "09223372036854775807.index.deleted";
 const ABOVE_PARTITIONS: u64 = 1 << 31;
 
 /// The length of a new file.
-const BYTES_MIN: u64 = 64 << 10;
-/// A file grows when less than this is left, so that frames record a new length before they depend on it.
-const HEADROOM: u64 = 32 << 10;
+const BYTES_MIN: Threshold<u64> = Threshold::new(64 << 10, &[4096]);
 /// Always left for the frame that ends a file.
 const LAST_FRAME_BYTES: u64 = 64;
 const GROWTH_MAX: u64 = 1 << 20;
@@ -124,7 +123,7 @@ impl JournalFiles {
         let file = file.map_err(Error::io("open", &path))?;
         let mut file = JournalFile { len: file.written(), file, path, position: 0, salt: Salt::default() };
         file.rewrite_last_byte()?;
-        file.grow(BYTES_MIN)?;
+        file.grow(BYTES_MIN.get())?;
         Ok(file)
     }
 
@@ -171,8 +170,10 @@ impl JournalFile {
         next_producer_id: ProducerId,
     ) -> Result<(), Error> {
         let end = self.position + frame.bytes().len() as u64;
-        if end + HEADROOM > self.len {
-            let len = (end + HEADROOM + self.len.min(GROWTH_MAX) / 2).next_multiple_of(BYTES_MIN);
+        // A file grows early, so that frames record a new length before they depend on it.
+        let headroom = BYTES_MIN.get() / 2;
+        if end + headroom > self.len {
+            let len = (end + headroom + self.len.min(GROWTH_MAX) / 2).next_multiple_of(BYTES_MIN.get());
             match self.grow(len) {
                 // The headroom lets a topic be deleted on a full disk.
                 Err(error) if error.is_disk_full() && end + LAST_FRAME_BYTES <= self.len => {}
@@ -205,7 +206,7 @@ impl JournalFile {
 
     /// Frees the space of a file whose frames are obsolete.
     pub(super) fn shrink(&mut self, len: u64) -> Result<(), Error> {
-        let len = len.max(BYTES_MIN);
+        let len = len.max(BYTES_MIN.get());
         if self.len > len {
             self.file.set_len(len).map_err(Error::io("truncate", &self.path))?;
             self.len = len;

@@ -16,9 +16,10 @@ use super::files::{JournalFile, JournalFiles};
 use super::format::{Entry, FrameBuilder, LogEnd, LogEntry, Origin};
 use crate::error::Error;
 use crate::io::clone_error;
+use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
 
-const QUEUE_BYTES_MAX: usize = 1 << 20;
+const QUEUE_BYTES_MAX: Threshold<usize> = Threshold::new(1 << 20, &[300]);
 
 /// A segment as the journal sees it.
 pub(crate) trait SegmentSink: Debug + Send + Sync {
@@ -211,7 +212,7 @@ impl Journal {
     /// twice its size. The caller must hold no log's lock.
     pub(crate) fn admit(&self) -> Result<(), Error> {
         // Thresholds for group commit may postpone the flush for long.
-        if self.queue.lock().pending.frame.bytes().len() > QUEUE_BYTES_MAX {
+        if self.queue.lock().pending.frame.bytes().len() > QUEUE_BYTES_MAX.get() {
             self.flush()?;
         }
         match self.used.load(Ordering::Relaxed) / 2 >= self.limit.load(Ordering::Relaxed) {

@@ -16,10 +16,11 @@ use crate::journal::{Journal, LogEnd, LogEntry, SyncedLog};
 use crate::producer_state::rules::ProducerAppendOrigin;
 use crate::producer_state::{ProducerRejection, VerificationGuard};
 use crate::segment::writer::{BatchFacts, Route, SegmentAppendError, SegmentWriter};
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// An append of this size is written once, and synced in its own segment.
-pub(crate) const BYPASS_BYTES_MIN: usize = 64 << 10;
+pub(crate) const BYPASS_BYTES_MIN: Threshold<usize> = Threshold::new(64 << 10, &[150, 600]);
 
 /// The proof that a transactional batch belongs to an open transaction.
 #[derive(Clone, Copy, Debug)]
@@ -176,7 +177,7 @@ impl Log {
             let _syncing = self.core.lock_syncs();
             self.core.sync_names(&self.core.view.load())?;
         }
-        if bypass == Bypass::IfLarge && bytes.len() >= BYPASS_BYTES_MIN {
+        if bypass == Bypass::IfLarge && bytes.len() >= BYPASS_BYTES_MIN.get() {
             return journal.bypass(|| {
                 active.append(bytes, facts)?;
                 Ok(LogEnd {

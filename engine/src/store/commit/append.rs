@@ -9,10 +9,11 @@ use crate::log::{AppendInfo, Verified};
 use crate::store::error::Result;
 use crate::store::task::yield_now;
 use crate::store::topic::partition::{Ack, FirstOffset, Partition, Role};
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// The bytes that a transaction appends ahead of their acknowledgement. Other syncs may queue behind that many.
-const UNACKNOWLEDGED_BYTES_MAX: usize = 4 << 20;
+const UNACKNOWLEDGED_BYTES_MAX: Threshold<usize> = Threshold::new(4 << 20, &[0, 300]);
 
 /// The result of [`append_records`].
 pub(crate) struct AppendedRecords {
@@ -55,7 +56,7 @@ pub(crate) async fn append_records(
                 }
                 Err(error) => result = Err(error),
             }
-            while unacknowledged > UNACKNOWLEDGED_BYTES_MAX
+            while unacknowledged > UNACKNOWLEDGED_BYTES_MAX.get()
                 && let Some(ack) = acks.pop_front()
             {
                 unacknowledged -= ack.info.bytes;

@@ -49,10 +49,11 @@ use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
 use crate::store::producer::holder::Holder;
 use crate::store::producer::requests::{ATTEMPTS, is_fenced, patiently, renew, until_idle};
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// A transaction of this size appends its own records, so that it neither fills the journal nor delays other commits.
-const LARGE_BYTES: usize = 256 << 10;
+const LARGE_BYTES: Threshold<usize> = Threshold::new(256 << 10, &[150, 600]);
 
 /// The contents of a transaction.
 #[derive(Debug, Default)]
@@ -102,7 +103,7 @@ pub(crate) async fn commit(
     let commit = NewCommit { id: Arc::clone(&holder.id), producer, writes };
     if context.journal.is_none() || context.options.markers.is_some() {
         commit_replicated(&queue.requests, holder, commit, passes).await
-    } else if buffered.bytes < LARGE_BYTES {
+    } else if buffered.bytes < LARGE_BYTES.get() {
         commit_small(queue, holder, commit, buffered.bytes, caller).await
     } else {
         commit_large(queue, holder, commit, caller).await

@@ -12,9 +12,10 @@ use super::batch::{CommitBatch, Submission, Verdict};
 use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
 use crate::store::task::{Sender, oneshot};
+use crate::threshold::Threshold;
 
 /// A batch takes no more commits once it has this many bytes of records.
-const BATCH_BYTES: usize = 1 << 20;
+const BATCH_BYTES: Threshold<usize> = Threshold::new(1 << 20, &[1, 400]);
 
 /// How a commit was called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,11 +111,14 @@ impl CommitQueue {
         let mut waiting = self.waiting.lock();
         let mut count = 0;
         let mut bytes = 0;
-        while bytes < BATCH_BYTES
+        while bytes < BATCH_BYTES.get()
             && let Some((commit, _)) = waiting.commits.get(count)
         {
             count += 1;
             bytes += commit.bytes();
+        }
+        if count > 1 {
+            tracing::trace!("batched several commits");
         }
         waiting.commits.drain(..count).unzip()
     }

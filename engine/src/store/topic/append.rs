@@ -48,7 +48,7 @@ impl Topic {
         let partition = write.partition.clone();
         let role = partition.role();
         let batch = &mut write.seal(0, ProducerIdAndEpoch::NONE, 0).bytes;
-        let offset = match context.journal.as_ref().filter(|_| batch.len() < BYPASS_BYTES_MIN) {
+        let offset = match context.journal.as_ref().filter(|_| batch.len() < BYPASS_BYTES_MIN.get()) {
             Some(journal) => {
                 context.admit()?;
                 let roles = context.roles.read();
