@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::io::storage::{read_small, replace_file};
+use crate::threshold::Threshold;
 use crate::types::ProducerId;
 
 /// Allocates unique producer ids.
@@ -18,8 +19,10 @@ pub trait ProducerIds: Send + Sync {
     fn next(&self) -> Option<ProducerId>;
 }
 
-/// Ids reserved at a time, as in Kafka.
-const BLOCK: i64 = 1000;
+/// The ids in the first block, as in Kafka.
+const BLOCK_MIN: Threshold<i64> = Threshold::new(1000, &[1]);
+/// A reservation takes two syncs, and its shard's requests wait for them. So the blocks grow with use, up to this size.
+const BLOCK_MAX: i64 = 1_000_000;
 const FILE_BYTES_MAX: usize = 64;
 
 /// Allocates producer ids in blocks that it reserves in a file. No id is reused, even after a power failure. A restart
@@ -28,7 +31,14 @@ const FILE_BYTES_MAX: usize = 64;
 pub struct ProducerIdFile {
     storage: Arc<dyn Storage>,
     path: PathBuf,
-    left: Mutex<Range<i64>>,
+    reserved: Mutex<Reserved>,
+}
+
+#[derive(Debug)]
+struct Reserved {
+    left: Range<i64>,
+    /// The ids in all blocks since the file was opened.
+    total: i64,
 }
 
 impl ProducerIdFile {
@@ -50,30 +60,35 @@ impl ProducerIdFile {
             Err(error) if error.kind() == ErrorKind::NotFound => first.0.max(0),
             Err(error) => return Err(Error::io("read", path)(error)),
         };
-        Ok(Self { storage, path: path.to_path_buf(), left: Mutex::new(next..next) })
+        let reserved = Mutex::new(Reserved { left: next..next, total: 0 });
+        Ok(Self { storage, path: path.to_path_buf(), reserved })
     }
 
     /// Skips the ids below `next`, which an older copy of the file would issue again.
     pub(crate) fn skip_to(&self, next: ProducerId) {
-        let mut left = self.left.lock();
+        let left = &mut self.reserved.lock().left;
         *left = left.start.max(next.0)..left.end.max(next.0);
     }
 
     pub(crate) fn try_next(&self) -> Result<Option<ProducerId>, Error> {
-        let mut left = self.left.lock();
+        let Reserved { left, total } = &mut *self.reserved.lock();
         if left.is_empty() {
-            let Some(end) = left.end.checked_add(BLOCK) else { return Ok(None) };
+            let block = (*total).clamp(BLOCK_MIN.get(), BLOCK_MAX);
+            let Some(end) = left.end.checked_add(block) else { return Ok(None) };
             // Persist first, so that a crash skips ids instead of reusing them.
             replace_file(&*self.storage, &self.path, format!("{end}\n").as_bytes())
                 .map_err(Error::replace(&self.path))?;
             left.end = end;
+            *total += block;
         }
         Ok(left.next().map(ProducerId))
     }
 }
 
 impl ProducerIds for ProducerIdFile {
-    /// Syncs once per 1,000 ids. Returns `None` if the file cannot be written or the ids are exhausted.
+    /// Syncs once per block. Blocks grow from 1,000 to a million ids.
+    ///
+    /// Returns `None` if the file cannot be written or the ids are exhausted.
     fn next(&self) -> Option<ProducerId> {
         self.try_next().inspect_err(|error| tracing::warn!(%error, "cannot reserve producer ids")).ok()?
     }

@@ -341,6 +341,9 @@ fn the_producer_id_file_never_repeats_an_id_and_rejects_bad_content() {
     assert_eq!(take(3), [500, 501, 502]);
     assert_eq!(take(1001), (1500..2501).collect::<Vec<_>>());
     assert_eq!(take(1), [3500]);
+    // Blocks of 1,000, 1,000, 2,000 and 4,000 ids.
+    assert_eq!(take(4001), (4500..8501).collect::<Vec<_>>());
+    assert_eq!(take(1), [12_500]);
     for wrong in ["", "-1\n", "x", "99999999999999999999\n"] {
         memory.write("/d/producer-ids", wrong.as_bytes().to_vec());
         assert!(open().is_err(), "{wrong:?}");
