@@ -281,13 +281,19 @@ impl Journal {
             // Either way, the old file cannot pass for the newest if the new one is lost.
             if origin == Origin::Rotation {
                 spare.append_last(&mut FrameBuilder::of(&Entry::Continued), self.next_producer_id())?;
-                spare.sync()?;
+                if self.is_synced {
+                    spare.sync()?;
+                }
             } else {
                 spare.invalidate()?;
             }
             Ok(dirty)
         })?;
         drop(writer);
+        if origin == Origin::Rotation && !self.is_synced {
+            // All of its frames are dirty, and appends need not wait for them.
+            spare.sync()?;
+        }
         sync_logs(&dirty)
     }
 
