@@ -208,6 +208,10 @@ impl Scheduler {
         self.with_state(|state| state.wall_clock_offset += step);
     }
 
+    pub(crate) fn set_wall_clock_back(&self, step: Duration) {
+        self.with_state(|state| state.wall_clock_offset -= step);
+    }
+
     /// The wall clock in Unix time. Unlike `SystemTime::now`, this is no preemption point.
     pub(crate) fn now_ms(&self) -> i64 {
         self.with_state(|state| state.unix_time().as_millis() as i64)
