@@ -212,6 +212,9 @@ impl Liveness for ByKeys<'_> {
                     if let (Verdict::Keep, Role::Marker(Some(aborted))) = (verdict, role) {
                         sweep.output.add_aborted(aborted);
                     }
+                    if verdict == Verdict::Drop && rules.drops_markers {
+                        self.transactions.discount(frame);
+                    }
                     let is_due = rules.is_due(frame);
                     let stays = |index| role != Role::Data || records.survives(index, is_due);
                     sweep.apply(verdict, &batch, frame, stays, (self.reader, rules.config), pace)?

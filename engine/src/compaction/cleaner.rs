@@ -16,11 +16,15 @@ use super::{CleanerConfig, CleaningRange, CleaningReport, Pace};
 use crate::error::{Error, Reason};
 use crate::log::{Log, LogConfig, LogView};
 use crate::segment::segment::Segment;
+use crate::threshold::Threshold;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::Offset;
 
 #[cfg(test)]
 mod tests;
+
+/// Lets tests fill the key map with a few keys.
+const MAP_BYTES_MAX: Threshold<usize> = Threshold::new(usize::MAX, &[128, 512]);
 
 /// Compacts one log at a time. The key map is allocated for each pass and freed afterwards.
 #[derive(Debug)]
@@ -36,7 +40,7 @@ impl Cleaner {
     /// # Errors
     /// [`Error::Config`] if the key map could not hold one key.
     pub fn new(config: &CleanerConfig) -> Result<Self, Error> {
-        let map = KeyMap::new(config.dedupe_buffer_bytes, config.load_factor)?;
+        let map = KeyMap::new(config.dedupe_buffer_bytes.min(MAP_BYTES_MAX.get()), config.load_factor)?;
         Ok(Self { map, reader: Reader::default(), checks_all: config.checks_all })
     }
 
@@ -336,6 +340,7 @@ impl<L: Liveness> Round<'_, L> {
             config: self.config,
             high_watermark: self.high_watermark,
             last_records: self.log.last_records(),
+            drops_markers: self.log.reclaim().drops_markers,
         };
         let before: u64 = group.iter().map(|segment| segment.size()).sum();
         self.report.bytes_before += before;

@@ -12,12 +12,13 @@ use crate::error::Error;
 use crate::log::LogView;
 use crate::machine::cpu::{Cpu, Work};
 use crate::machine::prefetch::{fault_ahead, prefetch_ahead};
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// Bytes processed on the fast path between throttle checks.
-const RUN: usize = 64 << 10;
+const RUN: Threshold<usize> = Threshold::new(64 << 10, &[200]);
 /// The number of records whose batch sizes are kept, in 16 MiB.
-const SIZES_MAX: usize = 1 << 23;
+const SIZES_MAX: Threshold<usize> = Threshold::new(1 << 23, &[5]);
 
 /// The result of scanning the dirty range.
 #[derive(Debug)]
@@ -151,7 +152,7 @@ impl Work for Run<'_> {
         if single_header_on(bytes, cpu).is_none() {
             return 0;
         }
-        while at < bytes.len().min(RUN) {
+        while at < bytes.len().min(RUN.get()) {
             fault_ahead(bytes, at);
             let first = dirty.marks.len();
             let mut keys = [(0, 0); QUEUE];
@@ -165,7 +166,7 @@ impl Work for Run<'_> {
                 let number = dirty.marks.push(false, value.is_none());
                 dirty.end_offset = Offset(offset).next();
                 keys[count] = (at + key.0, key.1);
-                if previous_size > 0 && number <= SIZES_MAX {
+                if previous_size > 0 && number <= SIZES_MAX.get() {
                     if dirty.sizes.len() < number - 1 {
                         dirty.sizes.resize(number - 1, 0);
                     }

@@ -17,6 +17,8 @@ pub(super) struct Rules<'a> {
     pub(super) high_watermark: Offset,
     /// Each producer's last record.
     pub(super) last_records: LastRecords,
+    /// Whether a marker is removed with the last batch of its transaction, unless it is its producer's latest.
+    pub(super) drops_markers: bool,
 }
 
 /// The action for a batch.
@@ -70,7 +72,7 @@ impl Rules<'_> {
         let horizon_ms = frame.delete_horizon_ms();
         let (kept, has_tombstone) = match role {
             Role::AbortedData => (0, false),
-            Role::MarkerOfNothing if is_due => (0, false),
+            Role::MarkerOfNothing if is_due || self.drops_markers && self.is_superseded(frame) => (0, false),
             Role::Marker(_) | Role::MarkerOfNothing => (count, false),
             Role::Data if records.marks.are_plain(records.numbers.clone()) => (count, false),
             Role::Data => {
@@ -93,6 +95,14 @@ impl Rules<'_> {
         }
         let new_ms = || self.now_ms.saturating_add(self.config.delete_retention_ms);
         Verdict::Rewrite { delete_horizon_ms: horizon_ms.or_else(|| needs_horizon.then(new_ms)) }
+    }
+
+    /// Whether a marker's producer has written since, so that a rebuild of its state does not need the marker.
+    fn is_superseded(&self, marker: &BatchFrame<'_>) -> bool {
+        self.last_records.get(marker.producer_id()).is_some_and(|last| {
+            last.producer_epoch > marker.producer_epoch()
+                || last.last_data_offset > Some(marker.last_offset())
+        })
     }
 
     /// Whether an empty batch must be kept: it is its producer's last, or the log would end below the high watermark.

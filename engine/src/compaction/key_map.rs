@@ -15,6 +15,7 @@ use crate::hash::IdHasher;
 use crate::machine::cpu::{Cpu, CpuKind};
 use crate::machine::lines::{Line, Lines, WORDS};
 use crate::machine::prefetch::{prefetch_at, prefetch_far};
+use crate::threshold::Threshold;
 
 use super::marks::Marks;
 
@@ -32,7 +33,7 @@ pub(super) const QUEUE: usize = 64;
 /// The distance in a typical log from the keys of one batch of operations to those of the next.
 const NEXT_RUN: usize = 12 << 10;
 /// Initial table size.
-const SLOTS_MIN: usize = 4096;
+const SLOTS_MIN: Threshold<usize> = Threshold::new(4096, &[6]);
 /// The table grows at this load while memory allows, because probes get long above it.
 const GROWTH_LOAD: f64 = 0.7;
 
@@ -100,12 +101,12 @@ impl KeyMap {
         self.lines = loop {
             match Lines::zeroed(slots.div_ceil(IN_LINE)) {
                 Ok(lines) => break lines,
-                Err(_) if slots > SLOTS_MIN => slots /= 2,
+                Err(_) if slots > SLOTS_MIN.get() => slots /= 2,
                 Err(e) => return Err(e),
             }
         };
         self.slots_there = slots;
-        self.resize(SLOTS_MIN);
+        self.resize(SLOTS_MIN.get());
         Ok(())
     }
 

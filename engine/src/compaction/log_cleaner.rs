@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use super::choice::{LogToClean, Turns};
+use super::dead_data::DeadData;
 use super::states::{Busy, States, Throttle, Uncleanable};
 use super::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
 use crate::error::{Error, panic_message};
@@ -95,6 +96,7 @@ struct Shared {
     /// Held during selection, so that threads do not choose from the same snapshot.
     turns: Mutex<Turns>,
     figures: Mutex<Figures>,
+    dead_data: OnceLock<DeadData>,
 }
 
 #[derive(Debug, Default)]
@@ -172,6 +174,7 @@ impl LogCleaner {
             clock,
             turns: Mutex::default(),
             figures: Mutex::default(),
+            dead_data: OnceLock::new(),
         });
         let cleaner = Self { shared, threads: Mutex::default() };
         let threads = cleaner.shared.config.threads;
@@ -189,6 +192,18 @@ impl LogCleaner {
             cleaner.threads.lock().push(handle);
         }
         Ok(cleaner)
+    }
+
+    /// Also compacts by dead data, in the logs that allow it. The threads look at them after each pass and `interval`.
+    pub(crate) fn watch_dead_data(&self, interval: Duration) {
+        self.shared.dead_data.get_or_init(|| DeadData::new(interval));
+    }
+
+    /// The bytes that wait for a pass that is due, or for an estimate of their dead data.
+    pub(crate) fn backlog_bytes(&self) -> u64 {
+        let logs = self.shared.logs();
+        // A log that cannot be read is reported as uncleanable.
+        logs.iter().filter_map(|(root, log)| self.shared.backlog_bytes(root, log).ok()).sum()
     }
 
     /// Compacts the next eligible log on this thread, and returns its partition and result, or `None` if there is none.
@@ -294,14 +309,66 @@ impl Shared {
                 clean = make().ok();
             }
             let releases = self.states.releases();
+            self.examine_logs();
             let outcome = clean.as_mut().and_then(|clean| self.clean_next(&mut **clean));
             match outcome {
                 // Its buffers may be inconsistent.
                 Some((_, Err(Error::Panicked { .. }))) => clean = None,
                 Some(_) => {}
-                None => self.states.idle(releases, Duration::from_millis(self.config.backoff_ms)),
+                None => self.back_off(releases),
             }
         }
+    }
+
+    /// Sleeps for `backoff_ms`, or until a partition is released or its dead data makes a pass due.
+    fn back_off(&self, releases: u64) {
+        let mut left = Duration::from_millis(self.config.backoff_ms);
+        let logs = self.roots.lock().iter().map(|root| root.log_count()).sum();
+        let step = self.dead_data.get().map_or(left, |dead_data| polling_pause(dead_data.interval, logs));
+        loop {
+            self.states.idle(releases, step.min(left));
+            left = left.saturating_sub(step);
+            let is_released = self.states.is_ending() || self.states.releases() != releases;
+            if left.is_zero() || is_released || self.examine_logs() {
+                return;
+            }
+        }
+    }
+
+    /// Updates the estimates of dead data, and returns whether a log that has changed is due.
+    fn examine_logs(&self) -> bool {
+        let Some(dead_data) = self.dead_data.get() else { return false };
+        dead_data.prune();
+        let now_ms = (self.clock)();
+        let mut is_any_due = false;
+        for (root, log) in self.logs() {
+            if !dead_data.covers(&log) || !dead_data.has_changed(&log) || !self.states.is_free(&log, now_ms) {
+                continue;
+            }
+            let Some(busy) = self.states.begin(log.topic_partition()) else { continue };
+            let checkpoint = root.cleaner_offset(log.topic_partition());
+            let mut pace = super::Pace { ask: &|bytes| self.pace(&log, &busy, bytes), spent: 0 };
+            match catch_panic(&log, || dead_data.examine(&log, checkpoint, now_ms, &mut pace)) {
+                Ok(is_due) => is_any_due |= is_due,
+                Err(_) if !busy.may_go_on() || log.compaction.is_closed() => {}
+                Err(error) => self.fail(&log, &error),
+            }
+        }
+        is_any_due
+    }
+
+    /// Waits as long as the throttle asks, in steps, so that it does not hold up a deletion.
+    fn pace(&self, log: &Log, busy: &Busy<'_>, bytes: u64) -> ControlFlow<()> {
+        const STEP: Duration = Duration::from_millis(50);
+        let mut left = self.throttle.wait_after(bytes, Instant::now());
+        while !log.compaction.is_closed() {
+            if left <= STEP {
+                return busy.wait(left);
+            }
+            busy.wait(STEP)?;
+            left -= STEP;
+        }
+        ControlFlow::Break(())
     }
 
     fn clean_next(&self, clean: &mut Clean<'_>) -> Option<(TopicPartition, Result<CleaningReport, Error>)> {
@@ -346,7 +413,7 @@ impl Shared {
                 Ok(Some((_, found))) => {
                     dirty_ratio = dirty_ratio.max(found.dirty_ratio());
                     delay_ms = delay_ms.max(found.compaction_delay_ms);
-                    if found.is_eligible {
+                    if self.is_eligible(&log, &found) {
                         eligible.push((root, log, found.dirty_ratio()));
                     } else {
                         // An earlier failure no longer matters.
@@ -366,34 +433,26 @@ impl Shared {
         eligible
     }
 
+    fn is_eligible(&self, log: &Arc<Log>, found: &LogToClean) -> bool {
+        found.is_eligible
+            || self.dead_data.get().is_some_and(|dead_data| dead_data.is_ready(log, found.range))
+    }
+
     /// Claims a log that was eligible, unless it has been paused or compacted since.
     fn claim(&self, root: Arc<LogManager>, log: Arc<Log>) -> Option<Chosen<'_>> {
         let busy = self.states.begin(log.topic_partition())?;
         // Only the claim keeps other passes out. One on a caller's thread may have merged the segments of the range
         // that made the log eligible, so the range is found again.
         let found = cleanable_range(&root, &log, (self.clock)()).inspect_err(|error| self.fail(&log, error));
-        let (truncations, found) = found.ok().flatten().filter(|(_, found)| found.is_eligible)?;
+        let (truncations, found) = found.ok().flatten().filter(|(_, found)| self.is_eligible(&log, found))?;
         Some(Chosen { root, log, truncations, range: found.range, busy })
     }
 
     fn clean(&self, chosen: Chosen<'_>, clean: &mut Clean<'_>) -> Result<CleaningReport, Error> {
         let Chosen { root, log, truncations, range, busy } = chosen;
-        let pace = |bytes| {
-            // Waits in steps, so that the throttle does not hold up a deletion.
-            const STEP: Duration = Duration::from_millis(50);
-            let mut left = self.throttle.wait_after(bytes, Instant::now());
-            while left > STEP && !log.compaction.is_closed() {
-                busy.wait(STEP)?;
-                left -= STEP;
-            }
-            busy.wait(left.min(STEP))
-        };
-        let cleaning = AssertUnwindSafe(|| {
+        let result = catch_panic(&log, || {
             log.mark_compacting(range.first_uncleanable_offset)?;
-            clean(&log, range, (self.clock)(), &pace)
-        });
-        let result = catch_unwind(cleaning).unwrap_or_else(|panic| {
-            Err(Error::Panicked { partition: log.topic_partition().clone(), reason: panic_message(&*panic) })
+            clean(&log, range, (self.clock)(), &|bytes| self.pace(&log, &busy, bytes))
         });
         let result = result.and_then(|report| {
             if report.end_offset <= range.first_dirty_offset {
@@ -452,6 +511,18 @@ impl Shared {
 
     // ---- metrics ----
 
+    fn backlog_bytes(&self, root: &LogManager, log: &Arc<Log>) -> Result<u64, Error> {
+        let config = log.config();
+        if !config.cleanup_policy.compact {
+            return Ok(0);
+        }
+        let checkpoint = root.cleaner_offset(log.topic_partition());
+        let found = LogToClean::new(&log.view(), &config, checkpoint, (self.clock)())?;
+        let eligible = if found.is_eligible { found.cleanable_bytes } else { 0 };
+        let Some(dead_data) = self.dead_data.get() else { return Ok(eligible) };
+        Ok(eligible.max(dead_data.backlog_bytes(log, found.range.first_dirty_offset)?))
+    }
+
     fn metrics(&self) -> CleanerMetrics {
         let roots = self.roots.lock().clone();
         let now_ms = (self.clock)();
@@ -478,6 +549,17 @@ impl Shared {
             uncleanable_bytes,
         }
     }
+}
+
+/// The pause of a task that looks at every log: `interval` for each thousand, so that many idle logs cost no more than few.
+pub(crate) fn polling_pause(interval: Duration, logs: usize) -> Duration {
+    interval * (1 + logs / 1000) as u32
+}
+
+fn catch_panic<T>(log: &Log, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
+    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
+        Err(Error::Panicked { partition: log.topic_partition().clone(), reason: panic_message(&*panic) })
+    })
 }
 
 /// Returns a compacted log's truncation count and cleanable range. Always resets an out-of-range checkpoint.

@@ -14,10 +14,13 @@ use crate::producer_state::AbortedTransaction;
 use crate::segment::SegmentFileKind;
 use crate::segment::segment::Segment;
 use crate::segment::writer::{BatchFacts, SegmentAppendError, SegmentWriter};
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// Bytes per write.
-const PIECE: usize = 1 << 20;
+const PIECE: Threshold<usize> = Threshold::new(1 << 20, &[256, 2048]);
+/// Bytes per sync. A commit's sync queues behind the output that the disk has not taken yet, so that must stay small.
+const SYNC_BYTES: Threshold<u64> = Threshold::new(4 << 20, &[1000]);
 
 /// Writes batches to a new segment, rolling when it is full.
 #[derive(Debug)]
@@ -83,9 +86,9 @@ impl<'a> Output<'a> {
         if self.is_plan {
             return Ok(());
         }
-        if batches.len() < PIECE / 16 {
+        if batches.len() < PIECE.get() / 16 {
             self.buffer.extend_from_slice(batches);
-            return if self.buffer.len() >= PIECE { self.write_buffer(pace) } else { Ok(()) };
+            return if self.buffer.len() >= PIECE.get() { self.write_buffer(pace) } else { Ok(()) };
         }
         self.write_buffer(pace)?;
         self.write(batches, pace)
@@ -118,6 +121,7 @@ impl<'a> Output<'a> {
                 Err(_) => 0,
             };
             batches = &batches[written..];
+            write_back(writer, written as u64)?;
             if written < piece {
                 // Recompression can grow batches, and merged segments can overflow relative offsets.
                 let base_offset = match BatchFrame::parse(batches) {
@@ -256,10 +260,21 @@ impl<'s, 'o, 'l> Sweep<'s, 'o, 'l> {
     }
 }
 
+/// Passes the output on to the disk as it grows. Its last `written` bytes are new.
+fn write_back(writer: &SegmentWriter, written: u64) -> Result<(), Error> {
+    let has_crossed = |step: u64| writer.size() % step < written;
+    if has_crossed(SYNC_BYTES.get()) {
+        writer.segment().sync()?;
+    } else if has_crossed(PIECE.get() as u64) {
+        writer.segment().start_writeback();
+    }
+    Ok(())
+}
+
 /// Returns the length of a prefix of whole batches of about `PIECE` bytes.
 fn whole_batches(batches: &[u8]) -> usize {
     let mut end = 0;
-    while end < PIECE
+    while end < PIECE.get()
         && let Ok(prefix) = crate::batch::FramePrefix::parse(&batches[end..], (batches.len() - end) as u64)
     {
         end += prefix.size as usize;

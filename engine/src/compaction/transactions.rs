@@ -1,7 +1,7 @@
 //! Tracks transactions during a scan (Kafka's CleanedTransactionMetadata).
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap, HashSet};
+use std::collections::{BinaryHeap, HashMap};
 
 use crate::batch::{BatchFrame, ControlRecord, ControlRecordType, Decompressor, Limits};
 use crate::error::Reason;
@@ -16,10 +16,10 @@ type Entry = Reverse<(Offset, Offset, ProducerId, Offset)>;
 pub(super) struct CleanedTransactions {
     /// Aborted ones whose first offset was not reached yet.
     ahead: BinaryHeap<Entry>,
-    /// Open aborted transactions, and whether any of their data was seen.
-    aborted: HashMap<ProducerId, (AbortedTransaction, bool)>,
-    /// Producers with data in an open transaction that commits.
-    committed: HashSet<ProducerId>,
+    /// Open aborted transactions, and the number of their batches.
+    aborted: HashMap<ProducerId, (AbortedTransaction, u64)>,
+    /// Producers with data in an open transaction that commits, and the number of its batches.
+    committed: HashMap<ProducerId, u64>,
 }
 
 /// A batch's role in its transaction.
@@ -55,14 +55,23 @@ impl CleanedTransactions {
             return Ok(Role::Data);
         }
         match self.aborted.get_mut(&frame.producer_id()) {
-            Some((_, is_data_left)) => {
-                *is_data_left = true;
+            Some((_, batches)) => {
+                *batches += 1;
                 Ok(Role::AbortedData)
             }
             None => {
-                self.committed.insert(frame.producer_id());
+                *self.committed.entry(frame.producer_id()).or_default() += 1;
                 Ok(Role::Data)
             }
+        }
+    }
+
+    /// Discounts the batch that was observed last, because this pass deletes it. Kafka leaves that to the next pass.
+    pub(super) fn discount(&mut self, frame: &BatchFrame<'_>) {
+        if frame.is_transactional() && !frame.is_control() {
+            let aborted = self.aborted.get_mut(&frame.producer_id()).map(|(_, batches)| batches);
+            let batches = aborted.or_else(|| self.committed.get_mut(&frame.producer_id()));
+            *batches.expect("an observed batch is in an open transaction") -= 1;
         }
     }
 
@@ -73,7 +82,7 @@ impl CleanedTransactions {
         {
             self.ahead.pop();
             let aborted = AbortedTransaction { producer_id, first_offset, last_offset, last_stable_offset };
-            self.aborted.entry(producer_id).or_insert((aborted, false));
+            self.aborted.entry(producer_id).or_insert((aborted, 0));
         }
     }
 
@@ -90,11 +99,13 @@ impl CleanedTransactions {
         let producer_id = frame.producer_id();
         Ok(match control.kind {
             ControlRecordType::Abort => match self.aborted.remove(&producer_id) {
-                Some((aborted, true)) => Role::Marker(Some(aborted)),
+                Some((aborted, 1..)) => Role::Marker(Some(aborted)),
                 _ => Role::MarkerOfNothing,
             },
-            ControlRecordType::Commit if self.committed.remove(&producer_id) => Role::Marker(None),
-            ControlRecordType::Commit => Role::MarkerOfNothing,
+            ControlRecordType::Commit => match self.committed.remove(&producer_id) {
+                Some(1..) => Role::Marker(None),
+                _ => Role::MarkerOfNothing,
+            },
             ControlRecordType::Kraft(_) | ControlRecordType::Unknown(_) => Role::Marker(None),
         })
     }

@@ -309,18 +309,26 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<Option<Appended>, AppendError> {
-        self.append(|writer| match self.append_verbatim(writer, bytes_max, bytes, leader_epoch, now_ms) {
-            Err(AppendError::Rejected(rejection)) => {
-                match rejection.restart_offset(self.log_start_offset()) {
-                    Some(offset) => {
-                        self.restart_at(writer, offset, offset, now_ms)?;
-                        self.append_verbatim(writer, bytes_max, bytes, leader_epoch, now_ms)
-                    }
-                    None => Err(rejection.into()),
-                }
+        let append =
+            |writer: &mut Writer| self.append_verbatim(writer, bytes_max, bytes, leader_epoch, now_ms);
+        let restart_offset = |error: &AppendError| match error {
+            AppendError::Rejected(rejection) => rejection.restart_offset(self.log_start_offset()),
+            _ => None,
+        };
+        match self.append(append) {
+            Err(error) if restart_offset(&error).is_some() => {}
+            result => return result,
+        }
+        // A restart needs a lock that precedes the writer's. The log may change in between, so the append is tried again.
+        let appended = self.change_segments(|writer| {
+            let mut result = append(writer);
+            if let Some(offset) = result.as_ref().err().and_then(restart_offset) {
+                self.restart_at(writer, offset, offset, now_ms)?;
+                result = append(writer);
             }
-            other => other,
-        })
+            result.map(|info| self.with_ticket(info))
+        })?;
+        self.finish_append(appended)
     }
 
     /// Runs an append, and syncs it in `EachAppend` mode.
@@ -328,12 +336,16 @@ impl Log {
         &self,
         append: impl FnOnce(&mut Writer) -> Result<Option<AppendInfo>, AppendError>,
     ) -> Result<Option<Appended>, AppendError> {
-        let appended = self.change(|writer| {
-            let Some(info) = append(writer)? else { return Ok(None) };
-            // Before anybody can truncate the log. A duplicate is as durable as what it repeats.
-            let ticket = self.core.ticket(info.last_offset.next(), info.bytes);
-            Ok::<_, AppendError>(Some(Appended { info, ticket }))
-        })?;
+        let appended = self.change(|writer| append(writer).map(|info| self.with_ticket(info)))?;
+        self.finish_append(appended)
+    }
+
+    /// Call it under the writer lock, before the log can be truncated. A duplicate is as durable as what it repeats.
+    fn with_ticket(&self, info: Option<AppendInfo>) -> Option<Appended> {
+        info.map(|info| Appended { info, ticket: self.core.ticket(info.last_offset.next(), info.bytes) })
+    }
+
+    fn finish_append(&self, appended: Option<Appended>) -> Result<Option<Appended>, AppendError> {
         if let Some(appended) = &appended {
             self.sync_each_append(&appended.ticket)?;
         }

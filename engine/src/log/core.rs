@@ -61,6 +61,17 @@ pub trait LogOwner: Debug + Send + Sync {
     }
 }
 
+/// The ways in which a log gives disk space back sooner than its Kafka settings would. By default there are none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Reclaim {
+    /// Whether the cleaner also rolls and compacts the log once most of it is dead.
+    pub(crate) compacts_dead_data: bool,
+    /// Whether a marker is removed with the last batch of its transaction. A replica could then miss it.
+    pub(crate) drops_markers: bool,
+    /// Whether the files of deleted segments are removed without `file.delete.delay.ms`.
+    pub(crate) skips_delete_delay: bool,
+}
+
 /// The segments at one moment.
 #[derive(Clone, Debug)]
 pub(super) struct SegmentList {
@@ -138,6 +149,10 @@ pub(super) struct Core {
     /// Serializes syncs, because only one of two concurrent syncs of a file would see a failure. Taken after the
     /// writer lock, never before it.
     syncing: Mutex<()>,
+    /// Held while the files of sealed segments are renamed or removed, so that appends need not wait for that. Taken
+    /// before the writer lock.
+    pub(super) segment_files: Mutex<()>,
+    pub(super) reclaim: Mutex<Reclaim>,
     /// Changed while syncs are held.
     abort_counts: Mutex<AbortCounts>,
     progress: ArcSwap<Progress>,
@@ -224,6 +239,8 @@ impl Core {
             deferred_epochs: Arc::default(),
             owner: Mutex::default(),
             syncing: Mutex::new(()),
+            segment_files: Mutex::new(()),
+            reclaim: Mutex::default(),
             abort_counts: Mutex::new(abort_counts),
             progress: ArcSwap::new(progress),
             notifications: Mutex::default(),
@@ -484,8 +501,8 @@ impl Core {
         self.has_notifications.store(true, Ordering::Release);
     }
 
-    /// Delivers pending notifications. Call it after a sync, truncation or close, with the writer and sync locks
-    /// released, because callbacks may take either.
+    /// Delivers pending notifications. Call it after a sync, truncation or close, with all of the log's locks
+    /// released, because callbacks may take any.
     pub(super) fn notify(&self) {
         if !self.has_notifications.load(Ordering::Acquire)
             || !self.has_notifications.swap(false, Ordering::AcqRel)

@@ -1,5 +1,6 @@
 //! The writable log of one partition (Kafka's UnifiedLog and LocalLog).
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,6 +23,7 @@ use crate::cold::ColdCollect;
 use crate::durability::{Durability, SyncTarget, Syncer};
 use crate::error::Error;
 use crate::io::Storage;
+use crate::journal::SyncedLog;
 use crate::producer_state::{OngoingTransaction, ProducerRejection, ProducerStateManager, VerificationGuard};
 use crate::segment::config::SegmentConfig;
 use crate::segment::segment::Segment;
@@ -270,6 +272,7 @@ impl Log {
     /// # Errors
     /// [`Error::Io`]; [`Error::Corrupt`] if a batch cannot be read
     pub fn check_transaction_indexes(&self, from: Offset) -> Result<Vec<Offset>, Error> {
+        let _files = self.core.segment_files.lock();
         let mut writer = self.lock();
         let view = self.core.view.load_full();
         let first = view.segments.partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
@@ -351,6 +354,37 @@ impl Log {
         &self,
         change: impl FnOnce(&mut Writer) -> Result<T, E>,
     ) -> Result<T, E> {
+        let result = self.change_unnotified(change);
+        self.core.notify();
+        result
+    }
+
+    /// Like [`change`](Self::change), for a change that must not overlap a compaction swap or a deletion of segments.
+    pub(super) fn change_segments<T, E: Failure>(
+        &self,
+        change: impl FnOnce(&mut Writer) -> Result<T, E>,
+    ) -> Result<T, E> {
+        self.with_segment_files(|| self.change_unnotified(change))
+    }
+
+    /// Runs `work` while no other thread renames, removes or truncates sealed segments, or closes the log. Appends and
+    /// rolls continue. `work` must not deliver notifications.
+    pub(super) fn with_segment_files<T>(&self, work: impl FnOnce() -> T) -> T {
+        let files = self.core.segment_files.lock();
+        let result = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
+            self.core.poison("a thread panicked while it changed the log");
+            resume_unwind(panic)
+        });
+        drop(files);
+        self.core.notify();
+        result
+    }
+
+    /// Like [`change`](Self::change), but the caller delivers the notifications.
+    pub(super) fn change_unnotified<T, E: Failure>(
+        &self,
+        change: impl FnOnce(&mut Writer) -> Result<T, E>,
+    ) -> Result<T, E> {
         let mut writer = self.lock();
         self.check_writable(&writer)?;
         let result = change(&mut writer);
@@ -362,8 +396,6 @@ impl Log {
                 self.core.fail(error)
             }
         }
-        drop(writer);
-        self.core.notify();
         result
     }
 
@@ -396,6 +428,7 @@ impl Log {
 
     fn close_unflushed(&self, new_directory: Option<&Path>) -> Result<(), Error> {
         self.compaction.close();
+        let files = self.core.segment_files.lock();
         let mut writer = self.lock();
         // Waits for a recovery checkpoint, which is written under the old name.
         let mut deferred = self.deferred_snapshot.lock();
@@ -421,7 +454,7 @@ impl Log {
         self.core.owner.lock().take();
         self.core.mark_deleted(&syncing);
         self.publish(&writer, segments);
-        drop((syncing, deferred, writer));
+        drop((syncing, deferred, writer, files));
         self.core.notify();
         Ok(())
     }
@@ -512,35 +545,6 @@ impl Log {
         Ok(true)
     }
 
-    /// Removes files that were renamed to `.deleted` at least `file.delete.delay.ms` ago, and returns the number of
-    /// segments. Regions of those files stay valid.
-    ///
-    /// # Errors
-    /// [`Error::Io`]: the first failure. Every segment was tried, and those that are left are tried again the next time.
-    pub fn remove_deleted(&self, now_ms: i64) -> Result<usize, Error> {
-        let mut writer = self.lock();
-        // A swap that failed halfway may have given a segment the name of an earlier one, and recovery needs that file
-        // to explain the indexes that were left. On a full disk, the space matters more.
-        if self.is_poisoned() && !self.is_disk_full() {
-            return Ok(0);
-        }
-        // Setting the clock back must not extend the delay.
-        let latest_ms = now_ms.saturating_add(writer.config.file_delete_delay_ms);
-        let held = writer.deleted.clone();
-        let mut result = Ok(());
-        writer.deleted.retain_mut(|(segment, due_ms)| {
-            *due_ms = latest_ms.min(*due_ms);
-            let removed = if *due_ms <= now_ms { segment.delete() } else { return true };
-            let is_left = removed.is_err();
-            result = std::mem::replace(&mut result, Ok(())).and(removed);
-            is_left
-        });
-        let count = held.len() - writer.deleted.len();
-        // In this order, because closing the last handle of a large file frees it, which is slow.
-        drop((writer, held));
-        result.map(|()| count)
-    }
-
     // ---- rolling, flushing, closing ----
 
     /// Starts a new segment at the log end offset unless the active one is empty, and returns whether it did.
@@ -555,6 +559,14 @@ impl Log {
             self.roll_at(writer, self.log_end_offset(), now_ms)?;
             Ok(true)
         })
+    }
+
+    /// Like [`roll`](Self::roll), but spares appends the syncs of the old segment's data and of the new one's name.
+    pub(crate) fn roll_in_background(&self, now_ms: i64) -> Result<(), Error> {
+        self.write_deferred_snapshot()?;
+        SyncedLog::sync_segments(&*self.core)?;
+        self.roll(now_ms)?;
+        self.with_segment_files(|| self.sync_names())
     }
 
     pub(super) fn roll_at(&self, writer: &mut Writer, base_offset: Offset, now_ms: i64) -> Result<(), Error> {
@@ -649,7 +661,7 @@ impl Log {
     /// # Errors
     /// [`Error::Io`] or [`Error::Poisoned`]. The caller must then not write the clean shutdown marker.
     pub fn close(&self) -> Result<(), Error> {
-        let result = self.change(|writer| {
+        let result = self.change_segments(|writer| {
             let end = self.log_end_offset();
             self.settle_snapshots()?;
             let syncing = self.core.lock_syncs();
@@ -688,6 +700,7 @@ impl Log {
     /// Stops a poisoned log from touching its files, so that they can be opened again. Reads keep working.
     pub(crate) fn retire(&self) {
         self.compaction.close();
+        let files = self.core.segment_files.lock();
         let mut writer = self.lock();
         *self.deferred_snapshot.lock() = None;
         let syncing = self.core.lock_syncs();
@@ -698,7 +711,7 @@ impl Log {
         writer.active = None;
         writer.deleted.clear();
         self.core.owner.lock().take();
-        drop((syncing, writer));
+        drop((syncing, writer, files));
         self.core.notify();
     }
 

@@ -52,6 +52,7 @@ mod listing;
 mod log;
 mod markers;
 mod offsets;
+mod reclaim;
 mod records;
 mod recovery;
 mod replace;

@@ -12,6 +12,8 @@
 //!
 //! - A failure from step 2 on poisons the log, and only recovery touches the files again.
 //! - A `.cleaned` file is created only in a log that is not poisoned, and after earlier renames are durable.
+//!
+//! A swap holds `segment_files` throughout, and the writer lock only to publish the new segments between steps 2 and 3.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,8 +21,7 @@ use std::sync::Arc;
 use super::core::{SegmentList, Syncing};
 use super::log::Log;
 use super::recovery::remove_left_over;
-use super::state_files;
-use super::writer::{Writer, load_indexes, segment_config};
+use super::writer::{Writer, segment_config};
 use crate::error::Error;
 use crate::producer_state::ProducerStateManager;
 use crate::segment::SegmentFileState;
@@ -69,18 +70,18 @@ impl Log {
         old: &[Arc<Segment>],
         base_offset: Offset,
     ) -> Result<Option<SegmentWriter>, Error> {
-        // The previous process may have been killed between the last rename of a swap and its sync.
-        self.sync_names()?;
         // Locked: a truncation uses the same names for what it makes.
-        let writer = self.lock();
-        self.check_writable(&writer)?;
-        if range_of(&self.core.view.load(), old, &[]).is_none() {
-            return Ok(None);
-        }
-        let mut config = segment_config(&writer.config, 0);
-        config.preallocate = false;
-        let storage = Arc::clone(&self.core.storage);
-        SegmentWriter::create_cleaned(storage, &writer.directory, base_offset, config).map(Some)
+        self.with_segment_files(|| {
+            // The previous process may have been killed between the last rename of a swap and its sync.
+            self.sync_names()?;
+            self.check_writable(&self.lock())?;
+            if !self.has_segments(old, &[]) {
+                return Ok(None);
+            }
+            let mut config = segment_config(&self.config(), 0);
+            config.preallocate = false;
+            SegmentWriter::create_cleaned(self.storage(), &self.directory(), base_offset, config).map(Some)
+        })
     }
 
     /// Whether `segments`, followed by `after`, are still in the log.
@@ -93,7 +94,7 @@ impl Log {
     /// # Errors
     /// [`Error::Io`]; the next recovery removes it as well.
     pub(crate) fn discard_cleaned(&self, new: &[Arc<Segment>]) -> Result<(), Error> {
-        let _writer = self.lock();
+        let _files = self.core.segment_files.lock();
         new.iter().try_for_each(|segment| segment.delete())
     }
 
@@ -113,52 +114,48 @@ impl Log {
         now_ms: i64,
     ) -> Result<bool, Error> {
         self.checkpoint_after_roll()?;
-        self.change(|writer| {
+        self.with_segment_files(|| {
+            self.check_writable(&self.lock())?;
+            // Only rolls can change the list now, and they leave the range as it is.
             let view = self.core.view.load_full();
-            let Some(range) = range_of(&view, old, after) else { return Ok(Ok(false)) };
+            let Some(range) = range_of(&view, old, after) else { return Ok(false) };
             self.core.check_descriptors(2)?;
             self.settle_snapshots()?;
-            let syncing = self.core.lock_syncs();
-            match self.prepare_swap(&syncing, writer, &view, new) {
-                Ok(()) => {}
-                Err(error) if error.is_failed_sync() => return Err(error),
-                // No file was renamed yet, so the log stays usable.
-                Err(error) => return Ok(Err(error)),
-            }
-            self.rename_to_swap(writer, new)
-                .and_then(|()| self.swap_in(&syncing, writer, &view, range, new, now_ms))
+            // No file is renamed yet, so only a failed sync or flush poisons the log.
+            self.prepare_abort_counts(new, view.segments[range.end].base_offset())?;
+            let bases: Vec<Offset> = new.iter().map(|segment| segment.base_offset()).collect();
+            remove_left_over(&*self.core.storage, &view.directory, &bases)?;
+            self.sync_directory()?;
+
+            self.rename_to_swap(new)
+                .and_then(|()| self.swap_in(&view, range, new, now_ms))
                 .inspect_err(|error| self.core.fail(error))?;
-            Ok(Ok(true))
-        })?
+            Ok(true)
+        })
     }
 
-    /// Step 1.
-    fn prepare_swap(
-        &self,
-        syncing: &Syncing<'_>,
-        writer: &Writer,
-        view: &SegmentList,
-        new: &[Arc<Segment>],
-    ) -> Result<(), Error> {
-        // Whichever of two segments of the same name recovery finds, it must not miss aborted transactions of the
-        // other.
-        let counts = new.iter().map(|segment| {
-            let base_offset = segment.base_offset();
-            let noted = self.core.noted_aborts(syncing, base_offset);
-            Ok((base_offset, noted.min(segment.transactions_count()?)))
-        });
-        self.core.note_abort_counts(syncing, view, counts.collect::<Result<Vec<_>, Error>>()?)?;
-        let bases: Vec<Offset> = new.iter().map(|segment| segment.base_offset()).collect();
-        remove_left_over(&*self.core.storage, &writer.directory, &bases)?;
-        self.sync_directory(writer)
+    /// Lowers the abort counts to what both the old and the new segments have, because recovery may find either. `end` is
+    /// the base offset of the segment after them.
+    fn prepare_abort_counts(&self, new: &[Arc<Segment>], end: Offset) -> Result<(), Error> {
+        self.with_syncs(|syncing| {
+            // Otherwise a flush during the swap would note the old segments' counts again, and write their indexes.
+            self.core.flush_locked(syncing, end)?;
+            let counts = new.iter().map(|segment| {
+                let base_offset = segment.base_offset();
+                let noted = self.core.noted_aborts(syncing, base_offset);
+                Ok((base_offset, noted.min(segment.transactions_count()?)))
+            });
+            let counts = counts.collect::<Result<Vec<_>, Error>>()?;
+            self.core.note_abort_counts(syncing, &self.core.view.load(), counts)
+        })
     }
 
     /// Step 2. Recovery would accept an earlier `.swap` segment without the later ones, so each is synced before the
     /// one that precedes it is renamed.
-    fn rename_to_swap(&self, writer: &Writer, new: &[Arc<Segment>]) -> Result<(), Error> {
+    fn rename_to_swap(&self, new: &[Arc<Segment>]) -> Result<(), Error> {
         for segment in new.iter().rev() {
             segment.rename(SegmentFileState::Swap)?;
-            self.sync_directory(writer)?;
+            self.sync_directory()?;
         }
         Ok(())
     }
@@ -166,50 +163,60 @@ impl Log {
     /// Steps 3 and 4.
     fn swap_in(
         &self,
-        syncing: &Syncing<'_>,
-        writer: &mut Writer,
         view: &SegmentList,
         range: Range<usize>,
         new: &[Arc<Segment>],
         now_ms: i64,
     ) -> Result<(), Error> {
-        let storage = &*self.core.storage;
         let new_end = new.last().map_or(Ok(Offset(0)), |last| last.next_offset())?;
-        let before = &view.segments[..range.start];
-        let after = &view.segments[range.end..];
-        debug_assert!(
-            new_end <= after[0].base_offset(),
+        assert!(
+            new_end <= view.segments[range.end].base_offset(),
             "a compacted segment overlaps the next at {new_end}"
         );
-        self.publish(writer, [before, new, after].concat());
-        self.journal_segments()?;
-        let due_ms = now_ms.saturating_add(writer.config.file_delete_delay_ms);
-        for segment in &view.segments[range] {
-            load_indexes(segment);
-            segment.rename(SegmentFileState::Deleted)?;
-            writer.deleted.push((Arc::clone(segment), due_ms));
-            if new.iter().all(|new| new.base_offset() != segment.base_offset()) {
-                state_files::remove_snapshot(storage, &writer.directory, segment.base_offset())?;
-            }
+        let old = &view.segments[range];
+        self.change_unnotified(|writer| self.publish_swap(writer, old, new))?;
+        for segment in old {
+            self.rename_to_deleted(segment, now_ms)?;
             if segment.base_offset() >= new_end {
                 // No `.swap` file covers this segment, so recovery would keep it. It must not reappear without the
                 // later ones, which may hold tombstones for its records.
-                self.sync_directory(writer)?;
+                self.sync_directory()?;
             }
         }
-        self.sync_directory(writer)?;
+        self.sync_directory()?;
         // One at a time, because recovery deletes a live segment that is between two `.swap` segments.
         for segment in new {
             segment.rename(SegmentFileState::Live)?;
-            self.sync_directory(writer)?;
+            self.sync_directory()?;
         }
         let counts = new.iter().map(|segment| Ok((segment.base_offset(), segment.transactions_count()?)));
         let counts = counts.collect::<Result<Vec<_>, Error>>()?;
-        self.core.note_abort_counts(syncing, &self.core.view.load(), counts)
+        self.with_syncs(|syncing| self.core.note_abort_counts(syncing, &self.core.view.load(), counts))
     }
 
-    fn sync_directory(&self, writer: &Writer) -> Result<(), Error> {
-        self.core.storage.sync_directory(&writer.directory).map_err(Error::sync(&writer.directory))
+    /// Shows the new segments to readers and the journal.
+    fn publish_swap(&self, writer: &Writer, old: &[Arc<Segment>], new: &[Arc<Segment>]) -> Result<(), Error> {
+        let view = self.core.view.load_full();
+        let range = range_of(&view, old, &[]).expect("no sealed segment leaves the log during a swap");
+        self.publish(writer, [&view.segments[..range.start], new, &view.segments[range.end..]].concat());
+        self.journal_segments()
+    }
+
+    fn sync_directory(&self) -> Result<(), Error> {
+        let directory = self.directory();
+        self.with_syncs(|_| self.core.storage.sync_directory(&directory).map_err(Error::sync(&directory)))
+    }
+
+    /// Takes the sync lock for one step, so that tickets complete between the steps.
+    fn with_syncs(&self, step: impl FnOnce(&Syncing<'_>) -> Result<(), Error>) -> Result<(), Error> {
+        let syncing = self.core.lock_syncs();
+        // Another thread's failed sync may have lost the renames so far.
+        self.core.check_not_lost()?;
+        step(&syncing).inspect_err(|error| {
+            if error.is_failed_sync() {
+                self.core.fail_unless_transient(error);
+            }
+        })
     }
 }
 

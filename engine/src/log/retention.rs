@@ -5,6 +5,7 @@
 //!    gap.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::core::LogOwner;
 use super::log::Log;
@@ -62,7 +63,7 @@ impl Log {
         let _ = self.write_deferred_snapshot();
         let passes = self.change(|writer| self.raise_to_kept(writer, now_ms))?;
         let mut deleted = DeletedSegments::default();
-        while let Some(segment) = self.change(|writer| self.delete_first(writer, now_ms))? {
+        while let Some(segment) = self.with_segment_files(|| self.delete_first(now_ms))? {
             let reason = match segment.base_offset() {
                 base if base < passes.log_start => &mut deleted.log_start,
                 base if base < passes.size => &mut deleted.size,
@@ -70,9 +71,6 @@ impl Log {
             };
             reason.count += 1;
             reason.bytes += segment.size();
-            // Synced here, where the writer lock is not held.
-            self.sync_names()?;
-            self.core.leaving_segments.lock().remove(&segment.base_offset());
         }
         Ok(deleted)
     }
@@ -145,7 +143,19 @@ impl Log {
     }
 
     /// Deletes the first segment, if all of it is below the log start.
-    fn delete_first(&self, writer: &mut Writer, now_ms: i64) -> Result<Option<Arc<Segment>>, Error> {
+    fn delete_first(&self, now_ms: i64) -> Result<Option<Arc<Segment>>, Error> {
+        let Some(first) = self.change_unnotified(|writer| self.withdraw_first(writer))? else {
+            return Ok(None);
+        };
+        self.rename_to_deleted(&first, now_ms).inspect_err(|error| self.core.fail_unless_transient(error))?;
+        self.core.is_directory_dirty.store(true, Ordering::Release);
+        self.sync_names()?;
+        self.core.leaving_segments.lock().remove(&first.base_offset());
+        Ok(Some(first))
+    }
+
+    /// Takes that segment from the readers and the journal.
+    fn withdraw_first(&self, writer: &mut Writer) -> Result<Option<Arc<Segment>>, Error> {
         let view = self.core.view.load_full();
         let [first, next, ..] = &view.segments[..] else { return Ok(None) };
         if next.base_offset() > self.log_start_offset() {
@@ -163,19 +173,14 @@ impl Log {
         self.core.leaving_segments.lock().insert(first.base_offset());
         self.publish(writer, view.segments[1..].to_vec());
         self.journal_segments()?;
-        writer.delete_segments(&*self.core.storage, std::slice::from_ref(first), now_ms)?;
         Ok(Some(Arc::clone(first)))
     }
 
-    /// Syncs the directory if it is dirty.
+    /// Syncs the directory if it is dirty. The caller delivers the notifications.
     pub(super) fn sync_names(&self) -> Result<(), Error> {
-        let syncing = self.core.lock_syncs();
-        let synced = self
-            .core
+        let _syncing = self.core.lock_syncs();
+        self.core
             .sync_names(&self.core.view.load())
-            .inspect_err(|error| self.core.fail_unless_transient(error));
-        drop(syncing);
-        self.core.notify();
-        synced
+            .inspect_err(|error| self.core.fail_unless_transient(error))
     }
 }

@@ -27,7 +27,7 @@ impl Log {
     /// [`Error::NegativeOffset`]; [`Error::Io`]; [`Error::Checkpoint`] for a malformed checkpoint of log start offsets.
     pub fn truncate_to(&self, offset: Offset, now_ms: i64) -> Result<bool, Error> {
         check_offset(offset)?;
-        self.change(|writer| {
+        self.change_segments(|writer| {
             let log_end = self.log_end_offset();
             if offset >= log_end {
                 if writer.epochs.truncate_from_end(log_end) || writer.are_epochs_dirty {
@@ -249,9 +249,10 @@ impl Log {
                 log_end: offset,
             });
         }
-        self.change(|writer| self.restart_at(writer, offset, log_start, now_ms))
+        self.change_segments(|writer| self.restart_at(writer, offset, log_start, now_ms))
     }
 
+    /// The caller holds `segment_files`.
     pub(super) fn restart_at(
         &self,
         writer: &mut Writer,

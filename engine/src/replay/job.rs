@@ -150,8 +150,13 @@ impl<'a> Job<'a> {
                 }
             }
             Err(reason) => {
-                if !matches!(reason, Mismatch::Absent) {
-                    tracing::warn!(?path, %reason, "cannot use the checkpoint; replaying the log");
+                match reason {
+                    Mismatch::Absent => {}
+                    // Every compaction pass causes this.
+                    Mismatch::Segment(..) if matches!(self.origin, Origin::Open(_)) => {
+                        tracing::info!(?path, %reason, "the checkpoint is outdated; replaying the log");
+                    }
+                    _ => tracing::warn!(?path, %reason, "cannot use the checkpoint; replaying the log"),
                 }
                 self.base.rejected = Some(reason.to_string());
             }

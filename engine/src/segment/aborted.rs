@@ -9,10 +9,11 @@ use super::index::{AbortedTransaction, IndexError, TransactionIndex};
 use crate::error::Error;
 use crate::io::storage::read_full_at;
 use crate::io::{Region, Storage};
+use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
 
 /// Files up to this length are read: most are a few entries long, and a process has only so many mappings.
-const COPIED_BYTES: u64 = 16 << 10;
+const COPIED_BYTES: Threshold<u64> = Threshold::new(16 << 10, &[0]);
 
 /// The active segment keeps its entries in memory, 32 bytes each. Sealed segments read them from the file.
 #[derive(Debug)]
@@ -44,7 +45,7 @@ impl AbortedTransactions {
             Err(e) => return Err(Error::io("open", path)(e)),
         };
         let len = file.size().map_err(Error::io("get the size of", path))?;
-        let file = if len > COPIED_BYTES {
+        let file = if len > COPIED_BYTES.get() {
             file.map().map_err(Error::io("map", path))?
         } else {
             let mut bytes = vec![0; len as usize];

@@ -9,11 +9,12 @@ use parking_lot::Mutex;
 use crate::error::Error;
 use crate::io::{WritableFile, clone_error};
 use crate::journal::{Journal, JournaledLog, SegmentSink};
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// Larger appends gain nothing from sharing a system call.
-const APPEND_BYTES_MAX: usize = 16 << 10;
-const BUFFER_BYTES_MAX: usize = 1 << 20;
+const APPEND_BYTES_MAX: Threshold<usize> = Threshold::new(16 << 10, &[150]);
+const BUFFER_BYTES_MAX: Threshold<usize> = Threshold::new(1 << 20, &[400]);
 /// Files of this size and more get their disk space ahead of the appends.
 const ALLOCATE_FROM: u64 = 1 << 20;
 const ALLOCATE_STEP_MAX: u64 = 8 << 20;
@@ -112,7 +113,8 @@ impl WriteBuffer {
 
     fn try_buffer(&self, bytes: &[u8]) -> bool {
         let mut buffer = self.bytes.lock();
-        let fits = bytes.len() <= APPEND_BYTES_MAX && buffer.len() + bytes.len() <= BUFFER_BYTES_MAX;
+        let fits =
+            bytes.len() <= APPEND_BYTES_MAX.get() && buffer.len() + bytes.len() <= BUFFER_BYTES_MAX.get();
         if fits {
             buffer.extend_from_slice(bytes);
         }

@@ -9,10 +9,11 @@ use super::reader::{Access, Next, SegmentReader};
 use super::segment::{Segment, TimestampOffset};
 use crate::error::Error;
 use crate::io::storage::read_full_at;
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// Number of entries that are read from the end of each index.
-const TAIL_ENTRIES: u64 = 512;
+const TAIL_ENTRIES: Threshold<u64> = Threshold::new(512, &[2]);
 const ACCESS: Access = Access::Positioned { buffer_bytes: 8 << 10 };
 
 impl Segment {
@@ -83,7 +84,7 @@ impl Segment {
         let entry_bytes = entry_bytes as u64;
         let tail = self.storage.open(&path).and_then(|file| {
             let len = file.size()?;
-            let start = (len / entry_bytes).saturating_sub(TAIL_ENTRIES) * entry_bytes;
+            let start = (len / entry_bytes).saturating_sub(TAIL_ENTRIES.get()) * entry_bytes;
             let mut bytes = vec![0; (len - start) as usize];
             read_full_at(&*file, start, &mut bytes)?;
             Ok((bytes, start == 0))

@@ -10,10 +10,11 @@ use super::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::error::Error;
 use crate::io::storage::{read_full_at, read_small, remove_if_there, replace_file};
 use crate::io::{FileChanged, Storage, WritableFile};
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// The maximum number of index entries that are buffered before they are written.
-pub(super) const PENDING_ENTRIES_MAX: usize = 512;
+pub(super) const PENDING_ENTRIES_MAX: Threshold<usize> = Threshold::new(512, &[1, 3]);
 
 /// The location of a segment's files.
 #[derive(Clone, Debug, PartialEq, Eq)]

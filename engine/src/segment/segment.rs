@@ -191,6 +191,11 @@ impl Segment {
         self.buffer.written()
     }
 
+    /// Like [`size`](Self::size), without the appends that wait in a buffer or journal. It does no I/O.
+    pub(crate) fn written_size(&self) -> u64 {
+        self.buffer.written()
+    }
+
     /// Writes the coalesced appends. Once this has failed, it always does.
     pub(crate) fn write_buffered(&self) -> Result<(), Error> {
         self.buffer.write_out(&*self.log).map_err(|e| self.io("write to", e))

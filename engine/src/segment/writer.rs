@@ -290,7 +290,7 @@ impl SegmentWriter {
         if bytes.is_empty() {
             return Ok(position);
         }
-        if self.pending_entries >= PENDING_ENTRIES_MAX {
+        if self.pending_entries >= PENDING_ENTRIES_MAX.get() {
             // Before the batches: once they are in the log nothing may fail any more.
             self.segment.write_indexes()?;
             self.pending_entries = 0;

@@ -135,6 +135,8 @@ impl Engine {
         let delay = maintenance::STARTUP_DELAY.min(Duration::from_millis(config.backoff_ms));
         let now_ms = Box::new(move || clock.now_ms());
         let cleaner = LogCleaner::start_method(vec![root], config, now_ms, Cleaner::clean_indexed, delay)?;
+        let interval = Duration::from_millis(context.settings.dead_data_interval_ms);
+        cleaner.watch_dead_data(interval);
         let requests = Requests {
             catalog,
             coordinator,

@@ -1,5 +1,6 @@
 //! Periodic tasks.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::error::Result;
@@ -7,8 +8,10 @@ use super::recovery::Leftovers;
 use super::task::block_for;
 use super::topic::catalog::{Catalog, Directory};
 use super::topic::partition::Partition;
+use crate::compaction::polling_pause;
 use crate::error::Error;
 use crate::log::LogOffsets;
+use crate::segment::segment::Segment;
 use crate::types::Offset;
 
 /// Heavy work that can wait leaves the cores to the loads for this long after a start.
@@ -27,6 +30,8 @@ pub(crate) fn run(catalog: &Catalog, mut leftovers: Leftovers) {
     let mut checkpointed = context.now_ms();
     let mut saved = Vec::new();
     let mut epochs_written = context.now_ms();
+    let mut unlinked = Vec::new();
+    let mut next_unlink = started;
     let tick = TICK.min(Duration::from_millis(settings.retention_interval_ms.unsigned_abs()));
     while block_for(context.stopped.wait(), tick).is_none() {
         // Lets waiting requests check their deadlines.
@@ -38,6 +43,15 @@ pub(crate) fn run(catalog: &Catalog, mut leftovers: Leftovers) {
             continue;
         }
         let now_ms = context.now_ms();
+        if Instant::now() >= next_unlink {
+            let partitions = catalog.partitions();
+            next_unlink = Instant::now() + polling_pause(tick, partitions.len());
+            unlink_deleted(&partitions, now_ms, &mut unlinked);
+        }
+        // Dropping the last handle frees the file. That is slow, so it must not fall to a reader.
+        for segment in unlinked.extract_if(.., |segment| Arc::strong_count(segment) == 1) {
+            tracing::debug!(bytes = segment.written_size(), "freeing a deleted segment");
+        }
         if is_due(&mut watched, settings.checkpoint_interval_ms.min(1000), now_ms) {
             catalog.partitions().iter().for_each(|partition| context.watch(partition.log()));
             context.report("writing recovery checkpoints", checkpoint_logs(catalog, false));
@@ -67,6 +81,15 @@ fn is_due(last_ms: &mut i64, interval_ms: i64, now_ms: i64) -> bool {
         *last_ms = now_ms;
     }
     is_due
+}
+
+/// Removes the names of deleted segments. Readers hold their files open, and so need no delay.
+fn unlink_deleted(partitions: &[Partition], now_ms: i64, unlinked: &mut Vec<Arc<Segment>>) {
+    for log in partitions.iter().map(Partition::log) {
+        let due_ms = if log.reclaim().skips_delete_delay { i64::MAX } else { now_ms };
+        // The retention check reports a failure that lasts.
+        let _ = log.unlink_deleted(due_ms, unlinked);
+    }
 }
 
 fn apply_retention(catalog: &Catalog, now_ms: i64) -> Result<()> {

@@ -69,6 +69,9 @@ pub struct Metrics {
     pub last_stable_offset_lag: u64,
     /// The `txnlog_cleaner_` metrics.
     pub cleaner: CleanerMetrics,
+    /// `txnlog_cleaner_backlog_bytes`: the bytes that wait for a compaction pass that is due, or that the cleaner has yet to
+    /// examine for dead data. It keeps growing if the cleaner falls behind.
+    pub cleaner_backlog_bytes: u64,
     /// `txnlog_marker_append_seconds`: from writing a group of markers until it is acknowledged.
     pub marker_append: Durations,
     /// `txnlog_state_append_seconds`: from a request until its state record is acknowledged.
@@ -92,6 +95,7 @@ impl Metrics {
             partition_load: windows.elected,
             load_queue_wait: windows.queued,
             cleaner: cleaner.metrics(),
+            cleaner_backlog_bytes: cleaner.backlog_bytes(),
             marker_append: context.marker_appends.lock().clone(),
             state_append: context.state_appends.lock().clone(),
             ..Self::default()
@@ -195,6 +199,7 @@ impl Metrics {
             gauge("cleaner_uncleanable_partitions", self.cleaner.uncleanable.len() as f64),
             gauge("cleaner_max_compaction_delay_seconds", self.cleaner.max_compaction_delay_seconds),
             gauge("cleaner_recopy_ratio", self.cleaner.recopy_ratio),
+            gauge("cleaner_backlog_bytes", self.cleaner_backlog_bytes as f64),
             histogram("marker_append_seconds", &self.marker_append),
             histogram("state_append_seconds", &self.state_append),
         ]

@@ -8,6 +8,7 @@ mod config;
 mod costs;
 mod crashes;
 mod deleted_topics;
+mod disk_use;
 mod hooked;
 mod image;
 mod internal_data;

@@ -12,6 +12,7 @@ use super::schedule::CheckpointSchedule;
 use crate::coordinator::services::has_passed;
 use crate::coordinator::shard::Shard;
 use crate::error::Error;
+use crate::io::storage::remove_if_there;
 use crate::log::Log;
 use crate::replay::{Cancel, Checkpoints, Observer, Replay};
 use crate::types::Offset;
@@ -92,6 +93,8 @@ struct IndexState {
     index: Option<LoadedLog>,
     /// Whether the shard may still use an older index, which pins replaced segments.
     is_rebuilt: bool,
+    /// Whether a checkpoint file may exist that does not match the log.
+    may_have_stale_file: bool,
     /// The log's truncation count when corruption was found. A checkpoint would hide it, so none is used.
     corrupt_at: Option<u64>,
     /// The time and reason of each task's failure.
@@ -226,6 +229,7 @@ impl FollowedLog {
             tracing::debug!(partition = self.partition(), ?checkpoint, "built the standby index");
             state.schedule.loaded(&checkpoint);
             state.is_rebuilt = true;
+            state.may_have_stale_file = !checkpoint.is_used;
         }
         state.index = Some(index.clone());
         state.corrupt_at = None;
@@ -302,6 +306,7 @@ impl FollowedLog {
 
     /// Writes a checkpoint if one is due and the log is not being compacted.
     pub(crate) fn checkpoint(&self, pace: &dyn Fn(u64) -> ControlFlow<()>) -> Result<(), Error> {
+        self.remove_stale_checkpoint()?;
         if self.index().is_some()
             && self.is_checkpoint_due(false)?
             && let Some(_gate) = self.log.compaction.try_enter()
@@ -313,6 +318,10 @@ impl FollowedLog {
 
     /// Writes a checkpoint at full speed unless it would save little, and returns its size.
     pub(crate) fn checkpoint_now(&self) -> Result<u64, Error> {
+        if self.index().is_some_and(|index| !index.is_extensible(&self.log)) {
+            self.state.lock().may_have_stale_file = true;
+        }
+        self.remove_stale_checkpoint()?;
         if !self.is_checkpoint_due(true)? {
             return Ok(0);
         }
@@ -326,6 +335,21 @@ impl FollowedLog {
             true => self.write_checkpoint(&|_| ControlFlow::Continue(()), &Cancel::new()),
             false => Ok(0),
         }
+    }
+
+    /// A log that has shrunk below the minimum gets no new checkpoint, so every later load would reject the old one.
+    fn remove_stale_checkpoint(&self) -> Result<(), Error> {
+        let log = &*self.log;
+        let may_be_stale = self.state.lock().may_have_stale_file;
+        if may_be_stale
+            && log.size() < self.config.checkpoint_bytes_min
+            && let Some(_gate) = log.compaction.try_enter()
+            && let Some(path) = self.config.checkpoints.path_of(&log.directory(), log.topic_partition())
+        {
+            remove_if_there(&*log.storage(), &path).map_err(Error::io("remove", path))?;
+            self.state.lock().may_have_stale_file = false;
+        }
+        Ok(())
     }
 
     fn is_checkpoint_due(&self, is_shutdown: bool) -> Result<bool, Error> {

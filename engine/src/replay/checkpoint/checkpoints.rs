@@ -1,9 +1,9 @@
 //! Where checkpoints are kept, and whether a load used one.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::log::LogListing;
-use crate::types::Offset;
+use crate::types::{Offset, TopicPartition};
 
 /// Where index checkpoints are kept.
 ///
@@ -37,10 +37,14 @@ pub enum Checkpoints {
 
 impl Checkpoints {
     pub(crate) fn path(&self, log: &LogListing) -> Option<PathBuf> {
+        self.path_of(&log.directory, &log.topic_partition)
+    }
+
+    pub(crate) fn path_of(&self, partition_directory: &Path, partition: &TopicPartition) -> Option<PathBuf> {
         match self {
             Self::Off => None,
-            Self::Auto => Some(log.directory.join("redrive-checkpoint")),
-            Self::In(directory) => Some(directory.join(format!("{}.checkpoint", log.topic_partition))),
+            Self::Auto => Some(partition_directory.join("redrive-checkpoint")),
+            Self::In(directory) => Some(directory.join(format!("{partition}.checkpoint"))),
         }
     }
 }

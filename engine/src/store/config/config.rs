@@ -10,7 +10,8 @@ use crate::compaction::LogCleanerConfig;
 use crate::coordinator::{Leadership, StandbyConfig, TransactionCoordinatorConfig, TransactionVersion};
 use crate::io::FileCache;
 use crate::log::config::CompressionType;
-use crate::log::{CleanupPolicy, LogConfig};
+use crate::log::core::Reclaim;
+use crate::log::{CleanupPolicy, Log, LogConfig};
 use crate::log_dir::DirectoryName;
 use crate::log_dir::files::Uuid;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
@@ -22,9 +23,11 @@ pub(crate) type Properties = BTreeMap<String, String>;
 
 /// With the longest topic name, a six-digit partition number would not fit in a file name.
 const PARTITIONS_MAX: i32 = 100_000;
+const STATE_SEGMENT_BYTES: u32 = 100 << 20;
 const UNKNOWN: &str = "unknown property; see docs/reference/configuration.md for the supported ones";
 
-/// The settings of a topic. Defaults are Kafka's, except that `retention.ms` is unlimited.
+/// The settings of a topic. Defaults are Kafka's, except that `retention.ms` is unlimited, and that disk space is
+/// given back sooner; see `docs/reference/compaction.md`.
 ///
 /// ```
 /// let config = redrive::TopicConfig::partitions(4).set("retention.ms", 86_400_000);
@@ -102,6 +105,22 @@ impl TopicConfig {
         }
         Ok(config)
     }
+
+    /// A property that is set keeps Kafka's meaning, so it turns off the rule that would override it.
+    pub(crate) fn reclaim(&self, log: &Log, settings: &Settings, is_replicated: bool) -> Reclaim {
+        let is_set = |property: &str| self.properties.contains_key(property);
+        let config = log.config();
+        let is_state = log.topic_partition().topic == TRANSACTION_STATE_TOPIC;
+        let is_scheduled =
+            ["segment.bytes", "segment.ms", "min.cleanable.dirty.ratio"].into_iter().any(is_set)
+                || config.min_compaction_lag_ms > 0
+                || is_state && settings.state_segment_bytes.is_some();
+        Reclaim {
+            compacts_dead_data: config.cleanup_policy.compact && !is_scheduled,
+            drops_markers: !is_replicated && !is_set("delete.retention.ms"),
+            skips_delete_delay: !is_set("file.delete.delay.ms"),
+        }
+    }
 }
 
 fn set_topic(config: &mut LogConfig, property: &str, value: &str) -> Result<(), String> {
@@ -147,12 +166,14 @@ fn set_topic(config: &mut LogConfig, property: &str, value: &str) -> Result<(), 
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) state_partitions: Option<i32>,
-    state_segment_bytes: u32,
+    state_segment_bytes: Option<u32>,
     index_bytes: u32,
     producer_id_expiration_ms: i64,
     pub(crate) leadership: Leadership,
     pub(crate) coordinator: TransactionCoordinatorConfig,
     pub(crate) cleaner: LogCleanerConfig,
+    /// The pause between the cleaner's looks for dead data.
+    pub(crate) dead_data_interval_ms: u64,
     pub(crate) standby: StandbyConfig,
     pub(crate) retention_interval_ms: i64,
     pub(crate) checkpoint_interval_ms: i64,
@@ -167,12 +188,13 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             state_partitions: None,
-            state_segment_bytes: 100 << 20,
+            state_segment_bytes: None,
             index_bytes: LogConfig::default().segment_index_bytes,
             producer_id_expiration_ms: LogConfig::default().producer_id_expiration_ms,
             leadership: Leadership::new(0),
             coordinator: TransactionCoordinatorConfig::default(),
             cleaner: LogCleanerConfig::default(),
+            dead_data_interval_ms: 100,
             standby: StandbyConfig::default(),
             retention_interval_ms: 300_000,
             checkpoint_interval_ms: 5_000,
@@ -205,7 +227,7 @@ impl Settings {
                 self.state_partitions = Some(within(value, 1, PARTITIONS_MAX)?)
             }
             "transaction.state.log.segment.bytes" => {
-                self.state_segment_bytes = within(value, 1024, u32::MAX / 2)?
+                self.state_segment_bytes = Some(within(value, 1024, u32::MAX / 2)?)
             }
             "transaction.version" => {
                 leadership.transaction_version =
@@ -229,7 +251,10 @@ impl Settings {
             "producer.id.expiration.ms" => self.producer_id_expiration_ms = int()?.into(),
             "log.index.size.max.bytes" => self.index_bytes = within(value, 24, u32::MAX / 2)?,
             "log.cleaner.threads" => cleaner.threads = within(value, 0, 256)?,
-            "log.cleaner.backoff.ms" => cleaner.backoff_ms = int()?.unsigned_abs().into(),
+            "log.cleaner.backoff.ms" => {
+                cleaner.backoff_ms = int()?.unsigned_abs().into();
+                self.dead_data_interval_ms = cleaner.backoff_ms;
+            }
             "log.cleaner.dedupe.buffer.size" => {
                 cleaner.cleaner.dedupe_buffer_bytes = within(value, 1 << 16, 1 << 34)?
             }
@@ -270,7 +295,7 @@ impl Settings {
             ..LogConfig::default()
         };
         if topic == TRANSACTION_STATE_TOPIC {
-            config.segment_bytes = self.state_segment_bytes;
+            config.segment_bytes = self.state_segment_bytes.unwrap_or(STATE_SEGMENT_BYTES);
         }
         config
     }

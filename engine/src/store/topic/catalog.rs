@@ -283,6 +283,7 @@ impl Catalog {
         });
         for log in logs {
             let number = log.topic_partition().partition;
+            log.set_reclaim(config.reclaim(&log, &self.context.settings, self.context.options.is_replicated));
             if let Ok(partition) = topic.partition(number) {
                 partition.config_changed();
                 continue;

@@ -1,0 +1,88 @@
+//! Removing the files of segments that compaction, retention or a truncation has deleted.
+
+use std::sync::Arc;
+
+use super::core::Reclaim;
+use super::log::Log;
+use super::state_files::remove_snapshot;
+use super::writer::load_indexes;
+use crate::error::Error;
+use crate::segment::SegmentFileState;
+use crate::segment::segment::Segment;
+
+impl Log {
+    /// Removes files that were renamed to `.deleted` at least `file.delete.delay.ms` ago, and returns the number of
+    /// segments. Regions of those files stay valid. Appends can run concurrently.
+    ///
+    /// # Errors
+    /// [`Error::Io`]: the first failure. Every segment was tried, and those that are left are tried again the next time.
+    pub fn remove_deleted(&self, now_ms: i64) -> Result<usize, Error> {
+        let mut unlinked = Vec::new();
+        self.unlink_deleted(now_ms, &mut unlinked)?;
+        Ok(unlinked.len())
+    }
+
+    /// Like [`remove_deleted`](Self::remove_deleted), but adds the segments to `unlinked`. Dropping the last handle of
+    /// one frees its disk space, which is slow.
+    pub(crate) fn unlink_deleted(&self, now_ms: i64, unlinked: &mut Vec<Arc<Segment>>) -> Result<(), Error> {
+        if self.lock().deleted.is_empty() {
+            return Ok(());
+        }
+        let _files = self.core.segment_files.lock();
+        // A swap that failed halfway may have given a segment the name of an earlier one, and recovery needs that file
+        // to explain the indexes that were left. On a full disk, the space matters more.
+        if self.is_poisoned() && !self.is_disk_full() {
+            return Ok(());
+        }
+        let mut result = Ok(());
+        for (segment, due_ms) in self.take_due(now_ms) {
+            let removed = segment.delete();
+            match removed {
+                Ok(()) => unlinked.push(segment),
+                Err(_) => self.lock().deleted.push((segment, due_ms)),
+            }
+            result = result.and(removed);
+        }
+        result
+    }
+
+    fn take_due(&self, now_ms: i64) -> Vec<(Arc<Segment>, i64)> {
+        let mut writer = self.lock();
+        // Setting the clock back must not extend the delay.
+        let latest_ms = now_ms.saturating_add(writer.config.file_delete_delay_ms);
+        for (_, due_ms) in &mut writer.deleted {
+            *due_ms = latest_ms.min(*due_ms);
+        }
+        writer.deleted.extract_if(.., |(_, due_ms)| *due_ms <= now_ms).collect()
+    }
+
+    /// Renames a segment that has left the log to `.deleted`, and removes its producer snapshot unless a new segment
+    /// starts there. The caller holds `segment_files`, and not the writer lock.
+    pub(super) fn rename_to_deleted(&self, segment: &Arc<Segment>, now_ms: i64) -> Result<(), Error> {
+        let view = self.core.view.load_full();
+        let base_offset = segment.base_offset();
+        let successor = view.segments.binary_search_by_key(&base_offset, |live| live.base_offset()).ok();
+        assert!(
+            successor.is_none_or(|at| !Arc::ptr_eq(&view.segments[at], segment)),
+            "readers still find the deleted segment {base_offset}"
+        );
+        load_indexes(segment);
+        segment.rename(SegmentFileState::Deleted)?;
+        let mut writer = self.lock();
+        let due_ms = now_ms.saturating_add(writer.config.file_delete_delay_ms);
+        writer.deleted.push((Arc::clone(segment), due_ms));
+        drop(writer);
+        if successor.is_none() {
+            remove_snapshot(&*self.core.storage, &view.directory, base_offset)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn reclaim(&self) -> Reclaim {
+        *self.core.reclaim.lock()
+    }
+
+    pub(crate) fn set_reclaim(&self, reclaim: Reclaim) {
+        *self.core.reclaim.lock() = reclaim;
+    }
+}
