@@ -61,28 +61,7 @@ fn replace_blocks(page: &str, block: impl Fn(&str) -> Option<String>) -> Result<
 
 fn conditions(set: &ResultSet) -> String {
     let kafka = kafka_version(set.iter()).map(|version| format!(" The broker is Kafka {version}."));
-    let sentences = [
-        set.conditions(),
-        exceptions(set, |results| format!("with {}", results.cpu_path)),
-        exceptions(set, run_conditions),
-        kafka.unwrap_or_default(),
-    ];
-    sentences.concat()
-}
-
-/// Names the scenarios that did not run under the most common condition.
-fn exceptions(set: &ResultSet, condition: fn(&Results) -> String) -> String {
-    let mut by_condition: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for results in set.iter() {
-        by_condition.entry(condition(results)).or_default().push(format!("`{}`", results.scenario));
-    }
-    let mut groups = Vec::from_iter(by_condition);
-    groups.sort_by_key(|(_, scenarios)| scenarios.len());
-    groups.pop();
-    groups
-        .iter()
-        .map(|(condition, scenarios)| format!(" Only {} ran {condition}.", scenarios.join(", ")))
-        .collect()
+    set.conditions() + &kafka.unwrap_or_default()
 }
 
 fn run_conditions(results: &Results) -> String {
@@ -228,7 +207,7 @@ mod tests {
             "Measured on EPYC (2 vCPUs, avx2): [`a`](bench-harness/results/a.json) at full size and commit 111; \
              [`b`](bench-harness/results/b.json) at default size and commit 222."
         );
-        assert!(conditions(&set).ends_with(" Only `b` ran at default size and commit 222."));
+        assert!(conditions(&set).ends_with(" Only `b` ran at default size and at commit 222."));
     }
 
     #[test]
@@ -241,8 +220,25 @@ mod tests {
             });
             ResultSet(results.collect())
         };
-        assert!(conditions(&set(["avx2", "neon", "avx2"])).ends_with(". Only `b` ran with neon."));
+        assert!(
+            conditions(&set(["avx2", "neon", "avx2"])).ends_with(". Only `b` ran with the neon CPU path.")
+        );
         assert!(!conditions(&set(["avx2"; 3])).contains("Only"));
+    }
+
+    #[test]
+    fn results_from_several_commits_name_each_commit_once() {
+        let runs = ["a", "b", "c", "d", "e", "f"].into_iter().zip(["1", "2", "2", "3", "3", "3"]);
+        let set = ResultSet(Vec::from_iter(runs.map(|(scenario, commit)| {
+            let mut results = Results::new(scenario);
+            results.size = "full".to_owned();
+            results.machine.commit = commit.to_owned();
+            (&ALL[0], results)
+        })));
+        let text = conditions(&set);
+        let end =
+            "at full size and at commit 3. Exceptions: `b` and `c` ran at commit 2; `a` ran at commit 1.";
+        assert!(text.ends_with(end), "{text}");
     }
 
     fn published() -> BTreeMap<String, Figures> {

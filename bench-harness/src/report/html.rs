@@ -16,7 +16,7 @@ use crate::suite::{Results, Unit};
 /// Writes `report.html` from the results in `dir`, and returns its path.
 pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
     let set = ResultSet::read(dir)?;
-    let mut page = Page::new("redrive benchmarks", &set.conditions());
+    let mut page = Page::new("redrive benchmarks", &set.conditions().replace('`', ""));
     let lines = summary(set.iter());
     let tone = match lines.len() {
         _ if set.iter().any(|results| results.error.is_some()) => Tone::Bad,

@@ -1,6 +1,7 @@
 //! The results in a directory, and their headline figures.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use redrive_tools::html::{self, Axis, Bars, Color};
@@ -50,25 +51,25 @@ impl ResultSet {
         self.iter().find(|results| results.scenario == scenario)
     }
 
-    /// Describes the hardware, builds and sizes.
+    /// Describes the most common hardware, size and commit, and then how the other scenarios differ from them.
     pub(super) fn conditions(&self) -> String {
-        let all = |fact: fn(&Results) -> String| {
-            Vec::from_iter(self.iter().map(fact).collect::<BTreeSet<_>>()).join(" and ")
-        };
-        let machine = all(|Results { machine, .. }| {
-            let (gib, disk) =
-                (machine.memory_bytes as f64 / f64::from(1 << 30), machine.file_system.split(' ').next());
-            format!(
-                "{} ({} logical CPUs, {gib:.0} GiB, {}, {})",
-                machine.cpu,
-                machine.processors,
-                machine.kernel,
-                disk.unwrap_or_default()
-            )
-        });
-        let (size, cpu) = (all(|results| results.size.clone()), all(|results| results.cpu_path.clone()));
-        let commit = all(|results| results.machine.short_commit());
-        format!("Measured at {size} size on {machine}, with the {cpu} CPU path, at commit {commit}.")
+        let mut by_conditions: BTreeMap<_, Vec<String>> = BTreeMap::new();
+        for results in self.iter() {
+            by_conditions.entry(conditions_of(results)).or_default().push(format!("`{}`", results.scenario));
+        }
+        let mut groups = Vec::from_iter(by_conditions);
+        groups.sort_by_key(|(_, scenarios)| Reverse(scenarios.len()));
+        let Some(((usual, _), others)) = groups.split_first() else { return String::new() };
+        let exceptions = Vec::from_iter(others.iter().map(|(conditions, scenarios)| {
+            let differences = conditions.iter().filter(|condition| !usual.contains(condition));
+            format!("{} ran {}", listed(scenarios), listed(&Vec::from_iter(differences.cloned())))
+        }));
+        let usual = listed(usual);
+        match &exceptions[..] {
+            [] => format!("Measured {usual}."),
+            [exception] => format!("Measured {usual}. Only {exception}."),
+            _ => format!("Measured {usual}. Exceptions: {}.", exceptions.join("; ")),
+        }
     }
 
     /// Charts the time until a coordinator can serve, on a linear axis. Empty without a replay result.
@@ -84,5 +85,28 @@ impl ResultSet {
             }
         }
         bars
+    }
+}
+
+/// The machine, CPU path, size and commit of a run, as phrases.
+fn conditions_of(Results { machine, cpu_path, size, .. }: &Results) -> [String; 4] {
+    let gib = machine.memory_bytes as f64 / f64::from(1 << 30);
+    let disk = machine.file_system.split(' ').next().unwrap_or_default();
+    [
+        format!(
+            "on {} ({} logical CPUs, {gib:.0} GiB, {}, {disk})",
+            machine.cpu, machine.processors, machine.kernel
+        ),
+        format!("with the {cpu_path} CPU path"),
+        format!("at {size} size"),
+        format!("at commit {}", machine.short_commit()),
+    ]
+}
+
+/// Joins items as in "a, b and c".
+fn listed(items: &[String]) -> String {
+    match items.split_last() {
+        Some((last, rest)) if !rest.is_empty() => format!("{} and {last}", rest.join(", ")),
+        _ => items.concat(),
     }
 }
