@@ -105,6 +105,18 @@ pub(crate) fn anonymous_bytes() -> Outcome<f64> {
     Ok(kib as f64 * 1024.0)
 }
 
+/// The resident pages of the files that this process has mapped, in tmpfs or not.
+pub(crate) fn mapped_bytes() -> Outcome<f64> {
+    let kib =
+        |field| number_after("/proc/self/status", field).ok_or("the kernel reports no RssFile or RssShmem");
+    Ok((kib("RssFile:")? + kib("RssShmem:")?) as f64 * 1024.0)
+}
+
+/// The bytes that this process has dirtied in the page cache or written directly, if the kernel counts them.
+pub(crate) fn storage_written_bytes() -> Option<f64> {
+    number_after("/proc/self/io", "write_bytes:").map(|bytes| bytes as f64)
+}
+
 /// The bytes that this process has passed to write calls, if the kernel counts them.
 pub(crate) fn written_bytes() -> Option<f64> {
     number_after("/proc/self/io", "wchar:").map(|bytes| bytes as f64)

@@ -290,6 +290,56 @@ fn raft_engine_is_measured_with_the_peers_feature_and_skipped_without() {
     }
 }
 
+#[test]
+fn a_steady_run_has_its_timelines_and_every_figure_of_the_docs() {
+    let dir = scratch_dir();
+    let (code, output) = smoke_of("steady", dir.path(), &[]);
+    assert_eq!(code, Some(0), "{output}");
+    let subjects = if cfg!(feature = "peers") { 4 } else { 2 };
+    let html = fs::read_to_string(dir.path().join("out/report.html")).expect("a report");
+    for what in ["disk", "heap", "descriptors", "p99 of commits", "longest get"] {
+        for chart in ["1 kB", "100 B"].map(|size| format!("{what}, {size} values")) {
+            assert_eq!(output.matches(&chart).count(), subjects, "{chart}: {output}");
+            assert!(html.contains(&format!("{chart}, over time")), "{chart}");
+        }
+    }
+
+    let repository = dir.path();
+    for directory in ["bench-harness", "docs/reference"] {
+        fs::create_dir_all(repository.join(directory)).expect("a directory");
+    }
+    fs::rename(repository.join("out"), repository.join("bench-harness/results")).expect("published");
+    for (page, table) in [("README.md", "steady-large"), ("docs/reference/performance.md", "steady-small")] {
+        fs::write(repository.join(page), format!("<!-- bench docs: {table} -->\n<!-- end -->"))
+            .expect("a page");
+    }
+    let files = redrive_bench::report::generated_files(repository).expect("the docs");
+    for (_, page) in &files[1..] {
+        let rows = page.lines().filter(|line| line.starts_with('|')).skip(2);
+        let missing = Vec::from_iter(rows.map(|row| row.matches("not measured").count()));
+        assert_eq!(missing, [4 - subjects; 12], "{page}");
+    }
+}
+
+#[test]
+fn a_chosen_steady_case_runs_alone_and_reports_a_rate_that_it_cannot_sustain() {
+    let dir = scratch_dir();
+    // The schedule asks for 10 GB/s.
+    let flags = [
+        "--engine=redrive",
+        "--value-bytes=4000",
+        "--partitions=3",
+        "--keys=50",
+        "--commits-per-second=100000",
+    ];
+    let (code, output) = smoke_of("steady", dir.path(), &flags);
+    assert!(code == Some(0) && output.contains("% of the scheduled commits"), "{output}");
+    let results = Results::read(&dir.path().join("out/steady.json")).expect("a result");
+    let names = Vec::from_iter(results.latencies.iter().map(|latency| &latency.name));
+    assert_eq!(names, ["4 kB, redrive, 3 partitions, commit", "4 kB, redrive, 3 partitions, get"]);
+    assert_eq!(results.case("4 kB, live data").expect("a case").samples, [200_800.0]);
+}
+
 /// Writes a script that stands in for a `redrive` executable. In `body`, `cli` runs this build's CLI.
 fn redrive_script(dir: &Path, name: &str, body: &str) -> String {
     let path = dir.join(name);
@@ -592,7 +642,8 @@ fn help_lists_six_commands_and_the_hidden_ones_still_parse() {
     let names: Vec<_> = names.filter(|name| !name.is_empty()).collect();
     assert_eq!(names, ["headlines", "all", "failover", "report", "compare", "list", "help"]);
     for hidden in
-        "docs flamegraph gate run shapes queries store durable markers clean coordinator committed".split(' ')
+        "docs flamegraph gate run steady shapes queries store durable markers clean coordinator committed"
+            .split(' ')
     {
         assert!(
             text(&bench(&[hidden, "--help"]).stdout).contains(&format!("Usage: bench {hidden}")),

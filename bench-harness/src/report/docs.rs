@@ -19,6 +19,7 @@ const RESULTS: &str = "bench-harness/results";
 const BEGIN: &str = "<!-- bench docs: ";
 const NAME_END: &str = " -->\n";
 const END: &str = "<!-- end -->";
+const NOT_MEASURED: &str = "not measured";
 
 /// A table of `figures.toml`.
 #[derive(Default, Deserialize)]
@@ -30,6 +31,8 @@ struct Figures {
     states_conditions: bool,
     /// Whether to leave out the baseline's own figure, because another table has it.
     omits_baseline: bool,
+    /// If set, a row has no ratio, but a column with the case `SUBJECT, CASE` for each of these.
+    subjects: Vec<String>,
 }
 
 /// Returns each generated file of the repository with the contents that it should have.
@@ -73,9 +76,13 @@ fn markdown(set: &ResultSet, figures: &Figures) -> String {
     let line = |cells: &[String]| format!("| {} |", cells.join(" | "));
     let mut lines = vec![line(columns), "|---".repeat(columns.len()) + "|"];
     for row in rows {
-        let mut cells = match label(set, row).zip(cells(set, &row[1..])) {
+        let values = match &figures.subjects[..] {
+            [] => cells(set, &row[1..]),
+            subjects => side_by_side(set, subjects, &row[1..]),
+        };
+        let mut cells = match label(set, row).zip(values) {
             Some((label, values)) => [vec![label], values].concat(),
-            None => vec![row[0].clone(), "not measured".to_owned()],
+            None => vec![row[0].clone(), NOT_MEASURED.to_owned()],
         };
         if figures.omits_baseline && cells.len() > 2 {
             cells.remove(2);
@@ -115,6 +122,14 @@ fn label(set: &ResultSet, row: &[String]) -> Option<String> {
 fn median(results: &Results, case: &str) -> Option<String> {
     let case = results.case(case)?;
     Some(quantity(case.spread()?.median, case.unit))
+}
+
+/// Returns the median of a case for each subject.
+fn side_by_side(set: &ResultSet, subjects: &[String], row: &[String]) -> Option<Vec<String>> {
+    let [scenario, case] = row else { return None };
+    let results = set.get(scenario)?;
+    let medians = subjects.iter().map(|subject| median(results, &format!("{subject}, {case}")));
+    Some(medians.map(|median| median.unwrap_or_else(|| NOT_MEASURED.to_owned())).collect())
 }
 
 /// Returns a case's median, and its baseline's median and their ratio if the row names a baseline.

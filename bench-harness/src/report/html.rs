@@ -9,9 +9,10 @@ use redrive_tools::html::{self, Axis, Bars, Color, Lines, Page, Tone};
 use super::comparison::{Comparison, ratios};
 use super::set::ResultSet;
 use super::tables::{notes, summary, tables};
+use super::timelines;
 use crate::error::{BenchError, Outcome};
 use crate::spread::{Spread, UNCLEAR};
-use crate::suite::{Results, Unit};
+use crate::suite::Results;
 
 /// Writes `report.html` from the results in `dir`, and returns its path.
 pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
@@ -34,6 +35,7 @@ pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
     }
     for (benchmark, results) in &set.0 {
         page.heading(benchmark.title).text(&benchmark.about.replace('`', ""));
+        timelines::draw(&mut page, &results.timelines);
         ratio_chart(&mut page, results);
         line_charts(&mut page, results);
         for table in tables(results) {
@@ -84,14 +86,9 @@ fn line_charts(page: &mut Page, results: &Results) {
         }
     }
     for ((title, x_label), (unit, lines)) in charts {
-        let unit = match unit {
-            Unit::Seconds => html::Unit::Seconds,
-            Unit::Bytes | Unit::BytesPerSecond => html::Unit::Bytes,
-            Unit::PerSecond | Unit::Count => html::Unit::Count,
-        };
         let is_wide = Spread::of(lines.values().flatten().map(|point| point.0))
             .is_some_and(|x| x.min > 0.0 && x.max > 20.0 * x.min);
-        let axes = [Axis::new(html::Unit::Count).title(x_label), Axis::new(unit).title(title)];
+        let axes = [Axis::new(html::Unit::Count).title(x_label), Axis::new(unit.in_charts()).title(title)];
         let [x, y] = if is_wide { axes.map(Axis::log) } else { axes };
         let mut chart = Lines::new(x, y);
         // The first line is blue, as redrive is in the other charts.

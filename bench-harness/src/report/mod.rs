@@ -6,6 +6,7 @@ mod html;
 mod set;
 mod tables;
 mod targets;
+mod timelines;
 
 pub use docs::generated_files;
 pub use html::write_html;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::comparison::{Comparison, ratios};
+use super::timelines;
 use crate::spread::Spread;
 use crate::suite::{Case, KAFKA_VERSION_NOTE, Latency, Ratio, Results, Unit, count, figure, quantity, scale};
 
@@ -40,7 +41,8 @@ pub(super) fn tables(results: &Results) -> Vec<Table> {
         for ratio in ratios.iter().filter(|ratio| ratio.case == case.name) {
             cases.push([&std::mem::take(&mut own)[..], &comparison(results, ratio)].concat());
         }
-        let operation = case.name.strip_suffix(", p50").or(case.name.strip_suffix(", p99"));
+        let operation =
+            [", p50", ", p99", ", p99.9", ", longest"].iter().find_map(|end| case.name.strip_suffix(end));
         let is_baseline = ratios.iter().any(|ratio| ratio.baseline == case.name);
         if !own[0].is_empty()
             && !is_baseline
@@ -106,6 +108,10 @@ pub(super) fn aligned(table: &Table) -> String {
 pub fn text(results: &Results) -> String {
     let mut lines = vec![format!("== {} ({:.1} s)", results.scenario, results.seconds)];
     lines.extend(tables(results).iter().map(aligned));
+    if !results.timelines.is_empty() {
+        lines.push(aligned(&timelines::table(&results.timelines)));
+        lines.push(timelines::LEGEND.to_owned());
+    }
     lines.extend(notes(results));
     printable(&(lines.join("\n") + "\n"))
 }

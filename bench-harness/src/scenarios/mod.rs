@@ -34,6 +34,7 @@ mod scaling;
 mod server;
 pub(crate) mod shapes;
 mod standby;
+mod steady;
 mod store_scaling;
 mod table;
 pub(crate) mod table_logs;
@@ -74,6 +75,7 @@ registry! {
     embedding,
     commits,
     table,
+    steady,
     store_scaling,
     restart,
     reopen,

@@ -13,7 +13,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
-use super::results::{Case, Latency, Ratio, Results};
+use super::results::{Case, Latency, Ratio, Results, Timeline};
+use super::steady_options::SteadyOptions;
 use super::unit::Unit;
 use crate::error::{BenchError, Outcome};
 use crate::facts::{Facts, free_bytes};
@@ -57,6 +58,9 @@ pub struct Options {
     pub log_dir: Option<PathBuf>,
     /// An old and a new `redrive` executable, for the `binaries` scenario.
     pub binaries: Option<[PathBuf; 2]>,
+    /// The cases of the `steady` scenario.
+    #[serde(default)]
+    pub steady: SteadyOptions,
     /// The `bench` executable.
     pub program: PathBuf,
     /// The directory for downloads and builds of peers.
@@ -76,7 +80,12 @@ pub struct Options {
 impl Options {
     /// Returns the value of [`Results::size`].
     pub fn size_name(&self) -> &'static str {
-        if self.log_dir.is_some() { "custom" } else { self.size.pick("smoke", "default", "full") }
+        let is_resized = self.size != Size::Smoke && self.steady != SteadyOptions::default();
+        if self.log_dir.is_some() || is_resized {
+            "custom"
+        } else {
+            self.size.pick("smoke", "default", "full")
+        }
     }
 }
 
@@ -96,6 +105,11 @@ pub struct Bench {
 pub fn timed<T>(work: impl FnOnce() -> T) -> (T, f64) {
     let started = Instant::now();
     (work(), started.elapsed().as_secs_f64())
+}
+
+/// Returns an empty histogram of nanoseconds, with three significant digits up to 73 minutes.
+pub(crate) fn latency_histogram() -> Histogram<u64> {
+    Histogram::new_with_max(1 << 42, 3).expect("the bounds are valid")
 }
 
 impl Bench {
@@ -181,9 +195,13 @@ impl Bench {
 
     /// Adds a round's latencies to a histogram, and records the cases `NAME, p50` and `NAME, p99`.
     pub fn latencies(&mut self, name: impl Display, latencies: impl IntoIterator<Item = Duration>) {
-        let empty = || Histogram::<u64>::new_with_max(1 << 42, 3).expect("the bounds are valid");
-        let mut round = empty();
+        let mut round = latency_histogram();
         latencies.into_iter().for_each(|latency| round.saturating_record(latency.as_nanos() as u64));
+        self.histogram(name, &round);
+    }
+
+    /// Like [`Self::latencies`], for a round that is already in a [`latency_histogram`].
+    pub(crate) fn histogram(&mut self, name: impl Display, round: &Histogram<u64>) {
         let invalid = self.invalid.take().or_else(|| round.is_empty().then(|| "no operation ran".to_owned()));
         for percentile in [50.0, 99.0] {
             self.invalid.clone_from(&invalid);
@@ -191,8 +209,14 @@ impl Bench {
             self.record(format!("{name}, p{percentile}"), Unit::Seconds, seconds);
         }
         if invalid.is_none() {
-            *self.histograms.entry(name.to_string()).or_insert_with(empty) += round;
+            *self.histograms.entry(name.to_string()).or_insert_with(latency_histogram) += round;
         }
+    }
+
+    /// Adds a line to a chart over time, in place of an earlier round's.
+    pub(crate) fn timeline(&mut self, timeline: Timeline) {
+        self.results.timelines.retain(|other| other.name != timeline.name || other.line != timeline.line);
+        self.results.timelines.push(timeline);
     }
 
     /// Reports how many times better `case` is than `baseline`. Dropped if either is never recorded.

@@ -8,16 +8,20 @@ mod benchmark;
 mod results;
 mod runner;
 mod shared;
+mod steady_options;
 mod unit;
 
-pub(crate) use bench::stdout_of;
 pub use bench::{Bench, Options, Size, timed};
+pub(crate) use bench::{latency_histogram, stdout_of};
 pub use benchmark::Benchmark;
 pub use redrive_tools::generate::Scenario as Writer;
+pub(crate) use results::Timeline;
 pub use results::{Case, Latency, Point, Ratio, Results, Status};
 pub use runner::{Runner, run_scenario_process};
 pub use shared::{Dataset, KafkaLoad};
 pub(crate) use shared::{KAFKA_SAMPLES_MIN, KAFKA_VERSION_NOTE};
+pub(crate) use steady_options::EngineName;
+pub use steady_options::SteadyOptions;
 pub use unit::Unit;
 pub(crate) use unit::{count, figure, quantity, scale};
 

@@ -22,7 +22,7 @@ pub struct Results {
     format: u32,
     /// The scenario's name.
     pub scenario: String,
-    /// `smoke`, `default`, `full`, or `custom` for `--log-dir`.
+    /// `smoke`, `default`, `full`, or `custom` for `--log-dir` and the flags of `bench steady`.
     pub size: String,
     /// The hardware and build.
     pub machine: Facts,
@@ -42,6 +42,20 @@ pub struct Results {
     pub ratios: Vec<Ratio>,
     /// Latency distributions over all rounds.
     pub latencies: Vec<Latency>,
+    /// Values over time, from the last round.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) timelines: Vec<Timeline>,
+}
+
+/// One line in a chart over the time of a run.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Timeline {
+    /// The chart's title.
+    pub(crate) name: String,
+    pub(crate) line: String,
+    pub(crate) unit: Unit,
+    /// The end of each interval in seconds, and its value.
+    pub(crate) points: Vec<(f64, f64)>,
 }
 
 /// The samples of one operation.

@@ -1,5 +1,6 @@
 //! Units and the formatting of values.
 
+use redrive_tools::html;
 use serde::{Deserialize, Serialize};
 
 /// The unit of a case.
@@ -23,6 +24,14 @@ impl Unit {
     /// Whether larger values are better.
     pub fn is_rate(self) -> bool {
         matches!(self, Self::PerSecond | Self::BytesPerSecond)
+    }
+
+    pub(crate) fn in_charts(self) -> html::Unit {
+        match self {
+            Self::Seconds => html::Unit::Seconds,
+            Self::Bytes | Self::BytesPerSecond => html::Unit::Bytes,
+            Self::PerSecond | Self::Count => html::Unit::Count,
+        }
     }
 }
 

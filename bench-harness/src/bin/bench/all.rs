@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use redrive_bench::report;
 use redrive_bench::scenarios::ALL;
-use redrive_bench::suite::{Benchmark, Options, Outcome, Results, Runner, Size};
+use redrive_bench::suite::{Benchmark, Options, Outcome, Results, Runner, Size, SteadyOptions};
 
 /// The scenario that runs only with `--binaries`.
 const BINARIES: &str = "binaries";
@@ -27,7 +27,7 @@ pub(crate) struct SuiteFlags {
     /// The sizes of the published figures
     #[arg(long)]
     full: bool,
-    /// Rounds [default: 3; 1 with --smoke, 6 with --full, 9 with --binaries]
+    /// Rounds [default: 3; 1 with --smoke, 6 with --full, 9 with --binaries; 1 in steady]
     #[arg(long, visible_alias = "repeats", value_name = "N")]
     rounds: Option<NonZero<u32>>,
     /// The Kafka to compare with: broker:VERSION or none [default: broker:4.4.0 for `all` and `headlines` without --smoke]
@@ -65,6 +65,8 @@ pub(crate) struct Selection {
     /// Whether one broker, instead of three, loads a generated log, except with `--full`.
     #[arg(skip)]
     pub(crate) is_brief: bool,
+    #[arg(skip)]
+    pub(crate) steady: SteadyOptions,
 }
 
 pub(crate) fn find(name: &str) -> Outcome<&'static Benchmark> {
@@ -102,6 +104,9 @@ pub(crate) fn run(
     options.kafka = peer.strip_prefix("broker:").map(str::to_owned);
     options.program = std::env::current_exe()?;
     options.cache = cache.to_owned();
+    let requested = selection.steady.requested_time().saturating_mul(flags.rounds.map_or(1, NonZero::get));
+    let timeout = Duration::from_secs(flags.timeout).saturating_add(requested);
+    options.steady = selection.steady;
     let mut chosen = selection.only;
     if chosen.is_empty() {
         chosen.extend(ALL.iter().filter(|benchmark| benchmark.name != BINARIES));
@@ -130,14 +135,19 @@ pub(crate) fn run(
     if !shortages.is_empty() {
         return Err(shortages.join("\n").into());
     }
-    measure(&runner, &chosen, &flags)
+    measure(&runner, &chosen, &flags, timeout)
 }
 
-fn measure(runner: &Runner, chosen: &[&Benchmark], flags: &SuiteFlags) -> Outcome<ExitCode> {
+fn measure(
+    runner: &Runner,
+    chosen: &[&Benchmark],
+    flags: &SuiteFlags,
+    timeout: Duration,
+) -> Outcome<ExitCode> {
     let mut all = Vec::new();
     for benchmark in chosen {
         eprintln!("[{}/{}] {}", all.len() + 1, chosen.len(), benchmark.title);
-        let results = runner.run(benchmark, Duration::from_secs(flags.timeout), |elapsed| {
+        let results = runner.run(benchmark, timeout, |elapsed| {
             if stderr().is_terminal() {
                 eprint!("{} s\r", elapsed.as_secs());
             }

@@ -53,6 +53,17 @@ enum Command {
     /// Kill the leader of three nodes and print the timeline that a client saw
     #[command(after_help = "Examples:\n  bench failover --smoke\n  bench failover --against broker:4.4.0")]
     Failover(all::SuiteFlags),
+    /// Run chosen cases of the scenario `steady`, for any length of time
+    #[command(
+        hide = true,
+        after_help = "Example:\n  bench steady --engine redrive --value-bytes 1000 --partitions 16 --seconds 1200"
+    )]
+    Steady {
+        #[command(flatten)]
+        steady: suite::SteadyOptions,
+        #[command(flatten)]
+        flags: all::SuiteFlags,
+    },
     #[command(flatten)]
     Analysis(analysis::Command),
     /// Run one scenario of `all` or `run` in this process
@@ -112,6 +123,10 @@ fn execute(command: Command) -> Outcome<ExitCode> {
         }
         Command::Failover(flags) => {
             let selection = all::Selection { only: vec![all::find("failover")?], ..Default::default() };
+            return all::run(flags, selection, "none", target(&program()?));
+        }
+        Command::Steady { steady, flags } => {
+            let selection = all::Selection { only: vec![all::find("steady")?], steady, ..Default::default() };
             return all::run(flags, selection, "none", target(&program()?));
         }
         Command::Scenario { name, options } if name == MATRIX.name => {

@@ -1,0 +1,208 @@
+//! The two processes of a case: one runs the workload until it is killed, and the other restarts the engine.
+
+use std::hash::{BuildHasher, RandomState};
+use std::os::unix::process::ExitStatusExt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use std::{process, thread};
+
+use nix::sys::signal::{Signal, raise};
+use nix::time::ClockId;
+use serde::{Deserialize, Serialize};
+
+use super::arrivals::{Latencies, Window};
+use super::engines::{self, Engine};
+use super::model::{Model, Workload, key};
+use super::resources::Resources;
+use crate::facts::{anonymous_bytes, storage_written_bytes, written_bytes};
+use crate::scenarios::table_logs::scramble;
+use crate::suite::{Bench, EngineName, Outcome};
+
+pub(super) const GET_PERIOD: Duration = Duration::from_millis(1);
+const SAMPLE_PERIOD: Duration = Duration::from_millis(100);
+
+/// One case.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Life {
+    pub(super) dir: PathBuf,
+    pub(super) engine: EngineName,
+    pub(super) partitions: i32,
+    pub(super) workload: Workload,
+    pub(super) commit_period: Duration,
+    /// The measured time.
+    pub(super) length: Duration,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Measured {
+    pub(super) commits: Latencies,
+    pub(super) gets: Latencies,
+    pub(super) get_cpu_max: Duration,
+    pub(super) resources: Resources,
+    /// The bytes passed to write calls, if the kernel counts them.
+    pub(super) written_bytes: Option<f64>,
+    /// The same for the bytes sent to storage.
+    pub(super) storage_bytes: Option<f64>,
+}
+
+/// Takes a [`Life`] as JSON, and for a restart the number of acknowledged commits.
+pub(super) fn child(arguments: &[String]) -> Outcome {
+    match arguments {
+        [life] => serde_json::from_str::<Life>(life)?.run(),
+        [life, acknowledged] => serde_json::from_str::<Life>(life)?.restart(acknowledged.parse()?),
+        _ => Err("expected a case, and optionally a number of commits".into()),
+    }
+}
+
+impl Life {
+    /// Runs the workload in a new process. Also returns the number of commits acknowledged before the kill.
+    pub(super) fn spawn(&self, b: &Bench) -> Outcome<(Measured, u64)> {
+        let output = b.child(&[&serde_json::to_string(self)?]).output()?;
+        let is_killed = output.status.signal() == Some(Signal::SIGKILL as i32);
+        match String::from_utf8(output.stdout)?.trim().split_once('\n') {
+            Some((measured, acknowledged)) if is_killed => {
+                Ok((serde_json::from_str(measured)?, acknowledged.parse()?))
+            }
+            _ => {
+                Err(format!("{} ({})", String::from_utf8_lossy(&output.stderr).trim(), output.status).into())
+            }
+        }
+    }
+
+    /// Restarts the engine in a new process and checks every value. Returns the seconds until the first `get` ended.
+    pub(super) fn spawn_restart(&self, b: &Bench, acknowledged: u64) -> Outcome<f64> {
+        b.in_child(&[&serde_json::to_string(self)?, &acknowledged.to_string()])
+    }
+
+    fn run(&self) -> Outcome {
+        let model = Model::new(self.workload);
+        let own_heap = anonymous_bytes()?;
+        let engine = engines::open(self.engine, &self.dir, self.partitions)?;
+        self.fill(&*engine)?;
+        model.check_read(0, |key| engine.get(key))?;
+        let measured = self.measure(&*engine, &model, own_heap)?;
+
+        // The writer continues until the kill, because an idle engine would catch up and then restart sooner.
+        // It pauses only for a check that takes too long beside it, which could otherwise fill the disk.
+        let is_checked = AtomicBool::new(false);
+        let endless = Window { start: Instant::now(), length: Duration::MAX };
+        let may_write = || is_checked.load(Ordering::Relaxed) || endless.start.elapsed() < self.length / 2;
+        let mut ticks = endless.ticks(self.commit_period).filter(|_| may_write());
+        thread::scope(|scope| {
+            scope.spawn(|| or_exit(|| ticks.try_for_each(|_| commit(&*engine, &model).map(drop))));
+            or_exit(|| {
+                (0..self.workload.keys).try_for_each(|number| model.check_read(number, |key| engine.get(key)))
+            });
+            is_checked.store(true, Ordering::Relaxed);
+            or_exit(|| self.reply_and_die(&model, &measured));
+        });
+        Ok(())
+    }
+
+    fn fill(&self, engine: &dyn Engine) -> Outcome {
+        let Workload { keys, commit_records, .. } = self.workload;
+        for first in (0..keys).step_by(commit_records as usize) {
+            let numbers = first..keys.min(first + commit_records);
+            engine.commit(&Vec::from_iter(numbers.map(|number| self.workload.record(number, 0))))?;
+        }
+        Ok(())
+    }
+
+    fn measure(&self, engine: &dyn Engine, model: &Model, own_heap: f64) -> Outcome<Measured> {
+        let written_before = written_bytes();
+        let storage_before = storage_written_bytes();
+        let growth = |before: Option<f64>, after: Option<f64>| Some(after? - before?);
+        let window = Window { start: Instant::now(), length: self.length };
+        let period = self.commit_period;
+        thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                or_exit(|| Latencies::measure(window.ticks(period), period, || commit(engine, model)))
+            });
+            let reader = scope.spawn(|| or_exit(|| self.read(window, engine, model)));
+            let resources = or_exit(|| Resources::measure(window.ticks(SAMPLE_PERIOD), &self.dir, own_heap));
+            let commits = writer.join().map_err(|_| "the writer panicked")?;
+            let (gets, get_cpu_max) = reader.join().map_err(|_| "the reader panicked")?;
+            Ok(Measured {
+                commits,
+                gets,
+                get_cpu_max,
+                resources,
+                written_bytes: growth(written_before, written_bytes()),
+                storage_bytes: growth(storage_before, storage_written_bytes()),
+            })
+        })
+    }
+
+    /// Reads random keys. Also returns the most CPU time that this thread spent in one `get`.
+    fn read(&self, window: Window, engine: &dyn Engine, model: &Model) -> Outcome<(Latencies, Duration)> {
+        let cpu_time = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from);
+        let mut cpu_max = Duration::ZERO;
+        let mut random = 0;
+        let latencies = Latencies::measure(window.ticks(GET_PERIOD), GET_PERIOD, || {
+            random = scramble(random);
+            let mut elapsed = Duration::ZERO;
+            model.check_read(random % self.workload.keys, |key| {
+                let cpu_before = cpu_time()?;
+                let started = Instant::now();
+                let value = engine.get(key);
+                elapsed = started.elapsed();
+                cpu_max = cpu_max.max(cpu_time()?.saturating_sub(cpu_before));
+                value
+            })?;
+            Ok(elapsed)
+        })?;
+        Ok((latencies, cpu_max))
+    }
+
+    fn reply_and_die(&self, model: &Model, measured: &Measured) -> Outcome {
+        println!("{}", serde_json::to_string(measured)?);
+
+        let longest_delay = (self.length / 10).min(Duration::from_secs(15));
+        let random = RandomState::new().hash_one(0);
+        thread::sleep(longest_delay.mul_f64(random as f64 / u64::MAX as f64));
+        // The guard keeps the number true until the process is gone.
+        let acknowledged = model.acknowledged();
+        println!("{acknowledged}");
+        Ok(raise(Signal::SIGKILL)?)
+    }
+
+    fn restart(&self, acknowledged: u64) -> Outcome {
+        let model = Model::new(self.workload);
+        (0..acknowledged).for_each(|_| model.acknowledge());
+
+        let started = Instant::now();
+        let engine = engines::open(self.engine, &self.dir, self.partitions)?;
+        let first = engine.get(&key(0))?;
+        let seconds = started.elapsed().as_secs_f64();
+
+        model.check_read(0, |_| Ok(first))?;
+        model.check_recovered(|key| engine.get(key))?;
+        let keys = engine.count_keys()?;
+        if keys != self.workload.keys {
+            return Err(format!("the table has {keys} keys instead of {}", self.workload.keys).into());
+        }
+        println!("{seconds}");
+        Ok(())
+    }
+}
+
+/// Makes the next commit, and returns the time that it spent in the engine.
+fn commit(engine: &dyn Engine, model: &Model) -> Outcome<Duration> {
+    let records = model.next_commit();
+    let started = Instant::now();
+    engine.commit(&records)?;
+    let elapsed = started.elapsed();
+    model.acknowledge();
+    Ok(elapsed)
+}
+
+/// Ends the process if a thread's work fails or panics, because the other threads would run on.
+fn or_exit<T>(work: impl FnOnce() -> Outcome<T>) -> T {
+    let outcome = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| Err("a thread panicked".into()));
+    outcome.unwrap_or_else(|error| {
+        eprintln!("{error}");
+        process::exit(1)
+    })
+}
