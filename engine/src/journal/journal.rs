@@ -394,8 +394,8 @@ fn copy(error: &Error) -> Error {
     }
 }
 
-/// One log's access to the journal. Except for [`sync_bypassed`](Self::sync_bypassed), calls need the log's writer
-/// lock.
+/// One log's access to the journal. Except for [`has_bypassed`](Self::has_bypassed) and
+/// [`sync_bypassed`](Self::sync_bypassed), calls need the log's writer lock.
 #[derive(Debug)]
 pub(crate) struct JournaledLog {
     pub(crate) journal: Arc<Journal>,

@@ -375,11 +375,23 @@ impl Core {
     /// [`Error::Io`]; [`Error::Poisoned`] after a sync that failed.
     pub(super) fn sync_to(&self, offset: Offset) -> Result<(), Error> {
         // Another thread's sync often covers this offset too.
-        if self.durable_offset() >= offset {
+        if self.durable_offset() >= offset || self.sync_queued()? {
             return Ok(());
         }
         let syncing = self.lock_syncs();
         if self.durable_offset() >= offset { Ok(()) } else { self.sync_locked(&syncing) }
+    }
+
+    /// Makes all appends durable and returns true, if the journal has all that are not. That syncs no file of this log,
+    /// so it does not wait for a checkpoint that holds the sync lock.
+    fn sync_queued(&self) -> Result<bool, Error> {
+        // Read first: a later append may bypass the journal.
+        let end = self.log_end_offset();
+        let Some(log) = self.journal.get().filter(|log| !log.has_bypassed()) else { return Ok(false) };
+        self.check_not_lost()?;
+        log.journal.flush().inspect_err(|error| self.lose(error))?;
+        self.set_durable(end);
+        Ok(true)
     }
 
     /// Syncs all batches.
@@ -639,6 +651,9 @@ impl Core {
     }
 
     fn sync_scheduled(&self, has_rolled: bool) -> Result<(), Error> {
+        if !has_rolled && !self.is_deleted.load(Ordering::Acquire) && self.sync_queued()? {
+            return Ok(());
+        }
         let syncing = self.lock_syncs();
         if self.is_deleted.load(Ordering::Acquire) {
             return Ok(());
