@@ -8,6 +8,7 @@ use std::thread;
 
 use redrive::coordinator::{Ownership, ProducerIdAndEpoch, Shard};
 use redrive::io::Storage;
+use redrive::producer_state::Isolation;
 use redrive::transaction_log::TransactionMetadata;
 use redrive::transaction_log::TransactionState::{
     self, CompleteAbort, CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit,
@@ -56,6 +57,26 @@ fn a_loaded_prepare_without_partitions_completes_at_once() {
     fixture.replicate(0);
     shard.acknowledge(NOW);
     assert_eq!((fixture.state(&shard, 0), fixture.logs[0].log_end_offset().0), (Some(CompleteCommit), 2));
+}
+
+#[test]
+fn a_redriven_final_record_is_not_older_than_its_prepare_record() {
+    // The previous leader's clock was behind this one's, or ahead of it.
+    for (prepared_ms, completed_ms) in [(NOW - 5000, NOW), (NOW + 5000, NOW + 5000)] {
+        for (prepare, complete) in [(PrepareCommit, CompleteCommit), (PrepareAbort, CompleteAbort)] {
+            let fixture = ManagerFixture::new();
+            let prepared =
+                TransactionMetadata { last_update_timestamp_ms: prepared_ms, ..value(prepare, &[]) };
+            fixture.write_value(0, "a", &prepared, 0);
+            let shard = fixture.load(0, 0);
+            append_and_acknowledge(&fixture, &shard, 0);
+
+            let found = shard.describe(b"a").expect("the leader").expect("a known id");
+            assert_eq!((found.state(), found.last_update_timestamp_ms()), (complete, completed_ms));
+            let mut records = fixture.logs[0].records(Offset(1), Isolation::ReadUncommitted);
+            assert_eq!(records.next().expect("a read").expect("the final record").timestamp, completed_ms);
+        }
+    }
 }
 
 #[test]

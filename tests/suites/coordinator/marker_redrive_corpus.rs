@@ -227,7 +227,11 @@ fn check_records(case: &Case, cluster: &Cluster, decided: &BTreeMap<&str, &MapEn
         });
         taken.collect()
     };
-    assert!(found.iter().all(|entry| !decided.contains_key(&*entry.id) || entry.last_update_ms == NOW));
+    for entry in &found {
+        if let Some(prepared) = decided.get(&*entry.id) {
+            assert_eq!(entry.last_update_ms, NOW.max(prepared.last_update_ms), "{}", entry.id);
+        }
+    }
     assert_eq!(take(&mut found), take(&mut expected), "{}", case.name);
     assert_rows(&found, &expected, &case.name);
 }

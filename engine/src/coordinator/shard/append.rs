@@ -188,10 +188,7 @@ impl Shard {
             }
         };
         let Some(known) = inner.ids.get_mut(slot) else { return };
-        // Another thread may have appended this record since the caller read the clock. With that earlier time in the
-        // final record, a step of the clock in between would expire the id early.
-        let updated_ms = now_ms.max(transit.target().last_update_timestamp_ms());
-        match known.transaction.complete(transit, updated_ms) {
+        match known.transaction.complete(transit, now_ms) {
             Ok(Completed { answer, completion }) => {
                 known.offset = offset;
                 replies.push(reply, answer);

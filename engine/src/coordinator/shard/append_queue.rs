@@ -45,7 +45,8 @@ impl AppendQueue {
             self.bytes.truncate(start);
             return Some(change);
         }
-        self.records.push(Record { timestamp_ms: now_ms, value: key.end..self.bytes.len(), key });
+        let timestamp_ms = now_ms.max(change.transit.target().last_update_timestamp_ms());
+        self.records.push(Record { timestamp_ms, value: key.end..self.bytes.len(), key });
         self.changes.push(change);
         None
     }

@@ -102,7 +102,8 @@ impl Shard {
             let piece = transactions.split_off_mut(..count).unwrap_or_default();
             let records = piece.iter().map(|transaction| {
                 let (key, value) = transaction.record.split_at(transaction.key_bytes);
-                CoordinatorRecord { timestamp_ms: now_ms, key, value: Some(value) }
+                let timestamp_ms = now_ms.max(transaction.state.last_update_timestamp_ms());
+                CoordinatorRecord { timestamp_ms, key, value: Some(value) }
             });
             let Some(info) = self.log.queue_records(records, self.leadership.epoch, now_ms)? else { break };
             for (transaction, offset) in piece.iter_mut().zip(info.first_offset.0..) {

@@ -74,7 +74,8 @@ impl TransactionStateMachine {
     }
 
     /// Starts completing a PrepareCommit or PrepareAbort transaction that was loaded, or whose final record could not
-    /// be appended. [`complete`](Self::complete) calls this itself.
+    /// be appended. [`complete`](Self::complete) calls this itself. The final record is never older than the prepare
+    /// record, even if `now_ms` is.
     ///
     /// # Errors
     /// Fails in any other state, or if completion has already started.
@@ -85,9 +86,12 @@ impl TransactionStateMachine {
             state => return Err(IllegalTransition::NoMarkers { state }),
         };
         let producer = self.producer();
+        // The clock may have been read before the prepare record was written, or be behind that of its writer. An
+        // earlier time in the final record would expire the id early.
+        let updated_ms = now_ms.max(self.last_update_timestamp_ms);
         let mut target = Self {
             has_failed_epoch_fence: false,
-            ..self.target(if committed { CompleteCommit } else { CompleteAbort }, now_ms)
+            ..self.target(if committed { CompleteCommit } else { CompleteAbort }, updated_ms)
         };
         if self.client_transaction_version.raises_epoch() && self.next_producer_id.is_some() {
             target.producer_id = self.next_producer_id;
