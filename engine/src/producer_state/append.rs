@@ -130,7 +130,7 @@ impl ProducerStateManager {
             Content::Marker(marker) if origin != ProducerAppendOrigin::Replication => {
                 rules::check_marker(producer_id, marker, &known, transaction_version)?;
             }
-            Content::Marker(_) | Content::EmptyControl => {}
+            Content::Marker(_) | Content::EmptyControl { .. } => {}
         }
         let known = known.after(&content);
         analysis.push(producer_id, content, known);
@@ -163,7 +163,12 @@ impl ProducerStateManager {
                     }
                 }
                 Content::Marker(marker) => completed.extend(self.apply_marker(producer_id, number, &marker)),
-                Content::EmptyControl => {}
+                Content::EmptyControl { producer_epoch, timestamp } => {
+                    if producer_epoch >= entry.producer_epoch() {
+                        entry.set_producer_epoch(producer_epoch);
+                        entry.last_timestamp = timestamp;
+                    }
+                }
             }
         }
         self.producers.evict_if_due();

@@ -146,7 +146,7 @@ impl<'a> ProducerStateEntry<'a> {
         self.producer_id
     }
 
-    /// The latest epoch from a data batch or marker; −1 if only an empty control batch was seen.
+    /// The latest epoch from a data batch or marker, even one that compaction has emptied; −1 if none is known.
     pub fn producer_epoch(&self) -> i16 {
         self.entry.producer_epoch
     }

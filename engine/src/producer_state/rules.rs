@@ -57,8 +57,12 @@ pub(super) struct Marker {
 pub(super) enum Content {
     Data(Data),
     Marker(Marker),
-    /// A control batch whose marker was compacted away.
-    EmptyControl,
+    /// A control batch whose marker was compacted away. The cleaner keeps this header because it may be the only
+    /// batch with its producer's epoch. Kafka ignores it, and so lets a fenced producer write again after a rebuild.
+    EmptyControl {
+        producer_epoch: i16,
+        timestamp: i64,
+    },
 }
 
 impl Known {
@@ -87,7 +91,12 @@ impl Known {
                 self.coordinator_epoch = marker.coordinator_epoch;
                 self.current_txn_first_offset = None;
             }
-            Content::EmptyControl => {}
+            Content::EmptyControl { producer_epoch, .. } => {
+                if *producer_epoch > self.producer_epoch {
+                    self.producer_epoch = *producer_epoch;
+                    self.last_sequence = None;
+                }
+            }
         }
         self
     }
@@ -117,7 +126,12 @@ impl Content {
         let batch = frame.without_crc_check();
         let mut decompressor = Decompressor::new();
         let mut records = batch.records(&mut decompressor, &Limits::default())?;
-        let Some(record) = records.next() else { return Ok(Self::EmptyControl) };
+        let Some(record) = records.next() else {
+            return Ok(Self::EmptyControl {
+                producer_epoch: frame.producer_epoch(),
+                timestamp: frame.max_timestamp(),
+            });
+        };
         let record = record?;
         let control = ControlRecord::parse(&record)?;
         let Some(EndTransactionMarker { committed, coordinator_epoch }) = control.marker else {

@@ -4,7 +4,8 @@
 //! 2. It copies the batches of those views, which retention and compaction cannot take away.
 //! 3. Crash recovery of the copy checks every CRC and builds the indexes and producer snapshots.
 //! 4. A closed journal records the logs' sizes, so that a loss in the copy shows as it does in a closed store.
-//! 5. The settings file replaces the placeholder that has kept stores from opening the copy.
+//! 5. The store's producer state replaces the last snapshots, which lack what retention and compaction have removed.
+//! 6. The settings file replaces the placeholder that has kept stores from opening the copy.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -26,6 +27,7 @@ use crate::log::{Log, LogView, compacting_below, marker_path};
 use crate::log_dir::files::layout::{CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, PARTITION_METADATA};
 use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, Uuid};
 use crate::log_dir::{LogManager, OpenOptions};
+use crate::producer_state::ProducerStateManager;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, ProducerId, TopicPartition};
@@ -37,6 +39,7 @@ const OPEN_FILES_MAX: NonZero<usize> = NonZero::new(64).unwrap();
 struct Source {
     log: Arc<Log>,
     view: LogView,
+    producers: ProducerStateManager,
     topic_id: Option<Uuid>,
     first_dirty: Option<Offset>,
     /// The end of the compaction passes that may have changed the view, if that is after `first_dirty`.
@@ -108,6 +111,7 @@ impl Store {
         let roles = catalog.context.roles.write();
         let mut sources = Vec::from_iter(logs.into_iter().map(|(first_dirty, topic_id, log)| Source {
             view: log.view(),
+            producers: log.producer_state(),
             log,
             topic_id,
             first_dirty,
@@ -163,7 +167,8 @@ impl Store {
         let files = JournalFiles::list(&context.options.storage, root.path())?;
         let journal = Journal::new(files, true, context.settings.journal_file_bytes, next_producer_id);
         record_sizes(&Arc::new(journal), &root, sources)?;
-        root.close(-1)
+        root.close(-1)?;
+        sources.iter().try_for_each(|source| source.write_producers(&*context.options.storage, target))
     }
 }
 
@@ -201,6 +206,18 @@ impl Source {
     fn raised_log_start(&self) -> Option<Offset> {
         let start = self.view.offsets().log_start_offset;
         self.view.pinned_segments().first().filter(|first| first.base_offset() < start).map(|_| start)
+    }
+
+    fn write_producers(&self, storage: &dyn Storage, target: &Path) -> Result<(), Error> {
+        let offset = self.view.offsets().log_end_offset;
+        // The two differ if the caller has appended to the log directly since the view was taken.
+        if self.producers.is_empty() || self.producers.map_end_offset() != offset {
+            return Ok(());
+        }
+        let name = SegmentFileName { offset, kind: SegmentFileKind::Snapshot, state: SegmentFileState::Live };
+        let path = target.join(self.name().to_string()).join(name.to_string());
+        let bytes = self.producers.snapshot().encode().map_err(io::Error::other);
+        write(storage, &path, bytes.map_err(Error::io("write", &path))?)
     }
 
     fn copy(&self, storage: &dyn Storage, target: &Path) -> Result<(), Error> {

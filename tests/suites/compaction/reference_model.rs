@@ -116,10 +116,10 @@ impl Before {
             let is_found = match position.1 {
                 // State below the log start offset may be dropped.
                 Some((_, last)) => last >= self.offsets[0],
-                // An emptied marker does not restore its producer's epoch, as in Kafka.
-                None => batches.iter().rfind(|batch| batch.header.producer_id == *id).is_some_and(|batch| {
-                    !batch.records.is_empty() && batch.header.base_offset >= self.offsets[0]
-                }),
+                None => batches
+                    .iter()
+                    .rfind(|batch| batch.header.producer_id == *id)
+                    .is_some_and(|batch| batch.header.base_offset >= self.offsets[0]),
             };
             let found = rebuilt.get(id).map(|found| match position.1 {
                 Some(_) => *found,

@@ -52,7 +52,7 @@ fn a_leader_rejects_a_record_without_a_key() {
 }
 
 #[test]
-fn an_empty_control_batch_is_removed() {
+fn an_empty_control_batch_is_removed_once_its_producer_has_expired() {
     let dir = memory().0;
     let log = dir.open(&compacted());
     let mut writer = NotationWriter::default();
@@ -61,6 +61,9 @@ fn an_empty_control_batch_is_removed() {
     append(&log, &BatchSpec { records: vec![], last_offset_delta: Some(0), ..marker });
     writer.append(&log, "n d |");
     let log = check_unclean_restart(&dir, log, "a control batch without its record");
+    clean(&log, &with_map_for(10), 0, NOW).expect("a pass");
+    assert_eq!(last_offsets(&log), [0, 1, 2, 3, 4]);
+    log.remove_expired_producers(i64::MAX);
     clean(&log, &with_map_for(10), 0, NOW).expect("a pass");
     assert_eq!((committed(&log), last_offsets(&log)), (vec![0, 1, 2, 4], vec![0, 1, 2, 4]));
     check_unclean_restart(&dir, log, "a control batch without its record");

@@ -80,8 +80,6 @@ fn check_passes(name: &str, case: &Value, dir: &Fixture, codec: Codec, restarts:
     writer.append(&log, case["log"].as_str().expect("a log"));
     apply_settings(&log, case);
     let config = with_map_for(case.get("mapKeys").map_or(100, number) as usize);
-    // Recovery cannot restore the epoch of a producer whose only batch is an emptied marker.
-    let restarts = restarts && case["restarts"] != false;
     let mut from = 0;
     for (pass, expected) in case["passes"].as_array().expect("passes").iter().enumerate() {
         let context = format!("{name}, pass {pass}, {codec:?}, restarts: {restarts}");

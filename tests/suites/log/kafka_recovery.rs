@@ -10,6 +10,7 @@ use redrive::batch::BatchFrame;
 use redrive::io::FileSystem;
 use redrive::log::LogConfig;
 use redrive::log_dir::LogManager;
+use redrive::producer_state::ProducerSnapshot;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, NOW, batches_from, every_batch, memory, producers, state};
 use redrive_tests::scale::scratch_dir;
@@ -44,10 +45,22 @@ fn deviation(name: &str) -> Option<(i64, BTreeMap<String, Vec<u8>>)> {
         "offsets_repeat_twice" | "offsets_repeat_three_times" => "bad_crc_second",
         // An unreadable batch is truncated like one with a wrong CRC.
         "count_negative" | "magic_3" => "bad_crc_first",
+        "empty_control_unknown_producer" => return Some((306, with_epoch_of_emptied_marker(name))),
         _ => return None,
     };
     let vector = vectors::named("recovery_cases", same_as);
     Some((vector["log_end_offset"].as_i64().expect("an offset"), files_of(&vector["files_after"])))
+}
+
+/// Kafka's snapshot has −1 for the epoch and timestamp, although the marker's header has both.
+fn with_epoch_of_emptied_marker(name: &str) -> BTreeMap<String, Vec<u8>> {
+    let mut files = files_of(&vectors::named("recovery_cases", name)["files_after"]);
+    let file = files.get_mut("00000000000000000306.snapshot").expect("a snapshot");
+    let mut snapshot = ProducerSnapshot::parse(file).expect("a snapshot");
+    snapshot.entries[0].producer_epoch = 0;
+    snapshot.entries[0].last_timestamp = 1_700_000_000_250;
+    *file = snapshot.encode().expect("one entry");
+    files
 }
 
 fn files_of(files: &Value) -> BTreeMap<String, Vec<u8>> {

@@ -169,10 +169,11 @@ fn one_append_can_end_several_transactions_of_a_producer() {
 }
 
 #[test]
-fn an_emptied_control_batch_neither_opens_a_transaction_nor_sets_the_epoch() {
+fn an_emptied_control_batch_raises_the_epoch_and_opens_no_transaction() {
     let mut partition = Partition::new();
-    partition.accepts(Replication, EMPTIED_MARKER);
+    partition.accepts(Replication, Batch { epoch: 5, ..EMPTIED_MARKER });
+    partition.accepts(Replication, Batch { epoch: 4, ..EMPTIED_MARKER });
     let producer = partition.producer(1);
-    assert_eq!((producer.open, producer.batches, producer.epoch), (None, 0, -1));
+    assert_eq!((producer.open, producer.batches, producer.epoch), (None, 0, 5));
     assert_eq!(partition.state.first_unstable_offset(), None);
 }

@@ -7,14 +7,18 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use redrive::Durability;
+use redrive::batch::BatchFrame;
 use redrive::io::Storage;
+use redrive::producer_state::{ProducerEntry, ProducerSnapshot};
 use redrive::store::{Store, StoreError, TopicConfig};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive_tests::scale::scaled;
 
 use super::hooked::hooked;
 use super::image::{capture, crash, is_segment, restore};
-use super::support::{DIR, Outcome, assert_verifies, commit, eager, eventually, on, values, with_orders};
+use super::support::{
+    DIR, Outcome, assert_verifies, clock, commit, eager, eventually, on, values, with_orders,
+};
 
 #[test]
 fn a_backup_during_commits_and_compaction_has_whole_transactions() -> Outcome {
@@ -263,5 +267,88 @@ fn a_failed_sync_of_the_journal_in_a_backup_stops_the_store() -> Outcome {
     is_failing.store(true, Ordering::SeqCst);
     assert!(store.backup("/backup").is_err());
     assert!(store.check().is_err());
+    Ok(())
+}
+
+/// Leaves a producer with a record of epoch 0 in `orders-0`, and only the header of its marker of epoch 2.
+fn with_emptied_marker(storage: &CrashStorage) -> Outcome<Store> {
+    let clock = clock();
+    let store = on(storage).clock(clock.clone()).set("log.cleaner.threads", 0).open(DIR)?;
+    let orders =
+        store.topic("orders", TopicConfig::partitions(1).compacted().set("delete.retention.ms", 1))?;
+    let producer = store.producer("writer")?;
+    for key in ["kept", "replaced"] {
+        let mut txn = producer.begin()?;
+        txn.send(&orders, 0, key, "old")?;
+        txn.commit()?;
+    }
+    for _ in 0..4 {
+        orders.append(0, "replaced", "new")?;
+        orders.compact()?;
+        clock.advance(10);
+    }
+    let image = capture(storage);
+    let mut rest = &image[Path::new("orders-0/00000000000000000000.log")][..];
+    while let Ok((frame, after)) = BatchFrame::parse(rest) {
+        if frame.is_control() && frame.producer_epoch() == 2 && frame.records_count() == 0 {
+            return Ok(store);
+        }
+        rest = after;
+    }
+    Err("the marker was not emptied".into())
+}
+
+fn producers(store: &Store) -> Outcome<Vec<ProducerEntry>> {
+    Ok(store.broker().partition("orders", 0)?.log().producer_state().snapshot().entries)
+}
+
+#[test]
+fn the_epoch_of_an_emptied_marker_survives_a_backup_a_kill_and_the_loss_of_snapshots() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let store = with_emptied_marker(&storage)?;
+    store.backup("/backup")?;
+    crash(&storage, &store, None);
+    let mut image = capture(&storage);
+    image.retain(|path, _| path.extension().is_none_or(|extension| extension != "snapshot"));
+    let without_snapshots = restore(&image);
+
+    let mut epochs = Vec::new();
+    for (storage, path) in [(&storage, "/backup"), (&storage, DIR), (&without_snapshots, DIR)] {
+        let store = on(storage).clock(clock()).open(path)?;
+        epochs.extend(producers(&store)?.iter().map(|entry| entry.producer_epoch));
+        store.close()?;
+        assert_verifies(storage, path)?;
+    }
+    assert_eq!(epochs, [2, 2, 2]);
+    Ok(())
+}
+
+#[test]
+fn verify_accepts_a_snapshot_that_lacks_the_epoch_of_an_emptied_marker_as_kafkas_can() -> Outcome {
+    let storage = CrashStorage::new(0);
+    with_emptied_marker(&storage)?.close()?;
+    let mut image = capture(&storage);
+    let file = image.get_mut(Path::new("orders-0/00000000000000000008.snapshot")).ok_or("no snapshot")?;
+    let mut snapshot = ProducerSnapshot::parse(file)?;
+    snapshot.entries[0].producer_epoch = 1;
+    *file = snapshot.encode()?;
+    assert_verifies(&restore(&image), DIR)
+}
+
+#[test]
+fn a_backup_knows_a_producer_whose_batches_were_deleted() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let store = on(&storage).open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 200))?;
+    commit(&store.producer("writer")?, &orders, "old")?;
+    orders.append(0, "key", "new")?;
+    orders.delete_records(0, 2)?;
+    eventually(|| !capture(&storage).contains_key(Path::new("orders-0/00000000000000000000.log")));
+    store.backup("/backup")?;
+    assert_verifies(&storage, "/backup")?;
+
+    let copied = producers(&on(&storage).open("/backup")?)?;
+    assert_eq!(Vec::from_iter(copied.iter().map(|entry| entry.producer_epoch)), [1]);
+    assert_eq!(copied, producers(&store)?);
     Ok(())
 }

@@ -448,7 +448,7 @@ fn apply(entries: &mut Vec<Entry>, batch: &Batch) {
         .iter_mut()
         .find(|entry| entry.producer_id == batch.producer_id)
         .expect("it was there or was made");
-    if batch.kind == Kind::EmptyControl {
+    if batch.kind == Kind::EmptyControl && batch.epoch < entry.epoch {
         return;
     }
     if entry.epoch != batch.epoch {
@@ -461,7 +461,8 @@ fn apply(entries: &mut Vec<Entry>, batch: &Batch) {
             entry.coordinator_epoch = coordinator_epoch;
             entry.open = None;
         }
-        _ => {
+        Kind::EmptyControl => {}
+        Kind::Data => {
             let last_sequence = batch.last_sequence();
             entry.batches.push(Remembered {
                 first_sequence: batch.sequence,

@@ -115,7 +115,9 @@ impl<'a> Snapshots<'a> {
         let last = frame.last_offset();
         self.pass(first, last, counts, findings);
         self.has_gaps |= !frame.is_full();
-        if !frame.producer_id().is_some() {
+        // Kafka's rebuild ignores the epoch of an emptied marker, so a healthy snapshot need not have it.
+        let is_emptied_marker = frame.is_control() && frame.records_count() == 0;
+        if !frame.producer_id().is_some() || is_emptied_marker {
             return None;
         }
         // Replay even with partial state: a contradiction within part of the log is still an error.
@@ -311,7 +313,7 @@ impl<'a> Snapshots<'a> {
         }
         let mut pairs = fields(&stored).into_iter().zip(fields(&known));
         let differs = if self.has_gaps {
-            // An emptied marker creates an entry without an epoch.
+            // In Kafka, an emptied marker creates an entry without an epoch.
             let is_comparable = (0..=known.producer_epoch).contains(&stored.producer_epoch);
             pairs.take(RISING).find(|((_, stored), (_, known))| is_comparable && known > stored)
         } else {

@@ -73,7 +73,7 @@ pub(crate) fn rebuild_producers(
     *newest_snapshot = reload.candidates.iter().find(is_usable).copied().or(Some(extent.log_start));
     let bases: Vec<Offset> = segments.iter().map(|segment| segment.base_offset()).collect();
     report.replayed_batches = replay(producers, segments, extent, |producers, base_offset, has_gaps| {
-        // Replay cannot see what compaction has removed, such as the epoch of an emptied marker. A snapshot that was
+        // Replay cannot see what compaction has removed, such as a marker's coordinator epoch. A snapshot that was
         // skipped for being above `snapshot_max` still has it.
         if has_gaps
             && reload.candidates.binary_search_by(|offset| base_offset.cmp(offset)).is_ok()
