@@ -206,6 +206,11 @@ impl LogCleaner {
         logs.iter().filter_map(|(root, log)| self.shared.backlog_bytes(root, log).ok()).sum()
     }
 
+    /// Adds a log directory, whose logs are considered from the next selection on.
+    pub(crate) fn add_root(&self, root: Arc<LogManager>) {
+        self.shared.roots.lock().push(root);
+    }
+
     /// Compacts the next eligible log on this thread, and returns its partition and result, or `None` if there is none.
     /// Do not reuse `cleaner` after [`Error::Panicked`].
     pub fn clean_next(

@@ -18,8 +18,8 @@ mod view;
 
 pub use crate::error::MissingRecords;
 pub use files::directory_name::{DirectoryName, DirectoryState};
-pub(crate) use journal_recovery::JournalRecovery;
 pub use journal_recovery::JournalStatus;
+pub(crate) use journal_recovery::{JournalRecovery, restore_witness};
 pub use manager::{AddedMarkers, LogDirRecovery, LogManager, OpenOptions, StoppedLog, check_duplicates};
 pub(crate) use manager::{create_directory, discard_partition, remove_tree};
 pub use txn_markers::{EndedResult, EndedTransaction, LedLog, MarkerError, WrittenMarker, end_transactions};

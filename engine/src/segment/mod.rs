@@ -42,6 +42,7 @@ pub(crate) use end::SegmentEnd;
 #[doc(inline)]
 pub use index::IndexError;
 pub(crate) use listing::Listing;
+pub(crate) use name::OPENING_WITNESS;
 pub use name::{SegmentFileKind, SegmentFileName, SegmentFileState};
 pub use reader::{Access, Next, SegmentReader};
 pub use recover::{Truncation, TruncationReason};

@@ -2,6 +2,9 @@ use std::fmt;
 
 use crate::types::Offset;
 
+/// The name of the [witness file](crate::journal::WITNESS) while a store is opening. Other programs delete it too.
+pub(crate) const OPENING_WITNESS: &str = "09223372036854775806.index.deleted";
+
 /// The type of a file in a partition directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SegmentFileKind {

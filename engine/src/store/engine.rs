@@ -28,8 +28,8 @@ use crate::compaction::{Cleaner, LogCleaner};
 use crate::coordinator::{ProducerIds, TransactionCoordinator};
 use crate::durability::{Durability, Syncer};
 use crate::error::{Error, panic_message};
-use crate::journal::create_witness;
 use crate::log_dir::files::change_file;
+use crate::log_dir::restore_witness;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::ProducerId;
 
@@ -103,9 +103,11 @@ impl Engine {
         if let Some(journal) = &engine.context().journal {
             journal.start()?;
             let state = engine.catalog().state_partitions();
-            state.first().map_or(Ok(()), |first| create_witness(&*storage, &first.log().directory()))?;
+            state.first().map_or(Ok(()), |first| restore_witness(&*storage, &first.log().directory()))?;
             engine.spawn("journal", |requests| run_checkpoints(&requests.catalog.context))?;
         }
+        // Only now: after an interrupted open, the segments must still match the old journal.
+        engine.cleaner.add_root(Arc::clone(&engine.catalog().directory()?.root));
         engine.spawn("commit", move |_| run_tasks())?;
         engine.start(phases, leftovers)?;
         Ok(engine)
@@ -113,8 +115,7 @@ impl Engine {
 
     fn new(context: Context, directory: Directory, next_producer_id: ProducerId) -> Result<Self> {
         let context = Arc::new(context);
-        let root = Arc::clone(&directory.root);
-        let path = root.path().to_owned();
+        let path = directory.root.path().to_owned();
         let directory = Mutex::new(Some(directory));
         let catalog = Arc::new(Catalog {
             context: Arc::clone(&context),
@@ -134,7 +135,7 @@ impl Engine {
         let config = context.settings.cleaner.clone();
         let delay = maintenance::STARTUP_DELAY.min(Duration::from_millis(config.backoff_ms));
         let now_ms = Box::new(move || clock.now_ms());
-        let cleaner = LogCleaner::start_method(vec![root], config, now_ms, Cleaner::clean_indexed, delay)?;
+        let cleaner = LogCleaner::start_method(Vec::new(), config, now_ms, Cleaner::clean_indexed, delay)?;
         let interval = Duration::from_millis(context.settings.dead_data_interval_ms);
         cleaner.watch_dead_data(interval);
         let requests = Requests {

@@ -1,16 +1,18 @@
-//! A crash, a close or an error in the middle of a deletion of records or a compaction pass.
+//! A crash, a close or an error in the middle of a deletion of records, a compaction pass or an open.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 
+use redrive::log::{Log, LogConfig, LogState};
 use redrive::testing::{CrashFault, CrashStorage};
-use redrive::{TopicConfig, block_on};
+use redrive::types::TopicPartition;
+use redrive::{Store, StoreOptions, Topic, TopicConfig, block_on};
 
 use super::hooked::hooked;
-use super::image::{capture, crash, restore};
-use super::support::{DAY_MS, DIR, Outcome, clock, commit, eventually, on, values, with_orders};
+use super::image::{Image, capture, crash, restore};
+use super::support::{DAY_MS, DIR, Outcome, STATE, clock, commit, eventually, on, values, with_orders};
 
 const EMFILE: i32 = 24;
 
@@ -153,5 +155,131 @@ fn an_error_in_looking_for_the_witness_file_fails_the_open() -> Outcome {
     let error = hooked(&storage, fail_witness).open(DIR).expect_err("the checks cannot be chosen");
     assert!(error.to_string().contains("a failed lookup"), "{error}");
     on(&storage).open(DIR)?;
+    Ok(())
+}
+
+const OPENING_WITNESS: &str = "__transaction_state-0/09223372036854775806.index.deleted";
+
+fn without_cleaner(storage: &CrashStorage) -> StoreOptions {
+    on(storage).set("log.cleaner.threads", 0)
+}
+
+/// Writes segments of two records. Compaction removes the first record.
+fn with_small_segments(storage: &CrashStorage) -> Outcome<(Store, Topic)> {
+    let store = without_cleaner(storage).open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1).compacted().set("segment.bytes", 200))?;
+    for key in ["a", "a", "b", "c", "d", "e", "f"] {
+        orders.append(0, key, key)?;
+    }
+    Ok((store, orders))
+}
+
+/// Opens a directory with a fault at one operation. Returns the files that are left, or `None` if the open succeeds.
+fn interrupt_open(image: &Image, at: usize, fault: CrashFault) -> Option<Image> {
+    let storage = restore(image);
+    storage.set_fault(storage.operations() + at, fault);
+    without_cleaner(&storage).open(DIR).err()?;
+    storage.kill();
+    storage.clear_fault();
+    Some(capture(&storage))
+}
+
+/// Opens a directory up to the start of its new journal, by which time the logs are recovered.
+fn open_until_journal(image: &Image) -> Image {
+    let storage = restore(image);
+    let fail_journal = |call, path: &Path| {
+        if call == "rename" && path.to_string_lossy().contains("redrive-journal") {
+            return Err(io::Error::other("no new journal"));
+        }
+        Ok(())
+    };
+    let error = hooked(&storage, fail_journal).open(DIR).expect_err("the journal cannot start");
+    assert!(error.to_string().contains("no new journal"), "{error}");
+    capture(&storage)
+}
+
+fn without_third_segment(mut image: Image) -> Image {
+    image.retain(|path, _| !path.to_string_lossy().starts_with("orders-0/00000000000000000004."));
+    image
+}
+
+fn assert_opens_only_whole(image: Image, context: &str) -> Outcome {
+    let storage = restore(&image);
+    let store = without_cleaner(&storage).open(DIR).map_err(|error| format!("{context}: {error}"))?;
+    let mut kept = values(&store.get_topic("orders").ok_or("no topic")?, 0);
+    // Recovery may undo a swap.
+    kept.dedup();
+    assert_eq!(kept, ["a", "b", "c", "d", "e", "f"], "{context}");
+    assert!(!capture(&storage).contains_key(Path::new(OPENING_WITNESS)), "{context}");
+
+    let refused = without_cleaner(&restore(&without_third_segment(image))).open(DIR);
+    assert!(refused.is_err_and(|error| error.to_string().contains("orders-0")), "{context}: not refused");
+    Ok(())
+}
+
+#[test]
+fn a_compacted_segment_that_is_lost_after_an_interrupted_open_is_refused() -> Outcome {
+    for is_closed in [false, true] {
+        let storage = CrashStorage::new(0);
+        let (store, orders) = with_small_segments(&storage)?;
+        orders.compact()?;
+        match is_closed {
+            true => store.close()?,
+            false => crash(&storage, &store, None),
+        }
+        let image = capture(&storage);
+        let mut at = 0;
+        while let Some(left) = interrupt_open(&image, at, CrashFault::Stop) {
+            assert_opens_only_whole(left, &format!("closed {is_closed}, killed at operation {at}"))?;
+            // An open tolerates some errors.
+            if let Some(left) = interrupt_open(&image, at, CrashFault::Io) {
+                assert_opens_only_whole(left, &format!("closed {is_closed}, EIO at operation {at}"))?;
+            }
+            at += 1;
+        }
+        assert!(at > 10, "only {at} opens were interrupted");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_swap_that_an_interrupted_open_has_completed_is_not_taken_for_a_loss() -> Outcome {
+    let mut witnesses = Vec::new();
+    for at in 0.. {
+        let storage = CrashStorage::new(0);
+        let (store, orders) = with_small_segments(&storage)?;
+        storage.set_fault(storage.operations() + at, CrashFault::Stop);
+        if orders.compact().is_ok() {
+            break;
+        }
+        crash(&storage, &store, None);
+        let image = capture(&storage);
+        if image.contains_key(Path::new("orders-0/00000000000000000000.log.swap")) {
+            // The second open no longer sees the swap.
+            let left = open_until_journal(&open_until_journal(&image));
+            witnesses.extend(left.get(Path::new(OPENING_WITNESS)).cloned());
+            assert_opens_only_whole(left, &format!("operation {at}"))?;
+        }
+    }
+    // Six batches of 70 bytes are left. This is also the fixture of the file's format.
+    assert!(witnesses.contains(&b"0\n1\norders 0 420\n".to_vec()), "{witnesses:?}");
+    Ok(())
+}
+
+#[test]
+fn another_program_may_compact_a_log_after_an_interrupted_open() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let (store, orders) = with_small_segments(&storage)?;
+    orders.compact()?;
+    store.close()?;
+    // As if its cleaner had removed all records of that segment.
+    let storage = restore(&without_third_segment(open_until_journal(&capture(&storage))));
+    let state = TopicPartition::new(STATE, 0);
+    let path = Path::new(DIR).join(state.to_string());
+    let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
+    Log::open(Arc::new(storage.clone()), &path, state, config, &LogState::default())?.0.close()?;
+
+    let store = without_cleaner(&storage).open(DIR)?;
+    assert_eq!(values(&store.get_topic("orders").ok_or("no topic")?, 0), ["a", "b", "c", "f"]);
     Ok(())
 }

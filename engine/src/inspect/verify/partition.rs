@@ -219,7 +219,7 @@ fn names(storage: &dyn Storage, directory: &Path, notices: &[Notice], findings: 
     for entry in entries {
         let path = directory.join(&entry.name);
         match (entry.name.to_str().and_then(SegmentFileName::parse), entry.kind) {
-            _ if entry.name == crate::journal::WITNESS => {}
+            _ if entry.name == crate::journal::WITNESS || entry.name == crate::segment::OPENING_WITNESS => {}
             (Some(name), EntryKind::File { .. } | EntryKind::Link) => match name.state {
                 SegmentFileState::Live => files.push((name, path)),
                 state => {

@@ -63,6 +63,15 @@ pub struct LogState {
     pub now_ms: i64,
 }
 
+/// The caller that opens a log.
+#[derive(Clone, Copy)]
+enum Opener {
+    /// It ignores a store's journal, and must therefore delete the witness file.
+    Standalone,
+    /// It has dealt with the journal, and has left a witness file only if a store is opening.
+    Manager { resumes: bool },
+}
+
 impl Log {
     /// Opens or creates a partition directory, and recovers the log if necessary. The caller must have exclusive
     /// access. Index files that contradict their segment are rebuilt, and overlapping segments are repaired. Lost
@@ -81,9 +90,11 @@ impl Log {
         config: LogConfig,
         state: &LogState,
     ) -> Result<(Self, LogRecovery), Error> {
-        Self::open_with(storage, directory, topic_partition, config, state, false)
+        Self::open_as(Opener::Standalone, storage, directory, topic_partition, config, state)
     }
 
+    /// Opens a log for a `LogManager`.
+    ///
     /// With `resumes`, recovery starts at the recovery checkpoint, and the caller must have synced the log directory.
     pub(crate) fn open_with(
         storage: Arc<dyn Storage>,
@@ -93,6 +104,18 @@ impl Log {
         state: &LogState,
         resumes: bool,
     ) -> Result<(Self, LogRecovery), Error> {
+        Self::open_as(Opener::Manager { resumes }, storage, directory, topic_partition, config, state)
+    }
+
+    fn open_as(
+        opener: Opener,
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        topic_partition: TopicPartition,
+        config: LogConfig,
+        state: &LogState,
+    ) -> Result<(Self, LogRecovery), Error> {
+        let resumes = matches!(opener, Opener::Manager { resumes: true });
         config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
         match storage.create_dir(directory) {
             Ok(()) => {}
@@ -104,7 +127,8 @@ impl Log {
             state.log_start_offset.is_some() && topic_partition.topic != TRANSACTION_STATE_TOPIC;
         let note = |error| note_if_failed_sync(&*storage, directory, error);
         let mut opening =
-            LogLoader::new(Arc::clone(&storage), directory, config, *state, may_be_tiered).map_err(note)?;
+            LogLoader::new(Arc::clone(&storage), directory, config, *state, may_be_tiered, opener)
+                .map_err(note)?;
         opening.load_segments()?;
         // The first segment is created after this sync. Without one, the directory is new, or the call that created it
         // has failed here. After a crash, the process that created it may have been another program.
@@ -159,11 +183,13 @@ impl LogLoader {
         config: LogConfig,
         state: LogState,
         may_be_tiered: bool,
+        opener: Opener,
     ) -> Result<Self, Error> {
         let sync_had_failed = is_failed_sync_noted(&*storage, directory)?;
         // A failed sync rules out a clean shutdown.
         let state = LogState { clean_shutdown: state.clean_shutdown && !sync_had_failed, ..state };
-        let (tidied, epochs_changed) = tidy_up(&storage, directory, may_be_tiered)?;
+        let keeps_witness = matches!(opener, Opener::Manager { .. });
+        let (tidied, epochs_changed) = tidy_up(&storage, directory, may_be_tiered, keeps_witness)?;
         let report = LogRecovery { tidied, epochs_changed, sync_had_failed, ..LogRecovery::default() };
         let epochs = read_epochs(&*storage, directory)?;
         let expiration_ms = config.producer_id_expiration_ms;

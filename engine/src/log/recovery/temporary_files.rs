@@ -10,7 +10,7 @@ use crate::io::{EntryKind, Storage};
 use crate::log::state_files::{read_epochs, write_epochs};
 use crate::segment::SegmentFileState::{Cleaned, Deleted, Live, Swap};
 use crate::segment::segment::Segment;
-use crate::segment::{SegmentFileKind, SegmentFileName, resolve_swaps};
+use crate::segment::{OPENING_WITNESS, SegmentFileKind, SegmentFileName, resolve_swaps};
 use crate::types::Offset;
 
 /// Deletes obsolete files, renames `.swap` files, and returns the affected names and whether the leader epochs
@@ -22,9 +22,14 @@ pub(crate) fn tidy_up(
     storage: &Arc<dyn Storage>,
     directory: &Path,
     may_be_tiered: bool,
+    keeps_witness: bool,
 ) -> Result<(Vec<String>, bool), Error> {
     let mut tidied = Vec::new();
-    let files = list(&**storage, directory)?;
+    let mut files = list(&**storage, directory)?;
+    if keeps_witness {
+        let witness = SegmentFileName::parse(OPENING_WITNESS);
+        files.retain(|name| Some(*name) != witness);
+    }
     if files.iter().any(|name| name.state != Live) {
         // These names justify deletions. After a kill or a failed sync, a power loss could still undo them.
         sync(&**storage, directory)?;

@@ -11,17 +11,19 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use super::comparison::{Comparison, ExistingBytes, Patch, Scan, is_recreated};
+use super::witness::{SwappedSizes, Witness};
 use crate::cold::ColdSort;
 use crate::error::Error;
-use crate::journal::{Contents, StoredJournal};
+use crate::journal::{Contents, LogEntry, StoredJournal};
 use crate::log_dir::files::change_file::{self, Action, Change};
 use crate::log_dir::view::LogDir;
+use crate::threshold::Threshold;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
 
 /// After a crash, a log that is within its share of this many bytes is checked from its start. In a larger one, damage to
 /// flushed batches is found when they are read, so that the time to restart does not grow with the logs.
-const FULL_CHECK_BYTES: u64 = 16 << 20;
+const FULL_CHECK_BYTES: Threshold<u64> = Threshold::new(16 << 20, &[0]);
 
 enum Case<'a> {
     /// No journal, and no sign that a store crashed. The directory is new, is a broker's or an older release's, or has
@@ -31,10 +33,11 @@ enum Case<'a> {
     JournalMissing,
     /// The newest file cannot be read, so the same holds.
     JournalUnreadable { path: &'a Path, reason: &'a str },
-    /// The store crashed, and the witness file exists. The journal knows every write.
+    /// The store crashed, and the witness file exists. The journal knows every write, even if a store's open has been
+    /// interrupted since.
     Crashed(Logs<'a>),
     /// The store crashed and the witness file is gone, but no log has a batch that the journal does not account for.
-    /// Another program has opened the directory without appending, or a store's open was interrupted.
+    /// Another program has opened the directory without appending.
     CrashedThenOpened(Logs<'a>),
     /// The store crashed, and another program has appended without applying the journal.
     CrashedThenWritten(Logs<'a>),
@@ -49,7 +52,7 @@ enum Case<'a> {
 #[derive(Default)]
 struct Logs<'a> {
     found: Vec<Comparison<'a>>,
-    missing: Vec<&'a TopicPartition>,
+    missing: Vec<&'a LogEntry>,
     /// Whether any was replaced by a partition of a new topic, about which the journal says nothing.
     has_recreated: bool,
     /// See [`Contents::markers_may_bypass`].
@@ -66,25 +69,27 @@ pub(super) struct Findings {
     pub(super) ends: Vec<(TopicPartition, Offset)>,
     /// Whether the journal knows all that is in the logs, and so shows that they agree with each other.
     pub(super) is_vouched: bool,
+    /// The sizes to record in the witness file, including those that it has.
+    pub(super) swapped: SwappedSizes,
 }
 
 /// Decides on a directory. `scan` says where crash recovery is going to start.
 pub(super) fn examine(
     dir: &LogDir,
     journal: &StoredJournal,
-    has_witness: bool,
+    witness: &Witness,
     scan: Scan,
 ) -> Result<Findings, Error> {
-    let mut findings = Findings::default();
+    let mut findings = Findings { swapped: witness.swapped.clone(), ..Findings::default() };
     // In every case: the frames after the damage may have been acknowledged.
     if let StoredJournal::Readable(Contents { damage: Some(reason), path, .. }) = journal {
         findings.refuse(path, reason);
     }
-    match Case::of(dir, journal, has_witness)? {
+    match Case::of(dir, journal, witness.exists())? {
         Case::NoJournal | Case::ClosedThenOpened => {}
         Case::JournalMissing => findings.refuse(dir.root(), "the store crashed, and its journal is missing"),
         Case::JournalUnreadable { path, reason } => findings.refuse(path, reason),
-        Case::Crashed(logs) => findings.crashed(dir, &logs, scan)?,
+        Case::Crashed(logs) => findings.crashed(dir, &logs, witness, scan)?,
         Case::CrashedThenOpened(logs) => findings.crashed_then_opened(dir, &logs, scan)?,
         Case::CrashedThenWritten(logs) => findings.crashed_then_written(dir, &logs)?,
         Case::Closed(logs) => findings.closed(&logs, scan)?,
@@ -124,7 +129,7 @@ impl<'a> Case<'a> {
 impl Findings {
     /// Each log must be exactly what the journal says, once it has the journal's bytes. Together they are then a prefix
     /// of the store's appends that includes every acknowledged one.
-    fn crashed(&mut self, dir: &LogDir, logs: &Logs<'_>, scan: Scan) -> Result<(), Error> {
+    fn crashed(&mut self, dir: &LogDir, logs: &Logs<'_>, witness: &Witness, scan: Scan) -> Result<(), Error> {
         // A store records a deletion in the journal before it touches the partition. If the journal has failed, the
         // deletion stays in the file of topic changes instead.
         let changes = match change_file::read(&**dir.storage(), dir.root()) {
@@ -133,15 +138,19 @@ impl Findings {
             // A damaged file explains nothing.
             Err(_) => Vec::new(),
         };
-        for partition in &logs.missing {
+        for LogEntry { partition, end, .. } in &logs.missing {
             let deletes =
                 |change: &Change| change.action == Action::Delete && change.topic == partition.topic;
-            if !changes.iter().any(deletes) {
+            // An interrupted open may have undone its creation. If not, the settings file requires it.
+            let may_be_undone = witness.is_opening && end.offset == Offset(0);
+            if !changes.iter().any(deletes) && !may_be_undone {
                 self.refuse_missing(dir, partition);
             }
         }
         self.is_vouched = logs.are_all_found();
-        let share = FULL_CHECK_BYTES / logs.found.len().max(1) as u64;
+        // An interrupted open may have failed to sync them.
+        let existing = if witness.is_opening { ExistingBytes::Rewrite } else { ExistingBytes::Trust };
+        let share = FULL_CHECK_BYTES.get() / logs.found.len().max(1) as u64;
         for log in &logs.found {
             let scan = if log.listing.bytes() <= share { Scan::Whole } else { scan };
             if let Some(reason) = log.check_batches(scan)? {
@@ -150,10 +159,10 @@ impl Findings {
             }
             if let Some(reason) = log.check_nothing_follows(logs.markers_may_bypass)? {
                 self.refuse(&log.listing.directory, reason);
-            } else if let Some(reason) = log.check_sealed_bytes()? {
+            } else if let Some(reason) = self.check_sealed_bytes(log)? {
                 self.refuse(&log.listing.directory, reason);
             }
-            self.complete(log, ExistingBytes::Trust)?;
+            self.complete(log, existing)?;
         }
         Ok(())
     }
@@ -195,15 +204,15 @@ impl Findings {
         let is_any_ahead = logs.any(|log| Ok(log.has_later_segment() || log.has_more()?))?;
         self.is_vouched = logs.are_all_found() && !is_any_ahead;
         for log in &logs.found {
-            // It did reach its end, and may have been compacted since.
-            if log.is_rolled_at_end() {
+            // It did reach its end, and may have been compacted or trimmed since.
+            if log.is_rolled_at_end() || log.starts_after_end() && log.is_trimmed() {
                 continue;
             }
             if let Some(reason) = log.check_batches(scan)? {
                 self.refuse(&log.listing.directory, reason);
                 continue;
             }
-            if let Some(reason) = log.check_sealed_bytes()?
+            if let Some(reason) = self.check_sealed_bytes(log)?
                 && !log.is_trimmed()
             {
                 self.refuse(&log.listing.directory, reason);
@@ -211,6 +220,16 @@ impl Findings {
             self.complete(log, ExistingBytes::Trust)?;
         }
         Ok(())
+    }
+
+    /// Checks the size of a log's sealed segments, and notes it if recovery is going to change their files.
+    fn check_sealed_bytes(&mut self, log: &Comparison<'_>) -> Result<Option<String>, Error> {
+        let partition = &log.listing.topic_partition;
+        let reason = log.check_sealed_bytes(self.swapped.get(partition).copied())?;
+        if log.has_swap() {
+            self.swapped.insert(partition.clone(), log.sealed_bytes());
+        }
+        Ok(reason)
     }
 
     /// Plans to add what the log lacks, and to check its end after crash recovery.
@@ -222,8 +241,8 @@ impl Findings {
 
     /// Another program may have deleted a topic, but none deletes `__transaction_state`.
     fn refuse_missing_state(&mut self, dir: &LogDir, logs: &Logs<'_>) {
-        for partition in logs.missing.iter().filter(|partition| partition.topic == TRANSACTION_STATE_TOPIC) {
-            self.refuse_missing(dir, partition);
+        for entry in logs.missing.iter().filter(|entry| entry.partition.topic == TRANSACTION_STATE_TOPIC) {
+            self.refuse_missing(dir, &entry.partition);
         }
     }
 
@@ -253,7 +272,7 @@ impl<'a> Logs<'a> {
         for expected in listed {
             let name = &expected.entry.partition;
             match partitions.get(name) {
-                None => logs.missing.push(name),
+                None => logs.missing.push(&expected.entry),
                 Some(partition) if by == Match::NameAndTopicId && is_recreated(dir, partition, expected) => {
                     logs.has_recreated = true;
                 }

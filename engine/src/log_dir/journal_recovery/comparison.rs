@@ -136,9 +136,7 @@ impl<'a> Comparison<'a> {
         };
         if self.listing.recovery.clean_shutdown {
             // Recovery scans nothing, so only the end is checked. Retention may have deleted that segment since.
-            let end = self.end();
-            let first = self.listing.segments.first().map(|first| first.base_offset);
-            if first.is_some_and(|first| first > end.segment && first >= end.offset) {
+            if self.starts_after_end() {
                 return Ok(None);
             }
             return self.check_active(self.active().map_or(0, |active| self.last_indexed(active)));
@@ -217,12 +215,11 @@ impl<'a> Comparison<'a> {
     }
 
     /// Checks the total size of the segments before the active one, which shows a lost one without reading any.
-    pub(super) fn check_sealed_bytes(&self) -> Result<Option<String>, Error> {
+    /// `swapped` is the size after a swap that an interrupted open may have completed.
+    pub(super) fn check_sealed_bytes(&self, swapped: Option<u64>) -> Result<Option<String>, Error> {
         let entry = &self.expected.entry;
-        let sealed = &self.listing.segments[..self.active];
-        // Retention tells the journal first, so older segments may be left.
-        let found: u64 = sealed.iter().filter(|one| one.base_offset >= entry.first).map(|one| one.len).sum();
-        if found == entry.sealed_bytes {
+        let found = self.sealed_bytes();
+        if found == entry.sealed_bytes || Some(found) == swapped {
             return Ok(None);
         }
         Ok((!self.sizes_during_swap()?.contains(&entry.sealed_bytes)).then(|| {
@@ -231,6 +228,25 @@ impl<'a> Comparison<'a> {
             let bytes = entry.sealed_bytes;
             format!("the segments from offset {first} up to {last} have {found} bytes instead of {bytes}")
         }))
+    }
+
+    /// The total size of the segments before the active one, once recovery has completed or undone any swap.
+    pub(super) fn sealed_bytes(&self) -> u64 {
+        let sealed = &self.listing.segments[..self.active];
+        // Retention tells the journal first, so older segments may be left.
+        sealed.iter().filter(|one| one.base_offset >= self.expected.entry.first).map(|one| one.len).sum()
+    }
+
+    /// Whether recovery is going to complete a compaction swap.
+    pub(super) fn has_swap(&self) -> bool {
+        self.listing.segments.iter().any(|segment| segment.path.extension() == Some("swap".as_ref()))
+    }
+
+    /// Whether all segments that the journal knows are gone, and the log starts at or after its end.
+    pub(super) fn starts_after_end(&self) -> bool {
+        let end = self.end();
+        let first = self.listing.segments.first().map(|first| first.base_offset);
+        first.is_some_and(|first| first > end.segment && first >= end.offset)
     }
 
     /// The total sizes of the sealed segments that the journal may have recorded, if a compaction swap was interrupted.

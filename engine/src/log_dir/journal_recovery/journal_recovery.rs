@@ -1,24 +1,23 @@
 //! The plan for a directory: the reason to refuse it, or the bytes to add to its logs.
 //!
 //! A failed sync leaves pages that look written but are not durable, and later syncs skip them. Recovery therefore
-//! removes the witness file before it syncs any segment. Without that file, the next attempt writes all of the journal's
+//! renames or removes the witness file before it syncs any segment. The next attempt then writes all of the journal's
 //! bytes again, even those that a segment seems to have.
 
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::case::{Findings, examine};
 use super::comparison::{Patch, Scan};
+use super::witness::{Witness, remove_durably};
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::Storage;
-use crate::io::storage::{exists, remove_if_there};
-use crate::journal::{Contents, JournalFiles, StoredJournal, WITNESS};
+use crate::journal::{Contents, JournalFiles, StoredJournal};
 use crate::log::{RECOVERY_CHECKPOINT, note_if_failed_sync};
 use crate::log_dir::files::layout::{CLEAN_SHUTDOWN, CLEANER_OFFSETS, LEADER_EPOCHS, RECOVERY_POINTS};
 use crate::log_dir::view::{LogDir, lock_root, refuse_symlink};
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// The state of a directory's commit journal, from [`LogDir::journal_status`].
@@ -41,9 +40,9 @@ pub(crate) struct JournalRecovery {
     pub(crate) files: JournalFiles,
     /// `None` if there is no journal or it is unreadable.
     contents: Option<Contents>,
-    witnesses: Vec<PathBuf>,
-    /// The partition directory in which a store creates the witness file.
-    witness_directory: Option<PathBuf>,
+    witness: Witness,
+    /// Whether the journal still describes the logs after recovery: a store is opening, and has accepted no loss.
+    keeps_witness: bool,
     findings: Findings,
 }
 
@@ -98,27 +97,19 @@ impl JournalRecovery {
         let storage = Arc::clone(dir.storage());
         let root = dir.root().to_owned();
         let files = JournalFiles::list(&storage, &root)?;
-        let state =
-            dir.partitions().iter().filter(|one| one.topic_partition.topic == TRANSACTION_STATE_TOPIC);
-        let first_state = state.clone().min_by_key(|one| one.topic_partition.partition);
-        let mut witnesses = Vec::new();
-        for path in state.map(|one| one.path.join(WITNESS)) {
-            if exists(&*storage, &path).map_err(Error::io("read", &path))? {
-                witnesses.push(path);
-            }
-        }
+        let witness = Witness::find(dir)?;
         let mut journal = StoredJournal::read(&files)?;
         if let StoredJournal::Readable(contents) = &mut journal {
             contents.logs.retain(|_, expected| !ignored.contains(&expected.entry.partition));
         }
         let scan = if resumes { Scan::FromCheckpoint } else { Scan::FromRecoveryPoint };
-        let findings = examine(dir, &journal, !witnesses.is_empty(), scan)?;
+        let findings = examine(dir, &journal, &witness, scan)?;
         let contents = match journal {
             StoredJournal::Readable(contents) => Some(contents),
             StoredJournal::Absent | StoredJournal::Unreadable { .. } => None,
         };
-        let witness_directory = first_state.map(|one| one.path.clone());
-        Ok(Self { storage, root, files, contents, witnesses, witness_directory, findings })
+        let keeps_witness = contents.is_some();
+        Ok(Self { storage, root, files, contents, witness, keeps_witness, findings })
     }
 
     /// Returns the first reason to refuse the directory, once.
@@ -129,7 +120,7 @@ impl JournalRecovery {
     /// Whether the journal lists the partition, and no other program can have deleted its topic since.
     pub(crate) fn lists(&self, partition: &TopicPartition) -> bool {
         let mut logs = self.contents.iter().flat_map(|contents| contents.logs.values());
-        !self.witnesses.is_empty() && logs.any(|expected| expected.entry.partition == *partition)
+        self.witness.exists() && logs.any(|expected| expected.entry.partition == *partition)
     }
 
     /// Whether the journal shows that the logs agree with each other.
@@ -140,10 +131,11 @@ impl JournalRecovery {
     /// What any writer but a store does first: completes the logs of a crashed store and removes its journal.
     pub(crate) fn take_over(dir: &LogDir, accepts_loss: bool) -> Result<(), Error> {
         let mut plan = Self::plan(dir, false)?;
+        plan.keeps_witness = false;
         // With a closed journal or none there is nothing to apply, and the directory is checked as a broker's would be.
         let is_plain = plan.contents.as_ref().map_or(!plan.files.exist(), |contents| contents.is_closed);
         if is_plain {
-            return plan.remove_witnesses();
+            return plan.update_witness();
         }
         if let Some(error) = plan.take_refusal() {
             if !accepts_loss {
@@ -192,7 +184,7 @@ impl JournalRecovery {
             // A segment must never be ahead of the durable journal.
             contents.sync(&self.files)?;
             // Crash recovery must run, or the new batches would stay out of the indexes and the producer state.
-            self.remove(&self.root.join(CLEAN_SHUTDOWN))?;
+            remove_durably(&*self.storage, &self.root.join(CLEAN_SHUTDOWN))?;
         }
         for patch in &self.findings.patches {
             match self.write(patch, patch.position, &patch.suspect) {
@@ -204,7 +196,7 @@ impl JournalRecovery {
             self.write(patch, patch.position + patch.suspect.len() as u64, &patch.missing)?;
         }
         // Before any sync of a segment, and because crash recovery changes the segments without telling the journal.
-        self.remove_witnesses()?;
+        self.update_witness()?;
         self.findings
             .patches
             .iter()
@@ -234,14 +226,15 @@ impl JournalRecovery {
 
     /// Makes crash recovery scan every log from its start, truncate it at the first bad batch, and rebuild
     /// the files that would go on showing the loss.
-    pub(crate) fn distrust_logs(&self, dir: &LogDir) -> Result<(), Error> {
+    pub(crate) fn distrust_logs(&mut self, dir: &LogDir) -> Result<(), Error> {
+        self.keeps_witness = false;
         let checkpoints = dir
             .partitions()
             .iter()
             .flat_map(|one| [RECOVERY_CHECKPOINT, LEADER_EPOCHS].map(|name| one.path.join(name)));
         checkpoints
             .chain([CLEAN_SHUTDOWN, RECOVERY_POINTS, CLEANER_OFFSETS].map(|name| self.root.join(name)))
-            .try_for_each(|path| self.remove(&path))
+            .try_for_each(|path| remove_durably(&*self.storage, &path))
     }
 
     pub(crate) fn is_applied(&self) -> bool {
@@ -252,20 +245,13 @@ impl JournalRecovery {
         self.findings.patches.iter().filter(|patch| !patch.missing.is_empty())
     }
 
-    fn remove_witnesses(&self) -> Result<(), Error> {
-        match &self.witness_directory {
-            // An earlier attempt may have failed to sync the removal.
-            Some(directory) if self.witnesses.is_empty() && self.files.exist() => {
-                self.storage.sync_directory(directory).map_err(Error::sync(directory))
-            }
-            _ => self.witnesses.iter().try_for_each(|path| self.remove(path)),
+    fn update_witness(&self) -> Result<(), Error> {
+        if self.keeps_witness {
+            self.witness.mark_opening(&*self.storage, &self.findings.swapped)
+        } else if self.witness.exists() || self.files.exist() {
+            self.witness.remove(&*self.storage)
+        } else {
+            Ok(())
         }
-    }
-
-    /// Syncs even if the file is absent, because an earlier attempt may have failed to.
-    fn remove(&self, path: &Path) -> Result<(), Error> {
-        remove_if_there(&*self.storage, path).map_err(Error::io("remove", path))?;
-        let Some(parent) = path.parent() else { return Ok(()) };
-        self.storage.sync_directory(parent).map_err(Error::sync(parent))
     }
 }

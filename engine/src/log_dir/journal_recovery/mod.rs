@@ -5,6 +5,7 @@
 //! | `case` | tells what has happened to the directory, and decides whether it is refused |
 //! | `comparison` | checks one log |
 //! | `journal_recovery` | writes what the logs lack |
+//! | `witness` | tells an interrupted open from the work of another program |
 //!
 //! The first two only read, so a refusal changes nothing. They check the batches that crash recovery is about to scan,
 //! because recovery would truncate a log at the first bad one.
@@ -12,6 +13,8 @@
 mod case;
 mod comparison;
 mod journal_recovery;
+mod witness;
 
 pub(crate) use journal_recovery::JournalRecovery;
 pub use journal_recovery::JournalStatus;
+pub(crate) use witness::restore_witness;

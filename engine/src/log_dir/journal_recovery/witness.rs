@@ -1,0 +1,127 @@
+//! The [witness file](WITNESS) during a store's open.
+//!
+//! Recovery changes the logs without telling the journal, and its syncs can fail, so the next open must know whether one
+//! was interrupted. Removing the witness would show that, but would look like the work of another program, which may
+//! have compacted any log. So a store renames it to [`OPENING_WITNESS`], and back once its new journal has started.
+//!
+//! Recovery changes the size of a log's sealed segments when it completes a compaction swap. The renamed file lists the
+//! resulting sizes in the format of an offset checkpoint, and is empty if there are none.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use crate::error::Error;
+use crate::io::Storage;
+use crate::io::storage::{exists, read_small, remove_if_there, replace_file};
+use crate::journal::{WITNESS, create_witness};
+use crate::log_dir::files::OffsetCheckpoint;
+use crate::log_dir::files::layout::CHECKPOINT_BYTES_MAX;
+use crate::log_dir::view::LogDir;
+use crate::segment::OPENING_WITNESS;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::{Offset, TopicPartition};
+
+/// The bytes in the sealed segments of each log whose compaction swap recovery completes.
+pub(super) type SwappedSizes = BTreeMap<TopicPartition, u64>;
+
+/// The witness files of a directory. There is at most one, unless files were copied into it.
+#[derive(Debug, Default)]
+pub(super) struct Witness {
+    paths: Vec<PathBuf>,
+    /// The partition directory in which a store creates the file.
+    directory: Option<PathBuf>,
+    /// Whether a store's open was interrupted.
+    pub(super) is_opening: bool,
+    /// The sizes that the interrupted open has recorded.
+    pub(super) swapped: SwappedSizes,
+}
+
+impl Witness {
+    pub(super) fn find(dir: &LogDir) -> Result<Self, Error> {
+        let storage = &**dir.storage();
+        let state =
+            dir.partitions().iter().filter(|one| one.topic_partition.topic == TRANSACTION_STATE_TOPIC);
+        let first = state.clone().min_by_key(|one| one.topic_partition.partition);
+        let mut found = Self { directory: first.map(|one| one.path.clone()), ..Self::default() };
+        for path in state.flat_map(|one| [OPENING_WITNESS, WITNESS].map(|name| one.path.join(name))) {
+            if !exists(storage, &path).map_err(Error::io("read", &path))? {
+                continue;
+            }
+            if path.ends_with(OPENING_WITNESS) {
+                found.is_opening = true;
+                found.swapped = read_sizes(storage, &path)?;
+            }
+            found.paths.push(path);
+        }
+        Ok(found)
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        !self.paths.is_empty()
+    }
+
+    /// Durably records that a store is opening. A directory without a witness gets none.
+    pub(super) fn mark_opening(&self, storage: &dyn Storage, swapped: &SwappedSizes) -> Result<(), Error> {
+        let Some(directory) = &self.directory else { return Ok(()) };
+        let Some(kept) = self.paths.iter().find(|path| path.starts_with(directory)) else {
+            return self.remove(storage);
+        };
+        self.paths.iter().filter(|path| *path != kept).try_for_each(|path| remove_durably(storage, path))?;
+        let opening = directory.join(OPENING_WITNESS);
+        if *kept != opening {
+            storage.rename(kept, &opening).map_err(Error::io("rename", kept))?;
+        }
+        // Also without a rename, because an earlier attempt may have failed here.
+        storage.sync_directory(directory).map_err(Error::sync(directory))?;
+        if *swapped == self.swapped {
+            return Ok(());
+        }
+        let entries =
+            swapped.iter().map(|(partition, bytes)| (partition.clone(), Offset(bytes.cast_signed())));
+        let sizes = OffsetCheckpoint { entries: entries.collect(), repeated: Vec::new() };
+        replace_file(storage, &opening, sizes.encode().as_bytes()).map_err(Error::replace(opening))
+    }
+
+    /// Durably records that the journal no longer knows every write.
+    pub(super) fn remove(&self, storage: &dyn Storage) -> Result<(), Error> {
+        match &self.directory {
+            // An earlier attempt may have failed to sync the removal.
+            Some(directory) if !self.exists() => {
+                storage.sync_directory(directory).map_err(Error::sync(directory))
+            }
+            _ => self.paths.iter().try_for_each(|path| remove_durably(storage, path)),
+        }
+    }
+}
+
+/// Durably gives a partition of `__transaction_state` the ordinary witness file, once the new journal has started.
+pub(crate) fn restore_witness(storage: &dyn Storage, partition: &Path) -> Result<(), Error> {
+    let opening = partition.join(OPENING_WITNESS);
+    match storage.open(&opening).and_then(|file| file.size()) {
+        Ok(0) => {}
+        // The next open must not find these sizes.
+        Ok(_) => replace_file(storage, &opening, &[]).map_err(Error::replace(&opening))?,
+        Err(error) if error.kind() == ErrorKind::NotFound => return create_witness(storage, partition),
+        Err(error) => return Err(Error::io("read", opening)(error)),
+    }
+    storage.rename(&opening, &partition.join(WITNESS)).map_err(Error::io("rename", opening))?;
+    storage.sync_directory(partition).map_err(Error::sync(partition))
+}
+
+/// A damaged file has no sizes, so the logs must then match the journal.
+fn read_sizes(storage: &dyn Storage, path: &Path) -> Result<SwappedSizes, Error> {
+    let bytes = read_small(storage, path, CHECKPOINT_BYTES_MAX).map_err(Error::io("read", path))?;
+    let mut sizes = SwappedSizes::new();
+    for (partition, size) in OffsetCheckpoint::parse(&bytes).unwrap_or_default().entries {
+        sizes.insert(partition, size.0.cast_unsigned());
+    }
+    Ok(sizes)
+}
+
+/// Syncs even if the file is absent, because an earlier attempt may have failed to.
+pub(super) fn remove_durably(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
+    remove_if_there(storage, path).map_err(Error::io("remove", path))?;
+    let Some(parent) = path.parent() else { return Ok(()) };
+    storage.sync_directory(parent).map_err(Error::sync(parent))
+}
