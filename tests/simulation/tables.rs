@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redrive::batch::{BatchFrame, Decompressor};
 use redrive::store::{PartitionSnapshot, Record};
-use redrive::{Store, StoreError, Table, TableOptions, Topic};
+use redrive::{ReadUpTo, Store, StoreError, Table, TableOptions, Topic};
 
 use crate::history::Tables;
 use crate::model::TOPICS;
@@ -40,6 +41,8 @@ fn text(bytes: &[u8]) -> String {
 struct Log {
     offsets: std::ops::Range<i64>,
     records: Vec<Entry>,
+    /// If partitions were added from this one on, the end offsets that the earlier ones had then.
+    addition: Option<Vec<i64>>,
 }
 
 /// Everything that a table shows.
@@ -97,9 +100,57 @@ fn compare(world: &World, topic: &Topic) -> Result<Checked, StoreError> {
 fn read_logs(topic: &Topic) -> Result<Vec<Log>, StoreError> {
     let read = |partition| {
         let offsets = topic.offsets(partition)?;
-        Ok(Log { offsets, records: entries(topic.read_committed(partition, ..)?)? })
+        let replica = topic.partition(partition)?;
+        let mut records = entries(topic.read_committed(partition, ..)?)?;
+        records.extend(rest_of_transactions(replica.log(), offsets.end)?);
+        Ok(Log { offsets, records, addition: read_addition(replica.log())? })
     };
     (0..topic.partition_count()).map(read).collect()
+}
+
+/// The records from `end` on of the committed transactions that begin below it.
+fn rest_of_transactions(log: &redrive::log::Log, end: i64) -> Result<Vec<Entry>, redrive::Error> {
+    let view = log.view();
+    let mut next = view.offsets().log_start_offset;
+    let mut open = BTreeMap::<_, Vec<Entry>>::new();
+    let mut rest = Vec::new();
+    let mut decompressor = Decompressor::new();
+    while view.offsets().high_watermark.0 > end {
+        let bytes = view.read(next, 1, ReadUpTo::HighWatermark, true)?.bytes;
+        let Ok((frame, _)) = BatchFrame::parse(&bytes) else { break };
+        next = frame.last_offset().next();
+        let batch = frame.verify().expect("a valid batch");
+        for record in batch.records(&mut decompressor, &log.limits()).expect("records") {
+            let record = record.expect("a record");
+            if frame.is_control() {
+                let records = open.remove(&frame.producer_id()).unwrap_or_default();
+                let is_commit = record.key == Some(&[0, 0, 0, 1]);
+                if is_commit && records.first().is_some_and(|first| first.offset < end) {
+                    rest.extend(records.into_iter().filter(|record| record.offset >= end));
+                }
+            } else if frame.is_transactional() {
+                open.entry(frame.producer_id()).or_default().push(Entry {
+                    key: text(record.key.unwrap_or_default()),
+                    offset: record.offset.0,
+                    timestamp: record.timestamp,
+                    value: record.value.map(text),
+                });
+            }
+        }
+    }
+    rest.sort_by_key(|record| record.offset);
+    Ok(rest)
+}
+
+fn read_addition(log: &redrive::log::Log) -> Result<Option<Vec<i64>>, redrive::Error> {
+    let path = log.directory().join("redrive-partitions-added");
+    let bytes = match log.storage().open(&path).and_then(|file| file.map()) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Err(source) => return Err(redrive::Error::Io { operation: "read", path, source }),
+    };
+    let end = |line: &str| line.rsplit(' ').next()?.parse().ok();
+    Ok(String::from_utf8_lossy(&bytes).lines().skip(2).map(end).collect())
 }
 
 fn entries(records: impl Iterator<Item = Result<Record, StoreError>>) -> Result<Vec<Entry>, StoreError> {
@@ -118,7 +169,10 @@ fn expect(topic: &Topic, logs: &[Log]) -> Shown {
     let mut deciding = BTreeSet::new();
     for (key, records) in &latest {
         let rank = |(partition, record): &(&i32, &&Entry)| {
-            (record.timestamp, **partition == topic.partition_for(key), **partition)
+            let is_before =
+                |ends: &&Vec<i64>| ends.get(**partition as usize).is_none_or(|end| *end <= record.offset);
+            let additions = logs.iter().flat_map(|log| &log.addition).filter(is_before).count();
+            (additions, record.timestamp, **partition == topic.partition_for(key), **partition)
         };
         let (partition, record) = records.iter().max_by_key(rank).expect("a record for each key");
         deciding.insert((*partition, record.offset));
@@ -167,14 +221,13 @@ fn show<'k>(
     Ok(shown)
 }
 
-/// Returns a snapshot's records, or a violation if its lookups, count or offset disagree with them.
+/// Returns a snapshot's records, or a violation if its lookups or count disagree with them.
 pub(crate) fn read_snapshot(snapshot: &PartitionSnapshot) -> Result<Checked<Vec<Record>>, StoreError> {
     let records: Vec<_> = snapshot.iter().collect::<Result<_, _>>()?;
     let mut agrees = snapshot.len()? == records.len() && snapshot.is_empty()? == records.is_empty();
     for record in &records {
         let key = record.key().unwrap_or_default();
-        agrees &= record.offset() < snapshot.offset()
-            && record.value().is_some()
+        agrees &= record.value().is_some()
             && snapshot.get(key)?.as_deref() == record.value()
             && snapshot.record(key)?.as_ref().map(Entry::of) == Some(Entry::of(record));
     }

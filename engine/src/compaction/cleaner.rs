@@ -337,6 +337,7 @@ impl<L: Liveness> Round<'_, L> {
     ) -> Result<(), Error> {
         let rules = Rules {
             now_ms,
+            kept_tombstones: self.log.compaction.kept_tombstones.lock().clone(),
             config: self.config,
             high_watermark: self.high_watermark,
             last_records: self.log.last_records(),

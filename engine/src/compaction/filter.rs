@@ -6,13 +6,14 @@ use super::marks::Marks;
 use super::transactions::Role;
 use crate::batch::legacy::LegacyRecord;
 use crate::batch::{BatchBuilder, BatchFrame, BuildError, Compression, NewRecord, Record};
-use crate::log::{LastRecords, LogConfig};
+use crate::log::{KeptTombstones, LastRecords, LogConfig};
 use crate::types::Offset;
 
 /// The inputs, other than keys, that apply to a whole group of segments.
 #[derive(Debug)]
 pub(super) struct Rules<'a> {
     pub(super) now_ms: i64,
+    pub(super) kept_tombstones: KeptTombstones,
     pub(super) config: &'a LogConfig,
     pub(super) high_watermark: Offset,
     /// Each producer's last record.
@@ -61,9 +62,10 @@ impl BatchMarks<'_> {
 }
 
 impl Rules<'_> {
-    /// Whether a batch's delete horizon has passed.
+    /// Whether a batch's delete horizon has passed, and no table needs its tombstones.
     pub(super) fn is_due(&self, frame: &BatchFrame<'_>) -> bool {
         frame.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= self.now_ms)
+            && !self.kept_tombstones.has(frame)
     }
 
     pub(super) fn decide(&self, frame: &BatchFrame<'_>, role: Role, records: &BatchMarks<'_>) -> Verdict {

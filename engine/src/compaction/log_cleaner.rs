@@ -83,6 +83,8 @@ pub(super) type Clean<'c> =
     dyn FnMut(&Log, CleaningRange, i64, Pace<'_>) -> Result<CleaningReport, Error> + 'c;
 /// A method of [`Cleaner`] that runs one pass.
 type Method = fn(&mut Cleaner, &Log, CleaningRange, i64, Pace<'_>) -> Result<CleaningReport, Error>;
+/// Called with the time of a pass, after its range is chosen and before it holds any lock of the log.
+type BeforePass = Box<dyn Fn(&Log, i64) + Send + Sync>;
 /// Makes one for each thread.
 type MakeClean = dyn Fn() -> Result<Box<Clean<'static>>, Error> + Send + Sync;
 
@@ -91,6 +93,7 @@ struct Shared {
     roots: Mutex<Vec<Arc<LogManager>>>,
     config: LogCleanerConfig,
     clock: Box<dyn Fn() -> i64 + Send + Sync>,
+    before_pass: Option<BeforePass>,
     states: States,
     throttle: Throttle,
     /// Held during selection, so that threads do not choose from the same snapshot.
@@ -133,7 +136,7 @@ impl LogCleaner {
         config: LogCleanerConfig,
         clock: impl Fn() -> i64 + Send + Sync + 'static,
     ) -> Result<Self, Error> {
-        Self::start_method(roots, config, Box::new(clock), Cleaner::clean, Duration::ZERO)
+        Self::start_method(roots, config, Box::new(clock), Cleaner::clean, None, Duration::ZERO)
     }
 
     /// The threads wait for `delay` before their first pass.
@@ -142,6 +145,7 @@ impl LogCleaner {
         config: LogCleanerConfig,
         clock: Box<dyn Fn() -> i64 + Send + Sync>,
         method: Method,
+        before_pass: Option<BeforePass>,
         delay: Duration,
     ) -> Result<Self, Error> {
         let settings = config.cleaner;
@@ -151,7 +155,7 @@ impl LogCleaner {
                 Box::new(move |log, range, now, pace| method(&mut cleaner, log, range, now, pace));
             Ok(clean)
         };
-        Self::start_with(roots, config, clock, Arc::new(make), delay)
+        Self::start_with(roots, config, clock, Arc::new(make), before_pass, delay)
     }
 
     pub(super) fn start_with(
@@ -159,6 +163,7 @@ impl LogCleaner {
         config: LogCleanerConfig,
         clock: Box<dyn Fn() -> i64 + Send + Sync>,
         make: Arc<MakeClean>,
+        before_pass: Option<BeforePass>,
         delay: Duration,
     ) -> Result<Self, Error> {
         let has_range = config.io_max_bytes_per_second > 0.0 && config.retry_ms >= 1;
@@ -172,6 +177,7 @@ impl LogCleaner {
             throttle: Throttle::new(config.io_max_bytes_per_second),
             config,
             clock,
+            before_pass,
             turns: Mutex::default(),
             figures: Mutex::default(),
             dead_data: OnceLock::new(),
@@ -456,8 +462,10 @@ impl Shared {
     fn clean(&self, chosen: Chosen<'_>, clean: &mut Clean<'_>) -> Result<CleaningReport, Error> {
         let Chosen { root, log, truncations, range, busy } = chosen;
         let result = catch_panic(&log, || {
+            let now_ms = (self.clock)();
+            self.before_pass.iter().for_each(|before_pass| before_pass(&log, now_ms));
             log.mark_compacting(range.first_uncleanable_offset)?;
-            clean(&log, range, (self.clock)(), &|bytes| self.pace(&log, &busy, bytes))
+            clean(&log, range, now_ms, &|bytes| self.pace(&log, &busy, bytes))
         });
         let result = result.and_then(|report| {
             if report.end_offset <= range.first_dirty_offset {

@@ -74,8 +74,15 @@ fn start(
         let clean: Box<Clean<'static>> = Box::new(move |log, range, _, pace| clean(log, range, pace));
         Ok(clean)
     };
-    LogCleaner::start_with(vec![Arc::clone(root)], config, Box::new(|| NOW), Arc::new(make), Duration::ZERO)
-        .expect("a service")
+    LogCleaner::start_with(
+        vec![Arc::clone(root)],
+        config,
+        Box::new(|| NOW),
+        Arc::new(make),
+        None,
+        Duration::ZERO,
+    )
+    .expect("a service")
 }
 
 /// One whose work a test does itself.

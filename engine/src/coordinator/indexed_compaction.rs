@@ -24,7 +24,7 @@ impl LogCleaner {
         config: LogCleanerConfig,
         clock: impl Fn() -> i64 + Send + Sync + 'static,
     ) -> Result<Self, Error> {
-        Self::start_method(roots, config, Box::new(clock), Cleaner::clean_indexed, Duration::ZERO)
+        Self::start_method(roots, config, Box::new(clock), Cleaner::clean_indexed, None, Duration::ZERO)
     }
 }
 

@@ -1,10 +1,33 @@
-//! Synchronises compaction with deleting or reopening a log.
+//! Synchronises compaction with deleting or reopening a log, and with its tables.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
+use parking_lot::{Mutex, ReentrantMutex, ReentrantMutexGuard};
 
+use crate::batch::BatchFrame;
 use crate::error::Error;
+use crate::types::Offset;
+
+/// The batches whose tombstones a pass must keep, even after their delete horizon.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum KeptTombstones {
+    #[default]
+    None,
+    /// Their base offsets, ascending.
+    In(Arc<[Offset]>),
+    All,
+}
+
+impl KeptTombstones {
+    pub(crate) fn has(&self, frame: &BatchFrame<'_>) -> bool {
+        match self {
+            Self::None => false,
+            Self::In(base_offsets) => base_offsets.binary_search(&frame.base_offset()).is_ok(),
+            Self::All => !frame.is_control(),
+        }
+    }
+}
 
 /// Lets a deletion cancel the running compaction pass and wait for it. The pass would otherwise keep creating files under
 /// the old directory name, which may belong to a new partition by then.
@@ -13,6 +36,8 @@ pub(crate) struct CompactionGate {
     /// Reentrant, because a pass calls back into code that may delete the partition.
     running: ReentrantMutex<()>,
     is_closed: AtomicBool,
+    /// A store sets it before each pass.
+    pub(crate) kept_tombstones: Mutex<KeptTombstones>,
 }
 
 impl CompactionGate {
@@ -25,6 +50,10 @@ impl CompactionGate {
     /// Like `enter`, but does not wait for a running pass.
     pub(crate) fn try_enter(&self) -> Option<ReentrantMutexGuard<'_, ()>> {
         self.running.try_lock().filter(|_| !self.is_closed())
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.running.is_locked()
     }
 
     pub(crate) fn is_closed(&self) -> bool {

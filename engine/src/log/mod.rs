@@ -67,11 +67,13 @@ mod view;
 mod writer;
 
 pub(crate) use addresses::Addresses;
+pub(crate) use compaction_gate::KeptTombstones;
 pub(crate) use compaction_marker::{compacting_below, marker_path};
 pub(crate) use journaled::{BYPASS_BYTES_MIN, Verified};
 pub(crate) use recovery::{RECOVERY_CHECKPOINT, resume_point};
 pub(crate) use replace::LastRecords;
 pub(crate) use state_files::{note_if_failed_sync, read_epochs};
+pub(crate) use view::OffsetsWatch;
 
 pub use append::{AppendError, AppendInfo, Appended, LeaderRequest};
 pub use config::{CleanupPolicy, LogConfig};

@@ -72,6 +72,12 @@ impl PublishedOffsets {
         }
     }
 
+    /// A number that rises with each change, before a reader can see that change.
+    #[inline]
+    pub(super) fn stamp(&self) -> u64 {
+        self.stamp.load(Ordering::Acquire)
+    }
+
     /// The log end offset alone. Everything below it is readable.
     pub(super) fn log_end(&self) -> Offset {
         Offset(self.log_end.load(Ordering::Acquire))

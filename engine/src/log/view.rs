@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::core::SegmentList;
+use super::core::{Core, SegmentList};
 use super::log::Log;
 use super::offsets::LogOffsets;
 use crate::batch::Limits;
@@ -50,7 +50,23 @@ pub struct LogView {
     pub(crate) limits: Limits,
 }
 
+/// Tells with one load whether a log's offsets have changed.
+#[derive(Debug)]
+pub(crate) struct OffsetsWatch(Arc<Core>);
+
+impl OffsetsWatch {
+    /// While it stays the same, so do the offsets that were read after it.
+    #[inline]
+    pub(crate) fn stamp(&self) -> u64 {
+        self.0.offsets.stamp()
+    }
+}
+
 impl Log {
+    pub(crate) fn watch_offsets(&self) -> OffsetsWatch {
+        OffsetsWatch(Arc::clone(&self.core))
+    }
+
     /// A consistent set of the log's offsets.
     pub fn offsets(&self) -> LogOffsets {
         self.core.offsets.read()
@@ -131,6 +147,11 @@ impl LogView {
     /// The segments, by ascending base offset. The last may have grown since the view was taken.
     pub(crate) fn pinned_segments(&self) -> &[Arc<Segment>] {
         &self.view.segments
+    }
+
+    /// The number of the segment that holds an offset, or 0 if that is below all.
+    pub(crate) fn segment_number(&self, offset: Offset) -> usize {
+        self.view.segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1)
     }
 
     /// Like [`Log::read`], on this snapshot.

@@ -28,9 +28,10 @@ impl Line {
 /// A fixed number of lines, initially zero.
 #[derive(Debug, Default)]
 pub(crate) struct Lines {
-    /// `None` for zero lines, which cannot be mapped. Raw, since a pointer derived from a shared reference to bytes
+    /// `None` if the lines are in `heap`. Raw, since a pointer derived from a shared reference to bytes
     /// must not be written through.
     mapping: Option<MmapRaw>,
+    heap: Box<[Line]>,
     count: usize,
 }
 
@@ -46,7 +47,7 @@ impl Lines {
     pub(crate) fn zeroed(count: usize) -> io::Result<Self> {
         let bytes = count.checked_mul(size_of::<Line>()).ok_or(io::ErrorKind::OutOfMemory)?;
         if bytes == 0 {
-            return Ok(Self { mapping: None, count: 0 });
+            return Ok(Self::default());
         }
         let mapping = MmapRaw::from(MmapMut::map_anon(bytes)?);
         #[cfg(not(miri))]
@@ -54,7 +55,12 @@ impl Lines {
             // Only a hint: without huge pages there are more page faults and TLB misses.
             let _ = mapping.advise(memmap2::Advice::HugePage);
         }
-        Ok(Self { mapping: Some(mapping), count })
+        Ok(Self { mapping: Some(mapping), heap: Box::default(), count })
+    }
+
+    /// Allocates a few lines without a system call. They cannot [grow](Self::grow).
+    pub(crate) fn on_heap(count: usize) -> Self {
+        Self { mapping: None, heap: (0..count).map(|_| Line(Default::default())).collect(), count }
     }
 
     /// Like [`zeroed`](Self::zeroed), but faults all pages in with one system call. A page that is first read and then
@@ -79,6 +85,7 @@ impl Lines {
     /// # Errors
     /// The allocation failed. The lines are unchanged.
     pub(crate) fn grow(&mut self, count: usize) -> io::Result<()> {
+        assert!(self.heap.is_empty(), "only a mapping can grow");
         let bytes = count.max(self.count).checked_mul(size_of::<Line>()).ok_or(io::ErrorKind::OutOfMemory)?;
         let Some(mapping) = &mut self.mapping else { return Self::zeroed(count).map(|lines| *self = lines) };
         // SAFETY: the mapping is anonymous, so all of its new size is backed by memory. `&mut self` proves that nothing
@@ -122,7 +129,7 @@ impl Deref for Lines {
             Some(mapping) => unsafe {
                 std::slice::from_raw_parts(mapping.as_mut_ptr().cast::<Line>(), self.count)
             },
-            None => &[],
+            None => &self.heap,
         }
     }
 }
@@ -135,7 +142,7 @@ impl DerefMut for Lines {
             Some(mapping) => unsafe {
                 std::slice::from_raw_parts_mut(mapping.as_mut_ptr().cast::<Line>(), self.count)
             },
-            None => &mut [],
+            None => &mut self.heap,
         }
     }
 }

@@ -18,6 +18,7 @@ use super::config::file::{self as config_file, ConfigFile};
 use super::error::{Result, StoreError};
 use super::recovery::create_directory;
 use super::store::Store;
+use super::topic::additions;
 use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::io::storage::{read_small, replace_file};
@@ -44,6 +45,7 @@ struct Source {
     first_dirty: Option<Offset>,
     /// The end of the compaction passes that may have changed the view, if that is after `first_dirty`.
     compacting_below: Option<Offset>,
+    addition: Option<OffsetCheckpoint>,
 }
 
 impl Store {
@@ -116,6 +118,7 @@ impl Store {
             topic_id,
             first_dirty,
             compacting_below: None,
+            addition: None,
         }));
         drop(roles);
         for source in &mut sources {
@@ -124,6 +127,7 @@ impl Store {
             let entries = catalog.context.options.storage.list(&path).map_err(Error::io("list", path))?;
             let end = compacting_below(&entries).max(directory.root.cleaner_offset(source.name()));
             source.compacting_below = end.filter(|end| Some(*end) > source.first_dirty);
+            source.addition = additions::read(&source.log)?;
         }
         // A failed write may have left a commit half appended.
         catalog.context.check()?;
@@ -227,6 +231,9 @@ impl Source {
         if let Some(topic_id) = self.topic_id {
             let metadata = PartitionMetadata { version: 0, topic_id };
             write(storage, &directory.join(PARTITION_METADATA), metadata.encode())?;
+        }
+        if let Some(ends) = &self.addition {
+            write(storage, &directory.join(additions::FILE), ends.encode())?;
         }
         if let Some(end) = self.compacting_below {
             let path = marker_path(&directory, end);

@@ -135,7 +135,16 @@ impl Engine {
         let config = context.settings.cleaner.clone();
         let delay = maintenance::STARTUP_DELAY.min(Duration::from_millis(config.backoff_ms));
         let now_ms = Box::new(move || clock.now_ms());
-        let cleaner = LogCleaner::start_method(Vec::new(), config, now_ms, Cleaner::clean_indexed, delay)?;
+        let tables = Arc::<Tables>::default();
+        let before_pass = Box::new(Arc::clone(&tables).before_pass(Arc::clone(&catalog)));
+        let cleaner = LogCleaner::start_method(
+            Vec::new(),
+            config,
+            now_ms,
+            Cleaner::clean_indexed,
+            Some(before_pass),
+            delay,
+        )?;
         let interval = Duration::from_millis(context.settings.dead_data_interval_ms);
         cleaner.watch_dead_data(interval);
         let requests = Requests {
@@ -151,7 +160,7 @@ impl Engine {
             requests,
             producer_ids,
             cleaner: Arc::new(cleaner),
-            tables: Arc::default(),
+            tables,
             maintaining: RwLock::default(),
             threads: Mutex::default(),
             closed: OnceLock::new(),

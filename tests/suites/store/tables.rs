@@ -20,18 +20,18 @@ use super::support::{
 
 const CHECKPOINT: &str = "/data/store/stock-0/redrive-table-checkpoint";
 
-fn with_stock(options: StoreOptions, config: TopicConfig) -> Outcome<(Store, Topic)> {
+pub(super) fn with_stock(options: StoreOptions, config: TopicConfig) -> Outcome<(Store, Topic)> {
     let store = options.open(DIR)?;
     let stock = store.topic("stock", config)?;
     Ok((store, stock))
 }
 
-fn one_partition() -> TopicConfig {
+pub(super) fn one_partition() -> TopicConfig {
     TopicConfig::partitions(1)
 }
 
 /// Commits changes like `a=1 b=2 c` to a partition. A key without a value is deleted.
-fn write(store: &Store, topic: &Topic, partition: i32, changes: &str) -> Result<(), StoreError> {
+pub(super) fn write(store: &Store, topic: &Topic, partition: i32, changes: &str) -> Result<(), StoreError> {
     let mut txn = store.producer("writer")?.begin()?;
     for change in changes.split(' ') {
         match change.split_once('=') {
@@ -43,21 +43,23 @@ fn write(store: &Store, topic: &Topic, partition: i32, changes: &str) -> Result<
 }
 
 /// Changes for 1,000 keys.
-fn many(value: &str) -> String {
+pub(super) fn many(value: &str) -> String {
     Vec::from_iter((0..1000).map(|key| format!("key-{key}={value}"))).join(" ")
 }
 
-fn show(records: impl Iterator<Item = Result<Record, StoreError>>) -> Result<Vec<String>, StoreError> {
+pub(super) fn show(
+    records: impl Iterator<Item = Result<Record, StoreError>>,
+) -> Result<Vec<String>, StoreError> {
     records.map(|record| record.map(|one| format!("{}={}", text(one.key()), text(one.value())))).collect()
 }
 
-fn get(table: &Table, key: &str) -> Result<Option<String>, StoreError> {
+pub(super) fn get(table: &Table, key: &str) -> Result<Option<String>, StoreError> {
     Ok(table.get(key)?.map(|value| text(Some(&value))))
 }
 
 /// The entries in the order of iteration, after checking that lookups and the count agree with them.
 #[track_caller]
-fn contents(table: &Table) -> Result<String, StoreError> {
+pub(super) fn contents(table: &Table) -> Result<String, StoreError> {
     let entries = show(table.iter()?)?;
     assert_eq!((table.len()?, table.is_empty()?), (entries.len(), entries.is_empty()), "{entries:?}");
     for (key, value) in entries.iter().filter_map(|entry| entry.split_once('=')) {
@@ -571,12 +573,12 @@ fn handles_with_equal_options_share_one_table() -> Outcome {
     let (store, stock) = with_stock(in_memory(), one_partition())?;
     write(&store, &stock, 0, "a=1 b=2")?;
     let table = stock.table()?;
-    // The reload makes it differ from a table that is loaded now.
-    stock.delete_records(0, 1)?;
     let size = stock.partition(0)?.log().size();
-    assert_eq!(table.stats()?.scanned_bytes, 2 * size);
-    assert_eq!(store.get_topic("stock").ok_or("a topic")?.table()?.stats()?.scanned_bytes, 2 * size);
-    assert_eq!(stock.table_with(TableOptions::default().threads(1))?.stats()?.scanned_bytes, size);
+    // A table that is loaded now has nothing to scan.
+    stock.delete_records(0, 3)?;
+    assert_eq!(table.stats()?.scanned_bytes, size);
+    assert_eq!(store.get_topic("stock").ok_or("a topic")?.table()?.stats()?.scanned_bytes, size);
+    assert_eq!(stock.table_with(TableOptions::default().threads(1))?.stats()?.scanned_bytes, 0);
     Ok(())
 }
 

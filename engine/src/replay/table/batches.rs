@@ -13,11 +13,12 @@ use crate::batch::{BatchFrame, Decompressor, HEADER_LEN, RecordSpan, all_spans, 
 use crate::error::{Error, Reason};
 use crate::io::Region;
 use crate::segment::SegmentFileKind;
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// Up to this many bytes or offsets ahead, walking over batches is faster than a search in the offset index.
-const NEAR_BYTES: u64 = 4 << 10;
-const NEAR_OFFSETS: u64 = 32;
+const NEAR_BYTES: Threshold<u64> = Threshold::new(4 << 10, &[0, 200]);
+const NEAR_OFFSETS: Threshold<u64> = Threshold::new(32, &[0, 3]);
 /// The memory of a cached batch besides its records.
 const ENTRY_BYTES: usize = 256;
 
@@ -74,8 +75,8 @@ impl ReadBatch {
             Target::Position(number - part.address)
         };
         let is_near = |before: &&Self| match location.is_packed() {
-            true => number.wrapping_sub(before.ordinals.end) < NEAR_OFFSETS,
-            false => number.wrapping_sub(before.addresses.end) < NEAR_BYTES,
+            true => number.wrapping_sub(before.ordinals.end) < NEAR_OFFSETS.get(),
+            false => number.wrapping_sub(before.addresses.end) < NEAR_BYTES.get(),
         };
         let near = before.filter(is_near).map(|before| before.addresses.end.saturating_sub(part.address));
         let found = part.find_batch(target, near)?;

@@ -3,6 +3,7 @@
 //! As for a consumer, the transaction indexes say which transactions were aborted, and a scan ends at the last stable offset.
 //! So each batch's outcome is known when it is read, and chunks can be applied in any order.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -18,10 +19,11 @@ use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::producer_state::AbortedTransaction;
 use crate::replay::scan::{MapBuilder, PartitionContext, Scanned};
+use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
 
 /// The most keys that a layer has room for at first: 8 MiB. A long log may have few keys.
-const UNESTIMATED_KEYS_MAX: u64 = 850_000;
+const UNESTIMATED_KEYS_MAX: Threshold<u64> = Threshold::new(850_000, &[4]);
 /// The same if a sample of the log shows more: 128 MiB, which bounds what a wrong estimate costs.
 const ESTIMATED_KEYS_MAX: u64 = 13_600_000;
 /// A first table takes at most 20 bytes per key, and so at most an eighth of the free budget.
@@ -58,6 +60,8 @@ pub(crate) struct ScannedRange {
     /// The number of offsets, which bounds that of keys.
     pub(super) offsets: u64,
     pub(super) aborted: Arc<Aborted>,
+    /// Limits the layer to the transactional batches of these producers, each up to a last offset.
+    pub(super) only: Option<BTreeMap<ProducerId, Offset>>,
 }
 
 /// A layer of a table while its range is scanned.
@@ -84,10 +88,10 @@ impl MapBuilder for LayerBuilder {
         // Compaction leaves more offsets than records, and few batches have more records than bytes.
         let records = range.offsets.min(start.remaining(snapshot));
         let mut capacity = records.min(context.budget.free() / FREE_BYTES_PER_FIRST_KEY);
-        if capacity > UNESTIMATED_KEYS_MAX {
+        if capacity > UNESTIMATED_KEYS_MAX.get() {
             let addresses = range.address + start.position..range.address + snapshot.bytes();
             let keys = estimate_keys(&range.source.segments, context.hasher, addresses);
-            capacity = capacity.min(keys.clamp(UNESTIMATED_KEYS_MAX, ESTIMATED_KEYS_MAX));
+            capacity = capacity.min(keys.clamp(UNESTIMATED_KEYS_MAX.get(), ESTIMATED_KEYS_MAX));
         }
         let filler = Filler::new(range.source.clone(), capacity as usize, charge)?;
         Ok(Self { range: range.clone(), filler, counts: Mutex::default() })
@@ -124,6 +128,12 @@ impl LayerBuilder {
         for batch in batches {
             let from = next..batch.end;
             next = batch.end;
+            if let Some(only) = &self.range.only {
+                let last_offset = batch.producer_id.and_then(|producer_id| only.get(&producer_id));
+                if last_offset.is_none_or(|last_offset| *last_offset < batch.last_offset) {
+                    continue;
+                }
+            }
             if batch
                 .producer_id
                 .is_some_and(|producer_id| self.range.aborted.has(producer_id, batch.last_offset))

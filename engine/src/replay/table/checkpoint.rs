@@ -13,6 +13,7 @@
 //! Integers are big-endian, and the segments are those of an [index checkpoint](crate::replay::transactions::checkpoint). A load checks the
 //! whole file before it uses any of it.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
@@ -112,12 +113,12 @@ impl Header {
     }
 }
 
-/// The checksum of the aborted transactions that begin below an offset. They are not in the covered bytes: their markers
+/// The checksum of the aborted transactions that overlap some offsets. They are not in the covered bytes: their markers
 /// may come later, and a transaction index can be lost or rebuilt.
-fn aborted_crc(view: &LogView, isolation: Isolation, end: Offset) -> Result<u32, Error> {
+fn aborted_crc(view: &LogView, isolation: Isolation, offsets: Range<Offset>) -> Result<u32, Error> {
     let mut crc = crc32fast::Hasher::new();
     if isolation == Isolation::ReadCommitted {
-        for aborted in view.aborted_between(view.offsets().log_start_offset, end)? {
+        for aborted in view.aborted_between(offsets.start, offsets.end)? {
             for field in [aborted.producer_id.0, aborted.first_offset.0, aborted.last_offset.0] {
                 crc.update(&field.to_be_bytes());
             }
@@ -128,6 +129,7 @@ fn aborted_crc(view: &LogView, isolation: Isolation, end: Offset) -> Result<u32,
 
 /// Writes the checkpoint of a state, and returns its size.
 pub(super) fn write(state: &State, to: &TableCheckpoint) -> Result<u64, Error> {
+    let state = &state.stable();
     let lineage = &state.lineage;
     let segments = cover(state)?;
     let layer = match &state.scanned.layers[..] {
@@ -138,13 +140,17 @@ pub(super) fn write(state: &State, to: &TableCheckpoint) -> Result<u64, Error> {
         seed: lineage.hasher.seed(),
         is_read_committed: lineage.settings.isolation == Isolation::ReadCommitted,
         shape: [0; 2],
-        log_start_offset: state.view.offsets().log_start_offset,
+        log_start_offset: lineage.log_start_offset,
         end_offset: state.offset(),
         next_offset: state.scanned.end.next_offset,
         entries: layer.entries as u64,
         tombstones: layer.tombstones as u64,
         counts: state.scanned.counts,
-        aborted_crc: aborted_crc(&state.view, lineage.settings.isolation, state.offset())?,
+        aborted_crc: aborted_crc(
+            &state.view,
+            lineage.settings.isolation,
+            lineage.log_start_offset..state.offset(),
+        )?,
         lines_crc: 0,
         segments,
     };
@@ -188,18 +194,21 @@ fn cover(state: &State) -> Result<Vec<CoveredSegment>, Error> {
 /// A checkpoint that matches its log.
 pub(super) struct Resumed {
     pub(super) seed: Seed,
+    pub(super) log_start_offset: Offset,
     pub(super) scanned: Scanned,
     pub(super) covered: Vec<CoveredSegment>,
     pub(super) status: CheckpointStatus,
 }
 
-/// Reads a checkpoint, and checks it against the segments of a view. `storage` is that of the log.
+/// Reads a checkpoint, and checks it against the segments of a view. `storage` is that of the log. With
+/// `may_start_earlier`, it accepts one that has some records below the log start offset.
 pub(super) fn read(
     from: &TableCheckpoint,
     isolation: Isolation,
     view: &LogView,
     segments: &Segments,
     storage: Arc<dyn Storage>,
+    may_start_earlier: bool,
 ) -> Result<Resumed, Mismatch> {
     let HeaderBytes { file, body, end } = FORMAT.open(&*from.storage, &from.path)?;
     let header = Header::parse(&body)?;
@@ -207,7 +216,8 @@ pub(super) fn read(
     if header.is_read_committed != (isolation == Isolation::ReadCommitted) {
         return Err(Mismatch::Unsuitable("it was written for the other isolation level"));
     }
-    if header.log_start_offset != offsets.log_start_offset {
+    let holds_start = (header.log_start_offset..header.next_offset).contains(&offsets.log_start_offset);
+    if header.log_start_offset != offsets.log_start_offset && !(may_start_earlier && holds_start) {
         return Err(Mismatch::LogStart(header.log_start_offset, offsets.log_start_offset));
     }
     let (files, infos) = segments.files(0, storage);
@@ -215,7 +225,7 @@ pub(super) fn read(
     if header.end_offset > visible_end(&offsets, isolation) {
         return Err(Mismatch::Unsuitable("it ends after the part of the log that can be read"));
     }
-    if header.aborted_crc != aborted_crc(view, isolation, header.end_offset)? {
+    if header.aborted_crc != aborted_crc(view, isolation, header.log_start_offset..header.end_offset)? {
         return Err(Mismatch::Unsuitable("the aborted transactions have changed"));
     }
 
@@ -249,5 +259,11 @@ pub(super) fn read(
         end_offset: header.end_offset,
         is_verified: false,
     };
-    Ok(Resumed { seed: header.seed, scanned, covered: header.segments, status })
+    Ok(Resumed {
+        seed: header.seed,
+        log_start_offset: header.log_start_offset,
+        scanned,
+        covered: header.segments,
+        status,
+    })
 }

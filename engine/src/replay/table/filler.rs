@@ -22,12 +22,15 @@ use crate::machine::lines::{Line, Lines};
 use crate::replay::index::{Arena, Extent, Table};
 use crate::replay::pieces::read_while_helping;
 use crate::replay::scan::Charge;
+use crate::threshold::Threshold;
 
 /// Packed keys are copied after this many were read from their batches, and one more for so many scanned batches.
-const READS_MAX: usize = 64;
+const READS_MAX: Threshold<usize> = Threshold::new(64, &[0, 2]);
 const BATCHES_PER_READ: usize = 8;
 /// Keys that are copied between checks of the budget.
-const COPIES_PER_CHARGE: usize = 1 << 10;
+const COPIES_PER_CHARGE: Threshold<usize> = Threshold::new(1 << 10, &[2]);
+/// Up to 64 KiB, the system calls for a mapping would cost more than filling the table.
+const HEAP_LINES_MAX: Threshold<usize> = Threshold::new(1 << 10, &[0]);
 
 /// What older keys are read from.
 #[derive(Clone, Debug)]
@@ -117,7 +120,7 @@ impl Index {
                 }
             };
             notes[slot].store(note, Ordering::Release);
-            if done % COPIES_PER_CHARGE == 0 {
+            if done % COPIES_PER_CHARGE.get() == 0 {
                 charge.set_bytes((self.table.bytes() + arena.bytes()) as u64 + sorted_bytes, keys)?;
             }
         }
@@ -126,7 +129,11 @@ impl Index {
 }
 
 fn allocate(charge: &Charge<'_>, lines: usize) -> io::Result<Lines> {
-    charge.budget.lines(lines, charge.threads())
+    if lines <= HEAP_LINES_MAX.get() {
+        Ok(Lines::on_heap(lines))
+    } else {
+        charge.budget.lines(lines, charge.threads())
+    }
 }
 
 /// Allocates lines after adding them to the share, so that none above the budget become resident.
@@ -169,8 +176,9 @@ impl Filler {
         let read = || read_while_helping(&self.index, charge.threads());
         let batches =
             self.packed_batches.fetch_add(step.packed_batches, Ordering::Relaxed) + step.packed_batches;
-        let reads_left =
-            || (READS_MAX + batches / BATCHES_PER_READ).saturating_sub(self.reads.load(Ordering::Relaxed));
+        let reads_left = || {
+            (READS_MAX.get() + batches / BATCHES_PER_READ).saturating_sub(self.reads.load(Ordering::Relaxed))
+        };
         found.pad();
         let keys = Keys([step.window, &found.copied]);
         let Source { segments, cache, cpu } = &self.source;

@@ -1,8 +1,11 @@
 //! The index of one range of a log.
 
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 
-use super::location::Location;
+use parking_lot::Mutex;
+
+use super::location::{Location, Lowest};
 use crate::machine::cpu::CpuKind;
 use crate::replay::index::{Found, StoredTable, Table};
 use crate::types::Offset;
@@ -23,8 +26,12 @@ pub(super) struct Layer {
     pub(super) tombstones: usize,
     /// All its records have lower offsets.
     pub(super) end_offset: Offset,
-    /// Found on first use. The layers below one never change either.
+    /// Found on first use. A merge of the layers below does not change it.
     pub(super) shadowed: OnceLock<Shadowed>,
+    /// The last result of [`added_values`](Self::added_values) for a later point than the start.
+    added_values: Mutex<Option<(Lowest, isize)>>,
+    /// Whether a merge has claimed it.
+    pub(super) is_claimed: AtomicBool,
 }
 
 /// The records that a layer supersedes: for each of its keys, the latest record in the layers below, if there is one.
@@ -37,7 +44,34 @@ pub(super) struct Shadowed {
 
 impl Layer {
     pub(super) fn new(slots: Slots, entries: usize, tombstones: usize, end_offset: Offset) -> Self {
-        Self { slots, entries, tombstones, end_offset, shadowed: OnceLock::new() }
+        Self {
+            slots,
+            entries,
+            tombstones,
+            end_offset,
+            shadowed: OnceLock::new(),
+            added_values: Mutex::default(),
+            is_claimed: AtomicBool::new(false),
+        }
+    }
+
+    /// By how much it changes the number of keys with a value after `lowest`, given what it supersedes.
+    pub(super) fn added_values(&self, shadowed: &Shadowed, lowest: Lowest) -> isize {
+        if lowest == Lowest::START {
+            return (self.entries - self.tombstones) as isize - shadowed.values as isize;
+        }
+        let mut last = self.added_values.lock();
+        if let Some((_, added)) = last.filter(|(point, _)| *point == lowest) {
+            return added;
+        }
+        let values = |locations: &[Location]| {
+            locations.iter().filter(|location| !location.is_tombstone() && lowest.admits(**location)).count()
+        };
+        let mut locations = Vec::new();
+        self.push_locations(&mut locations);
+        let added = values(&locations) as isize - values(&shadowed.locations) as isize;
+        *last = Some((lowest, added));
+        added
     }
 
     /// The first location that matches a hash and that `is_key` accepts.

@@ -48,3 +48,21 @@ impl Location {
         self.0 & TOMBSTONE != 0
     }
 }
+
+/// A point in the log, as the lowest plain and the lowest packed location after it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Lowest {
+    pub(super) plain: Location,
+    pub(super) packed: Location,
+}
+
+impl Lowest {
+    /// Before every record.
+    pub(super) const START: Self = Self { plain: Location(0), packed: Location(0) };
+
+    /// Whether a record is after this point.
+    #[inline]
+    pub(super) fn admits(self, location: Location) -> bool {
+        location >= if location.is_packed() { self.packed } else { self.plain }
+    }
+}

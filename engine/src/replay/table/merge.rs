@@ -1,45 +1,134 @@
 //! Merges the layers of a table. It reads one key for each entry, however long their range of the log is.
 
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::batches::Cursor;
 use super::candidates::{Candidate, KeyCandidates};
 use super::filler::{Filler, Step};
 use super::layer::Layer;
+use super::shadows::shadowed_by;
 use super::state::State;
 use crate::error::Error;
 use crate::replay::pieces::Threads;
 use crate::replay::scan::{Budget, Candidates, Charge};
+use crate::threshold::Threshold;
 
 /// Each layer has more than this many times the entries of all layers above it. So 100 million keys take at most 12 layers,
 /// and an entry is merged a few times for each of them.
 const RATIO: usize = 4;
 /// The candidates that are applied together.
-const STEP: usize = 2048;
+const STEP: Threshold<usize> = Threshold::new(2048, &[1, 5]);
+/// The most memory that a table takes for each entry of its capacity.
+const ENTRY_BYTES_MAX: u64 = 20;
 
 /// Merges the newest layers, until [`RATIO`] holds again.
 pub(super) fn merge_top_layers(state: &mut State, budget: &Budget) -> Result<(), Error> {
-    let layers = &state.scanned.layers;
+    let due = due_layers(&state.scanned.layers, usize::MAX);
+    if !due.is_empty() {
+        let merged = merge(state, &state.scanned.layers[due.clone()], budget)?;
+        state.scanned.layers.splice(due, [Arc::new(merged)]);
+    }
+    Ok(())
+}
+
+/// The newest layers whose merge restores [`RATIO`], as far as they are unclaimed and have at most so many entries.
+pub(super) fn due_layers(layers: &[Arc<Layer>], entries_max: usize) -> Range<usize> {
     let mut first = layers.len();
     let mut entries_above = 0;
     for (number, layer) in layers.iter().enumerate().rev() {
+        if layer.is_claimed.load(Ordering::Relaxed) || entries_above + layer.entries > entries_max {
+            break;
+        }
         if layer.entries <= RATIO * entries_above {
             first = number;
         }
         entries_above += layer.entries;
     }
-    if first < layers.len() {
-        let merged = merge(state, &layers[first..], budget)?;
-        state.scanned.layers.truncate(first);
-        state.scanned.layers.push(Arc::new(merged));
+    first..layers.len()
+}
+
+/// A claim on consecutive layers. Until it is dropped, other merges leave them alone, so that later snapshots still have them.
+#[derive(Debug)]
+pub(crate) struct Merge {
+    state: Arc<State>,
+    numbers: Range<usize>,
+}
+
+/// A layer, with the claim on those that it replaces.
+#[derive(Debug)]
+pub(crate) struct Merged {
+    claim: Merge,
+    layer: Arc<Layer>,
+}
+
+impl Merge {
+    /// `None` for less than two layers, or if one is claimed.
+    pub(super) fn claim(state: &Arc<State>, numbers: Range<usize>) -> Option<Self> {
+        let layers = &state.stable_layers()[numbers.clone()];
+        if layers.len() < 2 || layers.iter().any(|layer| layer.is_claimed.load(Ordering::Relaxed)) {
+            return None;
+        }
+        for layer in layers {
+            let was_claimed = layer.is_claimed.swap(true, Ordering::Relaxed);
+            debug_assert!(!was_claimed, "one thread at a time claims layers");
+        }
+        Some(Self { state: Arc::clone(state), numbers })
     }
-    Ok(())
+
+    /// Merges the layers, with at most `memory_budget` bytes for the new one.
+    pub(crate) fn run(self, memory_budget: Option<u64>) -> Result<Merged, Error> {
+        let layer = Arc::new(merge(&self.state, self.layers(), &Budget::new(memory_budget))?);
+        let merged = Merged { claim: self, layer };
+        let claim = &merged.claim;
+        // The table is being counted, and the next count would have to look up all these keys.
+        if claim.layers()[1..].iter().any(|layer| layer.shadowed.get().is_some())
+            && let Some(state) = merged.applied_to(&claim.state)
+        {
+            shadowed_by(&state, claim.numbers.start)?;
+        }
+        Ok(merged)
+    }
+
+    fn layers(&self) -> &[Arc<Layer>] {
+        &self.state.scanned.layers[self.numbers.clone()]
+    }
+}
+
+impl Drop for Merge {
+    fn drop(&mut self) {
+        self.layers().iter().for_each(|layer| layer.is_claimed.store(false, Ordering::Relaxed));
+    }
+}
+
+impl Merged {
+    /// A copy of a state with the new layer. `None` if the state is from another load.
+    pub(super) fn applied_to(&self, state: &State) -> Option<State> {
+        let old = self.claim.layers();
+        let first = state.stable_layers().iter().position(|layer| Arc::ptr_eq(layer, &old[0]))?;
+        let numbers = first..first + old.len();
+        let found = &state.stable_layers()[numbers.clone()];
+        assert!(
+            found.iter().map(Arc::as_ptr).eq(old.iter().map(Arc::as_ptr)),
+            "claimed layers stay together"
+        );
+        let mut state = State { scanned_bytes: 0, ..state.clone() };
+        state.scanned.layers.splice(numbers, [Arc::clone(&self.layer)]);
+        Some(state)
+    }
 }
 
 /// One layer with the latest entry of each key in some consecutive layers.
 pub(super) fn merge(state: &State, layers: &[Arc<Layer>], budget: &Budget) -> Result<Layer, Error> {
     let charge = Charge::new(budget, &state.lineage.partition, Threads::One);
-    let filler = Filler::new(state.source(), layers.iter().map(|layer| layer.entries).sum(), &charge)?;
+    let entries = layers.iter().map(|layer| layer.entries);
+    let mut capacity: usize = entries.clone().sum();
+    if capacity as u64 > budget.free() / ENTRY_BYTES_MAX {
+        // That is enough if the other layers only update its keys. Otherwise the table grows.
+        capacity = entries.max().unwrap_or(0);
+    }
+    let filler = Filler::new(state.source(), capacity, &charge)?;
     let mut found = KeyCandidates::default();
     let mut cursor = Cursor::default();
     let apply = |found: &mut KeyCandidates| {
@@ -55,7 +144,7 @@ pub(super) fn merge(state: &State, layers: &[Arc<Layer>], budget: &Budget) -> Re
     for layer in layers {
         for location in layer.sorted_locations() {
             let (bytes, span) = cursor.fields(&state.segments, Some(&state.lineage.cache), location)?;
-            if found.len() >= STEP || found.is_full() || !found.has_room(span.key_len) {
+            if found.len() >= STEP.get() || found.is_full() || !found.has_room(span.key_len) {
                 apply(&mut found)?;
             }
             let from_key = &bytes[span.key_at..];
@@ -72,5 +161,8 @@ pub(super) fn merge(state: &State, layers: &[Arc<Layer>], budget: &Budget) -> Re
         }
         apply(&mut found)?;
     }
-    filler.finish(&charge)
+    let mut merged = filler.finish(&charge)?;
+    merged.end_offset = layers.last().map_or(merged.end_offset, |last| last.end_offset);
+    debug_assert!(layers.iter().all(|layer| layer.entries <= merged.entries), "a merge loses no key");
+    Ok(merged)
 }

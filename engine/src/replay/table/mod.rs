@@ -7,6 +7,8 @@
 //! The shared [scan](super::scan) reads a range of the log. `fast_path` and `candidates` turn its batches into candidates,
 //! `builder` drops those of aborted transactions, and `filler` and `apply` put the others into the shared hash table, from
 //! any number of threads. `segments` and `batches` read the records back.
+//!
+//! A store's tables use `following`, which leaves merges and loads to the caller, and completes `interleaved` transactions.
 
 mod apply;
 mod batches;
@@ -17,6 +19,8 @@ mod counts;
 mod estimate;
 mod fast_path;
 mod filler;
+mod following;
+mod interleaved;
 mod layer;
 mod location;
 mod merge;
@@ -28,6 +32,9 @@ mod shadows;
 mod snapshot;
 mod state;
 mod tail;
+
+pub(crate) use following::Rebuilt;
+pub(crate) use merge::Merge;
 
 pub use counts::TableCounts;
 pub use record::TableRecord;

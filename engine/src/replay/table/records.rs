@@ -62,19 +62,24 @@ impl TableRecords {
         superseded.sort_unstable();
         let mut superseded = superseded.into_iter().peekable();
         locations.retain(|location| superseded.next_if_eq(location).is_none() && !location.is_tombstone());
+        locations.retain(|location| state.lowest.admits(*location));
         Ok(Self::new(state, locations, Offset(0)))
     }
 
     /// The entries of all layers from an offset on.
     pub(super) fn changes(state: &Arc<State>, from: Offset) -> Result<Self, Error> {
+        Ok(Self::new(state, state.locations_from(from)?, from))
+    }
+
+    /// The entries of all layers that are tombstones.
+    pub(super) fn tombstones(state: &Arc<State>) -> Self {
         let mut locations = Vec::new();
-        for layer in state.scanned.layers.iter().filter(|layer| layer.end_offset > from) {
+        for layer in state.scanned.layers.iter().filter(|layer| layer.tombstones > 0) {
             layer.push_locations(&mut locations);
         }
-        let lowest = state.segments.lowest_from(from)?;
-        locations.retain(|location| *location >= lowest[usize::from(location.is_packed())]);
+        locations.retain(|location| location.is_tombstone() && state.lowest.admits(*location));
         locations.sort_unstable();
-        Ok(Self::new(state, locations, from))
+        Self::new(state, locations, Offset(0))
     }
 
     /// The locations must be sorted.

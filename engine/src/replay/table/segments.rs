@@ -4,21 +4,22 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use super::location::{Location, NUMBER_BITS};
+use super::location::{Location, Lowest, NUMBER_BITS};
 use crate::batch::cursor::{BatchCursor, Frame, FrameAt};
-use crate::batch::{Limits, RecordSpan, record_span};
+use crate::batch::{HEADER_LEN, Limits, RecordSpan, all_spans, record_span};
 use crate::error::{Error, Reason};
 use crate::io::{Region, Storage};
 use crate::log::{LogView, SegmentInfo};
 use crate::replay::open_log::PinnedFiles;
 use crate::segment::SegmentFileKind;
 use crate::segment::segment::Segment;
+use crate::threshold::Threshold;
 use crate::types::{Offset, TopicPartition};
 
 /// The offsets that one segment can hold.
 const SEGMENT_OFFSETS: u64 = 1 << 31;
 /// The bytes of log that are checked together after a checkpoint.
-const BLOCK_BYTES: u64 = 4 << 10;
+const BLOCK_BYTES: Threshold<u64> = Threshold::new(4 << 10, &[32, 300]);
 
 /// The whole batches at the start of one segment.
 #[derive(Debug)]
@@ -107,16 +108,16 @@ impl Part {
         }
     }
 
-    /// Checks the CRCs of the batches that overlap some byte positions.
-    fn check(&self, positions: Range<u64>) -> Result<(), Error> {
-        let mut position = positions.start;
+    /// Checks the CRCs of the batches that overlap some byte positions, and returns the positions of those batches.
+    fn check(&self, positions: Range<u64>) -> Result<Range<u64>, Error> {
+        let mut checked = positions.start..positions.start;
         let mut near = None;
-        while position < positions.end.min(self.len) {
-            let found = self.find_batch(Target::Position(position), near)?;
-            position = found.position + found.size;
-            near = Some(position);
+        while checked.end < positions.end.min(self.len) {
+            let found = self.find_batch(Target::Position(checked.end), near)?;
+            checked = checked.start.min(found.position)..found.position + found.size;
+            near = Some(checked.end);
         }
-        Ok(())
+        Ok(checked)
     }
 
     fn corrupt(&self, position: u64, reason: Reason) -> Error {
@@ -140,6 +141,29 @@ struct Skipped {
     checked: Vec<AtomicU64>,
 }
 
+impl Skipped {
+    /// The word and the mask of a block's bit. A block that two parts share has a bit for each.
+    #[inline]
+    fn bit(&self, block: u64, part_number: usize) -> (&AtomicU64, u64) {
+        let bit = block as usize + part_number;
+        (&self.checked[bit / 64], 1 << (bit % 64))
+    }
+
+    /// Checks the batches of a block, and marks it and every other block that they fill.
+    #[cold]
+    fn check(&self, block: u64, part_number: usize, part: &Part) -> Result<(), Error> {
+        let position = |block: u64| (block * BLOCK_BYTES.get()).saturating_sub(part.address);
+        let checked = part.check(position(block)..position(block + 1))?;
+        let first = (part.address + checked.start).div_ceil(BLOCK_BYTES.get());
+        let end = (part.address + checked.end).min(self.end) / BLOCK_BYTES.get();
+        for block in (first..end).chain([block]) {
+            let (word, mask) = self.bit(block, part_number);
+            word.fetch_or(mask, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}
+
 /// The batches of a log from the segment of its start offset up to some offset. There is at least one part.
 #[derive(Clone, Debug)]
 pub(super) struct Segments {
@@ -151,22 +175,22 @@ pub(super) struct Segments {
 }
 
 impl Segments {
-    /// The batches of a view that end below `end`. They must include all of `earlier`.
+    /// The batches of a view that end below `end`. With `earlier`, they follow its parts, of which the view needs only the last.
     pub(super) fn new(
         partition: &TopicPartition,
         view: &LogView,
         end: Offset,
         earlier: Option<&Self>,
     ) -> Result<Self, Error> {
-        let all = view.pinned_segments();
-        let holding =
-            |offset| all.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1);
-        let segments = &all[holding(view.offsets().log_start_offset)..=holding(end)];
+        let start =
+            earlier.map_or(view.offsets().log_start_offset, |earlier| earlier.last().segment.base_offset());
+        let segments = &view.pinned_segments()[view.segment_number(start)..=view.segment_number(end)];
+        debug_assert!(earlier.is_none_or(|earlier| Arc::ptr_eq(&earlier.last().segment, &segments[0])));
 
         // Only the last of the earlier parts can have grown.
         let mut parts =
             earlier.map_or_else(Vec::new, |earlier| earlier.parts[..earlier.parts.len() - 1].to_vec());
-        for (number, segment) in segments.iter().enumerate().skip(parts.len()) {
+        for (number, segment) in segments.iter().enumerate() {
             let is_last = number + 1 == segments.len();
             let len = if is_last { segment.position_of_limit(end)? } else { segment.size() };
             let before = parts.last();
@@ -204,13 +228,17 @@ impl Segments {
 
     /// Notes that no scan has checked the bytes below an address.
     pub(super) fn skip_to(&mut self, end: u64) {
-        let blocks = (end / BLOCK_BYTES) as usize + self.parts.len();
+        let blocks = (end / BLOCK_BYTES.get()) as usize + self.parts.len();
         let checked = (0..=blocks / 64).map(|_| AtomicU64::new(0)).collect();
         self.skipped = Some(Arc::new(Skipped { end, checked }));
     }
 
     pub(super) fn parts(&self) -> &[Arc<Part>] {
         &self.parts
+    }
+
+    pub(super) fn last(&self) -> &Part {
+        &self.parts[self.parts.len() - 1]
     }
 
     /// The parts from one on, as a scan or a checkpoint takes them.
@@ -240,14 +268,39 @@ impl Segments {
         &self.parts[self.parts[1..].partition_point(|part| part.ordinal <= ordinal)]
     }
 
-    /// The lowest plain and packed location that a record at or above an offset can have.
-    pub(super) fn lowest_from(&self, offset: Offset) -> Result<[Location; 2], Error> {
+    /// A point before the records at or above an offset. It may be at the start of their batch.
+    pub(super) fn lowest_from(&self, offset: Offset) -> Result<Lowest, Error> {
         let offset = offset.min(self.end_offset);
         let part = &self.parts[self.parts[1..].partition_point(|part| part.segment.base_offset() <= offset)];
         let offset = offset.max(part.segment.base_offset());
         let position = part.segment.position_of_limit(offset)?;
         let ordinal = part.ordinal_of(offset).min(part.ordinal + SEGMENT_OFFSETS);
-        Ok([Location::plain(part.address + position, false), Location::packed(ordinal, false)])
+        Ok(Lowest {
+            plain: Location::plain(part.address + position, false),
+            packed: Location::packed(ordinal, false),
+        })
+    }
+
+    /// Like [`lowest_from`](Self::lowest_from), and after all records below the offset.
+    pub(super) fn exact_lowest_from(&self, offset: Offset) -> Result<Lowest, Error> {
+        let mut lowest = self.lowest_from(offset)?;
+        let address = lowest.plain.number();
+        let part = self.part_at(address);
+        let position = address - part.address;
+        if position < part.len
+            && let Frame::Batch(frame) = part.find_batch(Target::Position(position), Some(position))?.frame
+            && !frame.is_packed()
+        {
+            let is_valid = all_spans(&frame, &frame.bytes()[HEADER_LEN..], |span| {
+                if frame.base_offset().0.wrapping_add(span.offset_delta.into()) < offset.0 {
+                    lowest.plain = Location::plain(address + (HEADER_LEN + span.end) as u64, false);
+                }
+            });
+            if !is_valid {
+                return Err(part.changed(position));
+            }
+        }
+        Ok(lowest)
     }
 
     /// The bytes from an address to the end of its part, or none if that is not mapped yet.
@@ -264,14 +317,10 @@ impl Segments {
         let number = self.number_at(address);
         let part = &self.parts[number];
         if let Some(skipped) = self.skipped.as_ref().filter(|skipped| address < skipped.end) {
-            let block = address / BLOCK_BYTES;
-            // A block that two parts share has a bit for each.
-            let bit = block as usize + number;
-            let word = &skipped.checked[bit / 64];
-            if word.load(Ordering::Relaxed) >> (bit % 64) & 1 == 0 {
-                let position = |block: u64| (block * BLOCK_BYTES).saturating_sub(part.address);
-                part.check(position(block)..position(block + 1))?;
-                word.fetch_or(1 << (bit % 64), Ordering::Relaxed);
+            let block = address / BLOCK_BYTES.get();
+            let (word, mask) = skipped.bit(block, number);
+            if word.load(Ordering::Relaxed) & mask == 0 {
+                skipped.check(block, number, part)?;
             }
         }
         let bytes = part.bytes()?;

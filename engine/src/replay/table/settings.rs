@@ -10,6 +10,9 @@ use crate::machine::cpu::CpuPath;
 use crate::producer_state::Isolation;
 use crate::replay::scan::IoChoice;
 use crate::replay::settings::CHUNK_BYTES;
+use crate::threshold::Threshold;
+
+const DEFAULT_CHUNK_BYTES: Threshold<usize> = Threshold::new(CHUNK_BYTES, &[128, 700]);
 
 /// The settings of a [`TableSnapshot`](super::TableSnapshot), and of all that follow from it.
 #[derive(Clone, Debug)]
@@ -46,7 +49,7 @@ impl Default for TableSettings {
             cpu: CpuPath::Auto,
             memory_budget: None,
             cache_bytes: 16 << 20,
-            chunk_bytes: CHUNK_BYTES,
+            chunk_bytes: DEFAULT_CHUNK_BYTES.get(),
             checkpoint: None,
         }
     }

@@ -7,9 +7,10 @@ use super::layer::Shadowed;
 use super::location::Location;
 use super::state::State;
 use crate::error::Error;
+use crate::threshold::Threshold;
 
 /// The most keys, and about the most bytes of keys, that are looked up together.
-const GROUP_KEYS: usize = 1 << 16;
+const GROUP_KEYS: Threshold<usize> = Threshold::new(1 << 16, &[1, 3]);
 const GROUP_BYTES: usize = 4 << 20;
 
 /// A key whose older record has not been found yet.
@@ -36,7 +37,7 @@ pub(super) fn shadowed_by(state: &State, number: usize) -> Result<&Shadowed, Err
         let hash = state.lineage.hasher.hash(key);
         sought.push(Sought { hash, key: copies.len()..copies.len() + key.len(), is_found: false });
         copies.extend_from_slice(key);
-        if sought.len() >= GROUP_KEYS || copies.len() >= GROUP_BYTES || done + 1 == locations.len() {
+        if sought.len() >= GROUP_KEYS.get() || copies.len() >= GROUP_BYTES || done + 1 == locations.len() {
             find_below(state, number, &mut sought, &copies, &mut shadowed.locations)?;
             sought.clear();
             copies.clear();

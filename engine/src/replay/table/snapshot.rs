@@ -1,3 +1,4 @@
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -5,13 +6,15 @@ use parking_lot::Mutex;
 use super::batches::{BatchCache, Cursor};
 use super::checkpoint::{self, Resumed};
 use super::counts::TableCounts;
+use super::location::Lowest;
+use super::merge::merge_top_layers;
 use super::record::TableRecord;
 use super::records::TableRecords;
 use super::segments::Segments;
 use super::settings::{TableCheckpoint, TableSettings};
 use super::shadows::shadowed_by;
 use super::state::{End, Lineage, Scanned, State, visible_end};
-use super::tail::scan_tail;
+use super::tail::{budget_after, scan_tail};
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::hash::{IdHasher, Seed};
@@ -41,7 +44,7 @@ use crate::types::Offset;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
-pub struct TableSnapshot(Arc<State>);
+pub struct TableSnapshot(pub(super) Arc<State>);
 
 /// The sizes of a table's live records, and of the others in its log. Bytes are counted after decompression.
 #[derive(Clone, Debug)]
@@ -74,41 +77,14 @@ impl TableSnapshot {
     /// [`Error::Io`], [`Error::Index`], [`Error::LogTooLong`], [`Error::Threads`]; [`Error::Config`] and
     /// [`Error::IoUnavailable`] for settings that this machine does not support.
     pub fn load(log: &Log, settings: &TableSettings) -> Result<Self, Error> {
-        let cpu = CpuKind::select(settings.cpu).map_err(|reason| Error::Config { reason })?;
-        let view = log.view();
-        let partition = log.topic_partition();
-        let mut segments =
-            Segments::new(partition, &view, visible_end(&view.offsets(), settings.isolation), None)?;
-
-        let read = |from| checkpoint::read(from, settings.isolation, &view, &segments, log.storage());
-        let Resumed { seed, scanned, covered, status } = match settings.checkpoint.as_ref().map(read) {
-            Some(Ok(resumed)) => resumed,
-            Some(Err(reason)) => {
-                if !matches!(reason, Mismatch::Absent) {
-                    tracing::info!(%partition, %reason, "cannot use the table's checkpoint; reading the log");
-                }
-                from_the_start(&view, &segments, Some(reason.to_string()))?
-            }
-            None => from_the_start(&view, &segments, None)?,
-        };
-        if status.is_used {
-            segments.skip_to(status.covered_bytes);
-        }
-
-        let lineage = Arc::new(Lineage {
-            settings: settings.clone(),
-            partition: partition.clone(),
-            storage: log.storage(),
-            hasher: Arc::new(IdHasher::with_seed(seed, cpu)),
-            cache: Arc::new(BatchCache::new(settings.cache_bytes)),
-            checkpoint: status,
-            covered: Mutex::new(covered),
-        });
-        Self::with_tail(State { lineage, view, segments: Arc::new(segments), scanned, scanned_bytes: 0 })
+        Self::with_tail(start_load(log, settings, false)?)
     }
 
     fn with_tail(mut state: State) -> Result<Self, Error> {
-        scan_tail(&mut state)?;
+        let limit = state.lineage.settings.memory_budget;
+        scan_tail(&mut state, limit)?;
+        let budget = budget_after(&state, limit)?;
+        merge_top_layers(&mut state, &budget)?;
         Ok(Self(Arc::new(state)))
     }
 
@@ -128,15 +104,11 @@ impl TableSnapshot {
     }
 
     fn is_extended_by(&self, view: &LogView) -> bool {
-        let offsets = view.offsets();
         let known = self.0.view.pinned_segments();
         let current = view.pinned_segments().iter().take(known.len());
-        // If every record was deleted, a roll puts the log start into the new segment, and addresses count from there.
-        let first_new = view.pinned_segments().get(known.len());
         known.iter().map(Arc::as_ptr).eq(current.map(Arc::as_ptr))
-            && first_new.is_none_or(|segment| segment.base_offset() > offsets.log_start_offset)
-            && offsets.log_start_offset == self.log_start_offset()
-            && visible_end(&offsets, self.0.lineage.settings.isolation) >= self.offset()
+            && view.offsets().log_start_offset == self.log_start_offset()
+            && self.0.can_follow(view)
     }
 
     /// A snapshot of the log as it is now, with the same settings. This one stays valid, also after an error.
@@ -147,15 +119,11 @@ impl TableSnapshot {
     /// # Errors
     /// As [`load`](Self::load).
     pub fn catch_up(&self, log: &Log) -> Result<Self, Error> {
-        let State { lineage, segments, scanned, .. } = &*self.0;
         let view = log.view();
         if !self.is_extended_by(&view) {
-            return Self::load(log, &lineage.settings);
+            return Self::load(log, &self.0.lineage.settings);
         }
-        let end = visible_end(&view.offsets(), lineage.settings.isolation);
-        let segments = Arc::new(Segments::new(&lineage.partition, &view, end, Some(segments))?);
-        let lineage = Arc::clone(lineage);
-        Self::with_tail(State { lineage, view, segments, scanned: scanned.clone(), scanned_bytes: 0 })
+        Self::with_tail(self.0.extended(view)?)
     }
 
     /// The offset below which it has every record: the last stable offset or, for `read_uncommitted`, the high watermark.
@@ -213,7 +181,7 @@ impl TableSnapshot {
     pub fn len(&self) -> Result<usize, Error> {
         let mut len = 0_usize;
         for (number, layer) in self.0.scanned.layers.iter().enumerate() {
-            len = len.saturating_sub(shadowed_by(&self.0, number)?.values) + layer.entries - layer.tombstones;
+            len = len.saturating_add_signed(layer.added_values(shadowed_by(&self.0, number)?, self.0.lowest));
         }
         Ok(len)
     }
@@ -322,6 +290,61 @@ impl TableSnapshot {
     }
 }
 
+/// A state with what the checkpoint has, if there is one. See [`checkpoint::read`] for `may_start_earlier`.
+pub(super) fn start_load(
+    log: &Log,
+    settings: &TableSettings,
+    may_start_earlier: bool,
+) -> Result<State, Error> {
+    let cpu = CpuKind::select(settings.cpu).map_err(|reason| Error::Config { reason })?;
+    let view = log.view();
+    let partition = log.topic_partition();
+    let mut segments =
+        Segments::new(partition, &view, visible_end(&view.offsets(), settings.isolation), None)?;
+
+    let read =
+        |from| checkpoint::read(from, settings.isolation, &view, &segments, log.storage(), may_start_earlier);
+    let Resumed { seed, log_start_offset, scanned, covered, status } =
+        match settings.checkpoint.as_ref().map(read) {
+            Some(Ok(resumed)) => resumed,
+            Some(Err(reason)) => {
+                if !matches!(reason, Mismatch::Absent) {
+                    tracing::info!(%partition, %reason, "cannot use the table's checkpoint; reading the log");
+                }
+                from_the_start(&view, &segments, Some(reason.to_string()))?
+            }
+            None => from_the_start(&view, &segments, None)?,
+        };
+    if status.is_used {
+        segments.skip_to(status.covered_bytes);
+    }
+
+    let lineage = Arc::new(Lineage {
+        settings: settings.clone(),
+        partition: partition.clone(),
+        storage: log.storage(),
+        log_start_offset,
+        hasher: Arc::new(IdHasher::with_seed(seed, cpu)),
+        cache: Arc::new(BatchCache::new(settings.cache_bytes)),
+        checkpoint: status,
+        covered: Mutex::new(covered),
+    });
+    let lowest = match view.offsets().log_start_offset {
+        start if start == log_start_offset => Lowest::START,
+        start => segments.exact_lowest_from(start)?,
+    };
+    Ok(State {
+        lineage,
+        view,
+        segments: Arc::new(segments),
+        scanned,
+        scanned_bytes: 0,
+        lowest,
+        divided: BTreeSet::new(),
+        stable_segments: None,
+    })
+}
+
 /// The start of a load without a checkpoint: the batch that holds the log start offset.
 fn from_the_start(view: &LogView, segments: &Segments, rejected: Option<String>) -> Result<Resumed, Error> {
     let log_start = view.offsets().log_start_offset;
@@ -331,6 +354,7 @@ fn from_the_start(view: &LogView, segments: &Segments, rejected: Option<String>)
     let end = End { part: 0, position: position.min(first.len), next_offset: base_offset };
     Ok(Resumed {
         seed: Seed::random(),
+        log_start_offset: log_start,
         scanned: Scanned { layers: Vec::new(), counts: TableCounts::default(), end },
         covered: Vec::new(),
         status: CheckpointStatus { rejected, is_verified: true, ..CheckpointStatus::default() },

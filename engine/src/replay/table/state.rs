@@ -1,5 +1,6 @@
 //! The contents of a snapshot.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -8,7 +9,7 @@ use super::batches::{BatchCache, Cursor};
 use super::counts::TableCounts;
 use super::filler::Source;
 use super::layer::Layer;
-use super::location::Location;
+use super::location::{Location, Lowest};
 use super::segments::Segments;
 use super::settings::TableSettings;
 use crate::error::Error;
@@ -17,7 +18,7 @@ use crate::io::Storage;
 use crate::log::{LogOffsets, LogView};
 use crate::producer_state::Isolation;
 use crate::replay::checkpoint::{CheckpointStatus, CoveredSegment};
-use crate::types::{Offset, TopicPartition};
+use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// What the snapshots that follow from one load have in common. Their logs start with the same bytes.
 #[derive(Debug)]
@@ -26,6 +27,8 @@ pub(super) struct Lineage {
     pub(super) partition: TopicPartition,
     /// That of the log.
     pub(super) storage: Arc<dyn Storage>,
+    /// No entry is below it. The log may start later by now.
+    pub(super) log_start_offset: Offset,
     pub(super) hasher: Arc<IdHasher>,
     pub(super) cache: Arc<BatchCache>,
     pub(super) checkpoint: CheckpointStatus,
@@ -52,7 +55,7 @@ pub(super) struct Scanned {
     pub(super) end: End,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct State {
     pub(super) lineage: Arc<Lineage>,
     /// It pins the later segments too, since their markers decide which records count.
@@ -61,6 +64,12 @@ pub(super) struct State {
     pub(super) scanned: Scanned,
     /// The bytes of log that were read to make this state.
     pub(super) scanned_bytes: u64,
+    /// Entries before it are below the log start offset, and do not count.
+    pub(super) lowest: Lowest,
+    /// The producers whose transactions its offset [divides](super::interleaved), if they were looked for.
+    pub(super) divided: BTreeSet<ProducerId>,
+    /// The segments up to its offset, if `segments` and the last layer go on with the rest of those transactions.
+    pub(super) stable_segments: Option<Arc<Segments>>,
 }
 
 /// The offset up to which an isolation level shows a log.
@@ -75,6 +84,68 @@ pub(super) fn visible_end(offsets: &LogOffsets, isolation: Isolation) -> Offset 
 impl State {
     pub(super) fn offset(&self) -> Offset {
         visible_end(&self.view.offsets(), self.lineage.settings.isolation)
+    }
+
+    /// The layers up to its offset.
+    pub(super) fn stable_layers(&self) -> &[Arc<Layer>] {
+        let layers = &self.scanned.layers;
+        &layers[..layers.len() - usize::from(self.stable_segments.is_some())]
+    }
+
+    /// A copy without any record at or above its offset.
+    pub(super) fn stable(&self) -> Self {
+        let mut state = self.clone();
+        if let Some(segments) = state.stable_segments.take() {
+            state.segments = segments;
+            state.scanned.layers.pop();
+        }
+        state
+    }
+
+    /// Whether a later view has everything after the scanned batches unchanged. Only compaction and retention replace earlier
+    /// segments alone: a truncation replaces or removes the last one.
+    pub(super) fn can_follow(&self, view: &LogView) -> bool {
+        let offsets = view.offsets();
+        let log_start = offsets.log_start_offset;
+        let known_start = self.view.offsets().log_start_offset;
+        let known = &self.view.pinned_segments()[self.view.segment_number(self.offset())..];
+        let first = view.segment_number(known[0].base_offset());
+        let current = view.pinned_segments()[first..].iter().take(known.len());
+        known.iter().map(Arc::as_ptr).eq(current.map(Arc::as_ptr))
+            // If every record was deleted, a roll puts the log start into the new segment.
+            && view.segment_number(log_start) <= first
+            && (log_start == known_start || (known_start..self.offset()).contains(&log_start))
+            && visible_end(&offsets, self.lineage.settings.isolation) >= self.offset()
+    }
+
+    /// A copy with the segments of a view that it [can follow](Self::can_follow). Their new batches are yet to be scanned.
+    pub(super) fn extended(&self, view: LogView) -> Result<Self, Error> {
+        debug_assert!(self.can_follow(&view));
+        let mut state = self.stable();
+        let end = visible_end(&view.offsets(), self.lineage.settings.isolation);
+        state.segments = Arc::new(Segments::new(&self.lineage.partition, &view, end, Some(&state.segments))?);
+        let log_start = view.offsets().log_start_offset;
+        if log_start != self.view.offsets().log_start_offset {
+            state.lowest = state.segments.exact_lowest_from(log_start)?;
+        }
+        state.view = view;
+        Ok(state)
+    }
+
+    /// The sorted entries of all layers, from the batch that holds an offset on.
+    pub(super) fn locations_from(&self, from: Offset) -> Result<Vec<Location>, Error> {
+        let mut locations = Vec::new();
+        for layer in self.scanned.layers.iter().filter(|layer| layer.end_offset > from) {
+            layer.push_locations(&mut locations);
+        }
+        let lowest = self.segments.lowest_from(from)?;
+        locations.retain(|location| lowest.admits(*location) && self.lowest.admits(*location));
+        locations.sort_unstable();
+        Ok(locations)
+    }
+
+    pub(super) fn entries(&self) -> usize {
+        self.scanned.layers.iter().map(|layer| layer.entries).sum()
     }
 
     pub(super) fn source(&self) -> Source {
@@ -104,7 +175,7 @@ impl State {
                 }
             });
             if found.is_some() {
-                return read.map(|()| found);
+                return read.map(|()| found.filter(|location| self.lowest.admits(*location)));
             }
         }
         Ok(None)

@@ -1,16 +1,20 @@
 //! The latest committed value of each key of a topic.
 //!
 //! Writers know nothing of tables. A read first compares the log with the snapshot that it has, and scans what is new, so
-//! it sees every commit that has returned. A thread does the same periodically, and writes checkpoints.
+//! it sees every commit that has returned. Work that grows with the keys runs in the background.
 //!
 //! | file | job |
 //! |---|---|
-//! | `partition` | keeps one partition's snapshot current, and checkpoints it |
+//! | `partition` | keeps one partition's snapshot current |
+//! | `upkeep` | merges, rebuilds and checkpoints its index |
+//! | `budget` | the memory limit |
 //! | `shared_keys` | decides between partitions that have the same key |
 //! | `state` | one table, with all its partitions |
-//! | `registry` | the tables of a store, and their thread |
+//! | `tombstones` | finds those that compaction must keep |
+//! | `registry` | the tables of a store, and their threads |
 //! | `table`, `snapshot`, `options` | the public types |
 
+mod budget;
 mod options;
 mod partition;
 mod registry;
@@ -18,6 +22,8 @@ mod shared_keys;
 mod snapshot;
 mod state;
 mod table;
+mod tombstones;
+mod upkeep;
 
 pub use options::TableOptions;
 pub(super) use registry::Tables;

@@ -1,103 +1,122 @@
-//! Keeps the snapshot of one partition current, and checkpoints it.
+//! Keeps the snapshot of one partition current. These steps run under its `progress` lock, where readers wait for them.
 
 use std::num::NonZero;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI32, Ordering};
+use std::time::Instant;
 
-use arc_swap::{ArcSwapOption, Guard};
+use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 
+use super::budget::Budget;
 use super::options::TableOptions;
-use crate::error::Error;
 use crate::replay::{TableCheckpoint, TableSettings, TableSnapshot};
 use crate::store::error::Result;
 use crate::store::topic::partition::Partition;
+use crate::store::topic::partitioner::partition_for;
+use crate::threshold::Threshold;
+use crate::types::Offset;
 
 const CHECKPOINT_FILE: &str = "redrive-table-checkpoint";
-
-/// The memory that the parts of one table hold together.
-#[derive(Debug)]
-pub(super) struct Budget {
-    limit: Option<u64>,
-    used: AtomicU64,
-}
-
-impl Budget {
-    pub(super) fn new(limit: Option<u64>) -> Self {
-        Self { limit, used: AtomicU64::new(0) }
-    }
-
-    pub(super) fn used(&self) -> u64 {
-        self.used.load(Ordering::Relaxed)
-    }
-
-    /// Changes a part's share from `held` to `wanted`, or changes nothing. `keys` is for the error, and runs only then.
-    pub(super) fn resize(
-        &self,
-        held: &mut u64,
-        wanted: u64,
-        partition: &Partition,
-        keys: impl FnOnce() -> usize,
-    ) -> Result<()> {
-        let limit = self.limit.unwrap_or(u64::MAX);
-        let total = |used: u64| used - *held + wanted;
-        let fitting = |used| Some(total(used)).filter(|total| *total <= limit);
-        if let Err(used) = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fitting) {
-            let reason = format!("the table's budget is {limit} bytes; raise TableOptions::memory_bytes_max");
-            let partition = partition.topic_partition().clone();
-            return Err(Error::Memory { partition, needed: total(used), ids: keys() as u64, reason }.into());
-        }
-        *held = wanted;
-        Ok(())
-    }
-
-    pub(super) fn release(&self, held: &mut u64) {
-        self.used.fetch_sub(std::mem::take(held), Ordering::Relaxed);
-    }
-}
+/// Above this many layers, commits and reads alternate too fast to leave all merges to the background.
+const LAYERS_MAX: Threshold<usize> = Threshold::new(24, &[1, 3]);
+/// The most entries that a reader merges or checks, besides those of new records.
+const READER_ENTRIES_MAX: Threshold<usize> = Threshold::new(4096, &[0, 6]);
 
 /// A partition at one moment.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Version {
     pub(super) number: i32,
     pub(super) snapshot: TableSnapshot,
-    /// Two versions with the same count differ only by the records between their offsets.
+    /// Two versions with the same count differ only by the records between their offsets, and by keys that the later has lost.
     pub(super) loads: u64,
+    /// With the same count and the same log start offset, it has lost none.
+    pub(super) rebuilds: u64,
+    /// `None` until its keys are checked.
+    pub(super) placement: Option<Placement>,
 }
 
-/// Which checkpoints are worth their writes.
+/// Where the default partitioner puts the keys of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Occasion {
-    Periodic,
-    /// The table or its store is being closed.
-    Last,
-    Requested,
+pub(super) struct Placement {
+    pub(super) partition_count: i32,
+    /// Whether it puts all of them into this partition. Lookups of other keys can then skip it.
+    pub(super) is_default: bool,
+}
+
+impl Version {
+    /// Checks the keys that have a record at or above an offset.
+    pub(super) fn placement_from(&self, from: Offset, partition_count: i32) -> Result<Placement> {
+        let belongs_here = |key: &[u8]| partition_for(key, partition_count) == self.number;
+        Ok(Placement { partition_count, is_default: self.snapshot.all_keys_from(from, belongs_here)? })
+    }
 }
 
 #[derive(Debug)]
 pub(super) struct TablePartition {
     pub(super) partition: Partition,
-    settings: TableSettings,
-    budget: Arc<Budget>,
+    /// That of the topic.
+    pub(super) partition_count: AtomicI32,
+    pub(super) settings: TableSettings,
+    pub(super) budget: Arc<Budget>,
     /// `None` before a load has succeeded. Replaced under `progress`, and read without a lock.
-    version: ArcSwapOption<Version>,
-    /// Held during a scan.
-    progress: Mutex<Progress>,
+    pub(super) version: ArcSwapOption<Version>,
+    /// Held during a rebuild or a checkpoint. Taken before `progress`.
+    pub(super) maintaining: Mutex<()>,
+    /// Held during a catch-up.
+    pub(super) progress: Mutex<Progress>,
 }
 
 #[derive(Debug, Default)]
-struct Progress {
+pub(super) struct Progress {
     loads: u64,
     /// Its share of the budget.
     memory_bytes: u64,
     /// The bytes of the log that all its scans have read.
-    scanned_bytes: u64,
+    pub(super) scanned_bytes: u64,
     /// The value of `scanned_bytes` up to which a checkpoint would spare the next load.
-    checkpointed_bytes: u64,
+    pub(super) checkpointed_bytes: u64,
     /// The value of `scanned_bytes` at the last attempt to write one. After a failure, the log must grow before the next.
-    attempted_bytes: u64,
-    /// Whether the last scan failed. Only a read repeats it, because it may be long and fail again.
-    has_failed: bool,
+    pub(super) attempted_bytes: u64,
+    /// The time of that attempt. `None` if there was none for this index.
+    pub(super) attempted_at: Option<Instant>,
+    /// Whether the last catch-up failed. Only a read repeats it, because it may be long and fail again.
+    pub(super) has_failed: bool,
+    /// When a long merge or a check of the keys last failed.
+    pub(super) upkeep_failed_at: Option<Instant>,
+    /// Whether the next load must make the smallest index, which a checkpoint and its tail are not.
+    pub(super) is_short_of_memory: bool,
+    /// Versions that the background frees, so that no reader has to unmap an index or a segment.
+    pub(super) retained: Vec<Arc<Version>>,
+}
+
+impl Progress {
+    pub(super) fn retain(&mut self, version: &Arc<Version>) {
+        if !self.retained.iter().any(|other| Arc::ptr_eq(other, version)) {
+            self.retained.push(Arc::clone(version));
+        }
+    }
+
+    /// Notes that a checkpoint would spare all that the latest scan has read, because it has made a new index.
+    pub(super) fn start_index(&mut self, snapshot: &TableSnapshot) {
+        self.checkpointed_bytes = self.scanned_bytes - snapshot.scanned_bytes();
+        self.attempted_at = snapshot.checkpoint().is_used.then(Instant::now);
+    }
+}
+
+/// The settings for one of a topic's `count` partitions.
+pub(super) fn settings(partition: &Partition, count: usize, options: &TableOptions) -> TableSettings {
+    let log = partition.log();
+    let has_checkpoints = options.has_checkpoints && partition.0.context.settings.has_checkpoints();
+    let checkpoint = TableCheckpoint { storage: log.storage(), path: log.directory().join(CHECKPOINT_FILE) };
+    let defaults = TableSettings::default();
+    TableSettings {
+        threads: NonZero::new(options.threads).unwrap_or(defaults.threads),
+        memory_budget: options.memory_bytes_max,
+        cache_bytes: options.cache_bytes / count,
+        checkpoint: has_checkpoints.then_some(checkpoint),
+        ..defaults
+    }
 }
 
 impl TablePartition {
@@ -108,136 +127,116 @@ impl TablePartition {
         options: &TableOptions,
         budget: Arc<Budget>,
     ) -> Self {
-        let log = partition.log();
-        let has_checkpoints = options.has_checkpoints && partition.0.context.settings.has_checkpoints();
-        let checkpoint =
-            TableCheckpoint { storage: log.storage(), path: log.directory().join(CHECKPOINT_FILE) };
-        let defaults = TableSettings::default();
-        let settings = TableSettings {
-            threads: NonZero::new(options.threads).unwrap_or(defaults.threads),
-            memory_budget: options.memory_bytes_max,
-            cache_bytes: options.cache_bytes / count,
-            checkpoint: has_checkpoints.then_some(checkpoint),
-            ..defaults
-        };
-        Self { partition, settings, budget, version: ArcSwapOption::empty(), progress: Mutex::default() }
+        Self {
+            settings: settings(&partition, count, options),
+            partition,
+            partition_count: AtomicI32::new(count as i32),
+            budget,
+            version: ArcSwapOption::empty(),
+            maintaining: Mutex::default(),
+            progress: Mutex::default(),
+        }
     }
 
     pub(super) fn number(&self) -> i32 {
         self.partition.topic_partition().partition
     }
 
-    pub(super) fn scanned_bytes(&self) -> u64 {
-        self.progress.lock().scanned_bytes
-    }
-
-    /// Calls `read` with a version that has every record that was visible before this call.
-    #[inline]
-    pub(super) fn with_current<T>(&self, read: impl FnOnce(&Arc<Version>) -> Result<T>) -> Result<T> {
-        let version: Guard<_> = self.version.load();
-        if let Some(version) = version.as_ref().filter(|one| one.snapshot.is_current(self.partition.log())) {
-            return read(version);
-        }
-        // A reload frees the old version first.
-        drop(version);
-        let version = self.catch_up(&mut self.progress.lock())?;
-        read(&version)
-    }
-
-    pub(super) fn current(&self) -> Result<Arc<Version>> {
-        self.with_current(|version| Ok(Arc::clone(version)))
-    }
-
-    /// Catches up in the background. In any case it releases the segments that the log has deleted.
-    pub(super) fn follow(&self) {
-        let mut progress = self.progress.lock();
-        if progress.has_failed {
-            self.drop_outdated(&mut progress);
-        } else if let Err(error) = self.catch_up(&mut progress) {
-            let partition = self.partition.topic_partition();
-            tracing::warn!(%partition, %error, "a table cannot follow its log; its next read will try again");
-        }
-    }
-
-    fn catch_up(&self, progress: &mut Progress) -> Result<Arc<Version>> {
-        let caught_up = self.scan(progress);
+    /// Returns a version that has every record that was visible before this call.
+    pub(super) fn catch_up(&self, progress: &mut Progress) -> Result<Arc<Version>> {
+        let caught_up = self.scan_tail(progress).transpose().unwrap_or_else(|| self.load(progress));
         progress.has_failed = caught_up.is_err();
         caught_up
     }
 
-    fn scan(&self, progress: &mut Progress) -> Result<Arc<Version>> {
+    /// Like [`catch_up`](Self::catch_up), but where that would load the partition, it leaves it unloaded.
+    pub(super) fn scan_tail(&self, progress: &mut Progress) -> Result<Option<Arc<Version>>> {
         let log = self.partition.log();
-        self.drop_outdated(progress);
-        let old = self.version.load_full();
-        let snapshot = match &old {
-            Some(old) if old.snapshot.is_current(log) => return Ok(Arc::clone(old)),
-            Some(old) => old.snapshot.catch_up(log)?,
-            None => TableSnapshot::load(log, &self.settings)?,
+        let Some(old) = self.version.load_full() else { return Ok(None) };
+        if old.snapshot.is_current(log) {
+            return Ok(Some(old));
+        }
+        let Some(snapshot) = old.snapshot.follow(log)? else {
+            self.unload(progress);
+            return Ok(None);
         };
+        let mut version = Version { snapshot, ..*old };
+        if let Some(Placement { partition_count, is_default: true }) = old.placement {
+            version.placement = Some(version.placement_from(old.snapshot.offset(), partition_count)?);
+        }
+        let scanned_bytes = version.snapshot.scanned_bytes();
+        if version.snapshot.layer_count() > LAYERS_MAX.get()
+            && let Some(merge) = version.snapshot.claim_due_layers(READER_ENTRIES_MAX.get())
+            && let Some(merged) = version.snapshot.with_merged(&merge.run(self.budget.free())?)
+        {
+            version.snapshot = merged;
+        }
+        self.publish(progress, version, scanned_bytes).map(Some)
+    }
+
+    fn load(&self, progress: &mut Progress) -> Result<Arc<Version>> {
+        let mut settings = self.settings.clone();
+        settings.checkpoint.take_if(|_| progress.is_short_of_memory);
+        let snapshot = TableSnapshot::start_following(self.partition.log(), &settings)?;
+        let scanned_bytes = snapshot.scanned_bytes();
+        progress.loads += 1;
+        let mut version =
+            Version { number: self.number(), snapshot, loads: progress.loads, rebuilds: 0, placement: None };
+        let count = self.partition_count.load(Ordering::Relaxed);
+        // After a checkpoint, this would read the batches that the load has skipped.
+        if count > 1
+            && version.snapshot.entries() <= READER_ENTRIES_MAX.get()
+            && !version.snapshot.checkpoint().is_used
+        {
+            version.placement = Some(version.placement_from(Offset(0), count)?);
+        }
+        let version = self.publish(progress, version, scanned_bytes)?;
+        progress.start_index(&version.snapshot);
+        progress.is_short_of_memory = false;
+        Ok(version)
+    }
+
+    /// Makes a version the one that readers get, unless it exceeds the budget.
+    pub(super) fn publish(
+        &self,
+        progress: &mut Progress,
+        version: Version,
+        scanned_bytes: u64,
+    ) -> Result<Arc<Version>> {
+        let snapshot = &version.snapshot;
+        debug_assert_eq!(version.loads, progress.loads, "a version is of the latest load");
+        debug_assert!(
+            self.version.load().as_ref().is_none_or(|old| old.snapshot.offset() <= snapshot.offset()),
+            "a table goes back only by a load"
+        );
         let keys = || snapshot.len().unwrap_or(0);
         self.budget.resize(&mut progress.memory_bytes, snapshot.memory_bytes(), &self.partition, keys)?;
-        // Checked after the scan, which loads again by itself if the log has changed just before it.
-        if old.is_none_or(|old| old.snapshot.is_outdated(log)) {
-            progress.loads += 1;
-        }
-        progress.scanned_bytes += snapshot.scanned_bytes();
-        let version = Arc::new(Version { number: self.number(), snapshot, loads: progress.loads });
+        progress.scanned_bytes += scanned_bytes;
+        let version = Arc::new(version);
         self.version.store(Some(Arc::clone(&version)));
         Ok(version)
     }
 
-    /// Drops a version that compaction, retention or a truncation has overtaken, so that a reload needs no second index.
-    fn drop_outdated(&self, progress: &mut Progress) {
-        if self.version.load().as_ref().is_some_and(|old| old.snapshot.is_outdated(self.partition.log())) {
-            self.version.store(None);
-            self.budget.release(&mut progress.memory_bytes);
-            // The reload counts what it reads beyond any checkpoint that is still valid.
-            progress.checkpointed_bytes = progress.scanned_bytes;
-        }
+    /// Frees the index at once, so that the next load does not need the memory for two.
+    pub(super) fn unload(&self, progress: &mut Progress) {
+        self.version.store(None);
+        progress.retained.clear();
+        self.budget.release(&mut progress.memory_bytes);
     }
 
-    /// Catches up, and writes a checkpoint if that spares the next load enough. The caller keeps the directory in place.
-    pub(super) fn checkpoint(&self, occasion: Occasion) -> Result<()> {
-        let Some(file) = &self.settings.checkpoint else { return Ok(()) };
-        let context = &self.partition.0.context;
-        let log = self.partition.log();
+    /// Frees the index if a new load could need less memory than it does, or than catching it up would.
+    pub(super) fn unload_unless_smallest(&self) {
         let mut progress = self.progress.lock();
-        // A full load here would cost as much as the one that it is to spare.
-        let is_loaded = self.version.load().as_ref().is_some_and(|old| !old.snapshot.is_outdated(log));
-        if !is_loaded || progress.has_failed {
-            return Ok(());
-        }
-        let version = self.catch_up(&mut progress)?;
-        let scanned_bytes = progress.scanned_bytes;
-        let mut spared_bytes = scanned_bytes - progress.checkpointed_bytes;
-        if occasion == Occasion::Periodic {
-            spared_bytes = spared_bytes.min(scanned_bytes - progress.attempted_bytes);
-        }
-
-        let bytes_min = context.settings.standby.checkpoint_bytes_min;
-        let bytes_min = match occasion {
-            // A checkpoint is about as large as the index, so these write at most half as much as the log.
-            Occasion::Periodic => bytes_min.max(2 * version.snapshot.memory_bytes()),
-            Occasion::Last => bytes_min,
-            Occasion::Requested => 0,
+        let is_smallest = |version: &Arc<Version>| {
+            let snapshot = &version.snapshot;
+            snapshot.is_current(self.partition.log())
+                && snapshot.layer_count() <= 1
+                && snapshot.deleted_offsets() == 0
+                && !snapshot.has_old_segments()
         };
-        if spared_bytes < bytes_min.max(1) {
-            return Ok(());
+        if !self.version.load().as_ref().is_some_and(is_smallest) {
+            self.unload(&mut progress);
+            progress.is_short_of_memory = true;
         }
-        progress.attempted_bytes = scanned_bytes;
-        drop(progress);
-
-        if !context.options.durability.is_synced() {
-            // Otherwise a power loss could keep the checkpoint, and take the records that it points to.
-            self.partition.watch(log.sync())?;
-        }
-        if let Err(error) = version.snapshot.write_checkpoint(file) {
-            // On a full disk, the partial file would take the space that writers still had.
-            let _ = file.storage.remove_file(&file.path.with_extension("tmp"));
-            return Err(error.into());
-        }
-        let mut progress = self.progress.lock();
-        progress.checkpointed_bytes = progress.checkpointed_bytes.max(scanned_bytes);
-        Ok(())
     }
 }

@@ -1,39 +1,49 @@
 //! Keys that are in several partitions, after partitions were added or because the writer chose so.
 //!
-//! Each partition has a latest record for such a key, and the newest of those decides: see [`Newest`]. A lookup just asks
-//! every partition. Counting and iterating need the keys whose live records are hidden by another partition's, so
+//! Each partition has a latest record for such a key, and the newest of those decides: see [`Newest`]. A lookup asks
+//! those that may have it. Counting and iterating need the keys whose live records are hidden by another partition's, so
 //! [`SharedKeys`] finds them in one pass, and then keeps up by checking only the keys of new records.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
-use super::partition::Version;
+use super::partition::{Placement, Version};
 use crate::replay::TableRecord;
 use crate::store::error::Result;
+use crate::store::topic::additions::Additions;
 use crate::store::topic::partitioner::partition_for;
 use crate::types::Offset;
 
 /// The memory for a shared key besides its bytes: its slot in a map that may be half full, and its allocation.
 const ENTRY_BYTES: u64 = 64;
 
+/// What orders the records of different partitions, besides their timestamps.
+#[derive(Debug, Default)]
+pub(super) struct Ranking {
+    pub(super) partition_count: i32,
+    pub(super) additions: Additions,
+}
+
 /// Picks the record that decides a key, from the latest ones of its partitions in ascending order.
 pub(super) struct Newest<'a> {
     key: &'a [u8],
-    partition_count: i32,
+    ranking: &'a Ranking,
     best: Option<(i32, TableRecord)>,
 }
 
 impl<'a> Newest<'a> {
-    pub(super) fn new(key: &'a [u8], partition_count: i32) -> Self {
-        Self { key, partition_count, best: None }
+    pub(super) fn new(key: &'a [u8], ranking: &'a Ranking) -> Self {
+        Self { key, ranking, best: None }
     }
 
-    /// Offsets of two partitions cannot be compared, so the timestamp decides. In a tie, the partition that the key goes
-    /// to now was most likely written last, and after it the one that was added last.
+    /// Offsets of two partitions can be compared only if partitions were added between them. Otherwise the timestamp decides.
+    /// In a tie, the partition that the key goes to now was most likely written last, and after it the one that was added last.
     pub(super) fn offer(&mut self, partition: i32, record: TableRecord) {
         let rank = |partition: i32, record: &TableRecord| {
-            (record.consumed().timestamp, partition == partition_for(self.key, self.partition_count))
+            let additions = self.ranking.additions.before(partition, record.offset());
+            let is_default = partition == partition_for(self.key, self.ranking.partition_count);
+            (additions, record.consumed().timestamp, is_default)
         };
         if self.best.as_ref().is_none_or(|(other, best)| rank(partition, &record) >= rank(*other, best)) {
             self.best = Some((partition, record));
@@ -56,12 +66,34 @@ pub(super) struct Hidden {
 
 pub(super) type HiddenKeys = HashMap<Box<[u8]>, Hidden>;
 
+/// How far a partition is covered. No snapshot is kept, as it pins segments.
+#[derive(Debug)]
+struct Covered {
+    loads: u64,
+    rebuilds: u64,
+    log_start_offset: Offset,
+    offset: Offset,
+}
+
+impl Covered {
+    fn of(Version { loads, rebuilds, snapshot, .. }: &Version) -> Self {
+        Self {
+            loads: *loads,
+            rebuilds: *rebuilds,
+            log_start_offset: snapshot.log_start_offset(),
+            offset: snapshot.offset(),
+        }
+    }
+
+    fn may_have_lost_keys(&self, later: &Version) -> bool {
+        self.rebuilds != later.rebuilds || self.log_start_offset != later.snapshot.log_start_offset()
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct SharedKeys {
-    /// The partition count that broke the ties.
-    partition_count: i32,
-    /// How far each partition is covered: its count of loads, and its offset. No snapshot is kept, as it pins segments.
-    covered: Vec<(u64, Offset)>,
+    /// One for each partition. The ranking changes only with their number.
+    covered: Vec<Covered>,
     /// Iterators share it.
     pub(super) hidden: Arc<HiddenKeys>,
     /// The live records that do not count.
@@ -75,29 +107,39 @@ impl SharedKeys {
     pub(super) fn update(
         mut self,
         versions: &[Arc<Version>],
-        partition_count: i32,
+        ranking: &Ranking,
         mut reserve: impl FnMut(&Self) -> Result<()>,
     ) -> Result<Self> {
         let covered = std::mem::take(&mut self.covered);
-        let has_only_grown = self.partition_count == partition_count
-            && covered.len() == versions.len()
-            && covered.iter().zip(versions).all(|((loads, _), version)| *loads == version.loads);
-        if has_only_grown {
-            for ((_, offset), version) in covered.iter().zip(versions) {
+        let has_same_loads = covered.len() == versions.len()
+            && covered.iter().zip(versions).all(|(covered, version)| covered.loads == version.loads);
+        let default = Some(Placement { partition_count: ranking.partition_count, is_default: true });
+        if versions.iter().all(|version| version.placement == default) {
+            self = Self::default();
+            reserve(&self)?;
+        } else if has_same_loads {
+            // The loss of a record can reveal another, but hides none.
+            if covered.iter().zip(versions).any(|(covered, version)| covered.may_have_lost_keys(version)) {
+                for key in Arc::clone(&self.hidden).keys() {
+                    self.check(key, versions, ranking)?;
+                }
+                reserve(&self)?;
+            }
+            for (Covered { offset, .. }, version) in covered.iter().zip(versions) {
                 if *offset == version.snapshot.offset() {
                     continue;
                 }
                 for record in version.snapshot.changes(*offset)? {
-                    self.check(&record?.key(), versions)?;
+                    self.check(&record?.key(), versions, ranking)?;
                     reserve(&self)?;
                 }
             }
         } else {
-            self = Self { partition_count, ..Self::default() };
+            self = Self::default();
             reserve(&self)?;
-            self.find_all(versions, reserve)?;
+            self.find_all(versions, ranking, reserve)?;
         }
-        self.covered = Vec::from_iter(versions.iter().map(|one| (one.loads, one.snapshot.offset())));
+        self.covered = Vec::from_iter(versions.iter().map(|version| Covered::of(version)));
         Ok(self)
     }
 
@@ -106,9 +148,10 @@ impl SharedKeys {
     fn find_all(
         &mut self,
         versions: &[Arc<Version>],
+        ranking: &Ranking,
         mut reserve: impl FnMut(&Self) -> Result<()>,
     ) -> Result<()> {
-        if versions.iter().filter(|version| version.snapshot.counts().records > 0).count() < 2 {
+        if versions.iter().filter(|version| version.snapshot.entries() > 0).count() < 2 {
             return Ok(());
         }
         // A fifth of the indexes' size is about 16 bits for each key.
@@ -118,7 +161,7 @@ impl SharedKeys {
             for record in snapshot.changes(snapshot.log_start_offset())? {
                 let key = record?.key();
                 if seen.insert(&key) {
-                    self.check(&key, versions)?;
+                    self.check(&key, versions, ranking)?;
                     reserve(self)?;
                 }
             }
@@ -127,16 +170,15 @@ impl SharedKeys {
     }
 
     /// Updates the entry of one key.
-    fn check(&mut self, key: &[u8], versions: &[Arc<Version>]) -> Result<()> {
+    fn check(&mut self, key: &[u8], versions: &[Arc<Version>], ranking: &Ranking) -> Result<()> {
         let mut holders = 0;
         for version in versions {
             holders += usize::from(version.snapshot.lookup(key)?.is_some());
         }
-        // It has no entry either, because a partition loses a key only when it is loaded again.
-        if holders < 2 {
+        if holders < 2 && !self.hidden.contains_key(key) {
             return Ok(());
         }
-        let mut newest = Newest::new(key, self.partition_count);
+        let mut newest = Newest::new(key, ranking);
         let mut live_count = 0;
         for version in versions {
             if let Some(record) = version.snapshot.latest(key)? {

@@ -12,14 +12,14 @@ use crate::store::topic::record::Record;
 
 /// One partition of a [`Table`](super::Table) at one offset, from [`Table::snapshot`](super::Table::snapshot).
 ///
-/// It never changes, and stays valid after compaction, retention, deletion and closing. Until it is dropped, it keeps
+/// It never changes, and stays valid after compaction, retention, deletion, closing and reopening. Until it is dropped, it keeps
 /// the disk space of the partition's segments, and its index.
 #[derive(Clone, Debug)]
 pub struct PartitionSnapshot(pub(super) Arc<Version>);
 
 impl PartitionSnapshot {
-    /// It has the committed records below this offset, and no others. To get every later change, continue there with
-    /// [`read_committed`](crate::Topic::read_committed).
+    /// It has the committed records below this offset, and the rest of their transactions. To get every later change,
+    /// continue there with [`read_committed`](crate::Topic::read_committed), which repeats that rest.
     pub fn offset(&self) -> i64 {
         self.0.snapshot.offset().0
     }

@@ -1,21 +1,40 @@
 //! One table, with all its partitions.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 
+use super::budget::{Budget, is_out_of_memory};
 use super::options::TableOptions;
-use super::partition::{Budget, Occasion, TablePartition, Version};
-use super::shared_keys::{HiddenKeys, SharedKeys};
+use super::partition::{Placement, TablePartition, Version};
+use super::shared_keys::{HiddenKeys, Ranking, SharedKeys};
+use super::upkeep::Occasion;
+use crate::log::OffsetsWatch;
+use crate::replay::TableSnapshot;
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::catalog::TopicState;
+use crate::store::topic::partitioner::partition_for;
 use crate::types::TopicPartition;
 
-/// In ascending order.
-type Partitions = Vec<Arc<TablePartition>>;
+/// A topic's partitions at one moment.
+#[derive(Default)]
+pub(super) struct Partitions {
+    /// In ascending order.
+    pub(super) list: Vec<Arc<TablePartition>>,
+    /// One for each. They are apart, so that skipping a partition touches little memory.
+    skips: Vec<Skip>,
+    pub(super) ranking: Ranking,
+}
+
+/// Tells whether a lookup can skip a partition that the default partitioner does not put its key into.
+struct Skip {
+    offsets: OffsetsWatch,
+    /// A stamp of the offsets at which the partition had no such key.
+    stamp: AtomicU64,
+}
 
 /// What the handles of a table share. It does not keep the store open.
 pub(super) struct TableState {
@@ -38,6 +57,13 @@ pub(super) struct Contents {
     pub(super) hidden_count: usize,
 }
 
+impl Partitions {
+    fn get(&self, number: i32) -> Option<&Arc<TablePartition>> {
+        let index = self.list.binary_search_by_key(&number, |partition| partition.number());
+        index.ok().map(|index| &self.list[index])
+    }
+}
+
 impl TableState {
     pub(super) fn new(context: Arc<Context>, topic: Arc<TopicState>, options: TableOptions) -> Self {
         Self {
@@ -56,7 +82,9 @@ impl TableState {
     pub(super) fn partitions(&self) -> Result<Guard<Arc<Partitions>>> {
         let partitions = self.partitions.load();
         // A topic only gains partitions, until its deletion takes them all.
-        if !partitions.is_empty() && partitions.len() == self.topic.partitions_len.load(Ordering::Acquire) {
+        if !partitions.list.is_empty()
+            && partitions.list.len() == self.topic.partitions_len.load(Ordering::Acquire)
+        {
             return Ok(partitions);
         }
         self.add_partitions().map(Guard::from_inner)
@@ -67,8 +95,8 @@ impl TableState {
     pub(super) fn all_partitions(&self) -> Result<Guard<Arc<Partitions>>> {
         let partitions = self.partitions()?;
         // The partition count of such a topic is its highest number plus one, so only a gap can show.
-        if partitions.last().is_some_and(|last| last.number() as usize >= partitions.len()) {
-            let gap = (0..).zip(partitions.iter()).find(|(number, partition)| *number != partition.number());
+        if partitions.list.last().is_some_and(|last| last.number() as usize >= partitions.list.len()) {
+            let gap = (0..).zip(&partitions.list).find(|(number, partition)| *number != partition.number());
             return Err(self.unknown(gap.map_or(0, |(number, _)| number)));
         }
         Ok(partitions)
@@ -86,32 +114,101 @@ impl TableState {
         }
         let known = self.partitions.load_full();
         let count = wanted.len();
-        let mut partitions = Vec::with_capacity(count);
+        let mut list = Vec::with_capacity(count);
+        let mut skips = Vec::with_capacity(count);
+        let mut additions = known.ranking.additions.clone();
         for (number, partition) in wanted {
-            partitions.push(match known.binary_search_by_key(&number, |known| known.number()) {
-                Ok(index) => Arc::clone(&known[index]),
-                Err(_) => {
-                    Arc::new(TablePartition::new(partition, count, &self.options, Arc::clone(&self.budget)))
-                }
-            });
+            skips.push(Skip { offsets: partition.log().watch_offsets(), stamp: AtomicU64::new(u64::MAX) });
+            if let Some(known) = known.get(number) {
+                known.partition_count.store(count as i32, Ordering::Relaxed);
+                list.push(Arc::clone(known));
+            } else {
+                additions = additions.with([&partition])?;
+                list.push(Arc::new(TablePartition::new(
+                    partition,
+                    count,
+                    &self.options,
+                    Arc::clone(&self.budget),
+                )));
+            }
         }
-        let partitions = Arc::new(partitions);
+        let ranking = Ranking { partition_count: count as i32, additions };
+        let partitions = Arc::new(Partitions { list, skips, ranking });
         self.partitions.store(Arc::clone(&partitions));
         Ok(partitions)
     }
 
-    pub(super) fn partition_count(&self) -> i32 {
-        self.topic.config.read().partitions
+    /// Calls `read` with the current version of each partition that may have a key, in ascending order. `partitions` must be
+    /// [all](Self::all_partitions).
+    #[inline]
+    pub(super) fn for_key(
+        &self,
+        partitions: &Partitions,
+        key: &[u8],
+        mut read: impl FnMut(&Version) -> Result<()>,
+    ) -> Result<()> {
+        if let [only] = &partitions.list[..] {
+            return self.with_current(only, |version| read(version));
+        }
+        let partition_count = partitions.ranking.partition_count;
+        let default = partition_for(key, partition_count) as usize;
+        for (number, skip) in partitions.skips.iter().enumerate() {
+            // Read first, so that the version has everything that was visible at this stamp.
+            let stamp = skip.offsets.stamp();
+            if number != default && stamp == skip.stamp.load(Ordering::Relaxed) {
+                continue;
+            }
+            self.with_current(&partitions.list[number], |version| {
+                if number != default
+                    && version.placement == Some(Placement { partition_count, is_default: true })
+                {
+                    skip.stamp.store(stamp, Ordering::Relaxed);
+                    return Ok(());
+                }
+                read(version)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Calls `read` with a version that has every record that was visible before this call.
+    #[inline]
+    fn with_current<T>(
+        &self,
+        partition: &TablePartition,
+        read: impl FnOnce(&Arc<Version>) -> Result<T>,
+    ) -> Result<T> {
+        let version = partition.version.load();
+        if let Some(version) =
+            version.as_ref().filter(|one| one.snapshot.is_current(partition.partition.log()))
+        {
+            return read(version);
+        }
+        // A load frees the old version first.
+        drop(version);
+        read(&self.catch_up(partition)?)
+    }
+
+    /// Exceeds the budget only if a new load would: updated keys are in several layers, also in the other partitions.
+    fn catch_up(&self, partition: &TablePartition) -> Result<Arc<Version>> {
+        let caught_up = partition.catch_up(&mut partition.progress.lock());
+        if !caught_up.as_ref().is_err_and(is_out_of_memory) {
+            return caught_up;
+        }
+        self.partitions.load().list.iter().for_each(|partition| partition.unload_unless_smallest());
+        partition.catch_up(&mut partition.progress.lock())
+    }
+
+    pub(super) fn current(&self, partition: &TablePartition) -> Result<Arc<Version>> {
+        self.with_current(partition, |version| Ok(Arc::clone(version)))
     }
 
     pub(super) fn version(&self, number: i32) -> Result<Arc<Version>> {
-        let partitions = self.partitions()?;
-        let index = partitions.binary_search_by_key(&number, |partition| partition.number());
-        partitions[index.map_err(|_| self.unknown(number))?].current()
+        self.current(self.partitions()?.get(number).ok_or_else(|| self.unknown(number))?)
     }
 
     pub(super) fn versions(&self) -> Result<Vec<Arc<Version>>> {
-        self.partitions()?.iter().map(|partition| partition.current()).collect()
+        self.partitions()?.list.iter().map(|partition| self.current(partition)).collect()
     }
 
     pub(super) fn contents(&self) -> Result<Contents> {
@@ -120,13 +217,14 @@ impl TableState {
         let (shared_keys, held) = &mut *guard;
         let partitions = self.all_partitions()?;
         let versions: Vec<_> =
-            partitions.iter().map(|partition| partition.current()).collect::<Result<_>>()?;
+            partitions.list.iter().map(|partition| self.current(partition)).collect::<Result<_>>()?;
         if versions.len() > 1 {
             let reserve = |keys: &SharedKeys| {
-                self.budget.resize(held, keys.memory_bytes, &partitions[0].partition, || keys.hidden.len())
+                self.budget
+                    .resize(held, keys.memory_bytes, &partitions.list[0].partition, || keys.hidden.len())
             };
             // After an error it is empty, and the next update starts over.
-            let updated = std::mem::take(shared_keys).update(&versions, self.partition_count(), reserve);
+            let updated = std::mem::take(shared_keys).update(&versions, &partitions.ranking, reserve);
             *shared_keys = updated.inspect_err(|_| self.budget.release(held))?;
         }
         Ok(Contents {
@@ -136,26 +234,51 @@ impl TableState {
         })
     }
 
-    /// Catches up in the background, and writes the checkpoints that are due.
-    pub(super) fn maintain(&self) -> Result<()> {
-        let Ok(partitions) = self.partitions() else { return Ok(()) };
-        for partition in partitions.iter().take_while(|_| self.context.check().is_ok()) {
-            partition.follow();
+    /// The short background work.
+    pub(super) fn follow(&self) {
+        let Ok(partitions) = self.partitions() else { return };
+        partitions.list.iter().take_while(|_| self.context.check().is_ok()).for_each(|one| one.follow());
+    }
+
+    /// The long background work.
+    pub(super) fn maintain(&self) {
+        let is_running = || self.context.check().is_ok();
+        for partition in self.partitions.load_full().list.iter().take_while(|_| is_running()) {
+            partition.maintain();
+            // Not a failure of the store, which would then close without its own checkpoints.
+            if let Err(error) = self.checkpoint_one(partition, Occasion::Periodic, is_running) {
+                tracing::warn!(topic = self.topic.name, %error, "cannot checkpoint a table");
+            }
         }
-        self.checkpoint(Occasion::Periodic, || self.context.check().is_ok())
+    }
+
+    /// Reads all that a pass may replace, so that the index can follow the log afterwards. If it still has the segments from
+    /// before the last pass, it is rebuilt first: passes without a pause would otherwise free no disk space.
+    pub(super) fn before_compaction(&self, number: i32) {
+        if let Some(partition) = self.partitions.load_full().get(number) {
+            partition.rebuild_if(TableSnapshot::has_old_segments);
+        }
     }
 
     /// Writes the checkpoints that are due, for as long as `may_write` holds.
     pub(super) fn checkpoint(&self, occasion: Occasion, may_write: impl Fn() -> bool) -> Result<()> {
         let mut result = Ok(());
-        for partition in self.partitions.load_full().iter() {
-            // Until this is released, no deletion can move the directory, and no close can unlock it.
-            let _files = self.topic.table_files.lock();
-            if may_write() && self.topic.partitions_len.load(Ordering::Acquire) > 0 {
-                result = result.and(partition.checkpoint(occasion));
-            }
+        for partition in &self.partitions.load_full().list {
+            result = result.and(self.checkpoint_one(partition, occasion, &may_write));
         }
         result
+    }
+
+    fn checkpoint_one(
+        &self,
+        partition: &TablePartition,
+        occasion: Occasion,
+        may_write: impl Fn() -> bool,
+    ) -> Result<()> {
+        // Until this is released, no deletion can move the directory, and no close can unlock it.
+        let _files = self.topic.table_files.lock();
+        let exists = self.topic.partitions_len.load(Ordering::Acquire) > 0;
+        if exists && may_write() { partition.checkpoint(occasion) } else { Ok(()) }
     }
 
     /// Frees the indexes and the segments that they pin, once the topic is deleted or the store is closed.

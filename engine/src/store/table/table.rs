@@ -4,12 +4,14 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::options::TableOptions;
-use super::partition::{Occasion, TablePartition};
+use super::registry::Tables;
 use super::shared_keys::Newest;
 use super::snapshot::{PartitionSnapshot, TableIter, to_record};
-use super::state::TableState;
+use super::state::{Partitions, TableState};
+use super::upkeep::Occasion;
 use crate::io::Region;
 use crate::replay::TableRecord;
+use crate::store::context::Context;
 use crate::store::engine::Engine;
 use crate::store::error::Result;
 use crate::store::topic::Topic;
@@ -21,14 +23,17 @@ use crate::store::topic::record::Record;
 /// as bytes. Only an index is in memory; the values stay in the log.
 ///
 /// Every read first scans the records that have become visible since the last one, so it sees each commit that has
-/// returned. After compaction, retention, [`Topic::delete_records`] or a truncation, it loads that partition again.
+/// returned. Within a partition, it sees whole transactions. Merges, and the new index after compaction or retention, are
+/// made in the background while the old index serves.
 ///
 /// # Keys in several partitions
 ///
 /// A key can be in two partitions, for example after partitions were added. It is still one key, and of its latest record
-/// in each partition, the one with the highest timestamp decides, even if that is a tombstone. A tie goes to
-/// [`Topic::partition_for`], or else to the highest partition. Once the log has removed that record, the next one decides,
-/// so delete a key in all its partitions. A [`snapshot`](Self::snapshot) shows one partition alone.
+/// in each partition, the newest decides, even if that is a tombstone. Without replicas, a record from after partitions were
+/// added is newer than one from before. Otherwise the higher timestamp is, and a tie goes to [`Topic::partition_for`], or else
+/// to the highest partition. A [`snapshot`](Self::snapshot) shows one partition alone.
+///
+/// If partitions were added or a table is open, compaction keeps a tombstone while another partition has a value for its key.
 ///
 /// # Errors
 ///
@@ -85,14 +90,15 @@ impl Topic {
         let engine = Arc::clone(&self.engine);
         let state = engine.tables.open(engine.context(), &self.state, options);
         state.versions()?;
-        let mut has_thread = engine.tables.has_thread.lock();
+        let mut started = engine.tables.threads.lock();
+        let threads = [("tables", Tables::follow as fn(&Tables, &Context)), ("index", Tables::maintain)];
         // The logs of a store that has stopped no longer change.
-        if !*has_thread && engine.context().check().is_ok() {
+        while let Some(&(name, run)) = threads.get(*started).filter(|_| engine.context().check().is_ok()) {
             let tables = Arc::clone(&engine.tables);
-            engine.spawn("tables", move |requests| tables.run(&requests.catalog.context))?;
-            *has_thread = true;
+            engine.spawn(name, move |requests| run(&tables, &requests.catalog.context))?;
+            *started += 1;
         }
-        drop(has_thread);
+        drop(started);
         Ok(Table { state, engine })
     }
 }
@@ -101,19 +107,20 @@ impl Table {
     /// Returns the latest value of a key. It refers to the mapped segment without copying, or to its decompressed batch,
     /// and stays valid whatever happens to the log.
     ///
-    /// Cost: one lookup in each partition. If you know the partition, ask its [`snapshot`](Self::snapshot).
+    /// Cost: a lookup in [`Topic::partition_for`], and in each partition that has keys which that function puts elsewhere.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Region>> {
         self.value(key.as_ref())
     }
 
     /// Like [`get`](Self::get), with the record's offset, timestamp and headers.
     pub fn record(&self, key: impl AsRef<[u8]>) -> Result<Option<Record>> {
-        Ok(self.newest(&self.state.all_partitions()?, key.as_ref())?.as_ref().map(to_record))
+        let partitions = self.state.all_partitions()?;
+        Ok(self.newest(&partitions, key.as_ref())?.as_ref().map(to_record))
     }
 
     /// Returns the number of keys that have a value.
     ///
-    /// Cost: with several partitions, the first call after a load reads every key, to find those that are in two. Later
+    /// Cost: with several partitions, the first call after a load may read every key, to find those that are in two. Later
     /// calls check only the keys of new records.
     pub fn len(&self) -> Result<usize> {
         let contents = self.state.contents()?;
@@ -133,12 +140,16 @@ impl Table {
     /// each partition, so a concurrent commit may show in only some of them. Cost: also that of [`len`](Self::len).
     pub fn iter(&self) -> Result<TableIter> {
         let contents = self.state.contents()?;
+        contents.versions.iter().try_for_each(|version| version.snapshot.map_segments())?;
         Ok(TableIter::new(contents.versions, contents.hidden))
     }
 
     /// Returns a partition as it is now, without copying it.
     pub fn snapshot(&self, partition: i32) -> Result<PartitionSnapshot> {
-        self.state.version(partition).map(PartitionSnapshot)
+        let version = self.state.version(partition)?;
+        // The file cache may close its files, and could not open them again once a later store has replaced them.
+        version.snapshot.map_segments()?;
+        Ok(PartitionSnapshot(version))
     }
 
     /// Durably writes each changed partition's index to its directory, so that the next load scans only later records.
@@ -157,9 +168,14 @@ impl Table {
     /// Returns the table's figures.
     pub fn stats(&self) -> Result<TableStats> {
         let mut stats = TableStats::default();
-        for partition in self.state.partitions()?.iter() {
-            stats.keyless_records += partition.current()?.snapshot.counts().keyless_records;
-            stats.scanned_bytes += partition.scanned_bytes();
+        for partition in &self.state.partitions()?.list {
+            // Records without a key have no entries, so only a scan can tell how many of them the log has lost.
+            partition.rebuild_if(|snapshot| {
+                snapshot.counts().keyless_records > 0
+                    && (snapshot.deleted_offsets() > 0 || snapshot.has_old_segments())
+            });
+            stats.keyless_records += self.state.current(partition)?.snapshot.counts().keyless_records;
+            stats.scanned_bytes += partition.progress.lock().scanned_bytes;
         }
         stats.memory_bytes = self.state.budget.used();
         Ok(stats)
@@ -167,26 +183,30 @@ impl Table {
 
     fn value(&self, key: &[u8]) -> Result<Option<Region>> {
         let partitions = self.state.all_partitions()?;
-        let mut only = None;
-        for partition in partitions.iter() {
-            let Some(value) = partition.with_current(|version| Ok(version.snapshot.lookup(key)?))? else {
-                continue;
-            };
-            // Timestamps cost a search for the batch, so they are read only if there are two to compare.
-            if only.replace(value).is_some() {
-                return Ok(self.newest(&partitions, key)?.map(|record| record.value()));
+        let mut value = None;
+        let mut holders = 0;
+        self.state.for_key(&partitions, key, |version| {
+            if let Some(found) = version.snapshot.lookup(key)? {
+                value = found;
+                holders += 1;
             }
+            Ok(())
+        })?;
+        // Ranking a record costs a search for its batch, so that is done only if there are two to compare.
+        if holders > 1 {
+            return Ok(self.newest(&partitions, key)?.map(|record| record.value()));
         }
-        Ok(only.flatten())
+        Ok(value)
     }
 
-    fn newest(&self, partitions: &[Arc<TablePartition>], key: &[u8]) -> Result<Option<TableRecord>> {
-        let mut newest = Newest::new(key, self.state.partition_count());
-        for partition in partitions {
-            if let Some(record) = partition.with_current(|version| Ok(version.snapshot.latest(key)?))? {
-                newest.offer(partition.number(), record);
+    fn newest(&self, partitions: &Partitions, key: &[u8]) -> Result<Option<TableRecord>> {
+        let mut newest = Newest::new(key, &partitions.ranking);
+        self.state.for_key(partitions, key, |version| {
+            if let Some(record) = version.snapshot.latest(key)? {
+                newest.offer(version.number, record);
             }
-        }
+            Ok(())
+        })?;
         Ok(newest.live().map(|(_, record)| record))
     }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard, RwLock};
 
+use super::additions;
 use super::partition::Partition;
 use crate::durability::Syncer;
 use crate::journal::{JournalFiles, create_witness};
@@ -250,6 +251,11 @@ impl Catalog {
                 None => root.create(&partition, config.id, log_config.clone(), context.now_ms())?,
             };
             logs.push(log);
+        }
+        if let Some(known) = self.topic(name) {
+            let count = known.config.read().partitions as usize;
+            let earlier = Vec::from_iter(known.partitions.read().values().cloned());
+            logs.get(count).map_or(Ok(()), |first_new| additions::write(context, &earlier, first_new))?;
         }
         directory.file.set_topic(&**storage, root.path(), name, Some(&config))?;
         directory.end_change(context, name)?;

@@ -1,5 +1,6 @@
 //! Topics and their partitions: creation, deletion, appends outside transactions, reads and waits.
 
+pub(super) mod additions;
 pub(super) mod append;
 pub(super) mod catalog;
 mod deletion;

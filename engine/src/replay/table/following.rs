@@ -1,0 +1,138 @@
+//! The steps of following a log, for an owner that runs the long ones in the background.
+//!
+//! Unlike [`TableSnapshot::catch_up`], following neither merges nor loads. After compaction it keeps reading the replaced
+//! segments, which give the same values. After the log start offset has risen, it hides the entries below that. Its snapshots
+//! have [whole transactions](super::interleaved).
+
+use std::sync::Arc;
+
+use super::batches::Cursor;
+use super::interleaved::complete_transactions;
+use super::merge::{Merge, Merged, due_layers};
+use super::records::TableRecords;
+use super::settings::TableSettings;
+use super::snapshot::{TableSnapshot, start_load};
+use super::state::State;
+use super::tail::scan_tail;
+use crate::error::Error;
+use crate::log::{Log, LogView};
+use crate::types::Offset;
+
+/// A new index of a log, which is yet to [replace](TableSnapshot::with_index) the one that serves.
+#[derive(Debug)]
+pub(crate) struct Rebuilt(State);
+
+impl Rebuilt {
+    /// Scans the whole log, with at most `memory_budget` bytes of index.
+    pub(crate) fn load(
+        log: &Log,
+        settings: &TableSettings,
+        memory_budget: Option<u64>,
+    ) -> Result<Self, Error> {
+        let settings = TableSettings { checkpoint: None, ..settings.clone() };
+        let mut state = start_load(log, &settings, false)?;
+        scan_tail(&mut state, memory_budget)?;
+        // Also what was appended during that scan, because readers wait while the index is replaced.
+        let view = log.view();
+        if state.can_follow(&view) {
+            let loaded_bytes = state.scanned_bytes;
+            state = state.extended(view)?;
+            scan_tail(&mut state, memory_budget)?;
+            state.scanned_bytes += loaded_bytes;
+        }
+        Ok(Self(state))
+    }
+}
+
+impl TableSnapshot {
+    /// Like [`load`](Self::load), for a snapshot that will [follow](Self::follow) the log.
+    pub(crate) fn start_following(log: &Log, settings: &TableSettings) -> Result<Self, Error> {
+        let mut state = start_load(log, settings, true)?;
+        scan_tail(&mut state, settings.memory_budget)?;
+        complete_transactions(&mut state, None)?;
+        Ok(Self(Arc::new(state)))
+    }
+
+    /// Scans the new batches. `None` if the log must be loaded again: it was truncated, or has lost batches that this
+    /// snapshot has not read.
+    pub(crate) fn follow(&self, log: &Log) -> Result<Option<Self>, Error> {
+        Ok(self.extend(&self.0, log.view())?.map(|state| Self(Arc::new(state))))
+    }
+
+    /// The same records with a new index, unless that cannot follow the log to this snapshot.
+    pub(crate) fn with_index(&self, Rebuilt(index): &Rebuilt) -> Result<Option<Self>, Error> {
+        let Some(mut state) = self.extend(index, self.0.view.clone())? else { return Ok(None) };
+        assert_eq!(state.offset(), self.offset(), "a new index changes no offset");
+        state.scanned_bytes += index.scanned_bytes;
+        Ok(Some(Self(Arc::new(state))))
+    }
+
+    fn extend(&self, index: &State, view: LogView) -> Result<Option<State>, Error> {
+        if !index.can_follow(&view) {
+            return Ok(None);
+        }
+        let mut state = index.extended(view)?;
+        scan_tail(&mut state, index.lineage.settings.memory_budget)?;
+        complete_transactions(&mut state, Some(&self.0))?;
+        Ok(Some(state))
+    }
+
+    /// Whether it reads segments that the log has replaced or no longer needs. A checkpoint of it would not be used.
+    pub(crate) fn has_old_segments(&self) -> bool {
+        let view = &self.0.view;
+        let parts = self.0.segments.parts();
+        let current = &view.pinned_segments()[view.segment_number(self.log_start_offset())..];
+        let current = current.iter().take(parts.len()).map(Arc::as_ptr);
+        !parts.iter().map(|part| Arc::as_ptr(&part.segment)).eq(current)
+    }
+
+    /// The number of offsets that its index covers below the log start offset.
+    pub(crate) fn deleted_offsets(&self) -> u64 {
+        self.log_start_offset().0.abs_diff(self.0.lineage.log_start_offset.0)
+    }
+
+    pub(crate) fn layer_count(&self) -> usize {
+        self.0.scanned.layers.len()
+    }
+
+    /// The entries of all layers, which is at least the number of keys.
+    pub(crate) fn entries(&self) -> usize {
+        self.0.entries()
+    }
+
+    /// Claims the layers that are due for a merge, up to so many entries. One thread at a time may claim layers.
+    pub(crate) fn claim_due_layers(&self, entries_max: usize) -> Option<Merge> {
+        Merge::claim(&self.0, due_layers(self.0.stable_layers(), entries_max))
+    }
+
+    /// Like [`claim_due_layers`](Self::claim_due_layers), for all layers.
+    pub(crate) fn claim_all_layers(&self) -> Option<Merge> {
+        Merge::claim(&self.0, 0..self.0.stable_layers().len())
+    }
+
+    /// The same records with fewer layers. `None` if it does not have the layers that were merged.
+    pub(crate) fn with_merged(&self, merged: &Merged) -> Option<Self> {
+        merged.applied_to(&self.0).map(|state| Self(Arc::new(state)))
+    }
+
+    /// Whether `accepts` holds for every key with a record at or above an offset, including deleted keys.
+    pub(crate) fn all_keys_from(&self, from: Offset, accepts: impl Fn(&[u8]) -> bool) -> Result<bool, Error> {
+        let mut cursor = Cursor::default();
+        for location in self.0.locations_from(from)? {
+            if !accepts(cursor.key(&self.0.segments, None, location)?) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// The tombstone of each deleted key, in offset order. It may include superseded ones.
+    pub(crate) fn tombstones(&self) -> TableRecords {
+        TableRecords::tombstones(&self.0)
+    }
+
+    /// Maps all its segments, so that it no longer depends on the names of their files.
+    pub(crate) fn map_segments(&self) -> Result<(), Error> {
+        self.0.segments.parts().iter().try_for_each(|part| part.bytes().map(drop))
+    }
+}

@@ -1,0 +1,57 @@
+//! The memory limit of a table.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::error::Error;
+use crate::store::error::{Result, StoreError};
+use crate::store::topic::partition::Partition;
+
+/// The memory that the parts of one table hold together.
+#[derive(Debug)]
+pub(super) struct Budget {
+    limit: Option<u64>,
+    used: AtomicU64,
+}
+
+impl Budget {
+    pub(super) fn new(limit: Option<u64>) -> Self {
+        Self { limit, used: AtomicU64::new(0) }
+    }
+
+    pub(super) fn used(&self) -> u64 {
+        self.used.load(Ordering::Relaxed)
+    }
+
+    /// The bytes that are left, if there is a limit.
+    pub(super) fn free(&self) -> Option<u64> {
+        self.limit.map(|limit| limit.saturating_sub(self.used()))
+    }
+
+    /// Changes a part's share from `held` to `wanted`, or changes nothing. `keys` is for the error, and runs only then.
+    pub(super) fn resize(
+        &self,
+        held: &mut u64,
+        wanted: u64,
+        partition: &Partition,
+        keys: impl FnOnce() -> usize,
+    ) -> Result<()> {
+        let limit = self.limit.unwrap_or(u64::MAX);
+        let total = |used: u64| used - *held + wanted;
+        let fitting = |used| Some(total(used)).filter(|total| *total <= limit);
+        if let Err(used) = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fitting) {
+            let reason = format!("the table's budget is {limit} bytes; raise TableOptions::memory_bytes_max");
+            let partition = partition.topic_partition().clone();
+            return Err(Error::Memory { partition, needed: total(used), ids: keys() as u64, reason }.into());
+        }
+        *held = wanted;
+        Ok(())
+    }
+
+    pub(super) fn release(&self, held: &mut u64) {
+        self.used.fetch_sub(std::mem::take(held), Ordering::Relaxed);
+    }
+}
+
+pub(super) fn is_out_of_memory(error: &StoreError) -> bool {
+    matches!(error, StoreError::Storage(error) if matches!(**error, Error::Memory { .. }))
+}

@@ -1,0 +1,76 @@
+//! Where a topic's logs ended each time that partitions were added.
+//!
+//! Keys move to other partitions then, and these offsets order their records without a clock. The first new partition has them
+//! in a file with the format of Kafka's offset checkpoints. It is durable before the settings file decides the change, and is
+//! removed with its partition.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+
+use super::partition::Partition;
+use crate::error::Error;
+use crate::io::storage::{read_small, replace_file};
+use crate::log::Log;
+use crate::log_dir::files::OffsetCheckpoint;
+use crate::store::context::Context;
+use crate::store::error::Result;
+use crate::types::Offset;
+
+pub(crate) const FILE: &str = "redrive-partitions-added";
+const BYTES_MAX: usize = 64 << 20;
+
+/// For each addition, the log end offsets of the partitions that existed before it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Additions(Vec<BTreeMap<i32, Offset>>);
+
+impl Additions {
+    /// Includes the additions that began with one of these partitions.
+    pub(crate) fn with<'a>(mut self, partitions: impl IntoIterator<Item = &'a Partition>) -> Result<Self> {
+        for partition in partitions {
+            if let Some(ends) = read(partition.log())? {
+                self.0.push(ends.entries.iter().map(|(name, end)| (name.partition, *end)).collect());
+            }
+        }
+        Ok(self)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The number of additions before a record was appended.
+    pub(crate) fn before(&self, partition: i32, offset: Offset) -> usize {
+        self.0.iter().filter(|ends| ends.get(&partition).is_none_or(|end| *end <= offset)).count()
+    }
+}
+
+/// Records that partitions are being added to `earlier`, starting with `first_new`.
+pub(crate) fn write(context: &Context, earlier: &[Partition], first_new: &Log) -> Result<()> {
+    // Each replica adds partitions at other offsets, and all must order the records alike.
+    let earlier = if context.options.is_replicated { &[] } else { earlier };
+    let roles = context.roles.write();
+    let entries =
+        Vec::from_iter(earlier.iter().map(|one| (one.topic_partition().clone(), one.log().log_end_offset())));
+    drop(roles);
+    // Otherwise later records could get lower offsets after a power loss.
+    earlier.iter().try_for_each(|partition| partition.watch(partition.log().sync()))?;
+    let path = first_new.directory().join(FILE);
+    let text = OffsetCheckpoint { entries, repeated: Vec::new() }.encode();
+    Ok(replace_file(&*first_new.storage(), &path, text.as_bytes()).map_err(Error::replace(&path))?)
+}
+
+/// The offsets of the addition that began with this log, if one did.
+pub(crate) fn read(log: &Log) -> Result<Option<OffsetCheckpoint>, Error> {
+    let path = log.directory().join(FILE);
+    let malformed = |fault| {
+        let reason =
+            format!("{fault}; restore the file, or empty it to order moved keys by their timestamps");
+        io::Error::new(ErrorKind::InvalidData, reason)
+    };
+    let bytes = read_small(&*log.storage(), &path, BYTES_MAX);
+    match bytes.and_then(|bytes| OffsetCheckpoint::parse(&bytes).map_err(malformed)) {
+        Ok(ends) => Ok(Some(ends)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Error::io("read", path)(error)),
+    }
+}

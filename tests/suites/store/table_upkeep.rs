@@ -1,0 +1,377 @@
+//! Tables while their logs change: interleaved transactions, added partitions, compaction, and work in the background.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::coordinator::{PartitionSet, ProducerIdAndEpoch, TransactionVersion};
+use redrive::testing::CrashStorage;
+use redrive::{Offset, Store, TableOptions, Topic, TopicConfig, block_on};
+use redrive_tests::logs::Rng;
+
+use super::hooked::hooked;
+use super::image::{capture, crash, restore};
+use super::support::{DAY_MS, DIR, Outcome, assert_verifies, clock, eager, eventually, in_memory, init, on};
+use super::tables::{contents, get, many, one_partition, show, with_stock, write};
+
+const ADDITION: &str = "/data/store/stock-1/redrive-partitions-added";
+
+/// A broker client's transaction in partition 0, with a batch for each record.
+struct Open {
+    id: Vec<u8>,
+    producer: ProducerIdAndEpoch,
+    sequence: i32,
+}
+
+impl Open {
+    fn begin(store: &Store, id: &str) -> Outcome<Self> {
+        let producer = init(&store.broker(), id.as_bytes())?;
+        let partitions = PartitionSet::from_iter([("stock", 0)]);
+        block_on(store.broker().add_partitions(
+            id.as_bytes(),
+            producer,
+            &partitions,
+            TransactionVersion::V2,
+        ))?;
+        Ok(Self { id: id.into(), producer, sequence: 0 })
+    }
+
+    fn send(&mut self, store: &Store, stock: &Topic, key: &str, value: &str) -> Outcome {
+        let mut batch = BatchBuilder::new(Offset(0));
+        batch
+            .producer(self.producer.producer_id, self.producer.producer_epoch, self.sequence)
+            .transactional();
+        self.sequence += 1;
+        let record = NewRecord {
+            timestamp: 1,
+            key: Some(key.as_bytes()),
+            value: Some(value.as_bytes()),
+            headers: &[],
+        };
+        let mut batch = batch.push(&record)?.build()?;
+        let transaction = Some((&self.id[..], TransactionVersion::V2));
+        block_on(block_on(store.broker().append(&stock.partition(0)?, &mut batch, transaction))?)?;
+        Ok(())
+    }
+
+    fn end(self, store: &Store, stock: &Topic, commits: bool) -> Outcome {
+        let partition = stock.partition(0)?;
+        let marker = partition.offsets().log_end_offset;
+        block_on(store.broker().end_transaction(&self.id, self.producer, commits, TransactionVersion::V2))?;
+        eventually(|| partition.offsets().high_watermark > marker);
+        Ok(())
+    }
+}
+
+#[test]
+fn interleaved_transactions_show_whole_and_hide_no_returned_commit() -> Outcome {
+    for (commits, during, after) in
+        [(true, "a1=A c=C both=A a2=A", "a1=A c=C b=B both=A a2=A"), (false, "c=C", "c=C b=B both=B")]
+    {
+        let (store, stock) = with_stock(in_memory().clock(clock()), one_partition().set("retention.ms", -1))?;
+        let table = stock.table()?;
+        let mut a = Open::begin(&store, "a")?;
+        let mut b = Open::begin(&store, "b")?;
+        a.send(&store, &stock, "a1", "A")?;
+        write(&store, &stock, 0, "c=C")?;
+        b.send(&store, &stock, "b", "B")?;
+        b.send(&store, &stock, "both", "B")?;
+        a.send(&store, &stock, "both", "A")?;
+        stock.partition(0)?.log().roll(0)?;
+        a.send(&store, &stock, "a2", "A")?;
+        a.end(&store, &stock, commits)?;
+
+        let snapshot = table.snapshot(0)?;
+        assert_eq!((show(snapshot.iter())?.join(" ").as_str(), snapshot.offset()), (during, 3));
+        let loaded = stock.table_with(TableOptions::default().checkpoints(false))?;
+        table.checkpoint()?;
+        let resumed = stock.table_with(TableOptions::default().threads(1))?;
+        assert_eq!(resumed.stats()?.scanned_bytes, 0);
+        for table in [&table, &loaded, &resumed] {
+            assert_eq!(contents(table)?, during);
+        }
+        b.end(&store, &stock, true)?;
+        for table in [&table, &loaded, &resumed] {
+            assert_eq!(contents(table)?, after);
+        }
+        assert_eq!(show(snapshot.iter())?.join(" "), during);
+    }
+    Ok(())
+}
+
+#[test]
+fn random_interleavings_show_the_commits_that_began_before_the_first_open_transaction() -> Outcome {
+    let (store, stock) =
+        with_stock(in_memory(), one_partition().set("retention.ms", -1).set("segment.bytes", 2000))?;
+    let table = stock.table()?;
+    let mut random = Rng::new(3);
+    // A transaction is named by the step of its first record.
+    let mut open: [Option<(u32, Open)>; 3] = [None, None, None];
+    let mut committed = Vec::new();
+    let mut records = Vec::new();
+    for step in 0..250 {
+        let number = random.below(3) as usize;
+        if let Some((first, transaction)) = open[number].take_if(|_| random.once_in(3)) {
+            let commits = !random.once_in(4);
+            transaction.end(&store, &stock, commits)?;
+            committed.extend(commits.then_some(first));
+        } else {
+            let (first, transaction) = match &mut open[number] {
+                Some(begun) => begun,
+                empty => empty.insert((step, Open::begin(&store, &number.to_string())?)),
+            };
+            let key = random.below(20).to_string();
+            transaction.send(&store, &stock, &key, &step.to_string())?;
+            records.push((*first, key, step));
+        }
+        let end = open.iter().flatten().map(|(first, _)| *first).min().unwrap_or(u32::MAX);
+        let visible = records.iter().filter(|(first, ..)| *first < end && committed.contains(first));
+        let expected = in_step_order(visible.map(|(_, key, step)| (key.clone(), *step)).collect());
+        if random.once_in(2) {
+            assert_eq!(contents(&table)?, expected, "step {step}");
+            assert_eq!(
+                contents(&stock.table_with(TableOptions::default().threads(1))?)?,
+                expected,
+                "step {step}"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// The contents of a table whose values are the steps that wrote them.
+fn in_step_order(model: BTreeMap<String, u32>) -> String {
+    let mut entries = Vec::from_iter(model);
+    entries.sort_by_key(|(_, step)| *step);
+    Vec::from_iter(entries.iter().map(|(key, step)| format!("{key}={step}"))).join(" ")
+}
+
+#[test]
+fn a_snapshot_and_an_iterator_with_closed_files_survive_a_reopen_and_compaction() -> Outcome {
+    for is_snapshot in [true, false] {
+        let dir = redrive_tests::scale::scratch_dir()?;
+        let options = eager().set("redrive.max.open.files", 4).set("log.cleaner.threads", 0);
+        let store = options.clone().open(&dir)?;
+        let stock = store.topic("stock", one_partition().compacted())?;
+        let expected = Vec::from_iter((0..12).map(|key| format!("{key}=old")));
+        for change in &expected {
+            write(&store, &stock, 0, change)?;
+            stock.partition(0)?.log().roll(0)?;
+        }
+        let records = if is_snapshot { stock.table()?.snapshot(0)?.iter() } else { stock.table()?.iter()? };
+        store.close()?;
+
+        let store = options.open(&dir)?;
+        let stock = store.get_topic("stock").ok_or("a topic")?;
+        write(&store, &stock, 0, &expected.join(" ").replace("old", "new"))?;
+        stock.compact()?;
+        assert_eq!(show(records)?, expected);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_key_that_was_deleted_after_it_moved_stays_deleted_when_tombstones_expire() -> Outcome {
+    for keeps_table in [true, false] {
+        let clock = clock();
+        let storage = CrashStorage::new(0);
+        let options = on(&storage).clock(clock.clone());
+        let (store, stock) = with_stock(options.clone(), one_partition().compacted())?;
+        write(&store, &stock, 0, "abc=old")?;
+        store.topic("stock", TopicConfig::partitions(2))?;
+        store.close()?;
+
+        let (store, stock) = with_stock(options, TopicConfig::partitions(2))?;
+        let _table = keeps_table.then(|| stock.table()).transpose()?;
+        assert_eq!(stock.partition_for("abc"), 1);
+        write(&store, &stock, 1, "abc")?;
+        write(&store, &stock, 1, "only-here")?;
+        let expire = || -> Outcome<Vec<String>> {
+            for _ in 0..3 {
+                write(&store, &stock, 1, "other=1")?;
+                stock.compact()?;
+                clock.advance(2 * DAY_MS);
+            }
+            assert_eq!(contents(&stock.table()?)?, "other=1");
+            Ok(show(stock.read_committed(1, ..)?)?)
+        };
+        assert_eq!(expire()?, ["abc=", "other=1"], "only the tombstone that hides a value is kept");
+        write(&store, &stock, 0, "abc")?;
+        assert_eq!(expire()?, ["other=1"]);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_clock_that_is_set_back_hides_no_update_of_a_moved_key_also_after_a_crash_and_in_a_backup() -> Outcome {
+    let clock = clock();
+    let storage = CrashStorage::new(0);
+    let options = on(&storage).clock(clock.clone());
+    let (store, stock) = with_stock(options.clone(), one_partition())?;
+    let table = stock.table()?;
+    for count in 1..=4 {
+        store.topic("stock", TopicConfig::partitions(count))?;
+        clock.advance(-60_000);
+        for key in (0..20).map(|key| key.to_string()) {
+            stock.append(stock.partition_for(&key), &key, count.to_string())?;
+            assert_eq!(get(&table, &key)?, Some(count.to_string()), "{key}");
+        }
+    }
+    assert_eq!(storage.content(ADDITION).as_deref(), Some(&b"0\n1\nstock 0 20\n"[..]));
+    store.backup("/data/copy")?;
+    crash(&storage, &store, Some(1));
+    for directory in [DIR, "/data/copy"] {
+        let store = options.clone().open(directory)?;
+        let found = contents(&store.get_topic("stock").ok_or("a topic")?.table()?)?;
+        assert_eq!((found.matches("=4").count(), found.matches('=').count()), (20, 20), "{found}");
+        store.close()?;
+        assert_verifies(&storage, directory)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_malformed_record_of_added_partitions_refuses_the_table_until_it_is_emptied() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let (store, _) = with_stock(on(&storage), one_partition())?;
+    store.topic("stock", TopicConfig::partitions(2))?.append(0, "a", "1")?;
+    store.close()?;
+    let open = |text: &str| -> Outcome<String> {
+        let mut image = capture(&storage);
+        let file = image.iter_mut().find(|(path, _)| path.ends_with("redrive-partitions-added"));
+        *file.ok_or("no file")?.1 = text.into();
+        let (_store, stock) = with_stock(on(&restore(&image)), TopicConfig::partitions(2))?;
+        Ok(contents(&stock.table()?)?)
+    };
+    let error = open("0\n1\nstock").expect_err("a refusal").to_string();
+    assert!(error.contains(ADDITION) && error.contains("empty it"), "{error}");
+    assert_eq!(open("")?, "a=1");
+    Ok(())
+}
+
+#[test]
+fn a_key_outside_its_default_partition_is_found_after_lookups_have_skipped_that_partition() -> Outcome {
+    let (store, stock) = with_stock(in_memory(), TopicConfig::partitions(10))?;
+    let table = stock.table()?;
+    assert_eq!((stock.partition_for("abc"), get(&table, "abc")?), (7, None));
+    write(&store, &stock, 3, "abc=1")?;
+    for _ in 0..2 {
+        assert_eq!(get(&table, "abc")?.as_deref(), Some("1"));
+    }
+    Ok(())
+}
+
+/// Runs `test` while the thread for long work is stuck in the checkpoint of another topic.
+fn while_the_background_is_busy<T>(
+    storage: &CrashStorage,
+    test: impl FnOnce(&Store) -> Outcome<T>,
+) -> Outcome<(Store, T)> {
+    let gate = Arc::new(Mutex::new(()));
+    let held = Arc::clone(&gate);
+    let is_stuck = Arc::new(AtomicBool::new(false));
+    let has_arrived = Arc::clone(&is_stuck);
+    let options = hooked(storage, move |_, path| {
+        if path.ends_with("busy-0/redrive-table-checkpoint.tmp") {
+            has_arrived.store(true, Ordering::SeqCst);
+            drop(held.lock());
+        }
+        Ok(())
+    });
+    let store = options.set("redrive.checkpoint.min.bytes", 1).set("log.cleaner.threads", 0).open(DIR)?;
+    let busy = store.topic("busy", one_partition())?;
+    let _table = busy.table()?;
+    let closed = gate.lock();
+    busy.append(0, "key", [0; 10_000])?;
+    eventually(|| is_stuck.load(Ordering::SeqCst));
+    let result = test(&store)?;
+    drop(closed);
+    Ok((store, result))
+}
+
+#[test]
+fn the_old_index_serves_after_compaction_until_one_rebuild_and_a_checkpoint_follow() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let (_store, (stock, table, scanned)) = while_the_background_is_busy(&storage, |store| {
+        let stock = store.topic("stock", one_partition().compacted().set("segment.bytes", 2000))?;
+        let log = Arc::clone(stock.partition(0)?.log());
+        let table = stock.table()?;
+        write(store, &stock, 0, &many("old"))?;
+        write(store, &stock, 0, &many("new"))?;
+        let written = log.size();
+        stock.compact()?;
+        let removed = written - log.size();
+        write(store, &stock, 0, "key-1=newest key-2")?;
+        assert!(contents(&table)?.starts_with("key-0=new key-3=new"));
+        assert_eq!((table.len()?, get(&table, "key-1")?.as_deref()), (999, Some("newest")));
+        assert_eq!(table.stats()?.scanned_bytes, log.size() + removed, "each batch was read once");
+        Ok((stock, table, log.size() + removed))
+    })?;
+    eventually(|| storage.content("/data/store/stock-0/redrive-table-checkpoint").is_some());
+    assert_eq!(table.stats()?.scanned_bytes, scanned + stock.partition(0)?.log().size());
+    let resumed = stock.table_with(TableOptions::default().threads(1))?;
+    assert_eq!((resumed.stats()?.scanned_bytes, contents(&resumed)?), (0, contents(&table)?));
+    Ok(())
+}
+
+#[test]
+fn deleted_records_disappear_at_once_without_a_scan_also_from_a_checkpoint() -> Outcome {
+    while_the_background_is_busy(&CrashStorage::new(0), |store| {
+        for codec in ["producer", "lz4"] {
+            let stock = store.topic(codec, one_partition().set("compression.type", codec))?;
+            let table = stock.table()?;
+            let mut random = Rng::new(5);
+            // The value of a record is its offset.
+            let mut model = BTreeMap::new();
+            let mut start = 0;
+            for first in (0..200).step_by(5) {
+                let records =
+                    Vec::from_iter((first..first + 4).map(|offset| (random.below(30).to_string(), offset)));
+                let changes = Vec::from_iter(records.iter().map(|(key, offset)| format!("{key}={offset}")));
+                write(store, &stock, 0, &changes.join(" "))?;
+                model.extend(records);
+                table.len()?;
+                if first % 20 == 0 {
+                    table.checkpoint()?;
+                }
+                start += random.below(4) as u32;
+                stock.delete_records(0, start.into())?;
+                model.retain(|_, offset| *offset >= start);
+                let resumed = stock.table_with(TableOptions::default().threads(1))?;
+                for table in [&table, &resumed] {
+                    assert_eq!(contents(table)?, in_step_order(model.clone()), "{codec}");
+                    for key in (0..30).map(|key| key.to_string()) {
+                        assert_eq!(get(table, &key)?, model.get(&key).map(u32::to_string));
+                    }
+                }
+                assert_eq!(table.stats()?.scanned_bytes, stock.partition(0)?.log().size());
+                assert!(first % 20 != 0 || resumed.stats()?.scanned_bytes == 0);
+            }
+        }
+        Ok(())
+    })
+    .map(drop)
+}
+
+#[test]
+fn updates_of_existing_keys_do_not_fail_reads_within_a_limit_that_a_new_load_fits() -> Outcome {
+    for (count, times) in [(1, 3), (1, 2), (4, 2)] {
+        let (store, stock) = with_stock(in_memory(), TopicConfig::partitions(count))?;
+        let update = |keys: std::ops::Range<i32>, round: i32| {
+            (0..count).try_for_each(|partition| {
+                let changes =
+                    Vec::from_iter(keys.clone().map(|key| format!("{partition}-{}={round}", key % 1500)));
+                write(&store, &stock, partition, &changes.join(" "))
+            })
+        };
+        update(0..1500, 0)?;
+        let limit = times * stock.table()?.stats()?.memory_bytes;
+        let table = stock.table_with(TableOptions::default().memory_bytes_max(limit))?;
+        for round in 1..20 {
+            update(300 * round..300 * (round + 1), round)?;
+            assert_eq!(get(&table, &format!("0-{}", 300 * round % 1500))?, Some(round.to_string()));
+            assert!(table.stats()?.memory_bytes <= limit);
+        }
+    }
+    Ok(())
+}
