@@ -56,7 +56,7 @@ async fn serve(config: Config) -> io::Result<()> {
 }
 
 fn start_logging(level: LevelFilter) {
-    // openraft logs an error for every heartbeat that a stopped peer misses.
+    // openraft keeps logging failed requests while a peer is stopped.
     let raft = if level >= LevelFilter::DEBUG { LevelFilter::INFO } else { LevelFilter::OFF };
     let filter = Targets::new().with_default(level).with_target("openraft", raft);
     let format = tracing_subscriber::fmt::layer().with_ansi(false).with_target(false).with_writer(io::stderr);

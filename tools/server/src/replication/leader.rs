@@ -126,7 +126,8 @@ impl Leadership {
     }
 }
 
-/// Waits until `check` returns a value, or Raft stops. Raft reports its metrics on every change and every tick.
+/// Waits until `check` returns a value, or Raft stops. Raft reports its metrics on every change, and a leader's also
+/// whenever a heartbeat is due.
 pub(super) async fn until<T>(
     raft: &Raft,
     mut check: impl FnMut(&RaftMetrics<Types>) -> Option<T>,

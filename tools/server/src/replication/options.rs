@@ -60,7 +60,7 @@ impl Options {
             heartbeat_interval: timeout / 8,
             enable_pre_vote: Some(true),
             quorum_loss_probe_interval: Some(timeout),
-            // A restarted leader needs a new term to learn what is committed.
+            // A restarted leader would campaign without a pre-vote, and its new term could depose its successor.
             enable_leader_restore: Some(false),
             // Lets a node rejoin after its disk was replaced.
             allow_log_reversion: Some(true),
@@ -69,7 +69,7 @@ impl Options {
             // The node purges by size instead of by entry count.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::from(u32::MAX),
-            backoff: "10ms 20ms ...100ms".into(),
+            backoff: Some("10ms 20ms ...100ms".into()),
             ..Default::default()
         };
         config.validate().map_err(Error::stopped)

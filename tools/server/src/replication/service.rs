@@ -4,7 +4,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::raft::AppendEntriesResponse;
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::AppendEntriesRequest;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinSet, block_in_place, spawn_blocking};
@@ -13,10 +14,11 @@ use tokio::time::timeout;
 use super::disk_space::DiskSpace;
 use super::error::Result;
 use super::freshness::Freshness;
+use super::messages::{AppendRange, AppendResponse};
 use super::snapshot::{Download, Piece, Snapshot, SnapshotData};
 use super::state_machine::{Raft, StateMachine};
 use super::transport::{Channel, MAX_FRAME_BYTES, Peers, Request};
-use super::types::{Command, State, Vote};
+use super::types::{Command, State, Types, Vote};
 
 const MAX_CONNECTIONS: usize = 256;
 /// Long enough for the leader to scan a partition between two pieces of a snapshot.
@@ -52,15 +54,18 @@ impl Service {
         let (channel, raft) = (&mut channel, &self.raft);
         loop {
             match timeout(IDLE_TIMEOUT, channel.receive(MAX_FRAME_BYTES)).await?? {
-                Request::Append(request) => respond(channel, raft.append_entries(request).await).await,
+                Request::Append(request) => respond(channel, self.append(request).await).await,
                 Request::Heartbeat(request) => {
                     // Raft would answer only after the sync in progress, which can outlast the leader's lease.
-                    let answer =
-                        timeout(self.peers.election_timeout / 32, raft.append_entries(request)).await;
-                    respond(channel, answer.unwrap_or(Ok(AppendEntriesResponse::Success))).await
+                    let answer = timeout(self.peers.election_timeout / 32, self.append(request)).await;
+                    respond(channel, answer.unwrap_or(Ok(AppendResponse::Success))).await
                 }
-                Request::PreVote(request) => respond(channel, raft.pre_vote(request).await).await,
-                Request::Vote(request) => respond(channel, raft.vote(request).await).await,
+                Request::PreVote(request) => {
+                    respond(channel, raft.pre_vote(request.into_raft(self.own_vote())).await).await
+                }
+                Request::Vote(request) => {
+                    respond(channel, raft.vote(request.into_raft(self.own_vote())).await).await
+                }
                 Request::TransferLeader(request) => {
                     respond(channel, raft.handle_transfer_leader(request).await).await
                 }
@@ -78,6 +83,16 @@ impl Service {
                 }
             }?;
         }
+    }
+
+    async fn append(&self, request: AppendEntriesRequest<Types>) -> io::Result<AppendResponse> {
+        let range = AppendRange::of(&request);
+        let result = self.raft.append_entries(request).await.map_err(io::Error::other)?;
+        Ok(AppendResponse::from_raft(result, range))
+    }
+
+    fn own_vote(&self) -> Vote {
+        self.raft.metrics().borrow_watched().vote
     }
 
     async fn receive_snapshot(&self, channel: &mut Channel, vote: Vote, state: State) -> io::Result<()> {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::{self, AppendEntriesRequest, VoteResponse};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, LogIdOptionExt, RaftLogReader, RaftSnapshotBuilder, StorageError};
@@ -18,6 +18,7 @@ use tempfile::{TempDir, tempdir};
 
 use super::error::Result;
 use super::files;
+use super::messages::{AppendResponse, VoteRequest};
 use super::raft_log::RaftLog;
 use super::snapshot::{self, Download, SnapshotData};
 use super::state_machine::StateMachine;
@@ -292,12 +293,11 @@ fn version_2_messages_are_stable() {
     let requests = [
         Request::Append(append(entries)),
         Request::Heartbeat(append(Vec::new())),
-        Request::Vote(VoteRequest::new(vote, None)),
+        Request::Vote(VoteRequest::from_raft(raft::VoteRequest::new(vote, None))),
         Request::Snapshot(vote, machine.replica.lock().state.clone()),
         Request::Forward(create_topic()),
     ];
-    let responses =
-        (AppendEntriesResponse::<Types>::HigherVote(vote), VoteResponse::<Types>::new(vote, None, true));
+    let responses = (AppendResponse::HigherVote(vote), VoteResponse::<Types>::new(vote, None, true));
     let bytes = postcard::to_stdvec(&(hello, requests, responses)).unwrap();
     assert_eq!(bytes, fs::read(fixture("raft-v2/messages")).unwrap());
 }

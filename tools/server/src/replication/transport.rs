@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    self, AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteResponse,
 };
 use openraft::{EmptyNode, RaftNetworkFactory, RaftNetworkV2};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -25,6 +25,7 @@ use tokio::time::timeout;
 
 use super::files::MAGIC;
 use super::latency::LatencyWarning;
+use super::messages::{AppendRange, AppendResponse, VoteRequest};
 use super::raft_log::RaftLog;
 use super::snapshot::{self, Snapshot, SnapshotData};
 use super::state_machine::Status;
@@ -37,8 +38,8 @@ const MAX_HELLO_BYTES: u32 = 4096;
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
     Append(AppendEntriesRequest<Types>),
-    PreVote(VoteRequest<Types>),
-    Vote(VoteRequest<Types>),
+    PreVote(VoteRequest),
+    Vote(VoteRequest),
     TransferLeader(TransferLeaderRequest<Types>),
     /// Answered with the follower's end offsets. The pieces follow, and then the final response.
     Snapshot(Vote, State),
@@ -184,7 +185,9 @@ type RpcResult<T> = Result<T, RPCError<Types>>;
 
 impl PeerClient {
     pub(super) async fn call<T: DeserializeOwned>(&mut self, request: Request) -> io::Result<T> {
-        timeout(self.peers.timeout, async {
+        // Raft sends no other heartbeat until this one ends, so a dead connection must be replaced soon.
+        let limit = if self.is_heartbeat { self.peers.election_timeout } else { self.peers.timeout };
+        timeout(limit, async {
             let mut channel = match self.channel.take() {
                 Some(channel) => channel,
                 None => self.peers.connect(self.target).await?,
@@ -230,29 +233,36 @@ impl RaftNetworkV2<Types> for PeerClient {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<Types>> {
+    ) -> RpcResult<AppendResult<Types>> {
         let first = self.peers.first_sent_index.load(Relaxed);
         if request.entries.first().is_some_and(|entry| entry.log_id.index < first) {
             // After an error, Raft purges the entries and sends a snapshot.
             return Err(Unreachable::new(&io::Error::other("the follower is too far behind")).into());
         }
-        self.rpc(if self.is_heartbeat { Request::Heartbeat(request) } else { Request::Append(request) }).await
+        let range = AppendRange::of(&request);
+        let request = if self.is_heartbeat { Request::Heartbeat(request) } else { Request::Append(request) };
+        let response: AppendResponse = self.rpc(request).await?;
+        response.into_raft(range).map_err(|error| Unreachable::new(&error).into())
     }
 
     async fn pre_vote(
         &mut self,
-        request: VoteRequest<Types>,
+        request: raft::VoteRequest<Types>,
         _: RPCOption,
     ) -> RpcResult<VoteResponse<Types>> {
         // On slow disks an election outlasts Raft's timer, and each new one would cancel the last.
         if self.peers.log.is_voting() {
             return Err(Unreachable::new(&io::Error::other("an election is in progress")).into());
         }
-        self.rpc(Request::PreVote(request)).await
+        self.rpc(Request::PreVote(VoteRequest::from_raft(request))).await
     }
 
-    async fn vote(&mut self, request: VoteRequest<Types>, _: RPCOption) -> RpcResult<VoteResponse<Types>> {
-        self.rpc(Request::Vote(request)).await
+    async fn vote(
+        &mut self,
+        request: raft::VoteRequest<Types>,
+        _: RPCOption,
+    ) -> RpcResult<VoteResponse<Types>> {
+        self.rpc(Request::Vote(VoteRequest::from_raft(request))).await
     }
 
     async fn transfer_leader(

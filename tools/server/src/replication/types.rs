@@ -15,7 +15,6 @@ openraft::declare_raft_types!(
         D = Command,
         R = Reply,
         Node = openraft::EmptyNode,
-        AsyncRuntime = super::runtime::Runtime,
         // Standard Raft has one leader per term, so the term can serve as an epoch.
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
 );

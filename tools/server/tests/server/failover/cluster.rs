@@ -64,6 +64,10 @@ impl Cluster {
     }
 
     pub(super) fn start(&mut self, node: usize) {
+        self.start_with_timeout(node, 500);
+    }
+
+    pub(super) fn start_with_timeout(&mut self, node: usize, election_timeout_ms: u32) {
         let address = |peer: usize| {
             if peer == node { self.peer_addresses[node] } else { self.proxies[node][peer].address }
         };
@@ -74,7 +78,8 @@ impl Cluster {
         command.args(&self.commands[node][1..]);
         command.arg("--log-dir").arg(self.dir(node)).args(["--listen", &self.addresses[node].to_string()]);
         command.args(["--node-id", &node.to_string(), "--peers", &peers]).args(self.flags);
-        command.args(["--election-timeout-ms=500", "--set=transaction.state.log.num.partitions=2"]);
+        command.arg(format!("--election-timeout-ms={election_timeout_ms}"));
+        command.arg("--set=transaction.state.log.num.partitions=2");
         self.processes[node] = Some(command.stdout(Stdio::null()).stderr(output).spawn().unwrap());
     }
 

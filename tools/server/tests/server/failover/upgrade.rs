@@ -3,7 +3,8 @@
 use std::ffi::OsString;
 
 use super::checker::History;
-use super::cluster::{Cluster, NODES, TOPIC, client, until};
+use super::cluster::{Cluster, NODES, TOPIC, client, others, until};
+use super::proxy::Link;
 use super::workload::Workload;
 use crate::harness::skip;
 use crate::programs::SERVER;
@@ -42,6 +43,50 @@ fn old_and_new_nodes_replicate_to_each_other_during_a_rolling_upgrade() {
             cluster.start(1);
         }
     }
+    assert_eq!(History::collect(&mut cluster, workload.finish()).check(), Ok(()));
+}
+
+#[test]
+fn leadership_is_transferred_from_an_old_node_to_a_new_one_and_the_reverse() {
+    let Some(old) = std::env::var_os("REDRIVE_OLD_SERVER") else {
+        return skip("upgrade", "run `.ci/deep upgrade`");
+    };
+    let new = OsString::from(SERVER);
+    for (from, to) in [(&old, &new), (&new, &old), (&new, &new)] {
+        transfer_leadership(from, to);
+    }
+}
+
+/// Only the successor runs the program `to`, so it needs the vote of a node that runs `from`.
+fn transfer_leadership(from: &OsString, to: &OsString) {
+    let mut cluster = Cluster::new(&[]);
+    cluster.commands = NODES.map(|_| vec![from.clone()]);
+    cluster.heal();
+    client(&cluster.addresses).create_topic(TOPIC, 3, 3, &[]).unwrap();
+    let workload = Workload::start(&cluster);
+    let leader = cluster.leader();
+    let [successor, voter] = others(leader);
+    cluster.commands[successor] = vec![to.clone()];
+    // The followers' leases and timers now outlast the test, so only a transfer can elect one of them.
+    for node in [successor, voter] {
+        cluster.kill(node);
+        cluster.start_with_timeout(node, 600_000);
+        until("the follower answers clients", || cluster.metadata(node).is_some());
+    }
+    // The voter falls behind, and learns of the transfer only from the request for its vote.
+    *cluster.link(leader, voter) = Link::Cut;
+    workload.until_progress();
+
+    let elections = |cluster: &Cluster| cluster.output(successor).matches("started leading").count();
+    let before = elections(&cluster);
+    cluster.stop(leader);
+    until(&format!("{from:?} has handed over to {to:?}"), || elections(&cluster) > before);
+    workload.until_progress();
+
+    // The check needs the usual timeouts.
+    cluster.kill(successor);
+    cluster.kill(voter);
+    cluster.heal();
     assert_eq!(History::collect(&mut cluster, workload.finish()).check(), Ok(()));
 }
 
