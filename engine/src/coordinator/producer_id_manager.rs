@@ -108,6 +108,7 @@ impl ProducerIds for ProducerIdManager {
         if state.current.is_empty()
             && let Some(next) = state.next.take()
         {
+            assert!(next.start >= state.current.end, "the block {next:?} repeats producer ids");
             state.count = next.end - next.start;
             state.current = next;
         }

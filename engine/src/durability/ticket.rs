@@ -276,7 +276,16 @@ impl Progress {
     /// Marks everything below an offset as durable. The caller must deliver the notifications.
     pub(crate) fn advance(&self, durable: Offset) -> Vec<Notification> {
         let mut waiters = self.waiters.lock();
-        self.durable.fetch_max(durable.0, Ordering::AcqRel);
+        let before = Offset(self.durable.fetch_max(durable.0, Ordering::AcqRel));
+        debug_assert!(
+            waiters
+                .waiting
+                .keys()
+                .next()
+                .is_none_or(|(first, _)| *first >= before.next() && waiters.ended.is_none()),
+            "a ticket of {} is complete, but its waiter was not notified",
+            self.partition
+        );
         let later = waiters.waiting.split_off(&(durable.next(), 0));
         let done = std::mem::replace(&mut waiters.waiting, later);
         done.into_values().map(|waiter| Notification { waiter, status: Ok(()) }).collect()

@@ -543,7 +543,9 @@ impl Log {
         log_end: Offset,
         apply: impl FnOnce(&mut ProducerStateManager, Offset) -> Vec<CompletedTransaction>,
     ) -> Result<(), Error> {
+        debug_assert!(log_end >= self.log_end_offset(), "an append lowers the log end offset to {log_end}");
         let completed = apply(&mut writer.producers, log_end);
+        debug_assert_eq!(writer.producers.map_end_offset(), log_end, "the producer state lacks an append");
         let aborted: Vec<_> = completed.iter().filter_map(CompletedTransaction::aborted).collect();
         let result = if aborted.is_empty() {
             Ok(())

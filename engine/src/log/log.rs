@@ -404,6 +404,11 @@ impl Log {
         let mut offsets = self.offsets();
         change(&mut offsets);
         let LogOffsets { log_start_offset, high_watermark, .. } = offsets;
+        debug_assert!(
+            high_watermark <= self.high_watermark().max(log_start_offset)
+                || self.core.visible(high_watermark) == high_watermark,
+            "the high watermark rises to {high_watermark}, past the durable offset"
+        );
         offsets.last_stable_offset = writer.producers.last_stable_offset(high_watermark, log_start_offset);
         self.core.offsets.write(offsets);
     }

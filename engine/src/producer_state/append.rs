@@ -151,6 +151,11 @@ impl ProducerStateManager {
         for (producer_id, content) in analysis.first.into_iter().chain(analysis.others) {
             let number = self.producers.insert(producer_id);
             let entry = self.producers.at_mut(number);
+            debug_assert!(
+                analysis.origin == ProducerAppendOrigin::Replication
+                    || Known::of(entry).after(&content).producer_epoch >= entry.producer_epoch(),
+                "a leader has appended a fenced batch of {producer_id:?}"
+            );
             match content {
                 Content::Data(data) => {
                     entry.append(&data);

@@ -199,6 +199,7 @@ impl Table {
                 evicted.push((*producer_id, std::mem::replace(entry, Entry::EMPTY)));
             }
         }
+        debug_assert_eq!(self.numbers.len() + self.free.len(), self.slots.len(), "a slot is lost or shared");
         evicted.sort_unstable_by_key(|(producer_id, _)| *producer_id);
         self.idle.insert(&evicted, self.page_rows());
     }

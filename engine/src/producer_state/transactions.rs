@@ -270,7 +270,12 @@ impl OpenTransactions {
     }
 
     fn first_offset(&self) -> Option<Offset> {
-        self.queue.front().map(|(first, _)| *first)
+        let (first, producer) = self.queue.front()?;
+        debug_assert!(
+            producer.is_some(),
+            "the ended transaction at {first} holds back the last stable offset"
+        );
+        Some(*first)
     }
 
     fn iter(&self) -> impl Iterator<Item = (Offset, ProducerId)> {

@@ -71,6 +71,7 @@ impl WriteBuffer {
     pub(super) fn append(&self, file: &dyn WritableFile, bytes: &[u8], may_buffer: bool) -> io::Result<()> {
         if !(may_buffer && self.try_buffer(bytes)) {
             self.write_out(file)?;
+            debug_assert_eq!(self.written(), self.appended(), "a write overtakes buffered batches");
             self.write(file, bytes)?;
         }
         self.appended.store(self.appended() + bytes.len() as u64, Ordering::Release);

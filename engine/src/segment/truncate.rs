@@ -100,6 +100,7 @@ impl SegmentWriter {
     fn prefix(&self, log: Arc<dyn WritableFile>, offset: Offset, size: u64) -> Result<Segment, Error> {
         let segment = &self.segment;
         let index_bytes = self.config.index_bytes_max as usize;
+        assert!(size <= segment.size(), "a truncation to byte {size} extends the segment");
         log.reserve(self.config.segment_bytes_max.into());
         let prefix = Segment::new(Arc::clone(&segment.storage), segment.location(), log, size);
         prefix.set_indexes(

@@ -437,6 +437,7 @@ impl SegmentWriter {
             position += u64::from(batch.size);
             self.bytes_since_entry += u64::from(batch.size);
         }
+        debug_assert_eq!(position, self.size(), "the indexed batches are not the segment's last");
         Ok(())
     }
 

@@ -38,6 +38,7 @@ impl Shard {
     ) -> bool {
         let version = self.leadership.transaction_version.value_version();
         let Some(id) = inner.ids.get(change.slot).map(|known| known.id.clone()) else { return false };
+        inner.debug_assert_in_flight(&change);
         let is_first = inner.waiting.is_empty();
         let refused = inner.waiting.push(&id, change, version, now_ms);
         let is_queued = refused.is_none();
@@ -181,7 +182,10 @@ impl Shard {
     fn complete(&self, inner: &mut Inner, appended: Appended, now_ms: i64, replies: &mut Replies) {
         let Appended { offset, record, .. } = appended;
         let Change { slot, transit, reply } = match record {
-            AppendedRecord::Change(change) => change,
+            AppendedRecord::Change(change) => {
+                inner.debug_assert_in_flight(&change);
+                change
+            }
             AppendedRecord::Tombstones(batch) => return self.end_removals(inner, batch, Some(offset)),
             AppendedRecord::Tombstone { slot, expiry } => {
                 return self.end_removal(inner, slot, expiry, Some(offset));
@@ -242,6 +246,17 @@ impl Shard {
         drop((inner, appending));
         replies.send();
         Ok(Truncated::Goes)
+    }
+}
+
+impl Inner {
+    /// From queuing a record to acknowledging it, its id is pending on that change, which keeps any other out.
+    fn debug_assert_in_flight(&self, change: &Change) {
+        debug_assert_eq!(
+            self.ids.get(change.slot).and_then(|known| known.transaction.pending_state()),
+            Some(change.transit.target().state()),
+            "a record is not its id's change in flight"
+        );
     }
 }
 

@@ -7,6 +7,7 @@ use super::replies::Replies;
 use super::shard::{Inner, Shard};
 use crate::batch::TransactionMarker;
 use crate::coordinator::state_machine::{Completion, PartitionSet, TransactionVersion};
+use crate::transaction_log::TransactionState::{PrepareAbort, PrepareCommit};
 
 /// A committed or aborted transaction whose marker must be written to its partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,9 +35,17 @@ impl Shard {
         let task = |slot: usize| {
             let known = inner.ids.get(slot)?;
             let completion = inner.completions.get(&slot)?;
+            let marker = completion.marker(self.leadership.epoch);
+            // Also in release builds, because a wrong marker cannot be undone.
+            let decision = if marker.end.committed { PrepareCommit } else { PrepareAbort };
+            assert_eq!(
+                known.transaction.state(),
+                decision,
+                "a marker does not match the acknowledged decision"
+            );
             Some(DecidedTransaction {
                 transactional_id: Arc::clone(&known.id),
-                marker: completion.marker(self.leadership.epoch),
+                marker,
                 transaction_version: completion.transaction_version(),
                 partitions: known.transaction.partitions().clone(),
             })
@@ -75,7 +84,8 @@ impl Shard {
         completion: Completion,
         now_ms: i64,
     ) {
-        inner.completions.insert(slot, completion);
+        let earlier = inner.completions.insert(slot, completion);
+        debug_assert!(earlier.is_none(), "an id has two transactions that await markers");
         self.try_complete(inner, slot, now_ms);
         if inner.completions.contains_key(&slot) {
             inner.decided.push_back(slot);

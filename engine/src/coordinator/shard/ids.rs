@@ -164,6 +164,11 @@ impl TransactionalIds {
             Entry::Occupied(slot) => {
                 let slot = slot.get().0 as usize;
                 if let Some(known) = &mut known[slot] {
+                    debug_assert_eq!(
+                        known.transaction.pending_state(),
+                        None,
+                        "a load replaces a change in flight"
+                    );
                     known.transaction = transaction;
                     known.offset = offset;
                 }
@@ -277,6 +282,7 @@ impl TransactionalIds {
             if !loaded.contains(offset) || !is_idle(transaction) {
                 continue;
             }
+            debug_assert_eq!(transaction.pending_state(), None, "an eviction drops a change in flight");
             let updated_ms = transaction.last_update_timestamp_ms();
             if updated_ms >= retries_since_ms && transaction.is_last_epoch_previous() {
                 self.last_epochs.insert(*offset, updated_ms);

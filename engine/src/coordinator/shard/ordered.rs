@@ -120,8 +120,17 @@ impl Shard {
         self.acknowledge(now_ms);
         let mut inner = self.inner.lock();
         for OrderedTransaction { slot, state, offset, .. } in transactions.iter().map(|one| &**one) {
+            debug_assert!(
+                *offset < self.log.durable_offset(),
+                "a commit ends before offset {offset} is durable"
+            );
             inner.acknowledged_to = inner.acknowledged_to.max(offset.next());
             if let Some(known) = inner.ids.get_mut(*slot) {
+                debug_assert_eq!(
+                    known.transaction.pending_state(),
+                    Some(TransactionState::Ongoing),
+                    "an id has changed during its commit"
+                );
                 known.transaction = state.clone();
                 known.offset = *offset;
             }

@@ -702,6 +702,11 @@ impl LogLoader {
             Extent { log_start, end, snapshot_max: high_watermark },
             now_ms,
         )?;
+        assert_eq!(
+            self.writer.producers.map_end_offset(),
+            end,
+            "the producer state is not that of the log end"
+        );
         if !self.is_state_from_checkpoint {
             self.writer.take_snapshot(&*self.storage)?;
         }

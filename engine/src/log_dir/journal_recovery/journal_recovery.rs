@@ -180,6 +180,10 @@ impl JournalRecovery {
 
     /// Writes what the logs lack. Safe to interrupt and repeat. Crash recovery must follow, to index those batches.
     pub(crate) fn apply(&self) -> Result<(), Error> {
+        assert!(
+            self.findings.refusal.is_none() || !self.keeps_witness,
+            "a refusal was neither returned nor accepted"
+        );
         if let Some(contents) = self.contents.as_ref().filter(|_| !self.is_applied()) {
             // A segment must never be ahead of the durable journal.
             contents.sync(&self.files)?;
