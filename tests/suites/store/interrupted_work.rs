@@ -9,6 +9,7 @@ use redrive::log::{Log, LogConfig, LogState};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::TopicPartition;
 use redrive::{Store, StoreOptions, Topic, TopicConfig, block_on};
+use redrive_tests::scale::scaled;
 
 use super::hooked::hooked;
 use super::image::{Image, capture, crash, restore};
@@ -235,9 +236,9 @@ fn a_compacted_segment_that_is_lost_after_an_interrupted_open_is_refused() -> Ou
             if let Some(left) = interrupt_open(&image, at, CrashFault::Io) {
                 assert_opens_only_whole(left, &format!("closed {is_closed}, EIO at operation {at}"))?;
             }
-            at += 1;
+            at += scaled(7, 1);
         }
-        assert!(at > 10, "only {at} opens were interrupted");
+        assert!(at > 10, "the open ended before operation {at}");
     }
     Ok(())
 }
