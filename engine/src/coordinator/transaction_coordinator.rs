@@ -18,11 +18,12 @@ use super::shard::{ListedTransaction, Selection, Shard, TransactionFilter};
 use super::state_machine::{CoordinatorError, TransactionStateMachine, transactional_id};
 use crate::error::Error;
 use crate::log::Log;
+use crate::threshold::Threshold;
 use crate::transaction_log::partition_for;
 use crate::types::TopicPartition;
 
 /// Fewer decoded or deleted ids than this (about 10 MB) do not justify a reload.
-const KEPT_MAX: usize = 100_000;
+const KEPT_MAX: Threshold<usize> = Threshold::new(100_000, &[2]);
 /// Maximum time between polls.
 pub(super) const IDLE: Duration = Duration::from_millis(100);
 
@@ -416,7 +417,7 @@ impl TransactionCoordinator {
                     false => Ok(0),
                 };
                 let left = match shard.decoded() + shard.removed() {
-                    0..KEPT_MAX if self.states.has_only_grown(&shard) => Ok(false),
+                    kept if kept < KEPT_MAX.get() && self.states.has_only_grown(&shard) => Ok(false),
                     _ => self.states.renew(partition, now_ms).map_err(|error| error.to_string()),
                 };
                 for error in [removed.err(), left.err()].into_iter().flatten() {

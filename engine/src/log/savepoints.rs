@@ -7,12 +7,13 @@ use crate::error::Error;
 use crate::producer_state::ProducerStateManager;
 use crate::segment::Frame;
 use crate::segment::segment::Segment;
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// Minimum bytes of log between two savepoints.
-const INTERVAL_BYTES: usize = 1 << 20;
+const INTERVAL_BYTES: Threshold<usize> = Threshold::new(1 << 20, &[100, 500]);
 /// The interval grows with the state, so that copying it stays a small part of the cost of appending.
-const INTERVAL_BYTES_PER_PRODUCER: usize = 16 << 10;
+const INTERVAL_BYTES_PER_PRODUCER: Threshold<usize> = Threshold::new(16 << 10, &[1, 20, 50]);
 /// With two, one is always at least an interval before the log end.
 const KEPT: usize = 2;
 
@@ -27,7 +28,7 @@ impl Savepoints {
     /// Call it with the state before each append.
     #[inline]
     pub(super) fn before_append(&mut self, producers: &ProducerStateManager, bytes: usize) {
-        if self.bytes_since >= INTERVAL_BYTES.max(producers.len() * INTERVAL_BYTES_PER_PRODUCER) {
+        if self.bytes_since >= INTERVAL_BYTES.get().max(producers.len() * INTERVAL_BYTES_PER_PRODUCER.get()) {
             self.push(producers.clone());
         }
         self.bytes_since += bytes;
@@ -42,7 +43,7 @@ impl Savepoints {
         offset: Offset,
     ) {
         self.states.retain(|state| state.map_end_offset() <= offset);
-        let is_worthwhile = active.base_offset() < offset && active.size() >= INTERVAL_BYTES as u64;
+        let is_worthwhile = active.base_offset() < offset && active.size() >= INTERVAL_BYTES.get() as u64;
         // The removed batches may be corrupt.
         if is_worthwhile && matches!(has_producers(active, offset), Ok(false)) {
             let mut state = producers.clone();

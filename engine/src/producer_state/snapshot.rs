@@ -2,6 +2,7 @@
 //! (Kafka's ProducerStateManager, ProducerSnapshot).
 
 use crate::batch::decrement_sequence;
+use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
 use std::collections::HashSet;
 use std::io;
@@ -11,7 +12,7 @@ const CRC_FROM: usize = 6;
 const HEADER_BYTES: usize = 10;
 const ENTRY_BYTES: usize = 46;
 /// Entries that [`encode_in_pieces`] buffers.
-const PIECE_ENTRIES: usize = 16_384;
+const PIECE_ENTRIES: Threshold<usize> = Threshold::new(16_384, &[2]);
 
 /// A corrupt snapshot. Kafka deletes the file and falls back to the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -206,13 +207,13 @@ pub(crate) fn encode_in_pieces(
 ) -> io::Result<()> {
     let declared = i32::try_from(count).map_err(|_| io::ErrorKind::FileTooLarge)?;
     let mut first = [&VERSION.to_be_bytes()[..], &[0; 4], &declared.to_be_bytes()].concat();
-    entries.by_ref().take(PIECE_ENTRIES).for_each(|entry| entry.write(&mut first));
+    entries.by_ref().take(PIECE_ENTRIES.get()).for_each(|entry| entry.write(&mut first));
     let mut crc = crc32c::crc32c(&first[CRC_FROM..]);
     let mut position = first.len();
     let mut piece = Vec::new();
-    for _ in 1..count.div_ceil(PIECE_ENTRIES) {
+    for _ in 1..count.div_ceil(PIECE_ENTRIES.get()) {
         piece.clear();
-        entries.by_ref().take(PIECE_ENTRIES).for_each(|entry| entry.write(&mut piece));
+        entries.by_ref().take(PIECE_ENTRIES.get()).for_each(|entry| entry.write(&mut piece));
         crc = crc32c::crc32c_append(crc, &piece);
         write(position as u64, &piece)?;
         position += piece.len();

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 
+use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
 
 /// Grace period in ms, beyond the maximum transaction timeout, before an idle transaction counts as late
@@ -226,7 +227,7 @@ struct OpenTransactions {
 }
 
 /// The queue is not compacted until it has more gaps than this.
-const GAPS_MIN: usize = 32;
+const GAPS_MIN: Threshold<usize> = Threshold::new(32, &[0]);
 
 impl OpenTransactions {
     fn begin(&mut self, producer_id: ProducerId, first_offset: Offset) {
@@ -263,7 +264,7 @@ impl OpenTransactions {
             self.queue.pop_front();
             self.gaps -= 1;
         }
-        if self.gaps > GAPS_MIN.max(self.queue.len() / 2) {
+        if self.gaps > GAPS_MIN.get().max(self.queue.len() / 2) {
             self.queue.retain(|(_, producer)| producer.is_some());
             self.gaps = 0;
         }

@@ -8,10 +8,11 @@ use crate::error::Error;
 use crate::log::{Log, LogView};
 use crate::replay::{Cancel, Observer, Replay, ReplayedPartition};
 use crate::segment::Frame;
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// Maximum offsets appended since a load for a new election to reuse it.
-const APPENDED_MAX: i64 = 50_000;
+const APPENDED_MAX: Threshold<i64> = Threshold::new(50_000, &[5]);
 
 /// The result of a load.
 #[derive(Clone)]
@@ -100,7 +101,7 @@ impl LoadedLog {
 
     /// Whether so little was appended that decoding it record by record is faster than a reload.
     pub(super) fn is_most_of(&self, log: &Log) -> bool {
-        log.log_end_offset().0 - self.end().0 <= APPENDED_MAX
+        log.log_end_offset().0 - self.end().0 <= APPENDED_MAX.get()
     }
 
     /// Whether the map is still the state as of its [end](Self::end). That survives compaction, and truncation of later

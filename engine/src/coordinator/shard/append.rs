@@ -10,12 +10,13 @@ use crate::coordinator::state_machine::{AppendFailure, Completed, CoordinatorErr
 use crate::durability::Ticket;
 use crate::error::{Error, kafka};
 use crate::log::AppendError;
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// Maximum key and value bytes in one append.
-const APPEND_BYTES_MAX: usize = 256 << 10;
+const APPEND_BYTES_MAX: Threshold<usize> = Threshold::new(256 << 10, &[100]);
 /// Maximum records acknowledged per lock acquisition.
-const ACKNOWLEDGED_AT_ONCE: usize = 512;
+const ACKNOWLEDGED_AT_ONCE: Threshold<usize> = Threshold::new(512, &[2]);
 
 /// The effect of a log truncation on its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +70,7 @@ impl Shard {
         let mut last = None;
         if !own.is_empty() {
             let mut outcomes = Vec::new();
-            for piece in own.pieces(APPEND_BYTES_MAX) {
+            for piece in own.pieces(APPEND_BYTES_MAX.get()) {
                 match self.append(&own, piece.clone(), now_ms, &mut last) {
                     // Retry one by one, so that a bad record fails only its own request.
                     Err(_) if piece.len() > 1 && !self.log.is_poisoned() => {
@@ -140,7 +141,7 @@ impl Shard {
                 }
             }
             let mut count = 0;
-            while count < ACKNOWLEDGED_AT_ONCE
+            while count < ACKNOWLEDGED_AT_ONCE.get()
                 && inner.appended.front().is_some_and(|appended| appended.offset < high_watermark)
                 && let Some(appended) = inner.appended.pop_front()
             {
@@ -148,16 +149,16 @@ impl Shard {
                 inner.acknowledged_to = inner.acknowledged_to.max(appended.offset.next());
                 count += match appended.record {
                     AppendedRecord::Change(_) | AppendedRecord::Tombstones(_) => 1,
-                    AppendedRecord::Tombstone { .. } => ACKNOWLEDGED_AT_ONCE / DELETIONS_PER_CHUNK,
+                    AppendedRecord::Tombstone { .. } => ACKNOWLEDGED_AT_ONCE.get() / DELETIONS_PER_CHUNK,
                 };
                 self.complete(&mut inner, appended, now_ms, &mut replies);
             }
-            if count < ACKNOWLEDGED_AT_ONCE {
+            if count < ACKNOWLEDGED_AT_ONCE.get() {
                 self.answer_late(&mut inner, now_ms, &mut replies);
             }
             drop(inner);
             replies.send();
-            if count < ACKNOWLEDGED_AT_ONCE {
+            if count < ACKNOWLEDGED_AT_ONCE.get() {
                 return;
             }
             self.yield_to_requests();

@@ -12,11 +12,12 @@ use crate::coordinator::state_machine::{Expiry, TransactionStateMachine};
 use crate::log::validate::AppendOrigin;
 use crate::log::{AppendError, LeaderRequest};
 use crate::replay::{ReplayedPartition, TransactionEntry, canonical};
+use crate::threshold::Threshold;
 use crate::transaction_log::encode_key;
 use crate::types::Offset;
 
 /// Expiration pauses while more records than this are unreplicated.
-const UNACKNOWLEDGED_MAX: usize = 16_384;
+const UNACKNOWLEDGED_MAX: Threshold<usize> = Threshold::new(16_384, &[1]);
 /// Maximum size of a tombstone record, excluding the id.
 const TOMBSTONE_BYTES: usize = 32;
 
@@ -90,7 +91,7 @@ impl Shard {
         let Some(loaded) = loaded.filter(|_| !self.has_resigned()) else { return written.result() };
         let mut idle = Vec::new();
         for (number, entry) in loaded.map().into_iter().flat_map(|map| map.iter()).enumerate() {
-            if number.is_multiple_of(ENTRIES_PER_CHUNK) {
+            if number.is_multiple_of(ENTRIES_PER_CHUNK.get()) {
                 interrupt();
                 if self.has_resigned() {
                     return written.result();
@@ -104,7 +105,7 @@ impl Shard {
             {
                 idle.push(entry);
             }
-            if idle.len() == ENTRIES_PER_CHUNK {
+            if idle.len() == ENTRIES_PER_CHUNK.get() {
                 if !self.wait_for_replication() {
                     return written.result();
                 }
@@ -121,7 +122,7 @@ impl Shard {
         self.yield_to_requests();
         let at_most = Duration::from_millis(self.leadership.config.request_timeout_ms.unsigned_abs().into());
         let unacknowledged = |inner: &Inner| inner.appended.len() + inner.ids.expired.pending;
-        while unacknowledged(&self.inner.lock()) > UNACKNOWLEDGED_MAX {
+        while unacknowledged(&self.inner.lock()) > UNACKNOWLEDGED_MAX.get() {
             if since.elapsed() > at_most || self.has_resigned() {
                 return false;
             }

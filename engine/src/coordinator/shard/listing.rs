@@ -162,13 +162,13 @@ impl Shard {
         });
         let selected = selected.map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
         rows.reserve(selected.len());
-        for start in (0..selected.len()).step_by(ENTRIES_PER_CHUNK) {
+        for start in (0..selected.len()).step_by(ENTRIES_PER_CHUNK.get()) {
             self.yield_to_requests();
             let inner = self.inner.lock();
             if inner.has_ended {
                 return Err(CoordinatorError::NotCoordinator);
             }
-            for entry in selected.range(start..selected.len().min(start + ENTRIES_PER_CHUNK)) {
+            for entry in selected.range(start..selected.len().min(start + ENTRIES_PER_CHUNK.get())) {
                 if let Ok(slot) = inner.ids.find(entry.stored_id()) {
                     if let Some(known) = slot.and_then(|slot| inner.ids.get(slot)) {
                         selection.add(known, rows);

@@ -51,7 +51,7 @@ impl Shard {
             if inner.has_ended || inner.ids.loaded_to() != Some(prepared.end) {
                 return inner.has_ended;
             }
-            for (id, (transaction, offset)) in entries.by_ref().take(ENTRIES_PER_CHUNK) {
+            for (id, (transaction, offset)) in entries.by_ref().take(ENTRIES_PER_CHUNK.get()) {
                 if inner.ids.find(id).is_err() {
                     let slot = inner.ids.set(id, transaction.clone(), *offset);
                     self.resume(&mut inner, slot, self.elected_ms);
@@ -67,7 +67,7 @@ impl Shard {
         let Some(map) = loaded.map() else { return Ok(()) };
         let mut entries = map.entries(is_wanted);
         loop {
-            let some = entries.by_ref().take(ENTRIES_PER_CHUNK).collect::<Result<Vec<_>, _>>()?;
+            let some = entries.by_ref().take(ENTRIES_PER_CHUNK.get()).collect::<Result<Vec<_>, _>>()?;
             if some.is_empty() {
                 return Ok(());
             }

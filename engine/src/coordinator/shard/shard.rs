@@ -25,6 +25,7 @@ use crate::coordinator::state_machine::{
 use crate::error::Error;
 use crate::log::Log;
 use crate::replay::{ReplayedPartition, TransactionEntry, canonical};
+use crate::threshold::Threshold;
 use crate::transaction_log::STRING_BYTES_MAX;
 use crate::transaction_log::TransactionState::{Dead, Ongoing};
 use crate::types::{Offset, ProducerId};
@@ -43,7 +44,7 @@ pub enum IdleValues {
 const ACTIVE_MS: i64 = 1000;
 
 /// Ids scanned per lock acquisition.
-const SLOTS_PER_CHUNK: usize = 1024;
+const SLOTS_PER_CHUNK: Threshold<usize> = Threshold::new(1024, &[1, 2]);
 
 /// Background work yields to requests in steps, and for a bounded time, because they may keep arriving.
 const YIELD_STEP: Duration = Duration::from_micros(50);
@@ -51,7 +52,7 @@ const YIELD_STEPS_MAX: usize = 10;
 /// Attempts of a request to lock before it blocks: about 20 µs, which outlasts a chunk of background work.
 const LOCK_SPINS: usize = 800;
 /// Entries of the loaded map processed per lock acquisition.
-pub(super) const ENTRIES_PER_CHUNK: usize = 256;
+pub(super) const ENTRIES_PER_CHUNK: Threshold<usize> = Threshold::new(256, &[1, 2]);
 /// Expiring ids processed per lock acquisition. Each costs a search among the deleted ids.
 pub(super) const DELETIONS_PER_CHUNK: usize = 32;
 
@@ -275,10 +276,10 @@ impl Shard {
 
     /// Yields the slots of the decoded ids in chunks, each with the lock held, until the shard resigns.
     pub(super) fn chunks(&self) -> impl Iterator<Item = (MutexGuard<'_, Inner>, Range<usize>)> {
-        (0..).step_by(SLOTS_PER_CHUNK).map_while(|start| {
+        (0..).step_by(SLOTS_PER_CHUNK.get()).map_while(|start| {
             self.yield_to_requests();
             let inner = self.inner.lock();
-            let slots = start..inner.ids.slots().end.min(start + SLOTS_PER_CHUNK);
+            let slots = start..inner.ids.slots().end.min(start + SLOTS_PER_CHUNK.get());
             (!inner.has_ended && !slots.is_empty()).then_some((inner, slots))
         })
     }

@@ -73,8 +73,9 @@ impl TransactionStateMachine {
             return Err(CoordinatorError::ConcurrentTransactions);
         }
         let ProducerIdAndEpoch { producer_id, producer_epoch: epoch } = producer;
-        let after_rotation =
-            producer_id == self.previous_producer_id && epoch == EPOCH_EXHAUSTED && self.producer_epoch == 0;
+        let after_rotation = producer_id == self.previous_producer_id
+            && epoch == EPOCH_EXHAUSTED.get()
+            && self.producer_epoch == 0;
         if producer_id != self.producer_id && !after_rotation {
             return Err(CoordinatorError::InvalidProducerIdMapping);
         }
@@ -94,7 +95,7 @@ impl TransactionStateMachine {
             (PrepareCommit, true) | (PrepareAbort, false) => Err(CoordinatorError::ConcurrentTransactions),
             (CompleteCommit, true) | (CompleteAbort, false) if again => match self.producer_epoch {
                 // The coordinator fenced the client with the reserved epoch.
-                i16::MAX => Err(CoordinatorError::ProducerFenced),
+                epoch if epoch > EPOCH_EXHAUSTED.get() => Err(CoordinatorError::ProducerFenced),
                 _ => Ok(Step::Answer(self.producer())),
             },
             // The coordinator aborted before the commit arrived, so the outcome is known.
@@ -158,7 +159,7 @@ impl TransactionStateMachine {
         now_ms: i64,
     ) -> Result<Step, CoordinatorError> {
         let next_producer_id = match fresh {
-            _ if self.producer_epoch < EPOCH_EXHAUSTED => ProducerId::NONE,
+            _ if self.producer_epoch < EPOCH_EXHAUSTED.get() => ProducerId::NONE,
             Some(fresh) => fresh,
             None => return Ok(Step::AllocateProducerId),
         };

@@ -129,7 +129,7 @@ impl TransactionStateMachine {
         }
         let current = self.producer_epoch;
         let expected_epoch = request.expected.map(|expected| expected.producer_epoch);
-        let (producer_id, producer_epoch, last_producer_epoch) = if current >= EPOCH_EXHAUSTED {
+        let (producer_id, producer_epoch, last_producer_epoch) = if current >= EPOCH_EXHAUSTED.get() {
             if expected_epoch.is_some_and(|expected| expected != current) {
                 return Err(IllegalTransition::EpochExhausted.into());
             }
@@ -165,6 +165,6 @@ impl TransactionStateMachine {
         self.producer_epoch == NO_EPOCH
             || expected.producer_id == self.producer_id
             || (expected.producer_id == self.previous_producer_id
-                && expected.producer_epoch >= EPOCH_EXHAUSTED)
+                && expected.producer_epoch >= EPOCH_EXHAUSTED.get())
     }
 }

@@ -52,5 +52,5 @@ pub use error::{AppendFailure, CoordinatorError, IllegalTransition};
 pub use id::{known, transactional_id};
 pub use init_producer_id::{InitProducerId, InitProducerIdRequest};
 pub use partition_set::PartitionSet;
-pub use state_machine::{ProducerIdAndEpoch, TransactionStateMachine};
+pub use state_machine::{ProducerIdAndEpoch, TransactionStateMachine, exhausted_epoch};
 pub use transition::{Step, TransitMetadata, is_valid_transition};

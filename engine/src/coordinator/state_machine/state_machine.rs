@@ -1,13 +1,19 @@
 //! The state of a transactional id.
 
 use super::{PartitionSet, TransactionVersion};
+use crate::threshold::Threshold;
 use crate::transaction_log::TransactionState;
 use crate::types::ProducerId;
 
 pub(super) const NO_EPOCH: i16 = -1;
 
 /// The last epoch that a client gets. The next one is reserved for fencing that client.
-pub(super) const EPOCH_EXHAUSTED: i16 = i16::MAX - 1;
+pub(super) const EPOCH_EXHAUSTED: Threshold<i16> = Threshold::new(i16::MAX - 1, &[6]);
+
+/// The epoch after which a transactional id gets a new producer id.
+pub fn exhausted_epoch() -> i16 {
+    EPOCH_EXHAUSTED.get()
+}
 
 /// A producer id and its epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -68,7 +74,7 @@ impl TransactionStateMachine {
 
     /// Whether ending a version 2 transaction needs a new producer id.
     pub(crate) fn is_epoch_exhausted(&self) -> bool {
-        self.producer_epoch >= EPOCH_EXHAUSTED
+        self.producer_epoch >= EPOCH_EXHAUSTED.get()
     }
 
     /// The epoch before the last bump, or −1. It identifies retries. It is stored only for an id whose loaded record had

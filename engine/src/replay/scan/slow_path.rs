@@ -18,10 +18,11 @@ use crate::error::{Error, Reason};
 use crate::log::LogListing;
 use crate::replay::stats::PartitionStats;
 use crate::segment::{Access, Frame, FrameAt, Next, SegmentReader};
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// Candidates that are collected before they are applied.
-const CANDIDATES_MAX: usize = 1024;
+const CANDIDATES_MAX: Threshold<usize> = Threshold::new(1024, &[2]);
 
 /// The state of one partition's load.
 pub(crate) struct SlowPath<'a, B: MapBuilder> {
@@ -104,7 +105,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
             let position = reader.position();
             let address = segment_context.address + position;
             self.unapplied.get_or_insert(address..address).end = address;
-            if self.scan.found.len() >= CANDIDATES_MAX || self.scan.found.is_full() {
+            if self.scan.found.len() >= CANDIDATES_MAX.get() || self.scan.found.is_full() {
                 self.apply()?;
                 self.unapplied = Some(address..address);
             }

@@ -18,12 +18,13 @@ use crate::replay::{Anchor, GroupedMap, Mismatch, OffsetsCheckpoint, PackedGroup
 use crate::store::context::Context;
 use crate::store::error::StoreError;
 use crate::store::topic::partition::{Partition, Role};
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// Applying one record takes about as long as replaying this much of the log.
 const REPLAYED_BYTES_PER_RECORD: u64 = 1024;
 /// This many records are applied in a few milliseconds, so they are never worth a load.
-const SHORT_TAIL_RECORDS: u64 = 1 << 14;
+const SHORT_TAIL_RECORDS: Threshold<u64> = Threshold::new(1 << 14, &[2]);
 
 pub(super) struct Followed {
     pub(super) partition: Partition,
@@ -277,7 +278,7 @@ pub(super) fn is_truncated(log: &Log, truncations: Option<u64>, end: Offset) -> 
 /// Whether replaying the whole log takes less time than applying the records from `next` on.
 fn is_replay_faster(log: &Log, next: Offset) -> bool {
     let records = u64::try_from(log.high_watermark().0.saturating_sub(next.0)).unwrap_or(0);
-    records > SHORT_TAIL_RECORDS && records > log.size() / REPLAYED_BYTES_PER_RECORD
+    records > SHORT_TAIL_RECORDS.get() && records > log.size() / REPLAYED_BYTES_PER_RECORD
 }
 
 /// The high watermark, or the start of the batch that it divides.

@@ -14,12 +14,13 @@ use crate::offsets_log::{ClassicGroup, FormatError, OffsetCommit, OffsetKey, enc
 use crate::producer_state::VerificationGuard;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::{Ack, Partition};
+use crate::threshold::Threshold;
 use crate::types::{Offset, TopicPartition};
 
 /// The most that a record takes besides its key and value.
 const RECORD_OVERHEAD: usize = 24;
 /// A deletion in all groups lets other requests run after this many.
-const GROUPS_PER_LOCK: usize = 128;
+const GROUPS_PER_LOCK: Threshold<usize> = Threshold::new(128, &[1]);
 
 /// A record's key, and its value unless it is a tombstone.
 type Encoded = Result<(Vec<u8>, Option<Vec<u8>>), FormatError>;
@@ -166,7 +167,7 @@ impl GroupPartition {
             }
         };
         let mut last = None;
-        for groups in groups.chunks(GROUPS_PER_LOCK) {
+        for groups in groups.chunks(GROUPS_PER_LOCK.get()) {
             let state = self.0.lock()?;
             let keys = groups.iter().flat_map(|id| {
                 state.groups.partitions(id, &is_deleted).into_iter().map(move |name| offset_key(id, &name))

@@ -15,6 +15,7 @@ use super::followed::{Applied, Followed, is_truncated};
 use crate::error::Error;
 use crate::replay::{Anchor, CommittedGroups, OffsetsCheckpoint, PackedGroups};
 use crate::store::topic::catalog::TopicState;
+use crate::threshold::Threshold;
 
 /// Changes are merged once they take this much memory, and this fraction of that of the state below them. Soon after
 /// a merge, they may take as much as that state.
@@ -25,9 +26,9 @@ const CHECKPOINT_STEP: u64 = 4;
 /// A load prefers a replay to a checkpoint whose tail is more than about this fraction of the log.
 const USABLE_TAIL_FRACTION: u64 = 16;
 /// A state of this size is checkpointed however short its log is.
-const SMALL_STATE_BYTES: u64 = 2 << 20;
+const SMALL_STATE_BYTES: Threshold<u64> = Threshold::new(2 << 20, &[0]);
 /// A log without a new record for this long is idle.
-const IDLE_MS: u64 = 10_000;
+const IDLE_MS: Threshold<u64> = Threshold::new(10_000, &[0, 200]);
 /// Each attempt on a nearly full disk briefly takes the space that appends need.
 const FULL_DISK_RETRY_MS: u64 = 3_600_000;
 
@@ -74,13 +75,13 @@ impl Followed {
     fn is_worth_renewing(&self, applied: &Applied) -> bool {
         let state_bytes = applied.groups.committed.below.bytes() as u64;
         let usable_tail_bytes = self.partition.log().size() / USABLE_TAIL_FRACTION;
-        if state_bytes <= SMALL_STATE_BYTES.max(usable_tail_bytes) {
+        if state_bytes <= SMALL_STATE_BYTES.get().max(usable_tail_bytes) {
             // These checkpoints write at most half as much as the log.
             return applied.tail_bytes >= 2 * state_bytes;
         }
         // At that rate, the checkpoint of a larger state would be too old for most loads.
         applied.tail_bytes >= usable_tail_bytes
-            && self.context().now_ms().abs_diff(applied.changed_ms) >= IDLE_MS
+            && self.context().now_ms().abs_diff(applied.changed_ms) >= IDLE_MS.get()
     }
 
     /// A failure is not one of the store, which works without the checkpoint.
@@ -117,6 +118,8 @@ impl Followed {
         let earlier = applied.anchor.clone();
         drop(applied);
 
+        let partition = self.partition.topic_partition();
+        tracing::debug!(%partition, "merging committed offsets");
         let groups = self.merging.after(|| PackedGroups::of(&*frozen));
         let packed: Arc<dyn CommittedGroups> = Arc::new(groups.clone());
         self.change_above(&frozen, |applied| applied.groups.committed.below = Arc::clone(&packed));
@@ -125,14 +128,16 @@ impl Followed {
 
         let Some(pending) = pending else { return Ok(()) };
         let log = self.partition.log();
-        let Some(anchor) = Anchor::new(log, end_offset, earlier.as_ref())? else {
+        let anchor = Anchor::new(log, end_offset, earlier.as_ref())?;
+        // Checked after the anchor was read, which could otherwise be of other records at the same offsets.
+        if is_truncated(log, truncations, end_offset) {
+            tracing::debug!(%partition, "the log was truncated while its offsets were merged");
+            return Ok(());
+        }
+        let Some(anchor) = anchor else {
             self.checkpointing.start(self.context());
             return Ok(());
         };
-        // Checked after the anchor was read, which could otherwise be of other records at the same offsets.
-        if is_truncated(log, truncations, end_offset) {
-            return Ok(());
-        }
         let checkpoint =
             OffsetsCheckpoint { log_start_offset, end_offset, live_bytes, anchor, groups, pending };
         // Until this is released, no deletion can move the directory.

@@ -11,29 +11,35 @@ use nix::sys::statvfs::statvfs;
 use crate::io::{EntryKind, StorageFile};
 use crate::log_dir::LogDir;
 use crate::segment::{SegmentFileName, SegmentFileState};
+use crate::threshold::Threshold;
 
-const FILE_BYTES_MIN: u64 = 4 << 20;
+const FILE_BYTES_MIN: Threshold<u64> = Threshold::new(4 << 20, &[0, 1, 100]);
 /// Each takes a descriptor.
 const FILES_MAX: usize = 32;
 /// With less disk space, recovery or the first commits may need that of the files.
-const FREE_BYTES_MIN: u128 = 4 << 30;
+const FREE_BYTES_MIN: Threshold<u128> = Threshold::new(4 << 30, &[0, 0]);
 
 pub(crate) type Leftovers = Vec<Box<dyn StorageFile>>;
 
 /// Opens the large files that recovery is going to unlink. Errors are ignored, because they only cost time.
 pub(super) fn hold(dir: &LogDir) -> Leftovers {
-    if free_bytes(dir.root()) < FREE_BYTES_MIN {
+    if free_bytes(dir.root()) < FREE_BYTES_MIN.get() {
         return Vec::new();
     }
     let storage = dir.storage();
     let paths = dir.partitions().iter().flat_map(|partition| {
         let mut entries = storage.list_some_lengths(&partition.path, &is_leftover).unwrap_or_default();
         entries.retain(|entry| {
-            matches!(entry.kind, EntryKind::File { len: FILE_BYTES_MIN.. }) && is_leftover(&entry.name)
+            matches!(entry.kind, EntryKind::File { len } if len >= FILE_BYTES_MIN.get())
+                && is_leftover(&entry.name)
         });
         entries.into_iter().map(move |entry| partition.path.join(entry.name))
     });
-    paths.filter_map(|path| storage.open(&path).ok()).take(FILES_MAX).collect()
+    let held: Leftovers = paths.filter_map(|path| storage.open(&path).ok()).take(FILES_MAX).collect();
+    if !held.is_empty() {
+        tracing::debug!(files = held.len(), "holding leftover files until the store is serving");
+    }
+    held
 }
 
 fn is_leftover(name: &OsStr) -> bool {

@@ -9,18 +9,19 @@ use crate::io::Storage;
 use crate::io::storage::remove_if_there;
 use crate::log_dir::LogManager;
 use crate::store::error::{Result, StoreError};
+use crate::threshold::Threshold;
 
 const NAME: &str = "redrive-reserve";
-const BYTES_MIN: u64 = 256 << 10;
+const BYTES_MIN: Threshold<u64> = Threshold::new(256 << 10, &[1, 100, 4096]);
 const BYTES_MAX: u64 = 64 << 20;
 /// Recovery may need a new block in each of a partition's six files.
-const PARTITION_BYTES: u64 = 24 << 10;
+const PARTITION_BYTES: Threshold<u64> = Threshold::new(24 << 10, &[1, 10, 100]);
 const WRITE_BYTES: u64 = 64 << 10;
 
 /// Grows the reserve to the size that the partitions need, as far as the disk allows.
 pub(crate) fn fill(storage: &dyn Storage, root: &LogManager) {
     let path = root.path().join(NAME);
-    let wanted = (BYTES_MIN + PARTITION_BYTES * root.log_count() as u64).min(BYTES_MAX);
+    let wanted = (BYTES_MIN.get() + PARTITION_BYTES.get() * root.log_count() as u64).min(BYTES_MAX);
     let filled = storage.open_writable(&path).or_else(|_| storage.create_file(&path)).and_then(|file| {
         while file.written() < wanted {
             file.write_at(file.written(), &noise(file.written()))?;

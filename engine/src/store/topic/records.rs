@@ -8,9 +8,10 @@ use super::record::Record;
 use crate::io::Region;
 use crate::log::LogRecords;
 use crate::store::error::{Result, StoreError};
+use crate::threshold::Threshold;
 
 /// The records that are decoded in one loop. They fit in the L1 cache, and a reader that stops early wastes little.
-const DECODED_MAX: usize = 128;
+const DECODED_MAX: Threshold<usize> = Threshold::new(128, &[1, 3]);
 
 /// An iterator over committed records. It checks each batch's CRC, and ends after an error.
 #[derive(Debug)]
@@ -91,7 +92,7 @@ impl Records {
         self.fetched.take_if(|fetched| !std::ptr::eq::<[u8]>(&***fetched, &**region));
         let fetched = &*self.fetched.get_or_insert_with(|| Arc::new(region.clone()));
         let mut is_at_end = false;
-        let taken = source.take_from_batch(DECODED_MAX, |record, is_compressed| {
+        let taken = source.take_from_batch(DECODED_MAX.get(), |record, is_compressed| {
             if record.offset.0 >= self.end {
                 is_at_end = true;
             } else if is_compressed {

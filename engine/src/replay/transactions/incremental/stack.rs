@@ -24,12 +24,13 @@ use crate::replay::transactions::checkpoint::{StoredRecord, StoredRecords};
 use crate::replay::transactions::query::{
     Cursor, EntryRef, Layer, LogAccess, LogRecords, TransactionEntry, canonical,
 };
+use crate::threshold::Threshold;
 use crate::transaction_log::TransactionState;
 
 /// Records that a replay reads in the time that it takes to look up an id in all layers.
 const RECORDS_PER_LOOKUP: u64 = 12;
 /// Lookups that are too few to matter.
-const FREE_LOOKUPS: u64 = 256;
+const FREE_LOOKUPS: Threshold<u64> = Threshold::new(256, &[0]);
 /// The memory that a batch of lookups takes for a typical id: its copy, and its place in the lists of candidates.
 const BYTES_PER_LOOKUP: u64 = 128;
 
@@ -270,7 +271,7 @@ impl Stack {
         let lookups = self.upper_layers().map(|layer| layer.index.len() as u64).sum::<u64>();
         let faster_up_to = self.top.stats.records / RECORDS_PER_LOOKUP;
         let fitting = self.memory_budget.map_or(u64::MAX, |bytes| bytes / BYTES_PER_LOOKUP);
-        let looks_up = lookups <= FREE_LOOKUPS.max(faster_up_to.min(fitting));
+        let looks_up = lookups <= FREE_LOOKUPS.get().max(faster_up_to.min(fitting));
         match looks_up.then(|| self.layered(|| self.layered_summary(access))).flatten() {
             Some(summary) => Ok(*self.summary.get_or_init(|| summary)),
             None => Ok(Summary { counts: self.whole()?.counts, live_bytes: None }),
