@@ -15,6 +15,8 @@ use crate::history::{Call, Fault, FaultKind, FileSystem};
 use crate::scheduler::{lock, preempt};
 use crate::trace;
 
+const SECTOR_BYTES: usize = 512;
+
 #[derive(Debug)]
 pub(crate) struct Disk {
     /// Calls on this are not faulted, counted or preempted.
@@ -232,6 +234,11 @@ impl Mount {
         result
     }
 
+    fn fault_for_long_write(&self) -> Option<Fault> {
+        let mut state = lock(&self.disk.state);
+        if state.process == self.process { state.fault_for(Call::LongWrite) } else { None }
+    }
+
     fn fail<T>(
         &self,
         fault: Fault,
@@ -380,8 +387,31 @@ where
     }
 }
 
+impl File<Arc<dyn WritableFile>> {
+    /// Cuts the power when all of a write but one sector is on disk. A random subset of sectors seldom leaves that.
+    fn tear(&self, position: u64, bytes: &[u8], fault: Fault) -> io::Result<()> {
+        let first_boundary = SECTOR_BYTES - position as usize % SECTOR_BYTES;
+        let mut torn = bytes.to_vec();
+        let mut sectors = torn[first_boundary..].chunks_mut(SECTOR_BYTES);
+        let number = fault.seed as usize % sectors.len();
+        let lost = sectors.nth(number).expect("a second sector");
+        lost.fill(0);
+        self.file.read_at(position + (first_boundary + number * SECTOR_BYTES) as u64, lost)?;
+        self.file.write_at(position, &torn)?;
+        self.file.sync_data()?;
+        trace(|| format!("    a write at {position} of {} is torn", lock(&self.path).display()));
+        self.mount.disk.crash(fault.kind, fault.seed);
+        Err(Errno::EIO.into())
+    }
+}
+
 impl WritableFile for File<Arc<dyn WritableFile>> {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
+        if bytes.len() > SECTOR_BYTES
+            && let Some(fault) = self.mount.fault_for_long_write()
+        {
+            return self.tear(position, bytes, fault);
+        }
         self.call(Call::Write, || self.file.write_at(position, bytes))?;
         if lock(&self.path).ends_with("redrive-recovery-checkpoint.tmp") && bytes[4..8] == 2_u32.to_be_bytes()
         {

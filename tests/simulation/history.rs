@@ -6,6 +6,9 @@ use std::slice;
 
 use redrive_tests::logs::Rng;
 
+/// A choice that leaves a property to the store, which can differ from setting its default value.
+pub(crate) const UNSET: &str = "";
+
 /// The settings and steps of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct History {
@@ -23,15 +26,19 @@ pub(crate) struct Settings {
     /// `None` leaves the creation of `__consumer_offsets` to the store.
     pub(crate) offsets_partitions: Option<i32>,
     pub(crate) id_expiration_ms: i64,
-    /// One in so many records has one of a few keys.
+    /// Chooses the sizes at which the engine takes another path, or their defaults for 0.
+    pub(crate) thresholds: u64,
+    /// One in so many records has one of `repeated_keys` keys.
     pub(crate) repeated_key_rate: u64,
+    pub(crate) repeated_keys: u64,
+    pub(crate) table_threads: usize,
     pub(crate) has_strict_offsets: bool,
     pub(crate) tables: Tables,
     pub(crate) properties: Vec<(&'static str, &'static str)>,
 }
 
 /// Some states lie too deep for a mix of all operations, such as a truncation to where the cleaner has removed a marker.
-/// A history with a focus has only compacted topics with small segments, and few kinds of operations. Half of those
+/// A history with a focus has one kind of topic, and few kinds of operations. Half of those
 /// histories also follow the focus's [`cycle`](Self::cycle).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Focus {
@@ -40,6 +47,16 @@ pub(crate) enum Focus {
     Backups,
     /// Truncations after passes that have removed whole transactions.
     Truncations,
+    /// Tables whose keys go to `partition_for`, while partitions are added and the clock jumps.
+    Tables,
+    /// Power losses while batches of several sectors are unsynced.
+    TornWrites,
+    /// Followers of `__consumer_offsets` that are truncated while they merge.
+    Offsets,
+    /// Clients that go on with their sequences and transactions across restarts and compaction.
+    Clients,
+    /// Logs that outgrow their limits of size and age.
+    Retention,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,6 +112,8 @@ pub(crate) enum Operation {
     CommitLarge,
     /// Enough commits in a row to fill segments.
     CommitMany,
+    /// Commits that all start before the first is awaited, so that they share a batch.
+    CommitTogether,
     /// Fills a transaction that a later step commits.
     Prepare,
     CommitPrepared,
@@ -105,10 +124,14 @@ pub(crate) enum Operation {
     /// Enough appends to one partition to fill segments without markers.
     AppendMany,
     AppendIdempotent,
+    AppendOldEpoch,
+    AppendInvalid,
     BrokerInit,
     BrokerSend,
     BrokerSendOffsets,
     BrokerEnd,
+    /// One client's transaction ends while another's, which began in the middle of it, stays open.
+    BrokerOverlap,
     BrokerFencedSend,
     CommitOffsets,
     DeleteOffsets,
@@ -134,9 +157,12 @@ pub(crate) enum Operation {
     /// Leaves the store to its background tasks.
     Idle,
     StepClock,
+    SetClockBack,
     ChangeRole,
     /// Truncates a follower, which then gets the same batches again.
     Refetch,
+    /// Gives a follower the batches of a deposed leader, and truncates them.
+    Diverge,
     Close,
     Crash,
     /// Ends every open transaction.
@@ -148,10 +174,11 @@ pub(crate) enum Operation {
 }
 
 /// How often each operation is generated, and about how many storage calls it makes.
-const OPERATIONS: [(Operation, u64, u64); 43] = [
+const OPERATIONS: [(Operation, u64, u64); 49] = [
     (Operation::Commit, 30, 16),
-    (Operation::CommitMany, 8, 128),
-    (Operation::CommitLarge, 3, 16),
+    (Operation::CommitMany, 6, 128),
+    (Operation::CommitTogether, 8, 24),
+    (Operation::CommitLarge, 2, 16),
     (Operation::Prepare, 4, 8),
     (Operation::CommitPrepared, 5, 8),
     (Operation::Abort, 2, 8),
@@ -159,11 +186,14 @@ const OPERATIONS: [(Operation, u64, u64); 43] = [
     (Operation::FencedCommit, 3, 8),
     (Operation::Append, 8, 8),
     (Operation::AppendMany, 3, 128),
-    (Operation::AppendIdempotent, 3, 8),
+    (Operation::AppendIdempotent, 6, 8),
+    (Operation::AppendOldEpoch, 3, 4),
+    (Operation::AppendInvalid, 2, 4),
     (Operation::BrokerInit, 3, 8),
     (Operation::BrokerSend, 14, 16),
     (Operation::BrokerSendOffsets, 4, 16),
     (Operation::BrokerEnd, 10, 16),
+    (Operation::BrokerOverlap, 5, 48),
     (Operation::BrokerFencedSend, 2, 8),
     (Operation::CommitOffsets, 3, 8),
     (Operation::DeleteOffsets, 2, 8),
@@ -178,15 +208,17 @@ const OPERATIONS: [(Operation, u64, u64); 43] = [
     (Operation::FreeSpace, 1, 16),
     (Operation::Backup, 2, 256),
     (Operation::WriteInternal, 2, 8),
-    (Operation::Read, 3, 4),
+    (Operation::Read, 5, 4),
     (Operation::Wait, 4, 4),
     (Operation::KeepTable, 16, 16),
     (Operation::ReadTable, 12, 8),
     (Operation::Inspect, 2, 4),
     (Operation::Idle, 4, 64),
     (Operation::StepClock, 6, 64),
+    (Operation::SetClockBack, 2, 64),
     (Operation::ChangeRole, 6, 16),
     (Operation::Refetch, 10, 64),
+    (Operation::Diverge, 10, 64),
     (Operation::Close, 4, 128),
     (Operation::Crash, 6, 2),
     (Operation::Settle, 2, 16),
@@ -202,7 +234,7 @@ impl Operation {
 
     /// Whether it is the only operation of its step.
     pub(crate) fn runs_alone(self) -> bool {
-        matches!(self, Self::Settle | Self::OpenReadOnly | Self::OpenWithoutSegment)
+        matches!(self, Self::Settle | Self::SetClockBack | Self::OpenReadOnly | Self::OpenWithoutSegment)
     }
 
     /// An open that only reads meets no fault of a write, and a crash during an open of a copy would show nothing new.
@@ -220,7 +252,10 @@ impl Operation {
     /// Whether it can make a concurrent write fail.
     pub(crate) fn interrupts_writes(self) -> bool {
         self.changes_topic()
-            || matches!(self, Self::NewProducer | Self::StepClock | Self::ChangeRole | Self::Refetch)
+            || matches!(
+                self,
+                Self::NewProducer | Self::StepClock | Self::ChangeRole | Self::Refetch | Self::Diverge
+            )
     }
 
     pub(crate) fn changes_topic(self) -> bool {
@@ -274,6 +309,8 @@ pub(crate) enum Call {
     Create,
     CreateDirectory,
     Write,
+    /// A write of more than a sector, which a power loss tears.
+    LongWrite,
     SetLen,
     Sync,
     Rename,
@@ -339,13 +376,24 @@ impl History {
         let settings = Settings::generate(&mut random);
         let mut generator = Generator::new(random, &settings);
         let mut steps = vec![generator.step_of(vec![Operation::CreateTopic])];
+        if settings.focus != Focus::Everything {
+            // No later step creates a topic.
+            steps[0].open_faults.clear();
+            steps[0].fault = None;
+        }
         for _ in 0..10 + generator.random.below(35) {
             let step = generator.step();
-            let fences = step.operations.iter().any(|(operation, _)| *operation == Operation::NewProducer);
+            let has = |wanted| step.operations.iter().any(|(operation, _)| *operation == wanted);
+            let fences = has(Operation::NewProducer);
+            let sends = has(Operation::BrokerSend) || has(Operation::BrokerSendOffsets);
             steps.push(step);
             // The replaced producer is gone after the next restart, so it would otherwise seldom get its turn.
             if fences && generator.random.once_in(2) {
                 steps.push(generator.step_of(vec![Operation::FencedCommit]));
+            }
+            // Likewise, most transactions of clients would end in a restart or a timeout.
+            if sends && generator.random.once_in(4) {
+                steps.push(generator.step_of(vec![Operation::BrokerEnd]));
             }
         }
         Self { seed, settings, steps }
@@ -377,13 +425,15 @@ impl History {
 impl Settings {
     /// Sizes and intervals are small, so that a short history has many rolls, journal switches and compaction passes.
     fn generate(random: &mut Rng) -> Self {
-        let choices: [(_, &[_]); 14] = [
+        let choices: [(_, &[_]); 16] = [
+            ("redrive.checkpoint.enable", &["true", "true", "true", "true", "true", "false"]),
+            ("log.cleaner.threads", &["1", "1", "1", "2"]),
             ("transaction.state.log.num.partitions", &["1", "1", "2"]),
-            ("transaction.state.log.segment.bytes", &["1024", "2048", "1000000"]),
+            ("transaction.state.log.segment.bytes", &["1024", "2048", UNSET]),
             ("transaction.abort.timed.out.transaction.cleanup.interval.ms", &["100", "10000"]),
             ("transaction.remove.expired.transaction.cleanup.interval.ms", &["100", "10000"]),
             ("log.index.size.max.bytes", &["96", "1024"]),
-            ("log.cleaner.backoff.ms", &["50", "200", "15000"]),
+            ("log.cleaner.backoff.ms", &["50", "200", "15000", UNSET]),
             ("log.cleaner.dedupe.buffer.size", &["65536"]),
             ("log.retention.check.interval.ms", &["100", "1000"]),
             ("log.flush.offset.checkpoint.interval.ms", &["100", "5000"]),
@@ -393,18 +443,30 @@ impl Settings {
             ("redrive.journal.file.bytes", &["1024", "4096", "65536"]),
             ("redrive.max.open.files", &["4", "1000", "1000"]),
         ];
-        let properties = choices.iter().map(|(property, values)| (*property, *random.pick(values))).collect();
-        let focus = match random.below(20) {
+        let mut properties: Vec<_> =
+            choices.iter().map(|(property, values)| (*property, *random.pick(values))).collect();
+        let focus = match random.below(22) {
             0 => Focus::Backups,
             1 | 2 => Focus::Truncations,
+            3 | 4 => Focus::Tables,
+            5 => Focus::TornWrites,
+            6 => Focus::Offsets,
+            7 | 8 => Focus::Clients,
+            9 => Focus::Retention,
             _ => Focus::Everything,
         };
+        properties.retain(|(_, value)| *value != UNSET);
+        if focus == Focus::Offsets {
+            // A later value replaces an earlier one.
+            properties.push(("redrive.checkpoint.min.bytes", "1"));
+        }
         let mode = match focus {
-            Focus::Everything => {
+            Focus::Everything | Focus::Clients => {
                 *random.pick(&[Mode::Default, Mode::Default, Mode::KeepsOpenTransactions, Mode::Replicated])
             }
-            Focus::Backups => Mode::Default,
-            Focus::Truncations => Mode::Replicated,
+            Focus::Backups | Focus::Tables | Focus::Retention => Mode::Default,
+            Focus::TornWrites => *random.pick(&[Mode::Default, Mode::Replicated, Mode::Replicated]),
+            Focus::Truncations | Focus::Offsets => Mode::Replicated,
         };
         let syncs =
             *random.pick(&[Syncs::Group, Syncs::Group, Syncs::Group, Syncs::DelayedGroup, Syncs::PageCache]);
@@ -414,7 +476,8 @@ impl Settings {
         let offsets_partitions = has_offsets.then(|| 1 + random.below(2) as i32);
         let id_expiration_ms = *random.pick(&[3_600_000, 604_800_000]);
         let repeated_key_rate = match focus {
-            Focus::Everything => *random.pick(&[1, 1, 4]),
+            Focus::Everything | Focus::TornWrites | Focus::Retention => *random.pick(&[1, 1, 4]),
+            Focus::Tables | Focus::Offsets | Focus::Clients => 1,
             Focus::Backups => 8,
             Focus::Truncations => *random.pick(&[1, 8]),
         };
@@ -425,15 +488,17 @@ impl Settings {
             file_system,
             offsets_partitions,
             id_expiration_ms,
+            thresholds: if random.once_in(5) { 0 } else { random.draw() },
             repeated_key_rate,
+            repeated_keys: *random.pick(&[4, 4, 12, 48]),
+            table_threads: *random.pick(&[1, 1, 2]),
             has_strict_offsets: random.once_in(2),
-            tables: *random.pick(&[
-                Tables::Unused,
-                Tables::Unused,
-                Tables::Unused,
-                Tables::AtRest,
-                Tables::EveryStep,
-            ]),
+            tables: match random.below(6) {
+                0 => Tables::AtRest,
+                1 => Tables::EveryStep,
+                _ if focus == Focus::Tables => Tables::EveryStep,
+                _ => Tables::Unused,
+            },
             properties,
         }
     }
@@ -446,6 +511,39 @@ impl Focus {
             (Self::Backups, Operation::AppendMany | Operation::Backup) => 20,
             (Self::Truncations, Operation::StepClock | Operation::Compact | Operation::Refetch) => 4,
             (Self::Truncations, Operation::Append | Operation::NewProducer | Operation::Settle) => 2,
+            (Self::Tables, Operation::DeleteRecords) => 0,
+            (Self::Tables, Operation::GrowTopic | Operation::SetClockBack | Operation::Compact) => 3,
+            (Self::Tables, Operation::CommitTogether | Operation::StepClock | Operation::Close) => 2,
+            (
+                Self::Retention,
+                Operation::AppendMany
+                | Operation::Idle
+                | Operation::StepClock
+                | Operation::BrokerOverlap
+                | Operation::Close,
+            ) => 3,
+            (Self::TornWrites, Operation::Append) => 6,
+            (Self::Offsets, Operation::CommitOffsets | Operation::Diverge | Operation::Settle) => 4,
+            (
+                Self::Offsets,
+                Operation::BrokerSendOffsets | Operation::BrokerEnd | Operation::DeleteOffsets,
+            ) => 2,
+            (
+                Self::Clients,
+                Operation::AppendIdempotent | Operation::AppendOldEpoch | Operation::OpenWithoutSegment,
+            ) => 4,
+            (
+                Self::Clients,
+                Operation::BrokerSend
+                | Operation::BrokerOverlap
+                | Operation::BrokerEnd
+                | Operation::Compact
+                | Operation::Backup,
+            ) => 3,
+            (
+                Self::Clients,
+                Operation::BrokerInit | Operation::BrokerFencedSend | Operation::StepClock | Operation::Close,
+            ) => 2,
             (_, Operation::Commit | Operation::DeleteRecords | Operation::Crash) => 1,
             _ => 0,
         }
@@ -454,11 +552,35 @@ impl Focus {
     /// An order of operations that leads towards the deep state. Random steps come between them.
     fn cycle(self) -> &'static [Operation] {
         use Operation::{
-            Append, AppendMany, Backup, BrokerEnd, BrokerSend, Compact, DeleteRecords, Refetch, Settle,
-            StepClock,
+            Append, AppendMany, Backup, BrokerEnd, BrokerSend, Commit, CommitTogether, Compact,
+            DeleteRecords, GrowTopic, Refetch, Settle, StepClock,
         };
         match self {
-            Self::Everything => &[],
+            Self::Everything | Self::TornWrites | Self::Retention | Self::Offsets => &[],
+            // A client's records are superseded, and later passes empty its marker.
+            Self::Clients => &[
+                BrokerSend,
+                BrokerEnd,
+                CommitTogether,
+                Compact,
+                Append,
+                Compact,
+                Append,
+                Compact,
+                Operation::Crash,
+                Operation::AppendOldEpoch,
+            ],
+            // Keys move and are deleted, and two passes remove their tombstones.
+            Self::Tables => &[
+                CommitTogether,
+                Operation::KeepTable,
+                Commit,
+                GrowTopic,
+                CommitTogether,
+                Compact,
+                Commit,
+                Compact,
+            ],
             Self::Backups => &[AppendMany, AppendMany, AppendMany, Backup],
             // A transaction spans several segments. It loses its records to a deletion, and then its marker to the
             // cleaner, which takes two passes.
@@ -487,6 +609,8 @@ struct Generator {
     /// Most steps take the next of these, if there are any.
     cycle: Cycle<slice::Iter<'static, Operation>>,
     faults: Vec<FaultKind>,
+    /// Whether power losses strike long writes.
+    tears_writes: bool,
     /// One in so many steps has a fault.
     fault_rate: u64,
     /// One in so many steps has several operations.
@@ -500,9 +624,14 @@ impl Generator {
         for (operation, weight, _) in OPERATIONS {
             let factor = match operation {
                 Operation::KeepTable | Operation::ReadTable => (settings.tables != Tables::Unused).into(),
-                _ if settings.focus != Focus::Everything => settings.focus.factor(operation),
-                Operation::ChangeRole | Operation::Refetch if settings.mode != Mode::Replicated => 0,
                 Operation::Backup | Operation::ReplaceTopic if settings.mode == Mode::Replicated => 0,
+                _ if settings.focus != Focus::Everything => settings.focus.factor(operation),
+                Operation::ChangeRole | Operation::Refetch | Operation::Diverge
+                    if settings.mode != Mode::Replicated =>
+                {
+                    0
+                }
+
                 Operation::Commit | Operation::CreateTopic => 1,
                 _ => *random.pick(&[0, 1, 1, 3]),
             };
@@ -511,11 +640,23 @@ impl Generator {
         let mut faults = Vec::from(FaultKind::ALL);
         // One EIO has the most places to strike.
         faults.push(FaultKind::Io);
+        let tears_writes = settings.focus == Focus::TornWrites;
+        if tears_writes {
+            faults = vec![FaultKind::PowerLoss, FaultKind::PowerLoss, FaultKind::FailedSync];
+        }
         faults.retain(|kind| *kind != FaultKind::PowerLoss || settings.syncs != Syncs::PageCache);
-        let fault_rate = *random.pick(&[2, 4, 4, 8, 1000]);
+        let fault_rate = if tears_writes { 2 } else { *random.pick(&[2, 4, 4, 8, 1000]) };
         let concurrency_rate = *random.pick(&[1, 2, 4, 8]);
         let cycle = if random.once_in(2) { settings.focus.cycle() } else { &[] };
-        Self { random, operations, cycle: cycle.iter().cycle(), faults, fault_rate, concurrency_rate }
+        Self {
+            random,
+            operations,
+            cycle: cycle.iter().cycle(),
+            faults,
+            tears_writes,
+            fault_rate,
+            concurrency_rate,
+        }
     }
 
     fn choose_operations(&mut self) -> Vec<Operation> {
@@ -560,7 +701,7 @@ impl Generator {
         let listed = OPERATIONS.iter().filter(|(operation, ..)| operations.contains(operation));
         let calls = listed.map(|(.., calls)| calls).sum();
         let mut open_faults = Vec::new();
-        while open_faults.len() < 3 && self.random.once_in(self.fault_rate) {
+        while !self.tears_writes && open_faults.len() < 3 && self.random.once_in(self.fault_rate) {
             open_faults.push(self.fault(OPEN_CALLS));
         }
         Step {
@@ -574,6 +715,15 @@ impl Generator {
     /// Returns a fault that is likely to strike within so many calls.
     fn fault(&mut self, calls: u64) -> Fault {
         let kind = *self.random.pick(&self.faults);
+        if self.tears_writes && kind == FaultKind::PowerLoss {
+            return Fault {
+                kind,
+                call: Some(Call::LongWrite),
+                skip: self.random.below(3) / 2,
+                repeats: 0,
+                seed: self.random.draw(),
+            };
+        }
         // Aiming at one kind of call reaches the rare ones, such as a rename.
         let call = self.random.once_in(2).then(|| *self.random.pick(kind.calls()));
         let matching_calls = calls * call.map_or(kind.calls().len() as u64, |_| 1) / 8;

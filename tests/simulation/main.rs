@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `history` | generates the steps |
 //! | `runner`, `operations/`, `offline` | run them, with the state in `world` and `process` |
-//! | `model`, `rules`, `observe`, `tables` | check what the store shows |
+//! | `model`, `rules`, `observe`, `tables`, `lookups`, `producers`, `overdue`, `events` | check what the store shows |
 //! | `scheduler`, `disk` | replace the kernel |
 //! | `search`, `planted`, `public_api` | the tests |
 //!
@@ -17,13 +17,16 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 mod disk;
+mod events;
 mod history;
 #[path = "../../engine/src/machine/interpose.rs"]
 mod interpose;
+mod lookups;
 mod model;
 mod observe;
 mod offline;
 mod operations;
+mod overdue;
 mod planted;
 mod process;
 mod producers;

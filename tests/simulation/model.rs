@@ -30,6 +30,10 @@ pub(crate) struct Model {
     pub(crate) owners: BTreeMap<i64, Option<&'static str>>,
     pub(crate) id_expiration_ms: i64,
     pub(crate) expired_ids: u64,
+    /// The ids that have got a new producer id because their epochs were exhausted.
+    pub(crate) rotated_ids: u64,
+    /// The attempts to open the store.
+    pub(crate) opens: usize,
     /// Whether an unfinished transaction may hide later records.
     pub(crate) may_have_open: bool,
 }
@@ -45,12 +49,42 @@ pub(crate) struct TopicVersion {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Policy {
     pub(crate) compacts: bool,
-    /// The shortest. A limit in bytes counts as 0.
+    /// Like the next three, the lowest limit that has applied.
     pub(crate) retention_ms: Option<i64>,
-    /// By partition, the highest offset that `delete_records` was called with.
+    pub(crate) retention_bytes: Option<i64>,
+    pub(crate) delete_retention_ms: Option<i64>,
+    pub(crate) compaction_lag_ms: Option<i64>,
+    /// Whether the log may have replaced timestamps.
+    pub(crate) has_append_time: bool,
+    /// By partition, the highest offset that `delete_records` was called with, or that `retention.bytes` has allowed.
     pub(crate) may_start_at: BTreeMap<i32, i64>,
-    /// The same for the calls that succeeded.
+    /// The highest offset of the calls that succeeded.
     pub(crate) must_start_at: BTreeMap<i32, i64>,
+}
+
+impl Policy {
+    /// Whether a log start offset may have risen.
+    pub(crate) fn may_delete(&self) -> bool {
+        self.retention_ms.is_some() || self.retention_bytes.is_some() || !self.may_start_at.is_empty()
+    }
+
+    fn allow(&mut self, properties: &BTreeMap<String, String>) {
+        let has = |property: &str, part| properties.get(property).is_some_and(|value| value.contains(part));
+        let lower = |lowest: &mut Option<i64>, property: &str, default| {
+            let limit = properties.get(property).and_then(|value| value.parse().ok()).or(default);
+            *lowest = lowest.iter().copied().chain(limit).min();
+        };
+        if has("cleanup.policy", "delete") {
+            lower(&mut self.retention_ms, "retention.ms", None);
+            lower(&mut self.retention_bytes, "retention.bytes", None);
+        }
+        if has("cleanup.policy", "compact") {
+            self.compacts = true;
+            lower(&mut self.delete_retention_ms, "delete.retention.ms", Some(86_400_000));
+            lower(&mut self.compaction_lag_ms, "min.compaction.lag.ms", Some(0));
+        }
+        self.has_append_time |= has("message.timestamp.type", "LogAppendTime");
+    }
 }
 
 /// Writes that take effect together. An append outside a transaction is one too.
@@ -108,6 +142,10 @@ pub(crate) struct Write {
     pub(crate) step: usize,
     /// A lower bound for its timestamp.
     pub(crate) time_ms: i64,
+    /// Its timestamp, if the client has chosen it or a reader has seen it.
+    pub(crate) timestamp: Option<i64>,
+    /// Whether it was sent with [`headers`].
+    pub(crate) has_headers: bool,
     /// A lower bound for its offset.
     pub(crate) offset_min: i64,
     pub(crate) offset: Option<i64>,
@@ -143,11 +181,7 @@ impl Model {
     /// Registers a topic's next state before the call that may bring it about.
     pub(crate) fn propose(&mut self, name: &'static str, version: Option<TopicVersion>) {
         if let Some(TopicVersion { number, properties, .. }) = &version {
-            let policy = &mut self.topics[*number];
-            policy.compacts |= properties.get("cleanup.policy").is_some_and(|list| list.contains("compact"));
-            let by_time = properties.get("retention.ms").and_then(|ms| ms.parse().ok());
-            let by_size = properties.get("retention.bytes").map(|_| 0);
-            policy.retention_ms = [policy.retention_ms, by_time, by_size].into_iter().flatten().min();
+            self.topics[*number].allow(properties);
         }
         self.proposals.push((self.step, name, version.clone()));
         self.names.entry(name).or_default().push(version);
@@ -179,4 +213,9 @@ pub(crate) fn value(serial: usize, len: usize) -> Vec<u8> {
     let mut value = format!("{serial:07} ").into_bytes().repeat(len.div_ceil(8));
     value.truncate(len);
     value
+}
+
+/// The headers of the record whose serial number has these digits.
+pub(crate) fn headers(digits: &[u8]) -> [(&[u8], Option<&[u8]>); 2] {
+    [(b"serial", Some(digits)), (b"null", None)]
 }

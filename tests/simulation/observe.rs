@@ -8,9 +8,11 @@ use redrive::coordinator::CoordinatorError::TransactionalIdNotFound;
 use redrive::inspect::verify::{Finding, FindingKind, Severity, Verify};
 use redrive::replay::{Replay, load_offsets};
 use redrive::store::{FetchedOffset, Record};
-use redrive::{Offset, ProducerIdAndEpoch, Store, StoreError, Topic, TopicPartition, Uuid, block_on};
+use redrive::{
+    Offset, ProducerIdAndEpoch, Store, StoreError, Topic, TopicPartition, TransactionFilter, Uuid, block_on,
+};
 
-use crate::model::{CLIENT_IDS, Identity, PRODUCER_IDS, Place, READERS, TOPICS, TopicVersion};
+use crate::model::{CLIENT_IDS, Identity, PRODUCER_IDS, Place, READERS, TOPICS, TopicVersion, headers};
 use crate::planted::Bug;
 use crate::rules::{Checked, Invariant, Observation, SeenPartition, SeenRecord};
 use crate::scheduler::lock;
@@ -41,6 +43,11 @@ pub(crate) fn seen_record(record: &Record) -> SeenRecord {
     let digits = record.value().and_then(|value| value.get(..7)).or(header).or(record.key());
     SeenRecord {
         offset: record.offset(),
+        timestamp: record.timestamp(),
+        has_headers: match header {
+            Some(digits) => record.headers().eq(headers(digits)).then_some(true),
+            None => record.headers().next().is_none().then_some(false),
+        },
         serial: digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok()),
         key: String::from_utf8_lossy(record.key().unwrap_or_default()).into_owned(),
         value: record.value().map(<[u8]>::to_vec),
@@ -60,7 +67,10 @@ pub(crate) struct Observer<'a> {
 
 impl Observer<'_> {
     pub(crate) fn observe(&self) -> Checked<Observation> {
-        let mut seen = Observation::default();
+        let mut seen = Observation {
+            may_be_truncated: self.may_be_truncated || self.may_fail,
+            ..Observation::default()
+        };
         for name in TOPICS {
             let topic = self.store.get_topic(name);
             seen.topics.insert(name, topic.as_ref().map(version));
@@ -86,7 +96,7 @@ impl Observer<'_> {
                 }
             }
         }
-        seen.now_ms = self.world.scheduler.now_ms();
+        seen.now_ms = self.world.latest_ms();
         Ok(seen)
     }
 
@@ -153,6 +163,8 @@ impl Observer<'_> {
             for (group, metadata) in
                 self.tolerate("groups", block_on(partition.groups()))?.unwrap_or_default()
             {
+                Invariant::Following
+                    .require(!group.starts_with("unwanted"), || format!("the truncated {group} is listed"))?;
                 if let Some(found) = self.tolerate("group", block_on(partition.group(&group)))? {
                     Invariant::Following.require(found.as_ref() == Some(&metadata), || {
                         format!("{group} is listed with {metadata:?}, but has {found:?}")
@@ -188,6 +200,7 @@ fn read_partition(topic: &Topic, number: i32, may_be_truncated: bool) -> Result<
     Ok(SeenPartition {
         records: records.collect::<Result<_, _>>()?,
         start: partition.offsets().log_start_offset.0,
+        bytes: partition.log().size() as i64,
         active_segment: match partition.log().segment_base_offsets().last() {
             Some(base_offset) if !may_be_truncated => base_offset.0,
             _ => i64::MAX,
@@ -211,7 +224,7 @@ pub(crate) fn check_replayed_ids(world: &World) -> Checked {
                 updated_ms: metadata.last_update_timestamp_ms,
             }
         });
-        let checked = world.model().check_identity(id, identity, world.scheduler.now_ms());
+        let checked = world.model().check_identity(id, identity, world.latest_ms());
         checked.map_err(|violation| Invariant::Following.violated(violation.detail))?;
     }
     Ok(())
@@ -230,6 +243,17 @@ pub(crate) fn check_followed_ids(world: &World, store: &Store) -> Checked {
     };
     let ids = Vec::from_iter(PRODUCER_IDS.into_iter().chain(CLIENT_IDS));
     let followed = Vec::from_iter(ids.iter().map(|id| describe(id)));
+    let listing = store.broker().list_transactions(&TransactionFilter::default());
+    let listing =
+        listing.map_err(|error| Invariant::Availability.violated(format!("the listing failed: {error}")))?;
+    for (id, followed) in ids.iter().zip(&followed) {
+        let rows = listing.transactions.iter().filter(|row| *row.transactional_id == *id.as_bytes());
+        let described = followed.map(|(state, producer, ..)| (state, producer.producer_id));
+        let agrees = rows.map(|row| (row.state, row.producer_id)).eq(described);
+        Invariant::Following.require(agrees || describe(id) != *followed, || {
+            format!("{id} is {followed:?}, but the listing is {listing:?}")
+        })?;
+    }
     // The cleaner may replace a segment during the replay, and an id may expire.
     let loaded = Replay::open(world.disk.mount(), [DIRECTORY]).and_then(|replay| replay.run());
     let Some(loaded) = loaded.ok().filter(|loaded| loaded.is_complete()) else { return Ok(()) };

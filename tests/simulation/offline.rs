@@ -10,12 +10,12 @@ use crate::history::{Fault, Operation};
 use crate::model::Model;
 use crate::observe::{Observer, verify};
 use crate::planted::Bug;
+use crate::producers::check_producers;
 use crate::rules::{Checked, Invariant, Moment};
 use crate::tables::check_tables;
 use crate::trace;
 use crate::world::{DIRECTORY, World};
 
-const WITNESS: &str = "__transaction_state-0/09223372036854775807.index.deleted";
 /// The damaged copies that are tried of a directory.
 const LOST_SEGMENTS: usize = 3;
 /// The state after an open with the default options.
@@ -32,8 +32,6 @@ pub(crate) fn run(world: &World, operation: Operation, fault: Option<Fault>, ran
     let model = world.model().clone();
     let is_done = match operation {
         Operation::OpenReadOnly => open_read_only(world, directory, model, fault)?,
-        // Without it, another program may have compacted the logs, so their sizes prove nothing.
-        _ if world.disk.storage.resolve(&directory.join(WITNESS)).is_err() => false,
         _ => open_without_segments(world, directory, &model, fault, random)?,
     };
     if let Some(fault) = world.disk.struck() {
@@ -67,6 +65,9 @@ fn check_opened(world: &World, store: &Store, model: &mut Model, is_read_only: b
         &Observer { world, store, may_fail, is_read_only, may_be_truncated: true }.observe()?,
         OPENED,
     )?;
+    if !may_fail {
+        check_producers(world, store)?;
+    }
     check_tables(world, store, may_fail)
 }
 

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use crate::history::{History, Operation};
+use crate::history::{Focus, History, Operation};
 use crate::rules::Invariant;
 use crate::runner::run;
 use crate::search::SHORT_RUN;
@@ -24,9 +24,12 @@ pub(crate) enum Bug {
     TableAsksOnePartition,
     CloseCorruptsSegment,
     CallbackPanics,
+    RangeIncludesItsEnd,
+    RetentionKeepsTooLittle,
+    TombstonesExpireEarly,
 }
 
-const PLANTED: [(Bug, Invariant); 15] = [
+const PLANTED: [(Bug, Invariant); 18] = [
     (Bug::CommitReturnsEarly, Invariant::Durability),
     (Bug::CommitInTwoParts, Invariant::Atomicity),
     (Bug::DiskIgnoresSyncs, Invariant::Availability),
@@ -42,6 +45,9 @@ const PLANTED: [(Bug, Invariant); 15] = [
     (Bug::TableAsksOnePartition, Invariant::Tables),
     (Bug::CloseCorruptsSegment, Invariant::Verify),
     (Bug::CallbackPanics, Invariant::NoPanic),
+    (Bug::RangeIncludesItsEnd, Invariant::Lookups),
+    (Bug::RetentionKeepsTooLittle, Invariant::Durability),
+    (Bug::TombstonesExpireEarly, Invariant::Durability),
 ];
 
 /// The rare operation without which a bug cannot show, if there is one.
@@ -49,7 +55,17 @@ fn needed_operation(bug: Bug) -> Option<Operation> {
     match bug {
         Bug::NewProducerTakesAnotherId => Some(Operation::FencedCommit),
         Bug::BackupLacksTopic => Some(Operation::Backup),
+        Bug::RefusalLeavesFile => Some(Operation::OpenWithoutSegment),
+        Bug::CreationInTwoCalls => Some(Operation::CreateTopic),
         _ => None,
+    }
+}
+
+fn likely_focus(bug: Bug) -> Focus {
+    match bug {
+        Bug::RetentionKeepsTooLittle => Focus::Retention,
+        Bug::TombstonesExpireEarly => Focus::Tables,
+        _ => Focus::Everything,
     }
 }
 
@@ -63,7 +79,7 @@ pub(crate) fn find(bug: Bug, invariant: Invariant) -> Option<History> {
         operations.filter(|(operation, _)| Some(*operation) == needed_operation(bug)).count()
     };
     let mut histories = Vec::from_iter((0..SHORT_RUN).map(History::generate));
-    histories.sort_by_key(|history| Reverse(chances(history)));
+    histories.sort_by_key(|history| Reverse((chances(history), history.settings.focus == likely_focus(bug))));
     histories.into_iter().find(violates)
 }
 

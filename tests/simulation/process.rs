@@ -31,13 +31,14 @@ pub(crate) struct Process {
     /// The topics that the current step changes. Only one operation of a step changes each.
     pub(crate) changed_topics: Mutex<BTreeSet<&'static str>>,
     pub(crate) is_closed: AtomicBool,
-    replicator: Option<Arc<Replicator>>,
+    pub(crate) replicator: Option<Arc<Replicator>>,
 }
 
 impl Process {
     /// Opens the store, and does what its application does at startup.
     pub(crate) fn start(world: &World) -> Result<Self, StoreError> {
         let number = world.disk.process();
+        world.model().opens += 1;
         let replicator = world.is_replicated().then(Arc::<Replicator>::default);
         let mut options = match world.settings.mode {
             Mode::Default => world.options(),

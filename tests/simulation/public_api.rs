@@ -19,7 +19,7 @@ const SIMULATED: [(&str, &str); 15] = [
     (
         "Topic",
         "name id partition_count config offsets offset_for_time partition read_committed wait wait_async compact \
-         delete_records append append_record append_async append_record_async table table_with",
+         delete_records append append_record append_async append_record_async table table_with partition_for",
     ),
     ("Table", "get record len is_empty iter snapshot checkpoint stats"),
     ("TableOptions", "memory_bytes_max cache_bytes threads checkpoints"),
@@ -65,7 +65,7 @@ const EXCEPTIONS: [(&str, &str); 6] = [
          GroupPartition::offset_bytes",
         "they return a field",
     ),
-    ("Topic::partition_for TopicConfig::compacted TopicConfig::validate", "they are pure functions"),
+    ("TopicConfig::compacted TopicConfig::validate", "they are pure functions"),
 ];
 
 /// Types whose methods use no store.

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redrive::internals::exhausted_epoch;
+
 use crate::model::{Fate, Identity, Model, Place, Target, TopicVersion, Write, value};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,7 +26,7 @@ pub(crate) enum Invariant {
     Fencing,
     /// A partition knows the epoch and sequence of each producer in its log, until that expires.
     Producers,
-    /// Every call, wait and transaction ends.
+    /// Every call, wait and transaction ends, and what is due for removal is removed.
     Progress,
     /// A backup opens, and equals the store at a moment during the call.
     Backup,
@@ -32,6 +34,8 @@ pub(crate) enum Invariant {
     Following,
     /// A table shows the latest committed value of each key, and a snapshot of it never changes.
     Tables,
+    /// A read by offset, range or time agrees with a scan of the log.
+    Lookups,
     /// `verify` finds no error in a healthy directory.
     Verify,
     /// No thread panics.
@@ -64,14 +68,18 @@ pub(crate) struct Observation {
     /// The serial number that each reader's position is set to.
     pub(crate) positions: Vec<(&'static str, Place, Option<usize>)>,
     pub(crate) ids: Vec<(&'static str, Option<Identity>)>,
-    /// The time afterwards.
+    /// The time afterwards, if the clock had never been set back.
     pub(crate) now_ms: i64,
+    /// Whether a log may have lost its end since the last observation.
+    pub(crate) may_be_truncated: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct SeenPartition {
     /// The log start offset after the read.
     pub(crate) start: i64,
+    /// The size of the log after that.
+    pub(crate) bytes: i64,
     /// The base offset of the active segment after the read.
     pub(crate) active_segment: i64,
     /// The last stable offset and the log end offset before the read.
@@ -84,6 +92,9 @@ pub(crate) struct SeenPartition {
 pub(crate) struct SeenRecord {
     pub(crate) offset: i64,
     pub(crate) serial: Option<usize>,
+    pub(crate) timestamp: i64,
+    /// `None` for other headers than the model's.
+    pub(crate) has_headers: Option<bool>,
     pub(crate) key: String,
     pub(crate) value: Option<Vec<u8>>,
 }
@@ -106,6 +117,7 @@ impl Model {
         self.check_topics(seen, moment)?;
         for (place, partition) in &seen.partitions {
             self.learn_from_records(*place, partition)?;
+            self.allow_deletion_by_size(*place, partition, moment.is_recovered || seen.may_be_truncated);
         }
         for (reader, place, serial) in &seen.positions {
             self.learn_from_position(reader, *place, *serial)?;
@@ -140,11 +152,17 @@ impl Model {
         let serial =
             serial.ok_or_else(|| Invariant::Durability.violated(format!("{} was not sent", location())))?;
         let write = &self.writes[serial];
+        let is_on_time =
+            write.timestamp.map_or(record.timestamp >= write.time_ms, |time| time == record.timestamp);
         let is_unchanged = write.place == place
             && matches!(&write.target, Target::Record { key } if *key == record.key)
             && write.len.map(|len| value(serial, len)) == record.value
+            && record.has_headers == Some(write.has_headers)
+            && (self.topics[place.topic].has_append_time || is_on_time)
             && write.offset.is_none_or(|offset| offset == record.offset);
-        Invariant::Durability.require(is_unchanged, || format!("{} differs from {write:?}", location()))?;
+        Invariant::Durability.require(is_unchanged, || {
+            format!("{} at {} differs from {write:?}", location(), record.timestamp)
+        })?;
         let fate = self.fate_of(write);
         let invariant = if fate == Fate::Fenced { Invariant::Fencing } else { Invariant::Atomicity };
         invariant.require(fate.may_be_committed(), || {
@@ -156,8 +174,14 @@ impl Model {
     fn learn_from_records(&mut self, place: Place, partition: &SeenPartition) -> Checked {
         let is_ordered = partition.records.is_sorted_by(|one, next| one.offset < next.offset);
         Invariant::Durability.require(is_ordered, || format!("the offsets of {place:?} are out of order"))?;
+        let mut last_serials = BTreeMap::new();
         for record in &partition.records {
             let serial = self.check_record(place, record)?;
+            let previous = last_serials.insert(self.writes[serial].transaction, serial);
+            Invariant::Durability.require(previous < Some(serial), || {
+                format!("record {serial} follows {previous:?} in {place:?}")
+            })?;
+            self.writes[serial].timestamp = Some(record.timestamp);
             self.writes[serial].offset = Some(record.offset);
             self.mark_seen(serial);
         }
@@ -165,6 +189,16 @@ impl Model {
         Invariant::Durability.require(partition.start >= deleted, || {
             format!("{place:?} starts at {}, but the records before {deleted} were deleted", partition.start)
         })
+    }
+
+    /// Retention by size leaves at least `retention.bytes`. The log is still that large, unless it has shrunk otherwise.
+    fn allow_deletion_by_size(&mut self, place: Place, partition: &SeenPartition, may_have_lost_end: bool) {
+        let policy = &mut self.topics[place.topic];
+        let may_have_shrunk = may_have_lost_end || policy.compacts || policy.retention_ms.is_some();
+        if policy.retention_bytes.is_some_and(|limit| partition.bytes >= limit || may_have_shrunk) {
+            let start = policy.may_start_at.entry(place.partition).or_default();
+            *start = partition.start.max(*start);
+        }
     }
 
     fn learn_from_position(&mut self, reader: &'static str, place: Place, serial: Option<usize>) -> Checked {
@@ -221,7 +255,7 @@ impl Model {
                 && let Some(partition) = seen.partitions.get(&write.place)
                 && !self.may_be_hidden(write, partition)
                 && !self.may_be_deleted(write, partition, seen.now_ms)
-                && !self.may_be_compacted(serial, key, partition)
+                && !self.may_be_compacted(serial, key, partition, seen.now_ms)
             {
                 missing.push(serial);
             }
@@ -244,25 +278,31 @@ impl Model {
         offset < partition.start && (is_requested || is_expired)
     }
 
-    fn may_be_compacted(&self, serial: usize, key: &str, partition: &SeenPartition) -> bool {
+    fn may_be_compacted(&self, serial: usize, key: &str, partition: &SeenPartition, now_ms: i64) -> bool {
         let write = &self.writes[serial];
         // The cleaner leaves the active segment alone.
         let is_sealed = write.offset.unwrap_or(write.offset_min) < partition.active_segment;
-        if !self.topics[write.place.topic].compacts || !is_sealed {
+        let policy = &self.topics[write.place.topic];
+        let has_passed = |limit: Option<i64>| limit.is_some_and(|limit| now_ms - write.time_ms >= limit);
+        if !has_passed(policy.compaction_lag_ms) || !is_sealed {
             return false;
         }
-        let supersedes = |(other_serial, other): (usize, &Write)| {
+        let supersedes = |other_serial: usize| {
+            let other = &self.writes[other_serial];
             other.place == write.place
                 && other.target == write.target
                 && self.fate_of(other).may_be_committed()
                 && self.may_follow(other_serial, serial)
         };
-        // A tombstone may be removed once no older value of its key can come back.
+        // A tombstone may be removed after `delete.retention.ms`, once no older value of its key can come back.
         let hides_a_value = |record: &SeenRecord| {
             record.key == key && record.serial.is_some_and(|other| !self.may_follow(other, serial))
         };
-        self.writes.iter().enumerate().any(supersedes)
-            || write.len.is_none() && !partition.records.iter().any(hides_a_value)
+        // The write that supersedes it is usually among the next ones.
+        (serial + 1..self.writes.len()).chain(0..serial).any(supersedes)
+            || write.len.is_none()
+                && has_passed(policy.delete_retention_ms)
+                && !partition.records.iter().any(hides_a_value)
     }
 
     /// Whether one write may be after another in their log.
@@ -278,12 +318,12 @@ impl Model {
         }
     }
 
-    /// The position must be that of a write which no committed write of a later step has replaced.
-    fn check_position(&self, reader: &'static str, place: Place, seen: Option<usize>) -> Checked {
-        let target = Target::Position { reader };
-        let writes = self.writes.iter().enumerate().filter(|(_, write)| {
-            write.place == place && write.target == target && self.fate_of(write).may_be_committed()
-        });
+    /// Returns the serial numbers of the writes that no committed write of a later step has replaced. `None` stands for a
+    /// deletion, or for no write at all.
+    pub(crate) fn possibly_last<'w>(
+        &self,
+        writes: impl Iterator<Item = (usize, &'w Write)> + Clone,
+    ) -> Vec<Option<usize>> {
         let committed = writes.clone().filter(|(_, write)| self.fate_of(write).is_committed());
         let last_step = committed.map(|(_, write)| write.step).max();
         let latest = writes.filter(|(_, write)| Some(write.step) >= last_step);
@@ -291,6 +331,15 @@ impl Model {
         if last_step.is_none() {
             possible.push(None);
         }
+        possible
+    }
+
+    fn check_position(&self, reader: &'static str, place: Place, seen: Option<usize>) -> Checked {
+        let target = Target::Position { reader };
+        let writes = self.writes.iter().enumerate().filter(|(_, write)| {
+            write.place == place && write.target == target && self.fate_of(write).may_be_committed()
+        });
+        let possible = self.possibly_last(writes);
         Invariant::Positions.require(possible.contains(&seen), || {
             format!("{reader} is at {seen:?} in {place:?}, but can only be at one of {possible:?}")
         })
@@ -308,10 +357,14 @@ impl Model {
                 seen.is_some_and(|seen| seen.producer_id == last.producer_id && seen.epoch >= last.epoch);
             let may_have_expired = now_ms - last.updated_ms >= self.id_expiration_ms;
             let is_new = seen.is_none_or(|seen| seen.producer_id != last.producer_id);
-            Invariant::Ids.require(is_kept || may_have_expired && is_new, || {
+            // A step may use up several epochs, but not thousands.
+            let is_rotated = exhausted_epoch() - last.epoch < 1000
+                && seen.is_some_and(|seen| !self.owners.contains_key(&seen.producer_id));
+            Invariant::Ids.require(is_kept || is_rotated || may_have_expired && is_new, || {
                 format!("{id} was {last:?}, and is {seen:?} at {now_ms}")
             })?;
-            self.expired_ids += u64::from(!is_kept);
+            self.expired_ids += u64::from(!is_kept && may_have_expired);
+            self.rotated_ids += u64::from(!is_kept && !may_have_expired);
         }
         let Some(seen) = seen else { return Ok(()) };
         self.ids.insert(id, seen);

@@ -5,13 +5,17 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
+use redrive::internals::vary_thresholds;
 use redrive_tests::logs::Rng;
 
+use crate::events;
 use crate::history::{Fault, FaultKind, Focus, History, Mode, Operation, Step, Tables};
+use crate::lookups::{check_lookups, check_state_records};
 use crate::model::Model;
 use crate::observe::{Observer, check_followed_ids, check_replayed_ids, verify};
 use crate::offline;
-use crate::operations::{Action, Waiter};
+use crate::operations::{Action, Unfetched, Waiter};
+use crate::overdue::overdue;
 use crate::planted::Bug;
 use crate::process::Process;
 use crate::producers::check_producers;
@@ -25,8 +29,10 @@ use crate::world::{Coverage, DIRECTORY, World};
 const BACKUPS_MAX: usize = 2;
 /// The changes to the disk by which an operation may start later than the others of its step.
 const START_DELAY_MAX: u64 = 128;
-/// The simulated time within which decided transactions must get their markers.
-const SETTLING: Duration = Duration::from_secs(60);
+/// About the changes to the disk that an open makes.
+const OPEN_CHANGES: u64 = 48;
+/// The simulated time within which decided transactions must get their markers, and overdue work must be done.
+const SETTLING: Duration = Duration::from_secs(50);
 
 pub(crate) struct Outcome {
     pub(crate) result: Checked,
@@ -36,15 +42,21 @@ pub(crate) struct Outcome {
 }
 
 pub(crate) fn run(history: &History, bug: Option<Bug>) -> Outcome {
+    events::listen();
     let history = history.clone();
     let (result, schedule) = simulate(history.seed, move |scheduler| {
         trace(|| format!("{:?}", history.settings));
+        vary_thresholds(history.settings.thresholds);
+        events::take_counts();
         let world = World::new(scheduler, &history, bug);
         let mut runner = Runner { world: &world, process: None, backups: Vec::new() };
         let result = runner.run(&history);
         // After a violation, this only stops the threads.
         world.disk.crash(FaultKind::Kill, 0);
         drop(runner);
+        vary_thresholds(0);
+        events::take_counts().into_iter().for_each(|(event, count)| world.count_event(event, count));
+        world.count_event("rotated ids", world.model().rotated_ids);
         world.count_event("expired ids", world.model().expired_ids);
         world.disk.events().into_iter().for_each(|(event, count)| world.count_event(event, count));
         let coverage = lock(&world.coverage).clone();
@@ -140,9 +152,16 @@ impl Runner<'_> {
                 world.crash(random.draw());
             }
             self.end_process(&mut random)?;
+            if random.once_in(2) {
+                self.interrupt_open(&mut random);
+            }
             return offline::run(world, operation, step.fault, &mut random);
         }
         if self.process.is_none() {
+            // A machine may restart with a clock that is behind.
+            if random.once_in(8) {
+                world.set_clock_back(Duration::from_secs(3));
+            }
             self.open(&step.open_faults)?;
             world.scheduler.reseed(step.seed);
         }
@@ -166,13 +185,19 @@ impl Runner<'_> {
         if process.is_dead(world) || process.is_closed.load(Ordering::Relaxed) || is_follower {
             return self.end_process(&mut random);
         }
+        if matches!(operations[..], [Operation::StepClock | Operation::Idle]) && !process.has_faulted {
+            wait_for_none(|| overdue(world, &process.store))?;
+        }
         if operations == [Operation::Settle] && !process.has_faulted {
-            self.wait_until_settled()?;
+            wait_for_none(|| self.unsettled())?;
             self.check(Moment { is_settled: true, is_recovered: false })?;
             self.observer().check_followed_offsets()?;
             check_followed_ids(world, &self.process().store)?;
         } else {
             self.check(Moment::default())?;
+        }
+        if !process.has_faulted {
+            check_lookups(world, &process.store, &mut random)?;
         }
         // An application usually reopens a stopped store, but may keep calling it.
         if self.process().is_stopped() && !random.once_in(4) {
@@ -247,6 +272,7 @@ impl Runner<'_> {
         let mut faults = faults.iter().copied();
         while self.process.is_none() {
             world.disk.arm(faults.next());
+            events::take_failure();
             let started = Process::start(world).map(|process| self.process = Some(process));
             trace(|| format!("  open: {:?}", started.as_ref().map_err(ToString::to_string)));
             let has_faulted = self.end_fault(&[Operation::Open]);
@@ -264,6 +290,28 @@ impl Runner<'_> {
         self.check(Moment { is_recovered: true, is_settled })
     }
 
+    /// Kills a process during its start, or else right after it.
+    fn interrupt_open(&self, random: &mut Rng) {
+        let world = self.world;
+        // Until its first open has finished, a directory is not a store.
+        if world.model().topics.is_empty() {
+            return;
+        }
+        let skip = random.below(OPEN_CHANGES);
+        world.disk.arm(Some(Fault {
+            kind: FaultKind::Kill,
+            call: None,
+            skip,
+            repeats: 0,
+            seed: random.draw(),
+        }));
+        let started = Process::start(world);
+        world.count_event("interrupted opens", started.is_err().into());
+        world.crash(random.draw());
+        drop(started);
+        world.disk.arm(None);
+    }
+
     /// Closes the store unless it has crashed, and checks the directory after a clean shutdown.
     fn end_process(&mut self, random: &mut Rng) -> Checked {
         let world = self.world;
@@ -277,7 +325,10 @@ impl Runner<'_> {
             if world.has_bug(Bug::CloseCorruptsSegment) {
                 offline::corrupt_segment(world);
             }
-            verify(world, Path::new(DIRECTORY))?;
+            // The batches of a deposed leader are arbitrary.
+            if !lock(&world.unfetched).as_ref().is_some_and(Unfetched::has_diverged) {
+                verify(world, Path::new(DIRECTORY))?;
+            }
             // A follower that has not caught up lacks records of the model.
             if lock(&world.unfetched).is_none() {
                 check_replayed_ids(world)?;
@@ -310,6 +361,10 @@ impl Runner<'_> {
         }
         if !process.has_faulted && (moment.is_settled || moment.is_recovered) {
             check_producers(self.world, &process.store)?;
+            check_state_records(&process.store)?;
+        }
+        if let Some(failure) = events::take_failure().filter(|_| !process.has_faulted) {
+            return Err(Invariant::Availability.violated(format!("without a fault:{failure}")));
         }
         let is_stopped = process.is_stopped();
         Invariant::Availability.require(!is_stopped || process.has_faulted, || {
@@ -338,15 +393,16 @@ impl Runner<'_> {
         }
         unsettled
     }
+}
 
-    fn wait_until_settled(&self) -> Checked {
-        let pause = Duration::from_millis(50);
-        for _ in 0..SETTLING.as_millis() / pause.as_millis() {
-            if self.unsettled().is_empty() {
-                return Ok(());
-            }
-            thread::sleep(pause);
+fn wait_for_none(unfinished: impl Fn() -> Vec<String>) -> Checked {
+    let mut pause = Duration::from_millis(50);
+    while pause < SETTLING {
+        if unfinished().is_empty() {
+            return Ok(());
         }
-        Err(Invariant::Progress.violated(format!("transactions hang in {:?}", self.unsettled())))
+        thread::sleep(pause);
+        pause *= 2;
     }
+    Err(Invariant::Progress.violated(format!("the store does not finish with {:?}", unfinished())))
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use redrive_tests::scale::scaled;
 
 use crate::IS_TRACING;
+use crate::events::COUNTED;
 use crate::history::{FaultKind, History, Operation};
 use crate::planted::{self, Bug};
 use crate::rules::Invariant;
@@ -88,34 +89,42 @@ fn print_coverage(coverage: &Coverage) {
 
 /// Fails if so many histories have reached too little.
 fn check_floors(coverage: &Coverage, histories: u64) {
-    const EVENTS: [&str; 23] = [
+    const EVENTS: &[&str] = &[
         "checked backups",
         "checkpoints with idle producers",
         "compaction swaps",
+        "compared lookups",
         "compared producers",
         "compared tables",
+        "complete compactions",
         "deferred snapshots",
         "deleted segments",
+        "diverged followers",
         "ended waits",
         "expired ids",
         "index checkpoints",
+        "interrupted opens",
         "journal switches",
         "kept snapshots",
+        "moved keys",
         "offsets beyond the end",
         "offsets checkpoints",
         "recovery checkpoints",
         "refused directories",
         "replayed ids",
+        "retries in later steps",
         "rolls",
+        "rotated ids",
         "survived faults",
         "table checkpoints",
         "tables from checkpoints",
         "tables with shared keys",
         "verified directories",
     ];
-    for event in EVENTS {
+    let usual = EVENTS.iter().map(|event| (event, histories / 50));
+    for (event, floor) in usual.chain(COUNTED.iter().map(|(_, event)| (event, histories / 200))) {
         let count = coverage.events.get(event).copied().unwrap_or(0);
-        assert!(count >= histories / 50, "only {count} {event}");
+        assert!(count >= floor, "only {count} {event}");
     }
     for operation in Operation::all() {
         let count = coverage.succeeded.get(&operation).copied().unwrap_or(0);
@@ -158,14 +167,15 @@ fn no_history_violates_an_invariant() {
             }
         }
     }
+    print_coverage(&coverage);
     if let Some((seed, invariant)) = failures.first() {
+        assert!(variable("REDRIVE_SHRINK") != Some(0), "{} histories have failed", failures.len());
         panic!(
             "{} histories have failed; the first: {}",
             failures.len(),
             report(&History::generate(*seed), *invariant)
         );
     }
-    print_coverage(&coverage);
     check_floors(&coverage, count);
     println!("{count} histories from seed {first} without a violation");
 }

@@ -6,14 +6,15 @@ use redrive::batch::{BatchFrame, Decompressor};
 use redrive::store::{PartitionSnapshot, Record};
 use redrive::{ReadUpTo, Store, StoreError, Table, TableOptions, Topic};
 
-use crate::history::Tables;
-use crate::model::TOPICS;
+use crate::history::{Focus, Tables};
+use crate::model::{TOPICS, Target};
+use crate::observe::topic_number;
 use crate::planted::Bug;
 use crate::rules::{Checked, Invariant};
 use crate::world::World;
 
-/// The keys that a comparison looks up, besides those in several partitions. Iteration covers all.
-const LOOKUPS_MAX: usize = 6;
+/// The keys that a comparison looks up. Iteration covers all.
+const LOOKUPS_MAX: usize = 8;
 
 /// A record in a form that can be compared.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,8 +59,8 @@ struct Shown {
 }
 
 /// The options of most tables. A history has few enough bytes that a small cache still evicts.
-pub(crate) fn options() -> TableOptions {
-    TableOptions::default().threads(1).cache_bytes(1000)
+pub(crate) fn options(world: &World) -> TableOptions {
+    TableOptions::default().threads(world.settings.table_threads).cache_bytes(1000)
 }
 
 /// Compares each topic's table with its logs, while no client writes. A table that the process holds has followed the
@@ -80,12 +81,19 @@ pub(crate) fn check_tables(world: &World, store: &Store, may_fail: bool) -> Chec
 
 fn compare(world: &World, topic: &Topic) -> Result<Checked, StoreError> {
     let logs = read_logs(topic)?;
-    let expected = expect(topic, &logs);
-    let table = topic.table_with(options())?;
+    let step = world.model().step;
+    let expected = expect(topic, &logs, step);
+    let table = topic.table_with(options(world))?;
     let shown = show(world, topic, &table, expected.lookups.keys())?;
     // The cleaner, retention or a marker may have changed the logs.
     if shown != expected && read_logs(topic)? != logs {
         return Ok(Ok(()));
+    }
+    if world.settings.focus == Focus::Tables
+        && !world.model().may_have_open
+        && let Err(violation) = check_last_writes(world, topic, &shown.records)
+    {
+        return Ok(Err(violation));
     }
     let partition_records: usize = expected.partitions.iter().map(|(_, records)| records.len()).sum();
     let is_resumed = expected.len > 0 && table.stats()?.scanned_bytes == 0;
@@ -95,6 +103,33 @@ fn compare(world: &World, topic: &Topic) -> Result<Checked, StoreError> {
     Ok(Invariant::Tables.require(shown == expected, || {
         format!("the table of {} shows {shown:?}, but its logs give {expected:?}", topic.name())
     }))
+}
+
+/// A user who sends each key to `partition_for` sees its last write, whatever the partition count, the cleaner and the
+/// clock have done since.
+fn check_last_writes(world: &World, topic: &Topic, records: &[Entry]) -> Checked {
+    let number = topic_number(topic);
+    let model = world.model();
+    let mut by_key = BTreeMap::<&str, Vec<_>>::new();
+    for (serial, write) in model.writes.iter().enumerate() {
+        if let Target::Record { key } = &write.target
+            && write.place.topic == number
+            && model.fate_of(write).may_be_committed()
+        {
+            by_key.entry(key).or_default().push((serial, write));
+        }
+    }
+    for (key, writes) in by_key {
+        let possible = model.possibly_last(writes.iter().copied());
+        let record = records.iter().find(|record| record.key == key);
+        let serial = record.and_then(|record| record.value.as_ref()?.get(..7)?.parse().ok());
+        Invariant::Tables.require(possible.contains(&serial), || {
+            format!("{key} of {} is {record:?}, but its last write is one of {possible:?}", topic.name())
+        })?;
+        let has_moved = writes.iter().any(|(_, write)| write.place != writes[0].1.place);
+        world.count_event("moved keys", has_moved.into());
+    }
+    Ok(())
 }
 
 fn read_logs(topic: &Topic) -> Result<Vec<Log>, StoreError> {
@@ -157,7 +192,8 @@ fn entries(records: impl Iterator<Item = Result<Record, StoreError>>) -> Result<
     records.map(|record| Ok(Entry::of(&record?))).collect()
 }
 
-fn expect(topic: &Topic, logs: &[Log]) -> Shown {
+/// `step` chooses the keys to look up.
+fn expect(topic: &Topic, logs: &[Log], step: usize) -> Shown {
     // By key, the latest record in each partition that has one.
     let mut latest = BTreeMap::<&str, BTreeMap<i32, &Entry>>::new();
     for (partition, log) in (0..).zip(logs) {
@@ -167,7 +203,8 @@ fn expect(topic: &Topic, logs: &[Log]) -> Shown {
     }
     let mut shown = Shown::default();
     let mut deciding = BTreeSet::new();
-    for (key, records) in &latest {
+    let stride = latest.len().div_ceil(LOOKUPS_MAX);
+    for (number, (key, records)) in latest.iter().enumerate() {
         let rank = |(partition, record): &(&i32, &&Entry)| {
             let is_before =
                 |ends: &&Vec<i64>| ends.get(**partition as usize).is_none_or(|end| *end <= record.offset);
@@ -177,7 +214,7 @@ fn expect(topic: &Topic, logs: &[Log]) -> Shown {
         let (partition, record) = records.iter().max_by_key(rank).expect("a record for each key");
         deciding.insert((*partition, record.offset));
         let live = record.value.is_some().then(|| (*record).clone());
-        if records.len() > 1 || shown.lookups.len() < LOOKUPS_MAX {
+        if (number + step).is_multiple_of(stride) {
             shown.lookups.insert((*key).to_owned(), (record.value.clone(), live));
         }
     }

@@ -1,6 +1,7 @@
 //! What outlives the store's processes: the disk, the model and the remote clients.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -8,8 +9,8 @@ use redrive::{Durability, GroupCommit, Store, StoreOptions};
 
 use crate::disk::Disk;
 use crate::history::{FaultKind, History, Mode, Operation, Settings, Syncs};
-use crate::model::Model;
-use crate::operations::{Client, Unfetched};
+use crate::model::{Model, Place};
+use crate::operations::{Client, Sequencer, Unfetched};
 use crate::planted::Bug;
 use crate::scheduler::{Scheduler, lock};
 
@@ -22,6 +23,9 @@ pub(crate) struct World<'a> {
     pub(crate) disk: Arc<Disk>,
     model: Mutex<Model>,
     pub(crate) clients: [Mutex<Client>; 2],
+    pub(crate) sequencers: Mutex<BTreeMap<Place, Sequencer>>,
+    /// The sum of the steps by which the wall clock was set back.
+    set_back_ms: AtomicI64,
     /// The latest leader epoch. The lock is held during a role change.
     pub(crate) leader_epoch: Mutex<i32>,
     /// The batches that a truncated follower has yet to get from its leader.
@@ -55,6 +59,7 @@ impl<'a> World<'a> {
     pub(crate) fn new(scheduler: &'a Scheduler, history: &'a History, bug: Option<Bug>) -> Self {
         let settings = &history.settings;
         let disk = Disk::new(history.seed, settings.file_system);
+
         if bug == Some(Bug::DiskIgnoresSyncs) {
             disk.storage.sabotage(redrive::internals::Sabotage::NoSync);
         }
@@ -65,6 +70,8 @@ impl<'a> World<'a> {
             disk,
             model: Mutex::new(Model::new(settings.id_expiration_ms)),
             clients: Default::default(),
+            sequencers: Mutex::default(),
+            set_back_ms: AtomicI64::new(0),
             leader_epoch: Mutex::new(0),
             unfetched: Mutex::new(None),
             coverage: Mutex::default(),
@@ -74,6 +81,16 @@ impl<'a> World<'a> {
     /// The guard must not be held during a call to the store.
     pub(crate) fn model(&self) -> MutexGuard<'_, Model> {
         lock(&self.model)
+    }
+
+    pub(crate) fn set_clock_back(&self, step: Duration) {
+        self.set_back_ms.fetch_add(step.as_millis() as i64, Ordering::Relaxed);
+        self.scheduler.set_wall_clock_back(step);
+    }
+
+    /// The wall clock if it had never been set back. Whatever has expired so far is due at this time.
+    pub(crate) fn latest_ms(&self) -> i64 {
+        self.scheduler.now_ms() + self.set_back_ms.load(Ordering::Relaxed)
     }
 
     pub(crate) fn has_bug(&self, bug: Bug) -> bool {

@@ -1,27 +1,27 @@
 //! The broker level: remote clients, whose transactions stay open across steps and restarts, and committed offsets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::batch::{BatchBuilder, Compression, NewRecord};
+use redrive::internals::exhausted_epoch;
 use redrive::offsets_log::{ClassicGroup, OffsetCommit, OffsetKey};
+use redrive::store::FetchedOffset;
 use redrive::{
-    InitProducerIdRequest, Offset, PartitionSet, ProducerIdAndEpoch, StoreError, TopicPartition,
-    TransactionVersion, block_on,
+    CoordinatorError, InitProducerIdRequest, Offset, PartitionSet, ProducerIdAndEpoch, StoreError,
+    TopicPartition, TransactionVersion, block_on,
 };
 
 use super::{Action, Chosen};
-use crate::history::Operation;
-use crate::model::{CLIENT_IDS, Fate, Identity, Place, READERS, Target, value};
+use crate::history::{Mode, Operation};
+use crate::model::{CLIENT_IDS, Fate, Identity, Place, Policy, READERS, Target, value};
 use crate::observe::{CLIENT_LEADER_EPOCH, topic_id, topic_number};
+use crate::producers::EXPIRATION_MS;
 use crate::rules::{Checked, Invariant};
 use crate::scheduler::lock;
 
-/// The transaction version of each client in `CLIENT_IDS`.
-const VERSIONS: [TransactionVersion; 2] = [TransactionVersion::V2, TransactionVersion::V1];
 const TIMEOUT_MS: i32 = 60_000;
 
-/// A transactional client. Its id may time out or expire at any moment, so any of its requests may fail. It then starts
-/// again, as a new instance of an application would.
+/// A transactional client. After a failed request it starts again, as a new instance of an application would.
 #[derive(Default)]
 pub(crate) struct Client {
     session: Option<Session>,
@@ -38,9 +38,23 @@ struct Session {
     sequences: BTreeMap<Place, i32>,
     /// The open transaction's number in the model.
     transaction: Option<usize>,
+    /// The topics that the open transaction has written to.
+    topics: BTreeSet<String>,
+    version: TransactionVersion,
+    /// The time before its last transaction began, or else before the session did.
+    began_ms: i64,
+    created_ms: i64,
+    /// The reader and partition of the last offset that it has sent.
+    last_offset: Option<(&'static str, TopicPartition)>,
+    /// The model's count when the session began.
+    opens: usize,
 }
 
 impl Client {
+    fn has_transaction(&self) -> bool {
+        self.session.as_ref().is_some_and(|session| session.transaction.is_some())
+    }
+
     fn abandon_session(&mut self) {
         if let Some(session) = self.session.take() {
             self.previous = Some(session);
@@ -51,28 +65,147 @@ impl Client {
 
 impl Action<'_> {
     pub(super) fn run_client(&mut self) -> Checked {
-        let slot = self.random.below(2) as usize;
+        let mut slot = self.random.below(2) as usize;
+        let needs_transaction = matches!(self.operation, Operation::BrokerEnd | Operation::BrokerFencedSend);
+        if needs_transaction && !lock(&self.world.clients[slot]).has_transaction() {
+            slot = 1 - slot;
+        }
+        self.request(slot, self.operation)
+    }
+
+    pub(super) fn overlap_clients(&mut self) -> Checked {
+        let first = self.random.below(2) as usize;
+        let sends =
+            *self.random.pick(&[Operation::BrokerSend, Operation::BrokerSend, Operation::BrokerSendOffsets]);
+        [first, 1 - first, first].into_iter().try_for_each(|slot| self.request(slot, sends))?;
+        self.request(first, Operation::BrokerEnd)
+    }
+
+    fn request(&mut self, slot: usize, operation: Operation) -> Checked {
         let mut client = lock(&self.world.clients[slot]);
-        if self.operation == Operation::BrokerFencedSend {
+        if operation == Operation::BrokerFencedSend {
+            if client.previous.is_none() || self.random.once_in(2) {
+                self.start_session(slot, &mut client, true)?;
+            }
             let fenced = client.previous.clone().filter(|_| client.is_previous_fenced);
             return fenced.map_or(Ok(()), |session| self.send_fenced(session));
         }
-        if self.operation == Operation::BrokerInit || client.session.is_none() {
+        if operation == Operation::BrokerInit || client.session.is_none() {
             self.start_session(slot, &mut client, true)?;
         }
         let Some(session) = &mut client.session else { return Ok(()) };
-        let result = match self.operation {
+        let before = session.clone();
+        let commits = !self.random.once_in(3);
+        let result = match operation {
             Operation::BrokerSend => self.send(session),
             Operation::BrokerSendOffsets => self.send_offsets(session),
-            Operation::BrokerEnd => self.end(session),
+            Operation::BrokerEnd => self.end(session, commits),
             _ => Ok(true),
         };
-        match self.answer(CLIENT_IDS[slot], result, true)? {
-            Some(true) => self.world.count_success(self.operation),
+        let may_fail = result.as_ref().is_err_and(|error| self.may_refuse(&before, error));
+        match self.answer(CLIENT_IDS[slot], result, may_fail)? {
+            Some(true) => {
+                self.world.count_success(self.operation);
+                match operation {
+                    Operation::BrokerEnd => self.end_again(&before, commits, session.producer)?,
+                    Operation::BrokerSend => self.send_without_adding(session)?,
+                    Operation::BrokerSendOffsets => self.check_unstable(session)?,
+                    _ => {}
+                }
+            }
             Some(false) => {}
             None => client.abandon_session(),
         }
         Ok(())
+    }
+
+    /// Whether the session's transaction may have been aborted, or its id may have expired.
+    fn may_have_ended(&self, session: &Session) -> bool {
+        let is_open = session.transaction.is_some();
+        let limit_ms = if is_open { TIMEOUT_MS.into() } else { self.world.settings.id_expiration_ms };
+        let is_reopened = self.world.model().opens != session.opens;
+        self.may_be_interrupted()
+            || self.world.latest_ms() - session.began_ms >= limit_ms
+            || is_open && is_reopened && self.world.settings.mode == Mode::Default
+    }
+
+    fn may_refuse(&self, session: &Session, error: &StoreError) -> bool {
+        use CoordinatorError::{ConcurrentTransactions, CoordinatorLoadInProgress};
+        let has_own_reason = match error {
+            StoreError::Coordinator(ConcurrentTransactions | CoordinatorLoadInProgress) => true,
+            // A partition forgets a sequence with time, and with its records.
+            StoreError::Rejected(_) => {
+                self.world.model().topics.iter().any(Policy::may_delete)
+                    || self.world.latest_ms() - session.created_ms >= EXPIRATION_MS / 2
+            }
+            _ => false,
+        };
+        has_own_reason || self.may_have_ended(session)
+    }
+
+    /// A repeated EndTxn gets the same answer, and cannot reverse the decision.
+    fn end_again(&mut self, session: &Session, has_committed: bool, answer: ProducerIdAndEpoch) -> Checked {
+        // Otherwise no later operation would meet the markers in flight.
+        if !self.random.once_in(3) {
+            return Ok(());
+        }
+        let id = CLIENT_IDS[session.slot];
+        let commits = self.random.once_in(2);
+        let ended = block_on(self.store().broker().end_transaction(
+            id.as_bytes(),
+            session.producer,
+            commits,
+            session.version,
+        ));
+        // As in Kafka, a retry is fenced while the producer id rotates.
+        let may_fail = commits != has_committed
+            || answer.producer_id != session.producer.producer_id
+            || ended.as_ref().is_err_and(|error| self.may_refuse(session, error));
+        let Some(again) = self.answer("a second EndTxn", ended, may_fail)? else { return Ok(()) };
+        Invariant::Atomicity.require(
+            commits == has_committed && (again == answer || session.version != TransactionVersion::V2),
+            || {
+                format!(
+                    "{id} has ended with {has_committed} as {answer:?}, and then with {commits} as {again:?}"
+                )
+            },
+        )
+    }
+
+    /// Before version 2, a batch for a partition that the client has not added would get no marker.
+    fn send_without_adding(&mut self, session: &Session) -> Checked {
+        let Some(Chosen { topic, place }) = self.choose_partition() else { return Ok(()) };
+        if session.version == TransactionVersion::V2 || session.topics.contains(topic.name()) {
+            return Ok(());
+        }
+        let Ok(partition) = topic.partition(place.partition) else { return Ok(()) };
+        let id = CLIENT_IDS[session.slot];
+        let sequence = session.sequences.get(&place).copied().unwrap_or(0);
+        let ProducerIdAndEpoch { producer_id, producer_epoch } = session.producer;
+        let mut batch = self.unwanted(
+            BatchBuilder::new(Offset(0)).producer(producer_id, producer_epoch, sequence).transactional(),
+        );
+        let sent = block_on(self.store().broker().append(
+            &partition,
+            &mut batch,
+            Some((id.as_bytes(), session.version)),
+        ));
+        Invariant::Producers
+            .require(sent.is_err(), || format!("{id} has written to {place:?} without adding it"))
+    }
+
+    /// A fetch of stable offsets must not pass over the one that the session has just sent.
+    fn check_unstable(&self, session: &Session) -> Checked {
+        let Some((reader, name)) = session.last_offset.clone() else { return Ok(()) };
+        let fetched = block_on(self.store().broker().fetch_offsets(reader, Some(&[name]), true));
+        let Some(fetched) = self.answer("fetch_offsets", fetched, self.may_be_interrupted())? else {
+            return Ok(());
+        };
+        let may_be_stable =
+            self.may_have_ended(session) || self.concurrent.contains(&Operation::DeleteOffsets);
+        Invariant::Positions.require(fetched[0].1 == FetchedOffset::Unstable || may_be_stable, || {
+            format!("{reader} has a pending offset, but gets {fetched:?}")
+        })
     }
 
     pub(super) fn restart_clients(&self) -> Checked {
@@ -94,7 +227,21 @@ impl Action<'_> {
             }
         }
         let Some(producer) = self.answer(id, result, may_fail || self.may_fail())? else { return Ok(()) };
-        client.session = Some(Session { slot, producer, sequences: BTreeMap::new(), transaction: None });
+        Invariant::Ids
+            .require(producer.producer_epoch <= exhausted_epoch(), || format!("{id} has got {producer:?}"))?;
+        let version = if slot == 0 { TransactionVersion::V2 } else { TransactionVersion::V1 };
+        client.session = Some(Session {
+            slot,
+            producer,
+            sequences: BTreeMap::new(),
+            transaction: None,
+            topics: BTreeSet::new(),
+            version,
+            began_ms: updated_ms,
+            created_ms: updated_ms,
+            last_offset: None,
+            opens: self.world.model().opens,
+        });
         client.is_previous_fenced = true;
         let identity =
             Identity { producer_id: producer.producer_id.0, epoch: producer.producer_epoch, updated_ms };
@@ -103,11 +250,14 @@ impl Action<'_> {
         let is_reissued =
             last.is_some_and(|last| (last.producer_id, last.epoch) == (identity.producer_id, identity.epoch));
         Invariant::Ids.require(!is_reissued, || format!("{id} has got {identity:?} twice"))?;
-        model.check_identity(id, Some(identity), self.world.scheduler.now_ms())
+        model.check_identity(id, Some(identity), self.world.latest_ms())
     }
 
     /// Returns the number of the session's transaction, which may from now on hide later records.
     fn open_transaction(&self, session: &mut Session) -> usize {
+        if session.transaction.is_none() {
+            session.began_ms = self.world.scheduler.now_ms();
+        }
         let mut model = self.world.model();
         model.may_have_open = true;
         *session.transaction.get_or_insert_with(|| model.begin(Fate::Uncommitted))
@@ -117,7 +267,7 @@ impl Action<'_> {
     fn send(&mut self, session: &mut Session) -> Result<bool, StoreError> {
         let Some(chosen) = self.choose_partition() else { return Ok(false) };
         let id = CLIENT_IDS[session.slot].as_bytes();
-        let version = VERSIONS[session.slot];
+        let version = session.version;
         let broker = self.store().broker();
         let partition = chosen.topic.partition(chosen.place.partition)?;
         let transaction = self.open_transaction(session);
@@ -126,6 +276,7 @@ impl Action<'_> {
             block_on(broker.add_partitions(id, session.producer, &partitions, version))?;
             block_on(broker.verify_partitions(id, session.producer, &partitions))?;
         }
+        session.topics.insert(chosen.topic.name().to_owned());
         let sequence = session.sequences.entry(chosen.place).or_default();
         let mut batch = BatchBuilder::new(Offset(0));
         batch
@@ -139,12 +290,20 @@ impl Action<'_> {
         Ok(true)
     }
 
-    fn fill_batch(&mut self, batch: &mut BatchBuilder, transaction: usize, chosen: &Chosen) -> Vec<usize> {
+    pub(super) fn fill_batch(
+        &mut self,
+        batch: &mut BatchBuilder,
+        transaction: usize,
+        chosen: &Chosen,
+    ) -> Vec<usize> {
+        if self.random.once_in(6) {
+            batch.compression(Compression::Lz4);
+        }
         let mut serials = Vec::new();
         for _ in 0..=self.random.below(2) {
             let key = self.choose_key();
             let serial = self.register(transaction, chosen, Target::Record { key: key.clone() }, Some(16));
-            let timestamp = self.world.scheduler.now_ms();
+            let timestamp = self.choose_timestamp(serial);
             let value = value(serial, 16);
             let record =
                 NewRecord { timestamp, key: Some(key.as_bytes()), value: Some(&value), headers: &[] };
@@ -154,7 +313,7 @@ impl Action<'_> {
         serials
     }
 
-    fn note_batch(&self, serials: &[usize], first_offset: Offset) {
+    pub(super) fn note_batch(&self, serials: &[usize], first_offset: Offset) {
         let mut model = self.world.model();
         for (serial, offset) in serials.iter().zip(first_offset.0..) {
             model.writes[*serial].offset = Some(offset);
@@ -164,7 +323,7 @@ impl Action<'_> {
     fn send_offsets(&mut self, session: &mut Session) -> Result<bool, StoreError> {
         let Some(chosen) = self.choose_partition() else { return Ok(false) };
         let id = CLIENT_IDS[session.slot].as_bytes();
-        let version = VERSIONS[session.slot];
+        let version = session.version;
         let reader = *self.random.pick(&READERS);
         let broker = self.store().broker();
         let transaction = self.open_transaction(session);
@@ -173,6 +332,7 @@ impl Action<'_> {
         }
         let verified = block_on(broker.verify_offsets(id, session.producer, reader, version))?;
         let offsets = [self.offset_commit(transaction, reader, &chosen)];
+        session.last_offset = Some((reader, offsets[0].0.clone()));
         block_on(broker.commit_offsets(reader, &offsets, Some(verified))).map(|()| true)
     }
 
@@ -195,9 +355,9 @@ impl Action<'_> {
         )
     }
 
-    fn end(&mut self, session: &mut Session) -> Result<bool, StoreError> {
+    fn end(&self, session: &mut Session, commits: bool) -> Result<bool, StoreError> {
         let Some(transaction) = session.transaction.take() else { return Ok(false) };
-        let commits = !self.random.once_in(3);
+        session.topics.clear();
         crate::trace(|| {
             format!("  transaction {transaction} {}", if commits { "commits" } else { "aborts" })
         });
@@ -205,7 +365,7 @@ impl Action<'_> {
             self.world.model().set_fate(transaction, Fate::Unknown);
         }
         let id = CLIENT_IDS[session.slot].as_bytes();
-        let version = VERSIONS[session.slot];
+        let version = session.version;
         let next = block_on(self.store().broker().end_transaction(id, session.producer, commits, version))?;
         if commits && !self.process.is_dead(self.world) {
             self.world.model().set_fate(transaction, Fate::Acknowledged);
@@ -217,47 +377,23 @@ impl Action<'_> {
         Ok(true)
     }
 
-    /// Whatever the answers are, the records must never become visible.
+    /// Both requests must fail, and the records must never become visible.
     fn send_fenced(&mut self, mut session: Session) -> Checked {
         session.transaction = Some(self.world.model().begin(Fate::Fenced));
         let sent = self.send(&mut session);
-        self.answer("a fenced send", sent, true)?;
+        let sent = self.answer("a fenced send", sent, true)?;
         let id = CLIENT_IDS[session.slot].as_bytes();
-        let ended = block_on(self.store().broker().end_transaction(
-            id,
-            session.producer,
-            true,
-            VERSIONS[session.slot],
-        ));
-        self.answer("a fenced commit", ended, true)?;
+        let ended =
+            block_on(self.store().broker().end_transaction(id, session.producer, true, session.version));
+        let ended = self.answer("a fenced commit", ended, true)?;
+        Invariant::Fencing.require(sent != Some(true) && ended.is_none(), || {
+            format!("the fenced {:?} has got {sent:?} and {ended:?}", session.producer)
+        })?;
         self.world.count_success(self.operation);
         Ok(())
     }
 
-    /// Sends a batch twice, as after a lost response.
-    pub(super) fn append_idempotent(&mut self) -> Checked {
-        let Some(chosen) = self.choose_partition() else { return Ok(()) };
-        let Some(producer) = self.idempotent_producer()? else { return Ok(()) };
-        let transaction = self.world.model().begin(Fate::Unknown);
-        let mut batch = BatchBuilder::new(Offset(0));
-        batch.producer(producer.producer_id, producer.producer_epoch, 0);
-        let serials = self.fill_batch(&mut batch, transaction, &chosen);
-        let append = || {
-            let partition = chosen.topic.partition(chosen.place.partition)?;
-            block_on(partition.append(&mut batch.build().expect("a valid batch"), None)?)
-        };
-        let Some(info) = self.finish_write("append", append())? else { return Ok(()) };
-        self.note_batch(&serials, info.first_offset);
-        self.world.model().set_fate(transaction, Fate::Acknowledged);
-        // A producer's state expires with time, and with its records.
-        let may_expire = self.concurrent.contains(&Operation::StepClock) || self.world.is_replicated();
-        if !may_expire {
-            self.answer("a duplicate append", append(), self.may_be_interrupted())?;
-        }
-        Ok(())
-    }
-
-    fn idempotent_producer(&self) -> Checked<Option<ProducerIdAndEpoch>> {
+    pub(super) fn idempotent_producer(&self) -> Checked<Option<ProducerIdAndEpoch>> {
         let request = InitProducerIdRequest::new(TIMEOUT_MS);
         let producer = block_on(self.store().broker().init_producer_id(None, &request));
         let Some(producer) = self.answer("init_producer_id", producer, self.may_fail())? else {
@@ -346,7 +482,7 @@ impl Action<'_> {
             }),
             _ => {
                 let Some(producer) = self.idempotent_producer()? else { return Ok(()) };
-                let mut batch = idempotent_offset_commit(producer, self.world.scheduler.now_ms());
+                let mut batch = offset_commit_batch("intruder", producer, self.world.scheduler.now_ms());
                 topic
                     .partition(0)
                     .and_then(|partition| block_on(partition.append(&mut batch, None)?))
@@ -358,16 +494,18 @@ impl Action<'_> {
     }
 }
 
-/// A valid offset commit with a producer id but without a transaction.
-fn idempotent_offset_commit(producer: ProducerIdAndEpoch, timestamp: i64) -> Vec<u8> {
+/// A valid offset commit without a transaction, in a topic that the model does not know.
+pub(super) fn offset_commit_batch(group: &str, producer: ProducerIdAndEpoch, timestamp: i64) -> Vec<u8> {
     let mut key = Vec::new();
-    OffsetKey { group: b"intruder", topic: b"elsewhere", partition: 0 }
+    OffsetKey { group: group.as_bytes(), topic: b"elsewhere", partition: 0 }
         .encode(&mut key)
         .expect("a valid key");
     let mut value = Vec::new();
     OffsetCommit::new(1, timestamp).encode(&mut value).expect("a valid value");
     let mut batch = BatchBuilder::new(Offset(0));
-    batch.producer(producer.producer_id, producer.producer_epoch, 0);
+    if producer != ProducerIdAndEpoch::NONE {
+        batch.producer(producer.producer_id, producer.producer_epoch, 0);
+    }
     let record = NewRecord { timestamp, key: Some(&key), value: Some(&value), headers: &[] };
     batch.push(&record).and_then(|batch| batch.build()).expect("a valid batch")
 }

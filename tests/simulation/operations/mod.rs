@@ -4,6 +4,7 @@ mod broker;
 mod producer;
 mod reader;
 mod replica;
+mod sequences;
 mod table;
 mod topic;
 
@@ -19,6 +20,7 @@ pub(crate) use self::broker::Client;
 pub(crate) use self::producer::Prepared;
 pub(crate) use self::reader::Waiter;
 pub(crate) use self::replica::{Replicator, Unfetched, catch_up};
+pub(crate) use self::sequences::Sequencer;
 pub(crate) use self::table::KeptSnapshot;
 use crate::history::{Focus, Operation};
 use crate::model::{Place, TOPICS, Target, Write};
@@ -52,6 +54,7 @@ impl<'a> Action<'a> {
         match self.operation {
             Operation::Commit | Operation::CommitLarge => self.commit(),
             Operation::CommitMany => (0..4 + self.random.below(12)).try_for_each(|_| self.commit()),
+            Operation::CommitTogether => self.commit_together(),
             Operation::Prepare => self.prepare(),
             Operation::CommitPrepared => self.commit_prepared(),
             Operation::Abort => self.abort(),
@@ -59,11 +62,14 @@ impl<'a> Action<'a> {
             Operation::FencedCommit => self.fenced_commit(),
             Operation::Append | Operation::AppendMany => self.append(),
             Operation::AppendIdempotent => self.append_idempotent(),
+            Operation::AppendOldEpoch => self.append_old_epoch(),
+            Operation::AppendInvalid => self.append_invalid(),
             Operation::BrokerInit
             | Operation::BrokerSend
             | Operation::BrokerSendOffsets
             | Operation::BrokerEnd
             | Operation::BrokerFencedSend => self.run_client(),
+            Operation::BrokerOverlap => self.overlap_clients(),
             Operation::CommitOffsets => self.commit_offsets(),
             Operation::DeleteOffsets => self.delete_offsets(),
             Operation::CreateTopic => self.create_topic(),
@@ -87,6 +93,13 @@ impl<'a> Action<'a> {
                 let seconds = *self.random.pick(&[11, 70, 70, 4000, 100_000, 700_000]);
                 self.idle(Duration::from_secs(seconds))
             }
+            Operation::SetClockBack => {
+                let step = Duration::from_secs(*self.random.pick(&[2, 30, 300]));
+                trace(|| format!("  the clock is set back by {step:?}"));
+                self.world.set_clock_back(step);
+                self.idle(Duration::ZERO)
+            }
+            Operation::Diverge => self.diverge(),
             Operation::ChangeRole => self.change_role(),
             Operation::Refetch => self.refetch(),
             Operation::Close => self.finish("close", self.process.close()).map(drop),
@@ -171,6 +184,9 @@ impl<'a> Action<'a> {
 
     /// Returns the user's topic that a history with a focus mostly works on, instead of the internal ones.
     fn focused_topic(&mut self) -> Option<Topic> {
+        if self.world.settings.focus == Focus::Offsets {
+            return self.store().get_topic("__consumer_offsets");
+        }
         let is_focused = self.world.settings.focus != Focus::Everything && !self.random.once_in(5);
         self.choose_partition().filter(|_| is_focused).map(|chosen| chosen.topic)
     }
@@ -178,7 +194,33 @@ impl<'a> Action<'a> {
     /// Most histories have few keys, so that compaction removes much. In the others it leaves long runs of records.
     fn choose_key(&mut self) -> String {
         let is_repeated = self.random.once_in(self.world.settings.repeated_key_rate);
-        format!("key-{}", self.random.below(if is_repeated { 4 } else { 1 << 20 }))
+        format!(
+            "key-{}",
+            self.random.below(if is_repeated { self.world.settings.repeated_keys } else { 1 << 20 })
+        )
+    }
+
+    /// Chooses a record's partition and key.
+    fn choose_target(&mut self) -> Option<(Chosen, String)> {
+        let mut chosen = self.choose_partition()?;
+        let key = self.choose_key();
+        if self.world.settings.focus == Focus::Tables {
+            chosen.place.partition = chosen.topic.partition_for(&key);
+        }
+        Some((chosen, key))
+    }
+
+    /// Only a batch that spans sectors can be torn.
+    fn choose_len(&mut self) -> usize {
+        let is_long = self.world.settings.focus == Focus::TornWrites || self.random.once_in(30);
+        *self.random.pick(if is_long { &[600, 1500] } else { &[8, 8, 40, 100][..] })
+    }
+
+    /// Gives a write a timestamp of the client's. Some are old, so that a log's timestamps are out of order.
+    fn choose_timestamp(&mut self, serial: usize) -> i64 {
+        let write = &mut self.world.model().writes[serial];
+        write.time_ms -= *self.random.pick(&[0, 0, 0, 300, 100_000]);
+        *write.timestamp.insert(write.time_ms)
     }
 
     /// Adds a write to the model, and returns its serial number.
@@ -190,8 +232,18 @@ impl<'a> Action<'a> {
         let time_ms = self.world.scheduler.now_ms();
         let mut model = self.world.model();
         let step = model.step;
-        let write =
-            Write { transaction, place: *place, target, len, step, time_ms, offset_min, offset: None };
+        let write = Write {
+            transaction,
+            place: *place,
+            target,
+            len,
+            step,
+            time_ms,
+            timestamp: None,
+            has_headers: false,
+            offset_min,
+            offset: None,
+        };
         let serial = model.writes.len();
         trace(|| {
             format!(

@@ -5,8 +5,8 @@ use redrive::store::CommittedOffsets;
 use redrive::{CoordinatorError, Producer, StoreError, Topic, Transaction, block_on};
 
 use super::{Action, Chosen};
-use crate::history::Operation;
-use crate::model::{Fate, PRODUCER_IDS, Place, READERS, Target, value};
+use crate::history::{Focus, Operation};
+use crate::model::{Fate, PRODUCER_IDS, Place, READERS, Target, headers, value};
 use crate::observe::topic_number;
 use crate::planted::Bug;
 use crate::rules::{Checked, Invariant};
@@ -30,6 +30,22 @@ impl Action<'_> {
     pub(super) fn commit(&mut self) -> Checked {
         let Some(prepared) = self.fill_any()? else { return Ok(()) };
         self.commit_transaction(prepared, self.may_be_interrupted())
+    }
+
+    pub(super) fn commit_together(&mut self) -> Checked {
+        let mut filled = Vec::new();
+        for _ in 0..2 + self.random.below(4) {
+            filled.extend(self.fill_any()?);
+        }
+        let mut started = Vec::new();
+        for Prepared { transaction, number, serials, slot } in filled {
+            self.request_commit(number, &serials);
+            started.push((transaction.commit_with_offsets_async(), number, serials, slot));
+        }
+        for (commit, number, serials, slot) in started {
+            self.end_commit(block_on(commit).map(Some), number, &serials, slot, false)?;
+        }
+        Ok(())
     }
 
     /// Commits a position for every reader in a topic's first partition.
@@ -98,7 +114,7 @@ impl Action<'_> {
         if self.operation == Operation::AppendMany {
             return self.append_many(&chosen);
         }
-        let len = *self.random.pick(&[8, 8, 40, 40, 100, 100, 100, LARGE_BYTES]);
+        let len = if self.random.once_in(16) { LARGE_BYTES } else { self.choose_len() };
         let key = self.choose_key();
         self.append_to(&chosen, key, len)
     }
@@ -169,7 +185,7 @@ impl Action<'_> {
         let is_large = self.operation == Operation::CommitLarge;
         let count = if is_large { 4 } else { *self.random.pick(&[0, 0, 1, 1, 2, 2, 3, 4, 8]) };
         for _ in 0..count {
-            let len = if is_large { LARGE_BYTES } else { *self.random.pick(&[8, 8, 40, 100]) };
+            let len = if is_large { LARGE_BYTES } else { self.choose_len() };
             self.add_record(&mut prepared, len)?;
         }
         if self.world.has_bug(Bug::CommitInTwoParts) || self.world.has_bug(Bug::PositionInOwnCommit) {
@@ -202,24 +218,33 @@ impl Action<'_> {
 
     /// Returns whether the transaction took the record.
     fn add_record(&mut self, prepared: &mut Prepared, len: usize) -> Checked<bool> {
-        let Some(chosen) = self.choose_partition() else { return Ok(false) };
+        let Some((chosen, mut key)) = self.choose_target() else { return Ok(false) };
         let Chosen { topic, place } = &chosen;
-        let mut key = self.choose_key();
+        // There, the key has chosen the partition, and the store sets the timestamps.
+        let is_plain = self.world.settings.focus == Focus::Tables;
         let len = (len == LARGE_BYTES || !self.random.once_in(6)).then_some(len);
         let serial = self.register(prepared.number, &chosen, Target::Record { key: key.clone() }, len);
         let digits = serial.to_string();
         let transaction = &mut prepared.transaction;
         let sent = match len {
-            Some(len) => transaction.send(topic, place.partition, &key, value(serial, len)),
+            Some(len) if !self.random.once_in(4) => {
+                transaction.send(topic, place.partition, &key, value(serial, len))
+            }
             // This tombstone has no header, so its key must identify it.
-            None if self.random.once_in(8) => {
+            None if !is_plain && self.random.once_in(8) => {
                 key = digits;
                 self.world.model().writes[serial].target = Target::Record { key: key.clone() };
                 transaction.delete(topic, place.partition, &key)
             }
-            None => {
-                let headers = &[(&b"serial"[..], Some(digits.as_bytes()))];
-                let record = NewRecord { key: Some(key.as_bytes()), headers, ..NewRecord::default() };
+            _ => {
+                self.world.model().writes[serial].has_headers = true;
+                let value = len.map(|len| value(serial, len));
+                let record = NewRecord {
+                    timestamp: if is_plain || len.is_none() { 0 } else { self.choose_timestamp(serial) },
+                    key: Some(key.as_bytes()),
+                    value: value.as_deref(),
+                    headers: &headers(digits.as_bytes()),
+                };
                 transaction.send_record(topic, place.partition, &record)
             }
         };
@@ -252,15 +277,17 @@ impl Action<'_> {
         Ok(false)
     }
 
-    fn commit_transaction(&mut self, prepared: Prepared, may_fail: bool) -> Checked {
-        let Prepared { transaction, number, serials, slot } = prepared;
+    fn request_commit(&self, number: usize, serials: &[(usize, Chosen)]) {
         let mut model = self.world.model();
         model.set_fate(number, Fate::Unknown);
-        for (serial, _) in &serials {
+        for (serial, _) in serials {
             model.writes[*serial].step = model.step;
         }
-        drop(model);
+    }
 
+    fn commit_transaction(&mut self, prepared: Prepared, may_fail: bool) -> Checked {
+        let Prepared { transaction, number, serials, slot } = prepared;
+        self.request_commit(number, &serials);
         let result = match self.random.below(4) {
             _ if self.world.has_bug(Bug::CommitReturnsEarly) => {
                 drop(transaction.commit_async());
@@ -271,6 +298,17 @@ impl Action<'_> {
             2 => block_on(transaction.commit_async()).map(|()| None),
             _ => block_on(transaction.commit_with_offsets_async()).map(Some),
         };
+        self.end_commit(result, number, &serials, slot, may_fail)
+    }
+
+    fn end_commit(
+        &self,
+        result: Result<Option<CommittedOffsets>, StoreError>,
+        number: usize,
+        serials: &[(usize, Chosen)],
+        slot: usize,
+        may_fail: bool,
+    ) -> Checked {
         if let Err(error) = &result {
             lock(&self.process.producers[slot]).take();
             let is_abortable =
@@ -288,19 +326,24 @@ impl Action<'_> {
         let Some(offsets) = self.counted(self.answer(&call, result, may_fail))? else { return Ok(()) };
         self.world.model().set_fate(number, Fate::Acknowledged);
         if let Some(offsets) = offsets {
-            self.note_offsets(&serials, &offsets);
+            self.note_offsets(serials, &offsets)?;
         }
         serials.iter().try_for_each(|(serial, chosen)| self.check_visible(*serial, chosen))
     }
 
-    fn note_offsets(&self, serials: &[(usize, Chosen)], offsets: &CommittedOffsets) {
+    fn note_offsets(&self, serials: &[(usize, Chosen)], offsets: &CommittedOffsets) -> Checked {
         let mut model = self.world.model();
         let is_record = |serial: &usize| matches!(model.writes[*serial].target, Target::Record { .. });
         let records: Vec<_> = serials.iter().filter(|(serial, _)| is_record(serial)).collect();
         for (index, (serial, Chosen { topic, place })) in records.iter().enumerate() {
             let earlier = records[..index].iter().filter(|(_, other)| other.place == *place).count();
-            model.writes[*serial].offset = offsets.get(topic, place.partition).nth(earlier);
+            let offset = offsets.get(topic, place.partition).nth(earlier);
+            Invariant::Durability.require(offset.is_some(), || {
+                format!("the commit has returned no offset for record {serial}")
+            })?;
+            model.writes[*serial].offset = offset;
         }
+        Ok(())
     }
 
     /// A commit returns only when its records can be read.

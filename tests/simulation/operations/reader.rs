@@ -85,7 +85,7 @@ impl Action<'_> {
 
         // The time of the last record must lead to it or to an earlier one, unless they have been removed since.
         let policy = self.world.model().topics[chosen.place.topic].clone();
-        let is_kept = !policy.compacts && policy.retention_ms.is_none() && policy.may_start_at.is_empty();
+        let is_kept = !policy.compacts && !policy.may_delete();
         let is_found = records.is_empty() || first_at_time.is_some_and(|offset| offset <= last);
         Invariant::Durability.require(is_found || !is_kept || self.may_be_interrupted(), || {
             format!("the time of offset {last} of {:?} has led to {first_at_time:?}", chosen.place)

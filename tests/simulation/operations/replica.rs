@@ -2,11 +2,18 @@
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
-use redrive::batch::BatchFrame;
-use redrive::{Offset, Partition, ReadUpTo, Store, StoreError, Topic, TopicPartition, Uuid};
+use redrive::batch::{BatchBuilder, BatchFrame};
+use redrive::internals::MutableBatch;
+use redrive::{
+    Offset, Partition, ProducerIdAndEpoch, ReadUpTo, Store, StoreError, Topic, TopicPartition, Uuid,
+};
 
 use super::Action;
+use super::broker::offset_commit_batch;
+use crate::events::{self, OFFSETS_MERGES};
+use crate::observe::topic_number;
 use crate::rules::Checked;
 use crate::scheduler::lock;
 use crate::trace;
@@ -17,6 +24,8 @@ use crate::world::World;
 pub(crate) struct Replicator {
     state: Mutex<State>,
     changed: Condvar,
+    /// The partition whose last batches the other replicas lack. The lock is held while high watermarks are raised.
+    diverged: Mutex<Option<TopicPartition>>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -34,6 +43,14 @@ pub(crate) struct Unfetched {
     log_start_offset: Offset,
     /// Each with its base offset.
     batches: Vec<(Offset, Vec<u8>)>,
+    /// From here on, the follower has batches that the leader lacks.
+    diverged_at: Option<Offset>,
+}
+
+impl Unfetched {
+    pub(crate) fn has_diverged(&self) -> bool {
+        self.diverged_at.is_some()
+    }
 }
 
 impl Replicator {
@@ -45,7 +62,11 @@ impl Replicator {
         let replicator = Arc::clone(self);
         let replicate = move || {
             while replicator.wait_for_appends() {
+                let diverged = lock(&replicator.diverged);
                 for partition in broker.partitions() {
+                    if diverged.as_ref() == Some(partition.topic_partition()) {
+                        continue;
+                    }
                     // A stopped store refuses this.
                     let _ = partition.set_high_watermark(partition.offsets().log_end_offset);
                 }
@@ -87,13 +108,16 @@ fn lead(partition: &Partition, epoch: &mut i32) -> Result<(), StoreError> {
 
 /// Gives a truncated follower the batches that it lacks.
 pub(crate) fn catch_up(world: &World, store: &Store) -> Result<(), StoreError> {
-    let Some(Unfetched { partition: name, topic_id, log_start_offset, batches }) =
+    let Some(Unfetched { partition: name, topic_id, log_start_offset, batches, diverged_at }) =
         lock(&world.unfetched).clone()
     else {
         return Ok(());
     };
     if let Some(topic) = store.get_topic(&name.topic).filter(|topic| topic.id() == topic_id) {
         let partition = store.broker().partition(&name.topic, name.partition)?;
+        if let Some(offset) = diverged_at {
+            partition.truncate_to(offset)?;
+        }
         for (base_offset, batch) in batches {
             if base_offset >= partition.offsets().log_end_offset {
                 partition.append_as_follower(&batch)?;
@@ -126,15 +150,22 @@ impl Action<'_> {
     }
 
     pub(super) fn change_role(&mut self) -> Checked {
-        self.as_follower(|_, _| Ok(()))
+        self.as_follower(|_, _, _| Ok(()))
     }
 
     pub(super) fn refetch(&mut self) -> Checked {
-        self.as_follower(Self::truncate_and_catch_up)
+        self.as_follower(|action, partition, _| action.truncate_and_catch_up(partition))
     }
 
-    /// Makes a partition a follower for the time of `follow`.
-    fn as_follower(&mut self, follow: fn(&mut Self, &Partition) -> Result<(), StoreError>) -> Checked {
+    pub(super) fn diverge(&mut self) -> Checked {
+        self.as_follower(Self::follow_deposed_leader)
+    }
+
+    /// Makes a partition a follower for the time of `follow`, which gets the latest leader epoch.
+    fn as_follower(
+        &mut self,
+        follow: fn(&mut Self, &Partition, &mut i32) -> Result<(), StoreError>,
+    ) -> Checked {
         let mut epoch = lock(&self.world.leader_epoch);
         if lock(&self.world.unfetched).is_some() {
             return Ok(());
@@ -146,9 +177,101 @@ impl Action<'_> {
         self.world.model().may_have_open = true;
         let result = partition
             .become_follower()
-            .and_then(|()| follow(self, &partition))
+            .and_then(|()| follow(self, &partition, &mut epoch))
             .and_then(|()| lead(&partition, &mut epoch));
         self.finish_write(&partition.topic_partition().to_string(), result).map(drop)
+    }
+
+    /// Later records reuse the truncated offsets, so nothing that was derived from the old ones may remain.
+    fn follow_deposed_leader(&mut self, partition: &Partition, epoch: &mut i32) -> Result<(), StoreError> {
+        let name = partition.topic_partition().clone();
+        let Some(topic) = self.store().get_topic(&name.topic) else { return Ok(()) };
+        partition.log().sync()?;
+        let is_unclean = self.may_expose(&topic) && !self.random.once_in(3);
+        let batches =
+            if is_unclean { self.unrelated_batches(&topic) } else { self.repeated_batches(partition)? };
+        let offsets = partition.offsets();
+        let replicator = self.process.replicator.as_ref().expect("a replicated store");
+        *lock(&replicator.diverged) = Some(name.clone());
+        trace(|| format!("  {name} diverges at {offsets:?}, in an unclean election: {is_unclean}"));
+        *lock(&self.world.unfetched) = Some(Unfetched {
+            partition: name,
+            topic_id: topic.id(),
+            log_start_offset: offsets.log_start_offset,
+            batches: Vec::new(),
+            diverged_at: Some(offsets.log_end_offset),
+        });
+        *epoch += 1;
+        for mut batch in batches {
+            let mut header = MutableBatch::parse(&mut batch).expect("a whole batch");
+            header.set_base_offset(partition.offsets().log_end_offset).set_partition_leader_epoch(*epoch);
+            partition.append_as_follower(&batch)?;
+        }
+        if is_unclean {
+            self.expose(&topic, partition)?;
+        } else {
+            thread::sleep(Duration::from_millis(*self.random.pick(&[0, 20, 200])));
+        }
+        catch_up(self.world, self.store())?;
+        *lock(&replicator.diverged) = None;
+        self.world.count_event("diverged followers", 1);
+        Ok(())
+    }
+
+    /// Copies of old batches and markers, which would reopen or end transactions and restore old values.
+    fn repeated_batches(&mut self, partition: &Partition) -> Result<Vec<Vec<u8>>, StoreError> {
+        let mut batches = read_batches(partition)?;
+        // As in Kafka, the cleaner keeps the header of a producer's last batch, even if that may still be truncated.
+        let compacts = partition.log().config().cleanup_policy.compact || !self.concurrent.is_empty();
+        batches.retain(|(_, batch)| {
+            let frame = BatchFrame::new(batch).expect("a whole batch");
+            frame.records_count() > 0 && !(compacts && frame.producer_id().is_some())
+        });
+        let count = self.random.below(6).min(batches.len() as u64);
+        Ok((0..count).map(|_| self.random.pick(&batches).1.clone()).collect())
+    }
+
+    /// Batches that supersede nothing.
+    fn unrelated_batches(&mut self, topic: &Topic) -> Vec<Vec<u8>> {
+        let count = 1 + self.random.below(6);
+        let batch = |number| match topic.name() {
+            "__consumer_offsets" => offset_commit_batch(
+                &format!("unwanted-{number}"),
+                ProducerIdAndEpoch::NONE,
+                self.world.scheduler.now_ms(),
+            ),
+            _ => self.unwanted(&mut BatchBuilder::new(Offset(0))),
+        };
+        (0..count).map(batch).collect()
+    }
+
+    /// Whether such batches can become visible without a client or a cleanup policy acting on them.
+    fn may_expose(&self, topic: &Topic) -> bool {
+        let number = topic_number(topic);
+        let keeps_all = self
+            .world
+            .model()
+            .topics
+            .get(number)
+            .is_some_and(|policy| !policy.compacts && !policy.may_delete());
+        topic.name() == "__consumer_offsets" || keeps_all && self.concurrent.is_empty()
+    }
+
+    /// Raises the high watermark, and lets the topic's table or the group coordinator follow.
+    fn expose(&mut self, topic: &Topic, partition: &Partition) -> Result<(), StoreError> {
+        let merges = events::count(OFFSETS_MERGES);
+        partition.log().sync()?;
+        partition.set_high_watermark(partition.offsets().log_end_offset)?;
+        let number = topic_number(topic);
+        let table = lock(&self.process.tables).get(&number).cloned();
+        if let Some(table) = table {
+            table.len()?;
+            return table.checkpoint();
+        }
+        for _ in (0..10).take_while(|_| events::count(OFFSETS_MERGES) == merges) {
+            thread::sleep(Duration::from_millis(30));
+        }
+        Ok(())
     }
 
     fn truncate_and_catch_up(&mut self, partition: &Partition) -> Result<(), StoreError> {
@@ -166,7 +289,7 @@ impl Action<'_> {
         let refetched = Vec::from_iter(batches.iter().map(|(base_offset, _)| base_offset.0));
         trace(|| format!("  {name} is truncated to {offset}, and then gets the batches at {refetched:?}"));
         *lock(&self.world.unfetched) =
-            Some(Unfetched { partition: name, topic_id, log_start_offset, batches });
+            Some(Unfetched { partition: name, topic_id, log_start_offset, batches, diverged_at: None });
         if offset == log_start_offset && self.random.once_in(2) {
             partition.reset(offset)?;
         } else {

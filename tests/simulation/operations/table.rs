@@ -29,8 +29,8 @@ impl Action<'_> {
         let opened = match self.random.below(8) {
             // A second table, which shares the checkpoint files of the one that is compared.
             0 => topic.table(),
-            1 => topic.table_with(tables::options().checkpoints(false).memory_bytes_max(1 << 30)),
-            _ => topic.table_with(tables::options()),
+            1 => topic.table_with(tables::options(self.world).checkpoints(false).memory_bytes_max(1 << 30)),
+            _ => topic.table_with(tables::options(self.world)),
         };
         let Some(table) = self.finish_write("table", opened)? else { return Ok(()) };
         if self.random.once_in(2) {
@@ -47,7 +47,7 @@ impl Action<'_> {
         self.check_kept_snapshot()?;
         let Some(Chosen { topic, place }) = self.choose_partition() else { return Ok(()) };
         let read = || {
-            let table = topic.table_with(tables::options())?;
+            let table = topic.table_with(tables::options(self.world))?;
             let visible_end = topic.offsets(place.partition)?.end;
             let snapshot = table.snapshot(place.partition)?;
             let all = table.iter()?.collect::<Result<Vec<_>, _>>()?;

@@ -1,6 +1,6 @@
 //! Administration: topic changes, deleting records, compaction and backups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
@@ -9,27 +9,36 @@ use redrive::io::Storage;
 use redrive::{StoreError, Topic, TopicConfig, block_on};
 
 use super::{Action, Chosen};
-use crate::history::{Focus, Operation};
-use crate::model::{Policy, TopicVersion};
+use crate::history::{Focus, Operation, UNSET};
+use crate::model::{Policy, TOPICS, TopicVersion};
 use crate::observe::{topic_id, version};
 use crate::planted::Bug;
 use crate::rules::{Checked, Invariant};
 use crate::scheduler::lock;
 
-const POLICIES: [&[(&str, &str)]; 8] = [
+const POLICIES: [&[(&str, &str)]; 11] = [
     &[("cleanup.policy", "delete")],
     &[("cleanup.policy", "delete")],
     &[("cleanup.policy", "delete"), ("retention.ms", "3600000")],
     &[("cleanup.policy", "delete"), ("retention.bytes", "1000")],
+    &[("cleanup.policy", "delete"), ("retention.bytes", "600"), ("segment.bytes", "300")],
     &[("cleanup.policy", "compact")],
+    &[("cleanup.policy", "compact"), ("delete.retention.ms", "60000"), ("max.compaction.lag.ms", "60000")],
+    &[
+        ("cleanup.policy", "compact"),
+        ("min.compaction.lag.ms", "60000"),
+        ("min.cleanable.dirty.ratio", "0.01"),
+    ],
     &[("cleanup.policy", "compact"), ("delete.retention.ms", "0"), ("min.cleanable.dirty.ratio", "0.01")],
     &[("cleanup.policy", "compact"), ("delete.retention.ms", "1000"), ("min.cleanable.dirty.ratio", "0.01")],
     &[("cleanup.policy", "compact,delete"), ("delete.retention.ms", "0"), ("retention.ms", "60000")],
 ];
-const PROPERTIES: [(&str, &[&str]); 5] = [
-    ("segment.bytes", &["300", "1000", "2000", "1000000", "1000000"]),
-    ("index.interval.bytes", &["1", "4096"]),
-    ("file.delete.delay.ms", &["0", "60000"]),
+const PROPERTIES: [(&str, &[&str]); 7] = [
+    ("message.timestamp.type", &["CreateTime", "CreateTime", "CreateTime", "CreateTime", "LogAppendTime"]),
+    ("segment.ms", &["60000", UNSET, UNSET, UNSET]),
+    ("segment.bytes", &["300", "1000", "2000", "1000000", UNSET, UNSET]),
+    ("index.interval.bytes", &["1", "200", "4096"]),
+    ("file.delete.delay.ms", &["0", "60000", UNSET]),
     ("compression.type", &["producer", "producer", "producer", "producer", "lz4"]),
     ("preallocate", &["false", "false", "false", "false", "true"]),
 ];
@@ -87,7 +96,22 @@ impl Action<'_> {
     ) -> Checked {
         let Some(topic) = self.finish(&format!("{name} as {wanted:?}"), result)? else { return Ok(()) };
         self.world.model().names.insert(name, vec![Some(wanted)]);
+        self.plant_wrong_limits(&topic);
         self.lead_new_partitions(&topic)
+    }
+
+    fn plant_wrong_limits(&self, topic: &Topic) {
+        let Some(bug @ (Bug::RetentionKeepsTooLittle | Bug::TombstonesExpireEarly)) = self.world.bug else {
+            return;
+        };
+        let Ok(partition) = topic.partition(0) else { return };
+        let mut config = partition.log().config();
+        if bug == Bug::TombstonesExpireEarly {
+            config.delete_retention_ms = 0;
+        } else {
+            config.retention_bytes = config.retention_bytes.min(300);
+        }
+        partition.log().set_config(config).expect("valid settings");
     }
 
     pub(super) fn delete_topic(&mut self) -> Checked {
@@ -143,6 +167,15 @@ impl Action<'_> {
         properties.extend_from_slice(match self.world.settings.focus {
             Focus::Everything => POLICIES[self.random.below(POLICIES.len() as u64) as usize],
             Focus::Backups => &[("cleanup.policy", "compact"), ("segment.bytes", "1500")],
+            Focus::TornWrites | Focus::Offsets => &[("cleanup.policy", "delete"), ("segment.bytes", "20000")],
+            Focus::Tables | Focus::Clients if self.random.once_in(3) => &[("cleanup.policy", "compact")],
+            Focus::Tables | Focus::Clients => &[("cleanup.policy", "compact"), ("delete.retention.ms", "0")],
+            Focus::Retention if self.random.once_in(2) => {
+                &[("cleanup.policy", "delete"), ("retention.ms", "60000"), ("segment.bytes", "500")]
+            }
+            Focus::Retention => {
+                &[("cleanup.policy", "delete"), ("retention.bytes", "1500"), ("segment.bytes", "500")]
+            }
             Focus::Truncations => &[
                 ("cleanup.policy", "compact"),
                 ("delete.retention.ms", "0"),
@@ -150,12 +183,17 @@ impl Action<'_> {
                 ("segment.bytes", "300"),
             ],
         });
+        properties.retain(|(_, value)| *value != UNSET);
+        // A segment of the default size would fill the simulated disk's memory.
+        if !properties.iter().any(|(property, _)| *property == "segment.bytes") {
+            properties.push(("preallocate", "false"));
+        }
         properties.into_iter().map(|(property, value)| (property.to_owned(), value.to_owned())).collect()
     }
 
     pub(super) fn delete_records(&mut self) -> Checked {
         // The leader of a follower would have deleted them too.
-        if self.concurrent.contains(&Operation::Refetch) {
+        if self.concurrent.contains(&Operation::Refetch) || self.concurrent.contains(&Operation::Diverge) {
             return Ok(());
         }
         let Some(Chosen { topic, place }) = self.choose_partition() else { return Ok(()) };
@@ -184,7 +222,39 @@ impl Action<'_> {
             return Ok(());
         }
         let topic = self.focused_topic().unwrap_or_else(|| self.random.pick(&topics).clone());
-        self.finish_write(topic.name(), topic.compact()).map(drop)
+        let is_stable = |number| {
+            let offsets = topic.partition(number).map(|partition| partition.offsets());
+            offsets.is_ok_and(|offsets| offsets.last_stable_offset == offsets.log_end_offset)
+        };
+        let is_cleanable = self.concurrent.is_empty()
+            && TOPICS.contains(&topic.name())
+            && !topic.config().properties().contains_key("min.compaction.lag.ms")
+            && (0..topic.partition_count()).all(is_stable);
+        let compacted = self.finish_write(topic.name(), topic.compact())?;
+        if compacted.is_some() && is_cleanable && !self.may_fail() {
+            self.check_compacted(&topic)?;
+        }
+        Ok(())
+    }
+
+    /// A complete pass leaves one record of each key.
+    fn check_compacted(&self, topic: &Topic) -> Checked {
+        for partition in 0..topic.partition_count() {
+            let records =
+                topic.read_committed(partition, ..).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+            let mut keys = BTreeSet::new();
+            for record in self.answer("a read", records, self.may_fail())?.iter().flatten() {
+                Invariant::Progress.require(keys.insert(record.key().map(<[u8]>::to_vec)), || {
+                    format!(
+                        "compaction has left a record that offset {} of {}-{partition} supersedes",
+                        record.offset(),
+                        topic.name()
+                    )
+                })?;
+            }
+        }
+        self.world.count_event("complete compactions", 1);
+        Ok(())
     }
 
     pub(super) fn free_space(&mut self) -> Checked {
