@@ -515,6 +515,8 @@ impl Partition {
         match wait.await {
             // The records were written, and then deleted with their topic.
             Err(StoreError::UnknownPartition(_)) => Ok(()),
+            // A commit that has stopped the store stays open, and hides the records until recovery.
+            Ok(()) if self.log().last_stable_offset() <= offset => checked.and(self.0.context.check()),
             waited => waited.and(checked),
         }
     }
