@@ -24,6 +24,7 @@ pub use crate::machine::memory::{free_container_memory, memory_limit};
 pub use crate::machine::memory_bound::{
     BoundedAllocator, bound_memory, lift_memory_bound, memory_headroom, refuse_if_bounded,
 };
+pub use crate::machine::sync::set_preemption_hook;
 pub use crate::offsets_log::load_check::{LoadCheck, LoadFailure};
 pub use crate::offsets_log::schema::{Message, Token, Visitor};
 pub use crate::offsets_log::tables::{group_record, kraft_record};

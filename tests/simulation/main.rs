@@ -7,12 +7,14 @@
 //! | `history` | generates the steps |
 //! | `runner`, `operations/`, `offline` | run them, with the state in `world` and `process` |
 //! | `model`, `rules`, `observe`, `tables`, `lookups`, `producers`, `overdue`, `events` | check what the store shows |
-//! | `scheduler`, `disk` | replace the kernel |
+//! | `scheduler`, `preemption`, `disk` | replace the kernel |
+//! | `races/` | a denser workload that checks every concurrent read, also on the real kernel |
 //! | `search`, `planted`, `public_api` | the tests |
 //!
 //! This is a binary of its own, because it replaces functions of the C library.
 
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
+#![allow(unexpected_cfgs, reason = "`.ci/deep` sets `thread_sanitizer`")]
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -28,9 +30,11 @@ mod offline;
 mod operations;
 mod overdue;
 mod planted;
+mod preemption;
 mod process;
 mod producers;
 mod public_api;
+mod races;
 mod rules;
 mod runner;
 mod scheduler;

@@ -2,11 +2,11 @@
 //!
 //! A thread runs until it blocks or reaches a preemption point: a storage call, a reading of the wall clock, or waking
 //! another thread. There it may be switched out, or paused for long enough that timers fire in the middle of its work.
-//! When every thread is blocked, the clock moves to the first deadline.
+//! At the engine's locks and atomics, [`preemption`] may hold it back until no other thread can run. When every thread is
+//! blocked, the clock moves to the first deadline.
 
 use std::backtrace::Backtrace;
-use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::cell::{Cell, RefCell};
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::{Arc, Barrier, Condvar, Mutex, MutexGuard, Once, PoisonError};
 use std::thread::{self, Thread};
@@ -18,7 +18,7 @@ use nix::unistd::Pid;
 use redrive_tests::logs::Rng;
 
 use crate::interpose::{self, Kernel, Timeout};
-use crate::is_tracing;
+use crate::{is_tracing, preemption};
 
 /// The wall clock at the start of a run.
 const START: Duration = Duration::from_secs(1_900_000_000);
@@ -27,10 +27,16 @@ const START: Duration = Duration::from_secs(1_900_000_000);
 const CLOCK_STEP: Duration = Duration::from_millis(1);
 /// The time that a yield takes, so that a thread which spins lets timers fire.
 const YIELD_STEP: Duration = Duration::from_micros(100);
+/// The yields after a wait that keep the turn. Locks and channels yield a few times before they block.
+const FREE_YIELDS: u32 = 12;
+/// The longest time for which a thread is held back while others keep running.
+const HOLD_MAX: Duration = Duration::from_secs(1);
 /// The preemption points after which a thread loses its turn at the latest, as it would on a real kernel.
 const TIME_SLICE: u64 = 20_000;
 /// The time after the last [`Scheduler::reseed`] at which a run counts as hanging. Every timeout of a store is shorter.
 const TIME_LIMIT: Duration = Duration::from_secs(150);
+/// The same without timeouts, when no thread is paused. A loop that sleeps until a request timeout takes longer.
+const PROMPT_LIMIT: Duration = Duration::from_secs(20);
 
 /// The monotonic clock at the end of the last run. It never goes back within a process, and starts after any real
 /// uptime. The lock is held during a run, because two runs would share the wait queues of `parking_lot`.
@@ -40,6 +46,8 @@ static PANIC: Mutex<Option<String>> = Mutex::new(None);
 
 thread_local! {
     static CURRENT: RefCell<Option<Arc<SimulatedThread>>> = const { RefCell::new(None) };
+    /// The yields of this thread since its last wait.
+    static YIELDS: Cell<u32> = const { Cell::new(0) };
 }
 
 /// Why a run did not return.
@@ -56,7 +64,7 @@ pub(crate) struct Scheduler {
 }
 
 struct State {
-    threads: BTreeMap<usize, Slot>,
+    threads: Vec<Slot>,
     threads_started: usize,
     /// `None` once the run has ended.
     running: Option<usize>,
@@ -67,6 +75,8 @@ struct State {
     switch_rate: u64,
     /// One in so many preemption points pauses the thread, or none for 0.
     pause_rate: u64,
+    /// Whether a wait ends at its timeout. A sleep always does.
+    has_timeouts: bool,
     now: Duration,
     started: Duration,
     limit: Duration,
@@ -76,12 +86,15 @@ struct State {
 }
 
 struct Slot {
+    number: usize,
     turn: Arc<Condvar>,
     handle: Option<pthread_t>,
     thread: Option<Thread>,
     blocked_on: Option<Event>,
     deadline: Option<Duration>,
     has_timed_out: bool,
+    /// Of the threads that are held back, the highest goes on first. Each hold draws it again, so some outlast many others.
+    priority: u64,
     /// Where it last blocked without a deadline, while a history is traced.
     backtrace: Option<Backtrace>,
 }
@@ -91,6 +104,7 @@ enum Event {
     Futex(usize),
     Exit(usize),
     Deadline,
+    OthersBlocked,
 }
 
 struct SimulatedThread {
@@ -109,11 +123,12 @@ pub(crate) fn simulate<T: Send + 'static>(
     main: impl FnOnce(&Scheduler) -> T + Send + 'static,
 ) -> (Result<T, Failure>, u64) {
     static SETUP: Once = Once::new();
+    let mut monotonic = lock(&MONOTONIC);
     SETUP.call_once(|| {
         record_panics();
+        interpose::keep_freed_memory();
         grow_wait_queues();
     });
-    let mut monotonic = lock(&MONOTONIC);
     let scheduler = Arc::new(Scheduler::new(seed, *monotonic));
     let first = scheduler.add_thread();
     let result = Arc::new(Mutex::new(None));
@@ -128,20 +143,48 @@ pub(crate) fn simulate<T: Send + 'static>(
     });
     let state = scheduler.ended.wait_while(lock(&scheduler.state), |state| state.running.is_some());
     let state = state.unwrap_or_else(PoisonError::into_inner);
+    reset_engine();
     *monotonic = state.now + Duration::from_secs(1);
     let result = match (lock(&PANIC).take(), lock(&result).take()) {
         (Some(message), _) => Err(Failure::Panic(message)),
         (None, Some(result)) if state.threads.is_empty() => Ok(result),
-        (None, _) => Err(Failure::Hang(state.threads.values().map(Slot::describe).collect())),
+        (None, _) => Err(Failure::Hang(state.threads.iter().map(Slot::describe).collect())),
     };
     (result, state.fingerprint)
 }
 
+/// Runs `main` on the real kernel, at a time when no simulation runs in this process.
+pub(crate) fn exclude_simulations<T>(main: impl FnOnce() -> T) -> T {
+    let _monotonic = lock(&MONOTONIC);
+    let result = main();
+    reset_engine();
+    result
+}
+
+/// Restores the state of the process that a run may have changed.
+fn reset_engine() {
+    preemption::stop();
+    redrive::internals::vary_thresholds(0);
+}
+
 /// Lets the scheduler switch to another thread.
+#[track_caller]
 pub(crate) fn preempt() {
+    preemption::visit(panic::Location::caller());
+    with_current(SimulatedThread::preempt);
+}
+
+/// Lets the other threads run until they block. On the real kernel, it gives them a moment.
+pub(crate) fn hold_back() {
+    if with_current(SimulatedThread::hold_back).is_none() {
+        thread::sleep(Duration::from_micros(50));
+    }
+}
+
+fn with_current(call: fn(&SimulatedThread)) -> Option<()> {
     interpose::with_kernel(|_| {
-        CURRENT.with_borrow(|current| current.as_ref().expect("a simulated thread").preempt());
-    });
+        CURRENT.with_borrow(|current| call(current.as_ref().expect("a simulated thread")))
+    })
 }
 
 fn record_panics() {
@@ -177,13 +220,14 @@ fn stay_on_this_cpu() {
 impl Scheduler {
     fn new(seed: u64, now: Duration) -> Self {
         let state = State {
-            threads: BTreeMap::new(),
+            threads: Vec::new(),
             threads_started: 0,
             running: Some(0),
             turn_length: 0,
             random: Rng::new(seed),
             switch_rate: 0,
             pause_rate: 0,
+            has_timeouts: true,
             now,
             started: now,
             limit: now + TIME_LIMIT,
@@ -200,7 +244,22 @@ impl Scheduler {
             state.switch_rate = *state.random.pick(&[0, 2, 4, 16, 64]);
             state.pause_rate = *state.random.pick(&[0, 0, 16, 64, 256]);
             state.limit = state.now + TIME_LIMIT;
+            preemption::reseed(state.random.draw());
         });
+    }
+
+    /// Runs `work` while no wait of any thread times out. A lost wake-up is then a hang, even in a loop that also polls.
+    pub(crate) fn without_timeouts<T>(&self, work: impl FnOnce() -> T) -> T {
+        let limit = self.with_state(|state| {
+            state.has_timeouts = false;
+            std::mem::replace(&mut state.limit, state.now + PROMPT_LIMIT)
+        });
+        let result = work();
+        self.with_state(|state| {
+            state.has_timeouts = true;
+            state.limit = limit;
+        });
+        result
     }
 
     /// Sets the wall clock forward.
@@ -228,23 +287,29 @@ impl Scheduler {
         state.threads_started += 1;
         let turn = Arc::new(Condvar::new());
         let slot = Slot {
+            number,
             turn: Arc::clone(&turn),
             handle: None,
             thread: None,
             blocked_on: None,
             deadline: None,
             has_timed_out: false,
+            priority: 0,
             backtrace: None,
         };
-        state.threads.insert(number, slot);
+        state.threads.push(slot);
         SimulatedThread { scheduler: Arc::clone(self), number, turn }
     }
 
     /// Gives the turn to the next thread, or ends the run.
     fn switch(&self, mut state: MutexGuard<'_, State>) {
+        let previous = state.running;
         state.running = state.choose();
         state.turn_length = 0;
-        let next = state.running.map(|number| Arc::clone(&state.threads[&number].turn));
+        if state.running == previous {
+            return;
+        }
+        let next = state.running.map(|number| Arc::clone(&state.slot(number).turn));
         drop(state);
         next.as_deref().unwrap_or(&self.ended).notify_one();
     }
@@ -256,34 +321,45 @@ impl State {
     }
 
     fn slot(&mut self, number: usize) -> &mut Slot {
-        self.threads.get_mut(&number).expect("a thread that has not exited")
+        self.threads.iter_mut().find(|slot| slot.number == number).expect("a thread that has not exited")
     }
 
-    /// Picks a runnable thread, after moving the clock if there is none.
+    /// Picks a runnable thread. If there is none, it picks one that is held back, or else moves the clock.
     fn choose(&mut self) -> Option<usize> {
         while self.now < self.limit {
-            let mut runnable = 0;
-            for slot in self.threads.values_mut() {
-                if slot.deadline.is_some_and(|deadline| deadline <= self.now) {
-                    slot.unblock();
-                    slot.has_timed_out = true;
+            let mut runnable = Vec::new();
+            let mut held = None;
+            let mut first_deadline = self.limit;
+            for slot in &mut self.threads {
+                match (slot.blocked_on, slot.deadline) {
+                    (None, _) => runnable.push(slot.number),
+                    (_, None) => {}
+                    (Some(Event::Futex(_)), _) if !self.has_timeouts => {}
+                    (_, Some(deadline)) if deadline <= self.now => {
+                        slot.unblock();
+                        slot.has_timed_out = true;
+                        runnable.push(slot.number);
+                    }
+                    (Some(Event::OthersBlocked), _) => held = held.max(Some((slot.priority, slot.number))),
+                    (_, Some(deadline)) => first_deadline = first_deadline.min(deadline),
                 }
-                runnable += u64::from(slot.blocked_on.is_none());
             }
-            if runnable > 0 {
-                let index = self.random.below(runnable) as usize;
-                let (&number, _) =
-                    self.threads.iter().filter(|(_, slot)| slot.blocked_on.is_none()).nth(index)?;
+            if runnable.is_empty() {
+                runnable.extend(held.map(|(_, number)| number));
+            }
+            if !runnable.is_empty() {
+                let number = *self.random.pick(&runnable);
+                self.slot(number).unblock();
                 self.fingerprint = self.fingerprint.wrapping_mul(1_000_003).wrapping_add(number as u64);
                 return Some(number);
             }
-            self.now = self.threads.values().filter_map(|slot| slot.deadline).min()?;
+            self.now = first_deadline;
         }
         None
     }
 
     fn wake(&mut self, event: Event, count: usize) -> usize {
-        let waiting = self.threads.values_mut().filter(|slot| slot.blocked_on == Some(event));
+        let waiting = self.threads.iter_mut().filter(|slot| slot.blocked_on == Some(event));
         waiting.take(count).map(Slot::unblock).count()
     }
 
@@ -335,15 +411,30 @@ impl SimulatedThread {
         !self.wait_for_turn().slot(self.number).has_timed_out
     }
 
+    fn pause(&self, mut state: MutexGuard<'_, State>) {
+        let longest_ms = *state.random.pick(&[2, 20, 200]);
+        let pause = Duration::from_millis(1 + state.random.below(longest_ms));
+        drop(state);
+        self.sleep(Timeout::After(pause));
+    }
+
+    fn hold_back(&self) {
+        let mut state = self.state();
+        // A pause lets background tasks start.
+        if state.has_timeouts && state.pause_rate > 0 && state.once_in(6) {
+            return self.pause(state);
+        }
+        state.slot(self.number).priority = state.random.draw();
+        drop(state);
+        self.block(Event::OthersBlocked, Some(Timeout::After(HOLD_MAX)));
+    }
+
     fn preempt(&self) {
         let mut state = self.state();
         let State { pause_rate, switch_rate, .. } = *state;
         state.turn_length += 1;
-        if state.turn_length > TIME_SLICE || state.once_in(pause_rate) {
-            let longest_ms = *state.random.pick(&[2, 20, 200]);
-            let pause = Duration::from_millis(1 + state.random.below(longest_ms));
-            drop(state);
-            self.sleep(Timeout::After(pause));
+        if state.turn_length > TIME_SLICE || state.has_timeouts && state.once_in(pause_rate) {
+            self.pause(state);
         } else if state.once_in(switch_rate) {
             self.scheduler.switch(state);
             drop(self.wait_for_turn());
@@ -353,6 +444,7 @@ impl SimulatedThread {
 
 impl Kernel for SimulatedThread {
     fn wait(&self, address: usize, timeout: Option<Timeout>) -> bool {
+        YIELDS.set(0);
         self.block(Event::Futex(address), timeout)
     }
 
@@ -367,8 +459,15 @@ impl Kernel for SimulatedThread {
     }
 
     fn yield_now(&self) {
+        if YIELDS.replace(YIELDS.get() + 1) < FREE_YIELDS {
+            return;
+        }
         let mut state = self.state();
         state.now += YIELD_STEP;
+        // It may be spinning until a thread goes on that is held back.
+        if state.once_in(4) {
+            state.wake(Event::OthersBlocked, usize::MAX);
+        }
         self.scheduler.switch(state);
         drop(self.wait_for_turn());
     }
@@ -407,15 +506,14 @@ impl Kernel for SimulatedThread {
 
     fn exit(&self) {
         let mut state = self.state();
-        state.threads.remove(&self.number);
+        state.threads.retain(|slot| slot.number != self.number);
         state.wake(Event::Exit(self.number), usize::MAX);
         self.scheduler.switch(state);
     }
 
     fn join(&self, handle: pthread_t) {
         let state = self.state();
-        let found =
-            state.threads.iter().find(|(_, slot)| slot.handle == Some(handle)).map(|(number, _)| *number);
+        let found = state.threads.iter().find(|slot| slot.handle == Some(handle)).map(|slot| slot.number);
         drop(state);
         if let Some(number) = found {
             self.block(Event::Exit(number), None);

@@ -7,6 +7,7 @@
 //! The standard library, `parking_lot`, `crossbeam` and `rayon` all block through `futex`, so this list is complete.
 
 #![allow(unsafe_code, reason = "it defines functions of the C library")]
+#![cfg_attr(thread_sanitizer, allow(dead_code, reason = "ThreadSanitizer replaces the same functions"))]
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_int, c_long, c_uint, c_void};
@@ -79,6 +80,16 @@ pub(crate) fn with_kernel<T>(call: impl FnOnce(&dyn Kernel) -> T) -> Option<T> {
     Some(result)
 }
 
+/// Makes the allocator reuse memory across threads instead of returning it, which spares short runs most page faults.
+pub(crate) fn keep_freed_memory() {
+    for (parameter, value) in
+        [(libc::M_ARENA_MAX, 1), (libc::M_TRIM_THRESHOLD, 1 << 30), (libc::M_MMAP_THRESHOLD, 16 << 20)]
+    {
+        // SAFETY: It takes no pointers, and these parameters affect only where later allocations are placed.
+        unsafe { libc::mallopt(parameter, value) };
+    }
+}
+
 /// Finds the C library's function of this name. It takes no lock, because locks call `syscall`.
 fn find_original(name: &CStr, cache: &AtomicPtr<c_void>) -> *mut c_void {
     let mut function = cache.load(Ordering::Relaxed);
@@ -104,7 +115,7 @@ fn duration(time: &timespec) -> Duration {
 }
 
 /// The original is variadic. On x86-64 and AArch64 Linux, its integer arguments are passed like these.
-#[unsafe(no_mangle)]
+#[cfg_attr(not(thread_sanitizer), unsafe(no_mangle))]
 unsafe extern "C" fn syscall(
     number: c_long,
     a: usize,
@@ -150,7 +161,7 @@ unsafe fn futex(kernel: &dyn Kernel, address: usize, operation: c_int, value: u3
     -1
 }
 
-#[unsafe(no_mangle)]
+#[cfg_attr(not(thread_sanitizer), unsafe(no_mangle))]
 unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
     let now = with_kernel(|kernel| match clock {
         libc::CLOCK_REALTIME => kernel.unix_time(),
@@ -168,7 +179,7 @@ unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_i
     0
 }
 
-#[unsafe(no_mangle)]
+#[cfg_attr(not(thread_sanitizer), unsafe(no_mangle))]
 unsafe extern "C" fn clock_nanosleep(
     clock: clockid_t,
     flags: c_int,
@@ -186,7 +197,7 @@ unsafe extern "C" fn clock_nanosleep(
     }
 }
 
-#[unsafe(no_mangle)]
+#[cfg_attr(not(thread_sanitizer), unsafe(no_mangle))]
 unsafe extern "C" fn nanosleep(time: *const timespec, left: *mut timespec) -> c_int {
     type Original = unsafe extern "C" fn(*const timespec, *mut timespec) -> c_int;
     // SAFETY: The caller passes a readable `timespec`, and the type is that of the C function.
@@ -198,7 +209,7 @@ unsafe extern "C" fn nanosleep(time: *const timespec, left: *mut timespec) -> c_
     }
 }
 
-#[unsafe(no_mangle)]
+#[cfg_attr(not(thread_sanitizer), unsafe(no_mangle))]
 unsafe extern "C" fn sched_yield() -> c_int {
     match with_kernel(|kernel| kernel.yield_now()) {
         Some(()) => 0,
@@ -208,7 +219,7 @@ unsafe extern "C" fn sched_yield() -> c_int {
 }
 
 /// A simulated machine has one CPU, so that the sizes of thread pools do not depend on the host.
-#[unsafe(no_mangle)]
+#[cfg_attr(not(thread_sanitizer), unsafe(no_mangle))]
 unsafe extern "C" fn sched_getaffinity(pid: pid_t, size: usize, cpus: *mut cpu_set_t) -> c_int {
     type Original = unsafe extern "C" fn(pid_t, usize, *mut cpu_set_t) -> c_int;
     // SAFETY: The caller passes `size` writable bytes, and the type is that of the C function.
@@ -223,7 +234,7 @@ unsafe extern "C" fn sched_getaffinity(pid: pid_t, size: usize, cpus: *mut cpu_s
 }
 
 /// The source of `RandomState`, and so of hash orders, topic ids and the journal's salt.
-#[unsafe(no_mangle)]
+#[cfg_attr(not(thread_sanitizer), unsafe(no_mangle))]
 unsafe extern "C" fn getrandom(buffer: *mut u8, len: usize, flags: c_uint) -> isize {
     type Original = unsafe extern "C" fn(*mut u8, usize, c_uint) -> isize;
     // SAFETY: The caller passes `len` writable bytes, which are initialised before they are borrowed. The type is that
@@ -253,7 +264,7 @@ extern "C" fn start_thread(start: *mut c_void) -> *mut c_void {
     run_under(kernel, || routine(argument))
 }
 
-#[unsafe(no_mangle)]
+#[cfg_attr(not(thread_sanitizer), unsafe(no_mangle))]
 unsafe extern "C" fn pthread_create(
     handle: *mut pthread_t,
     attributes: *const pthread_attr_t,
@@ -277,7 +288,7 @@ unsafe extern "C" fn pthread_create(
     0
 }
 
-#[unsafe(no_mangle)]
+#[cfg_attr(not(thread_sanitizer), unsafe(no_mangle))]
 unsafe extern "C" fn pthread_join(handle: pthread_t, result: *mut *mut c_void) -> c_int {
     type Original = unsafe extern "C" fn(pthread_t, *mut *mut c_void) -> c_int;
     with_kernel(|kernel| kernel.join(handle));

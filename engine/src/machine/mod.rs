@@ -1,4 +1,4 @@
-//! CPU and kernel features: SIMD, CRC instructions, prefetching, huge pages, mmap and direct I/O.
+//! CPU and kernel features: SIMD, CRC instructions, prefetching, huge pages, mmap, direct I/O, locks and atomics.
 //!
 //! All `unsafe` code of the crate is here, wrapped in safe functions, with a safety argument for each block. Nothing
 //! here is specific to Kafka. `interpose.rs` is not part of the crate: the simulation includes it.
@@ -14,5 +14,6 @@ pub(crate) mod memory_bound;
 pub(crate) mod pages;
 pub(crate) mod prefetch;
 pub(crate) mod residency;
+pub(crate) mod sync;
 pub(crate) mod uring;
 pub(crate) mod writeback;

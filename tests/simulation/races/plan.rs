@@ -1,0 +1,188 @@
+//! The settings and rounds that a seed stands for.
+
+use std::time::Duration;
+
+use redrive::{Durability, GroupCommit};
+use redrive_tests::logs::Rng;
+
+const ROUNDS: usize = 16;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Operation {
+    Commit,
+    /// Takes an id that other clients take too, reads its counter, and commits an increment.
+    Rival,
+    /// Drops the future of a request for that id.
+    CancelRival,
+    /// Commits as a Kafka client does, through the coordinator's own thread.
+    BrokerCommit,
+    Append,
+    Read,
+    Get,
+    Snapshot,
+    KeepSnapshot,
+    Scan,
+    Position,
+    Wait,
+    Backup,
+    Compact,
+    Sync,
+    /// Checkpoints or drops the table.
+    ReleaseTable,
+    /// Creates, uses and deletes a topic of its own.
+    DeleteTopic,
+    /// Uses a store that was closed, and a snapshot that may be from it.
+    UseOldHandles,
+    Close,
+    PanicInCallback,
+    FillDisk,
+    Crash,
+}
+
+/// How often each operation is generated.
+pub(super) const WEIGHTS: [(Operation, u64); 22] = [
+    (Operation::Commit, 80),
+    (Operation::Rival, 40),
+    (Operation::CancelRival, 8),
+    (Operation::BrokerCommit, 16),
+    (Operation::Append, 24),
+    (Operation::Read, 20),
+    (Operation::Get, 16),
+    (Operation::Snapshot, 20),
+    (Operation::KeepSnapshot, 4),
+    (Operation::Scan, 8),
+    (Operation::Position, 12),
+    (Operation::Wait, 30),
+    (Operation::Backup, 2),
+    (Operation::Compact, 10),
+    (Operation::Sync, 4),
+    (Operation::ReleaseTable, 5),
+    (Operation::DeleteTopic, 3),
+    (Operation::UseOldHandles, 4),
+    (Operation::Close, 4),
+    (Operation::PanicInCallback, 2),
+    (Operation::FillDisk, 1),
+    (Operation::Crash, 2),
+];
+
+/// Operations that share a protocol, and that a random mix seldom brings together. Each gets a thread.
+const MEETINGS: [&[Operation]; 8] = {
+    use Operation::{Append, Backup, Commit, Compact, Get, Position, Read, Rival, Snapshot, Wait};
+    [
+        &[Commit, Commit, Rival],
+        &[Commit, Rival, Rival, Rival],
+        &[Commit, Commit, Rival, Rival, Rival],
+        &[Commit, Commit, Rival, Snapshot, Snapshot],
+        &[Commit, Rival, Compact, Read, Get],
+        &[Commit, Rival, Position, Position],
+        &[Commit, Append, Append, Wait],
+        &[Commit, Commit, Rival, Backup],
+    ]
+};
+
+impl Operation {
+    pub(super) fn is_read(self) -> bool {
+        matches!(self, Self::Read | Self::Get | Self::Snapshot | Self::Scan | Self::Position)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Settings {
+    pub(super) durability: Durability,
+    /// The seed of the engine's thresholds.
+    pub(super) thresholds: u64,
+    /// The partitions of each topic.
+    pub(super) partitions: i32,
+    /// Whether each record of the compacted topic needs a batch of its own.
+    pub(super) has_small_batches: bool,
+    /// Whether some commits are large by the default thresholds, and have several batches for that topic.
+    pub(super) has_large_commits: bool,
+    pub(super) segment_bytes: usize,
+    pub(super) properties: Vec<(&'static str, &'static str)>,
+}
+
+/// Rounds are short, because a later write would make up for a lost wake-up.
+#[derive(Debug)]
+pub(super) struct Round {
+    pub(super) seed: u64,
+    /// With timeouts, background tasks start during the round. Without them, every wait needs its wake-up.
+    pub(super) has_timeouts: bool,
+    /// The operations of each thread.
+    pub(super) clients: Vec<Vec<Operation>>,
+}
+
+pub(super) fn generate(seed: u64) -> (Settings, Vec<Round>) {
+    let mut random = Rng::new(seed);
+    let settings = Settings::generate(&mut random);
+    // Each race lacks many operations, so that the others meet often.
+    let mut operations = Vec::new();
+    for (operation, weight) in WEIGHTS {
+        let factor = if operation == Operation::Commit { 1 } else { *random.pick(&[0, 0, 1, 3]) };
+        operations.extend((0..weight * factor).map(|_| operation));
+    }
+    let needs_timeouts = matches!(settings.durability, Durability::Group(group) if !group.interval.is_zero());
+    let mut rounds = Vec::new();
+    for _ in 0..ROUNDS {
+        let mut clients = vec![Vec::new(); 2 + random.below(4) as usize];
+        for client in &mut clients {
+            client.extend((0..=random.below(2)).map(|_| *random.pick(&operations)));
+        }
+        if random.once_in(2) {
+            clients = random.pick(&MEETINGS).iter().map(|operation| vec![*operation]).collect();
+        }
+        rounds.push(Round {
+            seed: random.draw(),
+            has_timeouts: needs_timeouts || random.once_in(4),
+            clients,
+        });
+    }
+    // The last round leads to a restart, with a snapshot from a table that was just loaded.
+    let end = *random.pick(&[Operation::Close, Operation::Crash]);
+    let clients = vec![
+        vec![Operation::ReleaseTable, Operation::KeepSnapshot, end],
+        vec![Operation::Commit],
+        vec![*random.pick(&operations)],
+    ];
+    rounds.push(Round { seed: random.draw(), has_timeouts: needs_timeouts, clients });
+    // After a fault, the coordinator retries with a backoff.
+    for round in &mut rounds {
+        let mut operations = round.clients.iter().flatten();
+        round.has_timeouts |=
+            operations.any(|operation| matches!(operation, Operation::PanicInCallback | Operation::FillDisk));
+    }
+    (settings, rounds)
+}
+
+impl Settings {
+    fn generate(random: &mut Rng) -> Self {
+        let choices: [(_, &[_]); 11] = [
+            ("transaction.state.log.num.partitions", &["1", "1", "2"]),
+            ("transaction.state.log.segment.bytes", &["4096", "1000000"]),
+            ("log.index.size.max.bytes", &["1024"]),
+            ("log.cleaner.backoff.ms", &["100", "15000"]),
+            ("log.cleaner.dedupe.buffer.size", &["65536"]),
+            ("log.flush.offset.checkpoint.interval.ms", &["200", "60000", "60000"]),
+            ("num.recovery.threads.per.data.dir", &["1"]),
+            ("num.io.threads", &["1", "2"]),
+            ("redrive.checkpoint.min.bytes", &["256", "1000000"]),
+            ("redrive.journal.file.bytes", &["4096", "65536"]),
+            ("redrive.max.open.files", &["4", "1000", "1000"]),
+        ];
+        let delayed = GroupCommit { appends: 3, bytes: 1 << 20, interval: Duration::from_millis(2) };
+        let durability = match random.below(8) {
+            0 => Durability::PageCache,
+            1 => Durability::Group(delayed),
+            _ => Durability::Group(GroupCommit::default()),
+        };
+        let has_large_commits = random.once_in(24);
+        Self {
+            durability,
+            thresholds: if has_large_commits { 0 } else { random.draw() },
+            partitions: *random.pick(&[1, 1, 2]),
+            has_small_batches: !has_large_commits && random.once_in(3),
+            has_large_commits,
+            segment_bytes: if has_large_commits { 300_000 } else { *random.pick(&[1024, 4096, 100_000]) },
+            properties: choices.iter().map(|(property, values)| (*property, *random.pick(values))).collect(),
+        }
+    }
+}
