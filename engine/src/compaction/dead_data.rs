@@ -3,7 +3,8 @@
 //! Kafka's dirty ratio ignores the active segment, and cannot tell updates from new keys. This rule applies in addition.
 //!
 //! With `L` live bytes and a pass at `k × L` dead ones, the cleaner writes `1 / k` bytes for each that is superseded. The disk
-//! holds at most `(2 + k) × L`, just before the old segments are freed, plus what is appended during the pass.
+//! holds at most `(2 + k) × L`, just before the old segments are freed, plus what is appended during the pass. Here `k` is 1,
+//! which is what Kafka's default ratio gives for a log of updates.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -18,8 +19,6 @@ use crate::log::{Log, LogView};
 use crate::threshold::Threshold;
 use crate::types::{Offset, TopicPartition};
 
-/// `k` above.
-const DEAD_PER_LIVE: f64 = 1.2;
 /// No pass runs for fewer dead bytes, and a smaller log is not even read.
 const BYTES_MIN: Threshold<u64> = Threshold::new(1 << 20, &[1, 64, 512]);
 /// A pass takes over a dozen syncs, so a few logs share this multiple of the minimum of dead bytes.
@@ -151,7 +150,7 @@ impl DeadData {
 
         let dead = bytes.saturating_sub(live);
         let share = BYTES_MIN.get() * SHARED_MINIMUMS.get() / self.logs.lock().len().max(1) as u64;
-        Ok(dead >= share.max(BYTES_MIN.get()) && dead as f64 >= DEAD_PER_LIVE * live as f64)
+        Ok(dead >= share.max(BYTES_MIN.get()) && dead > live)
     }
 
     fn estimate_clean_part(

@@ -502,6 +502,10 @@ impl Shared {
     }
 
     fn fail(&self, log: &Arc<Log>, error: &Error) {
+        // A deletion can close the log at any step.
+        if matches!(error, Error::Closed { .. }) && log.compaction.is_closed() {
+            return;
+        }
         self.states.fail(log, error, (self.clock)(), self.config.retry_ms);
     }
 

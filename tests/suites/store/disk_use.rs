@@ -94,12 +94,12 @@ fn a_log_is_compacted_only_once_more_of_it_is_dead_than_live() -> Outcome {
     let disk = CrashStorage::new(0);
     let store = on(&disk).open(DIR)?;
     let topic = store.topic("t", compacted())?;
-    write(&store, &topic, 0..20_000, Some(1000))?;
+    write(&store, &topic, 0..24_000, Some(1000))?;
     write(&store, &topic, 0..17_000, Some(1000))?;
     wait_for_cleaner(&store);
-    assert!(log_bytes(&disk, "t") > 37 * MB);
-    write(&store, &topic, 0..15_000, Some(1000))?;
-    eventually(|| log_bytes(&disk, "t") < 21 * MB);
+    assert!(log_bytes(&disk, "t") > 41 * MB);
+    write(&store, &topic, 0..16_000, Some(1000))?;
+    eventually(|| log_bytes(&disk, "t") < 25 * MB);
     Ok(())
 }
 

@@ -15,10 +15,11 @@ use crate::error::Error;
 use crate::io::storage::remove_if_there;
 use crate::log::Log;
 use crate::replay::{Cancel, Checkpoints, Observer, Replay};
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// A leader's index advances in steps of this many offsets, because its shard has the newer state.
-const LEADER_STEP: i64 = 1024;
+const LEADER_STEP: Threshold<i64> = Threshold::new(1024, &[1, 8]);
 /// The backoff after a background task fails.
 const RETRY_MS: i64 = 10_000;
 
@@ -271,12 +272,12 @@ impl FollowedLog {
     /// Brings the index up to date. If `shard` serves the log, lets it release what the index now covers.
     pub(crate) fn catch_up(&self, shard: Option<&Shard>, now_ms: i64) -> Result<(), Error> {
         self.state.lock().schedule.set_log_bytes(self.log.size());
-        self.advance(if shard.is_some() { LEADER_STEP } else { 1 })?;
+        self.advance(if shard.is_some() { LEADER_STEP.get() } else { 1 })?;
         if let Some((shard, index)) = shard.zip(self.index())
             && let Some(loaded_to) = shard.loaded_to()
         {
             // Eviction visits every decoded id, so it waits for a proportional number of records.
-            let is_due = index.end().0 - loaded_to.0 >= LEADER_STEP.max(shard.decoded() as i64 / 4);
+            let is_due = index.end().0 - loaded_to.0 >= LEADER_STEP.get().max(shard.decoded() as i64 / 4);
             if is_due || self.state.lock().is_rebuilt {
                 self.renew(shard, now_ms);
             }
