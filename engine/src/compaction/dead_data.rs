@@ -21,12 +21,13 @@ use crate::types::{Offset, TopicPartition};
 
 /// No pass runs for fewer dead bytes, and a smaller log is not even read.
 const BYTES_MIN: Threshold<u64> = Threshold::new(1 << 20, &[1, 64, 512]);
-/// A pass takes over a dozen syncs, so a few logs share this multiple of the minimum of dead bytes.
+/// A pass takes over a dozen syncs, so it waits for more dead bytes where few logs are large enough to be watched: for
+/// `SHARED_MINIMUMS × BYTES_MIN`, divided by their number.
 const SHARED_MINIMUMS: Threshold<u64> = Threshold::new(16, &[1, 2]);
 /// A log of the minimum size gets a sample of this many records.
 const SAMPLED_RECORDS_MIN: u64 = 256;
-/// The first estimate reads the whole log. A log of more than this many times the minimum must first grow by one part in
-/// as many, so that opening a large store does not read it.
+/// The first estimate reads the whole log. It may read this many bytes for each one appended since the log was opened, or
+/// for each of `BYTES_MIN`, so that opening a large store does not read it.
 const READ_PER_APPENDED: Threshold<u64> = Threshold::new(1024, &[4]);
 
 /// The estimates for all logs of a cleaner.
@@ -45,9 +46,17 @@ struct Watched {
     first_bytes: u64,
     /// The last stable offset at the latest look.
     examined: Offset,
-    /// The end of the records that wait for a pass, and the log's count of truncations before it was rolled there.
-    due: Option<(Offset, u64)>,
+    due: Option<Due>,
     estimate: Option<Estimate>,
+}
+
+/// Records that wait for a pass.
+#[derive(Clone, Copy, Debug)]
+struct Due {
+    /// The offset at which the log was rolled.
+    end: Offset,
+    /// The log's count of truncations before that.
+    truncations: u64,
 }
 
 /// The live bytes of a log, from one pass to the next.
@@ -94,11 +103,12 @@ impl DeadData {
         let stable = view.offsets().last_stable_offset;
         let first_dirty = checkpoint.unwrap_or(Offset(0));
         let mut due = self.with(log, |watched| watched.due);
-        due.take_if(|(end, count)| *end <= first_dirty || *count != truncations);
-        if due.is_none() && first_dirty < stable && self.is_mostly_dead(log, &view, first_dirty, pace)? {
+        let pass_start = first_dirty.max(view.offsets().log_start_offset);
+        due.take_if(|due| due.end <= pass_start || due.truncations != truncations);
+        if due.is_none() && pass_start < stable && self.is_mostly_dead(log, &view, first_dirty, pace)? {
             log.roll_in_background(now_ms)?;
             tracing::debug!(partition = %log.topic_partition(), "rolled to compact dead data");
-            due = log.segment_base_offsets().pop().map(|end| (end, truncations));
+            due = log.segment_base_offsets().pop().map(|end| Due { end, truncations });
         }
         self.with(log, |watched| {
             watched.examined = stable;
@@ -109,7 +119,8 @@ impl DeadData {
 
     /// Whether a pass over `range` would compact the records that made a log due.
     pub(super) fn is_ready(&self, log: &Arc<Log>, range: CleaningRange) -> bool {
-        let is_in_range = |(end, _)| range.first_dirty_offset < end && end <= range.first_uncleanable_offset;
+        let is_in_range =
+            |Due { end, .. }| range.first_dirty_offset < end && end <= range.first_uncleanable_offset;
         self.covers(log) && self.with(log, |watched| watched.due).is_some_and(is_in_range)
     }
 
@@ -119,7 +130,7 @@ impl DeadData {
             return Ok(0);
         }
         let from = self.with(log, |watched| match watched.due {
-            Some((end, _)) if first_dirty < end => first_dirty,
+            Some(Due { end, .. }) if first_dirty < end => first_dirty,
             _ => first_dirty.max(watched.examined),
         });
         let view = log.view();

@@ -17,7 +17,7 @@ use crate::segment::Frame;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// This many give a standard error of 3%.
+/// The size of a full sample, whose standard error is 3%.
 const RECORDS_MAX: Threshold<usize> = Threshold::new(1500, &[8]);
 /// The size of a marker, which stays as long as its transaction's records.
 const MARKER_BYTES: u64 = 78;

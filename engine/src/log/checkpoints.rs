@@ -31,6 +31,11 @@ impl Log {
     /// As [`flush`](Self::flush), and [`Error::Closed`]. Failing to write the checkpoint file does not poison the log.
     pub fn checkpoint_recovery(&self, min_bytes: u64) -> Result<bool, Error> {
         self.write_deferred_snapshot()?;
+        // Its sync of the directory could take the error for a swap's renames, and would not poison the log.
+        self.with_segment_files(|| self.write_recovery_checkpoint(min_bytes))
+    }
+
+    fn write_recovery_checkpoint(&self, min_bytes: u64) -> Result<bool, Error> {
         let mut writer = self.lock();
         self.check_writable(&writer)?;
         let segment = Arc::clone(writer.active().segment());
@@ -53,7 +58,6 @@ impl Log {
             .and_then(|()| self.write_deferred_locked(&mut deferred))
             .and_then(|()| checkpoint.write(&*self.core.storage, &self.directory()));
         drop(deferred);
-        self.core.notify();
         written.map(|()| true).inspect_err(|_| self.lock().recovery_checkpoint = CheckpointFile::Unchecked)
     }
 

@@ -18,17 +18,20 @@ impl Log {
     /// [`Error::Io`]: the first failure. Every segment was tried, and those that are left are tried again the next time.
     pub fn remove_deleted(&self, now_ms: i64) -> Result<usize, Error> {
         let mut unlinked = Vec::new();
-        self.unlink_deleted(now_ms, &mut unlinked)?;
-        Ok(unlinked.len())
+        let files = self.core.segment_files.lock();
+        let result = self.unlink_due(now_ms, &mut unlinked);
+        drop(files);
+        result.map(|()| unlinked.len())
     }
 
-    /// Like [`remove_deleted`](Self::remove_deleted), but adds the segments to `unlinked`. Dropping the last handle of
-    /// one frees its disk space, which is slow.
+    /// Like [`remove_deleted`](Self::remove_deleted), but does nothing during a swap, and adds the segments to `unlinked`.
+    /// Dropping the last handle of one frees its disk space, which is slow.
     pub(crate) fn unlink_deleted(&self, now_ms: i64, unlinked: &mut Vec<Arc<Segment>>) -> Result<(), Error> {
-        if self.lock().deleted.is_empty() {
-            return Ok(());
-        }
-        let _files = self.core.segment_files.lock();
+        let Some(_files) = self.core.segment_files.try_lock() else { return Ok(()) };
+        self.unlink_due(now_ms, unlinked)
+    }
+
+    fn unlink_due(&self, now_ms: i64, unlinked: &mut Vec<Arc<Segment>>) -> Result<(), Error> {
         // A swap that failed halfway may have given a segment the name of an earlier one, and recovery needs that file
         // to explain the indexes that were left. On a full disk, the space matters more.
         if self.is_poisoned() && !self.is_disk_full() {

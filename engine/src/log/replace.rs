@@ -13,7 +13,8 @@
 //! - A failure from step 2 on poisons the log, and only recovery touches the files again.
 //! - A `.cleaned` file is created only in a log that is not poisoned, and after earlier renames are durable.
 //!
-//! A swap holds `segment_files` throughout, and the writer lock only to publish the new segments between steps 2 and 3.
+//! A swap holds `segment_files` throughout. Appends wait only between steps 2 and 3, while the new segments are published
+//! and a journal syncs their size.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -204,7 +205,12 @@ impl Log {
 
     fn sync_directory(&self) -> Result<(), Error> {
         let directory = self.directory();
-        self.with_syncs(|_| self.core.storage.sync_directory(&directory).map_err(Error::sync(&directory)))
+        self.with_syncs(|_| self.core.storage.sync_directory(&directory).map_err(Error::sync(&directory)))?;
+        // Writing a snapshot or the leader epochs also syncs the directory, and may have taken the error for these
+        // renames. Such a thread fails the log before it releases its lock.
+        drop(self.lock());
+        drop(self.deferred_snapshot.lock());
+        self.core.check_not_lost()
     }
 
     /// Takes the sync lock for one step, so that tickets complete between the steps.

@@ -154,7 +154,7 @@ impl Log {
         Ok(Some(first))
     }
 
-    /// Takes that segment from the readers and the journal.
+    /// Takes the first segment from the readers and the journal, if all of it is below the log start.
     fn withdraw_first(&self, writer: &mut Writer) -> Result<Option<Arc<Segment>>, Error> {
         let view = self.core.view.load_full();
         let [first, next, ..] = &view.segments[..] else { return Ok(None) };

@@ -9,6 +9,7 @@ use std::time::Duration;
 use redrive::io::{EntryKind, Storage};
 use redrive::store::{Store, StoreOptions, Topic, TopicConfig};
 use redrive::testing::CrashStorage;
+use redrive_tests::scale::scratch_dir;
 
 use super::hooked::hooked;
 use super::support::{DIR, Outcome, START_MS, STATE, assert_verifies, clock, commit, eventually, on, values};
@@ -91,28 +92,32 @@ fn new_keys_cause_no_pass_and_a_few_tombstones_for_large_values_do() -> Outcome 
 
 #[test]
 fn a_log_is_compacted_only_once_more_of_it_is_dead_than_live() -> Outcome {
-    let disk = CrashStorage::new(0);
-    let store = on(&disk).open(DIR)?;
+    let dir = scratch_dir()?;
+    let store = Store::options().set("log.cleaner.backoff.ms", 2).open(&dir)?;
     let topic = store.topic("t", compacted())?;
+    let log = Arc::clone(topic.partition(0)?.log());
     write(&store, &topic, 0..24_000, Some(1000))?;
     write(&store, &topic, 0..17_000, Some(1000))?;
     wait_for_cleaner(&store);
-    assert!(log_bytes(&disk, "t") > 41 * MB);
+    assert!(log.size() > 41 * MB);
     write(&store, &topic, 0..16_000, Some(1000))?;
-    eventually(|| log_bytes(&disk, "t") < 25 * MB);
+    eventually(|| log.size() < 25 * MB);
     Ok(())
 }
 
 #[test]
-fn a_stored_property_for_rolling_or_compacting_keeps_kafkas_schedule() -> Outcome {
+fn a_stored_property_for_rolling_compacting_or_retention_keeps_kafkas_schedule() -> Outcome {
     for (property, value) in [
         ("segment.bytes", "1073741824"),
         ("segment.ms", "604800000"),
         ("min.cleanable.dirty.ratio", "0.5"),
         ("min.compaction.lag.ms", "1"),
+        ("retention.ms", "86400000"),
     ] {
         let disk = CrashStorage::new(0);
-        on(&disk).open(DIR)?.topic("t", compacted().set(property, value))?;
+        on(&disk)
+            .open(DIR)?
+            .topic("t", compacted().set("cleanup.policy", "compact,delete").set(property, value))?;
         let store = on(&disk).open(DIR)?;
         update_often(&store, &store.get_topic("t").ok_or("no topic")?)?;
         wait_for_cleaner(&store);
@@ -135,13 +140,23 @@ fn the_backlog_grows_without_a_cleaner_and_ends_with_a_pass() -> Outcome {
 }
 
 #[test]
-fn the_transaction_log_is_compacted_long_before_its_segment_is_full() -> Outcome {
+fn the_internal_topics_are_compacted_long_before_their_segments_are_full() -> Outcome {
     let disk = CrashStorage::new(0);
     let store = defaults(&disk).set("log.cleaner.backoff.ms", 2).open(DIR)?;
     let topic = store.topic("t", compacted())?;
     let producer = store.producer(&"p".repeat(30_000))?;
     (0..200).try_for_each(|_| commit(&producer, &topic, "v"))?;
     eventually(|| log_bytes(&disk, STATE) < 2 * MB);
+
+    let producer = store.producer("p")?;
+    let readers = ["a", "b", "c", "d", "e"].map(|letter| letter.repeat(30_000));
+    for next in 1..=60 {
+        let mut txn = producer.begin()?;
+        readers.iter().try_for_each(|reader| txn.set_position(reader, &topic, 0, next))?;
+        txn.commit()?;
+    }
+    eventually(|| log_bytes(&disk, "__consumer_offsets") < 2 * MB);
+    assert_eq!(store.position(&readers[0], &topic, 0)?, Some(60));
     Ok(())
 }
 
@@ -166,9 +181,13 @@ fn an_explicit_delete_delay_keeps_replaced_segments_that_long() -> Outcome {
 #[test]
 fn markers_go_with_their_records_unless_a_property_or_a_replica_needs_them() -> Outcome {
     let explicit = compacted().set("delete.retention.ms", 86_400_000);
-    for (config, is_replicated, markers) in
-        [(compacted(), false, 1), (explicit, false, 50), (compacted(), true, 50)]
-    {
+    let embedded: fn(StoreOptions) -> StoreOptions = |options| options;
+    for (config, reopen, markers) in [
+        (compacted(), embedded, 1),
+        (explicit, embedded, 50),
+        (compacted(), StoreOptions::replicated, 50),
+        (compacted(), StoreOptions::keep_open_transactions, 50),
+    ] {
         let disk = CrashStorage::new(0);
         let store = on(&disk).set("log.cleaner.threads", 0).open(DIR)?;
         let topic = store.topic("t", config)?;
@@ -176,7 +195,7 @@ fn markers_go_with_their_records_unless_a_property_or_a_replica_needs_them() -> 
         (0..50).try_for_each(|_| commit(&producer, &topic, "v"))?;
         store.close()?;
 
-        let store = if is_replicated { on(&disk).replicated() } else { on(&disk) }.open(DIR)?;
+        let store = reopen(on(&disk)).open(DIR)?;
         let topic = store.get_topic("t").ok_or("no topic")?;
         topic.compact()?;
         assert_eq!(topic.partition(0)?.log().size(), 72 + 78 * markers);

@@ -107,7 +107,8 @@ impl TopicConfig {
     }
 
     /// A property that is set keeps Kafka's meaning, so it turns off the rule that would override it.
-    pub(crate) fn reclaim(&self, log: &Log, settings: &Settings, is_replicated: bool) -> Reclaim {
+    /// `may_be_copied` is whether a replica or a mirror may follow the log.
+    pub(crate) fn reclaim(&self, log: &Log, settings: &Settings, may_be_copied: bool) -> Reclaim {
         let is_set = |property: &str| self.properties.contains_key(property);
         let config = log.config();
         let is_state = log.topic_partition().topic == TRANSACTION_STATE_TOPIC;
@@ -115,9 +116,12 @@ impl TopicConfig {
             ["segment.bytes", "segment.ms", "min.cleanable.dirty.ratio"].into_iter().any(is_set)
                 || config.min_compaction_lag_ms > 0
                 || is_state && settings.state_segment_bytes.is_some();
+        // Each pass merges old records with new ones, and retention deletes only whole segments.
+        let has_retention =
+            config.cleanup_policy.delete && (config.retention_ms >= 0 || config.retention_bytes >= 0);
         Reclaim {
-            compacts_dead_data: config.cleanup_policy.compact && !is_scheduled,
-            drops_markers: !is_replicated && !is_set("delete.retention.ms"),
+            compacts_dead_data: config.cleanup_policy.compact && !is_scheduled && !has_retention,
+            drops_markers: !may_be_copied && !is_set("delete.retention.ms"),
             skips_delete_delay: !is_set("file.delete.delay.ms"),
         }
     }

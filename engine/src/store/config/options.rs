@@ -160,4 +160,9 @@ impl StoreOptions {
         self.storage = storage;
         self
     }
+
+    /// Whether the store has clients in other processes. Every replicated store has.
+    pub(crate) fn is_broker(&self) -> bool {
+        self.keeps_open_transactions || self.markers.is_some()
+    }
 }

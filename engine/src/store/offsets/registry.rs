@@ -31,8 +31,8 @@ const KAFKA_PARTITIONS: i32 = 50;
 const TICK: Duration = Duration::from_millis(100);
 
 impl TopicConfig {
-    /// Kafka's settings for `__consumer_offsets`. A store creates that topic with one partition when it is first used,
-    /// unless it is [replicated](super::super::StoreOptions::replicated).
+    /// Kafka's settings for `__consumer_offsets`. A store creates that topic with one partition and no `segment.bytes` when
+    /// it is first used, unless it is [replicated](super::super::StoreOptions::replicated).
     pub fn consumer_offsets(partitions: i32) -> Self {
         Self::partitions(partitions).compacted().set("segment.bytes", 100 << 20)
     }
@@ -222,7 +222,8 @@ fn prepare_for_writes(catalog: &Catalog) -> Result<()> {
         Some(topic) if topic.is_count_fixed.load(Ordering::Acquire) => return Ok(()),
         Some(topic) if !is_unfinished(&topic) => topic,
         found => {
-            let config = TopicConfig::consumer_offsets(partition_count(found.as_deref()));
+            // Without `segment.bytes`, so that it is compacted by its dead data.
+            let config = TopicConfig::partitions(partition_count(found.as_deref())).compacted();
             catalog.configure(CONSUMER_OFFSETS_TOPIC, config, false)?
         }
     };

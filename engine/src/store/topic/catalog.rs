@@ -289,7 +289,7 @@ impl Catalog {
         });
         for log in logs {
             let number = log.topic_partition().partition;
-            log.set_reclaim(config.reclaim(&log, &self.context.settings, self.context.options.is_replicated));
+            log.set_reclaim(config.reclaim(&log, &self.context.settings, self.context.options.is_broker()));
             if let Ok(partition) = topic.partition(number) {
                 partition.config_changed();
                 continue;
