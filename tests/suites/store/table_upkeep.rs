@@ -255,6 +255,10 @@ fn a_key_outside_its_default_partition_is_found_after_lookups_have_skipped_that_
     let (store, stock) = with_stock(in_memory(), TopicConfig::partitions(10))?;
     let table = stock.table()?;
     assert_eq!((stock.partition_for("abc"), get(&table, "abc")?), (7, None));
+    for key in (0..50).map(|key| key.to_string()) {
+        stock.append(stock.partition_for(&key), &key, "v")?;
+        assert_eq!(get(&table, "abc")?, None);
+    }
     write(&store, &stock, 3, "abc=1")?;
     for _ in 0..2 {
         assert_eq!(get(&table, "abc")?.as_deref(), Some("1"));

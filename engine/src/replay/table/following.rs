@@ -14,6 +14,7 @@ use super::settings::TableSettings;
 use super::snapshot::{TableSnapshot, start_load};
 use super::state::State;
 use super::tail::scan_tail;
+use crate::batch::{BatchFrame, HEADER_LEN, all_spans};
 use crate::error::Error;
 use crate::log::{Log, LogView};
 use crate::types::Offset;
@@ -124,6 +125,43 @@ impl TableSnapshot {
             }
         }
         Ok(true)
+    }
+
+    /// Checks the keys that it has not scanned yet, up to the high watermark, at a fraction of the cost of scanning them.
+    /// Returns the byte position after them if `accepts` holds for all, which a later call can continue `from`. `None` also
+    /// if that takes a scan to tell.
+    pub(crate) fn check_new_keys(
+        &self,
+        log: &Log,
+        from: Option<u64>,
+        accepts: impl Fn(&[u8]) -> bool,
+    ) -> Option<u64> {
+        let State { view, scanned, segments, .. } = &*self.0;
+        let end = log.high_watermark();
+        let segment = &segments.parts()[scanned.end.part].segment;
+        // After the offset was read, so that it is one of this segment.
+        if !log.has_segments_of(view)
+            || !Arc::ptr_eq(segment, view.pinned_segments().last()?)
+            || end < self.offset()
+        {
+            return None;
+        }
+        let bytes = segment.first_bytes(segment.position_of_limit(end).ok()?).ok()?;
+        let mut rest = bytes.get(from.unwrap_or(scanned.end.position) as usize..)?;
+        while !rest.is_empty() {
+            let frame = BatchFrame::new(rest).ok().filter(|frame| !frame.is_packed())?;
+            let records = &frame.bytes()[HEADER_LEN..];
+            let mut are_accepted = true;
+            let is_valid = frame.is_control()
+                || all_spans(&frame, records, |span| {
+                    are_accepted &= !span.has_key || accepts(&records[span.key_at..][..span.key_len]);
+                });
+            if !is_valid || !are_accepted {
+                return None;
+            }
+            rest = &rest[frame.size()..];
+        }
+        Some(bytes.len() as u64)
     }
 
     /// The tombstone of each deleted key, in offset order. It may include superseded ones.

@@ -10,6 +10,7 @@
 //! | `budget` | the memory limit |
 //! | `shared_keys` | decides between partitions that have the same key |
 //! | `state` | one table, with all its partitions |
+//! | `skip` | tells which partitions cannot have a key |
 //! | `tombstones` | finds those that compaction must keep |
 //! | `registry` | the tables of a store, and their threads |
 //! | `table`, `snapshot`, `options` | the public types |
@@ -19,6 +20,7 @@ mod options;
 mod partition;
 mod registry;
 mod shared_keys;
+mod skip;
 mod snapshot;
 mod state;
 mod table;

@@ -1,17 +1,17 @@
 //! One table, with all its partitions.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 
 use super::budget::{Budget, is_out_of_memory};
 use super::options::TableOptions;
-use super::partition::{Placement, TablePartition, Version};
+use super::partition::{TablePartition, Version};
 use super::shared_keys::{HiddenKeys, Ranking, SharedKeys};
+use super::skip::Skip;
 use super::upkeep::Occasion;
-use crate::log::OffsetsWatch;
 use crate::replay::TableSnapshot;
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
@@ -27,13 +27,6 @@ pub(super) struct Partitions {
     /// One for each. They are apart, so that skipping a partition touches little memory.
     skips: Vec<Skip>,
     pub(super) ranking: Ranking,
-}
-
-/// Tells whether a lookup can skip a partition that the default partitioner does not put its key into.
-struct Skip {
-    offsets: OffsetsWatch,
-    /// A stamp of the offsets at which the partition had no such key.
-    stamp: AtomicU64,
 }
 
 /// What the handles of a table share. It does not keep the store open.
@@ -118,7 +111,7 @@ impl TableState {
         let mut skips = Vec::with_capacity(count);
         let mut additions = known.ranking.additions.clone();
         for (number, partition) in wanted {
-            skips.push(Skip { offsets: partition.log().watch_offsets(), stamp: AtomicU64::new(u64::MAX) });
+            skips.push(Skip::new(partition.log()));
             if let Some(known) = known.get(number) {
                 known.partition_count.store(count as i32, Ordering::Relaxed);
                 list.push(Arc::clone(known));
@@ -152,21 +145,10 @@ impl TableState {
         }
         let partition_count = partitions.ranking.partition_count;
         let default = partition_for(key, partition_count) as usize;
-        for (number, skip) in partitions.skips.iter().enumerate() {
-            // Read first, so that the version has everything that was visible at this stamp.
-            let stamp = skip.offsets.stamp();
-            if number != default && stamp == skip.stamp.load(Ordering::Relaxed) {
-                continue;
+        for (number, (partition, skip)) in partitions.list.iter().zip(&partitions.skips).enumerate() {
+            if number == default || !skip.applies(partition, partition_count) {
+                self.with_current(partition, |version| read(version))?;
             }
-            self.with_current(&partitions.list[number], |version| {
-                if number != default
-                    && version.placement == Some(Placement { partition_count, is_default: true })
-                {
-                    skip.stamp.store(stamp, Ordering::Relaxed);
-                    return Ok(());
-                }
-                read(version)
-            })?;
         }
         Ok(())
     }

@@ -1,0 +1,58 @@
+//! Lets a lookup skip the partitions whose keys are all where the default partitioner puts them, except for that of its key.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+
+use super::partition::{Placement, TablePartition, Version};
+use crate::log::{Log, OffsetsWatch};
+use crate::store::topic::partitioner::partition_for;
+
+/// How far the keys of one partition are known to belong there, for one partition count.
+pub(super) struct Skip {
+    offsets: OffsetsWatch,
+    /// A stamp of the offsets at which all visible keys did.
+    stamp: AtomicU64,
+    /// A version, and the byte position up to which the keys after it do.
+    checked: Mutex<(Weak<Version>, u64)>,
+}
+
+impl Skip {
+    pub(super) fn new(log: &Log) -> Self {
+        Self { offsets: log.watch_offsets(), stamp: AtomicU64::new(u64::MAX), checked: Mutex::default() }
+    }
+
+    /// Whether every key that was visible before this call is known to belong in the partition.
+    #[inline]
+    pub(super) fn applies(&self, partition: &TablePartition, partition_count: i32) -> bool {
+        // Read first, so that the check covers everything that was visible at this stamp.
+        let stamp = self.offsets.stamp();
+        if stamp != self.stamp.load(Ordering::Relaxed) {
+            if !self.check(partition, partition_count) {
+                return false;
+            }
+            self.stamp.store(stamp, Ordering::Relaxed);
+        }
+        true
+    }
+
+    /// It does not catch up: after a commit to all partitions, one lookup would have to do that for each.
+    fn check(&self, partition: &TablePartition, partition_count: i32) -> bool {
+        let log = partition.partition.log();
+        let default = Some(Placement { partition_count, is_default: true });
+        let version = partition.version.load();
+        let Some(version) = version.as_ref().filter(|version| version.placement == default) else {
+            return false;
+        };
+        if version.snapshot.is_current(log) {
+            return true;
+        }
+        let mut checked = self.checked.lock();
+        let from = (checked.0.as_ptr() == Arc::as_ptr(version)).then_some(checked.1);
+        let belongs_here = |key: &[u8]| partition_for(key, partition_count) == version.number;
+        let Some(position) = version.snapshot.check_new_keys(log, from, belongs_here) else { return false };
+        *checked = (Arc::downgrade(version), position);
+        true
+    }
+}
