@@ -1,9 +1,16 @@
-//! The hash table from keys to record addresses, and the arena for copies of keys. Ids and tables both use them.
+//! The hash table from keys to record addresses, the arena for copies of keys, and how they are filled and grown.
+//! Ids and tables both use them.
 
 pub(super) mod arena;
+mod growing;
 mod stored;
 mod table;
+mod upsert;
 
 pub(crate) use arena::{Arena, Extent, ID_BYTES_MAX, Writer, has_id};
+pub(crate) use growing::{Access, Growable, Growing};
 pub(crate) use stored::StoredTable;
-pub(crate) use table::{CONTENT_BITS, CONTENT_SHIFT, Found, GrowError, Probe, Shape, Table, Words};
+#[cfg(test)]
+pub(crate) use table::Probe;
+pub(crate) use table::{CONTENT_BITS, CONTENT_SHIFT, Found, GrowError, Table, Words};
+pub(crate) use upsert::{Entries, Upsert};

@@ -1,8 +1,4 @@
-//! The loop that applies a keyed topic's candidates to a hash table.
-//!
-//! A plain upsert waits for two cache misses in a row: the table line, then the older key. Order does not matter here, so a
-//! run of candidates takes three loops. The first probes lines that it has prefetched, inserts the new keys, and prefetches
-//! the older keys of matching tags. The second compares those and updates the slots. The third takes what is left.
+//! How the shared [upsert loop](crate::replay::index::Upsert) applies the records of a keyed topic.
 //!
 //! The older key of a plain record is read in the log. That of a packed record takes a decompression, unless its slot has a
 //! *note*, which names a copy of the key in an arena. A slot never changes its key, so a note stays valid.
@@ -15,24 +11,17 @@ use super::location::Location;
 use super::segments::Segments;
 use crate::batch::known_key;
 use crate::error::Error;
-use crate::machine::cpu::{BLOCK, Cpu, Work, cold_path};
+use crate::machine::cpu::{BLOCK, Cpu};
 use crate::machine::lines::WORDS;
 use crate::machine::prefetch::prefetch_at;
-use crate::replay::index::{Found, ID_BYTES_MAX, Probe, Shape, Words, Writer, has_id};
+use crate::replay::index::{Entries, Found, ID_BYTES_MAX, Words, Writer, has_id};
 
-/// The prefetch distance, in candidates.
-const AHEAD: usize = 24;
-/// Candidates between updates of the number of entries, which all threads share.
-const RUN: usize = 128;
 /// The note of a key that is too long for the arena.
 const NOT_COPIED: u64 = u64::MAX;
 
-/// What a call of [`Apply`] did.
+/// What the loop did, besides changing slots.
 #[derive(Debug, Default)]
 pub(super) struct Applied {
-    /// The candidates before the table or the arena became full, or `reads_max` was passed. Some later ones may have been applied too; applying a
-    /// candidate twice changes nothing.
-    pub(super) candidates: usize,
     /// The change in the number of entries that are tombstones.
     pub(super) tombstones: isize,
     /// The older keys that were read from packed batches.
@@ -41,141 +30,37 @@ pub(super) struct Applied {
     pub(super) error: Option<Error>,
 }
 
-pub(super) struct Apply<'a, W> {
-    pub(super) shape: Shape,
-    pub(super) words: W,
+pub(super) struct KeyEntries<'a> {
     /// Empty if there is no arena.
     pub(super) notes: &'a [AtomicU64],
     pub(super) arena: Option<Writer<'a>>,
-    pub(super) candidates: &'a [Candidate],
     pub(super) keys: Keys<'a>,
     pub(super) segments: &'a Segments,
     pub(super) cache: &'a BatchCache,
+    /// The loop stops once it has read more older keys from packed batches.
     pub(super) reads_max: usize,
-    pub(super) applied: Applied,
+    pub(super) applied: &'a mut Applied,
 }
 
-/// A candidate, the first slot with its tag, and the log from that slot's record on.
-type Match<'a> = (&'a Candidate, Found, &'a [u8]);
-
-impl<W: Words> Work for Apply<'_, W> {
-    type Output = Applied;
+impl<'a> Entries for KeyEntries<'a> {
+    type Candidate = Candidate;
+    /// The log from the slot's record on, if that is where the key is compared.
+    type Located = &'a [u8];
 
     #[inline(always)]
-    fn run<C: Cpu>(mut self, cpu: C) -> Applied {
-        let Self { shape, candidates, .. } = self;
-        let mut matches = Vec::new();
-        let mut left = Vec::new();
-        candidates.iter().take(AHEAD).for_each(|candidate| self.prefetch(candidate));
-        while self.applied.candidates < candidates.len() && self.applied.reads <= self.reads_max {
-            let rest = &candidates[self.applied.candidates..];
-            let space = shape.capacity().saturating_sub(self.words.len());
-            if space < rest.len().min(RUN / 4) {
-                break;
-            }
-            let len = rest.len().min(space).min(RUN);
-            matches.clear();
-            // Moving the state in and out lets a loop keep it in registers.
-            self = cpu.call(
-                #[inline(always)]
-                || self.probe_all(cpu, rest, len, &mut matches, &mut left),
-            );
-            self.words.count(len - matches.len() - left.len());
-            self = cpu.call(
-                #[inline(always)]
-                || self.update_all(cpu, &matches, &mut left),
-            );
-            if self.upsert_all(cpu, &mut left).is_none() {
-                break;
-            }
-            self.applied.candidates += len;
-        }
-        self.applied
-    }
-}
-
-impl<'a, W: Words> Apply<'a, W> {
-    /// Probes for the first `len` candidates, and inserts the new keys.
-    #[inline(always)]
-    fn probe_all(
-        mut self,
-        cpu: impl Cpu,
-        candidates: &'a [Candidate],
-        len: usize,
-        matches: &mut Vec<Match<'a>>,
-        left: &mut Vec<&'a Candidate>,
-    ) -> Self {
-        let mut later = candidates.get(AHEAD..).unwrap_or_default().iter();
-        for candidate in &candidates[..len] {
-            if let Some(later) = later.next() {
-                self.prefetch(later);
-            }
-            match self.shape.probe(cpu, &mut self.words, candidate.hash, |_| true) {
-                Probe::Found(slot) => matches.push((candidate, slot, self.prefetch_older_key(slot))),
-                Probe::Vacant(slot) if self.insert(slot, candidate) == Some(true) => {}
-                _ => {
-                    cold_path();
-                    left.push(candidate);
-                }
-            }
-        }
-        self
+    fn hash(candidate: &Candidate) -> u64 {
+        candidate.hash
     }
 
     #[inline(always)]
-    fn update_all(mut self, cpu: impl Cpu, matches: &[Match<'a>], left: &mut Vec<&'a Candidate>) -> Self {
-        for &(candidate, slot, older) in matches {
-            let is_key = self.compare(cpu, candidate, slot, older) == Some(true);
-            if !is_key || self.update(candidate, slot).is_none() {
-                cold_path();
-                left.push(candidate);
-            }
-        }
-        self
-    }
-
-    /// Plain upserts, for tag collisions, lost races and keys that were not at hand. `None` if the table or the arena must
-    /// grow.
-    #[inline(always)]
-    fn upsert_all(&mut self, cpu: impl Cpu, candidates: &mut Vec<&Candidate>) -> Option<()> {
-        while let Some(&candidate) = candidates.last() {
-            let Self { shape, words, notes, arena, keys, segments, cache, applied, .. } = self;
-            let older = OlderKeys { notes, arena: arena.as_ref(), keys: *keys };
-            let probe = shape.probe(
-                cpu,
-                words,
-                candidate.hash,
-                #[inline(always)]
-                |slot| {
-                    older.compare(cpu, candidate, slot, &[]).unwrap_or_else(|| {
-                        let key = &keys.from(candidate)[..candidate.key_len as usize];
-                        has_key(segments, cache, Location(slot.content()), key, applied)
-                    })
-                },
-            );
-            match probe {
-                Probe::Found(slot) => self.update(candidate, slot)?,
-                Probe::Vacant(slot) if self.insert(slot, candidate)? => self.words.count(1),
-                Probe::Vacant(_) => continue,
-                Probe::Full => return None,
-            }
-            candidates.pop();
-        }
-        Some(())
-    }
-
-    #[inline(always)]
-    fn prefetch(&self, candidate: &Candidate) {
-        let line = self.shape.home(candidate.hash);
-        self.words.prefetch(line);
+    fn prefetch(&self, line: usize) {
         if !self.notes.is_empty() {
             prefetch_at(self.notes, line * WORDS);
         }
     }
 
-    /// Prefetches the key of a slot. Returns the log from its record on, if that is where the key is compared.
     #[inline(always)]
-    fn prefetch_older_key(&self, slot: Found) -> &'a [u8] {
+    fn locate(&self, slot: Found, _: &Candidate) -> &'a [u8] {
         let older = Location(slot.content());
         if !older.is_packed() {
             let record = self.segments.mapped_from(older.number());
@@ -194,24 +79,30 @@ impl<'a, W: Words> Apply<'a, W> {
     }
 
     #[inline(always)]
-    fn compare(&self, cpu: impl Cpu, candidate: &Candidate, slot: Found, record: &[u8]) -> Option<bool> {
-        let older = OlderKeys { notes: self.notes, arena: self.arena.as_ref(), keys: self.keys };
-        older.compare(cpu, candidate, slot, record)
+    fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, slot: Found, record: &'a [u8]) -> bool {
+        self.compare(cpu, candidate, slot, record) == Some(true)
     }
 
-    /// The note for a packed candidate; `None` if the arena must grow.
     #[inline(always)]
-    fn make_note(&mut self, candidate: &Candidate) -> Option<u64> {
-        // The key of a packed candidate is a copy, so it can be read in whole blocks.
-        make_note(self.arena.as_mut()?, self.keys.from(candidate), candidate.key_len as usize)
+    fn is_key(&mut self, cpu: impl Cpu, candidate: &Candidate, slot: Found) -> bool {
+        if let Some(is_key) = self.compare(cpu, candidate, slot, &[]) {
+            return is_key;
+        }
+        let key = &self.keys.from(candidate)[..candidate.key_len as usize];
+        has_key(self.segments, self.cache, Location(slot.content()), key, self.applied)
     }
 
-    /// False if another thread took the slot, and `None` if the arena must grow.
     #[inline(always)]
-    fn insert(&mut self, slot: Found, candidate: &Candidate) -> Option<bool> {
+    fn insert(
+        &mut self,
+        _: impl Cpu,
+        candidate: &Candidate,
+        slot: Found,
+        claim: impl FnOnce(u64) -> bool,
+    ) -> Option<bool> {
         let location = candidate.location;
         let note = if location.is_packed() && self.arena.is_some() { self.make_note(candidate)? } else { 0 };
-        if !self.shape.insert(&mut self.words, slot, location.0) {
+        if !claim(location.0) {
             return Some(false);
         }
         if note != 0 {
@@ -221,9 +112,8 @@ impl<'a, W: Words> Apply<'a, W> {
         Some(true)
     }
 
-    /// Keeps the later of a candidate and the record in its key's slot. `None` if the arena must grow.
     #[inline(always)]
-    fn update(&mut self, candidate: &Candidate, slot: Found) -> Option<()> {
+    fn update(&mut self, words: &mut impl Words, candidate: &Candidate, slot: Found) -> Option<()> {
         let location = candidate.location;
         if location.is_packed()
             && self.notes.get(slot.at).is_some_and(|note| note.load(Ordering::Acquire) == 0)
@@ -233,7 +123,7 @@ impl<'a, W: Words> Apply<'a, W> {
         }
         let segments = self.segments;
         let replaced = slot.replace_if(
-            &mut self.words,
+            words,
             location.0,
             #[inline(always)]
             |current| match Location(current) {
@@ -247,6 +137,11 @@ impl<'a, W: Words> Apply<'a, W> {
         }
         Some(())
     }
+
+    #[inline(always)]
+    fn must_stop(&self) -> bool {
+        self.applied.reads > self.reads_max
+    }
 }
 
 /// Copies the first `len` of some bytes, which have whole blocks, and returns their note. `None` if the arena must grow.
@@ -255,14 +150,14 @@ pub(super) fn make_note(arena: &mut Writer<'_>, key: &[u8], len: usize) -> Optio
     if len <= ID_BYTES_MAX { arena.add(key, len) } else { Some(NOT_COPIED) }
 }
 
-/// What the keys of a table's slots are compared through.
-struct OlderKeys<'a, 'w> {
-    notes: &'a [AtomicU64],
-    arena: Option<&'a Writer<'w>>,
-    keys: Keys<'a>,
-}
+impl KeyEntries<'_> {
+    /// The note for a packed candidate; `None` if the arena must grow.
+    #[inline(always)]
+    fn make_note(&mut self, candidate: &Candidate) -> Option<u64> {
+        // The key of a packed candidate is a copy, so it can be read in whole blocks.
+        make_note(self.arena.as_mut()?, self.keys.from(candidate), candidate.key_len as usize)
+    }
 
-impl OlderKeys<'_, '_> {
     /// Whether a slot has a candidate's key, as far as its note or the log from its `record` on can tell.
     #[inline(always)]
     fn compare(&self, cpu: impl Cpu, candidate: &Candidate, slot: Found, record: &[u8]) -> Option<bool> {
@@ -272,7 +167,7 @@ impl OlderKeys<'_, '_> {
             // A note is also 0 while the thread that claimed the slot is about to write it.
             let note = self.notes.get(slot.at).map_or(0, |note| note.load(Ordering::Acquire));
             let is_at_hand = (1..NOT_COPIED).contains(&note) && key.len() >= len.next_multiple_of(BLOCK);
-            let arena = self.arena.filter(|_| is_at_hand)?;
+            let arena = self.arena.as_ref().filter(|_| is_at_hand)?;
             return Some(len <= ID_BYTES_MAX && has_id(cpu, note, arena.entry(note), key, len));
         }
         let (older_at, older_len) = known_key(record)?;

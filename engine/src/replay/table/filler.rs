@@ -8,19 +8,16 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
 
-use parking_lot::{Mutex, RwLock};
-
-use super::apply::{Applied, Apply, make_note};
+use super::apply::{Applied, KeyEntries, make_note};
 use super::batches::{BatchCache, Cursor};
-use super::candidates::{KeyCandidates, Keys};
+use super::candidates::{Candidate, KeyCandidates, Keys};
 use super::layer::{Layer, Slots};
 use super::location::Location;
 use super::segments::Segments;
 use crate::error::Error;
 use crate::machine::cpu::{BLOCK, CpuKind};
 use crate::machine::lines::{Line, Lines};
-use crate::replay::index::{Arena, Extent, Table};
-use crate::replay::pieces::read_while_helping;
+use crate::replay::index::{Access, Arena, Extent, Growable, Growing, Table, Upsert};
 use crate::replay::scan::Charge;
 use crate::threshold::Threshold;
 
@@ -44,14 +41,12 @@ pub(super) struct Source {
 #[derive(Debug)]
 pub(super) struct Filler {
     source: Source,
-    index: RwLock<Index>,
+    index: Growing<Index>,
     /// The entries that are tombstones.
     tombstones: AtomicIsize,
     packed_batches: AtomicUsize,
     /// The older keys that were read from packed batches.
     reads: AtomicUsize,
-    /// Held by the thread that is about to change the index. The others help it instead of queueing for the write lock.
-    changing: Mutex<()>,
 }
 
 #[derive(Debug)]
@@ -61,14 +56,15 @@ struct Index {
     arena: Option<Arena>,
 }
 
+impl Growable for Index {
+    fn size(&self) -> usize {
+        self.table.bytes() + self.arena.as_ref().map_or(0, Arena::reserved)
+    }
+}
+
 impl Index {
     fn bytes(&self) -> u64 {
         (self.table.bytes() + self.arena.as_ref().map_or(0, Arena::bytes)) as u64
-    }
-
-    /// A number that changes whenever the table or the arena grows.
-    fn size(&self) -> usize {
-        self.table.bytes() + self.arena.as_ref().map_or(0, Arena::reserved)
     }
 
     /// Sets the partition's share of the budget to the current size.
@@ -149,14 +145,13 @@ impl Filler {
         let mut refusal = None;
         let table = Table::with_capacity(capacity, |lines| allocate_charged(charge, lines, &mut refusal));
         let table = table.map_err(|fault| refusal.unwrap_or_else(|| charge.cannot_grow(0, &fault)))?;
-        let index = RwLock::new(Index { table, arena: None });
+        let index = Growing::new(Index { table, arena: None }, charge.threads());
         Ok(Self {
             source,
             index,
             tombstones: AtomicIsize::new(0),
             packed_batches: AtomicUsize::new(0),
             reads: AtomicUsize::new(0),
-            changing: Mutex::new(()),
         })
     }
 
@@ -173,86 +168,58 @@ impl Filler {
         charge: &Charge<'_>,
         expected_keys: &dyn Fn(usize) -> usize,
     ) -> Result<usize, Error> {
-        let read = || read_while_helping(&self.index, charge.threads());
         let batches =
             self.packed_batches.fetch_add(step.packed_batches, Ordering::Relaxed) + step.packed_batches;
-        let reads_left = || {
-            (READS_MAX.get() + batches / BATCHES_PER_READ).saturating_sub(self.reads.load(Ordering::Relaxed))
-        };
+        let reads_max = READS_MAX.get() + batches / BATCHES_PER_READ;
+        let reads_left = || reads_max.saturating_sub(self.reads.load(Ordering::Relaxed));
         found.pad();
         let keys = Keys([step.window, &found.copied]);
         let Source { segments, cache, cpu } = &self.source;
-        let mut candidates = &found.list[..];
-        while !candidates.is_empty() {
+        let apply = |access: Access<'_, Index>, candidates: &[Candidate]| {
+            let mut outcome = Applied::default();
+            let applied = &mut outcome;
             // The two branches differ only in the type of `words`.
-            macro_rules! apply {
-                ($index:expr, $access:ident) => {{
-                    let size = $index.size();
-                    let Index { table, arena } = $index;
-                    let shape = table.shape();
-                    let (words, notes) = table.$access();
-                    let arena = arena.as_ref().map(|arena| arena.writer(&mut found.extent));
-                    let has_copies = arena.is_some();
-                    let reads_max = if has_copies { usize::MAX } else { reads_left() };
-                    let applied = Applied::default();
-                    let work = Apply {
-                        shape,
-                        words,
-                        notes,
-                        arena,
-                        candidates,
-                        keys,
-                        segments,
-                        cache,
-                        reads_max,
-                        applied,
-                    };
-                    (cpu.run(work), size, has_copies)
+            macro_rules! upsert {
+                ($index:ident, $access:ident) => {{
+                    let shape = $index.table.shape();
+                    let (words, notes) = $index.table.$access();
+                    let arena = $index.arena.as_ref().map(|arena| arena.writer(&mut found.extent));
+                    let reads_max = if arena.is_some() { usize::MAX } else { reads_left() };
+                    let entries = KeyEntries { notes, arena, keys, segments, cache, reads_max, applied };
+                    cpu.run(Upsert { shape, words, candidates, entries })
                 }};
             }
-            let (applied, size, has_copies) = if step.is_alone {
-                let index = &mut *self.index.write();
-                apply!(index, exclusive)
-            } else {
-                let index = &*read();
-                apply!(index, shared)
+            let count = match access {
+                Access::Exclusive(index) => upsert!(index, exclusive),
+                Access::Shared(index) => upsert!(index, shared),
             };
-            applied.error.map_or(Ok(()), Err)?;
-            self.tombstones.fetch_add(applied.tombstones, Ordering::Relaxed);
-            candidates = &candidates[applied.candidates..];
-            self.reads.fetch_add(applied.reads, Ordering::Relaxed);
-            if reads_left() == 0 && !has_copies {
-                self.copy_keys(charge)?;
-            } else if !candidates.is_empty() {
-                // Another thread may have grown the index already.
-                self.change(|index| match index.size() == size {
-                    true => index.grow(charge, expected_keys(index.table.len())),
-                    false => Ok(()),
-                })?;
+            self.tombstones.fetch_add(outcome.tombstones, Ordering::Relaxed);
+            self.reads.fetch_add(outcome.reads, Ordering::Relaxed);
+            outcome.error.map_or(Ok(count), Err)
+        };
+        self.index.apply_all(&found.list, step.is_alone, apply, |index| {
+            if index.arena.is_none() && reads_left() == 0 {
+                index.copy_keys(charge, &self.source)
+            } else {
+                index.grow(charge, expected_keys(index.table.len()))
             }
+        })?;
+        if reads_left() == 0 {
+            self.copy_keys(charge)?;
         }
-        let index = read();
+        let index = self.index.read();
         index.charge(charge)?;
         Ok(index.table.len())
     }
 
     /// Copies the keys of packed records, those so far and all later ones.
     pub(super) fn copy_keys(&self, charge: &Charge<'_>) -> Result<(), Error> {
-        while read_while_helping(&self.index, charge.threads()).arena.is_none() {
-            self.change(
-                |index| if index.arena.is_none() { index.copy_keys(charge, &self.source) } else { Ok(()) },
-            )?;
+        while self.index.read().arena.is_none() {
+            self.index.change(|index| {
+                if index.arena.is_none() { index.copy_keys(charge, &self.source) } else { Ok(()) }
+            })?;
         }
         Ok(())
-    }
-
-    /// Changes the index, unless another thread is about to.
-    fn change(&self, change: impl FnOnce(&mut Index) -> Result<(), Error>) -> Result<(), Error> {
-        let Some(_changing) = self.changing.try_lock() else {
-            std::thread::yield_now();
-            return Ok(());
-        };
-        change(&mut self.index.write())
     }
 
     /// Reduces the index to what lookups need: no copies of keys, and no spare capacity.

@@ -2,14 +2,12 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use parking_lot::{Mutex, RwLock};
-
 use super::candidates::IdCandidates;
 use super::index::{ApplyContext, Form, Index, Side};
 use super::memory;
 use crate::error::Error;
 use crate::log::LogListing;
-use crate::replay::pieces::read_while_helping;
+use crate::replay::index::{Access, Growing};
 use crate::replay::scan::{Context, MapBuilder, PartitionContext, Scanned, Start};
 
 /// The initial table has capacity for one id per this many bytes of log.
@@ -25,14 +23,12 @@ const FREE_PER_INDEX_BYTE: u64 = 8;
 /// The index of a partition of `__transaction_state` while it loads.
 #[derive(Debug)]
 pub(crate) struct IndexBuilder {
-    index: RwLock<Index>,
+    index: Growing<Index>,
     side: Side,
     /// Candidates so far.
     applied: AtomicUsize,
     /// Whether optional notes were too large, or could not be allocated.
     has_given_up: AtomicBool,
-    /// Held by the thread that is about to change the table. The others help it instead of queueing for the write lock.
-    changing: Mutex<()>,
 }
 
 impl MapBuilder for IndexBuilder {
@@ -56,11 +52,10 @@ impl MapBuilder for IndexBuilder {
         };
         let index = memory::new_index(&partition.charge, form, capacity)?;
         Ok(Self {
-            index: RwLock::new(index),
+            index: Growing::new(index, context.pool()),
             side: Side::default(),
             applied: AtomicUsize::new(0),
             has_given_up: AtomicBool::new(false),
-            changing: Mutex::new(()),
         })
     }
 
@@ -73,11 +68,10 @@ impl MapBuilder for IndexBuilder {
     ) -> Result<(), Error> {
         found.flush_side_entries(&self.side);
         let PartitionContext { context, charge, mappings, .. } = partition;
-        let read = || read_while_helping(&self.index, context.pool());
-        let mut left = found.list.candidates();
+        let list = found.list.candidates();
         let long_ids = &found.list.long_ids[..];
-        let candidates = self.applied.fetch_add(left.len(), Ordering::Relaxed);
-        while !left.is_empty() {
+        let candidates = self.applied.fetch_add(list.len(), Ordering::Relaxed);
+        let apply = |access: Access<'_, Index>, left: &[_]| {
             let with = ApplyContext {
                 hasher: context.hasher,
                 long_ids,
@@ -85,24 +79,19 @@ impl MapBuilder for IndexBuilder {
                 side: &self.side,
                 extent: &mut found.extent,
             };
-            let (applied, size) = if scanned.is_alone {
-                let mut index = self.index.write();
-                (index.apply_exclusive(left, with), index.size())
-            } else {
-                let index = read();
-                (index.apply_shared(left, with), index.size())
+            Ok(match access {
+                Access::Exclusive(index) => index.apply_exclusive(left, with),
+                Access::Shared(index) => index.apply_shared(left, with),
+            })
+        };
+        self.index.apply_all(list, scanned.is_alone, apply, |index| {
+            let grown = match index.is_arena_full() {
+                true => memory::grow_arena(charge, index),
+                false => memory::grow(charge, index, partition.expected_keys(index.len())),
             };
-            left = &left[applied..];
-            if !left.is_empty() {
-                // Another thread may have grown the table already.
-                self.change(partition, |index| match index.size() == size {
-                    true if index.is_arena_full() => memory::grow_arena(charge, index),
-                    true => memory::grow(charge, index, partition.expected_keys(index.len())),
-                    false => Ok(()),
-                })?;
-            }
-        }
-        let index = read();
+            grown.or_else(|error| self.do_without_notes(index, partition, error))
+        })?;
+        let index = self.index.read();
         partition.keys.store(index.len(), Ordering::Relaxed);
         memory::charge_for(charge, &index, &self.side)?;
         let wants_notes = self.wants_notes(&index, candidates, context);
@@ -111,13 +100,14 @@ impl MapBuilder for IndexBuilder {
             return Ok(());
         }
         drop(index);
-        self.change(partition, |index| {
-            match (self.wants_notes(index, candidates, context), has_notes(index)) {
+        self.index.change(|index| {
+            let changed = match (self.wants_notes(index, candidates, context), has_notes(index)) {
                 (true, false) => memory::start_notes(charge, index, form_with_notes(context)),
                 (true, true) if index.is_arena_full() => memory::grow_arena(charge, index),
-                (false, true) => self.give_up_notes(index, partition),
+                (false, true) => return self.give_up_notes(index, partition),
                 _ => Ok(()),
-            }
+            };
+            changed.or_else(|error| self.do_without_notes(index, partition, error))
         })
     }
 
@@ -149,21 +139,15 @@ impl IndexBuilder {
         memory::charge_for(&partition.charge, index, &self.side)
     }
 
-    /// Changes the table, unless another thread is about to. If that fails, it first does without optional notes.
-    fn change(
+    /// Gives up optional notes after a change has failed. If there are none, it returns the error.
+    fn do_without_notes(
         &self,
+        index: &mut Index,
         partition: &PartitionContext<'_>,
-        change: impl FnOnce(&mut Index) -> Result<(), Error>,
+        error: Error,
     ) -> Result<(), Error> {
-        let Some(_changing) = self.changing.try_lock() else {
-            std::thread::yield_now();
-            return Ok(());
-        };
-        let mut index = tracing::trace_span!("wait").in_scope(|| self.index.write());
-        let _span = tracing::trace_span!("grow").entered();
         let may_give_up = partition.mappings.are_kept() && !self.has_given_up.load(Ordering::Relaxed);
-        change(&mut index)
-            .or_else(|error| if may_give_up { self.give_up_notes(&mut index, partition) } else { Err(error) })
+        if may_give_up { self.give_up_notes(index, partition) } else { Err(error) }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use super::apply::Apply;
+use super::apply::IdEntries;
 use super::candidate::Candidate;
 use super::entry::{Mark, Newest};
 use super::identity::{Digest, InLog, Keys, Noted};
@@ -12,7 +12,7 @@ use crate::hash::IdHasher;
 use crate::machine::cpu::CpuKind;
 use crate::machine::lines::{Lines, WORDS};
 use crate::replay::index::arena::{Arena, Extent};
-use crate::replay::index::{CONTENT_SHIFT, GrowError, Table};
+use crate::replay::index::{CONTENT_SHIFT, GrowError, Growable, Table, Upsert};
 use crate::replay::pieces::Threads;
 
 /// How ids are compared.
@@ -56,14 +56,17 @@ macro_rules! apply {
         let log = InLog { long_ids, keys, side };
         let changes = &mut [0; 16];
         let applied = match ($index.form, &$index.arena) {
-            (Form::InLog, _) => cpu.run(Apply { shape, words, candidates, side, identity: log, changes }),
+            (Form::InLog, _) => {
+                let entries = IdEntries { side, identity: log, changes };
+                cpu.run(Upsert { shape, words, candidates, entries })
+            }
             (_, Some(arena)) => {
                 let identity = Noted { notes, meaning: arena.writer(extent), log, is_late };
-                cpu.run(Apply { shape, words, candidates, side, identity, changes })
+                cpu.run(Upsert { shape, words, candidates, entries: IdEntries { side, identity, changes } })
             }
             (_, None) => {
                 let identity = Noted { notes, meaning: Digest(hasher), log, is_late };
-                cpu.run(Apply { shape, words, candidates, side, identity, changes })
+                cpu.run(Upsert { shape, words, candidates, entries: IdEntries { side, identity, changes } })
             }
         };
         for (count, change) in $index.counts.iter().zip(*changes).filter(|(_, change)| *change != 0) {
@@ -120,11 +123,6 @@ impl Index {
     /// Number of lines in the table.
     pub(crate) fn lines(&self) -> usize {
         self.table.lines().len()
-    }
-
-    /// A number that changes whenever the table or the arena grows.
-    pub(crate) fn size(&self) -> usize {
-        self.lines() + self.arena.as_ref().map_or(0, Arena::reserved)
     }
 
     pub(crate) fn is_arena_full(&self) -> bool {
@@ -208,6 +206,12 @@ impl Index {
         });
         found.extend_from_slice(&buffer[..count]);
         found
+    }
+}
+
+impl Growable for Index {
+    fn size(&self) -> usize {
+        self.lines() + self.arena.as_ref().map_or(0, Arena::reserved)
     }
 }
 

@@ -1,0 +1,213 @@
+//! The loop that applies candidates to a table.
+//!
+//! A plain upsert waits for two cache misses in a row: the table line, then the older key. Order does not matter here,
+//! so a run of candidates takes short loops, each of which prefetches for itself or the next: probe the lines and insert the
+//! new keys; compare the keys of the matching tags, and update the slots. A slot never changes its key, so the comparison
+//! is valid even if the slot was updated in between. Each loop is a function, and so has all registers.
+
+use super::table::{Found, Probe, Shape, Words};
+use crate::machine::cpu::{Cpu, Work, cold_path};
+
+/// The prefetch distance, in candidates.
+const AHEAD: usize = 32;
+/// Candidates between updates of the number of entries, which all threads share.
+const RUN: usize = 256;
+
+/// How the records of one kind of log compare their keys, and which of two is newer.
+pub(crate) trait Entries {
+    /// A record that may be the newest of its key.
+    type Candidate;
+    /// Where the key of a slot is.
+    type Located: Copy + Default;
+
+    fn hash(candidate: &Self::Candidate) -> u64;
+
+    /// Prefetches what [`locate`](Self::locate) reads for the slots of a line.
+    fn prefetch(&self, line: usize);
+
+    /// Locates the key of a slot and prefetches it.
+    fn locate(&self, slot: Found, candidate: &Self::Candidate) -> Self::Located;
+
+    /// A fast comparison. True means that the keys are equal; false decides nothing.
+    fn is_common_key(
+        &self,
+        cpu: impl Cpu,
+        candidate: &Self::Candidate,
+        slot: Found,
+        located: Self::Located,
+    ) -> bool;
+
+    /// Whether the slot has the candidate's key.
+    fn is_key(&mut self, cpu: impl Cpu, candidate: &Self::Candidate, slot: Found) -> bool;
+
+    /// Fills a vacant slot by passing its content to `claim`. False if another thread took it, and `None` if the arena must grow.
+    fn insert(
+        &mut self,
+        cpu: impl Cpu,
+        candidate: &Self::Candidate,
+        slot: Found,
+        claim: impl FnOnce(u64) -> bool,
+    ) -> Option<bool>;
+
+    /// Keeps the newer of a candidate and the record in its key's slot. `None` if the arena must grow.
+    fn update(&mut self, words: &mut impl Words, candidate: &Self::Candidate, slot: Found) -> Option<()>;
+
+    /// Whether the index must change before the next run, although it has capacity.
+    #[inline(always)]
+    fn must_stop(&self) -> bool {
+        false
+    }
+}
+
+/// Returns how many candidates were applied before the index had to change. Some later ones may have been applied too;
+/// applying a candidate twice changes nothing.
+pub(crate) struct Upsert<'a, W, E: Entries> {
+    pub(crate) shape: Shape,
+    pub(crate) words: W,
+    pub(crate) candidates: &'a [E::Candidate],
+    pub(crate) entries: E,
+}
+
+/// Candidates of a run, each with a slot.
+struct Probed<'a, C> {
+    items: [(&'a C, Found); RUN],
+    len: usize,
+}
+
+impl<W: Words, E: Entries> Work for Upsert<'_, W, E> {
+    type Output = usize;
+
+    #[inline(always)]
+    fn run<C: Cpu>(mut self, cpu: C) -> usize {
+        let Self { shape, candidates, .. } = self;
+        let Some(first) = candidates.first() else { return 0 };
+        let mut matches = Probed { items: [(first, Found::default()); RUN], len: 0 };
+        let mut left = Vec::new();
+        let mut done = 0;
+        candidates.iter().take(AHEAD).for_each(|candidate| self.prefetch(candidate));
+        while done < candidates.len() && !self.entries.must_stop() {
+            let rest = &candidates[done..];
+            let space = shape.capacity().saturating_sub(self.words.len());
+            if space < rest.len().min(RUN / 4) {
+                break;
+            }
+            let len = rest.len().min(space).min(RUN);
+            // Moving the state in and out lets a loop keep it in registers.
+            self = cpu.call(
+                #[inline(always)]
+                || self.probe_all(cpu, rest, len, &mut matches, &mut left),
+            );
+            self.words.count(len - matches.len - left.len());
+            self = cpu.call(
+                #[inline(always)]
+                || self.update_all(cpu, &matches.items[..matches.len], &mut left),
+            );
+            if self.upsert_all(cpu, &mut left).is_none() {
+                break;
+            }
+            done += len;
+        }
+        done
+    }
+}
+
+impl<'a, W: Words, E: Entries> Upsert<'a, W, E> {
+    /// Probes for the first `len` candidates, and inserts the new keys.
+    #[inline(always)]
+    fn probe_all(
+        mut self,
+        cpu: impl Cpu,
+        candidates: &'a [E::Candidate],
+        len: usize,
+        matches: &mut Probed<'a, E::Candidate>,
+        left: &mut Vec<&'a E::Candidate>,
+    ) -> Self {
+        let mut matched = 0;
+        let mut later = candidates.get(AHEAD..).unwrap_or_default().iter();
+        for candidate in &candidates[..len] {
+            if let Some(later) = later.next() {
+                self.prefetch(later);
+            }
+            match self.shape.probe(cpu, &mut self.words, E::hash(candidate), |_| true) {
+                Probe::Found(slot) => {
+                    matches.items[matched % RUN] = (candidate, slot);
+                    matched += 1;
+                }
+                Probe::Vacant(slot) if self.insert(cpu, slot, candidate) == Some(true) => {}
+                _ => {
+                    cold_path();
+                    left.push(candidate);
+                }
+            }
+        }
+        matches.len = matched;
+        self
+    }
+
+    #[inline(always)]
+    fn update_all(
+        mut self,
+        cpu: impl Cpu,
+        matches: &[(&'a E::Candidate, Found)],
+        left: &mut Vec<&'a E::Candidate>,
+    ) -> Self {
+        let mut locations = [E::Located::default(); AHEAD];
+        for (location, (candidate, slot)) in locations.iter_mut().zip(matches) {
+            *location = self.entries.locate(*slot, candidate);
+        }
+        for (number, &(candidate, slot)) in matches.iter().enumerate() {
+            let location = locations[number % AHEAD];
+            if let Some((candidate, slot)) = matches.get(number + AHEAD) {
+                locations[number % AHEAD] = self.entries.locate(*slot, candidate);
+            }
+            let is_key = self.entries.is_common_key(cpu, candidate, slot, location);
+            if !is_key || self.entries.update(&mut self.words, candidate, slot).is_none() {
+                cold_path();
+                left.push(candidate);
+            }
+        }
+        self
+    }
+
+    #[inline(always)]
+    fn prefetch(&self, candidate: &E::Candidate) {
+        let line = self.shape.home(E::hash(candidate));
+        self.words.prefetch(line);
+        self.entries.prefetch(line);
+    }
+
+    /// False if another thread took the slot, and `None` if the arena must grow.
+    #[inline(always)]
+    fn insert(&mut self, cpu: impl Cpu, slot: Found, candidate: &E::Candidate) -> Option<bool> {
+        let Self { shape, words, entries, .. } = self;
+        entries.insert(
+            cpu,
+            candidate,
+            slot,
+            #[inline(always)]
+            |content| shape.insert(words, slot, content),
+        )
+    }
+
+    /// Plain upserts, for keys that are long or not at hand, tag collisions and lost races. `None` if the table or the arena must grow.
+    #[inline(always)]
+    fn upsert_all(&mut self, cpu: impl Cpu, candidates: &mut Vec<&E::Candidate>) -> Option<()> {
+        while let Some(&candidate) = candidates.last() {
+            let entries = &mut self.entries;
+            match self.shape.probe(
+                cpu,
+                &mut self.words,
+                E::hash(candidate),
+                #[inline(always)]
+                |slot| entries.is_key(cpu, candidate, slot),
+            ) {
+                Probe::Found(slot) => self.entries.update(&mut self.words, candidate, slot)?,
+                Probe::Vacant(slot) if self.insert(cpu, slot, candidate)? => self.words.count(1),
+                Probe::Vacant(_) => continue,
+                Probe::Full => return None,
+            }
+            candidates.pop();
+        }
+        Some(())
+    }
+}
