@@ -104,6 +104,7 @@ impl Node {
                 peers: peers.clone(),
                 freshness: freshness.clone(),
                 disk: disk.clone(),
+                terms: Arc::default(),
             };
             node.spawn(service.run(listener));
         }

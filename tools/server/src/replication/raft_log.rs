@@ -79,6 +79,11 @@ impl RaftLog {
         self.contents.lock().voting_until.is_some_and(|until| Instant::now() < until)
     }
 
+    /// The term of the latest vote, even during its sync, when Raft's metrics still show the previous one.
+    pub(super) fn term(&self) -> u64 {
+        self.contents.lock().vote.map_or(0, |vote| vote.leader_id.term)
+    }
+
     pub(super) fn bytes(&self) -> u64 {
         self.contents.lock().bytes
     }

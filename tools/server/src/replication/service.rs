@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, VoteResponse};
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinSet, block_in_place, spawn_blocking};
@@ -14,7 +15,7 @@ use tokio::time::timeout;
 use super::disk_space::DiskSpace;
 use super::error::Result;
 use super::freshness::Freshness;
-use super::messages::{AppendRange, AppendResponse};
+use super::messages::{AppendRange, AppendResponse, VoteRequest};
 use super::snapshot::{Download, Piece, Snapshot, SnapshotData};
 use super::state_machine::{Raft, StateMachine};
 use super::transport::{Channel, MAX_FRAME_BYTES, Peers, Request};
@@ -31,6 +32,16 @@ pub(super) struct Service {
     pub peers: Arc<Peers>,
     pub freshness: Arc<Freshness>,
     pub disk: Arc<DiskSpace>,
+    pub terms: Arc<Mutex<ReceivedTerms>>,
+}
+
+/// The terms of requests that may still be in Raft's queue, and so not in its log.
+#[derive(Default)]
+pub(super) struct ReceivedTerms {
+    /// The highest term of any append or heartbeat.
+    leader: u64,
+    /// One for each unanswered vote request. Raft may refuse it and keep its term.
+    candidates: Vec<u64>,
 }
 
 impl Service {
@@ -55,17 +66,11 @@ impl Service {
         loop {
             match timeout(IDLE_TIMEOUT, channel.receive(MAX_FRAME_BYTES)).await?? {
                 Request::Append(request) => respond(channel, self.append(request).await).await,
-                Request::Heartbeat(request) => {
-                    // Raft would answer only after the sync in progress, which can outlast the leader's lease.
-                    let answer = timeout(self.peers.election_timeout / 32, self.append(request)).await;
-                    respond(channel, answer.unwrap_or(Ok(AppendResponse::Success))).await
-                }
+                Request::Heartbeat(request) => respond(channel, self.heartbeat(request).await).await,
                 Request::PreVote(request) => {
                     respond(channel, raft.pre_vote(request.into_raft(self.own_vote())).await).await
                 }
-                Request::Vote(request) => {
-                    respond(channel, raft.vote(request.into_raft(self.own_vote())).await).await
-                }
+                Request::Vote(request) => respond(channel, self.vote(request).await).await,
                 Request::TransferLeader(request) => {
                     respond(channel, raft.handle_transfer_leader(request).await).await
                 }
@@ -86,9 +91,46 @@ impl Service {
     }
 
     async fn append(&self, request: AppendEntriesRequest<Types>) -> io::Result<AppendResponse> {
+        {
+            let mut terms = self.terms.lock();
+            terms.leader = terms.leader.max(request.vote.leader_id.term);
+        }
         let range = AppendRange::of(&request);
         let result = self.raft.append_entries(request).await.map_err(io::Error::other)?;
         Ok(AppendResponse::from_raft(result, range))
+    }
+
+    /// Raft answers only after the sync in progress, which can outlast the leader's lease. So this answers for it if
+    /// it is going to accept the leader. A leader outranks every candidate of its term, so only a later term matters.
+    async fn heartbeat(&self, request: AppendEntriesRequest<Types>) -> io::Result<AppendResponse> {
+        let term = request.vote.leader_id.term;
+        let mut answer = std::pin::pin!(self.append(request));
+        match timeout(self.peers.election_timeout / 32, &mut answer).await {
+            Ok(response) => response,
+            Err(_) if self.highest_term() > term => answer.await,
+            Err(_) => Ok(AppendResponse::Success),
+        }
+    }
+
+    /// The highest term that Raft has, or may take from a request in its queue.
+    fn highest_term(&self) -> u64 {
+        // A granted vote is in the log before it leaves the candidates, so the log is read under their lock.
+        let terms = self.terms.lock();
+        let known = terms.leader.max(self.peers.log.term());
+        terms.candidates.iter().copied().fold(known, u64::max)
+    }
+
+    async fn vote(&self, request: VoteRequest) -> io::Result<VoteResponse<Types>> {
+        let request = request.into_raft(self.own_vote());
+        let term = request.vote.leader_id.term;
+        self.terms.lock().candidates.push(term);
+        // Only the end of the service cancels this.
+        let response = self.raft.vote(request).await;
+        let mut terms = self.terms.lock();
+        if let Some(index) = terms.candidates.iter().position(|candidate| *candidate == term) {
+            terms.candidates.swap_remove(index);
+        }
+        response.map_err(io::Error::other)
     }
 
     fn own_vote(&self) -> Vote {

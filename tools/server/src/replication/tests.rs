@@ -15,6 +15,8 @@ use redrive::durability::Durability;
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
 use tempfile::{TempDir, tempdir};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use super::error::Result;
 use super::files;
@@ -406,6 +408,94 @@ async fn nodes_with_slow_disks_elect_a_leader_and_commit() {
     tokio::time::timeout(Duration::from_secs(60), nodes[0].leader_known()).await.unwrap();
     assert!(nodes[1].create_topic("t", 1, Vec::new()).await.unwrap());
     futures_util::future::try_join_all(nodes.iter().map(super::Node::shutdown)).await.unwrap();
+}
+
+/// Node 0 of three, whose peers are played by the test.
+struct SlowFollower {
+    node: super::Node,
+    address: String,
+    _peers: [std::net::TcpListener; 2],
+    _dir: TempDir,
+}
+
+impl SlowFollower {
+    async fn start() -> Self {
+        let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let [one, two] = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
+        let address = format!("127.0.0.1:{}", redrive_kafka::free_port().unwrap());
+        let peers = format!("--peers=0={address},1={one},2={two}");
+        let args = ["", "--log-dir=unused", "--node-id=0", "--election-timeout-ms=1600", &peers];
+        let config: crate::Config = clap::Parser::parse_from(args);
+        let dir = TempDir::with_prefix("slow-disk").unwrap();
+        let advertised = ("localhost".to_owned(), 1);
+        let node = super::Node::start(&config.replication, dir.path(), Store::options(), advertised, false);
+        Self { node: node.await.unwrap(), address, _peers: listeners, _dir: dir }
+    }
+
+    /// Returns the connection on which the response will arrive.
+    async fn send(&self, request: Request) -> TcpStream {
+        let mut stream = TcpStream::connect(&self.address).await.unwrap();
+        stream.set_nodelay(true).unwrap();
+        let hello = read_frame(&mut stream).await;
+        for frame in [hello, postcard::to_stdvec(&request).unwrap()] {
+            stream.write_u32(frame.len() as u32).await.unwrap();
+            stream.write_all(&frame).await.unwrap();
+        }
+        stream
+    }
+
+    async fn request_vote(&self, term: u64, candidate: u64) -> TcpStream {
+        let last = Some(openraft::testing::log_id::<Types>(1, 0, 9));
+        let request = raft::VoteRequest::new(Vote::new(term, candidate), last);
+        self.send(Request::Vote(VoteRequest::from_raft(request))).await
+    }
+
+    /// Whether a heartbeat is acknowledged without waiting for Raft, which would report a conflict or a higher vote.
+    async fn answers_early(&self, term: u64, leader: u64) -> bool {
+        let request = AppendEntriesRequest {
+            vote: Vote::new_committed(term, leader),
+            prev_log_id: Some(openraft::testing::log_id::<Types>(1, 0, 9)),
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        let response = read_frame(&mut self.send(Request::Heartbeat(request)).await).await;
+        matches!(postcard::from_bytes(&response).unwrap(), AppendResponse::Success)
+    }
+}
+
+async fn read_frame(stream: &mut TcpStream) -> Vec<u8> {
+    let mut frame = vec![0; stream.read_u32().await.unwrap() as usize];
+    stream.read_exact(&mut frame).await.unwrap();
+    frame
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_follower_extends_the_lease_of_only_the_newest_leader() {
+    let follower = SlowFollower::start().await;
+    assert!(follower.answers_early(5, 1).await);
+    assert!(!follower.answers_early(4, 2).await);
+    follower.node.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_follower_with_a_queued_higher_vote_extends_no_lease() {
+    let follower = SlowFollower::start().await;
+    assert!(follower.answers_early(5, 1).await);
+    let _pending = follower.request_vote(6, 1).await;
+    assert!(!follower.answers_early(5, 1).await);
+    follower.node.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_follower_that_votes_for_the_loser_extends_the_winners_lease() {
+    let follower = SlowFollower::start().await;
+    let _pending = follower.request_vote(5, 2).await;
+    assert!(follower.answers_early(5, 1).await);
+    // A refused candidate does not count against later leaders.
+    let refusal = read_frame(&mut follower.request_vote(9, 2).await).await;
+    assert!(!postcard::from_bytes::<VoteResponse<Types>>(&refusal).unwrap().vote_granted);
+    assert!(follower.answers_early(6, 1).await);
+    follower.node.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -45,7 +45,7 @@ pub(super) enum Request {
     Snapshot(Vote, State),
     /// Answered with the reply and the entry's index.
     Forward(Command),
-    /// An append without entries, whose success says only that the follower is alive.
+    /// An append without entries, whose success says only that the follower knows of no later term.
     Heartbeat(AppendEntriesRequest<Types>),
     /// Answered with the index after the latest change, or with `None` unless the node leads. It also reports the disk
     /// space that the caller has for new records. Version 0.2.0 does not know it.
