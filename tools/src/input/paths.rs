@@ -103,6 +103,12 @@ pub(crate) fn journal_status(dir: &LogDir) -> JournalStatus {
     })
 }
 
+/// Whether a store's journal may have a marker or an id's state that the logs lack. No transaction can then be called
+/// hanging, because an abort could discard committed records.
+pub(crate) fn has_unapplied_journal(dirs: &[LogDir]) -> bool {
+    dirs.iter().any(|dir| !matches!(journal_status(dir), JournalStatus::Complete))
+}
+
 /// Reports each crashed store whose logs are not what it acknowledged. `paths` are log or partition directories.
 fn warn_about_journals(paths: &[PathBuf], console: &mut Console) {
     let mut seen = HashSet::new();

@@ -330,3 +330,47 @@ fn a_metadata_log_that_cannot_be_read_in_full_prevents_an_abort() {
         assert!(files(&root) == before, "{case}");
     }
 }
+
+fn add_mismatched_journal(root: &Path) {
+    let journal = "redrive-journal-0";
+    fs::copy(corpus::fixtures().join("journal-v1").join(journal), root.join(journal)).expect("a copy");
+}
+
+#[test]
+fn a_journal_that_the_logs_do_not_match_prevents_an_abort() {
+    let root = scratch_dir().unwrap();
+    write_topic(root.path(), "orders-0", &late_data(7));
+    close(root.path());
+    let coordinator = scratch_dir().unwrap();
+    write_log(coordinator.path(), 0, &batches(&[(b"billing", Some(transaction(5, 7, None)))]));
+    let args = ["orders-0", "--producer-id", "7", "--coordinator", coordinator.path().to_str().unwrap()];
+    abort(root.path(), &[&args[..], &["--dry-run"]].concat()).expect(0);
+
+    add_mismatched_journal(coordinator.path());
+    let write = [&args[..], &["--in-place"]].concat();
+    let before = files(&root.path().join("orders-0"));
+    let run = abort(root.path(), &write).expect(3);
+    assert!(run.stderr.contains("may not hang"), "{}", run.stderr);
+
+    add_mismatched_journal(root.path());
+    fs::remove_file(root.path().join(".kafka_cleanshutdown")).unwrap();
+    let run = abort(root.path(), &[&write[..], &["--even-if-undecided"]].concat()).expect(1);
+    assert!(run.stderr.contains("not cleanly shut down"), "{}", run.stderr);
+    assert!(before == files(&root.path().join("orders-0")), "the partition was changed");
+}
+
+#[test]
+fn a_journal_that_the_logs_do_not_match_keeps_verify_from_advising_an_abort() {
+    let root = scratch_dir().unwrap();
+    write_log(root.path(), 0, &batches(&[(b"billing", Some(transaction(4, 7, None)))]));
+    write_topic(root.path(), "orders-0", &late_data(7));
+    let verify = || redrive(["verify", root.path().to_str().unwrap(), "--format", "json"]).expect(1);
+    let before = verify();
+    add_mismatched_journal(root.path());
+    let after = verify();
+    for part in ["hanging-transaction", "abort --topic"] {
+        assert!(before.text().contains(part), "{}", before.text());
+        assert!(!after.text().contains(part), "{}", after.text());
+    }
+    assert!(after.text().contains("do not match its journal"), "{}", after.text());
+}

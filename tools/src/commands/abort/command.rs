@@ -17,7 +17,7 @@ use redrive::types::{Offset, ProducerId, TopicPartition};
 use super::aborted::{Aborted, Why};
 use super::refusal::{Refusal, Wanted};
 use super::{json, text};
-use crate::commands::find_hanging::{commit_warning, reason, state_of};
+use crate::commands::find_hanging::{commit_warning, reason, state_of, withhold_verdicts};
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, end_on_interrupt, end_on_lost_pages};
 use crate::input::partition::PartitionArgs;
@@ -291,8 +291,9 @@ impl AbortArgs {
         let inspector = Inspector::new(dirs.to_vec())
             .limits(flags.limit.limits())
             .progress(move |done, total| bar.partitions(done, total));
-        let mut open = inspector.open_transactions(|other| other == name)?.transactions.into_iter();
-        let Some(open) = open.find(|open| open.transaction == *transaction) else {
+        let mut open = inspector.open_transactions(|other| other == name)?.transactions;
+        withhold_verdicts(&mut open, dirs);
+        let Some(open) = open.into_iter().find(|open| open.transaction == *transaction) else {
             return Err(Failure::Input(format!("{name} changed while it was read: run this again")).into());
         };
         let (partition, transaction, reason) =

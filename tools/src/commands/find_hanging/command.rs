@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use redrive::inspect::{Diagnosis, Inspector, UndecidedReason, Verdict};
 use redrive::io::FileSystem;
-use redrive::log_dir::{JournalStatus, LogDir};
+use redrive::log_dir::LogDir;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::TopicPartition;
 
@@ -20,7 +20,7 @@ use crate::input::coordinator::Coordinator;
 use crate::input::coverage::Evidence;
 use crate::input::load::{Format, end_on_interrupt, end_on_lost_pages};
 use crate::input::manifest::{Manifest, read_named};
-use crate::input::paths::journal_status;
+use crate::input::paths::has_unapplied_journal;
 use crate::input::values::{LimitFlags, parse_millis};
 use crate::output::console::{Console, Style};
 use crate::output::json::ErrorJson;
@@ -137,12 +137,7 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
         .limits(flags.limits())
         .progress(move |done, total| bar.partitions(done, total))
         .open_transactions(select)?;
-    // A store's journal may have the marker or the id's state, and an abort would then discard committed records.
-    if dirs.iter().any(|dir| !matches!(journal_status(dir), JournalStatus::Complete)) {
-        for hanging in open.transactions.iter_mut().filter(|one| one.verdict == Verdict::Hanging) {
-            hanging.verdict = Verdict::Undecided(UndecidedReason::IncompleteLog);
-        }
-    }
+    withhold_verdicts(&mut open.transactions, dirs);
     let has_segments = dirs.iter().any(|dir| {
         let mut selected = dir.partitions().iter().filter(|one| select(&one.topic_partition));
         selected.any(|one| !dir.listing(one).is_ok_and(|(log, _)| log.segments.is_empty()))
@@ -215,4 +210,13 @@ pub(crate) fn nothing_checked(what: &str, topic: Option<&str>, numbers: &[i32]) 
         "nothing was checked: the inputs have no {}{topic}; check the paths, --topic and --partition",
         what.trim_end()
     ))
+}
+
+/// Makes hanging transactions undecided if a store's journal may complete them.
+pub(crate) fn withhold_verdicts(open: &mut [Diagnosis], dirs: &[LogDir]) {
+    if has_unapplied_journal(dirs) {
+        for hanging in open.iter_mut().filter(|one| one.verdict == Verdict::Hanging) {
+            hanging.verdict = Verdict::Undecided(UndecidedReason::IncompleteLog);
+        }
+    }
 }

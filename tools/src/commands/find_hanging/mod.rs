@@ -9,6 +9,6 @@ mod text;
 
 pub(crate) use advice::{Step, advice, commit_warning};
 pub use command::{FindHangingArgs, run};
-pub(crate) use command::{FindHangingFlags, nothing_checked, run_with};
+pub(crate) use command::{FindHangingFlags, nothing_checked, run_with, withhold_verdicts};
 pub(crate) use live::log_ranges;
 pub(crate) use report::{reason, shown_id, state_of};

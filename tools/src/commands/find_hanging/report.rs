@@ -148,7 +148,7 @@ pub(crate) fn reason(open: &Diagnosis) -> String {
                     .to_owned()
             }
             UndecidedReason::IncompleteLog => {
-                "its marker may be in a corrupt or missing part of the log".to_owned()
+                "its marker may be in a corrupt or missing part of the log, or its outcome in a crashed store's journal".to_owned()
             }
             UndecidedReason::NoTransactionLog => {
                 "the inputs have no readable partition of __transaction_state".to_owned()

@@ -17,6 +17,9 @@ use super::space::read_only_mount;
 use crate::input::coverage::Evidence;
 use crate::input::load::shown_path;
 
+pub(super) const UNAPPLIED_JOURNAL: &str =
+    "a crashed store's logs do not match its journal; run redrive recover first";
+
 const SHARE_STATE_TOPIC: &str = "__share_group_state";
 
 /// One thing that a broker reads.
@@ -224,6 +227,9 @@ impl Scope<'_> {
             return Some(only_some());
         }
         if self.has_topic(TRANSACTION_STATE_TOPIC) && !self.has_cross_check {
+            if !self.inputs.dirs.iter().any(LogDir::is_held) {
+                return Some(UNAPPLIED_JOURNAL.to_owned());
+            }
             return Some(format!(
                 "{TRANSACTION_STATE_TOPIC} is not loaded under a running broker; run redrive replay"
             ));

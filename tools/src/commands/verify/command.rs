@@ -8,7 +8,7 @@ use redrive::io::FileSystem;
 use redrive::log_dir::PartitionDir;
 use redrive::log_dir::files::layout::RECOVERY_POINTS;
 
-use super::checks::Scope;
+use super::checks::{Scope, UNAPPLIED_JOURNAL};
 use super::configuration::Configuration;
 use super::inputs::Inputs;
 use super::report::Report;
@@ -18,7 +18,7 @@ use super::{json, text};
 use crate::commands::find_hanging::nothing_checked;
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, RUNNING_BROKER, cancel_on_interrupt};
-use crate::input::paths::canonical;
+use crate::input::paths::{canonical, has_unapplied_journal};
 use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
 use crate::parallel::threads_or_cores;
@@ -117,7 +117,11 @@ fn check(
         let inspector = inspector.progress(move |done, total| bar.partitions(done, total));
         let inspector = inspector.threads(threads).limits(flags.limits()).cancel(cancel);
         let (files, transactions) = inspector.verify(args.transaction_partitions, progress)?;
-        (files, transactions.ok_or(skipped))
+        if transactions.is_some() && has_unapplied_journal(&dirs) {
+            (files, Err(UNAPPLIED_JOURNAL))
+        } else {
+            (files, transactions.ok_or(skipped))
+        }
     } else {
         let mut verify = Verify::open(Arc::new(FileSystem), &args.directories)?;
         if let Some(topic) = &args.topic {
