@@ -21,7 +21,7 @@ use super::store::Store;
 use super::topic::additions;
 use crate::cold::ColdCollect;
 use crate::error::Error;
-use crate::io::storage::{read_small, replace_file};
+use crate::io::storage::{read_small, remove_if_there, replace_file};
 use crate::io::{Entry, EntryKind, FileCache, Storage};
 use crate::journal::{Journal, JournalFiles, create_witness};
 use crate::log::{Log, LogView, compacting_below, marker_path};
@@ -218,9 +218,22 @@ impl Source {
         if self.producers.is_empty() || self.producers.map_end_offset() != offset {
             return Ok(());
         }
-        let name = SegmentFileName { offset, kind: SegmentFileKind::Snapshot, state: SegmentFileState::Live };
-        let path = target.join(self.name().to_string()).join(name.to_string());
-        let bytes = self.producers.snapshot().encode().map_err(io::Error::other);
+        let path_at = |offset| {
+            let name =
+                SegmentFileName { offset, kind: SegmentFileKind::Snapshot, state: SegmentFileState::Live };
+            target.join(self.name().to_string()).join(name.to_string())
+        };
+        let snapshot = self.producers.snapshot();
+        let mut open = snapshot.entries.iter().filter_map(|entry| entry.current_txn_first_offset);
+        if open.any(|first| first < self.view.offsets().log_start_offset) {
+            // The snapshots that recovery has rebuilt lack that transaction, and would contradict this one.
+            for segment in self.view.pinned_segments() {
+                let path = path_at(segment.base_offset());
+                remove_if_there(storage, &path).map_err(Error::io("remove", path))?;
+            }
+        }
+        let path = path_at(offset);
+        let bytes = snapshot.encode().map_err(io::Error::other);
         write(storage, &path, bytes.map_err(Error::io("write", &path))?)
     }
 

@@ -6,18 +6,19 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use redrive::Durability;
 use redrive::batch::BatchFrame;
+use redrive::coordinator::TransactionVersion;
 use redrive::io::Storage;
 use redrive::producer_state::{ProducerEntry, ProducerSnapshot};
 use redrive::store::{Store, StoreError, TopicConfig};
 use redrive::testing::{CrashFault, CrashStorage};
+use redrive::{Durability, block_on};
 use redrive_tests::scale::scaled;
 
 use super::hooked::hooked;
 use super::image::{capture, crash, is_segment, restore};
 use super::support::{
-    DIR, Outcome, assert_verifies, clock, commit, eager, eventually, on, values, with_orders,
+    DIR, Outcome, assert_verifies, batch, clock, commit, eager, eventually, init, on, values, with_orders,
 };
 
 #[test]
@@ -351,4 +352,21 @@ fn a_backup_knows_a_producer_whose_batches_were_deleted() -> Outcome {
     assert_eq!(Vec::from_iter(copied.iter().map(|entry| entry.producer_epoch)), [1]);
     assert_eq!(copied, producers(&store)?);
     Ok(())
+}
+
+#[test]
+fn a_backup_verifies_if_the_batches_of_an_open_transaction_were_deleted() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let store = on(&storage).open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 120))?;
+    let broker = store.broker();
+    let partition = orders.partition(0)?;
+    let mut open = batch(init(&broker, b"client")?, "key", "open");
+    block_on(block_on(broker.append(&partition, &mut open, Some((b"client", TransactionVersion::V2))))?)?;
+    for _ in 0..3 {
+        orders.append(0, "key", "new")?;
+    }
+    orders.delete_records(0, 1)?;
+    store.backup("/backup")?;
+    assert_verifies(&storage, "/backup")
 }
