@@ -46,7 +46,9 @@ pub(crate) async fn append_records(
             sequence = increment_sequence(sequence, batch.count);
             // Before the append, which starts to hide later records.
             let presence = presence.get_or_insert_with(|| Written::new(&partition));
-            let appended = partition.append_built(&mut std::mem::take(&mut batch.bytes), verified);
+            let append = || partition.append_built(&mut std::mem::take(&mut batch.bytes), verified);
+            // Here, because unwinding drops `presence`, which wakes the commits that this one hides.
+            let appended = partition.0.context.stop_on_panic(append);
             match appended {
                 Ok(ack) => {
                     presence.extend(&ack.info);

@@ -76,11 +76,11 @@ impl CommitQueue {
     }
 
     fn run(&self, commits: Vec<Submission>) -> Result<Vec<Verdict>> {
-        self.requests.catalog.context.stop_on_panic(|| {
-            let batch = CommitBatch::new(&self.requests)?;
-            let _running = self.running.lock();
-            batch.run(commits)
-        })
+        let context = &self.requests.catalog.context;
+        let batch = context.stop_on_panic(|| CommitBatch::new(&self.requests))?;
+        // Held until a failure has stopped the store, so that an append which the batch hides learns of it.
+        let _running = self.running.lock();
+        context.stop_on_panic(|| batch.run(commits))
     }
 
     /// Has the store's thread run the waiting commits, or else marks the queue as idle.
