@@ -379,3 +379,33 @@ fn updates_of_existing_keys_do_not_fail_reads_within_a_limit_that_a_new_load_fit
     }
     Ok(())
 }
+
+#[test]
+fn a_moved_key_stays_deleted_if_an_open_transaction_hid_its_value_when_the_tombstone_expired() -> Outcome {
+    let (store, stock) = with_stock(in_memory(), one_partition().compacted().set("delete.retention.ms", 0))?;
+    let mut open = Open::begin(&store, "open")?;
+    open.send(&store, &stock, "aborted", "1")?;
+    write(&store, &stock, 0, "abc=old")?;
+    store.topic("stock", TopicConfig::partitions(2))?;
+    write(&store, &stock, 1, "abc")?;
+    for _ in 0..3 {
+        write(&store, &stock, 1, "other=1")?;
+        stock.compact()?;
+    }
+    open.end(&store, &stock, false)?;
+    assert_eq!(contents(&stock.table()?)?, "other=1");
+    Ok(())
+}
+
+#[test]
+fn a_close_right_after_compaction_leaves_a_checkpoint() -> Outcome {
+    let options = in_memory().set("redrive.checkpoint.min.bytes", 1);
+    let (store, stock) = with_stock(options.clone(), one_partition().compacted())?;
+    write(&store, &stock, 0, "a=1 a=2")?;
+    let _table = stock.table()?;
+    stock.compact()?;
+    store.close()?;
+    let table = with_stock(options, one_partition())?.1.table()?;
+    assert_eq!((contents(&table)?.as_str(), table.stats()?.scanned_bytes), ("a=2", 0));
+    Ok(())
+}

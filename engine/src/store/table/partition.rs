@@ -28,9 +28,9 @@ const READER_ENTRIES_MAX: Threshold<usize> = Threshold::new(4096, &[0, 6]);
 pub(super) struct Version {
     pub(super) number: i32,
     pub(super) snapshot: TableSnapshot,
-    /// Two versions with the same count differ only by the records between their offsets, and by keys that the later has lost.
+    /// Two versions with the same `loads` differ only by the records between their offsets, and by keys that the later has lost.
     pub(super) loads: u64,
-    /// With the same count and the same log start offset, it has lost none.
+    /// With the same `rebuilds` and the same log start offset, the later has lost none.
     pub(super) rebuilds: u64,
     /// `None` until its keys are checked.
     pub(super) placement: Option<Placement>,
@@ -55,7 +55,7 @@ impl Version {
 #[derive(Debug)]
 pub(super) struct TablePartition {
     pub(super) partition: Partition,
-    /// That of the topic.
+    /// The topic's number of partitions.
     pub(super) partition_count: AtomicI32,
     pub(super) settings: TableSettings,
     pub(super) budget: Arc<Budget>,
@@ -82,8 +82,10 @@ pub(super) struct Progress {
     pub(super) attempted_at: Option<Instant>,
     /// Whether the last catch-up failed. Only a read repeats it, because it may be long and fail again.
     pub(super) has_failed: bool,
-    /// When a long merge or a check of the keys last failed.
-    pub(super) upkeep_failed_at: Option<Instant>,
+    /// When a merge last failed.
+    pub(super) merge_failed_at: Option<Instant>,
+    /// When a check of the placement last failed.
+    pub(super) check_failed_at: Option<Instant>,
     /// Whether the next load must make the smallest index, which a checkpoint and its tail are not.
     pub(super) is_short_of_memory: bool,
     /// Versions that the background frees, so that no reader has to unmap an index or a segment.

@@ -41,7 +41,7 @@ impl<'a> Newest<'a> {
     /// In a tie, the partition that the key goes to now was most likely written last, and after it the one that was added last.
     pub(super) fn offer(&mut self, partition: i32, record: TableRecord) {
         let rank = |partition: i32, record: &TableRecord| {
-            let additions = self.ranking.additions.before(partition, record.offset());
+            let additions = self.ranking.additions.count_before(partition, record.offset());
             let is_default = partition == partition_for(self.key, self.ranking.partition_count);
             (additions, record.consumed().timestamp, is_default)
         };

@@ -25,7 +25,7 @@ impl Skip {
 
     /// Whether every key that was visible before this call is known to belong in the partition.
     #[inline]
-    pub(super) fn applies(&self, partition: &TablePartition, partition_count: i32) -> bool {
+    pub(super) fn can_skip(&self, partition: &TablePartition, partition_count: i32) -> bool {
         // Read first, so that the check covers everything that was visible at this stamp.
         let stamp = self.offsets.stamp();
         if stamp != self.stamp.load(Ordering::Relaxed) {

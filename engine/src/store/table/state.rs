@@ -146,7 +146,7 @@ impl TableState {
         let partition_count = partitions.ranking.partition_count;
         let default = partition_for(key, partition_count) as usize;
         for (number, (partition, skip)) in partitions.list.iter().zip(&partitions.skips).enumerate() {
-            if number == default || !skip.applies(partition, partition_count) {
+            if number == default || !skip.can_skip(partition, partition_count) {
                 self.with_current(partition, |version| read(version))?;
             }
         }
@@ -168,17 +168,17 @@ impl TableState {
         }
         // A load frees the old version first.
         drop(version);
-        read(&self.catch_up(partition)?)
+        read(&self.within_budget(|| partition.catch_up(&mut partition.progress.lock()))?)
     }
 
     /// Exceeds the budget only if a new load would: updated keys are in several layers, also in the other partitions.
-    fn catch_up(&self, partition: &TablePartition) -> Result<Arc<Version>> {
-        let caught_up = partition.catch_up(&mut partition.progress.lock());
-        if !caught_up.as_ref().is_err_and(is_out_of_memory) {
-            return caught_up;
+    fn within_budget<T>(&self, work: impl Fn() -> Result<T>) -> Result<T> {
+        let result = work();
+        if !result.as_ref().is_err_and(is_out_of_memory) {
+            return result;
         }
         self.partitions.load().list.iter().for_each(|partition| partition.unload_unless_smallest());
-        partition.catch_up(&mut partition.progress.lock())
+        work()
     }
 
     pub(super) fn current(&self, partition: &TablePartition) -> Result<Arc<Version>> {
@@ -194,6 +194,10 @@ impl TableState {
     }
 
     pub(super) fn contents(&self) -> Result<Contents> {
+        self.within_budget(|| self.try_contents())
+    }
+
+    fn try_contents(&self) -> Result<Contents> {
         // Locked first, so that each update gets later versions than the one before it.
         let mut guard = self.shared_keys.lock();
         let (shared_keys, held) = &mut *guard;
@@ -226,6 +230,9 @@ impl TableState {
     pub(super) fn maintain(&self) {
         let is_running = || self.context.check().is_ok();
         for partition in self.partitions.load_full().list.iter().take_while(|_| is_running()) {
+            if partition.is_being_indexed() {
+                continue;
+            }
             partition.maintain();
             // Not a failure of the store, which would then close without its own checkpoints.
             if let Err(error) = self.checkpoint_one(partition, Occasion::Periodic, is_running) {

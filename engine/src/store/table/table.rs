@@ -121,7 +121,7 @@ impl Table {
     /// Returns the number of keys that have a value.
     ///
     /// Cost: with several partitions, the first call after a load may read every key, to find those that are in two. Later
-    /// calls check only the keys of new records.
+    /// calls check the keys of new records. The first call after the log has lost records may pass over the index.
     pub fn len(&self) -> Result<usize> {
         let contents = self.state.contents()?;
         let mut live_count = 0;
@@ -165,7 +165,8 @@ impl Table {
         context.check()
     }
 
-    /// Returns the table's figures.
+    /// Returns the table's figures. Cost: a load of each partition that has records without a key, if it has lost any
+    /// records since its index was built.
     pub fn stats(&self) -> Result<TableStats> {
         let mut stats = TableStats::default();
         for partition in &self.state.partitions()?.list {

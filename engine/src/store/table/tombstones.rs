@@ -23,22 +23,43 @@ pub(super) fn kept_tombstones(
 ) -> Result<KeptTombstones> {
     let mut partitions = topic.partitions.read().clone();
     let count = partitions.len();
+    if count < 2 {
+        return Ok(KeptTombstones::None);
+    }
+    let additions = match tables.first() {
+        Some(table) => table.partitions()?.ranking.additions.clone(),
+        None => Additions::default().with(partitions.values())?,
+    };
     // Without a table the search costs loads, so it is limited to the topics whose keys have had to move.
-    if count < 2 || tables.is_empty() && Additions::default().with(partitions.values())?.is_empty() {
+    if tables.is_empty() && additions.is_empty() {
         return Ok(KeptTombstones::None);
     }
     let Some(own) = partitions.remove(&number) else { return Ok(KeptTombstones::All) };
-    let load = |partition: &Partition| {
-        let settings = settings(partition, count, &TableOptions::default().threads(1));
-        TableSnapshot::start_following(partition.log(), &settings)
+    // An open transaction hides the values after it, and their keys may have moved since.
+    let hides_older_values = |(other, partition): (&i32, &Partition)| {
+        let offsets = partition.offsets();
+        additions.count_before(*other, offsets.last_stable_offset)
+            < additions.count_before(*other, offsets.log_end_offset)
     };
-    let of_table =
-        |number| tables.iter().find_map(|table| Some(table.version(number).ok()?.snapshot.clone()));
+    if partitions.iter().any(hides_older_values) {
+        return Ok(KeptTombstones::All);
+    }
+    let snapshot_of = |partition: &Partition| -> Result<TableSnapshot> {
+        partition.0.context.check()?;
+        if let Some(table) = tables.first() {
+            return Ok(table.version(partition.topic_partition().partition)?.snapshot.clone());
+        }
+        let settings = settings(partition, count, &TableOptions::default().threads(1));
+        Ok(TableSnapshot::start_following(partition.log(), &settings)?)
+    };
 
+    let snapshot = snapshot_of(&own)?;
     // Replaced segments lack the delete horizons that their pass has set.
-    let snapshot = of_table(number).filter(|snapshot| !snapshot.has_old_segments());
+    if snapshot.has_old_segments() {
+        return Ok(KeptTombstones::All);
+    }
     let mut expired = Vec::new();
-    for tombstone in snapshot.map_or_else(|| load(&own), Ok)?.tombstones() {
+    for tombstone in snapshot.tombstones() {
         let tombstone = tombstone?;
         let batch = tombstone.consumed().batch;
         if batch.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= now_ms) {
@@ -50,8 +71,8 @@ pub(super) fn kept_tombstones(
     }
 
     let mut kept = Vec::new();
-    for (other, partition) in &partitions {
-        let snapshot = of_table(*other).map_or_else(|| load(partition), Ok)?;
+    for partition in partitions.values() {
+        let snapshot = snapshot_of(partition)?;
         for (key, base_offset) in &expired {
             if kept.last() != Some(base_offset) && snapshot.get(key)?.is_some() {
                 kept.push(*base_offset);

@@ -19,9 +19,9 @@ const SHORT_MERGE_ENTRIES_MAX: Threshold<usize> = Threshold::new(1 << 18, &[0, 1
 /// The pause after work that has failed, and may be long and fail again.
 const RETRY_DELAY: Threshold<Duration> =
     Threshold::new(Duration::from_secs(10), &[Duration::from_millis(50)]);
-/// A checkpoint is about as large as the index. One is due when the log has grown by this many times that size,
+/// A checkpoint is about as large as the index. One is due when the log has grown by this many times that size.
 const CHECKPOINT_GROWTH: Threshold<u64> = Threshold::new(16, &[0]);
-/// or by this many times, if the last one is as old as below.
+/// The growth that is enough once the last checkpoint is [`LATE_CHECKPOINT_MS`] old.
 const LATE_CHECKPOINT_GROWTH: u64 = 2;
 const LATE_CHECKPOINT_MS: i64 = 10_000;
 
@@ -48,6 +48,11 @@ impl TablePartition {
         let _ = self.merge(|snapshot| snapshot.claim_due_layers(SHORT_MERGE_ENTRIES_MAX.get()));
     }
 
+    /// Whether another thread is loading, rebuilding or checkpointing it. Waiting for that would hold up all other tables.
+    pub(super) fn is_being_indexed(&self) -> bool {
+        self.maintaining.is_locked() || self.version.load().is_none() && self.progress.is_locked()
+    }
+
     /// The long work, except for checkpoints.
     pub(super) fn maintain(&self) {
         // A pass replaces one group of segments after another, and one rebuild after it is enough.
@@ -59,13 +64,17 @@ impl TablePartition {
         }
         let merged = self.merge(|snapshot| snapshot.claim_due_layers(usize::MAX));
         let partition = self.partition.topic_partition();
-        match merged.and_then(|_| self.check_placement()) {
-            Ok(()) => {}
+        match merged {
+            Ok(_) => {}
             Err(error) if is_out_of_memory(&error) => self.unload_unless_smallest(),
             Err(error) => {
-                tracing::warn!(%partition, %error, "cannot maintain a table's index; lookups may get slower");
-                self.progress.lock().upkeep_failed_at = Some(Instant::now());
+                tracing::warn!(%partition, %error, "cannot merge a table's layers; lookups may get slower");
+                self.progress.lock().merge_failed_at = Some(Instant::now());
             }
+        }
+        if let Err(error) = self.check_placement() {
+            tracing::warn!(%partition, %error, "cannot check a table's keys; lookups will not skip this partition");
+            self.progress.lock().check_failed_at = Some(Instant::now());
         }
         if self.version.load().is_none()
             && let Some(mut progress) = self.progress.try_lock().filter(|progress| !progress.has_failed)
@@ -75,11 +84,16 @@ impl TablePartition {
         }
     }
 
-    /// Returns the current version, unless that takes a load or has failed. It then pins no replaced segment either.
+    /// Returns the current version, unless that takes a load or has failed. A failed partition releases its replaced segments.
     fn catch_up_if_loaded(&self, progress: &mut Progress) -> Option<Arc<Version>> {
         if !progress.has_failed {
             match self.scan_tail(progress) {
                 Ok(version) => return version,
+                // A new load may fit, and the long work tries that.
+                Err(error) if is_out_of_memory(&error) => {
+                    self.unload(progress);
+                    progress.is_short_of_memory = true;
+                }
                 Err(error) => {
                     let partition = self.partition.topic_partition();
                     tracing::warn!(%partition, %error, "a table cannot follow its log; its next read will try again");
@@ -94,16 +108,18 @@ impl TablePartition {
         None
     }
 
-    /// The latest version, unless work on it has failed recently.
-    fn version_to_maintain(&self, progress: &Progress) -> Option<Arc<Version>> {
-        let is_paused = progress.upkeep_failed_at.is_some_and(|time| time.elapsed() < RETRY_DELAY.get());
+    /// The latest version, unless the work that wants it has failed recently.
+    fn version_to_maintain(&self, progress: &Progress, failed_at: Option<Instant>) -> Option<Arc<Version>> {
+        let is_paused = failed_at.is_some_and(|time| time.elapsed() < RETRY_DELAY.get());
         self.version.load_full().filter(|_| !is_paused && !progress.has_failed)
     }
 
     /// Merges the layers that `claim` chooses, if any, and returns the snapshot that it chose from with the new layer.
     fn merge(&self, claim: impl FnOnce(&TableSnapshot) -> Option<Merge>) -> Result<Option<TableSnapshot>> {
         let progress = self.progress.lock();
-        let Some(first) = self.version_to_maintain(&progress) else { return Ok(None) };
+        let Some(first) = self.version_to_maintain(&progress, progress.merge_failed_at) else {
+            return Ok(None);
+        };
         let Some(merge) = claim(&first.snapshot) else { return Ok(None) };
         drop(progress);
         let merged = merge.run(self.budget.free())?;
@@ -158,7 +174,11 @@ impl TablePartition {
     /// Finds the [placement](Version::placement) of the keys, after a load or after partitions were added.
     fn check_placement(&self) -> Result<()> {
         let count = self.partition_count.load(Ordering::Relaxed);
-        let Some(first) = self.version_to_maintain(&self.progress.lock()) else { return Ok(()) };
+        let progress = self.progress.lock();
+        let Some(first) = self.version_to_maintain(&progress, progress.check_failed_at) else {
+            return Ok(());
+        };
+        drop(progress);
         if count == 1 || first.placement.is_some_and(|placement| placement.partition_count == count) {
             return Ok(());
         }
@@ -181,10 +201,12 @@ impl TablePartition {
         if occasion == Occasion::Requested {
             self.rebuild_if(TableSnapshot::has_old_segments);
             self.catch_up(&mut self.progress.lock())?;
+        } else if occasion == Occasion::Last && self.partition.log().size() >= self.checkpoint_bytes_min() {
+            self.rebuild_if(TableSnapshot::has_old_segments);
         }
         let _maintaining = self.maintaining.lock();
         let mut progress = self.progress.lock();
-        // A load or a rebuild here would cost as much as the load that it is to spare.
+        // A load here would cost as much as the load that it is to spare.
         let Some(version) = self.catch_up_if_loaded(&mut progress) else { return Ok(()) };
         if version.snapshot.has_old_segments() || !self.is_checkpoint_due(&progress, &version, occasion) {
             return Ok(());
@@ -213,9 +235,13 @@ impl TablePartition {
         Ok(())
     }
 
+    fn checkpoint_bytes_min(&self) -> u64 {
+        self.partition.0.context.settings.standby.checkpoint_bytes_min.max(1)
+    }
+
     fn is_checkpoint_due(&self, progress: &Progress, version: &Version, occasion: Occasion) -> bool {
         let settings = &self.partition.0.context.settings;
-        let bytes_min = settings.standby.checkpoint_bytes_min.max(1);
+        let bytes_min = self.checkpoint_bytes_min();
         let spared_bytes = progress.scanned_bytes - progress.checkpointed_bytes;
         match (occasion, progress.attempted_at) {
             (Occasion::Requested, _) => spared_bytes > 0,

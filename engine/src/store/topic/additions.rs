@@ -39,7 +39,7 @@ impl Additions {
     }
 
     /// The number of additions before a record was appended.
-    pub(crate) fn before(&self, partition: i32, offset: Offset) -> usize {
+    pub(crate) fn count_before(&self, partition: i32, offset: Offset) -> usize {
         self.0.iter().filter(|ends| ends.get(&partition).is_none_or(|end| *end <= offset)).count()
     }
 }
