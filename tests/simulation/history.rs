@@ -153,6 +153,8 @@ pub(crate) enum Operation {
     /// Opens a table that stays open across steps, checkpoints it or drops it.
     KeepTable,
     ReadTable,
+    /// Loads a table of hundreds of keys, from a topic that exists only for that.
+    LoadWideTable,
     Inspect,
     /// Leaves the store to its background tasks.
     Idle,
@@ -174,7 +176,7 @@ pub(crate) enum Operation {
 }
 
 /// How often each operation is generated, and about how many storage calls it makes.
-const OPERATIONS: [(Operation, u64, u64); 49] = [
+const OPERATIONS: [(Operation, u64, u64); 50] = [
     (Operation::Commit, 30, 16),
     (Operation::CommitMany, 6, 128),
     (Operation::CommitTogether, 8, 24),
@@ -212,6 +214,7 @@ const OPERATIONS: [(Operation, u64, u64); 49] = [
     (Operation::Wait, 4, 4),
     (Operation::KeepTable, 16, 16),
     (Operation::ReadTable, 12, 8),
+    (Operation::LoadWideTable, 1, 128),
     (Operation::Inspect, 2, 4),
     (Operation::Idle, 4, 64),
     (Operation::StepClock, 6, 64),
@@ -234,7 +237,14 @@ impl Operation {
 
     /// Whether it is the only operation of its step.
     pub(crate) fn runs_alone(self) -> bool {
-        matches!(self, Self::Settle | Self::SetClockBack | Self::OpenReadOnly | Self::OpenWithoutSegment)
+        matches!(
+            self,
+            Self::Settle
+                | Self::LoadWideTable
+                | Self::SetClockBack
+                | Self::OpenReadOnly
+                | Self::OpenWithoutSegment
+        )
     }
 
     /// An open that only reads meets no fault of a write, and a crash during an open of a copy would show nothing new.
@@ -624,7 +634,11 @@ impl Generator {
         for (operation, weight, _) in OPERATIONS {
             let factor = match operation {
                 Operation::KeepTable | Operation::ReadTable => (settings.tables != Tables::Unused).into(),
-                Operation::Backup | Operation::ReplaceTopic if settings.mode == Mode::Replicated => 0,
+                Operation::Backup | Operation::ReplaceTopic | Operation::LoadWideTable
+                    if settings.mode == Mode::Replicated =>
+                {
+                    0
+                }
                 _ if settings.focus != Focus::Everything => settings.focus.factor(operation),
                 Operation::ChangeRole | Operation::Refetch | Operation::Diverge
                     if settings.mode != Mode::Replicated =>

@@ -9,7 +9,7 @@ use redrive::batch::{BatchFrame, Limits};
 use redrive::log::{Log, LogView};
 use redrive::transaction_log::TransactionState::{CompleteAbort, CompleteCommit};
 use redrive::transaction_log::Value;
-use redrive::{FetchLimits, Isolation, Offset, Store, StoreError, Topic};
+use redrive::{FetchLimits, Isolation, Offset, ReadUpTo, Store, StoreError, Topic};
 use redrive_tests::logs::Rng;
 
 use crate::model::TOPICS;
@@ -60,7 +60,7 @@ fn require_equal<T: PartialEq + std::fmt::Debug>(
     Invariant::Lookups.require(found == expected, || format!("{} gives {found:?}, not {expected:?}", call()))
 }
 
-/// Checks the leader epochs, the largest timestamp and a fetch.
+/// Checks the leader epochs, lookups by time and a fetch.
 fn check_batches(log: &Log, random: &mut Rng) -> Checked {
     let name = log.topic_partition();
     let view = log.view();
@@ -82,12 +82,32 @@ fn check_batches(log: &Log, random: &mut Rng) -> Checked {
         require_equal(epochs.epoch_for_offset(offset), Some(batch.partition_leader_epoch()), || {
             format!("the leader epoch of {name} at {offset}")
         })?;
+        let epoch = batch.partition_leader_epoch();
+        let end = epochs.end_offset_for(epoch, offsets.log_end_offset);
+        let is_last = |end: Offset| {
+            end == offsets.log_end_offset
+                || epochs.epoch_for_offset(end) > Some(epoch)
+                    && epochs.epoch_for_offset(Offset(end.0 - 1)) == Some(epoch)
+        };
+        Invariant::Lookups
+            .require(end.is_some_and(|end| end.epoch == epoch && is_last(end.end_offset)), || {
+                format!("epoch {epoch} of {name} ends at {end:?} in {epochs:?}")
+            })?;
     }
 
     // An emptied batch keeps a timestamp that no record has.
     if start == Offset(0) && batches.iter().all(|batch| batch.records_count() > 0) {
         let found = view.find_max_timestamp(&Limits::default()).expect(HEALTHY);
-        if log.log_end_offset() == offsets.high_watermark {
+        if log.log_end_offset() == offsets.high_watermark && !batches.is_empty() {
+            let time = random.pick(&batches).max_timestamp();
+            let first = batches.iter().find(|batch| batch.max_timestamp() >= time).expect("the chosen batch");
+            let at_time =
+                view.find_by_timestamp(time, ReadUpTo::HighWatermark, &Limits::default()).expect(HEALTHY);
+            let is_first = at_time.as_ref().is_some_and(|record| {
+                record.timestamp >= time
+                    && (first.base_offset()..=first.last_offset()).contains(&record.offset)
+            });
+            Invariant::Lookups.require(is_first, || format!("time {time} of {name} leads to {at_time:?}"))?;
             let largest = batches.iter().map(BatchFrame::max_timestamp).max();
             require_equal(found.map(|record| record.timestamp), largest, || {
                 format!("the largest timestamp of {name}")

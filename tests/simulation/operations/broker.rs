@@ -86,6 +86,7 @@ impl Action<'_> {
         if operation == Operation::BrokerFencedSend {
             if client.previous.is_none() || self.random.once_in(2) {
                 self.start_session(slot, &mut client, true)?;
+                self.resume_fenced(&client)?;
             }
             let fenced = client.previous.clone().filter(|_| client.is_previous_fenced);
             return fenced.map_or(Ok(()), |session| self.send_fenced(session));
@@ -375,6 +376,21 @@ impl Action<'_> {
             session.sequences.clear();
         }
         Ok(true)
+    }
+
+    /// A session that was just replaced cannot take its id back by presenting its epoch (KIP-360).
+    fn resume_fenced(&self, client: &Client) -> Checked {
+        let Some(fenced) = &client.previous else { return Ok(()) };
+        // An id that has expired accepts any producer.
+        if client.session.is_none() || self.may_be_interrupted() {
+            return Ok(());
+        }
+        let id = CLIENT_IDS[fenced.slot];
+        let request =
+            InitProducerIdRequest { producer: fenced.producer, ..InitProducerIdRequest::new(TIMEOUT_MS) };
+        let resumed = block_on(self.store().broker().init_producer_id(Some(id.as_bytes()), &request));
+        Invariant::Fencing
+            .require(resumed.is_err(), || format!("the fenced {:?} has got {resumed:?}", fenced.producer))
     }
 
     /// Both requests must fail, and the records must never become visible.

@@ -86,6 +86,7 @@ impl<'a> Action<'a> {
             Operation::Wait => self.wait(),
             Operation::KeepTable => self.keep_table(),
             Operation::ReadTable => self.read_table(),
+            Operation::LoadWideTable => self.load_wide_table(),
             Operation::Inspect => self.inspect(),
             Operation::Idle => self.idle(Duration::ZERO),
             Operation::StepClock => {

@@ -1,9 +1,10 @@
 //! Opens, reads, checkpoints and drops tables, concurrently with the writes of their step.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use redrive::StoreError;
+use redrive::batch::{BatchBuilder, Compression, NewRecord};
 use redrive::store::{PartitionSnapshot, Record};
+use redrive::{Offset, StoreError, Topic, TopicConfig, block_on};
 
 use super::{Action, Chosen};
 use crate::model::Place;
@@ -11,6 +12,9 @@ use crate::observe::seen_record;
 use crate::rules::{Checked, Invariant};
 use crate::scheduler::lock;
 use crate::tables::{self, Entry, read_snapshot};
+
+/// A topic outside the model, whose checks would read all its records after every step.
+const WIDE_TOPIC: &str = "wide";
 
 /// A snapshot that is kept across steps, with the records that it had at first.
 pub(crate) struct KeptSnapshot {
@@ -67,6 +71,66 @@ impl Action<'_> {
         self.check_whole_table(place.topic, &all)?;
         let entries = records.iter().map(Entry::of).collect();
         *lock(&self.process.snapshot) = Some(KeptSnapshot { snapshot, entries });
+        Ok(())
+    }
+
+    /// It has enough keys for an index to grow, keys of many lengths, and records without a key.
+    pub(super) fn load_wide_table(&mut self) -> Checked {
+        let compared = self.compare_wide_table();
+        self.finish("a wide table", compared)?.unwrap_or(Ok(()))
+    }
+
+    fn compare_wide_table(&mut self) -> Result<Checked, StoreError> {
+        // A fault may have left it.
+        if self.store().get_topic(WIDE_TOPIC).is_some() {
+            self.store().delete_topic(WIDE_TOPIC)?;
+        }
+        let topic = self.store().create_topic(WIDE_TOPIC, TopicConfig::partitions(1))?;
+        let mut expected = BTreeMap::new();
+        self.append_wide(&topic, 12, &mut expected)?;
+        let table = topic.table_with(tables::options(self.world))?;
+        self.append_wide(&topic, 4, &mut expected)?;
+        let mut wrong = Vec::new();
+        for (key, value) in &expected {
+            if table.get(key)?.as_deref() != value.as_deref() {
+                wrong.push(key);
+            }
+        }
+        let live = expected.values().flatten().count();
+        let counts = [table.len()?, table.iter()?.collect::<Result<Vec<_>, _>>()?.len()];
+        self.store().delete_topic(WIDE_TOPIC)?;
+        Ok(Invariant::Tables.require(wrong.is_empty() && counts == [live; 2], || {
+            format!("a table of {live} keys counts {counts:?}, and has wrong values for {wrong:?}")
+        }))
+    }
+
+    fn append_wide(
+        &mut self,
+        topic: &Topic,
+        batches: usize,
+        latest: &mut BTreeMap<String, Option<Vec<u8>>>,
+    ) -> Result<(), StoreError> {
+        let timestamp = self.world.scheduler.now_ms();
+        for _ in 0..batches {
+            let mut batch = BatchBuilder::new(Offset(0));
+            if self.random.once_in(6) {
+                batch.compression(Compression::Lz4);
+            }
+            for _ in 0..=self.random.below(80) {
+                let number = self.random.below(600) as usize;
+                let key = (!self.random.once_in(100)).then(|| format!("{}{number}", "k".repeat(number % 70)));
+                let value = (!self.random.once_in(8)).then(|| self.random.draw().to_be_bytes().to_vec());
+                let record = NewRecord {
+                    timestamp,
+                    key: key.as_deref().map(str::as_bytes),
+                    value: value.as_deref(),
+                    headers: &[],
+                };
+                batch.push(&record).expect("a valid record");
+                latest.extend(key.map(|key| (key, value)));
+            }
+            block_on(topic.partition(0)?.append(&mut batch.build().expect("a valid batch"), None)?)?;
+        }
         Ok(())
     }
 
