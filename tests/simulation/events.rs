@@ -32,7 +32,7 @@ pub(crate) const COUNTED: &[(&str, &str)] = &[
     ("truncated while its offsets were merged", "truncations during offsets merges"),
 ];
 /// Warnings that only a fault can explain.
-const FAILURES: [&str; 4] = ["task failed", "poisoned", "cannot checkpoint", "cannot serve"];
+const FAILURES: [&str; 4] = ["failed", "poisoned", "cannot checkpoint", "cannot serve"];
 /// A merge makes no storage call, and would otherwise take no time.
 const MERGE_TIME: Duration = Duration::from_millis(150);
 

@@ -163,7 +163,7 @@ fn rest_of_transactions(log: &redrive::log::Log, end: i64) -> Result<Vec<Entry>,
                 if is_commit && records.first().is_some_and(|first| first.offset < end) {
                     rest.extend(records.into_iter().filter(|record| record.offset >= end));
                 }
-            } else if frame.is_transactional() {
+            } else if frame.is_transactional() && record.offset >= view.offsets().log_start_offset {
                 open.entry(frame.producer_id()).or_default().push(Entry {
                     key: text(record.key.unwrap_or_default()),
                     offset: record.offset.0,
