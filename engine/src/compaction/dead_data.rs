@@ -10,12 +10,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use super::live_sample::LiveSample;
 use super::{CleaningRange, Pace};
 use crate::error::Error;
 use crate::log::{Log, LogView};
+use crate::machine::sync::Mutex;
 use crate::threshold::Threshold;
 use crate::types::{Offset, TopicPartition};
 

@@ -4,11 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-
-use parking_lot::Mutex;
 
 use super::choice::{LogToClean, Turns};
 use super::dead_data::DeadData;
@@ -17,6 +15,7 @@ use super::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
 use crate::error::{Error, panic_message};
 use crate::log::Log;
 use crate::log_dir::LogManager;
+use crate::machine::sync::{Mutex, OnceLock};
 use crate::types::TopicPartition;
 
 /// Settings of a [`LogCleaner`]. Kafka's settings have Kafka's defaults.

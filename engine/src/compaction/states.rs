@@ -5,10 +5,9 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
-
 use crate::error::Error;
 use crate::log::Log;
+use crate::machine::sync::{Condvar, Mutex};
 use crate::types::TopicPartition;
 
 /// A partition's compaction failure and retry time.

@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use crossbeam::channel::{Receiver, Sender, bounded};
 
+use crate::machine::sync::Preemptible;
+
 /// Wakes one waiting thread. Pending notifications coalesce, and clones share them.
 #[derive(Clone, Debug)]
-pub(crate) struct Notify(Sender<()>, Receiver<()>);
+pub(crate) struct Notify(Preemptible<Sender<()>>, Preemptible<Receiver<()>>);
 
 impl Notify {
     pub(super) fn new() -> Self {
         let (sender, receiver) = bounded(1);
-        Self(sender, receiver)
+        Self(Preemptible(sender), Preemptible(receiver))
     }
 
     pub(super) fn notify(&self) {

@@ -4,10 +4,9 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use super::producer_ids::ProducerIds;
 use super::services::{Clock, catch_panic, has_passed};
+use crate::machine::sync::Mutex;
 use crate::types::ProducerId;
 
 /// Backoff after a failed request.

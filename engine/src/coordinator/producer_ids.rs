@@ -5,11 +5,10 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use crate::error::Error;
 use crate::io::Storage;
 use crate::io::storage::{read_small, replace_file};
+use crate::machine::sync::Mutex;
 use crate::threshold::Threshold;
 use crate::types::ProducerId;
 

@@ -1,11 +1,12 @@
 //! Interfaces that the embedding broker implements.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::error::{Error, panic_message};
 use crate::log::Log;
+use crate::machine::sync::AtomicI64;
 use crate::types::Offset;
 
 /// A source of wall-clock time.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZero;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::loading::{Election, HeldRequest, PartitionLoad, StateManagerConfig, TransactionStateManager};
@@ -18,6 +18,7 @@ use super::shard::{ListedTransaction, Selection, Shard, TransactionFilter};
 use super::state_machine::{CoordinatorError, TransactionStateMachine, transactional_id};
 use crate::error::Error;
 use crate::log::Log;
+use crate::machine::sync::{AtomicBool, AtomicI64};
 use crate::threshold::Threshold;
 use crate::transaction_log::partition_for;
 use crate::types::TopicPartition;

@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::num::NonZero;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crossbeam::queue::SegQueue;
-use parking_lot::{Condvar, Mutex};
-
 use crate::error::Error;
+use crate::machine::sync::{AtomicBool, Condvar, Mutex, SegQueue};
 
 /// The thresholds for [`Durability::Group`](super::Durability::Group). A sync starts when any of them is reached and a [`Syncer`] thread is
 /// free. Appends that arrive during a sync share the next one, so the default, which requests a sync immediately,

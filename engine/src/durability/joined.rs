@@ -5,9 +5,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use parking_lot::Mutex;
-
 use super::{NotDurable, Ticket};
+use crate::machine::sync::Mutex;
 
 /// A group of tickets that completes when all of them have, for example for a transaction that ends on several
 /// partitions. Like a [`Ticket`], it can be polled, waited on, awaited or given a callback. An empty group is

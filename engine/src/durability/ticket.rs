@@ -6,13 +6,12 @@ use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-
+use crate::machine::sync::{AtomicI64, Mutex};
 use crate::types::{Offset, TopicPartition};
 
 /// Completes when everything below an offset is as durable as the log's [`Durability`](super::Durability) promises.

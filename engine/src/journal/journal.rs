@@ -6,16 +6,14 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::Range;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
-
-use event_listener::Event;
-use parking_lot::Mutex;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use super::files::{JournalFile, JournalFiles};
 use super::format::{Entry, FrameBuilder, LogEnd, LogEntry, Origin};
 use crate::error::Error;
 use crate::io::clone_error;
+use crate::machine::sync::{AtomicI64, AtomicU64, Event, Mutex, OnceLock};
 use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
 

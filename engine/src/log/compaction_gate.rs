@@ -1,12 +1,13 @@
 //! Synchronises compaction with deleting or reopening a log, and with its tables.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
-use parking_lot::{Mutex, ReentrantMutex, ReentrantMutexGuard};
+use parking_lot::ReentrantMutexGuard;
 
 use crate::batch::BatchFrame;
 use crate::error::Error;
+use crate::machine::sync::{AtomicBool, Mutex, ReentrantMutex};
 use crate::types::Offset;
 
 /// The batches whose tombstones a pass must keep, even after their delete horizon.

@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use arc_swap::ArcSwap;
 use nix::libc;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::MutexGuard;
 
 use super::abort_counts::AbortCounts;
 use super::epochs::LeaderEpochFileCache;
@@ -20,6 +19,7 @@ use crate::durability::{Durability, Notification, Progress, SyncTarget, Syncer, 
 use crate::error::Error;
 use crate::io::Storage;
 use crate::journal::JournaledLog;
+use crate::machine::sync::{ArcSwap, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock};
 use crate::segment::SegmentFileKind;
 use crate::segment::segment::Segment;
 use crate::types::{Offset, TopicPartition};

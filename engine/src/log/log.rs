@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::compaction_gate::CompactionGate;
@@ -24,6 +24,7 @@ use crate::durability::{Durability, SyncTarget, Syncer};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::journal::SyncedLog;
+use crate::machine::sync::{Mutex, PoisoningMutex};
 use crate::producer_state::{OngoingTransaction, ProducerRejection, ProducerStateManager, VerificationGuard};
 use crate::segment::config::SegmentConfig;
 use crate::segment::segment::Segment;
@@ -45,9 +46,9 @@ const EXPIRATION_PAUSE: Duration = Duration::from_micros(100);
 #[derive(Debug)]
 pub struct Log {
     pub(super) core: Arc<Core>,
-    pub(super) writer: Mutex<Writer>,
+    pub(super) writer: PoisoningMutex<Writer>,
     /// Held while it or a recovery checkpoint is written. Taken after the writer lock, and before the sync lock.
-    pub(super) deferred_snapshot: parking_lot::Mutex<DeferredSnapshot>,
+    pub(super) deferred_snapshot: Mutex<DeferredSnapshot>,
     pub(crate) compaction: CompactionGate,
 }
 

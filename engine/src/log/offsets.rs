@@ -1,7 +1,8 @@
 //! The offsets that bound a log, published together.
 
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
+use crate::machine::sync::{AtomicI64, AtomicU64};
 use crate::types::Offset;
 
 /// A consistent set of a log's offsets. The fields are in ascending order.

@@ -2,9 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-
-use parking_lot::Mutex;
+use std::sync::atomic::Ordering;
 
 use super::config::LogConfig;
 use super::epochs::LeaderEpochFileCache;
@@ -16,6 +14,7 @@ use super::validate::leader::LogValidator;
 use crate::batch::coordinator::CoordinatorBatches;
 use crate::error::Error;
 use crate::io::Storage;
+use crate::machine::sync::{AtomicBool, Mutex};
 use crate::producer_state::{MarkerGroup, ProducerStateManager};
 use crate::segment::SegmentFileState;
 use crate::segment::config::SegmentConfig;

@@ -4,8 +4,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-
 use super::checkpoint::{Checkpoints, Mismatch, Pace};
 use super::open_log::OpenLog;
 use super::scan::{Context, IoUsed, LogRange};
@@ -19,6 +17,7 @@ use crate::error::{Error, Reason};
 use crate::io::Storage;
 use crate::log::{Addresses, LogListing, SegmentInfo};
 use crate::log_dir::{Lengths, LogDir, Notice, PartitionDir};
+use crate::machine::sync::Mutex;
 use crate::segment::{Access, Next, SegmentReader};
 use crate::types::{Offset, TopicPartition};
 

@@ -3,8 +3,10 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::RwLockReadGuard;
 use rayon::prelude::*;
+
+use crate::machine::sync::RwLock;
 
 /// The threads that may work on a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use parking_lot::Mutex;
 use rayon::{ThreadBuilder, ThreadPool, ThreadPoolBuilder};
 
 use crate::error::Error;
+use crate::machine::sync::Mutex;
 
 /// Calls `run` with a pool whose threads end before this returns.
 pub(super) fn with_pool(

@@ -2,13 +2,14 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::Ordering;
 
 use super::append_only::{AppendOnlyVec, Slot};
 use super::index::{AbortedTransaction, IndexError, TransactionIndex};
 use crate::error::Error;
 use crate::io::storage::read_full_at;
 use crate::io::{Region, Storage};
+use crate::machine::sync::AtomicI64;
 use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
 

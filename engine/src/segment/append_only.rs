@@ -1,7 +1,9 @@
 //! An array that one thread appends to while any number of threads read, without a lock on either side.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::machine::sync::{AtomicUsize, OnceLock};
 
 /// A cell for a value that is stored once and read by other threads afterwards.
 pub(super) trait Slot: Default {

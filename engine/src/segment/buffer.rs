@@ -1,14 +1,13 @@
 //! Writes to the end of a `.log` file: coalescing until the next sync or read, and allocating disk space ahead.
 
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
-
-use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use crate::error::Error;
 use crate::io::{WritableFile, clone_error};
 use crate::journal::{Journal, JournaledLog, SegmentSink};
+use crate::machine::sync::{AtomicU64, Mutex, OnceLock};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 

@@ -1,11 +1,8 @@
 //! The read side of a segment, shared between threads while one of them appends.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
-
-use arc_swap::ArcSwapOption;
-use parking_lot::{Mutex, RwLock};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::aborted::AbortedTransactions;
 use super::buffer::WriteBuffer;
@@ -21,6 +18,7 @@ use crate::error::{Error, Reason};
 use crate::io::storage::remove_if_there;
 use crate::io::{Region, Storage, StorageFile, WritableFile};
 use crate::journal::SegmentSink;
+use crate::machine::sync::{ArcSwapOption, AtomicI64, AtomicU64, Mutex, OnceLock, RwLock};
 use crate::types::Offset;
 
 /// One segment of a partition, shared by its readers (Kafka's LogSegment). A [`SegmentWriter`](super::writer::SegmentWriter)

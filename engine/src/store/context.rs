@@ -3,11 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
-
-use parking_lot::{Mutex, RwLock};
 
 use super::config::Settings;
 use super::config::options::StoreOptions;
@@ -18,6 +16,7 @@ use crate::coordinator::{Durations, TransactionCoordinator};
 use crate::error::Error;
 use crate::journal::Journal;
 use crate::log::Log;
+use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex, OnceLock, RwLock};
 
 pub(crate) struct Context {
     pub(crate) options: StoreOptions,

@@ -4,12 +4,10 @@ use std::fmt;
 use std::num::NonZero;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
-
-use parking_lot::{Mutex, RwLock};
 
 use super::broker::requests::Requests;
 use super::broker::services::{high_watermarks, services};
@@ -30,6 +28,7 @@ use crate::durability::{Durability, Syncer};
 use crate::error::{Error, panic_message};
 use crate::log_dir::files::change_file;
 use crate::log_dir::restore_witness;
+use crate::machine::sync::{Mutex, OnceLock, RwLock};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::ProducerId;
 

@@ -1,16 +1,15 @@
 //! Runs futures without an async runtime.
 
 use std::pin::{Pin, pin};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam::channel;
-use event_listener::Event;
-use parking_lot::{Mutex, RwLock};
 
 use crate::durability::Unpark;
+use crate::machine::sync::{Event, Mutex, OnceLock, RwLock};
 
 pub(crate) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 

@@ -5,8 +5,6 @@ use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use super::loaded_log::LoadedLog;
 use super::schedule::CheckpointSchedule;
 use crate::coordinator::services::has_passed;
@@ -14,6 +12,7 @@ use crate::coordinator::shard::Shard;
 use crate::error::Error;
 use crate::io::storage::remove_if_there;
 use crate::log::Log;
+use crate::machine::sync::Mutex;
 use crate::replay::{Cancel, Checkpoints, Observer, Replay};
 use crate::threshold::Threshold;
 use crate::types::Offset;

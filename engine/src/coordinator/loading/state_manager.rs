@@ -5,8 +5,6 @@ use std::fmt;
 use std::num::NonZero;
 use std::sync::{Arc, Weak};
 
-use parking_lot::Mutex;
-
 use super::election::{Election, LoadState, Partition, StateManagerConfig};
 use super::followed_log::FollowedLog;
 use super::held::{HeldRequest, HoldQueue};
@@ -17,6 +15,7 @@ use crate::coordinator::shard::Shard;
 use crate::coordinator::state_machine::{CoordinatorError, transactional_id};
 use crate::error::Error;
 use crate::log::Log;
+use crate::machine::sync::Mutex;
 use crate::transaction_log::partition_for;
 
 /// Tracks the `__transaction_state` partitions of a coordinator. A partition is served only when it is completely

@@ -5,15 +5,13 @@ use std::fmt;
 use std::num::NonZero;
 use std::sync::Arc;
 
-use crossbeam::queue::SegQueue;
-use parking_lot::Mutex;
-
 use crate::coordinator::notify::Notify;
 use crate::coordinator::services::catch_panic;
 use crate::coordinator::shard::{DecidedTransaction, Shard};
 use crate::coordinator::state_machine::PartitionSet;
 use crate::error::kafka;
 use crate::log_dir::EndedTransaction;
+use crate::machine::sync::{Mutex, SegQueue};
 use crate::types::TopicPartition;
 
 /// The leader of a partition.

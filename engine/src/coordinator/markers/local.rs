@@ -3,12 +3,11 @@
 use std::fmt;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use super::channels::{MarkerResponse, MarkerSender, PartitionLeader};
 use crate::coordinator::services::Clock;
 use crate::error::kafka;
 use crate::log_dir::{EndedResult, EndedTransaction, LedLog, MarkerError, end_transactions};
+use crate::machine::sync::Mutex;
 use crate::types::TopicPartition;
 
 /// Writes markers to logs in this process, for single-node brokers and tests.

@@ -3,13 +3,12 @@
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, RefUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-
-use parking_lot::Mutex;
 
 use crate::coordinator::state_machine::{CoordinatorError, ProducerIdAndEpoch};
 use crate::error::panic_message;
+use crate::machine::sync::{Mutex, OnceLock};
 
 /// A callback that receives a request's result once: immediately if nothing is written, otherwise on acknowledgement.
 pub type Reply = Box<dyn FnOnce(Answer) + Send>;

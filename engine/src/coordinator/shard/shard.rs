@@ -3,11 +3,11 @@
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::MutexGuard;
 
 use super::append_queue::{AppendQueue, Change};
 use super::catch_up::read_from;
@@ -24,6 +24,7 @@ use crate::coordinator::state_machine::{
 };
 use crate::error::Error;
 use crate::log::Log;
+use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex, OnceLock, RwLock};
 use crate::replay::{ReplayedPartition, TransactionEntry, canonical};
 use crate::threshold::Threshold;
 use crate::transaction_log::STRING_BYTES_MAX;

@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::{Bound, Deref, Range};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use nix::libc;
 use nix::sys::resource::{Resource, getrlimit};
-use parking_lot::{Mutex, RwLock};
 
 use crate::io::{FileChanged, FileId, Region, Storage, WritableFile};
 use crate::machine::mapping::mapped_bytes;
+use crate::machine::sync::{AtomicBool, AtomicU8, AtomicU64, Mutex, OnceLock, RwLock};
 
 /// An empty file that tells recovery that a sync failed in its directory.
 pub(crate) const SYNC_FAILED: &str = "redrive-sync-failed";

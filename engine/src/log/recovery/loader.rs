@@ -12,8 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use super::cleaned_transactions::forget_cleaned;
 use super::first_epochs::with_first_epochs;
@@ -35,6 +34,7 @@ use crate::log::state_files::{
 use crate::log::validate::leader::LogValidator;
 use crate::log::writer::{DeferredSnapshot, Writer, can_rebuild_snapshot, jitter, segment_config};
 use crate::log::{Log, LogConfig, LogOffsets};
+use crate::machine::sync::{AtomicBool, PoisoningMutex};
 use crate::producer_state::{MarkerGroup, ProducerStateManager};
 use crate::segment::config::SegmentConfig;
 use crate::segment::recover::RecoveryError;
@@ -738,7 +738,7 @@ impl LogLoader {
         self.writer.deferred_epochs = Arc::clone(&core.deferred_epochs);
         let log = Log {
             core: Arc::new(core),
-            writer: Mutex::new(self.writer),
+            writer: PoisoningMutex::new(self.writer),
             deferred_snapshot: self.deferred_snapshot.into(),
             compaction: Default::default(),
         };

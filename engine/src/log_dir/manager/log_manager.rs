@@ -7,9 +7,8 @@ use std::io::ErrorKind;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
-use parking_lot::{Mutex, ReentrantMutex, RwLock};
 use rayon::prelude::*;
 
 use super::directories::create_directory;
@@ -26,6 +25,7 @@ use crate::log_dir::files::layout::{
 };
 use crate::log_dir::files::{CleanShutdown, OffsetCheckpoint, PartitionMetadata, Uuid, layout};
 use crate::log_dir::view::{LogDir, Notice, NoticeKind, PartitionDir, lock_root, refuse_symlink};
+use crate::machine::sync::{AtomicUsize, Mutex, ReentrantMutex, RwLock};
 use crate::types::{Offset, TopicPartition};
 
 /// Options for opening a [`LogManager`].

@@ -3,9 +3,10 @@
 //! They insert under a read lock, with atomics. A thread that finds the index full takes the write lock to grow it, and the others
 //! help with that instead of queueing for the lock. A thread that is alone inserts under the write lock, without atomics.
 
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::RwLockReadGuard;
 
 use crate::error::Error;
+use crate::machine::sync::{Mutex, RwLock};
 use crate::replay::pieces::{Threads, read_while_helping};
 
 pub(crate) trait Growable {

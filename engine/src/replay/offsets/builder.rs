@@ -6,8 +6,6 @@
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use parking_lot::Mutex;
-
 use super::apply::Apply;
 use super::candidates::OffsetCandidates;
 use super::table::Table;
@@ -15,6 +13,7 @@ use super::transactions::{Ended, Event, Open, Span, Transactions};
 use super::update::{Buffers, Update};
 use crate::error::Error;
 use crate::log::LogListing;
+use crate::machine::sync::Mutex;
 use crate::producer_state::ProducerHash;
 use crate::replay::scan::{Context, MapBuilder, PartitionContext, Scanned};
 

@@ -4,10 +4,9 @@ use std::fmt::Display;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::Mutex;
-
 use crate::error::Error;
 use crate::machine::lines::Lines;
+use crate::machine::sync::Mutex;
 use crate::replay::pieces::Threads;
 use crate::types::TopicPartition;
 

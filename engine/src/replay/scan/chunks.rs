@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::MutexGuard;
 use tracing::trace_span;
 
 use super::context::Context;
@@ -13,6 +13,7 @@ use super::scan::OffsetTracker;
 use crate::error::Error;
 use crate::io::storage::read_small;
 use crate::log::SegmentInfo;
+use crate::machine::sync::{Condvar, Mutex};
 use crate::replay::stats::PartitionStats;
 use crate::segment::index::OffsetIndexEntry;
 

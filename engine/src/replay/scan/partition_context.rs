@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use parking_lot::Mutex;
-
 use super::budget::Charge;
 use super::context::Context;
 use super::mappings::Mappings;
 use super::start::Start;
 use crate::log::{Addresses, LogListing};
+use crate::machine::sync::Mutex;
 use crate::types::Offset;
 
 /// Maximum ratio of the estimated to the current number of keys.

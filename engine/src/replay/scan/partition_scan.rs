@@ -11,7 +11,6 @@ use std::sync::Barrier;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::RwLock;
 use tracing::trace_span;
 
 use super::chunks::{Chunk, Chunks, CloseOnPanic, End};
@@ -25,6 +24,7 @@ use super::scan::{OffsetTracker, Scan, SegmentContext, Stop};
 use super::slow_path::SlowPath;
 use super::source::{Source, Worker};
 use crate::error::{BrokerView, Corruption, Error, Reason};
+use crate::machine::sync::RwLock;
 use crate::replay::stats::{PartitionStats, Phases, SkippedRange};
 use crate::replay::threads::with_pool;
 use crate::types::Offset;

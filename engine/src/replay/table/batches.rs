@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use super::location::Location;
 use super::segments::{Part, Segments, Target};
 use crate::batch::cursor::Frame;
 use crate::batch::{BatchFrame, Decompressor, HEADER_LEN, RecordSpan, all_spans, record_span};
 use crate::error::{Error, Reason};
 use crate::io::Region;
+use crate::machine::sync::Mutex;
 use crate::segment::SegmentFileKind;
 use crate::threshold::Threshold;
 use crate::types::Offset;

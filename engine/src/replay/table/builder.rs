@@ -7,8 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use parking_lot::Mutex;
-
 use super::candidates::KeyCandidates;
 use super::counts::TableCounts;
 use super::estimate::estimate_keys;
@@ -17,6 +15,7 @@ use super::layer::Layer;
 use super::location::Location;
 use crate::cold::ColdSort;
 use crate::error::Error;
+use crate::machine::sync::Mutex;
 use crate::producer_state::AbortedTransaction;
 use crate::replay::scan::{MapBuilder, PartitionContext, Scanned};
 use crate::threshold::Threshold;

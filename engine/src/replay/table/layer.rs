@@ -3,10 +3,9 @@
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 
-use parking_lot::Mutex;
-
 use super::location::{Location, Lowest};
 use crate::machine::cpu::CpuKind;
+use crate::machine::sync::Mutex;
 use crate::replay::index::{Found, StoredTable, Table};
 use crate::types::Offset;
 

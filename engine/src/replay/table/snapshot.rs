@@ -1,8 +1,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use super::batches::{BatchCache, Cursor};
 use super::checkpoint::{self, Resumed};
 use super::counts::TableCounts;
@@ -21,6 +19,7 @@ use crate::hash::{IdHasher, Seed};
 use crate::io::Region;
 use crate::log::{Log, LogView};
 use crate::machine::cpu::CpuKind;
+use crate::machine::sync::Mutex;
 use crate::replay::checkpoint::{CheckpointStatus, Mismatch};
 use crate::types::Offset;
 

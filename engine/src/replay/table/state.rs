@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use super::batches::{BatchCache, Cursor};
 use super::counts::TableCounts;
 use super::filler::Source;
@@ -16,6 +14,7 @@ use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::io::Storage;
 use crate::log::{LogOffsets, LogView};
+use crate::machine::sync::Mutex;
 use crate::producer_state::Isolation;
 use crate::replay::checkpoint::{CheckpointStatus, CoveredSegment};
 use crate::types::{Offset, ProducerId, TopicPartition};

@@ -4,8 +4,7 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use arc_swap::{ArcSwap, Guard};
-use parking_lot::Mutex;
+use arc_swap::Guard;
 
 use super::checkpoint::{Location, is_final};
 use super::incremental::{Stack, Unfinished};
@@ -15,6 +14,7 @@ use super::query::{
 };
 use crate::error::Error;
 use crate::machine::cpu::CpuKind;
+use crate::machine::sync::{ArcSwap, Mutex};
 use crate::replay::stats::StateCounts;
 use crate::transaction_log::TransactionState;
 

@@ -1,9 +1,10 @@
 //! In-memory segment indexes with one writer and any number of concurrent readers. Kafka's OffsetIndex and TimeIndex
 //! use mapped files instead.
 
-use std::sync::atomic::{AtomicI32, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
 use super::{OffsetIndexEntry, OffsetOutOfIndex, TimeIndexEntry, absolute, relative};
+use crate::machine::sync::{AtomicI32, AtomicI64, AtomicU64, AtomicUsize};
 use crate::segment::append_only::{AppendOnlyVec, Slot};
 use crate::types::Offset;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use crate::coordinator::{
@@ -13,6 +13,7 @@ use crate::coordinator::{
 use crate::error::{Error, kafka};
 use crate::log::{Log, MarkerRequest};
 use crate::log_dir::EndedTransaction;
+use crate::machine::sync::AtomicU32;
 use crate::producer_state::ProducerRejection;
 use crate::store::config::options::StoreOptions;
 use crate::store::context::Context;

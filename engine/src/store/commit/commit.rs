@@ -31,7 +31,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 use super::append::{Written, append_records};
 use super::batch::{BegunCommit, CommitBatch, NewCommit, Refusal, Submission, Verdict};
@@ -45,6 +45,7 @@ use crate::coordinator::CoordinatorError::{
 use crate::coordinator::ProducerIdAndEpoch;
 use crate::coordinator::TransactionVersion::V2;
 use crate::log::Verified;
+use crate::machine::sync::AtomicBool;
 use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
 use crate::store::producer::holder::Holder;

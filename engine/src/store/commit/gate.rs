@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use event_listener::Event;
-use parking_lot::Mutex;
-
+use crate::machine::sync::{Event, Mutex};
 use crate::store::task::until;
 
 /// A commit either enters before the deletion, which then waits for it, or learns that the topic is deleted.

@@ -7,12 +7,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use parking_lot::{MappedMutexGuard, MutexGuard};
 
 use super::groups::Groups;
 use super::pause::{Backoff, Rest};
 use crate::error::{Error, Reason};
 use crate::log::{Log, LogView};
+use crate::machine::sync::Mutex;
 use crate::producer_state::{ConsumeOptions, Isolation};
 use crate::replay::{Anchor, GroupedMap, Mismatch, OffsetsCheckpoint, PackedGroups, load_offsets};
 use crate::store::context::Context;

@@ -2,8 +2,7 @@
 
 use std::time::Instant;
 
-use parking_lot::Mutex;
-
+use crate::machine::sync::Mutex;
 use crate::store::context::Context;
 
 /// The time after which failed work is usually repeated.

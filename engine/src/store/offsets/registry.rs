@@ -11,12 +11,10 @@ use std::task::Poll;
 use std::thread::{self, Scope, ScopedJoinHandle};
 use std::time::Duration;
 
-use event_listener::Event;
-use parking_lot::Mutex;
-
 use super::followed::Followed;
 use super::merge::Occasion;
 use super::shard::Shard;
+use crate::machine::sync::{Event, Mutex};
 use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, partition_for};
 use crate::store::config::TopicConfig;
 use crate::store::error::{Result, StoreError};

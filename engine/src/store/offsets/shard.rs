@@ -1,13 +1,14 @@
 //! One partition during one leadership, in which its log only grows or is compacted.
 
 use std::collections::HashMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use parking_lot::{MappedMutexGuard, Mutex};
+use parking_lot::MappedMutexGuard;
 
 use super::followed::{Applied, Followed, ReadError};
 use super::pause::Backoff;
 use crate::error::Error;
+use crate::machine::sync::{Mutex, OnceLock};
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::{Partition, Role};
 use crate::types::{Offset, TopicPartition};

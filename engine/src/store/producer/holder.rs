@@ -3,12 +3,11 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-use parking_lot::Mutex;
-
 use crate::coordinator::{CoordinatorError, ProducerIdAndEpoch};
+use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex};
 use crate::store::error::Result;
 use crate::store::task::Promise;
 

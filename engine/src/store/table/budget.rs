@@ -1,8 +1,9 @@
 //! The memory limit of a table.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use crate::error::Error;
+use crate::machine::sync::AtomicU64;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::Partition;
 

@@ -2,14 +2,12 @@
 
 use std::num::NonZero;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI32, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Instant;
-
-use arc_swap::ArcSwapOption;
-use parking_lot::Mutex;
 
 use super::budget::Budget;
 use super::options::TableOptions;
+use crate::machine::sync::{ArcSwapOption, AtomicI32, Mutex};
 use crate::replay::{TableCheckpoint, TableSettings, TableSnapshot};
 use crate::store::error::Result;
 use crate::store::topic::partition::Partition;

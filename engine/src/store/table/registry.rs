@@ -2,18 +2,16 @@
 //!
 //! One thread does the short work, so that layers do not pile up while the other rebuilds a large index.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-
-use event_listener::Event;
-use parking_lot::Mutex;
 
 use super::options::TableOptions;
 use super::state::TableState;
 use super::tombstones::kept_tombstones;
 use super::upkeep::Occasion;
 use crate::log::{KeptTombstones, Log};
+use crate::machine::sync::{AtomicBool, Event, Mutex};
 use crate::store::context::Context;
 use crate::store::error::Result;
 use crate::store::task::{block_for, block_on, until};

@@ -1,12 +1,11 @@
 //! Lets a lookup skip the partitions whose keys are all where the default partitioner puts them, except for that of its key.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-
-use parking_lot::Mutex;
 
 use super::partition::{Placement, TablePartition, Version};
 use crate::log::{Log, OffsetsWatch};
+use crate::machine::sync::{AtomicU64, Mutex};
 use crate::store::topic::partitioner::partition_for;
 
 /// How far the keys of one partition are known to belong there, for one partition count.

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use arc_swap::{ArcSwap, Guard};
-use parking_lot::Mutex;
+use arc_swap::Guard;
 
 use super::budget::{Budget, is_out_of_memory};
 use super::options::TableOptions;
@@ -12,6 +11,7 @@ use super::partition::{TablePartition, Version};
 use super::shared_keys::{HiddenKeys, Ranking, SharedKeys};
 use super::skip::Skip;
 use super::upkeep::Occasion;
+use crate::machine::sync::{ArcSwap, Mutex};
 use crate::replay::TableSnapshot;
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};

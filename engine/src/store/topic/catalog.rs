@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::slice;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
-use parking_lot::{MappedMutexGuard, Mutex, MutexGuard, RwLock};
+use parking_lot::{MappedMutexGuard, MutexGuard};
 
 use super::additions;
 use super::partition::Partition;
@@ -16,6 +16,7 @@ use crate::log::{Log, LogConfig};
 use crate::log_dir::LogManager;
 use crate::log_dir::files::Uuid;
 use crate::log_dir::files::change_file::{self, Action, Change};
+use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex, RwLock};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::store::commit::gate::CommitGate;
 use crate::store::config::TopicConfig;

@@ -2,11 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
-
-use arc_swap::ArcSwap;
-use event_listener::Event;
-use parking_lot::Mutex;
+use std::sync::atomic::Ordering;
 
 use crate::batch::BatchFrame;
 use crate::coordinator::{CoordinatorError, Leadership};
@@ -16,6 +12,7 @@ use crate::log::{
     AppendError, AppendInfo, Appended, Fetch, FetchLimits, LeaderRequest, Log, LogConfig, LogOffsets,
     Verified,
 };
+use crate::machine::sync::{ArcSwap, AtomicI64, AtomicUsize, Event, Mutex};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::producer_state::{Isolation, VerificationGuard};
 use crate::store::context::Context;

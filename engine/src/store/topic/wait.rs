@@ -6,10 +6,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use super::partition::Partition;
 use super::topic::Topic;
+use crate::machine::sync::Mutex;
 use crate::producer_state::Isolation::ReadCommitted;
 use crate::store::error::Result;
 use crate::store::store::Store;

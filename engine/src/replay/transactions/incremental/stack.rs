@@ -8,12 +8,11 @@ use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
-
 use super::base_checkpoint::OpenCheckpoint;
 use super::changed_ids::{ChangedIds, check_collision};
 use crate::error::{Corruption, Error};
 use crate::log::LogListing;
+use crate::machine::sync::Mutex;
 use crate::replay::checkpoint::{CheckpointStatus, Mismatch, Pace};
 use crate::replay::scan::{
     Budget, Cancel, Context, IoUsed, LogRange, ScanConfig, Start, Totals, scan_partition,

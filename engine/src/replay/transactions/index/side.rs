@@ -5,9 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use parking_lot::RwLock;
-
 use super::entry::{Mark, Newest};
+use crate::machine::sync::RwLock;
 
 /// The last record of one id in a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
