@@ -47,7 +47,7 @@ impl Tables {
             open.push(Arc::downgrade(&table));
             table
         });
-        // Released before `tables`, which may by now have the last reference to one, and then writes its checkpoints.
+        // Released before `tables`, which may by now have the last reference to one, and then frees its indexes.
         drop(open);
         table
     }

@@ -1,7 +1,8 @@
 //! One table, with all its partitions.
 
+use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arc_swap::Guard;
 
@@ -41,6 +42,8 @@ pub(super) struct TableState {
     changing: Mutex<()>,
     /// With its share of the budget.
     shared_keys: Mutex<(SharedKeys, u64)>,
+    /// The number of [`Handle`]s.
+    handles: AtomicUsize,
 }
 
 /// All partitions, each at one moment.
@@ -67,6 +70,7 @@ impl TableState {
             partitions: ArcSwap::default(),
             changing: Mutex::default(),
             shared_keys: Mutex::default(),
+            handles: AtomicUsize::new(0),
         }
     }
 
@@ -281,8 +285,36 @@ impl TableState {
     }
 }
 
-impl Drop for TableState {
+/// A user's reference to a table. The last one writes its checkpoints: a background thread may hold the table until the store
+/// has stopped, when it is too late for that.
+pub(super) struct Handle(Arc<TableState>);
+
+impl Handle {
+    pub(super) fn new(state: Arc<TableState>) -> Self {
+        state.handles.fetch_add(1, Ordering::Relaxed);
+        Self(state)
+    }
+}
+
+impl Clone for Handle {
+    fn clone(&self) -> Self {
+        Self::new(Arc::clone(&self.0))
+    }
+}
+
+impl Deref for Handle {
+    type Target = TableState;
+
+    fn deref(&self) -> &TableState {
+        &self.0
+    }
+}
+
+impl Drop for Handle {
     fn drop(&mut self) {
+        if self.handles.fetch_sub(1, Ordering::AcqRel) > 1 {
+            return;
+        }
         let may_write = || self.context.check().is_ok() && !std::thread::panicking();
         if let Err(error) = self.checkpoint(Occasion::Last, may_write) {
             tracing::warn!(topic = self.topic.name, %error, "cannot checkpoint a table; its next load will be slower");

@@ -7,7 +7,7 @@ use super::options::TableOptions;
 use super::registry::Tables;
 use super::shared_keys::Newest;
 use super::snapshot::{PartitionSnapshot, TableIter, to_record};
-use super::state::{Partitions, TableState};
+use super::state::{Handle, Partitions};
 use super::upkeep::Occasion;
 use crate::io::Region;
 use crate::replay::TableRecord;
@@ -44,7 +44,7 @@ use crate::store::topic::record::Record;
 #[derive(Clone)]
 pub struct Table {
     /// Dropped first, so that its last checkpoint is written while the store is open.
-    state: Arc<TableState>,
+    state: Handle,
     engine: Arc<Engine>,
 }
 
@@ -99,7 +99,7 @@ impl Topic {
             *started += 1;
         }
         drop(started);
-        Ok(Table { state, engine })
+        Ok(Table { state: Handle::new(state), engine })
     }
 }
 
