@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use redrive::batch::{BatchFrame, Decompressor};
+use redrive::internals::partition_for_key;
 use redrive::store::{PartitionSnapshot, Record};
 use redrive::{ReadUpTo, Store, StoreError, Table, TableOptions, Topic};
 
@@ -82,7 +83,7 @@ pub(crate) fn check_tables(world: &World, store: &Store, may_fail: bool) -> Chec
 fn compare(world: &World, topic: &Topic) -> Result<Checked, StoreError> {
     let logs = read_logs(topic)?;
     let step = world.model().step;
-    let expected = expect(topic, &logs, step);
+    let expected = expect(&logs, step);
     let table = topic.table_with(options(world))?;
     let shown = show(world, topic, &table, expected.lookups.keys())?;
     // The cleaner, retention or a marker may have changed the logs.
@@ -193,7 +194,7 @@ fn entries(records: impl Iterator<Item = Result<Record, StoreError>>) -> Result<
 }
 
 /// `step` chooses the keys to look up.
-fn expect(topic: &Topic, logs: &[Log], step: usize) -> Shown {
+fn expect(logs: &[Log], step: usize) -> Shown {
     // By key, the latest record in each partition that has one.
     let mut latest = BTreeMap::<&str, BTreeMap<i32, &Entry>>::new();
     for (partition, log) in (0..).zip(logs) {
@@ -209,7 +210,9 @@ fn expect(topic: &Topic, logs: &[Log], step: usize) -> Shown {
             let is_before =
                 |ends: &&Vec<i64>| ends.get(**partition as usize).is_none_or(|end| *end <= record.offset);
             let additions = logs.iter().flat_map(|log| &log.addition).filter(is_before).count();
-            (additions, record.timestamp, **partition == topic.partition_for(key), **partition)
+            let next = logs.iter().flat_map(|log| &log.addition).nth(additions);
+            let default = partition_for_key(key.as_bytes(), next.map_or(logs.len(), Vec::len) as i32);
+            (additions, record.timestamp, **partition == default, **partition)
         };
         let (partition, record) = records.iter().max_by_key(rank).expect("a record for each key");
         deciding.insert((*partition, record.offset));

@@ -53,5 +53,6 @@ pub use task::block_on;
 pub use topic::Topic;
 pub use topic::append::Append;
 pub use topic::partition::{Ack, Partition};
+pub(crate) use topic::partitioner;
 pub use topic::record::Record;
 pub use topic::records::Records;

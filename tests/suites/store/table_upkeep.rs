@@ -232,6 +232,33 @@ fn a_clock_that_is_set_back_hides_no_update_of_a_moved_key_also_after_a_crash_an
 }
 
 #[test]
+fn a_clock_that_is_set_back_hides_no_update_after_a_commit_that_spanned_an_addition() -> Outcome {
+    for (timestamps, reopens) in [("CreateTime", false), ("CreateTime", true), ("LogAppendTime", false)] {
+        let clock = clock();
+        let options = in_memory().clock(clock.clone());
+        let config =
+            |count| TopicConfig::partitions(count).compacted().set("message.timestamp.type", timestamps);
+        let (mut store, mut stock) = with_stock(options.clone(), config(1))?;
+        let keys = Vec::from_iter((0..20).map(|key| key.to_string()));
+        let mut txn = store.producer("late")?.begin()?;
+        keys.iter().try_for_each(|key| txn.send(&stock, stock.partition_for(key), key, "old"))?;
+        store.topic("stock", config(2))?;
+        txn.commit()?;
+        if reopens {
+            store.close()?;
+            (store, stock) = with_stock(options, config(2))?;
+        }
+        clock.advance(-86_400_000);
+        keys.iter().try_for_each(|key| stock.append(stock.partition_for(key), key, "new").map(drop))?;
+        for count in [2, 3] {
+            let found = contents(&store.topic("stock", config(count))?.table()?)?;
+            assert_eq!(found.matches("=new").count(), 20, "{timestamps}, {count} partitions: {found}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn a_malformed_record_of_added_partitions_refuses_the_table_until_it_is_emptied() -> Outcome {
     let storage = CrashStorage::new(0);
     let (store, _) = with_stock(on(&storage), one_partition())?;

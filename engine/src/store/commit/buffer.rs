@@ -82,7 +82,9 @@ impl Write {
     pub(crate) fn push(&mut self, record: &NewRecord<'_>, now_ms: i64, spare: usize) -> Result<()> {
         let size = size_bound(record);
         let limit = self.config.batch_bytes_max();
-        let timestamp = if record.timestamp > 0 { record.timestamp } else { now_ms.max(0) };
+        let has_timestamp = record.timestamp > 0;
+        let now_ms = if has_timestamp { now_ms } else { self.partition.0.clock.at(now_ms) };
+        let timestamp = if has_timestamp { record.timestamp } else { now_ms.max(0) };
         self.check(record.key.is_some(), timestamp, now_ms).map_err(AppendError::from)?;
         if self.batches.last().is_none_or(|last| last.bytes.len() + size > limit) {
             self.batches.last_mut().into_iter().for_each(|full| full.bytes.shrink_to_fit());

@@ -38,11 +38,13 @@ impl<'a> Newest<'a> {
     }
 
     /// Offsets of two partitions can be compared only if partitions were added between them. Otherwise the timestamp decides.
-    /// In a tie, the partition that the key goes to now was most likely written last, and after it the one that was added last.
+    /// In a tie, the partition that the key went to at that time was most likely written last, and after it the one that was added last.
     pub(super) fn offer(&mut self, partition: i32, record: TableRecord) {
         let rank = |partition: i32, record: &TableRecord| {
             let additions = self.ranking.additions.count_before(partition, record.offset());
-            let is_default = partition == partition_for(self.key, self.ranking.partition_count);
+            let count = self.ranking.additions.partition_count_after(additions);
+            let is_default =
+                partition == partition_for(self.key, count.unwrap_or(self.ranking.partition_count));
             (additions, record.consumed().timestamp, is_default)
         };
         if self.best.as_ref().is_none_or(|(other, best)| rank(partition, &record) >= rank(*other, best)) {

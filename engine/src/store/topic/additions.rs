@@ -38,6 +38,12 @@ impl Additions {
         self.0.is_empty()
     }
 
+    /// The partition count after so many additions, unless those are all.
+    pub(crate) fn partition_count_after(&self, additions: usize) -> Option<i32> {
+        let (last, _) = self.0.get(additions)?.last_key_value()?;
+        last.checked_add(1).filter(|count| *count > 0)
+    }
+
     /// The number of additions before a record was appended.
     pub(crate) fn count_before(&self, partition: i32, offset: Offset) -> usize {
         self.0.iter().filter(|ends| ends.get(&partition).is_none_or(|end| *end <= offset)).count()

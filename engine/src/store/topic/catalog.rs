@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use parking_lot::{MappedMutexGuard, MutexGuard};
 
 use super::additions;
+use super::clock::TopicClock;
 use super::partition::Partition;
 use crate::durability::Syncer;
 use crate::journal::{JournalFiles, create_witness};
@@ -55,6 +56,7 @@ pub(crate) struct Directory {
 #[derive(Debug)]
 pub(crate) struct TopicState {
     pub(crate) name: String,
+    clock: Arc<TopicClock>,
     pub(crate) config: RwLock<TopicConfig>,
     /// A broker's directory may hold only some of the partitions.
     pub(crate) partitions: RwLock<BTreeMap<i32, Partition>>,
@@ -280,6 +282,7 @@ impl Catalog {
         let topic = self.topic(name).unwrap_or_else(|| {
             Arc::new(TopicState {
                 name: name.to_owned(),
+                clock: Arc::default(),
                 config: RwLock::new(config.clone()),
                 partitions: RwLock::default(),
                 partitions_len: AtomicUsize::new(0),
@@ -288,6 +291,12 @@ impl Catalog {
                 is_count_fixed: AtomicBool::new(false),
             })
         });
+        // An unreadable file refuses only the topic's tables.
+        let has_moved_keys =
+            |log: &Arc<Log>| log.config().cleanup_policy.compact && !matches!(additions::read(log), Ok(None));
+        if logs.iter().skip(1).any(has_moved_keys) {
+            topic.clock.make_monotonic(logs.iter().map(|log| &**log))?;
+        }
         for log in logs {
             let number = log.topic_partition().partition;
             log.set_reclaim(config.reclaim(&log, &self.context.settings, self.context.options.is_broker()));
@@ -306,7 +315,7 @@ impl Catalog {
             if let Some(journal) = &self.context.journal {
                 log.attach(journal, config.id.map_or([0; 16], |id| id.0))?;
             }
-            let partition = Partition::new(Arc::clone(&self.context), log);
+            let partition = Partition::new(Arc::clone(&self.context), log, Arc::clone(&topic.clock));
             if partition.is_state() {
                 self.context
                     .coordinator()?

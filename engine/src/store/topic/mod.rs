@@ -3,9 +3,10 @@
 pub(super) mod additions;
 pub(super) mod append;
 pub(super) mod catalog;
+mod clock;
 mod deletion;
 pub(super) mod partition;
-pub(super) mod partitioner;
+pub(crate) mod partitioner;
 pub(super) mod record;
 pub(super) mod records;
 mod topic;

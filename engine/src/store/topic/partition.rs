@@ -4,7 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::batch::BatchFrame;
+use super::clock::TopicClock;
+use crate::batch::{BatchFrame, TimestampType};
 use crate::coordinator::{CoordinatorError, Leadership};
 use crate::durability::Ticket;
 use crate::log::validate::{AppendOrigin, AppendRejection, InvalidBatch};
@@ -34,6 +35,7 @@ pub(crate) struct Replica {
     /// Unique in the store, unlike the name, which a later topic can have too. Commits order their writes by it.
     pub(crate) serial: usize,
     log: Arc<Log>,
+    pub(crate) clock: Arc<TopicClock>,
     role: Mutex<Role>,
     /// The offset that the high watermark advances to, as far as the log is durable.
     replicated: Mutex<Offset>,
@@ -211,11 +213,13 @@ impl Partition {
         let _roles = context.roles.read();
         let role = self.role();
         let epoch = self.check_writable()?;
-        let appended = self.watch(self.log().append_built(batch, verified, epoch, context.now_ms()))?;
+        let now_ms = self.append_time(context.now_ms());
+        let appended = self.watch(self.log().append_built(batch, verified, epoch, now_ms))?;
         Ok(self.appended(appended.ok_or(CoordinatorError::InvalidRequest)?, role))
     }
 
     fn appended(&self, Appended { info, ticket }: Appended, role: Role) -> Ack {
+        self.0.clock.observe(info.max_timestamp);
         self.announce();
         self.advance_after(ticket);
         Ack { info, partition: self.clone(), role }
@@ -224,7 +228,18 @@ impl Partition {
     /// Queues such a batch in the journal. The caller holds `roles`, and must flush the journal and then
     /// [`confirm`](Self::confirm).
     pub(crate) fn queue_built(&self, batch: &mut [u8], now_ms: i64) -> Result<AppendInfo> {
-        self.watch(self.log().queue_built(batch, self.check_writable()?, now_ms))
+        let epoch = self.check_writable()?;
+        let info = self.watch(self.log().queue_built(batch, epoch, self.append_time(now_ms)))?;
+        self.0.clock.observe(info.max_timestamp);
+        Ok(info)
+    }
+
+    /// The time for the log, which stamps the batch with it under `LogAppendTime`.
+    fn append_time(&self, now_ms: i64) -> i64 {
+        match self.0.config.load().message_timestamp_type {
+            TimestampType::LogAppendTime => self.0.clock.at(now_ms),
+            _ => now_ms,
+        }
     }
 
     /// Raises the high watermark over queued records after their flush, without waking anyone.
@@ -270,6 +285,7 @@ impl Partition {
         if let Some(appended) = self.follow(|log, now_ms| {
             log.append_as_follower_up_to(Some(i32::MAX as u32), batches, i32::MAX, now_ms)
         })? {
+            self.0.clock.observe(appended.max_timestamp);
             self.advance_after(appended.ticket);
         }
         Ok(())
@@ -303,13 +319,14 @@ impl Partition {
     }
 
     /// Creates a follower.
-    pub(crate) fn new(context: Arc<Context>, log: Arc<Log>) -> Self {
+    pub(crate) fn new(context: Arc<Context>, log: Arc<Log>, clock: Arc<TopicClock>) -> Self {
         let replicated = Offset(if context.options.is_replicated { 0 } else { i64::MAX });
         let partition = Self(Arc::new(Replica {
             serial: context.partitions_opened.fetch_add(1, Ordering::Relaxed),
             context,
             config: ArcSwap::from_pointee(log.config()),
             log,
+            clock,
             role: Mutex::default(),
             replicated: Mutex::new(replicated),
             changed: Event::new(),

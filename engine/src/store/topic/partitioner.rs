@@ -1,7 +1,7 @@
 //! Kafka's default partitioner for keys (BuiltInPartitioner.partitionForKey).
 
-/// `count` must be positive.
-pub(crate) fn partition_for(key: &[u8], count: i32) -> i32 {
+/// The partition of a key. `count` must be positive.
+pub fn partition_for(key: &[u8], count: i32) -> i32 {
     (murmur2(key) & 0x7fff_ffff).cast_signed() % count
 }
 
