@@ -173,8 +173,10 @@ fn a_store_opens_with_its_records_transactions_settings_and_checkpoints()
 #[test]
 fn a_store_with_a_journal_and_its_backup_open_with_their_records_and_positions()
 -> Result<(), Box<dyn std::error::Error>> {
-    for name in ["store-clean", "store-killed", "backup"] {
-        let dir = copy(&format!("released-8f83a6d/{name}"));
+    let names =
+        |release| ["store-clean", "store-killed", "backup"].map(|name| format!("released-{release}/{name}"));
+    for name in ["8f83a6d", "49cd147e"].into_iter().flat_map(names) {
+        let dir = copy(&name);
         let store = Store::open(&dir)?;
         let orders = store.get_topic("orders").ok_or("no topic")?;
         let values = |partition| -> Result<Vec<_>, StoreError> {
@@ -190,6 +192,21 @@ fn a_store_with_a_journal_and_its_backup_open_with_their_records_and_positions()
         let billing = block_on(store.broker().describe_transaction(b"billing"))?;
         assert_eq!(billing.producer().producer_epoch, 4, "{name}");
         store.close()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_compacted_table_opens_with_its_latest_values() -> Result<(), Box<dyn std::error::Error>> {
+    for name in ["store-clean", "store-killed", "backup"] {
+        let dir = copy(&format!("released-49cd147e/{name}"));
+        let table = Store::open(&dir)?.get_topic("stock").ok_or("no topic")?.table()?;
+        assert_eq!(table.len()?, 3, "{name}");
+        for (key, value) in
+            [("apples", Some("7")), ("figs", Some("6")), ("pears", None), ("plums", Some("5"))]
+        {
+            assert_eq!(table.get(key)?.as_deref(), value.map(str::as_bytes), "{name}: {key}");
+        }
     }
     Ok(())
 }

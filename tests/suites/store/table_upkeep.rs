@@ -8,6 +8,7 @@ use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::{PartitionSet, ProducerIdAndEpoch, TransactionVersion};
 use redrive::testing::CrashStorage;
 use redrive::{Offset, Store, TableOptions, Topic, TopicConfig, block_on};
+use redrive_tests::corpus::fixtures;
 use redrive_tests::logs::Rng;
 
 use super::hooked::hooked;
@@ -218,7 +219,8 @@ fn a_clock_that_is_set_back_hides_no_update_of_a_moved_key_also_after_a_crash_an
             assert_eq!(get(&table, &key)?, Some(count.to_string()), "{key}");
         }
     }
-    assert_eq!(storage.content(ADDITION).as_deref(), Some(&b"0\n1\nstock 0 20\n"[..]));
+    let fixture = std::fs::read(fixtures().join("partitions-added-v0.txt"))?;
+    assert_eq!(storage.content(ADDITION).as_deref(), Some(&fixture[..]));
     store.backup("/data/copy")?;
     crash(&storage, &store, Some(1));
     for directory in [DIR, "/data/copy"] {
