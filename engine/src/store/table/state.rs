@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
 use arc_swap::Guard;
 
@@ -12,7 +12,7 @@ use super::partition::{TablePartition, Version};
 use super::shared_keys::{HiddenKeys, Ranking, SharedKeys};
 use super::skip::Skip;
 use super::upkeep::Occasion;
-use crate::machine::sync::{ArcSwap, Mutex};
+use crate::machine::sync::{ArcSwap, AtomicUsize, Mutex};
 use crate::replay::TableSnapshot;
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
