@@ -1,6 +1,7 @@
 //! The simulated disk: a [`CrashStorage`] on which every call is a preemption point and may meet a fault.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::ops::Range;
@@ -11,7 +12,9 @@ use nix::errno::Errno;
 use redrive::io::{Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile};
 use redrive::testing::{CrashFault, CrashStorage};
 
-use crate::history::{Call, Fault, FaultKind, FileSystem};
+use crate::faults::{Call, Fault, FaultKind};
+use crate::history::FileSystem;
+use crate::rules::{Checked, Invariant};
 use crate::scheduler::{lock, preempt};
 use crate::trace;
 
@@ -35,6 +38,12 @@ struct State {
     struck: Option<FaultKind>,
     /// The changes that succeeded, other than of the lock file.
     changes: usize,
+    /// The number of the last write.
+    writes: u64,
+    /// The same for each file that has been written since its last sync.
+    unsynced: BTreeMap<OsString, u64>,
+    /// The highest number of a write whose file was synced afterwards.
+    synced: u64,
     /// The current paths of the open files, also of deleted ones.
     open_files: Vec<Weak<Mutex<PathBuf>>>,
     /// The directories that existed when the process started.
@@ -95,6 +104,17 @@ impl Disk {
         lock(&self.state).changes
     }
 
+    pub(crate) fn writes(&self) -> u64 {
+        lock(&self.state).writes
+    }
+
+    /// Checks an acknowledgement without the cost of a crash. `writes` is the count from before its request.
+    pub(crate) fn require_synced_after(&self, writes: u64) -> Checked {
+        Invariant::Durability.require(lock(&self.state).synced > writes, || {
+            "nothing was written and synced between a request and its acknowledgement".to_owned()
+        })
+    }
+
     /// A hash of every call so far.
     pub(crate) fn fingerprint(&self) -> u64 {
         lock(&self.state).fingerprint.finish()
@@ -151,6 +171,18 @@ impl Disk {
 }
 
 impl State {
+    fn note_change(&mut self, call: Call, path: &Path) {
+        self.changes += 1;
+        if call == Call::Write {
+            self.writes += 1;
+            self.unsynced.insert(path.into(), self.writes);
+        } else if call == Call::Sync
+            && let Some(write) = self.unsynced.remove(path.as_os_str())
+        {
+            self.synced = self.synced.max(write);
+        }
+    }
+
     /// Returns the fault that this call meets.
     fn fault_for(&mut self, call: Call) -> Option<Fault> {
         let fault = self.armed.as_mut()?;
@@ -218,7 +250,7 @@ impl Mount {
         };
         if result.is_ok() && call.is_change() && !path.ends_with(".lock") {
             let mut state = lock(&self.disk.state);
-            state.changes += 1;
+            state.note_change(call, path);
             if let Some(event) = event(call, path) {
                 *state.events.entry(event).or_default() += 1;
             }

@@ -6,6 +6,8 @@ use std::slice;
 
 use redrive_tests::logs::Rng;
 
+use crate::faults::{Call, Fault, FaultKind};
+
 /// A choice that leaves a property to the store, which can differ from setting its default value.
 pub(crate) const UNSET: &str = "";
 
@@ -57,6 +59,10 @@ pub(crate) enum Focus {
     Clients,
     /// Logs that outgrow their limits of size and age.
     Retention,
+    /// Writes that end in the page cache alone, and crashes of the recovery that finds them there.
+    Recovery,
+    /// Deletions and new settings, which open tables must follow, and backups and restarts must keep.
+    Administration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -268,6 +274,18 @@ impl Operation {
             )
     }
 
+    /// Whether it deletes or reconfigures something that exists.
+    pub(crate) fn is_administrative(self) -> bool {
+        matches!(
+            self,
+            Self::DeleteRecords
+                | Self::DeleteOffsets
+                | Self::DeleteTopic
+                | Self::GrowTopic
+                | Self::ReconfigureTopic
+        )
+    }
+
     pub(crate) fn changes_topic(self) -> bool {
         matches!(
             self,
@@ -277,106 +295,6 @@ impl Operation {
                 | Self::DeleteTopic
                 | Self::ReplaceTopic
         )
-    }
-}
-
-/// A fault that strikes at a storage call of any thread.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Fault {
-    pub(crate) kind: FaultKind,
-    /// `None` stands for every call that this kind of fault can affect.
-    pub(crate) call: Option<Call>,
-    /// The number of such calls that succeed first.
-    pub(crate) skip: u64,
-    /// The number of further calls that fail, of any kind that it can affect, unless the step ends first.
-    pub(crate) repeats: u64,
-    /// Decides what survives a power loss.
-    pub(crate) seed: u64,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum FaultKind {
-    /// One call fails with EIO.
-    Io,
-    /// One sync of a file fails, and its pages then look clean.
-    FailedSync,
-    /// One write fails after some of its bytes.
-    ShortWrite,
-    /// ENOSPC, once or for many calls.
-    DiskFull,
-    /// EMFILE, once or for many calls.
-    TooManyFiles,
-    Kill,
-    PowerLoss,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Call {
-    List,
-    Resolve,
-    Open,
-    Read,
-    Create,
-    CreateDirectory,
-    Write,
-    /// A write of more than a sector, which a power loss tears.
-    LongWrite,
-    SetLen,
-    Sync,
-    Rename,
-    Remove,
-    SyncDirectory,
-}
-
-impl Call {
-    pub(crate) fn is_change(self) -> bool {
-        !matches!(self, Self::List | Self::Resolve | Self::Open | Self::Read)
-    }
-}
-
-impl FaultKind {
-    pub(crate) const ALL: [Self; 7] = [
-        Self::Io,
-        Self::FailedSync,
-        Self::ShortWrite,
-        Self::DiskFull,
-        Self::TooManyFiles,
-        Self::Kill,
-        Self::PowerLoss,
-    ];
-
-    pub(crate) fn is_crash(self) -> bool {
-        matches!(self, Self::Kill | Self::PowerLoss)
-    }
-
-    /// The calls that it can affect.
-    pub(crate) fn calls(self) -> &'static [Call] {
-        use Call::{
-            Create, CreateDirectory, List, Open, Read, Remove, Rename, Resolve, SetLen, Sync, SyncDirectory,
-            Write,
-        };
-        match self {
-            Self::Io => &[
-                List,
-                Resolve,
-                Open,
-                Read,
-                Create,
-                CreateDirectory,
-                Write,
-                SetLen,
-                Rename,
-                Remove,
-                SyncDirectory,
-            ],
-            Self::FailedSync => &[Sync],
-            Self::ShortWrite => &[Write],
-            Self::DiskFull => &[Create, CreateDirectory, Write],
-            Self::TooManyFiles => &[List, Open, Create, SyncDirectory],
-            Self::Kill | Self::PowerLoss => {
-                &[Create, CreateDirectory, Write, SetLen, Sync, Rename, Remove, SyncDirectory]
-            }
-        }
     }
 }
 
@@ -391,12 +309,28 @@ impl History {
             steps[0].open_faults.clear();
             steps[0].fault = None;
         }
-        for _ in 0..10 + generator.random.below(35) {
+        // Steps that restart or copy the store cost more.
+        let spread = if matches!(settings.focus, Focus::Recovery | Focus::Administration) { 4 } else { 33 };
+        let count = 11 + generator.random.below(spread) as usize;
+        while steps.len() < count {
             let step = generator.step();
             let has = |wanted| step.operations.iter().any(|(operation, _)| *operation == wanted);
             let fences = has(Operation::NewProducer);
             let sends = has(Operation::BrokerSend) || has(Operation::BrokerSendOffsets);
+            let is_administrative =
+                step.operations.iter().any(|(operation, _)| operation.is_administrative());
+            let may_expire_ids = has(Operation::StepClock) && settings.focus == Focus::Everything;
             steps.push(step);
+            // A copy or a restart must keep the change, before a roll or a checkpoint records it a second time.
+            if is_administrative && generator.random.once_in(4) {
+                let copy =
+                    if settings.mode == Mode::Replicated { Operation::Crash } else { Operation::Backup };
+                let next = *generator.random.pick(&[copy, copy, Operation::Close]);
+                steps.push(generator.step_of(vec![next]));
+            }
+            if may_expire_ids && generator.random.once_in(4) {
+                steps.push(generator.step_of(vec![Operation::CommitTogether]));
+            }
             // The replaced producer is gone after the next restart, so it would otherwise seldom get its turn.
             if fences && generator.random.once_in(2) {
                 steps.push(generator.step_of(vec![Operation::FencedCommit]));
@@ -455,7 +389,7 @@ impl Settings {
         ];
         let mut properties: Vec<_> =
             choices.iter().map(|(property, values)| (*property, *random.pick(values))).collect();
-        let focus = match random.below(22) {
+        let focus = match random.below(24) {
             0 => Focus::Backups,
             1 | 2 => Focus::Truncations,
             3 | 4 => Focus::Tables,
@@ -463,6 +397,8 @@ impl Settings {
             6 => Focus::Offsets,
             7 | 8 => Focus::Clients,
             9 => Focus::Retention,
+            10 => Focus::Recovery,
+            11 | 12 => Focus::Administration,
             _ => Focus::Everything,
         };
         properties.retain(|(_, value)| *value != UNSET);
@@ -474,7 +410,9 @@ impl Settings {
             Focus::Everything | Focus::Clients => {
                 *random.pick(&[Mode::Default, Mode::Default, Mode::KeepsOpenTransactions, Mode::Replicated])
             }
-            Focus::Backups | Focus::Tables | Focus::Retention => Mode::Default,
+            Focus::Backups | Focus::Tables | Focus::Retention | Focus::Recovery | Focus::Administration => {
+                Mode::Default
+            }
             Focus::TornWrites => *random.pick(&[Mode::Default, Mode::Replicated, Mode::Replicated]),
             Focus::Truncations | Focus::Offsets => Mode::Replicated,
         };
@@ -486,7 +424,11 @@ impl Settings {
         let offsets_partitions = has_offsets.then(|| 1 + random.below(2) as i32);
         let id_expiration_ms = *random.pick(&[3_600_000, 604_800_000]);
         let repeated_key_rate = match focus {
-            Focus::Everything | Focus::TornWrites | Focus::Retention => *random.pick(&[1, 1, 4]),
+            Focus::Everything
+            | Focus::TornWrites
+            | Focus::Retention
+            | Focus::Recovery
+            | Focus::Administration => *random.pick(&[1, 1, 4]),
             Focus::Tables | Focus::Offsets | Focus::Clients => 1,
             Focus::Backups => 8,
             Focus::Truncations => *random.pick(&[1, 8]),
@@ -507,6 +449,7 @@ impl Settings {
                 0 => Tables::AtRest,
                 1 => Tables::EveryStep,
                 _ if focus == Focus::Tables => Tables::EveryStep,
+                _ if focus == Focus::Administration => Tables::AtRest,
                 _ => Tables::Unused,
             },
             properties,
@@ -532,7 +475,13 @@ impl Focus {
                 | Operation::BrokerOverlap
                 | Operation::Close,
             ) => 3,
+            (Self::Administration, Operation::DeleteRecords) => 8,
+            (
+                Self::Administration,
+                Operation::CommitTogether | Operation::GrowTopic | Operation::ReconfigureTopic,
+            ) => 3,
             (Self::TornWrites, Operation::Append) => 6,
+            (Self::Recovery, Operation::Append | Operation::CommitTogether) => 1,
             (Self::Offsets, Operation::CommitOffsets | Operation::Diverge | Operation::Settle) => 4,
             (
                 Self::Offsets,
@@ -566,7 +515,12 @@ impl Focus {
             DeleteRecords, GrowTopic, Refetch, Settle, StepClock,
         };
         match self {
-            Self::Everything | Self::TornWrites | Self::Retention | Self::Offsets => &[],
+            Self::Everything
+            | Self::TornWrites
+            | Self::Retention
+            | Self::Offsets
+            | Self::Recovery
+            | Self::Administration => &[],
             // A client's records are superseded, and later passes empty its marker.
             Self::Clients => &[
                 BrokerSend,
@@ -621,6 +575,8 @@ struct Generator {
     faults: Vec<FaultKind>,
     /// Whether power losses strike long writes.
     tears_writes: bool,
+    /// Whether most writes and most recoveries meet a fault at one of their first syncs.
+    chains_faults: bool,
     /// One in so many steps has a fault.
     fault_rate: u64,
     /// One in so many steps has several operations.
@@ -668,6 +624,7 @@ impl Generator {
             cycle: cycle.iter().cycle(),
             faults,
             tears_writes,
+            chains_faults: settings.focus == Focus::Recovery && settings.syncs != Syncs::PageCache,
             fault_rate,
             concurrency_rate,
         }
@@ -705,6 +662,10 @@ impl Generator {
         if replaces_segments && self.operations.contains(&Operation::ReadTable) && self.random.once_in(3) {
             operations.push(*self.random.pick(&[Operation::KeepTable, Operation::ReadTable]));
         }
+        // Alone, a crash finds a store at rest.
+        if operations == [Operation::Crash] && self.random.once_in(2) {
+            operations.push(*self.random.pick(&self.operations));
+        }
         if let Some(alone) = operations.iter().find(|operation| operation.runs_alone()) {
             operations = vec![*alone];
         }
@@ -718,12 +679,31 @@ impl Generator {
         while !self.tears_writes && open_faults.len() < 3 && self.random.once_in(self.fault_rate) {
             open_faults.push(self.fault(OPEN_CALLS));
         }
+        let mut fault = self.random.once_in(self.fault_rate).then(|| self.fault(calls));
+        if self.chains_faults {
+            use FaultKind::{FailedSync, Kill, PowerLoss};
+            fault = Some(self.fault_at_sync(&[FailedSync, FailedSync, Kill], 3));
+            open_faults.clear();
+            if self.random.once_in(4) {
+                open_faults.push(self.fault_at_sync(&[FailedSync, Kill], 8));
+            }
+            // The first syncs decide what a recovery keeps. Before them, a power loss is no second fault.
+            let skip = *self.random.pick(&[1, 1, 1, 2, 2, 3, 4, 6]);
+            open_faults.push(Fault { skip, ..self.fault_at_sync(&[PowerLoss], 1) });
+        }
         Step {
             seed: self.random.draw(),
             open_faults,
             operations: operations.into_iter().map(|operation| (operation, self.random.draw())).collect(),
-            fault: self.random.once_in(self.fault_rate).then(|| self.fault(calls)),
+            fault,
         }
+    }
+
+    /// Returns a fault that strikes within so many syncs.
+    fn fault_at_sync(&mut self, kinds: &[FaultKind], syncs: u64) -> Fault {
+        let kind = *self.random.pick(kinds);
+        let skip = self.random.below(syncs);
+        Fault { kind, call: Some(Call::Sync), skip, repeats: 0, seed: self.random.draw() }
     }
 
     /// Returns a fault that is likely to strike within so many calls.

@@ -47,6 +47,7 @@ pub(crate) fn check_lookups(world: &World, store: &Store, random: &mut Rng) -> C
     };
     let scanned = Scan::of(&topic, name.partition);
     let checked = scanned.check_reads(world, &topic, name.partition, random);
+    let checked = checked.and_then(|()| scanned.check_waits(store, &topic, name.partition, random));
     world.count_event("compared lookups", (!scanned.records.is_empty()).into());
     // The cleaner, retention or a marker may have changed the log.
     if checked.is_err() && Scan::of(&topic, name.partition) != scanned { Ok(()) } else { checked }
@@ -150,6 +151,22 @@ impl Scan {
         Self { readable, records: records.map(|record| (record.offset(), record.timestamp())).collect() }
     }
 
+    /// Markers and aborted records after the last committed one must end no wait.
+    fn check_waits(&self, store: &Store, topic: &Topic, partition: i32, random: &mut Rng) -> Checked {
+        let end = self.records.last().map_or(0, |(offset, _)| offset + 1);
+        let choices = [end, (end - 1).max(0), within(random, 0..self.readable.end + 1)];
+        let offsets = [*random.pick(&choices), *random.pick(&choices)];
+        let call = |method| format!("{method} for {offsets:?} of {}-{partition}", topic.name());
+        if random.once_in(2) {
+            let is_woken = topic.wait(partition, offsets[0], Duration::ZERO).expect(HEALTHY);
+            return require_equal(is_woken, offsets[0] < end, || call("wait"));
+        }
+        let positions = offsets.map(|offset| (topic, partition, offset));
+        let ready = store.wait_any(&positions, Duration::ZERO).expect(HEALTHY);
+        let expected = (0..offsets.len()).filter(|index| offsets[*index] < end).collect();
+        require_equal(ready, expected, || call("wait_any"))
+    }
+
     fn check_reads(&self, world: &World, topic: &Topic, partition: i32, random: &mut Rng) -> Checked {
         let name = format!("{}-{partition}", topic.name());
         let from = within(random, 0..self.readable.end + 1);
@@ -172,10 +189,6 @@ impl Scan {
         }
         require_equal(read.next().is_some(), false, || call("a record after the end"))?;
         require_equal(read.next_offset(), to.min(self.readable.end), || call("the last next_offset"))?;
-
-        let has_record = self.records.last().is_some_and(|(offset, _)| *offset >= from);
-        let is_woken = topic.wait(partition, from, Duration::ZERO).expect(HEALTHY);
-        require_equal(is_woken, has_record, || format!("a wait for offset {from} of {name}"))?;
 
         for _ in 0..self.records.len().min(3) {
             let time = random.pick(&self.records).1 + within(random, -1..2);

@@ -4,7 +4,7 @@
 //!
 //! | file | job |
 //! |---|---|
-//! | `history` | generates the steps |
+//! | `history`, `faults` | generates the steps |
 //! | `runner`, `operations/`, `offline` | run them, with the state in `world` and `process` |
 //! | `model`, `rules`, `observe`, `tables`, `lookups`, `producers`, `overdue`, `events` | check what the store shows |
 //! | `scheduler`, `preemption`, `disk` | replace the kernel |
@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 mod disk;
 mod events;
+mod faults;
 mod history;
 #[path = "../../engine/src/machine/interpose.rs"]
 mod interpose;

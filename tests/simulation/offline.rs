@@ -6,7 +6,8 @@ use redrive::Store;
 use redrive::io::{EntryKind, Storage};
 use redrive_tests::logs::Rng;
 
-use crate::history::{Fault, Operation};
+use crate::faults::Fault;
+use crate::history::Operation;
 use crate::model::Model;
 use crate::observe::{Observer, verify};
 use crate::planted::Bug;
@@ -146,9 +147,9 @@ pub(crate) fn check_backup(
         }
         verify(world, directory)?;
         world.count_event("checked backups", 1);
-        match random.below(3) {
-            0 => open_read_only(world, directory, model.clone(), None).map(drop),
-            1 => open_without_segments(world, directory, &model, None, random).map(drop),
+        match random.below(5) {
+            0 | 1 => open_read_only(world, directory, model.clone(), None).map(drop),
+            2 => open_without_segments(world, directory, &model, None, random).map(drop),
             _ => match world.options().open(directory) {
                 Ok(store) => check_opened(world, &store, &mut model, false),
                 Err(error) => Err(Invariant::Availability.violated(format!("open failed: {error}"))),

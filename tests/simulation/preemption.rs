@@ -7,6 +7,8 @@
 //! - Every visit has about the same chance.
 //! - Each visit to a site has a lower chance than the one before, which favours rare sites.
 //! - Only a few source files count, with a high chance. That holds several threads back within one protocol.
+//!
+//! Threads that start together seldom meet at the end of a call, so a round can instead [`overtake`] one at a single visit.
 
 use std::panic::Location;
 use std::sync::atomic::AtomicU64;
@@ -16,7 +18,7 @@ use std::thread;
 use redrive::internals::set_preemption_hook;
 use redrive_tests::logs::Rng;
 
-use crate::scheduler::hold_back;
+use crate::scheduler::{Rank, hold_back, hold_back_as};
 use crate::trace;
 
 const SITES: usize = 4093;
@@ -29,7 +31,45 @@ static SEED: AtomicU64 = AtomicU64::new(0);
 /// By a hash of the site, the seed at its last visit plus the number of visits with that seed.
 static VISITS: [AtomicU64; SITES] = [const { AtomicU64::new(0) }; SITES];
 
+/// The eligible visits up to the one at which a thread is overtaken, or 0.
+static COUNTDOWN: AtomicU64 = AtomicU64::new(0);
+/// The [`Window`] that makes a visit eligible.
+static WINDOW: AtomicU64 = AtomicU64::new(0);
+/// The file and line of the last visit.
+static PREVIOUS: AtomicU64 = AtomicU64::new(0);
+
+/// The visits at which a thread may be overtaken. Each value is about their number in one call.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Window {
+    /// Any visit of a short call, such as a read.
+    Early = 48,
+    /// The first visit to each site.
+    NewSite = 256,
+    /// The same, if it is a few lines below the visit before it, as an action is below its check.
+    AfterCheck = 64,
+}
+
+/// Chooses only one more visit. Its thread stays there while a [`Rank::Latecomer`] does all that it can.
+pub(crate) fn overtake(window: Window, random: &mut Rng) {
+    RATE.store(0, Relaxed);
+    WINDOW.store(window as u64, Relaxed);
+    COUNTDOWN.store(1 + random.below(window as u64), Relaxed);
+}
+
+fn count_down(site: &Location<'_>, file: u64, is_new: bool) {
+    let place = (file << 32) + u64::from(site.line());
+    let is_after_check = place.wrapping_sub(PREVIOUS.swap(place, Relaxed)) < 12;
+    let window = WINDOW.load(Relaxed);
+    let is_eligible =
+        window == Window::Early as u64 || is_new && (window == Window::NewSite as u64 || is_after_check);
+    if is_eligible && COUNTDOWN.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)) == Ok(1) {
+        trace(|| format!("    [{}] is overtaken at {site}", thread::current().name().unwrap_or("main")));
+        hold_back_as(Rank::Overtaken);
+    }
+}
+
 pub(crate) fn reseed(seed: u64) {
+    COUNTDOWN.store(0, Relaxed);
     set_preemption_hook(visit);
     RATE.store(*Rng::new(seed).pick(&[0, 8, 24, 24, 64, 64]), Relaxed);
     SEED.store(seed << 32, Relaxed);
@@ -37,13 +77,15 @@ pub(crate) fn reseed(seed: u64) {
 
 /// Ends a run, so that the next one does not depend on it.
 pub(crate) fn stop() {
+    COUNTDOWN.store(0, Relaxed);
+    PREVIOUS.store(0, Relaxed);
     RATE.store(0, Relaxed);
     VISITS.iter().for_each(|visits| visits.store(0, Relaxed));
 }
 
 pub(crate) fn visit(site: &'static Location<'static>) {
     let rate = RATE.load(Relaxed);
-    if rate == 0 {
+    if rate == 0 && COUNTDOWN.load(Relaxed) == 0 {
         return;
     }
     let seed = SEED.load(Relaxed);
@@ -54,6 +96,9 @@ pub(crate) fn visit(site: &'static Location<'static>) {
     let last = VISITS[index].load(Relaxed);
     let count = if last >> 32 == seed >> 32 { last - seed + 1 } else { 1 };
     VISITS[index].store(seed + count, Relaxed);
+    if rate == 0 {
+        return count_down(site, file, count == 1);
+    }
 
     let odds = match (seed >> 32) % 4 {
         // Even these must not switch all the time in a long loop.

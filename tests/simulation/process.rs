@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 
@@ -31,6 +31,8 @@ pub(crate) struct Process {
     /// The topics that the current step changes. Only one operation of a step changes each.
     pub(crate) changed_topics: Mutex<BTreeSet<&'static str>>,
     pub(crate) is_closed: AtomicBool,
+    /// The acknowledgements up to the one that a crash follows at once, or 0.
+    pub(crate) answers_until_crash: AtomicU64,
     pub(crate) replicator: Option<Arc<Replicator>>,
 }
 
@@ -62,6 +64,7 @@ impl Process {
             snapshot: Mutex::default(),
             changed_topics: Mutex::default(),
             is_closed: AtomicBool::new(false),
+            answers_until_crash: AtomicU64::new(0),
             replicator,
         };
         process.prepare(world).map(|()| process)

@@ -9,7 +9,8 @@ use redrive::internals::vary_thresholds;
 use redrive_tests::logs::Rng;
 
 use crate::events;
-use crate::history::{Fault, FaultKind, Focus, History, Mode, Operation, Step, Tables};
+use crate::faults::{Fault, FaultKind};
+use crate::history::{Focus, History, Mode, Operation, Step, Tables};
 use crate::lookups::{check_lookups, check_state_records};
 use crate::model::Model;
 use crate::observe::{Observer, check_followed_ids, check_replayed_ids, verify};
@@ -21,7 +22,7 @@ use crate::process::Process;
 use crate::producers::check_producers;
 use crate::rules::{Checked, Invariant, Moment};
 use crate::scheduler::{Failure, lock, simulate};
-use crate::tables::check_tables;
+use crate::tables::{check_tables, keep_tables};
 use crate::trace;
 use crate::world::{Coverage, DIRECTORY, World};
 
@@ -166,6 +167,13 @@ impl Runner<'_> {
             world.scheduler.reseed(step.seed);
         }
 
+        let watches_tables = world.settings.tables != Tables::Unused
+            && operations.iter().any(|operation| operation.is_administrative())
+            && !self.process().has_faulted
+            && !random.once_in(4);
+        if watches_tables {
+            keep_tables(world, self.process())?;
+        }
         let before = operations.contains(&Operation::Backup).then(|| world.model().clone());
         world.disk.arm(step.fault);
         let backups = self.run_operations(step)?;
@@ -184,6 +192,10 @@ impl Runner<'_> {
         let is_follower = lock(&world.unfetched).is_some();
         if process.is_dead(world) || process.is_closed.load(Ordering::Relaxed) || is_follower {
             return self.end_process(&mut random);
+        }
+        // First, so that the background upkeep has had no time to rebuild them.
+        if watches_tables {
+            check_tables(world, &process.store, process.has_faulted)?;
         }
         if matches!(operations[..], [Operation::StepClock | Operation::Idle]) && !process.has_faulted {
             wait_for_none(|| overdue(world, &process.store))?;

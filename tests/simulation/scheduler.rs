@@ -181,7 +181,20 @@ pub(crate) fn hold_back() {
     }
 }
 
-fn with_current(call: fn(&SimulatedThread)) -> Option<()> {
+/// The places behind all threads that [`hold_back`] holds. The higher one goes on first.
+#[derive(Clone, Copy)]
+pub(crate) enum Rank {
+    Overtaken = 0,
+    Latecomer = 1,
+}
+
+pub(crate) fn hold_back_as(rank: Rank) {
+    if with_current(|thread| thread.hold_with(rank as u64)).is_none() {
+        hold_back();
+    }
+}
+
+fn with_current(call: impl FnOnce(&SimulatedThread)) -> Option<()> {
     interpose::with_kernel(|_| {
         CURRENT.with_borrow(|current| call(current.as_ref().expect("a simulated thread")))
     })
@@ -424,8 +437,13 @@ impl SimulatedThread {
         if state.has_timeouts && state.pause_rate > 0 && state.once_in(6) {
             return self.pause(state);
         }
-        state.slot(self.number).priority = state.random.draw();
+        let priority = state.random.draw();
         drop(state);
+        self.hold_with(priority);
+    }
+
+    fn hold_with(&self, priority: u64) {
+        self.state().slot(self.number).priority = priority;
         self.block(Event::OthersBlocked, Some(Timeout::After(HOLD_MAX)));
     }
 

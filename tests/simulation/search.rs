@@ -10,7 +10,8 @@ use redrive_tests::scale::scaled;
 
 use crate::IS_TRACING;
 use crate::events::COUNTED;
-use crate::history::{FaultKind, History, Operation};
+use crate::faults::FaultKind;
+use crate::history::{History, Operation};
 use crate::planted::{self, Bug};
 use crate::rules::Invariant;
 use crate::runner::run;
@@ -97,6 +98,7 @@ fn check_floors(coverage: &Coverage, histories: u64) {
         "compared producers",
         "compared tables",
         "complete compactions",
+        "crashes at acknowledgements",
         "deferred snapshots",
         "deleted segments",
         "diverged followers",
@@ -110,6 +112,7 @@ fn check_floors(coverage: &Coverage, histories: u64) {
         "offsets beyond the end",
         "offsets checkpoints",
         "recovery checkpoints",
+        "refused commits among others",
         "refused directories",
         "replayed ids",
         "retries in later steps",

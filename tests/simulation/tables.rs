@@ -11,7 +11,9 @@ use crate::history::{Focus, Tables};
 use crate::model::{TOPICS, Target};
 use crate::observe::topic_number;
 use crate::planted::Bug;
+use crate::process::Process;
 use crate::rules::{Checked, Invariant};
+use crate::scheduler::lock;
 use crate::world::World;
 
 /// The keys that a comparison looks up. Iteration covers all.
@@ -76,6 +78,19 @@ pub(crate) fn check_tables(world: &World, store: &Store, may_fail: bool) -> Chec
             Err(error) => Invariant::Availability
                 .require(may_fail, || format!("the table of {} failed: {error}", topic.name()))?,
         }
+    }
+    Ok(())
+}
+
+/// Has a process without faults hold a current table of each topic, which must then follow the next change.
+pub(crate) fn keep_tables(world: &World, process: &Process) -> Checked {
+    for topic in TOPICS.into_iter().filter_map(|name| process.store.get_topic(name)) {
+        let failed = |error| {
+            Invariant::Availability.violated(format!("the table of {} failed: {error}", topic.name()))
+        };
+        let table = topic.table_with(options(world)).map_err(failed)?;
+        table.len().map_err(failed)?;
+        let _replaced = lock(&process.tables).insert(topic_number(&topic), table);
     }
     Ok(())
 }
@@ -233,30 +248,48 @@ fn expect(logs: &[Log], step: usize) -> Shown {
     shown
 }
 
+enum Read {
+    Lookups,
+    IsEmpty,
+    Len,
+    Records,
+    Snapshots,
+}
+
 fn show<'k>(
     world: &World,
     topic: &Topic,
     table: &Table,
-    keys: impl Iterator<Item = &'k String>,
+    mut keys: impl Iterator<Item = &'k String>,
 ) -> Result<Shown, StoreError> {
-    let mut shown = Shown {
-        len: table.len()?,
-        is_empty: table.is_empty()?,
-        records: entries(table.iter()?)?,
-        ..Shown::default()
-    };
-    for key in keys {
-        let value = if world.has_bug(Bug::TableAsksOnePartition) {
-            table.snapshot(topic.partition_for(key))?.get(key)?
-        } else {
-            table.get(key)?
-        };
-        let record = table.record(key)?.as_ref().map(Entry::of);
-        shown.lookups.insert(key.clone(), (value.as_deref().map(text), record));
-    }
-    for partition in 0..topic.partition_count() {
-        let snapshot = table.snapshot(partition)?;
-        shown.partitions.push((snapshot.offset(), entries(snapshot.iter())?));
+    let mut shown = Shown::default();
+    // The first read brings the table up to date for the others, so they take turns.
+    let mut reads = [Read::Lookups, Read::IsEmpty, Read::Len, Read::Records, Read::Snapshots];
+    let first = world.model().step % reads.len();
+    reads.rotate_left(first);
+    for read in reads {
+        match read {
+            Read::Lookups => {
+                for key in keys.by_ref() {
+                    let value = if world.has_bug(Bug::TableAsksOnePartition) {
+                        table.snapshot(topic.partition_for(key))?.get(key)?
+                    } else {
+                        table.get(key)?
+                    };
+                    let record = table.record(key)?.as_ref().map(Entry::of);
+                    shown.lookups.insert(key.clone(), (value.as_deref().map(text), record));
+                }
+            }
+            Read::IsEmpty => shown.is_empty = table.is_empty()?,
+            Read::Len => shown.len = table.len()?,
+            Read::Records => shown.records = entries(table.iter()?)?,
+            Read::Snapshots => {
+                for partition in 0..topic.partition_count() {
+                    let snapshot = table.snapshot(partition)?;
+                    shown.partitions.push((snapshot.offset(), entries(snapshot.iter())?));
+                }
+            }
+        }
     }
     Ok(shown)
 }

@@ -8,7 +8,8 @@ use std::time::Duration;
 use redrive::{Durability, GroupCommit, Store, StoreOptions};
 
 use crate::disk::Disk;
-use crate::history::{FaultKind, History, Mode, Operation, Settings, Syncs};
+use crate::faults::FaultKind;
+use crate::history::{History, Mode, Operation, Settings, Syncs};
 use crate::model::{Model, Place};
 use crate::operations::{Client, Sequencer, Unfetched};
 use crate::planted::Bug;

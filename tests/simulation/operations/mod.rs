@@ -10,6 +10,7 @@ mod topic;
 
 use std::fmt::Display;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::Duration;
 
@@ -105,7 +106,10 @@ impl<'a> Action<'a> {
             Operation::Refetch => self.refetch(),
             Operation::Close => self.finish("close", self.process.close()).map(drop),
             Operation::Crash => {
-                thread::sleep(Duration::from_millis(self.random.below(30)));
+                let answers = *self.random.pick(&[0, 1, 1, 2]);
+                self.process.answers_until_crash.store(answers, Relaxed);
+                let is_aimed = answers > 0 && !self.concurrent.is_empty();
+                thread::sleep(Duration::from_millis(self.random.below(if is_aimed { 300 } else { 30 })));
                 self.world.crash(self.random.draw());
                 self.world.count_success(Operation::Crash);
                 Ok(())
@@ -165,6 +169,11 @@ impl<'a> Action<'a> {
     fn counted<T>(&self, answer: Checked<Option<T>>) -> Checked<Option<T>> {
         if let Ok(Some(_)) = answer {
             self.world.count_success(self.operation);
+            let answers = &self.process.answers_until_crash;
+            if answers.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)) == Ok(1) {
+                self.world.crash(self.world.disk.fingerprint());
+                self.world.count_event("crashes at acknowledgements", 1);
+            }
         }
         answer
     }

@@ -2,10 +2,12 @@
 
 use redrive::batch::NewRecord;
 use redrive::store::CommittedOffsets;
-use redrive::{CoordinatorError, Producer, StoreError, Topic, Transaction, block_on};
+use redrive::{
+    CoordinatorError, InitProducerIdRequest, Producer, StoreError, Topic, TopicConfig, Transaction, block_on,
+};
 
 use super::{Action, Chosen};
-use crate::history::{Focus, Operation};
+use crate::history::{Focus, Operation, Syncs};
 use crate::model::{Fate, PRODUCER_IDS, Place, READERS, Target, headers, value};
 use crate::observe::topic_number;
 use crate::planted::Bug;
@@ -14,6 +16,9 @@ use crate::scheduler::lock;
 
 /// Three such values make a commit that writes its own batches, and one bypasses the journal.
 const LARGE_BYTES: usize = 90 << 10;
+
+/// An id and a topic outside the model, for commits that must be refused.
+const DOOMED: &str = "doomed";
 
 /// A transaction that is filled but not committed.
 pub(crate) struct Prepared {
@@ -38,14 +43,47 @@ impl Action<'_> {
             filled.extend(self.fill_any()?);
         }
         let mut started = Vec::new();
+        let mut doomed = self.fill_doomed()?;
+        let mut refused = None;
         for Prepared { transaction, number, serials, slot } in filled {
+            if let Some(doomed) = doomed.take_if(|_| self.random.once_in(2)) {
+                refused = Some(doomed.commit_async());
+            }
             self.request_commit(number, &serials);
             started.push((transaction.commit_with_offsets_async(), number, serials, slot));
         }
         for (commit, number, serials, slot) in started {
             self.end_commit(block_on(commit).map(Some), number, &serials, slot, false)?;
         }
-        Ok(())
+        let Some(refused) = refused else { return Ok(()) };
+        self.world.count_event("refused commits among others", 1);
+        Invariant::Fencing.require(block_on(refused).is_err(), || {
+            "a commit has succeeded after the loss of its id or topic".to_owned()
+        })
+    }
+
+    /// Sometimes returns a transaction that has lost its id to a remote client, or one of its topics.
+    fn fill_doomed(&mut self) -> Checked<Option<Transaction>> {
+        if !self.concurrent.is_empty() || self.random.once_in(4) {
+            return Ok(None);
+        }
+        let Some(Chosen { topic, place }) = self.choose_partition() else { return Ok(None) };
+        let loses_topic = !self.world.is_replicated() && self.random.once_in(4);
+        let store = self.store();
+        let fill = || {
+            let mut transaction = store.producer(DOOMED)?.begin()?;
+            // The model does not know this record, so no reader may ever see it.
+            transaction.send(&topic, place.partition, DOOMED, DOOMED)?;
+            if loses_topic {
+                transaction.send(&store.topic(DOOMED, TopicConfig::partitions(1))?, 0, DOOMED, DOOMED)?;
+                store.delete_topic(DOOMED)?;
+            } else {
+                let request = InitProducerIdRequest::new(60_000);
+                block_on(store.broker().init_producer_id(Some(DOOMED.as_bytes()), &request))?;
+            }
+            Ok::<_, StoreError>(transaction)
+        };
+        self.answer("a doomed transaction", fill(), self.may_fail())
     }
 
     /// Commits a position for every reader in a topic's first partition.
@@ -139,6 +177,7 @@ impl Action<'_> {
         let value = value(serial, len);
         let Chosen { topic, place } = chosen;
         let record = NewRecord { key: Some(key.as_bytes()), value: Some(&value), ..NewRecord::default() };
+        let writes = self.world.disk.writes();
         let appended = match self.random.below(6) {
             0 | 1 => topic.append(place.partition, &key, &value),
             2 | 3 => topic.append_record(place.partition, &record),
@@ -148,6 +187,9 @@ impl Action<'_> {
         if let Err(StoreError::TooLarge { .. }) = appended {
             self.world.model().set_fate(number, Fate::Uncommitted);
         } else if let Some(offset) = self.finish_write("append", appended)? {
+            if self.world.settings.syncs != Syncs::PageCache {
+                self.world.disk.require_synced_after(writes)?;
+            }
             let mut model = self.world.model();
             model.set_fate(number, Fate::Acknowledged);
             model.writes[serial].offset = Some(offset);

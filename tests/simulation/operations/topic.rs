@@ -6,10 +6,11 @@ use std::thread;
 use std::time::Duration;
 
 use redrive::io::Storage;
-use redrive::{StoreError, Topic, TopicConfig, block_on};
+use redrive::{Partition, StoreError, Topic, TopicConfig, block_on};
 
 use super::{Action, Chosen};
 use crate::history::{Focus, Operation, UNSET};
+use crate::lookups::{frames, stored_bytes};
 use crate::model::{Policy, TOPICS, TopicVersion};
 use crate::observe::{topic_id, version};
 use crate::planted::Bug;
@@ -53,8 +54,9 @@ impl Action<'_> {
         let number = model.topics.len();
         model.topics.push(Policy::default());
         drop(model);
-        let has_focus = self.world.settings.focus != Focus::Everything;
-        let partitions = if has_focus { 1 } else { *self.random.pick(&[1, 2, 2, 3]) };
+        let is_narrow =
+            !matches!(self.world.settings.focus, Focus::Everything | Focus::Tables | Focus::Recovery);
+        let partitions = if is_narrow { 1 } else { *self.random.pick(&[1, 2, 2, 3]) };
         let wanted = TopicVersion { number, partitions, properties: self.choose_properties() };
         let config = config(&wanted).id(topic_id(number));
         self.world.model().propose(name, Some(wanted.clone()));
@@ -84,7 +86,13 @@ impl Action<'_> {
             wanted.properties.extend(self.choose_properties());
         }
         self.world.model().propose(name, Some(wanted.clone()));
-        let changed = self.store().topic(name, config(&wanted));
+        // A property that the call leaves out keeps its value.
+        let mut change = wanted.clone();
+        if !self.random.once_in(3) {
+            let current = version(&topic).properties;
+            change.properties.retain(|property, value| current.get(property) != Some(value));
+        }
+        let changed = self.store().topic(name, config(&change));
         self.configured(name, wanted, changed)
     }
 
@@ -165,9 +173,13 @@ impl Action<'_> {
             Vec::from(PROPERTIES.map(|(property, values)| (property, *self.random.pick(values))));
         // A later value replaces an earlier one.
         properties.extend_from_slice(match self.world.settings.focus {
-            Focus::Everything => POLICIES[self.random.below(POLICIES.len() as u64) as usize],
+            Focus::Everything | Focus::Administration => {
+                POLICIES[self.random.below(POLICIES.len() as u64) as usize]
+            }
             Focus::Backups => &[("cleanup.policy", "compact"), ("segment.bytes", "1500")],
-            Focus::TornWrites | Focus::Offsets => &[("cleanup.policy", "delete"), ("segment.bytes", "20000")],
+            Focus::TornWrites | Focus::Offsets | Focus::Recovery => {
+                &[("cleanup.policy", "delete"), ("segment.bytes", "20000")]
+            }
             Focus::Tables | Focus::Clients if self.random.once_in(3) => &[("cleanup.policy", "compact")],
             Focus::Tables | Focus::Clients => &[("cleanup.policy", "compact"), ("delete.retention.ms", "0")],
             Focus::Retention if self.random.once_in(2) => {
@@ -198,7 +210,11 @@ impl Action<'_> {
         }
         let Some(Chosen { topic, place }) = self.choose_partition() else { return Ok(()) };
         let Ok(partition) = topic.partition(place.partition) else { return Ok(()) };
-        let before = self.random.below(partition.offsets().high_watermark.0.unsigned_abs() + 1) as i64;
+        let end = partition.offsets().high_watermark.0;
+        let mut before = self.random.below(end.unsigned_abs() + 1) as i64;
+        if self.random.once_in(2) {
+            before = inside_last_long_batch(&partition).filter(|offset| *offset <= end).unwrap_or(before);
+        }
         let raise = |starts: &mut BTreeMap<i32, i64>| {
             let start = starts.entry(place.partition).or_default();
             *start = before.max(*start);
@@ -279,6 +295,12 @@ impl Action<'_> {
         self.backup = Some((target, is_complete));
         Ok(())
     }
+}
+
+/// An offset that splits a batch whose records are unlikely to be superseded yet.
+fn inside_last_long_batch(partition: &Partition) -> Option<i64> {
+    let bytes = stored_bytes(&partition.log().view()).ok()?;
+    frames(&bytes).filter(|batch| batch.records_count() > 1).last().map(|batch| batch.last_offset().0)
 }
 
 fn config(version: &TopicVersion) -> TopicConfig {

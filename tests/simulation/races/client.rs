@@ -12,7 +12,7 @@ use super::counter::{CONTESTED, NAMES, Place, STATE};
 use super::plan::Operation;
 use super::race::{Platform, Race};
 use super::session::{Attempt, PlannedPanic, Session, Stop};
-use crate::history::{Fault, FaultKind};
+use crate::faults::{Fault, FaultKind};
 use crate::rules::{Checked, Invariant};
 use crate::scheduler::{hold_back, lock};
 use crate::trace;
@@ -92,6 +92,7 @@ impl Client<'_> {
                 let _table = lock(&session.table).take();
             }
             Operation::DeleteTopic => self.delete_topic()?,
+            Operation::MisplaceKeys => self.misplace_keys()?,
             Operation::UseOldHandles => self.use_old_handles()?,
             Operation::Close => {
                 session.may_fail.store(true, Relaxed);

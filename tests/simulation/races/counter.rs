@@ -11,13 +11,14 @@ use redrive::store::Record;
 use crate::rules::{Checked, Invariant};
 
 /// The name of each counter is also its transactional id and its reader.
-pub(super) const NAMES: [&str; 7] = ["own-0", "own-1", "own-2", "contested", "remote", "plain-0", "plain-1"];
+pub(super) const NAMES: [&str; 8] =
+    ["own-0", "own-1", "own-2", "contested", "remote", "plain-0", "plain-1", "plain-2"];
 /// One client at a time commits to each of these.
 pub(super) const OWNED: [usize; 3] = [0, 1, 2];
 pub(super) const CONTESTED: usize = 3;
 pub(super) const REMOTE: usize = 4;
-/// These have one record for each count, outside any transaction.
-pub(super) const APPENDED: [usize; 2] = [5, 6];
+/// These have one record for each count, outside any transaction. Two share a partition.
+pub(super) const APPENDED: [usize; 3] = [5, 6, 7];
 
 /// A client's open transaction would hide the commits of others, so it has a topic of its own.
 pub(super) const TOPICS: [&str; 3] = ["events", "state", "remote"];
@@ -95,7 +96,8 @@ impl Counter {
         let place = |topic, partition: usize| Place { topic, partition: partition as i32 % partitions };
         let mut places = match number {
             REMOTE => vec![place(REMOTE_EVENTS, 0), place(REMOTE_EVENTS, 1)],
-            _ if APPENDED.contains(&number) => vec![place(number % 2, 0)],
+            _ if number == APPENDED[2] => vec![place(STATE, 0)],
+            _ if APPENDED.contains(&number) => vec![place(EVENTS, 0)],
             0 => vec![place(STATE, 0), place(STATE, 1), place(EVENTS, 0)],
             _ => vec![place(STATE, 0), place(EVENTS, number)],
         };

@@ -112,7 +112,7 @@ fn refused<T>(call: &str, result: Result<T, StoreError>) -> Checked {
     Invariant::Topics.require(result.is_err(), || format!("{call} has succeeded after a close or deletion"))
 }
 
-fn concurrently<A: Send, B>(one: impl FnOnce() -> A + Send, other: impl FnOnce() -> B) -> (A, B) {
+pub(super) fn concurrently<A: Send, B>(one: impl FnOnce() -> A + Send, other: impl FnOnce() -> B) -> (A, B) {
     thread::scope(|scope| {
         let thread = scope.spawn(one);
         // The scope would replace the thread's panic with one of its own.

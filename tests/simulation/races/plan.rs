@@ -5,7 +5,9 @@ use std::time::Duration;
 use redrive::{Durability, GroupCommit};
 use redrive_tests::logs::Rng;
 
-const ROUNDS: usize = 16;
+use crate::preemption::Window;
+
+const ROUNDS: usize = 19;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Operation {
@@ -31,6 +33,8 @@ pub(super) enum Operation {
     ReleaseTable,
     /// Creates, uses and deletes a topic of its own.
     DeleteTopic,
+    /// Reads the table of a new topic while each partition gets its first key that belongs elsewhere by default.
+    MisplaceKeys,
     /// Uses a store that was closed, and a snapshot that may be from it.
     UseOldHandles,
     Close,
@@ -66,7 +70,7 @@ pub(super) const WEIGHTS: [(Operation, u64); 22] = [
 ];
 
 /// Operations that share a protocol, and that a random mix seldom brings together. Each gets a thread.
-const MEETINGS: [&[Operation]; 8] = {
+const MEETINGS: [&[Operation]; 9] = {
     use Operation::{Append, Backup, Commit, Compact, Get, Position, Read, Rival, Snapshot, Wait};
     [
         &[Commit, Commit, Rival],
@@ -76,7 +80,31 @@ const MEETINGS: [&[Operation]; 8] = {
         &[Commit, Rival, Compact, Read, Get],
         &[Commit, Rival, Position, Position],
         &[Commit, Append, Append, Wait],
+        &[Append, Append, Append],
         &[Commit, Commit, Rival, Backup],
+    ]
+};
+
+/// An operation, and one that overtakes it. Nothing follows that could make up for a lost wake-up.
+const PAIRS: [[Operation; 2]; 16] = {
+    use Operation::{Append, Commit, Compact, Get, Position, Read, Rival, Snapshot, Sync, Wait};
+    [
+        [Commit, Commit],
+        [Commit, Commit],
+        [Commit, Rival],
+        [Rival, Commit],
+        [Rival, Rival],
+        [Append, Append],
+        [Append, Commit],
+        [Commit, Append],
+        [Sync, Append],
+        [Compact, Commit],
+        [Commit, Wait],
+        [Wait, Commit],
+        [Get, Commit],
+        [Read, Commit],
+        [Snapshot, Commit],
+        [Position, Rival],
     ]
 };
 
@@ -107,6 +135,8 @@ pub(super) struct Round {
     pub(super) seed: u64,
     /// With timeouts, background tasks start during the round. Without them, every wait needs its wake-up.
     pub(super) has_timeouts: bool,
+    /// Where the first thread is when the others start, unless all start together.
+    pub(super) window: Option<Window>,
     /// The operations of each thread.
     pub(super) clients: Vec<Vec<Operation>>,
 }
@@ -130,8 +160,22 @@ pub(super) fn generate(seed: u64) -> (Settings, Vec<Round>) {
         if random.once_in(2) {
             clients = random.pick(&MEETINGS).iter().map(|operation| vec![*operation]).collect();
         }
+        let mut window = None;
+        if random.once_in(80) {
+            clients = vec![vec![Operation::MisplaceKeys]];
+        } else if random.below(5) < 2 {
+            let [first, second] = *random.pick(&PAIRS);
+            let is_short = first.is_read() || first == Operation::Wait;
+            window = Some(if is_short {
+                Window::Early
+            } else {
+                *random.pick(&[Window::NewSite, Window::AfterCheck])
+            });
+            clients = vec![vec![first], vec![second]];
+        }
         rounds.push(Round {
             seed: random.draw(),
+            window,
             has_timeouts: needs_timeouts || random.once_in(4),
             clients,
         });
@@ -143,7 +187,7 @@ pub(super) fn generate(seed: u64) -> (Settings, Vec<Round>) {
         vec![Operation::Commit],
         vec![*random.pick(&operations)],
     ];
-    rounds.push(Round { seed: random.draw(), has_timeouts: needs_timeouts, clients });
+    rounds.push(Round { seed: random.draw(), has_timeouts: needs_timeouts, window: None, clients });
     // After a fault, the coordinator retries with a backoff.
     for round in &mut rounds {
         let mut operations = round.clients.iter().flatten();

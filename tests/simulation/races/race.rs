@@ -19,9 +19,9 @@ use super::plan::{self, Operation, Round, Settings};
 use super::reads::Waiter;
 use super::session::{Attempt, Session};
 use crate::disk::Disk;
-use crate::history::FaultKind;
+use crate::faults::FaultKind;
 use crate::rules::{Checked, Invariant};
-use crate::scheduler::{Scheduler, lock};
+use crate::scheduler::{Rank, Scheduler, hold_back_as, lock};
 use crate::{preemption, trace};
 
 /// How often each operation has succeeded.
@@ -103,13 +103,22 @@ impl Race<'_> {
     /// Returns the operations that have succeeded.
     fn run_round(&self, session: &Session, round: &Round) -> Checked<Vec<Operation>> {
         let mut random = Rng::new(round.seed);
+        if let Some(window) = round.window {
+            preemption::overtake(window, &mut Rng::new(!round.seed));
+        }
         let mut new_client = || Client { race: self, session, random: Rng::new(random.draw()) };
         let results = thread::scope(|scope| {
             let mut threads = Vec::new();
             for (number, operations) in round.clients.iter().enumerate() {
                 let mut client = new_client();
                 let builder = thread::Builder::new().name(format!("{number} {operations:?}"));
-                threads.push(builder.spawn_scoped(scope, move || client.run(operations)).expect("a thread"));
+                let run = move || {
+                    if number > 0 && round.window.is_some() {
+                        hold_back_as(Rank::Latecomer);
+                    }
+                    client.run(operations)
+                };
+                threads.push(builder.spawn_scoped(scope, run).expect("a thread"));
             }
             Vec::from_iter(
                 threads.into_iter().map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic))),

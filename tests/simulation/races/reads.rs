@@ -6,15 +6,16 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use redrive::store::Record;
-use redrive::{StoreError, block_on};
+use redrive::{StoreError, TopicConfig, block_on};
 
 use super::client::Client;
 use super::counter::{Counter, LAST_KEY, NAMES, Place, STATE, View, by_counter, decode, live_keys, values};
-use super::handles::KeptSnapshot;
+use super::handles::{KeptSnapshot, concurrently};
 use super::race::Backup;
 use super::session::Attempt;
+use crate::preemption::{Window, overtake};
 use crate::rules::{Checked, Invariant};
-use crate::scheduler::lock;
+use crate::scheduler::{Rank, hold_back_as, lock};
 
 /// A count for each counter.
 type Counts = [u64; NAMES.len()];
@@ -69,6 +70,35 @@ impl<'a> Client<'a> {
         let count = decode(table.get(counter.key(partition, LAST_KEY))?.as_deref());
         counter.observe(view, floor, count)?;
         Ok(count)
+    }
+
+    /// The counters' keys ignore the partitioner, so lookups in their table never skip a partition.
+    pub(super) fn misplace_keys(&mut self) -> Attempt {
+        const PARTITIONS: i32 = 3;
+        let store = &self.session.store;
+        let topic = store.create_topic("placed", TopicConfig::partitions(PARTITIONS))?;
+        let table = topic.table()?;
+        let mut keys = (0..u32::MAX).map(u32::to_be_bytes);
+        for partition in 0..PARTITIONS {
+            let placed = keys.find(|key| topic.partition_for(key) == partition).expect("a key");
+            let misplaced = keys.find(|key| topic.partition_for(key) != partition).expect("a key");
+            topic.append(partition, placed, "value")?;
+            overtake(Window::Early, &mut self.random);
+            let append = || {
+                hold_back_as(Rank::Latecomer);
+                topic.append(partition, misplaced, "value")
+            };
+            let (appended, read) = concurrently(append, || table.get(misplaced));
+            appended?;
+            read?;
+            for key in [misplaced, placed] {
+                Invariant::Tables.require(table.get(key)?.is_some(), || {
+                    format!("the acknowledged {key:?} of partition {partition} is missing")
+                })?;
+            }
+        }
+        store.delete_topic(topic.name())?;
+        Ok(())
     }
 
     pub(super) fn position(&self, counter: &Counter) -> Attempt<u64> {

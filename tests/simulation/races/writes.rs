@@ -6,13 +6,15 @@ use std::time::Duration;
 use redrive::TransactionVersion::V2;
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::{
-    Clock, CoordinatorError, InitProducerIdRequest, Offset, Producer, StoreError, SystemClock, Transaction,
-    block_on,
+    Clock, CoordinatorError, Durability, InitProducerIdRequest, Offset, Producer, StoreError, SystemClock,
+    Transaction, block_on,
 };
 
 use super::client::Client;
 use super::counter::{APPENDED, CONTESTED, Counter, EVENTS, LAST_KEY, OWNED, REMOTE, encode};
+use super::race::{Platform, Race};
 use super::session::{Attempt, Stop};
+use crate::disk::Disk;
 use crate::rules::Invariant;
 use crate::scheduler::lock;
 
@@ -24,17 +26,28 @@ struct Request<'a> {
     counter: &'a Counter,
     count: u64,
     is_refused: bool,
+    /// The simulated disk, if the store syncs it, and its writes before the request.
+    disk: Option<(&'a Disk, u64)>,
 }
 
 impl<'a> Request<'a> {
-    fn new(counter: &'a Counter, count: u64) -> Self {
+    fn new(race: &Race<'a>, counter: &'a Counter, count: u64) -> Self {
         counter.requested.raise(count);
-        Self { counter, count, is_refused: false }
+        let disk = match race.platform {
+            Platform::Simulated(_, disk) if race.settings.durability != Durability::PageCache => {
+                Some((&**disk, disk.writes()))
+            }
+            _ => None,
+        };
+        Self { counter, count, is_refused: false, disk }
     }
 
     fn finish<T>(mut self, result: Result<T, StoreError>) -> Attempt {
         self.is_refused = result.as_ref().is_err_and(StoreError::is_fenced);
         result?;
+        if let Some((disk, writes)) = self.disk {
+            disk.require_synced_after(writes)?;
+        }
         self.counter.acknowledge(self.count);
         Ok(())
     }
@@ -48,9 +61,17 @@ impl Drop for Request<'_> {
     }
 }
 
-impl Client<'_> {
+impl<'a> Client<'a> {
+    /// Prefers a counter that no other client holds, because a wait in the workload races with nothing in the store.
+    fn choose_counter(&mut self, numbers: &[usize]) -> &'a Counter {
+        let chosen = self.random.pick(numbers);
+        let is_free = |number: &&usize| self.session.producers[**number].try_lock().is_ok();
+        let free = [chosen].into_iter().chain(numbers).find(is_free);
+        &self.race.counters[*free.unwrap_or(chosen)]
+    }
+
     pub(super) fn commit(&mut self) -> Attempt {
-        let counter = &self.race.counters[*self.random.pick(&OWNED)];
+        let counter = self.choose_counter(&OWNED);
         let mut kept = lock(&self.session.producers[counter.number]);
         let (producer, mut count) = kept.take().map_or_else(|| self.take_id(counter), Ok)?;
         // The commits of one producer run in call order, whether or not their futures are kept.
@@ -58,7 +79,7 @@ impl Client<'_> {
         if self.random.once_in(4) {
             count += 1;
             let transaction = self.fill(&producer, counter, count)?;
-            let started = (Request::new(counter, count), transaction.commit_async());
+            let started = (Request::new(self.race, counter, count), transaction.commit_async());
             earlier = self.random.once_in(2).then_some(started);
         }
         self.increment(&producer, counter, count + 1)?;
@@ -83,7 +104,7 @@ impl Client<'_> {
         let (producer, count) = kept.map_or_else(|| self.take_id(counter), Ok)?;
         if self.random.once_in(4) {
             let transaction = self.fill(&producer, counter, count + 1)?;
-            let request = Request::new(counter, count + 1);
+            let request = Request::new(self.race, counter, count + 1);
             // A caller with a timeout gives up on the commit, then on a new producer, and starts again.
             self.abandon(transaction.commit_async()).map_or(Ok(()), |result| request.finish(result))?;
             self.abandon(self.session.store.producer_async(counter.name())).transpose()?;
@@ -102,7 +123,7 @@ impl Client<'_> {
 
     fn increment(&mut self, producer: &Producer, counter: &Counter, count: u64) -> Attempt {
         let transaction = self.fill(producer, counter, count)?;
-        let request = Request::new(counter, count);
+        let request = Request::new(self.race, counter, count);
         let is_async = self.random.once_in(3);
         request.finish(if is_async { block_on(transaction.commit_async()) } else { transaction.commit() })?;
         self.read_back(counter)
@@ -149,20 +170,22 @@ impl Client<'_> {
     }
 
     pub(super) fn append(&mut self) -> Attempt {
-        let counter = &self.race.counters[*self.random.pick(&APPENDED)];
+        let counter = self.choose_counter(&APPENDED);
         let _only_writer = lock(&self.session.producers[counter.number]);
         let count = self.next_count(counter)?;
         let partition = counter.places[0].partition;
         let topic = &self.session.topics[counter.places[0].topic];
         let key = counter.key(partition, LAST_KEY);
-        let value = encode(count, self.choose_len());
-        let request = Request::new(counter, count);
-        match self.random.below(4) {
-            0 => request.finish(block_on(topic.append_async(partition, key, value)))?,
-            1 => {
+        // With some thresholds, only the longer appends to a log bypass the journal.
+        let is_longer = counter.places[0].topic == EVENTS && self.random.once_in(2);
+        let value = encode(count, if is_longer { 640 } else { self.choose_len() });
+        let request = Request::new(self.race, counter, count);
+        match self.random.below(5) {
+            0 | 1 => request.finish(block_on(topic.append_async(partition, key, value)))?,
+            2 => {
                 // It continues, and precedes the next one.
                 self.abandon(topic.append_async(partition, key, value)).transpose()?;
-                let next = Request::new(counter, count + 1);
+                let next = Request::new(self.race, counter, count + 1);
                 next.finish(block_on(topic.append_async(partition, key, encode(count + 1, 8))))?;
             }
             _ => request.finish(topic.append(partition, key, value))?,
@@ -203,7 +226,7 @@ impl Client<'_> {
             1 => return Ok(end(false).map(drop)?),
             _ => {}
         }
-        let _request = Request::new(counter, count);
+        let _request = Request::new(self.race, counter, count);
         end(true)?;
         // The answer precedes the markers.
         counter.durable.raise(count);
