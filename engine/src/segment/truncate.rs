@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::files::Location;
+use super::SegmentFileKind;
 use super::index::TimeIndexEntry;
 use super::segment::{Segment, TimestampOffset};
 use super::writer::SegmentWriter;
-use super::{SegmentFileKind, SegmentFileState};
 use crate::batch::cursor::BatchCursor;
 use crate::error::Error;
 use crate::io::WritableFile;
@@ -17,6 +16,10 @@ use crate::types::Offset;
 /// Before it copies a pinned segment, a truncation waits for its readers for 1 ms per this many bytes, a small fraction of
 /// the time that the copy takes.
 const BYTES_PER_WAIT: u64 = 16 << 20;
+
+/// The temporary name of a truncated copy. Recovery removes `.cleaned` files, as Kafka does. It cannot have its segment's
+/// offset, because a compaction pass may be writing a file of that name.
+const COPY: &str = "09223372036854775807.log.cleaned";
 
 /// Which files a recovery writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -148,11 +151,9 @@ pub(super) fn truncate_log_file(
         return Ok(Arc::clone(&segment.log));
     }
     let location = segment.location();
-    // Recovery removes a `.cleaned` file if this is interrupted.
-    let copy_path =
-        Location { state: SegmentFileState::Cleaned, ..location.clone() }.path(SegmentFileKind::Log);
+    let copy_path = location.directory.join(COPY);
     let storage = &*segment.storage;
-    // It would also discard a `.swap` file that a power loss brings back, so earlier renames must be durable.
+    // A `.swap` file that a power loss brings back would replace the copy, so earlier renames must be durable.
     storage.sync_directory(&location.directory).map_err(Error::sync(&location.directory))?;
     remove_if_there(storage, &copy_path).map_err(Error::io("remove", &copy_path))?;
     let copy = storage.copy_start(&path, &copy_path, kept).map_err(Error::io("copy the start of", &path))?;

@@ -322,6 +322,19 @@ fn truncation_replaces_the_file_only_while_a_reader_has_it() {
 }
 
 #[test]
+fn a_truncation_that_copies_a_segment_leaves_the_cleaners_output_alone() {
+    let disk = OnDisk::new();
+    let known = random_batches(&mut Rng::new(3), 0, 5);
+    let mut writer = disk.create();
+    known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
+    let output = disk.log().with_extension("log.cleaned");
+    fs::write(&output, "compacted").expect("a file");
+    let _pinned = writer.segment().bytes().expect("bytes");
+    writer.truncate_to(Offset(known[3].records[0].0), 0).expect("a truncation");
+    assert_eq!(fs::read_to_string(output).ok().as_deref(), Some("compacted"));
+}
+
+#[test]
 fn lookups_are_correct_despite_wrong_index_entries() {
     for seed in 0..scaled(6, 30) {
         let mut rng = Rng::new(seed);
@@ -547,7 +560,7 @@ fn a_truncation_syncs_the_copy_and_indexes_before_the_rename_and_the_directory_a
     let _held = Arc::clone(writer.segment());
     writer.truncate_to(Offset(known[20].last), 0).expect("a truncation");
     let log = path(0, SegmentFileKind::Log);
-    let copy = Path::new(DIRECTORY).join("00000000000000000000.log.cleaned");
+    let copy = Path::new(DIRECTORY).join("09223372036854775807.log.cleaned");
     let operations = &storage.operations()[from..];
     let position = |wanted: Operation| {
         operations
