@@ -80,6 +80,8 @@ impl Client<'_> {
         refused("a table", table.get("key"))?;
         refused("an append", topic.append(0, "key", "value"))?;
         refused("compaction", topic.compact())?;
+        // A store that has stopped leaves the positions to the next open.
+        store.check()?;
         let left = block_on(store.broker().fetch_offsets(name, None, false))?;
         Ok(Invariant::Topics.require(left.is_empty(), || format!("a deleted topic has left {left:?}"))?)
     }

@@ -77,6 +77,8 @@ impl Store {
         self.0.requests.offsets.forget_failed_loads();
         let broker = self.broker();
         block_on(broker.delete_topic_offsets(topic))?;
+        // A store that is closing may have given up its partitions, and then none was searched.
+        self.0.context().check()?;
         if !options.durability.is_synced() {
             for groups in block_on(broker.group_partitions())? {
                 let partition = groups.partition();
