@@ -20,6 +20,8 @@ use crate::rules::{Checked, Invariant};
 use crate::scheduler::lock;
 
 const TIMEOUT_MS: i32 = 60_000;
+/// The transactional id that writes to the internal topics.
+pub(super) const INTRUDER: &str = "intruder";
 
 /// A transactional client. After a failed request it starts again, as a new instance of an application would.
 #[derive(Default)]
@@ -491,7 +493,7 @@ impl Action<'_> {
         let result = match self.random.below(4) {
             0 => topic.append(0, "key", "value").map(drop),
             1 => topic.delete_records(0, 1).map(drop),
-            2 => self.store().producer("intruder").and_then(|producer| {
+            2 => self.store().producer(INTRUDER).and_then(|producer| {
                 let mut transaction = producer.begin()?;
                 transaction.send(&topic, 0, "key", "value")?;
                 transaction.commit()

@@ -6,6 +6,7 @@ use redrive::{
     CoordinatorError, InitProducerIdRequest, Producer, StoreError, Topic, TopicConfig, Transaction, block_on,
 };
 
+use super::broker::INTRUDER;
 use super::{Action, Chosen};
 use crate::history::{Focus, Operation, Syncs};
 use crate::model::{Fate, PRODUCER_IDS, Place, READERS, Target, headers, value};
@@ -203,6 +204,7 @@ impl Action<'_> {
             lock(current).take();
             self.producer(slot)?;
         }
+        self.answer(INTRUDER, self.store().producer(INTRUDER), self.may_be_interrupted())?;
         self.restart_clients()?;
         self.world.count_success(self.operation);
         Ok(())
