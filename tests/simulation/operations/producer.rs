@@ -253,9 +253,10 @@ impl Action<'_> {
     /// With `number`, the model counts it as a part of that transaction.
     fn begin(&self, slot: usize, number: Option<usize>) -> Checked<Option<Prepared>> {
         let Some(producer) = self.producer(slot)? else { return Ok(None) };
+        let begun = producer.begin();
         // A concurrent commit of the same producer may have failed.
         let may_fail = self.may_be_interrupted() || self.concurrent.contains(&Operation::CommitPrepared);
-        let Some(transaction) = self.answer("begin", producer.begin(), may_fail)? else { return Ok(None) };
+        let Some(transaction) = self.answer("begin", begun, may_fail)? else { return Ok(None) };
         let number = number.unwrap_or_else(|| self.world.model().begin(Fate::Uncommitted));
         Ok(Some(Prepared { transaction, number, serials: Vec::new(), slot }))
     }
