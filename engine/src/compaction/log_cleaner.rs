@@ -97,6 +97,8 @@ struct Shared {
     throttle: Throttle,
     /// Held during selection, so that threads do not choose from the same snapshot.
     turns: Mutex<Turns>,
+    /// The partitions whose last pass was cancelled for no reason that could still be seen.
+    cancelled: Mutex<BTreeSet<TopicPartition>>,
     figures: Mutex<Figures>,
     dead_data: OnceLock<DeadData>,
 }
@@ -178,6 +180,7 @@ impl LogCleaner {
             clock,
             before_pass,
             turns: Mutex::default(),
+            cancelled: Mutex::default(),
             figures: Mutex::default(),
             dead_data: OnceLock::new(),
         });
@@ -481,6 +484,7 @@ impl Shared {
             }
             Ok(report)
         });
+        let was_cancelled = self.cancelled.lock().remove(log.topic_partition());
         match &result {
             Ok(report) => {
                 self.states.succeed(log.topic_partition());
@@ -495,6 +499,10 @@ impl Shared {
                     || log.compaction.is_closed()
                     || log.truncations().ok() != Some(truncations)
                     || log.last_stable_offset() < range.first_uncleanable_offset => {}
+            // The high watermark may have risen again. A second time counts as a failure, so that this thread cannot spin.
+            Err(Error::Cancelled) if !was_cancelled => {
+                self.cancelled.lock().insert(log.topic_partition().clone());
+            }
             Err(error) => self.fail(&log, error),
         }
         result
