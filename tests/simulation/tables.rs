@@ -41,10 +41,13 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// The committed records of a partition, and the offsets that they were read from.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Log {
     offsets: std::ops::Range<i64>,
     records: Vec<Entry>,
+    /// The committed transactions after `offsets` whose first records may have been deleted. A table that has shown one
+    /// keeps showing it, and a new load does not.
+    optional: Vec<Vec<Entry>>,
     /// If partitions were added from this one on, the end offsets that the earlier ones had then.
     addition: Option<Vec<i64>>,
 }
@@ -98,9 +101,16 @@ pub(crate) fn keep_tables(world: &World, process: &Process) -> Checked {
 fn compare(world: &World, topic: &Topic) -> Result<Checked, StoreError> {
     let logs = read_logs(topic)?;
     let step = world.model().step;
-    let expected = expect(&logs, step);
     let table = topic.table_with(options(world))?;
-    let shown = show(world, topic, &table, expected.lookups.keys())?;
+    let mut expected = Shown::default();
+    let mut shown = Shown::default();
+    for variant in variants(&logs) {
+        expected = expect(&variant, step);
+        shown = show(world, topic, &table, expected.lookups.keys())?;
+        if shown == expected {
+            break;
+        }
+    }
     // The cleaner, retention or a marker may have changed the logs.
     if shown != expected && read_logs(topic)? != logs {
         return Ok(Ok(()));
@@ -153,18 +163,24 @@ fn read_logs(topic: &Topic) -> Result<Vec<Log>, StoreError> {
         let offsets = topic.offsets(partition)?;
         let replica = topic.partition(partition)?;
         let mut records = entries(topic.read_committed(partition, ..)?)?;
-        records.extend(rest_of_transactions(replica.log(), offsets.end)?);
-        Ok(Log { offsets, records, addition: read_addition(replica.log())? })
+        let (rest, optional) = rest_of_transactions(replica.log(), offsets.end)?;
+        records.extend(rest);
+        Ok(Log { offsets, records, optional, addition: read_addition(replica.log())? })
     };
     (0..topic.partition_count()).map(read).collect()
 }
 
-/// The records from `end` on of the committed transactions that begin below it.
-fn rest_of_transactions(log: &redrive::log::Log, end: i64) -> Result<Vec<Entry>, redrive::Error> {
+/// The records from `end` on of the committed transactions that begin below it, and those that [may have](Log::optional).
+fn rest_of_transactions(
+    log: &redrive::log::Log,
+    end: i64,
+) -> Result<(Vec<Entry>, Vec<Vec<Entry>>), redrive::Error> {
     let view = log.view();
     let mut next = view.offsets().log_start_offset;
     let mut open = BTreeMap::<_, Vec<Entry>>::new();
     let mut rest = Vec::new();
+    let mut optional = Vec::new();
+    let mut ended = BTreeSet::new();
     let mut decompressor = Decompressor::new();
     while view.offsets().high_watermark.0 > end {
         let bytes = view.read(next, 1, ReadUpTo::HighWatermark, true)?.bytes;
@@ -176,8 +192,12 @@ fn rest_of_transactions(log: &redrive::log::Log, end: i64) -> Result<Vec<Entry>,
             if frame.is_control() {
                 let records = open.remove(&frame.producer_id()).unwrap_or_default();
                 let is_commit = record.key == Some(&[0, 0, 0, 1]);
+                let may_lack_start =
+                    ended.insert(frame.producer_id()) && view.offsets().log_start_offset.0 > 0;
                 if is_commit && records.first().is_some_and(|first| first.offset < end) {
                     rest.extend(records.into_iter().filter(|record| record.offset >= end));
+                } else if is_commit && may_lack_start && !records.is_empty() {
+                    optional.push(records);
                 }
             } else if frame.is_transactional() && record.offset >= view.offsets().log_start_offset {
                 open.entry(frame.producer_id()).or_default().push(Entry {
@@ -190,7 +210,23 @@ fn rest_of_transactions(log: &redrive::log::Log, end: i64) -> Result<Vec<Entry>,
         }
     }
     rest.sort_by_key(|record| record.offset);
-    Ok(rest)
+    Ok((rest, optional))
+}
+
+/// The logs with each choice of their optional transactions, starting with none.
+fn variants(logs: &[Log]) -> Vec<Vec<Log>> {
+    let mut variants = vec![logs.to_vec()];
+    for (partition, log) in logs.iter().enumerate() {
+        for transaction in &log.optional {
+            for mut variant in variants.clone() {
+                let records = &mut variant[partition].records;
+                records.extend_from_slice(transaction);
+                records.sort_by_key(|record| record.offset);
+                variants.push(variant);
+            }
+        }
+    }
+    variants
 }
 
 fn read_addition(log: &redrive::log::Log) -> Result<Option<Vec<i64>>, redrive::Error> {
