@@ -92,8 +92,15 @@ impl<'a> Action<'a> {
             Operation::Idle => self.idle(Duration::ZERO),
             Operation::StepClock => {
                 // Beyond a retry, a transaction timeout, a retention limit, and each kind of expiration.
-                let seconds = *self.random.pick(&[11, 70, 70, 4000, 100_000, 700_000]);
-                self.idle(Duration::from_secs(seconds))
+                let seconds = *self.random.pick(&[11_u64, 70, 70, 4000, 100_000, 700_000]);
+                self.idle(Duration::from_secs(seconds))?;
+                // An id that has expired starts again at epoch 0, while its old producer may still be there.
+                let expires_ids = seconds.cast_signed() * 1000 > self.world.settings.id_expiration_ms;
+                if expires_ids && self.concurrent.is_empty() && self.random.once_in(2) {
+                    self.new_producer()?;
+                    self.commit_together()?;
+                }
+                Ok(())
             }
             Operation::SetClockBack => {
                 let step = Duration::from_secs(*self.random.pick(&[2, 30, 300]));
