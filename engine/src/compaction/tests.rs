@@ -207,15 +207,18 @@ fn a_log_is_not_selected_while_a_deletion_has_closed_its_gate() {
 }
 
 #[test]
-fn a_lowered_high_watermark_is_not_a_failure() {
-    for (high_watermark, failed) in [(5, 0), (10, 1)] {
+fn only_a_second_cancellation_without_a_lowered_high_watermark_is_a_failure() {
+    for (high_watermark, passes, failed) in [(5, 2, 0), (10, 1, 0), (10, 2, 1)] {
         let root = root(1);
         let service = driven(&root);
-        let outcome = service.clean_next_with(&mut |log, _, _, _| {
-            log.update_high_watermark(Offset(high_watermark)).expect("an offset");
-            Err(Error::Cancelled)
-        });
-        assert!(outcome.is_some());
+        for _ in 0..passes {
+            root.log(&partition(0)).expect("a log").update_high_watermark(Offset(10)).expect("an offset");
+            let outcome = service.clean_next_with(&mut |log, _, _, _| {
+                log.update_high_watermark(Offset(high_watermark)).expect("an offset");
+                Err(Error::Cancelled)
+            });
+            assert!(outcome.is_some());
+        }
         assert_eq!(service.metrics().uncleanable.len(), failed);
     }
 }
