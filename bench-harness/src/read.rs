@@ -29,6 +29,8 @@ const PASSES: usize = 3;
 const COPY_BYTES_MAX: usize = 1 << 30;
 /// Minimum size of the memcpy check, larger than any CPU cache. A debug build's samples are invalid anyway.
 const COPY_BYTES_MIN: usize = if cfg!(debug_assertions) { 1 << 20 } else { 64 << 20 };
+/// Bytes per buffered read, few enough to stay in a core's cache.
+const BUFFERED_BYTES: usize = 256 << 10;
 /// Bytes per direct read.
 const DIRECT_BYTES: usize = 1 << 20;
 /// Alignment that direct I/O accepts on common disks.
@@ -156,6 +158,24 @@ fn copy(bytes: u64, threads: NonZero<usize>) -> (u64, Duration) {
     (bytes as u64, best)
 }
 
+/// Reads the files through the page cache, each on the next free thread. Returns the number of bytes.
+pub(crate) fn buffered(files: &[PathBuf], threads: NonZero<usize>) -> Result<u64, BenchError> {
+    let next = AtomicUsize::new(0);
+    let work = || -> Result<u64, BenchError> {
+        let mut buffer = vec![0_u8; BUFFERED_BYTES];
+        let mut bytes = 0;
+        while let Some(path) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
+            let file = File::open(path).map_err(BenchError::io("open", path))?;
+            let len = file.metadata().map_err(BenchError::io("read", path))?.len();
+            for start in (0..len).step_by(BUFFERED_BYTES) {
+                bytes += read_piece(&file, start, &mut buffer).map_err(BenchError::io("read", path))?;
+            }
+        }
+        Ok(bytes)
+    };
+    sum_on_threads(threads.get(), work)
+}
+
 /// The result of a cold read.
 #[derive(Clone, Copy, Debug)]
 pub struct ColdRead {
@@ -210,8 +230,15 @@ fn direct(files: &[PathBuf], depth: usize) -> Result<u64, BenchError> {
         }
         Ok(bytes)
     };
+    sum_on_threads(depth, work)
+}
+
+fn sum_on_threads(
+    threads: usize,
+    work: impl Fn() -> Result<u64, BenchError> + Copy + Send,
+) -> Result<u64, BenchError> {
     thread::scope(|scope| {
-        let workers: Vec<_> = (0..depth).map(|_| scope.spawn(work)).collect();
+        let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
         workers.into_iter().map(|worker| worker.join().expect("a read does not panic")).sum()
     })
 }
@@ -289,6 +316,7 @@ mod tests {
         for threads in [1, 2, 3, 50] {
             let read = warm(&files, NonZero::new(threads).expect("not zero")).expect("read");
             assert_eq!((read.bytes, read.sum), (content.len() as u64 + 5000, expected), "{threads} threads");
+            assert_eq!(buffered(&files, NonZero::new(threads).expect("not zero")).expect("read"), read.bytes);
         }
         match cold(&files) {
             Ok(read) => assert_eq!(read.bytes, content.len() as u64 + 5000),

@@ -290,6 +290,24 @@ fn raft_engine_is_measured_with_the_peers_feature_and_skipped_without() {
     }
 }
 
+/// Publishes the results in `repository/out`, and returns these tables of the docs.
+fn docs_tables(repository: &Path, tables: &[&str]) -> Vec<String> {
+    for directory in ["bench-harness", "docs/reference"] {
+        fs::create_dir_all(repository.join(directory)).expect("a directory");
+    }
+    fs::rename(repository.join("out"), repository.join("bench-harness/results")).expect("published");
+    let mut pages = Vec::new();
+    for table in tables {
+        for page in ["README.md", "docs/reference/performance.md"] {
+            fs::write(repository.join(page), format!("<!-- bench docs: {table} -->\n<!-- end -->"))
+                .expect("a page");
+        }
+        let mut files = redrive_bench::report::generated_files(repository).expect("the docs");
+        pages.push(files.pop().expect("the README").1);
+    }
+    pages
+}
+
 #[test]
 fn a_steady_run_has_its_timelines_and_every_figure_of_the_docs() {
     let dir = scratch_dir();
@@ -304,17 +322,7 @@ fn a_steady_run_has_its_timelines_and_every_figure_of_the_docs() {
         }
     }
 
-    let repository = dir.path();
-    for directory in ["bench-harness", "docs/reference"] {
-        fs::create_dir_all(repository.join(directory)).expect("a directory");
-    }
-    fs::rename(repository.join("out"), repository.join("bench-harness/results")).expect("published");
-    for (page, table) in [("README.md", "steady-large"), ("docs/reference/performance.md", "steady-small")] {
-        fs::write(repository.join(page), format!("<!-- bench docs: {table} -->\n<!-- end -->"))
-            .expect("a page");
-    }
-    let files = redrive_bench::report::generated_files(repository).expect("the docs");
-    for (_, page) in &files[1..] {
+    for page in docs_tables(dir.path(), &["steady-large", "steady-small"]) {
         let rows = page.lines().filter(|line| line.starts_with('|')).skip(2);
         let missing = Vec::from_iter(rows.map(|row| row.matches("not measured").count()));
         assert_eq!(missing, [4 - subjects; 12], "{page}");
@@ -396,6 +404,45 @@ fn a_binary_with_another_answer_or_a_wrong_path_fails_the_run() {
     }
     let (code, output) = smoke(scratch_dir().path(), &["--only=binaries"]);
     assert!(code == Some(1) && output.contains("--binaries OLD NEW"), "{output}");
+    let (code, output) = smoke(scratch_dir().path(), &["--only=append", "--binaries", &right, &right]);
+    assert!(code == Some(2) && output.contains("--only takes binaries or as-used"), "{output}");
+}
+
+#[test]
+fn whole_commands_of_two_binaries_have_their_targets_and_every_figure_of_the_docs() {
+    let scripts = tempfile::tempdir().expect("a directory");
+    let program = redrive_script(scripts.path(), "redrive", r#"cli "$@""#);
+    let dir = scratch_dir();
+    let (code, output) = smoke(dir.path(), &["--only=as-used", "--binaries", &program, &program]);
+    assert!(code == Some(0) && output.contains("1 of 1 scenarios"), "{output}");
+
+    let results = Results::read(&dir.path().join("out/as-used.json")).expect("a result");
+    let against = |end: &str| results.ratios.iter().filter(|ratio| ratio.baseline.ends_with(end)).count();
+    assert_eq!([", plain read", ", old", ", mmap", ", pread"].map(against), [21, 22, 10, 10]);
+    assert_eq!(results.ratios.iter().filter(|ratio| ratio.required.is_some()).count(), 25);
+    let profiles = results.cases.iter().filter(|case| case.name.ends_with("profile, running broker"));
+    let product: f64 = profiles.map(|case| case.samples[0]).product();
+    let mean = results.case("profile, geometric mean").expect("a case").samples[0];
+    assert!((mean.powi(5) / product - 1.0).abs() < 1e-9, "{results:?}");
+    for page in docs_tables(dir.path(), &["as-used", "as-used-json", "as-used-io"]) {
+        assert!(!page.contains("not measured"), "{page}");
+    }
+}
+
+#[test]
+fn a_whole_command_with_a_wrong_count_fails_the_run() {
+    let scripts = tempfile::tempdir().expect("a directory");
+    let right = redrive_script(scripts.path(), "right", r#"cli "$@""#);
+    for (name, edit, reason) in [
+        ("profile", r#"s/"records":/&1/"#, "differ in the records of"),
+        ("load", "s/ ids /&1/", "did not print \"ids "),
+        ("verify", "s/ batches /0&/", " batches\":"),
+        ("json", r#"s/"liveBytes":/&1/"#, "differ in the live bytes of"),
+    ] {
+        let wrong = redrive_script(scripts.path(), name, &format!(r#"cli "$@" | sed '{edit}'"#));
+        let (code, output) = smoke(scratch_dir().path(), &["--only=as-used", "--binaries", &right, &wrong]);
+        assert!(code == Some(1) && output.contains(reason), "{name}: {output}");
+    }
 }
 
 #[test]

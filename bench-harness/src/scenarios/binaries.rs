@@ -59,9 +59,7 @@ struct Load {
 fn run(b: &mut Bench) -> Outcome {
     let programs = b.options.binaries.clone().ok_or("name the executables with --binaries OLD NEW")?;
     let programs = [programs[0].as_path(), programs[1].as_path()];
-    for (side, program) in SIDES.iter().zip(programs) {
-        b.note(format!("The {side} executable is {}.", identify(program)?));
-    }
+    note_versions(b, programs)?;
 
     let compacted = b.standard_dataset()?;
     let update_heavy = b.dataset(Writer::UpdateHeavy, b.size(300, 100_000, 1_000_000), 4)?;
@@ -100,6 +98,14 @@ fn run(b: &mut Bench) -> Outcome {
         records: keys,
     };
     alternate(b, programs, &workload)
+}
+
+/// Identifies the old and the new executable in the notes.
+pub(super) fn note_versions(b: &mut Bench, programs: [&Path; 2]) -> Outcome {
+    for (side, program) in SIDES.iter().zip(programs) {
+        b.note(format!("The {side} executable is {}.", identify(program)?));
+    }
+    Ok(())
 }
 
 /// Returns the version and a digest, because builds between two releases have the same version.
@@ -141,7 +147,7 @@ fn alternate(b: &mut Bench, programs: [&Path; 2], workload: &Workload<'_>) -> Ou
     Ok(())
 }
 
-fn command(program: &Path) -> Command {
+pub(super) fn command(program: &Path) -> Command {
     let mut command = Command::new(program);
     // These would filter or colour the log line that has a load's time.
     command.env_remove("RUST_LOG").env("NO_COLOR", "1").stdin(Stdio::null());

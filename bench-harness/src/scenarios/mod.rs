@@ -1,6 +1,7 @@
 //! The scenarios of `bench all`. To add one, declare its module and list it in `registry!`.
 
 pub(crate) mod append;
+mod as_used;
 mod binaries;
 pub(crate) mod checkpoints;
 mod commits;
@@ -62,6 +63,7 @@ registry! {
     checkpoints,
     shapes,
     queries,
+    as_used,
     append,
     durable,
     markers,

@@ -56,7 +56,7 @@ pub struct Options {
     pub broker_starts: Option<NonZero<u32>>,
     /// A log directory to replay instead of generated ones.
     pub log_dir: Option<PathBuf>,
-    /// An old and a new `redrive` executable, for the `binaries` scenario.
+    /// An old and a new `redrive` executable, for the scenarios `binaries` and `as-used`.
     pub binaries: Option<[PathBuf; 2]>,
     /// The cases of the `steady` scenario.
     #[serde(default)]
@@ -191,6 +191,11 @@ impl Bench {
         case.invalid.extend(invalid.map(|reason| (case.samples.len(), reason)));
         case.samples.push(if value.is_finite() { value } else { 0.0 });
         case
+    }
+
+    /// Returns a case's sample of a round, unless it is missing or invalid.
+    pub(crate) fn valid_sample(&self, case: &str, round: u32) -> Option<f64> {
+        self.results.case(case)?.valid().find(|(own, _)| *own == round as usize).map(|(_, value)| value)
     }
 
     /// Adds a round's latencies to a histogram, and records the cases `NAME, p50` and `NAME, p99`.

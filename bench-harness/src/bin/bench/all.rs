@@ -8,12 +8,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::error::ErrorKind;
 use redrive_bench::report;
 use redrive_bench::scenarios::ALL;
 use redrive_bench::suite::{Benchmark, Options, Outcome, Results, Runner, Size, SteadyOptions};
 
 /// The scenario that runs only with `--binaries`.
 const BINARIES: &str = "binaries";
+/// The other scenario that uses `--binaries`.
+const AS_USED: &str = "as-used";
 
 /// Flags of a run of scenarios.
 #[derive(clap::Args)]
@@ -27,7 +30,7 @@ pub(crate) struct SuiteFlags {
     /// The sizes of the published figures
     #[arg(long)]
     full: bool,
-    /// Rounds [default: 3; 1 with --smoke, 6 with --full, 9 with --binaries; 1 in steady]
+    /// Rounds [default: 3; 1 with --smoke, 6 with --full; 9 in binaries, 1 in steady]
     #[arg(long, visible_alias = "repeats", value_name = "N")]
     rounds: Option<NonZero<u32>>,
     /// The Kafka to compare with: broker:VERSION or none [default: broker:4.4.0 for `all` and `headlines` without --smoke]
@@ -59,8 +62,8 @@ pub(crate) struct Selection {
     /// Run only the replay comparison, on this log directory of a stopped broker, a copy or a mirror; it is only read
     #[arg(long, value_name = "DIR", conflicts_with_all = ["only", "skip"])]
     pub(crate) log_dir: Option<PathBuf>,
-    /// Run only the comparison of two redrive executables, which take turns on the same generated logs
-    #[arg(long, num_args = 2, value_names = ["OLD", "NEW"], action = clap::ArgAction::Set, conflicts_with_all = ["only", "skip", "log_dir"])]
+    /// Compare two redrive executables, which take turns in the scenario binaries, or in as-used if --only names it
+    #[arg(long, num_args = 2, value_names = ["OLD", "NEW"], action = clap::ArgAction::Set, conflicts_with_all = ["skip", "log_dir"])]
     pub(crate) binaries: Vec<PathBuf>,
     /// Whether one broker, instead of three, loads a generated log, except with `--full`.
     #[arg(skip)]
@@ -109,7 +112,11 @@ pub(crate) fn run(
     options.steady = selection.steady;
     let mut chosen = selection.only;
     if chosen.is_empty() {
-        chosen.extend(ALL.iter().filter(|benchmark| benchmark.name != BINARIES));
+        if selection.binaries.is_empty() {
+            chosen.extend(ALL.iter().filter(|benchmark| benchmark.name != BINARIES));
+        } else {
+            chosen.push(find(BINARIES)?);
+        }
     }
     chosen.retain(|benchmark| selection.skip.iter().all(|skipped| skipped.name != benchmark.name));
     if let Some(log_dir) = &selection.log_dir {
@@ -117,8 +124,11 @@ pub(crate) fn run(
         chosen = vec![find("replay")?];
     }
     if let [old, new] = &selection.binaries[..] {
+        if chosen.iter().any(|benchmark| ![BINARIES, AS_USED].contains(&benchmark.name)) {
+            let message = format!("with --binaries, --only takes {BINARIES} or {AS_USED}\n");
+            clap::Error::raw(ErrorKind::ArgumentConflict, message).exit();
+        }
         options.binaries = Some([executable(old)?, executable(new)?]);
-        chosen = vec![find(BINARIES)?];
     }
     if chosen.is_empty() {
         return Err("--skip leaves no scenario to run".into());

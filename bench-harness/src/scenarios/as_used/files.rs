@@ -1,0 +1,157 @@
+//! The five logs, and the state of their files in the page cache.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::slice;
+
+use redrive::io::{FileLock, FileSystem, Storage};
+use serde::Deserialize;
+use tempfile::TempDir;
+
+use crate::error::BenchError;
+use crate::suite::{Bench, Cache, Outcome, stdout_of};
+use crate::{logs, page_cache};
+
+/// The keys of each consumer group in the offsets log.
+pub(super) const GROUP_KEYS: u64 = 100;
+
+/// The contents of a log.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Workload {
+    Compacted,
+    UpdateHeavy,
+    Flink,
+    Streams,
+    /// The transactional offset commits of Kafka Streams. The others are transaction logs.
+    Offsets,
+}
+
+impl Workload {
+    pub(super) const ALL: [Self; 5] =
+        [Self::Compacted, Self::UpdateHeavy, Self::Flink, Self::Streams, Self::Offsets];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Compacted => "compacted",
+            Self::UpdateHeavy => "update-heavy",
+            Self::Flink => "Flink",
+            Self::Streams => "Streams",
+            Self::Offsets => "offsets",
+        }
+    }
+
+    /// Returns the arguments of `redrive generate` for the full size divided by `divisor`.
+    fn generator_arguments(self, divisor: u64) -> String {
+        let bytes = (1500_u64 << 20) / divisor;
+        match self {
+            Self::Compacted => format!("distinct --id-shape=real --ids={}", 10_000_000 / divisor),
+            Self::UpdateHeavy => format!("update-heavy --id-shape=real --ids={}", 400_000 / divisor),
+            Self::Flink => format!("flink --bytes={bytes}"),
+            Self::Streams => format!("streams --bytes={bytes}"),
+            Self::Offsets => format!(
+                "streams --coordinator=group --transactions=100 --group-keys={GROUP_KEYS} --ids={}",
+                100_000 / divisor
+            ),
+        }
+    }
+}
+
+/// The size of a file's writes. It bounds the size of its folios in the page cache, and small folios are slower to map.
+#[derive(Clone, Copy)]
+pub(super) enum Writes {
+    Small,
+    Large,
+}
+
+impl Writes {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Small => "small appends",
+            Self::Large => "large writes",
+        }
+    }
+
+    fn bytes(self) -> usize {
+        match self {
+            Self::Small => 4 << 10,
+            Self::Large => 8 << 20,
+        }
+    }
+}
+
+/// The generator's counts.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Totals {
+    pub(super) bytes: u64,
+    pub(super) batches: u64,
+    pub(super) records: u64,
+    pub(super) ids: u64,
+    /// Absent for the offsets log.
+    pub(super) live_bytes: Option<u64>,
+}
+
+/// A generated log directory, which is deleted when dropped.
+pub(super) struct LogFiles {
+    pub(super) workload: Workload,
+    pub(super) totals: Totals,
+    pub(super) segments: Vec<PathBuf>,
+    pub(super) writes: Writes,
+    dir: TempDir,
+}
+
+impl LogFiles {
+    /// Generates a log, and rewrites it in small appends.
+    pub(super) fn generate(b: &Bench, workload: Workload) -> Outcome<Self> {
+        let dir = b.temp_dir()?;
+        let mut command = b.redrive();
+        command.arg("generate").args(workload.generator_arguments(b.size(10_000, 5, 1)).split(' '));
+        command.args(["--partitions", b.size("2", "50", "50")]);
+        command.args(["--seed=5", "--format=json", "--out"]).arg(dir.path());
+        let totals = serde_json::from_slice(&stdout_of(&mut command)?)?;
+        let segments = logs::files(dir.path(), "log")?;
+        let mut log = Self { workload, totals, segments, writes: Writes::Small, dir };
+        log.rewrite(Writes::Small)?;
+        Ok(log)
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        self.dir.path()
+    }
+
+    pub(super) fn rewrite(&mut self, writes: Writes) -> Outcome {
+        self.writes = writes;
+        for segment in &self.segments {
+            rewrite_file(segment, writes).map_err(BenchError::io("rewrite", segment))?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Bench::cache`], but writes an evicted segment again, because a read would choose its own folio size.
+    pub(super) fn warm(&self, b: &mut Bench) -> Outcome {
+        for segment in &self.segments {
+            if page_cache::check(slice::from_ref(segment), Cache::Warm).is_err() {
+                rewrite_file(segment, self.writes).map_err(BenchError::io("rewrite", segment))?;
+            }
+        }
+        b.cache(self.path(), Cache::Warm)
+    }
+
+    /// Takes the lock by which commands recognise a running broker.
+    pub(super) fn lock(&self) -> Outcome<FileLock> {
+        let path = self.path().join(".lock");
+        Ok(FileSystem.lock_file(&path).map_err(BenchError::io("lock", &path))?)
+    }
+}
+
+fn rewrite_file(path: &Path, writes: Writes) -> io::Result<()> {
+    let bytes = fs::read(path)?;
+    // The truncation drops the old folios.
+    let mut file = File::create(path)?;
+    for chunk in bytes.chunks(writes.bytes()) {
+        file.write_all(chunk)?;
+    }
+    // Otherwise writeback would disturb a measurement.
+    file.sync_data()
+}

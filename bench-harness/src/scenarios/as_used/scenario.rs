@@ -1,0 +1,139 @@
+//! The cases, their order within a round, and their targets.
+
+use super::commands::{Program, Task};
+use super::files::{LogFiles, Workload, Writes};
+use crate::read;
+use crate::scenarios::binaries;
+use crate::suite::{Bench, Benchmark, Outcome, Unit, count, quantity, timed};
+
+pub(crate) const BENCHMARK: Benchmark = Benchmark::new(
+    "as-used",
+    "Whole commands",
+    "Commands with default options, from the start of the process to its exit, on warm logs that were written in 4 KiB \
+     appends. The load is `replay`, or `offsets --list-groups` for the offsets log. For a running broker, the \
+     directory's lock is held. The I/O modes are compared on those files, and after a rewrite in 8 MiB writes.",
+    run,
+)
+.gib([1, 2], [1, 4]);
+
+/// The suffix of the old executable's cases.
+const OLD: &str = ", old";
+const PROFILE_MEAN: &str = "profile, geometric mean";
+/// The name and the flags of each I/O mode. The default is first.
+const IO_MODES: [(&str, &[&str]); 3] =
+    [("default I/O", &[]), ("mmap", &["--io=mmap"]), ("pread", &["--io=pread"])];
+
+/// A program, and the suffix of its cases.
+type Side<'a> = (Program<'a>, &'static str);
+
+fn run(b: &mut Bench) -> Outcome {
+    let executables = b.options.binaries.clone();
+    let sides = match &executables {
+        Some([old, new]) => {
+            binaries::note_versions(b, [old.as_path(), new.as_path()])?;
+            vec![(Program::Executable(new), ""), (Program::Executable(old), OLD)]
+        }
+        None => vec![(Program::BuiltIn, "")],
+    };
+    let (newest, _) = sides[0];
+    for workload in Workload::ALL {
+        let mut log = LogFiles::generate(b, workload)?;
+        b.note(format!(
+            "The {} log has {} live keys in {} records and {}.",
+            workload.name(),
+            count(log.totals.ids as f64),
+            count(log.totals.records as f64),
+            quantity(log.totals.bytes as f64, Unit::Bytes)
+        ));
+        measure_commands(b, &log, &sides)?;
+        measure_io_modes(b, &log, newest)?;
+        log.rewrite(Writes::Large)?;
+        measure_io_modes(b, &log, newest)?;
+    }
+    record_profile_means(b, &sides);
+    Ok(())
+}
+
+fn case_name(workload: Workload, task: Task) -> String {
+    format!("{}, {}", workload.name(), task.name())
+}
+
+/// Starts with another item in each round, because a process may profit from memory that the last one has freed.
+fn in_turn<T>(items: &[T], round: u32) -> impl Iterator<Item = &T> {
+    items.iter().cycle().skip(round as usize).take(items.len())
+}
+
+fn measure_commands(b: &mut Bench, log: &LogFiles, sides: &[Side<'_>]) -> Outcome {
+    let workload = log.workload;
+    let mut tasks = vec![Task::StoppedLoad, Task::RunningLoad, Task::Profile, Task::Verify];
+    if workload == Workload::Compacted {
+        tasks.push(Task::JsonLoad);
+        b.cost(case_name(workload, Task::JsonLoad), case_name(workload, Task::StoppedLoad));
+    }
+    // This also brings the executables into the page cache.
+    for (program, _) in sides {
+        program.check_profile(b, log)?;
+    }
+
+    let plain_read = format!("{}, plain read", workload.name());
+    let threads = b.threads();
+    for round in b.rounds() {
+        log.warm(b)?;
+        let (bytes, seconds) = timed(|| read::buffered(&log.segments, threads));
+        b.same_answer(format!("the bytes of \"{plain_read}\""), bytes?, log.totals.bytes)?;
+        b.record(&plain_read, Unit::Seconds, seconds);
+        for &task in &tasks {
+            for &(program, suffix) in in_turn(sides, round) {
+                log.warm(b)?;
+                let seconds = program.time(b, log, task, &[])?;
+                b.record(case_name(workload, task) + suffix, Unit::Seconds, seconds);
+            }
+        }
+    }
+
+    for task in tasks {
+        let case = case_name(workload, task);
+        b.cost(&case, &plain_read).goal(1.5);
+        // The targets for speedups assume that the old executable is release 0.3.0.
+        let speedup = b.speedup(&case, format!("{case}{OLD}"));
+        match (workload, task) {
+            (_, Task::JsonLoad) => speedup.required(1.5).goal(2.2),
+            (Workload::Offsets, Task::StoppedLoad | Task::RunningLoad | Task::Verify) => {
+                speedup.required(1.3).goal(2.5)
+            }
+            _ => speedup.goal(1.0),
+        };
+    }
+    Ok(())
+}
+
+fn measure_io_modes(b: &mut Bench, log: &LogFiles, program: Program<'_>) -> Outcome {
+    let case = |mode: &str| format!("{}, {}, {mode}", log.workload.name(), log.writes.name());
+    for round in b.rounds() {
+        for &(mode, flags) in in_turn(&IO_MODES, round) {
+            log.warm(b)?;
+            let seconds = program.time(b, log, Task::StoppedLoad, flags)?;
+            b.record(case(mode), Unit::Seconds, seconds);
+        }
+    }
+    // Each mode is a baseline of its own. The better time of each round would count noise against the default.
+    let [default, fixed @ ..] = IO_MODES.map(|(mode, _)| case(mode));
+    for baseline in fixed {
+        b.cost(&default, baseline).required(1.08).goal(1.0);
+    }
+    Ok(())
+}
+
+/// Records each round's geometric mean over the logs. The ratio of two such means is the mean of the ratios.
+fn record_profile_means(b: &mut Bench, sides: &[Side<'_>]) {
+    for round in b.rounds() {
+        for &(_, suffix) in sides {
+            let cases = Workload::ALL.map(|workload| case_name(workload, Task::Profile) + suffix);
+            let product: Option<f64> = cases.iter().map(|case| b.valid_sample(case, round)).product();
+            b.invalid = product.is_none().then(|| "the sample of a log was excluded".to_owned());
+            let mean = product.unwrap_or(0.0).powf(1.0 / cases.len() as f64);
+            b.record(format!("{PROFILE_MEAN}{suffix}"), Unit::Seconds, mean);
+        }
+    }
+    b.speedup(PROFILE_MEAN, format!("{PROFILE_MEAN}{OLD}")).required(1.6).goal(2.5);
+}
