@@ -57,15 +57,15 @@ fn run(b: &mut Bench) -> Outcome {
         b.skip("redb, fjall and raft-engine", "build with --features peers");
     }
     let one = |records| Load { producers: 1, partitions: 1, records };
-    // The required ratio and the goal, against the first two peers.
+    // The required ratio and the goal, against each of `PEERS` in order.
     for (name, load, targets) in [
-        ("1 record", one(1), [(1.0, 0.3), (2.0, 0.9)]),
-        ("100 records", one(100), [(1.0, 0.3), (2.0, 0.7)]),
-        ("10,000 records", one(10_000), [(0.38, 0.2), (0.47, 0.3)]),
+        ("1 record", one(1), &[(1.0, 0.3), (2.0, 0.9), (1.2, 0.9)][..]),
+        ("100 records", one(100), &[(1.0, 0.3), (2.0, 0.7), (1.3, 0.9)][..]),
+        ("10,000 records", one(10_000), &[(0.38, 0.2), (0.47, 0.3), (1.6, 0.9)][..]),
         (
             "64 producers, 2 partitions",
             Load { producers: 64, partitions: 2, records: 1 },
-            [(1.0, 0.1), (1.0, 0.3)],
+            &[(1.0, 0.1), (1.0, 0.3)][..],
         ),
     ] {
         for _ in b.rounds() {
