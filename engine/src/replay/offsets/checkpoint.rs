@@ -23,7 +23,7 @@ use bytes::{Buf, BufMut};
 use super::packed::{PackedGroups, put_sized, take_sized};
 use super::stored::{StoredOffset, StoredPending};
 use crate::error::Error;
-use crate::io::storage::remove_if_there;
+use crate::io::storage::replace_checkpoint;
 use crate::log::{Log, LogView, SegmentInfo};
 use crate::machine::crc::crc32c;
 use crate::replay::checkpoint::{
@@ -114,7 +114,6 @@ impl OffsetsCheckpoint {
     /// Replaces a log's checkpoint. The caller keeps the directory in place.
     ///
     /// The log need not be durable: if a power loss takes its last records, the anchor no longer matches.
-    /// Nor is the directory synced: the previous file would do, and a failure there is one that the log must see itself.
     pub(crate) fn write(&self, log: &Log) -> Result<(), Error> {
         let groups = &self.groups.0[..];
         let mut pending = Vec::new();
@@ -123,20 +122,7 @@ impl OffsetsCheckpoint {
 
         let storage = log.storage();
         let path = log.directory().join(FILE);
-        let temporary = path.with_extension("tmp");
-        let replace = || {
-            remove_if_there(&*storage, &temporary)?;
-            let file = storage.create_file(&temporary)?;
-            let mut position = 0;
-            for part in [&header[..], groups, &pending[..]] {
-                file.write_at(position, part)?;
-                position += part.len() as u64;
-            }
-            file.sync_data()?;
-            storage.rename(&temporary, &path)
-        };
-        // On a full disk, the partial file would take the space that writers still had.
-        replace().inspect_err(|_| _ = storage.remove_file(&temporary)).map_err(Error::io("write", &path))
+        replace_checkpoint(&*storage, &path, &[&header, groups, &pending]).map_err(Error::io("write", &path))
     }
 
     fn header(&self, crc: u32) -> Vec<u8> {

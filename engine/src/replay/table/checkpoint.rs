@@ -27,7 +27,7 @@ use super::state::{End, Scanned, State, visible_end};
 use crate::error::Error;
 use crate::hash::Seed;
 use crate::io::Storage;
-use crate::io::storage::replace_file;
+use crate::io::storage::replace_checkpoint;
 use crate::log::LogView;
 use crate::machine::crc::crc32c;
 use crate::machine::lines::Line;
@@ -172,8 +172,7 @@ pub(super) fn write(state: &State, to: &TableCheckpoint) -> Result<u64, Error> {
     header.lines_crc = crc32c(&file[lines_at..]);
     let encoded = header.encode();
     file[..encoded.len()].copy_from_slice(&encoded);
-    replace_file(&*to.storage, &to.path, &file)
-        .map_err(|fault| Error::io("write", &to.path)(fault.source))?;
+    replace_checkpoint(&*to.storage, &to.path, &[&file]).map_err(Error::io("write", &to.path))?;
     Ok(file.len() as u64)
 }
 

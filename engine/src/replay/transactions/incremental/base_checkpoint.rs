@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::error::Error;
 use crate::io::Storage;
-use crate::io::storage::replace_file;
+use crate::io::storage::replace_checkpoint;
 use crate::log::{LogListing, SegmentInfo};
 use crate::replay::checkpoint::{CheckpointStatus, Checkpoints, CoveredSegment, Mismatch, Pace};
 use crate::replay::scan::Start;
@@ -122,7 +122,7 @@ pub(crate) fn write(
     header.last_batch_end = end.last_batch_end;
     header.counters = end.stats.counters().map(|count| *count);
     let file = writer.finish();
-    replace_file(storage, &path, &file).map_err(|fault| Error::io("write", &path)(fault.source))?;
+    replace_checkpoint(storage, &path, &[&file]).map_err(Error::io("write", &path))?;
     tracing::info!(partition = %log.topic_partition, bytes = file.len(), "wrote a checkpoint");
     Ok(file.len() as u64)
 }
