@@ -82,7 +82,17 @@ pub(crate) fn write_varlong(value: i64, out: &mut Vec<u8>) {
     write_unsigned(((value << 1) ^ (value >> 63)) as u64, out);
 }
 
-pub(crate) fn write_unsigned(mut value: u64, out: &mut Vec<u8>) {
+#[inline]
+pub(crate) fn write_unsigned(value: u64, out: &mut Vec<u8>) {
+    match value {
+        0..0x80 => out.push(value as u8),
+        0x80..0x4000 => out.extend_from_slice(&[value as u8 | 0x80, (value >> 7) as u8]),
+        _ => write_long(value, out),
+    }
+}
+
+#[inline(never)]
+fn write_long(mut value: u64, out: &mut Vec<u8>) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);
         value >>= 7;

@@ -15,7 +15,7 @@
 //! `Durability::PageCache` skips the syncs, which leaves only point 3.
 //!
 //! A large append may [bypass](JournaledLog::bypass) the queue. It becomes durable after all that was queued before
-//! it, but later appends to other logs can overtake it unless they wait for its ticket.
+//! it, but later appends to other logs can overtake it unless they wait for the sync of its segment.
 //!
 //! | file | job |
 //! |---|---|

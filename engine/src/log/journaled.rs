@@ -76,6 +76,37 @@ impl Log {
         })
     }
 
+    /// Like [`queue_built`](Self::queue_built), but a large batch bypasses the journal. So the caller must also call
+    /// [`sync_bypassed`](Self::sync_bypassed), before it queues anything that depends on the batch.
+    pub(crate) fn queue_or_bypass(
+        &self,
+        batch: &mut [u8],
+        leader_epoch: i32,
+        now_ms: i64,
+    ) -> Result<AppendInfo, AppendError> {
+        let info = self.queue(|writer| {
+            self.write_built(writer, batch, Verified::Exclusive, Bypass::IfLarge, leader_epoch, now_ms)
+        })?;
+        if self.core.journal.get().is_some_and(|log| log.journal.is_synced && log.has_bypassed()) {
+            self.core.start_writeback();
+        }
+        Ok(info)
+    }
+
+    /// Syncs the appends that have bypassed the journal. The next flush of the journal records their end.
+    pub(crate) fn sync_bypassed(&self) -> Result<(), Error> {
+        if !self.core.journal.get().is_some_and(|log| log.has_bypassed()) {
+            return Ok(());
+        }
+        let syncing = self.core.lock_syncs();
+        // Without an owner the log was deleted or closed, and a failed sync must not stop the store.
+        let is_open = self.core.owner.lock().is_some();
+        let synced = if is_open { self.core.sync_bypassed(&syncing) } else { Err(Error::Cancelled) };
+        drop(syncing);
+        self.core.notify();
+        synced
+    }
+
     /// Like [`queue_built`](Self::queue_built), for a coordinator's records.
     pub(crate) fn queue_records<'r>(
         &self,

@@ -28,7 +28,7 @@ pub(super) const SEGMENT_DESCRIPTORS: usize = 5;
 /// Whether a large append may bypass the log's journal, if it has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Bypass {
-    /// The caller waits for a ticket, whose sync also covers the segment.
+    /// The caller syncs the segment, or waits for a ticket, whose sync covers it.
     IfLarge,
     /// The caller relies on the journal's order, or on its flush alone. Markers and a coordinator's records never bypass
     /// it either, so that recovery knows every decision that a log may have.

@@ -175,6 +175,23 @@ fn a_commit_takes_one_sync_and_two_writes_per_partition() -> Outcome {
 }
 
 #[test]
+fn a_large_commit_of_several_batches_takes_three_syncs() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let store = quiet(&storage).open(DIR)?;
+    let topic = store.topic("large", TopicConfig::partitions(1))?;
+    let producer = store.producer("p")?;
+    let value = vec![7; 600_000];
+    let commit = || {
+        let mut txn = producer.begin()?;
+        (0..2).try_for_each(|_| txn.send(&topic, 0, "key", &value))?;
+        txn.commit()
+    };
+    let costs = (0..4).map(|_| cost(&storage, commit)).collect::<Outcome<Vec<_>>>()?;
+    assert_eq!(costs.into_iter().min(), Some([3, 2, 3 + 2 + 1]));
+    Ok(())
+}
+
+#[test]
 fn commits_that_wait_share_their_sync_and_writes() -> Outcome {
     let (storage, gate) = (CrashStorage::new(0), Arc::new(std::sync::Mutex::new(())));
     let held = Arc::clone(&gate);

@@ -1,4 +1,4 @@
-//! Step 2 of a large or replicated commit: appends its records, and waits until they are acknowledged.
+//! Step 2 of a large or replicated commit: appends its records, and waits until no later step can overtake them.
 
 use std::collections::VecDeque;
 
@@ -6,6 +6,7 @@ use super::buffer::{Placed, Write};
 use crate::batch::increment_sequence;
 use crate::coordinator::ProducerIdAndEpoch;
 use crate::log::{AppendInfo, Verified};
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::store::error::Result;
 use crate::store::task::yield_now;
 use crate::store::topic::partition::{Ack, FirstOffset, Partition, Role};
@@ -15,24 +16,64 @@ use crate::types::Offset;
 /// The bytes that a transaction appends ahead of their acknowledgement. Other syncs may queue behind that many.
 const UNACKNOWLEDGED_BYTES_MAX: Threshold<usize> = Threshold::new(4 << 20, &[0, 300]);
 
+/// Who syncs the records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SyncBy {
+    /// Each batch asks for a sync, and is acknowledged by the high watermark.
+    GroupCommit,
+    /// One sync of a segment covers several batches, and those in the journal need none before step 3. It needs a journal and
+    /// [`Verified::Exclusive`].
+    ThisThread,
+}
+
+/// A batch that a later step could still overtake.
+enum Pending {
+    Ack(Ack),
+    Unsynced(Partition, AppendInfo),
+}
+
+impl Pending {
+    fn append(partition: &Partition, batch: &mut [u8], verified: Verified, sync_by: SyncBy) -> Result<Self> {
+        // Every read of an offset waits until the high watermark has reached the end of its log.
+        if sync_by == SyncBy::GroupCommit || partition.topic_partition().topic == CONSUMER_OFFSETS_TOPIC {
+            return partition.append_built(batch, verified).map(Self::Ack);
+        }
+        Ok(Self::Unsynced(partition.clone(), partition.queue_or_bypass(batch)?))
+    }
+
+    fn info(&self) -> &AppendInfo {
+        match self {
+            Self::Ack(Ack { info, .. }) | Self::Unsynced(_, info) => info,
+        }
+    }
+
+    async fn wait(self) -> Result<()> {
+        match self {
+            Self::Ack(ack) => ack.await.map(drop),
+            Self::Unsynced(partition, _) => partition.0.context.stop_on_panic(|| partition.sync_bypassed()),
+        }
+    }
+}
+
 /// The result of [`append_records`].
 pub(crate) struct AppendedRecords {
     pub(crate) placed: Placed,
     /// Hold these until the markers are visible.
     pub(crate) written: Vec<Written>,
-    /// `Ok` only if every batch was appended and acknowledged. Otherwise the transaction must abort.
+    /// `Ok` only if every batch was appended, and is durable or in the journal. Otherwise the transaction must abort.
     pub(crate) result: Result<()>,
 }
 
-/// Appends and frees the batches, and waits for their acknowledgements, also after an error.
+/// Appends and frees the batches, and waits for each as `sync_by` says, also after an error.
 pub(crate) async fn append_records(
     producer: ProducerIdAndEpoch,
     writes: impl Iterator<Item = (&mut Write, Verified)>,
+    sync_by: SyncBy,
 ) -> AppendedRecords {
     let mut placed = Placed::new();
     let mut written = Vec::new();
     let mut result = Ok(());
-    let mut acks = VecDeque::<Ack>::new();
+    let mut acks = VecDeque::<Pending>::new();
     let mut unacknowledged = 0;
     for (write, verified) in writes {
         let partition = write.partition.clone();
@@ -46,23 +87,30 @@ pub(crate) async fn append_records(
             sequence = increment_sequence(sequence, batch.count);
             // Before the append, which starts to hide later records.
             let presence = presence.get_or_insert_with(|| Written::new(&partition));
-            let append = || partition.append_built(&mut std::mem::take(&mut batch.bytes), verified);
+            let append =
+                || Pending::append(&partition, &mut std::mem::take(&mut batch.bytes), verified, sync_by);
             // Here, because unwinding drops `presence`, which wakes the commits that this one hides.
             let appended = partition.0.context.stop_on_panic(append);
             match appended {
                 Ok(ack) => {
-                    presence.extend(&ack.info);
-                    placed.push((partition.clone(), ack.info.first_offset.0..ack.info.last_offset.0 + 1));
-                    unacknowledged += ack.info.bytes;
+                    let info = ack.info();
+                    presence.extend(info);
+                    placed.push((partition.clone(), info.first_offset.0..info.last_offset.0 + 1));
+                    unacknowledged += info.bytes;
                     acks.push_back(ack);
                 }
                 Err(error) => result = Err(error),
             }
-            while unacknowledged > UNACKNOWLEDGED_BYTES_MAX.get()
+            let bytes_max = match UNACKNOWLEDGED_BYTES_MAX.get() {
+                // Its sync covers the later batches too.
+                limit if sync_by == SyncBy::ThisThread && unacknowledged > limit => 0,
+                limit => limit,
+            };
+            while unacknowledged > bytes_max
                 && let Some(ack) = acks.pop_front()
             {
-                unacknowledged -= ack.info.bytes;
-                result = result.and(ack.await.map(drop));
+                unacknowledged -= ack.info().bytes;
+                result = result.and(ack.wait().await);
             }
             yield_now().await;
         }
@@ -70,7 +118,7 @@ pub(crate) async fn append_records(
         write.batches.clear();
     }
     for ack in acks {
-        result = result.and(ack.await.map(drop));
+        result = result.and(ack.wait().await);
     }
     AppendedRecords { placed, written, result }
 }

@@ -46,6 +46,7 @@ pub(crate) struct Batch {
 }
 
 /// An upper bound for the encoded size of a record.
+#[inline]
 pub(crate) fn size_bound(record: &NewRecord<'_>) -> usize {
     let len = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
     let headers = record.headers.iter().map(|(name, value)| HEADER_OVERHEAD + name.len() + len(*value));
@@ -87,7 +88,10 @@ impl Write {
         let timestamp = if has_timestamp { record.timestamp } else { now_ms.max(0) };
         self.check(record.key.is_some(), timestamp, now_ms).map_err(AppendError::from)?;
         if self.batches.last().is_none_or(|last| last.bytes.len() + size > limit) {
-            self.batches.last_mut().into_iter().for_each(|full| full.bytes.shrink_to_fit());
+            // Only if it frees much: glibc reuses a large block only if the freed ones were as large as the request.
+            if let Some(Batch { bytes, .. }) = self.batches.last_mut() {
+                bytes.shrink_to(bytes.len() + bytes.len() / 16);
+            }
             let mut bytes = Vec::with_capacity(HEADER_LEN + size);
             bytes.resize(HEADER_LEN, 0);
             self.batches.push(Batch {

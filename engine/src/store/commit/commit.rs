@@ -3,7 +3,7 @@
 //! | function | when | what orders the steps |
 //! |---|---|---|
 //! | [`commit_small`] | below 256 KiB | the journal; all five steps run in one [`CommitBatch`] |
-//! | [`commit_large`] | otherwise | the journal, and the acknowledgement of the records |
+//! | [`commit_large`] | otherwise | the journal, and a sync of the records that bypass it |
 //! | [`commit_replicated`] | with replicas or a marker transport | each step waits for the previous one's acknowledgement |
 //!
 //! # Why a crash never shows half of a commit
@@ -33,7 +33,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::append::{Written, append_records};
+use super::append::{SyncBy, Written, append_records};
 use super::batch::{BegunCommit, CommitBatch, NewCommit, Refusal, Submission, Verdict};
 use super::buffer::{Placed, Write, partition_set};
 use super::gate::Pass;
@@ -161,14 +161,16 @@ async fn commit_large(
     // Step 2. A record batch either follows Ongoing in the journal, or bypasses the journal after flushing it.
     let producer = begun.producer();
     let writes = begun.writes.iter_mut().map(|write| (write, Verified::Exclusive));
-    let appended = append_records(producer, writes).await;
+    let sync_by = if caller == Caller::Blocking { SyncBy::ThisThread } else { SyncBy::GroupCommit };
+    let appended = append_records(producer, writes, sync_by).await;
     begun.placed = appended.placed;
     begun.result = appended.result;
 
     // Steps 3 to 5. The journal does not order the records that bypassed it, so they must be durable by now.
-    // In `PageCache` mode that only means written.
+    // In `PageCache` mode that only means written. A sync on this thread leaves the durable offset to the batch.
     debug_assert!(
         begun.result.is_err()
+            || sync_by == SyncBy::ThisThread
             || begun
                 .placed
                 .iter()
@@ -200,7 +202,7 @@ async fn commit_replicated(
     let producer = commit.producer;
 
     // Step 2.
-    let appended = append_records(producer, commit.writes.iter_mut().zip(guards)).await;
+    let appended = append_records(producer, commit.writes.iter_mut().zip(guards), SyncBy::GroupCommit).await;
     // A deletion of their topic can find the positions now, and must not wait for the caller's marker transport.
     drop(passes);
 

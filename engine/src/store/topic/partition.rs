@@ -234,6 +234,28 @@ impl Partition {
         Ok(info)
     }
 
+    /// Appends such a batch without asking for a sync. It is durable after [`sync_bypassed`](Self::sync_bypassed) and the
+    /// next flush of the journal.
+    pub(crate) fn queue_or_bypass(&self, batch: &mut [u8]) -> Result<AppendInfo> {
+        let context = &self.0.context;
+        context.admit()?;
+        let _roles = context.roles.read();
+        let epoch = self.check_writable()?;
+        let now_ms = self.append_time(context.now_ms());
+        let info = self.watch(self.log().queue_or_bypass(batch, epoch, now_ms))?;
+        self.0.clock.observe(info.max_timestamp);
+        self.announce();
+        Ok(info)
+    }
+
+    /// Syncs the batches that have bypassed the journal, on this thread.
+    pub(crate) fn sync_bypassed(&self) -> Result<()> {
+        // Outside `roles`, because every append would queue behind a thread that waits to write them.
+        let synced = self.log().sync_bypassed();
+        let _roles = self.0.context.roles.read();
+        self.check_writable().and(self.watch(synced))
+    }
+
     /// The time for the log, which stamps the batch with it under `LogAppendTime`.
     fn append_time(&self, now_ms: i64) -> i64 {
         match self.0.config.load().message_timestamp_type {
