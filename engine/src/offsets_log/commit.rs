@@ -42,6 +42,23 @@ impl OffsetCommit {
         Self::read(value, |metadata| decode_utf8(metadata).into_owned())
     }
 
+    /// Whether a value has the layout of a valid one of version 3 or 4, with short metadata and no tag but the topic id.
+    #[inline(always)]
+    pub(super) fn is_common(value: &[u8]) -> bool {
+        // The version, the offset and the leader epoch. The metadata and the commit time follow.
+        let Some((head, rest)) = value.split_first_chunk::<{ 2 + 8 + 4 }>() else { return false };
+        match (head, rest) {
+            ([0, 3, ..], [0, len, rest @ ..]) => rest.len() == usize::from(*len) + 8,
+            // This length counts its own byte.
+            ([0, 4, ..], [len @ 1..0x80, ..]) => match rest.get(usize::from(*len) + 8..) {
+                Some([0]) => true,
+                Some([1, 0, 16, topic_id @ ..]) => topic_id.len() == 16,
+                _ => false,
+            },
+            _ => false,
+        }
+    }
+
     /// Validates a value without allocating.
     #[inline(always)]
     pub(crate) fn check(value: &[u8]) -> Result<(), FormatError> {
@@ -99,5 +116,34 @@ impl OffsetCommit {
             }
             Ok(())
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_changed_or_truncated_value_is_common_only_if_it_is_valid() {
+        for topic_id in [None, Some([7; 16])] {
+            let commit = OffsetCommit {
+                offset: 5,
+                leader_epoch: 1,
+                metadata: "note".to_owned(),
+                commit_timestamp_ms: 9,
+                expire_timestamp_ms: None,
+                topic_id,
+            };
+            let mut value = Vec::new();
+            commit.encode(&mut value).unwrap();
+            assert!(OffsetCommit::is_common(&value));
+            for (at, byte) in (0..value.len()).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
+                let mut changed = value.clone();
+                changed[at] = byte;
+                for part in (at..=value.len()).map(|len| &changed[..len]) {
+                    assert!(!OffsetCommit::is_common(part) || OffsetCommit::check(part).is_ok(), "{part:?}");
+                }
+            }
+        }
     }
 }

@@ -111,7 +111,7 @@ impl<'a> Key<'a> {
     ///
     /// # Errors
     /// [`FormatError`] if a field is incomplete or null.
-    #[inline]
+    #[inline(always)]
     pub fn parse(key: &'a [u8]) -> Result<Self, FormatError> {
         let mut reader = Reader::new(key, false);
         Ok(match i16::from_be_bytes(reader.array("the record type")?) {

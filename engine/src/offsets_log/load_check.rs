@@ -54,6 +54,8 @@ pub enum LoadFailure {
 #[derive(Debug, Default)]
 pub struct LoadCheck {
     groups: HashMap<Box<[u8]>, LoadedGroup>,
+    /// The group of the last commit, unless a record about any group has followed. It is in `groups`.
+    committer: Option<Vec<u8>>,
     has_preview_records: bool,
 }
 
@@ -108,13 +110,24 @@ impl LoadCheck {
         let key = key.ok_or(LoadFailure::NullKey)?;
         match Key::parse(key).map_err(LoadFailure::Key)? {
             Key::Offset(offset) => value.map_or(Ok(()), |value| self.commit(key, offset.group, value)),
-            Key::Group { record_type, group } => match GroupType::of_record(record_type) {
-                Some(GroupType::Classic) => self.classic(group, value),
-                Some(group_type) => self.modern(group_type, record_type, key, value),
-                None => Ok(()),
-            },
+            Key::Group { record_type, group } => {
+                self.committer = None;
+                match GroupType::of_record(record_type) {
+                    Some(GroupType::Classic) => self.classic(group, value),
+                    Some(group_type) => self.modern(group_type, record_type, key, value),
+                    None => Ok(()),
+                }
+            }
             Key::Unknown { .. } => Ok(()),
         }
+    }
+
+    /// Whether a record is a valid commit of the same group as the last one, so that applying it would change nothing. False
+    /// decides nothing.
+    #[inline(always)]
+    pub(crate) fn is_further_commit(&self, key: &[u8], value: &[u8]) -> bool {
+        let ([0, 1, ..], Ok(Key::Offset(names))) = (key, Key::parse(key)) else { return false };
+        OffsetCommit::is_common(value) && self.committer.as_deref() == Some(names.group)
     }
 
     /// Whether a value had the layout of the consumer group preview in Kafka 3.7, or of the share group preview in 4.0.
@@ -129,6 +142,10 @@ impl LoadCheck {
             Reader::of_value(value, 0, 4).map_err(LoadFailure::Value)?;
         }
         OffsetCommit::check(value).map_err(LoadFailure::Value)?;
+        if self.committer.as_deref() == Some(id) {
+            return Ok(());
+        }
+        id.clone_into(self.committer.get_or_insert_default());
         if !self.groups.contains_key(id) {
             self.groups.insert(id.into(), LoadedGroup::Simple);
         }
@@ -136,6 +153,7 @@ impl LoadCheck {
     }
 
     /// A classic group's record replaces or deletes a group of any type.
+    #[inline(never)]
     fn classic(&mut self, id: &[u8], value: Option<&[u8]>) -> Result<(), LoadFailure> {
         let Some(value) = value else {
             self.groups.remove(id);
@@ -152,6 +170,7 @@ impl LoadCheck {
         Ok(())
     }
 
+    #[inline(never)]
     fn modern(
         &mut self,
         group_type: GroupType,

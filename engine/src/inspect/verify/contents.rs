@@ -41,6 +41,20 @@ impl Contents {
         Self::Groups(Box::new(GroupLog { partition, partition_count, log_start, load, misplaced }))
     }
 
+    /// Whether [`record`](Self::record) would have no effect. False decides nothing.
+    #[inline(always)]
+    pub(super) fn can_skip(&self, key: Option<&[u8]>, value: Option<&[u8]>) -> bool {
+        match (self, key, value) {
+            (Self::Opaque, ..) => true,
+            // The last commit has shown whether its group is misplaced.
+            (Self::Groups(log), Some(key), Some(value)) => {
+                log.misplaced.is_empty()
+                    && log.load.as_ref().is_some_and(|load| load.is_further_commit(key, value))
+            }
+            _ => false,
+        }
+    }
+
     /// Checks a record that is not a control record.
     pub(super) fn record(
         &mut self,

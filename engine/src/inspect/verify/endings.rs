@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::batch::{BatchFrame, ControlRecord, Decompressor, EndTransactionMarker, Limits};
 use crate::producer_state::AbortedTransaction;
+use crate::producer_state::ProducerHash;
 use crate::producer_state::transactions::CompletedTransaction;
 use crate::types::{Offset, ProducerId};
 
@@ -15,7 +16,7 @@ use crate::types::{Offset, ProducerId};
 pub(super) struct Endings {
     /// No consumer reads the records below this offset, and a rebuilt index may ignore them.
     log_start: Offset,
-    producers: HashMap<ProducerId, Producer>,
+    producers: HashMap<ProducerId, Producer, ProducerHash>,
     /// First records of the transactions that are open here.
     open: BTreeSet<Offset>,
     /// By offset of the marker.

@@ -28,6 +28,8 @@ use crate::segment::{Frame, Next, SegmentReader, Survivor, crc_of_range, find_su
 use crate::types::Offset;
 
 const FAST_RUN_BYTES_MAX: u64 = 8 << 10;
+/// The steps in which progress is reported.
+const PROGRESS_BYTES: u64 = 256 << 10;
 
 /// State shared by all threads of a verification.
 #[derive(Clone, Copy, Debug)]
@@ -177,11 +179,17 @@ impl<'a> LogWalk<'a> {
         let mut is_whole = true;
         // One past the highest offset in this segment.
         let mut highest = segment.base_offset;
+        // All threads share the counter, so it is not updated for each batch.
+        let mut counted = 0;
         let data_end = loop {
             if self.shared.is_cancelled() {
                 return Err(Error::Cancelled);
             }
             let position = reader.position();
+            if position - counted >= PROGRESS_BYTES {
+                self.shared.bytes.fetch_add(position - counted, Ordering::Relaxed);
+                counted = position;
+            }
             let bad = match reader.next() {
                 Ok(Next::End) => break position,
                 Ok(Next::Frame(at)) => {
@@ -194,7 +202,6 @@ impl<'a> LogWalk<'a> {
                     };
                     match checked {
                         Ok(batch) => {
-                            self.shared.bytes.fetch_add(at.size, Ordering::Relaxed);
                             self.expected = batch.last_offset.next();
                             self.end = self.end.max(self.expected);
                             let is_above = batch.base_offset >= highest || batch.position == 0;
@@ -227,13 +234,12 @@ impl<'a> LogWalk<'a> {
                     break position;
                 }
             }
-            self.shared.bytes.fetch_add(reader.position() - position, Ordering::Relaxed);
             self.snapshots.lose_track();
             self.contents.lose_track();
             is_whole = false;
         };
+        self.shared.bytes.fetch_add(len - counted, Ordering::Relaxed);
         if data_end < len {
-            self.shared.bytes.fetch_add(len - data_end, Ordering::Relaxed);
             self.snapshots.lose_track();
             // A torn tail has no records after it.
             if !segment.is_last {
@@ -281,7 +287,6 @@ impl<'a> LogWalk<'a> {
         let done = self.cpu.run(FastRun { bytes, offsets, leader_epoch: self.latest_epoch, scan });
         if done.batches > 0 {
             reader.skip_to(position + done.bytes as u64);
-            self.shared.bytes.fetch_add(done.bytes as u64, Ordering::Relaxed);
             self.counts.batches += done.batches;
             self.counts.records += done.batches;
             self.expected = done.next_offset;
@@ -545,6 +550,7 @@ fn check_header(frame: &BatchFrame<'_>, location: Location<'_>, findings: &mut F
 }
 
 /// Parses every record and returns the count.
+#[inline(never)]
 fn check_records(
     frame: &BatchFrame<'_>,
     location: Location<'_>,
@@ -587,23 +593,24 @@ fn check_records(
                 return count;
             }
         };
-        let at = Location { offset: Some(record.offset), ..location };
+        let offset = record.offset;
+        let at = || Location { offset: Some(offset), ..location };
         if record.offset < expected {
-            findings.push(at, FindingKind::OffsetGoesBack { expected, found: record.offset });
+            findings.push(at(), FindingKind::OffsetGoesBack { expected, found: record.offset });
         }
         if record.offset > last {
-            findings.push(at, FindingKind::RecordBeyondBatch { last, found: record.offset });
+            findings.push(at(), FindingKind::RecordBeyondBatch { last, found: record.offset });
         }
         if frame.is_control()
             && let Err(fault) = ControlRecord::parse(&record)
         {
-            findings.push(at, FindingKind::Control(fault));
+            findings.push(at(), FindingKind::Control(fault));
         }
         if let Some(scan) = scan.as_deref_mut().filter(|_| !frame.is_control()) {
             scan.record(record.offset, record.timestamp, record.key, record.value);
         }
-        if !frame.is_control() {
-            contents.record(at, record.key, record.value, findings);
+        if !frame.is_control() && !contents.can_skip(record.key, record.value) {
+            contents.record(at(), record.key, record.value, findings);
         }
         expected = record.offset.next();
         max_timestamp = max_timestamp.max(record.timestamp);
