@@ -2,10 +2,11 @@
 //!
 //! Clients choose the ids, so every hasher has random keys, which follow from its [`Seed`].
 //!
-//! Where the ids themselves are compared, a collision only costs time. The hash is then [`Cpu::nh32`] over the id's
+//! Where the ids themselves are compared, a collision only costs time, and in statistics it merges two counts.
+//! The hash is then [`Cpu::nh32`] over the id's
 //! 64-byte blocks and its length, followed by a fixed mixing step.
 //!
-//! Where a hash replaces the id, it is a *digest*, which is stronger and has keys of its own:
+//! Where a hash replaces the id in a map, it is a *digest*, which is stronger and has keys of its own:
 //!
 //! 1. [`Cpu::nh`] reduces the length and the blocks to 128 bits. Two different ids give the same bits with probability
 //!    at most 2⁻⁶³. The bits depend on the CPU path.
@@ -133,7 +134,7 @@ pub(crate) fn mix(sum: u64) -> u64 {
 /// The last step of the quick hash. The sums of numbered ids are evenly spaced, and [`mix`] alone is nearly linear: one seed in a
 /// hundred would put such ids into neighbouring lines of a table.
 #[inline(always)]
-fn finish_quick(sum: u64) -> u64 {
+pub(crate) fn finish_quick(sum: u64) -> u64 {
     mix(sum ^ sum >> 32)
 }
 

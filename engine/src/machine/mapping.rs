@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::ArcSwapOption;
-use memmap2::{Advice, MmapOptions, MmapRaw};
+use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
 use parking_lot::{Mutex, MutexGuard};
 
 /// Open or mapped files, by device and inode number.
@@ -28,6 +28,8 @@ static MAPPED_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// Shorter mappings are not worth the system call.
 const LEN_MIN: u64 = 64 << 10;
+/// From this length, a mapping drops its pages before it is unmapped.
+const DROP_PAGES_FROM: u64 = 1 << 20;
 
 /// An open file that lends out its bytes without copying them.
 ///
@@ -221,6 +223,11 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
+        // `munmap` would do this under a lock that every other `mmap` and `munmap` of the process waits for.
+        if self.len() >= DROP_PAGES_FROM {
+            // SAFETY: no part is alive, and a shared mapping of a file keeps its contents in any case.
+            let _ = unsafe { self.raw.unchecked_advise(UncheckedAdvice::DontNeed) };
+        }
         MAPPED_BYTES.fetch_sub(self.len(), Ordering::Relaxed);
     }
 }

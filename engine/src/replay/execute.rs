@@ -15,6 +15,7 @@ use super::scan::{Budget, Cancel, Context, Mappings, ScanConfig, Totals};
 use super::scheduler::{Published, Scheduler};
 use super::threads::{for_each_on_pool, map_on_threads, with_pool};
 use super::transactions::replayed_partition::Identity;
+use super::transactions::sizes::BatchSizes;
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::hash::IdHasher;
@@ -53,15 +54,24 @@ pub(super) fn execute<K: LogKind>(
     preparing: EnteredSpan,
 ) -> Result<Executed<K::Outcome>, Error> {
     let settings = plan.settings;
+    let bytes_total = plan.bytes();
+    let budget = &Budget::new(settings.memory_budget);
+    let keeps_sizes = settings.counts_live_bytes == Some(true) && BatchSizes::fit(bytes_total, budget);
     let context = Context {
         storage: &*settings.storage,
         io: plan.io,
-        rules: ScanConfig { lenient: settings.lenient, limits: settings.limits.clone(), cpu: plan.cpu },
+        rules: ScanConfig {
+            lenient: settings.lenient,
+            limits: settings.limits.clone(),
+            cpu: plan.cpu,
+            keeps_sizes,
+        },
         hasher: &Arc::new(IdHasher::new(settings.identity == Identity::Hash, plan.cpu)),
         threads: plan.threads,
         segments: plan.jobs.iter().map(|job| job.segments().count()).sum(),
+        bytes: bytes_total,
         chunk_bytes: settings.chunk_bytes,
-        budget: &Budget::new(settings.memory_budget),
+        budget,
         cancel,
         is_abandoned: &AtomicBool::new(false),
         totals: &Totals::default(),
@@ -69,7 +79,6 @@ pub(super) fn execute<K: LogKind>(
     let job_contexts: Vec<_> = plan.jobs.iter().map(|job| job.context(&context)).collect();
     let scheduler = Scheduler::new(kind, &plan.jobs, &context, &job_contexts, plan.started);
 
-    let bytes_total = plan.bytes();
     let is_open_log = settings.open_log.is_some();
     if !is_open_log {
         let partitions = plan.jobs.len();
@@ -96,6 +105,7 @@ pub(super) fn execute<K: LogKind>(
     }
 
     let Collector { mut published, elapsed, .. } = collector;
+    scheduler.release();
     debug_assert_eq!(published.len(), plan.jobs.len(), "each job has one outcome");
     published.cold_sort_by_key(|published| plan.jobs[published.job].topic_partition.partition);
     let outcomes = published.into_iter().map(|published| published.outcome).collect();

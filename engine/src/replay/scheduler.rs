@@ -10,9 +10,14 @@ use super::job::Job;
 use super::log_kind::LogKind;
 use super::scan::{Context, Finished, MapBuilder, Mappings, PartitionScan, Totals, Worker, scan_partition};
 use super::stats::PartitionStats;
+use super::threads::map_on_threads;
 use crate::error::Error;
 use crate::log::{LogListing, retry_if_changed};
 use crate::log_dir::PartitionDir;
+use crate::machine::sync::Mutex;
+
+/// Unmapping less than this does not pay for a thread.
+const RELEASED_BYTES_MIN: usize = 16 << 20;
 
 /// A loaded or refused partition.
 pub(super) struct Published<O> {
@@ -171,6 +176,18 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
     pub(super) fn mappings(&self, published: &Published<K::Outcome>) -> Option<&Mappings<'a>> {
         let started = self.scans[published.job].get()?.as_ref()?;
         (!published.is_reloaded).then(|| started.scan.mappings())
+    }
+
+    /// Unmaps the log on all threads. With the small folios that a broker's appends leave, one thread would add a quarter to
+    /// the time of a load on two.
+    pub(super) fn release(self) {
+        let started = self.scans.iter().filter_map(|scan| scan.get()?.as_ref());
+        let regions = Vec::from_iter(started.flat_map(|started| started.scan.mappings().regions()).cloned());
+        let bytes: usize = regions.iter().map(|region| region.len()).sum();
+        let threads = self.context.threads.min(regions.len()).min(bytes / RELEASED_BYTES_MIN);
+        drop(self);
+        let regions = Vec::from_iter(regions.into_iter().map(|region| Mutex::new(Some(region))));
+        map_on_threads(&regions, threads, |region| drop(region.lock().take()));
     }
 
     /// Keys of all maps so far.

@@ -38,6 +38,9 @@ fn random_logs_load_as_the_reference_model_loads_them() {
             harness::assert_same_counts(stats, &reference, &what);
             let stored: u64 = map.iter().map(|entry| u64::from(entry.expect("there").stored_bytes())).sum();
             assert_eq!(outcome.live_bytes(), Some(stored), "{what}");
+            let counted =
+                harness::run_one(&root.replay().io(io).chunk_bytes(buffer_bytes).counts_live_bytes(true));
+            assert_eq!(counted.live_bytes(), Some(stored), "{what}, counted with the load");
         }
         ids += reference.entries.len();
     }

@@ -1,5 +1,6 @@
 //! The single pass that `redrive profile` makes over a loaded log, against a plain reader and the map's entries.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use redrive::internals::{LogWalk, ValueOutline};
 use redrive::io::FileSystem;
 use redrive::log_dir::LogDir;
 use redrive::replay::{Cancel, IoChoice, IoUsed};
-use redrive::transaction_log::{Key, Value};
+use redrive::transaction_log::{Key, Value, decode_utf8};
 use redrive_tests::harness::replay::{PARTITION, Root, run_one};
 use redrive_tests::logs::{BatchSpec, Rng, SegmentFile, Shape, TransactionValue, encode_key, random_log};
 use redrive_tests::scale::{scaled, scratch_dir};
@@ -53,11 +54,14 @@ fn assert_walk_is_right(root: &Root, what: &str) -> usize {
         read.unwrap();
 
         let mut found = Vec::new();
+        let mut hashed = BTreeSet::new();
         let mut entries = Vec::new();
         let walk = LogWalk::new(map, io, &cancel);
         assert!(walk.is_start_of(&listing), "{what}");
-        let walked = walk.for_each(&mut |records| {
-            for record in records {
+        let walked = walk.for_each_hashed(&mut |records, hashes| {
+            assert_eq!(records.len(), hashes.len());
+            for (record, hash) in records.iter().zip(hashes) {
+                hashed.extend(record.id.map(|id| (decode_utf8(id).into_owned(), *hash)));
                 let id = record.id.map(<[u8]>::to_vec);
                 let value = record.value.map(<[u8]>::to_vec);
                 let outline = record.id.and(record.value).and_then(ValueOutline::of);
@@ -76,6 +80,8 @@ fn assert_walk_is_right(root: &Root, what: &str) -> usize {
         walked.unwrap_or_else(|error| panic!("{what}: {error}"));
         assert!(found == expected, "{what}, {io:?}");
         assert!(entries == map.iter().map(Result::unwrap).collect::<Vec<_>>(), "{what}, {io:?}");
+        let (ids, hashes): (BTreeSet<_>, BTreeSet<_>) = hashed.iter().cloned().unzip();
+        assert_eq!([ids.len(), hashes.len()], [hashed.len(); 2], "{what}: each id has one hash of its own");
         live = entries.len();
     }
     live

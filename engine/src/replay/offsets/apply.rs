@@ -11,6 +11,8 @@
 //! An update reads a bucket, then a row, then a cell. So each step of the loop takes four updates through one stage each, and
 //! the first three stages prefetch what the next one reads. They only guess the row. The last stage compares the whole key
 //! with it, so a wrong or outdated guess costs only time.
+//!
+//! A table that fits the cache needs only two stages. Its rows are guessed in one short loop, and updated in a second.
 
 use std::io;
 
@@ -19,6 +21,7 @@ use super::fields::UNIT;
 use super::table::Table;
 use super::update::{Buffers, Update};
 use crate::machine::cpu::{Cpu, Work};
+use crate::machine::prefetch::prefetch_at;
 
 /// The steps between two stages of an update, which should take as long as a cache miss.
 const DISTANCE: usize = 12;
@@ -28,7 +31,7 @@ const CELL_LAG: usize = 2 * DISTANCE;
 const APPLY_LAG: usize = 3 * DISTANCE;
 /// The guesses that are kept: those of the updates between the second stage and the last.
 const GUESSES: usize = (APPLY_LAG - GUESS_LAG + 1).next_power_of_two();
-/// A table of this size stays in the L2 cache, where prefetching only costs time.
+/// A table of this size stays in the L2 cache, where four stages cost more than they save.
 const CACHED_BYTES: usize = 512 << 10;
 
 /// Applies updates to a table, in any order.
@@ -43,16 +46,30 @@ impl Work for Apply<'_> {
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> io::Result<()> {
-        let Self { table, updates, buffers } = self;
+        let Self { table, mut updates, buffers } = self;
+        while table.bytes() <= CACHED_BYTES {
+            updates = cpu.call(
+                #[inline(always)]
+                || {
+                    table.with_common(
+                        #[inline(always)]
+                        |table| apply_cached(cpu, table, updates, &buffers),
+                    )
+                },
+            );
+            let Some((update, rest)) = updates.split_first() else { return Ok(()) };
+            let row_at = table.prepare_row(updates, &buffers)?;
+            table.update(row_at, update, &buffers)?;
+            updates = rest;
+        }
         let mut pipeline = Pipeline { updates, buffers, step: 0, guesses: [0; GUESSES] };
         loop {
-            let prefetches = table.bytes() > CACHED_BYTES;
             let stopped = cpu.call(
                 #[inline(always)]
                 || {
                     table.with_common(
                         #[inline(always)]
-                        |table| pipeline.run(cpu, table, prefetches),
+                        |table| pipeline.run(cpu, table),
                     )
                 },
             );
@@ -62,6 +79,38 @@ impl Work for Apply<'_> {
             pipeline.correct_guesses(number, row_at);
         }
     }
+}
+
+/// Applies updates until one needs the slow path, and returns the rest from that one on.
+#[inline(always)]
+fn apply_cached<'u>(
+    cpu: impl Cpu,
+    table: &mut Common<'_>,
+    mut updates: &'u [Update],
+    buffers: &Buffers<'_>,
+) -> &'u [Update] {
+    // Guesses are lost at the slow path, which a new table takes often.
+    let mut count = 2;
+    let mut rows = [0; GUESSES];
+    while !updates.is_empty() {
+        let (next, rest) = updates.split_at(count.min(updates.len()));
+        for (row_at, update) in rows.iter_mut().zip(next) {
+            *row_at = table.guess_row(cpu, update);
+            table.prefetch_row(update, *row_at);
+            // A chunk does not fit the L2 cache.
+            let bytes = buffers[usize::from(update.is_copied)];
+            prefetch_at(bytes, update.key_at as usize);
+            prefetch_at(bytes, update.end());
+        }
+        for (number, (row_at, update)) in rows.iter().zip(next).enumerate() {
+            if table.apply(cpu, update, *row_at, buffers).is_none() {
+                return &updates[number..];
+            }
+        }
+        updates = rest;
+        count = GUESSES.min(2 * count);
+    }
+    updates
 }
 
 struct Pipeline<'a> {
@@ -76,11 +125,11 @@ struct Pipeline<'a> {
 impl Pipeline<'_> {
     /// Continues until all updates are applied, or returns the number of one that needs the slow path.
     #[inline(always)]
-    fn run(&mut self, cpu: impl Cpu, table: &mut Common<'_>, prefetches: bool) -> Option<usize> {
+    fn run(&mut self, cpu: impl Cpu, table: &mut Common<'_>) -> Option<usize> {
         let updates = self.updates;
         let mut guessed_hash = 0;
         for step in self.step..updates.len() + APPLY_LAG {
-            if prefetches && let Some(update) = updates.get(step) {
+            if let Some(update) = updates.get(step) {
                 table.prefetch_bucket(update);
             }
             // In the first steps these numbers wrap, and there is no such update.
@@ -91,16 +140,14 @@ impl Pipeline<'_> {
                     self.guess(number.wrapping_sub(1))
                 } else {
                     let row_at = table.guess_row(cpu, update);
-                    if prefetches {
-                        table.prefetch_row(update, row_at);
-                    }
+                    table.prefetch_row(update, row_at);
                     row_at
                 };
                 guessed_hash = update.hash;
                 self.guesses[number % GUESSES] = (row_at / UNIT) as u32;
             }
             let number = step.wrapping_sub(CELL_LAG);
-            if prefetches && let Some(update) = updates.get(number) {
+            if let Some(update) = updates.get(number) {
                 table.prefetch_cell(update, self.guess(number));
             }
             let number = step.wrapping_sub(APPLY_LAG);

@@ -1,7 +1,7 @@
 //! Applies the chunks of a partition from any number of threads.
 //!
-//! The keys are divided by hash among several tables, each with its own lock. A thread sorts a chunk's updates by table,
-//! and then locks each table once.
+//! If threads share the partition, its keys are divided by hash among several tables, each with its own lock. A thread sorts
+//! a chunk's updates by table, and then locks each table once.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -119,6 +119,8 @@ impl MapBuilder for OffsetsBuilder {
         let PartitionContext { snapshot, context, charge, .. } = partition;
         let chunks = usize::try_from(snapshot.bytes() / context.chunk_bytes as u64).unwrap_or(usize::MAX);
         let count = match context.threads.min(chunks) {
+            // With one table, the updates need no sorting, and their records are read in order.
+            _ if !context.is_shared(snapshot) => 1,
             0 | 1 => 1,
             threads => (threads.min(TABLES_MAX / TABLES_PER_THREAD) * TABLES_PER_THREAD).next_power_of_two(),
         };

@@ -40,9 +40,9 @@ use super::update::{Effect, Update};
 use crate::batch::{
     BatchFrame, Compression, ControlRecord, HEADER_LEN, Records, has_valid_crc, short_varint,
 };
-use crate::hash::{IdHasher, short_hash};
+use crate::hash::{IdHasher, finish_quick};
 use crate::machine::cpu::{BLOCK, Cpu, Work};
-use crate::machine::prefetch::prefetch_far;
+use crate::machine::prefetch::{fault_ahead, prefetch_far};
 use crate::replay::scan::{FastRead, Scan};
 use crate::types::Offset;
 
@@ -76,6 +76,7 @@ impl Work for ReadBatches<'_, '_> {
         let mut at = positions.start;
         while at < positions.end {
             let Ok(frame) = BatchFrame::new(&window[at..]) else { break };
+            fault_ahead(window, at);
             let base = frame.base_offset();
             let first = found.updates.len();
             if base < tracker.expected
@@ -176,8 +177,7 @@ fn commits(
             all_deltas |= delta;
             *slot = shape.update;
             slot.last_byte = record[last_byte_at];
-            let (stem_hash, _) = short_hash(cpu, keys, record[key_at..].first_chunk()?, stem_len);
-            slot.hash = row_hash(stem_hash, slot.last_byte);
+            (slot.hash, _) = cpu.nh32(record[key_at..].first_chunk()?, stem_len, keys);
             slot.offset = Offset(base.wrapping_add((delta / 2) as i64));
             // No segment has 2³¹ bytes.
             slot.key_at = (at + key_at) as u32;
@@ -188,12 +188,14 @@ fn commits(
                 break;
             }
         }
-        // `short_hash` has seen only the first block of these keys.
-        if stem_len > BLOCK {
-            for slot in &mut slots[run_start..done] {
-                let (stem_hash, _) = hasher.hash_prefix(cpu, &window[slot.key_at as usize..], stem_len);
-                slot.hash = row_hash(stem_hash, slot.last_byte);
-            }
+        // The rest of `short_hash`. In the loop above, its chain of dependent instructions would stall the next record.
+        for slot in &mut slots[run_start..done] {
+            let stem_hash = if stem_len <= BLOCK {
+                finish_quick(slot.hash.wrapping_add(stem_len as u64))
+            } else {
+                hasher.hash_prefix(cpu, &window[slot.key_at as usize..], stem_len).0
+            };
+            slot.hash = row_hash(stem_hash, slot.last_byte);
         }
         if shape.update.effect == Effect::Delete {
             tombstones += (done - run_start) as u64;

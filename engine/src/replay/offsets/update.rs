@@ -62,6 +62,7 @@ impl Update {
     }
 
     /// The position after the value.
+    #[inline(always)]
     pub(super) fn end(&self) -> usize {
         self.key_at as usize + self.key_len as usize + usize::from(self.gap) + self.value_len as usize
     }

@@ -23,7 +23,7 @@ impl ReadBuffer {
     }
 
     /// Like [`fill`](Self::fill). The result has the slack that lets the fast path read it in place.
-    pub(super) fn fill_window(
+    pub(crate) fn fill_window(
         &mut self,
         file: &dyn StorageFile,
         count: usize,

@@ -16,6 +16,8 @@ use crate::replay::pieces::Threads;
 const MAPPED_SEGMENTS_MAX: usize = 256;
 /// The same for a whole load. Linux allows a process 65,530 mappings by default.
 const MAPPED_TOTAL_MAX: usize = 30_000;
+/// With this many equal partitions for each thread, the threads share one only briefly, at the end of the load.
+const PARTITIONS_PER_THREAD_MIN: u64 = 4;
 
 /// State shared by all partitions of a load.
 #[derive(Debug)]
@@ -29,6 +31,8 @@ pub(crate) struct Context<'a> {
     pub(crate) threads: usize,
     /// Segments of all partitions.
     pub(crate) segments: usize,
+    /// Their total size.
+    pub(crate) bytes: u64,
     /// Bytes that are scanned before they are applied.
     pub(crate) chunk_bytes: usize,
     pub(crate) budget: &'a Budget,
@@ -44,6 +48,11 @@ impl Context<'_> {
         self.io == IoUsed::Mmap
             && log.segments.len() <= MAPPED_SEGMENTS_MAX
             && self.segments <= MAPPED_TOTAL_MAX
+    }
+
+    /// Whether several threads will spend much of the load on one partition. They join it only when all others have started.
+    pub(crate) fn is_shared(&self, log: &LogListing) -> bool {
+        self.threads > 1 && log.bytes() > self.bytes / self.threads as u64 / PARTITIONS_PER_THREAD_MIN
     }
 
     /// The threads that may work on one table.

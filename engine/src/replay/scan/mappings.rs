@@ -42,6 +42,11 @@ impl<'a> Mappings<'a> {
         !self.kept.is_empty()
     }
 
+    /// The segments that stay mapped.
+    pub(crate) fn regions(&self) -> impl Iterator<Item = &Region> {
+        self.kept.iter().filter_map(OnceLock::get)
+    }
+
     /// Opens a segment and maps its listed length.
     pub(crate) fn open(&self, number: usize) -> Result<(SegmentReader, Region), Error> {
         let SegmentInfo { path, base_offset, len, .. } = &self.snapshot.segments[number];

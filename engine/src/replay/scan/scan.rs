@@ -19,6 +19,14 @@ pub(crate) struct ScanConfig {
     pub(crate) lenient: bool,
     pub(crate) limits: Limits,
     pub(crate) cpu: CpuKind,
+    /// Whether live bytes will be counted, and there is memory for the sizes of the batches until then.
+    pub(crate) keeps_sizes: bool,
+}
+
+impl ScanConfig {
+    pub(crate) fn strict(limits: Limits, cpu: CpuKind) -> Self {
+        Self { lenient: false, limits, cpu, keeps_sizes: false }
+    }
 }
 
 /// The segment being scanned.

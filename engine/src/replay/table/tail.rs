@@ -94,10 +94,11 @@ pub(super) fn scan_layer(
     let context = Context {
         storage: &files,
         io: io_mode::choose(settings.io, Cache::Warm, false, &files, paths, threads)?,
-        rules: ScanConfig { lenient: false, limits: state.segments.limits.clone(), cpu: hasher.cpu() },
+        rules: ScanConfig::strict(state.segments.limits.clone(), hasher.cpu()),
         hasher,
         threads,
         segments: log.segments.len(),
+        bytes: log.bytes(),
         chunk_bytes,
         budget,
         cancel: &Cancel::new(),

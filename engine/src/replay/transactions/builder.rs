@@ -5,8 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use super::candidates::IdCandidates;
 use super::index::{ApplyContext, Form, Index, Side};
 use super::memory;
+use super::sizes::BatchSizes;
 use crate::error::Error;
 use crate::log::LogListing;
+use crate::machine::sync::Mutex;
 use crate::replay::index::{Access, Growing};
 use crate::replay::scan::{Context, MapBuilder, PartitionContext, Scanned, Start};
 
@@ -25,15 +27,23 @@ const FREE_PER_INDEX_BYTE: u64 = 8;
 pub(crate) struct IndexBuilder {
     index: Growing<Index>,
     side: Side,
+    sizes: Mutex<BatchSizes>,
     /// Candidates so far.
     applied: AtomicUsize,
     /// Whether optional notes were too large, or could not be allocated.
     has_given_up: AtomicBool,
 }
 
+/// A completely applied partition.
+pub(crate) struct BuiltIndex {
+    pub(super) index: Index,
+    pub(super) side: Side,
+    pub(super) sizes: BatchSizes,
+}
+
 impl MapBuilder for IndexBuilder {
     type Candidates = IdCandidates;
-    type Built = (Index, Side);
+    type Built = BuiltIndex;
     type Input = ();
 
     fn keeps_mappings(log: &LogListing, context: &Context<'_>) -> bool {
@@ -54,6 +64,7 @@ impl MapBuilder for IndexBuilder {
         Ok(Self {
             index: Growing::new(index, context.pool()),
             side: Side::default(),
+            sizes: Mutex::default(),
             applied: AtomicUsize::new(0),
             has_given_up: AtomicBool::new(false),
         })
@@ -93,6 +104,9 @@ impl MapBuilder for IndexBuilder {
         })?;
         let index = self.index.read();
         partition.keys.store(index.len(), Ordering::Relaxed);
+        if context.rules.keeps_sizes {
+            self.sizes.lock().take_from(&mut found.sizes, index.len());
+        }
         memory::charge_for(charge, &index, &self.side)?;
         let wants_notes = self.wants_notes(&index, candidates, context);
         let has_notes = |index: &Index| index.form() != Form::InLog;
@@ -111,10 +125,13 @@ impl MapBuilder for IndexBuilder {
         })
     }
 
-    fn finish(mut self, partition: &PartitionContext<'_>) -> Result<(Index, Side), Error> {
+    fn finish(mut self, partition: &PartitionContext<'_>) -> Result<BuiltIndex, Error> {
         let index = memory::trim(&partition.charge, self.index.into_inner(), &mut self.side)?;
         partition.context.budget.loaded(index.len(), partition.start.remaining(partition.snapshot));
-        Ok((index, self.side))
+        // A resumed load takes the live bytes from its checkpoint, and would never free the sizes.
+        let sizes =
+            if partition.start.is_resumed() { BatchSizes::default() } else { self.sizes.into_inner() };
+        Ok(BuiltIndex { index, side: self.side, sizes })
     }
 }
 

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use super::fast_path::{Input, ReadRun, RunResult, Scratch};
 use super::index::{CandidateList, Mark, Newest, Side, SideRecord};
+use super::sizes::BatchSizes;
 use super::tombstones::ReadTombstones;
 use crate::batch::{Batch, Compression, Record};
 use crate::replay::index::Extent;
@@ -30,6 +31,7 @@ pub(crate) struct IdCandidates {
     pub(super) list: CandidateList,
     /// This thread's part of the index's arena.
     pub(super) extent: Extent,
+    pub(super) sizes: BatchSizes,
     side: Vec<SideBatch>,
     tombstone_batches: Vec<u64>,
     /// Allocated on first use, since a load from checkpoints may have nothing to scan.
@@ -56,7 +58,8 @@ impl Candidates for IdCandidates {
         Window { bytes: window, at: window_at, len }: Window<'_>,
         positions: Range<usize>,
     ) -> FastRead {
-        let Scan { rules, hasher, found: Self { list, scratch, .. }, stats, tracker, .. } = scan;
+        let Scan { rules, hasher, found: Self { list, scratch, sizes, .. }, stats, tracker, .. } = scan;
+        let start = positions.start;
         let input = Input { window, address: segment.address + window_at, hasher, list };
         // A segment holds offsets below its base offset plus 2³¹.
         let offsets = tracker.expected.0..=segment.base_offset.0.saturating_add(1 << 31) - 1;
@@ -65,6 +68,9 @@ impl Candidates for IdCandidates {
             RunResult::Accepted(run) => run,
             RunResult::Declined { until } => return FastRead::Declined { until },
         };
+        if rules.keeps_sizes {
+            sizes.push(segment.address + window_at + start as u64, scratch.sizes(run.end - start));
+        }
         let [expected, expected_before] = run.next_offsets.map(Offset);
         stats.batches += run.batches;
         stats.records += run.batches;
@@ -142,12 +148,14 @@ impl Candidates for IdCandidates {
     fn clear(&mut self) {
         self.list.clear();
         self.scratch.iter_mut().for_each(|scratch| scratch.forget_window());
+        self.sizes.clear();
         self.side.clear();
         self.tombstone_batches.clear();
     }
 
     fn leave(&mut self) {
         self.extent = Extent::default();
+        self.sizes = BatchSizes::default();
     }
 }
 
@@ -178,6 +186,9 @@ impl Scan<'_, IdCandidates> {
         if is_alone {
             for candidate in &mut list.slots[first..list.len] {
                 candidate.newest = Newest::new(address, candidate.newest.mark());
+            }
+            if self.rules.keeps_sizes {
+                self.found.sizes.push(address, u16::try_from(size).into_iter());
             }
             return Ok(());
         }

@@ -51,8 +51,8 @@
 
 use std::ops::{Range, RangeInclusive};
 
-use super::framing::Batches;
-use super::index::CandidateList;
+use super::framing::{Batches, Single};
+use super::index::{CandidateList, Newest};
 use super::layout::{Ahead, LEAD, SPAN, View, bytes};
 use super::recent::{RecentIds, Records};
 use super::tag_patterns::TagPatterns;
@@ -61,6 +61,7 @@ use crate::batch::single_header_on;
 use crate::hash::IdHasher;
 use crate::machine::cpu::{Cpu, Work};
 use crate::machine::prefetch::fault_ahead;
+use crate::replay::scan::Window;
 
 /// Bytes of a segment, and where their records go.
 pub(crate) struct Input<'a> {
@@ -90,6 +91,44 @@ impl Scratch {
         Box::default()
     }
 
+    /// Only the first two loops, for the run at `at` in a window of a log that was loaded. Its first batch is at [`LEAD`] in
+    /// the view. `None` if a CRC is wrong.
+    #[inline(always)]
+    pub(super) fn frame<'a>(
+        &'a mut self,
+        cpu: impl Cpu,
+        window: Window<'a>,
+        at: usize,
+        checks_crcs: bool,
+    ) -> Option<(&'a View, &'a [Single])> {
+        let Self { batches, tail, batch_bytes, .. } = self;
+        let rest = &window.log()[at..];
+        single_header_on(rest, cpu)?;
+        fault_ahead(rest, 0);
+        let view = tail.view_in(window.bytes, at..window.len, window.at);
+        let log_end = LEAD + rest.len().min(SPAN);
+        let (end, ahead) = cpu.call(
+            #[inline(always)]
+            || batches.find(cpu, view, log_end, log_end, Ahead::new(*batch_bytes)),
+        );
+        *batch_bytes = end / batches.singles().len().max(1);
+        if checks_crcs {
+            cpu.call(
+                #[inline(always)]
+                || checksums::check(cpu, view, batches, ahead),
+            )?;
+        }
+        Some((view, batches.singles()))
+    }
+
+    /// The sizes of the batches in the run that was just accepted, which has `run_bytes` in all.
+    pub(super) fn sizes(&self, run_bytes: usize) -> impl Iterator<Item = u16> {
+        let start = |single: &Single| Newest::position_of(single.newest) as u16;
+        let singles = self.batches.singles();
+        let last = singles.last().map(|last| (LEAD + run_bytes) as u16 - start(last));
+        singles.windows(2).map(move |pair| start(&pair[1]) - start(&pair[0])).chain(last)
+    }
+
     /// Call it before bytes at the same address may be different ones.
     pub(crate) fn forget_window(&mut self) {
         self.tail.addresses = 0..0;
@@ -104,6 +143,15 @@ struct Tail {
 }
 
 impl Tail {
+    /// A view of the range `rest` of a window that starts at `address`. It is a copy only if necessary.
+    #[inline(always)]
+    fn view_in<'a>(&'a mut self, window: &'a [u8], rest: Range<usize>, address: u64) -> &'a View {
+        match window.get(rest.start.wrapping_sub(LEAD)..).and_then(<[u8]>::first_chunk) {
+            Some(view) => view,
+            None => self.view(&window[rest.clone()], address + rest.start as u64),
+        }
+    }
+
     /// A view in which the first [`SPAN`] bytes of `rest`, which is at `address`, follow [`LEAD`].
     fn view(&mut self, rest: &[u8], address: u64) -> &View {
         // One copy serves several runs.
@@ -174,10 +222,7 @@ impl Work for ReadRun<'_> {
         // copy, and adding a position in it to `view_at` wraps back.
         let view_at = positions.start.wrapping_sub(LEAD);
         let log_end = LEAD + rest.len().min(SPAN);
-        let view: &View = match window.get(view_at..).and_then(<[u8]>::first_chunk) {
-            Some(view) => view,
-            None => tail.view(rest, address + positions.start as u64),
-        };
+        let view = tail.view_in(window, positions.start..len, address);
         let until = LEAD + positions.len();
         let ahead = Ahead::new(*batch_bytes);
 

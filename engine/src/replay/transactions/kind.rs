@@ -3,8 +3,8 @@
 use std::sync::{Arc, OnceLock};
 
 use super::IndexBuilder;
+use super::builder::BuiltIndex;
 use super::incremental::Stack;
-use super::index::{Index, Side};
 use super::partition_map::PartitionMap;
 use super::query::Layer;
 use super::replayed_partition::{Decoded, ReplayedPartition};
@@ -31,7 +31,7 @@ impl LogKind for TransactionLog {
 
     fn map(
         &self,
-        finished: Finished<(Index, Side)>,
+        finished: Finished<BuiltIndex>,
         job: &Job<'_>,
         log: &Arc<LogListing>,
         context: &Context<'_>,

@@ -4,7 +4,7 @@
 //!
 //! `candidates` reads any batch. `fast_path` reads runs of the batches that coordinators write, which `layout` draws, and
 //! `tombstones` those that id expiry writes. `builder` applies the candidates to the index, which grows through `memory`
-//! and compares ids through `keys_in_log`.
+//! and compares ids through `keys_in_log`. `sizes` keeps what a count of the live bytes needs.
 //!
 //! `kind` turns the scanned index into a `partition_map`, which answers through `query`. `incremental` continues a load
 //! from a `checkpoint` or from an earlier load.
@@ -26,6 +26,7 @@ pub(super) mod partition_map;
 pub(super) mod query;
 mod recent;
 pub(super) mod replayed_partition;
+pub(super) mod sizes;
 mod tag_patterns;
 mod tombstones;
 mod values;

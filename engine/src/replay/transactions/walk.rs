@@ -1,29 +1,31 @@
 //! One sequential pass over a loaded log, which tells the live records from the superseded ones.
 
+use std::hint::select_unpredictable;
+
+use super::fast_path::Scratch;
+use super::framing::Single;
+use super::layout::{LEAD, LENGTH_AT, View, bytes};
 use super::partition_map::PartitionMap;
-use super::query::{EntryRef, Layer, LiveRecords, REPLACED};
-use crate::batch::{
-    BatchFrame, Decompressor, HEADER_LEN, has_valid_crc, only_record, single_header_on, single_timestamp,
-};
+use super::query::{EntryRef, Layer, LiveRecords, REPLACED, canonical};
+use super::recent::hash_text;
+use crate::batch::{BatchFrame, Decompressor, HEADER_LEN, LOG_OVERHEAD, single_timestamp};
 use crate::error::Error;
+use crate::hash::IdHasher;
 use crate::log::LogListing;
-use crate::machine::cpu::{Cpu, Work};
-use crate::machine::prefetch::{fault_ahead, prefetch_ahead};
-use crate::replay::scan::{Cancel, IoUsed};
+use crate::machine::cpu::{BLOCK, Cpu, Work};
+use crate::replay::scan::{Cancel, IoUsed, ReadBuffer, Window};
 use crate::segment::{Access, Frame, Next, SegmentReader};
 use crate::transaction_log::value::status_code;
 use crate::transaction_log::{Key, TransactionState};
 use crate::types::Offset;
 
 /// The bytes that are read at once, and between two checks for cancellation.
-const WINDOW_BYTES: usize = 64 << 10;
-/// How far ahead of a batch the log is prefetched.
-const PREFETCH_BYTES: usize = 4 << 10;
+const WINDOW_BYTES: usize = 112 << 10;
 /// The most records in one visit. They and their batches stay in the L1 cache while the visitor makes several short loops over
 /// them, which the CPU overlaps better than one long loop.
 const RECORDS_PER_VISIT: usize = 48;
 
-type Visitor<'a> = &'a mut dyn FnMut(&[WalkedRecord<'_>]);
+type Visitor<'a> = &'a mut dyn FnMut(&[WalkedRecord<'_>], &[u64]);
 
 /// A record that is not in a control batch.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +47,9 @@ pub struct WalkedRecord<'a> {
 }
 
 impl<'a> WalkedRecord<'a> {
+    const NONE: Self =
+        Self { position: 0, offset: Offset(0), timestamp: 0, size: 0, id: None, value: None, live: None };
+
     /// The map's entry, if the record is live.
     #[inline(always)]
     pub fn entry(&self) -> Option<EntryRef<'a>> {
@@ -90,6 +95,14 @@ impl<'a> LogWalk<'a> {
     /// [`Error::Io`], [`Error::Cancelled`]. [`Error::Changed`] or [`Error::Corrupt`] if the log has changed, or has corruption
     /// that a lenient load skipped.
     pub fn for_each(&self, visit: &mut dyn FnMut(&[WalkedRecord<'_>])) -> Result<(), Error> {
+        self.for_each_hashed(&mut |records, _| visit(records))
+    }
+
+    /// Like [`for_each`](Self::for_each), with a hash of each record's id as Kafka decodes it. Its key is random for each load.
+    ///
+    /// # Errors
+    /// As for `for_each`.
+    pub fn for_each_hashed(&self, visit: Visitor<'_>) -> Result<(), Error> {
         let stack = self.map.stack();
         let layer = stack.whole()?;
         let log = &layer.records.snapshot;
@@ -103,7 +116,9 @@ impl<'a> LogWalk<'a> {
             decompressor: Decompressor::new(),
         };
         let access =
-            if walker.is_mapped { Access::Mapped } else { Access::Positioned { buffer_bytes: WINDOW_BYTES } };
+            if walker.is_mapped { Access::Mapped } else { Access::Positioned { buffer_bytes: HEADER_LEN } };
+        let mut scratch = Scratch::boxed();
+        let mut buffer = ReadBuffer::default();
         let files = layer.records.files();
         let first = log.segments.partition_point(|segment| segment.base_offset <= walker.log_start);
         for (number, segment) in log.segments.iter().enumerate().skip(first.saturating_sub(1)) {
@@ -111,7 +126,7 @@ impl<'a> LogWalk<'a> {
             let len = torn.map_or(segment.len, |tail| tail.position);
             let reader = SegmentReader::open(&*files, &segment.path, segment.base_offset, len, access)?;
             walker.segment_start = layer.records.addresses.start(number);
-            walker.segment(reader, self.cancel, visit)?;
+            walker.segment(reader, &mut buffer, &mut scratch, self.cancel, visit)?;
             if torn.is_some() {
                 break;
             }
@@ -136,6 +151,8 @@ impl Walker<'_> {
     fn segment(
         &mut self,
         mut reader: SegmentReader,
+        buffer: &mut ReadBuffer,
+        scratch: &mut Scratch,
         cancel: &Cancel,
         visit: Visitor<'_>,
     ) -> Result<(), Error> {
@@ -145,10 +162,22 @@ impl Walker<'_> {
                 return Err(Error::Cancelled);
             }
             let position = reader.position();
-            if let Some(mapping) = &mapping {
-                fault_ahead(mapping, position as usize);
+            let end = reader.len().min(position + WINDOW_BYTES as u64);
+            let window = match &mapping {
+                Some(mapping) => Window { bytes: mapping, len: mapping.len().min(end as usize), at: 0 },
+                None => {
+                    // The kernel copies faster from the start of a cache line.
+                    let start = position.saturating_sub(LEAD as u64) & !(BLOCK as u64 - 1);
+                    buffer.begin(start);
+                    buffer
+                        .fill_window(reader.file(), (end - start) as usize)
+                        .map_err(Error::io("read", reader.path()))?
+                }
+            };
+            if window.at + (window.len as u64) < end {
+                return Err(self.replaced(position));
             }
-            let walked = self.window(reader.bytes_at(position, WINDOW_BYTES as u64)?, position, visit)?;
+            let walked = self.window(window, (position - window.at) as usize, scratch, visit)?;
             if walked > 0 {
                 reader.skip_to(position + walked as u64);
                 continue;
@@ -161,45 +190,56 @@ impl Walker<'_> {
         Ok(())
     }
 
-    /// Visits the whole batches at the start of `window`, and returns their size.
-    fn window(&mut self, window: &[u8], start: u64, visit: Visitor<'_>) -> Result<usize, Error> {
-        let mut records = Vec::with_capacity(RECORDS_PER_VISIT);
-        let mut walked = 0;
+    /// Visits the whole batches from `from` on, and returns their size.
+    fn window(
+        &mut self,
+        window: Window<'_>,
+        from: usize,
+        scratch: &mut Scratch,
+        visit: Visitor<'_>,
+    ) -> Result<usize, Error> {
+        scratch.forget_window();
+        let mut at = from;
         loop {
-            let bytes = &window[walked..];
-            let position = start + walked as u64;
-            walked += self.layer.cpu().run(Singles { walker: self, bytes, position, records: &mut records });
-            visit(&records);
-            let is_full = records.len() == RECORDS_PER_VISIT;
-            records.clear();
-            if !is_full {
-                let Ok((frame, _)) = BatchFrame::parse(&window[walked..]) else { return Ok(walked) };
-                self.batch(&frame, start + walked as u64, visit)?;
-                walked += frame.size();
+            let walked = self.layer.cpu().run(WalkRun { walker: self, window, at, scratch, visit });
+            at += walked;
+            if walked == 0 {
+                let Ok((frame, _)) = BatchFrame::parse(&window.log()[at..]) else { return Ok(at - from) };
+                self.batch(&frame, window.at + at as u64, visit)?;
+                at += frame.size();
             }
         }
     }
 
-    /// The fast path, for a single-record batch at the start of `bytes`. `None` leaves it to [`batch`](Self::batch).
+    /// The record of the batch at `start` in a view. `None` leaves it to [`batch`](Self::batch).
     #[inline(always)]
-    fn single<'b>(&mut self, cpu: impl Cpu, bytes: &'b [u8], position: u64) -> Option<WalkedRecord<'b>> {
-        let (size, offset) = single_header_on(bytes, cpu)?;
-        let offset = Offset(offset);
-        let batch = &bytes[..size];
-        let (key, value) = only_record(batch)?;
-        if offset < self.log_start || !self.is_mapped && !has_valid_crc(batch, cpu) {
-            return None;
-        }
-        let part = |(at, len): (usize, usize)| &batch[at..at + len];
-        let id = Some(id_of(part(key))?);
-        let value = value.map(part);
-        let timestamp = single_timestamp(batch)?;
-        let size = size - HEADER_LEN;
-        let mut record = WalkedRecord { position, offset, timestamp, size, id, value, live: None };
-        if self.live.has_single(self.segment_start + position) {
-            record.live = Some(live_of(&record, HEADER_LEN)?);
-            self.entries += 1;
-        }
+    fn single<'v>(
+        &mut self,
+        view: &'v View,
+        single: &Single,
+        start: u16,
+        position: u64,
+    ) -> Option<WalkedRecord<'v>> {
+        let start = usize::from(start);
+        let size = LOG_OVERHEAD + usize::from(u16::from_be_bytes(*bytes(view, start + LENGTH_AT + 2)));
+        let value = match usize::from(single.value_at) {
+            value_at if value_at == start => None,
+            // The header count follows it.
+            value_at => Some(view.get(value_at..start + size - 1)?),
+        };
+        let mut record = WalkedRecord {
+            position,
+            offset: Offset(i64::from_be_bytes(*bytes(view, start))),
+            timestamp: single_timestamp(&view[start..])?,
+            size: size - HEADER_LEN,
+            id: Some(view[single.id_at.into()..].get(..single.id_len.into())?),
+            value,
+            live: None,
+        };
+        // Live records come at random, so this takes no branch. If one has no state, the final count is too low.
+        let is_live = self.live.has_single(self.segment_start + position);
+        record.live = select_unpredictable(is_live, live_of(&record, HEADER_LEN), None);
+        self.entries += usize::from(record.live.is_some());
         Some(record)
     }
 
@@ -229,7 +269,8 @@ impl Walker<'_> {
                     Some(live_of(&record, share).ok_or_else(|| records.changed(address, REPLACED))?);
                 self.entries += 1;
             }
-            visit(&[record]);
+            let hash = hash_decoded(&self.layer.hasher, record.id.unwrap_or_default());
+            visit(&[record], &[hash]);
         }
         Ok(())
     }
@@ -239,31 +280,56 @@ impl Walker<'_> {
     }
 }
 
-/// Reads single-record batches until `records` is full or another kind follows. Returns their size.
-struct Singles<'a, 'w, 'b> {
+/// The fast path: visits one run of single-record batches, and returns its size.
+struct WalkRun<'a, 'w> {
     walker: &'a mut Walker<'w>,
-    bytes: &'b [u8],
-    /// The position of `bytes` in the segment.
-    position: u64,
-    records: &'a mut Vec<WalkedRecord<'b>>,
+    window: Window<'a>,
+    at: usize,
+    scratch: &'a mut Scratch,
+    visit: Visitor<'a>,
 }
 
-impl Work for Singles<'_, '_, '_> {
+impl Work for WalkRun<'_, '_> {
     type Output = usize;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> usize {
-        let Self { walker, bytes, position, records } = self;
+        let Self { walker, window, at, scratch, visit } = self;
+        let Some((view, singles)) = scratch.frame(cpu, window, at, !walker.is_mapped) else { return 0 };
+        let hasher = &*walker.layer.hasher;
+        let position = window.at + at as u64;
+        let mut records = [WalkedRecord::NONE; RECORDS_PER_VISIT];
+        let mut hashes = [0; RECORDS_PER_VISIT];
         let mut walked = 0;
-        while records.len() < RECORDS_PER_VISIT
-            && let Some(record) = walker.single(cpu, &bytes[walked..], position + walked as u64)
-        {
-            prefetch_ahead(bytes, walked + PREFETCH_BYTES);
-            walked += HEADER_LEN + record.size;
-            records.push(record);
+        for singles in singles.chunks(RECORDS_PER_VISIT) {
+            let mut count = 0;
+            for (slot, single) in records.iter_mut().zip(singles) {
+                let start = (LEAD + walked) as u16;
+                let Some(record) = walker.single(view, single, start, position + walked as u64) else {
+                    break;
+                };
+                walked += HEADER_LEN + record.size;
+                *slot = record;
+                count += 1;
+            }
+            for (hash, single) in hashes.iter_mut().zip(singles) {
+                let id = &view[single.id_at.into()..];
+                let len = usize::from(single.id_len);
+                *hash = hash_text(cpu, hasher, id, len).unwrap_or_else(|| hash_decoded(hasher, &id[..len]));
+            }
+            let first = records[..count].iter().take_while(|record| record.offset < walker.log_start).count();
+            visit(&records[first..count], &hashes[first..count]);
+            if count < singles.len() {
+                break;
+            }
         }
         walked
     }
+}
+
+#[inline(never)]
+fn hash_decoded(hasher: &IdHasher, id: &[u8]) -> u64 {
+    hasher.hash(&canonical(id))
 }
 
 #[inline(always)]

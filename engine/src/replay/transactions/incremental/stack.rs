@@ -157,10 +157,11 @@ impl Stack {
         let context = Context {
             storage: &*records.files(),
             io: IoUsed::Pread,
-            rules: ScanConfig { lenient: false, limits: records.limits.clone(), cpu: self.top.cpu() },
+            rules: ScanConfig::strict(records.limits.clone(), self.top.cpu()),
             hasher: &self.top.hasher,
             threads: 1,
             segments: records.snapshot.segments.len(),
+            bytes: records.snapshot.bytes(),
             chunk_bytes: 256 << 10,
             budget: &Budget::new(memory_budget),
             cancel: &Cancel::new(),

@@ -50,6 +50,12 @@ impl Newest {
         ((position as u32) << MARK_BITS) + u32::from(status)
     }
 
+    /// The position that [`relative`](Self::relative) has packed with a valid status.
+    #[inline(always)]
+    pub(crate) fn position_of(relative: u32) -> u32 {
+        relative >> MARK_BITS
+    }
+
     /// The record at a [`relative`](Self::relative) position from `base`, which may have wrapped below zero. Its status must be
     /// that of a valid value, or the code of a tombstone minus one.
     #[inline(always)]

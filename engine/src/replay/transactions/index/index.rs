@@ -191,8 +191,18 @@ impl Index {
 
     /// The entries with one of `marks`, in no order.
     pub(crate) fn with_marks(&self, marks: impl IntoIterator<Item = Mark>) -> Vec<Newest> {
-        let wanted = marks.into_iter().fold(0_usize, |set, mark| set | 1 << mark.code());
         let mut found = Vec::new();
+        self.for_each_with_marks(marks, |entries| found.extend_from_slice(entries));
+        found
+    }
+
+    /// Visits them several at a time, without a branch on each slot.
+    pub(crate) fn for_each_with_marks(
+        &self,
+        marks: impl IntoIterator<Item = Mark>,
+        mut visit: impl FnMut(&[Newest]),
+    ) {
+        let wanted = marks.into_iter().fold(0_usize, |set, mark| set | 1 << mark.code());
         let mut buffer = [Newest(0); 256];
         let mut count = 0;
         self.table.for_each_line(|slots| {
@@ -201,11 +211,10 @@ impl Index {
                 count += wanted >> entry.code() & 1;
             }
             if count > 256 - WORDS {
-                found.extend_from_slice(&buffer[..std::mem::take(&mut count)]);
+                visit(&buffer[..std::mem::take(&mut count)]);
             }
         });
-        found.extend_from_slice(&buffer[..count]);
-        found
+        visit(&buffer[..count]);
     }
 }
 

@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 
 use super::entry::{TransactionEntry, canonical};
+use super::live::LiveRecords;
 use super::records::{Cursor, LogRecords, REPLACED, Visitor};
 use crate::batch::{FramePrefix, Record};
 use crate::compaction::types::LivePosition;
@@ -11,10 +12,13 @@ use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::machine::cpu::CpuKind;
 use crate::machine::prefetch::prefetch_at;
+use crate::machine::sync::Mutex;
 use crate::replay::scan::{Finished, Start};
 use crate::replay::stats::{PartitionStats, StateCounts};
+use crate::replay::transactions::builder::BuiltIndex;
 use crate::replay::transactions::checkpoint::{Location, is_final};
 use crate::replay::transactions::index::{Index, Keys, Mark, Newest, Side, SideRecord, sort_by_address};
+use crate::replay::transactions::sizes::BatchSizes;
 use crate::transaction_log::{Key, TransactionState};
 use crate::types::Offset;
 
@@ -29,6 +33,8 @@ pub(crate) struct Layer {
     pub(crate) records: Arc<LogRecords>,
     /// The records in non-final states, so that an election needs no table scan.
     unfinished: OnceLock<Vec<Location>>,
+    /// Freed when the live bytes are counted.
+    sizes: Mutex<BatchSizes>,
     pub(crate) counts: StateCounts,
     pub(crate) start: Start,
     /// Of the whole log, including the part before `start`.
@@ -38,12 +44,12 @@ pub(crate) struct Layer {
 
 impl Layer {
     pub(crate) fn new(
-        finished: Finished<(Index, Side)>,
+        finished: Finished<BuiltIndex>,
         start: Start,
         hasher: Arc<IdHasher>,
         records: LogRecords,
     ) -> Self {
-        let Finished { built: (index, side), stats, last_batch_end } = finished;
+        let Finished { built: BuiltIndex { index, side, sizes }, stats, last_batch_end } = finished;
         let mut by_mark = index.counts();
         if by_mark[Mark::Side.code()] > 0 {
             index
@@ -59,6 +65,7 @@ impl Layer {
             hasher,
             records: Arc::new(records),
             unfinished: OnceLock::new(),
+            sizes: Mutex::new(sizes),
             counts,
             start,
             stats,
@@ -269,6 +276,14 @@ impl Layer {
         mapped: Option<&impl Keys>,
         is_stopped: &dyn Fn() -> bool,
     ) -> Result<u64, Error> {
+        let sizes = std::mem::take(&mut *self.sizes.lock());
+        // They lack batches that are compressed or very large, or have several records.
+        if !sizes.is_empty()
+            && let (batches, bytes) = sizes.sum(LiveRecords::new(self))
+            && batches == self.counts.total()
+        {
+            return Ok(bytes);
+        }
         // The length fields are enough if every record has its own mapped batch and compaction has moved nothing.
         if let Some(mapped) = mapped
             && let singles = self.index.with_marks(TransactionState::ALL.map(Mark::State))

@@ -4,6 +4,7 @@ use super::layer::Layer;
 use crate::batch::HEADER_LEN;
 use crate::replay::transactions::checkpoint::Location;
 use crate::replay::transactions::index::Mark;
+use crate::transaction_log::TransactionState;
 
 /// The bytes of log for each bit.
 const GRANULE: u64 = 64;
@@ -61,11 +62,13 @@ impl<'a> LiveRecords<'a> {
         self.first_granule = first_granule;
         let bits = &mut self.bits[..];
         bits.fill(0);
-        self.layer.index.for_each(|newest| {
-            // An earlier granule wraps around, and is then past the end too.
-            let (word, bit) = place((newest.address() / GRANULE).wrapping_sub(first_granule));
-            if let (Mark::State(_), Some(word)) = (newest.mark(), bits.get_mut(word)) {
-                *word |= bit;
+        self.layer.index.for_each_with_marks(TransactionState::ALL.map(Mark::State), |entries| {
+            for newest in entries {
+                // An earlier granule wraps around, and is then past the end too.
+                let (word, bit) = place((newest.address() / GRANULE).wrapping_sub(first_granule));
+                if let Some(word) = bits.get_mut(word) {
+                    *word |= bit;
+                }
             }
         });
     }

@@ -1,0 +1,84 @@
+//! The sizes of the single-record batches that a load has scanned, from which it counts the live bytes.
+//!
+//! The index has no space for sizes, and reading them from a compacted log again would take longer than the load.
+
+use super::query::LiveRecords;
+use crate::batch::HEADER_LEN;
+use crate::replay::scan::Budget;
+
+/// With more batches than this for each id, it is faster to read the live ones again.
+const BATCHES_PER_ID_MAX: usize = 8;
+/// The least mean length of the runs, and the number of runs that may be shorter.
+const RUN_BATCHES_MIN: usize = 16;
+const SHORT_RUNS_MAX: usize = 1024;
+/// Sizes are not charged to the memory budget, so they are kept only if it is this many times larger.
+const BUDGET_PER_BYTE: u64 = 8;
+
+/// Runs of adjacent batches, in any order.
+#[derive(Debug, Default)]
+pub(crate) struct BatchSizes {
+    runs: Vec<Run>,
+    batches: usize,
+    /// Once set, nothing is kept.
+    has_given_up: bool,
+}
+
+#[derive(Debug)]
+struct Run {
+    address: u64,
+    sizes: Box<[u16]>,
+}
+
+impl BatchSizes {
+    /// Whether the sizes for this many bytes of log are small next to the budget.
+    pub(in crate::replay) fn fit(log_bytes: u64, budget: &Budget) -> bool {
+        let bytes_max = log_bytes / HEADER_LEN as u64 * size_of::<u16>() as u64;
+        bytes_max <= budget.free() / BUDGET_PER_BYTE
+    }
+
+    /// Adds adjacent batches, of which the first is at `address`.
+    pub(super) fn push(&mut self, address: u64, sizes: impl Iterator<Item = u16>) {
+        if !self.has_given_up {
+            let sizes: Box<[u16]> = sizes.collect();
+            self.batches += sizes.len();
+            self.runs.push(Run { address, sizes });
+        }
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.runs.clear();
+        self.batches = 0;
+    }
+
+    /// Takes the sizes that a thread has found in a partition with this many ids so far, or tells it to keep no more.
+    pub(super) fn take_from(&mut self, found: &mut Self, ids: usize) {
+        self.runs.append(&mut found.runs);
+        self.batches += std::mem::take(&mut found.batches);
+        // The slow path makes a run of each batch, which takes far more memory than `fit` assumes.
+        let has_short_runs = self.runs.len() > SHORT_RUNS_MAX + self.batches / RUN_BATCHES_MIN;
+        if self.has_given_up || has_short_runs || self.batches > BATCHES_PER_ID_MAX * ids {
+            *self = Self { has_given_up: true, ..Self::default() };
+            found.has_given_up = true;
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.runs.is_empty()
+    }
+
+    /// The number of live batches among these, and their total size.
+    pub(super) fn sum(mut self, mut live: LiveRecords<'_>) -> (usize, u64) {
+        self.runs.sort_unstable_by_key(|run| run.address);
+        let mut batches = 0;
+        let mut bytes = 0;
+        for Run { mut address, sizes } in self.runs {
+            for size in sizes.iter().copied().map(u64::from) {
+                let is_live = live.has_single(address);
+                batches += usize::from(is_live);
+                bytes += u64::from(is_live) * size;
+                address += size;
+            }
+        }
+        (batches, bytes)
+    }
+}
