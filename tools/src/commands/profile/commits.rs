@@ -6,12 +6,12 @@ use std::iter::Peekable;
 use std::time::Duration;
 use std::vec;
 
-use hashbrown::{HashMap, HashSet};
+use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
 use redrive::Error;
 use redrive::batch::{BatchFrame, Record};
 use redrive::inspect::IdHistory;
 use redrive::internals::LoadCheck;
-use redrive::offsets_log::{GroupType, Key};
+use redrive::offsets_log::{GroupType, Key, OffsetKey};
 use redrive::replay::OffsetMap;
 use redrive::types::Offset;
 use serde::Serialize;
@@ -98,11 +98,22 @@ struct Activity {
     pattern: Option<u16>,
     /// Its live records, if it is idle but not yet abandoned.
     recently_idle: Option<Box<Work>>,
-    /// By the hash of their key.
-    superseded: HashMap<u64, Series>,
+    /// Of its key with the most superseded commits.
+    busiest: Option<Series>,
+}
+
+/// A key with superseded commits.
+struct SupersededKey {
+    /// Of the key as record type 1.
+    hash: u64,
+    activity: usize,
+    /// Its number in [`Collections`].
+    topic: usize,
+    series: Series,
 }
 
 /// The superseded commits of one key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Series {
     commits: u64,
     first_ms: i64,
@@ -110,8 +121,9 @@ struct Series {
 }
 
 /// The part of the log that a record is in.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Zone {
+    #[default]
     Cleanable,
     Blocked,
     Active,
@@ -122,7 +134,15 @@ struct Pass<'a> {
     cursor: Cursor<'a>,
     /// The log offsets of the committed and pending offsets that are still to come.
     live: Peekable<vec::IntoIter<Offset>>,
-    groups: HashMap<Box<[u8]>, Activity>,
+    /// The index of each group in `activities`.
+    groups: HashMap<Box<[u8]>, usize>,
+    activities: Vec<Activity>,
+    superseded_keys: HashTable<SupersededKey>,
+    hasher: DefaultHashBuilder,
+    /// Space for encoding a key.
+    encoded: Vec<u8>,
+    takes_runs: bool,
+    run: Run,
     /// The latest record of each key that describes a group.
     metadata: HashMap<Box<[u8]>, (Work, Zone)>,
     /// The live records that the cleaner cannot read.
@@ -133,13 +153,30 @@ struct Pass<'a> {
     collections: Collections,
 }
 
+/// Superseded commits that follow each other in a batch, for one group. Nearly all records of a log that is not
+/// compacted are in such runs.
+#[derive(Default)]
+struct Run {
+    /// The first offset that is live or in another batch; `None` without a run.
+    end: Option<Offset>,
+    zone: Zone,
+    activity: usize,
+    /// The work of the first record, whose size and kind the others share.
+    first: Work,
+    /// Without the first record.
+    records: u64,
+    collections: u64,
+}
+
 /// Counts the collections that Kafka 4.x creates for transactional commits (OffsetMetadataManager).
 #[derive(Default)]
 struct Collections {
     /// The base offset of the current batch.
     batch: Option<Offset>,
-    /// The topics in that batch so far.
-    topics: HashSet<Box<[u8]>>,
+    /// A number for each topic.
+    topics: HashMap<Box<[u8]>, usize>,
+    /// By that number, the last batch that had the topic.
+    last_batches: Vec<Option<Offset>>,
 }
 
 impl Collections {
@@ -150,31 +187,43 @@ impl Collections {
     /// The set of producers that have a pending offset for the partition.
     const PER_RECORD: u64 = 1;
 
+    fn number(&mut self, topic: &[u8]) -> usize {
+        if let Some(number) = self.topics.get(topic) {
+            return *number;
+        }
+        self.topics.insert(topic.into(), self.last_batches.len());
+        self.last_batches.push(None);
+        self.last_batches.len() - 1
+    }
+
     /// Treats each batch as a transaction, which is how clients send their offsets.
     fn count(&mut self, batch: Offset, topic: &[u8]) -> u64 {
-        let mut count = Self::PER_RECORD;
-        if self.batch.replace(batch) != Some(batch) {
-            self.topics.clear();
-            count += Self::PER_BATCH;
-        }
-        if !self.topics.contains(topic) {
-            self.topics.insert(topic.into());
-            count += Self::PER_TOPIC;
-        }
-        count
+        let is_new = self.batch.replace(batch) != Some(batch);
+        let topic = self.number(topic);
+        u64::from(is_new) * Self::PER_BATCH + self.count_further(topic)
+    }
+
+    /// For a record of the current batch.
+    #[inline(always)]
+    fn count_further(&mut self, topic: usize) -> u64 {
+        let is_new = std::mem::replace(&mut self.last_batches[topic], self.batch) != self.batch;
+        Self::PER_RECORD + u64::from(is_new) * Self::PER_TOPIC
     }
 }
 
-/// Fills in `latest`, `history` and `commits` of the scan.
+/// Fills in `latest`, `history` and `commits` of the scan. `is_validated` says that the load has skipped nothing.
 pub(super) fn read(
     scan: &mut Scan,
     map: &OffsetMap,
     log: &IdHistory<'_>,
     layout: &Layout<'_>,
     context: &Context<'_>,
+    is_validated: bool,
 ) -> Result<(), Error> {
     find_open(scan, map, layout, context);
-    let (mut live, mut groups) = (Vec::new(), HashMap::new());
+    let mut live = Vec::new();
+    let mut groups = HashMap::new();
+    let mut activities = Vec::new();
     for group in map.groups() {
         let pending = group.pending.iter().map(|pending| &pending.offset);
         live.extend(group.offsets.iter().chain(pending).map(|offset| offset.log_offset));
@@ -197,10 +246,14 @@ pub(super) fn read(
         }
         let recently_idle =
             (is_idle && pattern.is_none()).then(|| Box::new(Work { groups: 1, ..Work::default() }));
-        groups.insert(
-            group.id.into_bytes().into(),
-            Activity { commits: group.commits, offsets, pattern, recently_idle, ..Activity::default() },
-        );
+        groups.insert(group.id.into_bytes().into(), activities.len());
+        activities.push(Activity {
+            commits: group.commits,
+            offsets,
+            pattern,
+            recently_idle,
+            ..Activity::default()
+        });
     }
     live.sort_unstable();
     let cursor;
@@ -211,6 +264,12 @@ pub(super) fn read(
         cursor,
         live,
         groups,
+        activities,
+        superseded_keys: HashTable::new(),
+        encoded: Vec::new(),
+        hasher: DefaultHashBuilder::default(),
+        takes_runs: is_validated,
+        run: Run::default(),
         metadata,
         uncleanable_keys: 0,
         counted_batch: None,
@@ -219,8 +278,12 @@ pub(super) fn read(
     };
     log.each_record_of(
         |batch| batch.base_offset() < layout.end,
+        #[inline(always)]
         |batch, record, _, position| {
-            pass.add(batch, record, position);
+            pass.cursor.advance(record.offset, record.timestamp, position, &mut pass.scan.history);
+            if pass.extend_run(record).is_none() {
+                pass.add(batch, record);
+            }
             Ok::<_, Error>(())
         },
     )?;
@@ -250,8 +313,56 @@ fn find_open(scan: &mut Scan, map: &OffsetMap, layout: &Layout<'_>, context: &Co
 }
 
 impl Pass<'_> {
-    fn add(&mut self, batch: &BatchFrame<'_>, record: &Record<'_>, position: u64) {
-        self.cursor.advance(record.offset, record.timestamp, position, &mut self.scan.history);
+    /// The fast path, with the effect of [`add`](Self::add). The load has validated the value, and the first record of the run
+    /// has created the group, so `load_check` has nothing to do.
+    #[inline(always)]
+    fn extend_run(&mut self, record: &Record<'_>) -> Option<()> {
+        let run = &mut self.run;
+        let value = record.value.filter(|_| Some(record.offset) < run.end)?;
+        let hash = self.hasher.hash_one(record.key?);
+        let key =
+            self.superseded_keys.find_mut(hash, |key| key.hash == hash && key.activity == run.activity)?;
+        key.series.add(record.timestamp);
+        run.records += 1;
+        if run.first.transactional_records > 0 {
+            run.collections += self.collections.count_further(key.topic);
+        }
+        self.scan.commits.is_kafka4 |= matches!(value, [0, 4, ..]);
+        Some(())
+    }
+
+    fn end_run(&mut self) {
+        if self.run.end.take().is_some() {
+            let Run { first, records, collections, zone, .. } = self.run;
+            self.scan.commits.collections += collections;
+            *superseded(self.scan, zone) += Work {
+                records,
+                bytes: records * first.bytes,
+                transactional_records: records * first.transactional_records,
+                collections,
+                ..Work::default()
+            };
+        }
+    }
+
+    /// Adds a superseded commit to the series of its key.
+    fn add_to_series(&mut self, key: OffsetKey<'_>, activity: usize, ms: i64) {
+        self.encoded.clear();
+        key.encode(&mut self.encoded).expect("names that were parsed fit a key");
+        let hash = self.hasher.hash_one(&self.encoded[..]);
+        let new = || SupersededKey {
+            hash,
+            activity,
+            topic: self.collections.number(key.topic),
+            series: Series { commits: 0, first_ms: ms, last_ms: ms },
+        };
+        let entry = self.superseded_keys.entry(hash, |other| other.hash == hash, |other| other.hash);
+        entry.or_insert_with(new).into_mut().series.add(ms);
+    }
+
+    #[inline(never)]
+    fn add(&mut self, batch: &BatchFrame<'_>, record: &Record<'_>) {
+        self.end_run();
         let zone = match self.scan.commits.blocked_segment {
             _ if self.cursor.is_in_active => Zone::Active,
             Some(blocked) if self.cursor.segment >= blocked => Zone::Blocked,
@@ -301,21 +412,19 @@ impl Pass<'_> {
             }
         }
         match (parsed, record.value) {
-            (Some(Key::Offset(key)), Some(value)) => {
+            (Some(Key::Offset(names)), Some(value)) => {
                 self.scan.commits.is_kafka4 |= value.starts_with(&[0, 4]);
-                let activity = self.groups.get_mut(key.group);
+                let activity = self.groups.get(names.group).copied();
                 if is_live {
                     self.uncleanable_keys += u64::from(zone != Zone::Cleanable);
-                    return add_live(self.scan, live_work, activity);
+                    return add_live(self.scan, live_work, activity.map(|index| &mut self.activities[index]));
                 }
                 *superseded(self.scan, zone) += work;
-                if let Some(Activity { superseded, .. }) = activity {
-                    let (hash, ms) =
-                        (superseded.hasher().hash_one((key.topic, key.partition)), record.timestamp);
-                    let series =
-                        superseded.entry(hash).or_insert(Series { commits: 0, first_ms: ms, last_ms: ms });
-                    (series.commits, series.last_ms) = (series.commits + 1, ms);
-                }
+                let Some(activity) = activity else { return };
+                self.add_to_series(names, activity, record.timestamp);
+                let end = self.live.peek().map_or(last.next(), |live| last.next().min(*live));
+                let end = self.takes_runs.then_some(end);
+                self.run = Run { end, zone, activity, first: work, records: 0, collections: 0 };
             }
             (Some(Key::Group { .. }), Some(_)) => {}
             (_, value) if value.is_none() || batch.is_control() => self.scan.history.tombstones += work,
@@ -324,20 +433,24 @@ impl Pass<'_> {
         }
     }
 
-    fn finish(self) {
-        let Self { scan, mut groups, metadata, mut uncleanable_keys, .. } = self;
+    fn finish(mut self) {
+        self.end_run();
+        let Self { scan, groups, mut activities, superseded_keys, metadata, mut uncleanable_keys, .. } = self;
         for (key, (work, zone)) in metadata {
             let Ok(Key::Group { group, .. }) = Key::parse(&key) else { continue };
             uncleanable_keys += u64::from(zone != Zone::Cleanable);
-            add_live(scan, work, groups.get_mut(group));
+            add_live(scan, work, groups.get(group).map(|index| &mut activities[*index]));
         }
         scan.history.keep_cleanable(uncleanable_keys);
-        for (id, activity) in groups.iter().filter(|(_, activity)| activity.commits > 0) {
-            let Activity { commits, offsets, ref superseded, .. } = *activity;
-            scan.commits.excess_records += superseded.values().map(Series::excess).sum::<u64>();
-            let busiest =
-                superseded.values().max_by_key(|series| (series.commits, series.first_ms, series.last_ms));
-            let interval_ms = busiest.and_then(Series::interval_ms);
+        for SupersededKey { activity, series, .. } in superseded_keys {
+            scan.commits.excess_records += series.excess();
+            let busiest = &mut activities[activity].busiest;
+            *busiest = Some(series).max(*busiest);
+        }
+        let groups = groups.iter().map(|(id, index)| (id, &activities[*index]));
+        for (id, activity) in groups.filter(|(_, activity)| activity.commits > 0) {
+            let Activity { commits, offsets, busiest, .. } = *activity;
+            let interval_ms = busiest.as_ref().and_then(Series::interval_ms);
             let (partition, group) = (scan.partition, String::from_utf8_lossy(id));
             if let Some(work) = &activity.recently_idle {
                 scan.commits.recently_idle.add(&group, **work);
@@ -350,6 +463,12 @@ impl Pass<'_> {
 }
 
 impl Series {
+    #[inline(always)]
+    fn add(&mut self, ms: i64) {
+        self.commits += 1;
+        self.last_ms = ms;
+    }
+
     fn interval_ms(&self) -> Option<f64> {
         let period_ms = self.last_ms.saturating_sub(self.first_ms).max(0);
         (self.commits >= COMMITS_MIN).then(|| period_ms as f64 / (self.commits - 1) as f64)
@@ -380,5 +499,52 @@ fn add_live(scan: &mut Scan, work: Work, activity: Option<&mut Activity>) {
     if let Some(index) = activity.pattern {
         scan.latest.expired += work;
         scan.latest.groups.all[usize::from(index)].idle += work;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use redrive::io::FileSystem;
+    use redrive::log_dir::LogDir;
+    use redrive::replay::Cancel;
+    use redrive_tests::corpus::offsets_cases;
+
+    use super::*;
+
+    #[test]
+    fn runs_in_a_brokers_log_give_the_statistics_of_single_records() {
+        let cancel = &Cancel::new();
+        let hour = Duration::from_secs(3600);
+        let context =
+            Context { now_ms: 1_900_000_000_000, id_expiration: hour, transaction_timeout_max: hour, cancel };
+        let mut superseded = 0;
+        for case in offsets_cases() {
+            let dir = LogDir::open(Arc::new(FileSystem), &case.data_dirs[0]).unwrap();
+            let loaded = redrive::replay(&case.data_dirs[0]).unwrap().run_offsets().unwrap();
+            for outcome in &loaded.partitions {
+                let partition = dir
+                    .partitions()
+                    .iter()
+                    .find(|partition| partition.topic_partition == outcome.topic_partition);
+                let (log, _) = dir.listing(partition.unwrap()).unwrap();
+                let (map, stats) = outcome.result.as_ref().unwrap();
+                let layout = Layout {
+                    segments: &log.segments,
+                    closed_bytes: log.bytes() / 2,
+                    end: stats.log_end_offset,
+                };
+                let [with_runs, without] = [true, false].map(|takes_runs| {
+                    let mut scan = Scan::default();
+                    read(&mut scan, map, &IdHistory::new(&FileSystem, &log), &layout, &context, takes_runs)
+                        .unwrap();
+                    superseded += scan.history.active.records;
+                    format!("{:#?} {:#?} {:#?}", scan.commits, scan.history, scan.latest.work)
+                });
+                assert_eq!(with_runs, without, "{}", outcome.topic_partition);
+            }
+        }
+        assert!(superseded > 100, "{superseded}");
     }
 }

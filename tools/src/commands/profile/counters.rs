@@ -1,33 +1,39 @@
 //! Counts records per id in bounded memory.
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashTable};
 
 /// The maximum number of counters.
 const IDS_MAX: usize = 1 << 20;
-/// The maximum total size of their ids.
+/// The maximum total size of the ids that are kept.
 const ID_BYTES_MAX: usize = 64 << 20;
 /// The number of counters however little memory there is.
 const IDS_MIN: usize = 1 << 12;
 /// A counter and its id, while the table grows.
 const MEMORY_PER_COUNTER: usize = 256;
-/// The filter has 2 to the power of this many bits, which fit in the L1 cache.
-const FILTER_BITS: u32 = 17;
-
 /// A Misra-Gries sketch: exact while all ids fit, then approximate with a known error.
 ///
 /// When it is full, the median is subtracted from every count and counts that reach zero are removed, which
 /// frees at least half. A count is never too high, and too low by at most the sum of the medians. Uses up to
 /// about 150 MiB.
+///
+/// An id is known by a 64-bit hash with a random key. Its live record takes the counter away and supplies the text, so only an
+/// id that may have none needs a [name](Self::name).
 #[derive(Debug)]
 pub(super) struct Counters {
-    counts: HashMap<Box<[u8]>, u64>,
-    /// A Bloom filter with one cheap hash, of all ids that have had a counter. In a compacted log, most ids never have one.
-    filter: Box<[u64; 1 << FILTER_BITS >> 6]>,
+    counts: HashTable<Counter>,
+    /// By hash, for the counters that have a name.
+    names: HashMap<u64, Box<[u8]>>,
     id_bytes: usize,
     /// The sum of the subtracted medians.
     taken: u64,
     ids_max: usize,
     id_bytes_max: usize,
+}
+
+#[derive(Debug)]
+struct Counter {
+    hash: u64,
+    count: u64,
 }
 
 impl Counters {
@@ -39,34 +45,47 @@ impl Counters {
     }
 
     fn with_limits(ids_max: usize, id_bytes_max: usize) -> Self {
-        let filter = Box::new([0; _]);
-        Self { counts: HashMap::new(), filter, id_bytes: 0, taken: 0, ids_max, id_bytes_max }
+        Self { counts: HashTable::new(), names: HashMap::new(), id_bytes: 0, taken: 0, ids_max, id_bytes_max }
     }
 
     /// Counts one occurrence.
-    pub(super) fn add(&mut self, id: &[u8]) {
-        if let Some(count) = self.counts.get_mut(id) {
-            *count += 1;
-            return;
+    #[inline(always)]
+    pub(super) fn add(&mut self, hash: u64) {
+        match self.counts.find_mut(hash, |counter| counter.hash == hash) {
+            Some(counter) => counter.count += 1,
+            None => self.insert(hash),
         }
-        let (word, bit) = filter_place(id);
-        self.filter[word] |= bit;
-        self.counts.insert(id.into(), 1);
-        self.id_bytes += id.len();
-        while self.counts.len() > self.ids_max || self.id_bytes > self.id_bytes_max {
+    }
+
+    #[inline(never)]
+    fn insert(&mut self, hash: u64) {
+        self.counts.insert_unique(hash, Counter { hash, count: 1 }, |counter| counter.hash);
+        if self.counts.len() > self.ids_max {
             self.make_room();
         }
     }
 
-    /// Removes the counter of an id and returns its value.
-    #[inline(always)]
-    pub(super) fn take(&mut self, id: &[u8]) -> u64 {
-        let (word, bit) = filter_place(id);
-        if self.filter[word] & bit == 0 { 0 } else { self.remove(id) }
+    /// Keeps the text of an id for as long as it has a counter.
+    pub(super) fn name(&mut self, hash: u64, id: &[u8]) {
+        if self.get(hash) > 0 && !self.names.contains_key(&hash) {
+            self.names.insert(hash, id.into());
+            self.id_bytes += id.len();
+        }
+        while self.id_bytes > self.id_bytes_max {
+            self.make_room();
+        }
     }
 
-    fn remove(&mut self, id: &[u8]) -> u64 {
-        self.counts.remove(id).inspect(|_| self.id_bytes -= id.len()).unwrap_or(0)
+    fn get(&self, hash: u64) -> u64 {
+        self.counts.find(hash, |counter| counter.hash == hash).map_or(0, |counter| counter.count)
+    }
+
+    /// Removes the counter of an id and returns its value.
+    #[inline(always)]
+    pub(super) fn take(&mut self, hash: u64) -> u64 {
+        let Ok(entry) = self.counts.find_entry(hash, |counter| counter.hash == hash) else { return 0 };
+        self.id_bytes -= self.names.remove(&hash).map_or(0, |id| id.len());
+        entry.remove().0.count
     }
 
     /// The number of counters.
@@ -75,15 +94,14 @@ impl Counters {
     }
 
     fn make_room(&mut self) {
-        let mut counts: Vec<u64> = self.counts.values().copied().collect();
+        let mut counts: Vec<u64> = self.counts.iter().map(|counter| counter.count).collect();
         let middle = counts.len() / 2;
         let (_, median, _) = counts.select_nth_unstable(middle);
         let median = *median;
-        let id_bytes = &mut self.id_bytes;
-        self.counts.retain(|id, count| {
+        self.counts.retain(|Counter { hash, count }| {
             *count = count.saturating_sub(median);
             if *count == 0 {
-                *id_bytes -= id.len();
+                self.id_bytes -= self.names.remove(hash).map_or(0, |id| id.len());
             }
             *count > 0
         });
@@ -96,9 +114,10 @@ impl Counters {
         self.taken
     }
 
-    /// The `most` largest counts, largest first, equal ones by the id.
-    pub(super) fn top(self, most: usize) -> Vec<(Box<[u8]>, u64)> {
-        let mut counts: Vec<_> = self.counts.into_iter().collect();
+    /// The `most` largest counts of named ids, largest first, equal ones by the id.
+    pub(super) fn top(mut self, most: usize) -> Vec<(Box<[u8]>, u64)> {
+        let names = std::mem::take(&mut self.names);
+        let mut counts: Vec<_> = names.into_iter().map(|(hash, id)| (id, self.get(hash))).collect();
         let order = |a: &(Box<[u8]>, u64), b: &(Box<[u8]>, u64)| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0));
         if counts.len() > most && most > 0 {
             counts.select_nth_unstable_by(most - 1, order);
@@ -109,21 +128,20 @@ impl Counters {
     }
 }
 
-/// The word and the mask of an id's bit. It depends on the start and the end of the id, where most differ.
-#[inline(always)]
-fn filter_place(id: &[u8]) -> (usize, u64) {
-    const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
-    let ends = match id.first_chunk().zip(id.last_chunk()) {
-        Some((first, last)) => u64::from_be_bytes(*first).rotate_left(29) ^ u64::from_be_bytes(*last),
-        None => id.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)),
-    };
-    let number = ends.wrapping_mul(SPREAD) >> (u64::BITS - FILTER_BITS);
-    (number as usize / 64, 1 << (number % 64))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+
     use super::*;
+
+    fn hash(text: &str) -> u64 {
+        BuildHasherDefault::<DefaultHasher>::new().hash_one(text)
+    }
+
+    fn add_named(counters: &mut Counters, text: &str) {
+        counters.add(hash(text));
+        counters.name(hash(text), text.as_bytes());
+    }
 
     /// Texts of which a few are frequent, from a small generator of our own.
     fn occurrences() -> Vec<String> {
@@ -153,7 +171,7 @@ mod tests {
     fn counts_are_exact_within_the_capacity() {
         let texts = occurrences();
         let mut counters = Counters::new(u64::MAX);
-        texts.iter().for_each(|text| counters.add(text.as_bytes()));
+        texts.iter().for_each(|text| add_named(&mut counters, text));
         assert_eq!(counters.error(), 0);
         let mut expected: Vec<_> = exact(&texts).into_iter().collect();
         expected.sort_by(|a, b| b.1.cmp(&a.1).then(a.0.cmp(b.0)));
@@ -171,14 +189,14 @@ mod tests {
         for (ids_max, id_bytes_max) in [(64, usize::MAX), (usize::MAX, 700)] {
             let mut counters = Counters::with_limits(ids_max, id_bytes_max);
             for text in &texts {
-                counters.add(text.as_bytes());
+                add_named(&mut counters, text);
                 assert!(counters.counts.len() <= ids_max && counters.id_bytes <= id_bytes_max);
             }
-            assert_eq!(counters.id_bytes, counters.counts.keys().map(|id| id.len()).sum::<usize>());
+            assert_eq!(counters.id_bytes, counters.names.values().map(|id| id.len()).sum::<usize>());
             let error = counters.error();
             assert!(error > 0 && error < 5000, "{error}");
             for (id, count) in &exact {
-                let counted = counters.counts.get(id.as_bytes()).copied().unwrap_or(0);
+                let counted = counters.get(hash(id));
                 assert!(counted <= *count && counted + error >= *count, "{id}: {counted} of {count}");
             }
             let names: Vec<_> = counters.top(2).into_iter().map(|(id, _)| id).collect();
@@ -189,7 +207,7 @@ mod tests {
     #[test]
     fn a_text_that_is_too_long_alone_is_let_go() {
         let mut counters = Counters::with_limits(10, 3);
-        counters.add(b"long one");
+        add_named(&mut counters, "long one");
         assert_eq!((counters.counts.len(), counters.error()), (0, 1));
         assert!(counters.top(0).is_empty());
     }

@@ -70,6 +70,8 @@ pub(super) struct HistoryPass<'a> {
     cursor: Cursor<'a>,
     history: History,
     counters: Counters,
+    /// Set it unless the pass will reach the live record of every id that has one.
+    pub(super) names_all_ids: bool,
 }
 
 /// The position of a pass in the log.
@@ -143,19 +145,20 @@ impl<'a> Cursor<'a> {
 impl<'a> HistoryPass<'a> {
     pub(super) fn new(partition: i32, layout: &'a Layout<'a>, counters: Counters) -> Self {
         let (cursor, history) = Cursor::new(layout);
-        Self { partition, cursor, history, counters }
+        Self { partition, cursor, history, counters, names_all_ids: false }
     }
 
-    /// Adds the next record. If it is live, `group` is that of its id, and gets the id's superseded records.
+    /// Adds the next record, with the hash of its id. If it is live, `group` is that of its id, and gets the id's superseded records.
     #[inline(always)]
-    pub(super) fn add(&mut self, record: &WalkedRecord<'_>, group: Option<&mut Group>) {
+    pub(super) fn add(&mut self, record: &WalkedRecord<'_>, hash: u64, group: Option<&mut Group>) {
         if self.cursor.advance(record.offset, record.timestamp, record.position, &mut self.history) {
             self.history
                 .keep_cleanable((self.counters.len() as u64).saturating_sub(self.history.tombstones.records));
         }
-        let Some(id) = record.id.map(canonical) else { return };
-        let Some(group) = group else { return self.add_superseded(&id, record.value, record.size) };
-        let superseded = self.counters.take(&id);
+        let Some(id) = record.id else { return };
+        let Some(group) = group else { return self.add_superseded(id, hash, record.value, record.size) };
+        let id = canonical(id);
+        let superseded = self.counters.take(hash);
         group.records += superseded;
         if superseded > 0 && !group.example_has_topics && record.value.is_some_and(is_completed) {
             group.offer_completed(&id);
@@ -163,15 +166,21 @@ impl<'a> HistoryPass<'a> {
         self.rank(&id, superseded + 1);
     }
 
-    fn add_superseded(&mut self, id: &[u8], value: Option<&[u8]>, size: usize) {
-        self.counters.add(id);
+    #[inline(always)]
+    fn add_superseded(&mut self, id: &[u8], hash: u64, value: Option<&[u8]>, size: usize) {
+        self.counters.add(hash);
         let history = &mut self.history;
-        let Some(value) = value else {
+        let outline = value.and_then(ValueOutline::of);
+        if outline.is_none() || self.names_all_ids {
+            // No live record need follow a tombstone or a value of an unknown version.
+            self.counters.name(hash, &canonical(id));
+        }
+        if value.is_none() {
             // Tombstones share batches.
             history.tombstones += Work { records: 1, bytes: size as u64, ..Work::default() };
             return;
-        };
-        let topic_partitions = ValueOutline::of(value).map_or(0, |value| value.partitions);
+        }
+        let topic_partitions = outline.map_or(0, |value| value.partitions);
         history.wide.measure(id, topic_partitions, false);
         // Coordinators write each value in its own batch.
         let bytes = (HEADER_LEN + size) as u64;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redrive::internals::ValueOutline;
 use redrive::replay::{Cancel, EntryRef};
-use redrive::transaction_log::TransactionState;
+use redrive::transaction_log::{TransactionState, decode_utf8};
 
 use super::groups::Groups;
 use super::ids::{LargestId, OpenTransaction, owned_id, rank};
@@ -70,7 +70,7 @@ impl Wide {
         self.excess.bytes += 4 * (width - NARROW);
         self.excess.live_topic_partitions += u64::from(is_live) * (width - NARROW);
         if width > self.widest.0 {
-            self.widest = (width, String::from_utf8_lossy(id).into_owned());
+            self.widest = (width, decode_utf8(id).into_owned());
         }
     }
 }

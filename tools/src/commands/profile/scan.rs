@@ -165,7 +165,7 @@ impl Scanner<'_> {
         let ((map, stats), started) = (outcome.result.as_ref().ok()?, Instant::now());
         let mut scan = Scan { partition: outcome.topic_partition.partition, ..Scan::default() };
         let read = self.read_history(&mut scan, log, stats, |scan, records, layout| {
-            Ok(commits::read(scan, map, records, layout, &self.context)?)
+            Ok(commits::read(scan, map, records, layout, &self.context, !stats.skipped.any())?)
         });
         scan.error = read.err().map(|error| format!("{}: {error}", outcome.topic_partition));
         scan.live_bytes = Some(scan.error.clone().map_or(Ok(scan.latest.work.bytes), Err));

@@ -1,33 +1,58 @@
 //! A cache that finds the group of an id without splitting it into words.
 //!
 //! An application's ids usually differ only in their digits. A template has the bytes that each position of such an id may
-//! have, and the compiler turns its comparison into a few vector instructions.
+//! have, and the compiler turns its comparison into a few vector instructions. It is found by a hash that ignores
+//! hexadecimal digits.
+
+use std::hint::black_box;
+
+use hashbrown::HashTable;
 
 use super::pattern::{ID_BYTES_MAX, Variable, write_pattern};
 
 /// The bytes that are compared at once.
 const LANES: usize = 16;
-/// The templates for each length of id.
+/// The most templates with one hash, and in all.
 const WAYS: usize = 6;
-/// Once they are all used, one is replaced after this many misses. Ids with random letters match no template, and must not
-/// pay for a new one each.
-const MISSES_PER_REPLACEMENT: usize = 32;
+const TEMPLATES_MAX: usize = 8192;
+/// This many stay in the CPU cache while the log passes through it.
+const CACHED_TEMPLATES: usize = 128;
+/// The cache starts over after this many misses for each template that it has. Ids with random letters match no template, and
+/// must not pay for a new one each.
+const MISSES_PER_TEMPLATE: usize = 32;
 
 /// The templates of one partition.
 #[derive(Debug, Default)]
 pub(super) struct Templates {
-    by_len: Vec<Vec<Template>>,
+    table: HashTable<Template>,
+    /// The ids for which there was no space.
     misses: usize,
 }
 
 /// Ids of one length that have the same pattern.
 #[derive(Debug)]
+#[repr(C, align(64))]
 struct Template {
-    /// One for every [`LANES`] bytes but the last.
-    parts: Vec<Part>,
-    /// For [`last_part`].
+    /// For the [`Ends`] of an id.
+    first: Part,
     last: Part,
+    /// One for every [`LANES`] bytes between them.
+    middle: Box<[Part]>,
+    hash: u64,
+    len: u16,
     group: u16,
+}
+
+/// What the templates of an id are found by.
+pub(super) struct Key {
+    ends: Ends,
+    hash: u64,
+}
+
+/// The first and the last [`LANES`] bytes of an id.
+struct Ends {
+    first: [u8; LANES],
+    last: [u8; LANES],
 }
 
 /// For each position, the range of the allowed bytes.
@@ -41,17 +66,20 @@ struct Part {
 }
 
 impl Templates {
+    /// Loads the likely templates of some ids into the CPU cache, so that their misses overlap.
+    #[inline(always)]
+    pub(super) fn prefetch(&self, keys: &[Key]) {
+        if self.table.len() > CACHED_TEMPLATES {
+            let likely = keys.iter().filter_map(|key| self.table.iter_hash(key.hash).next());
+            black_box(likely.fold(0, |all, template| all ^ template.first.lowest[0] ^ template.len as u8));
+        }
+    }
+
     /// The group of an id, if it matches a template.
     #[inline(always)]
-    pub(super) fn find(&self, id: &[u8]) -> Option<u16> {
-        let templates = self.by_len.get(id.len())?;
-        let last = last_part(id);
-        for template in templates {
-            let mut excess = template.last.excess(&last, [0; LANES]);
-            for (part, bytes) in template.parts.iter().zip(id.as_chunks().0) {
-                excess = part.excess(bytes, excess);
-            }
-            if excess == [0; LANES] {
+    pub(super) fn find(&self, id: &[u8], key: &Key) -> Option<u16> {
+        for template in self.table.iter_hash(key.hash) {
+            if template.matches(id, &key.ends) {
                 return Some(template.group);
             }
         }
@@ -63,21 +91,68 @@ impl Templates {
         if id.len() > ID_BYTES_MAX {
             return;
         }
-        if self.by_len.len() <= id.len() {
-            self.by_len.resize_with(id.len() + 1, Vec::new);
+        let hash = Key::of(id).hash;
+        if self.table.len() < TEMPLATES_MAX && self.table.iter_hash(hash).count() < WAYS {
+            self.table.insert_unique(hash, Template::new(id, hash, group), |template| template.hash);
+            return;
         }
-        let templates = &mut self.by_len[id.len()];
         self.misses += 1;
-        if templates.len() < WAYS {
-            templates.push(Template::new(id, group));
-        } else if self.misses.is_multiple_of(MISSES_PER_REPLACEMENT) {
-            templates[self.misses / MISSES_PER_REPLACEMENT % WAYS] = Template::new(id, group);
+        if self.misses > MISSES_PER_TEMPLATE * self.table.len() {
+            *self = Self::default();
         }
     }
 }
 
+impl Key {
+    #[inline(always)]
+    pub(super) fn of(id: &[u8]) -> Self {
+        let ends = Ends::of(id);
+        Self { hash: ends.hash(id.len()), ends }
+    }
+}
+
+impl Ends {
+    #[inline(always)]
+    fn of(id: &[u8]) -> Self {
+        let last = last_part(id);
+        Self { first: id.first_chunk().copied().unwrap_or(last), last }
+    }
+
+    /// The same for all ids that match one template.
+    #[inline(always)]
+    fn hash(&self, len: usize) -> u64 {
+        const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+        let mut fixed = [0; LANES];
+        for (at, byte) in fixed.iter_mut().enumerate() {
+            *byte = unless_hex(self.first[at]).wrapping_add(unless_hex(self.last[at]));
+        }
+        // Otherwise the compiler assembles the words byte by byte.
+        let fixed = u128::from_be_bytes(black_box(fixed));
+        let product = u128::from(fixed as u64 ^ SPREAD)
+            * u128::from((fixed >> 64) as u64 ^ SPREAD.wrapping_mul(len as u64));
+        (product ^ product >> 64) as u64
+    }
+}
+
+/// 0 for a hexadecimal digit, and any other byte as it is.
+#[inline(always)]
+fn unless_hex(byte: u8) -> u8 {
+    let is_hex = (byte.wrapping_sub(b'0') <= b'9' - b'0') | ((byte | 0x20).wrapping_sub(b'a') <= b'f' - b'a');
+    if is_hex { 0 } else { byte }
+}
+
 impl Template {
-    fn new(id: &[u8], group: u16) -> Self {
+    #[inline(always)]
+    fn matches(&self, id: &[u8], ends: &Ends) -> bool {
+        let mut excess = self.first.excess(&ends.first, [0; LANES]);
+        excess = self.last.excess(&ends.last, excess);
+        for (part, bytes) in self.middle.iter().zip(id.get(LANES..).unwrap_or_default().as_chunks().0) {
+            excess = part.excess(bytes, excess);
+        }
+        excess == [0; LANES] && usize::from(self.len) == id.len()
+    }
+
+    fn new(id: &[u8], hash: u64, group: u16) -> Self {
         let mut lowest = id.to_vec();
         let mut span = vec![0; id.len()];
         let mut no_letters = vec![0xff; id.len()];
@@ -94,8 +169,11 @@ impl Template {
             no_letters: last_part(&no_letters[..end]),
         };
         Self {
-            parts: (LANES..id.len()).step_by(LANES).map(ending_at).collect(),
+            first: ending_at(id.len().min(LANES)),
+            middle: (2 * LANES..id.len()).step_by(LANES).map(ending_at).collect(),
             last: ending_at(id.len()),
+            hash,
+            len: id.len() as u16,
             group,
         }
     }

@@ -3,13 +3,15 @@
 //! One pass is enough while the files are as they were loaded. If a broker's cleaner has replaced one, or a lenient load has
 //! skipped corruption, two passes get what they still can: one over the map's entries, and one over the files.
 
+use std::hash::BuildHasher;
 use std::ops::ControlFlow;
 
+use hashbrown::DefaultHashBuilder;
 use redrive::Error;
 use redrive::inspect::IdHistory;
 use redrive::internals::{LogWalk, WalkedRecord};
 use redrive::replay::PartitionMap;
-use redrive::transaction_log::{Key, TransactionState};
+use redrive::transaction_log::{Key, TransactionState, decode_utf8};
 use redrive::types::Offset;
 
 use super::counters::Counters;
@@ -33,17 +35,29 @@ pub(super) fn read_all(
     let mut live = LatestPass::new(partition, context);
     let mut history = HistoryPass::new(partition, layout, counters);
     let mut groups = Vec::new();
-    log.for_each(&mut |records| {
-        groups.clear();
-        groups
-            .extend(records.iter().map(|record| Some(live.latest.groups.index(record.entry()?.stored_id()))));
-        for (record, group) in records.iter().zip(&groups) {
-            if let Some((entry, group)) = record.entry().zip(*group) {
-                live.add(entry, group);
+    let mut keys = Vec::new();
+    let mut live_numbers = Vec::new();
+    log.for_each_hashed(&mut |records, hashes| {
+        // Live records come at random, so they are picked out without a branch.
+        live_numbers.resize(records.len(), 0);
+        let mut count = 0;
+        for (number, record) in records.iter().enumerate() {
+            live_numbers[count] = number;
+            count += usize::from(record.live.is_some());
+        }
+        let live_records = live_numbers[..count].iter().map(|number| &records[*number]);
+        let ids = live_records.clone().map(|record| record.id.unwrap_or_default());
+        live.latest.groups.index_all(ids, &mut keys, &mut groups);
+        for (record, group) in live_records.zip(&groups) {
+            if let Some(entry) = record.entry() {
+                live.add(entry, *group);
             }
         }
-        for (record, group) in records.iter().zip(&groups) {
-            history.add(record, group.map(|index| &mut live.latest.groups.all[usize::from(index)]));
+        let mut groups = groups.iter();
+        for (record, hash) in records.iter().zip(hashes) {
+            let index = record.live.and_then(|_| groups.next());
+            let group = index.map(|index| &mut live.latest.groups.all[usize::from(*index)]);
+            history.add(record, *hash, group);
         }
     })?;
     live.latest.groups.settle_examples();
@@ -81,6 +95,9 @@ pub(super) fn read_history(
 ) -> Result<History, Error> {
     let mut live = live.offsets.into_iter().zip(live.groups).peekable();
     let mut pass = HistoryPass::new(partition, layout, counters);
+    // If the map was loaded again, live records can be after `layout.end`.
+    pass.names_all_ids = true;
+    let hasher = DefaultHashBuilder::default();
     let read = log.each_record(|record, _, position| {
         let offset = record.offset;
         if offset >= layout.end {
@@ -102,7 +119,8 @@ pub(super) fn read_history(
             value: record.value,
             live: None,
         };
-        pass.add(&walked, group.map(|(_, index)| &mut latest.groups.all[usize::from(index)]));
+        let hash = hasher.hash_one(id.map(decode_utf8));
+        pass.add(&walked, hash, group.map(|(_, index)| &mut latest.groups.all[usize::from(index)]));
         Ok(())
     });
     latest.groups.settle_examples();
@@ -149,6 +167,13 @@ mod tests {
         let expected_history =
             read_history(0, &records, &layout, Counters::new(0), &mut expected, live).unwrap();
         assert_eq!(describe(latest, &history), describe(expected, &expected_history));
+
+        let none_reached = LiveOffsets { offsets: Vec::new(), groups: Vec::new() };
+        let without_live =
+            read_history(0, &records, &layout, Counters::new(0), &mut Latest::default(), none_reached)
+                .unwrap();
+        let most = |history: &History| history.busiest.first().map(|id| id.records);
+        assert!(most(&without_live) >= most(&history), "an id is ranked without its live record");
     }
 
     #[test]
