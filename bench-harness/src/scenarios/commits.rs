@@ -15,7 +15,8 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "Wall time per durable commit of 100-byte records with ascending 16-byte keys, with one thread per producer and \
      default options. A partition is a table in redb and a keyspace in fjall, which commits a write batch with \
      `PersistMode::SyncData`. In raft-engine, each producer appends entries to a Raft group of its own for each \
-     partition, in recycled 16 MiB files. Each round starts every engine in turn on an empty directory, and reads all \
+     partition, in recycled 16 MiB files. By default it compresses a batch of 8 KiB or more, and these values are \
+     all the same, so it also runs uncompressed. Each round starts every engine in turn on an empty directory, and reads all \
      records back.",
     run,
 )
@@ -47,7 +48,8 @@ type Measure = fn(&Bench, Load) -> Outcome<f64>;
 const PEERS: &[(&str, Measure)] = &[
     ("redb", measure::<peers::Redb>),
     ("fjall", measure::<peers::Fjall>),
-    ("raft-engine", measure::<peers::RaftEngine>),
+    ("raft-engine", measure::<peers::RaftEngine<true>>),
+    ("uncompressed raft-engine", measure::<peers::RaftEngine<false>>),
 ];
 #[cfg(not(feature = "peers"))]
 const PEERS: &[(&str, Measure)] = &[];
@@ -220,7 +222,7 @@ mod peers {
         }
     }
 
-    pub(super) struct RaftEngine {
+    pub(super) struct RaftEngine<const COMPRESSES: bool> {
         engine: Engine,
         writers: Vec<Mutex<Writer>>,
     }
@@ -236,14 +238,18 @@ mod peers {
     /// The group that fills the first file. No producer has it.
     const FILLER_GROUP: u64 = 0;
 
-    impl Subject for RaftEngine {
+    impl<const COMPRESSES: bool> Subject for RaftEngine<COMPRESSES> {
         /// A long-running raft-engine overwrites recycled files, whose syncs are cheaper than those of new ones. This
         /// puts a new engine in that state.
         fn open(dir: &Path, load: Load) -> Outcome<Self> {
+            let mut config = raft_engine_peer::config(dir)?;
+            if !COMPRESSES {
+                config.batch_compression_threshold = ReadableSize(0);
+            }
             let engine = Engine::open(Config {
                 prefill_for_recycle: true,
                 prefill_limit: Some(ReadableSize(4 * FILE_SIZE.0)),
-                ..raft_engine_peer::config(dir)?
+                ..config
             })?;
             // The first file is never a recycled one.
             let mut filler = LogBatch::default();

@@ -25,7 +25,8 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "durable",
     "Group commit",
     "Time per durable append of a 200-byte record. Latency is measured from each scheduled arrival, at half the \
-     peak rate without coalescing. The ideal is the wait for the sync in flight and the next one.",
+     peak rate without coalescing. The ideal is the wait for the sync in flight and the next one, if each had one \
+     record. On the plain file, one thread calls `pwrite` for each arrival, and another calls `fdatasync` in a loop.",
     |b| measure(b, Duration::from_millis(b.size(5, 500, 600))),
 );
 
@@ -43,6 +44,7 @@ pub(crate) const SYNC: [&str; 2] = ["pwrite and fdatasync, p50", "pwrite and fda
 const COALESCED: &str = "4 threads, 1,000 outstanding, coalesced";
 /// The cost of the disk alone, if every sync covers all outstanding appends.
 const DISK_ONLY: &str = "1,000 records in one pwrite and fdatasync";
+const PLAIN: &str = "the same arrivals on a plain file";
 /// The other cases, in the order of `bench durable`.
 pub(crate) const CASES: [&str; 11] = [
     SYNC[1],
@@ -74,6 +76,7 @@ pub(crate) fn measure(b: &mut Bench, time: Duration) -> Outcome {
     b.speedup(each, SYNC[0]);
     b.speedup(at_once, in_turn);
     b.cost(p99, ideal_p99);
+    b.cost(p99, format!("{PLAIN}, p99"));
     Ok(())
 }
 
@@ -103,6 +106,7 @@ fn round(b: &mut Bench, dir: &Path, time: Duration) -> Outcome {
     baseline()?;
     let interval = outstanding * 2.0;
     let latencies = open_loop(&log, Duration::from_secs_f64(interval), time);
+    let plain = plain_open_loop(dir, Duration::from_secs_f64(interval), time)?;
     baseline()?;
     let blocking = closed_loop(&log, OUTSTANDING, 1, time);
     let each = closed_loop(&open("each-0", Durability::EachAppend), THREADS, 1, time);
@@ -119,6 +123,7 @@ fn round(b: &mut Bench, dir: &Path, time: Duration) -> Outcome {
         b.record(case, Unit::Seconds, seconds);
     }
     b.latencies("durable append", latencies);
+    b.latencies(PLAIN, plain);
     b.latencies("ideal", ideal_waits(&syncs));
     b.latencies("pwrite and fdatasync", syncs);
     Ok(())
@@ -204,22 +209,55 @@ fn closed_loop(log: &Log, threads: usize, tickets_each: usize, time: Duration) -
 /// Measures append latency at a fixed arrival rate, from each scheduled start, to avoid coordinated omission.
 fn open_loop(log: &Log, interval: Duration, time: Duration) -> Vec<Duration> {
     let (sender, latencies) = mpsc::channel();
-    let started = Instant::now();
-    let mut due = started;
-    while due <= started + time {
-        while Instant::now() < due {
-            // Sleeping is too coarse, and spinning would starve the sync thread.
-            thread::yield_now();
-        }
+    for due in arrivals(interval, time) {
         let sender = sender.clone();
         append(log).on_done(move |done| {
             done.expect("durable");
             let _ = sender.send(due.elapsed());
         });
-        due += interval;
     }
     drop(sender);
     latencies.iter().collect()
+}
+
+/// [`open_loop`] without a log, which shows what the kernel and the disk contribute at that rate.
+fn plain_open_loop(parent: &Path, interval: Duration, time: Duration) -> Outcome<Vec<Duration>> {
+    let mut batch = CoordinatorBatches::new(Offset(0), 0);
+    batch.push(NOW_MS, RECORD.key, RECORD.value)?;
+    let file = tempfile::NamedTempFile::new_in(parent)?;
+    let file = file.as_file();
+    thread::scope(|scope| {
+        let (sender, written) = mpsc::channel::<Instant>();
+        let syncing = scope.spawn(move || -> Outcome<Vec<Duration>> {
+            let mut latencies = Vec::new();
+            while let Ok(first) = written.recv() {
+                let covered = Vec::from_iter(written.try_iter().chain([first]));
+                file.sync_data()?;
+                let durable = Instant::now();
+                latencies.extend(covered.into_iter().map(|due| durable - due));
+            }
+            Ok(latencies)
+        });
+        for (due, position) in arrivals(interval, time).zip((0..).step_by(batch.bytes().len())) {
+            file.write_all_at(batch.bytes(), position)?;
+            // The other thread returns the reason why it has ended.
+            let _ = sender.send(due);
+        }
+        drop(sender);
+        syncing.join().map_err(|_| "the sync thread panicked")?
+    })
+}
+
+/// Yields each scheduled moment once it has come.
+fn arrivals(interval: Duration, time: Duration) -> impl Iterator<Item = Instant> {
+    let started = Instant::now();
+    let moments = std::iter::successors(Some(started), move |due| Some(*due + interval));
+    moments.take_while(move |due| *due <= started + time).inspect(|due| {
+        while Instant::now() < *due {
+            // Sleeping is too coarse, and spinning would starve the sync thread.
+            thread::yield_now();
+        }
+    })
 }
 
 #[cfg(test)]
