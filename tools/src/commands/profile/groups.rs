@@ -1,13 +1,11 @@
 //! Groups transactional ids by the pattern of their names, to find the application that owns them.
 
-use std::hint::black_box;
-
 use hashbrown::HashMap;
 use redrive::internals::ColdSort;
 use serde::Serialize;
 
 use super::pattern::{ID_BYTES_MAX, write_pattern};
-use super::templates::{Key, Templates};
+use super::templates::Templates;
 use crate::load_model::Work;
 
 /// The number of patterns per partition. Further ids go to the group [`OTHER`].
@@ -67,29 +65,7 @@ impl Groups {
     /// Returns the index of an id's group, which is created if needed.
     #[inline(always)]
     pub(super) fn index(&mut self, id: &[u8]) -> u16 {
-        self.templates.find(id, &Key::of(id)).unwrap_or_else(|| self.index_and_learn(id))
-    }
-
-    /// Like [`index`](Self::index) for several ids, in short loops whose cache misses overlap. `keys` is scratch space.
-    #[inline(always)]
-    pub(super) fn index_all<'i>(
-        &mut self,
-        ids: impl Iterator<Item = &'i [u8]> + Clone,
-        keys: &mut Vec<Key>,
-        indexes: &mut Vec<u16>,
-    ) {
-        keys.clear();
-        keys.extend(ids.clone().map(Key::of));
-        self.templates.prefetch(keys);
-        indexes.clear();
-        for (id, key) in ids.zip(&*keys) {
-            indexes.push(self.templates.find(id, key).unwrap_or_else(|| self.index_and_learn(id)));
-        }
-        // The caller updates these fields next.
-        let groups = indexes.iter().map(|index| &self.all[usize::from(*index)]);
-        black_box(groups.fold(0, |all, group| {
-            all ^ group.ids ^ group.idle.id_bytes ^ u64::from(group.example_has_topics)
-        }));
+        self.templates.find(id).unwrap_or_else(|| self.index_and_learn(id))
     }
 
     /// Gives the groups whose live records list no topic their completed example.
@@ -171,7 +147,7 @@ mod tests {
                     assert_eq!(fast.index(sample), simple.index_by_pattern(sample));
                     let mut id = sample.to_vec();
                     id[at] = byte;
-                    hits += usize::from(fast.templates.find(&id, &Key::of(&id)).is_some());
+                    hits += usize::from(fast.templates.find(&id).is_some());
                     assert_eq!(fast.index(&id), simple.index_by_pattern(&id), "{id:?}");
                 }
             }

@@ -15,8 +15,6 @@ const LANES: usize = 16;
 /// The most templates with one hash, and in all.
 const WAYS: usize = 6;
 const TEMPLATES_MAX: usize = 8192;
-/// This many stay in the CPU cache while the log passes through it.
-const CACHED_TEMPLATES: usize = 128;
 /// The cache starts over after this many misses for each template that it has. Ids with random letters match no template, and
 /// must not pay for a new one each.
 const MISSES_PER_TEMPLATE: usize = 32;
@@ -31,7 +29,7 @@ pub(super) struct Templates {
 
 /// Ids of one length that have the same pattern.
 #[derive(Debug)]
-#[repr(C, align(64))]
+#[repr(align(64))]
 struct Template {
     /// For the [`Ends`] of an id.
     first: Part,
@@ -41,12 +39,6 @@ struct Template {
     hash: u64,
     len: u16,
     group: u16,
-}
-
-/// What the templates of an id are found by.
-pub(super) struct Key {
-    ends: Ends,
-    hash: u64,
 }
 
 /// The first and the last [`LANES`] bytes of an id.
@@ -66,20 +58,12 @@ struct Part {
 }
 
 impl Templates {
-    /// Loads the likely templates of some ids into the CPU cache, so that their misses overlap.
-    #[inline(always)]
-    pub(super) fn prefetch(&self, keys: &[Key]) {
-        if self.table.len() > CACHED_TEMPLATES {
-            let likely = keys.iter().filter_map(|key| self.table.iter_hash(key.hash).next());
-            black_box(likely.fold(0, |all, template| all ^ template.first.lowest[0] ^ template.len as u8));
-        }
-    }
-
     /// The group of an id, if it matches a template.
     #[inline(always)]
-    pub(super) fn find(&self, id: &[u8], key: &Key) -> Option<u16> {
-        for template in self.table.iter_hash(key.hash) {
-            if template.matches(id, &key.ends) {
+    pub(super) fn find(&self, id: &[u8]) -> Option<u16> {
+        let ends = Ends::of(id);
+        for template in self.table.iter_hash(ends.hash(id.len())) {
+            if template.matches(id, &ends) {
                 return Some(template.group);
             }
         }
@@ -91,7 +75,7 @@ impl Templates {
         if id.len() > ID_BYTES_MAX {
             return;
         }
-        let hash = Key::of(id).hash;
+        let hash = Ends::of(id).hash(id.len());
         if self.table.len() < TEMPLATES_MAX && self.table.iter_hash(hash).count() < WAYS {
             self.table.insert_unique(hash, Template::new(id, hash, group), |template| template.hash);
             return;
@@ -100,14 +84,6 @@ impl Templates {
         if self.misses > MISSES_PER_TEMPLATE * self.table.len() {
             *self = Self::default();
         }
-    }
-}
-
-impl Key {
-    #[inline(always)]
-    pub(super) fn of(id: &[u8]) -> Self {
-        let ends = Ends::of(id);
-        Self { hash: ends.hash(id.len()), ends }
     }
 }
 

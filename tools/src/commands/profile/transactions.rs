@@ -35,7 +35,6 @@ pub(super) fn read_all(
     let mut live = LatestPass::new(partition, context);
     let mut history = HistoryPass::new(partition, layout, counters);
     let mut groups = Vec::new();
-    let mut keys = Vec::new();
     let mut live_numbers = Vec::new();
     log.for_each_hashed(&mut |records, hashes| {
         // Live records come at random, so they are picked out without a branch.
@@ -46,8 +45,10 @@ pub(super) fn read_all(
             count += usize::from(record.live.is_some());
         }
         let live_records = live_numbers[..count].iter().map(|number| &records[*number]);
-        let ids = live_records.clone().map(|record| record.id.unwrap_or_default());
-        live.latest.groups.index_all(ids, &mut keys, &mut groups);
+        groups.clear();
+        groups.extend(
+            live_records.clone().map(|record| live.latest.groups.index(record.id.unwrap_or_default())),
+        );
         for (record, group) in live_records.zip(&groups) {
             if let Some(entry) = record.entry() {
                 live.add(entry, *group);
