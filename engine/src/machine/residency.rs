@@ -5,6 +5,7 @@ use std::collections::hash_map::RandomState;
 use std::fs::File;
 use std::hash::BuildHasher;
 use std::io;
+use std::ops::Range;
 
 use memmap2::{MmapOptions, MmapRaw};
 use nix::libc;
@@ -36,7 +37,7 @@ impl Cache {
 /// the first and last page. An empty file is warm. The result is mixed if the file cannot be mapped, is shorter than
 /// `len`, or the kernel hides its residency. The cache is not changed.
 ///
-/// Cost: two mappings, no reads, and a system call per page.
+/// Cost: two mappings, no reads, and a system call per page, or only one for all pages.
 pub(crate) fn residency(file: &File, len: u64, samples: usize) -> Cache {
     if len == 0 {
         return Cache::Warm;
@@ -54,32 +55,40 @@ fn present(file: &File, len: u64, samples: u64) -> io::Result<(usize, usize)> {
     // and user namespaces, so ask about a page that cannot be cached: one far past the end.
     let file_len = file.metadata()?.len();
     let past_end = (file_len + (1 << 30)).next_multiple_of(1 << 30);
-    if is_present(&MmapOptions::new().offset(past_end).len(1).map_raw_read_only(file)?, 0)? {
+    if count_present(&MmapOptions::new().offset(past_end).len(1).map_raw_read_only(file)?, 0..1)? > 0 {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     let mapping = MmapOptions::new().map_raw_read_only(file)?;
     if (mapping.len() as u64) < len {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    // SAFETY: it only returns a number.
-    let page_bytes = u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).map_err(io::Error::other)?;
-    let pages = sampled(len.div_ceil(page_bytes), samples);
+    let all = len.div_ceil(page_bytes()? as u64);
+    if samples >= all {
+        return Ok((count_present(&mapping, 0..all as usize)?, all as usize));
+    }
+    let pages = sampled(all, samples);
     let mut present = 0;
-    for page in &pages {
-        present += usize::from(is_present(&mapping, (page * page_bytes) as usize)?);
+    for &page in &pages {
+        present += count_present(&mapping, page as usize..page as usize + 1)?;
     }
     Ok((present, pages.len()))
 }
 
-/// Whether the page that starts at this byte of a mapping is cached.
-fn is_present(mapping: &MmapRaw, position: usize) -> io::Result<bool> {
-    let mut state = 0_u8;
-    let page = mapping.as_mut_ptr().wrapping_add(position).cast();
-    // SAFETY: one byte of a page is asked for, and one byte returned for it; no byte of the mapping is touched.
-    if unsafe { libc::mincore(page, 1, &raw mut state) } != 0 {
+fn page_bytes() -> io::Result<usize> {
+    // SAFETY: it only returns a number.
+    usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).map_err(io::Error::other)
+}
+
+/// How many of these pages of a mapping are cached.
+fn count_present(mapping: &MmapRaw, pages: Range<usize>) -> io::Result<usize> {
+    let page_bytes = page_bytes()?;
+    let mut states = vec![0_u8; pages.len()];
+    let start = mapping.as_mut_ptr().wrapping_add(pages.start * page_bytes).cast();
+    // SAFETY: `states` has one byte for each page that is asked for; no byte of the mapping is touched.
+    if unsafe { libc::mincore(start, states.len() * page_bytes, states.as_mut_ptr()) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok(state & 1 == 1)
+    Ok(states.iter().filter(|state| *state & 1 == 1).count())
 }
 
 /// The pages to sample, in order and without duplicates.
