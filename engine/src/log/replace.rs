@@ -71,7 +71,7 @@ impl Log {
         old: &[Arc<Segment>],
         base_offset: Offset,
     ) -> Result<Option<SegmentWriter>, Error> {
-        // Locked: no other thread may rename or remove segment files meanwhile.
+        // Locked: no other thread may rename or remove segment files concurrently.
         self.with_segment_files(|| {
             // The previous process may have been killed between the last rename of a swap and its sync.
             self.sync_names()?;

@@ -108,7 +108,7 @@ impl<'a> LogWalk<'a> {
         let log = &layer.records.snapshot;
         let mut walker = Walker {
             layer,
-            live: LiveRecords::new(layer),
+            live: layer.live_records(),
             entries: 0,
             log_start: log.log_start_offset(),
             segment_start: 0,

@@ -209,8 +209,12 @@ impl Layer {
         wanted
     }
 
+    pub(crate) fn live_records(&self) -> LiveRecords<'_> {
+        LiveRecords::new(&self.index, self.locate_sides(), self.records.snapshot.bytes())
+    }
+
     /// The records with a value that are in compressed or multi-record batches, in log order.
-    pub(crate) fn locate_sides(&self) -> Vec<Location> {
+    fn locate_sides(&self) -> Vec<Location> {
         if self.index.counts()[Mark::Side.code()] == 0 {
             return Vec::new();
         }
@@ -279,7 +283,7 @@ impl Layer {
         let sizes = std::mem::take(&mut *self.sizes.lock());
         // They lack batches that are compressed or very large, or have several records.
         if !sizes.is_empty()
-            && let (batches, bytes) = sizes.sum(LiveRecords::new(self))
+            && let (batches, bytes) = sizes.sum(self.live_records())
             && batches == self.counts.total()
         {
             return Ok(bytes);

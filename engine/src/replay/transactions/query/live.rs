@@ -1,9 +1,8 @@
 //! Tells a sequential reader of a log which records are the entries of its map, without hashing their ids.
 
-use super::layer::Layer;
 use crate::batch::HEADER_LEN;
 use crate::replay::transactions::checkpoint::Location;
-use crate::replay::transactions::index::Mark;
+use crate::replay::transactions::index::{Index, Mark};
 use crate::transaction_log::TransactionState;
 
 /// The bytes of log for each bit.
@@ -19,7 +18,7 @@ const _: () = assert!((HEADER_LEN + RECORD_BYTES_MIN) as u64 >= GRANULE);
 
 /// The live records of a layer. They must be asked for in log order.
 pub(crate) struct LiveRecords<'a> {
-    layer: &'a Layer,
+    index: &'a Index,
     /// A bit for each granule from `first_granule` on: whether a live single-record batch starts in it.
     bits: Vec<u64>,
     first_granule: u64,
@@ -28,11 +27,12 @@ pub(crate) struct LiveRecords<'a> {
 }
 
 impl<'a> LiveRecords<'a> {
-    pub(crate) fn new(layer: &'a Layer) -> Self {
-        let whole_log = layer.records.snapshot.bytes() / GRANULE / u64::from(u64::BITS) + 1;
-        let words = (layer.index.lines().max(1) * WORDS_PER_LINE).min(whole_log as usize);
-        let sides = layer.locate_sides().into_iter().peekable();
-        let mut live = Self { layer, bits: vec![0; words], first_granule: 0, sides };
+    /// `sides` are the live records of compressed and multi-record batches, in log order.
+    pub(super) fn new(index: &'a Index, sides: Vec<Location>, log_bytes: u64) -> Self {
+        let whole_log = log_bytes / GRANULE / u64::from(u64::BITS) + 1;
+        let words = (index.lines().max(1) * WORDS_PER_LINE).min(whole_log as usize);
+        let sides = sides.into_iter().peekable();
+        let mut live = Self { index, bits: vec![0; words], first_granule: 0, sides };
         live.fill_from(0);
         live
     }
@@ -62,7 +62,7 @@ impl<'a> LiveRecords<'a> {
         self.first_granule = first_granule;
         let bits = &mut self.bits[..];
         bits.fill(0);
-        self.layer.index.for_each_with_marks(TransactionState::ALL.map(Mark::State), |entries| {
+        self.index.for_each_with_marks(TransactionState::ALL.map(Mark::State), |entries| {
             for newest in entries {
                 // An earlier granule wraps around, and is then past the end too.
                 let (word, bit) = place((newest.address() / GRANULE).wrapping_sub(first_granule));
