@@ -28,6 +28,8 @@ pub(crate) struct Model {
     pub(crate) ids: BTreeMap<&'static str, Identity>,
     /// The transactional id that each producer id was issued to, or `None` for an idempotent producer.
     pub(crate) owners: BTreeMap<i64, Option<&'static str>>,
+    /// In the model of a backup, the producer ids in `owners` that were first seen after `ids`.
+    pub(crate) later_producer_ids: Vec<i64>,
     pub(crate) id_expiration_ms: i64,
     pub(crate) expired_ids: u64,
     /// The ids that have got a new producer id because their epochs were exhausted.
@@ -204,6 +206,8 @@ impl Model {
                 before.topics.get(number).map(|old| old.must_start_at.clone()).unwrap_or_default();
         }
         model.ids = before.ids.clone();
+        model.later_producer_ids =
+            self.owners.keys().copied().filter(|id| !before.owners.contains_key(id)).collect();
         model
     }
 }

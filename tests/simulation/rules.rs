@@ -357,12 +357,12 @@ impl Model {
                 seen.is_some_and(|seen| seen.producer_id == last.producer_id && seen.epoch >= last.epoch);
             let may_have_expired = now_ms - last.updated_ms >= self.id_expiration_ms;
             let is_new = seen.is_none_or(|seen| seen.producer_id != last.producer_id);
-            // The model of a backup has the identities from before its step, but the owners from after it.
-            let is_later = |seen: Identity| {
-                seen.producer_id > last.producer_id || !self.owners.contains_key(&seen.producer_id)
+            let was_unused = |producer_id| {
+                !self.owners.contains_key(&producer_id) || self.later_producer_ids.contains(&producer_id)
             };
             // A step may use up several epochs, but not thousands.
-            let is_rotated = exhausted_epoch() - last.epoch < 1000 && seen.is_some_and(is_later);
+            let is_rotated = exhausted_epoch() - last.epoch < 1000
+                && seen.is_some_and(|seen| was_unused(seen.producer_id));
             Invariant::Ids.require(is_kept || is_rotated || may_have_expired && is_new, || {
                 format!("{id} was {last:?}, and is {seen:?} at {now_ms}")
             })?;
