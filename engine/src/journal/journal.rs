@@ -434,6 +434,12 @@ impl JournaledLog {
         self.journal.sync()
     }
 
+    /// Whether the records below `end` are queued or synced, so that no later entry can overtake them. It needs no lock of the
+    /// log, and holds for a deleted one.
+    pub(crate) fn covers(&self, end: Offset) -> bool {
+        self.journal.queue.lock().logs.get(&self.slot).is_none_or(|slot| slot.entry.end.offset >= end)
+    }
+
     /// Whether a checkpoint may have to sync the log.
     pub(crate) fn is_dirty(&self) -> bool {
         // In this order: a checkpoint clears the flags when it starts, and syncs their logs afterwards.

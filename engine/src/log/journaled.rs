@@ -107,6 +107,11 @@ impl Log {
         synced
     }
 
+    /// Whether the journal's next flush leaves the records below `end` durable.
+    pub(crate) fn is_covered_by_journal(&self, end: Offset) -> bool {
+        self.core.journal.get().is_some_and(|log| log.covers(end))
+    }
+
     /// Like [`queue_built`](Self::queue_built), for a coordinator's records.
     pub(crate) fn queue_records<'r>(
         &self,

@@ -167,14 +167,13 @@ async fn commit_large(
     begun.result = appended.result;
 
     // Steps 3 to 5. The journal does not order the records that bypassed it, so they must be durable by now.
-    // In `PageCache` mode that only means written. A sync on this thread leaves the durable offset to the batch.
+    // In `PageCache` mode that only means written.
     debug_assert!(
         begun.result.is_err()
-            || sync_by == SyncBy::ThisThread
-            || begun
-                .placed
-                .iter()
-                .all(|(partition, offsets)| partition.log().durable_offset().0 >= offsets.end)
+            || begun.placed.iter().all(|(partition, offsets)| match sync_by {
+                SyncBy::GroupCommit => partition.log().durable_offset().0 >= offsets.end,
+                SyncBy::ThisThread => partition.log().is_covered_by_journal(Offset(offsets.end)),
+            })
     );
     let Verdict::Ended(ended) = queue.submit(Submission::Large(Box::new(begun)), caller).await? else {
         unreachable!("only step 1 refuses a commit");
