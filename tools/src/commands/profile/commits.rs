@@ -255,6 +255,7 @@ pub(super) fn read(
             ..Activity::default()
         });
     }
+    scan.latest.groups.finish();
     live.sort_unstable();
     let cursor;
     (cursor, scan.history) = Cursor::new(layout);

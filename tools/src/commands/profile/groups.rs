@@ -68,8 +68,10 @@ impl Groups {
         self.templates.find(id).unwrap_or_else(|| self.index_and_learn(id))
     }
 
-    /// Gives the groups whose live records list no topic their completed example.
-    pub(super) fn settle_examples(&mut self) {
+    /// Gives the groups whose live records list no topic their completed example. Frees the templates, which can take
+    /// 2 MiB for each partition.
+    pub(super) fn finish(&mut self) {
+        self.templates = Templates::default();
         for group in &mut self.all {
             if let Some(id) = group.completed_example.take() {
                 group.offer_example(&id);

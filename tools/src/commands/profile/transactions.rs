@@ -61,7 +61,7 @@ pub(super) fn read_all(
             history.add(record, *hash, group);
         }
     })?;
-    live.latest.groups.settle_examples();
+    live.latest.groups.finish();
     Ok((live.latest, history.finish()))
 }
 
@@ -124,7 +124,7 @@ pub(super) fn read_history(
         pass.add(&walked, hash, group.map(|(_, index)| &mut latest.groups.all[usize::from(index)]));
         Ok(())
     });
-    latest.groups.settle_examples();
+    latest.groups.finish();
     read.map(|()| pass.finish())
 }
 
