@@ -301,3 +301,30 @@ fn conflict(id: &[u8], conflict: &str) -> LoadFailure {
     let group = decode_utf8(id).chars().take(ID_CHARS_MAX).collect();
     LoadFailure::Conflict { group, conflict: conflict.to_owned() }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::offsets_log::{OffsetKey, encode_group_key};
+
+    #[test]
+    fn a_commit_is_skipped_only_if_it_is_valid_and_its_group_still_exists() {
+        let [key, other_key] = [b"a", b"b"].map(|group| {
+            let mut key = Vec::new();
+            OffsetKey { group, topic: b"t", partition: 0 }.encode(&mut key).unwrap();
+            key
+        });
+        // Version 3, with zeros in all fields.
+        let value = [&[0, 3][..], &[0; 22]].concat();
+        let mut check = LoadCheck::default();
+        check.apply(Some(&key), Some(&value)).unwrap();
+        assert!(check.is_further_commit(&key, &value));
+        assert!(!check.is_further_commit(&other_key, &value));
+        assert!(!check.is_further_commit(&key, &value[..23]));
+
+        let mut group_key = Vec::new();
+        encode_group_key(b"a", &mut group_key).unwrap();
+        check.apply(Some(&group_key), None).unwrap();
+        assert!(!check.is_further_commit(&key, &value));
+    }
+}

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::num::NonZero;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -11,6 +12,7 @@ use redrive::inspect::verify::Verify;
 use redrive::io::{FileSystem, Overlay};
 use redrive::log::{LeaderRequest, Log, LogConfig, LogState};
 use redrive::log_dir::{JournalStatus, LogDir, LogManager, OpenOptions};
+use redrive::replay::{Checkpoints, Replay};
 use redrive::testing::{CrashFault, CrashStorage, Operation};
 use redrive::{
     Durability, GroupCommit, Offset, Store, StoreError, StoreOptions, Topic, TopicConfig, TopicPartition,
@@ -188,6 +190,19 @@ fn a_large_commit_of_several_batches_takes_three_syncs() -> Outcome {
     };
     let costs = (0..4).map(|_| cost(&storage, commit)).collect::<Outcome<Vec<_>>>()?;
     assert_eq!(costs.into_iter().min(), Some([3, 2, 3 + 2 + 1]));
+    Ok(())
+}
+
+/// Such a sync could take an error that the log must see.
+#[test]
+fn an_index_checkpoint_does_not_sync_its_partitions_directory() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let (store, orders) = with_orders(quiet(&storage))?;
+    commit_numbers(&store, &orders, 0..3)?;
+    store.close()?;
+    let loaded = Replay::open(Arc::new(storage.clone()), [DIR])?.run()?;
+    loaded.partitions[0].write_checkpoint(&Checkpoints::Auto, &|_| ControlFlow::Continue(()))?;
+    assert!(matches!(storage.trace()[..], [.., Operation::SyncData(_), Operation::Rename { .. }]));
     Ok(())
 }
 
