@@ -3,8 +3,7 @@
 //! Clients choose the ids, so every hasher has random keys, which follow from its [`Seed`].
 //!
 //! Where the ids themselves are compared, a collision only costs time, and in statistics it merges two counts.
-//! The hash is then [`Cpu::nh32`] over the id's
-//! 64-byte blocks and its length, followed by a fixed mixing step.
+//! The hash is then [`Cpu::nh32`] over the id's 64-byte blocks and its length, followed by a fixed mixing step.
 //!
 //! Where a hash replaces the id in a map, it is a *digest*, which is stronger and has keys of its own:
 //!

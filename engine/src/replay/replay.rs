@@ -216,7 +216,7 @@ impl Replay {
     /// Sets whether [`ReplayedPartition::live_bytes`] is computed as part of the load, on all its threads and after all
     /// maps are published, or never. By default it is computed on first use, which is slower if it is needed.
     ///
-    /// Until then the load keeps about two bytes for each batch, outside the [memory budget](Self::memory_budget), unless
+    /// With `true`, the load keeps about two bytes for each batch, outside the [memory budget](Self::memory_budget), unless
     /// they could exceed an eighth of it.
     pub fn counts_live_bytes(mut self, counts: bool) -> Self {
         self.settings.counts_live_bytes = Some(counts);

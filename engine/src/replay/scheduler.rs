@@ -178,13 +178,13 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
         (!published.is_reloaded).then(|| started.scan.mappings())
     }
 
-    /// Unmaps the log on all threads. With the small folios that a broker's appends leave, one thread would add a quarter to
-    /// the time of a load on two.
+    /// Unmaps the log on all threads, because the small folios that a broker's appends leave are slow to unmap.
     pub(super) fn release(self) {
         let started = self.scans.iter().filter_map(|scan| scan.get()?.as_ref());
         let regions = Vec::from_iter(started.flat_map(|started| started.scan.mappings().regions()).cloned());
         let bytes: usize = regions.iter().map(|region| region.len()).sum();
         let threads = self.context.threads.min(regions.len()).min(bytes / RELEASED_BYTES_MIN);
+        // Now `regions` has the last references.
         drop(self);
         let regions = Vec::from_iter(regions.into_iter().map(|region| Mutex::new(Some(region))));
         map_on_threads(&regions, threads, |region| drop(region.lock().take()));

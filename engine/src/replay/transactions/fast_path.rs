@@ -92,7 +92,7 @@ impl Scratch {
     }
 
     /// Only the first two loops, for the run at `at` in a window of a log that was loaded. Its first batch is at [`LEAD`] in
-    /// the view. `None` if a CRC is wrong.
+    /// the view. `None` if another kind of batch is there, or a CRC is wrong.
     #[inline(always)]
     pub(super) fn frame<'a>(
         &'a mut self,

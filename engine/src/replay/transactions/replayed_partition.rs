@@ -110,7 +110,7 @@ impl ReplayedPartition {
 
     /// Atomically writes a checkpoint of the loaded records and returns its size: 9.5 bytes per id, plus copies of the
     /// records in non-final states. Load with [`Replay::durable_only`](crate::replay::Replay::durable_only), or a truncation
-    /// may outdate it.
+    /// may outdate it. The directory is not synced, so a power loss can leave the previous checkpoint.
     ///
     /// Cost: two reads of the log, and about 50 bytes of memory per id. `pace` gets the bytes read since its last call,
     /// and may sleep or cancel.

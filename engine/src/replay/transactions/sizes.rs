@@ -1,6 +1,6 @@
 //! The sizes of the single-record batches that a load has scanned, from which it counts the live bytes.
 //!
-//! The index has no space for sizes, and reading them from a compacted log again would take longer than the load.
+//! The index has no space for sizes, and reading them from the log again costs a cache miss for each id.
 
 use super::query::LiveRecords;
 use crate::batch::HEADER_LEN;

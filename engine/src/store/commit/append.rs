@@ -102,7 +102,7 @@ pub(crate) async fn append_records(
                 Err(error) => result = Err(error),
             }
             let bytes_max = match UNACKNOWLEDGED_BYTES_MAX.get() {
-                // Its sync covers the later batches too.
+                // One sync covers all batches of a segment, so all are waited for at once.
                 limit if sync_by == SyncBy::ThisThread && unacknowledged > limit => 0,
                 limit => limit,
             };

@@ -112,7 +112,7 @@ struct SupersededKey {
     series: Series,
 }
 
-/// The superseded commits of one key.
+/// The superseded commits of one key. The greater of two has more commits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Series {
     commits: u64,

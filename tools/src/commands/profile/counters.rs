@@ -10,6 +10,7 @@ const ID_BYTES_MAX: usize = 64 << 20;
 const IDS_MIN: usize = 1 << 12;
 /// A counter and its id, while the table grows.
 const MEMORY_PER_COUNTER: usize = 256;
+
 /// A Misra-Gries sketch: exact while all ids fit, then approximate with a known error.
 ///
 /// When it is full, the median is subtracted from every count and counts that reach zero are removed, which
