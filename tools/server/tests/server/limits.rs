@@ -1,11 +1,14 @@
 //! Malformed requests and resource limits.
 
 use std::io::{ErrorKind, Write};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kafka_protocol::messages::ProduceRequest;
 use redrive::Store;
+use redrive::io::FileSystem;
 use redrive_server::Server;
+use redrive_tests::harness::hooked::hooked;
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
 
@@ -172,22 +175,30 @@ fn growing_a_topic_counts_towards_the_partition_limit_and_deleting_it_frees_them
 
 #[test]
 fn writes_and_metadata_continue_while_a_topic_is_created() {
-    let server = TestServer::start(&[]);
-    let (mut admin, mut socket) = (server.connect(), server.connect());
-    // An attempt proves nothing if the creation happens to finish first.
-    let has_overtaken = ["a", "b", "c", "d", "e"].into_iter().any(|name| {
-        admin.send(&create_topic(name, 150, 1, ("retention.ms", "-1")), 7);
-        eventually("the first partition", || server.dir.path().join(format!("{name}-0")).exists());
-        assert!(socket.produce(&produce(None, b""), 12).is_ok());
-        assert_eq!(socket.call(&metadata(&["orders"]), 12).topics[0].partitions.len(), 2);
-        let has_overtaken = !server.dir.path().join(format!("{name}-149")).exists();
-        // Metadata for the new topic waits for all of its partitions.
-        let new = metadata(&[name]).with_allow_auto_topic_creation(false);
-        assert_eq!(socket.call(&new, 12).topics[0].partitions.len(), 150);
-        admin.receive_frame();
-        has_overtaken
+    let gate = Arc::new(Mutex::new(()));
+    let held = Arc::clone(&gate);
+    let storage = hooked(Arc::new(FileSystem), move |call, path| {
+        if call == "create_dir" && path.ends_with("new-1") {
+            drop(held.lock());
+        }
+        Ok(())
     });
-    assert!(has_overtaken);
+    let server = TestServer::with_store(Store::options().storage(storage), &[]);
+    let mut admin = server.connect();
+    let mut socket = server.connect();
+
+    let closed = gate.lock();
+    admin.send(&create_topic("new", 150, 1, ("retention.ms", "-1")), 7);
+    eventually("the first partition", || server.dir.path().join("new-0").exists());
+    assert_eq!(socket.produce(&produce(None, b""), 12), Ok(0));
+    assert_eq!(socket.call(&metadata(&["orders"]), 12).topics[0].partitions.len(), 2);
+    assert!(!server.dir.path().join("new-1").exists());
+    drop(closed);
+
+    // Metadata for the new topic waits for all of its partitions.
+    let new = metadata(&["new"]).with_allow_auto_topic_creation(false);
+    assert_eq!(socket.call(&new, 12).topics[0].partitions.len(), 150);
+    admin.receive_frame();
 }
 
 #[test]
