@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use super::aborted::AbortedTransactions;
 use super::index::live::{LiveOffsetIndex, LiveTimeIndex};
+use super::index::stored::StoredIndex;
 use super::index::{AbortedTransaction, OffsetIndex, OffsetIndexEntry, TimeIndex, TimeIndexEntry};
 use super::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::error::Error;
-use crate::io::storage::{read_full_at, read_small, remove_if_there, replace_file};
+use crate::io::storage::{remove_if_there, replace_file};
 use crate::io::{FileChanged, Storage, WritableFile};
 use crate::threshold::Threshold;
 use crate::types::Offset;
@@ -343,15 +344,17 @@ fn open_if_there(storage: &dyn Storage, path: &Path) -> Result<Option<Arc<dyn Wr
 const INDEX_BYTES_MAX: usize = 1 << 30;
 
 /// Reads an index file, or at most its first `prefix` bytes.
-fn read_index(storage: &dyn Storage, path: &Path, prefix: Option<usize>) -> Result<Vec<u8>, Error> {
-    let read_prefix = |len: usize| {
-        let file = storage.open(path)?;
-        let mut bytes = vec![0; len.min(file.size()? as usize).min(INDEX_BYTES_MAX)];
-        read_full_at(&*file, 0, &mut bytes).map(|_| bytes)
-    };
-    match prefix.map_or_else(|| read_small(storage, path, INDEX_BYTES_MAX), read_prefix) {
+fn read_index<const N: usize>(
+    storage: &dyn Storage,
+    path: &Path,
+    prefix: Option<usize>,
+) -> Result<StoredIndex, Error> {
+    let bytes_max = prefix.unwrap_or(usize::MAX).min(INDEX_BYTES_MAX);
+    match StoredIndex::read::<N>(storage, path, bytes_max) {
         // An open segment stays readable without its indexes after a running broker has replaced it.
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound || FileChanged::caused(&e) => Ok(Vec::new()),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound || FileChanged::caused(&e) => {
+            Ok(StoredIndex::default())
+        }
         other => other.map_err(Error::io("read", path)),
     }
 }
@@ -363,9 +366,10 @@ pub(super) fn load_offset_index(
     log_bytes: u64,
     prefix: Option<usize>,
 ) -> Result<LiveOffsetIndex, Error> {
-    let bytes = read_index(storage, &location.path(SegmentFileKind::OffsetIndex), prefix)?;
-    let index = LiveOffsetIndex::new(location.base_offset, bytes.len());
-    OffsetIndex::new(location.base_offset, &bytes)
+    let path = location.path(SegmentFileKind::OffsetIndex);
+    let stored = read_index::<{ OffsetIndexEntry::BYTES }>(storage, &path, prefix)?;
+    let index = LiveOffsetIndex::new(location.base_offset, stored.padded_len);
+    OffsetIndex::new(location.base_offset, &stored.bytes)
         .entries_used(log_bytes)
         .for_each(|entry| index.push(entry));
     Ok(index)
@@ -377,8 +381,9 @@ pub(super) fn load_time_index(
     location: &Location,
     prefix: Option<usize>,
 ) -> Result<LiveTimeIndex, Error> {
-    let bytes = read_index(storage, &location.path(SegmentFileKind::TimeIndex), prefix)?;
-    let index = LiveTimeIndex::new(location.base_offset, bytes.len());
-    TimeIndex::new(location.base_offset, &bytes).entries_used().for_each(|entry| index.push(entry));
+    let path = location.path(SegmentFileKind::TimeIndex);
+    let stored = read_index::<{ TimeIndexEntry::BYTES }>(storage, &path, prefix)?;
+    let index = LiveTimeIndex::new(location.base_offset, stored.padded_len);
+    TimeIndex::new(location.base_offset, &stored.bytes).entries_used().for_each(|entry| index.push(entry));
     Ok(index)
 }

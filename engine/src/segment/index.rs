@@ -20,6 +20,7 @@
 
 mod compat;
 pub(crate) mod live;
+pub(crate) mod stored;
 mod transaction;
 
 pub use transaction::{AbortedTransaction, TransactionIndex};

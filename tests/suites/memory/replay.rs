@@ -69,6 +69,33 @@ fn replay_memory_grows_with_live_ids_not_with_records() {
 }
 
 #[test]
+fn a_load_does_not_read_the_padding_of_a_preallocated_index() {
+    if ran_in_child() {
+        return;
+    }
+    let mut segment = Vec::new();
+    let mut index = Vec::new();
+    for offset in 0..1000_u32 {
+        if offset % 30 == 29 {
+            index.extend(offset.to_be_bytes());
+            index.extend((segment.len() as u32).to_be_bytes());
+        }
+        let value = TransactionValue::default().encode();
+        segment.extend(BatchSpec::single(offset.into(), encode_key(0, b"id"), Some(value)).encode());
+    }
+    index.resize(10 << 20, 0);
+    let storage = MemoryStorage::new();
+    storage.write(format!("{ROOT}/__transaction_state-0/{:020}.log", 0), segment);
+    storage.write(format!("{ROOT}/__transaction_state-0/{:020}.index", 0), index);
+
+    let replay = Replay::open(std::sync::Arc::new(storage), [ROOT]).expect("a log directory");
+    let replay = replay.threads(NonZero::new(2).expect("threads")).chunk_bytes(8192);
+    let (loaded, peak) = peak_of(|| replay.run().expect("a load"));
+    assert_eq!(loaded.partitions[0].stats().expect("loaded").records, 1000);
+    assert!(peak < 2 << 20, "{peak} bytes");
+}
+
+#[test]
 fn corrupt_length_fields_allocate_only_a_small_multiple_of_the_input() {
     if ran_in_child() {
         return;

@@ -11,13 +11,13 @@ use super::io_mode::IoUsed;
 use super::partition_context::{LogRange, is_below};
 use super::scan::OffsetTracker;
 use crate::error::Error;
-use crate::io::storage::read_small;
 use crate::log::SegmentInfo;
 use crate::machine::sync::{Condvar, Mutex};
 use crate::replay::stats::PartitionStats;
 use crate::segment::index::OffsetIndexEntry;
+use crate::segment::index::stored::StoredIndex;
 
-/// Largest offset index that is read for hints; Kafka's default size is 10 MiB.
+/// The most bytes of an offset index that are read for hints; Kafka's default size is 10 MiB.
 const INDEX_BYTES_MAX: usize = 64 << 20;
 /// Polls of the previous chunk before a thread yields: about 50 µs.
 const POLLS: usize = if cfg!(miri) { 1 } else { 4000 };
@@ -206,9 +206,10 @@ fn boundaries(segment: &SegmentInfo, from: u64, context: &Context<'_>) -> Vec<u6
     }
     // An index that cannot be read gives no hints.
     let path = segment.path.with_extension("index");
-    let Ok(file) = read_small(context.storage, &path, INDEX_BYTES_MAX) else { return boundaries };
+    let index = StoredIndex::read::<{ OffsetIndexEntry::BYTES }>(context.storage, &path, INDEX_BYTES_MAX);
+    let Ok(index) = index else { return boundaries };
     // About 16 entries for each chunk are enough. An entry is a relative offset and a position.
-    let entries = file.as_chunks::<{ OffsetIndexEntry::BYTES }>().0;
+    let entries = index.bytes.as_chunks::<{ OffsetIndexEntry::BYTES }>().0;
     let step = entries.len() as u64 / (16 * (segment.len / chunk_bytes));
     for [_, _, _, _, position @ ..] in entries.iter().step_by(step.max(1) as usize) {
         let position = u64::from(u32::from_be_bytes(*position));
