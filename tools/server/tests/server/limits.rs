@@ -183,7 +183,8 @@ fn writes_and_metadata_continue_while_a_topic_is_created() {
         }
         Ok(())
     });
-    let server = TestServer::with_store(Store::options().storage(storage), &[]);
+    let options = Store::options().storage(storage).set("redrive.hold.max.ms", 60_000);
+    let server = TestServer::with_store(options, &[]);
     let mut admin = server.connect();
     let mut socket = server.connect();
 
