@@ -392,7 +392,7 @@ fn copy(error: &Error) -> Error {
     }
 }
 
-/// One log's access to the journal. Except for [`has_bypassed`](Self::has_bypassed) and
+/// One log's access to the journal. Except for [`has_bypassed`](Self::has_bypassed), [`covers`](Self::covers) and
 /// [`sync_bypassed`](Self::sync_bypassed), calls need the log's writer lock.
 #[derive(Debug)]
 pub(crate) struct JournaledLog {

@@ -1,4 +1,6 @@
 //! A cursor over the bytes of one value, and the unsigned varint of Kafka's flexible message versions.
+//!
+//! The offsets log has a reader of its own, because one reader for both logs was slower.
 
 use super::schema::ValueError;
 
