@@ -170,9 +170,10 @@ async fn commit_large(
     // In `PageCache` mode that only means written.
     debug_assert!(
         begun.result.is_err()
-            || begun.placed.iter().all(|(partition, offsets)| match sync_by {
-                SyncBy::GroupCommit => partition.log().durable_offset().0 >= offsets.end,
-                SyncBy::ThisThread => partition.log().is_covered_by_journal(Offset(offsets.end)),
+            || begun.placed.iter().all(|(partition, offsets)| {
+                let end = Offset(offsets.end);
+                partition.log().durable_offset() >= end
+                    || sync_by == SyncBy::ThisThread && partition.log().is_covered_by_journal(end)
             })
     );
     let Verdict::Ended(ended) = queue.submit(Submission::Large(Box::new(begun)), caller).await? else {
