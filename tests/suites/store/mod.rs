@@ -23,6 +23,7 @@ mod races;
 mod readers;
 mod services;
 mod support;
+mod syncs;
 mod table_upkeep;
 mod tables;
 mod topic_changes;
