@@ -393,6 +393,14 @@ pub fn read_full_at(file: &dyn StorageFile, position: u64, buffer: &mut [u8]) ->
 /// `FileTooLarge` for more than `bytes_max` bytes, or any I/O error.
 pub fn read_small(storage: &dyn Storage, path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
     let file = storage.open(path)?;
+    let mut bytes = vec![0; size_within(&*file, bytes_max)?];
+    let read = read_full_at(&*file, 0, &mut bytes)?;
+    bytes.truncate(read);
+    Ok(bytes)
+}
+
+/// The size of a file, or [`io::ErrorKind::FileTooLarge`].
+pub(crate) fn size_within(file: &dyn StorageFile, bytes_max: usize) -> io::Result<usize> {
     let len = usize::try_from(file.size()?).unwrap_or(usize::MAX);
     if len > bytes_max {
         return Err(io::Error::new(
@@ -400,10 +408,7 @@ pub fn read_small(storage: &dyn Storage, path: &Path, bytes_max: usize) -> io::R
             format!("the file has {len} bytes, more than the limit of {bytes_max}"),
         ));
     }
-    let mut bytes = vec![0; len];
-    let read = read_full_at(&*file, 0, &mut bytes)?;
-    bytes.truncate(read);
-    Ok(bytes)
+    Ok(len)
 }
 
 /// Atomically replaces a small file: writes and syncs `path` + `.tmp`, renames it to `path`, and syncs the directory.

@@ -349,8 +349,11 @@ fn read_index<const N: usize>(
     path: &Path,
     prefix: Option<usize>,
 ) -> Result<StoredIndex, Error> {
-    let bytes_max = prefix.unwrap_or(usize::MAX).min(INDEX_BYTES_MAX);
-    match StoredIndex::read::<N>(storage, path, bytes_max) {
+    let read = match prefix {
+        Some(len) => StoredIndex::read_prefix::<N>(storage, path, len.min(INDEX_BYTES_MAX)),
+        None => StoredIndex::read::<N>(storage, path, INDEX_BYTES_MAX),
+    };
+    match read {
         // An open segment stays readable without its indexes after a running broker has replaced it.
         Err(e) if e.kind() == std::io::ErrorKind::NotFound || FileChanged::caused(&e) => {
             Ok(StoredIndex::default())

@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use crate::cold::{ColdCollect, ColdSort};
 use crate::error::Error;
 use crate::io::Storage;
-use crate::io::storage::read_full_at;
 use crate::log::SegmentInfo;
+use crate::segment::index::OffsetIndexEntry;
+use crate::segment::index::stored::count_while;
 use crate::segment::{
     Access, Frame, Next, SegmentEnd, SegmentFileKind, SegmentFileName, SegmentFileState, SegmentReader,
     resolve_swaps,
@@ -85,23 +86,18 @@ fn open(storage: &dyn Storage, segment: &SegmentInfo) -> Result<SegmentReader, E
 /// The last index entry that points into the segment. A binary search skips the zeros of a preallocated index.
 fn last_index_entry(storage: &dyn Storage, segment: &SegmentInfo) -> Option<(Offset, u64)> {
     let index = storage.open(&segment.path.with_extension("index")).ok()?;
-    let mut low = 0;
-    let mut high = index.size().ok()? / 8;
+    let entries = usize::try_from(index.size().ok()?).ok()? / OffsetIndexEntry::BYTES;
     let mut found = None;
-    let mut probe = high.checked_sub(1)?;
-    while low < high {
-        let mut entry = [0; 8];
-        read_full_at(&*index, probe * 8, &mut entry).ok()?;
-        let entry = u64::from_be_bytes(entry);
+    let points_into_segment = |entry: &[u8; OffsetIndexEntry::BYTES]| {
+        let entry = u64::from_be_bytes(*entry);
         let delta = entry >> 32;
         let position = entry & u64::from(u32::MAX);
-        if (1..segment.len).contains(&position) {
+        let is_inside = (1..segment.len).contains(&position);
+        if is_inside {
             found = Some((Offset(segment.base_offset.0.saturating_add_unsigned(delta)), position));
-            low = probe + 1;
-        } else {
-            high = probe;
         }
-        probe = low.midpoint(high);
-    }
+        is_inside
+    };
+    count_while(&*index, entries, points_into_segment).ok()?;
     found
 }

@@ -206,7 +206,8 @@ fn boundaries(segment: &SegmentInfo, from: u64, context: &Context<'_>) -> Vec<u6
     }
     // An index that cannot be read gives no hints.
     let path = segment.path.with_extension("index");
-    let index = StoredIndex::read::<{ OffsetIndexEntry::BYTES }>(context.storage, &path, INDEX_BYTES_MAX);
+    let index =
+        StoredIndex::read_prefix::<{ OffsetIndexEntry::BYTES }>(context.storage, &path, INDEX_BYTES_MAX);
     let Ok(index) = index else { return boundaries };
     // About 16 entries for each chunk are enough. An entry is a relative offset and a position.
     let entries = index.bytes.as_chunks::<{ OffsetIndexEntry::BYTES }>().0;

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use crate::io::storage::read_full_at;
+use crate::io::storage::{read_full_at, size_within};
 use crate::io::{Storage, StorageFile};
 
 /// The start of an offset or time index.
@@ -16,33 +16,52 @@ pub(crate) struct StoredIndex {
 }
 
 impl StoredIndex {
-    /// Reads from the first `bytes_max` bytes of a file whose entries have `N` bytes.
+    /// Reads a file whose entries have `N` bytes. Refuses one that is larger than `bytes_max`.
     pub(crate) fn read<const N: usize>(
         storage: &dyn Storage,
         path: &Path,
         bytes_max: usize,
     ) -> io::Result<Self> {
         let file = storage.open(path)?;
-        let padded_len = file.size()?.min(bytes_max as u64) as usize;
-        let mut bytes = vec![0; N * entries_before_padding::<N>(&*file, padded_len / N)?];
-        let read = read_full_at(&*file, 0, &mut bytes)?;
+        Self::of::<N>(&*file, size_within(&*file, bytes_max)?)
+    }
+
+    /// Reads from the first `len` bytes of a file of any size.
+    pub(crate) fn read_prefix<const N: usize>(
+        storage: &dyn Storage,
+        path: &Path,
+        len: usize,
+    ) -> io::Result<Self> {
+        let file = storage.open(path)?;
+        Self::of::<N>(&*file, file.size()?.min(len as u64) as usize)
+    }
+
+    fn of<const N: usize>(file: &dyn StorageFile, padded_len: usize) -> io::Result<Self> {
+        let entries = count_while(file, padded_len / N, |entry: &[u8; N]| *entry != [0; N])?;
+        let mut bytes = vec![0; N * entries];
+        let read = read_full_at(file, 0, &mut bytes)?;
         bytes.truncate(read);
         Ok(Self { bytes, padded_len })
     }
 }
 
-/// A binary search. It starts with the last of `count` entries, because most files have no padding.
-fn entries_before_padding<const N: usize>(file: &dyn StorageFile, count: usize) -> io::Result<usize> {
+/// The number of leading entries that pass a test, by a binary search. It starts with the last of `count` entries, because
+/// most files have no padding. The last entry that passes during the search is the last one that is counted.
+pub(crate) fn count_while<const N: usize>(
+    file: &dyn StorageFile,
+    count: usize,
+    mut passes: impl FnMut(&[u8; N]) -> bool,
+) -> io::Result<usize> {
     let mut low = 0;
     let mut high = count;
     let mut probe = count.saturating_sub(1);
     while low < high {
         let mut entry = [0; N];
         read_full_at(file, (probe * N) as u64, &mut entry)?;
-        if entry == [0; N] {
-            high = probe;
-        } else {
+        if passes(&entry) {
             low = probe + 1;
+        } else {
+            high = probe;
         }
         probe = low.midpoint(high);
     }
@@ -53,6 +72,17 @@ fn entries_before_padding<const N: usize>(file: &dyn StorageFile, count: usize) 
 mod tests {
     use super::*;
     use crate::io::memory::MemoryStorage;
+
+    #[test]
+    fn a_file_over_the_limit_is_refused_but_its_prefix_can_be_read() {
+        let storage = MemoryStorage::new();
+        let path = Path::new("/log/0.index");
+        storage.write(path, [1, 2, 3, 4]);
+        assert_eq!(StoredIndex::read::<2>(&storage, path, 4).unwrap().bytes, [1, 2, 3, 4]);
+        let refusal = StoredIndex::read::<2>(&storage, path, 3).unwrap_err();
+        assert_eq!(refusal.kind(), io::ErrorKind::FileTooLarge);
+        assert_eq!(StoredIndex::read_prefix::<2>(&storage, path, 3).unwrap().bytes, [1, 2]);
+    }
 
     #[test]
     fn with_any_pattern_of_zero_entries_the_read_ends_before_one_and_has_no_padding() {
