@@ -213,11 +213,12 @@ impl Replay {
         self
     }
 
-    /// Sets whether [`ReplayedPartition::live_bytes`] is computed as part of the load, on all its threads and after all
-    /// maps are published, or never. By default it is computed on first use, which is slower if it is needed.
+    /// Sets whether [`ReplayedPartition::live_bytes`] is computed as part of the load, on all its threads, or never. By
+    /// default it is computed on first use, which is slower if it is needed.
     ///
-    /// With `true`, the load keeps about two bytes for each batch, outside the [memory budget](Self::memory_budget), unless
-    /// they could exceed an eighth of it.
+    /// With `true`, the load keeps about two bytes for each batch of a partition, and adds them up before it publishes the map.
+    /// They are outside the [memory budget](Self::memory_budget). If they could exceed an eighth of it, or do not suit
+    /// the log, the live records are read again after all maps are published.
     pub fn counts_live_bytes(mut self, counts: bool) -> Self {
         self.settings.counts_live_bytes = Some(counts);
         self

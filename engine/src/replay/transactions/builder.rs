@@ -128,7 +128,7 @@ impl MapBuilder for IndexBuilder {
     fn finish(mut self, partition: &PartitionContext<'_>) -> Result<BuiltIndex, Error> {
         let index = memory::trim(&partition.charge, self.index.into_inner(), &mut self.side)?;
         partition.context.budget.loaded(index.len(), partition.start.remaining(partition.snapshot));
-        // A resumed load takes the live bytes from its checkpoint, and would never free the sizes.
+        // A resumed load takes the live bytes from its checkpoint.
         let sizes =
             if partition.start.is_resumed() { BatchSizes::default() } else { self.sizes.into_inner() };
         Ok(BuiltIndex { index, side: self.side, sizes })

@@ -160,7 +160,7 @@ impl ReplayedPartition {
         Error::Config { reason: format!("cannot determine the live records of {partition}: {reason}") }
     }
 
-    /// Time spent computing [`live_bytes`](Self::live_bytes), which this does first if necessary.
+    /// Time spent on [`live_bytes`](Self::live_bytes) after the map was published. Computes them first if necessary.
     pub fn decode_time(&self) -> Option<Duration> {
         self.decoded().map(|decoded| decoded.elapsed)
     }
@@ -206,7 +206,7 @@ pub struct Loaded {
     pub lenient: bool,
     /// Time from opening the first directory until the last map was published and every id could be queried.
     pub elapsed: Duration,
-    /// Time spent after that: releasing the log, and counting live bytes if that was requested.
+    /// Time spent after that: releasing the log, and reading it again if a count of the live bytes needs that.
     pub decoding: Duration,
 }
 

@@ -2,6 +2,7 @@
 //!
 //! The index has no space for sizes, and reading them from the log again costs a cache miss for each id.
 
+use super::index::Index;
 use super::query::LiveRecords;
 use crate::batch::HEADER_LEN;
 use crate::replay::scan::Budget;
@@ -62,12 +63,13 @@ impl BatchSizes {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.runs.is_empty()
-    }
-
-    /// The number of live batches among these, and their total size.
-    pub(super) fn sum(mut self, mut live: LiveRecords<'_>) -> (usize, u64) {
+    /// The total size of the live records of an index with this many ids. `None` if a size is missing, as for a batch that is
+    /// compressed or very large, or has several records.
+    pub(super) fn live_bytes(mut self, index: &Index, ids: usize, log_bytes: u64) -> Option<u64> {
+        if self.runs.is_empty() {
+            return None;
+        }
+        let mut live = LiveRecords::new(index, Vec::new(), log_bytes);
         self.runs.sort_unstable_by_key(|run| run.address);
         let mut batches = 0;
         let mut bytes = 0;
@@ -79,6 +81,6 @@ impl BatchSizes {
                 address += size;
             }
         }
-        (batches, bytes)
+        (batches == ids).then_some(bytes)
     }
 }

@@ -12,13 +12,11 @@ use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::machine::cpu::CpuKind;
 use crate::machine::prefetch::prefetch_at;
-use crate::machine::sync::Mutex;
 use crate::replay::scan::{Finished, Start};
 use crate::replay::stats::{PartitionStats, StateCounts};
 use crate::replay::transactions::builder::BuiltIndex;
 use crate::replay::transactions::checkpoint::{Location, is_final};
 use crate::replay::transactions::index::{Index, Keys, Mark, Newest, Side, SideRecord, sort_by_address};
-use crate::replay::transactions::sizes::BatchSizes;
 use crate::transaction_log::{Key, TransactionState};
 use crate::types::Offset;
 
@@ -33,8 +31,8 @@ pub(crate) struct Layer {
     pub(crate) records: Arc<LogRecords>,
     /// The records in non-final states, so that an election needs no table scan.
     unfinished: OnceLock<Vec<Location>>,
-    /// Freed when the live bytes are counted.
-    sizes: Mutex<BatchSizes>,
+    /// Known if the scan kept the sizes of all live batches.
+    live_bytes: Option<u64>,
     pub(crate) counts: StateCounts,
     pub(crate) start: Start,
     /// Of the whole log, including the part before `start`.
@@ -59,13 +57,15 @@ impl Layer {
         }
         let counts =
             StateCounts(TransactionState::ALL.map(|state| by_mark[Mark::State(state).code()] as u64));
+        // Now the index is in the CPU's cache, and the next partition can reuse the memory of the sizes.
+        let live_bytes = sizes.live_bytes(&index, counts.total(), records.snapshot.bytes());
         Self {
             index,
             side,
             hasher,
             records: Arc::new(records),
             unfinished: OnceLock::new(),
-            sizes: Mutex::new(sizes),
+            live_bytes,
             counts,
             start,
             stats,
@@ -280,12 +280,7 @@ impl Layer {
         mapped: Option<&impl Keys>,
         is_stopped: &dyn Fn() -> bool,
     ) -> Result<u64, Error> {
-        let sizes = std::mem::take(&mut *self.sizes.lock());
-        // They lack batches that are compressed or very large, or have several records.
-        if !sizes.is_empty()
-            && let (batches, bytes) = sizes.sum(self.live_records())
-            && batches == self.counts.total()
-        {
+        if let Some(bytes) = self.live_bytes {
             return Ok(bytes);
         }
         // The length fields are enough if every record has its own mapped batch and compaction has moved nothing.

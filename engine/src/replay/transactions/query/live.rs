@@ -28,7 +28,7 @@ pub(crate) struct LiveRecords<'a> {
 
 impl<'a> LiveRecords<'a> {
     /// `sides` are the live records of compressed and multi-record batches, in log order.
-    pub(super) fn new(index: &'a Index, sides: Vec<Location>, log_bytes: u64) -> Self {
+    pub(crate) fn new(index: &'a Index, sides: Vec<Location>, log_bytes: u64) -> Self {
         let whole_log = log_bytes / GRANULE / u64::from(u64::BITS) + 1;
         let words = (index.lines().max(1) * WORDS_PER_LINE).min(whole_log as usize);
         let sides = sides.into_iter().peekable();
