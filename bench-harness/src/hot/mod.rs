@@ -4,5 +4,6 @@ pub mod flamegraph;
 pub mod gate;
 mod paths;
 mod section;
+mod store_paths;
 
 pub use paths::HotPath;

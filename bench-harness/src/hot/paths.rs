@@ -13,11 +13,12 @@ use redrive_tools::generate::{Spec, Volume, generate};
 use tempfile::TempDir;
 
 use super::section::{Section, section};
+use super::store_paths;
 use crate::data;
 use crate::logs::{self, NOW_MS, ONE_THREAD};
 use crate::scenarios::lived_in::history::History;
 use crate::scenarios::{checkpoints, committed, compaction, markers, table_logs};
-use crate::suite::{Outcome, Writer};
+use crate::suite::{Outcome, Writer, stdout_of};
 
 const LOG: &str = compaction::LOG;
 
@@ -41,6 +42,14 @@ pub enum HotPath {
     TableLoad,
     /// A clean restart of a store that got its ids by use, until its first commit, on all threads
     Window,
+    /// The load of transactional offset commits, as Kafka Streams writes them, on all threads
+    OffsetsLoad,
+    /// The whole `redrive profile` command on a log with about 22 records per id, on all threads
+    ProfileCommand,
+    /// Durable commits of 100 records through a store, on all threads
+    Commit,
+    /// Updates and reads of a table with 1 kB values, with its compaction, on all threads
+    TableUpdates,
 }
 
 impl fmt::Display for HotPath {
@@ -50,9 +59,12 @@ impl fmt::Display for HotPath {
 }
 
 impl HotPath {
-    /// Whether its instruction count is repeatable. That of a whole store depends on the timing of its threads.
+    /// Whether `bench gate` counts its instructions. A count on all threads would depend on their timing.
     pub(super) fn is_counted(self) -> bool {
-        self != Self::Window
+        !matches!(
+            self,
+            Self::Window | Self::OffsetsLoad | Self::ProfileCommand | Self::Commit | Self::TableUpdates
+        )
     }
 
     /// Writes an input of about `records` records into a new directory below `parent`.
@@ -67,7 +79,7 @@ impl HotPath {
         };
         match self {
             Self::ReplayDistinct => generated(Writer::Distinct, records)?,
-            Self::ReplayUpdateHeavy => generated(Writer::UpdateHeavy, records / 22)?,
+            Self::ReplayUpdateHeavy | Self::ProfileCommand => generated(Writer::UpdateHeavy, records / 22)?,
             Self::CheckpointLoad => {
                 generated(Writer::Distinct, records)?;
                 let partitions = redrive::replay(&dir)?.run()?.partitions;
@@ -76,12 +88,18 @@ impl HotPath {
                     checkpoints::append_tail(outcome, records as usize / 100 / partitions.len())?;
                 }
             }
-            Self::MarkerAppend => {}
+            Self::MarkerAppend | Self::Commit | Self::TableUpdates => {}
             Self::ReadCommitted => committed::write(dir.path(), LOG, 200, records * 200),
             Self::Compaction => compaction::write(dir.path(), LOG, records * 160, compaction::VERSIONS),
             Self::TableLoad => table_logs::write(dir.path(), "producer", 0..records, records)?,
             // An id leaves four records in the transaction log.
             Self::Window => History::flink(records / 4).create(dir.path())?,
+            Self::OffsetsLoad => {
+                let mut generate = redrive_command()?;
+                generate.args(["generate", "streams", "--coordinator=group", "--transactions=100"]);
+                generate.arg(format!("--ids={}", records / 100)).arg("--out").arg(dir.path());
+                stdout_of(&mut generate)?;
+            }
         }
         Ok(dir)
     }
@@ -142,9 +160,26 @@ impl HotPath {
             }
             // A restart uses only the first id, whatever the size.
             Self::Window => section(sections, || History::flink(1).restart(dir))?.store.close()?,
+            Self::OffsetsLoad => {
+                let loaded = section(sections, || redrive::replay(dir)?.run_offsets())?;
+                assert!(loaded.is_complete());
+            }
+            Self::ProfileCommand => {
+                let mut profile = redrive_command()?;
+                section(sections, || stdout_of(profile.arg("profile").arg(dir)))?;
+            }
+            Self::Commit => store_paths::commit(tempfile::tempdir_in(dir)?.path(), sections)?,
+            Self::TableUpdates => store_paths::update_table(dir, sections)?,
         }
         Ok(())
     }
+}
+
+/// This build's `redrive` CLI.
+fn redrive_command() -> Outcome<Command> {
+    let mut command = Command::new(env::current_exe()?);
+    command.args(["redrive", "--", "redrive"]);
+    Ok(command)
 }
 
 fn load(dir: &Path, checkpoints: Checkpoints, sections: &mut Vec<Section>) -> Outcome {

@@ -1,6 +1,6 @@
 //! A cursor over the bytes of one value, and the unsigned varint of Kafka's flexible message versions.
 //!
-//! The offsets log has a reader of its own, because one reader for both logs was slower.
+//! The offsets log has a reader of its own, so that this one stays small in the hot path of a replay.
 
 use super::schema::ValueError;
 
