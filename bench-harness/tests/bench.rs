@@ -42,6 +42,19 @@ fn run(dir: &Path, more: &[&str]) -> Output {
 }
 
 #[test]
+fn a_hot_path_on_all_threads_reports_one_section() {
+    let dir = scratch_dir();
+    let path = dir.path().to_str().expect("a path in UTF-8");
+    // The last one reads the transaction log of the table's store.
+    for name in ["commit", "table-updates", "profile-command"] {
+        let output = bench(&["hot-path", name, "1", path]);
+        assert!(output.status.success(), "{name}: {}", text(&output.stderr));
+        let [[start, end]]: [[f64; 2]; 1] = serde_json::from_slice(&output.stdout).expect("one section");
+        assert!(start < end, "{name}");
+    }
+}
+
+#[test]
 fn a_run_measures_all_loaders_and_they_agree() {
     let dir = tempfile::tempdir().expect("a directory");
     let output = run(dir.path(), &["--cache", "warm,cold", "--io", "mmap,pread"]);

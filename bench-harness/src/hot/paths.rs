@@ -18,7 +18,7 @@ use crate::data;
 use crate::logs::{self, NOW_MS, ONE_THREAD};
 use crate::scenarios::lived_in::history::History;
 use crate::scenarios::{checkpoints, committed, compaction, markers, table_logs};
-use crate::suite::{Outcome, Writer, stdout_of};
+use crate::suite::{Outcome, Writer, built_in_cli, stdout_of};
 
 const LOG: &str = compaction::LOG;
 
@@ -95,7 +95,7 @@ impl HotPath {
             // An id leaves four records in the transaction log.
             Self::Window => History::flink(records / 4).create(dir.path())?,
             Self::OffsetsLoad => {
-                let mut generate = redrive_command()?;
+                let mut generate = built_in_cli(&env::current_exe()?);
                 generate.args(["generate", "streams", "--coordinator=group", "--transactions=100"]);
                 generate.arg(format!("--ids={}", records / 100)).arg("--out").arg(dir.path());
                 stdout_of(&mut generate)?;
@@ -165,21 +165,15 @@ impl HotPath {
                 assert!(loaded.is_complete());
             }
             Self::ProfileCommand => {
-                let mut profile = redrive_command()?;
+                let mut profile = built_in_cli(&env::current_exe()?);
                 section(sections, || stdout_of(profile.arg("profile").arg(dir)))?;
             }
             Self::Commit => store_paths::commit(tempfile::tempdir_in(dir)?.path(), sections)?,
+            // The repeats share a store, so that it has dead data when the cleaner starts.
             Self::TableUpdates => store_paths::update_table(dir, sections)?,
         }
         Ok(())
     }
-}
-
-/// This build's `redrive` CLI.
-fn redrive_command() -> Outcome<Command> {
-    let mut command = Command::new(env::current_exe()?);
-    command.args(["redrive", "--", "redrive"]);
-    Ok(command)
 }
 
 fn load(dir: &Path, checkpoints: Checkpoints, sections: &mut Vec<Section>) -> Outcome {

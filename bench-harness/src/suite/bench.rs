@@ -264,9 +264,7 @@ impl Bench {
 
     /// Returns a command for this build's `redrive` CLI.
     pub fn redrive(&self) -> Command {
-        let mut command = Command::new(&self.options.program);
-        command.args(["redrive", "--", "redrive"]).stdin(Stdio::null());
-        command
+        built_in_cli(&self.options.program)
     }
 
     /// Returns a command that runs the scenario's [child function](super::Benchmark::child).
@@ -301,6 +299,13 @@ impl Bench {
         }));
         results
     }
+}
+
+/// Returns a command for the `redrive` CLI inside a `bench` program.
+pub(crate) fn built_in_cli(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    command.args(["redrive", "--", "redrive"]).stdin(Stdio::null());
+    command
 }
 
 /// Runs a command to its end. A failure carries its standard error.
