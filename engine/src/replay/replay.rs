@@ -217,8 +217,9 @@ impl Replay {
     /// default it is computed on first use, which is slower if it is needed.
     ///
     /// With `true`, the load keeps about two bytes for each batch of a partition, and adds them up before it publishes the map.
-    /// They are outside the [memory budget](Self::memory_budget). If they could exceed an eighth of it, or do not suit
-    /// the log, the live records are read again after all maps are published.
+    /// They are outside the [memory budget](Self::memory_budget). It reads the live records again instead, after all maps are
+    /// published, if the sizes could exceed an eighth of the budget, if there are over eight batches for each id, or if a live
+    /// batch is compressed or very large, or has several records.
     pub fn counts_live_bytes(mut self, counts: bool) -> Self {
         self.settings.counts_live_bytes = Some(counts);
         self

@@ -171,7 +171,7 @@ pub struct Phases {
     pub index: Duration,
     /// Joining segments, handling corruption on the slow path, and trimming the map.
     pub finish: Duration,
-    /// Counting states and publishing the map.
+    /// Counting states, adding up the sizes that were kept for the live bytes, and publishing the map.
     pub publish: Duration,
 }
 

@@ -256,7 +256,7 @@ pub(crate) struct Loader<'a> {
 }
 
 impl Loader<'_> {
-    /// Runs the load. Counting live bytes costs a second pass over the log.
+    /// Runs the load. Counting live bytes can cost a second pass over the log.
     pub(crate) fn run(&self, counts_live_bytes: bool, console: &Console) -> Result<Load, Failure> {
         let replay = self.replay.clone().counts_live_bytes(counts_live_bytes);
         let loaded = replay.run_with(&mut Bar::new(self.topic, console.shows_progress), &self.cancel)?;

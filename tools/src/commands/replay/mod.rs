@@ -109,7 +109,7 @@ struct ReplayJson<'a> {
     lenient: bool,
     /// The time until the last map was published.
     seconds: f64,
-    /// The additional time to count live bytes.
+    /// The time after that, to release the log and to read the live records whose sizes the scan did not keep.
     decode_seconds: f64,
     peak_map_bytes: u64,
     bytes: u64,
