@@ -10,6 +10,8 @@ const ID_BYTES_MAX: usize = 64 << 20;
 const IDS_MIN: usize = 1 << 12;
 /// A counter and its id, while the table grows.
 const MEMORY_PER_COUNTER: usize = 256;
+/// The size of [`Counters::filter`]: 16 KiB, which stay in the CPU's cache.
+const FILTER_WORDS: usize = 1 << 11;
 
 /// A Misra-Gries sketch: exact while all ids fit, then approximate with a known error.
 ///
@@ -22,6 +24,9 @@ const MEMORY_PER_COUNTER: usize = 256;
 #[derive(Debug)]
 pub(super) struct Counters {
     counts: HashTable<Counter>,
+    /// A bit is set for each hash that has had a counter. Most ids of a compacted log have none, and the table mispredicts
+    /// too often in finding that out.
+    filter: Box<[u64; FILTER_WORDS]>,
     /// By hash, for the counters that have a name.
     names: HashMap<u64, Box<[u8]>>,
     id_bytes: usize,
@@ -46,7 +51,15 @@ impl Counters {
     }
 
     fn with_limits(ids_max: usize, id_bytes_max: usize) -> Self {
-        Self { counts: HashTable::new(), names: HashMap::new(), id_bytes: 0, taken: 0, ids_max, id_bytes_max }
+        Self {
+            counts: HashTable::new(),
+            filter: Box::new([0; FILTER_WORDS]),
+            names: HashMap::new(),
+            id_bytes: 0,
+            taken: 0,
+            ids_max,
+            id_bytes_max,
+        }
     }
 
     /// Counts one occurrence.
@@ -60,6 +73,8 @@ impl Counters {
 
     #[inline(never)]
     fn insert(&mut self, hash: u64) {
+        let (word, bit) = filter_bit(hash);
+        self.filter[word] |= bit;
         self.counts.insert_unique(hash, Counter { hash, count: 1 }, |counter| counter.hash);
         if self.counts.len() > self.ids_max {
             self.make_room();
@@ -84,6 +99,10 @@ impl Counters {
     /// Removes the counter of an id and returns its value.
     #[inline(always)]
     pub(super) fn take(&mut self, hash: u64) -> u64 {
+        let (word, bit) = filter_bit(hash);
+        if self.filter[word] & bit == 0 {
+            return 0;
+        }
         let Ok(entry) = self.counts.find_entry(hash, |counter| counter.hash == hash) else { return 0 };
         self.id_bytes -= self.names.remove(&hash).map_or(0, |id| id.len());
         entry.remove().0.count
@@ -129,6 +148,13 @@ impl Counters {
     }
 }
 
+/// The word and the mask of a hash in [`Counters::filter`].
+#[inline(always)]
+fn filter_bit(hash: u64) -> (usize, u64) {
+    let word_bits = u64::from(u64::BITS);
+    ((hash / word_bits) as usize % FILTER_WORDS, 1 << (hash % word_bits))
+}
+
 #[cfg(test)]
 mod tests {
     use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -166,6 +192,18 @@ mod tests {
             *exact.entry(text.as_str()).or_insert(0) += 1;
         }
         exact
+    }
+
+    #[test]
+    fn taking_a_counter_gives_its_count_once() {
+        let texts = occurrences();
+        let mut counters = Counters::new(u64::MAX);
+        texts.iter().for_each(|text| counters.add(hash(text)));
+        assert_eq!(counters.take(hash("absent")), 0);
+        for (text, count) in exact(&texts) {
+            assert_eq!(counters.take(hash(text)), count, "{text}");
+            assert_eq!(counters.take(hash(text)), 0, "{text}");
+        }
     }
 
     #[test]

@@ -160,6 +160,22 @@ mod tests {
     }
 
     #[test]
+    fn an_id_after_a_run_of_another_pattern_gets_its_own_group() {
+        let mut fast = Groups::default();
+        let mut simple = Groups::default();
+        for run in 1..20 {
+            // The last two have the same hash.
+            for name in ["sink", "slab", "sled"] {
+                for number in 0..run {
+                    let id = format!("{name}-{number:02}").into_bytes();
+                    assert_eq!(fast.index(&id), simple.index_by_pattern(&id), "{name} {run} {number}");
+                }
+            }
+        }
+        assert_eq!(fast.all.len(), 3);
+    }
+
+    #[test]
     fn the_number_of_groups_is_bounded() {
         let mut groups = Groups::default();
         for number in 0..5000 {

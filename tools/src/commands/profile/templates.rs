@@ -2,9 +2,9 @@
 //!
 //! An application's ids usually differ only in their digits. A template has the bytes that each position of such an id may
 //! have, and the compiler turns its comparison into a few vector instructions. It is found by a hash that ignores
-//! hexadecimal digits.
+//! hexadecimal digits, or without one while all ids match the same template.
 
-use std::hint::black_box;
+use std::hint::{black_box, select_unpredictable};
 
 use hashbrown::HashTable;
 
@@ -18,13 +18,28 @@ const TEMPLATES_MAX: usize = 8192;
 /// The cache starts over after this many misses for each template that it has. Ids with random letters match no template, and
 /// must not pay for a new one each.
 const MISSES_PER_TEMPLATE: usize = 32;
+/// A template is tried before hashing once it has matched this many more ids in a row. Among mixed ids, that would only
+/// mispredict.
+const REPEATS_MIN: usize = 8;
 
 /// The templates of one partition.
 #[derive(Debug, Default)]
 pub(super) struct Templates {
-    table: HashTable<Template>,
+    all: Vec<Template>,
+    by_hash: HashTable<Bucket>,
+    /// The number of the template that matched last, and how often it has matched again since another did.
+    latest: usize,
+    repeats: usize,
     /// The ids for which there was no space.
     misses: usize,
+}
+
+/// The numbers of the templates with one hash.
+#[derive(Debug)]
+struct Bucket {
+    hash: u64,
+    numbers: [u16; WAYS],
+    len: u16,
 }
 
 /// Ids of one length that have the same pattern.
@@ -36,7 +51,6 @@ struct Template {
     last: Part,
     /// One for every [`LANES`] bytes between them.
     middle: Box<[Part]>,
-    hash: u64,
     len: u16,
     group: u16,
 }
@@ -60,11 +74,18 @@ struct Part {
 impl Templates {
     /// The group of an id, if it matches a template.
     #[inline(always)]
-    pub(super) fn find(&self, id: &[u8]) -> Option<u16> {
+    pub(super) fn find(&mut self, id: &[u8]) -> Option<u16> {
         let ends = Ends::of(id);
-        for template in self.table.iter_hash(ends.hash(id.len())) {
-            if template.matches(id, &ends) {
-                return Some(template.group);
+        if self.repeats >= REPEATS_MIN && self.all[self.latest].matches(id, &ends) {
+            return Some(self.all[self.latest].group);
+        }
+        let hash = ends.hash(id.len());
+        let bucket = self.by_hash.find(hash, |bucket| bucket.hash == hash)?;
+        for number in bucket.numbers[..bucket.len.into()].iter().copied().map(usize::from) {
+            if self.all[number].matches(id, &ends) {
+                self.repeats = select_unpredictable(number == self.latest, self.repeats + 1, 0);
+                self.latest = number;
+                return Some(self.all[number].group);
             }
         }
         None
@@ -75,13 +96,19 @@ impl Templates {
         if id.len() > ID_BYTES_MAX {
             return;
         }
-        let hash = Ends::of(id).hash(id.len());
-        if self.table.len() < TEMPLATES_MAX && self.table.iter_hash(hash).count() < WAYS {
-            self.table.insert_unique(hash, Template::new(id, hash, group), |template| template.hash);
-            return;
+        if self.all.len() < TEMPLATES_MAX {
+            let hash = Ends::of(id).hash(id.len());
+            let entry = self.by_hash.entry(hash, |bucket| bucket.hash == hash, |bucket| bucket.hash);
+            let bucket = entry.or_insert(Bucket { hash, numbers: [0; WAYS], len: 0 }).into_mut();
+            if let Some(number) = bucket.numbers.get_mut(usize::from(bucket.len)) {
+                *number = self.all.len() as u16;
+                bucket.len += 1;
+                self.all.push(Template::new(id, group));
+                return;
+            }
         }
         self.misses += 1;
-        if self.misses > MISSES_PER_TEMPLATE * self.table.len() {
+        if self.misses > MISSES_PER_TEMPLATE * self.all.len() {
             *self = Self::default();
         }
     }
@@ -128,7 +155,7 @@ impl Template {
         excess == [0; LANES] && usize::from(self.len) == id.len()
     }
 
-    fn new(id: &[u8], hash: u64, group: u16) -> Self {
+    fn new(id: &[u8], group: u16) -> Self {
         let mut lowest = id.to_vec();
         let mut span = vec![0; id.len()];
         let mut no_letters = vec![0xff; id.len()];
@@ -148,7 +175,6 @@ impl Template {
             first: ending_at(id.len().min(LANES)),
             middle: (2 * LANES..id.len()).step_by(LANES).map(ending_at).collect(),
             last: ending_at(id.len()),
-            hash,
             len: id.len() as u16,
             group,
         }
