@@ -121,7 +121,7 @@ fn commits(records: u64) -> impl Iterator<Item = Range<u64>> {
 
 fn write(dir: &Path, records: u64) -> Outcome {
     let store = Store::open(dir)?;
-    let topic = table_logs::create_topic(&store, "producer")?;
+    let topic = table_logs::create_topic(&store)?;
     let producer = store.producer("writer")?;
     for numbers in commits(records) {
         table_logs::commit(&producer, &topic, numbers, records)?;

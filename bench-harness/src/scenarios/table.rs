@@ -87,6 +87,8 @@ fn updates(b: &mut Bench, records: u64) -> Outcome {
         let cases = ["load, 10 records per key", "HashMap, 10 records per key"];
         b.pair(cases, Unit::Seconds, [table.seconds, map.seconds]).required(5.0).goal(15.0);
     }
+    // Fails if compaction has removed updates.
+    measure(b, dir.path(), "iterator", records)?;
     Ok(())
 }
 
@@ -173,7 +175,7 @@ fn commits(b: &mut Bench) -> Outcome {
         let mut writers = Vec::new();
         for case in CASES {
             let store = Store::open(dir.path().join(case))?;
-            let topic = table_logs::create_topic(&store, "producer")?;
+            let topic = table_logs::create_topic(&store)?;
             let table = (case != CASES[0]).then(|| topic.table()).transpose()?;
             writers.push((case, store.producer("writer")?, topic, table, 0.0));
         }

@@ -51,8 +51,12 @@ pub(super) fn topic(store: &Store) -> Outcome<Topic> {
     Ok(store.get_topic(TOPIC).ok_or("the topic is missing")?)
 }
 
-pub(super) fn create_topic(store: &Store, codec: &str) -> Outcome<Topic> {
-    Ok(store.topic(TOPIC, TopicConfig::partitions(1).compacted().set("compression.type", codec))?)
+pub(super) fn create_topic(store: &Store) -> Outcome<Topic> {
+    Ok(store.topic(TOPIC, topic_config())?)
+}
+
+fn topic_config() -> TopicConfig {
+    TopicConfig::partitions(1).compacted()
 }
 
 /// Commits the records with some numbers. Those below `keys` have a new key each, and the others update random keys.
@@ -68,7 +72,9 @@ pub(super) fn commit(producer: &Producer, topic: &Topic, numbers: Range<u64>, ke
 /// Appends records to the store in a directory, in commits of 100. `codec` is a value of `compression.type`.
 pub(crate) fn write(dir: &Path, codec: &str, numbers: Range<u64>, keys: u64) -> Outcome {
     let store = Store::options().durability(Durability::PageCache).open(dir)?;
-    let topic = create_topic(&store, codec)?;
+    // Setting Kafka's default segment size keeps the store from compacting the updates before they are loaded.
+    let config = topic_config().set("compression.type", codec).set("segment.bytes", "1073741824");
+    let topic = store.topic(TOPIC, config)?;
     let producer = store.producer("writer")?;
     for first in numbers.clone().step_by(COMMIT_RECORDS as usize) {
         commit(&producer, &topic, first..numbers.end.min(first + COMMIT_RECORDS), keys)?;
