@@ -92,7 +92,7 @@ impl Scratch {
     }
 
     /// Only the first two loops, for the run at `at` in a window of a log that was loaded. Its first batch is at [`LEAD`] in
-    /// the view. `None` if another kind of batch is there, or a CRC is wrong.
+    /// the view. `None` if another kind of batch is there, or a CRC is wrong. The caller prefetches for the other loops.
     #[inline(always)]
     pub(super) fn frame<'a>(
         &'a mut self,
@@ -100,25 +100,25 @@ impl Scratch {
         window: Window<'a>,
         at: usize,
         checks_crcs: bool,
-    ) -> Option<(&'a View, &'a [Single])> {
+    ) -> Option<(&'a View, &'a [Single], Ahead)> {
         let Self { batches, tail, batch_bytes, .. } = self;
         let rest = &window.log()[at..];
         single_header_on(rest, cpu)?;
         fault_ahead(rest, 0);
         let view = tail.view_in(window.bytes, at..window.len, window.at);
         let log_end = LEAD + rest.len().min(SPAN);
-        let (end, ahead) = cpu.call(
+        let (end, mut ahead) = cpu.call(
             #[inline(always)]
             || batches.find(cpu, view, log_end, log_end, Ahead::new(*batch_bytes)),
         );
         *batch_bytes = end / batches.singles().len().max(1);
         if checks_crcs {
-            cpu.call(
+            ahead = cpu.call(
                 #[inline(always)]
                 || checksums::check(cpu, view, batches, ahead),
             )?;
         }
-        Some((view, batches.singles()))
+        Some((view, batches.singles(), ahead))
     }
 
     /// The sizes of the batches in the run that was just accepted, which has `run_bytes` in all.

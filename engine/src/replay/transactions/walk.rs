@@ -295,7 +295,9 @@ impl Work for WalkRun<'_, '_> {
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> usize {
         let Self { walker, window, at, scratch, visit } = self;
-        let Some((view, singles)) = scratch.frame(cpu, window, at, !walker.is_mapped) else { return 0 };
+        let Some((view, singles, mut ahead)) = scratch.frame(cpu, window, at, !walker.is_mapped) else {
+            return 0;
+        };
         let hasher = &*walker.layer.hasher;
         let position = window.at + at as u64;
         let mut records = [WalkedRecord::NONE; RECORDS_PER_VISIT];
@@ -304,6 +306,7 @@ impl Work for WalkRun<'_, '_> {
         for singles in singles.chunks(RECORDS_PER_VISIT) {
             let mut count = 0;
             for (slot, single) in records.iter_mut().zip(singles) {
+                ahead.step(view);
                 let start = (LEAD + walked) as u16;
                 let Some(record) = walker.single(view, single, start, position + walked as u64) else {
                     break;
@@ -313,6 +316,11 @@ impl Work for WalkRun<'_, '_> {
                 count += 1;
             }
             for (hash, single) in hashes.iter_mut().zip(singles) {
+                ahead.step(view);
+                if walker.is_mapped {
+                    // For the loop over the CRCs, which did not run.
+                    ahead.step(view);
+                }
                 let id = &view[single.id_at.into()..];
                 let len = usize::from(single.id_len);
                 *hash = hash_text(cpu, hasher, id, len).unwrap_or_else(|| hash_decoded(hasher, &id[..len]));
