@@ -11,7 +11,8 @@
 //! | `races/` | a denser workload that checks every concurrent read, also on the real kernel |
 //! | `search`, `planted`, `public_api` | the tests |
 //!
-//! This is a binary of its own, because it replaces functions of the C library.
+//! This is a binary of its own, because it replaces functions of the C library. A process can run only one simulation at
+//! a time, so each test runs in a child.
 
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
 #![allow(unexpected_cfgs, reason = "`.ci/deep` sets `thread_sanitizer`")]

@@ -2,6 +2,8 @@
 
 use std::cmp::Reverse;
 
+use redrive_tests::isolation::ran_in_child;
+
 use crate::history::{Focus, History, Operation};
 use crate::rules::Invariant;
 use crate::runner::run;
@@ -85,6 +87,9 @@ pub(crate) fn find(bug: Bug, invariant: Invariant) -> Option<History> {
 
 #[test]
 fn the_short_run_finds_a_planted_bug_for_each_invariant() {
+    if ran_in_child() {
+        return;
+    }
     for (bug, invariant) in PLANTED {
         let history =
             find(bug, invariant).unwrap_or_else(|| panic!("{bug:?} does not violate {invariant:?}"));

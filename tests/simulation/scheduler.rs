@@ -153,16 +153,8 @@ pub(crate) fn simulate<T: Send + 'static>(
     (result, state.fingerprint)
 }
 
-/// Runs `main` on the real kernel, at a time when no simulation runs in this process.
-pub(crate) fn exclude_simulations<T>(main: impl FnOnce() -> T) -> T {
-    let _monotonic = lock(&MONOTONIC);
-    let result = main();
-    reset_engine();
-    result
-}
-
 /// Restores the state of the process that a run may have changed.
-fn reset_engine() {
+pub(crate) fn reset_engine() {
     preemption::stop();
     redrive::internals::vary_thresholds(0);
 }

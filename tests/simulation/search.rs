@@ -6,6 +6,7 @@ use std::fmt::Write;
 use std::process::Command;
 use std::sync::atomic::Ordering;
 
+use redrive_tests::isolation::ran_in_child;
 use redrive_tests::scale::scaled;
 
 use crate::IS_TRACING;
@@ -155,6 +156,9 @@ fn no_history_violates_an_invariant() {
     if let Ok(name) = env::var("REDRIVE_HISTORY") {
         return rerun(&name);
     }
+    if ran_in_child() {
+        return;
+    }
     let first = variable("REDRIVE_FIRST_SEED").unwrap_or(0);
     let count = variable("REDRIVE_SEEDS").unwrap_or(SHORT_RUN);
     let mut coverage = Coverage::default();
@@ -185,13 +189,19 @@ fn no_history_violates_an_invariant() {
 
 #[test]
 fn a_seed_repeats_its_schedule_and_storage_calls_exactly_in_another_process() {
+    if ran_in_child() {
+        return;
+    }
     let mut fingerprints = BTreeSet::new();
     for seed in 0..scaled(3, 60) {
         let fingerprint = run(&History::generate(seed), None).fingerprint;
         let mut rerun = Command::new(env::current_exe().expect("the test binary"));
         rerun.args(["--nocapture", "no_history"]).env("REDRIVE_HISTORY", seed.to_string());
-        let output = rerun.output().expect("a process").stdout;
-        let is_same = String::from_utf8_lossy(&output).contains(&format!("fingerprint {fingerprint}\n"));
+        let output = rerun.output().expect("a process");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "seed {seed} has failed in another process: {stderr}");
+        let is_same =
+            String::from_utf8_lossy(&output.stdout).contains(&format!("fingerprint {fingerprint}\n"));
         assert!(is_same, "seed {seed} has run differently");
         assert!(fingerprints.insert(fingerprint), "seed {seed} has run like an earlier one");
     }
@@ -199,6 +209,9 @@ fn a_seed_repeats_its_schedule_and_storage_calls_exactly_in_another_process() {
 
 #[test]
 fn a_failure_shrinks_to_a_short_history_that_its_name_reruns() {
+    if ran_in_child() {
+        return;
+    }
     let bug = Bug::NewProducerTakesAnotherId;
     let history = planted::find(bug, Invariant::Fencing).expect("a failing history");
     let parts = shrink(&history, Some(bug), Invariant::Fencing);

@@ -9,6 +9,7 @@
 //! - [`workload`]: random operations on a log and its model.
 //! - [`logs`]: an independent writer of batches and random transaction logs.
 //! - [`scale`], [`kernel_probe`]: run sizes and skip conditions.
+//! - [`isolation`]: a process for one test.
 //!
 //! Only `harness` and `workload` use the engine, so a bug in it cannot also hide in the oracle. For the same reason, `naive` and
 //! `logs` share no code with each other.
@@ -17,6 +18,7 @@
 
 pub mod corpus;
 pub mod harness;
+pub mod isolation;
 #[path = "../../engine/src/machine/kernel_probe.rs"]
 pub mod kernel_probe;
 pub mod logs;

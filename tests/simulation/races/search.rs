@@ -5,6 +5,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
+use redrive_tests::isolation::ran_in_child;
 use redrive_tests::scale::{scaled, scratch_dir, seeds, setting};
 
 use super::plan::WEIGHTS;
@@ -12,7 +13,7 @@ use super::race::{self, Platform, Successes};
 use crate::disk::Disk;
 use crate::history::FileSystem;
 use crate::rules::{Checked, Invariant};
-use crate::scheduler::{Failure, exclude_simulations, simulate};
+use crate::scheduler::{Failure, reset_engine, simulate};
 use crate::{IS_TRACING, events};
 
 /// A run stops after so many failed races.
@@ -40,14 +41,14 @@ fn run_real(seed: u64) -> Checked<Successes> {
     let directory = scratch_dir().expect("a directory");
     let path = directory.path().to_owned();
     let (sender, receiver) = mpsc::channel();
-    exclude_simulations(|| {
-        thread::spawn(move || sender.send(race::run(seed, Platform::Real(&path))));
-        match receiver.recv_timeout(REAL_TIME_LIMIT) {
-            Ok(result) => result,
-            Err(RecvTimeoutError::Timeout) => panic!("race {seed} hangs"),
-            Err(RecvTimeoutError::Disconnected) => panic!("race {seed} has panicked"),
-        }
-    })
+    thread::spawn(move || sender.send(race::run(seed, Platform::Real(&path))));
+    let result = match receiver.recv_timeout(REAL_TIME_LIMIT) {
+        Ok(result) => result,
+        Err(RecvTimeoutError::Timeout) => panic!("race {seed} hangs"),
+        Err(RecvTimeoutError::Disconnected) => panic!("race {seed} has panicked"),
+    };
+    reset_engine();
+    result
 }
 
 /// Returns the first seed that has failed.
@@ -87,6 +88,9 @@ fn no_race_violates_an_invariant() {
         IS_TRACING.store(true, Ordering::Relaxed);
         return assert_eq!(run_simulated(seed).0.err(), None);
     }
+    if ran_in_child() {
+        return;
+    }
     if let Err(seed) = search(scaled(60, 1000), |seed| run_simulated(seed).0) {
         panic!("REDRIVE_RACE={seed} cargo test -p redrive-simulation -- --nocapture no_race");
     }
@@ -94,6 +98,9 @@ fn no_race_violates_an_invariant() {
 
 #[test]
 fn races_on_real_threads_and_files_keep_the_invariants() {
+    if ran_in_child() {
+        return;
+    }
     assert_eq!(
         search(scaled(10, 50), run_real),
         Ok(()),
@@ -103,6 +110,9 @@ fn races_on_real_threads_and_files_keep_the_invariants() {
 
 #[test]
 fn a_race_repeats_its_schedule_exactly() {
+    if ran_in_child() {
+        return;
+    }
     for seed in 0..scaled(3, 30) {
         assert_eq!(run_simulated(seed), run_simulated(seed), "seed {seed}");
     }
@@ -110,6 +120,9 @@ fn a_race_repeats_its_schedule_exactly() {
 
 #[test]
 fn a_lost_wake_up_in_a_polling_loop_is_a_hang_only_without_timeouts() {
+    if ran_in_child() {
+        return;
+    }
     let set_without_waking = || {
         let is_set = AtomicBool::new(false);
         thread::scope(|scope| {

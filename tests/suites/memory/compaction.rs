@@ -9,8 +9,9 @@ use redrive::internals::CoordinatorBatches;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{NOW, on_disk};
+use redrive_tests::isolation::ran_in_child;
 
-use crate::{ALLOCATOR, ran_in_child};
+use crate::ALLOCATOR;
 
 /// The limit on allocations other than the key map.
 const OVERHEAD_MAX: usize = 64 << 20;

@@ -14,8 +14,9 @@ use redrive::log::{Log, LogConfig, LogState};
 use redrive::replay::{IoChoice, Replay};
 use redrive::transaction_log::{TransactionMetadata, TransactionState, ValueVersion, encode_key};
 use redrive::types::{ProducerId, TopicPartition};
+use redrive_tests::isolation::ran_in_child;
 
-use crate::{ALLOCATOR, ran_in_child};
+use crate::ALLOCATOR;
 
 struct Counter(AtomicI64);
 

@@ -4,9 +4,10 @@ use redrive::batch::BatchFrame;
 use redrive::internals::ProducerAppendOrigin;
 use redrive::producer_state::ProducerStateManager;
 use redrive::types::Offset;
+use redrive_tests::isolation::ran_in_child;
 use redrive_tests::logs::BatchSpec;
 
-use crate::{ALLOCATOR, ran_in_child};
+use crate::ALLOCATOR;
 
 /// Returns the result, the bytes still allocated, and the peak.
 fn bytes_of<T>(work: impl FnOnce() -> T) -> (T, usize, usize) {

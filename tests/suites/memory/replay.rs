@@ -7,12 +7,13 @@ use redrive::batch::{CompressionError, Limits};
 use redrive::replay::{IoChoice, Replay};
 use redrive::testing::MemoryStorage;
 use redrive_tests::harness::replay::{ROOT, Root};
+use redrive_tests::isolation::ran_in_child;
 use redrive_tests::logs::{
     BatchSpec, Codec, RecordSpec, Rng, SegmentFile, Shape, TransactionValue, encode_key, random_log,
 };
 use redrive_tests::scale::scaled;
 
-use crate::{ALLOCATOR, ran_in_child};
+use crate::ALLOCATOR;
 
 /// Bytes that the heap grew by at most while `work` ran.
 fn peak_of<T>(work: impl FnOnce() -> T) -> (T, usize) {

@@ -7,9 +7,10 @@ use redrive::internals::{BatchFacts, SegmentConfig, SegmentWriter};
 use redrive::io::FileSystem;
 use redrive::segment::SegmentFileKind;
 use redrive::types::Offset;
+use redrive_tests::isolation::ran_in_child;
 use redrive_tests::logs::BatchSpec;
 
-use crate::{ALLOCATOR, ran_in_child};
+use crate::ALLOCATOR;
 
 /// The peak allocation of `work`.
 fn peak_of(work: impl FnOnce()) -> usize {

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use redrive::offsets_log::OffsetCommit;
 use redrive::store::block_on;
 use redrive::{Durability, Store, TopicConfig, TopicPartition};
+use redrive_tests::isolation::ran_in_child;
 
-use crate::{ALLOCATOR, ran_in_child};
+use crate::ALLOCATOR;
 
 #[test]
 fn a_full_transaction_uses_little_more_than_buffer_memory() -> Result<(), Box<dyn std::error::Error>> {

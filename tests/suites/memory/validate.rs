@@ -4,9 +4,10 @@ use redrive::internals::{CoordinatorBatches, FollowerAppend, LeaderAppend, LogVa
 use redrive::log::LogConfig;
 use redrive::log::validate::AppendOrigin;
 use redrive::types::Offset;
+use redrive_tests::isolation::ran_in_child;
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
 
-use crate::{ALLOCATOR, ran_in_child};
+use crate::ALLOCATOR;
 
 /// Panics if `work` allocates, even if it frees it again.
 fn without_allocation(what: &str, work: impl FnOnce()) {
