@@ -4,6 +4,9 @@
 //! another thread. There it may be switched out, or paused for long enough that timers fire in the middle of its work.
 //! At the engine's locks and atomics, [`preemption`] may hold it back until no other thread can run. When every thread is
 //! blocked, the clock moves to the first deadline.
+//!
+//! No other thread may start or exit during a run. Both take a lock in the standard library, and a wake-up does not pass
+//! between the real kernel and the simulated one.
 
 use std::backtrace::Backtrace;
 use std::cell::{Cell, RefCell};
@@ -15,6 +18,7 @@ use std::time::Duration;
 use nix::libc::pthread_t;
 use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
 use nix::unistd::Pid;
+use redrive_tests::isolation::is_child;
 use redrive_tests::logs::Rng;
 
 use crate::interpose::{self, Kernel, Timeout};
@@ -123,6 +127,7 @@ pub(crate) fn simulate<T: Send + 'static>(
     main: impl FnOnce(&Scheduler) -> T + Send + 'static,
 ) -> (Result<T, Failure>, u64) {
     static SETUP: Once = Once::new();
+    assert!(is_child() || is_tracing(), "a test that simulates must begin with `ran_in_child`");
     let mut monotonic = lock(&MONOTONIC);
     SETUP.call_once(|| {
         record_panics();
@@ -133,16 +138,21 @@ pub(crate) fn simulate<T: Send + 'static>(
     let first = scheduler.add_thread();
     let result = Arc::new(Mutex::new(None));
     let shared_result = Arc::clone(&result);
-    thread::spawn(move || {
+    let main_thread = thread::spawn(move || {
         stay_on_this_cpu();
         let scheduler = Arc::clone(&first.scheduler);
         interpose::run_under(Arc::new(first), || {
             let result = panic::catch_unwind(AssertUnwindSafe(|| main(&scheduler)));
             *lock(&shared_result) = result.ok();
         });
+        // This thread exits on the real kernel.
+        drop(scheduler.wait_for_end());
     });
-    let state = scheduler.ended.wait_while(lock(&scheduler.state), |state| state.running.is_some());
-    let state = state.unwrap_or_else(PoisonError::into_inner);
+    let has_main_ended = scheduler.wait_for_end().threads.iter().all(|slot| slot.number != 0);
+    if has_main_ended {
+        main_thread.join().expect("its panics are caught");
+    }
+    let state = lock(&scheduler.state);
     reset_engine();
     *monotonic = state.now + Duration::from_secs(1);
     let result = match (lock(&PANIC).take(), lock(&result).take()) {
@@ -211,7 +221,11 @@ fn grow_wait_queues() {
         parking_lot::Condvar::new().wait_for(&mut parking_lot::Mutex::new(()).lock(), Duration::ZERO);
         all_waited.wait();
     };
-    thread::scope(|scope| (0..THREADS).for_each(|_| drop(scope.spawn(wait))));
+    thread::scope(|scope| {
+        let threads = Vec::from_iter((0..THREADS).map(|_| scope.spawn(wait)));
+        // The end of a scope does not wait for its threads to exit.
+        threads.into_iter().for_each(|thread| thread.join().expect("a wait without a panic"));
+    });
 }
 
 /// Switching is several times faster between threads on one CPU. New threads inherit this.
@@ -286,6 +300,11 @@ impl Scheduler {
         interpose::with_kernel(|_| access(&mut lock(&self.state))).expect("a simulated thread")
     }
 
+    fn wait_for_end(&self) -> MutexGuard<'_, State> {
+        let state = self.ended.wait_while(lock(&self.state), |state| state.running.is_some());
+        state.unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn add_thread(self: &Arc<Self>) -> SimulatedThread {
         let mut state = lock(&self.state);
         let number = state.threads_started;
@@ -316,7 +335,7 @@ impl Scheduler {
         }
         let next = state.running.map(|number| Arc::clone(&state.slot(number).turn));
         drop(state);
-        next.as_deref().unwrap_or(&self.ended).notify_one();
+        next.as_deref().unwrap_or(&self.ended).notify_all();
     }
 }
 
