@@ -162,7 +162,7 @@ impl Kafka {
     }
 
     fn compile_with(&self, flags: &[&str], sources: &[&str], out: &Path) -> io::Result<()> {
-        let mut javac = Command::new("javac");
+        let mut javac = javac();
         javac.args(flags).args(["-encoding", "UTF-8", "-cp"]).arg(self.jars.join("*")).arg("-d").arg(out);
         output(javac.args(sources.iter().map(|name| source(name)))).map(drop)
     }
@@ -173,7 +173,7 @@ impl Kafka {
         let mut fetch = Command::new(source("fetch-jars.sh"));
         output(fetch.arg(&jars).arg(source("../clients/pom.xml")).env("KAFKA_VERSION", VERSION))?;
         let class_path = jars.join("*");
-        let mut javac = Command::new("javac");
+        let mut javac = javac();
         javac.args(["-Xlint:all", "-Werror", "-cp"]).arg(&class_path).arg("-d").arg(out);
         output(javac.arg(source("../clients/WordCount.java")))?;
         Ok(class_path)
@@ -224,6 +224,13 @@ impl Kafka {
         }
         format!("-XX:SharedArchiveFile={}", self.class_archive.display())
     }
+}
+
+/// The compiler, on a JVM that is tuned for a short run.
+fn javac() -> Command {
+    let mut javac = Command::new("javac");
+    javac.args(["-J-XX:TieredStopAtLevel=1", "-J-XX:+UseSerialGC"]);
+    javac
 }
 
 fn source(name: &str) -> PathBuf {
