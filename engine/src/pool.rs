@@ -1,24 +1,88 @@
-//! Parallel work on partitions, with progress reported on the calling thread.
+//! Parallel work, on threads that end before the call returns.
+//!
+//! The caller may be a thread of its own rayon pool. Such a thread runs that pool's other tasks whenever it waits inside
+//! rayon, and one of those may need a lock that the engine holds for the caller. So no function here lets the calling
+//! thread enter rayon, and the engine never uses the global pool.
 
 use std::num::NonZero;
+use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use crossbeam::channel::{RecvTimeoutError, unbounded};
-use parking_lot::Mutex;
+use rayon::{ThreadBuilder, ThreadPool, ThreadPoolBuilder};
 
 use crate::error::Error;
+use crate::machine::sync::Mutex;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// The stack of the thread that starts a rayon pool and waits for it.
+const WAITING_STACK_BYTES: usize = 128 << 10;
+/// The start of the name of each thread in a pool of [`run_on_pool`].
+const POOL_THREAD_PREFIX: &str = "redrive-load-";
 
-/// Starts a private thread pool.
-pub fn pool(threads: NonZero<usize>) -> Result<rayon::ThreadPool, Error> {
+/// Starts a thread pool for a program.
+pub fn pool(threads: NonZero<usize>) -> Result<ThreadPool, Error> {
     let threads = threads.get();
-    let builder =
-        rayon::ThreadPoolBuilder::new().num_threads(threads).thread_name(|n| format!("redrive-work-{n}"));
-    builder.build().map_err(|error| Error::Threads { threads, source: std::io::Error::other(error) })
+    let builder = ThreadPoolBuilder::new().num_threads(threads).thread_name(|n| format!("redrive-work-{n}"));
+    builder.build().map_err(|error| Error::Threads { threads, source: io::Error::other(error) })
 }
 
-/// Maps `items` on a private pool, starting them in order. `progress` receives the number of finished items,
+/// Runs `work` inside a new rayon pool, and `on_caller` on this thread at the same time. If the pool cannot start, `work`
+/// is dropped without being called.
+pub(crate) fn run_on_pool(
+    threads: usize,
+    work: Box<dyn FnOnce() + Send + '_>,
+    on_caller: &mut dyn FnMut(),
+) -> Result<(), Error> {
+    let run_pool = move || {
+        ThreadPoolBuilder::new()
+            .num_threads(threads)
+            .thread_name(|number| format!("{POOL_THREAD_PREFIX}{number}"))
+            .build_scoped(ThreadBuilder::run, |pool| pool.install(work))
+            .map_err(io::Error::other)
+    };
+    let result = thread::scope(|scope| {
+        let builder = thread::Builder::new().name("redrive-pool".to_owned()).stack_size(WAITING_STACK_BYTES);
+        let waiting = builder.spawn_scoped(scope, run_pool)?;
+        on_caller();
+        waiting.join().unwrap_or_else(|panic| resume_unwind(panic))
+    });
+    result.map_err(|source| Error::Threads { threads, source })
+}
+
+/// Whether this thread belongs to a pool of [`run_on_pool`], and so may call rayon.
+pub(crate) fn is_pool_thread() -> bool {
+    thread::current().name().is_some_and(|name| name.starts_with(POOL_THREAD_PREFIX))
+}
+
+/// Maps `items` on this thread and on up to `threads - 1` others, starting them in order.
+///
+/// It neither waits for the other threads to start nor needs them, so it also suits work of less than a millisecond.
+pub(crate) fn map_on_threads<T: Sync, U: Send>(
+    items: &[T],
+    threads: usize,
+    map: impl Fn(&T) -> U + Sync,
+) -> Vec<U> {
+    let results = Results::new(items.len());
+    for_each_on_threads(items.len(), threads, &|number| results.set(number, map(&items[number])));
+    results.into_vec()
+}
+
+/// Calls `task` with each number below `count`, on the threads of [`map_on_threads`].
+pub(crate) fn for_each_on_threads(count: usize, threads: usize, task: &(dyn Fn(usize) + Sync)) {
+    let take_turns = numbers_below(count, task);
+    thread::scope(|scope| {
+        for number in 1..threads.min(count) {
+            // The other threads do the work of a thread that cannot start.
+            let _ = worker(number).spawn_scoped(scope, &take_turns);
+        }
+        take_turns();
+    });
+}
+
+/// Maps `items` on other threads, starting them in order. `progress` receives the number of finished items,
 /// periodically and once at the end.
 pub fn parallel_map<'a, I: Sync, T: Send>(
     items: &'a [I],
@@ -26,46 +90,86 @@ pub fn parallel_map<'a, I: Sync, T: Send>(
     mut progress: impl FnMut(usize),
     work: impl Fn(&'a I) -> T + Sync,
 ) -> Result<Vec<T>, Error> {
-    let results: Vec<Mutex<Option<T>>> = items.iter().map(|_| Mutex::new(None)).collect();
-    run_tasks(items.len(), threads, &mut progress, &|number| {
-        let result = work(&items[number]);
-        *results[number].lock() = Some(result);
+    let results = Results::new(items.len());
+    run_with_progress(items.len(), threads, &mut progress, &|number| {
+        results.set(number, work(&items[number]))
     })?;
-    Ok(results.into_iter().map(|result| result.into_inner().expect("every task has run")).collect())
+    Ok(results.into_vec())
 }
 
-/// Runs `task` for each number below `count`. It is not generic, so the pool and the channel are compiled only once.
-fn run_tasks(
+/// Runs `task` for each number below `count`. It is not generic, so the threads and the channel are compiled only once.
+fn run_with_progress(
     count: usize,
     threads: NonZero<usize>,
     progress: &mut dyn FnMut(usize),
     task: &(dyn Fn(usize) + Sync),
 ) -> Result<(), Error> {
-    let pool = pool(threads.min(NonZero::new(count).unwrap_or(NonZero::<usize>::MIN)))?;
-    let mut finished = 0;
-    pool.in_place_scope_fifo(|scope| {
-        let (sender, receiver) = unbounded();
-        for number in 0..count {
-            let sender = sender.clone();
-            scope.spawn_fifo(move |_| {
-                task(number);
-                // The receiver is gone only if `progress` panicked.
-                let _ = sender.send(());
-            });
-        }
-        drop(sender);
-        let mut deadline = Instant::now() + PROGRESS_INTERVAL;
-        loop {
-            match receiver.recv_deadline(deadline) {
-                Ok(()) => finished += 1,
-                Err(RecvTimeoutError::Timeout) => {
-                    progress(finished);
-                    deadline = Instant::now() + PROGRESS_INTERVAL;
-                }
-                Err(RecvTimeoutError::Disconnected) => break,
+    let threads = threads.get().min(count);
+    let finished = AtomicUsize::new(0);
+    let counted_task = |number| {
+        task(number);
+        finished.fetch_add(1, Ordering::Relaxed);
+    };
+    let take_turns = &numbers_below(count, &counted_task);
+    thread::scope(|scope| {
+        // Nothing is sent. The channel closes when the last worker has dropped its sender.
+        let (running, all_ended) = unbounded::<()>();
+        let mut workers = Vec::with_capacity(threads);
+        for number in 0..threads {
+            let running = running.clone();
+            let run = move || {
+                take_turns();
+                drop(running);
+            };
+            match worker(number).spawn_scoped(scope, run) {
+                Ok(worker) => workers.push(worker),
+                Err(source) if workers.is_empty() => return Err(Error::Threads { threads, source }),
+                // The threads that have started do all the work.
+                Err(_) => break,
             }
         }
-    });
-    progress(finished);
+        drop(running);
+        while all_ended.recv_deadline(Instant::now() + PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            progress(finished.load(Ordering::Relaxed));
+        }
+        for worker in workers {
+            worker.join().unwrap_or_else(|panic| resume_unwind(panic));
+        }
+        Ok(())
+    })?;
+    progress(count);
     Ok(())
+}
+
+fn worker(number: usize) -> thread::Builder {
+    thread::Builder::new().name(format!("redrive-work-{number}"))
+}
+
+/// A loop for any number of threads, which together call `task` once with each number below `count`.
+fn numbers_below(count: usize, task: &(dyn Fn(usize) + Sync)) -> impl Fn() + Sync {
+    let next = AtomicUsize::new(0);
+    move || {
+        while let number = next.fetch_add(1, Ordering::Relaxed)
+            && number < count
+        {
+            task(number);
+        }
+    }
+}
+
+/// The results of numbered tasks, which finish in any order.
+struct Results<T>(Vec<Mutex<Option<T>>>);
+
+impl<T> Results<T> {
+    fn new(count: usize) -> Self {
+        Self((0..count).map(|_| Mutex::new(None)).collect())
+    }
+
+    fn set(&self, number: usize, result: T) {
+        *self.0[number].lock() = Some(result);
+    }
+
+    fn into_vec(self) -> Vec<T> {
+        self.0.into_iter().map(|result| result.into_inner().expect("every task has run")).collect()
+    }
 }

@@ -5,7 +5,6 @@ use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
 use crossbeam::channel::{self, Receiver, RecvTimeoutError};
-use rayon::ThreadPool;
 use tracing::span::EnteredSpan;
 
 use super::log_kind::{LogKind, Summary};
@@ -13,12 +12,12 @@ use super::observer::{Observer, Progress};
 use super::plan::Plan;
 use super::scan::{Budget, Cancel, Context, Mappings, ScanConfig, Totals};
 use super::scheduler::{Published, Scheduler};
-use super::threads::{for_each_on_pool, map_on_threads, with_pool};
 use super::transactions::replayed_partition::Identity;
 use super::transactions::sizes::BatchSizes;
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::hash::IdHasher;
+use crate::pool::{for_each_on_threads, run_on_pool};
 
 /// A second look at an outcome, with the mapped log of its scan if that is still the loaded one.
 type Revisit<O> = fn(&O, Option<&Mappings<'_>>, &Cancel);
@@ -100,8 +99,7 @@ pub(super) fn execute<K: LogKind>(
     if is_short {
         collector.run_without_pool()?;
     } else {
-        let mut preparing = Some(preparing);
-        with_pool(plan.threads, &mut |workers| collector.run_on_pool(workers, preparing.take()))?;
+        collector.run_with_pool(preparing)?;
     }
 
     let Collector { mut published, elapsed, .. } = collector;
@@ -127,31 +125,35 @@ struct Collector<'a, 's, 'c, K: LogKind> {
 
 impl<K: LogKind> Collector<'_, '_, '_, K> {
     /// Runs the scheduler on every thread of a pool, and reports while it runs.
-    fn run_on_pool(&mut self, workers: &ThreadPool, preparing: Option<EnteredSpan>) -> Result<(), Error> {
+    fn run_with_pool(&mut self, preparing: EnteredSpan) -> Result<(), Error> {
         let scheduler = self.scheduler;
         let is_abandoned = self.context.is_abandoned;
-        workers.in_place_scope(|scope| {
-            // If the observer panics, the workers stop early.
-            let _abandon = SetOnDrop(is_abandoned);
-            // The channel closes when the last worker is done.
-            let (sender, receiver) = channel::unbounded();
+        let threads = self.plan.threads;
+        // The channel closes when the last worker is done.
+        let (sender, receiver) = channel::unbounded();
+        let load = move || {
             // A thread that helps with a table must not start a second loop. A broadcast cannot be stolen, and the barrier
             // lets each thread take its own before there is anything to help with.
-            let all_running = Barrier::new(self.plan.threads);
-            scope.spawn_broadcast(move |_, _| {
+            let all_running = Barrier::new(threads);
+            rayon::broadcast(|_| {
                 all_running.wait();
                 scheduler.load(&sender);
             });
-            drop(preparing);
+        };
+        let mut preparing = Some(preparing);
+        run_on_pool(threads, Box::new(load), &mut || {
+            // If the observer panics, the workers stop early.
+            let _abandon = SetOnDrop(is_abandoned);
+            drop(preparing.take());
             self.receive_until_closed(&receiver);
-        });
+        })?;
         self.check_not_cancelled()?;
         self.report_progress();
 
         if let Some(revisit) = self.callbacks.revisit {
             let published = &self.published;
             let cancel = self.context.cancel;
-            for_each_on_pool(workers, published.len(), &|number| {
+            for_each_on_threads(published.len(), threads, &|number| {
                 let published = &published[number];
                 revisit(&published.outcome, scheduler.mappings(published), cancel);
             });
@@ -167,7 +169,7 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
         // With nothing to scan, the work for a partition is like that of listing it.
         let loops =
             if self.plan.is_covered { self.plan.settings.listing_threads(self.plan.jobs.len()) } else { 1 };
-        map_on_threads(&vec![(); loops], loops, |()| scheduler.load(&sender));
+        for_each_on_threads(loops, loops, &|_| scheduler.load(&sender));
         receiver.try_iter().for_each(|published| self.receive(published));
         self.check_not_cancelled()?;
         self.report_progress();

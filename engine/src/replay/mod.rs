@@ -38,7 +38,6 @@ mod stats;
 mod table;
 #[cfg(test)]
 mod tests;
-mod threads;
 pub(crate) mod transactions;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};

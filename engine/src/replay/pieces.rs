@@ -7,6 +7,7 @@ use parking_lot::RwLockReadGuard;
 use rayon::prelude::*;
 
 use crate::machine::sync::RwLock;
+use crate::pool::is_pool_thread;
 
 /// The threads that may work on a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,6 +24,7 @@ impl Threads {
         if self == Self::One || len <= piece {
             return work(0..len);
         }
+        debug_assert!(is_pool_thread(), "the pieces would run on the caller's pool or the global one");
         let parent = tracing::trace_span!("pieces").entered();
         let parent = parent.id();
         (0..len.div_ceil(piece)).into_par_iter().with_max_len(1).all(|number| {
@@ -38,6 +40,7 @@ pub(crate) fn read_while_helping<T>(lock: &RwLock<T>, threads: Threads) -> RwLoc
         return lock.read();
     }
     lock.try_read().unwrap_or_else(|| {
+        debug_assert!(is_pool_thread(), "the wait would run the caller's tasks");
         let _span = tracing::trace_span!("wait").entered();
         loop {
             while rayon::yield_now() == Some(rayon::Yield::Executed) {}

@@ -8,13 +8,13 @@ use super::job::{Job, Origin};
 use super::open_log::OpenLog;
 use super::scan::{Cancel, IoChoice, IoUsed, io_mode};
 use super::settings::{Order, Settings};
-use super::threads::map_on_threads;
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::{Cache, Storage};
 use crate::log::{LogListing, SegmentInfo};
 use crate::log_dir::{Cluster, LogDir, PartitionDir};
 use crate::machine::cpu::CpuKind;
+use crate::pool::map_on_threads;
 use crate::types::TopicPartition;
 
 /// Everything that is decided before the scan.

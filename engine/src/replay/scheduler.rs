@@ -10,11 +10,11 @@ use super::job::Job;
 use super::log_kind::LogKind;
 use super::scan::{Context, Finished, MapBuilder, Mappings, PartitionScan, Totals, Worker, scan_partition};
 use super::stats::PartitionStats;
-use super::threads::map_on_threads;
 use crate::error::Error;
 use crate::log::{LogListing, retry_if_changed};
 use crate::log_dir::PartitionDir;
 use crate::machine::sync::Mutex;
+use crate::pool::map_on_threads;
 
 /// Unmapping less than this does not pay for a thread.
 const RELEASED_BYTES_MIN: usize = 16 << 20;

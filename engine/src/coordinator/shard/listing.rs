@@ -151,7 +151,7 @@ impl Shard {
     ) -> Result<(), CoordinatorError> {
         let Some(map) = loaded.and_then(ReplayedPartition::map) else { return Ok(()) };
         // An id that has changed since the load is decoded, so `list` finds it even if its old record is filtered out.
-        let selected = map.select(&selection.states, |entry| {
+        let selected = map.select_on(1, &selection.states, &|entry| {
             entry.view().map_or(true, |view| {
                 selection.matches(
                     entry.stored_id(),

@@ -15,7 +15,7 @@ use super::table::Table;
 use crate::cold::ColdSort;
 use crate::hash::IdHasher;
 use crate::offsets_log::{GroupType, Key, OffsetKey, encode_group_key};
-use crate::replay::threads::map_on_threads;
+use crate::pool::map_on_threads;
 use crate::transaction_log::decode_utf8;
 use crate::types::TopicPartition;
 

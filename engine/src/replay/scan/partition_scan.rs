@@ -25,8 +25,8 @@ use super::slow_path::SlowPath;
 use super::source::{Source, Worker};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::machine::sync::RwLock;
+use crate::pool::run_on_pool;
 use crate::replay::stats::{PartitionStats, Phases, SkippedRange};
-use crate::replay::threads::with_pool;
 use crate::types::Offset;
 
 /// Scans a partition on this thread, and returns what `publish` makes of the result.
@@ -56,21 +56,19 @@ pub(crate) fn scan_partition_in_parallel<B: MapBuilder<Built: Send>>(
     if context.threads == 1 {
         return scan_partition::<B, _>(range, input, context, Ok);
     }
+    let scan_on_all_threads = || {
+        let scan = PartitionScan::<B>::new(range, input, context)?;
+        // A thread that helps with a table must not start its own loop from there, so all start theirs first.
+        let all_running = Barrier::new(context.threads);
+        rayon::broadcast(|_| {
+            all_running.wait();
+            scan.work(&mut Worker::new(context));
+        });
+        scan.finish(Ok)
+    };
     let mut finished = None;
-    with_pool(context.threads, &mut |pool| {
-        pool.install(|| {
-            let scan = PartitionScan::<B>::new(range, input, context)?;
-            // A thread that helps with a table must not start its own loop from there, so all start theirs first.
-            let all_running = Barrier::new(context.threads);
-            rayon::broadcast(|_| {
-                all_running.wait();
-                scan.work(&mut Worker::new(context));
-            });
-            finished = Some(scan.finish(Ok)?);
-            Ok(())
-        })
-    })?;
-    finished.ok_or(Error::Cancelled)
+    run_on_pool(context.threads, Box::new(|| finished = Some(scan_on_all_threads())), &mut || {})?;
+    finished.expect("the pool has run the scan")
 }
 
 /// A partition while it is loaded.

@@ -150,11 +150,13 @@ impl PartitionMap {
         states: &[TransactionState],
         keep: impl Fn(EntryRef<'_>) -> bool + Sync,
     ) -> Result<SortedEntries, Error> {
-        self.select_dyn(states, &keep)
+        self.select_on(callers_threads(), states, &keep)
     }
 
-    fn select_dyn(
+    /// Like [`select`](Self::select), on `threads` threads of the caller's pool. A caller that holds a lock must pass 1.
+    pub(crate) fn select_on(
         &self,
+        threads: usize,
         states: &[TransactionState],
         keep: &(dyn Fn(EntryRef<'_>) -> bool + Sync),
     ) -> Result<SortedEntries, Error> {
@@ -165,12 +167,12 @@ impl PartitionMap {
             let mut part = SortedEntries::default();
             let mut kept = entries.filter(|entry| keep(entry.as_ref()));
             kept.try_for_each(|entry| part.push(entry.as_ref())).map_err(failed)?;
-            return Ok(SortedEntries::sort(vec![part]));
+            return Ok(SortedEntries::sort(vec![part], threads));
         }
         let layer = stack.whole()?;
         let wanted = layer.locate(&|state| states.contains(&state));
-        let parts = wanted.chunks(wanted.len().div_ceil(callers_threads()).max(256)).collect();
-        let parts = map_on_callers_pool(parts, |wanted| {
+        let parts = wanted.chunks(wanted.len().div_ceil(threads).max(256)).collect();
+        let parts = map_on_callers_pool(parts, threads, |wanted| {
             let mut part = SortedEntries::default();
             let mut copied = Ok(());
             layer.records.read(layer.cpu(), &mut Cursor::default(), wanted, &mut |entry| {
@@ -182,7 +184,7 @@ impl PartitionMap {
             copied.map(|()| part).map_err(failed)
         });
         drop(wanted);
-        parts.into_iter().collect::<Result<_, _>>().map(SortedEntries::sort)
+        Ok(SortedEntries::sort(parts.into_iter().collect::<Result<_, _>>()?, threads))
     }
 
     /// Every entry, sorted by the bytes of the id. [`select`](Self::select) needs less than half the memory.

@@ -27,8 +27,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rayon::prelude::*;
-
 use super::consistency;
 use super::interrupted::{Interrupted, topic_id};
 use super::leftovers::{self, Leftovers};
@@ -40,7 +38,7 @@ use crate::io::{FileCache, Storage};
 use crate::journal::Journal;
 use crate::log::{Log, read_epochs};
 use crate::log_dir::{self, JournalRecovery, LogDir, LogManager, OpenOptions};
-use crate::pool::pool;
+use crate::pool::map_on_threads;
 use crate::store::broker::requests::Requests;
 use crate::store::broker::services::{PRODUCER_IDS, producer_id_file};
 use crate::store::config::file::{self as config_file, ConfigFile};
@@ -298,8 +296,7 @@ fn create_missing(dir: &LogDir, file: &ConfigFile) -> Result<(), Error> {
 /// After a process crash, recovered records may be in the page cache only. Syncs their logs in parallel.
 fn sync_recovered(mut logs: Vec<Arc<Log>>, threads: NonZero<usize>) -> Result<(), Error> {
     logs.retain(|log| log.durable_offset() < log.log_end_offset());
-    let Some(count) = NonZero::new(logs.len()) else { return Ok(()) };
-    pool(threads.min(count))?.install(|| logs.par_iter().try_for_each(|log| log.sync()))
+    map_on_threads(&logs, threads.get(), |log| log.sync()).into_iter().collect()
 }
 
 /// Matches the logs with the stored configuration, and drops the entries of topics that no longer exist.

@@ -136,9 +136,12 @@ fn apply_all(
         if index.is_arena_full() {
             index.grow_arena().expect("memory");
         } else if !left.is_empty() {
-            index
-                .grow(expected, if cfg!(miri) { Threads::One } else { Threads::Pool }, lines)
-                .expect("capacity");
+            if cfg!(miri) {
+                index.grow(expected, Threads::One, lines).expect("capacity");
+            } else {
+                let grow = || _ = index.grow(expected, Threads::Pool, lines).expect("capacity");
+                crate::pool::run_on_pool(2, Box::new(grow), &mut || {}).expect("threads");
+            }
         }
     }
 }

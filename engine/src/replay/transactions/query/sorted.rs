@@ -102,8 +102,8 @@ impl SortedEntries {
         Ok(())
     }
 
-    /// Joins unsorted parts and sorts them.
-    pub(crate) fn sort(parts: Vec<Self>) -> Self {
+    /// Joins unsorted parts and sorts them, on `threads` threads of the caller's pool.
+    pub(crate) fn sort(parts: Vec<Self>, threads: usize) -> Self {
         let mut parts = parts.into_iter();
         let mut all = parts.next().unwrap_or_default();
         for part in parts {
@@ -113,7 +113,9 @@ impl SortedEntries {
         }
         let mut runs = vec![(&mut all.items[..], 0)];
         while !runs.is_empty() {
-            let ties = map_on_callers_pool(runs, |(run, depth)| sort_run(&all.buffers, run, depth));
+            let ties = map_on_callers_pool(runs, threads, |(run, depth)| {
+                sort_run(&all.buffers, run, depth, threads)
+            });
             runs = ties.into_iter().flatten().collect();
         }
         all
@@ -131,18 +133,25 @@ pub(crate) fn callers_threads() -> usize {
     rayon::current_thread_index().map_or(1, |_| rayon::current_num_threads())
 }
 
+/// With more than one thread, the caller runs its pool's other tasks while it waits. So it must hold no lock of the engine.
 pub(crate) fn map_on_callers_pool<T: Send, U: Send>(
     items: Vec<T>,
+    threads: usize,
     map: impl Fn(T) -> U + Send + Sync,
 ) -> Vec<U> {
-    match callers_threads() {
+    match threads {
         1 => items.into_iter().map(map).collect(),
         _ => items.into_par_iter().map(map).collect(),
     }
 }
 
 /// Sorts ids whose first `depth` bytes are equal, and returns the runs that are still tied.
-fn sort_run<'a>(buffers: &[MmapMut], run: &'a mut [Item], mut depth: usize) -> Vec<(&'a mut [Item], usize)> {
+fn sort_run<'a>(
+    buffers: &[MmapMut],
+    run: &'a mut [Item],
+    mut depth: usize,
+    threads: usize,
+) -> Vec<(&'a mut [Item], usize)> {
     let key = |items: &[Item], number: usize, depth: usize| {
         let packed = packed(buffers, items, number);
         &packed[HEADER + depth..HEADER + field(packed, 0)]
@@ -167,7 +176,7 @@ fn sort_run<'a>(buffers: &[MmapMut], run: &'a mut [Item], mut depth: usize) -> V
         let bytes = key.first_chunk().copied().unwrap_or_else(padded);
         run[number].prefix = u64::from_be_bytes(bytes) & !0xff | key.len().min(PREFIX) as u64;
     }
-    sort_by_prefix(run, callers_threads());
+    sort_by_prefix(run, threads);
     depth += PREFIX;
     let mut ties = Vec::new();
     for tie in run.chunk_by_mut(|a, b| a.prefix == b.prefix).filter(|tie| tie[0].prefix as u8 == PREFIX as u8)
