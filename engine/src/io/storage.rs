@@ -270,7 +270,7 @@ pub trait StorageFile: Debug + Send + Sync {
     }
 
     /// Estimates how much of the first `len` bytes is in the page cache by sampling `samples` distinct pages, at
-    /// least two. Returns [`Cache::Mixed`] if that is unknown, which is the default. Does not change the cache.
+    /// least two. Returns [`Cache::Mixed`] if that is unknown, which is the default. It should not change the cache.
     fn cached(&self, len: u64, samples: usize) -> Cache {
         let _ = (len, samples);
         Cache::Mixed

@@ -1,13 +1,18 @@
 //! Sampling the page cache residency of a file.
-#![expect(unsafe_code, reason = "mincore and sysconf have no safe form here")]
+//!
+//! `mincore` answers without changing the cache. But systemd's `SystemCallFilter=@system-service` kills a process that calls
+//! it, and a process cannot ask what its filter allows. So a thread with any seccomp filter tries reads that may not wait.
+#![expect(unsafe_code, reason = "these system calls have no safe form here")]
 
 use std::collections::hash_map::RandomState;
 use std::fs::File;
 use std::hash::BuildHasher;
 use std::io;
 use std::ops::Range;
+use std::os::fd::AsRawFd;
 
 use memmap2::{MmapOptions, MmapRaw};
+use nix::errno::Errno;
 use nix::libc;
 
 /// The sampled page cache residency of a file.
@@ -35,21 +40,51 @@ impl Cache {
 
 /// Samples pages of the first `len` bytes of a file: one in each of `samples` equal ranges (at least two), including
 /// the first and last page. An empty file is warm. The result is mixed if the file cannot be mapped, is shorter than
-/// `len`, or the kernel hides its residency. The cache is not changed.
+/// `len`, or the kernel hides its residency. The cache is not changed, except that under a seccomp filter the kernel may
+/// start to read the pages that it lacks.
 ///
 /// Cost: two mappings, no reads, and a system call per page, or only one for all pages.
 pub(crate) fn residency(file: &File, len: u64, samples: usize) -> Cache {
     if len == 0 {
         return Cache::Warm;
     }
-    match present(file, len, samples.max(2) as u64) {
+    let samples = samples.max(2) as u64;
+    let counts =
+        if has_seccomp_filter() { readable_at_once(file, len, samples) } else { present(file, len, samples) };
+    match counts {
         Ok((present, looked)) if present == looked => Cache::Warm,
         Ok((0, _)) => Cache::Cold,
         _ => Cache::Mixed,
     }
 }
 
-/// The numbers of cached and sampled pages.
+fn has_seccomp_filter() -> bool {
+    // SAFETY: this operation takes no arguments, and only returns a number.
+    unsafe { libc::prctl(libc::PR_GET_SECCOMP) > 0 }
+}
+
+/// The numbers of cached and sampled pages, according to reads with `RWF_NOWAIT`. Some file systems refuse those.
+fn readable_at_once(file: &File, len: u64, samples: u64) -> io::Result<(usize, usize)> {
+    let page_bytes = page_bytes()? as u64;
+    let pages = sampled(len.div_ceil(page_bytes), samples);
+    let mut present = 0;
+    // Readahead goes forwards, so in this order it cannot bring in a page that is still to be sampled.
+    for page in pages.iter().rev() {
+        let mut byte = 0_u8;
+        let buffer = libc::iovec { iov_base: (&raw mut byte).cast(), iov_len: 1 };
+        let position = (page * page_bytes).cast_signed();
+        // SAFETY: the descriptor is open, and the one buffer is a byte that outlives the call.
+        match unsafe { libc::preadv2(file.as_raw_fd(), &raw const buffer, 1, position, libc::RWF_NOWAIT) } {
+            1 => present += 1,
+            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            _ if Errno::last() == Errno::EAGAIN => {}
+            _ => return Err(io::Error::last_os_error()),
+        }
+    }
+    Ok((present, pages.len()))
+}
+
+/// The numbers of cached and sampled pages, according to `mincore`.
 fn present(file: &File, len: u64, samples: u64) -> io::Result<(usize, usize)> {
     // A caller that neither owns the file nor may write it sees every page as cached. That depends on capabilities
     // and user namespaces, so ask about a page that cannot be cached: one far past the end.
