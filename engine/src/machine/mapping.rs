@@ -26,6 +26,11 @@ static INODES: Mutex<BTreeMap<(u64, u64), Weak<Inode>>> = Mutex::new(BTreeMap::n
 /// The address space that all mappings take.
 static MAPPED_BYTES: AtomicU64 = AtomicU64::new(0);
 
+/// The number of mappings.
+static MAPPINGS: AtomicU64 = AtomicU64::new(0);
+/// With fewer mappings, the kernel's limit is not worth reading.
+const MAPPINGS_UNCHECKED: u64 = 1024;
+
 /// Shorter mappings are not worth the system call.
 const LEN_MIN: u64 = 64 << 10;
 /// From this length, a mapping drops its pages before it is unmapped.
@@ -187,8 +192,10 @@ impl MappedFile {
         };
         let len_max = self.expected_len.get().copied().filter(|len| end <= *len).unwrap_or(u64::MAX);
         let len = outgrown.saturating_mul(2).min(len_max).max(end).max(LEN_MIN);
+        check_mapping_count()?;
         let raw = MmapOptions::new().len(len as usize).map_raw_read_only(&self.file)?;
         MAPPED_BYTES.fetch_add(len, Ordering::Relaxed);
+        MAPPINGS.fetch_add(1, Ordering::Relaxed);
         let mapping = Arc::new(Mapping { lease: Arc::clone(&self.lease), raw });
         // If this replaces a larger one from another thread, the next reader maps the file again.
         self.map.store(Some(Arc::clone(&mapping)));
@@ -229,6 +236,7 @@ impl Drop for Mapping {
             let _ = unsafe { self.raw.unchecked_advise(UncheckedAdvice::DontNeed) };
         }
         MAPPED_BYTES.fetch_sub(self.len(), Ordering::Relaxed);
+        MAPPINGS.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -294,6 +302,29 @@ impl Drop for Inode {
             inodes.remove(&self.key);
         }
     }
+}
+
+/// Fails if files have taken seven eighths of the mappings that the kernel allows a process. The rest is left for the heap
+/// and for thread stacks, because a failed allocation aborts the process.
+fn check_mapping_count() -> io::Result<()> {
+    /// The count below which the limit is known not to be reached.
+    static ALLOWED: AtomicU64 = AtomicU64::new(MAPPINGS_UNCHECKED);
+    let count = MAPPINGS.load(Ordering::Relaxed);
+    if count < ALLOWED.load(Ordering::Relaxed) {
+        return Ok(());
+    }
+    // It is read again at each refusal, so raising it takes effect without a restart.
+    let text = std::fs::read_to_string("/proc/sys/vm/max_map_count").unwrap_or_default();
+    let limit: u64 = text.trim().parse().unwrap_or(u64::MAX);
+    let allowed = limit / 8 * 7;
+    ALLOWED.store(allowed, Ordering::Relaxed);
+    if count < allowed {
+        return Ok(());
+    }
+    let reason = format!(
+        "{count} files are mapped, and vm.max_map_count is {limit}; raise that, or use fewer and larger segments, because an open table maps each of its segments"
+    );
+    Err(io::Error::new(io::ErrorKind::OutOfMemory, reason))
 }
 
 /// Returns the address space in bytes that this process uses for [`MappedFile`]s.

@@ -2,6 +2,7 @@
 
 mod compaction;
 mod coordinator;
+mod mappings;
 mod producer;
 mod replay;
 mod segment;
