@@ -10,14 +10,15 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use memmap2::Advice;
 use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use nix::unistd::{Whence, lseek};
 
+use super::file_lock::{LockedFile, is_file_locked, is_name_locked};
 use super::storage::{not_regular, not_written, read_full_at};
 use super::{
     Cache, DirectFile, Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile,
 };
+use crate::machine::fork::Process;
 use crate::machine::mapping::{MappedFile, borrowed_bytes};
 use crate::machine::{residency, writeback};
 
@@ -63,26 +64,17 @@ impl Storage for FileSystem {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        Ok(Box::new(OpenFile::new(open_at_once(path)?, false)?))
+        Ok(Box::new(OpenFile::new(open_at_once(path, OpenOptions::new().read(true))?, false)?))
     }
 
     fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        let file = match open_at_once(path) {
-            Ok(file) => file,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
+        let has_file_lock = match open_at_once(path, OpenOptions::new().read(true)) {
+            // No broker locks a pipe or a directory.
+            Ok(file) => file.metadata()?.is_file() && is_file_locked(&file)?,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => false,
             Err(e) => return Err(e),
         };
-        if !file.metadata()?.is_file() {
-            // No broker locks a pipe or a directory.
-            return Ok(false);
-        }
-        // A Java FileChannel lock is a POSIX record lock, which flock(2) does not see. Querying it (GETLK) instead of
-        // taking it cannot block a broker that is just starting.
-        let mut lock = whole_file(libc::F_RDLCK as libc::c_short);
-        // Keeps the build failure on other systems down to one error.
-        #[cfg(target_os = "linux")]
-        fcntl(&file, FcntlArg::F_OFD_GETLK(&mut lock))?;
-        Ok(lock.l_type != libc::F_UNLCK as libc::c_short)
+        Ok(has_file_lock || is_name_locked(path))
     }
 
     fn open_direct(&self, path: &Path) -> io::Result<DirectFile> {
@@ -99,7 +91,7 @@ impl Storage for FileSystem {
     }
 
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        let file = OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(path)?;
+        let file = open_at_once(path, OpenOptions::new().read(true).write(true))?;
         Ok(Arc::new(OpenFile::new(file, true)?))
     }
 
@@ -120,39 +112,17 @@ impl Storage for FileSystem {
     }
 
     fn lock_file(&self, path: &Path) -> io::Result<FileLock> {
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
-        // An open file description lock conflicts with a Java FileChannel lock, and unlike a process lock it survives
-        // closing another descriptor of the file.
-        let lock = whole_file(libc::F_WRLCK as libc::c_short);
-        #[cfg(target_os = "linux")]
-        fcntl(&file, FcntlArg::F_OFD_SETLK(&lock)).map_err(|errno| match errno {
-            Errno::EACCES | Errno::EAGAIN => io::ErrorKind::WouldBlock.into(),
-            other => io::Error::from(other),
-        })?;
-        Ok(FileLock::new(LockedFile(file)))
+        LockedFile::lock(path).map(FileLock::new)
     }
 }
 
-/// Unlocks on drop. Closing is not enough: a child that another thread is spawning shares the lock until it execs.
-#[derive(Debug)]
-struct LockedFile(File);
-
-impl Drop for LockedFile {
-    fn drop(&mut self) {
-        // If this fails, closing the file still releases the lock.
-        #[cfg(target_os = "linux")]
-        let _ = fcntl(&self.0, FcntlArg::F_OFD_SETLK(&whole_file(libc::F_UNLCK as libc::c_short)));
+/// Opens a file without blocking if the path is a pipe.
+fn open_at_once(path: &Path, options: &OpenOptions) -> io::Result<File> {
+    match options.clone().custom_flags(libc::O_NONBLOCK).open(path) {
+        // Another process has a lease on the file, which is then a regular one. The kernel limits the wait.
+        Err(e) if e.kind() == io::ErrorKind::WouldBlock => options.open(path),
+        opened => opened,
     }
-}
-
-/// A record lock over the whole of a file.
-fn whole_file(kind: libc::c_short) -> libc::flock {
-    libc::flock { l_type: kind, l_whence: libc::SEEK_SET as libc::c_short, l_start: 0, l_len: 0, l_pid: 0 }
-}
-
-/// Opens for reading, without blocking if the path is a pipe.
-fn open_at_once(path: &Path) -> io::Result<File> {
-    OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path)
 }
 
 #[derive(Debug)]
@@ -162,6 +132,8 @@ struct OpenFile {
     is_writable: bool,
     /// Raised after the bytes below it are written.
     written: Arc<AtomicU64>,
+    /// The only process that may write. A child would overwrite its parent's appends, and a sync could take its parent's error.
+    process: Process,
 }
 
 impl OpenFile {
@@ -175,6 +147,7 @@ impl OpenFile {
             id: FileId::from(&metadata),
             is_writable,
             written: Arc::new(metadata.len().into()),
+            process: Process::current(),
         })
     }
 
@@ -254,12 +227,14 @@ impl StorageFile for OpenFile {
 
 impl WritableFile for OpenFile {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
+        self.process.check()?;
         self.mapped.write_at(position, bytes)?;
         self.written.fetch_max(position.saturating_add(bytes.len() as u64), Ordering::Release);
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
+        self.process.check()?;
         if len < self.written() && self.mapped.is_borrowed() {
             return Err(borrowed_bytes());
         }
@@ -267,6 +242,7 @@ impl WritableFile for OpenFile {
     }
 
     fn try_truncate(&self, len: u64) -> io::Result<bool> {
+        self.process.check()?;
         if !self.mapped.is_only_handle() {
             return Ok(false);
         }
@@ -283,6 +259,7 @@ impl WritableFile for OpenFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        self.process.check()?;
         self.mapped.file().sync_data()
     }
 
@@ -332,5 +309,21 @@ impl WritableFile for OpenFile {
 
     fn reserve(&self, len: u64) {
         self.mapped.reserve(len);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::lease_probe::with_read_lease;
+
+    #[test]
+    #[cfg_attr(miri, ignore = "no leases there")]
+    fn a_file_with_a_read_lease_is_opened_once_the_lease_is_given_up() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("leased");
+        FileSystem.create_file(&path).unwrap().write_at(0, b"bytes").unwrap();
+        let opened = with_read_lease(&path, || FileSystem.open_writable(&path));
+        assert_eq!(opened.unwrap().written(), 5);
     }
 }

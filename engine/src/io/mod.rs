@@ -15,6 +15,7 @@ mod compat;
 pub(crate) mod crash;
 mod direct;
 mod file_cache;
+mod file_lock;
 mod file_system;
 mod identity;
 pub(crate) mod memory;

@@ -107,6 +107,7 @@ impl Log {
     /// Writes the snapshot that a roll has deferred, if any. The caller holds no lock, so appends continue. A change that
     /// depends on the snapshot must also call [`settle_snapshots`](Self::settle_snapshots).
     pub(super) fn write_deferred_snapshot(&self) -> Result<(), Error> {
+        self.check_process()?;
         let written = self.settle_snapshots();
         self.core.notify();
         written

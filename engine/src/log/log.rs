@@ -24,6 +24,7 @@ use crate::durability::{Durability, SyncTarget, Syncer};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::journal::SyncedLog;
+use crate::machine::fork::Process;
 use crate::machine::sync::{Mutex, PoisoningMutex};
 use crate::producer_state::{OngoingTransaction, ProducerRejection, ProducerStateManager, VerificationGuard};
 use crate::segment::config::SegmentConfig;
@@ -50,6 +51,8 @@ pub struct Log {
     /// Held while it or a recovery checkpoint is written. Taken after the writer lock, and before the sync lock.
     pub(super) deferred_snapshot: Mutex<DeferredSnapshot>,
     pub(crate) compaction: CompactionGate,
+    /// The process that opened the log.
+    pub(super) process: Process,
 }
 
 impl Log {
@@ -104,6 +107,7 @@ impl Log {
     /// # Errors
     /// [`Error::Io`], which poisons the log if a sync failed; [`Error::Poisoned`].
     pub fn sync(&self) -> Result<(), Error> {
+        self.check_process()?;
         let synced = self.core.sync_to(self.log_end_offset()).and_then(|()| self.sync_page_cache());
         self.core.notify();
         synced
@@ -341,6 +345,11 @@ impl Log {
         })
     }
 
+    /// Fails in the child of a `fork`. Call it before taking a lock, which a thread of the parent may have held.
+    pub(super) fn check_process(&self) -> Result<(), Error> {
+        self.process.check().map_err(|error| Error::io("write to", self.directory())(error))
+    }
+
     /// Fails if the log is poisoned or closed.
     pub(super) fn check_writable(&self, writer: &Writer) -> Result<(), Error> {
         self.core.check()?;
@@ -355,6 +364,7 @@ impl Log {
         &self,
         change: impl FnOnce(&mut Writer) -> Result<T, E>,
     ) -> Result<T, E> {
+        self.check_process()?;
         let result = self.change_unnotified(change);
         self.core.notify();
         result
@@ -365,6 +375,7 @@ impl Log {
         &self,
         change: impl FnOnce(&mut Writer) -> Result<T, E>,
     ) -> Result<T, E> {
+        self.check_process()?;
         self.with_segment_files(|| self.change_unnotified(change))
     }
 
@@ -433,6 +444,7 @@ impl Log {
     }
 
     fn close_unflushed(&self, new_directory: Option<&Path>) -> Result<(), Error> {
+        self.check_process()?;
         self.compaction.close();
         let files = self.core.segment_files.lock();
         let mut writer = self.lock();
@@ -653,6 +665,7 @@ impl Log {
     /// # Errors
     /// [`Error::Io`], which poisons the log if a sync failed; [`Error::Poisoned`].
     pub fn flush(&self, offset: Offset) -> Result<(), Error> {
+        self.check_process()?;
         self.core.check()?;
         let syncing = self.core.lock_syncs();
         let flushed = self.core.flush_locked(&syncing, offset);
@@ -733,6 +746,10 @@ impl Log {
 
 impl Drop for Log {
     fn drop(&mut self) {
+        if self.process.is_forked() {
+            // The core is leaked, because dropping it could wait for the parent's sync threads.
+            return std::mem::forget(Arc::clone(&self.core));
+        }
         // A snapshot that outlives the log must have nothing left to write.
         let _ = self.lock().write_buffered();
         if self.core.is_poisoned() {

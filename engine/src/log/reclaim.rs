@@ -17,6 +17,7 @@ impl Log {
     /// # Errors
     /// [`Error::Io`]: the first failure. Every segment was tried, and those that are left are tried again the next time.
     pub fn remove_deleted(&self, now_ms: i64) -> Result<usize, Error> {
+        self.check_process()?;
         let mut unlinked = Vec::new();
         let files = self.core.segment_files.lock();
         let result = self.unlink_due(now_ms, &mut unlinked);

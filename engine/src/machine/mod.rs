@@ -5,8 +5,11 @@
 
 pub(crate) mod cpu;
 pub(crate) mod crc;
+pub(crate) mod fork;
 #[cfg(test)]
 pub(crate) mod kernel_probe;
+#[cfg(test)]
+pub(crate) mod lease_probe;
 pub(crate) mod lines;
 pub(crate) mod mapping;
 pub(crate) mod memory;

@@ -16,11 +16,14 @@ use crate::coordinator::{Durations, TransactionCoordinator};
 use crate::error::Error;
 use crate::journal::Journal;
 use crate::log::Log;
+use crate::machine::fork::Process;
 use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex, OnceLock, RwLock};
 
 pub(crate) struct Context {
     pub(crate) options: StoreOptions,
     pub(crate) settings: Settings,
+    /// The process that opened the store.
+    pub(crate) process: Process,
     pub(crate) executor: Executor,
     /// `None` in a replicated store, whose replication protocol has a log of its own, and in a read-only one.
     pub(crate) journal: Option<Arc<Journal>>,
@@ -56,6 +59,7 @@ impl Context {
         Self {
             options,
             settings,
+            process: Process::current(),
             executor,
             journal: journal.map(Arc::new),
             holders: Arc::default(),
@@ -85,7 +89,15 @@ impl Context {
         self.coordinator.get().and_then(Weak::upgrade).ok_or(StoreError::Closed)
     }
 
+    /// Fails in the child of a `fork`, which could neither write nor see the parent's writes. A public call makes this check
+    /// before it takes a lock, which a thread of the parent may have held. A read-only store has no such thread.
+    #[inline]
+    pub(crate) fn check_process(&self) -> Result<()> {
+        if self.process.is_forked() && !self.options.is_read_only { Err(StoreError::Forked) } else { Ok(()) }
+    }
+
     pub(crate) fn check(&self) -> Result<()> {
+        self.check_process()?;
         self.stopped.get().map_or(Ok(()), Err)
     }
 
@@ -101,6 +113,7 @@ impl Context {
 
     /// Waits until the journal has space. The caller must not hold `roles`.
     pub(crate) fn admit(&self) -> Result<()> {
+        self.check_process()?;
         self.journal.as_ref().map_or(Ok(()), |journal| self.stop_on(journal.admit()))
     }
 

@@ -28,9 +28,13 @@ use crate::durability::{Durability, Syncer};
 use crate::error::{Error, panic_message};
 use crate::log_dir::files::change_file;
 use crate::log_dir::restore_witness;
+use crate::machine::fork::ProcessBound;
 use crate::machine::sync::{Mutex, OnceLock, RwLock};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::ProducerId;
+
+/// The handles' reference to the engine. The child of a `fork` never drops the engine, and so leaves its parent's files alone.
+pub(crate) type SharedEngine = Arc<ProcessBound<Engine>>;
 
 /// Owned by the public handles only, so that dropping the last one closes the store.
 pub(crate) struct Engine {

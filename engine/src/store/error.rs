@@ -92,6 +92,9 @@ pub enum StoreError {
     /// The store was opened [read-only](super::StoreOptions::read_only).
     #[error("the store is read-only; open it without read_only to write")]
     ReadOnly,
+    /// The process is the child of a `fork`, and has inherited the store without its threads. Nothing was changed.
+    #[error("{}", crate::machine::fork::FORKED)]
+    Forked,
     /// The store was closed.
     #[error("the store is closed")]
     Closed,
@@ -111,7 +114,7 @@ impl StoreError {
             }
             Self::OffsetBeyondEnd { .. } => kafka::OFFSET_OUT_OF_RANGE,
             Self::UnknownPartition(_) => kafka::UNKNOWN_TOPIC_OR_PARTITION,
-            Self::NotLeader(_) | Self::NotFollower(_) | Self::ReadOnly | Self::Closed => {
+            Self::NotLeader(_) | Self::NotFollower(_) | Self::ReadOnly | Self::Forked | Self::Closed => {
                 kafka::NOT_LEADER_OR_FOLLOWER
             }
             Self::TooLarge { .. } => kafka::MESSAGE_TOO_LARGE,

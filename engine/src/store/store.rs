@@ -9,7 +9,7 @@ use parking_lot::MappedMutexGuard;
 use super::broker::Broker;
 use super::config::TopicConfig;
 use super::config::options::StoreOptions;
-use super::engine::Engine;
+use super::engine::{Engine, SharedEngine};
 use super::error::{Result, StoreError, ignore_read_only};
 use super::maintenance;
 use super::metrics::Metrics;
@@ -19,6 +19,7 @@ use super::task::block_on;
 use super::topic::Topic;
 use super::topic::catalog::{Directory, TopicState};
 use crate::log_dir::files::Uuid;
+use crate::machine::fork::ProcessBound;
 
 /// A transactional log store in a Kafka log directory. The [crate documentation](crate) has an example.
 ///
@@ -28,7 +29,7 @@ use crate::log_dir::files::Uuid;
 /// A failed write or sync stops the store: writes and waits return that error until it is reopened, and reads keep
 /// working. [`check`](Self::check) also reports failures that are retried.
 #[derive(Clone, Debug)]
-pub struct Store(pub(crate) Arc<Engine>);
+pub struct Store(pub(crate) SharedEngine);
 
 impl StoreOptions {
     /// Like [`Store::open`], with these options.
@@ -38,10 +39,10 @@ impl StoreOptions {
     pub fn open(self, directory: impl AsRef<Path>) -> Result<Store> {
         let directory = directory.as_ref();
         if self.is_read_only {
-            return Ok(Store(Arc::new(read_only::open(directory, self)?)));
+            return Ok(Store::new(read_only::open(directory, self)?));
         }
         let store = reserve::retry(&*self.storage, directory, || {
-            let store = Store(Arc::new(Engine::open(directory, self.clone())?));
+            let store = Store::new(Engine::open(directory, self.clone())?);
             store.finish_deletions().map(|()| store)
         })?;
         store.0.catalog().directory()?.fill_reserve(store.0.context());
@@ -133,6 +134,9 @@ impl Store {
     /// Returns the current metrics. Cost: visits every partition, unfinished transaction and recently used id, and
     /// may read the tail of the transaction log.
     pub fn metrics(&self) -> Metrics {
+        if self.0.context().process.is_forked() {
+            return Metrics::default();
+        }
         Metrics::collect(&self.0.requests, &self.0.cleaner)
     }
 
@@ -189,11 +193,15 @@ impl Store {
     /// The error that stopped the store; [`StoreError::Unavailable`]; or [`StoreError::Background`] for a task that
     /// failed and will be retried, such as compaction.
     pub fn check(&self) -> Result<()> {
+        self.0.context().check_process()?;
         ignore_read_only(self.0.check())
     }
 
     /// Waits until the store fails or is closed, and returns the reason.
     pub async fn failed(&self) -> StoreError {
+        if let Err(forked) = self.0.context().check_process() {
+            return forked;
+        }
         self.0.context().stopped.wait().await
     }
 
@@ -203,7 +211,14 @@ impl Store {
     /// # Errors
     /// Those of [`check`](Self::check), or a storage error. The store is closed anyway.
     pub fn close(&self) -> Result<()> {
+        if self.0.context().process.is_forked() {
+            return self.0.context().check_process();
+        }
         ignore_read_only(self.0.close())
+    }
+
+    fn new(engine: Engine) -> Self {
+        Self(Arc::new(ProcessBound::new(engine)))
     }
 
     /// Also for a store that has failed, as on a full disk.

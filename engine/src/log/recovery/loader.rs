@@ -34,6 +34,7 @@ use crate::log::state_files::{
 use crate::log::validate::leader::LogValidator;
 use crate::log::writer::{DeferredSnapshot, Writer, can_rebuild_snapshot, jitter, segment_config};
 use crate::log::{Log, LogConfig, LogOffsets};
+use crate::machine::fork::Process;
 use crate::machine::sync::{AtomicBool, PoisoningMutex};
 use crate::producer_state::{MarkerGroup, ProducerStateManager};
 use crate::segment::config::SegmentConfig;
@@ -741,6 +742,7 @@ impl LogLoader {
             writer: PoisoningMutex::new(self.writer),
             deferred_snapshot: self.deferred_snapshot.into(),
             compaction: Default::default(),
+            process: Process::current(),
         };
         Ok((log, self.report))
     }

@@ -9,8 +9,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use rayon::prelude::*;
-
 use super::directories::create_directory;
 use crate::cold::ColdCollect;
 use crate::error::Error;
@@ -25,7 +23,9 @@ use crate::log_dir::files::layout::{
 };
 use crate::log_dir::files::{CleanShutdown, OffsetCheckpoint, PartitionMetadata, Uuid, layout};
 use crate::log_dir::view::{LogDir, Notice, NoticeKind, PartitionDir, lock_root, refuse_symlink};
+use crate::machine::fork::Process;
 use crate::machine::sync::{AtomicUsize, Mutex, ReentrantMutex, RwLock};
+use crate::pool::map_on_threads;
 use crate::types::{Offset, TopicPartition};
 
 /// Options for opening a [`LogManager`].
@@ -96,6 +96,8 @@ pub struct LogManager {
     pub(crate) reopening: ReentrantMutex<()>,
     was_clean: bool,
     pub(crate) points: Arc<OffsetCheckpoints>,
+    /// The process that opened the directory.
+    process: Process,
 }
 
 /// The checkpoints as last written. Every log holds a reference, which keeps the directory locked.
@@ -201,8 +203,7 @@ impl LogManager {
     ///
     /// # Errors
     /// [`Error::HeldByBroker`]; [`Error::NotALogDirectory`] for the parent of a log directory; [`Error::Checkpoint`]
-    /// for a malformed checkpoint, in which case the logs and the marker are unchanged; [`Error::Inconsistent`]; [`Error::Io`];
-    /// [`Error::Threads`].
+    /// for a malformed checkpoint, in which case the logs and the marker are unchanged; [`Error::Inconsistent`]; [`Error::Io`].
     pub fn open(
         storage: Arc<dyn Storage>,
         path: &Path,
@@ -290,7 +291,7 @@ impl LogManager {
             check(partition)?;
             let config = (options.config)(name);
             Log::open_with(Arc::clone(&storage), path, name.clone(), config, &state_of(name), resumes)
-        })?;
+        });
         let mut recovery = LogDirRecovery { was_clean, ..LogDirRecovery::default() };
         let mut logs = BTreeMap::new();
         let mut failed = BTreeMap::new();
@@ -372,6 +373,7 @@ impl LogManager {
             stale: Mutex::default(),
             was_clean,
             points: Arc::new(points),
+            process: Process::current(),
         };
         root.checkpoint()?;
         root.logs().iter().for_each(|log| log.set_checkpoint_owner(Arc::clone(&root.points) as _));
@@ -381,6 +383,11 @@ impl LogManager {
     /// The canonical path of the log directory.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Fails in the child of a `fork`. Call it before taking a lock, which a thread of the parent may have held.
+    pub(super) fn check_process(&self) -> Result<(), Error> {
+        self.process.check().map_err(Error::io("write to", &self.path))
     }
 
     /// The log of a partition, if it is open.
@@ -475,6 +482,7 @@ impl LogManager {
     /// As [`Log::open`], and [`Error::Checkpoint`] for a malformed checkpoint of log start offsets. The log then stays
     /// poisoned, and the call can be repeated.
     pub fn reopen(&self, partition: &TopicPartition, now_ms: i64) -> Result<Option<Arc<Log>>, Error> {
+        self.check_process()?;
         let old = match self.log(partition) {
             Some(log) if log.is_poisoned() => log,
             other => return Ok(other),
@@ -538,6 +546,7 @@ impl LogManager {
     /// # Errors
     /// [`Error::Io`]
     pub fn checkpoint(&self) -> Result<(), Error> {
+        self.check_process()?;
         let logs = self.logs.read().clone();
         self.write_checkpoints(&logs)
     }
@@ -613,6 +622,7 @@ impl LogManager {
     /// # Errors
     /// The first failure, after every log was tried. The next startup then runs recovery.
     pub fn close(self, broker_epoch: i64) -> Result<(), Error> {
+        self.check_process()?;
         let mut result = Ok(());
         for log in self.logs() {
             result = result.and(log.close());
@@ -706,7 +716,7 @@ fn open_all<T: Send>(
     partitions: &[PartitionDir],
     options: &OpenOptions<'_>,
     open: impl Fn(&PartitionDir) -> T + Sync,
-) -> Result<Vec<(TopicPartition, T)>, Error> {
+) -> Vec<(TopicPartition, T)> {
     let done = AtomicUsize::new(0);
     let open = |partition: &PartitionDir| {
         let result = open(partition);
@@ -715,15 +725,5 @@ fn open_all<T: Send>(
         }
         (partition.topic_partition.clone(), result)
     };
-    let threads = options.threads.get().min(partitions.len());
-    if threads <= 1 {
-        return Ok(partitions.iter().map(open).collect());
-    }
-    rayon::ThreadPoolBuilder::new()
-        .num_threads(threads)
-        .thread_name(|number| format!("redrive-recover-{number}"))
-        .build_scoped(rayon::ThreadBuilder::run, |pool| {
-            pool.install(|| partitions.par_iter().with_max_len(1).map(open).collect())
-        })
-        .map_err(|error| Error::Threads { threads, source: std::io::Error::other(error) })
+    map_on_threads(partitions, options.threads.get(), open)
 }

@@ -69,6 +69,7 @@ impl LogManager {
 
     /// Durably frees a partition's name, and returns whether it existed.
     fn delete_log(&self, partition: &TopicPartition, frees_now: bool, now_ms: i64) -> Result<bool, Error> {
+        self.check_process()?;
         // Waits before taking the lock, so that other partitions stay available.
         if let Some(log) = self.log(partition) {
             log.compaction.close();
@@ -111,6 +112,7 @@ impl LogManager {
     /// # Errors
     /// The first failure, after everything was tried.
     pub fn remove_deleted(&self, now_ms: i64) -> Result<usize, Error> {
+        self.check_process()?;
         let mut removed = 0;
         let mut result = Ok(());
         for log in self.logs() {

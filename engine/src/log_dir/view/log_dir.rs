@@ -525,6 +525,7 @@ fn find_file(storage: &dyn Storage, path: &Path) -> Result<Option<PathBuf>, Erro
 
 fn is_held(storage: &dyn Storage, root: &Path) -> Result<bool, Error> {
     let lock = root.join(LOCK);
-    Ok(find_file(storage, &lock)?.is_some()
-        && storage.is_locked(&lock).map_err(Error::io("check the lock on", lock.as_path()))?)
+    // A store still holds a directory whose lock file was removed, so only an error matters here.
+    find_file(storage, &lock)?;
+    storage.is_locked(&lock).map_err(Error::io("check the lock on", lock.as_path()))
 }

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::future::ready;
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::requests::Requests;
@@ -16,7 +15,7 @@ use crate::coordinator::{
 use crate::log::AppendError;
 use crate::log_dir::EndedTransaction;
 use crate::producer_state::VerificationGuard;
-use crate::store::engine::Engine;
+use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::{Ack, Partition};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -28,7 +27,7 @@ use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 /// still take effect. [`StoreError::error_code_for`](crate::store::StoreError::error_code_for) maps errors for the client.
 #[derive(Clone)]
 pub struct Broker {
-    engine: Arc<Engine>,
+    engine: SharedEngine,
     pub(crate) requests: Requests,
 }
 
@@ -39,7 +38,7 @@ impl fmt::Debug for Broker {
 }
 
 impl Broker {
-    pub(crate) fn new(engine: Arc<Engine>) -> Self {
+    pub(crate) fn new(engine: SharedEngine) -> Self {
         let retry_timeout =
             Duration::from_millis(engine.context().settings.coordinator.states.hold_ms_max.into());
         Self { requests: Requests { retry_timeout, ..engine.requests.clone() }, engine }
@@ -85,6 +84,7 @@ impl Broker {
         id: Option<&[u8]>,
         request: &InitProducerIdRequest,
     ) -> Result<ProducerIdAndEpoch> {
+        self.engine.context().check_process()?;
         if let Some(id) = id {
             let init = self.requests.init(id, request);
             return crate::store::producer::holder::replace(&self.engine.context().holders, id, init).await;
@@ -141,6 +141,7 @@ impl Broker {
 
     /// Handles DescribeTransactions for one id.
     pub async fn describe_transaction(&self, id: &[u8]) -> Result<TransactionStateMachine> {
+        self.engine.context().check_process()?;
         let describe = || self.coordinator().describe(&self.requests.principal, id);
         match describe() {
             Err(CoordinatorError::CoordinatorLoadInProgress) => {
@@ -153,6 +154,7 @@ impl Broker {
 
     /// Handles ListTransactions. It blocks while it reads the matching ids, and fails during a load.
     pub fn list_transactions(&self, filter: &TransactionFilter) -> Result<Listing> {
+        self.engine.context().check_process()?;
         Ok(self.coordinator().list(&self.requests.principal, filter)?)
     }
 

@@ -170,7 +170,9 @@ pub(crate) fn write_markers(
                 };
             }
         }
-        context.marker_appends.lock().record(started.elapsed());
+        if !context.process.is_forked() {
+            context.marker_appends.lock().record(started.elapsed());
+        }
         codes
     }
 }

@@ -51,6 +51,7 @@ impl Broker {
         partitions: Option<&[TopicPartition]>,
         require_stable: bool,
     ) -> Result<Vec<(TopicPartition, FetchedOffset)>> {
+        self.requests.catalog.context.check_process()?;
         if self.has_offsets() || self.requests.catalog.context.options.is_replicated {
             return self.load(group, false).await?.fetch(group, partitions, require_stable).await;
         }
@@ -59,6 +60,7 @@ impl Broker {
 
     /// Waits until no open transaction has committed an offset for the group.
     pub async fn wait_for_stable_offsets(&self, group: &str) -> Result<()> {
+        self.requests.catalog.context.check_process()?;
         if !self.has_offsets() {
             return Ok(());
         }
@@ -80,6 +82,7 @@ impl Broker {
         group: &str,
         version: TransactionVersion,
     ) -> Result<()> {
+        self.requests.catalog.context.check_process()?;
         let number = Offsets::partition(&self.requests.catalog, group, true)?.topic_partition().partition;
         self.add_partitions(
             id,
@@ -99,6 +102,7 @@ impl Broker {
         group: &str,
         version: TransactionVersion,
     ) -> Result<OffsetsTransaction> {
+        self.requests.catalog.context.check_process()?;
         let partition = Offsets::partition(&self.requests.catalog, group, true)?;
         partition.check_writable()?;
         Ok(OffsetsTransaction { producer, guard: self.verify(&partition, id, producer, 0, version).await? })
@@ -122,6 +126,7 @@ impl Broker {
 
     /// Returns the partitions of `__consumer_offsets` that this store leads, once they are loaded.
     pub async fn group_partitions(&self) -> Result<Vec<GroupPartition>> {
+        self.requests.catalog.context.check_process()?;
         let mut partitions = Vec::new();
         for shard in self.requests.offsets.led(&self.requests.catalog) {
             partitions.push(loaded(shard).await?);
@@ -141,6 +146,7 @@ impl Broker {
     }
 
     async fn load(&self, group: &str, create: bool) -> Result<GroupPartition> {
+        self.requests.catalog.context.check_process()?;
         let partition = Offsets::partition(&self.requests.catalog, group, create)?;
         loaded(self.requests.offsets.shard(&partition)?).await
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{FetchedOffset, Offsets};
 use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, OffsetKey};
 use crate::producer_state::Isolation::ReadUncommitted;
-use crate::store::engine::Engine;
+use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
 use crate::store::producer::{Position, Transaction};
 use crate::store::store::Store;
@@ -120,7 +120,7 @@ impl Store {
     }
 }
 
-fn check(engine: &Arc<Engine>, reader: &str, topic: &Topic, partition: i32) -> Result<()> {
+fn check(engine: &SharedEngine, reader: &str, topic: &Topic, partition: i32) -> Result<()> {
     if !(1..=STRING_BYTES_MAX).contains(&reader.len()) {
         return Err(StoreError::invalid_name(reader, "a reader's name has 1 to 32767 bytes"));
     }

@@ -43,6 +43,7 @@ impl Shard {
 
     /// Fails once the leadership has ended, or a failed load is due to be repeated. A new shard then replaces this one.
     pub(super) fn check(&self) -> Result<()> {
+        self.followed.context().check_process()?;
         if self.partition.role() == self.role && self.retry.has_passed(self.followed.context()) != Some(true)
         {
             Ok(())

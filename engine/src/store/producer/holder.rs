@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use crate::coordinator::{CoordinatorError, ProducerIdAndEpoch};
+use crate::machine::fork::Process;
 use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex};
 use crate::store::error::Result;
 use crate::store::task::Promise;
@@ -28,6 +29,7 @@ pub(crate) struct Holder {
     is_replaced: AtomicBool,
     /// The number of requests that are taking the id.
     challengers: AtomicUsize,
+    process: Process,
 }
 
 /// Counts as one of a holder's challengers until it is dropped, which also covers a request that is cancelled.
@@ -63,6 +65,7 @@ pub(crate) async fn take(
         latest: Mutex::new(latest),
         is_replaced: AtomicBool::new(false),
         challengers: AtomicUsize::new(0),
+        process: Process::current(),
     };
     let holder = Arc::new(holder);
     // The previous holder is not enough: it may still be waiting here itself, or its request may have been cancelled.
@@ -145,6 +148,10 @@ impl Holder {
 
 impl Drop for Holder {
     fn drop(&mut self) {
+        // A thread of the parent may have held the lock.
+        if self.process.is_forked() {
+            return;
+        }
         let mut holders = self.holders.lock();
         if holders.get(&self.id).is_some_and(|of_id| of_id.iter().all(|holder| holder.strong_count() == 0)) {
             holders.remove(&self.id);

@@ -14,7 +14,7 @@ use crate::store::commit::buffer::{Placed, Write, size_bound};
 use crate::store::commit::gate::{CommitGate, Pass};
 use crate::store::commit::queue::{Caller, CommitQueue};
 use crate::store::commit::{self, Buffered, Outcome};
-use crate::store::engine::Engine;
+use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
 use crate::store::offsets::user_records;
 use crate::store::task::{Promise, block_on, oneshot};
@@ -29,7 +29,7 @@ use crate::types::TopicPartition;
 /// commits share syncs.
 #[derive(Clone, Debug)]
 pub struct Producer {
-    pub(crate) engine: Arc<Engine>,
+    pub(crate) engine: SharedEngine,
     holder: Arc<Holder>,
 }
 
@@ -87,13 +87,14 @@ impl CommittedOffsets {
 }
 
 impl Producer {
-    pub(crate) async fn new(engine: Arc<Engine>, id: &str) -> Result<Self> {
+    pub(crate) async fn new(engine: SharedEngine, id: &str) -> Result<Self> {
         if !(1..=STRING_BYTES_MAX).contains(&id.len()) {
             return Err(StoreError::invalid_name(id, "a transactional id has 1 to 32767 bytes"));
         }
         if engine.context().settings.leadership.transaction_version != TransactionVersion::V2 {
             return Err(StoreError::InvalidConfig("a Producer needs transaction.version=2".to_owned()));
         }
+        engine.context().check_process()?;
         let init = requests::init(&engine.requests, id.as_bytes(), ProducerIdAndEpoch::NONE);
         let holder = holder::take(&engine.context().holders, id.as_bytes(), init).await?;
         Ok(Self { engine, holder })
@@ -197,6 +198,7 @@ impl Transaction {
 
     /// Adds the positions whose topics still exist to the writes. Their deletion waits until the result is dropped.
     fn admit_positions(&mut self) -> Result<Vec<Pass>> {
+        self.producer.engine.context().check_process()?;
         let mut passes = Vec::with_capacity(self.positions.len());
         for position in std::mem::take(&mut self.positions) {
             let record = position.record();

@@ -77,6 +77,7 @@ impl TableState {
     /// Returns the partitions that the topic has now, which is at least one.
     #[inline]
     pub(super) fn partitions(&self) -> Result<Guard<Arc<Partitions>>> {
+        self.context.check_process()?;
         let partitions = self.partitions.load();
         // A topic only gains partitions, until its deletion takes them all.
         if !partitions.list.is_empty()
@@ -198,6 +199,7 @@ impl TableState {
     }
 
     pub(super) fn contents(&self) -> Result<Contents> {
+        self.context.check_process()?;
         self.within_budget(|| self.try_contents())
     }
 
@@ -312,7 +314,7 @@ impl Deref for Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        if self.handles.fetch_sub(1, Ordering::AcqRel) > 1 {
+        if self.handles.fetch_sub(1, Ordering::AcqRel) > 1 || self.context.process.is_forked() {
             return;
         }
         let may_write = || self.context.check().is_ok() && !std::thread::panicking();

@@ -12,7 +12,7 @@ use super::upkeep::Occasion;
 use crate::io::Region;
 use crate::replay::TableRecord;
 use crate::store::context::Context;
-use crate::store::engine::Engine;
+use crate::store::engine::SharedEngine;
 use crate::store::error::Result;
 use crate::store::topic::Topic;
 use crate::store::topic::record::Record;
@@ -45,7 +45,7 @@ use crate::store::topic::record::Record;
 pub struct Table {
     /// Dropped first, so that its last checkpoint is written while the store is open.
     state: Handle,
-    engine: Arc<Engine>,
+    engine: SharedEngine,
 }
 
 /// The figures of [`Table::stats`], for all partitions together.
@@ -87,6 +87,7 @@ impl Topic {
 
     /// Like [`table`](Self::table), with options. Only calls with equal options share a table.
     pub fn table_with(&self, options: TableOptions) -> Result<Table> {
+        self.engine.context().check_process()?;
         let engine = Arc::clone(&self.engine);
         let state = engine.tables.open(engine.context(), &self.state, options);
         state.versions()?;

@@ -112,6 +112,7 @@ impl TopicState {
 
 impl Catalog {
     pub(crate) fn directory(&self) -> Result<MappedMutexGuard<'_, Directory>> {
+        self.context.check_process()?;
         MutexGuard::try_map(self.directory.lock(), Option::as_mut).map_err(|_| StoreError::Closed)
     }
 
@@ -124,6 +125,7 @@ impl Catalog {
     }
 
     pub(crate) fn partition(&self, topic: &str, number: i32) -> Result<Partition> {
+        self.context.check_process()?;
         self.topics.read().get(topic).ok_or_else(|| unknown(topic, number))?.partition(number)
     }
 
@@ -145,6 +147,7 @@ impl Catalog {
         config: TopicConfig,
         must_be_new: bool,
     ) -> Result<Arc<TopicState>> {
+        self.context.check_process()?;
         config.validate(name)?;
         let _changing = self.changing.lock();
         let mut directory = self.directory()?;

@@ -27,6 +27,7 @@ impl Store {
     /// [`InvalidName`](StoreError::InvalidName) for
     /// `__transaction_state`; a storage error, which stops the store. After reopening, the topic is whole or gone.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
+        self.0.context().check_process()?;
         let catalog = self.0.catalog();
         let _changing = catalog.changing.lock();
         let topic = catalog.delete(name)?;

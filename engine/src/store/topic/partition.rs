@@ -142,6 +142,7 @@ impl Partition {
         offset: Offset,
         isolation: Isolation,
     ) -> Result<()> {
+        self.0.context.check_process()?;
         let mut checked = Ok(());
         let wait = self.wait_until(self.role(), |offsets| {
             checked = self.check_reader(reader, offsets);
@@ -455,6 +456,7 @@ impl Partition {
     }
 
     fn follow<T, E: Into<StoreError>>(&self, change: impl FnOnce(&Log, i64) -> Result<T, E>) -> Result<T> {
+        self.0.context.check_process()?;
         let _roles = self.0.context.roles.read();
         self.check_replicated()?;
         if self.leader_epoch().is_some() {
@@ -562,6 +564,7 @@ impl Partition {
         role: Role,
         mut is_done: impl FnMut(LogOffsets) -> bool,
     ) -> Result<()> {
+        self.0.context.check_process()?;
         until(&self.0.changed, || {
             // Read first: the offsets count only if the role is still the same afterwards.
             let is_done = is_done(self.offsets());

@@ -11,7 +11,7 @@ use super::records::Records;
 use crate::log_dir::files::Uuid;
 use crate::producer_state::Isolation::ReadCommitted;
 use crate::store::config::TopicConfig;
-use crate::store::engine::Engine;
+use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
 use crate::store::maintenance;
 use crate::store::task::block_for;
@@ -33,7 +33,7 @@ use crate::types::{Offset, TopicPartition};
 /// ```
 #[derive(Clone, Debug)]
 pub struct Topic {
-    pub(crate) engine: Arc<Engine>,
+    pub(crate) engine: SharedEngine,
     pub(crate) state: Arc<TopicState>,
 }
 
@@ -95,6 +95,7 @@ impl Topic {
 
     /// Returns a partition, or [`StoreError::UnknownPartition`].
     pub fn partition(&self, partition: i32) -> Result<Partition> {
+        self.engine.context().check_process()?;
         self.state.partition(partition)
     }
 
@@ -160,6 +161,7 @@ impl Topic {
     /// [`StoreError::InvalidConfig`] if the topic is not compacted; [`StoreError::UnknownPartition`] if it was deleted; a
     /// storage error.
     pub fn compact(&self) -> Result<()> {
+        self.engine.context().check_process()?;
         let _maintaining = self.engine.maintaining.read();
         let partitions = self.state.partitions.read().clone();
         if partitions.is_empty() {
@@ -182,6 +184,7 @@ impl Topic {
     /// [`StoreError::UnknownPartition`]; [`StoreError::InvalidName`] for an internal topic; a storage error, which is
     /// `offset-out-of-range` below 0 or above the high watermark.
     pub fn delete_records(&self, partition: i32, before: i64) -> Result<i64> {
+        self.engine.context().check_process()?;
         if is_internal(self.name()) {
             return Err(StoreError::invalid_name(
                 self.name(),

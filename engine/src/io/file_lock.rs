@@ -1,0 +1,106 @@
+//! The lock on a log directory's `.lock` file.
+//!
+//! A broker takes a Java `FileChannel` lock, which is a POSIX record lock. An open file description lock conflicts with
+//! that, and unlike a process lock it survives the closing of another descriptor of the file.
+//!
+//! A lock on a file excludes nothing once the file is removed. So the holder also locks one byte of the parent directory,
+//! chosen by the file's name. A directory can have only shared locks, so each holder takes its own and then looks for
+//! another. Brokers do not see that lock.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::path::Path;
+
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
+
+use crate::machine::crc::crc32c;
+use crate::machine::fork::Process;
+
+/// Releases its locks on drop. Closing is not enough: a child that another thread is spawning shares them until it execs.
+#[derive(Debug)]
+pub(super) struct LockedFile {
+    file: File,
+    /// The parent directory, unless it cannot be opened or locked.
+    directory: Option<File>,
+    process: Process,
+}
+
+impl LockedFile {
+    /// Creates the file if necessary. Fails with `WouldBlock` if it is locked.
+    pub(super) fn lock(path: &Path) -> io::Result<Self> {
+        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+        set_lock(&file, whole_file(libc::F_WRLCK)).map_err(|errno| match errno {
+            Errno::EACCES | Errno::EAGAIN => io::ErrorKind::WouldBlock.into(),
+            other => io::Error::from(other),
+        })?;
+        let mut locked = Self { file, directory: None, process: Process::current() };
+        if let Some(directory) = open_parent(path)
+            && set_lock(&directory, byte_of_name(path, libc::F_RDLCK)).is_ok()
+        {
+            let directory = locked.directory.insert(directory);
+            if has_holder(directory, path) {
+                return Err(io::ErrorKind::WouldBlock.into());
+            }
+        }
+        Ok(locked)
+    }
+}
+
+impl Drop for LockedFile {
+    fn drop(&mut self) {
+        // A child shares the locks, and would release them for its parent.
+        if self.process.is_forked() {
+            return;
+        }
+        // The directory is first, so that the next holder of the file does not find it locked.
+        for file in self.directory.iter().chain([&self.file]) {
+            // If this fails, closing the file still releases the lock.
+            let _ = set_lock(file, whole_file(libc::F_UNLCK));
+        }
+    }
+}
+
+/// Whether a broker or a [`LockedFile`] holds the open file. It takes no lock, and so cannot block a broker that is starting.
+pub(super) fn is_file_locked(file: &File) -> io::Result<bool> {
+    Ok(conflicts(file, whole_file(libc::F_RDLCK))?)
+}
+
+/// Whether a [`LockedFile`] holds a path, even if its file was removed or replaced since.
+pub(super) fn is_name_locked(path: &Path) -> bool {
+    open_parent(path).is_some_and(|directory| has_holder(&directory, path))
+}
+
+fn has_holder(directory: &File, path: &Path) -> bool {
+    conflicts(directory, byte_of_name(path, libc::F_WRLCK)) == Ok(true)
+}
+
+fn open_parent(path: &Path) -> Option<File> {
+    File::open(path.with_file_name(".")).ok()
+}
+
+// The conditions keep the build failure on other systems down to one error.
+
+fn set_lock(file: &File, lock: libc::flock) -> nix::Result<()> {
+    #[cfg(target_os = "linux")]
+    fcntl(file, FcntlArg::F_OFD_SETLK(&lock))?;
+    Ok(())
+}
+
+fn conflicts(file: &File, mut lock: libc::flock) -> nix::Result<bool> {
+    #[cfg(target_os = "linux")]
+    fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock))?;
+    Ok(lock.l_type != libc::F_UNLCK as libc::c_short)
+}
+
+fn whole_file(kind: impl Into<libc::c_int>) -> libc::flock {
+    let l_type = kind.into() as libc::c_short;
+    libc::flock { l_type, l_whence: libc::SEEK_SET as libc::c_short, l_start: 0, l_len: 0, l_pid: 0 }
+}
+
+/// A lock on the byte of a directory that stands for one of its names.
+fn byte_of_name(path: &Path, kind: impl Into<libc::c_int>) -> libc::flock {
+    let name = path.file_name().unwrap_or_default();
+    libc::flock { l_start: crc32c(name.as_encoded_bytes()).into(), l_len: 1, ..whole_file(kind) }
+}
