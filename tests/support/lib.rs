@@ -10,6 +10,7 @@
 //! - [`logs`]: an independent writer of batches and random transaction logs.
 //! - [`scale`], [`kernel_probe`]: run sizes and skip conditions.
 //! - [`isolation`]: a process for one test.
+//! - [`seccomp`]: the system call filter of a hardened service.
 //!
 //! Only `harness` and `workload` use the engine, so a bug in it cannot also hide in the oracle. For the same reason, `naive` and
 //! `logs` share no code with each other.
@@ -26,6 +27,7 @@ pub mod models;
 pub use redrive_naive as naive;
 pub mod rows;
 pub mod scale;
+pub mod seccomp;
 pub mod vectors;
 pub mod workload;
 

@@ -45,6 +45,7 @@ mod read;
 mod read_latest;
 mod recover;
 mod refusals;
+mod seccomp;
 mod signals;
 mod startup;
 mod verify;

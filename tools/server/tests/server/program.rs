@@ -10,6 +10,7 @@ use std::sync::Arc;
 use redrive::inspect::Inspector;
 use redrive::io::FileSystem;
 use redrive_kafka::{Process, Signal};
+use redrive_tests::seccomp::as_system_service;
 use redrive_wire::Client;
 
 use crate::harness::{Socket, send_signal};
@@ -68,6 +69,22 @@ fn an_open_transaction_survives_a_restart() {
         assert_eq!(Socket::connect(address).call(&commit(producer), 5).error_code, 0);
     }
     assert_eq!(Client::new(&[address]).read_committed("orders", 0).unwrap(), ["SIGTERM", "SIGKILL"]);
+    stop_and_verify(process, dir.path());
+}
+
+#[test]
+fn the_server_restarts_under_the_system_call_filter_of_a_service() {
+    let dir = tempfile::tempdir().unwrap();
+    let (process, [address, _]) = as_system_service(|| start(dir.path()));
+    Client::new(&[address]).create_topic("orders", 1, 1, &[]).unwrap();
+    let mut socket = Socket::connect(address);
+    let producer = socket.init(5);
+    socket.produce(&produce(Some(producer), b"filtered"), 12).unwrap();
+    stop_and_verify(process, dir.path());
+
+    let (process, [address, _]) = as_system_service(|| start(dir.path()));
+    assert_eq!(Socket::connect(address).call(&commit(producer), 5).error_code, 0);
+    assert_eq!(Client::new(&[address]).read_committed("orders", 0).unwrap(), ["filtered"]);
     stop_and_verify(process, dir.path());
 }
 

@@ -1,0 +1,224 @@
+//! The library inside other programs: on their threads and tasks, and under their system call filter.
+
+use std::fs::{self, File};
+use std::num::NonZero;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use rayon::ThreadPoolBuilder;
+use rayon::prelude::*;
+use redrive::inspect::verify::Verify;
+use redrive::io::{Cache, FileSystem};
+use redrive::log_dir::LogDir;
+use redrive::replay::{IoChoice, IoUsed};
+use redrive::store::{Store, StoreError, TableOptions, Topic, TopicConfig};
+use redrive::{TransactionFilter, block_on};
+use redrive_tests::isolation::ran_in_child;
+use redrive_tests::kernel_probe::{can_evict, has_uring};
+use redrive_tests::seccomp::as_system_service;
+
+use super::support::{DIR, Outcome, eventually, in_memory};
+
+const TWO: NonZero<usize> = NonZero::new(2).unwrap();
+const KEYS: usize = 1000;
+
+/// Commits 4 MB, which a table scans on several threads.
+fn commit_keys(store: &Store, topic: &Topic, byte: u8) -> Result<(), StoreError> {
+    let mut txn = store.producer(topic.name())?.begin()?;
+    for key in 0..KEYS {
+        txn.send(topic, 0, key.to_string(), [byte; 4000])?;
+    }
+    txn.commit()
+}
+
+fn on_two_threads() -> TableOptions {
+    TableOptions::default().threads(2)
+}
+
+/// Makes the calls of a store's whole life, and then reads its directory as the tools do.
+fn use_everything(directory: &Path) -> Outcome {
+    let path = directory.join("store");
+    for life in 0..2 {
+        let store = Store::open(&path)?;
+        let stock = store.topic("stock", TopicConfig::partitions(2).compacted())?;
+        let table = stock.table_with(on_two_threads())?;
+        commit_keys(&store, &stock, life)?;
+        assert_eq!(table.get("7")?.as_deref(), Some(&[life; 4000][..]));
+        assert_eq!(table.len()?, KEYS);
+        assert_eq!(table.iter()?.count(), KEYS);
+        stock.compact()?;
+        table.checkpoint()?;
+
+        let queue = store.create_topic("queue", TopicConfig::partitions(1))?;
+        assert_eq!(queue.append(0, "key", "first")?, 0);
+        assert_eq!(block_on(queue.append_async(0, "key", "second"))?, 1);
+        assert!(queue.wait(0, 1, Duration::MAX)?);
+        let mut txn = store.producer("reader")?.begin()?;
+        txn.set_position("reader", &queue, 0, 2)?;
+        block_on(txn.commit_async())?;
+        assert_eq!(store.position("reader", &queue, 0)?, Some(2));
+        assert_eq!(queue.delete_records(0, 1)?, 1);
+        assert_eq!(queue.read_committed(0, ..)?.count(), 1);
+        store.broker().list_transactions(&TransactionFilter::default())?;
+        store.metrics();
+        store.sync()?;
+        store.backup(directory.join(format!("backup-{life}")))?;
+        store.delete_topic("queue")?;
+        store.close()?;
+    }
+    assert_eq!(redrive::replay(&path)?.threads(TWO).run()?.maps().count(), 1);
+    let report = Verify::open(Arc::new(FileSystem), [&path])?.run(&AtomicBool::new(false), &mut |_| {})?;
+    assert_eq!(report.errors(), 0);
+    Ok(())
+}
+
+fn use_everything_in_a_new_directory() {
+    use_everything(tempfile::tempdir().expect("a directory").path()).expect("every call succeeds");
+}
+
+/// The pool has one thread, so its other task can run early only inside a call.
+#[test]
+fn a_call_from_a_rayon_task_runs_no_other_task_of_its_pool() -> Outcome {
+    let has_run = Arc::new(AtomicBool::new(false));
+    let set_by_task = Arc::clone(&has_run);
+    let has_run_early = ThreadPoolBuilder::new().num_threads(1).build()?.install(|| {
+        rayon::spawn(move || set_by_task.store(true, Ordering::SeqCst));
+        use_everything_in_a_new_directory();
+        has_run.load(Ordering::SeqCst)
+    });
+    assert!(!has_run_early);
+    Ok(())
+}
+
+#[test]
+fn rayon_tasks_read_one_table_after_a_large_commit() -> Outcome {
+    let store = in_memory().open(DIR)?;
+    let stock = store.topic("stock", TopicConfig::partitions(1).compacted())?;
+    let table = stock.table_with(on_two_threads())?;
+    let pool = ThreadPoolBuilder::new().num_threads(4).build()?;
+    commit_keys(&store, &stock, 1)?;
+    let values = (0..KEYS).into_par_iter().map(|key| table.get(key.to_string()));
+    assert_eq!(pool.install(|| values.filter(|value| matches!(value, Ok(Some(_)))).count()), KEYS);
+
+    drop(table);
+    commit_keys(&store, &stock, 2)?;
+    let lengths = (0..16).into_par_iter().map(|_| stock.table_with(on_two_threads())?.len());
+    assert_eq!(pool.install(|| lengths.collect::<Result<Vec<_>, _>>())?, [KEYS; 16]);
+    Ok(())
+}
+
+#[test]
+fn calls_leave_no_thread_and_never_start_the_global_rayon_pool() -> Outcome {
+    if ran_in_child() {
+        return Ok(());
+    }
+    let threads = || fs::read_dir("/proc/self/task").expect("procfs").count();
+    let before = threads();
+    use_everything_in_a_new_directory();
+    eventually(|| threads() == before);
+    // This fails if the pool was started.
+    ThreadPoolBuilder::new().num_threads(1).build_global()?;
+    Ok(())
+}
+
+#[test]
+fn blocking_calls_work_in_a_tokio_task_with_no_other_thread() -> Outcome {
+    let runtime = tokio::runtime::Builder::new_current_thread().build()?;
+    Ok(runtime.block_on(runtime.spawn(async { use_everything_in_a_new_directory() }))?)
+}
+
+#[test]
+fn tokio_tasks_await_the_futures_of_one_store() -> Outcome {
+    let store = in_memory().open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1))?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build()?;
+    let mut tasks = Vec::new();
+    for number in 0..16 {
+        let store = store.clone();
+        let orders = orders.clone();
+        tasks.push(runtime.spawn(async move {
+            let name = number.to_string();
+            let offset = orders.append_async(0, &name, "appended").await?;
+            orders.wait_async(0, offset).await?;
+            let mut txn = store.producer_async(&name).await?.begin()?;
+            txn.set_position(&name, &orders, 0, number)?;
+            txn.commit_async().await?;
+            store.position_async(&name, &orders, 0).await
+        }));
+    }
+    for (number, task) in (0..).zip(tasks) {
+        assert_eq!(runtime.block_on(task)??, Some(number));
+    }
+    Ok(())
+}
+
+#[test]
+fn scoped_threads_share_the_handles_of_one_store() -> Outcome {
+    let store = in_memory().open(DIR)?;
+    let stock = store.topic("stock", TopicConfig::partitions(1).compacted())?;
+    let table = stock.table()?;
+    let producer = store.producer("shared")?;
+    let write_and_read = |key: &str| {
+        let mut txn = producer.begin()?;
+        txn.send(&stock, 0, key, key)?;
+        txn.commit()?;
+        table.get(key)
+    };
+    thread::scope(|scope| {
+        for key in ["a", "b", "c", "d"] {
+            scope.spawn(move || assert_eq!(write_and_read(key).unwrap().as_deref(), Some(key.as_bytes())));
+        }
+    });
+    assert_eq!(table.len()?, 4);
+    Ok(())
+}
+
+#[test]
+fn the_library_runs_under_the_system_call_filter_of_a_service() {
+    if !ran_in_child() {
+        as_system_service(use_everything_in_a_new_directory);
+    }
+}
+
+#[test]
+fn under_a_system_call_filter_a_load_still_tells_warm_from_cold() -> Outcome {
+    if ran_in_child() {
+        return Ok(());
+    }
+    let directory = tempfile::tempdir()?;
+    let store = Store::open(&directory)?;
+    store.producer("p")?;
+    store.close()?;
+    let load = |io| as_system_service(|| redrive::replay(directory.path())?.io(io).run());
+    assert_eq!(load(IoChoice::Pread)?.io, IoUsed::Pread);
+    assert_eq!(load(IoChoice::Mmap)?.io, IoUsed::Mmap);
+    if has_uring() {
+        assert_eq!(load(IoChoice::Uring)?.io, IoUsed::Uring);
+    }
+    let segment = File::open(directory.path().join("__transaction_state-0/00000000000000000000.log"))?;
+    // Overlayfs and tmpfs refuse reads that may not wait, and the answer there is that the state is unknown.
+    let file_system = nix::sys::statfs::fstatfs(&segment)?.filesystem_type();
+    if file_system == nix::sys::statfs::EXT4_SUPER_MAGIC && can_evict() {
+        assert_eq!(load(IoChoice::Auto)?.cache, Cache::Warm);
+        posix_fadvise(&segment, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
+        assert_eq!(load(IoChoice::Auto)?.cache, Cache::Cold);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_store_whose_lock_file_was_removed_still_excludes_others() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let store = Store::open(&directory)?;
+    fs::remove_file(directory.path().join(".lock"))?;
+    assert!(LogDir::open(Arc::new(FileSystem), directory.path())?.is_held());
+    for _ in 0..2 {
+        assert!(matches!(Store::open(&directory), Err(StoreError::Locked(_))));
+    }
+    store.close()?;
+    Ok(Store::open(&directory)?.close()?)
+}
