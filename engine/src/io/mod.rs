@@ -11,6 +11,7 @@
 //! prefix ([`Storage::copy_start`]). As with any memory mapping, this cannot cover writers that bypass this module:
 //! if one truncates a mapped file, reading the region raises SIGBUS.
 
+mod changes;
 mod compat;
 pub(crate) mod crash;
 mod direct;
@@ -24,6 +25,7 @@ mod preserving;
 mod region;
 pub(crate) mod storage;
 
+pub(crate) use changes::Changes;
 pub use direct::DirectFile;
 pub use file_cache::FileCache;
 pub(crate) use file_cache::SYNC_FAILED;

@@ -425,17 +425,28 @@ pub(crate) fn replace_file_with(
     path: &Path,
     write: &dyn Fn(&dyn WritableFile) -> io::Result<()>,
 ) -> Result<(), ReplaceError> {
+    replace_file_unsynced(storage, path, write)?;
+    match path.parent() {
+        Some(directory) => {
+            storage.sync_directory(directory).map_err(|source| ReplaceError { is_sync: true, source })
+        }
+        None => Ok(()),
+    }
+}
+
+/// Like [`replace_file_with`], but the caller syncs the directory. Until then, a power loss may bring back the old file.
+pub(crate) fn replace_file_unsynced(
+    storage: &dyn Storage,
+    path: &Path,
+    write: &dyn Fn(&dyn WritableFile) -> io::Result<()>,
+) -> Result<(), ReplaceError> {
     let temporary = temporary_path(path);
     let fault = |is_sync| move |source| ReplaceError { is_sync, source };
     remove_if_there(storage, &temporary).map_err(fault(false))?;
     let file = storage.create_file(&temporary).map_err(fault(false))?;
     write(&*file).map_err(fault(false))?;
     file.sync_data().map_err(fault(true))?;
-    storage.rename(&temporary, path).map_err(fault(false))?;
-    match path.parent() {
-        Some(directory) => storage.sync_directory(directory).map_err(fault(true)),
-        None => Ok(()),
-    }
+    storage.rename(&temporary, path).map_err(fault(false))
 }
 
 /// Atomically replaces a checkpoint in a partition's directory with the concatenated parts.

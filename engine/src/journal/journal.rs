@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::num::NonZero;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -14,6 +15,7 @@ use super::format::{Entry, FrameBuilder, LogEnd, LogEntry, Origin};
 use crate::error::Error;
 use crate::io::clone_error;
 use crate::machine::sync::{AtomicI64, AtomicU64, Event, Mutex, OnceLock};
+use crate::pool::map_on_threads;
 use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
 
@@ -232,14 +234,14 @@ impl Journal {
         }
     }
 
-    /// Syncs the logs and leaves a small file with their ends. No append may follow.
-    pub(crate) fn close(&self) -> Result<(), Error> {
+    /// Syncs the logs on `threads` threads, and leaves a small file with their ends. No append may follow.
+    pub(crate) fn close(&self, threads: NonZero<usize>) -> Result<(), Error> {
         let mut held = self.spare.lock();
         let Some(mut spare) = held.take() else { return Ok(()) };
         let closed = self.guard(|| {
             self.flush()?;
             let dirty = self.queue.lock().take_dirty();
-            sync_logs(&dirty)?;
+            sync_logs(&dirty, threads.get())?;
             spare.shrink(0)?;
             self.rotate(&mut spare, Origin::Close)?;
             spare.shrink(0)
@@ -292,7 +294,7 @@ impl Journal {
             // All of its frames are dirty, and appends need not wait for them.
             spare.sync()?;
         }
-        sync_logs(&dirty)
+        sync_logs(&dirty, 1)
     }
 
     fn start_file(
@@ -370,9 +372,10 @@ impl Queue {
     }
 }
 
-fn sync_logs(logs: &[Weak<dyn SyncedLog>]) -> Result<(), Error> {
+fn sync_logs(logs: &[Weak<dyn SyncedLog>], threads: usize) -> Result<(), Error> {
     logs.iter().filter_map(Weak::upgrade).for_each(|log| log.start_writeback());
-    logs.iter().filter_map(Weak::upgrade).try_for_each(|log| log.sync_segments())
+    let sync = |log: &Weak<dyn SyncedLog>| log.upgrade().map_or(Ok(()), |log| log.sync_segments());
+    map_on_threads(logs, threads, sync).into_iter().collect()
 }
 
 fn closed() -> Error {

@@ -1,7 +1,6 @@
 //! Appending to a log, as its leader and as a follower.
 
 use std::ops::Deref;
-use std::sync::atomic::Ordering;
 
 use super::epochs::NegativeEpoch;
 use super::log::{Failure, Log};
@@ -485,7 +484,7 @@ impl Log {
             self.roll_at(writer, first.base_offset.max(self.log_end_offset()), now_ms)?;
         }
         if self.core.is_synced()
-            && writer.is_directory_dirty.load(Ordering::Acquire)
+            && self.core.storage.is_sync_required()
             && self.durable_offset() == self.log_end_offset()
         {
             // The sync that this append starts has to open the directory.
@@ -553,7 +552,9 @@ impl Log {
             writer.active().segment().transactions_count().and_then(|count| {
                 let appended = writer.active().append_aborted(&aborted);
                 // The first entry creates the index file.
-                writer.is_directory_dirty.fetch_or(count == 0, Ordering::Release);
+                if count == 0 {
+                    self.core.storage.require_sync();
+                }
                 appended
             })
         };

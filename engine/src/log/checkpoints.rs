@@ -31,8 +31,9 @@ impl Log {
     /// As [`flush`](Self::flush), and [`Error::Closed`]. Failing to write the checkpoint file does not poison the log.
     pub fn checkpoint_recovery(&self, min_bytes: u64) -> Result<bool, Error> {
         self.write_deferred_snapshot()?;
-        // Its sync of the directory could take the error for a swap's renames, and would not poison the log.
-        self.with_segment_files(|| self.write_recovery_checkpoint(min_bytes))
+        let written = self.write_recovery_checkpoint(min_bytes);
+        self.core.notify();
+        written
     }
 
     fn write_recovery_checkpoint(&self, min_bytes: u64) -> Result<bool, Error> {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::log::Log;
 use crate::error::Error;
-use crate::io::Entry;
+use crate::io::{Entry, Storage};
 use crate::types::Offset;
 
 const PREFIX: &str = "redrive-compacting-";

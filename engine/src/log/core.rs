@@ -11,6 +11,7 @@ use nix::libc;
 use parking_lot::MutexGuard;
 
 use super::abort_counts::AbortCounts;
+use super::directory_storage::DirectoryStorage;
 use super::epochs::LeaderEpochFileCache;
 use super::offsets::{LogOffsets, PublishedOffsets};
 use super::state_files;
@@ -117,7 +118,7 @@ impl SegmentList {
 /// The part of a log that is not under the writer lock.
 #[derive(Debug)]
 pub(super) struct Core {
-    pub(super) storage: Arc<dyn Storage>,
+    pub(super) storage: Arc<DirectoryStorage>,
     pub(super) topic_partition: TopicPartition,
     pub(super) view: ArcSwap<SegmentList>,
     pub(super) decompressed_bytes_max: AtomicUsize,
@@ -140,8 +141,6 @@ pub(super) struct Core {
     is_deleted: AtomicBool,
     /// The base offsets of the segments that retention has taken from the view, until their removal is durable.
     pub(super) leaving_segments: Mutex<BTreeSet<Offset>>,
-    /// Whether the directory has unsynced creations or renames.
-    pub(super) is_directory_dirty: Arc<AtomicBool>,
     /// Leader epochs that are newer than their file. Locked last, and held while that file is written.
     pub(super) deferred_epochs: Arc<Mutex<Option<LeaderEpochFileCache>>>,
     /// Cleared when writing ends, because it may hold the log directory's lock.
@@ -211,13 +210,12 @@ pub(super) type Syncing<'c> = MutexGuard<'c, ()>;
 
 impl Core {
     pub(super) fn new(
-        storage: Arc<dyn Storage>,
+        storage: Arc<DirectoryStorage>,
         topic_partition: TopicPartition,
         view: SegmentList,
         offsets: LogOffsets,
         (recovery_point, durable): (Offset, Offset),
         abort_counts: AbortCounts,
-        is_directory_dirty: Arc<AtomicBool>,
     ) -> Self {
         let progress = Progress::new(topic_partition.clone(), durable);
         Self {
@@ -235,7 +233,6 @@ impl Core {
             is_lost: AtomicBool::new(false),
             is_deleted: AtomicBool::new(false),
             leaving_segments: Mutex::default(),
-            is_directory_dirty,
             deferred_epochs: Arc::default(),
             owner: Mutex::default(),
             syncing: Mutex::new(()),
@@ -492,15 +489,9 @@ impl Core {
         self.abort_counts.lock().get(base_offset)
     }
 
-    /// Syncs the directory if it is dirty. The caller must hold the sync lock.
+    /// Syncs the directory if records depend on its new names.
     pub(super) fn sync_names(&self, view: &SegmentList) -> Result<(), Error> {
-        if self.is_directory_dirty.swap(false, Ordering::AcqRel) {
-            self.storage
-                .sync_directory(&view.directory)
-                .map_err(Error::sync(&view.directory))
-                .inspect_err(|_| self.is_directory_dirty.store(true, Ordering::Release))?;
-        }
-        Ok(())
+        self.storage.sync_if_required(&view.directory)
     }
 
     pub(super) fn set_durable(&self, offset: Offset) {

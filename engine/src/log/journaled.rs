@@ -286,9 +286,10 @@ impl Core {
     /// The other segments were synced when they were rolled.
     fn sync_active(&self, _: &Syncing<'_>) -> Result<(), Error> {
         self.check_not_lost()?;
+        let view = self.view.load_full();
+        let Some(active) = view.segments.last().filter(|active| !active.is_synced()) else { return Ok(()) };
         self.syncs.fetch_add(1, Ordering::Relaxed);
-        let synced = self.view.load_full().segments.last().map_or(Ok(()), |active| active.sync_written());
-        synced.inspect_err(|error| self.fail_unless_transient(error))
+        active.sync_written().inspect_err(|error| self.fail_unless_transient(error))
     }
 }
 

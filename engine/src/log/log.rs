@@ -131,7 +131,12 @@ impl Log {
 
     /// The storage that holds the log.
     pub fn storage(&self) -> Arc<dyn Storage> {
-        Arc::clone(&self.core.storage)
+        Arc::clone(self.core.storage.inner())
+    }
+
+    /// The storage for a caller that syncs the partition directory, so that the log learns of a failure.
+    pub(crate) fn directory_storage(&self) -> Arc<dyn Storage> {
+        self.core.storage.clone()
     }
 
     /// The partition directory.
@@ -615,7 +620,7 @@ impl Log {
             let empty = Arc::clone(active.segment());
             writer.active = None;
             segments.pop();
-            writer.delete_segments(&*self.core.storage, &[empty], now_ms)?;
+            writer.delete_segments(&self.core.storage, &[empty], now_ms)?;
         } else {
             let sealed = active.seal_in_place()?;
             if self.core.recovery_point() >= base_offset {
@@ -640,20 +645,15 @@ impl Log {
             }
         }
         let config = SegmentConfig { segment_jitter_ms: jitter(writer.config.segment_jitter_ms), ..config };
-        let active = SegmentWriter::create(
-            Arc::clone(&self.core.storage),
-            &writer.directory,
-            base_offset,
-            config,
-            now_ms,
-        )?;
+        let active =
+            SegmentWriter::create(self.directory_storage(), &writer.directory, base_offset, config, now_ms)?;
         if defers_snapshot {
             *self.deferred_snapshot.lock() = Some(writer.producers.clone());
             writer.newest_snapshot = Some(base_offset);
         }
         segments.push(Arc::clone(active.segment()));
         writer.active = Some(active);
-        writer.is_directory_dirty.store(true, Ordering::Release);
+        self.core.storage.require_sync();
         self.publish(writer, segments);
         self.core.rolled();
         self.journal_segments()
@@ -674,8 +674,8 @@ impl Log {
         flushed
     }
 
-    /// Flushes the log, trims the index files and writes a producer snapshot. The log stays readable. A second call
-    /// does nothing.
+    /// Flushes the log, trims the index files and writes a producer snapshot. It syncs only the files that have changed.
+    /// The log stays readable. A second call does nothing.
     ///
     /// # Errors
     /// [`Error::Io`] or [`Error::Poisoned`]. The caller must then not write the clean shutdown marker.
@@ -688,20 +688,33 @@ impl Log {
             if writer.are_epochs_dirty {
                 writer.write_epochs(&*self.core.storage)?;
             }
-            self.core.flush_locked(&syncing, end)?;
-            if let Some(active) = writer.active.take() {
-                let last = active.close().inspect_err(|error| self.core.fail(error))?;
-                let view = self.core.view.load();
-                self.core.note_aborts(&syncing, &view, last.base_offset(), view.segments.len())?;
+            // Sealed first, so that one flush also covers the closing index entry and the trimmed lengths.
+            let active = writer.active();
+            let last = active.seal_in_place().inspect_err(|error| self.core.fail(error))?;
+            if let Err(error) = self.core.flush_locked(&syncing, end) {
+                // After a transient error the log stays open.
+                return active.unseal().and(Err(error));
             }
+            writer.active = None;
+            // That flush does nothing if the recovery point was at the end already.
+            last.flush()?;
+            let view = self.core.view.load();
+            self.core.note_aborts(&syncing, &view, last.base_offset(), view.segments.len())?;
+            let storage = &*self.core.storage;
             writer.producers.set_map_end_offset(end);
-            writer.take_snapshot(&*self.core.storage)?;
-            let directory = &writer.directory;
-            if writer.producers.is_large() {
-                // The next open would remove the snapshot of the previous close, and unlinking a large file is slow.
-                remove_stray_snapshots(&*self.core.storage, directory, &self.core.view.load().segments)?;
+            let is_due = writer.producers.is_snapshot_due(writer.newest_snapshot);
+            if is_due && !writer.has_recent_snapshot(&last, self.log_start_offset())? {
+                // This keeps the newest snapshot, and shares the new one's sync of the directory.
+                remove_stray_snapshots(storage, &writer.directory, &view.segments)?;
+                writer.take_snapshot(storage)?;
             }
-            self.core.storage.sync_directory(directory).map_err(Error::sync(directory))?;
+            if writer.producers.is_large() {
+                // The snapshot of the previous close is large, and no longer needed.
+                remove_stray_snapshots(storage, &writer.directory, &view.segments)?;
+            }
+            if storage.has_changed() {
+                storage.sync(&writer.directory)?;
+            }
             self.core.closed(&syncing, end);
             Ok(())
         });

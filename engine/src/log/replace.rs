@@ -81,7 +81,8 @@ impl Log {
             }
             let mut config = segment_config(&self.config(), 0);
             config.preallocate = false;
-            SegmentWriter::create_cleaned(self.storage(), &self.directory(), base_offset, config).map(Some)
+            SegmentWriter::create_cleaned(self.directory_storage(), &self.directory(), base_offset, config)
+                .map(Some)
         })
     }
 
@@ -204,13 +205,7 @@ impl Log {
     }
 
     fn sync_directory(&self) -> Result<(), Error> {
-        let directory = self.directory();
-        self.with_syncs(|_| self.core.storage.sync_directory(&directory).map_err(Error::sync(&directory)))?;
-        // Writing a snapshot or the leader epochs also syncs the directory, and may have taken the error for these
-        // renames. Such a thread fails the log before it releases its lock.
-        drop(self.lock());
-        drop(self.deferred_snapshot.lock());
-        self.core.check_not_lost()
+        self.with_syncs(|_| self.core.storage.sync(&self.directory()))
     }
 
     /// Takes the sync lock for one step, so that tickets complete between the steps.

@@ -5,7 +5,6 @@
 //!    gap.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use super::core::LogOwner;
 use super::log::Log;
@@ -148,7 +147,7 @@ impl Log {
             return Ok(None);
         };
         self.rename_to_deleted(&first, now_ms).inspect_err(|error| self.core.fail_unless_transient(error))?;
-        self.core.is_directory_dirty.store(true, Ordering::Release);
+        self.core.storage.require_sync();
         self.sync_names()?;
         self.core.leaving_segments.lock().remove(&first.base_offset());
         Ok(Some(first))

@@ -86,7 +86,7 @@ impl Log {
             // A crash before the last segment is truncated must leave no gap: from the end.
             let gone: Vec<_> = gone.iter().rev().cloned().collect();
             writer.active = None;
-            writer.delete_in_order(&*self.core.storage, &gone, now_ms)?;
+            writer.delete_in_order(&self.core.storage, &gone, now_ms)?;
             let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
             writer.active = Some(SegmentWriter::resume(Arc::clone(&segments[last]), config, now_ms)?);
         }
@@ -138,11 +138,11 @@ impl Log {
         if active.base_offset() <= log_start {
             return Ok(());
         }
-        let storage = Arc::clone(&self.core.storage);
+        let storage = self.directory_storage();
         let directory = &writer.directory;
         let config = segment_config(&writer.config, 0);
         let empty = SegmentWriter::create(storage, directory, log_start, config, now_ms)?.close()?;
-        self.core.storage.sync_directory(directory).map_err(Error::sync(directory))?;
+        self.core.storage.sync(directory)?;
         self.publish(writer, vec![empty, active]);
         Ok(())
     }
@@ -286,14 +286,9 @@ impl Log {
         writer.active = None;
         let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
         let create = |directory: &Path| {
-            let active = SegmentWriter::create(
-                Arc::clone(&self.core.storage),
-                directory,
-                offset,
-                config.clone(),
-                now_ms,
-            )?;
-            self.core.storage.sync_directory(directory).map_err(Error::sync(directory))?;
+            let active =
+                SegmentWriter::create(self.directory_storage(), directory, offset, config.clone(), now_ms)?;
+            self.core.storage.sync(directory)?;
             Ok::<_, Error>(active)
         };
         // Create the new segment first, so that the log does not restart at 0 after a crash, unless it would overlap
@@ -302,7 +297,7 @@ impl Log {
             || view.segments.iter().any(|segment| segment.base_offset() == offset);
         let early = if is_inside { None } else { Some(create(&writer.directory)?) };
         let gone: Vec<_> = view.segments.iter().rev().cloned().collect();
-        writer.delete_in_order(&*self.core.storage, &gone, now_ms)?;
+        writer.delete_in_order(&self.core.storage, &gone, now_ms)?;
         writer.producers.truncate_fully_and_start_at(offset);
         for snapshot in list_snapshots(&*self.core.storage, &writer.directory)? {
             remove_snapshot(&*self.core.storage, &writer.directory, snapshot)?;
@@ -317,7 +312,7 @@ impl Log {
             None => create(&writer.directory)?,
         };
         let directory = &writer.directory;
-        self.core.storage.sync_directory(directory).map_err(Error::sync(directory))?;
+        self.core.storage.sync(directory)?;
         // A segment of the same name as a deleted one that waits for its removal has files of its own.
         debug_assert!(gone.iter().all(|segment| segment.state() == SegmentFileState::Deleted));
         let segments = vec![Arc::clone(active.segment())];

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use super::config::LogConfig;
+use super::directory_storage::DirectoryStorage;
 use super::epochs::LeaderEpochFileCache;
 use super::recovery::CheckpointFile;
 use super::savepoints::Savepoints;
@@ -14,16 +14,20 @@ use super::validate::leader::LogValidator;
 use crate::batch::coordinator::CoordinatorBatches;
 use crate::error::Error;
 use crate::io::Storage;
-use crate::machine::sync::{AtomicBool, Mutex};
+use crate::machine::sync::Mutex;
 use crate::producer_state::{MarkerGroup, ProducerStateManager};
 use crate::segment::SegmentFileState;
 use crate::segment::config::SegmentConfig;
 use crate::segment::segment::Segment;
 use crate::segment::writer::{BatchFacts, SegmentWriter};
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// Descriptors needed to rewrite a segment: its four files and a temporary one.
 pub(super) const SEGMENT_DESCRIPTORS: usize = 5;
+
+/// A snapshot is recent if at most this many bytes follow it. Replaying them costs less than the two syncs of a new one.
+const RECENT_SNAPSHOT_BYTES: Threshold<u64> = Threshold::new(16 << 10, &[0, 300]);
 
 /// Whether a large append may bypass the log's journal, if it has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,8 +81,8 @@ pub(super) struct Writer {
     pub(super) all_truncations: u64,
     /// The offsets of the latest of those, newest first.
     pub(super) truncated_to: [Offset; 16],
-    /// Whether the directory has unsynced creations or renames.
-    pub(super) is_directory_dirty: Arc<AtomicBool>,
+    /// Whether an open or a close takes no snapshot while the newest one is recent.
+    pub(super) keeps_recent_snapshot: bool,
 }
 
 /// Loads the indexes before their files are deleted, for readers that still hold the segment. Errors are ignored.
@@ -141,17 +145,36 @@ impl Writer {
         Ok(())
     }
 
+    /// Whether the producer state at the log end can be left to a replay of the batches after the newest snapshot.
+    ///
+    /// There must be such a snapshot, because Kafka takes a cleanly closed log without any for one without producers. It
+    /// must be above the log start offset, or a load would ignore it, and in the active segment, which is never compacted.
+    pub(super) fn has_recent_snapshot(&self, active: &Segment, log_start: Offset) -> Result<bool, Error> {
+        let Some(snapshot) = self.newest_snapshot else { return Ok(false) };
+        if !self.keeps_recent_snapshot
+            || self.producers.is_large()
+            || snapshot <= log_start
+            || snapshot < active.base_offset()
+        {
+            return Ok(false);
+        }
+        match active.find(snapshot)? {
+            Some(first) => Ok(active.size() - first.position <= RECENT_SNAPSHOT_BYTES.get()),
+            None => Ok(false),
+        }
+    }
+
     /// Like [`delete_segments`](Self::delete_segments), but syncs each deletion before the next, so that a crash
     /// leaves no gap.
     pub(super) fn delete_in_order(
         &mut self,
-        storage: &dyn Storage,
+        storage: &DirectoryStorage,
         segments: &[Arc<Segment>],
         now_ms: i64,
     ) -> Result<(), Error> {
         for segment in segments {
             self.delete_segments(storage, std::slice::from_ref(segment), now_ms)?;
-            storage.sync_directory(&self.directory).map_err(Error::sync(&self.directory))?;
+            storage.sync(&self.directory)?;
         }
         Ok(())
     }
@@ -159,7 +182,7 @@ impl Writer {
     /// Renames the files of segments that readers no longer find, with their snapshots.
     pub(super) fn delete_segments(
         &mut self,
-        storage: &dyn Storage,
+        storage: &DirectoryStorage,
         segments: &[Arc<Segment>],
         now_ms: i64,
     ) -> Result<(), Error> {
@@ -169,7 +192,7 @@ impl Writer {
             state_files::remove_snapshot(storage, &self.directory, segment.base_offset())?;
             self.deleted.push((Arc::clone(segment), now_ms.saturating_add(self.config.file_delete_delay_ms)));
         }
-        self.is_directory_dirty.store(true, Ordering::Release);
+        storage.require_sync();
         Ok(())
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::error::Error;
-use crate::io::{WritableFile, clone_error};
+use crate::io::{Changes, WritableFile, clone_error};
 use crate::journal::{Journal, JournaledLog, SegmentSink};
 use crate::machine::sync::{AtomicU64, Mutex, OnceLock};
 use crate::threshold::Threshold;
@@ -39,6 +39,8 @@ pub(super) struct WriteBuffer {
     failure: Mutex<Option<io::Error>>,
     /// If set, the buffered bytes are in its queue instead.
     journal: OnceLock<Arc<Journal>>,
+    /// The writes and truncations of the file.
+    pub(super) changes: Changes,
 }
 
 impl WriteBuffer {
@@ -49,6 +51,7 @@ impl WriteBuffer {
             bytes: Mutex::default(),
             failure: Mutex::default(),
             journal: OnceLock::new(),
+            changes: Changes::unknown(),
         }
     }
 
@@ -129,7 +132,9 @@ impl WriteBuffer {
             file.allocate(position..allocated_for(end));
         }
         // A full disk may have taken some complete batches, which recovery would keep.
-        file.write_at(position, bytes).inspect_err(|_| _ = file.set_len(position))?;
+        let written = file.write_at(position, bytes).inspect_err(|_| _ = file.set_len(position));
+        self.changes.add();
+        written?;
         self.written.store(end, Ordering::Release);
         Ok(())
     }

@@ -10,7 +10,7 @@ use super::index::{AbortedTransaction, OffsetIndex, OffsetIndexEntry, TimeIndex,
 use super::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::error::Error;
 use crate::io::storage::{remove_if_there, replace_file};
-use crate::io::{FileChanged, Storage, WritableFile};
+use crate::io::{Changes, FileChanged, Storage, WritableFile};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
@@ -32,8 +32,18 @@ impl Location {
     }
 }
 
-/// An open file and its path.
-type NamedFile = (PathBuf, Arc<dyn WritableFile>);
+/// An index file that has changed. It can be synced without the lock on its [`IndexFiles`].
+pub(super) struct UnsyncedFile {
+    path: PathBuf,
+    file: Arc<dyn WritableFile>,
+    changes: Arc<Changes>,
+}
+
+impl UnsyncedFile {
+    pub(super) fn sync(&self) -> Result<(), Error> {
+        self.changes.sync(|| self.file.sync_data()).map_err(Error::sync(&self.path))
+    }
+}
 
 /// The file of an offset or time index.
 #[derive(Debug)]
@@ -43,6 +53,7 @@ struct IndexFile {
     file: Option<Arc<dyn WritableFile>>,
     /// Entries that are in the file.
     written: usize,
+    changes: Arc<Changes>,
 }
 
 /// The index files of a segment, each opened when it is first written to.
@@ -51,6 +62,7 @@ pub(super) struct IndexFiles {
     offset: IndexFile,
     time: IndexFile,
     transactions: Option<Arc<dyn WritableFile>>,
+    transaction_changes: Arc<Changes>,
     /// Transaction index entries that wait for the file to be opened, and the number of the first one.
     deferred: Option<(usize, Vec<AbortedTransaction>)>,
     buffer: Vec<u8>,
@@ -60,14 +72,24 @@ pub(super) struct IndexFiles {
 
 impl IndexFiles {
     pub(super) fn new() -> Self {
-        let file = |kind, entry_bytes| IndexFile { kind, entry_bytes, file: None, written: 0 };
+        let unknown = || Arc::new(Changes::unknown());
+        let file =
+            |kind, entry_bytes| IndexFile { kind, entry_bytes, file: None, written: 0, changes: unknown() };
         Self {
             offset: file(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES),
             time: file(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES),
             transactions: None,
+            transaction_changes: unknown(),
             deferred: None,
             buffer: Vec::new(),
             is_detached: false,
+        }
+    }
+
+    /// Records that the files were durable when the segment was opened.
+    pub(super) fn assume_found_synced(&self) {
+        for changes in [&self.offset.changes, &self.time.changes, &self.transaction_changes] {
+            changes.assume_found_synced();
         }
     }
 
@@ -196,7 +218,9 @@ impl IndexFiles {
         };
         self.buffer.clear();
         entries.iter().for_each(|entry| entry.encode(&mut self.buffer));
-        file.write_at(position, &self.buffer).map_err(|e| Error::io("write to", path())(e))
+        let written = file.write_at(position, &self.buffer);
+        self.transaction_changes.add();
+        written.map_err(|e| Error::io("write to", path())(e))
     }
 
     /// Leaves only `kept`, a prefix of its entries, in the transaction index.
@@ -213,6 +237,7 @@ impl IndexFiles {
             && self.deferred.is_none()
             && file.try_truncate(len).map_err(Error::io("truncate", path))?
         {
+            self.transaction_changes.add();
             return Ok(());
         }
         self.replace_transactions(storage, location, &kept.iter_from(0).collect::<Vec<_>>())
@@ -239,23 +264,28 @@ impl IndexFiles {
         Ok(())
     }
 
-    /// The existing index files, in the order in which Kafka syncs them.
-    pub(super) fn open_files(
+    /// The existing index files that need a sync, in the order in which Kafka syncs them.
+    pub(super) fn unsynced(
         &mut self,
         storage: &dyn Storage,
         location: &Location,
-    ) -> Result<Vec<NamedFile>, Error> {
-        let mut files = Vec::with_capacity(3);
-        for (file, kind) in [
-            (&mut self.offset.file, SegmentFileKind::OffsetIndex),
-            (&mut self.time.file, SegmentFileKind::TimeIndex),
-            (&mut self.transactions, SegmentFileKind::TransactionIndex),
+    ) -> Result<Vec<UnsyncedFile>, Error> {
+        let mut files = Vec::new();
+        for (file, changes, kind) in [
+            (&mut self.offset.file, &self.offset.changes, SegmentFileKind::OffsetIndex),
+            (&mut self.time.file, &self.time.changes, SegmentFileKind::TimeIndex),
+            (&mut self.transactions, &self.transaction_changes, SegmentFileKind::TransactionIndex),
         ] {
+            if changes.are_synced() {
+                continue;
+            }
             let path = location.path(kind);
             if file.is_none() {
                 *file = open_if_there(storage, &path)?;
             }
-            files.extend(file.clone().map(|file| (path, file)));
+            if let Some(file) = file {
+                files.push(UnsyncedFile { path, file: Arc::clone(file), changes: Arc::clone(changes) });
+            }
         }
         Ok(files)
     }
@@ -290,7 +320,9 @@ impl IndexFile {
                 let (file, is_new) = open_or_create(storage, &path())?;
                 if is_new {
                     let bytes = (capacity * self.entry_bytes) as u64;
-                    file.set_len(bytes).map_err(Error::io("extend", path()))?;
+                    let extended = file.set_len(bytes);
+                    self.changes.add();
+                    extended.map_err(Error::io("extend", path()))?;
                 }
                 self.file.insert(file)
             }
@@ -299,7 +331,9 @@ impl IndexFile {
             return Ok(());
         }
         let position = (self.written * self.entry_bytes) as u64;
-        file.write_at(position, entries).map_err(Error::io("write to", path()))?;
+        let written = file.write_at(position, entries);
+        self.changes.add();
+        written.map_err(Error::io("write to", path()))?;
         self.written += entries.len() / self.entry_bytes;
         Ok(())
     }
@@ -314,12 +348,25 @@ impl IndexFile {
         let path = || location.path(self.kind);
         let file = match &self.file {
             Some(file) => file,
-            None => self.file.insert(open_or_create(storage, &location.path(self.kind))?.0),
+            None => {
+                let (file, is_new) = open_or_create(storage, &path())?;
+                if is_new {
+                    self.changes.add();
+                }
+                self.file.insert(file)
+            }
+        };
+        let set_len = |operation, len| {
+            let resized = file.set_len(len);
+            self.changes.add();
+            resized.map_err(Error::io(operation, path()))
         };
         let used = (self.written * self.entry_bytes) as u64;
-        file.set_len(used).map_err(Error::io("truncate", path()))?;
+        if file.size().map_err(Error::io("get the size of", path()))? != used {
+            set_len("truncate", used)?;
+        }
         match capacity.map(|entries| (entries * self.entry_bytes) as u64) {
-            Some(bytes) if bytes > used => file.set_len(bytes).map_err(Error::io("extend", path())),
+            Some(bytes) if bytes > used => set_len("extend", bytes),
             _ => Ok(()),
         }
     }

@@ -8,7 +8,7 @@ use super::aborted::AbortedTransactions;
 use super::buffer::WriteBuffer;
 use super::config::SegmentConfig;
 use super::end::SegmentEnd;
-use super::files::{IndexFiles, Location, load_offset_index, load_time_index};
+use super::files::{IndexFiles, Location, UnsyncedFile, load_offset_index, load_time_index};
 use super::index::live::{LiveOffsetIndex, LiveTimeIndex};
 use super::index::{AbortedTransaction, IndexError, OffsetIndexEntry, TimeIndexEntry};
 use super::{SegmentFileKind, SegmentFileState};
@@ -652,7 +652,13 @@ impl Segment {
 
     /// Like [`sync`](Self::sync), but leaves coalesced appends in their buffer.
     pub(crate) fn sync_written(&self) -> Result<(), Error> {
-        self.log.sync_data().map_err(|e| Error::sync(self.path(SegmentFileKind::Log))(e))
+        let synced = self.buffer.changes.sync_if_needed(|| self.log.sync_data());
+        synced.map_err(|e| Error::sync(self.path(SegmentFileKind::Log))(e))
+    }
+
+    /// Whether [`sync_written`](Self::sync_written) has nothing to do.
+    pub(crate) fn is_synced(&self) -> bool {
+        self.buffer.changes.are_synced()
     }
 
     /// Starts writing dirty pages without waiting.
@@ -662,7 +668,7 @@ impl Segment {
         }
     }
 
-    /// Syncs the batches, then the indexes. Concurrent appends are allowed, but may not be included.
+    /// Syncs the batches, then the indexes, except for files that have not changed since their last sync. Concurrent appends are allowed, but may not be included.
     ///
     /// # Errors
     /// [`Error::Io`]. Treat everything written since the last successful sync as lost.
@@ -675,12 +681,9 @@ impl Segment {
         if files.is_detached {
             return Ok(());
         }
-        let open = files.open_files(&*self.storage, &self.location())?;
+        let unsynced = files.unsynced(&*self.storage, &self.location())?;
         drop(files);
-        for (path, file) in open {
-            file.sync_data().map_err(Error::sync(path))?;
-        }
-        Ok(())
+        unsynced.iter().try_for_each(UnsyncedFile::sync)
     }
 
     /// Renames the existing files to another state, such as `.deleted`, starting with the `.log` file. Readers are

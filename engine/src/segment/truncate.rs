@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::SegmentFileKind;
+use super::files::UnsyncedFile;
 use super::index::TimeIndexEntry;
 use super::segment::{Segment, TimestampOffset};
 use super::writer::SegmentWriter;
@@ -69,9 +70,7 @@ impl SegmentWriter {
         files.write(storage, &location, offset_index, time_index)?;
         files.keep_transactions(storage, &location, prefix.transactions()?)?;
         files.grow(storage, &location, offset_index.capacity(), time_index.capacity())?;
-        for (path, file) in files.open_files(storage, &location)? {
-            file.sync_data().map_err(Error::sync(path))?;
-        }
+        files.unsynced(storage, &location)?.iter().try_for_each(UnsyncedFile::sync)?;
         *prefix.files.lock() = files.detach();
         drop(files);
         self.segment = Arc::new(prefix);
@@ -173,6 +172,7 @@ impl Segment {
             }
             std::thread::sleep(Duration::from_millis(1));
         }
+        self.buffer.changes.add();
         self.sync().map(|()| true)
     }
 
@@ -184,7 +184,9 @@ impl Segment {
     pub(super) fn trim_log(&self) -> Result<(), Error> {
         let size = self.size();
         if self.file_size()? > size {
-            self.log.set_len(size).map_err(|e| self.io("truncate", e))?;
+            let truncated = self.log.set_len(size);
+            self.buffer.changes.add();
+            truncated.map_err(|e| self.io("truncate", e))?;
         } else {
             self.log.free_unused();
         }

@@ -162,6 +162,27 @@ impl SegmentWriter {
     /// [`Error::Io`]; [`Error::Corrupt`] if the last batches are unreadable; [`Error::Index`] if the last offset
     /// index entry does not match a batch, in which case the segment must be recovered.
     pub fn resume(segment: Arc<Segment>, config: SegmentConfig, now_ms: i64) -> Result<Self, Error> {
+        let writer = Self::resume_trimmed(segment, config, now_ms)?;
+        let segment = &writer.segment;
+        let offset_capacity = segment.offset_index()?.capacity();
+        let time_capacity = segment.time_index()?.capacity();
+        segment.files.lock().grow(&*segment.storage, &segment.location(), offset_capacity, time_capacity)?;
+        Ok(writer)
+    }
+
+    /// Like [`resume`](Self::resume), for a segment whose files are known to be durable. It changes none of them, so a
+    /// segment that gets no append needs no sync. The index files grow with their entries.
+    pub(crate) fn resume_synced(
+        segment: Arc<Segment>,
+        config: SegmentConfig,
+        now_ms: i64,
+    ) -> Result<Self, Error> {
+        segment.buffer.changes.assume_found_synced();
+        segment.files.lock().assume_found_synced();
+        Self::resume_trimmed(segment, config, now_ms)
+    }
+
+    fn resume_trimmed(segment: Arc<Segment>, config: SegmentConfig, now_ms: i64) -> Result<Self, Error> {
         let offset_index = segment.offset_index()?;
         let time_index = segment.time_index()?;
         let next_offset = segment.next_offset()?;
@@ -176,12 +197,12 @@ impl SegmentWriter {
         let bytes = config.index_bytes_max as usize;
         offset_index.resize(bytes);
         time_index.resize(bytes);
-        // Write buffered entries first, so that growing the files can discard everything after them.
+        // Write buffered entries first, so that trimming the files can discard everything after them.
         let location = segment.location();
         let mut files = segment.files.lock();
         files.close_transactions();
         files.write(&*segment.storage, &location, offset_index, time_index)?;
-        files.grow(&*segment.storage, &location, offset_index.capacity(), time_index.capacity())?;
+        files.trim(&*segment.storage, &location)?;
         drop(files);
         segment.log.reserve(config.segment_bytes_max.into());
         segment.begin_transactions()?;

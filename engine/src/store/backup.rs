@@ -186,9 +186,9 @@ fn record_sizes(journal: &Arc<Journal>, root: &LogManager, sources: &[Source]) -
     journal.start()?;
     if let Some(state) = root.logs().iter().find(|log| log.topic_partition().topic == TRANSACTION_STATE_TOPIC)
     {
-        create_witness(&*state.storage(), &state.directory())?;
+        create_witness(&*state.directory_storage(), &state.directory())?;
     }
-    journal.close()
+    journal.close(NonZero::<usize>::MIN)
 }
 
 fn write_checkpoint(

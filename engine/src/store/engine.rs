@@ -283,7 +283,10 @@ impl Engine {
         }
         let logs = root.logs();
         // No clean shutdown may be marked while a log depends on the journal.
-        let closed = context.journal.as_ref().map_or(Ok(()), |journal| journal.close());
+        let closed = context
+            .journal
+            .as_ref()
+            .map_or(Ok(()), |journal| journal.close(context.settings.recovery_threads));
         let closed = closed.and_then(|()| Arc::into_inner(root).map_or(Ok(()), |root| root.close(-1)));
         // Handles may outlive the store, and must not keep the directory locked or the sync threads alive.
         for log in logs {

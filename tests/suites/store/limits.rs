@@ -166,6 +166,7 @@ fn a_store_that_opens_on_a_full_disk_writes_again_after_deleting_a_topic() -> Ou
     let segment = disk.0.open_writable(&Path::new(DIR).join("big-0/00000000000000000000.log"))?;
     segment.write_at(segment.written(), &[0; 30])?;
     drop(segment);
+    disk.0.remove_file(&Path::new(DIR).join(".kafka_cleanshutdown"))?;
     disk.fill("other")?;
     let store = disk.open_store()?;
     let log = Arc::downgrade(store.broker().partition("big", 0)?.log());

@@ -24,6 +24,7 @@ mod producers;
 mod races;
 mod readers;
 mod services;
+mod short_lives;
 mod support;
 mod syncs;
 mod table_upkeep;

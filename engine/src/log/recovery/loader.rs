@@ -27,6 +27,7 @@ use crate::error::Error;
 use crate::io::{EntryKind, Storage};
 use crate::log::abort_counts::AbortCounts;
 use crate::log::core::{Core, SegmentList};
+use crate::log::directory_storage::DirectoryStorage;
 use crate::log::state_files::{
     forget_failed_sync, is_failed_sync_noted, note_if_failed_sync, read_epochs, remove_snapshot,
     snapshot_crc, write_epochs, write_producers,
@@ -35,7 +36,7 @@ use crate::log::validate::leader::LogValidator;
 use crate::log::writer::{DeferredSnapshot, Writer, can_rebuild_snapshot, jitter, segment_config};
 use crate::log::{Log, LogConfig, LogOffsets};
 use crate::machine::fork::Process;
-use crate::machine::sync::{AtomicBool, PoisoningMutex};
+use crate::machine::sync::PoisoningMutex;
 use crate::producer_state::{MarkerGroup, ProducerStateManager};
 use crate::segment::config::SegmentConfig;
 use crate::segment::recover::RecoveryError;
@@ -65,12 +66,16 @@ pub struct LogState {
 }
 
 /// The caller that opens a log.
-#[derive(Clone, Copy)]
-enum Opener {
+///
+/// With `resumes`, recovery starts at the recovery checkpoint, and the caller must have synced the log directory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Opener {
     /// It ignores a store's journal, and must therefore delete the witness file.
     Standalone,
-    /// It has dealt with the journal, and has left a witness file only if a store is opening.
+    /// A `LogManager`, which has applied and removed any journal.
     Manager { resumes: bool },
+    /// The `LogManager` of a store, which keeps its witness file. Its closes may leave a few batches after the snapshot.
+    Store { resumes: bool },
 }
 
 impl Log {
@@ -91,24 +96,17 @@ impl Log {
         config: LogConfig,
         state: &LogState,
     ) -> Result<(Self, LogRecovery), Error> {
+        config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
+        match storage.create_dir(directory) {
+            Ok(()) => {}
+            Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
+            Err(e) => return Err(Error::io("create", directory)(e)),
+        }
         Self::open_as(Opener::Standalone, storage, directory, topic_partition, config, state)
     }
 
-    /// Opens a log for a `LogManager`.
-    ///
-    /// With `resumes`, recovery starts at the recovery checkpoint, and the caller must have synced the log directory.
-    pub(crate) fn open_with(
-        storage: Arc<dyn Storage>,
-        directory: &Path,
-        topic_partition: TopicPartition,
-        config: LogConfig,
-        state: &LogState,
-        resumes: bool,
-    ) -> Result<(Self, LogRecovery), Error> {
-        Self::open_as(Opener::Manager { resumes }, storage, directory, topic_partition, config, state)
-    }
-
-    fn open_as(
+    /// Like [`open`](Self::open), for any caller, and only for a directory that exists.
+    pub(crate) fn open_as(
         opener: Opener,
         storage: Arc<dyn Storage>,
         directory: &Path,
@@ -116,13 +114,8 @@ impl Log {
         config: LogConfig,
         state: &LogState,
     ) -> Result<(Self, LogRecovery), Error> {
-        let resumes = matches!(opener, Opener::Manager { resumes: true });
+        let resumes = matches!(opener, Opener::Manager { resumes: true } | Opener::Store { resumes: true });
         config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
-        match storage.create_dir(directory) {
-            Ok(()) => {}
-            Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
-            Err(e) => return Err(Error::io("create", directory)(e)),
-        }
         // Kafka checkpoints the log start offset of every tiered partition.
         let may_be_tiered =
             state.log_start_offset.is_some() && topic_partition.topic != TRANSACTION_STATE_TOPIC;
@@ -148,6 +141,10 @@ impl Log {
 /// The state of a log while it is being opened.
 struct LogLoader {
     storage: Arc<dyn Storage>,
+    /// The same storage, with the state of the directory's syncs.
+    directory_storage: Arc<DirectoryStorage>,
+    /// Whether the log directory's marker says that the previous process has synced every file and name.
+    is_found_synced: bool,
     directory: PathBuf,
     config: LogConfig,
     segment_config: SegmentConfig,
@@ -189,8 +186,10 @@ impl LogLoader {
         let sync_had_failed = is_failed_sync_noted(&*storage, directory)?;
         // A failed sync rules out a clean shutdown.
         let state = LogState { clean_shutdown: state.clean_shutdown && !sync_had_failed, ..state };
-        let keeps_witness = matches!(opener, Opener::Manager { .. });
-        let (tidied, epochs_changed) = tidy_up(&storage, directory, may_be_tiered, keeps_witness)?;
+        let is_managed = !matches!(opener, Opener::Standalone);
+        let directory_storage = Arc::new(DirectoryStorage::new(storage));
+        let storage: Arc<dyn Storage> = directory_storage.clone();
+        let (tidied, epochs_changed) = tidy_up(&storage, directory, may_be_tiered, is_managed)?;
         let report = LogRecovery { tidied, epochs_changed, sync_had_failed, ..LogRecovery::default() };
         let epochs = read_epochs(&*storage, directory)?;
         let expiration_ms = config.producer_id_expiration_ms;
@@ -216,7 +215,7 @@ impl LogLoader {
             truncations: 0,
             all_truncations: 0,
             truncated_to: Default::default(),
-            is_directory_dirty: Arc::new(AtomicBool::new(true)),
+            keeps_recent_snapshot: matches!(opener, Opener::Store { .. }),
         };
         let segment_config = segment_config(&config, jitter(config.segment_jitter_ms));
         let segments = Vec::new();
@@ -225,6 +224,8 @@ impl LogLoader {
         let directory = directory.to_path_buf();
         Ok(Self {
             storage,
+            directory_storage,
+            is_found_synced: is_managed && state.clean_shutdown,
             directory,
             config,
             segment_config,
@@ -614,7 +615,7 @@ impl LogLoader {
         let gone: Vec<Arc<Segment>> = gone.into_iter().rev().collect();
         self.report.dropped.extend(gone.iter().rev().map(|segment| segment.base_offset()));
         self.delete_segments(&gone)?;
-        self.sync_directory()
+        self.directory_storage.sync(&self.directory)
     }
 
     /// Deletes segments together with their snapshots.
@@ -622,11 +623,7 @@ impl LogLoader {
         for segment in segments {
             self.snapshots.remove(&segment.base_offset());
         }
-        self.writer.delete_segments(&*self.storage, segments, self.state.now_ms)
-    }
-
-    fn sync_directory(&self) -> Result<(), Error> {
-        self.storage.sync_directory(&self.directory).map_err(Error::sync(&self.directory))
+        self.writer.delete_segments(&self.directory_storage, segments, self.state.now_ms)
     }
 
     /// Segments that were recovered may have other numbers of aborted transactions than were noted.
@@ -674,6 +671,7 @@ impl LogLoader {
         let config = self.segment_config.clone();
         self.note_aborts()?;
         let active = match self.segments.pop() {
+            Some(last) if self.is_found_synced => SegmentWriter::resume_synced(last, config, now_ms)?,
             Some(last) => SegmentWriter::resume(last, config, now_ms)?,
             None => SegmentWriter::create(storage, &self.directory, end, config, now_ms)?,
         };
@@ -694,7 +692,10 @@ impl LogLoader {
         if self.report.epochs_changed {
             write_epochs(&*self.storage, &self.directory, &self.writer.epochs)?;
         }
-        producer_state::remove_stray_snapshots(&*self.storage, &self.directory, &self.segments)?;
+        // A store leaves this to its next close that takes a snapshot, so that opening a log changes no name.
+        if !(self.is_found_synced && self.writer.keeps_recent_snapshot) {
+            producer_state::remove_stray_snapshots(&*self.storage, &self.directory, &self.segments)?;
+        }
         let high_watermark = self.state.high_watermark.unwrap_or(end).max(log_start).min(end);
         self.report.producers = rebuild_producers(
             &*self.storage,
@@ -708,7 +709,9 @@ impl LogLoader {
             end,
             "the producer state is not that of the log end"
         );
-        if !self.is_state_from_checkpoint {
+        let active = &self.segments[self.segments.len() - 1];
+        let has_snapshot = self.is_found_synced && self.writer.has_recent_snapshot(active, log_start)?;
+        if !self.is_state_from_checkpoint && !has_snapshot {
             self.writer.take_snapshot(&*self.storage)?;
         }
         let recovery_point =
@@ -723,7 +726,7 @@ impl LogLoader {
         };
         if self.report.sync_had_failed {
             // The names as well, those of segments that had no batch among them.
-            self.sync_directory()?;
+            self.directory_storage.sync(&self.directory)?;
             forget_failed_sync(&*self.storage, &self.directory)?;
         }
         let LogRecovery { dropped, was_reset, .. } = &self.report;
@@ -734,8 +737,11 @@ impl LogLoader {
         let is_durable = self.state.clean_shutdown || self.report.sync_had_failed;
         let synced = (recovery_point, if is_durable { end } else { recovery_point });
         let view = SegmentList::new(self.directory, self.segments);
-        let dirty = Arc::clone(&self.writer.is_directory_dirty);
-        let core = Core::new(self.storage, topic_partition, view, offsets, synced, self.abort_counts, dirty);
+        if !self.is_found_synced || self.directory_storage.has_changed() {
+            self.directory_storage.require_sync();
+        }
+        let core =
+            Core::new(self.directory_storage, topic_partition, view, offsets, synced, self.abort_counts);
         self.writer.deferred_epochs = Arc::clone(&core.deferred_epochs);
         let log = Log {
             core: Arc::new(core),

@@ -12,6 +12,7 @@ mod temporary_files;
 
 pub(super) use cleaned_transactions::{forget_cleaned, forget_cleaned_in_snapshots};
 pub use loader::LogState;
+pub(crate) use loader::Opener;
 pub use producer_state::ProducerReport;
 pub(super) use producer_state::{
     Extent, check_transaction_indexes, producers_at, rebuild_producers, remove_stray_snapshots,

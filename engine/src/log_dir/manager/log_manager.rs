@@ -10,18 +10,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::directories::create_directory;
-use crate::cold::ColdCollect;
+use super::inactive::InactiveLog;
+use super::offset_checkpoints::{CheckpointFile, Entries, OffsetCheckpoints, read_checkpoint};
 use crate::error::Error;
-use crate::io::storage::{read_small, remove_if_there, replace_file};
-use crate::io::{FileLock, Storage};
+use crate::io::Storage;
+use crate::io::storage::{exists, read_small, remove_if_there, replace_file};
 use crate::log::core::LogOwner;
-use crate::log::{Log, LogConfig, LogRecovery, LogState};
+use crate::log::{Log, LogConfig, LogRecovery, LogState, Opener};
 use crate::log_dir::JournalRecovery;
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
 use crate::log_dir::files::layout::{
-    CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
+    CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
 };
-use crate::log_dir::files::{CleanShutdown, OffsetCheckpoint, PartitionMetadata, Uuid, layout};
+use crate::log_dir::files::{CleanShutdown, PartitionMetadata, Uuid, layout};
 use crate::log_dir::view::{LogDir, Notice, NoticeKind, PartitionDir, lock_root, refuse_symlink};
 use crate::machine::fork::Process;
 use crate::machine::sync::{AtomicUsize, Mutex, ReentrantMutex, RwLock};
@@ -30,7 +31,7 @@ use crate::types::{Offset, TopicPartition};
 
 /// Options for opening a [`LogManager`].
 pub struct OpenOptions<'a> {
-    /// Threads that recover partitions (`num.recovery.threads.per.data.dir`).
+    /// Threads that open, recover and close partitions (`num.recovery.threads.per.data.dir`).
     pub threads: NonZero<usize>,
     /// The settings of each partition.
     pub config: &'a (dyn Fn(&TopicPartition) -> LogConfig + Sync),
@@ -86,7 +87,7 @@ pub struct LogManager {
     notices: Vec<Notice>,
     /// The recovery points, log start offsets and high watermarks of partitions that are not open, which are written
     /// back unchanged.
-    kept: Mutex<[BTreeMap<TopicPartition, Offset>; 3]>,
+    kept: Mutex<[Entries; 3]>,
     /// Deleted partitions that the checkpoint files may still name.
     pub(super) stale: Mutex<BTreeSet<TopicPartition>>,
     /// Checkpointed log start offsets at or below the first local segment, which tiered partitions need. Each is paired
@@ -95,90 +96,13 @@ pub struct LogManager {
     /// Serialises reopening and deleting.
     pub(crate) reopening: ReentrantMutex<()>,
     was_clean: bool,
-    pub(crate) points: Arc<OffsetCheckpoints>,
+    pub(super) points: Arc<OffsetCheckpoints>,
+    /// The `-delete` logs whose crash recovery waits for the close, by which time most are removed.
+    unrecovered: Vec<InactiveLog>,
+    /// The threads that open and close logs.
+    threads: usize,
     /// The process that opened the directory.
     process: Process,
-}
-
-/// The checkpoints as last written. Every log holds a reference, which keeps the directory locked.
-#[derive(Debug)]
-pub(crate) struct OffsetCheckpoints {
-    storage: Arc<dyn Storage>,
-    path: PathBuf,
-    /// Also held while the log start offsets and high watermarks are written.
-    recovery_points: Mutex<CheckpointFile>,
-    /// The first dirty offset of each partition, open or not.
-    cleaner_offsets: Mutex<CheckpointFile>,
-    _lock: FileLock,
-}
-
-#[derive(Debug, Default)]
-struct CheckpointFile {
-    entries: BTreeMap<TopicPartition, Offset>,
-    /// Whether the file may have other entries. It stays set after a failed write, so that a retry writes again.
-    is_outdated: bool,
-}
-
-impl OffsetCheckpoints {
-    /// Keeps new partitions from inheriting the offsets of deleted ones.
-    pub(crate) fn forget_cleaner_offsets(&self, partitions: &[TopicPartition]) -> Result<(), Error> {
-        let mut file = self.cleaner_offsets.lock();
-        for partition in partitions {
-            file.is_outdated |= file.entries.remove(partition).is_some();
-        }
-        self.update(CLEANER_OFFSETS, &mut file)
-    }
-
-    /// Writes a file if it is outdated.
-    fn update(&self, name: &str, file: &mut CheckpointFile) -> Result<(), Error> {
-        if file.is_outdated {
-            self.write(name, &file.entries)?;
-            file.is_outdated = false;
-        }
-        Ok(())
-    }
-
-    fn write(&self, name: &str, entries: &BTreeMap<TopicPartition, Offset>) -> Result<(), Error> {
-        let entries = entries.iter().map(|(partition, offset)| (partition.clone(), *offset)).collect();
-        let checkpoint = OffsetCheckpoint { entries, repeated: Vec::new() };
-        let path = self.path.join(name);
-        replace_file(&*self.storage, &path, checkpoint.encode().as_bytes()).map_err(Error::replace(path))
-    }
-}
-
-impl LogOwner for OffsetCheckpoints {
-    fn lower_recovery_point(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
-        let mut file = self.recovery_points.lock();
-        file.is_outdated |= lower(&mut file.entries, partition, offset);
-        self.update(RECOVERY_POINTS, &mut file)
-    }
-
-    fn lower_cleaner_offset(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
-        let mut file = self.cleaner_offsets.lock();
-        file.is_outdated |= lower(&mut file.entries, partition, offset);
-        self.update(CLEANER_OFFSETS, &mut file)
-    }
-
-    fn lower_log_start(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
-        let _writing = self.recovery_points.lock();
-        let mut entries = read_checkpoint(&*self.storage, &self.path.join(LOG_STARTS))?;
-        lower(&mut entries, partition, offset);
-        // Also if it is low enough, because the attempt that lowered it may have failed to sync.
-        if entries.contains_key(partition) { self.write(LOG_STARTS, &entries) } else { Ok(()) }
-    }
-
-    fn stored_log_start(&self, partition: &TopicPartition) -> Result<Option<Offset>, Error> {
-        let _writing = self.recovery_points.lock();
-        let entries = read_checkpoint(&*self.storage, &self.path.join(LOG_STARTS))?;
-        // The attempt that wrote the file may have failed to sync its name.
-        self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))?;
-        Ok(Some(entries.get(partition).copied().unwrap_or(Offset(0))))
-    }
-}
-
-/// Returns whether the entry changed.
-fn lower(entries: &mut BTreeMap<TopicPartition, Offset>, partition: &TopicPartition, offset: Offset) -> bool {
-    entries.get_mut(partition).filter(|entry| **entry > offset).map(|entry| *entry = offset).is_some()
 }
 
 /// The recovery that [`LogManager::open`] performed.
@@ -225,7 +149,7 @@ impl LogManager {
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
     ) -> Result<(Self, LogDirRecovery), Error> {
-        Self::open_with(storage, path, options, check, false, &mut |dir| {
+        Self::open_with(storage, path, options, check, Opener::Manager { resumes: false }, &mut |dir| {
             JournalRecovery::take_over(dir, false)
         })
     }
@@ -242,7 +166,7 @@ impl LogManager {
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
     ) -> Result<(Self, LogDirRecovery), Error> {
-        Self::open_with(storage, path, options, check, true, &mut |dir| {
+        Self::open_with(storage, path, options, check, Opener::Manager { resumes: true }, &mut |dir| {
             JournalRecovery::take_over(dir, false)
         })
     }
@@ -253,7 +177,7 @@ impl LogManager {
         path: &Path,
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
-        resumes: bool,
+        opener: Opener,
         prepare: &mut dyn FnMut(&LogDir) -> Result<(), Error>,
     ) -> Result<(Self, LogDirRecovery), Error> {
         create_directory(&*storage, path)?;
@@ -290,7 +214,7 @@ impl LogManager {
             refuse_symlink(&*storage, path)?;
             check(partition)?;
             let config = (options.config)(name);
-            Log::open_with(Arc::clone(&storage), path, name.clone(), config, &state_of(name), resumes)
+            Log::open_as(opener, Arc::clone(&storage), path, name.clone(), config, &state_of(name))
         });
         let mut recovery = LogDirRecovery { was_clean, ..LogDirRecovery::default() };
         let mut logs = BTreeMap::new();
@@ -323,12 +247,9 @@ impl LogManager {
             entries
         });
         let mut notices = found.notices().to_vec();
-        for notice in notices.iter_mut().filter(|_| !was_clean) {
-            match recover_inactive(&storage, &notice.path, &mut kept, options) {
-                Ok(None) => {}
-                Ok(Some(kind)) => notice.kind = kind,
-                Err(error) => notice.kind = NoticeKind::InactiveFailed(error.to_string()),
-            }
+        let mut unrecovered = Vec::new();
+        if !was_clean {
+            unrecovered = recover_inactive(&storage, &mut notices, &mut kept, options, opener);
         }
         tracing::info!(
             ?path,
@@ -352,13 +273,8 @@ impl LogManager {
             logs.get(partition).is_none_or(|log: &Arc<Log>| *offset <= log.log_end_offset())
         });
         let is_outdated = cleaner_offsets.len() < known;
-        let points = OffsetCheckpoints {
-            storage: Arc::clone(&storage),
-            path: path.clone(),
-            recovery_points: Mutex::default(),
-            cleaner_offsets: Mutex::new(CheckpointFile { entries: cleaner_offsets, is_outdated }),
-            _lock: lock,
-        };
+        let cleaner_offsets = CheckpointFile { entries: cleaner_offsets, is_outdated };
+        let points = OffsetCheckpoints::new(Arc::clone(&storage), path.clone(), cleaner_offsets, lock);
         points.update(CLEANER_OFFSETS, &mut points.cleaner_offsets.lock())?;
         let root = Self {
             storage,
@@ -373,6 +289,8 @@ impl LogManager {
             stale: Mutex::default(),
             was_clean,
             points: Arc::new(points),
+            unrecovered,
+            threads: options.threads.get(),
             process: Process::current(),
         };
         root.checkpoint()?;
@@ -437,7 +355,7 @@ impl LogManager {
         let mut logs = self.logs.write();
         if let Some(log) = logs.get(partition) {
             if let Some(topic_id) = topic_id {
-                self.keep_topic_id(&log.directory(), topic_id)?;
+                self.keep_topic_id(log, topic_id)?;
             }
             return Ok(Arc::clone(log));
         }
@@ -458,13 +376,13 @@ impl LogManager {
         }
         if self.stale.lock().contains(partition) {
             // Drops the entries of an earlier partition with this name.
-            self.write_checkpoints(&logs)?;
+            self.write_checkpoints(&logs, 1)?;
         }
         self.points.forget_cleaner_offsets(std::slice::from_ref(partition))?;
         let state = LogState { clean_shutdown: true, now_ms, ..LogState::default() };
         let (log, _) = Log::open(Arc::clone(&self.storage), &path, partition.clone(), config, &state)?;
         if let Some(topic_id) = topic_id {
-            self.keep_topic_id(&path, topic_id)?;
+            self.keep_topic_id(&log, topic_id)?;
         }
         log.set_checkpoint_owner(Arc::clone(&self.points) as _);
         let log = Arc::new(log);
@@ -520,13 +438,14 @@ impl LogManager {
     }
 
     /// Writes `partition.metadata`, or checks the existing one.
-    pub(crate) fn keep_topic_id(&self, directory: &Path, topic_id: Uuid) -> Result<(), Error> {
+    pub(crate) fn keep_topic_id(&self, log: &Log, topic_id: Uuid) -> Result<(), Error> {
+        let directory = log.directory();
         let path = directory.join("partition.metadata");
         match read_small(&*self.storage, &path, PARTITION_METADATA_BYTES_MAX) {
             Ok(bytes) => match PartitionMetadata::parse(&bytes) {
                 Ok(found) if found.topic_id == topic_id => Ok(()),
                 Ok(found) => Err(Error::InconsistentTopicId {
-                    path: directory.to_path_buf(),
+                    path: directory,
                     expected: topic_id.to_string(),
                     found: found.topic_id.to_string(),
                 }),
@@ -534,21 +453,21 @@ impl LogManager {
             },
             Err(e) if e.kind() == ErrorKind::NotFound => {
                 let text = PartitionMetadata { version: 0, topic_id }.encode();
-                replace_file(&*self.storage, &path, text.as_bytes()).map_err(Error::replace(path))
+                replace_file(&*log.directory_storage(), &path, text.as_bytes()).map_err(Error::replace(path))
             }
             Err(e) => Err(Error::io("read", path)(e)),
         }
     }
 
     /// Checkpoints recovery points, log start offsets and high watermarks. Preserves the entries of partitions that are
-    /// not open, and the log start offsets of tiered partitions.
+    /// not open, and the log start offsets of tiered partitions. A file that would not change is not written.
     ///
     /// # Errors
     /// [`Error::Io`]
     pub fn checkpoint(&self) -> Result<(), Error> {
         self.check_process()?;
         let logs = self.logs.read().clone();
-        self.write_checkpoints(&logs)
+        self.write_checkpoints(&logs, 1)
     }
 
     /// Drops the checkpoint entries of partitions that are not open and were deleted, which would pass for lost ones.
@@ -565,7 +484,11 @@ impl LogManager {
         self.checkpoint()
     }
 
-    fn write_checkpoints(&self, logs: &BTreeMap<TopicPartition, Arc<Log>>) -> Result<(), Error> {
+    fn write_checkpoints(
+        &self,
+        logs: &BTreeMap<TopicPartition, Arc<Log>>,
+        threads: usize,
+    ) -> Result<(), Error> {
         for log in logs.values().filter(|log| log.log_start_offset() > log.recovery_point()) {
             // A log must not end before its start after a power failure. A failed flush poisons the log.
             let _ = log.flush(log.log_start_offset());
@@ -584,11 +507,7 @@ impl LogManager {
             }
             files[2].insert(partition.clone(), log.high_watermark());
         }
-        let [recovery_points, log_starts, high_watermarks] = files;
-        *recovery_file = CheckpointFile { entries: recovery_points, is_outdated: true };
-        self.points.update(RECOVERY_POINTS, &mut recovery_file)?;
-        self.points.write(LOG_STARTS, &log_starts)?;
-        self.points.write(HIGH_WATERMARKS, &high_watermarks)?;
+        self.points.write_offsets(&mut recovery_file, files, threads)?;
         self.stale.lock().retain(|partition| logs.contains_key(partition));
         Ok(())
     }
@@ -616,28 +535,36 @@ impl LogManager {
         Ok(true)
     }
 
-    /// Syncs and closes every log, writes the checkpoints and then the clean-shutdown marker, and releases the lock.
+    /// Closes the logs in parallel, writes the checkpoints and then the clean-shutdown marker, and releases the lock.
     /// The marker is withheld if a log could not be recovered after an unclean shutdown.
     ///
     /// # Errors
     /// The first failure, after every log was tried. The next startup then runs recovery.
     pub fn close(self, broker_epoch: i64) -> Result<(), Error> {
         self.check_process()?;
-        let mut result = Ok(());
-        for log in self.logs() {
-            result = result.and(log.close());
-        }
-        result = result.and(self.checkpoint());
-        result?;
-        let is_unrecovered = |notice: &Notice| {
-            matches!(notice.kind, NoticeKind::InactiveFailed(_)) && self.storage.resolve(&notice.path).is_ok()
-        };
-        if self.failed.is_empty() && !self.notices.iter().any(is_unrecovered) || self.was_clean {
+        let closed = map_on_threads(&self.logs(), self.threads, |log| log.close());
+        let logs = self.logs.read().clone();
+        let checkpointed = self.write_checkpoints(&logs, self.threads);
+        closed.into_iter().collect::<Result<(), Error>>()?;
+        checkpointed?;
+        if self.was_clean || self.failed.is_empty() && self.finish_inactive_recovery() {
             let path = self.path.join(CLEAN_SHUTDOWN);
             let text = CleanShutdown::encode(broker_epoch);
             replace_file(&*self.storage, &path, text.as_bytes()).map_err(Error::replace(path))?;
         }
         Ok(())
+    }
+
+    /// Recovers the deleted logs that are still there, and returns whether no inactive log needs recovery any more.
+    fn finish_inactive_recovery(&self) -> bool {
+        let is_failed = |kind: &NoticeKind| matches!(kind, NoticeKind::InactiveFailed(_));
+        // A directory that cannot be examined counts as present.
+        let is_there = |path: &Path| exists(&*self.storage, path).unwrap_or(true);
+        if self.notices.iter().any(|notice| is_failed(&notice.kind) && is_there(&notice.path)) {
+            return false;
+        }
+        let has_failed = |log: &InactiveLog| is_there(&log.path) && is_failed(&log.recover(&self.storage));
+        !map_on_threads(&self.unrecovered, self.threads, has_failed).contains(&true)
     }
 }
 
@@ -664,51 +591,33 @@ pub fn check_duplicates<'r>(roots: impl IntoIterator<Item = &'r LogManager>) -> 
     Ok(())
 }
 
-/// Recovers and closes a `-future`, `-stray` or `-delete` log; `None` for any other path. The clean-shutdown marker covers
-/// these logs too: a broker would load a torn future log unchecked, and promote it.
+/// Recovers the inactive logs among `notices` in parallel, and puts the results there. A store removes its deleted logs soon,
+/// so those are returned instead.
 fn recover_inactive(
     storage: &Arc<dyn Storage>,
-    path: &Path,
-    [recovery_points, log_starts, high_watermarks]: &mut [BTreeMap<TopicPartition, Offset>; 3],
+    notices: &mut [Notice],
+    entries: &mut [Entries; 3],
     options: &OpenOptions<'_>,
-) -> Result<Option<NoticeKind>, Error> {
-    let Some(name) = path.file_name().and_then(|name| DirectoryName::parse(name.to_str()?)) else {
-        return Ok(None);
-    };
-    refuse_symlink(&**storage, path)?;
-    let partition = name.topic_partition;
-    let is_future = name.state == DirectoryState::Future;
-    // Only a future log has checkpoint entries. The others merely have to load, which depends on their last segment.
-    let mut state = LogState {
-        recovery_point: Offset(i64::MAX),
-        may_reset: options.may_reset,
-        now_ms: options.now_ms,
-        ..LogState::default()
-    };
-    if is_future {
-        state.recovery_point = recovery_points.get(&partition).copied().unwrap_or_default().max(Offset(0));
-        state.log_start_offset = log_starts.get(&partition).copied().filter(|start| start.0 >= 0);
+    opener: Opener,
+) -> Vec<InactiveLog> {
+    let state = LogState { may_reset: options.may_reset, now_ms: options.now_ms, ..LogState::default() };
+    let mut due = Vec::new();
+    let mut postponed = Vec::new();
+    for notice in notices {
+        match InactiveLog::new(&notice.path, entries, options.config, state) {
+            Some(log) if log.is_deleted() && matches!(opener, Opener::Store { .. }) => postponed.push(log),
+            Some(log) => due.push((log, notice)),
+            None => {}
+        }
     }
-    let (log, report) =
-        Log::open(Arc::clone(storage), path, partition.clone(), (options.config)(&partition), &state)?;
-    log.close()?;
-    let end = log.log_end_offset();
-    if is_future {
-        lower(recovery_points, &partition, end);
-        lower(high_watermarks, &partition, end);
+    let results = map_on_threads(&due, options.threads.get(), |(log, _)| log.recover(storage));
+    for ((log, notice), result) in due.into_iter().zip(results) {
+        if let NoticeKind::InactiveRecovered { end, .. } = result {
+            log.lower_entries(end, entries);
+        }
+        notice.kind = result;
     }
-    Ok(Some(NoticeKind::InactiveRecovered { end, was_truncated: report.lost_records() }))
-}
-
-fn read_checkpoint(storage: &dyn Storage, path: &Path) -> Result<BTreeMap<TopicPartition, Offset>, Error> {
-    match read_small(storage, path, CHECKPOINT_BYTES_MAX) {
-        Ok(bytes) => match OffsetCheckpoint::parse(&bytes) {
-            Ok(checkpoint) => Ok(checkpoint.entries.into_iter().cold_collect()),
-            Err(fault) => Err(Error::Checkpoint { path: path.to_path_buf(), reason: fault.to_string() }),
-        },
-        Err(e) if e.kind() == ErrorKind::NotFound => Ok(BTreeMap::new()),
-        Err(e) => Err(Error::io("read", path)(e)),
-    }
+    postponed
 }
 
 /// Opens the partitions in parallel and reports progress.

@@ -1,7 +1,9 @@
 //! Writing to a log directory while holding its lock.
 
 mod directories;
+mod inactive;
 mod log_manager;
+mod offset_checkpoints;
 mod retention;
 mod stopped_log;
 

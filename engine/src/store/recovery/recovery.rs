@@ -36,7 +36,7 @@ use crate::error::Error;
 use crate::io::storage::exists;
 use crate::io::{FileCache, Storage};
 use crate::journal::Journal;
-use crate::log::{Log, read_epochs};
+use crate::log::{Log, Opener, read_epochs};
 use crate::log_dir::{self, JournalRecovery, LogDir, LogManager, OpenOptions};
 use crate::pool::map_on_threads;
 use crate::store::broker::requests::Requests;
@@ -115,7 +115,14 @@ pub(crate) fn open_root(
         progress: None,
     };
     let storage = Arc::new(FileCache::new(Arc::clone(&options.storage), settings.open_files_max));
-    let (root, _) = LogManager::open_with(storage, path, &open, &|_| Ok(()), resumes, &mut before_recovery)?;
+    let (root, _) = LogManager::open_with(
+        storage,
+        path,
+        &open,
+        &|_| Ok(()),
+        Opener::Store { resumes },
+        &mut before_recovery,
+    )?;
     let root = root.into_complete()?;
     phases.finish("logs");
     let Prepared { interrupted, plan, unused_from } = prepared;

@@ -62,7 +62,8 @@ pub(crate) fn write(context: &Context, earlier: &[Partition], first_new: &Log) -
     earlier.iter().try_for_each(|partition| partition.watch(partition.log().sync()))?;
     let path = first_new.directory().join(FILE);
     let text = OffsetCheckpoint { entries, repeated: Vec::new() }.encode();
-    Ok(replace_file(&*first_new.storage(), &path, text.as_bytes()).map_err(Error::replace(&path))?)
+    Ok(replace_file(&*first_new.directory_storage(), &path, text.as_bytes())
+        .map_err(Error::replace(&path))?)
 }
 
 /// The offsets of the addition that began with this log, if one did.

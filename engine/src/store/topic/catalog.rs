@@ -251,7 +251,7 @@ impl Catalog {
             // `create` would recover a log that has failed, without the journal and the partition that use it.
             let log = match root.log(&partition) {
                 Some(log) => {
-                    config.id.map_or(Ok(()), |id| root.keep_topic_id(&log.directory(), id))?;
+                    config.id.map_or(Ok(()), |id| root.keep_topic_id(&log, id))?;
                     log
                 }
                 None => root.create(&partition, config.id, log_config.clone(), context.now_ms())?,

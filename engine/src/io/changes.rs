@@ -1,0 +1,53 @@
+//! Knowing whether a file or directory needs a sync.
+
+use std::sync::atomic::Ordering;
+
+use crate::machine::sync::AtomicU64;
+
+/// Counts the changes to one file or directory, and how many of them a sync has covered.
+///
+/// A flag would not do: while one thread's sync runs, another thread must not take the changes for durable.
+#[derive(Debug)]
+pub(crate) struct Changes {
+    made: AtomicU64,
+    synced: AtomicU64,
+}
+
+impl Changes {
+    /// For a file that another process may have left unsynced.
+    pub(crate) fn unknown() -> Self {
+        Self { made: AtomicU64::new(1), synced: AtomicU64::new(0) }
+    }
+
+    pub(crate) fn none() -> Self {
+        Self { made: AtomicU64::new(0), synced: AtomicU64::new(0) }
+    }
+
+    /// Counts a change. Call it after the change, also if that has failed.
+    pub(crate) fn add(&self) {
+        self.made.fetch_add(1, Ordering::AcqRel);
+    }
+
+    pub(crate) fn are_synced(&self) -> bool {
+        let made = self.made.load(Ordering::Acquire);
+        self.synced.load(Ordering::Acquire) >= made
+    }
+
+    /// Calls `sync`. If that succeeds, the changes from before the call count as synced.
+    pub(crate) fn sync<E>(&self, sync: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
+        let made = self.made.load(Ordering::Acquire);
+        sync()?;
+        self.synced.fetch_max(made, Ordering::AcqRel);
+        Ok(())
+    }
+
+    /// Like [`sync`](Self::sync), but does nothing if all changes are synced.
+    pub(crate) fn sync_if_needed<E>(&self, sync: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
+        if self.are_synced() { Ok(()) } else { self.sync(sync) }
+    }
+
+    /// Resolves [`unknown`](Self::unknown): the other process had synced the file. Later changes still count.
+    pub(crate) fn assume_found_synced(&self) {
+        self.synced.fetch_max(1, Ordering::AcqRel);
+    }
+}

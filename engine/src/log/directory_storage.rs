@@ -1,0 +1,161 @@
+//! The owner of the syncs of one partition directory.
+//!
+//! A log syncs its directory for rolls, swaps, truncations, snapshots and leader epochs, from several threads. The kernel
+//! may report a failure to only one of them, although it has lost the names of all. So every such sync passes through one
+//! [`DirectoryStorage`], which runs them one at a time and repeats the first failure to every later caller.
+
+use std::ffi::OsStr;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use nix::libc;
+
+use crate::error::Error;
+use crate::io::{Changes, Entry, Storage, StorageFile, WritableFile, clone_error};
+use crate::machine::sync::Mutex;
+
+/// The storage through which an open log and its segments reach their directory, and no other.
+#[derive(Debug)]
+pub(crate) struct DirectoryStorage {
+    inner: Arc<dyn Storage>,
+    /// Every creation, rename and removal.
+    all: Changes,
+    /// The changes that records depend on, such as a new segment.
+    required: Changes,
+    /// The first failure of a sync. Locked during each sync.
+    failure: Mutex<Option<io::Error>>,
+}
+
+impl DirectoryStorage {
+    pub(super) fn new(inner: Arc<dyn Storage>) -> Self {
+        Self { inner, all: Changes::none(), required: Changes::none(), failure: Mutex::new(None) }
+    }
+
+    /// The storage below this one, for other directories and for files that need no sync of the directory.
+    pub(super) fn inner(&self) -> &Arc<dyn Storage> {
+        &self.inner
+    }
+
+    /// Makes the next sync of records include the names that the directory has now.
+    pub(super) fn require_sync(&self) {
+        self.all.add();
+        self.required.add();
+    }
+
+    pub(super) fn is_sync_required(&self) -> bool {
+        !self.required.are_synced()
+    }
+
+    /// Whether any name has changed since the last sync.
+    pub(super) fn has_changed(&self) -> bool {
+        !self.all.are_synced()
+    }
+
+    pub(super) fn sync_if_required(&self, path: &Path) -> Result<(), Error> {
+        if self.is_sync_required() { self.sync(path) } else { Ok(()) }
+    }
+
+    pub(super) fn sync(&self, path: &Path) -> Result<(), Error> {
+        self.sync_directory(path).map_err(Error::sync(path))
+    }
+
+    /// Counts a change, unless its error shows that there was no such file.
+    fn changed<T>(&self, result: io::Result<T>) -> io::Result<T> {
+        if !matches!(&result, Err(error) if error.kind() == io::ErrorKind::NotFound) {
+            self.all.add();
+        }
+        result
+    }
+}
+
+impl Storage for DirectoryStorage {
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        let mut failure = self.failure.lock();
+        if let Some(failure) = &*failure {
+            return Err(clone_error(failure));
+        }
+        let synced = self.all.sync(|| self.required.sync(|| self.inner.sync_directory(path)));
+        // Without a descriptor the sync has not started, and can be repeated.
+        if let Err(error) = &synced
+            && !matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
+        {
+            *failure = Some(clone_error(error));
+        }
+        synced
+    }
+
+    fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
+        self.changed(self.inner.create_file(path))
+    }
+
+    fn copy_start(&self, from: &Path, to: &Path, len: u64) -> io::Result<Arc<dyn WritableFile>> {
+        self.changed(self.inner.copy_start(from, to, len))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.changed(self.inner.rename(from, to))
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.changed(self.inner.remove_file(path))
+    }
+
+    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
+        self.inner.list(directory)
+    }
+
+    fn list_some_lengths(
+        &self,
+        directory: &Path,
+        needs_len: &dyn Fn(&OsStr) -> bool,
+    ) -> io::Result<Vec<Entry>> {
+        self.inner.list_some_lengths(directory, needs_len)
+    }
+
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        self.inner.resolve(path)
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
+        self.inner.open(path)
+    }
+
+    fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
+        self.inner.open_writable(path)
+    }
+
+    fn is_locked(&self, path: &Path) -> io::Result<bool> {
+        self.inner.is_locked(path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::io::crash::{CrashFault, CrashStorage};
+
+    #[test]
+    fn a_failed_sync_is_repeated_to_every_later_caller() {
+        let disk = CrashStorage::new(0);
+        let directory = DirectoryStorage::new(Arc::new(disk.clone()));
+        let root = Path::new("/");
+        directory.require_sync();
+        disk.set_fault(disk.operations(), CrashFault::Io);
+        assert!(directory.sync_directory(root).is_err());
+        disk.sync_directory(root).expect("the disk reports a failure once");
+        assert!(directory.sync_if_required(root).is_err_and(|error| error.is_failed_sync()));
+        assert!(directory.sync_directory(root).is_err());
+    }
+
+    #[test]
+    fn any_sync_covers_the_required_names() {
+        let disk = CrashStorage::new(0);
+        let directory = DirectoryStorage::new(Arc::new(disk.clone()));
+        directory.create_file(Path::new("/cache")).unwrap();
+        assert!(directory.has_changed() && !directory.is_sync_required());
+        directory.require_sync();
+        directory.sync_directory(Path::new("/")).unwrap();
+        assert!(!directory.has_changed() && !directory.is_sync_required());
+    }
+}

@@ -1,0 +1,180 @@
+//! The four checkpoint files of a log directory: recovery points, log start offsets, high watermarks and cleaner offsets.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::cold::ColdCollect;
+use crate::error::Error;
+use crate::io::storage::{read_small, replace_file, replace_file_unsynced};
+use crate::io::{FileLock, Storage};
+use crate::log::core::LogOwner;
+use crate::log_dir::files::OffsetCheckpoint;
+use crate::log_dir::files::layout::{
+    CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
+};
+use crate::machine::sync::{AtomicBool, Mutex};
+use crate::pool::map_on_threads;
+use crate::types::{Offset, TopicPartition};
+
+pub(super) type Entries = BTreeMap<TopicPartition, Offset>;
+
+/// The checkpoints as last written. Every log holds a reference, which keeps the directory locked.
+#[derive(Debug)]
+pub(crate) struct OffsetCheckpoints {
+    storage: Arc<dyn Storage>,
+    path: PathBuf,
+    /// Also held while the log start offsets and high watermarks are written.
+    pub(super) recovery_points: Mutex<CheckpointFile>,
+    /// The first dirty offset of each partition, open or not.
+    pub(super) cleaner_offsets: Mutex<CheckpointFile>,
+    /// Whether a write has failed since [`write_offsets`](Self::write_offsets). A file that looks right may then not be durable.
+    has_failed_write: AtomicBool,
+    _lock: FileLock,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct CheckpointFile {
+    pub(super) entries: Entries,
+    /// Whether the file may have other entries. It stays set after a failed write, so that a retry writes again.
+    pub(super) is_outdated: bool,
+}
+
+impl OffsetCheckpoints {
+    /// The caller has synced the directory, so the files in it are durable.
+    pub(super) fn new(
+        storage: Arc<dyn Storage>,
+        path: PathBuf,
+        cleaner_offsets: CheckpointFile,
+        lock: FileLock,
+    ) -> Self {
+        Self {
+            storage,
+            path,
+            recovery_points: Mutex::default(),
+            cleaner_offsets: Mutex::new(cleaner_offsets),
+            has_failed_write: AtomicBool::new(false),
+            _lock: lock,
+        }
+    }
+
+    /// Replaces the files of recovery points, log start offsets and high watermarks, except those that are unchanged. They
+    /// share one sync of the directory. `recovery_file` is the content of the caller's lock on `recovery_points`.
+    pub(super) fn write_offsets(
+        &self,
+        recovery_file: &mut CheckpointFile,
+        [recovery_points, log_starts, high_watermarks]: [Entries; 3],
+        threads: usize,
+    ) -> Result<(), Error> {
+        let rewrites_all = self.has_failed_write.swap(false, Ordering::AcqRel);
+        let mut changed = Vec::new();
+        for (name, entries) in [
+            (RECOVERY_POINTS, &recovery_points),
+            (LOG_STARTS, &log_starts),
+            (HIGH_WATERMARKS, &high_watermarks),
+        ] {
+            let path = self.path.join(name);
+            let bytes = encode(entries).into_bytes();
+            if rewrites_all
+                || !read_small(&*self.storage, &path, bytes.len()).is_ok_and(|stored| stored == bytes)
+            {
+                changed.push((path, bytes));
+            }
+        }
+        *recovery_file = CheckpointFile { entries: recovery_points, is_outdated: true };
+        if !changed.is_empty() {
+            self.replace_all(&changed, threads)
+                .inspect_err(|_| self.has_failed_write.store(true, Ordering::Release))?;
+        }
+        recovery_file.is_outdated = false;
+        Ok(())
+    }
+
+    fn replace_all(&self, files: &[(PathBuf, Vec<u8>)], threads: usize) -> Result<(), Error> {
+        let replaced = map_on_threads(files, threads, |(path, bytes)| {
+            replace_file_unsynced(&*self.storage, path, &|file| file.write_at(0, bytes))
+                .map_err(Error::replace(path))
+        });
+        replaced.into_iter().collect::<Result<(), Error>>()?;
+        self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))
+    }
+
+    /// Keeps new partitions from inheriting the offsets of deleted ones.
+    pub(crate) fn forget_cleaner_offsets(&self, partitions: &[TopicPartition]) -> Result<(), Error> {
+        let mut file = self.cleaner_offsets.lock();
+        for partition in partitions {
+            file.is_outdated |= file.entries.remove(partition).is_some();
+        }
+        self.update(CLEANER_OFFSETS, &mut file)
+    }
+
+    /// Writes a file if it is outdated.
+    pub(super) fn update(&self, name: &str, file: &mut CheckpointFile) -> Result<(), Error> {
+        if file.is_outdated {
+            self.write(name, &file.entries)?;
+            file.is_outdated = false;
+        }
+        Ok(())
+    }
+
+    fn write(&self, name: &str, entries: &Entries) -> Result<(), Error> {
+        let path = self.path.join(name);
+        let replaced = replace_file(&*self.storage, &path, encode(entries).as_bytes());
+        replaced
+            .map_err(Error::replace(path))
+            .inspect_err(|_| self.has_failed_write.store(true, Ordering::Release))
+    }
+}
+
+fn encode(entries: &Entries) -> String {
+    let entries = entries.iter().map(|(partition, offset)| (partition.clone(), *offset)).collect();
+    OffsetCheckpoint { entries, repeated: Vec::new() }.encode()
+}
+
+impl LogOwner for OffsetCheckpoints {
+    fn lower_recovery_point(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
+        let mut file = self.recovery_points.lock();
+        file.is_outdated |= lower(&mut file.entries, partition, offset);
+        self.update(RECOVERY_POINTS, &mut file)
+    }
+
+    fn lower_cleaner_offset(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
+        let mut file = self.cleaner_offsets.lock();
+        file.is_outdated |= lower(&mut file.entries, partition, offset);
+        self.update(CLEANER_OFFSETS, &mut file)
+    }
+
+    fn lower_log_start(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
+        let _writing = self.recovery_points.lock();
+        let mut entries = read_checkpoint(&*self.storage, &self.path.join(LOG_STARTS))?;
+        lower(&mut entries, partition, offset);
+        // Also if it is low enough, because the attempt that lowered it may have failed to sync.
+        if entries.contains_key(partition) { self.write(LOG_STARTS, &entries) } else { Ok(()) }
+    }
+
+    fn stored_log_start(&self, partition: &TopicPartition) -> Result<Option<Offset>, Error> {
+        let _writing = self.recovery_points.lock();
+        let entries = read_checkpoint(&*self.storage, &self.path.join(LOG_STARTS))?;
+        // The attempt that wrote the file may have failed to sync its name.
+        self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))?;
+        Ok(Some(entries.get(partition).copied().unwrap_or(Offset(0))))
+    }
+}
+
+/// Returns whether the entry changed.
+pub(super) fn lower(entries: &mut Entries, partition: &TopicPartition, offset: Offset) -> bool {
+    entries.get_mut(partition).filter(|entry| **entry > offset).map(|entry| *entry = offset).is_some()
+}
+
+pub(super) fn read_checkpoint(storage: &dyn Storage, path: &Path) -> Result<Entries, Error> {
+    match read_small(storage, path, CHECKPOINT_BYTES_MAX) {
+        Ok(bytes) => match OffsetCheckpoint::parse(&bytes) {
+            Ok(checkpoint) => Ok(checkpoint.entries.into_iter().cold_collect()),
+            Err(fault) => Err(Error::Checkpoint { path: path.to_path_buf(), reason: fault.to_string() }),
+        },
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(BTreeMap::new()),
+        Err(e) => Err(Error::io("read", path)(e)),
+    }
+}
