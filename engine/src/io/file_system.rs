@@ -196,7 +196,7 @@ impl StorageFile for OpenFile {
         }
         let region = self.borrow(0..len)?;
         // With huge pages in the page cache, scanning a warm file takes few page faults.
-        self.mapped.advise(Advice::HugePage, 0..len);
+        self.mapped.advise_all(Advice::HugePage);
         Ok(region)
     }
 

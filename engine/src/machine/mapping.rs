@@ -168,6 +168,13 @@ impl MappedFile {
         }
     }
 
+    /// Like [`advise`](Self::advise), for a lasting hint. On a part, it would split the mapping in two for `vm.max_map_count`.
+    pub(crate) fn advise_all(&self, advice: Advice) {
+        if let Some(map) = self.map.load_full() {
+            let _ = map.raw.advise(advice);
+        }
+    }
+
     /// Borrows a non-empty range. It stays immutable while any part of this handle is alive.
     pub(crate) fn part(&self, range: Range<u64>) -> io::Result<MappedPart> {
         if range.is_empty() {
