@@ -3,6 +3,9 @@
 //! A page's `sh` blocks and the `$ ` lines of its `console` blocks run in order in one shell, next to a copy of
 //! `tests/fixtures`. Each must exit with 0, or with N if it ends in `# exits N`. The `cargo` lines are run by `.ci`.
 //! Commands in `text` blocks need a broker, so only their flags are checked here.
+//!
+//! The guide's commands name a broker's directory, [`LOG_DIR`]. A sample directory takes its place: `kafka-logs`, or the one
+//! that the page last named in a line `<!-- sample: NAME -->`.
 
 use redrive_tests::scale::scratch_dir;
 use std::collections::HashMap;
@@ -10,6 +13,18 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::{env, fs, io};
+
+const LOG_DIR: &str = "/var/lib/kafka/data";
+
+/// Commands that create the sample directories from files that Kafka wrote.
+const UNPACK_SAMPLES: [&str; 6] = [
+    "cp -r tests/fixtures/txn-state-50 kafka-logs",
+    "tar -xf tests/fixtures/offsets.tar.zst && mv offsets-4.4/data groups",
+    "tar -xf tests/fixtures/corpus.tar.zst ./data-{hanging,compacted-0-before}/data ./unclean-torn-data/data",
+    "mv data-hanging/data stuck",
+    "mv data-compacted-0-before/data topics",
+    "mv unclean-torn-data/data crashed && mkdir crashed/lost+found",
+];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -19,7 +34,7 @@ fn read(page: &Path) -> String {
     fs::read_to_string(page).unwrap_or_else(|error| panic!("{}: {error}", page.display()))
 }
 
-/// The pages of a directory, by name. That puts a guide's `README.md` first.
+/// The pages of a directory, by name.
 fn pages(directory: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(root().join(directory)).expect(directory);
     let mut pages: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
@@ -34,17 +49,27 @@ fn manual() -> impl Iterator<Item = PathBuf> {
 }
 
 fn commands(page: &str) -> Vec<String> {
-    let (page, mut block, mut commands) = (page.replace("\\\n", ""), "", Vec::new());
+    let mut block = "";
+    let mut sample = "kafka-logs";
+    let mut commands = Vec::new();
+    let page = page.replace("\\\n", "");
     for line in page.lines().map(str::trim) {
-        match (line.strip_prefix("```"), block) {
-            (Some(language), _) => block = language,
-            (None, "sh") => commands.push(line),
-            (None, "console") => commands.extend(line.strip_prefix("$ ")),
-            _ => {}
+        if let Some(name) = line.strip_prefix("<!-- sample: ") {
+            sample = name.trim_end_matches(" -->");
         }
+        let line = match (line.strip_prefix("```"), block) {
+            (Some(language), _) => {
+                block = language;
+                continue;
+            }
+            (None, "sh") => Some(line),
+            (None, "console") => line.strip_prefix("$ "),
+            _ => None,
+        };
+        commands.extend(line.map(|command| command.replace(LOG_DIR, sample)));
     }
     commands.retain(|line| !line.is_empty() && !line.starts_with('#') && !line.starts_with("cargo "));
-    commands.into_iter().map(str::to_owned).collect()
+    commands
 }
 
 fn run(commands: &[String], directory: &Path) -> Output {
@@ -64,8 +89,9 @@ fn run(commands: &[String], directory: &Path) -> Output {
         .expect("bash")
 }
 
-fn check(pages: &[PathBuf]) {
-    let commands: Vec<_> = pages.iter().flat_map(|page| commands(&read(page))).collect();
+fn check(setup: &[&str], pages: &[PathBuf]) {
+    let setup = setup.iter().map(|command| (*command).to_owned());
+    let commands: Vec<_> = setup.chain(pages.iter().flat_map(|page| commands(&read(page)))).collect();
     assert!(commands.iter().any(|command| command.starts_with("redrive ")), "{commands:?}");
     let scratch = scratch_dir().expect("a directory");
     let tests = scratch.path().join("tests");
@@ -78,7 +104,7 @@ fn check(pages: &[PathBuf]) {
 
 #[test]
 fn readme_commands_run() {
-    check(&[root().join("README.md")]);
+    check(&[], &[root().join("README.md")]);
 }
 
 #[test]
@@ -89,8 +115,7 @@ fn the_commands_of_the_operators_guide_run() {
         writeln!(io::stderr(), "skipped: the runbook needs zstd: {error}").expect("stderr");
         return;
     }
-    // The first page unpacks the sample data for the others.
-    check(&pages("docs/operating"));
+    check(&UNPACK_SAMPLES, &pages("docs/operating"));
 }
 
 #[test]
