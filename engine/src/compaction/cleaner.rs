@@ -48,9 +48,12 @@ impl Cleaner {
     /// the bytes read or written, about every 1 MiB, and may block or cancel.
     ///
     /// Each group of segments is replaced atomically. An interrupted pass does not advance the first dirty offset.
+    /// After an I/O error before the first rename, the output is deleted. A failed sync of the directory, or any error from the
+    /// first rename on, [poisons](Log::is_poisoned) the log.
     ///
     /// Cost: one read of the log up to the end of the range, then batch headers and retained data. Memory: the key map,
     /// 2 bits per dirty record and up to 20 MiB.
+    /// Disk space: the old and the new copy of one group of segments.
     ///
     /// # Errors
     /// - [`Error::Cancelled`] if `pace` cancels or the log is truncated, or if the range ends above the last stable

@@ -8,12 +8,20 @@
 //! | sweep | filters every batch up to the end of that range | `cleanInto`, `filterTo` |
 //! | replace | swaps the new segments in | `replaceSegments` |
 //!
-//! Superseded and aborted records are deleted. Tombstones, and markers of transactions with no remaining data, are
-//! deleted after `delete.retention.ms`. Offsets never change. An emptied batch keeps its header if that is needed to
-//! rebuild producer state.
+//! # Rules
 //!
-//! Unchanged segments are not rewritten. The active segment and offsets from the last stable offset onward are never
-//! compacted.
+//! | item | retained |
+//! |---|---|
+//! | keyed record | until a later record with its key is in a closed segment, below the last stable offset |
+//! | tombstone | likewise, or for `delete.retention.ms` after the first pass that sees it |
+//! | aborted record, record without a key | until the next pass |
+//! | transaction marker | while any of its data remains, and then like a tombstone; a [`Store`](crate::Store) may remove it sooner |
+//! | a producer's last batch | always, if only as an empty header, to preserve its sequence and epoch |
+//! | the last batch below the high watermark | likewise |
+//!
+//! Offsets never change. A pass skips the active segment, everything from the last stable offset on, and records younger than
+//! `min.compaction.lag.ms`. A log is due when its dirty ratio exceeds `min.cleanable.dirty.ratio`, or when its oldest dirty record is
+//! older than `max.compaction.lag.ms`. A pass rewrites only the segments that change, and merges small neighbours.
 
 mod by_keys;
 mod by_positions;

@@ -19,6 +19,10 @@ pub struct CleaningRange {
 pub struct CleanerConfig {
     /// Size of the key map (`log.cleaner.dedupe.buffer.size` divided by `log.cleaner.threads`). Three keys take 64
     /// bytes. Default 128 MiB.
+    ///
+    /// The map grows on demand, to at most 31 bytes per dirty offset. If it fills, or after 2²⁷ records, the rest of the log
+    /// waits for the next pass. It stores 128-bit keyed hashes, because comparing keys would mean reading and decompressing older
+    /// records again. Collisions cannot be crafted, and have a probability of 2⁻¹²⁶ per pair.
     pub dedupe_buffer_bytes: usize,
     /// `log.cleaner.io.buffer.load.factor`: the map's maximum load, above 0 and at most 1. Default 0.9.
     pub load_factor: f64,

@@ -6,6 +6,14 @@ use super::group_commit::GroupCommit;
 ///
 /// In all modes except [`PageCache`](Self::PageCache), reads and the high watermark cover only synced data, so a
 /// record that a reader has seen cannot disappear.
+///
+/// - A process crash loses no completed append in any mode, except an append with a pending ticket under
+///   [write coalescing](crate::log::Log::set_write_coalescing) or in a [`Store`](crate::Store)'s journal.
+/// - After a power loss, the log is a prefix of what was appended, in whole, unchanged batches. The exception is `PageCache`, where,
+///   as in Kafka, a segment can survive the tail of the previous segment and leave an offset gap.
+/// - An append whose write fails is invisible, both to readers and after a restart.
+/// - A failed append may be present, wholly or in part, if the failure came after the write (in the sync, the transaction index, or
+///   a later segment of the same append), or if the process died during it. Retrying is safe for idempotent producers and for markers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durability {
     /// Kafka's default: an append is complete once it is in the page cache, and durability comes from replication.

@@ -23,6 +23,9 @@ impl Log {
     /// Writes no checkpoint, and returns false, unless the active segment has grown by `min_bytes` since the last one.
     ///
     /// Once a log with over 1,024 producers has a checkpoint, its rolls leave their producer snapshot to the next call.
+    /// After a crash before that call, redrive or Kafka rebuilds the snapshot from the previous one and the sealed segment. A
+    /// restart loads idle producers from the checkpoint, without decoding them. It loads the newest snapshot instead if the
+    /// checkpoint is damaged or missing, or if Kafka or an earlier release has appended since.
     ///
     /// Cost: up to seven syncs, of which five delay tickets. The file has 46 bytes per producer, or
     /// [far fewer](crate::producer_state::ProducerStateManager) if there are many. Appends can run concurrently.

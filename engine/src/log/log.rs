@@ -40,10 +40,29 @@ const EXPIRATION_PAUSE: Duration = Duration::from_micros(100);
 /// Writes are serialized by a lock. Reads do not take that lock and are zero-copy: they use an immutable list of
 /// segments and return bytes of mapped files.
 ///
+/// [`set_durability`](Self::set_durability) sets the guarantee that an append gives.
+///
+/// # Failures
+///
 /// After a failed write or sync, the log rejects changes with [`Error::Poisoned`] until it is reopened, but stays
-/// readable. An operation that fails only because a file cannot be opened, as with EMFILE, can be retried unless it
-/// was already half done; see [`is_poisoned`](Self::is_poisoned). [`set_durability`](Self::set_durability) sets the
-/// guarantee that an append gives.
+/// readable. A full disk, a read-only file system or a missing directory gives [`Error::Io`], and after a full disk, earlier
+/// appends can still become durable. A failed sync fails the waiting tickets.
+///
+/// An operation that fails only because a file cannot be opened, as with EMFILE, can be retried. It
+/// [poisons](Self::is_poisoned) the log only in the middle of a change: during a truncation, a segment swap or a close, between
+/// a synced append and its directory sync, or while coalesced or journaled appends are written. A failed recovery, truncation
+/// or creation can be repeated, in the same process or after a restart.
+///
+/// # Resources
+///
+/// On ext4, an active segment of 1 MiB or more gets its blocks ahead of the appends (`fallocate` with `FALLOC_FL_KEEP_SIZE`),
+/// which makes them faster. The file's length and bytes are the same as Kafka's, but `du` shows up to an eighth more, and at most
+/// 8 MiB. A roll, a clean shutdown or crash recovery frees the rest. If the disk is too full for this, appends allocate their own
+/// blocks.
+///
+/// The active segment's indexes are in memory, at 8 bytes per offset entry and 12 per time entry. Other indexes are loaded on
+/// first use and stay loaded. Each segment holds up to four file descriptors, unless the storage is a
+/// [`FileCache`](crate::io::FileCache).
 #[derive(Debug)]
 pub struct Log {
     pub(super) core: Arc<Core>,
@@ -86,6 +105,8 @@ impl Log {
     /// They then wait in a buffer of at most 1 MiB until the next sync or read. A completed ticket guarantees the same as
     /// without coalescing. However, a process crash can lose appends whose tickets are pending, and a failed write, as on
     /// a full disk, fails all pending tickets instead of one append.
+    ///
+    /// A [`Store`](crate::Store) coalesces only if it is replicated, because otherwise its journal combines writes.
     pub fn set_write_coalescing(&self, is_on: bool) {
         self.lock().coalesces = is_on;
     }
@@ -216,7 +237,7 @@ impl Log {
         self.lock().epochs.clone()
     }
 
-    /// A copy of the producer state.
+    /// A copy of the producer state. The copy is cheap, but its `entries` decodes every producer.
     pub fn producer_state(&self) -> ProducerStateManager {
         self.lock().producers.clone()
     }

@@ -23,8 +23,17 @@ impl Log {
     /// Bytes that readers already hold stay valid: the last remaining segment is copied if a snapshot, region or loaded
     /// map holds it, and otherwise truncated in place.
     ///
+    /// A transaction whose marker is truncated is open again, unless compaction has already removed its records, because the leader
+    /// may no longer have that marker. To find such transactions, a truncation that removes whole segments reads the remaining
+    /// producer snapshots.
+    ///
+    /// Cost: producer state is rebuilt from one of two copies in memory, which are taken every 1 MiB of appends or every 16 KiB per
+    /// producer, whichever is more. Removing producers' batches from before both copies replays the batch headers since the last
+    /// producer snapshot, as in Kafka. So does removing batches from before a restart, unless they follow the recovery checkpoint.
+    ///
     /// # Errors
     /// [`Error::NegativeOffset`]; [`Error::Io`]; [`Error::Checkpoint`] for a malformed checkpoint of log start offsets.
+    /// The log is then truncated in part or not at all, and its start offset may be lower than before.
     pub fn truncate_to(&self, offset: Offset, now_ms: i64) -> Result<bool, Error> {
         check_offset(offset)?;
         self.change_segments(|writer| {

@@ -40,6 +40,12 @@ use crate::types::Offset;
 /// }
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+///
+/// # Concurrent changes
+///
+/// A broker counts as running if it holds `.lock`. A load reads exactly the files that it listed, identified by device, inode and birth
+/// time. If compaction replaces a segment, the load follows it to its `.deleted` name. If the file is gone, the load restarts, and
+/// fails with [`Error::Changed`] after 13 attempts. A lookup in a loaded map also returns that error once its segment is gone.
 #[derive(Clone, Debug)]
 pub struct Replay {
     settings: Settings,
@@ -180,6 +186,9 @@ impl Replay {
 
     /// Skips and counts corrupt data instead of refusing the partition. Ids may then be missing, stale or undeleted,
     /// since a skipped record may have been the newest of its id.
+    ///
+    /// The search for the next batch may accept a valid-looking batch inside a corrupt batch's value. It checksums at most 16 times
+    /// the segment size plus 64 MiB, and then skips the rest of the segment. A log with missing segments is loaded too.
     pub fn lenient(mut self, lenient: bool) -> Self {
         self.settings.lenient = lenient;
         self
@@ -276,6 +285,9 @@ impl Replay {
     }
 
     /// Loads the committed offsets and groups in `__consumer_offsets`, as Kafka 4.x does.
+    ///
+    /// A key's offset is its value with the highest log offset among the plain and the committed values, unless a tombstone follows
+    /// it. The position of the marker does not count. A tombstone also removes the key from open transactions.
     ///
     /// ```no_run
     /// let loaded = redrive::replay("/var/lib/kafka/data")?.run_offsets()?;

@@ -57,6 +57,8 @@ impl Store {
     /// A topic that no store has configured, such as a broker's, keeps all its records until [`topic`](Self::topic)
     /// sets a policy.
     ///
+    /// A partition that has lost flushed segments is refused, except in a replicated store, which can fetch them from its leader.
+    ///
     /// # Errors
     /// [`StoreError::Locked`]; [`StoreError::InvalidConfig`]; [`StoreError::Storage`] or [`StoreError::Unavailable`]
     /// if any partition is unreadable. If acknowledged data is missing or the files are from different moments, the
@@ -74,6 +76,10 @@ impl Store {
 
     /// Returns a topic, after durably creating it or applying `config` to it. Stored properties that `config` does
     /// not mention are kept, and the partition count can only grow. The change is atomic.
+    ///
+    /// If a crash interrupts the change, a broker, an older release or the CLI may see only some of the topic's partitions until
+    /// the next [`open`](Self::open). If such a program opens a partition that has records, the store keeps the topic, without its
+    /// properties.
     ///
     /// # Errors
     /// [`StoreError::InvalidName`]; [`StoreError::InvalidConfig`]; a storage error, which stops the store. After

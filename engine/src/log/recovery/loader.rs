@@ -83,8 +83,13 @@ impl Log {
     /// access. Index files that contradict their segment are rebuilt, and overlapping segments are repaired. Lost
     /// segments are not detected; [`LogDir::check_complete`](crate::log_dir::LogDir::check_complete) does that.
     ///
-    /// Cost: after a clean shutdown, the end of each segment and of its indexes. Otherwise also one scan of the
-    /// segments from the recovery point on.
+    /// The last 512 entries of each offset and time index, and every transaction index entry, are checked against the end of
+    /// their segment. A mismatch never truncates the log. If the repair of an overlap truncates a segment, it first copies the
+    /// segment to `redrive-overlap-*`, which you must delete yourself.
+    ///
+    /// Cost: after a clean shutdown, the end of each segment and of its indexes, and the batches after the latest producer
+    /// snapshot. Otherwise also one scan of the segments from the recovery point on. Rebuilding lost indexes takes linear time,
+    /// even if the producer snapshots are lost too.
     ///
     /// # Errors
     /// [`Error::Config`]; [`Error::Io`]; [`Error::Corrupt`] for corruption that would also stop a broker;

@@ -158,6 +158,9 @@ impl LogManager {
     /// [recovery checkpoint](Log::checkpoint_recovery). Earlier batches are trusted, as those in flushed segments always
     /// are. A log without a matching checkpoint is recovered as usual.
     ///
+    /// A checkpoint does not match if its checksum is wrong, the batches just before its position have changed, an index has lost
+    /// entries, or a sync has failed. A truncation below its position, or one that removes whole segments, deletes it.
+    ///
     /// # Errors
     /// As [`open`](Self::open).
     pub fn open_resuming(

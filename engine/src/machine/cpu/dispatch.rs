@@ -19,9 +19,9 @@ pub enum CpuPath {
     /// The fastest path that this CPU supports.
     #[default]
     Auto,
-    /// x86-64 with AVX-512 (F, BW, DQ, VL) and VPCLMULQDQ.
+    /// x86-64 with AVX-512 (F, BW, DQ, VL) and VPCLMULQDQ: Intel servers since Ice Lake, and AMD since Zen 4.
     Avx512,
-    /// x86-64 with AVX2, BMI2 and PCLMULQDQ.
+    /// x86-64 with AVX2, BMI2 and PCLMULQDQ: Intel since Haswell, and AMD since Zen.
     Avx2,
     /// AArch64 with the CRC and PMULL extensions.
     Neon,

@@ -23,6 +23,34 @@ use crate::types::{Offset, TopicPartition};
 /// assert!(loaded.partitions[0].checkpoint().is_used);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+///
+/// A log with records of unknown versions gets no checkpoint, and a lenient load uses none.
+///
+/// # Costs
+///
+/// | query | cost |
+/// |---|---|
+/// | load | the header, one `stat` per segment, 4 KiB of the last covered segment, and a replay of the records after it (the tail) |
+/// | one id | a 512-byte block, and the record in the log |
+/// | open and prepared transactions | one sequential read of their copies in the checkpoint |
+/// | counts by state | for each id in the tail, its block and its covered record, in log order; a full replay if the tail's ids exceed a twelfth of the records, or the memory budget at 128 bytes each |
+/// | ids in final states | a full replay, once, since this reads most of the log anyway |
+///
+/// The counts are exact, because each id is compared with the key in the log. They are fastest if the covered records are close
+/// together. An election defers them.
+///
+/// # Validation
+///
+/// After any mismatch, also one that a query finds, the reason is logged and the log is replayed.
+///
+/// | change | detected by |
+/// |---|---|
+/// | compaction, which can keep a segment's name, mtime and size | a different inode or birth time, and then the content checksum |
+/// | truncation, with or without new appends | the lengths, the mtime of sealed segments, and the leader epoch and checksum of the last covered batches |
+/// | deleted records or segments | the log start offset and the base offsets |
+/// | a corrupt checkpoint | the checksum of each part, when it is used |
+/// | a corrupt record | its CRC, key and state, in every lookup |
+/// | other damage in the covered segments | [`verify_skipped`](crate::replay::ReplayedPartition::verify_skipped) |
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Checkpoints {

@@ -23,7 +23,7 @@ pub enum IoChoice {
     Mmap,
     /// Positioned reads. Every I/O failure is returned as an error.
     Pread,
-    /// Direct I/O (`O_DIRECT`) through io_uring, with several reads in flight: fastest for uncached files, and leaves
+    /// Direct I/O (`O_DIRECT`) through io_uring, with four reads in flight per thread: fastest for uncached files, and leaves
     /// the page cache unchanged. Every I/O failure is returned as an error. Containers often forbid io_uring, and some
     /// file systems lack direct I/O.
     Uring,

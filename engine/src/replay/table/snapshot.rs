@@ -42,6 +42,22 @@ use crate::types::Offset;
 /// println!("{:?}", table.get(b"order-1")?.as_deref());
 /// # Ok(()) }
 /// ```
+///
+/// A log can have 1 TiB, and 2⁴¹ offsets between its first and last segment, of which one segment counts at most 2³¹. Batches in
+/// message formats 0 and 1 are read like compressed batches. For a broker's directory, get the log from
+/// [`LogDir::open_log`](crate::log_dir::LogDir::open_log).
+///
+/// # Memory
+///
+/// | the index | bytes per key |
+/// |---|---|
+/// | after a load | 10 to 20 |
+/// | after catch-ups | up to a quarter more, because an updated key is in several layers until they merge; `len` keeps another 8 bytes for each such key |
+/// | while it grows or is rebuilt, or layers merge | the old and the new index together |
+/// | while keys of compressed batches are copied, in a scan with updates or in a merge | twice the index, plus each key rounded up to 8 bytes, and briefly 16 more |
+///
+/// A merge, `len` and iteration also sort the entries that they read, at 8 to 24 bytes each, outside the
+/// [budget](TableSettings::memory_budget).
 #[derive(Clone, Debug)]
 pub struct TableSnapshot(pub(super) Arc<State>);
 
@@ -68,8 +84,13 @@ pub struct TableSummary {
 impl TableSnapshot {
     /// Loads a log as it is now. Appends and compaction may continue concurrently.
     ///
-    /// The load checks every batch that it reads, and is complete or refused. After a checkpoint it reads only the tail, and the
-    /// CRC of an earlier batch is checked when the batch is first used.
+    /// The load is complete or refused. It checks each batch's length, header, offsets and CRC, and each record's framing and
+    /// offset, also in aborted batches. Like a consumer, it takes the aborted transactions from the transaction indexes.
+    ///
+    /// After a checkpoint it reads only the tail. The CRC of an earlier batch is checked when the batch is first used, at least
+    /// 4 KiB of log at a time. The load checks the whole checkpoint file, and its segments as for an
+    /// [index checkpoint](crate::replay::Checkpoints#validation). It also rejects the file if the isolation level differs, if the
+    /// file ends after the readable part of the log, or if the aborted transactions that begin in it have changed.
     ///
     /// # Errors
     /// [`Error::Corrupt`] and [`Error::Unsupported`] with the place of the first batch that cannot be read; [`Error::Memory`];
@@ -138,6 +159,9 @@ impl TableSnapshot {
     /// The value of a key, unless it has none or was deleted. The value is not copied: it shares the mapped log, or a
     /// decompressed batch.
     ///
+    /// Cost: a bucket in each layer of the index, newest first, and the record in the log. A compressed batch is decompressed
+    /// unless it is cached.
+    ///
     /// # Errors
     /// [`Error::Io`], [`Error::Corrupt`], [`Error::Unsupported`] and [`Error::Changed`] if a record cannot be read back.
     pub fn get(&self, key: &[u8]) -> Result<Option<Region>, Error> {
@@ -193,7 +217,8 @@ impl TableSnapshot {
         Ok(self.len()? == 0)
     }
 
-    /// The latest record of each key with a value, in offset order. It starts with a sort of all entries.
+    /// The latest record of each key with a value, in offset order. It starts with a sort of all entries, and then reads
+    /// each batch with a live record once.
     ///
     /// # Errors
     /// As [`get`](Self::get).

@@ -190,7 +190,8 @@ pub struct Loaded {
     pub threads: usize,
     /// The I/O mode.
     pub io: IoUsed,
-    /// Sampled page cache residency before the load; [`Cache::Mixed`] if the storage cannot report it.
+    /// Sampled page cache residency before the load; [`Cache::Mixed`] if the storage cannot report it, or if
+    /// checkpoints cover the whole log. The sample has at most 256 pages of 64 files.
     pub cache: Cache,
     /// How ids were compared.
     pub identity: Identity,

@@ -177,7 +177,7 @@ impl GroupPartition {
         Ok(last)
     }
 
-    /// Deletes a group's offsets that `is_expired` selects. It spares partitions with a pending offset, and the whole
+    /// Deletes a group's offsets that `is_expired` selects. It skips partitions with a pending offset, and the whole
     /// group while it has a commit in flight. A group without members is deleted with its last offset, and the result
     /// says whether it was.
     pub fn expire(

@@ -15,6 +15,7 @@ impl StoreOptions {
     ///
     /// Opening fails with [`StoreError::Locked`] while a writer has the directory. It takes no lock itself, so reads may
     /// fail if a writer starts later. After a crash, each segment that recovery changes is copied to memory when read.
+    /// Positions are loaded once, at the first call that reads one.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;

@@ -19,13 +19,17 @@ impl Default for TableOptions {
 impl TableOptions {
     /// Limits the indexes of all partitions together, without the cache. A load or read that needs more fails with
     /// [`Error::Memory`](crate::Error::Memory), and writes are unaffected. The default is no limit.
+    ///
+    /// The limit also covers the keys that are in several partitions. It is checked for one partition during its scan, and for
+    /// the sum afterwards. Allow three times the largest index, which is copied as it grows, merges or is rebuilt. With less,
+    /// reads may wait for a load. [`TableSnapshot`](crate::replay::TableSnapshot#memory) gives the size of an index.
     pub fn memory_bytes_max(mut self, bytes: u64) -> Self {
         self.memory_bytes_max = Some(bytes);
         self
     }
 
     /// Sets the size of the cache for decompressed batches. Each partition gets an equal share when it is loaded. The
-    /// default is 16 MiB.
+    /// default is 16 MiB. A `get` that misses the cache decompresses a whole batch.
     pub fn cache_bytes(mut self, bytes: usize) -> Self {
         self.cache_bytes = bytes;
         self

@@ -29,11 +29,32 @@ use crate::store::topic::record::Record;
 /// # Keys in several partitions
 ///
 /// A key can be in two partitions, for example after partitions were added. It is still one key, and of its latest record
-/// in each partition, the newest decides, even if that is a tombstone. Without replicas, a record from after partitions were
-/// added is newer than one from before. Otherwise the higher timestamp is, and a tie goes to [`Topic::partition_for`], or else
-/// to the highest partition. A [`snapshot`](Self::snapshot) shows one partition alone.
+/// in each partition, the newest decides, even if that is a tombstone. A [`snapshot`](Self::snapshot) shows one partition alone.
+/// The first of these rules that tells two records apart applies:
 ///
-/// If partitions were added or a table is open, compaction keeps a tombstone while another partition has a value for its key.
+/// 1. A record from after partitions were added is newer than a record from before, whatever the clock says. A record that is
+///    appended during the addition may count as after. A replicated store skips this rule, because each replica adds
+///    partitions at other offsets.
+/// 2. The higher timestamp is newer. Once a compacted topic has gained partitions, the store never assigns a timestamp below
+///    the topic's highest, even if the clock is set back.
+/// 3. The record in the partition that [`Topic::partition_for`] gave at that time is newer, or else the record in the higher
+///    partition.
+///
+/// If partitions were added or a table is open, compaction keeps a batch's tombstones while another partition has a value for one
+/// of their keys. Without an open table, each pass scans its partition to find out, and the other partitions too if a tombstone
+/// has expired. Retention and [`Topic::delete_records`] keep no tombstones.
+///
+/// # Changes to the log
+///
+/// | event | the table |
+/// |---|---|
+/// | compaction | keeps serving, and builds one new index in the background after the pass |
+/// | retention, `delete_records` | hides the deleted records at once, and builds a new index once a segment or half of the offsets are gone |
+/// | a follower's truncation | loads that partition again, and reads wait for the load |
+/// | added partitions | includes them |
+/// | a follower role | shows the committed records below the high watermark, and pins the segments |
+/// | a read-only or failed store | works, and writes no checkpoints |
+/// | a backup | is not copied, and is loaded from the backup's log |
 ///
 /// # Errors
 ///
@@ -41,6 +62,7 @@ use crate::store::topic::record::Record;
 /// [`Closed`](crate::StoreError::Closed), or with a storage error: [`Memory`](crate::Error::Memory) above the
 /// [budget](TableOptions::memory_bytes_max), or one for an unreadable batch. It never returns an outdated value instead.
 /// If the directory lacks one of the topic's partitions, only snapshots can be read, and other reads name that partition.
+/// The store cannot know of partitions above the highest that it has, so their keys are absent.
 #[derive(Clone)]
 pub struct Table {
     /// Dropped first, so that its last checkpoint is written while the store is open.
@@ -56,7 +78,8 @@ pub struct TableStats {
     pub memory_bytes: u64,
     /// The committed records in the log that were skipped because they have no key.
     pub keyless_records: u64,
-    /// The bytes of the log that were scanned since the table was opened. A checkpoint spares those that it covers.
+    /// The bytes of the log that were scanned since the table was opened. A load does not scan the bytes that a
+    /// checkpoint covers.
     pub scanned_bytes: u64,
 }
 
@@ -109,6 +132,10 @@ impl Table {
     /// and stays valid whatever happens to the log.
     ///
     /// Cost: a lookup in [`Topic::partition_for`], and in each partition that has keys which that function puts elsewhere.
+    /// After a load it looks in all partitions, until their keys have been checked in the background. [`TableSnapshot::get`]
+    /// has the cost of one lookup.
+    ///
+    /// [`TableSnapshot::get`]: crate::replay::TableSnapshot::get
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Region>> {
         self.value(key.as_ref())
     }
@@ -121,8 +148,9 @@ impl Table {
 
     /// Returns the number of keys that have a value.
     ///
-    /// Cost: with several partitions, the first call after a load may read every key, to find those that are in two. Later
-    /// calls check the keys of new records. The first call after the log has lost records may pass over the index.
+    /// Cost: with several partitions, the first call after a load may read every key, to find the keys that are in two
+    /// partitions, and keeps a copy of those. Later calls check the keys of new records. The first call after the log has lost
+    /// records checks the shared keys again, and may read the whole index.
     pub fn len(&self) -> Result<usize> {
         let contents = self.state.contents()?;
         let mut live_count = 0;
@@ -145,7 +173,7 @@ impl Table {
         Ok(TableIter::new(contents.versions, contents.hidden))
     }
 
-    /// Returns a partition as it is now, without copying it.
+    /// Returns a partition as it is now, without copying it. This maps all segments of the partition.
     pub fn snapshot(&self, partition: i32) -> Result<PartitionSnapshot> {
         let version = self.state.version(partition)?;
         // The file cache may close its files, and could not open them again once a later store has replaced them.
@@ -154,8 +182,12 @@ impl Table {
     }
 
     /// Durably writes each changed partition's index to its directory, so that the next load scans only later records.
-    /// The store also does this as the log grows, and when the table or the store is closed. It writes nothing if
-    /// [checkpoints](TableOptions::checkpoints) are off.
+    /// It writes nothing if [checkpoints](TableOptions::checkpoints) are off.
+    ///
+    /// The store also writes a checkpoint by itself, once the log after the last one has `redrive.checkpoint.min.bytes`: after
+    /// a full load or a new index, and when the table or the store is closed. At other times it also waits until the log has
+    /// grown by 16 times the size of the index, or by twice that size if the last checkpoint is 10 s old. Only this call returns
+    /// a failure to write a checkpoint; the store logs the others and tries again.
     ///
     /// # Errors
     /// Those of a read; the error that stopped the store; a storage error, after which the older checkpoint is left.

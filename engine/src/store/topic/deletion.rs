@@ -22,6 +22,20 @@ impl Store {
     /// [`Partition`](crate::store::Partition) of the topic is left, or in a replicated store after `file.delete.delay.ms`. A
     /// replicated store leaves the positions to [`Broker::delete_topic_offsets`](crate::store::Broker::delete_topic_offsets).
     ///
+    /// Deleting the positions needs a load of `__consumer_offsets`, which can fail in two ways:
+    ///
+    /// - No file descriptor is free. The deletion waits for the load, or the store stops and the next open deletes the positions.
+    /// - That log is corrupt or keeps returning EIO, or a tombstone exceeds its batch limit. The positions stay, with a warning,
+    ///   and each open tries again until the name is reused. [`position`](Self::position) ignores positions that have the deleted
+    ///   topic's id.
+    ///
+    /// | file system | behaviour |
+    /// |---|---|
+    /// | overlayfs | a partition in a lower layer cannot be renamed, so its files are removed in place, at once |
+    /// | NFS | a partition's directory stays while a `Record` or `Partition` has its files open, and a later retention check removes it |
+    /// | a partition is a mount point | the deletion empties it; unmount and remove it, or the next open finds an empty partition |
+    /// | copy-on-write, such as btrfs or ZFS | on a full volume, the deletion can fail with [`DiskFull`](StoreError::DiskFull) |
+    ///
     /// # Errors
     /// [`UnknownPartition`](StoreError::UnknownPartition) if there is no such topic;
     /// [`InvalidName`](StoreError::InvalidName) for
