@@ -81,6 +81,8 @@ fn print_summary(loaded: &Loaded) -> io::Result<()> {
     let bytes: u64 = stats.iter().map(|stats| stats.bytes).sum();
     let records: u64 = stats.iter().map(|stats| stats.records).sum();
     let ids: usize = loaded.maps().map(|map| map.len()).sum();
+    let megabytes = bytes as f64 / 1e6;
+    let seconds = loaded.elapsed.as_secs_f64();
 
     let mut out = io::stdout().lock();
     writeln!(
@@ -90,8 +92,9 @@ fn print_summary(loaded: &Loaded) -> io::Result<()> {
         loaded.partitions.len(),
         loaded.elapsed
     )?;
+    writeln!(out, "rate: {:.0} records/s, {:.1} MB/s", records as f64 / seconds, megabytes / seconds)?;
     writeln!(out, "cpu: {}, io: {}, threads: {}", loaded.cpu.name(), loaded.io.name(), loaded.threads)?;
-    writeln!(out, "{ids} ids from {records} records ({:.1} MB)", bytes as f64 / 1e6)?;
+    writeln!(out, "{ids} ids from {records} records ({megabytes:.1} MB)")?;
     for state in TransactionState::ALL {
         let count: u64 = stats.iter().map(|stats| stats.by_state.count(state)).sum();
         if count > 0 {

@@ -24,6 +24,17 @@ fn a_brokers_directory_is_summarized() {
 }
 
 #[test]
+fn the_two_rates_agree_with_the_size_of_the_log() {
+    let (_, text) = run(&fixtures().join("txn-state-50"));
+    let line = text.lines().find_map(|line| line.strip_prefix("rate: ")).expect("a rate");
+    let rates: Vec<f64> = line.split(' ').filter_map(|word| word.parse().ok()).collect();
+    let [records_per_second, megabytes_per_second] = rates[..] else { panic!("{line}") };
+    // The log has 39,681 records in 5.5 MB. Both that size and the printed rate are rounded.
+    let expected = records_per_second * 5.5 / 39_681.0;
+    assert!((megabytes_per_second - expected).abs() <= 0.05 + expected / 100.0, "{line}");
+}
+
+#[test]
 fn a_corrupt_partition_is_named_and_fails_the_run() {
     let segment = "__transaction_state-0/00000000000000000000.log";
     let mut bytes = fs::read(fixtures().join("txn-state-50").join(segment)).unwrap();
