@@ -335,10 +335,10 @@ fn a_steady_run_has_its_timelines_and_every_figure_of_the_docs() {
         }
     }
 
-    for page in docs_tables(dir.path(), &["steady-large", "steady-small"]) {
+    for page in docs_tables(dir.path(), &["steady"]) {
         let rows = page.lines().filter(|line| line.starts_with('|')).skip(2);
         let missing = Vec::from_iter(rows.map(|row| row.matches("not measured").count()));
-        assert_eq!(missing, [4 - subjects; 12], "{page}");
+        assert_eq!(missing, [4 - subjects; 10], "{page}");
     }
 }
 
@@ -437,7 +437,7 @@ fn whole_commands_of_two_binaries_have_their_targets_and_every_figure_of_the_doc
     let product: f64 = profiles.map(|case| case.samples[0]).product();
     let mean = results.case("profile, geometric mean").expect("a case").samples[0];
     assert!((mean.powi(5) / product - 1.0).abs() < 1e-9, "{results:?}");
-    for page in docs_tables(dir.path(), &["as-used", "as-used-json", "as-used-io"]) {
+    for page in docs_tables(dir.path(), &["as-used"]) {
         assert!(!page.contains("not measured"), "{page}");
     }
 }

@@ -29,17 +29,18 @@ struct Figures {
     rows: Vec<Vec<String>>,
     /// Whether a line below the table has the hardware and links to the results, for the README.
     states_conditions: bool,
-    /// Whether to leave out the baseline's own figure, because another table has it.
-    omits_baseline: bool,
     /// If set, a row has no ratio, but a column with the case `SUBJECT, CASE` for each of these.
     subjects: Vec<String>,
 }
 
 /// Returns each generated file of the repository with the contents that it should have.
 pub fn generated_files(repository: &Path) -> Outcome<Vec<(PathBuf, String)>> {
-    let set = ResultSet::read(&repository.join(RESULTS))?;
+    let mut set = ResultSet::read(&repository.join(RESULTS))?;
     let tables: BTreeMap<String, Figures> = toml::from_str(include_str!("figures.toml"))?;
     let mut files = vec![(repository.join("docs/images/load-time.svg"), set.load_chart().svg(760)?)];
+    // The stated conditions cover only the runs behind the tables.
+    let rows = || tables.values().flat_map(|figures| &figures.rows);
+    set.0.retain(|(_, results)| rows().any(|row| row[1] == results.scenario));
     for page in ["docs/reference/performance.md", "README.md"] {
         let path = repository.join(page);
         let old = fs::read_to_string(&path).map_err(BenchError::io("read", &path))?;
@@ -84,9 +85,6 @@ fn markdown(set: &ResultSet, figures: &Figures) -> String {
             Some((label, values)) => [vec![label], values].concat(),
             None => vec![row[0].clone(), NOT_MEASURED.to_owned()],
         };
-        if figures.omits_baseline && cells.len() > 2 {
-            cells.remove(2);
-        }
         cells.resize(columns.len(), String::new());
         lines.push(line(&cells));
     }
@@ -194,11 +192,10 @@ mod tests {
     }
 
     #[test]
-    fn a_label_quotes_a_case_and_a_table_can_omit_its_baseline() {
+    fn a_label_quotes_the_median_of_a_case() {
         for (figures, expected) in [
             (one_row("in {redrive} flat"), "| in 1 s flat | 1 s | 4 s | 4× faster |"),
             (one_row("{unknown}"), "| {unknown} | not measured |  |  |"),
-            (Figures { omits_baseline: true, ..one_row("load") }, "| load | 1 s | 4× faster |  |"),
         ] {
             assert_eq!(last_line(against_kafka(&[4.0; 3]), &figures), expected);
         }
@@ -264,11 +261,12 @@ mod tests {
     fn the_headlines_come_from_their_command_and_disclose_generated_logs_and_detection() {
         let Figures { rows, states_conditions, .. } = &published()["headlines"];
         assert!(*states_conditions);
+        assert!(rows.len() <= 5, "the README has at most five headlines");
         for row in rows {
             assert!(HEADLINES.iter().any(|benchmark| benchmark.name == row[1]), "{row:?}");
             assert_eq!(row[0].contains("generated"), row[1] != "lived-in", "{row:?}");
         }
-        let failover = rows.iter().find(|row| row[0].contains("failover")).expect("a failover");
+        let failover = rows.iter().find(|row| row[0].contains("killing the leader")).expect("a failover");
         assert!(failover[0].contains("warm standby, detection included"), "{failover:?}");
         assert_eq!(failover[2], "Flink, leader's kill to first commit");
     }
