@@ -1,4 +1,4 @@
-//! Durability modes, and recovery after simulated crashes and killed processes. Also links the `store` suite.
+//! Durability modes, and recovery after simulated crashes and killed processes.
 
 mod group_commit;
 mod io_errors;
@@ -8,8 +8,6 @@ mod modes;
 mod power_loss;
 mod retries;
 mod simulation;
-#[path = "../store/mod.rs"]
-mod store;
 mod support;
 mod tickets;
 mod torn_tail;

@@ -1,4 +1,4 @@
-//! On-disk formats: batches, records, indexes, snapshots and checkpoint files. Also links the `repo` suite.
+//! On-disk formats: batches, records, indexes, snapshots and checkpoint files.
 
 #![deny(unsafe_code)]
 
@@ -11,6 +11,4 @@ mod naive_logs;
 mod naive_vectors;
 mod properties;
 mod released;
-#[path = "../repo/mod.rs"]
-mod repo;
 mod transaction_log;

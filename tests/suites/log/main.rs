@@ -1,15 +1,9 @@
-//! Partition logs. This test binary also links the suites of the other storage layers.
+//! Partition logs, and the log directories that hold them.
 
 #![deny(unsafe_code)]
 
-#[path = "../io/mod.rs"]
-mod io;
 #[path = "../log_dir/mod.rs"]
 mod log_dir;
-#[path = "../producer_state/mod.rs"]
-mod producer_state;
-#[path = "../segment/mod.rs"]
-mod segment;
 
 mod append;
 mod concurrent_readers;

@@ -1,7 +1,7 @@
 //! NOTICE names every crate that is linked into the command or the library, with its version and licence, which must be one
 //! that is allowed.
 //!
-//! After a change of `Cargo.lock`: `REDRIVE_WRITE_NOTICE=1 cargo test -p redrive-tests --test formats repo::notice::`.
+//! After a change of `Cargo.lock`: `REDRIVE_WRITE_NOTICE=1 cargo test -p redrive-tests --test repo notice::`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

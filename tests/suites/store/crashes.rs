@@ -113,7 +113,7 @@ fn totals_survive_sigkill() -> Outcome {
     let (dir, kills) = (temporary.path().to_str().ok_or("a UTF-8 path")?, scaled(4, 200));
     for run in 0..kills {
         let mut child = Command::new(std::env::current_exe()?)
-            .args(["--exact", "store::crashes::totals_survive_sigkill", "--nocapture"])
+            .args(["--exact", "crashes::totals_survive_sigkill", "--nocapture"])
             .env(CHILD, serde_json::to_string(&(dir, run, acknowledged))?)
             .stdout(Stdio::piped())
             .spawn()?;

@@ -212,7 +212,7 @@ fn commits_continue_while_a_topic_is_created() -> Outcome {
 #[test]
 fn many_partitions_and_large_files_are_read_in_4_gib_of_address_space() -> Outcome {
     if std::env::var_os(CHILD).is_none() {
-        let name = "store::limits::many_partitions_and_large_files_are_read_in_4_gib_of_address_space";
+        let name = "limits::many_partitions_and_large_files_are_read_in_4_gib_of_address_space";
         let output = Command::new("sh")
             .args(["-c", r#"ulimit -v 4194304 && exec "$@""#, "sh"])
             .arg(std::env::current_exe()?)

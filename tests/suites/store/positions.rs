@@ -192,7 +192,7 @@ fn the_example_repeats_and_loses_nothing_through_sigkills() -> Outcome {
     let count = 15_000 + 500 * kills;
     add_words(&eager().open(&dir)?, count)?;
     for run in 0..kills {
-        let name = "store::positions::the_example_repeats_and_loses_nothing_through_sigkills";
+        let name = "positions::the_example_repeats_and_loses_nothing_through_sigkills";
         let mut child = Command::new(std::env::current_exe()?)
             .args(["--exact", name, "--nocapture"])
             .env(CHILD, dir.path())
