@@ -2,8 +2,6 @@
 # The stage runner and helpers of the scripts in .ci.
 
 export CARGO_TERM_COLOR=never RUST_BACKTRACE=0 CARGO_INCREMENTAL=0
-# A missing tool fails its stage instead of skipping it.
-export REDRIVE_REQUIRE=broker,browser,runbook,miri,fuzz${REDRIVE_REQUIRE:+,$REDRIVE_REQUIRE}
 # shellcheck disable=SC2034 # The scripts use them.
 {
   target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
@@ -12,7 +10,7 @@ export REDRIVE_REQUIRE=broker,browser,runbook,miri,fuzz${REDRIVE_REQUIRE:+,$REDR
 
 # run_stages "ALL STAGES" [STAGE...]: calls stage_NAME for each chosen stage and prints its minutes.
 run_stages() {
-  local all name begin report=()
+  local all name stage begin report=()
   read -ra all <<<"$1"
   shift
   if [ "${1:-}" = --list ]; then
@@ -28,6 +26,7 @@ run_stages() {
   done
   for name; do
     echo "=== $name"
+    stage=".ci/$(basename "$0") $name"
     begin=$SECONDS
     "stage_${name//-/_}"
     report+=("$(minutes $((SECONDS - begin)))  $name")
@@ -37,6 +36,30 @@ run_stages() {
 
 minutes() {
   awk -v s="$1" 'BEGIN { printf "%5.1f min", s / 60 }'
+}
+
+# list_tests [--ignored]: prints the names of all tests, or of the ignored ones.
+list_tests() { cargo test --quiet --workspace --tests -- --list "$@" | sed -n 's/: test$//p'; }
+
+# ignored_tests [STAGE]: prints the tests whose reason ends in "; run by STAGE". The default is the running stage.
+ignored_tests() {
+  local ignored names
+  ignored=$(list_tests --ignored) || return
+  mapfile -t names <<<"$ignored"
+  # --list omits the reasons. A run prints them, and executes none of these tests.
+  cargo test --quiet --workspace --tests -- --format pretty --exact "${names[@]}" |
+    sed -n "s|^test \(.*\) \.\.\. ignored, .*; run by ${1:-$stage}\$|\1|p"
+}
+
+# run_tests [HARNESS_ARGUMENT...]: runs the tests that standard input names, whether they are ignored or not.
+run_tests() {
+  local names
+  mapfile -t names
+  if [ -z "${names[*]}" ]; then
+    echo "$stage selects no test" >&2
+    return 1
+  fi
+  cargo test --workspace --tests --no-fail-fast -- --include-ignored "$@" --exact "${names[@]}"
 }
 
 # need COMMAND PACKAGE...: installs Debian packages if the command is missing.
@@ -59,7 +82,7 @@ need_nightly() {
 # readme PREFIX [ARGUMENT...]: runs the README's first line that starts with PREFIX.
 readme() {
   local line
-  line=$(grep -m1 "^$1 " README.md) || { echo "README.md has no '$1' command" >&2; exit 1; }
+  line=$(grep -m1 -E "^$1( |\$)" README.md) || { echo "README.md has no '$1' command" >&2; exit 1; }
   shift
   echo "$line"
   bash -c "${line%%#*}"' "$@"' bash "$@"
@@ -78,5 +101,5 @@ aarch64_tests() {
   need qemu-aarch64-static qemu-user-static
   CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
     CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64-static -L /usr/aarch64-linux-gnu" \
-    REDRIVE_REQUIRE='' cargo test --target aarch64-unknown-linux-gnu "$@"
+    cargo test --target aarch64-unknown-linux-gnu "$@"
 }

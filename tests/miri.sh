@@ -6,12 +6,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 if ! cargo "+${NIGHTLY:-nightly}" miri --version >/dev/null 2>&1; then
-  if [[ ",${REDRIVE_REQUIRE:-}," == *,miri,* ]]; then
-    echo "miri: nightly with miri is missing, and it is required here" >&2
-    exit 1
-  fi
-  echo "miri: skipped, it needs 'rustup toolchain install nightly --component miri'" >&2
-  exit 0
+  echo "miri: this needs 'rustup toolchain install nightly --component miri'" >&2
+  exit 1
 fi
 # Loads read the clock.
 export MIRIFLAGS="-Zmiri-disable-isolation"

@@ -7,12 +7,8 @@ cd "$(dirname "$0")"
 executions=${1:?usage: run.sh EXECUTIONS [TARGET...]}
 shift
 if ! cargo "+${NIGHTLY:-nightly}" fuzz --version >/dev/null 2>&1; then
-  if [[ ",${REDRIVE_REQUIRE:-}," == *,fuzz,* ]]; then
-    echo "fuzz: nightly or cargo-fuzz is missing, and they are required here" >&2
-    exit 1
-  fi
-  echo "fuzz: skipped, it needs 'rustup toolchain install nightly' and 'cargo install cargo-fuzz'" >&2
-  exit 0
+  echo "fuzz: this needs 'rustup toolchain install nightly' and 'cargo install cargo-fuzz'" >&2
+  exit 1
 fi
 targets=("$@")
 if [ ${#targets[@]} -eq 0 ]; then targets=(batch checkpoint key_value files journal load request); fi

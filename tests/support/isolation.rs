@@ -27,7 +27,7 @@ pub fn ran_in_child() -> bool {
     }
     let (reader, writer) = io::pipe().expect("a pipe");
     let mut child = Command::new(env::current_exe().expect("the test binary"))
-        .args(["--nocapture", "--test-threads=1", "--exact"])
+        .args(["--include-ignored", "--nocapture", "--test-threads=1", "--exact"])
         .arg(thread::current().name().expect("the test's name"))
         .env(CHILD, "1")
         .stdout(writer.try_clone().expect("a descriptor"))

@@ -8,7 +8,7 @@
 //! - [`harness`]: helpers that drive the engine.
 //! - [`workload`]: random operations on a log and its model.
 //! - [`logs`]: an independent writer of batches and random transaction logs.
-//! - [`scale`], [`kernel_probe`]: run sizes and skip conditions.
+//! - [`scale`], [`kernel_probe`]: run sizes and kernel features.
 //! - [`isolation`]: a process for one test.
 //! - [`seccomp`]: the system call filter of a hardened service.
 //!

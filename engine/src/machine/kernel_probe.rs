@@ -1,12 +1,12 @@
-//! Probes that decide whether a test may be skipped.
+//! Probes for the kernel features that some tests need.
 //!
-//! They ask the kernel directly and use none of the engine, so a regression cannot turn a failure into a skip. The unit
-//! tests and the `redrive-tests` crate both compile this file.
+//! They ask the kernel directly and use none of the engine, so a regression cannot look like a missing feature.
+//! The unit tests and the `redrive-tests` crate both compile this file.
 
 #![allow(unreachable_pub, reason = "public in redrive-tests")]
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::{env, process, thread};
@@ -17,27 +17,35 @@ use nix::fcntl::{OFlag, PosixFadviseAdvice, posix_fadvise};
 const FILE_BYTES: usize = 64 << 10;
 
 /// Returns whether the kernel allows io_uring, and direct I/O in the temporary directory.
-///
-/// # Panics
-/// If it does not and `REDRIVE_REQUIRE` lists `io_uring`.
 pub fn has_uring() -> bool {
-    probe("io_uring", |path| {
+    probe_uring().is_ok()
+}
+
+/// Fails the calling test unless [`has_uring`] holds.
+pub fn require_uring() {
+    probe_uring().expect("this test needs io_uring, and direct I/O in the temporary directory");
+}
+
+fn probe_uring() -> io::Result<()> {
+    probe(|path| {
         // Linux 5.6 added this call together with the read operation that the engine uses.
         IoUring::new(2)?.submitter().register_probe(&mut Probe::new())?;
         File::options().read(true).custom_flags(OFlag::O_DIRECT.bits()).open(path).map(drop)
     })
 }
 
+/// Fails the calling test unless [`can_evict`] holds.
+pub fn require_eviction() {
+    assert!(can_evict(), "this test needs a temporary directory whose pages can be evicted");
+}
+
 /// Returns whether files in the temporary directory can be evicted from the page cache.
-///
-/// # Panics
-/// If they cannot and `REDRIVE_REQUIRE` lists `cold`.
 pub fn can_evict() -> bool {
     let device_bytes_read = || -> io::Result<Option<u64>> {
         let counters = fs::read_to_string("/proc/thread-self/io")?;
         Ok(counters.lines().find_map(|line| line.strip_prefix("read_bytes: ")?.parse().ok()))
     };
-    probe("cold", |path| {
+    let evicted = probe(|path| {
         let file = File::open(path)?;
         file.sync_all()?;
         posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
@@ -48,18 +56,15 @@ pub fn can_evict() -> bool {
         } else {
             Err(io::Error::other("the file stayed in memory"))
         }
-    })
+    });
+    evicted.is_ok()
 }
 
-fn probe(name: &str, ask: impl FnOnce(&Path) -> io::Result<()>) -> bool {
+/// Calls `ask` with a temporary file.
+fn probe(ask: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
     let path = env::temp_dir().join(format!("redrive-probe-{}-{:?}", process::id(), thread::current().id()));
     fs::write(&path, vec![7; FILE_BYTES]).expect("a writable temporary directory");
     let answer = ask(&path);
     fs::remove_file(&path).expect("the probe's file");
-    let Err(error) = answer else { return true };
-    let required = env::var("REDRIVE_REQUIRE").unwrap_or_default();
-    assert!(!required.split(',').any(|item| item.trim() == name), "REDRIVE_REQUIRE lists {name}: {error}");
-    // Unlike `eprintln!`, this is shown for a passing test.
-    let _ = writeln!(io::stderr(), "skipped: the kernel probe `{name}` failed: {error}");
-    false
+    answer
 }

@@ -167,16 +167,13 @@ mod tests {
             Self(path, file)
         }
 
-        /// Evicts the file from the page cache and disables readahead. False if eviction is unsupported.
-        fn cool(&self) -> bool {
+        /// Evicts the file from the page cache and disables readahead.
+        fn cool(&self) {
+            crate::machine::kernel_probe::require_eviction();
             for advice in [PosixFadviseAdvice::POSIX_FADV_DONTNEED, PosixFadviseAdvice::POSIX_FADV_RANDOM] {
                 posix_fadvise(&self.1, 0, 0, advice).expect("advice");
             }
-            let can_evict = crate::machine::kernel_probe::can_evict();
-            if can_evict {
-                assert_eq!(self.sample_cache(BYTES), Cache::Cold);
-            }
-            can_evict
+            assert_eq!(self.sample_cache(BYTES), Cache::Cold);
         }
 
         fn sample_cache(&self, samples: usize) -> Cache {
@@ -195,24 +192,20 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(miri, ignore = "no page cache there")]
+    #[ignore = "needs a page cache that can be dropped; run by .ci/run external"]
     fn sampling_leaves_a_cold_file_cold() {
         let file = Scratch::new("cold");
-        if !file.cool() {
-            return;
-        }
+        file.cool();
         for samples in [BYTES / 4096, 64, 0, BYTES / 4096] {
             assert_eq!(file.sample_cache(samples), Cache::Cold, "{samples} samples");
         }
     }
 
     #[test]
-    #[cfg_attr(miri, ignore = "no page cache there")]
+    #[ignore = "needs a page cache that can be dropped; run by .ci/run external"]
     fn a_file_that_was_read_is_warm() {
         let file = Scratch::new("warm");
-        if !file.cool() {
-            return;
-        }
+        file.cool();
         file.read(BYTES as u64 - 1, 1);
         assert_eq!(file.sample_cache(2), Cache::Mixed, "a page at one end");
         file.read(0, BYTES / 2);
@@ -234,12 +227,11 @@ mod tests {
 
     /// A file-system user id drops root's file capabilities for one thread, and leaves the effective id 0.
     #[test]
-    #[cfg_attr(miri, ignore = "no page cache there")]
+    #[ignore = "needs root and a page cache that can be dropped; run by .ci/run external"]
     fn root_without_capabilities_gets_no_false_answer() {
         let file = Scratch::new("capabilities");
-        if !nix::unistd::geteuid().is_root() || !file.cool() {
-            return eprintln!("skipped: needs root and a page cache that can be dropped");
-        }
+        assert!(nix::unistd::geteuid().is_root(), "this test needs root");
+        file.cool();
         let look = move || {
             nix::unistd::setfsuid(65_534.into());
             let cache = file.sample_cache(64);

@@ -1,7 +1,7 @@
 //! A Kafka release: its jars, and the JVMs that run them.
 
 use std::ffi::OsStr;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
@@ -80,21 +80,17 @@ impl Kafka {
         Self::fetch(VERSION, &fs::canonicalize(source("../.."))?.join(target))
     }
 
-    /// [Locates](Self::locate) Kafka and a JDK, or says on standard error why the test is skipped.
+    /// [Locates](Self::locate) Kafka and a JDK.
     ///
     /// # Panics
-    /// Instead of skipping, if `REDRIVE_REQUIRE` lists `broker`.
-    pub fn for_test() -> Option<Self> {
+    /// If either is missing. A test that calls this must be ignored by default.
+    pub fn for_test() -> Self {
         static FOUND: LazyLock<io::Result<Kafka>> =
             LazyLock::new(|| output(Command::new("javac").arg("-version")).and_then(|_| Kafka::locate()));
-        if let Err(reason) = &*FOUND {
-            let required = env::var("REDRIVE_REQUIRE").unwrap_or_default();
-            let is_required = required.split(',').any(|name| name.trim() == "broker");
-            assert!(!is_required, "the broker tests are required here, and cannot run: {reason}");
-            // Unlike `eprintln!`, this is not captured.
-            let _ = writeln!(io::stderr(), "skipped, no broker was run: {reason}");
+        match &*FOUND {
+            Ok(kafka) => kafka.clone(),
+            Err(reason) => panic!("this test needs JDK {JAVA_VERSION_MIN} and Maven: {reason}"),
         }
-        FOUND.as_ref().ok().cloned()
     }
 
     /// Sets the JVM tuning. The default is [`Jvm::Quick`].

@@ -219,8 +219,9 @@ fn sections(log_file: &Path) -> BTreeMap<TopicPartition, [i64; 2]> {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn each_cleaner_resumes_at_the_others_checkpoint_and_loses_nothing() {
-    let Some(run) = Run::begin_deep() else { return };
+    let run = Run::begin();
     let dir = run.dir.path();
     let broker = run.kafka.start(dir, "");
     let log_dir = broker.log_dir();

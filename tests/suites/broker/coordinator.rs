@@ -147,8 +147,9 @@ impl Fixture {
 
 /// Covers all states, both protocol versions, fencing, epoch exhaustion and expired ids.
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn a_broker_describes_the_transactions_that_redrive_coordinated() {
-    let Some(run) = Run::begin_deep() else { return };
+    let run = Run::begin();
     let broker = run.kafka.start(run.dir.path(), "");
     let log_dir = broker.log_dir();
     run.kafka.drive(&broker, "topics");

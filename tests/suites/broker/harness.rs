@@ -5,7 +5,6 @@ use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
-use std::thread;
 use std::time::Duration;
 
 use redrive_kafka::{Process, QUIET, output};
@@ -24,7 +23,7 @@ const SETTINGS: [&str; 3] = [
 
 /// One broker at a time: two of them on a small machine time each other out.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-static KAFKA: LazyLock<Option<Kafka>> = LazyLock::new(Kafka::prepare);
+static KAFKA: LazyLock<Kafka> = LazyLock::new(Kafka::prepare);
 
 /// The environment of one broker test: Kafka's jars, a private directory, and no concurrent broker.
 pub(crate) struct Run {
@@ -34,26 +33,10 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    /// Like [`Self::begin`], for a slow scenario that runs only with `REDRIVE_DEEP=1`.
-    pub(crate) fn begin_deep() -> Option<Self> {
-        if !is_deep() {
-            say(&format!(
-                "skipped {}: set REDRIVE_DEEP=1 to run it",
-                thread::current().name().unwrap_or_default()
-            ));
-            return None;
-        }
-        Self::begin()
-    }
-
-    /// `None` if this machine cannot run a broker and the suite is not required.
-    pub(crate) fn begin() -> Option<Self> {
+    /// Waits until no other test runs a broker.
+    pub(crate) fn begin() -> Self {
         let alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
-        Some(Self {
-            kafka: KAFKA.as_ref()?,
-            dir: tempfile::tempdir().expect("a temporary directory"),
-            _alone: alone,
-        })
+        Self { kafka: &KAFKA, dir: tempfile::tempdir().expect("a temporary directory"), _alone: alone }
     }
 }
 
@@ -79,8 +62,8 @@ pub(crate) struct Kafka {
 }
 
 impl Kafka {
-    fn prepare() -> Option<Self> {
-        let inner = redrive_kafka::Kafka::for_test()?;
+    fn prepare() -> Self {
+        let inner = redrive_kafka::Kafka::for_test();
         let drivers = Path::new(env!("CARGO_TARGET_TMPDIR")).join("broker-driver");
         let sources = ["TransactionDriver.java", "StoreDriver.java", "HistogramReader.java", "Topics.java"];
         inner.compile(&sources, &drivers).expect("the drivers compile");
@@ -88,7 +71,7 @@ impl Kafka {
         if is_deep() {
             inner.archive_classes().expect("a class archive");
         }
-        Some(Self { inner, drivers })
+        Self { inner, drivers }
     }
 
     /// Starts a broker on `dir` and waits until it serves. `format` goes to the storage tool at the first start.

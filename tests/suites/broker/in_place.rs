@@ -22,8 +22,9 @@ fn give_to_broker(path: &Path) {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn a_non_root_broker_starts_after_each_command() {
-    let Some(run) = Run::begin_deep() else { return };
+    let run = Run::begin();
     let (home, hang) = (run.dir.path(), TopicPartition::new("hang", 0));
     let (log_dir, state) = (home.join("data"), home.join("data/__transaction_state-0"));
     let start = || {

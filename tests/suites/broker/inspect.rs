@@ -40,17 +40,19 @@ fn drive(run: &Run, broker: &Broker, mode: &str, args: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn no_false_alarms_under_a_busy_broker() {
     no_false_alarms("log.preallocate=false");
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn no_false_alarms_with_preallocation() {
     no_false_alarms("log.preallocate=true");
 }
 
 fn no_false_alarms(preallocate: &str) {
-    let Some(run) = Run::begin_deep() else { return };
+    let run = Run::begin();
     let settings = [
         preallocate,
         "transaction.state.log.num.partitions=2",
@@ -134,8 +136,9 @@ fn assert_healthy(dir: &Path) {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn epochs_that_retention_left_outdated_are_explained_by_the_brokers_log() {
-    let Some(run) = Run::begin_deep() else { return };
+    let run = Run::begin();
     let broker = run.kafka.start(run.dir.path(), "");
     let dir = broker.log_dir();
     drive(&run, &broker, "topics", &["money:1:internal.segment.bytes=8192"]);
@@ -175,8 +178,9 @@ fn epochs_that_retention_left_outdated_are_explained_by_the_brokers_log() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn remedies_restore_what_a_broker_serves() {
-    let Some(run) = Run::begin_deep() else { return };
+    let run = Run::begin();
     let broker = run.kafka.start(run.dir.path(), "");
     let dir = broker.log_dir();
     drive(&run, &broker, "topics", &["money:18:internal.segment.bytes=8192,index.interval.bytes=200"]);
@@ -270,8 +274,9 @@ fn remedies_restore_what_a_broker_serves() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn remedies_replace_a_damaged_replica() {
-    let Some(run) = Run::begin_deep() else { return };
+    let run = Run::begin();
     let leader = run.kafka.start(&run.dir.path().join("leader"), "");
     let start_follower = || {
         let listeners = format!("listeners=PLAINTEXT://127.0.0.1:{}", redrive_kafka::free_port().unwrap());
@@ -314,8 +319,9 @@ fn remedies_replace_a_damaged_replica() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn a_partition_that_a_store_added_is_predicted_to_become_stray() {
-    let Some(run) = Run::begin_deep() else { return };
+    let run = Run::begin();
     let dir = crate::shared::empty_topics(&run);
     assert_healthy(&dir);
     let store = redrive::Store::open(&dir).unwrap();

@@ -31,8 +31,9 @@ fn serve(run: &Run, dir: &Path) -> [Vec<Vec<i64>>; 2] {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn a_broker_serves_the_commits_of_a_closed_and_of_a_killed_store() -> Outcome {
-    let Some(run) = Run::begin_deep() else { return Ok(()) };
+    let run = Run::begin();
     let (log_dir, killed) = (shared::empty_topics(&run), run.dir.path().join("killed"));
     let store = Store::open(&log_dir)?;
     let (money, producer) = (store.get_topic("money").ok_or("a topic")?, store.producer("teller")?);

@@ -50,8 +50,9 @@ fn naive_entries(log_dir: &Path) -> Vec<(i32, String, NaiveEntry)> {
 
 /// Covers committed, aborted, open, fenced and only initialised ids, with unusual names.
 #[test]
+#[ignore = "needs Java; run by .ci/run external"]
 fn a_load_after_a_clean_shutdown_equals_describe_transactions() {
-    let Some(run) = Run::begin() else { return };
+    let run = Run::begin();
     let (log_dir, answers) = crate::shared::workload(&run);
     let described = parse(&answers.described);
 
@@ -63,8 +64,9 @@ fn a_load_after_a_clean_shutdown_equals_describe_transactions() {
 /// Uses `transaction.version` 0, which writes value version 0. The idle broker is killed, so its indexes stay
 /// preallocated.
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn a_load_after_sigkill_equals_describe_transactions() {
-    let Some(run) = Run::begin_deep() else { return };
+    let run = Run::begin();
     let broker = run.kafka.start(run.dir.path(), "--feature transaction.version=0");
     let log_dir = broker.log_dir();
     let described = parse(&run.kafka.drive(&broker, "scenario"));
@@ -78,8 +80,9 @@ fn a_load_after_sigkill_equals_describe_transactions() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn a_load_after_a_crash_under_load_equals_the_restarted_brokers() {
-    let Some(run) = Run::begin_deep() else { return };
+    let run = Run::begin();
     let broker = run.kafka.start(run.dir.path(), "");
     let log_dir = broker.log_dir();
     run.kafka.crash_under_load(broker);
@@ -105,11 +108,12 @@ fn a_load_after_a_crash_under_load_equals_the_restarted_brokers() {
 
 /// Compares the id count of every partition, and a sample of ids in each state.
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn a_broker_loads_a_generated_log_as_redrive_does() {
     const PARTITIONS: u32 = 50;
     const IDS: u64 = 100_000;
     const SAMPLE: usize = 60;
-    let Some(run) = Run::begin_deep() else { return };
+    let run = Run::begin();
     let settings = ["transaction.state.log.num.partitions=50"];
     let partitions = std::ffi::OsStr::new("50");
     let broker = run.kafka.start_with(run.dir.path(), "", &settings);
@@ -206,8 +210,9 @@ fn assert_all_loaders_agree(described: &[Transaction], log_dir: &Path) {
 }
 
 #[test]
+#[ignore = "needs Java; run by .ci/run external"]
 fn javas_reader_opens_the_histograms_of_a_profile() {
-    let Some(run) = Run::begin() else { return };
+    let run = Run::begin();
     let log_dir = redrive_tests::corpus::fixtures().join("txn-state-50");
     let out = run.dir.path().join("profile");
     let arguments = ["redrive", "profile", "--quiet", "--runs", "2"];

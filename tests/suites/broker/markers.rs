@@ -159,8 +159,9 @@ fn end_all(root: &LogManager, transactions: &[EndedTransaction]) {
 
 /// The coordinator was killed after it decided the transactions, before one of two brokers got the markers.
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn a_broker_serves_the_transactions_that_redrive_completed() {
-    let Some(run) = Run::begin_deep() else { return };
+    let run = Run::begin();
     let case = corpus::case("txn-state-prepared");
     let partitions = [0, 1, 2].map(|number| TopicPartition::new("orders", number));
     let dir = run.dir.path();
@@ -300,10 +301,11 @@ fn redrive_abort(log_dir: &Path, args: &[&str]) -> Value {
 /// Records that arrived after their marker block the last stable offset. Once redrive aborts them, a broker serves
 /// the later records and completes the other open transaction. Kafka's own tool writes the same marker.
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn aborting_a_hanging_transaction_advances_the_last_stable_offset() {
     const VERSION: &str = "--feature transaction.version=0";
     const SETTINGS: [&str; 1] = ["transaction.state.log.num.partitions=1"];
-    let Some(run) = Run::begin_deep() else { return };
+    let run = Run::begin();
     let case = corpus::case("data-hanging");
     let [hang, other] = [0, 1].map(|number| TopicPartition::new("hang", number));
     let [ours, theirs, interrupted] = ["ours", "theirs", "interrupted"].map(|name| run.dir.path().join(name));

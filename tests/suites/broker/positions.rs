@@ -11,8 +11,9 @@ use crate::harness::{Driver, Run, wait_for};
 const READERS: [&str; 4] = ["audit", "billing", "mail", "shipping"];
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn the_broker_reports_the_positions_that_a_store_committed() -> Result<(), Box<dyn std::error::Error>> {
-    let Some(run) = Run::begin_deep() else { return Ok(()) };
+    let run = Run::begin();
     let broker =
         run.kafka.start_with(&run.dir.path().join("broker"), "", &["offsets.topic.num.partitions=3"]);
     run.kafka.drive_by(Driver::Store, &broker, "topics", &["orders:2:retention.ms=-1".as_ref()]);

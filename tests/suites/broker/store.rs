@@ -194,8 +194,9 @@ impl<'l> Leader<'l> {
 // ---- the tests ----
 
 #[test]
+#[ignore = "needs Java; run by .ci/run external"]
 fn the_broker_and_redrive_continue_each_others_logs_after_a_clean_shutdown() {
-    let Some(run) = Run::begin() else { return };
+    let run = Run::begin();
     let dir = run.dir.path();
     let (log_dir, answers) = shared::workload(&run);
     let served = parse_served(&answers.served);
@@ -228,8 +229,9 @@ fn the_broker_and_redrive_continue_each_others_logs_after_a_clean_shutdown() {
 
 /// Redrive writes whole logs into the empty directories of a stopped broker.
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn a_broker_continues_logs_that_redrive_created() {
-    let Some(run) = Run::begin_deep() else { return };
+    let run = Run::begin();
     let dir = run.dir.path();
     let log_dir = shared::empty_topics(&run);
 
@@ -264,8 +266,9 @@ fn a_broker_continues_logs_that_redrive_created() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn a_broker_knows_every_idle_producer_after_a_crash_before_a_deferred_snapshot() {
-    let Some(run) = Run::begin_deep() else { return };
+    let run = Run::begin();
     let log_dir = shared::empty_topics(&run);
     let (root, _) = logs::open_with(&log_dir, &|_| LogConfig::default(), now_ms());
     let partition = TopicPartition::new("plain", 0);
@@ -304,8 +307,9 @@ fn a_broker_knows_every_idle_producer_after_a_crash_before_a_deferred_snapshot()
 /// A broker is killed while it appends, and some of its logs are torn, as by a loss of power. Redrive recovers them, and
 /// a broker recovers a copy: both keep the same bytes, rebuild the same indexes, know the same producers.
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn redrive_recovers_a_killed_brokers_logs_as_the_broker_does() {
-    let Some(run) = Run::begin_deep() else { return };
+    let run = Run::begin();
     let (ours_dir, theirs_dir) = (run.dir.path().join("ours"), run.dir.path().join("theirs"));
     let broker = run.kafka.start(&ours_dir, "");
     let log_dir = broker.log_dir();
@@ -358,8 +362,12 @@ fn redrive_recovers_a_killed_brokers_logs_as_the_broker_does() {
 
 /// Redrive is killed while it appends. A broker recovers its logs, and redrive a copy of them.
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn a_broker_recovers_a_killed_redrives_logs_as_redrive_does() {
-    let Some(run) = Run::begin_deep() else { return };
+    if let Some(log_dir) = std::env::var_os(CHILD) {
+        return append_forever(Path::new(&log_dir));
+    }
+    let run = Run::begin();
     let (theirs_dir, copy_dir) = (run.dir.path(), run.dir.path().join("copy"));
     let log_dir = shared::empty_topics(&run);
 
@@ -387,10 +395,8 @@ fn a_broker_recovers_a_killed_redrives_logs_as_redrive_does() {
 }
 
 /// The child process of the test above. It appends to all logs in turn and prints their end offsets.
-#[test]
-fn child_that_appends_until_it_is_killed() {
-    let Some(log_dir) = std::env::var_os(CHILD) else { return };
-    let (root, _) = open(Path::new(&log_dir), now_ms());
+fn append_forever(log_dir: &Path) {
+    let (root, _) = open(log_dir, now_ms());
     let logs: Vec<_> =
         root.logs().into_iter().filter(|log| topic_of(log.topic_partition()).is_some()).collect();
     let mut leaders: Vec<_> = logs.iter().map(|log| Leader::of(log, 0)).collect();
@@ -427,7 +433,8 @@ fn child_that_appends_until_it_is_killed() {
 fn append_until_killed(log_dir: &Path) -> BTreeMap<TopicPartition, i64> {
     const LINES_MIN: usize = 900;
     let mut child = Command::new(std::env::current_exe().expect("the test binary"))
-        .args(["--exact", "store::child_that_appends_until_it_is_killed", "--nocapture", "--test-threads=1"])
+        .args(["--include-ignored", "--nocapture", "--test-threads=1", "--exact"])
+        .arg(std::thread::current().name().expect("the test's name"))
         .env(CHILD, log_dir)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

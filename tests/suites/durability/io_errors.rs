@@ -137,11 +137,15 @@ fn io_errors_keep_the_kind_that_the_system_reported() {
 /// Runs in a child process, because the limit applies to the whole process.
 #[test]
 fn running_out_of_descriptors_refuses_the_append_and_loses_nothing() {
+    if let Some(directory) = std::env::var_os("REDRIVE_CHILD_DIR") {
+        return append_until_refused(Path::new(&directory));
+    }
     let dir = redrive_tests::harness::log::on_disk();
     let program = std::env::current_exe().expect("this program");
-    let script = "ulimit -n 24 && exec \"$0\" --exact io_errors::child_without_descriptors --nocapture";
+    let script = "ulimit -n 24 && exec \"$0\" --exact \"$1\" --nocapture";
     let mut child = std::process::Command::new("sh");
-    child.arg("-c").arg(script).arg(program).env("REDRIVE_CHILD_DIR", &dir.directory);
+    child.arg("-c").arg(script).arg(program).arg(std::thread::current().name().expect("the test's name"));
+    child.env("REDRIVE_CHILD_DIR", &dir.directory);
     let output = child.output().expect("a child");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{text}\n{}", String::from_utf8_lossy(&output.stderr));
@@ -152,13 +156,11 @@ fn running_out_of_descriptors_refuses_the_append_and_loses_nothing() {
     assert!(acknowledged > 0 && bounds(&log).len() == acknowledged, "{acknowledged}");
 }
 
-#[test]
-fn child_without_descriptors() {
-    let Some(directory) = std::env::var_os("REDRIVE_CHILD_DIR") else { return };
+/// The child process of the test above.
+fn append_until_refused(directory: &Path) {
     let storage = Arc::new(redrive::io::FileSystem);
     let partition = TopicPartition::new("t", 0);
-    let (log, _) =
-        Log::open(storage, Path::new(&directory), partition, config(), &state(true)).expect("a log");
+    let (log, _) = Log::open(storage, directory, partition, config(), &state(true)).expect("a log");
     // Each segment keeps its files open.
     for _ in 0..200 {
         match lead_at(&log, &range(0, 0), 0, NOW) {

@@ -13,6 +13,7 @@ use redrive::error::Reason;
 use redrive::io::{Cache, DirectFile, Entry, FileSystem, Storage, StorageFile};
 use redrive::replay::{Identity, IoChoice, IoUsed, Loaded, Replay, ReplayedPartition};
 use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, ReferenceDir, Root};
+use redrive_tests::kernel_probe;
 use redrive_tests::logs::{
     BatchSpec, RecordSpec, Rng, SegmentFile, Shape, TransactionValue, encode_key, random_log,
 };
@@ -76,6 +77,7 @@ fn assert_uring_equals_pread(root: &Path, lenient: bool, what: &str) {
 }
 
 #[test]
+#[ignore = "needs io_uring; run by .ci/run external"]
 fn io_uring_reads_batches_of_any_size_across_block_boundaries() {
     let disk = tempfile::tempdir().expect("a temporary directory");
     let reference_dir = ReferenceDir::new();
@@ -101,9 +103,7 @@ fn io_uring_reads_batches_of_any_size_across_block_boundaries() {
         segments.push(SegmentFile { base_offset: number * 100_000, bytes });
     }
     Root::of(&segments).on_disk(disk.path());
-    if !harness::has_uring(disk.path()) {
-        return;
-    }
+    kernel_probe::require_uring();
     let reference = reference_dir.load(&segments, false).expect("loaded by the reference model");
     let outcome = harness::run_one(&replay(FileSystem, disk.path(), 1).io(IoChoice::Uring));
     let (map, stats) = outcome.result.as_ref().expect("loaded");
@@ -113,12 +113,11 @@ fn io_uring_reads_batches_of_any_size_across_block_boundaries() {
 }
 
 #[test]
+#[ignore = "needs io_uring; run by .ci/run external"]
 fn io_uring_and_pread_report_corruption_alike() {
     let disk = tempfile::tempdir().expect("a temporary directory");
     Root::of(&[segment(0, 3)]).on_disk(disk.path());
-    if !harness::has_uring(disk.path()) {
-        return;
-    }
+    kernel_probe::require_uring();
     let mut refused = 0;
     for seed in 0..scaled(18, 60) {
         let shape = Shape { segments_max: 4, batches_per_segment_max: 60, ..Shape::default() };
@@ -202,14 +201,13 @@ impl Storage for ChangingFileSystem {
 }
 
 #[test]
+#[ignore = "needs io_uring; run by .ci/run external"]
 fn a_segment_that_shrinks_is_refused_and_appended_bytes_are_ignored() {
     let disk = tempfile::tempdir().expect("a temporary directory");
     let segments = [segment(0, 300), segment(300, 300), segment(600, 300)];
     let root = Root::of(&segments).partition("__transaction_state-1", &[segment(0, 5)]);
     root.on_disk(disk.path());
-    if !harness::has_uring(disk.path()) {
-        return;
-    }
+    kernel_probe::require_uring();
     let whole = describe(&replay(FileSystem, disk.path(), 1).run().expect("a load").partitions[0]);
     // The next partition follows the last one.
     for (threads, lenient, changed) in
@@ -261,11 +259,14 @@ fn forcing_an_unavailable_io_mode_is_an_error() {
         }
         other => panic!("{other:?}"),
     }
+}
+
+#[test]
+#[ignore = "needs io_uring; run by .ci/run external"]
+fn a_segment_without_direct_reads_rules_out_io_uring() {
     let disk = tempfile::tempdir().expect("a temporary directory");
     Root::of(&[segment(0, 3), segment(3, 3)]).on_disk(disk.path());
-    if !harness::has_uring(disk.path()) {
-        return;
-    }
+    kernel_probe::require_uring();
     // One segment on a file system without direct reads is enough.
     let change = Change::Refused(io::ErrorKind::Unsupported, 1);
     let loads =
@@ -292,6 +293,7 @@ fn evict(root: &Path) {
 }
 
 #[test]
+#[ignore = "needs a page cache that can be dropped; run by .ci/run external"]
 fn auto_mode_is_chosen_by_page_cache_residency() {
     let disk = tempfile::tempdir().expect("a temporary directory");
     Root::of(&[segment(0, 4000), segment(4000, 10), segment(4010, 0)]).clean().on_disk(disk.path());
@@ -301,9 +303,7 @@ fn auto_mode_is_chosen_by_page_cache_residency() {
         assert_eq!(loaded.partitions[0].map().expect("loaded").len(), 1009);
         (loaded.cache, loaded.io)
     };
-    if !redrive_tests::kernel_probe::can_evict() {
-        return;
-    }
+    kernel_probe::require_eviction();
     evict(disk.path());
     assert_eq!(run(IoChoice::Pread).0, Cache::Cold);
     assert_eq!(run(IoChoice::Auto), (Cache::Warm, IoUsed::Mmap), "positioned reads have warmed it");

@@ -234,10 +234,7 @@ fn a_partition_above_one_tebibyte_is_refused() {
     let segments = (1u64 << 40) / i32::MAX as u64 + 1;
     for number in 0..segments {
         let file = std::fs::File::create(dir.join(format!("{number:020}.log"))).expect("created");
-        if let Err(error) = file.set_len(i32::MAX as u64) {
-            eprintln!("skipped: this file system has no sparse files of that size: {error}");
-            return;
-        }
+        file.set_len(i32::MAX as u64).expect("a sparse file");
     }
     // Otherwise the last segment would count as preallocated.
     std::fs::write(disk.path().join(".kafka_cleanshutdown"), "").expect("written");

@@ -1,5 +1,6 @@
 //! Checks of the repository's own files.
 
+mod ignored_tests;
 mod layering;
 mod notice;
 mod shared_scan;

@@ -86,13 +86,11 @@ fn an_output_that_is_occupied_or_inside_the_input_is_refused() {
 }
 
 #[test]
+#[ignore = "needs user namespaces; run by .ci/run external"]
 fn a_bind_mount_of_the_input_is_refused_and_other_mounts_are_accepted() {
     let probe = "--map-root-user --mount mount -t tmpfs none /tmp";
     let may_mount = Command::new("unshare").args(probe.split(' ')).output();
-    if !may_mount.is_ok_and(|run| run.status.success()) {
-        eprintln!("skipped: nothing can be mounted here");
-        return;
-    }
+    assert!(may_mount.is_ok_and(|run| run.status.success()), "this test needs to mount in a namespace");
     let dir = scratch_dir().unwrap();
     let root = dir.path().join("data");
     write_log(&root, 0, &batches(&[(b"a", Some(value(0)))]));

@@ -9,10 +9,9 @@
 
 use redrive_tests::scale::scratch_dir;
 use std::collections::HashMap;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::{env, fs, io};
+use std::{env, fs};
 
 const LOG_DIR: &str = "/var/lib/kafka/data";
 
@@ -108,13 +107,9 @@ fn readme_commands_run() {
 }
 
 #[test]
+#[ignore = "needs zstd; run by .ci/run external"]
 fn the_commands_of_the_operators_guide_run() {
-    if let Err(error) = Command::new("zstd").arg("--version").output() {
-        let required = env::var("REDRIVE_REQUIRE").unwrap_or_default();
-        assert!(!required.split(',').any(|name| name == "runbook"), "the runbook needs zstd: {error}");
-        writeln!(io::stderr(), "skipped: the runbook needs zstd: {error}").expect("stderr");
-        return;
-    }
+    Command::new("zstd").arg("--version").output().expect("this test needs zstd");
     check(&UNPACK_SAMPLES, &pages("docs/operating"));
 }
 

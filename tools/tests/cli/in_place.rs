@@ -61,10 +61,11 @@ fn owner_and_mode_are_preserved() {
 }
 
 #[test]
+#[ignore = "needs root; run by .ci/run external"]
 fn only_the_owner_or_root_may_write() {
     let (temp, root) = copy_of("data-hanging");
-    if tree(&root).any(|path| chown(path, Some(4711), None).is_err()) {
-        return eprintln!("skipped: needs root");
+    for path in tree(&root) {
+        chown(path, Some(4711), None).expect("this test needs root");
     }
     // The build directory may be private. A copy made by a child process cannot be busy in another test's fork.
     let binary = temp.path().join("redrive");

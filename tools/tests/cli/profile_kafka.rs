@@ -1,9 +1,8 @@
 //! `redrive profile`: the estimate of Kafka's window, the diagnosis, its advice and the HTML report.
 
-use std::io::{self, Write as _};
+use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::{env, fs};
 
 use redrive_tests::logs::{
     BatchSpec, SegmentFile, TopicPartitions, TransactionValue, encode_key, write_partition,
@@ -231,24 +230,30 @@ const MEASURE: &str = "const page = this.contentDocument, all = name => [...page
         + `, charts ${all('svg').filter(svg => box(svg).width).length}, clipped ${all('text').filter(clipped).length}`
         + `, injected ${all('script, img').length}`";
 
-#[test]
-fn the_report_fits_narrow_and_wide_browsers() {
+/// The HTML report on a log whose ids are very long, or look like markup.
+fn report_with_awkward_ids() -> String {
     let dir = tempfile::tempdir().unwrap();
     let [long, wide] = ["long", "WOMB"].map(|word| word.repeat(500));
     let ids = ["</text></svg><script>x</script>".into(), "\"><img src=x>".into(), long, wide];
     write(&dir.path().join("logs"), 0, &[&commits(1200, 1200), &ids.map(|id| (id, value(1)))]);
     profile(dir.path(), "logs --max-window=1ms --out=out").expect(1);
-    let html = fs::read_to_string(dir.path().join("out/report.html")).unwrap();
+    fs::read_to_string(dir.path().join("out/report.html")).unwrap()
+}
+
+#[test]
+fn the_report_has_its_parts_in_order_and_escapes_ids() {
+    let html = report_with_awkward_ids();
     let parts = ["load window is", "Causes", "Load timeline", "Live and superseded", "Id groups", "by age"];
     assert!(parts.map(|part| html.find(part).expect(part)).is_sorted());
     assert!(html.contains("&lt;script&gt;") && !html.contains("<script") && !html.contains("<img"));
+}
 
-    if let Err(error) = Command::new("chromium").arg("--version").output() {
-        let required = env::var("REDRIVE_REQUIRE").unwrap_or_default();
-        assert!(!required.split(',').any(|name| name == "browser"), "cannot run chromium: {error}");
-        return writeln!(io::stderr(), "skipped: cannot run chromium: {error}").unwrap();
-    }
-    let html = html.replace('&', "&amp;").replace('"', "&quot;");
+#[test]
+#[ignore = "needs Chromium; run by .ci/run external"]
+fn the_report_fits_narrow_and_wide_browsers() {
+    Command::new("chromium").arg("--version").output().expect("this test needs Chromium");
+    let dir = tempfile::tempdir().unwrap();
+    let html = report_with_awkward_ids().replace('&', "&amp;").replace('"', "&quot;");
     let frame = |width| format!("<iframe width={width} onload=\"{MEASURE}\" srcdoc=\"{html}\"></iframe>");
     let page = dir.path().join("frames.html");
     fs::write(&page, format!("<meta charset=utf-8>{}", [360, 760, 1400].map(frame).concat())).unwrap();

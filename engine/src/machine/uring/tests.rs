@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
-use crate::machine::kernel_probe::has_uring as available;
+use crate::machine::kernel_probe::require_uring;
 
 /// A file that is deleted on drop.
 struct Scratch(PathBuf);
@@ -74,11 +74,9 @@ fn compare(
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "no io_uring there")]
+#[ignore = "needs io_uring; run by .ci/run external"]
 fn all_sizes_equal_plain_reads() {
-    if !available() {
-        return;
-    }
+    require_uring();
     let mut noise = Noise(7);
     const MIB: usize = 1 << 20;
     let sizes = [0, 1, 511, 512, 4095, 4096, 4097, 0, 65_536, MIB - 1, MIB, MIB + 1, 3 * MIB + 17];
@@ -95,11 +93,9 @@ fn all_sizes_equal_plain_reads() {
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "no io_uring there")]
+#[ignore = "needs io_uring; run by .ci/run external"]
 fn any_range_and_any_part_kept_equal_plain_reads() {
-    if !available() {
-        return;
-    }
+    require_uring();
     let mut noise = Noise(11);
     let content = noise.bytes(700_000);
     let file = Scratch::new(&content);
@@ -127,11 +123,9 @@ fn any_range_and_any_part_kept_equal_plain_reads() {
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "no io_uring there")]
+#[ignore = "needs io_uring; run by .ci/run external"]
 fn files_can_follow_while_others_are_read() {
-    if !available() {
-        return;
-    }
+    require_uring();
     let mut noise = Noise(13);
     let content = noise.bytes(100_000);
     let file = Scratch::new(&content);
@@ -152,11 +146,9 @@ fn files_can_follow_while_others_are_read() {
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "no io_uring there")]
+#[ignore = "needs io_uring; run by .ci/run external"]
 fn a_shrunk_file_fails_every_later_read() {
-    if !available() {
-        return;
-    }
+    require_uring();
     let content = Noise(17).bytes(300_000);
     for kept in [0, 1, 8191, 8192, 100_000, 200_704, 299_999] {
         let file = Scratch::new(&content);
@@ -179,11 +171,9 @@ fn a_shrunk_file_fails_every_later_read() {
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "no io_uring there")]
+#[ignore = "needs io_uring; run by .ci/run external"]
 fn bytes_appended_after_opening_are_not_read() {
-    if !available() {
-        return;
-    }
+    require_uring();
     let content = Noise(19).bytes(50_001);
     let file = Scratch::new(&content);
     let mut reader = DirectReader::new(2, 16_384).expect("a ring");
@@ -194,11 +184,9 @@ fn bytes_appended_after_opening_are_not_read() {
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "no io_uring there")]
+#[ignore = "needs io_uring; run by .ci/run external"]
 fn a_reader_can_be_dropped_at_any_moment() {
-    if !available() {
-        return;
-    }
+    require_uring();
     let file = Scratch::new(&Noise(23).bytes(2 << 20));
     for blocks in 0..12 {
         let mut reader = DirectReader::new(8, 128 << 10).expect("a ring");
@@ -214,11 +202,9 @@ fn a_reader_can_be_dropped_at_any_moment() {
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "no io_uring there")]
+#[ignore = "needs io_uring; run by .ci/run external"]
 fn invalid_requests_are_refused_and_change_nothing() {
-    if !available() {
-        return;
-    }
+    require_uring();
     for (depth, block_bytes) in [(0, 4096), (257, 4096), (4, 0), (4, 4095), (4, 6144), (4, 128 << 20)] {
         let error = DirectReader::new(depth, block_bytes).expect_err("a refusal");
         assert_eq!(error.kind(), io::ErrorKind::InvalidInput);

@@ -113,9 +113,22 @@ pub(crate) fn unavailable(path: Option<&Path>, source: io::Error) -> Error {
 mod tests {
     use super::*;
 
+    #[test]
+    #[cfg_attr(miri, ignore = "no io_uring there")]
+    fn a_cold_load_uses_io_uring_exactly_if_the_kernel_allows_it() {
+        let chosen =
+            choose(IoChoice::Auto, Cache::Cold, false, &crate::io::FileSystem, std::iter::empty(), 1);
+        if uring::probe(1).is_ok() {
+            assert_eq!(chosen.expect("a choice"), IoUsed::Uring);
+        } else {
+            assert!(!crate::machine::kernel_probe::has_uring(), "the kernel allows io_uring");
+            assert_eq!(chosen.expect("a choice"), IoUsed::Pread);
+        }
+    }
+
     /// Each thread's ring needs a descriptor. A shortage is detected before the load.
     #[test]
-    #[cfg_attr(miri, ignore = "starts a process")]
+    #[ignore = "needs io_uring; run by .ci/run external"]
     fn threads_without_a_ring_of_their_own_read_by_position() {
         const CHILD: &str = "REDRIVE_TEST_FEW_DESCRIPTORS";
         let chosen = |choice, threads| {
@@ -127,16 +140,13 @@ mod tests {
             assert!(matches!(chosen(IoChoice::Uring, 64), Err(Error::IoUnavailable { .. })));
             return;
         }
-        if uring::probe(1).is_err() {
-            assert!(!crate::machine::kernel_probe::has_uring(), "the kernel allows io_uring");
-            assert_eq!(chosen(IoChoice::Auto, 1).expect("a choice"), IoUsed::Pread);
-            return;
-        }
+        crate::machine::kernel_probe::require_uring();
         let this = std::env::current_exe().expect("a path");
         let output = std::process::Command::new("sh")
             .args(["-c", r#"ulimit -n 40 && exec "$@""#, "sh"])
             .arg(this)
             .args([
+                "--include-ignored",
                 "--exact",
                 "replay::scan::io_mode::tests::threads_without_a_ring_of_their_own_read_by_position",
             ])

@@ -1,5 +1,6 @@
 //! The child process that is killed, and the definitions that it shares with its parent.
 
+use std::ffi::OsString;
 use std::io::Write as _;
 use std::num::NonZero;
 use std::path::Path;
@@ -148,9 +149,8 @@ struct Child {
     next_id: AtomicI64,
 }
 
-/// The child's main function. Returns at once in any other process.
-pub(crate) fn main() {
-    let Some(path) = std::env::var_os(ROOT) else { return };
+/// The child's main function. `path` is its log directory.
+pub(crate) fn main(path: OsString) {
     // Exit on a panic: the other threads would run forever.
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

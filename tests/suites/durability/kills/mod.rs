@@ -77,12 +77,6 @@ struct Counts {
     unwritten: u64,
 }
 
-/// The child process of the tests below.
-#[test]
-fn child_that_is_killed() {
-    child::main();
-}
-
 /// A log directory on which child processes run in turn.
 struct Fixture {
     dir: TempDir,
@@ -131,7 +125,12 @@ impl Fixture {
         };
         let delay = max_delay * rng.below(1000) as u32 / 1000;
         let mut child = Command::new(std::env::current_exe().expect("the test binary"))
-            .args(["--exact", "kills::child_that_is_killed", "--nocapture", "--test-threads=1"])
+            .args([
+                "--exact",
+                "kills::acknowledged_batches_survive_sigkill",
+                "--nocapture",
+                "--test-threads=1",
+            ])
             .envs([(ROOT, self.root().into_os_string()), (SEED, seed.to_string().into())])
             .env(RUN, self.run.to_string())
             .stdin(Stdio::null())
@@ -267,6 +266,9 @@ impl Fixture {
 
 #[test]
 fn acknowledged_batches_survive_sigkill() {
+    if let Some(root) = std::env::var_os(ROOT) {
+        return child::main(root);
+    }
     let first = setting("REDRIVE_FIRST_SEED").unwrap_or(1);
     let kills = setting("REDRIVE_KILLS").unwrap_or(8);
     let (begin, counts) = (Instant::now(), &mut Counts::default());

@@ -1,4 +1,4 @@
-//! The verdicts on the chains in `tools/tests/fixtures/chains`. A deep run compares them, and many more, with the JDK's.
+//! The verdicts on the chains in `tools/tests/fixtures/chains`. An ignored test compares them, and many more, with the JDK's.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -148,10 +148,8 @@ fn a_public_cas_wildcard_cannot_cover_a_public_suffix() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep verdicts"]
 fn the_jdk_agrees_on_every_combination_of_certificates() {
-    if !redrive_tests::scale::is_deep() {
-        return;
-    }
     let certificates = Certificates::read();
     let mut cases: Vec<_> = listed_cases("cases.txt").into_iter().map(|(case, _)| case).collect();
     for ca in certificates.named("ca") {

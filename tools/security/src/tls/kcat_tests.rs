@@ -1,4 +1,4 @@
-//! The verdicts on chains with librdkafka's settings. A deep run compares them, and many more, with kcat's on loopback.
+//! The verdicts on chains with librdkafka's settings. An ignored test compares them, and many more, with kcat's on loopback.
 
 use std::fs;
 use std::io::Read;
@@ -143,13 +143,11 @@ fn a_token_endpoints_chain_may_end_at_an_intermediate_ca_within_its_limits() {
 }
 
 #[test]
+#[ignore = "is slow and needs kcat and openssl; run by .ci/deep verdicts"]
 fn no_chain_that_kcat_refuses_is_accepted() {
     /// Java and kcat accept these, but webpki does not.
     const NONSTANDARD: [&str; 4] =
         ["ca-long-pathlen", "ca-loose-boolean", "leaf-gated", "leaf-odd,ca-excludes"];
-    if !redrive_tests::scale::is_deep() {
-        return;
-    }
     let certificates = Certificates::read();
     let listed: Vec<_> = listed_cases("kcat-cases.txt").into_iter().map(|(case, _)| case).collect();
     let mut cases = listed.clone();

@@ -7,7 +7,7 @@ use redrive_kafka::{Kafka, Process, Signal, output};
 use redrive_tests::scale::scaled;
 use redrive_wire::Protocol;
 
-use crate::harness::{TestServer, eventually, has_kcat, send_signal};
+use crate::harness::{TestServer, eventually, require_kcat, send_signal};
 use crate::requests::list_offsets;
 
 /// Starts a server for each transaction protocol that the Java client should use.
@@ -27,8 +27,9 @@ fn finish(mut process: Process) -> (bool, String) {
 }
 
 #[test]
+#[ignore = "needs Java; run by .ci/run external"]
 fn java_commits_aborts_and_reads_committed() {
-    let Some(kafka) = Kafka::for_test() else { return };
+    let kafka = Kafka::for_test();
     let dir = tempfile::tempdir().unwrap();
     kafka.compile(&["StoreDriver.java", "Topics.java"], dir.path()).unwrap();
     for server in servers() {
@@ -58,8 +59,9 @@ fn java_commits_aborts_and_reads_committed() {
 }
 
 #[test]
+#[ignore = "needs Java; run by .ci/run external"]
 fn java_is_fenced() {
-    let Some(kafka) = Kafka::for_test() else { return };
+    let kafka = Kafka::for_test();
     for server in servers() {
         let arguments = format!(
             "org.apache.kafka.tools.ProducerPerformance --bootstrap-server {} --topic orders --transactional-id billing \
@@ -90,8 +92,9 @@ fn java_is_fenced() {
 }
 
 #[test]
+#[ignore = "needs Java; run by .ci/run external"]
 fn the_transactions_tool_lists_describes_and_aborts() {
-    let Some(kafka) = Kafka::for_test() else { return };
+    let kafka = Kafka::for_test();
     let server = TestServer::start(&[]);
     let [mut done, mut open] = ["done", "open"].map(|id| server.producer(id, Protocol::V2));
     done.send("orders", &[0], b"kept").and_then(|()| done.end(true)).unwrap();
@@ -112,10 +115,9 @@ fn the_transactions_tool_lists_describes_and_aborts() {
 }
 
 #[test]
+#[ignore = "needs kcat; run by .ci/run external"]
 fn librdkafka_commits_aborts_is_fenced_and_reads_committed() {
-    if !has_kcat() {
-        return;
-    }
+    require_kcat();
     let server = TestServer::start(&[]);
     let kcat = |arguments: &str| {
         let mut command = Command::new("kcat");

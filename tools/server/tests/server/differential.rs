@@ -21,8 +21,9 @@ fn the_server_gives_kafkas_answers() {
 }
 
 #[test]
+#[ignore = "needs Java; run by .ci/run external"]
 fn kafka_gives_the_same_answers() {
-    let Some(kafka) = Kafka::for_test() else { return };
+    let kafka = Kafka::for_test();
     let dir = tempfile::tempdir().unwrap();
     let broker = kafka.start(dir.path(), &["log.retention.ms=-1"]).unwrap();
     check_all(broker.address().parse().unwrap());

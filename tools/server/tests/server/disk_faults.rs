@@ -6,9 +6,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use redrive_kafka::Process;
-use redrive_tests::scale::is_deep;
 
-use crate::harness::{Socket, eventually, has_kcat, skip};
+use crate::harness::{Socket, eventually, require_kcat};
 use crate::program::{start, start_command};
 use crate::programs::{Program, SERVER, produce_mib};
 use crate::requests::groups::Member;
@@ -45,9 +44,11 @@ fn delete_and_write_again(address: SocketAddr) {
 }
 
 #[test]
+#[ignore = "needs kcat and user namespaces; run by .ci/run external"]
 fn a_producer_is_refused_before_the_disk_is_full_and_a_deletion_frees_space() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(volume) = Volume::tmpfs(dir.path(), 16).filter(|_| has_kcat()) else { return };
+    require_kcat();
+    let volume = Volume::tmpfs(dir.path(), 16);
     let (process, address) = start_in(&volume, dir.path());
     let printed = produce_mib(&[address], "orders", 20).unwrap_err();
     drop(process);
@@ -65,9 +66,11 @@ fn a_producer_is_refused_before_the_disk_is_full_and_a_deletion_frees_space() {
 }
 
 #[test]
+#[ignore = "needs kcat and user namespaces; run by .ci/run external"]
 fn a_node_starts_on_a_full_disk_and_deletes_a_topic() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(volume) = Volume::tmpfs(dir.path(), 32).filter(|_| has_kcat()) else { return };
+    require_kcat();
+    let volume = Volume::tmpfs(dir.path(), 32);
     let (process, address) = start_in(&volume, dir.path());
     produce_mib(&[address], "orders", 8).unwrap();
     drop(process);
@@ -83,9 +86,11 @@ fn a_node_starts_on_a_full_disk_and_deletes_a_topic() {
 
 /// The last entry is larger than the reserve. It is not known to be committed, so a purge has to keep it.
 #[test]
+#[ignore = "needs kcat and user namespaces; run by .ci/run external"]
 fn a_node_starts_on_a_disk_too_full_to_rewrite_its_raft_log() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(volume) = Volume::tmpfs(dir.path(), 16).filter(|_| has_kcat()) else { return };
+    require_kcat();
+    let volume = Volume::tmpfs(dir.path(), 16);
     let (process, address) = start_in(&volume, dir.path());
     produce(address, "first").unwrap();
     volume.run(dir.path(), "cp redrive-raft-commit earlier").unwrap();
@@ -100,9 +105,11 @@ fn a_node_starts_on_a_disk_too_full_to_rewrite_its_raft_log() {
 }
 
 #[test]
+#[ignore = "needs kcat and user namespaces; run by .ci/run external"]
 fn the_coordinators_leave_the_last_free_space_for_a_deletion() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(volume) = Volume::tmpfs(dir.path(), 8).filter(|_| has_kcat()) else { return };
+    require_kcat();
+    let volume = Volume::tmpfs(dir.path(), 8);
     let (_process, address) = start_in(&volume, dir.path());
     produce(address, "apples").unwrap();
     volume.fill(dir.path());
@@ -116,10 +123,9 @@ fn the_coordinators_leave_the_last_free_space_for_a_deletion() {
 
 /// After a failed sync, a file's pages stay in the cache and look clean. A hard link lets the test take them away later.
 #[test]
+#[ignore = "needs kcat; run by .ci/run external"]
 fn frames_that_a_restart_found_only_in_the_page_cache_survive_a_remount() {
-    if !has_kcat() {
-        return;
-    }
+    require_kcat();
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("data");
     let failed_file = root.path().join("failed");
@@ -144,19 +150,16 @@ fn frames_that_a_restart_found_only_in_the_page_cache_survive_a_remount() {
 /// The image is sparse, so its blocks of zeros cannot be written while the tmpfs below it is full. It has no journal,
 /// which would turn the file system read-only.
 #[test]
+#[ignore = "needs kcat, root and loop devices; run by .ci/deep long"]
 fn writes_after_a_failed_sync_on_ext4_survive_a_remount() {
-    if !is_deep() || !has_kcat() {
-        return;
-    }
+    require_kcat();
     for is_full_at_restart in [false, true] {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
-        let Some(volume) = Volume::privileged_tmpfs(root, 96) else { return };
+        let volume = Volume::privileged_tmpfs(root, 96);
         let format = "truncate -s 48M image && mkfs.ext4 -q -b 4096 -m 0 -O ^has_journal image && mkdir ext4";
         let mount = "mount -o loop,errors=continue image ext4 && mkdir -p ext4/data";
-        if let Err(error) = volume.run(root, &format!("{format} && {mount}")) {
-            return skip("mounts", &error.to_string());
-        }
+        volume.run(root, &format!("{format} && {mount}")).expect("ext4 on a loop device");
         let dir = root.join("ext4/data");
         let (mut process, address) = start_in(&volume, &dir);
         produce(address, "first").unwrap();

@@ -39,17 +39,9 @@ pub(crate) fn send_signal(process: &Process, signal: Signal) {
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(process.0.id() as i32), signal).unwrap();
 }
 
-/// Says why a test is skipped, or fails it if `REDRIVE_REQUIRE` names its suite.
-pub(crate) fn skip(suite: &str, reason: &str) {
-    let required = std::env::var("REDRIVE_REQUIRE").unwrap_or_default();
-    assert!(!required.split(',').any(|name| name == suite), "{reason}");
-    eprintln!("skipped: {reason}");
-}
-
-/// Returns false, after [skipping](skip) the test, unless kcat is installed.
-pub(crate) fn has_kcat() -> bool {
-    let version = output(Command::new("kcat").arg("-V"));
-    version.inspect_err(|error| skip("broker", &format!("install kcat: {error}"))).is_ok()
+/// Fails the test with a clear message unless kcat is installed.
+pub(crate) fn require_kcat() {
+    output(Command::new("kcat").arg("-V")).expect("this test needs kcat");
 }
 
 pub(crate) struct TestServer {

@@ -7,7 +7,6 @@ use std::process::{Command, Stdio};
 
 use redrive_kafka::{Process, output};
 
-use crate::harness::skip;
 use crate::programs::SERVER;
 
 /// A mount namespace with a tmpfs.
@@ -18,17 +17,17 @@ pub(crate) struct Volume {
 }
 
 impl Volume {
-    /// Mounts a tmpfs at `dir`, or skips the test. It needs no privileges.
-    pub(crate) fn tmpfs(dir: &Path, mib: u32) -> Option<Self> {
+    /// Mounts a tmpfs at `dir`. It needs no privileges.
+    pub(crate) fn tmpfs(dir: &Path, mib: u32) -> Self {
         Self::new(dir, mib, true)
     }
 
     /// Like [`tmpfs`](Self::tmpfs), in a namespace that can also mount loop devices. It needs root.
-    pub(crate) fn privileged_tmpfs(dir: &Path, mib: u32) -> Option<Self> {
+    pub(crate) fn privileged_tmpfs(dir: &Path, mib: u32) -> Self {
         Self::new(dir, mib, false)
     }
 
-    fn new(dir: &Path, mib: u32, has_own_user: bool) -> Option<Self> {
+    fn new(dir: &Path, mib: u32, has_own_user: bool) -> Self {
         std::fs::create_dir_all(dir).unwrap();
         let script = format!("mount -t tmpfs -o size={mib}m none \"$0\" && echo mounted && exec cat");
         let mut unshare = Command::new("unshare");
@@ -37,14 +36,10 @@ impl Volume {
             .args(["--mount", "sh", "-c", &script])
             .arg(dir);
         let spawned = unshare.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mounted = spawned.ok().map(Process).and_then(|mut holder| {
-            BufReader::new(holder.0.stdout.take()?).lines().next()?.ok()?;
-            Some(Self { holder, has_own_user })
-        });
-        if mounted.is_none() {
-            skip("mounts", "nothing can be mounted here");
-        }
-        mounted
+        let mut holder = Process(spawned.expect("this test needs unshare"));
+        let answer = BufReader::new(holder.0.stdout.take().unwrap()).lines().next();
+        assert!(answer.is_some(), "this test needs to mount a tmpfs in a namespace");
+        Self { holder, has_own_user }
     }
 
     /// The command line that runs the server in the namespace.

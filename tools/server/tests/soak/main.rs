@@ -5,7 +5,7 @@
 //! process is frozen, which shows what a kill would leave. The seed fixes the requests, but not the timing of background
 //! threads, so a failing directory is saved.
 //!
-//! The tests run only with `REDRIVE_DEEP=1`. `REDRIVE_SEED` sets the seed.
+//! `.ci/deep soak` runs the tests. `REDRIVE_SEED` sets the seed.
 
 mod checker;
 mod damage;

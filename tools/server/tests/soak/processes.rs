@@ -13,7 +13,6 @@ use nix::unistd::Pid;
 use redrive::io::FileSystem;
 use redrive_kafka::{Cluster, Controllers, Kafka, Process, Signal, free_port, wait_for};
 use redrive_tests::logs::Rng;
-use redrive_tests::scale::is_deep;
 use redrive_wire::Connection;
 
 use crate::checker::Checker;
@@ -136,10 +135,8 @@ impl Nodes for Servers {
 }
 
 #[test]
+#[ignore = "is slow; run by .ci/deep soak"]
 fn directories_of_servers_have_no_errors() {
-    if !is_deep() {
-        return;
-    }
     let _alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     let mut checker = Checker::new("redrive-server");
     for (count, size) in [(1, [10, 6]), (3, [9, 4])] {
@@ -192,8 +189,9 @@ impl Nodes for Cluster {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep soak"]
 fn directories_of_kafka_have_no_errors() {
-    let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let _alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     kafka.archive_classes().unwrap();
     let own = [

@@ -13,7 +13,6 @@ use redrive::store::block_on;
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, ProducerId};
 use redrive::{Store, TopicConfig};
-use redrive_tests::scale::is_deep;
 
 use crate::checker::Checker;
 use crate::image::Image;
@@ -177,10 +176,8 @@ fn check_killed(image: &Image, checker: &mut Checker) {
 }
 
 #[test]
+#[ignore = "is slow; run by .ci/deep soak"]
 fn directories_of_a_store_have_no_errors() {
-    if !is_deep() {
-        return;
-    }
     let (mut checker, runs, starts) = (Checker::new("Store"), 10, 30);
     (0..runs).for_each(|number| run(crate::seed() * 1000 + number, starts, &mut checker));
     let floors = ["kills", "clean shutdowns", "unfinished deletions or swaps", "log start inside a segment"];

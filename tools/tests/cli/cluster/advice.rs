@@ -74,14 +74,14 @@ struct Trial {
 }
 
 impl Trial {
-    /// Starts brokers on a log of partitions, segments and records. Returns `None` unless this is a deep run.
+    /// Starts brokers on a log of partitions, segments and records.
     fn start(
         brokers: i32,
         settings: &[&str],
         log: impl FnOnce() -> Vec<Vec<Vec<Record>>>,
         arguments: &str,
-    ) -> Option<Self> {
-        let kafka = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten()?;
+    ) -> Self {
+        let kafka = Kafka::for_test();
         let (mut session, log) = (Session::new(String::new()), log());
         log.iter()
             .enumerate()
@@ -94,7 +94,7 @@ impl Trial {
                 .unwrap();
         cluster.create_transaction_log(Some(&session.path("log"))).unwrap();
         session.bootstrap = cluster.bootstrap();
-        Some(Self { cluster, kafka, session, brokers, has_groups: false, arguments: arguments.to_owned() })
+        Self { cluster, kafka, session, brokers, has_groups: false, arguments: arguments.to_owned() }
     }
 
     fn profile(&self) -> Value {
@@ -231,23 +231,26 @@ impl Trial {
 const DIRECTORY: &str = "broker-1/data";
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn a_lagging_cleaner_catches_up() {
     let log = || vec![vec![records("app", 100_000, 900, 0), records("app", 10, 10, 0)]];
-    let Some(trial) = Trial::start(1, &[UNTUNED], log, DIRECTORY) else { return };
+    let trial = Trial::start(1, &[UNTUNED], log, DIRECTORY);
     trial.follow("cleanerLagging", 1);
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn a_stalled_cleaner_runs_again() {
     for input in [DIRECTORY, "@"] {
         let log = || vec![vec![records("app", 100_000, 900, 5), records("app", 10, 10, 5)]];
         let settings = ["log.cleaner.enable=false", "transaction.state.log.segment.bytes=2000000"];
-        let Some(trial) = Trial::start(1, &settings, log, input) else { return };
+        let trial = Trial::start(1, &settings, log, input);
         trial.follow("cleanerStalled", 1);
     }
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn a_cleaner_that_a_setting_holds_back_catches_up() {
     for (restriction, input) in [
         ("--topic __transaction_state --add-config min.compaction.lag.ms=604800000", DIRECTORY),
@@ -258,7 +261,7 @@ fn a_cleaner_that_a_setting_holds_back_catches_up() {
         ),
     ] {
         let log = || vec![vec![records("app", 100_000, 900, 5), records("app", 10, 10, 5)]];
-        let Some(mut trial) = Trial::start(1, &[UNTUNED], log, input) else { return };
+        let mut trial = Trial::start(1, &[UNTUNED], log, input);
         trial.shell(&format!("kafka-configs.sh --bootstrap-server HOST:PORT --alter {restriction}"));
         assert_eq!(trial.profile()["findings"][0]["cause"], "cleanerRestricted", "{restriction}");
         trial.follow("cleanerRestricted", 1);
@@ -266,9 +269,10 @@ fn a_cleaner_that_a_setting_holds_back_catches_up() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn active_segments_shrink_and_the_advice_is_not_repeated() {
     let log = || vec![vec![records("app", 100_000, 900, 9)]; 3];
-    let Some(mut trial) = Trial::start(3, &["replica.fetch.max.bytes=10485760"], log, "@") else { return };
+    let mut trial = Trial::start(3, &["replica.fetch.max.bytes=10485760"], log, "@");
     let predicted = trial.apply("activeSegment", 1);
     let findings = trial.profile()["findings"].to_string();
     assert!(findings.contains("already right") && !findings.contains("segment.ms="), "{findings}");
@@ -289,25 +293,28 @@ fn active_segments_shrink_and_the_advice_is_not_repeated() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn tombstones_are_removed() {
     let tombstones =
         || records("gone", 60_000, 60_000, 9).into_iter().map(|(id, hours, _)| (id, hours, None)).collect();
     let log = || vec![vec![[tombstones(), records("app", 14, 14, 9)].concat()]];
-    let Some(trial) = Trial::start(1, &[], log, "@") else { return };
+    let trial = Trial::start(1, &[], log, "@");
     trial.follow("tombstones", 1000);
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn a_shorter_expiration_removes_idle_ids() {
     let log = || vec![vec![[records("idle", 40_000, 40_000, 9), records("app", 5000, 5000, 0)].concat()]];
-    let Some(trial) = Trial::start(1, &[], log, "@ --id-expiration 2h") else { return };
+    let trial = Trial::start(1, &[], log, "@ --id-expiration 2h");
     trial.follow("expiredIds", 1000);
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn abandoned_ids_leave_the_log_once_they_expire() {
     let log = || vec![vec![[records("sink", 40_000, 40_000, 9), records("app", 900, 900, 0)].concat()]];
-    let Some(mut trial) = Trial::start(1, &[], log, "@") else { return };
+    let mut trial = Trial::start(1, &[], log, "@");
     let predicted = trial.apply("idExplosion", 1000);
     // The application creates no more ids, and this stands in for the week of waiting.
     trial.restart("transactional.id.expiration.ms=3600000", "");
@@ -315,22 +322,25 @@ fn abandoned_ids_leave_the_log_once_they_expire() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn a_skewed_partition_shrinks_when_its_producer_commits_less() {
     let quiet = || records("app", 900, 900, 9);
     let log = || vec![vec![[quiet(), records("busy", 100_000, 1, 9)].concat()], vec![quiet()], vec![quiet()]];
-    let Some(trial) = Trial::start(1, &[], log, DIRECTORY) else { return };
+    let trial = Trial::start(1, &[], log, DIRECTORY);
     trial.follow("partitionSkew", 1);
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn wide_records_are_removed_when_their_producer_narrows() {
     let log =
         || vec![vec![[records("app", 900, 900, 9), vec![("a".to_owned(), 9, Some(500)); 3000]].concat()]];
-    let Some(trial) = Trial::start(1, &[], log, DIRECTORY) else { return };
+    let trial = Trial::start(1, &[], log, DIRECTORY);
     trial.follow("wideTransactions", 1);
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn larger_segments_let_ids_expire_again() {
     let log = || {
         vec![vec![
@@ -343,7 +353,7 @@ fn larger_segments_let_ids_expire_again() {
         "message.max.bytes=2000000",
         "transactional.id.expiration.ms=3600000",
     ];
-    let Some(mut trial) = Trial::start(1, &settings, log, "@") else { return };
+    let mut trial = Trial::start(1, &settings, log, "@");
     trial.commit();
     let is_refused = |log: &str| log.contains("RECORD_LIST_TOO_LARGE").then_some(());
     trial.cluster.broker(1).wait_for("a refused batch of tombstones", LIMIT, is_refused).unwrap();
@@ -353,9 +363,10 @@ fn larger_segments_let_ids_expire_again() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn the_advised_heap_holds_every_id() {
     let log = || vec![vec![records("app", 200_000, 200_000, 0)]];
-    let Some(mut trial) = Trial::start(1, &[], log, "broker-1/data --broker-heap 260M") else { return };
+    let mut trial = Trial::start(1, &[], log, "broker-1/data --broker-heap 260M");
     let predicted = trial.apply("heap", 1);
     trial.arguments = format!("{DIRECTORY} --broker-heap 1G");
     trial.assert_reaches(predicted);

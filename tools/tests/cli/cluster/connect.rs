@@ -235,8 +235,9 @@ fn the_systems_cas_get_librdkafkas_checks_and_a_truststore_gets_javas() {
 
 /// One listener per kind of broker certificate, each of which requires a client certificate.
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn kafka_completes_handshakes_with_every_kind_of_certificate() {
-    let Some(kafka) = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let mut session = Session::new(String::new());
     session.create_certificates();
     let kinds = [

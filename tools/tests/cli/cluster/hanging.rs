@@ -398,8 +398,9 @@ fn failovers_are_retried_and_large_topics_are_checked_in_full() {
 
 /// Without partition verification, a producer that skips AddPartitionsToTxn leaves a transaction that hangs.
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn the_printed_command_unblocks_a_real_partition() {
-    let Some(kafka) = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let mut session = Session::new(String::new());
     let settings = [&QUIET[..], &["transaction.partition.verification.enable=false"]].concat();
     let broker = kafka.start(&session.path("broker"), &settings).unwrap();

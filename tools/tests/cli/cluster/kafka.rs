@@ -33,8 +33,9 @@ struct Live {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn mirror_and_probe_agree_with_three_brokers() {
-    let Some(kafka) = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let mut live = Live::start(kafka);
     live.an_absent_topic_is_not_created();
     live.fill();

@@ -131,10 +131,8 @@ fn spawn(session: &Session, line: &str) -> Process {
 }
 
 #[test]
+#[ignore = "needs Prometheus and node_exporter; run by .ci/deep monitoring"]
 fn prometheus_scrapes_both_commands_raises_alerts_and_answers_the_dashboard() {
-    if !redrive_tests::scale::is_deep() {
-        return;
-    }
     let (mock, session) = Mock::start();
     let [probe_port, exporter_port, port] = [(); 3].map(|()| free_port().unwrap());
     let _probe = session.spawn(&format!("probe @ --metrics-listen {probe_port} --out report"));

@@ -1,7 +1,7 @@
 //! Compares the predictions of `verify` with what Kafka did on the same directories.
 //!
-//! Kafka's answers are recorded in `fixtures/startup`, one line per mutation. With `REDRIVE_DEEP`, a real broker confirms
-//! them. With `REDRIVE_RECORD` too, it adds those that the files lack instead.
+//! Kafka's answers are recorded in `fixtures/startup`, one line per mutation. In the ignored tests, a real broker confirms
+//! them. With `REDRIVE_RECORD`, it adds those that the files lack instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -11,7 +11,6 @@ use std::{env, fs};
 use redrive::offsets_log::partition_for;
 use redrive_kafka::Kafka;
 use redrive_tests::logs::Rng;
-use redrive_tests::scale::{is_deep, scaled};
 use serde_json::{Value, json};
 
 use super::answers::Answers;
@@ -134,13 +133,24 @@ fn predict(mutation: &Mutation, healthy: &Node) -> Value {
 }
 
 #[test]
-fn a_mutated_node_gets_no_false_all_clear_and_no_false_error() {
+fn every_seventh_mutated_node_gets_no_false_all_clear_and_no_false_error() {
+    assert_mutations_predicted(7);
+}
+
+#[test]
+#[ignore = "is slow; run by .ci/deep verdicts"]
+fn every_mutated_node_gets_no_false_all_clear_and_no_false_error() {
+    assert_mutations_predicted(1);
+}
+
+/// Compares `verify` with Kafka's recorded answer for one in `step` mutations.
+fn assert_mutations_predicted(step: usize) {
     let answers = Recording::read("nodes.tsv");
     let healthy = Node::real();
     assert_eq!(healthy.verify()["startup"], "ok");
     let mutations = mutations::all();
     let mut wrong = Vec::new();
-    for mutation in mutations.iter().step_by(scaled(7, 1)) {
+    for mutation in mutations.iter().step_by(step) {
         let report = predict(mutation, &healthy);
         let predicted = report["startup"].as_str().unwrap();
         let answer = answers.get(&mutation.name);
@@ -163,8 +173,9 @@ fn a_mutated_node_gets_no_false_all_clear_and_no_false_error() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn kafka_gives_the_recorded_answers_for_group_logs() {
-    let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let mut answers = Recording::read("group-logs.tsv");
     let (sequences, node) = group_logs();
     for (sequence, answer) in sequences.iter().zip(broker::observe_loads(&kafka, &node, SEQUENCES)) {
@@ -173,8 +184,9 @@ fn kafka_gives_the_recorded_answers_for_group_logs() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn kafka_gives_the_recorded_answers_for_transaction_logs() {
-    let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let mut answers = Recording::read("transaction-logs.tsv");
     let (names, node) = transaction_logs();
     let ids = Vec::from_iter((0..names.len()).map(|partition| id_in(partition as i32, names.len())));
@@ -184,8 +196,9 @@ fn kafka_gives_the_recorded_answers_for_transaction_logs() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn kafka_gives_the_recorded_answers_for_mutated_nodes() {
-    let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     kafka.archive_classes().unwrap();
     let mut recording = Recording::read("nodes.tsv");
     let healthy = broker::observe_node(&kafka, &Node::real()).expect("the broker starts");

@@ -282,6 +282,7 @@ fn an_encoding_that_hides_a_setting_of_server_properties_is_named() {
 }
 
 #[test]
+#[ignore = "needs user namespaces; run by .ci/run external"]
 fn a_disk_without_free_blocks_or_inodes_gets_no_all_clear() {
     let node = Node::healthy();
     fs::create_dir(node.path("volume")).unwrap();
@@ -292,12 +293,8 @@ fn a_disk_without_free_blocks_or_inodes_gets_no_all_clear() {
         unshare.current_dir(node.root());
         unshare
     };
-    if !in_namespace("true").output().is_ok_and(|run| run.status.success()) {
-        let required = std::env::var("REDRIVE_REQUIRE").unwrap_or_default();
-        assert!(!required.contains("mounts"), "nothing can be mounted here");
-        eprintln!("skipped: nothing can be mounted here");
-        return;
-    }
+    let may_mount = in_namespace("true").output();
+    assert!(may_mount.is_ok_and(|run| run.status.success()), "this test needs to mount in a namespace");
     for (fill, code, startup, message) in [
         ("true", 0, "ok", ""),
         ("mount -o remount,bind,ro .", 0, "ok", "is mounted read-only"),

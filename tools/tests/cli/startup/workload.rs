@@ -12,7 +12,6 @@ use kafka_protocol::messages::offset_commit_request::{
 use kafka_protocol::messages::{FindCoordinatorRequest, GroupId, OffsetCommitRequest, TopicName};
 use redrive_kafka::{Broker, Kafka, output, wait_for};
 use redrive_tests::logs::Rng;
-use redrive_tests::scale::is_deep;
 use redrive_wire::{Client, Connection, Producer, Protocol};
 
 use super::broker::launch;
@@ -109,8 +108,9 @@ fn commit(broker: &Broker, group: &'static str, offset: i64) {
 
 /// To replace the nodes, delete the archive and `nodes.tsv`'s lines, and record: first this test, then the answers.
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn kafka_writes_nodes_that_get_a_plain_yes() {
-    let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let staging = Node::empty();
     thread::scope(|scope| {
         for (name, seed) in [("node", 1), ("other", 2)] {

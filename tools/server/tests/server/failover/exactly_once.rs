@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use redrive_kafka::{Kafka, Process, wait_for};
 use redrive_tests::logs::Rng;
-use redrive_tests::scale::{is_deep, setting};
+use redrive_tests::scale::setting;
 use redrive_wire::{Connection, Producer, Protocol};
 use tempfile::TempDir;
 
@@ -29,8 +29,9 @@ fn kills() -> usize {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep clients"]
 fn kafka_streams_counts_exactly_through_kills() {
-    let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let (input, output) = word_count(&kafka, "exactly_once_v2", kills(), 2);
     assert_eq!(check_counts(&input, &output), Ok(()));
 
@@ -44,15 +45,17 @@ fn kafka_streams_counts_exactly_through_kills() {
 
 /// The planted bug: without transactions, the application repeats the input since its last commit.
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep clients"]
 fn the_checker_catches_an_application_that_is_only_at_least_once() {
-    let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let (input, output) = word_count(&kafka, "at_least_once", 3, 1);
     println!("{}", check_counts(&input, &output).unwrap_err());
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep clients"]
 fn transactional_message_copier_copies_exactly_through_kills() {
-    let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let (input, output) = run(kills(), 1, |_, servers, _, is_last| {
         // Small transactions keep it busy during the kills, and large ones then clear the backlog.
         let size = if is_last { 500 } else { 3 };

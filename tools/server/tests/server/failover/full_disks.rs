@@ -1,17 +1,19 @@
 //! Followers whose disks are smaller than the leader's.
 
 use super::cluster::{Cluster, TOPIC, client, until};
-use crate::harness::{Socket, has_kcat};
+use crate::harness::{Socket, require_kcat};
 use crate::programs::produce_mib;
 use crate::requests::delete_topics;
 use crate::volume::Volume;
 
 #[test]
+#[ignore = "needs kcat and user namespaces; run by .ci/run external"]
 fn a_leader_refuses_records_before_the_followers_that_it_needs_are_full() {
     let mut cluster = Cluster::new(&[]);
     let mut volumes = Vec::new();
     for node in [1, 2] {
-        let Some(volume) = Volume::tmpfs(&cluster.dir(node), 16).filter(|_| has_kcat()) else { return };
+        require_kcat();
+        let volume = Volume::tmpfs(&cluster.dir(node), 16);
         cluster.commands[node] = volume.server();
         volumes.push(volume);
     }

@@ -66,8 +66,9 @@ fn the_number_of_nodes_is_read_from_both_versions_of_the_state_file() {
 
 /// `find-hanging` and `abort` advise this tool on a cluster.
 #[test]
+#[ignore = "needs Java; run by .ci/run external"]
 fn an_abort_by_kafkas_tool_reaches_every_node() {
-    let Some(kafka) = Kafka::for_test() else { return };
+    let kafka = Kafka::for_test();
     let mut cluster = Cluster::running(&[]);
     Writer::new(&cluster, 0).send();
     let follower = cluster.addresses[others(cluster.leader())[0]];

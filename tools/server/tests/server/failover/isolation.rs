@@ -6,7 +6,7 @@ use redrive_kafka::Kafka;
 
 use super::cluster::{Cluster, NODES, TOPIC, client, others, until};
 use super::proxy::Link;
-use crate::harness::{Socket, has_kcat};
+use crate::harness::{Socket, require_kcat};
 use crate::programs::Program;
 use crate::requests::{create_partitions, metadata};
 
@@ -15,8 +15,10 @@ const SHORT_HOLD: &[&str] = &["--set=redrive.hold.max.ms=1000"];
 
 /// Each client knows only the leader's address at first, and has no reason to connect to another node.
 #[test]
+#[ignore = "needs Java and kcat; run by .ci/run external"]
 fn clients_leave_a_leader_that_has_lost_its_peers() {
-    let Some(kafka) = Kafka::for_test().filter(|_| has_kcat()) else { return };
+    require_kcat();
+    let kafka = Kafka::for_test();
     let cluster = Cluster::running(SHORT_HOLD);
     cluster.until_brokers(cluster.leader(), 3);
     let leader = cluster.leader();
@@ -49,10 +51,9 @@ fn clients_leave_a_leader_that_has_lost_its_peers() {
 }
 
 #[test]
+#[ignore = "needs kcat; run by .ci/run external"]
 fn a_node_that_is_behind_does_not_send_keys_to_the_wrong_partitions() {
-    if !has_kcat() {
-        return;
-    }
+    require_kcat();
     let mut cluster = Cluster::running(SHORT_HOLD);
     let leader = cluster.leader();
     let behind = others(leader)[0];

@@ -10,7 +10,7 @@ use std::{fs, thread};
 use nix::sys::signal::Signal;
 use redrive_kafka::{Kafka, output};
 use redrive_tests::logs::reseal;
-use redrive_tests::scale::{is_deep, scaled};
+use redrive_tests::scale::scaled;
 
 use super::checker::{History, Violation};
 use super::cluster::{Cluster, LOGS, NODES, PARTITIONS, TOPIC, client, others, until};
@@ -261,8 +261,9 @@ fn a_crashed_survivor_keeps_its_committed_writes_without_a_leader() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep long"]
 fn the_java_client_commits_exactly_once_across_a_leader_kill() {
-    let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let mut cluster = Cluster::running(&[]);
     let arguments = format!(
         "org.apache.kafka.tools.ProducerPerformance --bootstrap-server {} --topic {TOPIC} --transactional-id billing \

@@ -6,14 +6,16 @@ use super::checker::History;
 use super::cluster::{Cluster, NODES, TOPIC, client, others, until};
 use super::proxy::Link;
 use super::workload::Workload;
-use crate::harness::skip;
 use crate::programs::SERVER;
 
+fn old_server() -> OsString {
+    std::env::var_os("REDRIVE_OLD_SERVER").expect("REDRIVE_OLD_SERVER names the last release's server")
+}
+
 #[test]
+#[ignore = "needs the last release's server; run by .ci/deep upgrade"]
 fn old_and_new_nodes_replicate_to_each_other_during_a_rolling_upgrade() {
-    let Some(old) = std::env::var_os("REDRIVE_OLD_SERVER") else {
-        return skip("upgrade", "run `.ci/deep upgrade`");
-    };
+    let old = old_server();
     let new = OsString::from(SERVER);
     let mut cluster = Cluster::new(&["--raft-log-bytes=8192"]);
     cluster.commands = NODES.map(|_| vec![old.clone()]);
@@ -47,10 +49,9 @@ fn old_and_new_nodes_replicate_to_each_other_during_a_rolling_upgrade() {
 }
 
 #[test]
+#[ignore = "needs the last release's server; run by .ci/deep upgrade"]
 fn leadership_is_transferred_from_an_old_node_to_a_new_one_and_the_reverse() {
-    let Some(old) = std::env::var_os("REDRIVE_OLD_SERVER") else {
-        return skip("upgrade", "run `.ci/deep upgrade`");
-    };
+    let old = old_server();
     let new = OsString::from(SERVER);
     for (from, to) in [(&old, &new), (&new, &old), (&new, &new)] {
         transfer_leadership(from, to);

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use kafka_protocol::messages::JoinGroupRequest;
 use redrive_kafka::{Kafka, Process, output};
 
-use crate::harness::{TestServer, eventually, has_kcat, skip};
+use crate::harness::{TestServer, eventually, require_kcat};
 use crate::programs::Program;
 use crate::requests::groups::Member;
 use crate::requests::produce;
@@ -31,53 +31,73 @@ fn consume(server: &TestServer, group: &str, command: &mut Command) {
     assert_eq!(socket.group_state(&member), ("Empty".to_owned(), 0), "{group}: {printed}");
 }
 
-#[test]
-fn kafkas_console_tools_produce_consume_and_describe() {
-    let Some(kafka) = Kafka::for_test() else { return };
-    let server = TestServer::start(&[]);
-    let tool = |arguments: &str| {
-        let mut java = kafka.java(&[]);
-        java.args(
-            format!("org.apache.kafka.tools.{arguments} --bootstrap-server {}", server.address).split(' '),
-        );
+/// Kafka's console tools, pointed at a server.
+struct ConsoleTools {
+    kafka: Kafka,
+    server: TestServer,
+}
+
+const CONSUMER: &str = "consumer.ConsoleConsumer --topic fruit --group eaters --max-messages";
+
+impl ConsoleTools {
+    /// Starts a server, produces three records and consumes the first two.
+    fn with_one_record_left() -> Self {
+        let tools = Self { kafka: Kafka::for_test(), server: TestServer::start(&[]) };
+        let mut command = tools.command("ConsoleProducer --topic fruit");
+        let mut producer = Process(command.stdin(Stdio::piped()).spawn().unwrap());
+        producer.0.stdin.take().unwrap().write_all(b"apples\npears\nplums\n").unwrap();
+        assert!(producer.0.wait().unwrap().success());
+        tools.expect(&format!("{CONSUMER} 2 --from-beginning"), "apples pears");
+        tools
+    }
+
+    fn command(&self, arguments: &str) -> Command {
+        let line = format!("org.apache.kafka.tools.{arguments} --bootstrap-server {}", self.server.address);
+        let mut java = self.kafka.java(&[]);
+        java.args(line.split(' '));
         java
-    };
-    let expect = |arguments: &str, expected: &str| {
-        let printed = output(&mut tool(arguments)).unwrap().split_whitespace().collect::<Vec<_>>().join(" ");
+    }
+
+    fn expect(&self, arguments: &str, expected: &str) {
+        let printed = output(&mut self.command(arguments)).unwrap();
+        let printed = printed.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(printed.contains(expected), "{expected:?} in {printed}");
-    };
-    let mut producer = Process(tool("ConsoleProducer --topic fruit").stdin(Stdio::piped()).spawn().unwrap());
-    producer.0.stdin.take().unwrap().write_all(b"apples\npears\nplums\n").unwrap();
-    assert!(producer.0.wait().unwrap().success());
-    let consumer = "consumer.ConsoleConsumer --topic fruit --group eaters --max-messages";
-    expect(&format!("{consumer} 2 --from-beginning"), "apples pears");
-    expect("consumer.group.ConsumerGroupCommand --describe --group eaters", "eaters fruit 0 2 3 1");
-    if redrive_tests::scale::is_deep() {
-        expect(&format!("{consumer} 1"), "plums");
-        expect("TopicCommand --describe", "PartitionCount: 1 ReplicationFactor: 1");
-        expect("consumer.group.ConsumerGroupCommand --list", "eaters");
-        let reset = "--reset-offsets --group eaters --all-topics --to-offset 1 --execute";
-        expect(&format!("consumer.group.ConsumerGroupCommand {reset}"), "eaters fruit 0 1");
-        expect(&format!("{consumer} 1"), "pears");
-        expect("consumer.group.ConsumerGroupCommand --delete --group eaters", "successful");
     }
 }
 
 #[test]
+#[ignore = "needs Java; run by .ci/run external"]
+fn kafkas_console_tools_produce_consume_and_describe() {
+    let tools = ConsoleTools::with_one_record_left();
+    tools.expect("consumer.group.ConsumerGroupCommand --describe --group eaters", "eaters fruit 0 2 3 1");
+}
+
+#[test]
+#[ignore = "is slow and needs Java; run by .ci/deep clients"]
+fn kafkas_console_tools_resume_list_reset_and_delete_a_group() {
+    let tools = ConsoleTools::with_one_record_left();
+    tools.expect(&format!("{CONSUMER} 1"), "plums");
+    tools.expect("TopicCommand --describe", "PartitionCount: 1 ReplicationFactor: 1");
+    tools.expect("consumer.group.ConsumerGroupCommand --list", "eaters");
+    let reset = "--reset-offsets --group eaters --all-topics --to-offset 1 --execute";
+    tools.expect(&format!("consumer.group.ConsumerGroupCommand {reset}"), "eaters fruit 0 1");
+    tools.expect(&format!("{CONSUMER} 1"), "pears");
+    tools.expect("consumer.group.ConsumerGroupCommand --delete --group eaters", "successful");
+}
+
+#[test]
+#[ignore = "needs kcat; run by .ci/run external"]
 fn kcat_subscribes_commits_and_leaves() {
-    if !has_kcat() {
-        return;
-    }
+    require_kcat();
     let server = TestServer::start(&[]);
     let arguments = format!("-F /dev/null -b {} -c 1 -G kcat orders", server.address);
     consume(&server, "kcat", Command::new("kcat").args(arguments.split(' ')));
 }
 
 #[test]
+#[ignore = "needs kcat; run by .ci/run external"]
 fn kcats_rebalance_waits_for_a_member_that_was_just_given_its_id() {
-    if !has_kcat() {
-        return;
-    }
+    require_kcat();
     let server = TestServer::start(&[]);
     let mut socket = server.connect();
     let mut leading = server.connect();
@@ -94,10 +114,9 @@ fn kcats_rebalance_waits_for_a_member_that_was_just_given_its_id() {
 }
 
 #[test]
+#[ignore = "needs Python, Go and Node.js; run by .ci/deep clients"]
 fn python_go_and_javascript_clients_subscribe_commit_and_leave() {
-    let Some(dir) = std::env::var_os("REDRIVE_CLIENTS") else {
-        return skip("clients", "run `.ci/deep clients`");
-    };
+    let dir = std::env::var_os("REDRIVE_CLIENTS").expect("REDRIVE_CLIENTS names the installed clients");
     let (server, path) = (TestServer::start(&[]), |name| Path::new(&dir).join(name));
     let python = || vec![path("venv/bin/python"), path("subscribe.py")];
     for (group, program) in [

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 
 use kafka_protocol::messages::*;
 use redrive_kafka::Kafka;
-use redrive_tests::scale::is_deep;
 use redrive_wire::Client;
 
 use crate::harness::{Socket, TestServer, eventually};
@@ -19,8 +18,9 @@ fn the_server_answers_as_written() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep long"]
 fn a_real_broker_answers_as_written() {
-    let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let dir = tempfile::tempdir().unwrap();
     let settings = ["group.initial.rebalance.delay.ms=0", "offsets.topic.num.partitions=1"];
     let broker = kafka.start(dir.path(), &settings).unwrap();

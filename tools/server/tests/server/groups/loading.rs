@@ -22,8 +22,9 @@ use crate::requests::groups::Member;
 use crate::requests::produce;
 
 #[test]
+#[ignore = "needs Java; run by .ci/run external"]
 fn the_java_consumer_outlasts_a_load_that_meets_its_sync_and_its_heartbeat() {
-    let Some(kafka) = Kafka::for_test() else { return };
+    let kafka = Kafka::for_test();
     let disk = SlowLoads::default();
     let relay = Relay::start();
     let advertise = format!("--advertise={}", relay.address);

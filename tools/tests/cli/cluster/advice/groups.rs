@@ -10,9 +10,9 @@ use super::{DIRECTORY, Session, TIMERS, Trial, UNTUNED};
 use crate::cluster::kafka::commit_offsets;
 use crate::offsets_log::{HOUR_MS, OffsetsLog};
 
-/// Starts a broker on one partition, which `fill` begins `hours` ago. Returns `None` unless this is a deep run.
-fn start(settings: &[&str], input: &str, hours: i64, fill: impl FnOnce(&mut OffsetsLog)) -> Option<Trial> {
-    let kafka = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten()?;
+/// Starts a broker on one partition, which `fill` begins `hours` ago.
+fn start(settings: &[&str], input: &str, hours: i64, fill: impl FnOnce(&mut OffsetsLog)) -> Trial {
+    let kafka = Kafka::for_test();
     let mut session = Session::new(String::new());
     let mut log = OffsetsLog::at(UNIX_EPOCH.elapsed().unwrap().as_millis() as i64 - hours * HOUR_MS);
     fill(&mut log);
@@ -26,7 +26,7 @@ fn start(settings: &[&str], input: &str, hours: i64, fill: impl FnOnce(&mut Offs
     cluster.create_transaction_log(None).unwrap();
     cluster.create_offsets_log(Some(&session.path("log"))).unwrap();
     let arguments = format!("{input} --coordinator group --kafka-version 4");
-    Some(Trial { cluster, kafka, session, brokers: 1, has_groups: true, arguments })
+    Trial { cluster, kafka, session, brokers: 1, has_groups: true, arguments }
 }
 
 /// 100,000 commits of 100 groups, at the usual interval.
@@ -43,27 +43,31 @@ fn closed(log: &mut OffsetsLog) {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn a_lagging_cleaner_catches_up() {
-    let Some(trial) = start(&[UNTUNED], DIRECTORY, 1, closed) else { return };
+    let trial = start(&[UNTUNED], DIRECTORY, 1, closed);
     trial.follow("cleanerLagging", 1);
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn a_stalled_cleaner_runs_again() {
     for input in [DIRECTORY, "@"] {
         let settings = ["log.cleaner.enable=false", "offsets.topic.segment.bytes=2000000"];
-        let Some(trial) = start(&settings, input, 5, closed) else { return };
+        let trial = start(&settings, input, 5, closed);
         trial.follow("cleanerStalled", 1);
     }
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn active_segments_shrink() {
-    let Some(trial) = start(&[], "@", 9, steady) else { return };
+    let trial = start(&[], "@", 9, steady);
     trial.follow("activeSegment", 1);
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn tombstones_and_markers_are_removed() {
     let fill = |log: &mut OffsetsLog| {
         for n in 0..10_000 {
@@ -71,18 +75,19 @@ fn tombstones_and_markers_are_removed() {
             log.commit("app", 1, n).end_transaction();
         }
     };
-    let Some(trial) = start(&[], "@", 9, fill) else { return };
+    let trial = start(&[], "@", 9, fill);
     trial.follow("tombstones", 1000);
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn the_cleaner_continues_once_the_hanging_transaction_is_aborted() {
     let fill = |log: &mut OffsetsLog| {
         log.producer_id = Some(7007);
         log.commit("stuck", 1, 1).producer_id = None;
         closed(log);
     };
-    let Some(mut trial) = start(&["log.cleaner.enable=false"], DIRECTORY, 9, fill) else { return };
+    let mut trial = start(&["log.cleaner.enable=false"], DIRECTORY, 9, fill);
     commit_offsets(&trial.cluster, "a", &[1]);
     // A broker reads the producers of a planted log only after a crash.
     let broker = trial.cluster.broker(1);
@@ -99,14 +104,14 @@ fn the_cleaner_continues_once_the_hanging_transaction_is_aborted() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn frequent_commits_are_removed_when_their_group_commits_less() {
-    let Some(trial) = start(&[], "@", 9, |log| _ = log.commit_often("it's busy", 10_000, 100)) else {
-        return;
-    };
+    let trial = start(&[], "@", 9, |log| _ = log.commit_often("it's busy", 10_000, 100));
     trial.follow("frequentCommits", 1);
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn abandoned_groups_are_deleted_and_can_be_restored() {
     let fill = |log: &mut OffsetsLog| {
         (0..4000).for_each(|n| _ = log.commit(&format!("console-consumer-{n}"), 10, 0));
@@ -114,7 +119,7 @@ fn abandoned_groups_are_deleted_and_can_be_restored() {
         log.commit("it's \"odd\", too", 10, 0).now_ms += 40 * HOUR_MS;
         log.commit("recent", 10, 0);
     };
-    let Some(mut trial) = start(&[], "@", 48, fill) else { return };
+    let mut trial = start(&[], "@", 48, fill);
     let predicted = trial.apply("abandonedGroups", 1000);
     trial.assert_reaches(predicted);
     assert_eq!(trial.session.run("offsets @ --list-groups").expect(0).text(), "a\nrecent\n");
@@ -127,9 +132,10 @@ fn abandoned_groups_are_deleted_and_can_be_restored() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn the_advised_heap_holds_every_offset() {
     let fill = |log: &mut OffsetsLog| (0..40_000).for_each(|n| _ = log.commit(&format!("app-{n}"), 10, 0));
-    let Some(mut trial) = start(&[], "broker-1/data --broker-heap 260M", 0, fill) else { return };
+    let mut trial = start(&[], "broker-1/data --broker-heap 260M", 0, fill);
     let predicted = trial.apply("heap", 1);
     trial.arguments = trial.arguments.replace("260M", "1G");
     trial.assert_reaches(predicted);

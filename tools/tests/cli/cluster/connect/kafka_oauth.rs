@@ -71,8 +71,9 @@ fn broker_settings(dir: &str, port: u16) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn kafka_accepts_the_tokens_and_their_renewals() {
-    let Some(kafka) = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let port = free_port().unwrap();
     let mut session = Session::new(format!("127.0.0.1:{port}"));
     session.create_certificates();

@@ -18,17 +18,18 @@ use crate::common::{Run, finish, wait_for};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const USER_ID: u32 = 65_534;
 
-/// `.ci/deep release` builds the archives and sets the variable.
 #[test]
+#[ignore = "needs the release archives and Java; run by .ci/deep release"]
 fn static_programs_need_nothing_but_the_kernel() {
-    let Some(archives) = env::var_os("REDRIVE_ARCHIVES").map(PathBuf::from) else { return };
+    let archives =
+        PathBuf::from(env::var_os("REDRIVE_ARCHIVES").expect("REDRIVE_ARCHIVES names the archives"));
     let checked = output(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(&archives));
     let checked = checked.unwrap();
     let mut architectures = vec!["x86_64", "aarch64"];
     architectures.retain(|architecture| checked.contains(&format!("{architecture}-linux.tar.gz: OK")));
     assert!(architectures.contains(&env::consts::ARCH), "{checked}");
 
-    let mut live = Live::start(Kafka::locate().unwrap());
+    let mut live = Live::start(Kafka::for_test());
     live.fill();
     live.log_in("SCRAM-SHA-512", "admin", SECRET, "ca.PKCS12");
     let expected = live.session.run("profile @ --runs 0 --format json").expect(0).json();

@@ -62,8 +62,9 @@ pub(super) fn fetch_offsets(cluster: &Cluster, group: &str) -> (i16, Vec<i64>) {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn the_probes_windows_agree_with_the_logs_of_three_brokers() {
-    let Some(kafka) = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let mut session = Session::new(String::new());
     let partitions = [
         format!("offsets.topic.num.partitions={PARTITIONS}"),
@@ -112,8 +113,9 @@ fn the_probes_windows_agree_with_the_logs_of_three_brokers() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn the_runbook_rescues_a_group_whose_coordinator_cannot_load() {
-    let Some(kafka) = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let mut session = Session::new(String::new());
     // Of two partitions, billing hashes to 1 and billing-2 to 0.
     let settings = |_| {

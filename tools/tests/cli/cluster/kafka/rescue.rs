@@ -180,8 +180,9 @@ fn plant(root: &Path, partition: usize, fault: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn the_runbook_repairs_every_kind_of_partition_that_cannot_load_while_other_groups_keep_working() {
-    let Some(kafka) = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let mut operator = Operator::start(&kafka, 3, PARTITIONS);
     let planted = operator.session.path("planted");
     let positions: Vec<_> =
@@ -235,8 +236,9 @@ fn the_runbook_repairs_every_kind_of_partition_that_cannot_load_while_other_grou
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn the_runbook_restores_a_deleted_group_and_one_that_was_reset() {
-    let Some(kafka) = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let mut operator = Operator::start(&kafka, 1, 2);
     operator.cluster.create_offsets_log(None).unwrap();
     let tool = "kafka-consumer-groups.sh --bootstrap-server $BROKERS --group billing";

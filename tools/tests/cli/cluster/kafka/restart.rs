@@ -30,8 +30,9 @@ struct Restart {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn the_runbook_restarts_three_brokers() {
-    let Some(kafka) = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten() else { return };
+    let kafka = Kafka::for_test();
     let mut restart = Restart::start(kafka);
     let runbook =
         fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operating/runbook.md")).unwrap();

@@ -10,7 +10,6 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use redrive_kafka::{Broker, Kafka, Process, QUIET, output};
-use redrive_tests::scale::is_deep;
 use redrive_tests::vectors::to_hex;
 use redrive_wire::{Client, Producer, Protocol};
 use serde_json::{Value, json};
@@ -77,8 +76,8 @@ fn digest(record: &Value) -> String {
 }
 
 impl Live {
-    fn start() -> Option<Self> {
-        let kafka = is_deep().then(Kafka::for_test).flatten()?;
+    fn start() -> Self {
+        let kafka = Kafka::for_test();
         let mut session = Session::new(String::new());
         let settings = [
             "log.cleaner.backoff.ms=200",
@@ -92,7 +91,7 @@ impl Live {
         session.bootstrap = broker.address();
         let classes = session.path("classes");
         kafka.compile(&["StoreDriver.java", "Topics.java"], &classes).unwrap();
-        Some(Self { broker, kafka, session, classes })
+        Self { broker, kafka, session, classes }
     }
 
     fn client(&self) -> Client {
@@ -207,8 +206,9 @@ impl Live {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn a_streams_changelog_written_through_kills_has_the_consumers_latest_values() {
-    let Some(live) = Live::start() else { return };
+    let live = Live::start();
     let jars = live.kafka.compile_word_count(&live.classes).unwrap();
     for topic in ["input", "output"] {
         live.client().create_topic(topic, 3, 1, &[]).unwrap();
@@ -257,8 +257,9 @@ fn a_streams_changelog_written_through_kills_has_the_consumers_latest_values() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn a_mirror_stays_right_through_expired_tombstones_deleted_records_and_topic_changes() {
-    let Some(live) = Live::start() else { return };
+    let live = Live::start();
     let create = || {
         let settings =
             [("cleanup.policy", "compact,delete"), ("segment.ms", "100"), ("delete.retention.ms", "1000")];

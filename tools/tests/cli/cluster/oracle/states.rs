@@ -37,6 +37,7 @@ struct Fixture {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep oracle"]
 fn commands_agree_with_kafkas_clients_on_one_broker() {
     run(ONE_BROKER, 1, |oracle, oauth_port| {
         format!(
@@ -64,11 +65,13 @@ fn commands_agree_with_kafkas_clients_on_one_broker() {
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep oracle"]
 fn commands_agree_with_kafkas_clients_with_too_few_brokers() {
     run(TOO_FEW_BROKERS, 1, |_, _| "transaction.state.log.replication.factor=3".to_owned());
 }
 
 #[test]
+#[ignore = "is slow and needs Java; run by .ci/deep oracle"]
 fn commands_agree_with_kafkas_clients_after_the_loss_of_a_broker() {
     run(TWO_BROKERS, 2, |_, _| String::new());
 }
@@ -82,10 +85,11 @@ fn run(states: &[State], brokers: usize, settings: fn(&Oracle, u16) -> String) {
     assert!(names.iter().all(|name| known.contains(name)), "REDRIVE_STATES takes {known:?}");
     let selected: Vec<_> =
         states.iter().filter(|state| names.is_empty() || names.contains(&state.0)).collect();
-    let is_wanted = redrive_tests::scale::is_deep() && !selected.is_empty();
-    let Some(kafka) = is_wanted.then(Kafka::for_test).flatten() else { return };
+    if selected.is_empty() {
+        return;
+    }
 
-    let oracle = Oracle::new(kafka);
+    let oracle = Oracle::new(Kafka::for_test());
     let oauth_port = free_port().unwrap();
     // With one partition each, the clients' ids meet every fault of a coordinator.
     let settings = format!(
