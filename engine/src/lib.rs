@@ -46,6 +46,16 @@
 //! - Reads use mapped files, so a disk error, or another program truncating a segment, raises SIGBUS.
 //! - It runs on Linux, on x86-64 and aarch64. One process at a time can write to a directory.
 //!
+//! # Logging
+//!
+//! The crate emits `tracing` events, never per record. Install a subscriber to see them.
+//!
+//! | level | events |
+//! |---|---|
+//! | error | poisoned logs, failed coordinator loads and compactions, callback panics |
+//! | warn | data removed by recovery, overlapping segments, retriable failures |
+//! | info | recovery, elections, loads, transaction timeouts, compaction |
+//!
 //! # Replay a log directory
 //!
 //! A new transaction coordinator answers `COORDINATOR_LOAD_IN_PROGRESS` until it has replayed its partitions of

@@ -42,27 +42,8 @@ const EXPIRATION_PAUSE: Duration = Duration::from_micros(100);
 ///
 /// [`set_durability`](Self::set_durability) sets the guarantee that an append gives.
 ///
-/// # Failures
-///
-/// After a failed write or sync, the log rejects changes with [`Error::Poisoned`] until it is reopened, but stays
-/// readable. A full disk, a read-only file system or a missing directory gives [`Error::Io`], and after a full disk, earlier
-/// appends can still become durable. A failed sync fails the waiting tickets.
-///
-/// An operation that fails only because a file cannot be opened, as with EMFILE, can be retried. It
-/// [poisons](Self::is_poisoned) the log only in the middle of a change: during a truncation, a segment swap or a close, between
-/// a synced append and its directory sync, or while coalesced or journaled appends are written. A failed recovery, truncation
-/// or creation can be repeated, in the same process or after a restart.
-///
-/// # Resources
-///
-/// On ext4, an active segment of 1 MiB or more gets its blocks ahead of the appends (`fallocate` with `FALLOC_FL_KEEP_SIZE`),
-/// which makes them faster. The file's length and bytes are the same as Kafka's, but `du` shows up to an eighth more, and at most
-/// 8 MiB. A roll, a clean shutdown or crash recovery frees the rest. If the disk is too full for this, appends allocate their own
-/// blocks.
-///
-/// The active segment's indexes are in memory, at 8 bytes per offset entry and 12 per time entry. Other indexes are loaded on
-/// first use and stay loaded. Each segment holds up to four file descriptors, unless the storage is a
-/// [`FileCache`](crate::io::FileCache).
+/// After a failed write or sync, the log rejects changes with [`Error::Poisoned`] until it is reopened, but stays readable.
+/// The [module documentation](crate::log#failures) covers failures and resources.
 #[derive(Debug)]
 pub struct Log {
     pub(super) core: Arc<Core>,

@@ -28,6 +28,19 @@ use crate::machine::fork::ProcessBound;
 ///
 /// A failed write or sync stops the store: writes and waits return that error until it is reopened, and reads keep
 /// working. [`check`](Self::check) also reports failures that are retried.
+///
+/// # Host processes
+///
+/// Every call works from rayon tasks, tokio tasks and scoped threads. The store never starts rayon's global pool.
+///
+/// Open a store after a `fork`. In the child, every call on an inherited store that returns a `Result` fails with
+/// [`StoreError::Forked`], except the reads of a read-only store. [`metrics`](Self::metrics) is empty there, and dropping the handles
+/// changes no file. A call without a `Result`, such as [`topics`](Self::topics), can block if another thread was changing a topic at the
+/// fork. The child keeps the inherited descriptors, so if the parent dies without closing, the directory stays locked until the child
+/// exits or calls `exec`. A raw `clone` system call is not detected.
+///
+/// As in Kafka, the directory's lock holds only within one kernel. It does not hold between two gVisor sandboxes on one volume, or after
+/// an NFS lease has lapsed.
 #[derive(Clone, Debug)]
 pub struct Store(pub(crate) SharedEngine);
 

@@ -76,6 +76,19 @@ impl fmt::Debug for OpenOptions<'_> {
 /// ```
 ///
 /// To change another user's directory, open it with [`PreservingFileSystem`](crate::io::PreservingFileSystem).
+///
+/// # Maintenance
+///
+/// Schedule these calls yourself. For compacted topics, also start a [`LogCleaner`](crate::compaction::LogCleaner), and stop it before
+/// you close the directory.
+///
+/// | call | suggested interval | purpose |
+/// |---|---|---|
+/// | [`checkpoint`](Self::checkpoint) | 1 minute | save recovery points, log start offsets and high watermarks; a stale checkpoint costs startup time, not records |
+/// | [`delete_old_segments`](Self::delete_old_segments) | 5 minutes | apply retention |
+/// | [`remove_deleted`](Self::remove_deleted) | 1 minute | remove files after `file.delete.delay.ms` |
+/// | [`Log::remove_expired_producers`] | 10 minutes | bound producer state |
+/// | [`Log::flush`] | after a roll, unless the log has a [`Syncer`](crate::durability::Syncer) | advance the recovery point |
 #[derive(Debug)]
 pub struct LogManager {
     pub(crate) storage: Arc<dyn Storage>,

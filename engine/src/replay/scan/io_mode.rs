@@ -13,6 +13,7 @@ pub enum IoChoice {
     /// Samples the page cache. Uses mmap if every sample is cached, io_uring if none is and every segment supports it,
     /// and positioned reads otherwise. A directory locked by a broker, or a storage that cannot report residency, gets
     /// positioned reads. An empty log counts as cached.
+    /// Under a seccomp filter, such as Docker's, overlayfs and tmpfs cannot report residency.
     ///
     /// As with [`Mmap`](Self::Mmap), files must not be truncated during the load. A broker is detected by its lock. If
     /// another process may write to the files, choose [`Pread`](Self::Pread).

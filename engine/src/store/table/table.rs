@@ -56,6 +56,9 @@ use crate::store::topic::record::Record;
 /// | a read-only or failed store | works, and writes no checkpoints |
 /// | a backup | is not copied, and is loaded from the backup's log |
 ///
+/// An open table maps each segment that it has read, whatever `redrive.max.open.files` is. Once the process has 7/8 of
+/// `vm.max_map_count` mappings, a read that needs another fails with an error that names that setting.
+///
 /// # Errors
 ///
 /// Every read can fail with [`UnknownPartition`](crate::StoreError::UnknownPartition) once the topic is deleted, with
