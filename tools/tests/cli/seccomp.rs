@@ -29,7 +29,7 @@ fn the_commands_run_under_the_system_call_filter_of_a_service() {
         "dump logs/orders-0",
         "compact logs --out compacted",
         "recover logs --in-place",
-        "generate generated --ids 100",
+        "generate distinct --out generated --ids 100",
     ] {
         let run = as_system_service(|| finish(command().current_dir(&directory).args(arguments.split(' '))));
         assert_eq!(run.code, Some(0), "{arguments}: {}", run.stderr);
