@@ -117,6 +117,16 @@ pub(crate) fn storage_written_bytes() -> Option<f64> {
     number_after("/proc/self/io", "write_bytes:").map(|bytes| bytes as f64)
 }
 
+/// The bytes that this process has caused to be read from storage, if the kernel counts them.
+pub(crate) fn storage_read_bytes() -> Option<f64> {
+    number_after("/proc/self/io", "read_bytes:").map(|bytes| bytes as f64)
+}
+
+/// The number of threads in this process.
+pub(crate) fn thread_count() -> Outcome<f64> {
+    Ok(number_after("/proc/self/status", "Threads:").ok_or("the kernel reports no Threads")? as f64)
+}
+
 /// The bytes that this process has passed to write calls, if the kernel counts them.
 pub(crate) fn written_bytes() -> Option<f64> {
     number_after("/proc/self/io", "wchar:").map(|bytes| bytes as f64)

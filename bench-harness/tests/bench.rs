@@ -250,7 +250,7 @@ fn all_scenarios_beyond_the_headlines_run_at_smoke_size() {
         let own = Vec::from_iter(names().filter(|name| !HEADLINES.contains(name)).skip(first).step_by(RUNS));
         let others = Vec::from_iter(names().filter(|name| !own.contains(name)));
         let dir = scratch_dir();
-        let (code, output) = smoke(dir.path(), &["--skip", &others.join(",")]);
+        let (code, output) = smoke(dir.path(), &["--extra", "--skip", &others.join(",")]);
         assert!(code == Some(0) && output.contains("Skipped Kafka"), "{output}");
         check_report(dir.path(), &own)
     };
@@ -259,6 +259,15 @@ fn all_scenarios_beyond_the_headlines_run_at_smoke_size() {
         runs.into_iter().map(|run| run.join().expect("a passed run")).sum()
     });
     assert!(charts > scenarios::ALL.len() - HEADLINES.len(), "{charts}");
+}
+
+#[test]
+fn the_default_run_has_only_published_scenarios() {
+    let dir = scratch_dir();
+    let skipped = Vec::from_iter(scenarios::PUBLISHED.iter().copied().filter(|name| *name != "small"));
+    let (code, output) = smoke(dir.path(), &["--skip", &skipped.join(",")]);
+    assert_eq!(code, Some(0), "{output}");
+    check_report(dir.path(), &["small"]);
 }
 
 const HEADLINES: [&str; 2] = ["replay", "lived-in"];

@@ -1,29 +1,66 @@
-//! The engines behind one interface, each with its default options.
+//! The key-value engines behind one interface, each with its default options.
 
 use std::path::Path;
 
 use redrive::{Producer, Store, Table, Topic, TopicConfig};
+use serde::{Deserialize, Serialize};
 
-use super::model::{Key, Record};
-use crate::suite::{EngineName, Outcome};
+use crate::suite::{Bench, EngineName, Outcome};
 
 const TABLE: &str = "state";
 pub(super) const NEEDS_PEERS: &str = "build with --features peers";
 
-pub(super) trait Engine: Send + Sync {
+pub(super) type Key = [u8; 16];
+pub(super) type Record = (Key, Vec<u8>);
+
+pub(super) fn key(number: u64) -> Key {
+    u128::from(number).to_be_bytes()
+}
+
+pub(crate) trait Engine: Send + Sync {
     /// Writes the records atomically and durably.
     fn commit(&self, records: &[Record]) -> Outcome;
     /// Copies the value, so that a mapped one is really read.
     fn get(&self, key: &Key) -> Outcome<Option<Vec<u8>>>;
     fn count_keys(&self) -> Outcome<u64>;
+    /// Shuts down cleanly.
+    fn close(self: Box<Self>) -> Outcome;
+}
+
+/// How the keys are spread. fjall has a keyspace for each partition of each topic, and redb always has one table.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Layout {
+    pub(super) topics: u32,
+    pub(super) partitions: i32,
+}
+
+impl Layout {
+    pub(super) fn one_topic(partitions: i32) -> Self {
+        Self { topics: 1, partitions }
+    }
+
+    pub(super) fn partitions_total(self) -> u32 {
+        self.topics * self.partitions.unsigned_abs()
+    }
+}
+
+/// Returns redrive, and fjall if this build has it.
+pub(super) fn redrive_and_fjall(b: &mut Bench) -> Vec<(&'static str, EngineName)> {
+    let mut engines = vec![("redrive", EngineName::Redrive)];
+    if cfg!(feature = "peers") {
+        engines.push(("fjall", EngineName::Fjall));
+    } else {
+        b.skip("fjall", NEEDS_PEERS);
+    }
+    engines
 }
 
 /// Creates or recovers an engine, ready for reads and writes.
-pub(super) fn open(name: EngineName, dir: &Path, partitions: i32) -> Outcome<Box<dyn Engine>> {
+pub(super) fn open(name: EngineName, dir: &Path, layout: Layout) -> Outcome<Box<dyn Engine>> {
     match name {
-        EngineName::Redrive => Ok(Box::new(Redrive::open(dir, partitions)?)),
+        EngineName::Redrive => Ok(Box::new(Redrive::open(dir, layout)?)),
         #[cfg(feature = "peers")]
-        EngineName::Fjall => Ok(Box::new(peers::Fjall::open(dir)?)),
+        EngineName::Fjall => Ok(Box::new(peers::Fjall::open(dir, layout)?)),
         #[cfg(feature = "peers")]
         EngineName::Redb => Ok(Box::new(redb::Database::create(dir.join("redb"))?)),
         #[cfg(not(feature = "peers"))]
@@ -31,17 +68,43 @@ pub(super) fn open(name: EngineName, dir: &Path, partitions: i32) -> Outcome<Box
     }
 }
 
+/// Fails unless the engine has this record.
+pub(super) fn expect_record(engine: &dyn Engine, (key, value): &Record) -> Outcome {
+    if engine.get(key)?.as_ref() == Some(value) {
+        return Ok(());
+    }
+    Err(format!("key {} does not have its last committed value", u128::from_be_bytes(*key)).into())
+}
+
+/// Commits as many keys as the layout has partitions, in one transaction, and reads them back.
+pub(super) fn write_and_read(engine: &dyn Engine, layout: Layout, value: &str) -> Outcome {
+    let numbers = 0..u64::from(layout.partitions_total());
+    let records = Vec::from_iter(numbers.map(|number| (key(number), value.into())));
+    engine.commit(&records)?;
+    records.iter().try_for_each(|record| expect_record(engine, record))
+}
+
+/// Picks a key's topic or keyspace. Consecutive keys get consecutive ones.
+fn pick<'a, T>(all: &'a [T], key: &Key) -> &'a T {
+    &all[u128::from_be_bytes(*key) as usize % all.len()]
+}
+
 struct Redrive {
-    table: Table,
+    tables: Vec<(Table, Topic)>,
     producer: Producer,
-    topic: Topic,
+    store: Store,
 }
 
 impl Redrive {
-    fn open(dir: &Path, partitions: i32) -> Outcome<Self> {
+    fn open(dir: &Path, layout: Layout) -> Outcome<Self> {
         let store = Store::open(dir)?;
-        let topic = store.topic(TABLE, TopicConfig::partitions(partitions).compacted())?;
-        Ok(Self { table: topic.table()?, producer: store.producer("writer")?, topic })
+        let config = TopicConfig::partitions(layout.partitions).compacted();
+        let mut tables = Vec::new();
+        for number in 0..layout.topics {
+            let topic = store.topic(&format!("{TABLE}{number}"), config.clone())?;
+            tables.push((topic.table()?, topic));
+        }
+        Ok(Self { tables, producer: store.producer("writer")?, store })
     }
 }
 
@@ -49,17 +112,23 @@ impl Engine for Redrive {
     fn commit(&self, records: &[Record]) -> Outcome {
         let mut txn = self.producer.begin()?;
         for (key, value) in records {
-            txn.send(&self.topic, self.topic.partition_for(key), key, value)?;
+            let (_, topic) = pick(&self.tables, key);
+            txn.send(topic, topic.partition_for(key), key, value)?;
         }
         Ok(txn.commit()?)
     }
 
     fn get(&self, key: &Key) -> Outcome<Option<Vec<u8>>> {
-        Ok(self.table.get(key)?.map(|value| value.to_vec()))
+        let (table, _) = pick(&self.tables, key);
+        Ok(table.get(key)?.map(|value| value.to_vec()))
     }
 
     fn count_keys(&self) -> Outcome<u64> {
-        Ok(self.table.len()? as u64)
+        self.tables.iter().map(|(table, _)| Ok(table.len()? as u64)).sum()
+    }
+
+    fn close(self: Box<Self>) -> Outcome {
+        Ok(self.store.close()?)
     }
 }
 
@@ -68,17 +137,22 @@ mod peers {
     use fjall::{Keyspace, KeyspaceCreateOptions, PersistMode};
     use redb::{ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition};
 
-    use super::{Engine, Key, Outcome, Path, Record, TABLE};
+    use super::{Engine, Key, Layout, Outcome, Path, Record, TABLE, pick};
 
     pub(super) struct Fjall {
-        keyspace: Keyspace,
+        keyspaces: Vec<Keyspace>,
         database: fjall::Database,
     }
 
     impl Fjall {
-        pub(super) fn open(dir: &Path) -> Outcome<Self> {
+        pub(super) fn open(dir: &Path, layout: Layout) -> Outcome<Self> {
             let database = fjall::Database::builder(dir).open()?;
-            Ok(Self { keyspace: database.keyspace(TABLE, KeyspaceCreateOptions::default)?, database })
+            let mut keyspaces = Vec::new();
+            for number in 0..layout.partitions_total() {
+                keyspaces
+                    .push(database.keyspace(&format!("{TABLE}{number}"), KeyspaceCreateOptions::default)?);
+            }
+            Ok(Self { keyspaces, database })
         }
     }
 
@@ -86,17 +160,21 @@ mod peers {
         fn commit(&self, records: &[Record]) -> Outcome {
             let mut batch = self.database.batch().durability(Some(PersistMode::SyncData));
             for (key, value) in records {
-                batch.insert(&self.keyspace, &key[..], &value[..]);
+                batch.insert(pick(&self.keyspaces, key), &key[..], &value[..]);
             }
             Ok(batch.commit()?)
         }
 
         fn get(&self, key: &Key) -> Outcome<Option<Vec<u8>>> {
-            Ok(self.keyspace.get(key)?.map(|value| value.to_vec()))
+            Ok(pick(&self.keyspaces, key).get(key)?.map(|value| value.to_vec()))
         }
 
         fn count_keys(&self) -> Outcome<u64> {
-            Ok(self.keyspace.len()? as u64)
+            self.keyspaces.iter().map(|keyspace| Ok(keyspace.len()? as u64)).sum()
+        }
+
+        fn close(self: Box<Self>) -> Outcome {
+            Ok(self.database.persist(PersistMode::SyncAll)?)
         }
     }
 
@@ -121,6 +199,11 @@ mod peers {
 
         fn count_keys(&self) -> Outcome<u64> {
             Ok(self.begin_read()?.open_table(REDB_TABLE)?.len()?)
+        }
+
+        /// Dropping the database closes it.
+        fn close(self: Box<Self>) -> Outcome {
+            Ok(())
         }
     }
 }

@@ -4,13 +4,16 @@ pub(crate) mod append;
 mod as_used;
 mod binaries;
 pub(crate) mod checkpoints;
+mod cold_get;
 mod commits;
 pub(crate) mod committed;
 pub(crate) mod compaction;
 pub(crate) mod coordinator;
 pub(crate) mod durable;
 mod embedding;
+mod engines;
 mod failover;
+mod idle;
 pub(crate) mod kafka_markers;
 mod kafka_model;
 mod krabka;
@@ -34,6 +37,7 @@ mod restart;
 mod scaling;
 mod server;
 pub(crate) mod shapes;
+mod small;
 mod standby;
 mod steady;
 mod store_scaling;
@@ -45,6 +49,29 @@ mod updates;
 
 /// The scenarios of `bench headlines`, from which the README's figures come.
 pub const HEADLINES: &[crate::suite::Benchmark] = &[replay::BENCHMARK, lived_in::BENCHMARK];
+
+/// The scenarios that `bench all` runs by default: those that feed a figure in the README or the manual.
+pub const PUBLISHED: &[&str] = &[
+    "replay",
+    "lived-in",
+    "updates",
+    "offsets",
+    "checkpoints",
+    "as-used",
+    "durable",
+    "truncation",
+    "commits",
+    "table",
+    "steady",
+    "small",
+    "idle",
+    "cold-get",
+    "standby",
+    "failover",
+    "server",
+    "kafka-model",
+    "offsets-model",
+];
 
 macro_rules! registry {
     ($($module:ident,)*) => {
@@ -78,6 +105,9 @@ registry! {
     commits,
     table,
     steady,
+    small,
+    idle,
+    cold_get,
     store_scaling,
     restart,
     reopen,

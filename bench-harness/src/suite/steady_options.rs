@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{ValueEnum, value_parser};
 use serde::{Deserialize, Serialize};
 
-/// An engine of the `steady` scenario.
+/// A key-value engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 pub(crate) enum EngineName {
     Redrive,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::error::ErrorKind;
 use redrive_bench::report;
-use redrive_bench::scenarios::ALL;
+use redrive_bench::scenarios::{ALL, PUBLISHED};
 use redrive_bench::suite::{Benchmark, Options, Outcome, Results, Runner, Size, SteadyOptions};
 
 /// The scenario that runs only with `--binaries`.
@@ -30,7 +30,7 @@ pub(crate) struct SuiteFlags {
     /// The sizes of the published figures
     #[arg(long)]
     full: bool,
-    /// Rounds [default: 3; 1 with --smoke, 6 with --full; 9 in binaries, 1 in steady]
+    /// Rounds [default: 3; 1 with --smoke, 6 with --full; 9 in binaries and small, 1 in steady and idle]
     #[arg(long, visible_alias = "repeats", value_name = "N")]
     rounds: Option<NonZero<u32>>,
     /// The Kafka to compare with: broker:VERSION or none [default: broker:4.4.0 for `all` and `headlines` without --smoke]
@@ -56,6 +56,9 @@ pub(crate) struct Selection {
     /// Run only these scenarios
     #[arg(long, value_name = "SCENARIO", value_delimiter = ',', value_parser = scenario())]
     pub(crate) only: Vec<&'static Benchmark>,
+    /// Also run the scenarios that feed no published figure
+    #[arg(long, conflicts_with_all = ["only", "log_dir", "binaries"])]
+    pub(crate) extra: bool,
     /// Do not run these scenarios
     #[arg(long, value_name = "SCENARIO", value_delimiter = ',', value_parser = scenario(), hide_possible_values = true)]
     pub(crate) skip: Vec<&'static Benchmark>,
@@ -113,7 +116,8 @@ pub(crate) fn run(
     let mut chosen = selection.only;
     if chosen.is_empty() {
         if selection.binaries.is_empty() {
-            chosen.extend(ALL.iter().filter(|benchmark| benchmark.name != BINARIES));
+            let is_extra = |name| selection.extra && name != BINARIES;
+            chosen.extend(ALL.iter().filter(|one| PUBLISHED.contains(&one.name) || is_extra(one.name)));
         } else {
             chosen.push(find(BINARIES)?);
         }

@@ -13,10 +13,10 @@ use nix::time::ClockId;
 use serde::{Deserialize, Serialize};
 
 use super::arrivals::{Latencies, Window};
-use super::engines::{self, Engine};
-use super::model::{Model, Workload, key};
+use super::model::{Model, Workload};
 use super::resources::Resources;
 use crate::facts::{anonymous_bytes, storage_written_bytes, written_bytes};
+use crate::scenarios::engines::{self, Engine, Layout, key};
 use crate::scenarios::table_logs::scramble;
 use crate::suite::{Bench, EngineName, Outcome};
 
@@ -79,8 +79,8 @@ impl Life {
     fn run(&self) -> Outcome {
         let model = Model::new(self.workload);
         let own_heap = anonymous_bytes()?;
-        let engine = engines::open(self.engine, &self.dir, self.partitions)?;
-        self.fill(&*engine)?;
+        let engine = engines::open(self.engine, &self.dir, Layout::one_topic(self.partitions))?;
+        self.workload.fill(&*engine)?;
         model.check_read(0, |key| engine.get(key))?;
         let measured = self.measure(&*engine, &model, own_heap)?;
 
@@ -98,15 +98,6 @@ impl Life {
             is_checked.store(true, Ordering::Relaxed);
             or_exit(|| self.reply_and_die(&model, &measured));
         });
-        Ok(())
-    }
-
-    fn fill(&self, engine: &dyn Engine) -> Outcome {
-        let Workload { keys, commit_records, .. } = self.workload;
-        for first in (0..keys).step_by(commit_records as usize) {
-            let numbers = first..keys.min(first + commit_records);
-            engine.commit(&Vec::from_iter(numbers.map(|number| self.workload.record(number, 0))))?;
-        }
         Ok(())
     }
 
@@ -173,7 +164,7 @@ impl Life {
         (0..acknowledged).for_each(|_| model.acknowledge());
 
         let started = Instant::now();
-        let engine = engines::open(self.engine, &self.dir, self.partitions)?;
+        let engine = engines::open(self.engine, &self.dir, Layout::one_topic(self.partitions))?;
         let first = engine.get(&key(0))?;
         let seconds = started.elapsed().as_secs_f64();
 

@@ -8,35 +8,29 @@ use std::sync::{Mutex, MutexGuard};
 
 use serde::{Deserialize, Serialize};
 
+use crate::scenarios::engines::{Engine, Key, Record, key};
 use crate::scenarios::table_logs::scramble;
 use crate::suite::Outcome;
-
-pub(super) type Key = [u8; 16];
-pub(super) type Record = (Key, Vec<u8>);
-
-pub(super) fn key(number: u64) -> Key {
-    u128::from(number).to_be_bytes()
-}
 
 fn version_of(value: &[u8]) -> Option<u64> {
     value.first_chunk().copied().map(u64::from_be_bytes)
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Workload {
-    pub(super) keys: u64,
-    pub(super) value_bytes: usize,
-    pub(super) commit_records: u64,
+pub(crate) struct Workload {
+    pub(crate) keys: u64,
+    pub(crate) value_bytes: usize,
+    pub(crate) commit_records: u64,
 }
 
 impl Workload {
     /// The size of the keys and values of this many records.
-    pub(super) fn bytes(&self, records: u64) -> f64 {
+    pub(crate) fn bytes(&self, records: u64) -> f64 {
         records as f64 * (size_of::<Key>() + self.value_bytes) as f64
     }
 
     /// The value does not compress.
-    pub(super) fn record(&self, number: u64, version: u64) -> Record {
+    pub(crate) fn record(&self, number: u64, version: u64) -> Record {
         let seed = scramble(scramble(number) ^ version);
         let mut value = Vec::with_capacity(self.value_bytes.next_multiple_of(8));
         value.extend_from_slice(&version.to_be_bytes());
@@ -45,6 +39,15 @@ impl Workload {
         }
         value.truncate(self.value_bytes);
         (key(number), value)
+    }
+
+    /// Commits version 0 of every key, in order.
+    pub(crate) fn fill(&self, engine: &dyn Engine) -> Outcome {
+        for first in (0..self.keys).step_by(self.commit_records as usize) {
+            let numbers = first..self.keys.min(first + self.commit_records);
+            engine.commit(&Vec::from_iter(numbers.map(|number| self.record(number, 0))))?;
+        }
+        Ok(())
     }
 
     /// The numbers of the keys that a commit updates. They may repeat.

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use redrive_tools::text::counted;
 
-use super::engines::NEEDS_PEERS;
 use super::life::{GET_PERIOD, Life, Measured, child};
 use super::model::Workload;
+use crate::scenarios::engines::NEEDS_PEERS;
 use crate::scenarios::nodes::finish_writeback;
 use crate::suite::{Bench, Benchmark, EngineName, Outcome, Timeline, Unit, count, figure, quantity};
 

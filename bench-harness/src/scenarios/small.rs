@@ -1,0 +1,121 @@
+//! The fixed costs of a short life: opening a nearly empty store, writing to it and closing it.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use redrive_tools::text::counted;
+use serde::{Deserialize, Serialize};
+
+use super::engines::{self, Layout, redrive_and_fjall, write_and_read};
+use super::nodes::finish_writeback;
+use crate::facts::written_bytes;
+use crate::suite::{Bench, Benchmark, EngineName, Outcome, Unit, stdout_of, timed};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "small",
+    "Short lives of a small store, against fjall",
+    "A new process opens a store, durably commits one key to each topic, reads the keys and closes the store. The first \
+     life creates the store, and the later ones reopen it. strace counts the syncs in one more life, which is not timed.",
+    run,
+)
+.child(child);
+
+/// The system calls that wait for the disk.
+const TRACED: &str = "trace=fsync,fdatasync,syncfs,sync,msync";
+
+#[derive(Serialize, Deserialize)]
+struct Life {
+    dir: PathBuf,
+    engine: EngineName,
+    layout: Layout,
+}
+
+/// The seconds of each step, and the bytes passed to write calls if the kernel counts them.
+#[derive(Serialize, Deserialize)]
+struct Measured {
+    open: f64,
+    write: f64,
+    close: f64,
+    written_bytes: Option<f64>,
+}
+
+fn run(b: &mut Bench) -> Outcome {
+    let engines = redrive_and_fjall(b);
+    let can_trace = stdout_of(Command::new("strace").args(["-o", "/dev/null", "true"])).is_ok();
+    if !can_trace {
+        b.skip("the counts of syncs", "install strace, and allow ptrace");
+    }
+    let many = b.size(3, 100, 100);
+    for _ in b.rounds_or(b.size(1, 9, 21)) {
+        for topics in [1, many] {
+            for &(engine_name, engine) in &engines {
+                let dir = b.temp_dir()?;
+                let life =
+                    Life { dir: dir.path().join("store"), engine, layout: Layout { topics, partitions: 1 } };
+                let name = format!("{}, {engine_name}", counted(topics.into(), "topic"));
+                measure(b, &name, &life, can_trace)?;
+            }
+        }
+    }
+    let whole_life = |topics: u32, engine| {
+        format!("{}, {engine}, reopen, write and close", counted(topics.into(), "topic"))
+    };
+    b.cost(whole_life(1, "redrive"), whole_life(1, "fjall")).required(3.0).goal(1.0);
+    b.cost(whole_life(many, "redrive"), whole_life(many, "fjall"));
+    Ok(())
+}
+
+fn measure(b: &mut Bench, name: &str, life: &Life, can_trace: bool) -> Outcome {
+    let life = serde_json::to_string(life)?;
+    let first: Measured = b.in_child(&[&life, "first"])?;
+    b.record(
+        format!("{name}, create, write and close"),
+        Unit::Seconds,
+        first.open + first.write + first.close,
+    );
+
+    finish_writeback(b)?;
+    let Measured { open, write, close, written_bytes } = b.in_child(&[&life, "second"])?;
+    b.record(format!("{name}, reopen, write and close"), Unit::Seconds, open + write + close);
+    b.record(format!("{name}, reopen"), Unit::Seconds, open);
+    b.record(format!("{name}, write and read"), Unit::Seconds, write);
+    b.record(format!("{name}, close"), Unit::Seconds, close);
+    if let Some(bytes) = written_bytes {
+        b.record(format!("{name}, bytes written"), Unit::Bytes, bytes);
+    }
+    if can_trace {
+        let syncs = count_syncs(b, &b.child(&[&life, "third"]))?;
+        b.record(format!("{name}, syncs"), Unit::Count, syncs as f64);
+    }
+    Ok(())
+}
+
+fn count_syncs(b: &Bench, command: &Command) -> Outcome<usize> {
+    let dir = b.temp_dir()?;
+    let trace = dir.path().join("trace");
+    let mut strace = Command::new("strace");
+    strace.args(["-f", "-e", TRACED, "-o"]).arg(&trace).stdin(Stdio::null());
+    stdout_of(strace.arg(command.get_program()).args(command.get_args()))?;
+    // A call that overlaps another takes two lines, of which only the first has its arguments.
+    Ok(fs::read_to_string(trace)?
+        .lines()
+        .filter(|line| line.contains("sync(") || line.contains("syncfs("))
+        .count())
+}
+
+/// Takes a [`Life`] as JSON, and the value to write.
+fn child(arguments: &[String]) -> Outcome {
+    let [life, value] = arguments else { return Err("expected a case and a value".into()) };
+    let Life { dir, engine, layout } = serde_json::from_str(life)?;
+    let written_before = written_bytes();
+    let (engine, open) = timed(|| engines::open(engine, &dir, layout));
+    let engine = engine?;
+    let (written, write) = timed(|| write_and_read(&*engine, layout, value));
+    written?;
+    let (closed, close) = timed(|| engine.close());
+    closed?;
+    let written_bytes = written_bytes().zip(written_before).map(|(after, before)| after - before);
+    println!("{}", serde_json::to_string(&Measured { open, write, close, written_bytes })?);
+    Ok(())
+}
