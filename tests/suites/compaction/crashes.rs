@@ -9,8 +9,9 @@ use redrive::Error;
 use redrive::io::Storage;
 use redrive::log::{Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
-use redrive::testing::{CrashFault, CrashStorage};
+use redrive::testing::CrashStorage;
 use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::faults::{Case, FULL_DISK, KILL, POWER_LOSS, Sweep, disk_with};
 use redrive_tests::harness::log::{NOW, state};
 use redrive_tests::logs::BatchSpec;
 
@@ -35,9 +36,7 @@ fn open(storage: &CrashStorage, state: &LogState) -> Log {
 
 /// Writes a durable log that is ready for compaction.
 fn prepared(seed: u64) -> (CrashStorage, Log) {
-    let storage = CrashStorage::new(seed);
-    storage.create_dir(Path::new("/log")).expect("a directory");
-    storage.sync_directory(Path::new("/")).expect("synced");
+    let storage = disk_with("/log", seed);
     let log = open(&storage, &state(true));
     NotationWriter::default().append(&log, LOG);
     log.flush(log.log_end_offset()).expect("flushed");
@@ -73,15 +72,15 @@ fn undisturbed() -> (Vec<StoredBatch>, Live, usize) {
 }
 
 /// Checks that no live record was lost and that further passes reach the undisturbed result.
-fn check_again(log: &Log, retained: &[StoredBatch], expected: &Live, context: &str) {
-    assert_eq!(live(log), *expected, "{context}");
+fn check_again(log: &Log, retained: &[StoredBatch], expected: &Live) {
+    assert_eq!(live(log), *expected);
     for _ in 0..2 {
-        clean(log, &with_map_for(100), 0, NOW).unwrap_or_else(|error| panic!("{context}: {error}"));
+        clean(log, &with_map_for(100), 0, NOW).expect("a further pass");
         let offsets = |batch: &StoredBatch| (batch.last_offset, batch.records.clone(), batch.times.clone());
         let again = batches(log);
-        assert!(again.iter().map(offsets).eq(retained.iter().map(offsets)), "{context}: {again:?}");
+        assert!(again.iter().map(offsets).eq(retained.iter().map(offsets)), "{again:?}");
     }
-    assert_eq!(live(log), *expected, "{context}");
+    assert_eq!(live(log), *expected);
 }
 
 fn leftovers(storage: &CrashStorage) -> Vec<String> {
@@ -94,53 +93,47 @@ fn leftovers(storage: &CrashStorage) -> Vec<String> {
 fn a_full_disk_at_any_operation_loses_nothing_and_leaves_no_temporary_files() {
     let (retained, expected, changes) = undisturbed();
     let mut failed = 0;
-    for at in 0..changes {
-        let (storage, log) = prepared(at as u64);
-        storage.set_fault(storage.operations() + at, CrashFault::DiskFull);
-        let context = format!("full at change {at} of {changes}");
+    Sweep::of(&[FULL_DISK]).at(0..changes, |case| {
+        let (storage, log) = prepared(case.at as u64);
+        case.inject(&storage);
         let result = clean(&log, &with_map_for(100), 0, NOW);
-        assert_eq!(live(&log), expected, "{context}");
+        assert_eq!(live(&log), expected);
         if let Err(error) = &result {
             failed += 1;
-            let Error::Io { source, .. } = error else { panic!("{context}: {error}") };
-            assert_eq!(source.kind(), ErrorKind::StorageFull, "{context}");
+            let Error::Io { source, .. } = error else { panic!("{error}") };
+            assert_eq!(source.kind(), ErrorKind::StorageFull);
         }
-        storage.clear_fault();
+        case.end(&storage);
         if !log.is_poisoned() {
-            assert_eq!(leftovers(&storage), [""; 0], "{context}");
-            check_again(&log, &retained, &expected, &context);
+            assert_eq!(leftovers(&storage), [""; 0]);
+            check_again(&log, &retained, &expected);
         }
         drop(log);
         storage.kill();
         let log = open(&storage, &state(false));
-        assert_eq!(leftovers(&storage), [""; 0], "{context}");
-        check_again(&log, &retained, &expected, &context);
-    }
+        assert_eq!(leftovers(&storage), [""; 0]);
+        check_again(&log, &retained, &expected);
+    });
     assert!(failed > 6, "{failed} of {changes}");
 }
 
 /// Kills the process or loses power at each storage operation of a pass.
 fn check_crashes(prepare: impl Fn(&CrashStorage)) {
     let (retained, expected, changes) = undisturbed();
-    for at in 0..changes {
-        for seed in 0..8 {
-            let (storage, log) = prepared(seed);
-            prepare(&storage);
-            let recovery_point = if seed % 2 == 0 { Offset(0) } else { log.recovery_point() };
-            storage.set_fault(storage.operations() + at, CrashFault::Stop);
-            let context = format!("stopped at change {at} of {changes}, seed {seed}");
-            clean(&log, &with_map_for(100), 0, NOW).expect_err(&context);
-            drop(log);
-            match seed {
-                0 | 1 => storage.kill(),
-                _ => storage.power_loss(seed),
-            }
-            storage.clear_fault();
-            let log = open(&storage, &LogState { recovery_point, ..state(false) });
-            assert_eq!(leftovers(&storage), [""; 0], "{context}");
-            check_again(&log, &retained, &expected, &context);
-        }
-    }
+    let check = |case: Case| {
+        let (storage, log) = prepared(case.seed);
+        prepare(&storage);
+        let recovery_point = if case.seed.is_multiple_of(2) { Offset(0) } else { log.recovery_point() };
+        case.inject(&storage);
+        clean(&log, &with_map_for(100), 0, NOW).expect_err("stopped");
+        drop(log);
+        case.end(&storage);
+        let log = open(&storage, &LogState { recovery_point, ..state(false) });
+        assert_eq!(leftovers(&storage), [""; 0]);
+        check_again(&log, &retained, &expected);
+    };
+    Sweep::of(&[KILL]).seeds(2).at(0..changes, check);
+    Sweep::of(&[POWER_LOSS]).seeds(6).at(0..changes, check);
 }
 
 #[test]
@@ -164,9 +157,7 @@ fn a_leftover_of_a_failed_pass_does_not_undo_a_later_pass() {
 fn a_power_loss_does_not_resurrect_a_deleted_key() {
     const DELETE_HORIZON: i16 = 0x40;
     let prepared = |seed| {
-        let storage = CrashStorage::new(seed);
-        storage.create_dir(Path::new("/log")).expect("a directory");
-        storage.sync_directory(Path::new("/")).expect("synced");
+        let storage = disk_with("/log", seed);
         let log = open(&storage, &state(true));
         let mut writer = NotationWriter::default();
         writer.append(&log, "n a | n b | ");
@@ -183,16 +174,12 @@ fn a_power_loss_does_not_resurrect_a_deleted_key() {
     let (expected, start) = (live(&log), storage.operations());
     clean(&log, &with_map_for(100), 0, NOW).expect("a pass");
     assert_eq!((records(&log), live(&log) == expected), (vec![0, 3], true));
-    for at in 0..storage.operations() - start {
-        for seed in 0..32 {
-            let (storage, log) = prepared(seed);
-            storage.set_fault(storage.operations() + at, CrashFault::Stop);
-            clean(&log, &with_map_for(100), 0, NOW).expect_err("stopped");
-            drop(log);
-            storage.power_loss(seed << 8 | at as u64);
-            storage.clear_fault();
-            let log = open(&storage, &state(false));
-            assert!(live(&log) == expected, "stopped at change {at}, seed {seed}: {:?}", live(&log));
-        }
-    }
+    Sweep::of(&[POWER_LOSS]).seeds(32).at(0..storage.operations() - start, |case| {
+        let (storage, log) = prepared(case.seed);
+        case.inject(&storage);
+        clean(&log, &with_map_for(100), 0, NOW).expect_err("stopped");
+        drop(log);
+        case.end(&storage);
+        assert_eq!(live(&open(&storage, &state(false))), expected);
+    });
 }

@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::path::Path;
 use std::sync::Arc;
 
 use redrive::Error;
@@ -14,8 +13,9 @@ use redrive::compaction::{Cleaner, CleaningRange, CleaningReport};
 use redrive::io::Storage;
 use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
-use redrive::testing::{CrashFault, CrashStorage};
+use redrive::testing::CrashStorage;
 use redrive::types::Offset;
+use redrive_tests::harness::faults::{Case, Ending, Sweep, disk_with};
 use redrive_tests::harness::log::{self as harness, Fixture, cleanable_from, epochs, state};
 use redrive_tests::models::compaction::{ParsedBatch, parse};
 use redrive_tests::models::partition::Shown;
@@ -25,29 +25,6 @@ use crate::harness::notation::with_map_for;
 use crate::harness::random_log::{WRITES, random_config, random_workload, segments, view};
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
-
-/// The event after the injected fault.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ending {
-    PowerLoss,
-    Kill,
-    /// The same process reopens the log.
-    Reopen,
-    /// The log stays in use unless it is poisoned.
-    Continue,
-}
-
-const FAULTS: [(CrashFault, Ending); 9] = [
-    (CrashFault::Stop, Ending::PowerLoss),
-    (CrashFault::Stop, Ending::Kill),
-    (CrashFault::Io, Ending::PowerLoss),
-    (CrashFault::Io, Ending::Kill),
-    (CrashFault::Io, Ending::Continue),
-    (CrashFault::ShortWrite, Ending::Continue),
-    (CrashFault::DiskFull, Ending::Reopen),
-    (CrashFault::IoFromHere, Ending::PowerLoss),
-    (CrashFault::ReadOnly, Ending::Kill),
-];
 
 type Bytes = Vec<(i64, Vec<u8>)>;
 
@@ -64,10 +41,7 @@ struct Scenario {
 impl Scenario {
     /// Writes a fully durable log that depends only on the seed.
     fn new(seed: u64) -> Self {
-        let storage = CrashStorage::new(seed);
-        storage.create_dir(Path::new("/d")).expect("a directory");
-        storage.sync_directory(Path::new("/")).expect("synced");
-        storage.kill();
+        let storage = disk_with("/d", seed);
         let dir = Fixture::on(Arc::new(storage.clone()), "/d/t-0");
         let mut workload = random_workload(seed);
         let config = random_config(&mut workload.generator.rng);
@@ -164,34 +138,17 @@ fn producers(log: &Log) -> BTreeMap<i64, (i16, Option<(i64, i32)>)> {
     states.collect()
 }
 
-fn run(seed: u64, at: usize, fault: CrashFault, ending: Ending, baseline: &Baseline) -> Result<bool, String> {
+/// Runs a pass that fails as `case` says, and checks the log. Returns whether the pass succeeded nevertheless.
+fn run(seed: u64, case: Case, baseline: &Baseline) -> Result<bool, String> {
     let scenario = Scenario::new(seed);
-    let first = scenario.storage.operations();
-    scenario.storage.set_fault(first + at, fault);
+    case.inject(&scenario.storage);
     let result = scenario.clean();
     let succeeded = result.is_ok();
     let states = producers(&scenario.log);
     let log_end = scenario.log.log_end_offset();
-    let scenario = match ending {
-        Ending::Continue if !scenario.log.is_poisoned() => {
-            scenario.storage.clear_fault();
-            scenario
-        }
-        Ending::PowerLoss => {
-            scenario.storage.power_loss(seed ^ at as u64);
-            scenario.storage.clear_fault();
-            scenario.reopen(at.is_multiple_of(2))
-        }
-        Ending::Kill => {
-            scenario.storage.kill();
-            scenario.storage.clear_fault();
-            scenario.reopen(at.is_multiple_of(2))
-        }
-        Ending::Reopen | Ending::Continue => {
-            scenario.storage.clear_fault();
-            scenario.reopen(at.is_multiple_of(2))
-        }
-    };
+    Case { seed, ..case }.end(&scenario.storage);
+    let stays_open = case.ending == Ending::Continue && !scenario.log.is_poisoned();
+    let scenario = if stays_open { scenario } else { scenario.reopen(case.at.is_multiple_of(2)) };
     let log = &scenario.log;
     let cleaned = check_groups(&segments(log), &scenario.before, &baseline.cleaned)?;
     if succeeded && cleaned < baseline.cleaned.len() {
@@ -252,20 +209,12 @@ fn a_fault_at_any_operation_leaves_each_group_unchanged_or_compacted() {
     for seed in seeds.clone() {
         let baseline = Baseline::new(seed);
         changes += baseline.changes;
-        for at in 0..baseline.changes {
-            // A third of the faults per operation, so that three seeds cover all of them.
-            let faults = FAULTS
-                .iter()
-                .enumerate()
-                .filter(|(number, _)| (number + at + seed as usize).is_multiple_of(3));
-            for (_, &(fault, ending)) in faults {
-                match run(seed, at, fault, ending, &baseline) {
-                    Ok(succeeded) => completed += usize::from(succeeded),
-                    Err(context) => panic!("seed {seed}, change {at}, {fault:?}, {ending:?}: {context}"),
-                }
-                runs += 1;
-            }
-        }
+        // A third of the failures per operation, so that three seeds cover all of them.
+        Sweep::of_all_failures().one_in(3, seed).at(0..baseline.changes, |case| {
+            let succeeded = run(seed, case, &baseline).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+            completed += usize::from(succeeded);
+            runs += 1;
+        });
     }
     println!("seeds {seeds:?}: {changes} changes, {runs} runs, {completed} completed");
     assert!(changes as u64 > 50 * (seeds.end - seeds.start), "{changes} changes");
@@ -274,9 +223,7 @@ fn a_fault_at_any_operation_leaves_each_group_unchanged_or_compacted() {
 #[test]
 fn newer_records_are_synced_before_the_records_they_supersede_are_removed() {
     for seed in 0..scaled(5, 20) {
-        let storage = CrashStorage::new(seed);
-        storage.create_dir(Path::new("/d")).expect("a directory");
-        storage.sync_directory(Path::new("/")).expect("synced");
+        let storage = disk_with("/d", seed);
         let dir = Fixture::on(Arc::new(storage.clone()), "/d/t-0");
         let config = LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() };
         let log = dir.open(&config);

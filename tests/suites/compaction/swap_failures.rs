@@ -9,6 +9,7 @@ use redrive::io::Storage;
 use redrive::log::{Log, LogConfig};
 use redrive::testing::{CrashFault, CrashStorage, Operation};
 use redrive::types::TopicPartition;
+use redrive_tests::harness::faults::{Case, Ending, KILL, POWER_LOSS, Sweep, disk_with};
 use redrive_tests::harness::log::{Fixture, NOW, bounds, every_batch, log_name, range, state};
 use redrive_tests::logs::{BatchSpec, TransactionValue, encode_key};
 use redrive_tests::scale::{is_deep, scaled};
@@ -24,9 +25,7 @@ const LOG: &str = "n a; n b; n c; n d; n e; n f; n g; n h; n i; n j; n k; n a | 
 const LIVE: [i64; 12] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12];
 
 fn empty_directory(seed: u64) -> (CrashStorage, Fixture) {
-    let storage = CrashStorage::new(seed);
-    storage.create_dir(Path::new("/log")).expect("a directory");
-    storage.sync_directory(Path::new("/")).expect("synced");
+    let storage = disk_with("/log", seed);
     let dir = Fixture::on(Arc::new(storage.clone()), DIRECTORY);
     (storage, dir)
 }
@@ -72,33 +71,32 @@ fn power_loss_steps(has_parts: bool) -> Vec<usize> {
 }
 
 #[track_caller]
-fn assert_nothing_is_lost(dir: &Fixture, context: &str) {
+fn assert_nothing_is_lost(dir: &Fixture) {
     let (log, _) = dir.open_unclean(&compacted());
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     let mut found = committed(&log);
     found.retain(|offset| *offset != 0);
-    assert_eq!(found, LIVE, "{context}");
+    assert_eq!(found, LIVE);
 }
 
 #[test]
 fn a_pass_that_is_retried_after_an_io_error_in_the_swap_loses_nothing() {
     for has_parts in [false, true] {
-        for at in swap_steps(has_parts) {
-            for seed in 0..scaled(2, 4) {
-                let (storage, dir, log) = prepared(seed, has_parts);
-                storage.set_fault(storage.operations() + at, CrashFault::Io);
-                // The cleaner's thread goes on after either result, and so does the removal of deleted files.
-                let _ = pass(&log);
-                let _ = pass(&log);
-                let _ = log.remove_deleted(i64::MAX);
-                drop(log);
-                match seed {
-                    0 => storage.kill(),
-                    _ => storage.power_loss(seed),
-                }
-                assert_nothing_is_lost(&dir, &format!("parts {has_parts}, operation {at}, seed {seed}"));
-            }
-        }
+        let check = |case: Case| {
+            let (storage, dir, log) = prepared(case.seed, has_parts);
+            case.inject(&storage);
+            // The cleaner's thread goes on after either result, and so does the removal of deleted files.
+            let _ = pass(&log);
+            let _ = pass(&log);
+            let _ = log.remove_deleted(i64::MAX);
+            drop(log);
+            case.end(&storage);
+            assert_nothing_is_lost(&dir);
+        };
+        Sweep::of(&[(CrashFault::Io, Ending::Kill)]).at(swap_steps(has_parts), check);
+        Sweep::of(&[(CrashFault::Io, Ending::PowerLoss)])
+            .seeds(scaled(1, 3))
+            .at(swap_steps(has_parts), check);
     }
 }
 
@@ -118,63 +116,59 @@ fn an_io_error_in_a_swap_of_the_transaction_log_loses_no_id() {
             Log::open(Arc::new(storage.clone()), &directory, partition, config.clone(), &state(false));
         opened.expect("a log that opens").0
     };
-    for at in 0.. {
+    Sweep::of(&[(CrashFault::Io, Ending::Kill)]).until_unreached(|case| {
         let (storage, _) = empty_directory(0);
         let log = open(&storage);
         (0..IDS.len()).for_each(|offset| append(&log, &batch(offset)));
         log.roll(NOW).expect("a roll");
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
         log.flush(log.log_end_offset()).expect("flushed");
-        let fault_at = storage.operations() + at;
-        storage.set_fault(fault_at, CrashFault::Io);
+        let fault = case.inject(&storage);
         let mut cleaner = Cleaner::new(&with_map_for(100)).expect("a cleaner");
         let range = notation::range(&log, 0);
         let result = cleaner.clean_indexed(&log, range, NOW, &|_| ControlFlow::Continue(()));
-        if storage.operations() <= fault_at {
+        if !fault.is_reached() {
             assert_eq!(result.expect("a pass").written, 3);
-            break;
+            return false;
         }
         drop(log);
-        storage.kill();
+        case.end(&storage);
         let mut found = records(&open(&storage));
         found.retain(|offset| [0, 4, 8, 11].contains(offset));
-        assert_eq!(found, [0, 4, 8, 11], "operation {at}");
-    }
+        assert_eq!(found, [0, 4, 8, 11]);
+        true
+    });
 }
 
 #[test]
 fn a_power_loss_while_several_segments_replace_one_loses_nothing() {
-    for at in power_loss_steps(true) {
-        for seed in 0..48 {
-            let (storage, dir, log) = prepared(seed, true);
-            storage.set_fault(storage.operations() + at, CrashFault::Stop);
-            let _ = pass(&log);
-            drop(log);
-            storage.power_loss(seed << 8 | at as u64);
-            assert_nothing_is_lost(&dir, &format!("operation {at}, seed {seed}"));
-        }
-    }
+    Sweep::of(&[POWER_LOSS]).seeds(48).at(power_loss_steps(true), |case| {
+        let (storage, dir, log) = prepared(case.seed, true);
+        case.inject(&storage);
+        let _ = pass(&log);
+        drop(log);
+        case.end(&storage);
+        assert_nothing_is_lost(&dir);
+    });
 }
 
 /// After a kill, recovery sees renames that a power loss can still undo.
 #[test]
 fn a_power_loss_while_recovery_completes_a_swap_loses_nothing() {
     /// Enough for recovery to deal with all temporary files.
-    const RECOVERY_STEPS: usize = 16;
+    const RECOVERY_STEPS: u64 = 16;
     for has_parts in [false, true] {
-        for at in power_loss_steps(has_parts) {
-            for seed in 0..2 * RECOVERY_STEPS {
-                let (storage, dir, log) = prepared(seed as u64, has_parts);
-                storage.set_fault(storage.operations() + at, CrashFault::Stop);
-                let _ = pass(&log);
-                drop(log);
-                storage.kill();
-                storage.set_fault(seed % RECOVERY_STEPS, CrashFault::Stop);
-                drop(dir.try_open(&compacted(), &state(false)));
-                storage.power_loss((seed << 8 | at) as u64);
-                assert_nothing_is_lost(&dir, &format!("parts {has_parts}, operation {at}, seed {seed}"));
-            }
-        }
+        Sweep::of(&[KILL]).seeds(2 * RECOVERY_STEPS).at(power_loss_steps(has_parts), |case| {
+            let (storage, dir, log) = prepared(case.seed, has_parts);
+            case.inject(&storage);
+            let _ = pass(&log);
+            drop(log);
+            case.end(&storage);
+            storage.set_fault((case.seed % RECOVERY_STEPS) as usize, CrashFault::Stop);
+            drop(dir.try_open(&compacted(), &state(false)));
+            Case { ending: Ending::PowerLoss, ..case }.end(&storage);
+            assert_nothing_is_lost(&dir);
+        });
     }
 }
 
@@ -183,18 +177,16 @@ fn a_power_loss_while_recovery_completes_a_swap_loses_nothing() {
 fn a_power_loss_while_recovery_splits_a_segment_loses_nothing() {
     const OFFSETS: [i64; 3] = [0, 3_000_000_000, 6_000_000_000];
     // The renames and their syncs.
-    for at in scaled(16..20, 12..32) {
-        for seed in 0..96 {
-            let (storage, dir) = empty_directory(seed);
-            dir.put(log_name(0), &OFFSETS.map(|offset| range(offset, offset).encode()).concat());
-            storage.open_writable(&dir.path(log_name(0))).and_then(|file| file.sync_data()).expect("synced");
-            storage.sync_directory(Path::new("/log")).expect("synced");
-            storage.sync_directory(Path::new(DIRECTORY)).expect("synced");
-            storage.set_fault(storage.operations() + at, CrashFault::Stop);
-            dir.try_open(&every_batch(), &state(false)).expect_err("stopped");
-            storage.power_loss(seed << 8 | at as u64);
-            let (log, _) = dir.open_unclean(&every_batch());
-            assert_eq!(bounds(&log), OFFSETS.map(|offset| (offset, offset)), "operation {at}, seed {seed}");
-        }
-    }
+    Sweep::of(&[POWER_LOSS]).seeds(96).at(scaled(16..20, 12..32), |case| {
+        let (storage, dir) = empty_directory(case.seed);
+        dir.put(log_name(0), &OFFSETS.map(|offset| range(offset, offset).encode()).concat());
+        storage.open_writable(&dir.path(log_name(0))).and_then(|file| file.sync_data()).expect("synced");
+        storage.sync_directory(Path::new("/log")).expect("synced");
+        storage.sync_directory(Path::new(DIRECTORY)).expect("synced");
+        case.inject(&storage);
+        dir.try_open(&every_batch(), &state(false)).expect_err("stopped");
+        case.end(&storage);
+        let (log, _) = dir.open_unclean(&every_batch());
+        assert_eq!(bounds(&log), OFFSETS.map(|offset| (offset, offset)));
+    });
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use redrive::Error;
 use redrive::durability::{Durability, GroupCommit};
-use redrive::io::Storage;
 use redrive::log::{Appended, Log, LogConfig, LogRecovery, LogState};
 use redrive::testing::{CrashStorage, MemoryStorage, Operation};
 use redrive::types::TopicPartition;
+use redrive_tests::harness::faults::disk_with;
 use redrive_tests::harness::log::{NOW, range, request, state};
 
 pub(crate) const MODES: [Durability; 3] =
@@ -60,11 +60,7 @@ pub(crate) fn crash_storage() -> CrashStorage {
 }
 
 pub(crate) fn seeded_crash_storage(seed: u64) -> CrashStorage {
-    let storage = CrashStorage::new(seed);
-    storage.create_dir(Path::new("/log")).expect("a directory");
-    storage.sync_directory(Path::new("/")).expect("synced");
-    storage.kill();
-    storage
+    disk_with("/log", seed)
 }
 
 fn try_open(storage: &CrashStorage, state: &LogState) -> Result<(Log, LogRecovery), Error> {

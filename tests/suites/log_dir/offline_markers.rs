@@ -15,6 +15,7 @@ use redrive::log_dir::{AddedMarkers, LogDir, LogDirRecovery, LogManager};
 use redrive::producer_state::{AbortedTransaction, ProducerEntry};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive_tests::harness::faults::{Case, Ending, Sweep};
 use redrive_tests::harness::log::{
     self as harness, NOW, batches_from, lead, produced, producers, timed, transactional,
 };
@@ -211,27 +212,6 @@ fn a_marker_has_the_leader_epoch_of_the_last_batch() {
     }
 }
 
-/// The event that follows a fault.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Aftermath {
-    PowerLoss,
-    Kill,
-    /// The next startup sees the files as the failure left them.
-    Nothing,
-}
-
-const FAULTS: [(CrashFault, Aftermath); 9] = [
-    (CrashFault::Stop, Aftermath::PowerLoss),
-    (CrashFault::Stop, Aftermath::Kill),
-    (CrashFault::Io, Aftermath::Nothing),
-    (CrashFault::Io, Aftermath::PowerLoss),
-    (CrashFault::ShortWrite, Aftermath::Nothing),
-    (CrashFault::DiskFull, Aftermath::Nothing),
-    (CrashFault::IoFromHere, Aftermath::Kill),
-    (CrashFault::IoFromHere, Aftermath::PowerLoss),
-    (CrashFault::ReadOnly, Aftermath::Kill),
-];
-
 /// Outcomes over all faults.
 #[derive(Debug, Default)]
 struct Tally {
@@ -252,41 +232,33 @@ fn fail_everywhere(ends_empty: bool, sabotage: Option<Sabotage>) -> (Tally, Vec<
         start(&storage)
     });
     let (mut tally, mut wrong) = (Tally::default(), Vec::new());
-    for (number, (fault, aftermath)) in (0_u64..).zip(FAULTS) {
-        for at in 0.. {
-            let seed = number << 32 | at as u64;
-            let storage = stopped(seed, ends_empty);
-            let before = files(&storage);
-            let first = storage.operations();
-            storage.set_fault(first + at, fault);
-            if let Some(sabotage) = sabotage {
-                storage.sabotage(sabotage);
-            }
-            let result = add(&storage, &[abort(7, 3)]);
-            let is_complete = storage.operations() <= first + at;
-            storage.clear_fault();
-            let what = format!("{fault:?} at {at}, then {aftermath:?}: {result:?}");
-            let is_lasting =
-                matches!(fault, CrashFault::IoFromHere | CrashFault::ReadOnly | CrashFault::Stop);
-            if result.is_err() && !is_lasting && !ends_empty && files(&storage) != before {
-                wrong.push(format!("{what}: files were changed"));
-            }
-            match aftermath {
-                Aftermath::PowerLoss => storage.power_loss(seed),
-                Aftermath::Kill => storage.kill(),
-                Aftermath::Nothing => {}
-            }
-            match start(&storage) {
-                found if found == new => tally.with += 1,
-                found if found == old && result.is_err() => tally.without += 1,
-                other => wrong.push(format!("{what}: {other:?}")),
-            }
-            if is_complete {
-                break;
-            }
-            tally.faults += 1;
+    // The command has exited by the next startup, so nothing can continue.
+    Sweep::of_all_failures().except(|_, ending| ending == Ending::Continue).until_unreached(|case| {
+        let storage = stopped((case.number as u64) << 32 | case.at as u64, ends_empty);
+        let before = files(&storage);
+        let fault = case.inject(&storage);
+        if let Some(sabotage) = sabotage {
+            storage.sabotage(sabotage);
         }
-    }
+        let result = add(&storage, &[abort(7, 3)]);
+        let is_reached = fault.is_reached();
+        storage.clear_fault();
+        let what = format!("{case:?}: {result:?}");
+        let is_lasting =
+            matches!(case.fault, CrashFault::IoFromHere | CrashFault::ReadOnly | CrashFault::Stop);
+        if result.is_err() && !is_lasting && !ends_empty && files(&storage) != before {
+            wrong.push(format!("{what}: files were changed"));
+        }
+        // Each kind of fault loses other unsynced data.
+        Case { seed: case.number as u64, ..case }.end(&storage);
+        match start(&storage) {
+            found if found == new => tally.with += 1,
+            found if found == old && result.is_err() => tally.without += 1,
+            other => wrong.push(format!("{what}: {other:?}")),
+        }
+        tally.faults += usize::from(is_reached);
+        is_reached
+    });
     (tally, wrong)
 }
 

@@ -13,6 +13,7 @@ use redrive::log_dir::{JournalStatus, LogDir};
 use redrive::store::{Store, StoreError, StoreOptions, TopicConfig, block_on};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::faults::{Case, Ending, FULL_DISK, IO_ERROR, KILL, POWER_LOSS, Sweep};
 use redrive_tests::scale::scaled;
 
 use super::hooked::hooked;
@@ -23,15 +24,6 @@ use super::support::{
 
 type Change = fn(&Store) -> Result<(), StoreError>;
 type Options = fn(&CrashStorage) -> StoreOptions;
-
-/// How a change is interrupted, and whether the power fails before the next open.
-const FAULTS: [(CrashFault, bool); 5] = [
-    (CrashFault::Stop, false),
-    (CrashFault::Stop, true),
-    (CrashFault::Io, false),
-    (CrashFault::Io, true),
-    (CrashFault::DiskFull, false),
-];
 
 const ORDERS: &str = "orders 01 {} [\"ab\", \"ab\", \"ab\"]; positions of 3 partitions";
 
@@ -90,47 +82,41 @@ fn settled(disk: &CrashStorage, options: Options) -> Outcome<String> {
     Ok(found)
 }
 
-/// Runs `change` with a fault at its operation `at`. Returns whether it succeeded, and whether it reached the fault.
-fn interrupt(
-    disk: &CrashStorage,
-    options: Options,
-    change: Change,
-    at: usize,
-    (fault, loses_power): (CrashFault, bool),
-) -> Outcome<(bool, bool)> {
+/// Runs `change` with the failure of `case`. Returns whether it succeeded, and whether it reached the fault.
+fn interrupt(disk: &CrashStorage, options: Options, change: Change, case: Case) -> Outcome<(bool, bool)> {
     let store = prepare(options(disk))?;
-    let faulty = disk.operations() + at;
-    disk.set_fault(faulty, fault);
+    let fault = case.inject(disk);
     let is_done = change(&store).is_ok();
-    let is_reached = disk.operations() > faulty;
-    if fault == CrashFault::Stop {
-        crash(disk, &store, loses_power.then_some(at as u64));
-        return Ok((is_done, is_reached));
+    let is_reached = fault.is_reached();
+    match case.fault {
+        // The process has died, so its shutdown must write nothing.
+        CrashFault::Stop => disk.set_fault(disk.operations(), CrashFault::Stop),
+        _ => disk.clear_fault(),
     }
-    disk.clear_fault();
     drop(store.close());
-    if loses_power {
-        disk.power_loss(at as u64);
-    }
+    case.end(disk);
     Ok((is_done, is_reached))
 }
 
-fn assert_atomic(options: Options, change: Change, after: &str) -> Outcome {
-    let step = scaled(FAULTS.len(), 1);
-    for (number, fault) in FAULTS.into_iter().enumerate() {
-        for at in (number % step..).step_by(step) {
-            let disk = CrashStorage::new(at as u64);
-            let (is_done, is_reached) = interrupt(&disk, options, change, at, fault)?;
-            let case = format!("{fault:?} at {at}");
-            let found = settled(&disk, options).map_err(|error| format!("{case}: {error}"))?;
-            assert!(found == after || found == ORDERS && !is_done, "{case}: {found}");
-            if !is_reached {
-                assert!(is_done, "{case}");
-                break;
-            }
-        }
-    }
+/// Kills the process at the operation `at` of `change`.
+fn kill_during(disk: &CrashStorage, change: Change, at: usize) -> Outcome {
+    let store = prepare(quiet(disk))?;
+    disk.set_fault(disk.operations() + at, CrashFault::Stop);
+    drop(change(&store));
+    crash(disk, &store, None);
     Ok(())
+}
+
+fn assert_atomic(options: Options, change: Change, after: &str) {
+    let sweep = Sweep::of(&[KILL, POWER_LOSS, IO_ERROR, (CrashFault::Io, Ending::PowerLoss), FULL_DISK]);
+    sweep.one_in(scaled(5, 1), 0).until_unreached(|case| {
+        let disk = CrashStorage::new(case.at as u64);
+        let (is_done, is_reached) = interrupt(&disk, options, change, case).expect("a prepared store");
+        let found = settled(&disk, options).expect("a healthy store");
+        assert!(found == after || found == ORDERS && !is_done, "{found}");
+        assert!(is_reached || is_done);
+        is_reached
+    });
 }
 
 fn create(store: &Store) -> Result<(), StoreError> {
@@ -147,34 +133,34 @@ fn delete(store: &Store) -> Result<(), StoreError> {
 const DELETED: &str = "positions of 0 partitions";
 
 #[test]
-fn an_interrupted_creation_leaves_the_whole_topic_or_none() -> Outcome {
-    assert_atomic(quiet, create, CREATED)
+fn an_interrupted_creation_leaves_the_whole_topic_or_none() {
+    assert_atomic(quiet, create, CREATED);
 }
 
 #[test]
-fn an_interrupted_growth_leaves_the_old_or_the_new_partitions_and_properties() -> Outcome {
+fn an_interrupted_growth_leaves_the_old_or_the_new_partitions_and_properties() {
     let grow: Change =
         |store| store.topic("orders", TopicConfig::partitions(5).set("segment.ms", 9999)).map(drop);
     let grown = "orders 01 {\"segment.ms\": \"9999\"} [\"ab\", \"ab\", \"ab\", \"\", \"\"]; positions of 3 partitions";
-    assert_atomic(quiet, grow, grown)
+    assert_atomic(quiet, grow, grown);
 }
 
 #[test]
-fn an_interrupted_reconfiguration_leaves_the_old_or_the_new_properties() -> Outcome {
+fn an_interrupted_reconfiguration_leaves_the_old_or_the_new_properties() {
     let change: Change =
         |store| store.topic("orders", TopicConfig::partitions(3).set("segment.ms", 9999)).map(drop);
     let changed = "orders 01 {\"segment.ms\": \"9999\"} [\"ab\", \"ab\", \"ab\"]; positions of 3 partitions";
-    assert_atomic(quiet, change, changed)
+    assert_atomic(quiet, change, changed);
 }
 
 #[test]
-fn an_interrupted_deletion_leaves_the_whole_topic_with_its_positions_or_nothing() -> Outcome {
-    assert_atomic(quiet, delete, DELETED)
+fn an_interrupted_deletion_leaves_the_whole_topic_with_its_positions_or_nothing() {
+    assert_atomic(quiet, delete, DELETED);
 }
 
 #[test]
-fn a_deletion_is_atomic_if_directories_cannot_be_renamed() -> Outcome {
-    assert_atomic(overlayfs, delete, DELETED)
+fn a_deletion_is_atomic_if_directories_cannot_be_renamed() {
+    assert_atomic(overlayfs, delete, DELETED);
 }
 
 /// Unlike the faults of `CrashStorage`, this one also hits reads.
@@ -183,7 +169,7 @@ fn an_error_at_any_call_while_a_change_is_recovered_does_not_split_it() -> Outco
     for (change, at, after) in [(create as Change, 30, ORDERS), (delete, 28, DELETED)] {
         for failing in (0..).step_by(scaled(17, 1)) {
             let disk = CrashStorage::new(0);
-            interrupt(&disk, quiet, change, at, (CrashFault::Stop, false))?;
+            kill_during(&disk, change, at)?;
             let calls = Arc::new(AtomicUsize::new(0));
             let counted = Arc::clone(&calls);
             let fail_once = move |_, _: &Path| match counted.fetch_add(1, Ordering::SeqCst) == failing {
@@ -215,7 +201,7 @@ fn an_error_at_any_call_while_a_change_is_recovered_does_not_split_it() -> Outco
 #[test]
 fn a_read_only_store_sees_nothing_of_a_half_deleted_topic() -> Outcome {
     let disk = CrashStorage::new(0);
-    interrupt(&disk, quiet, delete, 22, (CrashFault::Stop, false))?;
+    kill_during(&disk, delete, 22)?;
     assert!(disk.list(&Path::new(DIR).join("orders-0")).is_ok());
     assert!(quiet(&disk).read_only().open(DIR)?.get_topic("orders").is_none());
     assert_eq!(disk.trace(), []);
@@ -309,12 +295,12 @@ fn version_1_of_the_record_of_changes_is_written_and_read() -> Outcome {
     // A deletion first creates three witness files.
     for (change, at, line) in [(create as Change, 7, lines[1]), (delete, 13, lines[2])] {
         let disk = CrashStorage::new(0);
-        interrupt(&disk, quiet, change, at, (CrashFault::Stop, false))?;
+        kill_during(&disk, change, at)?;
         assert_eq!(disk.content(&path), Some([lines[0], line].concat().into_bytes()));
     }
 
     // `orders` is still in the settings file, so its deletion was not decided.
-    interrupt(&disk, quiet, create, 30, (CrashFault::Stop, false))?;
+    kill_during(&disk, create, 30)?;
     let store_file = |text: &str| {
         disk.remove_file(&path)?;
         disk.create_file(&path)?.write_at(0, text.as_bytes())
@@ -347,38 +333,38 @@ fn append_elsewhere(disk: &CrashStorage, topic: &str) -> Outcome {
 #[test]
 fn a_half_created_topic_that_another_program_has_written_to_is_kept() -> Outcome {
     let disk = CrashStorage::new(0);
-    interrupt(&disk, quiet, create, 30, (CrashFault::Stop, false))?;
+    kill_during(&disk, create, 30)?;
     append_elsewhere(&disk, "new")?;
     assert_eq!(values(&quiet(&disk).open(DIR)?.get_topic("new").ok_or("a topic")?, 0), ["kept"]);
     Ok(())
 }
 
 #[test]
-fn a_topic_without_settings_is_changed_and_deleted_atomically() -> Outcome {
+fn a_topic_without_settings_is_changed_and_deleted_atomically() {
     let adopt: Change = |store| store.topic("plain", TopicConfig::partitions(2).id(Uuid([4; 16]))).map(drop);
     let remove: Change = |store| store.delete_topic("plain");
     let before = Some((None, 1, 1));
     for (change, after) in [(adopt, Some((Some(Uuid([4; 16])), 2, 1))), (remove, None)] {
-        for at in (0..).step_by(scaled(3, 1)) {
-            let disk = CrashStorage::new(at as u64);
+        let check = |case: Case| -> Outcome<bool> {
+            let disk = CrashStorage::new(case.at as u64);
             quiet(&disk).open(DIR)?.close()?;
             append_elsewhere(&disk, "plain")?;
             let store = quiet(&disk).open(DIR)?;
-            disk.set_fault(disk.operations() + at, CrashFault::Stop);
+            case.inject(&disk);
             let is_done = change(&store).is_ok();
-            crash(&disk, &store, Some(at as u64));
+            crash(&disk, &store, Some(case.at as u64));
             let store = quiet(&disk).open(DIR)?;
             let topic = store.get_topic("plain");
             let found = topic.map(|topic| (topic.id(), topic.partition_count(), values(&topic, 0).len()));
-            assert!(found == after || found == before && !is_done, "operation {at}: {found:?}");
+            assert!(found == after || found == before && !is_done, "{found:?}");
             store.close()?;
             assert_verifies(&disk, DIR)?;
-            if is_done {
-                break;
-            }
-        }
+            Ok(!is_done)
+        };
+        Sweep::of(&[POWER_LOSS])
+            .one_in(scaled(3, 1), 0)
+            .until_unreached(|case| check(case).expect("a healthy store"));
     }
-    Ok(())
 }
 
 #[test]

@@ -12,34 +12,18 @@ use std::collections::BTreeSet;
 
 use redrive::internals::Sabotage;
 use redrive::testing::CrashFault;
+use redrive_tests::harness::faults::{Case, Ending, FULL_DISK, Failure, IO_ERROR, POWER_LOSS, Sweep};
 use redrive_tests::models::partition::Invariant;
 use redrive_tests::scale::{scaled, seeds, setting};
-use runner::{Failure, Totals, run};
-use scenario::{COMPACTION, Ending, Faults, Mix, Plant, Scenario};
+use runner::{Totals, run};
+use scenario::{COMPACTION, Faults, Mix, Plant, Scenario};
 
 const STEPS: usize = 40;
-
-/// A fault, and what follows it.
-type Fault = (CrashFault, Ending);
-
-const FAULTS: [Fault; 10] = [
-    (CrashFault::Stop, Ending::PowerLoss),
-    (CrashFault::Stop, Ending::Kill),
-    (CrashFault::Io, Ending::PowerLoss),
-    (CrashFault::Io, Ending::Kill),
-    (CrashFault::Io, Ending::Reopen),
-    (CrashFault::Io, Ending::Continue),
-    (CrashFault::ShortWrite, Ending::Kill),
-    (CrashFault::DiskFull, Ending::Reopen),
-    // If even the failure cannot be recorded, only a reboot is safe.
-    (CrashFault::IoFromHere, Ending::PowerLoss),
-    (CrashFault::ReadOnly, Ending::PowerLoss),
-];
 
 /// Returns the number of storage operations before the crash.
 #[track_caller]
 fn assert_holds(scenario: Scenario, totals: &mut Totals) -> usize {
-    run(scenario, totals).unwrap_or_else(|Failure { violation, history }| {
+    run(scenario, totals).unwrap_or_else(|runner::Failure { violation, history }| {
         panic!("{}\n{violation:?}\n{scenario:?}", history.join("\n"))
     })
 }
@@ -57,22 +41,19 @@ fn invariants_hold_with_a_file_cache_coalescing_and_resumed_recovery() {
 fn fail_every_operation(mix: Mix, steps: usize) {
     let seeds = seeds(1, scaled(4, 8));
     // A short run injects one of the faults at about half of the operations, in rotation.
-    let stride = if setting("REDRIVE_SEEDS").is_some() { 1 } else { scaled(2 * FAULTS.len() + 1, 1) };
-    let only = setting("REDRIVE_FAULT");
+    let stride = if setting("REDRIVE_SEEDS").is_some() { 1 } else { scaled(21, 1) };
+    // If even the failure cannot be recorded, only a reboot is safe.
+    let sweep = Sweep::of_all_failures().one_in(stride, 0).except(|fault, ending| {
+        matches!(fault, CrashFault::IoFromHere | CrashFault::ReadOnly) && ending != Ending::PowerLoss
+    });
     let totals = &mut Totals::default();
     for seed in seeds.clone() {
         let baseline = Scenario::new(seed, mix, steps);
         let operations = assert_holds(baseline, totals);
-        for at in (0..operations).filter(|at| only.is_none_or(|only| only == *at as u64)) {
-            for (number, (fault, ending)) in FAULTS.into_iter().enumerate().skip(at % stride).step_by(stride)
-            {
-                let verifies = (at + number) % 16 == 0;
-                assert_holds(
-                    Scenario { faults: Faults::At(at, fault), ending, verifies, ..baseline },
-                    totals,
-                );
-            }
-        }
+        sweep.at(0..operations, |Case { at, fault, ending, number, .. }| {
+            let verifies = (at + number) % 16 == 0;
+            assert_holds(Scenario { faults: Faults::At(at, fault), ending, verifies, ..baseline }, totals);
+        });
     }
     println!("seeds {seeds:?}: {totals:?}");
     // Guards against a workload that does nothing.
@@ -101,7 +82,7 @@ fn invariants_hold_while_compaction_and_truncation_go_on_after_io_errors() {
 }
 
 /// Returns the invariants that a planted bug violates, searching until `wanted` is among them.
-fn violated_by(plant: Plant, (fault, ending): Fault, wanted: Invariant) -> BTreeSet<Invariant> {
+fn violated_by(plant: Plant, (fault, ending): Failure, wanted: Invariant) -> BTreeSet<Invariant> {
     let mut found = BTreeSet::new();
     let totals = &mut Totals::default();
     // Seed 4 does not sync, so most bugs show there soonest.
@@ -125,30 +106,26 @@ fn violated_by(plant: Plant, (fault, ending): Fault, wanted: Invariant) -> BTree
     found
 }
 
-const POWER: Fault = (CrashFault::Stop, Ending::PowerLoss);
-const IN_PLACE: Fault = (CrashFault::Io, Ending::Reopen);
-const FULL: Fault = (CrashFault::DiskFull, Ending::Reopen);
-
 /// The suite of real kills has the bugs for `Unchanged`, `InPlace` and `NoGap`.
 #[test]
 fn planted_bugs_violate_every_invariant() {
     let plants = [
-        (Plant::Sabotage(Sabotage::NoSync), POWER, Invariant::Kept),
-        (Plant::Sabotage(Sabotage::NoDirectorySync), POWER, Invariant::Kept),
-        (Plant::Sabotage(Sabotage::Rot(".log")), POWER, Invariant::Kept),
-        (Plant::PromisesEarly, POWER, Invariant::Kept),
-        (Plant::Sabotage(Sabotage::KeepsOldBytes(".log")), POWER, Invariant::NothingElse),
-        (Plant::Sabotage(Sabotage::KeepsOldBytes(".log")), FULL, Invariant::FailedIsAbsent),
-        (Plant::DamagedCheckpoint, POWER, Invariant::Opens),
-        (Plant::NoCleanShutdown, POWER, Invariant::Idempotent),
-        (Plant::WrongSnapshot, POWER, Invariant::Producers),
-        (Plant::ShowsUnsynced, POWER, Invariant::Seen),
-        (Plant::Sabotage(Sabotage::Forget("redrive-sync-failed")), IN_PLACE, Invariant::Kept),
-        (Plant::ReportsDurableEarly, POWER, Invariant::Durable),
-        (Plant::Unpoisoned, IN_PLACE, Invariant::Poisoned),
-        (Plant::WrongIndex, POWER, Invariant::Verified),
-        (Plant::ExtraAppend, POWER, Invariant::Answers),
-        (Plant::ReopensTransactions, POWER, Invariant::StaysEnded),
+        (Plant::Sabotage(Sabotage::NoSync), POWER_LOSS, Invariant::Kept),
+        (Plant::Sabotage(Sabotage::NoDirectorySync), POWER_LOSS, Invariant::Kept),
+        (Plant::Sabotage(Sabotage::Rot(".log")), POWER_LOSS, Invariant::Kept),
+        (Plant::PromisesEarly, POWER_LOSS, Invariant::Kept),
+        (Plant::Sabotage(Sabotage::KeepsOldBytes(".log")), POWER_LOSS, Invariant::NothingElse),
+        (Plant::Sabotage(Sabotage::KeepsOldBytes(".log")), FULL_DISK, Invariant::FailedIsAbsent),
+        (Plant::DamagedCheckpoint, POWER_LOSS, Invariant::Opens),
+        (Plant::NoCleanShutdown, POWER_LOSS, Invariant::Idempotent),
+        (Plant::WrongSnapshot, POWER_LOSS, Invariant::Producers),
+        (Plant::ShowsUnsynced, POWER_LOSS, Invariant::Seen),
+        (Plant::Sabotage(Sabotage::Forget("redrive-sync-failed")), IO_ERROR, Invariant::Kept),
+        (Plant::ReportsDurableEarly, POWER_LOSS, Invariant::Durable),
+        (Plant::Unpoisoned, IO_ERROR, Invariant::Poisoned),
+        (Plant::WrongIndex, POWER_LOSS, Invariant::Verified),
+        (Plant::ExtraAppend, POWER_LOSS, Invariant::Answers),
+        (Plant::ReopensTransactions, POWER_LOSS, Invariant::StaysEnded),
     ];
     for (plant, fault, invariant) in plants {
         let found = violated_by(plant, fault, invariant);

@@ -15,6 +15,7 @@ use redrive::log::{AppendError, Appended, Log};
 use redrive::log_dir::{LogDirRecovery, LogManager, OpenOptions};
 use redrive::producer_state::ProducerSnapshot;
 use redrive::testing::{CrashFault, CrashStorage};
+use redrive_tests::harness::faults::Ending;
 use redrive_tests::harness::log::{NOW, cleanable_from};
 use redrive_tests::logs::Rng;
 use redrive_tests::models::partition::{Batch, Invariant, Pending, Survival, Violation, violated};
@@ -22,7 +23,7 @@ use redrive_tests::workload::{
     Counts, Kind, Operation, Outcome, Stopped, Workload, check_producers, found, read_all,
 };
 
-use super::scenario::{Ending, Faults, Mix, Plant, Scenario, partitions};
+use super::scenario::{Faults, Mix, Plant, Scenario, partitions};
 
 const ROOT: &str = "/d";
 

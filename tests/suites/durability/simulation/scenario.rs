@@ -5,18 +5,8 @@ use redrive::internals::Sabotage;
 use redrive::log::LogConfig;
 use redrive::testing::CrashFault;
 use redrive::types::TopicPartition;
+use redrive_tests::harness::faults::Ending;
 use redrive_tests::workload::{Kind, Shape};
-
-/// What follows a failure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ending {
-    PowerLoss,
-    Kill,
-    /// The same process opens the log directory again.
-    Reopen,
-    /// The operation is retried, a poisoned log is reopened by itself, and the workload goes on until the power fails.
-    Continue,
-}
 
 /// The storage operations that fail.
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +61,8 @@ pub(super) struct Scenario {
     pub(super) mix: Mix,
     pub(super) steps: usize,
     pub(super) faults: Faults,
+    /// With [`Ending::Continue`], the failed operation is retried, a poisoned log is reopened by itself, and the workload
+    /// goes on until the power fails.
     pub(super) ending: Ending,
     pub(super) plant: Option<Plant>,
     /// Whether to run `Verify` at the end, which is the slowest check.
