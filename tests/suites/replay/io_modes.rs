@@ -10,8 +10,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use redrive::Error;
 use redrive::error::Reason;
-use redrive::io::{Cache, DirectFile, Entry, FileSystem, Storage, StorageFile};
+use redrive::io::{Cache, DirectFile, FileSystem, Storage};
 use redrive::replay::{Identity, IoChoice, IoUsed, Loaded, Replay, ReplayedPartition};
+use redrive_tests::harness::hooked::{Hooks, with_hooks};
 use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, ReferenceDir, Root};
 use redrive_tests::kernel_probe;
 use redrive_tests::logs::{
@@ -36,8 +37,8 @@ fn path(root: &Path, base_offset: i64) -> PathBuf {
     root.join(PARTITION).join(format!("{base_offset:020}.log"))
 }
 
-fn replay(storage: impl Storage + 'static, root: &Path, threads: usize) -> Replay {
-    let replay = Replay::open(Arc::new(storage), [root]).expect("a log directory");
+fn replay(storage: Arc<dyn Storage>, root: &Path, threads: usize) -> Replay {
+    let replay = Replay::open(storage, [root]).expect("a log directory");
     replay.threads(NonZero::new(threads).expect("threads"))
 }
 
@@ -58,7 +59,8 @@ fn describe(outcome: &ReplayedPartition) -> String {
 #[track_caller]
 fn assert_uring_equals_pread(root: &Path, lenient: bool, what: &str) {
     let run = |io, threads, chunk_bytes, identity| {
-        let replay = replay(FileSystem, root, threads).io(io).chunk_bytes(chunk_bytes).lenient(lenient);
+        let replay =
+            replay(Arc::new(FileSystem), root, threads).io(io).chunk_bytes(chunk_bytes).lenient(lenient);
         harness::run_one(&replay.identity(identity))
     };
     let expected = describe(&run(IoChoice::Pread, 1, 256 << 10, Identity::Exact));
@@ -105,7 +107,7 @@ fn io_uring_reads_batches_of_any_size_across_block_boundaries() {
     Root::of(&segments).on_disk(disk.path());
     kernel_probe::require_uring();
     let reference = reference_dir.load(&segments, false).expect("loaded by the reference model");
-    let outcome = harness::run_one(&replay(FileSystem, disk.path(), 1).io(IoChoice::Uring));
+    let outcome = harness::run_one(&replay(Arc::new(FileSystem), disk.path(), 1).io(IoChoice::Uring));
     let (map, stats) = outcome.result.as_ref().expect("loaded");
     harness::assert_same_entries(&harness::entries(map), &reference.entries, "by io_uring");
     harness::assert_same_counts(stats, &reference, "by io_uring");
@@ -137,15 +139,15 @@ fn io_uring_and_pread_report_corruption_alike() {
         for lenient in [false, true] {
             assert_uring_equals_pread(disk.path(), lenient, &format!("seed {seed}, lenient {lenient}"));
         }
-        refused += usize::from(harness::run_one(&replay(FileSystem, disk.path(), 1)).error().is_some());
+        refused +=
+            usize::from(harness::run_one(&replay(Arc::new(FileSystem), disk.path(), 1)).error().is_some());
     }
     assert!(scaled(3..12, 10..40).contains(&refused), "{refused} refused");
 }
 
-/// A file system that injects a fault when a segment is opened for direct I/O the second time. The first is the load's
+/// Injects a fault when a segment is opened for direct I/O the second time. The first is the load's
 /// probe.
-#[derive(Debug)]
-struct ChangingFileSystem {
+struct ChangingSegment {
     path: PathBuf,
     change: Change,
     opened: Mutex<u32>,
@@ -159,36 +161,19 @@ enum Change {
     Refused(io::ErrorKind, u32),
 }
 
-impl ChangingFileSystem {
-    fn new(path: PathBuf, change: Change) -> Self {
-        Self { path, change, opened: Mutex::new(0) }
-    }
+/// The file system, on which `change` happens to the segment at `path`.
+fn changing(path: PathBuf, change: Change) -> Arc<dyn Storage> {
+    with_hooks(Arc::new(FileSystem), ChangingSegment { path, change, opened: Mutex::new(0) })
 }
 
-impl Storage for ChangingFileSystem {
-    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
-        FileSystem.list(directory)
-    }
-
-    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        FileSystem.resolve(path)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        FileSystem.open(path)
-    }
-
-    fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        FileSystem.is_locked(path)
-    }
-
-    fn open_direct(&self, path: &Path) -> io::Result<DirectFile> {
+impl Hooks for ChangingSegment {
+    fn open_direct(&self, storage: &dyn Storage, path: &Path) -> io::Result<DirectFile> {
         if path != self.path {
-            return FileSystem.open_direct(path);
+            return storage.open_direct(path);
         }
         let mut opened = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
         *opened += 1;
-        let file = FileSystem.open_direct(path);
+        let file = storage.open_direct(path);
         let writable = || File::options().append(true).open(path).expect("the segment");
         match self.change {
             Change::Refused(kind, from) if *opened >= from => return Err(kind.into()),
@@ -208,7 +193,7 @@ fn a_segment_that_shrinks_is_refused_and_appended_bytes_are_ignored() {
     let root = Root::of(&segments).partition("__transaction_state-1", &[segment(0, 5)]);
     root.on_disk(disk.path());
     kernel_probe::require_uring();
-    let whole = describe(&replay(FileSystem, disk.path(), 1).run().expect("a load").partitions[0]);
+    let whole = describe(&replay(Arc::new(FileSystem), disk.path(), 1).run().expect("a load").partitions[0]);
     // The next partition follows the last one.
     for (threads, lenient, changed) in
         [(1, false, 300), (1, true, 600), (3, false, 600), (3, true, 300), (1, false, 0)]
@@ -216,7 +201,7 @@ fn a_segment_that_shrinks_is_refused_and_appended_bytes_are_ignored() {
         let len = segments[changed as usize / 300].bytes.len() as u64;
         let run = |change| {
             root.on_disk(disk.path());
-            let storage = ChangingFileSystem::new(path(disk.path(), changed), change);
+            let storage = changing(path(disk.path(), changed), change);
             let replay = replay(storage, disk.path(), threads).chunk_bytes(700).lenient(lenient);
             let loaded = replay.io(IoChoice::Uring).run().expect("a load");
             assert_eq!(loaded.io, IoUsed::Uring);
@@ -269,8 +254,7 @@ fn a_segment_without_direct_reads_rules_out_io_uring() {
     kernel_probe::require_uring();
     // One segment on a file system without direct reads is enough.
     let change = Change::Refused(io::ErrorKind::Unsupported, 1);
-    let loads =
-        |io| replay(ChangingFileSystem::new(path(disk.path(), 3), change), disk.path(), 1).io(io).run();
+    let loads = |io| replay(changing(path(disk.path(), 3), change), disk.path(), 1).io(io).run();
     match loads(IoChoice::Uring) {
         Err(Error::IoUnavailable { io: "uring", path: Some(named), source }) => {
             assert_eq!((named, source.kind()), (path(disk.path(), 3), io::ErrorKind::Unsupported));
@@ -298,7 +282,7 @@ fn auto_mode_is_chosen_by_page_cache_residency() {
     let disk = tempfile::tempdir().expect("a temporary directory");
     Root::of(&[segment(0, 4000), segment(4000, 10), segment(4010, 0)]).clean().on_disk(disk.path());
     let run = |io| {
-        let loaded = replay(FileSystem, disk.path(), 2).io(io).counts_live_bytes(false).run();
+        let loaded = replay(Arc::new(FileSystem), disk.path(), 2).io(io).counts_live_bytes(false).run();
         let loaded = loaded.expect("a load");
         assert_eq!(loaded.partitions[0].map().expect("loaded").len(), 1009);
         (loaded.cache, loaded.io)

@@ -1,17 +1,15 @@
 //! One partition on several threads: the map equals the reference model's, whatever the offset index holds.
 
-use std::io;
 use std::num::NonZero;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use redrive::Error;
-use redrive::io::{Entry, Region, Storage, StorageFile};
 use redrive::replay::{Identity, IoChoice, Replay, ReplayedPartition};
 use redrive::segment::index::OffsetIndexEntry;
-use redrive::testing::MemoryStorage;
 use redrive::types::Offset;
+use redrive_tests::harness::hooked::{Hooks, with_hooks};
 use redrive_tests::harness::replay::{self as harness, PARTITION, ReferenceDir, Root};
 use redrive_tests::logs::{
     BatchSpec, Codec, RandomLog, RecordSpec, Rng, SegmentFile, Shape, TopicPartitions, TransactionValue,
@@ -313,72 +311,18 @@ fn many_ids_at_the_start_of_a_log_do_not_inflate_the_map() {
     assert!(map.bytes() < 6000 * (16 * 22 + 200), "{} bytes", map.bytes());
 }
 
-/// Receives the path, the position, the bytes read, and the number of earlier reads of `.log` files.
-type ReadHook = dyn Fn(&Path, u64, &mut [u8], usize) + Send + Sync;
-
-/// A storage that calls a hook after each positioned read.
-struct HookedStorage {
-    files: MemoryStorage,
-    hook: Arc<ReadHook>,
-    reads: Arc<AtomicUsize>,
+/// Calls a function after each positioned read, with the path, the position, the bytes read, and the number of earlier
+/// reads of `.log` files.
+struct AfterRead<F> {
+    hook: F,
+    log_reads: AtomicUsize,
 }
 
-impl std::fmt::Debug for HookedStorage {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("HookedStorage")
-    }
-}
-
-struct HookedFile {
-    file: Box<dyn StorageFile>,
-    path: PathBuf,
-    hook: Arc<ReadHook>,
-    reads: Arc<AtomicUsize>,
-}
-
-impl std::fmt::Debug for HookedFile {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("HookedFile")
-    }
-}
-
-impl Storage for HookedStorage {
-    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
-        self.files.list(directory)
-    }
-
-    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        self.files.resolve(path)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        let (hook, reads) = (self.hook.clone(), self.reads.clone());
-        Ok(Box::new(HookedFile { file: self.files.open(path)?, path: path.to_path_buf(), hook, reads }))
-    }
-
-    fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        self.files.is_locked(path)
-    }
-}
-
-impl StorageFile for HookedFile {
-    fn size(&self) -> io::Result<u64> {
-        self.file.size()
-    }
-
-    fn read_at(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.file.read_at(position, buffer)?;
-        let before = if self.path.extension().is_some_and(|end| end == "log") {
-            self.reads.fetch_add(1, Ordering::SeqCst)
-        } else {
-            usize::MAX
-        };
-        (self.hook)(&self.path, position, &mut buffer[..count], before);
-        Ok(count)
-    }
-
-    fn map(&self) -> io::Result<Region> {
-        self.file.map()
+impl<F: Fn(&Path, u64, &mut [u8], usize) + Send + Sync + 'static> Hooks for AfterRead<F> {
+    fn after_read(&self, path: &Path, position: u64, bytes: &mut [u8]) {
+        let is_log = path.extension().is_some_and(|end| end == "log");
+        let before = if is_log { self.log_reads.fetch_add(1, Ordering::SeqCst) } else { usize::MAX };
+        (self.hook)(path, position, bytes, before);
     }
 }
 
@@ -386,8 +330,8 @@ fn replay_with_hook(
     root: &Root,
     hook: impl Fn(&Path, u64, &mut [u8], usize) + Send + Sync + 'static,
 ) -> Replay {
-    let storage = HookedStorage { files: root.in_memory(), hook: Arc::new(hook), reads: Arc::default() };
-    Replay::open(Arc::new(storage), [harness::ROOT]).expect("a log directory").io(IoChoice::Pread)
+    let storage = with_hooks(Arc::new(root.in_memory()), AfterRead { hook, log_reads: AtomicUsize::new(0) });
+    Replay::open(storage, [harness::ROOT]).expect("a log directory").io(IoChoice::Pread)
 }
 
 #[test]

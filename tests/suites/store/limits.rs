@@ -1,16 +1,14 @@
 //! A store with little disk space or address space, and with a slow disk.
 
 use std::io::{self, ErrorKind};
-use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::sync::{Arc, Barrier};
 
-use redrive::io::{
-    Entry, EntryKind, FileCache, FileLock, FileSystem, Region, Storage, StorageFile, WritableFile,
-};
+use redrive::io::{Entry, EntryKind, FileCache, FileSystem, Storage, WritableFile};
 use redrive::store::{Store, StoreError, TopicConfig};
 use redrive::testing::CrashStorage;
+use redrive_tests::harness::hooked::{Hooks, with_hooks};
 
 use super::support::{DIR, Outcome, commit, eager, eventually, values};
 
@@ -19,18 +17,23 @@ const CHILD: &str = "REDRIVE_ADDRESS_SPACE_CHILD";
 
 /// A disk with a capacity in bytes. Creating the directory `slow-1` waits twice for the barrier.
 #[derive(Clone, Debug)]
-struct Disk(CrashStorage, u64, Arc<Barrier>);
-
-#[derive(Debug)]
-struct DiskFile(Disk, Arc<dyn WritableFile>);
+struct Disk {
+    files: CrashStorage,
+    capacity: u64,
+    slow_creation: Arc<Barrier>,
+}
 
 impl Disk {
     fn new(capacity: u64) -> Self {
-        Self(CrashStorage::new(0), capacity, Arc::new(Barrier::new(2)))
+        Self { files: CrashStorage::new(0), capacity, slow_creation: Arc::new(Barrier::new(2)) }
     }
 
     fn open_store(&self) -> Result<Store, StoreError> {
-        eager().storage(Arc::new(self.clone())).open(DIR)
+        eager().storage(with_hooks(Arc::new(self.files.clone()), self.clone())).open(DIR)
+    }
+
+    fn free(&self) -> u64 {
+        self.capacity.saturating_sub(self.used(Path::new("/data")))
     }
 
     fn used(&self, directory: &Path) -> u64 {
@@ -38,81 +41,34 @@ impl Disk {
             EntryKind::File { len } => len.next_multiple_of(BLOCK),
             _ => self.used(&directory.join(entry.name)),
         };
-        self.0.list(directory).unwrap_or_default().into_iter().map(bytes).sum()
+        self.files.list(directory).unwrap_or_default().into_iter().map(bytes).sum()
     }
 
     /// Takes all free space, as another program would.
     fn fill(&self, name: &str) -> io::Result<()> {
-        let free = self.1.saturating_sub(self.used(Path::new("/data")));
-        self.0.create_file(&Path::new("/data").join(name))?.set_len(free)
+        let free = self.free();
+        self.files.create_file(&Path::new("/data").join(name))?.set_len(free)
     }
 }
 
-macro_rules! forward {
-    ($to:tt: $($name:ident($($argument:ident: $type:ty),*) -> $result:ty;)*) => {
-        $(fn $name(&self, $($argument: $type),*) -> $result { self.$to.$name($($argument),*) })*
-    };
-}
-
-impl Storage for Disk {
-    forward! { 0:
-        list(path: &Path) -> io::Result<Vec<Entry>>;
-        resolve(path: &Path) -> io::Result<PathBuf>;
-        open(path: &Path) -> io::Result<Box<dyn StorageFile>>;
-        is_locked(path: &Path) -> io::Result<bool>;
-        rename(from: &Path, to: &Path) -> io::Result<()>;
-        remove_file(path: &Path) -> io::Result<()>;
-        remove_dir(path: &Path) -> io::Result<()>;
-        sync_directory(path: &Path) -> io::Result<()>;
-        lock_file(path: &Path) -> io::Result<FileLock>;
-    }
-
-    fn create_dir(&self, path: &Path) -> io::Result<()> {
-        if path.ends_with("slow-1") {
-            self.2.wait();
-            self.2.wait();
+impl Hooks for Disk {
+    fn before(&self, call: &'static str, path: &Path) -> io::Result<()> {
+        if call == "create_dir" && path.ends_with("slow-1") {
+            self.slow_creation.wait();
+            self.slow_creation.wait();
         }
-        self.0.create_dir(path)
-    }
-
-    fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        Ok(Arc::new(DiskFile(self.clone(), self.0.create_file(path)?)))
-    }
-
-    fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        Ok(Arc::new(DiskFile(self.clone(), self.0.open_writable(path)?)))
-    }
-}
-
-impl StorageFile for DiskFile {
-    forward! { 1:
-        size() -> io::Result<u64>;
-        read_at(position: u64, buffer: &mut [u8]) -> io::Result<usize>;
-        map() -> io::Result<Region>;
-        modified_ms() -> io::Result<i64>;
-    }
-}
-
-impl WritableFile for DiskFile {
-    forward! { 1:
-        set_len(len: u64) -> io::Result<()>;
-        try_truncate(len: u64) -> io::Result<bool>;
-        set_written(len: u64) -> ();
-        sync_data() -> io::Result<()>;
-        written() -> u64;
-        region(range: Range<u64>) -> io::Result<Region>;
+        Ok(())
     }
 
     /// Writes what fits before it fails.
-    fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
-        let free = self.0.1.saturating_sub(self.0.used(Path::new("/data")));
-        let fits = (self.size()?.next_multiple_of(BLOCK) + free).saturating_sub(position) as usize;
-        let written = self.written();
+    fn write_at(&self, file: &dyn WritableFile, position: u64, bytes: &[u8]) -> io::Result<()> {
+        let fits = (file.size()?.next_multiple_of(BLOCK) + self.free()).saturating_sub(position) as usize;
+        let written = file.written();
         if fits > 0 {
-            self.1.write_at(position, &bytes[..fits.min(bytes.len())])?;
+            file.write_at(position, &bytes[..fits.min(bytes.len())])?;
         }
         if fits < bytes.len() {
-            self.set_written(written);
+            file.set_written(written);
             return Err(ErrorKind::StorageFull.into());
         }
         Ok(())
@@ -163,10 +119,10 @@ fn a_store_that_opens_on_a_full_disk_writes_again_after_deleting_a_topic() -> Ou
     store.close()?;
     drop((store, big));
     // A torn tail, in a segment that is larger than the reserve.
-    let segment = disk.0.open_writable(&Path::new(DIR).join("big-0/00000000000000000000.log"))?;
+    let segment = disk.files.open_writable(&Path::new(DIR).join("big-0/00000000000000000000.log"))?;
     segment.write_at(segment.written(), &[0; 30])?;
     drop(segment);
-    disk.0.remove_file(&Path::new(DIR).join(".kafka_cleanshutdown"))?;
+    disk.files.remove_file(&Path::new(DIR).join(".kafka_cleanshutdown"))?;
     disk.fill("other")?;
     let store = disk.open_store()?;
     let log = Arc::downgrade(store.broker().partition("big", 0)?.log());
@@ -199,10 +155,10 @@ fn commits_continue_while_a_topic_is_created() -> Outcome {
     let orders = store.topic("orders", TopicConfig::partitions(2))?;
     std::thread::scope(|scope| {
         let slow = scope.spawn(|| store.topic("slow", TopicConfig::partitions(3)));
-        disk.2.wait();
+        disk.slow_creation.wait();
         let committed = store.producer("p").and_then(|producer| commit(&producer, &orders, "during"));
         let seen = (values(&orders, 1), store.get_topic("slow").is_some());
-        disk.2.wait();
+        disk.slow_creation.wait();
         assert_eq!(seen, (vec!["during".to_owned()], false));
         assert_eq!(slow.join().expect("no panic")?.partition_count(), 3);
         Ok(committed?)
