@@ -1,4 +1,5 @@
-//! Failed writes and syncs.
+//! Failed writes and syncs in each durability mode, on a full disk, and before a crash. The `log` suite tests what a
+//! poisoned log refuses, in `io_errors`.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -9,9 +10,11 @@ use redrive::Error;
 use redrive::durability::{Durability, NotDurable, Syncer, WhyNotDurable};
 use redrive::internals::Sabotage;
 use redrive::log::{AppendError, Log};
-use redrive::testing::{CrashFault, Fault};
+use redrive::testing::CrashFault;
 use redrive::types::{Offset, TopicPartition};
-use redrive_tests::harness::log::{NOW, bounds, lead, lead_at, memory, range, request, state};
+use redrive_tests::harness::log::{
+    NOW, bounds, lead, lead_at, memory, produced, producers, range, request, state,
+};
 
 use crate::support::{
     MODES, after_power_losses, append, config, crash_storage, done, open, seeded_crash_storage,
@@ -100,14 +103,57 @@ fn reopening_after_a_failed_sync_rewrites_the_cached_data() {
 }
 
 #[test]
-fn a_failed_index_sync_poisons_the_log_and_keeps_the_recovery_point() {
-    let (dir, storage) = memory();
-    let log = dir.open(&config());
-    lead(&log, &range(0, 0));
-    storage.inject(dir.path("00000000000000000000.index"), Fault::Sync);
-    log.flush(Offset(1)).expect_err("the index cannot be synced");
-    assert!(log.is_poisoned());
-    assert_eq!((log.recovery_point(), bounds(&log)), (Offset(0), vec![(0, 0)]));
+fn a_short_write_changes_no_producer_state_and_the_retry_is_not_a_duplicate() {
+    for seed in 0..64 {
+        let storage = seeded_crash_storage(seed);
+        let log = open(&storage, &state(true)).0;
+        for sequence in 0..5 {
+            lead(&log, &produced(0, 1, 1, 0, sequence));
+        }
+        log.flush(Offset(5)).expect("flushed");
+        let before = producers(&log);
+        storage.set_fault(storage.operations(), CrashFault::ShortWrite);
+        assert!(lead_at(&log, &produced(0, 1, 1, 0, 5), 0, NOW).is_err());
+        assert_eq!(producers(&log), before);
+        assert!(log.roll(NOW).is_err() && log.close().is_err(), "a failed log takes no snapshot");
+        drop(log);
+        if seed % 2 == 0 {
+            storage.power_loss(seed);
+        } else {
+            storage.kill();
+        }
+        let (log, _) = open(&storage, &state(false));
+        assert_eq!(producers(&log), before, "{seed}");
+        let info = lead(&log, &produced(0, 1, 1, 0, 5));
+        assert_eq!((info.first_offset, info.is_duplicate), (Offset(5), false));
+    }
+}
+
+#[test]
+fn a_full_disk_leaves_the_log_readable_and_the_append_absent() {
+    for mode in [Durability::PageCache, Durability::EachAppend, Durability::OnFlush] {
+        for seed in 0..32 {
+            let storage = seeded_crash_storage(seed);
+            let log = open(&storage, &state(true)).0;
+            log.set_durability(mode, None).expect("set");
+            append(&log);
+            log.sync().expect("synced");
+            storage.set_fault(storage.operations(), CrashFault::DiskFull);
+            // Some of several batches fit.
+            let bytes: Vec<u8> = (1..4).flat_map(|offset| range(offset, offset).encode()).collect();
+            let full = log.append_as_follower(&bytes, 1, NOW).expect_err("the disk is full");
+            let AppendError::Log(Error::Io { source, .. }) = &full else { panic!("{full}") };
+            assert_eq!(source.kind(), ErrorKind::StorageFull);
+            assert_eq!(bounds(&log), [(0, 0)]);
+            assert!(log.is_poisoned());
+            // Earlier appends can still become durable.
+            log.sync().expect("synced");
+            drop(log);
+            storage.clear_fault();
+            let (log, recovery) = open(&storage, &state(false));
+            assert_eq!((bounds(&log), recovery.lost_records()), (vec![(0, 0)], false));
+        }
+    }
 }
 
 #[test]

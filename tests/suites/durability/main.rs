@@ -10,4 +10,3 @@ mod retries;
 mod simulation;
 mod support;
 mod tickets;
-mod torn_tail;

@@ -10,8 +10,8 @@ use redrive::log::{AppendError, LeaderRequest, Log, LogConfig, LogState};
 use redrive::testing::{Fault, MemoryStorage, Operation};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
-    Fixture, NOW, batches_from, bounds, follow, follow_at, lead, lead_at, log_name, memory, produced,
-    producers, range, request, state, transactional,
+    Fixture, NOW, batches_from, bounds, follow, follow_at, index_name, lead, lead_at, log_name, memory,
+    produced, producers, range, request, state, transactional,
 };
 use redrive_tests::logs::BatchSpec;
 
@@ -62,34 +62,18 @@ fn a_failed_write_poisons_the_log_and_is_absent_after_a_restart() {
 }
 
 #[test]
-fn a_failed_write_does_not_change_the_producer_state() {
-    let size = produced(0, 1, 1, 0, 0).encode().len() as u64;
-    let (dir, storage) = memory();
-    storage.inject(dir.path(log_name(0)), Fault::WriteAt(5 * size + 9));
-    let log = dir.open(&small_segments());
-    (0..5).for_each(|sequence| _ = lead(&log, &produced(0, 1, 1, 0, sequence)));
-    let before = producers(&log);
-    assert!(lead_at(&log, &produced(0, 1, 1, 0, 5), 0, NOW).is_err());
-    assert_eq!(producers(&log), before);
-    drop(log);
-    storage.inject(dir.path(log_name(0)), Fault::ShortReads(1 << 20));
-    let (log, _) = dir.open_unclean(&small_segments());
-    assert_eq!(producers(&log), before);
-    let info = lead(&log, &produced(0, 1, 1, 0, 5));
-    assert_eq!((info.first_offset, info.is_duplicate), (Offset(5), false));
-}
-
-#[test]
-fn a_failed_sync_poisons_the_log_and_keeps_it_readable() {
-    let (dir, storage) = memory();
-    storage.inject(dir.path(log_name(0)), Fault::Sync);
-    let log = dir.open(&small_segments());
-    (0..3).for_each(|_| _ = lead(&log, &range(0, 0)));
-    let failed = log.flush(Offset(2));
-    assert!(matches!(failed, Err(Error::Io { .. })), "{failed:?}");
-    assert_eq!(log.recovery_point(), Offset(0));
-    check_poisoned(&log);
-    assert_eq!(bounds(&log), [(0, 0), (1, 1), (2, 2)]);
+fn a_failed_sync_of_a_segment_or_its_index_poisons_the_log_and_keeps_it_readable() {
+    for name in [log_name(0), index_name(0)] {
+        let (dir, storage) = memory();
+        storage.inject(dir.path(&name), Fault::Sync);
+        let log = dir.open(&small_segments());
+        (0..3).for_each(|_| _ = lead(&log, &range(0, 0)));
+        let failed = log.flush(Offset(2));
+        assert!(matches!(failed, Err(Error::Io { .. })), "{name}: {failed:?}");
+        assert_eq!(log.recovery_point(), Offset(0), "{name}");
+        check_poisoned(&log);
+        assert_eq!(bounds(&log), [(0, 0), (1, 1), (2, 2)], "{name}");
+    }
 }
 
 /// The batches acknowledged before a call in [`scenario`] failed, and those of the failed call.

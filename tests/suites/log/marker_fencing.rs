@@ -14,12 +14,14 @@ use redrive_tests::harness::replay::Root;
 use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
 use redrive_tests::vectors::to_hex;
 
-/// A transactional batch.
+/// A producer's batch.
+#[derive(Clone, Copy)]
 struct Data {
     producer_id: i64,
     epoch: i16,
     sequence: i32,
     records: usize,
+    is_transactional: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -32,7 +34,8 @@ struct Marker {
     version: i16,
 }
 
-const DATA: Data = Data { producer_id: 7, epoch: 0, sequence: 0, records: 1 };
+const DATA: Data = Data { producer_id: 7, epoch: 0, sequence: 0, records: 1, is_transactional: true };
+const IDEMPOTENT: Data = Data { is_transactional: false, ..DATA };
 const ABORT: Marker = Marker { producer_id: 7, epoch: 0, coordinator_epoch: 0, committed: false, version: 0 };
 const COMMIT: Marker = Marker { committed: true, ..ABORT };
 
@@ -82,8 +85,9 @@ fn pending_abort(producer_id: i64, producer_epoch: i16, tags: Vec<(u32, Vec<u8>)
 }
 
 impl Leader {
-    fn produce(&self, Data { producer_id, epoch, sequence, records }: Data) -> Result<(), &'static str> {
-        let batch = transactional(produced(0, records, producer_id, epoch, sequence));
+    fn produce(&self, data: Data) -> Result<(), &'static str> {
+        let batch = produced(0, data.records, data.producer_id, data.epoch, data.sequence);
+        let batch = if data.is_transactional { transactional(batch) } else { batch };
         lead_at(&self.log, &batch, 0, NOW)
             .map(drop)
             .map_err(|error| error.error_name().expect("a protocol error"))
@@ -166,47 +170,61 @@ fn with_leader(test: impl Fn(&mut Leader)) {
     }
 }
 
+/// A request without a transaction version means version 0.
 #[test]
-fn before_version_2_a_marker_needs_at_least_the_producers_epoch() {
+fn a_marker_needs_at_least_the_producers_epoch_and_from_version_2_a_newer_one() {
+    const FENCED: Result<(), &str> = Err("INVALID_PRODUCER_EPOCH");
+    // The transaction has epoch 5.
+    for (version, epoch, expected) in [
+        (0, 3, FENCED),
+        (0, 4, FENCED),
+        (0, 5, Ok(())),
+        (0, 6, Ok(())),
+        (2, 3, FENCED),
+        (2, 5, FENCED),
+        (2, 6, Ok(())),
+    ] {
+        for marker in [ABORT, COMMIT] {
+            let context = format!("version {version}, epoch {epoch}, committed {}", marker.committed);
+            with_leader(|leader| {
+                assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
+                assert_eq!(leader.end(Marker { epoch, version, ..marker }), expected, "{context}");
+                let state = leader.replicate();
+                if expected.is_ok() {
+                    assert_eq!((state.stable, state.end, state.open), (2, 2, vec![]), "{context}");
+                    assert_eq!(state.producers, [(7, epoch, 0)], "{context}");
+                    assert_eq!(state.aborted.is_empty(), marker.committed, "{context}");
+                } else {
+                    assert_eq!((state.stable, state.end, state.open), (0, 1, vec![0]), "{context}");
+                }
+            });
+        }
+    }
+}
+
+#[test]
+fn a_retried_version_2_marker_leaves_the_producer_as_it_is() {
     with_leader(|leader| {
+        let marker = Marker { epoch: 6, version: 2, ..COMMIT };
         assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
-        assert_eq!(leader.end(Marker { epoch: 3, ..ABORT }), Err("INVALID_PRODUCER_EPOCH"));
+        assert_eq!(leader.end(marker), Ok(()));
+        let before = harness::producers(&leader.log);
+        assert_eq!(before[0].last_batch, None);
+        assert_eq!(leader.end(marker), Ok(()));
+        assert_eq!(harness::producers(&leader.log), before);
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (0, 1, vec![0]));
-    });
-    with_leader(|leader| {
-        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
-        assert_eq!(leader.end(Marker { epoch: 5, ..ABORT }), Ok(()));
-        let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (2, 2, vec![]));
-    });
-    with_leader(|leader| {
-        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
-        assert_eq!(leader.end(Marker { epoch: 6, ..ABORT }), Ok(()));
-        let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (2, 2, vec![]));
+        assert_eq!((state.stable, state.open, state.producers), (3, vec![], vec![(7, 6, 0)]));
     });
 }
 
 #[test]
-fn a_version_2_marker_needs_a_newer_epoch_to_end_a_transaction() {
+fn a_marker_without_data_sets_the_producer_epoch() {
     with_leader(|leader| {
-        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
-        assert_eq!(leader.end(Marker { epoch: 3, version: 2, ..ABORT }), Err("INVALID_PRODUCER_EPOCH"));
-        let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (0, 1, vec![0]));
-    });
-    with_leader(|leader| {
-        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
-        assert_eq!(leader.end(Marker { epoch: 5, version: 2, ..ABORT }), Err("INVALID_PRODUCER_EPOCH"));
-        let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (0, 1, vec![0]));
-    });
-    with_leader(|leader| {
-        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
-        assert_eq!(leader.end(Marker { epoch: 6, version: 2, ..ABORT }), Ok(()));
-        let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (2, 2, vec![]));
+        assert_eq!(leader.end(Marker { epoch: 2, ..ABORT }), Ok(()));
+        assert_eq!(leader.produce(Data { epoch: 0, ..IDEMPOTENT }), Err("INVALID_PRODUCER_EPOCH"));
+        let batch = Data { epoch: 2, sequence: 17, ..IDEMPOTENT };
+        assert_eq!(leader.produce(batch), Err("OUT_OF_ORDER_SEQUENCE_NUMBER"));
+        assert_eq!(leader.produce(Data { epoch: 2, ..IDEMPOTENT }), Ok(()));
     });
 }
 
@@ -299,6 +317,26 @@ fn after_an_epoch_bump_data_needs_the_new_epoch_and_sequence_zero() {
 }
 
 #[test]
+fn an_abort_that_bumps_the_epoch_before_version_2_resets_the_sequence_too() {
+    with_leader(|leader| {
+        assert_eq!(leader.produce(DATA), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 1, ..ABORT }), Ok(()));
+        assert_eq!(harness::producers(&leader.log)[0].last_batch, None);
+        let state = leader.replicate();
+        assert_eq!((state.aborted, state.producers), (vec![[7, 0, 1, 2]], vec![(7, 1, 0)]));
+        assert_eq!(
+            leader.produce(Data { epoch: 0, sequence: 1, ..IDEMPOTENT }),
+            Err("INVALID_PRODUCER_EPOCH")
+        );
+        for (epoch, sequence) in [(1, 1), (1, 2), (2, 2)] {
+            let batch = Data { epoch, sequence, ..IDEMPOTENT };
+            assert_eq!(leader.produce(batch), Err("OUT_OF_ORDER_SEQUENCE_NUMBER"), "epoch {epoch}");
+        }
+        assert_eq!(leader.produce(Data { epoch: 1, ..IDEMPOTENT }), Ok(()));
+    });
+}
+
+#[test]
 fn a_version_2_marker_may_repeat_the_max_epoch() {
     with_leader(|leader| {
         assert_eq!(leader.produce(Data { epoch: 32_767, ..DATA }), Ok(()));
@@ -306,23 +344,6 @@ fn a_version_2_marker_may_repeat_the_max_epoch() {
         let state = leader.replicate();
         assert_eq!((state.stable, state.end, state.open), (2, 2, vec![]));
         assert_eq!(state.aborted, [[7, 0, 1, 2]]);
-    });
-}
-
-/// A request without a transaction version means version 0.
-#[test]
-fn a_marker_without_a_version_accepts_the_same_epoch_but_not_an_older_one() {
-    with_leader(|leader| {
-        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
-        assert_eq!(leader.end(Marker { epoch: 5, ..ABORT }), Ok(()));
-        let state = leader.replicate();
-        assert_eq!((state.stable, state.open), (2, vec![]));
-    });
-    with_leader(|leader| {
-        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
-        assert_eq!(leader.end(Marker { epoch: 4, ..ABORT }), Err("INVALID_PRODUCER_EPOCH"));
-        let state = leader.replicate();
-        assert_eq!((state.stable, state.open), (0, vec![0]));
     });
 }
 
