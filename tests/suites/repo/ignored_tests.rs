@@ -79,3 +79,18 @@ fn the_readme_has_the_test_command_that_ci_runs() {
     let readme = fs::read_to_string(root().join("README.md")).expect("the README");
     assert!(readme.lines().any(|line| line.starts_with("cargo test --workspace")));
 }
+
+/// These tests are not ignored, so `.ci/deep` selects them by name. A filter that matched nothing would pass.
+#[test]
+fn each_filter_of_the_long_simulation_matches_one_test() {
+    let script = fs::read_to_string(root().join(".ci/deep")).expect("the script");
+    let simulation = root().join("tests/simulation");
+    let sources = files(&[".rs"]).into_iter().filter(|(path, _)| path.starts_with(&simulation));
+    let source: String = sources.map(|(_, text)| text).collect();
+    let tests = source.split("#[test]\nfn ").skip(1).filter_map(|rest| rest.split('(').next());
+    let names = Vec::from_iter(tests);
+    for filter in ["no_history", "no_race", "real_threads"] {
+        assert!(script.contains(filter), ".ci/deep no longer uses {filter}");
+        assert_eq!(names.iter().filter(|name| name.contains(filter)).count(), 1, "{filter}");
+    }
+}
