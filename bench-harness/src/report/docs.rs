@@ -272,6 +272,13 @@ mod tests {
     }
 
     #[test]
+    fn every_published_figure_comes_from_the_default_run() {
+        for row in published().values().flat_map(|figures| &figures.rows) {
+            assert!(crate::scenarios::PUBLISHED.contains(&row[1].as_str()), "{row:?}");
+        }
+    }
+
+    #[test]
     fn no_published_case_needs_an_option_that_is_off_by_default() {
         for row in published().values().flat_map(|figures| &figures.rows) {
             let case = &row[2];

@@ -387,6 +387,11 @@ pub fn read_full_at(file: &dyn StorageFile, position: u64, buffer: &mut [u8]) ->
     Ok(filled)
 }
 
+/// Lists a directory for a caller that needs no lengths, which saves a system call for each file.
+pub(crate) fn list_names(storage: &dyn Storage, directory: &Path) -> io::Result<Vec<Entry>> {
+    storage.list_some_lengths(directory, &|_| false)
+}
+
 /// Reads a small file whole.
 ///
 /// # Errors
@@ -440,13 +445,22 @@ pub(crate) fn replace_file_unsynced(
     path: &Path,
     write: &dyn Fn(&dyn WritableFile) -> io::Result<()>,
 ) -> Result<(), ReplaceError> {
+    write_temporary(storage, path, write)?;
+    storage.rename(&temporary_path(path), path).map_err(|source| ReplaceError { is_sync: false, source })
+}
+
+/// The first half of a replacement: writes and syncs the new file under its [temporary name](temporary_path).
+pub(crate) fn write_temporary(
+    storage: &dyn Storage,
+    path: &Path,
+    write: &dyn Fn(&dyn WritableFile) -> io::Result<()>,
+) -> Result<(), ReplaceError> {
     let temporary = temporary_path(path);
     let fault = |is_sync| move |source| ReplaceError { is_sync, source };
     remove_if_there(storage, &temporary).map_err(fault(false))?;
     let file = storage.create_file(&temporary).map_err(fault(false))?;
     write(&*file).map_err(fault(false))?;
-    file.sync_data().map_err(fault(true))?;
-    storage.rename(&temporary, path).map_err(fault(false))
+    file.sync_data().map_err(fault(true))
 }
 
 /// Atomically replaces a checkpoint in a partition's directory with the concatenated parts.

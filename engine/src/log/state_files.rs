@@ -9,7 +9,7 @@ use super::leader_epoch_file::LeaderEpochCheckpoint;
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::{
-    read_full_at, read_small, remove_if_there, replace_file, replace_file_with, temporary_path,
+    list_names, read_full_at, read_small, remove_if_there, replace_file, replace_file_with, temporary_path,
 };
 use crate::io::{EntryKind, FileChanged, SYNC_FAILED, Storage, WritableFile};
 use crate::producer_state::{ProducerSnapshot, ProducerStateManager, encode_in_pieces};
@@ -62,7 +62,7 @@ pub(super) fn with_reboot_advice(failure: &dyn Display, unnoted: &Error) -> Stri
 
 /// Whether the failed sync marker exists.
 pub(super) fn is_failed_sync_noted(storage: &dyn Storage, directory: &Path) -> Result<bool, Error> {
-    let entries = storage.list(directory).map_err(Error::io("list", directory))?;
+    let entries = list_names(storage, directory).map_err(Error::io("list", directory))?;
     Ok(entries.iter().any(|entry| entry.name == SYNC_FAILED))
 }
 
@@ -176,7 +176,7 @@ pub(crate) fn read_epochs(storage: &dyn Storage, directory: &Path) -> Result<Lea
 
 /// Offsets of the snapshots in a directory, ascending.
 pub(super) fn list_snapshots(storage: &dyn Storage, directory: &Path) -> Result<Vec<Offset>, Error> {
-    let entries = storage.list(directory).map_err(Error::io("list", directory))?;
+    let entries = list_names(storage, directory).map_err(Error::io("list", directory))?;
     let mut offsets: Vec<Offset> = entries
         .iter()
         .filter(|entry| matches!(entry.kind, EntryKind::File { .. }))

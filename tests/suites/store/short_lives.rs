@@ -78,7 +78,7 @@ fn reopening_writing_to_and_closing_100_topics_takes_two_syncs_for_each() -> Out
     let operations = &disk.trace()[start..];
     assert_eq!(syncs_of_first_topic(operations), once(&["log", "timeindex"]));
     let total: usize = syncs(operations).values().sum();
-    assert!(total <= 2 * 100 + 25, "{total} syncs");
+    assert!(total <= 2 * 100 + 20, "{total} syncs");
     Ok(())
 }
 

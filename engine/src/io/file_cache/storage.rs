@@ -1,5 +1,6 @@
 //! The [`Storage`] interface of the file cache.
 
+use std::ffi::OsStr;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -85,6 +86,10 @@ impl Storage for FileCache {
 
     fn list(&self, path: &Path) -> io::Result<Vec<Entry>> {
         self.pool.retry(|| self.pool.storage.list(path))
+    }
+
+    fn list_some_lengths(&self, path: &Path, needs_len: &dyn Fn(&OsStr) -> bool) -> io::Result<Vec<Entry>> {
+        self.pool.retry(|| self.pool.storage.list_some_lengths(path, needs_len))
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {

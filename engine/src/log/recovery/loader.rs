@@ -24,7 +24,9 @@ use super::split::split;
 use super::temporary_files::tidy_up;
 use crate::batch::coordinator::CoordinatorBatches;
 use crate::error::Error;
+use crate::io::storage::list_names;
 use crate::io::{EntryKind, Storage};
+use crate::journal::WITNESS;
 use crate::log::abort_counts::AbortCounts;
 use crate::log::core::{Core, SegmentList};
 use crate::log::directory_storage::DirectoryStorage;
@@ -43,7 +45,8 @@ use crate::segment::recover::RecoveryError;
 use crate::segment::segment::Segment;
 use crate::segment::writer::SegmentWriter;
 use crate::segment::{
-    RebuildFiles, ResumePoint, SegmentFileKind, SegmentFileName, SegmentFileState, Truncation,
+    OPENING_WITNESS, RebuildFiles, ResumePoint, SegmentFileKind, SegmentFileName, SegmentFileState,
+    Truncation,
 };
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
@@ -124,9 +127,16 @@ impl Log {
         // Kafka checkpoints the log start offset of every tiered partition.
         let may_be_tiered =
             state.log_start_offset.is_some() && topic_partition.topic != TRANSACTION_STATE_TOPIC;
+        // The caller has removed the witness files that no longer hold. One in a data partition is from a topic's deletion.
+        let witnesses: &[&str] = match opener {
+            Opener::Store { .. } if topic_partition.topic == TRANSACTION_STATE_TOPIC => {
+                &[OPENING_WITNESS, WITNESS]
+            }
+            _ => &[],
+        };
         let note = |error| note_if_failed_sync(&*storage, directory, error);
         let mut opening =
-            LogLoader::new(Arc::clone(&storage), directory, config, *state, may_be_tiered, opener)
+            LogLoader::new(Arc::clone(&storage), directory, config, *state, may_be_tiered, witnesses, opener)
                 .map_err(note)?;
         opening.load_segments()?;
         // The first segment is created after this sync. Without one, the directory is new, or the call that created it
@@ -186,6 +196,7 @@ impl LogLoader {
         config: LogConfig,
         state: LogState,
         may_be_tiered: bool,
+        witnesses: &[&str],
         opener: Opener,
     ) -> Result<Self, Error> {
         let sync_had_failed = is_failed_sync_noted(&*storage, directory)?;
@@ -194,7 +205,7 @@ impl LogLoader {
         let is_managed = !matches!(opener, Opener::Standalone);
         let directory_storage = Arc::new(DirectoryStorage::new(storage));
         let storage: Arc<dyn Storage> = directory_storage.clone();
-        let (tidied, epochs_changed) = tidy_up(&storage, directory, may_be_tiered, is_managed)?;
+        let (tidied, epochs_changed) = tidy_up(&storage, directory, may_be_tiered, witnesses)?;
         let report = LogRecovery { tidied, epochs_changed, sync_had_failed, ..LogRecovery::default() };
         let epochs = read_epochs(&*storage, directory)?;
         let expiration_ms = config.producer_id_expiration_ms;
@@ -253,7 +264,8 @@ impl LogLoader {
 
     /// Opens every segment and finds those that need recovery.
     fn load_segments(&mut self) -> Result<(), Error> {
-        let entries = self.storage.list(&self.directory).map_err(Error::io("list", &self.directory))?;
+        let entries =
+            list_names(&*self.storage, &self.directory).map_err(Error::io("list", &self.directory))?;
         let mut kinds: BTreeMap<Offset, Vec<SegmentFileKind>> = BTreeMap::new();
         for entry in &entries {
             if entry.name.as_encoded_bytes().ends_with(b".snapshot.tmp") {

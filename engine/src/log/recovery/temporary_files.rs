@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use crate::cold::ColdSort;
 use crate::error::Error;
-use crate::io::storage::remove_if_there;
+use crate::io::storage::{list_names, remove_if_there};
 use crate::io::{EntryKind, Storage};
 use crate::log::state_files::{read_epochs, write_epochs};
 use crate::segment::SegmentFileState::{Cleaned, Deleted, Live, Swap};
 use crate::segment::segment::Segment;
-use crate::segment::{OPENING_WITNESS, SegmentFileKind, SegmentFileName, resolve_swaps};
+use crate::segment::{SegmentFileKind, SegmentFileName, resolve_swaps};
 use crate::types::Offset;
 
 /// Deletes obsolete files, renames `.swap` files, and returns the affected names and whether the leader epochs
-/// changed. Safe to interrupt and repeat.
+/// changed. `witnesses` are the files to leave although they look obsolete. Safe to interrupt and repeat.
 ///
 /// # Errors
 /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable `.log.swap` file.
@@ -22,13 +22,12 @@ pub(crate) fn tidy_up(
     storage: &Arc<dyn Storage>,
     directory: &Path,
     may_be_tiered: bool,
-    keeps_witness: bool,
+    witnesses: &[&str],
 ) -> Result<(Vec<String>, bool), Error> {
     let mut tidied = Vec::new();
     let mut files = list(&**storage, directory)?;
-    if keeps_witness {
-        let witness = SegmentFileName::parse(OPENING_WITNESS);
-        files.retain(|name| Some(*name) != witness);
+    for witness in witnesses {
+        files.retain(|name| Some(*name) != SegmentFileName::parse(witness));
     }
     if files.iter().any(|name| name.state != Live) {
         // These names justify deletions. After a kill or a failed sync, a power loss could still undo them.
@@ -107,7 +106,7 @@ fn sync(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
 }
 
 fn list(storage: &dyn Storage, directory: &Path) -> Result<Vec<SegmentFileName>, Error> {
-    let entries = storage.list(directory).map_err(Error::io("list", directory))?;
+    let entries = list_names(storage, directory).map_err(Error::io("list", directory))?;
     let files = entries.iter().filter(|entry| matches!(entry.kind, EntryKind::File { .. }));
     Ok(files.filter_map(|entry| entry.name.to_str().and_then(SegmentFileName::parse)).collect())
 }

@@ -43,6 +43,8 @@ pub(crate) struct JournalRecovery {
     witness: Witness,
     /// Whether the journal still describes the logs after recovery: a store is opening, and has accepted no loss.
     keeps_witness: bool,
+    /// Whether the directory has the marker of a clean shutdown.
+    was_clean: bool,
     findings: Findings,
 }
 
@@ -109,7 +111,16 @@ impl JournalRecovery {
             StoredJournal::Absent | StoredJournal::Unreadable { .. } => None,
         };
         let keeps_witness = contents.is_some();
-        Ok(Self { storage, root, files, contents, witness, keeps_witness, findings })
+        Ok(Self {
+            storage,
+            root,
+            files,
+            contents,
+            witness,
+            keeps_witness,
+            was_clean: dir.is_clean_shutdown(),
+            findings,
+        })
     }
 
     /// Returns the first reason to refuse the directory, once.
@@ -249,8 +260,17 @@ impl JournalRecovery {
         self.findings.patches.iter().filter(|patch| !patch.missing.is_empty())
     }
 
+    /// Whether a store has closed the directory, and recovery has nothing to complete in it.
+    fn is_as_closed(&self) -> bool {
+        let is_closed = self.contents.as_ref().is_some_and(|contents| contents.is_closed);
+        let has_work = !self.findings.patches.is_empty() || !self.findings.swapped.is_empty();
+        self.was_clean && is_closed && !has_work && self.witness.is_in_place()
+    }
+
     fn update_witness(&self) -> Result<(), Error> {
-        if self.keeps_witness {
+        if self.keeps_witness && self.is_as_closed() {
+            Ok(())
+        } else if self.keeps_witness {
             self.witness.mark_opening(&*self.storage, &self.findings.swapped)
         } else if self.witness.exists() || self.files.exist() {
             self.witness.remove(&*self.storage)

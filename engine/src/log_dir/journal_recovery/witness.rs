@@ -3,6 +3,7 @@
 //! Recovery changes the logs without telling the journal, and its syncs can fail, so the next open must know whether one
 //! was interrupted. Removing the witness would show that, but would look like the work of another program, which may
 //! have compacted any log. So a store renames it to [`OPENING_WITNESS`], and back once its new journal has started.
+//! After a clean shutdown the logs need nothing from the journal, so the file keeps its name.
 //!
 //! Recovery changes the size of a log's sealed segments when it completes a compaction swap. The renamed file lists the
 //! resulting sizes in the format of an offset checkpoint, and is empty if there are none.
@@ -61,6 +62,12 @@ impl Witness {
         !self.paths.is_empty()
     }
 
+    /// Whether the directory has the ordinary witness file where a store puts it, and no other.
+    pub(super) fn is_in_place(&self) -> bool {
+        let Some(directory) = &self.directory else { return false };
+        self.paths == [directory.join(WITNESS)]
+    }
+
     /// Durably records that a store is opening. A directory without a witness gets none.
     pub(super) fn mark_opening(&self, storage: &dyn Storage, swapped: &SwappedSizes) -> Result<(), Error> {
         let Some(directory) = &self.directory else { return Ok(()) };
@@ -97,6 +104,11 @@ impl Witness {
 
 /// Durably gives a partition of `__transaction_state` the ordinary witness file, once the new journal has started.
 pub(crate) fn restore_witness(storage: &dyn Storage, partition: &Path) -> Result<(), Error> {
+    let ordinary = partition.join(WITNESS);
+    // Recovery leaves this name only after a clean shutdown, which has made it durable.
+    if exists(storage, &ordinary).map_err(Error::io("read", &ordinary))? {
+        return Ok(());
+    }
     let opening = partition.join(OPENING_WITNESS);
     match storage.open(&opening).and_then(|file| file.size()) {
         Ok(0) => {}
@@ -105,7 +117,7 @@ pub(crate) fn restore_witness(storage: &dyn Storage, partition: &Path) -> Result
         Err(error) if error.kind() == ErrorKind::NotFound => return create_witness(storage, partition),
         Err(error) => return Err(Error::io("read", opening)(error)),
     }
-    storage.rename(&opening, &partition.join(WITNESS)).map_err(Error::io("rename", opening))?;
+    storage.rename(&opening, &ordinary).map_err(Error::io("rename", opening))?;
     storage.sync_directory(partition).map_err(Error::sync(partition))
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::cold::ColdSort;
 use crate::error::Error;
-use crate::io::storage::remove_if_there;
+use crate::io::storage::{list_names, remove_if_there};
 use crate::io::{EntryKind, Storage};
 use crate::log_dir::files::directory_name::deleted_name;
 use crate::types::TopicPartition;
@@ -18,7 +18,7 @@ pub(crate) fn create_directory(storage: &dyn Storage, path: &Path) -> Result<(),
         Err(error) => return Err(Error::io("create", path)(error)),
     };
     // An empty directory may be from a call whose sync failed.
-    if !is_new && !storage.list(path).map_err(Error::io("list", path))?.is_empty() {
+    if !is_new && !list_names(storage, path).map_err(Error::io("list", path))?.is_empty() {
         return Ok(());
     }
     let resolved = storage.resolve(path).map_err(Error::io("open", path))?;

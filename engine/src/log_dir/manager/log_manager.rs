@@ -14,7 +14,9 @@ use super::inactive::InactiveLog;
 use super::offset_checkpoints::{CheckpointFile, Entries, OffsetCheckpoints, read_checkpoint};
 use crate::error::Error;
 use crate::io::Storage;
-use crate::io::storage::{exists, read_small, remove_if_there, replace_file};
+use crate::io::storage::{
+    exists, list_names, read_small, remove_if_there, replace_file, temporary_path, write_temporary,
+};
 use crate::log::core::LogOwner;
 use crate::log::{Log, LogConfig, LogRecovery, LogState, Opener};
 use crate::log_dir::JournalRecovery;
@@ -276,7 +278,7 @@ impl LogManager {
         );
         // As in a broker, the deletion delay restarts.
         let mut deleted = BTreeMap::new();
-        for entry in storage.list(&path).map_err(Error::io("list", &path))? {
+        for entry in list_names(&*storage, &path).map_err(Error::io("list", &path))? {
             let name = entry.name.to_str().and_then(DirectoryName::parse);
             if let Some(name) = name.filter(|name| name.state == DirectoryState::Delete) {
                 let delay_ms = (options.config)(&name.topic_partition).file_delete_delay_ms;
@@ -559,16 +561,25 @@ impl LogManager {
     pub fn close(self, broker_epoch: i64) -> Result<(), Error> {
         self.check_process()?;
         let closed = map_on_threads(&self.logs(), self.threads, |log| log.close());
+        let closed: Result<(), Error> = closed.into_iter().collect();
         let logs = self.logs.read().clone();
-        let checkpointed = self.write_checkpoints(&logs, self.threads);
-        closed.into_iter().collect::<Result<(), Error>>()?;
-        checkpointed?;
-        if self.was_clean || self.failed.is_empty() && self.finish_inactive_recovery() {
-            let path = self.path.join(CLEAN_SHUTDOWN);
-            let text = CleanShutdown::encode(broker_epoch);
-            replace_file(&*self.storage, &path, text.as_bytes()).map_err(Error::replace(path))?;
+        let checkpoint = || self.write_checkpoints(&logs, self.threads);
+        let is_clean =
+            closed.is_ok() && (self.was_clean || self.failed.is_empty() && self.finish_inactive_recovery());
+        if !is_clean {
+            return closed.and(checkpoint());
         }
-        Ok(())
+        // The marker is written together with the checkpoints, and gets its name only once those are durable.
+        let path = self.path.join(CLEAN_SHUTDOWN);
+        let text = CleanShutdown::encode(broker_epoch);
+        let write_marker = || {
+            write_temporary(&*self.storage, &path, &|file| file.write_at(0, text.as_bytes()))
+                .map_err(Error::replace(&path))
+        };
+        let steps: [&(dyn Fn() -> Result<(), Error> + Sync); 2] = [&checkpoint, &write_marker];
+        map_on_threads(&steps, self.threads, |step| step()).into_iter().collect::<Result<(), Error>>()?;
+        self.storage.rename(&temporary_path(&path), &path).map_err(Error::io("write", &path))?;
+        self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))
     }
 
     /// Recovers the deleted logs that are still there, and returns whether no inactive log needs recovery any more.
