@@ -44,7 +44,7 @@ fn a_crash_during_startup_counts_as_clean_only_while_the_marker_remains() {
         assert_eq!(recovery.was_clean, is_marked, "after change {crash}");
         assert_eq!(ends(&manager), [3, 5]);
     }
-    assert!(operations > 3);
+    assert!(operations >= 2, "a startup at least removes the marker and syncs that");
 }
 
 #[test]
