@@ -89,7 +89,7 @@ pub(crate) struct ProfileFlags {
     ///
     /// For a scheduled profile and node_exporter's textfile collector. It has the estimated window and the age of the
     /// oldest open transaction, and is replaced atomically.
-    #[arg(long, value_name = "FILE", value_parser = super::metrics::parse_path, hide_short_help = true)]
+    #[arg(long, value_name = "FILE", value_parser = super::presentation::metrics::parse_path, hide_short_help = true)]
     pub(super) metrics_file: Option<PathBuf>,
 
     /// The brokers' maximum heap (-Xmx), such as 6G

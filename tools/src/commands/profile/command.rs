@@ -4,12 +4,12 @@ use std::cell::Cell;
 use std::slice;
 
 use super::args::{ProfileArgs, ProfileFlags};
-use super::broker_log::{self, BrokerLog};
-use super::measure::Input;
-use super::out::Out;
-use super::summary::Profile;
-use super::verdict::{Section, unparsed};
-use super::{metrics, screen, text};
+use super::explanation::broker_log::{self, BrokerLog};
+use super::presentation::out::Out;
+use super::presentation::summary::Profile;
+use super::presentation::verdict::{Section, unparsed};
+use super::presentation::{metrics, screen, text};
+use super::statistics::measure::Input;
 use crate::commands::mirror::Scope;
 use crate::commands::temporary_mirror::TemporaryMirror;
 use crate::failure::{Failure, Status};

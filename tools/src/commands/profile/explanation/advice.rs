@@ -1,0 +1,468 @@
+//! The action for each cause: its steps and commands, its preconditions, and when it takes effect.
+//!
+//! Every action is applied to a real broker by the deep tests. None lowers `segment.bytes`; see
+//! [`Settings::oversized_append`].
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::settings::{CLEANER_RATE, Settings};
+use crate::commands::profile::statistics::commits::{ABANDONED_AFTER, OpenCommit};
+use crate::commands::profile::statistics::groups::Group;
+use crate::input::coordinator::Coordinator;
+use crate::output::shell::{CommandLine, shell_word};
+use crate::output::text::duration;
+
+/// The values of `segment.ms` to choose from, longest first.
+pub(crate) const SEGMENT_MS: [u64; 2] = [600_000, 60_000];
+/// `max.compaction.lag.ms` as a multiple of `segment.ms`. It bounds the number of small segments, each of which has
+/// memory-mapped indexes.
+const SEGMENTS_UNCLEANED_MAX: u64 = 6;
+const DIRTY_RATIO: f64 = 0.1;
+/// The advised rate of a cleaner that is throttled too much.
+const CLEANER_BYTES_PER_SECOND: u64 = 50 << 20;
+const DELETE_RETENTION_MS: u64 = 3_600_000;
+/// The default of `transaction.state.log.segment.bytes` and `offsets.topic.segment.bytes`.
+pub(crate) const SEGMENT_BYTES: u64 = 100 << 20;
+
+/// Depending on the release, the cleaner's death is in either file. Its cause is on the next line.
+const CLEANER_ERRORS: &str = "grep -E -A1 'log-cleaner-thread.*(Error|uncleanable)|cleaner.enable = false' server.log* log-cleaner.log*";
+const CLEANER_RUNS: &str = "The log cleaner is running on every broker.";
+const REPLICAS_KEEP_UP: &str = "No replica or mirror is more than an hour behind, or it can miss tombstones and transaction markers, and keep a wrong state.";
+const COMMITS_IN_TIME: &str = "The commit interval stays well below the producers' transaction.timeout.ms.";
+const AFTER_ROLL: &str =
+    "once each partition has had a write, which rolls its segment, and a compaction pass";
+const TOMBSTONES_STAY: &str =
+    "Tombstones stay until the first compaction pass after delete.retention.ms, which needs a further write.";
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Step {
+    pub(crate) text: String,
+    pub(crate) command: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Action {
+    /// The text of all steps.
+    action: String,
+    pub(crate) steps: Vec<Step>,
+    pub(crate) preconditions: String,
+    pub(crate) takes_effect: String,
+}
+
+fn step(text: impl Into<String>, command: impl ToString) -> Step {
+    Step { text: text.into(), command: Some(command.to_string()) }
+}
+
+fn note(text: impl Into<String>) -> Step {
+    Step { text: text.into(), command: None }
+}
+
+fn action(
+    steps: impl IntoIterator<Item = Step>,
+    preconditions: &[&str],
+    takes_effect: impl Into<String>,
+) -> Action {
+    let steps: Vec<_> = steps.into_iter().collect();
+    let action = steps.iter().map(|step| &*step.text).collect::<Vec<_>>().join(" ");
+    Action { action, steps, preconditions: preconditions.join(" "), takes_effect: takes_effect.into() }
+}
+
+/// How far the topic's settings should let compaction go.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reach {
+    ClosedSegments,
+    ActiveSegment,
+    Tombstones,
+}
+
+/// The facts that the commands need.
+#[derive(Clone, Copy)]
+pub(crate) struct Advisor<'a> {
+    pub(crate) coordinator: Coordinator,
+    pub(crate) settings: &'a Settings,
+    /// The options that connect Kafka's tools to the cluster, quoted.
+    pub(crate) connection: &'a str,
+    /// The arguments that name the profiled log to redrive, quoted.
+    pub(crate) input: &'a str,
+    /// Whether `input` has broker directories, which `verify` can check.
+    pub(crate) has_directories: bool,
+    pub(crate) topic: &'a str,
+    pub(crate) segment_ms: u64,
+}
+
+impl Advisor<'_> {
+    fn redrive(&self, subcommand: &str) -> CommandLine {
+        CommandLine::new(&format!("{subcommand} {}", self.input))
+    }
+
+    fn alter_topic(&self, settings: &str) -> String {
+        let topic = shell_word(self.topic.as_ref());
+        format!("kafka-configs.sh {} --alter --topic {topic} --add-config {settings}", self.connection)
+    }
+
+    /// Sets the topic's compaction settings, except those that are known to be strict enough.
+    fn compact(&self, reach: Reach) -> Step {
+        let limits = [
+            (Reach::ClosedSegments, "min.cleanable.dirty.ratio", DIRTY_RATIO),
+            (Reach::ActiveSegment, "segment.ms", self.segment_ms as f64),
+            (
+                Reach::ActiveSegment,
+                "max.compaction.lag.ms",
+                (self.segment_ms.saturating_mul(SEGMENTS_UNCLEANED_MAX)) as f64,
+            ),
+            (Reach::Tombstones, "delete.retention.ms", DELETE_RETENTION_MS as f64),
+        ];
+        let limits = limits.into_iter().filter(|(needed, ..)| *needed <= reach);
+        let is_above = |name, limit| self.settings.topic(name).map(|value| value > limit);
+        let missing = limits.filter(|&(_, name, limit)| is_above(name, limit) != Some(false));
+        let mut changes: Vec<_> = missing.map(|(_, name, limit)| format!("{name}={limit}")).collect();
+        // Kafka refuses a maximum lag below the minimum, which a broker-wide default may have raised.
+        if is_above("min.compaction.lag.ms", 0.0) != Some(false) {
+            changes.push("min.compaction.lag.ms=0".to_owned());
+        }
+        if self.settings.policy_without_compaction().is_some() {
+            changes.push("cleanup.policy=compact".to_owned());
+        }
+        if changes.is_empty() {
+            let text = "The topic's compaction settings are already right. If the log does not shrink, look for the \
+                        cleaner's errors in each broker's application logs.";
+            return step(text, CLEANER_ERRORS);
+        }
+        let text = match reach {
+            Reach::ClosedSegments => "Have the cleaner compact the topic sooner.",
+            Reach::ActiveSegment => "Have the topic roll and compact its segments sooner.",
+            Reach::Tombstones => "Have the topic roll, compact and drop tombstones sooner.",
+        };
+        step(text, self.alter_topic(&changes.join(",")))
+    }
+
+    /// A mirror does not show where the closed segments end, so only a roll makes the result predictable.
+    fn compact_closed(&self) -> Step {
+        self.compact(if self.has_directories { Reach::ClosedSegments } else { Reach::ActiveSegment })
+    }
+
+    /// Adds lines to a broker's configuration file, in which the last value of a setting counts.
+    fn configure_brokers(lines: &str) -> Step {
+        let text = "Change each broker's configuration, and do a rolling restart. The restart causes the loads that \
+                    this report estimates.";
+        step(text, format!(r"printf '\n%s\n' {lines} >> server.properties"))
+    }
+
+    pub(crate) fn stalled_cleaner(&self) -> Action {
+        let enable = Self::configure_brokers("log.cleaner.enable=true");
+        if self.settings.is_cleaner_off() == Some(true) {
+            let has_threads = self
+                .settings
+                .brokers
+                .iter()
+                .all(|broker| broker.get("log.cleaner.threads").is_none_or(|threads| threads != "0"));
+            let enable = if has_threads {
+                enable
+            } else {
+                Self::configure_brokers("log.cleaner.enable=true log.cleaner.threads=1")
+            };
+            return action(
+                [enable, self.compact_closed()],
+                &["The cleaner will also compact every other compacted topic."],
+                "With the first compaction pass after each restart.",
+            );
+        }
+        let search = "Look in the broker's application logs for the cleaner's error, or for the setting that turns it off.";
+        Self::revive_cleaner([
+            step(search, CLEANER_ERRORS),
+            self.check_for_corruption(),
+            self.compact_closed(),
+        ])
+    }
+
+    /// For overdue compaction when the topic's settings are unknown. Overriding them comes first, because that needs no
+    /// restart and does no harm if they were not the cause.
+    pub(crate) fn idle_cleaner(&self) -> Action {
+        let search = "If the log has not shrunk after a few minutes, look in the broker's application logs for the \
+                      cleaner's error, or for the setting that turns it off.";
+        Self::revive_cleaner([
+            self.compact_closed(),
+            step(search, CLEANER_ERRORS),
+            self.check_for_corruption(),
+        ])
+    }
+
+    fn check_for_corruption(&self) -> Step {
+        let verify =
+            if self.has_directories { self.redrive("verify") } else { CommandLine::new("verify LOG_DIR") };
+        step("Check for corruption, and apply the remedy.", verify.option("--topic", self.topic))
+    }
+
+    /// Ends some steps with a restart.
+    fn revive_cleaner(first_steps: [Step; 3]) -> Action {
+        let restart = Step {
+            text: "If the cleaner is off or has given up, enable it and restart the broker.".to_owned(),
+            ..Self::configure_brokers("log.cleaner.enable=true")
+        };
+        action(
+            first_steps.into_iter().chain([restart]),
+            &["The topic has cleanup.policy=compact, and the other replicas are in sync before a restart."],
+            "With the cleaner's next pass, which starts within 15 s if it is running.",
+        )
+    }
+
+    pub(crate) fn throttled_cleaner(&self) -> Action {
+        let raise = step(
+            "Raise the cleaner's limit on every broker.",
+            format!(
+                "kafka-configs.sh {} --alter --entity-type brokers --entity-default --add-config \
+                 {CLEANER_RATE}={CLEANER_BYTES_PER_SECOND}",
+                self.connection
+            ),
+        );
+        action(
+            [raise, self.compact_closed()],
+            &[
+                "The disks have that much bandwidth to spare, and no broker has its own dynamic value, which would take \
+               precedence. A broker applies no metadata changes until its cleaner ends the current pause, which can take \
+               minutes at such a low limit.",
+            ],
+            "Without a restart, once the cleaner has ended its current pause and made a pass.",
+        )
+    }
+
+    pub(crate) fn lagging_cleaner(&self) -> Action {
+        let effect = "With the cleaner's next pass, which starts within 15 s if it is idle. If it is always busy, raise \
+                      log.cleaner.threads or log.cleaner.io.max.bytes.per.second.";
+        action([self.compact_closed()], &[CLEANER_RUNS], effect)
+    }
+
+    pub(crate) fn active_segment(&self) -> Action {
+        action(
+            [self.compact(Reach::ActiveSegment)],
+            &[CLEANER_RUNS],
+            format!("Without a restart, {AFTER_ROLL}."),
+        )
+    }
+
+    pub(crate) fn tombstones(&self) -> Action {
+        let effect = format!(
+            "Not at once. A tombstone's delete.retention.ms starts {AFTER_ROLL}; one that has had that pass keeps its \
+             earlier deadline. {TOMBSTONES_STAY}"
+        );
+        action([self.compact(Reach::Tombstones)], &[CLEANER_RUNS, REPLICAS_KEEP_UP], effect)
+    }
+
+    pub(crate) fn expired_ids(&self, expiration: Duration) -> Action {
+        // A broker does not start with a value outside this range.
+        let ms = expiration.as_millis().clamp(1, i32::MAX as u128);
+        let (setting, expiration) =
+            (format!("transactional.id.expiration.ms={ms}"), Duration::from_millis(ms as u64));
+        let configure = Self::configure_brokers(&setting);
+        let check = step(
+            "Look for failed tombstone writes in each broker's application logs, and check that \
+             transaction.remove.expired.transaction.cleanup.interval.ms is at most an hour.",
+            "grep 'Failed to remove expired transactionalId' server.log",
+        );
+        let idle = format!(
+            "No producer is idle or down for {}: its id would expire, and a Flink job that restores later can lose data.",
+            duration(expiration)
+        );
+        let (steps, restart) = match self.settings.id_expiration() {
+            Some(current) if current <= expiration => (vec![check], ""),
+            Some(_) => (vec![configure], "the rolling restart, then "),
+            None => (
+                vec![
+                    Step {
+                        text: format!("If the brokers' value is higher: {}", configure.text),
+                        ..configure
+                    },
+                    check,
+                ],
+                "any rolling restart, then ",
+            ),
+        };
+        let effect = format!(
+            "Not at once. It takes {restart}the hourly expiry check, a segment roll and a compaction pass. Until then the \
+             tombstones make the log longer. {TOMBSTONES_STAY}"
+        );
+        let preconditions = [&*idle, CLEANER_RUNS, REPLICAS_KEEP_UP];
+        action(
+            steps.into_iter().chain([self.compact(Reach::Tombstones)]),
+            &preconditions[usize::from(restart.is_empty())..],
+            effect,
+        )
+    }
+
+    pub(crate) fn id_explosion(&self, group: &Group, expiration: Duration) -> Action {
+        let flink = "In Flink, the checkpoint interval plus the longest restart stays well below transaction.timeout.ms, \
+                     which transaction.max.timeout.ms limits. Otherwise Kafka aborts the pending transactions, and their \
+                     data is lost.";
+        let find = match group.example_has_topics {
+            true => "Find the application from the topics that it writes.",
+            false => "Find the application from its ids' names and times; no remaining record lists a topic.",
+        };
+        let steps = [
+            step(find, self.history(&group.example)),
+            note(
+                "Give each producer a stable transactional.id. For Flink, use the Kafka sink's POOLING naming \
+                 strategy, or checkpoint less often within the limit above.",
+            ),
+            self.compact(Reach::Tombstones),
+        ];
+        let effect = format!(
+            "Not at once. The old ids expire {} after their last use, and then need a segment roll and a compaction \
+             pass. {TOMBSTONES_STAY} A lower transactional.id.expiration.ms gives the same saving sooner; \
+             --id-expiration changes the estimate only for ids that are already an hour past that age.",
+            duration(expiration)
+        );
+        action(steps, &[flink, CLEANER_RUNS, REPLICAS_KEEP_UP], effect)
+    }
+
+    fn history(&self, id: &str) -> CommandLine {
+        self.redrive("describe").option("--transactional-id", id).arg("--history")
+    }
+
+    pub(crate) fn partition_skew(&self, busiest: &str) -> Action {
+        let steps = [
+            step("Find the busiest producer from the topics that it writes.", self.history(busiest)),
+            note(
+                "Have the busiest producers commit less often (commit.interval.ms in Kafka Streams) or use fewer ids. Never \
+                 change the topic's partition count.",
+            ),
+            self.compact(Reach::Tombstones),
+        ];
+        let effect =
+            format!("Superseded records are removed {AFTER_ROLL}. Unused ids remain until they expire.");
+        action(steps, &[COMMITS_IN_TIME, CLEANER_RUNS, REPLICAS_KEEP_UP], effect)
+    }
+
+    pub(crate) fn wide_transactions(&self, widest: &str, narrow: u64) -> Action {
+        let steps = [
+            step("Find the producer from the topics that it writes.", self.history(widest)),
+            note(format!(
+                "Kafka rewrites the whole list whenever a partition is added. Route the data so that each producer writes to \
+                 fewer partitions (the saving assumes {narrow}), or commit less often."
+            )),
+            self.compact(Reach::ActiveSegment),
+        ];
+        action(
+            steps,
+            &[COMMITS_IN_TIME, CLEANER_RUNS],
+            format!("After the producers have changed, {AFTER_ROLL}."),
+        )
+    }
+
+    pub(crate) fn blocked_cleaner(&self, overdue: &[OpenCommit]) -> Action {
+        let (connection, topic) = (self.connection, self.topic);
+        let check = step(
+            "Check that no coordinator will complete the transaction.",
+            format!("redrive find-hanging {connection} --topic {topic}"),
+        );
+        let aborts = overdue.iter().map(|&OpenCommit { partition, producer_id, first_offset, .. }| {
+            step(
+                format!("If it reports producer {producer_id} as hanging in partition {partition}, abort its transaction."),
+                format!("kafka-transactions.sh {connection} abort --topic {topic} --partition {partition} --start-offset {first_offset}"),
+            )
+        });
+        let discards =
+            "The abort discards the transaction's offsets, so its group may process those records again.";
+        action(
+            [check].into_iter().chain(aborts).chain([self.compact(Reach::ActiveSegment)]),
+            &[discards, CLEANER_RUNS],
+            format!("Without a restart, after the abort, and {AFTER_ROLL}."),
+        )
+    }
+
+    pub(crate) fn frequent_commits(&self, busiest: &str) -> Action {
+        let group = shell_word(busiest.as_ref());
+        let steps = [
+            step(
+                "Find the application from its topics and hosts.",
+                format!("kafka-consumer-groups.sh {} --describe --group={group}", self.connection),
+            ),
+            note(
+                "Have it commit every 5 s instead of after each record or poll: auto.commit.interval.ms for a consumer, \
+                 commit.interval.ms in Kafka Streams.",
+            ),
+            self.compact(Reach::ActiveSegment),
+        ];
+        let repeats = "After a failure, the application can process one interval's records again. If it uses \
+                       transactions, their output is visible that much later, and the interval stays well below \
+                       transaction.timeout.ms.";
+        action(steps, &[repeats, CLEANER_RUNS], format!("After the application has changed, {AFTER_ROLL}."))
+    }
+
+    /// Copies the log again, because a group may have returned since the profiled log was copied.
+    pub(crate) fn abandoned_groups(&self, group_bytes: usize) -> Action {
+        // Kafka writes the tombstones of one request as one batch, and deletes nothing if that is too large.
+        let batch_bytes = self.settings.topic("max.message.bytes").map_or(1 << 20, |bytes| bytes as usize);
+        let groups_max = (batch_bytes / 2 / group_bytes).clamp(1, 1000);
+        let (connection, hours) = (self.connection, ABANDONED_AFTER.as_secs() / 3600);
+        let idle = format!("redrive offsets groups --idle {hours}h");
+        let steps = [
+            step(
+                "Make a fresh copy of the log.",
+                format!("redrive mirror {connection} --coordinator group --out groups"),
+            ),
+            step(
+                "List the groups, and remove from the file those that will return.",
+                format!("{idle} --list-groups > abandoned.txt"),
+            ),
+            step(
+                "Save their offsets, for kafka-consumer-groups.sh --reset-offsets --from-file.",
+                format!("{idle} --format csv > abandoned.csv"),
+            ),
+            step(
+                "Delete the groups in the list; the tool prints failures, but can still exit with 0. Give their applications a stable group.id or turn off their commits.",
+                format!(
+                    r"test -s abandoned.csv && sed 's/^/--group=/' abandoned.txt | tr '\n' '\0' | xargs -0 -r -n {groups_max} kafka-consumer-groups.sh {connection} --delete"
+                ),
+            ),
+            self.compact(Reach::Tombstones),
+        ];
+        let returns = "The groups will not return, as a weekly job does, and no consumer uses them with assign(), which makes \
+                       it no member. A deleted group starts at auto.offset.reset, so it \
+                       skips or repeats records.";
+        let effect = format!(
+            "Not at once. The tombstones first make the log longer, and the offsets go {AFTER_ROLL}. {TOMBSTONES_STAY}"
+        );
+        action(steps, &[returns, CLEANER_RUNS, REPLICAS_KEEP_UP], effect)
+    }
+
+    /// Deletes no group before it is abandoned, because one with a similar id may only be restarting.
+    pub(crate) fn group_explosion(&self, example: &str, group_bytes: usize) -> Action {
+        let stop = note(format!(
+            "Give the application that created {example} a stable group.id, or turn off its commits. Take the following steps a day later."
+        ));
+        let Action { steps, preconditions, takes_effect, .. } = self.abandoned_groups(group_bytes);
+        action([stop].into_iter().chain(steps), &[&preconditions], takes_effect)
+    }
+
+    pub(crate) fn heap(&self, gibibytes: u64) -> Action {
+        let text = format!(
+            "Raise the heap in each broker's environment, and do a rolling restart. Or reduce the number of {}.",
+            self.coordinator.choose("ids", "groups")
+        );
+        action(
+            [step(text, format!("export KAFKA_HEAP_OPTS='-Xms{gibibytes}g -Xmx{gibibytes}g'"))],
+            &["The machine or container has that much memory, and more for the page cache."],
+            "At each broker's restart.",
+        )
+    }
+
+    pub(crate) fn small_segments(&self, append_bytes: u64) -> Action {
+        let bytes = SEGMENT_BYTES.max(append_bytes.saturating_mul(2)).min(i32::MAX as u64);
+        action(
+            [
+                step(
+                    "Let a segment hold the largest append.",
+                    self.alter_topic(&format!("segment.bytes={bytes}")),
+                ),
+                self.compact(Reach::Tombstones),
+            ],
+            &[CLEANER_RUNS, REPLICAS_KEEP_UP],
+            format!(
+                "Ids expire again at the next hourly check. {TOMBSTONES_STAY} A follower that has failed on an append needs a restart."
+            ),
+        )
+    }
+}

@@ -1,0 +1,79 @@
+//! The conclusions about a log: Kafka's window and its causes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use redrive::log_dir::LogDir;
+use serde::Serialize;
+
+use super::advice::Advisor;
+use super::broker_log::{CleanerFaults, Window};
+use super::calibration::Calibration;
+use super::diagnosis::{Diagnosis, Finding};
+use super::estimate::{Brokers, Estimate};
+use crate::commands::profile::statistics::groups::merge;
+use crate::commands::profile::statistics::scan::Scan;
+use crate::input::clock::Clock;
+use crate::load_model::{Loader, Model};
+
+/// A shorter window needs no tuning, unless it exceeds `--max-window`.
+const LONG_WINDOW: Duration = Duration::from_secs(2);
+
+/// Facts about the cluster, besides the content of its log.
+pub(crate) struct Cluster<'a> {
+    pub(crate) dirs: &'a [LogDir],
+    pub(crate) topic: &'a str,
+    pub(crate) leaders: Option<&'a BTreeMap<i32, i32>>,
+    pub(crate) observed: &'a [Window],
+    pub(crate) cleaner: &'a CleanerFaults,
+    pub(crate) heap: Option<u64>,
+    pub(crate) id_expiration: Duration,
+    pub(crate) max_window: Option<Duration>,
+    pub(crate) clock: Clock,
+    pub(crate) advisor: Advisor<'a>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Analysis {
+    pub(crate) kafka: Estimate,
+    pub(crate) findings: Vec<Finding>,
+    now_ms: i64,
+    #[serde(skip)]
+    pub(crate) clock: Clock,
+    #[serde(skip)]
+    pub(crate) is_long: bool,
+}
+
+/// Whether a window is worth shortening.
+pub(crate) fn is_long(seconds: f64, max_window: Option<Duration>) -> bool {
+    seconds > max_window.unwrap_or(LONG_WINDOW).min(LONG_WINDOW).as_secs_f64()
+}
+
+impl Analysis {
+    pub(crate) fn new(scans: &[Scan], loader: Loader, cluster: &Cluster<'_>) -> Self {
+        let &Cluster { observed, heap, id_expiration, clock, .. } = cluster;
+        let mut model = Model { loader, factor: 1.0, heap };
+        let calibration =
+            (!observed.is_empty()).then(|| Calibration::new(model, scans, observed, clock.now_ms));
+        model.factor = calibration.as_ref().and_then(|found| found.factor).unwrap_or(1.0);
+        let brokers = Brokers::new(model, scans, (cluster.dirs, cluster.topic), cluster.leaders);
+        let kafka = brokers.estimate(calibration);
+        let id_groups = merge(scans.iter().flat_map(|scan| &scan.latest.groups.all));
+        let is_long = is_long(kafka.window.seconds, cluster.max_window);
+        let diagnosis = Diagnosis {
+            scans,
+            brokers: &brokers,
+            estimate: &kafka,
+            groups: &id_groups,
+            id_expiration,
+            now_ms: clock.now_ms,
+            advisor: cluster.advisor,
+            cleaner: cluster.cleaner,
+            is_unblocked: false,
+            is_cleaner_repaired: false,
+        };
+        let findings = diagnosis.findings(is_long);
+        Self { kafka, findings, now_ms: clock.now_ms, clock, is_long }
+    }
+}

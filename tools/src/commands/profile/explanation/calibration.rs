@@ -1,0 +1,259 @@
+//! Scales the model to the hardware that wrote a broker log.
+//!
+//! A load in the broker log read the partition as it was then, and Kafka logs at most its number of ids or records. Loads are
+//! therefore used only where the partition appears to be much the same now. The same ids can have far more or far fewer
+//! records, so a load without a record count is also checked against the log's timestamps and signs of compaction.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::RangeInclusive;
+
+use serde::Serialize;
+
+use super::broker_log::{ObservedLoad, Outcome, Size, Window};
+use crate::commands::profile::statistics::scan::Scan;
+use crate::load_model::Model;
+use crate::output::text::counted;
+
+/// Loads within this time of the log's end are recent. It covers the unknown time zone of the broker log.
+const RECENT_MS: u64 = 86_400_000;
+/// Shorter loads are mostly noise.
+const SECONDS_MIN: f64 = 0.5;
+
+/// A partition is similar if its size differs by at most this share.
+const CHANGE_MAX: f64 = 0.25;
+/// The largest offset of a time zone from UTC.
+const ZONE_MS_MAX: i64 = 14 * 3_600_000;
+/// The most that hardware explains: the model's error on a log that may have been compacted since, a disk or a busy
+/// machine on one that has only grown, and the same for a load that is not recent.
+const COMPACTED_FACTOR_MAX: f64 = 5.0;
+const FACTOR_MAX: f64 = 50.0;
+const OLD_FACTOR_MAX: f64 = 20.0;
+
+/// The result of comparing the model with observed loads.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Calibration {
+    /// Observed time over modelled time, or `None` if the loads are not comparable.
+    pub(crate) factor: Option<f64>,
+    pub(crate) recent: bool,
+    pub(crate) note: String,
+}
+
+/// One load, or the sum of a broker's loads.
+#[derive(Clone, Copy)]
+struct Comparison {
+    observed_seconds: f64,
+    modelled_seconds: f64,
+    is_recent: bool,
+    /// Whether the log may have been much smaller at the time.
+    may_have_grown: bool,
+    /// Whether it may have been much larger.
+    may_have_shrunk: bool,
+}
+
+impl Comparison {
+    fn new(
+        load: &ObservedLoad,
+        start_ms: Option<i64>,
+        is_recent: bool,
+        scan: &Scan,
+        modelled_seconds: f64,
+    ) -> Self {
+        let has_size = matches!(load.size, Size::Records(Some(_)));
+        let earliest_ms = start_ms.map(|ms| ms.saturating_sub(ZONE_MS_MAX));
+        Self {
+            observed_seconds: load.seconds,
+            modelled_seconds,
+            is_recent: is_recent && !matches!(load.size, Size::Records(None)),
+            may_have_grown: !has_size
+                && earliest_ms.is_none_or(|ms| scan.history.share_after(ms) > CHANGE_MAX),
+            may_have_shrunk: !has_size && scan.history.last_gap > 0,
+        }
+    }
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            observed_seconds: self.observed_seconds + other.observed_seconds,
+            modelled_seconds: self.modelled_seconds + other.modelled_seconds,
+            is_recent: self.is_recent && other.is_recent,
+            may_have_grown: self.may_have_grown || other.may_have_grown,
+            may_have_shrunk: self.may_have_shrunk || other.may_have_shrunk,
+        }
+    }
+
+    /// `None` if the times are mostly noise.
+    fn factor(&self) -> Option<f64> {
+        let is_long_enough = self.observed_seconds.max(self.modelled_seconds) >= SECONDS_MIN;
+        is_long_enough.then(|| self.observed_seconds / self.modelled_seconds)
+    }
+
+    /// The factors that hardware can explain, as opposed to a change of the log.
+    fn plausible_factors(&self) -> RangeInclusive<f64> {
+        let (min, max) = if self.is_recent { (0.2, FACTOR_MAX) } else { (0.4, OLD_FACTOR_MAX) };
+        let min = if self.may_have_grown { 1.0 } else { min };
+        let max = if self.may_have_shrunk { COMPACTED_FACTOR_MAX } else { max };
+        min..=max
+    }
+}
+
+/// Whether a load read a partition much like today's.
+fn is_similar(load: &ObservedLoad, start_ms: Option<i64>, is_recent: bool, scan: &Scan) -> bool {
+    let is_near = |then: u64, now: u64| then.abs_diff(now) as f64 <= CHANGE_MAX * now as f64;
+    let has_grown = || start_ms.is_some_and(|ms| scan.history.share_after(ms) > CHANGE_MAX);
+    let has_same_size = match load.size {
+        Size::Records(Some(records)) => is_near(records, scan.work.records),
+        Size::Ids(ids) => is_near(ids, scan.work.ids) && !has_grown(),
+        Size::Records(None) => is_recent && !has_grown(),
+    };
+    !load.failed
+        && load.outcome == Outcome::Finished
+        && has_same_size
+        && (is_recent || scan.stalled.is_none())
+}
+
+impl Calibration {
+    /// Compares the last comparable load of each partition with an uncalibrated model, on the slowest broker.
+    pub(crate) fn new(model: Model, scans: &[Scan], windows: &[Window], now_ms: i64) -> Self {
+        let scans: HashMap<_, _> = scans.iter().map(|scan| (scan.partition, scan)).collect();
+        let mut brokers: BTreeMap<_, BTreeMap<i32, Comparison>> = BTreeMap::new();
+        for Window { broker, start_ms, partitions, .. } in windows {
+            let is_recent = start_ms.is_some_and(|ms| ms.abs_diff(now_ms) <= RECENT_MS);
+            let known = partitions.iter().filter_map(|load| Some((load, *scans.get(&load.partition)?)));
+            let similar: Vec<_> =
+                known.filter(|(load, scan)| is_similar(load, *start_ms, is_recent, scan)).collect();
+            let modelled = model.loads(similar.iter().map(|(_, scan)| scan.work));
+            for ((load, scan), seconds) in similar.iter().zip(modelled) {
+                let comparison = Comparison::new(load, *start_ms, is_recent, scan, seconds);
+                brokers.entry(*broker).or_default().insert(load.partition, comparison);
+            }
+        }
+        let totals = brokers
+            .values()
+            .filter_map(|loads| Some((loads.values().copied().reduce(Comparison::add)?, loads.len())));
+        let slowness = |(total, _): &(Comparison, usize)| total.factor().unwrap_or(0.0);
+        let Some((total, count)) = totals.max_by(|a, b| slowness(a).total_cmp(&slowness(b))) else {
+            return Self::refused("no load in the broker log is of a partition similar to today's");
+        };
+        let Some(factor) = total.factor() else {
+            return Self::refused("the loads in the broker log are too short to compare");
+        };
+        let loads = counted(count as u64, "partition load");
+        let comparison = format!("{loads} in the broker log took {factor:.2} times the modelled time");
+        if !total.plausible_factors().contains(&factor) {
+            return Self::refused(&format!("{comparison}, so the log may have had a different size then"));
+        }
+        let caveat = match total.is_recent {
+            true => "",
+            false => " They are undated, over a day old or of unknown size, so the log may have changed.",
+        };
+        Self {
+            factor: Some(factor),
+            recent: total.is_recent,
+            note: format!("Calibrated: {comparison}.{caveat}"),
+        }
+    }
+
+    fn refused(reason: &str) -> Self {
+        Self { factor: None, recent: false, note: format!("Not calibrated: {reason}.") }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::input::coordinator::Coordinator;
+    use crate::load_model::{Loader, Work};
+
+    #[test]
+    fn a_faster_broker_does_not_hide_a_slower_one() {
+        let model = Model { loader: Loader::Transaction, factor: 1.0, heap: None };
+        let work = Work { records: 9_000_000, ids: 1000, ..Work::default() };
+        let windows = [(1, 4.0), (2, 1.0)].map(|(broker, times)| {
+            let (seconds, ids) = (times * model.loads([work].into_iter()).sum::<f64>(), work.ids);
+            let load = ObservedLoad {
+                partition: 0,
+                size: Size::Ids(ids),
+                start_seconds: 0.0,
+                wait_seconds: 0.0,
+                seconds,
+                failed: false,
+                outcome: Outcome::Finished,
+            };
+            Window {
+                topic: Coordinator::Transaction,
+                broker: Some(broker),
+                start: None,
+                start_ms: Some(0),
+                seconds,
+                size: Size::Ids(ids),
+                partitions: vec![load],
+            }
+        });
+        assert_eq!(
+            Calibration::new(model, &[Scan { work, ..Scan::default() }], &windows, 0).factor,
+            Some(4.0)
+        );
+    }
+
+    #[test]
+    fn a_fast_load_does_not_lower_the_estimate_of_a_log_that_may_have_grown() {
+        const HOUR_MS: i64 = 3_600_000;
+        let load = ObservedLoad {
+            partition: 0,
+            size: Size::Ids(0),
+            start_seconds: 0.0,
+            wait_seconds: 0.0,
+            seconds: 1.0,
+            failed: false,
+            outcome: Outcome::Finished,
+        };
+        // A broker log's time zone is unknown, so a record from shortly before the load can be from after it.
+        for (written_ms, lowers) in [(-20 * HOUR_MS, true), (-HOUR_MS, false)] {
+            let mut scan = Scan::default();
+            scan.history.sampled_ms = vec![written_ms];
+            let comparison = Comparison::new(&load, Some(0), true, &scan, 2.0);
+            assert_eq!(comparison.plausible_factors().contains(&0.5), lowers);
+        }
+    }
+
+    #[test]
+    fn only_comparable_loads_calibrate() {
+        let model = Model { loader: Loader::Transaction, factor: 1.0, heap: None };
+        let work = Work { records: 9_000_000, ids: 1000, ..Work::default() };
+        let modelled: f64 = model.loads([work].into_iter()).sum();
+        for (ids, times, days, is_stalled, expected) in [
+            (1100, 2.0, 0, true, Some(2.0)),
+            (1000, 32.0, 0, false, Some(32.0)),
+            (1000, 32.0, 30, false, None),
+            (1000, 0.25, 0, false, Some(0.25)),
+            (1000, 2.0, 30, false, Some(2.0)),
+            (500, 2.0, 0, false, None),
+            (1000, 0.25, 30, false, None),
+            (1000, 0.5, 30, true, None),
+            (1000, 0.0, 0, false, None),
+        ] {
+            let scan = Scan { work, stalled: is_stalled.then(Default::default), ..Scan::default() };
+            let seconds = times * modelled;
+            let partitions = vec![ObservedLoad {
+                partition: 0,
+                size: Size::Ids(ids),
+                start_seconds: 0.0,
+                wait_seconds: 9.0,
+                seconds,
+                failed: false,
+                outcome: Outcome::Finished,
+            }];
+            let window = Window {
+                topic: Coordinator::Transaction,
+                broker: None,
+                start: None,
+                start_ms: Some(0),
+                seconds,
+                size: Size::Ids(ids),
+                partitions,
+            };
+            let found = Calibration::new(model, &[scan], &[window], days * 86_400_000);
+            assert_eq!(found.factor, expected, "{found:?}");
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! The parts of a report that differ between the two logs.
+
+use std::time::Duration;
+
+use redrive::replay::Loaded;
+use serde::Serialize;
+
+use super::partition::{by_state, seconds};
+use crate::commands::profile::statistics::commits::{BusyGroup, OpenCommit};
+use crate::commands::profile::statistics::groups::{Group, merge};
+use crate::commands::profile::statistics::ids::{BusiestId, LargestId, OpenTransaction, top};
+use crate::commands::profile::statistics::latest::AGES;
+use crate::commands::profile::statistics::scan::Scan;
+use crate::commands::replay::Totals;
+use crate::load_model::Loader;
+
+const PATTERNS_MAX: usize = 100;
+
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub(crate) enum Content {
+    Transactions(Transactions),
+    Offsets(Offsets),
+}
+
+/// Each ranking covers all partitions, and starts with the largest.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Transactions {
+    identity: &'static str,
+    /// The CRC implementation.
+    crc: &'static str,
+    /// The additional time of the scans, which count the live bytes.
+    #[serde(rename = "decodeSeconds", serialize_with = "seconds")]
+    decoding: Duration,
+    #[serde(serialize_with = "by_state")]
+    pub(crate) by_state: Vec<(&'static str, u64)>,
+    pub(crate) pending_completion: u64,
+    pub(crate) largest_ids: Vec<LargestId>,
+    pub(crate) busiest_ids: Vec<BusiestId>,
+    pub(crate) id_groups: Vec<Group>,
+    pub(crate) open_by_age: Vec<AgeClass>,
+    pub(crate) oldest_open: Vec<OpenTransaction>,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct AgeClass {
+    pub(crate) age: &'static str,
+    pub(crate) transactions: u64,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Offsets {
+    /// The version that the estimate is for.
+    pub(crate) kafka_version: &'static str,
+    pub(crate) groups: u64,
+    pub(crate) offsets: u64,
+    pub(crate) pending_offsets: u64,
+    pub(crate) busiest_groups: Vec<BusyGroup>,
+    pub(crate) abandoned_groups: Vec<AbandonedGroups>,
+    pub(crate) oldest_open: Vec<OpenCommit>,
+}
+
+/// The abandoned groups whose ids share a pattern.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct AbandonedGroups {
+    pub(crate) pattern: String,
+    pub(crate) example: String,
+    pub(crate) groups: u64,
+    pub(crate) keys: u64,
+    pub(crate) live_bytes: u64,
+}
+
+/// The largest patterns of all partitions.
+fn patterns(scans: &[Scan]) -> impl Iterator<Item = Group> {
+    merge(scans.iter().flat_map(|scan| &scan.latest.groups.all)).into_iter().take(PATTERNS_MAX)
+}
+
+impl Content {
+    pub(crate) fn transactions(loaded: &Loaded, scans: &[Scan], decoding: Duration) -> Self {
+        let totals = Totals::of(loaded);
+        let class = |class: usize| AgeClass {
+            age: AGES[class].0,
+            transactions: scans.iter().map(|scan| scan.latest.open_by_age[class]).sum(),
+        };
+        Self::Transactions(Transactions {
+            identity: loaded.identity.name(),
+            crc: loaded.crc,
+            decoding,
+            pending_completion: totals.pending_completion(),
+            by_state: totals.by_state,
+            largest_ids: top(scans.iter().flat_map(|scan| &scan.latest.largest), |id| id.bytes.into()),
+            busiest_ids: top(scans.iter().flat_map(|scan| &scan.history.busiest), |id| id.records),
+            id_groups: patterns(scans).collect(),
+            open_by_age: (0..AGES.len()).map(class).collect(),
+            oldest_open: top(scans.iter().flat_map(|scan| &scan.latest.oldest), |open| open.age_ms),
+        })
+    }
+
+    pub(crate) fn offsets(loader: Loader, scans: &[Scan]) -> Self {
+        let abandoned = |Group { pattern, example, ids, idle, .. }| AbandonedGroups {
+            pattern,
+            example,
+            groups: ids,
+            keys: idle.ids,
+            live_bytes: idle.bytes,
+        };
+        Self::Offsets(Offsets {
+            kafka_version: if loader == Loader::Group3 { "3.9" } else { "4.4" },
+            groups: scans.iter().map(|scan| scan.work.groups).sum(),
+            offsets: scans.iter().map(|scan| scan.commits.offsets).sum(),
+            pending_offsets: scans.iter().map(|scan| scan.commits.pending).sum(),
+            busiest_groups: top(scans.iter().flat_map(|scan| &scan.commits.busiest), |group| group.commits),
+            abandoned_groups: patterns(scans).map(abandoned).collect(),
+            oldest_open: top(scans.iter().flat_map(|scan| &scan.commits.open), |open| open.age_ms),
+        })
+    }
+}

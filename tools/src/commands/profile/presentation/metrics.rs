@@ -1,0 +1,74 @@
+//! `--metrics-file`: a profile's results for node_exporter's textfile collector.
+
+use std::io::{self, Write};
+use std::path::{self, Path, PathBuf};
+use std::time::Duration;
+
+use redrive::internals::replace_file;
+use redrive::io::FileSystem;
+
+use super::content::Content;
+use super::report::Report;
+use super::summary::Profile;
+use super::verdict::Section;
+use crate::failure::Failure;
+use crate::output::metrics::{Dialect, Kind, Metrics};
+use crate::output::text::now_ms;
+
+/// Checks the option before the logs are read. The extension also keeps a mistyped path from replacing other data.
+pub(crate) fn parse_path(text: &str) -> Result<PathBuf, &'static str> {
+    let path = path::absolute(text).ok().filter(|path| path.extension().is_some_and(|found| found == "prom"));
+    let path = path.ok_or("the name must end in .prom, or node_exporter ignores the file")?;
+    if path.parent().is_some_and(Path::is_dir) { Ok(path) } else { Err("its directory does not exist") }
+}
+
+/// Replaces the file atomically. A run that fails earlier leaves the old one, whose timestamp then raises an alert.
+pub(crate) fn save(path: &Path, profile: &Profile, max_window: Option<Duration>) -> Result<(), Failure> {
+    let mut bytes = Vec::new();
+    write(&mut bytes, profile, max_window)
+        .and_then(|()| replace_file(&FileSystem, path, &bytes).map_err(|error| error.source))
+        .map_err(|source| Failure::Output { to: path.display().to_string(), source })
+}
+
+fn write(out: &mut dyn Write, profile: &Profile, max_window: Option<Duration>) -> io::Result<()> {
+    let mut metrics = Metrics::new(out, Dialect::Prometheus, "redrive_profile_");
+    let mut gauge = |name: &str, help: &str, value: &dyn Fn(&Section, &Report) -> Option<f64>| {
+        // A part of a log says too little, either way. Without its timestamp, the alert on a stale profile fires.
+        let conclusive = profile.sections.iter().filter(|section| !section.is_inconclusive);
+        let samples = conclusive.filter_map(|section| {
+            let report = section.report.as_ref()?;
+            let cluster_id = report.cluster_id.clone().unwrap_or_default();
+            Some((vec![("cluster_id", cluster_id), ("topic", report.topic.clone())], value(section, report)?))
+        });
+        metrics.family(name, Kind::Gauge, help, samples)
+    };
+    gauge("window_seconds", "Kafka's estimated load window on the slowest broker.", &|_, report| {
+        Some(report.analysis.kafka.window.seconds)
+    })?;
+    gauge("window_high_seconds", "The upper end of the estimate's range.", &|_, report| {
+        Some(report.analysis.kafka.window.high_seconds)
+    })?;
+    gauge("max_window_seconds", "The value of --max-window.", &|_, _| {
+        max_window.map(|max| max.as_secs_f64())
+    })?;
+    gauge("estimate_valid", "0 if the load may fail, or take any longer than estimated.", &|section, _| {
+        Some((!section.is_open_ended).into())
+    })?;
+    let help = "The age of the oldest open transaction, or 0 if none is open.";
+    gauge("oldest_open_transaction_age_seconds", help, &|_, report| {
+        Some(oldest_open_ms(report) as f64 / 1000.0)
+    })?;
+    gauge("log_bytes", "The size of the log.", &|_, report| Some(report.bytes as f64))?;
+    gauge("timestamp_seconds", "The Unix time at which the profile ended.", &|_, _| {
+        Some(now_ms() as f64 / 1000.0)
+    })?;
+    metrics.finish()
+}
+
+fn oldest_open_ms(report: &Report) -> u64 {
+    let oldest = match &report.content {
+        Content::Transactions(content) => content.oldest_open.iter().map(|open| open.age_ms).max(),
+        Content::Offsets(content) => content.oldest_open.iter().map(|open| open.age_ms).max(),
+    };
+    oldest.unwrap_or(0)
+}

@@ -1,0 +1,108 @@
+//! The output directory of a profile.
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write};
+use std::path::{Path, PathBuf};
+
+use super::summary::Profile;
+use super::{histograms, html};
+use crate::failure::Failure;
+use crate::output::json::write_line;
+use crate::output::staging::check_outside_log_directories;
+
+const HTML: &str = "report.html";
+const PROFILE: &str = "profile.json";
+const HISTOGRAMS: &str = "load.hlog";
+
+/// An output directory. If it was created here and nothing is written, it is removed again.
+#[derive(Debug)]
+pub(crate) struct Out {
+    /// The path as given, for messages.
+    shown: PathBuf,
+    directory: PathBuf,
+    is_new: bool,
+    /// The files to remove unless all are written.
+    created: Vec<&'static str>,
+}
+
+impl Out {
+    /// Checks the directory and creates it if needed.
+    ///
+    /// # Errors
+    /// [`Failure::Usage`] if it resolves to a path in a log directory; [`Failure::Output`] if it already
+    /// contains one of the files or cannot be created.
+    pub(crate) fn prepare(dir: &Path, inputs: &[PathBuf]) -> Result<Self, Failure> {
+        let directory = resolve(dir).map_err(failed(dir))?;
+        // The load reports missing inputs.
+        let inputs: Vec<PathBuf> = inputs.iter().filter_map(|input| fs::canonicalize(input).ok()).collect();
+        check_outside_log_directories(dir, &directory, &inputs)?;
+        for name in [HTML, PROFILE, HISTOGRAMS] {
+            let path = directory.join(name);
+            // A link counts, wherever it leads.
+            if fs::symlink_metadata(&path).is_ok() {
+                return Err(failed(&dir.join(name))(io::ErrorKind::AlreadyExists.into()));
+            }
+        }
+        let is_new = match fs::create_dir(&directory) {
+            Ok(()) => true,
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists && directory.is_dir() => false,
+            Err(e) => return Err(failed(dir)(e)),
+        };
+        Ok(Self { shown: dir.to_path_buf(), directory, is_new, created: Vec::new() })
+    }
+
+    /// Writes the files and returns their paths. Never overwrites a file, and removes partial output on failure.
+    pub(crate) fn write(mut self, profile: &Profile) -> Result<Vec<PathBuf>, Failure> {
+        self.file(HTML, |out| out.write_all(html::render(profile)?.as_bytes()))?;
+        self.file(PROFILE, |out| write_line(out, profile))?;
+        let reports = profile.sections.iter().filter_map(|section| section.report.as_ref());
+        let runs: Vec<_> = reports.map(|report| (report.coordinator, &report.runs[..])).collect();
+        if !runs.is_empty() {
+            self.file(HISTOGRAMS, |out| histograms::write(out, &runs))?;
+        }
+        self.is_new = false;
+        Ok(self.created.drain(..).map(|name| self.shown.join(name)).collect())
+    }
+
+    fn file(
+        &mut self,
+        name: &'static str,
+        fill: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<(), Failure> {
+        let path = self.directory.join(name);
+        let failed = failed(&self.shown.join(name));
+        let mut out = BufWriter::new(File::create_new(path).map_err(&failed)?);
+        self.created.push(name);
+        fill(&mut out).and_then(|()| out.flush()).map_err(failed)
+    }
+}
+
+impl Drop for Out {
+    fn drop(&mut self) {
+        for name in &self.created {
+            let _ = fs::remove_file(self.directory.join(name));
+        }
+        if self.is_new {
+            // Removes it only while it is empty.
+            let _ = fs::remove_dir(&self.directory);
+        }
+    }
+}
+
+fn failed(path: &Path) -> impl Fn(io::Error) -> Failure + use<> {
+    let to = path.display().to_string();
+    move |source| Failure::Output { to: to.clone(), source }
+}
+
+/// Canonicalizes a path whose last component may not exist.
+fn resolve(dir: &Path) -> io::Result<PathBuf> {
+    match fs::canonicalize(dir) {
+        // A dangling symlink counts as existing.
+        Err(e) if e.kind() == io::ErrorKind::NotFound && fs::symlink_metadata(dir).is_err() => {
+            let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
+            let name = dir.file_name().ok_or(e)?;
+            Ok(fs::canonicalize(parent.unwrap_or(Path::new(".")))?.join(name))
+        }
+        found => found,
+    }
+}

@@ -1,0 +1,174 @@
+//! The profile's data, in its JSON form.
+
+use std::time::Duration;
+
+use redrive::Error;
+use serde::Serialize;
+
+use super::content::Content;
+use super::partition::{Partition, seconds};
+use crate::commands::profile::explanation::analysis::Analysis;
+use crate::commands::profile::statistics::scan::Scan;
+use crate::commands::profile::timing::last::Last;
+use crate::commands::profile::timing::runs::{Run, Spread, spreads};
+use crate::input::coordinator::Coordinator;
+use crate::input::coverage::{Coverage, Reason};
+use crate::input::view::{LoadView, PartitionView};
+use crate::output::json::RefusedJson;
+use crate::output::text::sanitize;
+use crate::process::memory;
+
+/// The results for a log. Figures of partitions are those of the first load.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Report {
+    #[serde(skip)]
+    pub(crate) coordinator: Coordinator,
+    pub(crate) topic: String,
+    /// From `meta.properties` or the mirror.
+    pub(crate) cluster_id: Option<String>,
+    pub(crate) bootstrap_server: Option<String>,
+    /// Threads that worked in the first load.
+    pub(crate) threads: usize,
+    pub(crate) io: &'static str,
+    /// The page cache state before the first load.
+    pub(crate) cache: &'static str,
+    /// The instruction set of the replay loop.
+    pub(crate) cpu: &'static str,
+    /// A broker is running, so the result is not a consistent snapshot.
+    pub(crate) moving: bool,
+    lenient: bool,
+    /// The time until the last map was published.
+    #[serde(rename = "seconds", serialize_with = "seconds")]
+    pub(crate) elapsed: Duration,
+    pub(crate) peak_map_bytes: u64,
+    pub(crate) bytes: u64,
+    /// Bytes of the newest records; `None` where they could not be counted.
+    pub(crate) live_bytes: Option<u64>,
+    pub(crate) superseded_bytes: Option<u64>,
+    pub(crate) records: u64,
+    /// Transactional ids, or the live keys of `__consumer_offsets`.
+    pub(crate) ids: u64,
+    tombstones: u64,
+    pub(crate) partitions_loaded: usize,
+    pub(crate) partitions_refused: usize,
+    /// `None` if nothing was loaded.
+    pub(crate) last: Option<Last>,
+    pub(crate) runs: Vec<Run>,
+    pub(crate) spreads: Vec<Spread>,
+    #[serde(flatten)]
+    pub(crate) content: Content,
+    pub(crate) partitions: Vec<Partition>,
+    refused: Vec<RefusedJson>,
+    coverage: Vec<Coverage>,
+    #[serde(flatten)]
+    pub(crate) analysis: Analysis,
+    /// Whether every record was loaded and scanned.
+    #[serde(skip)]
+    pub(crate) is_complete: bool,
+    /// Whether redrive's own memory limit is the only reason why the report is incomplete.
+    #[serde(skip)]
+    pub(crate) lacks_memory: bool,
+    /// The first partition that redrive can read but Kafka cannot load, and why.
+    #[serde(skip)]
+    pub(crate) load_failure: Option<(i32, String)>,
+    /// The command that finds the remedy for a partition that cannot be loaded.
+    #[serde(skip)]
+    pub(crate) verify_command: String,
+    /// The errors of refused partitions and failed scans.
+    #[serde(skip)]
+    pub(crate) errors: Vec<String>,
+}
+
+impl Report {
+    /// Builds the report from the first load and the scan of each loaded partition, in the same order.
+    pub(crate) fn new(
+        coordinator: Coordinator,
+        loaded: &LoadView<'_>,
+        analysis: Analysis,
+        content: Content,
+        scans: Vec<Scan>,
+    ) -> Self {
+        let refusals =
+            loaded.partitions.iter().filter_map(|outcome| outcome.result.err().map(ToString::to_string));
+        let errors: Vec<_> = refusals.chain(scans.iter().filter_map(|scan| scan.error.clone())).collect();
+        let is_damaged = |outcome: &PartitionView<'_>| match outcome.result {
+            Ok(stats) => stats.skipped.any(),
+            Err(Error::Memory { .. }) => false,
+            Err(error) => !memory::is_cause_in(&error.to_string()),
+        };
+        let has_damage = loaded.partitions.iter().any(is_damaged)
+            || scans.iter().flat_map(|scan| &scan.error).any(|error| !memory::is_cause_in(error));
+        let load_failure =
+            scans.iter().find_map(|scan| Some((scan.partition, scan.commits.load_failure.clone()?)));
+        let partition = |(stats, scan)| Partition::new(coordinator, loaded.topic, stats, scan);
+        let partitions: Vec<_> = loaded.stats().zip(scans).map(partition).collect();
+        // The other gaps hardly change the time of a load.
+        let mut hidden = loaded.coverage().iter().flat_map(Coverage::hidden);
+        let lacks_records =
+            hidden.any(|reason| matches!(reason, Reason::Lost | Reason::Unreadable | Reason::Remote));
+        Self {
+            coordinator,
+            topic: loaded.topic.to_owned(),
+            cluster_id: None,
+            bootstrap_server: None,
+            threads: loaded.threads,
+            io: loaded.io.name(),
+            cache: loaded.cache.name(),
+            cpu: loaded.cpu.name(),
+            moving: loaded.is_moving,
+            lenient: loaded.lenient,
+            elapsed: loaded.elapsed,
+            peak_map_bytes: loaded.peak_map_bytes,
+            bytes: loaded.stats().map(|stats| stats.bytes).sum(),
+            live_bytes: partitions.iter().map(|partition| partition.live_bytes).sum(),
+            superseded_bytes: partitions.iter().map(|partition| partition.superseded_bytes).sum(),
+            records: loaded.stats().map(|stats| stats.records).sum(),
+            ids: partitions.iter().map(|partition| partition.ids as u64).sum(),
+            tombstones: loaded.stats().map(|stats| stats.tombstones).sum(),
+            partitions_loaded: partitions.len(),
+            partitions_refused: loaded.partitions.len() - partitions.len(),
+            last: Last::of(&partitions, loaded.threads),
+            runs: Vec::new(),
+            spreads: Vec::new(),
+            content,
+            partitions,
+            refused: loaded.refused_json(),
+            coverage: loaded.coverage().to_vec(),
+            analysis,
+            is_complete: !lacks_records && errors.is_empty(),
+            lacks_memory: !errors.is_empty() && !has_damage,
+            load_failure,
+            verify_command: String::new(),
+            errors,
+        }
+    }
+
+    /// Whether the memory limit prevented an estimate, and the part that did fit shows no fault.
+    pub(crate) fn is_inconclusive(&self) -> bool {
+        self.lacks_memory && self.load_failure.is_none() && !self.analysis.kafka.is_heap_exceeded()
+    }
+
+    /// Whether a partition is damaged, or Kafka cannot load it.
+    pub(crate) fn has_fault(&self) -> bool {
+        self.load_failure.is_some() || !self.is_complete && !self.lacks_memory
+    }
+
+    /// What `ids` counts.
+    pub(crate) fn noun(&self) -> &'static str {
+        self.coordinator.choose("id", "key")
+    }
+
+    /// Names the cluster, as far as it is known.
+    pub(crate) fn cluster(&self) -> Option<String> {
+        let id = self.cluster_id.as_deref().map(|id| format!("cluster {}", sanitize(id)));
+        let address = self.bootstrap_server.as_deref().map(|address| format!("at {}", sanitize(address)));
+        id.into_iter().chain(address).reduce(|id, address| format!("{id} {address}"))
+    }
+
+    /// Adds the timings of all loads, including the first.
+    pub(crate) fn set_runs(&mut self, runs: Vec<Run>) {
+        self.spreads = spreads(&runs);
+        self.runs = runs;
+    }
+}

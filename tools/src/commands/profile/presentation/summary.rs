@@ -1,0 +1,123 @@
+//! The whole result of the command, with one verdict on both coordinators.
+
+use serde::{Serialize, Serializer};
+
+use super::report::Report;
+use super::verdict::{Section, Verdict, length, time};
+use crate::commands::profile::explanation::broker_log::{BrokerLog, longest};
+use crate::input::coordinator::Coordinator;
+use crate::output::html::Tone;
+
+#[derive(Debug)]
+pub(crate) struct Profile {
+    pub(crate) verdict: Verdict,
+    /// The part of the verdict's detail that is not in a section, for the outputs that show those too.
+    pub(crate) lead: String,
+    /// One or two, with the transaction coordinator first.
+    pub(crate) sections: Vec<Section>,
+}
+
+/// The content of `profile.json`. The transaction coordinator's fields are at the top level.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Document<'a> {
+    verdict: &'a Verdict,
+    #[serde(flatten)]
+    report: Option<&'a Report>,
+    #[serde(flatten)]
+    log: &'a BrokerLog,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    consumer_offsets: Option<&'a Section>,
+}
+
+impl Serialize for Profile {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let [transactions, consumer_offsets] =
+            Coordinator::ALL.map(|of| self.sections.iter().find(|section| section.coordinator == of));
+        let (report, empty) =
+            (transactions.and_then(|section| section.report.as_ref()), BrokerLog::default());
+        let log = transactions.map_or(&empty, |section| &section.log);
+        Document { verdict: &self.verdict, report, log, consumer_offsets }.serialize(serializer)
+    }
+}
+
+impl Profile {
+    /// `sections` must not be empty. With `names_other_log`, a single one says which log was not found.
+    pub(crate) fn new(sections: Vec<Section>, names_other_log: bool) -> Self {
+        if let [first, second] = &sections[..] {
+            let (verdict, lead) = combine([first, second]);
+            return Self { verdict, lead, sections };
+        }
+        let mut verdict = sections[0].verdict.clone();
+        if names_other_log {
+            let other = sections[0].coordinator.choose(Coordinator::Group, Coordinator::Transaction);
+            verdict.detail += &format!(
+                " The {} coordinator is not covered: the input has no {}.",
+                other.name(),
+                other.topic()
+            );
+        }
+        Self { lead: verdict.detail.clone(), verdict, sections }
+    }
+
+    /// The section whose first cause is shown: a failing load, then the worst verdict, then one that has a cause, then the longer window.
+    pub(crate) fn main_section(&self) -> &Section {
+        let rank = |section: &Section| {
+            let has_cause =
+                section.report.as_ref().is_some_and(|report| !report.analysis.findings.is_empty());
+            (section.has_fault, section.verdict.is_bad(), has_cause)
+        };
+        let worst =
+            self.sections.iter().max_by(|a, b| rank(a).cmp(&rank(b)).then(a.seconds.total_cmp(&b.seconds)));
+        worst.unwrap_or(&self.sections[0])
+    }
+}
+
+fn combine(sections: [&Section; 2]) -> (Verdict, String) {
+    let [first, second] = sections;
+    let [longer, shorter] = if second.seconds > first.seconds { [second, first] } else { sections };
+    let comparison = format!(
+        "{} has the longer load window: {}, against {} for {}",
+        longer.coordinator.topic(),
+        window(longer),
+        window(shorter),
+        shorter.coordinator.topic()
+    );
+    let level = match () {
+        () if sections.iter().any(|section| section.verdict.is_bad()) => Tone::Bad,
+        () if sections.iter().all(|section| section.verdict.level == Tone::Good) => Tone::Good,
+        () => Tone::Warning,
+    };
+    // A failure matters more than the comparison.
+    let faulty = [longer, shorter].into_iter().find(|section| section.has_fault);
+    let exceeded = faulty.or([longer, shorter].into_iter().find(|section| section.verdict.is_bad()));
+    let (headline, comparison) = match exceeded.or(sections.into_iter().find(|section| section.is_open_ended))
+    {
+        Some(bad) => {
+            (bad.verdict.headline.clone(), (!shorter.is_open_ended).then(|| format!("{comparison}.")))
+        }
+        None => (comparison, None),
+    };
+    let details =
+        sections.map(|section| format!("{}: {}", section.coordinator.topic(), section.verdict.detail));
+    let lead: Vec<_> = comparison.into_iter().collect();
+    let verdict = Verdict {
+        level,
+        headline,
+        detail: [&lead[..], &details].concat().join(" "),
+        max_window_exceeded: sections.iter().any(|section| section.verdict.max_window_exceeded),
+        longer_window: (!shorter.is_open_ended).then_some(longer.coordinator),
+        ..first.verdict.clone()
+    };
+    (verdict, lead.join(" "))
+}
+
+fn window(section: &Section) -> String {
+    match (&section.report, longest(&section.log.windows, 1).pop()) {
+        (Some(_), _) if section.seconds.is_infinite() => "a load that runs out of heap".to_owned(),
+        (Some(report), _) if !report.is_complete => format!("over {}", time(section.seconds)),
+        (Some(_), _) => format!("about {}", time(section.seconds)),
+        (None, Some(window)) => format!("{} observed", length(window)),
+        (None, None) => "no known load".to_owned(),
+    }
+}

@@ -1,0 +1,408 @@
+//! The verdict on one coordinator, and the wording that its text and HTML forms share.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::content::{AbandonedGroups, Content};
+use super::report::Report;
+use crate::commands::profile::explanation::analysis::is_long;
+use crate::commands::profile::explanation::broker_log::{
+    BrokerLog, FAILURE, GROUP_FAILURES, Lockout, Size, Window, longest,
+};
+use crate::commands::profile::explanation::diagnosis::Finding;
+use crate::commands::profile::explanation::estimate::{BrokerEstimate, Time, broker_name};
+use crate::commands::profile::statistics::commits::{BusyGroup, OpenCommit};
+use crate::commands::profile::statistics::groups::Group;
+use crate::input::coordinator::Coordinator;
+use crate::output::console::Style;
+use crate::output::html::Tone;
+use crate::output::text::{count, counted, cut, duration, size};
+
+/// The maximum number of rows in a ranking. The JSON output has more.
+pub(crate) const ROWS_MAX: usize = 10;
+
+/// The results for one coordinator.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Section {
+    #[serde(skip)]
+    pub(crate) coordinator: Coordinator,
+    /// The estimated window, or else the longest observed one.
+    #[serde(skip)]
+    pub(crate) seconds: f64,
+    /// Whether a load failed, or its log or its end is missing, so that the window may be any longer.
+    #[serde(skip)]
+    pub(crate) is_open_ended: bool,
+    /// Whether the window is open-ended only because of redrive's own memory limit.
+    #[serde(skip)]
+    pub(crate) is_inconclusive: bool,
+    /// Whether a partition is damaged or cannot be loaded, or the broker log ends with a group coordinator's failed load.
+    #[serde(skip)]
+    pub(crate) has_fault: bool,
+    pub(crate) verdict: Verdict,
+    /// `None` if only broker logs were given.
+    #[serde(flatten)]
+    pub(crate) report: Option<Report>,
+    #[serde(flatten)]
+    pub(crate) log: BrokerLog,
+}
+
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Verdict {
+    pub(crate) level: Tone,
+    pub(crate) headline: String,
+    pub(crate) detail: String,
+    pub(crate) max_window_exceeded: bool,
+    /// The topic with the longer window, if there are two and that is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) longer_window: Option<Coordinator>,
+    /// Whether gaps in the broker log leave it open if `--max-window` is met.
+    #[serde(skip)]
+    pub(crate) is_undecided: bool,
+    /// The sentences of `detail` about faults in the broker log.
+    #[serde(skip)]
+    pub(crate) log_warnings: Vec<String>,
+}
+
+impl Verdict {
+    /// Whether the command exits with 1.
+    pub(crate) fn is_bad(&self) -> bool {
+        self.level == Tone::Bad
+    }
+
+    pub(crate) fn style(&self) -> Style {
+        match self.level {
+            Tone::Good => Style::Good,
+            Tone::Warning => Style::Warning,
+            Tone::Bad => Style::Bad,
+        }
+    }
+}
+
+impl Section {
+    pub(crate) fn new(
+        coordinator: Coordinator,
+        report: Option<Report>,
+        log: BrokerLog,
+        max_window: Option<Duration>,
+    ) -> Self {
+        let (seconds, mut level, mut headline, detail) = match &report {
+            Some(report) => estimated(report),
+            None => observed(coordinator, &log.windows, max_window),
+        };
+        let (failed, lockout) = match coordinator {
+            Coordinator::Transaction => (failed(&log.windows), None),
+            Coordinator::Group => (None, Lockout::longest(&log.windows)),
+        };
+        // A load also fails when the heap runs out, and then the cure is a smaller log.
+        let lacks_heap = report.as_ref().is_some_and(|report| report.analysis.kafka.is_heap_exceeded());
+        let is_locked_out = lockout.as_ref().is_some_and(|lockout| lockout.seconds.is_none());
+        let has_fault = report.as_ref().is_some_and(Report::has_fault) || is_locked_out && !lacks_heap;
+        // A failed load makes the window last until a later load.
+        let is_too_long =
+            |lockout: &Lockout| lockout.seconds.is_none_or(|seconds| is_over(seconds, max_window));
+        let (lasting, failed) = match &lockout {
+            Some(lockout) if is_too_long(lockout) => (Some(lockout.describe()), None),
+            Some(lockout) => (None, Some(lockout.describe())),
+            None => (None, failed),
+        };
+        if let Some(Lockout { partition, broker, .. }) =
+            lockout.filter(|it| it.seconds.is_none() && level != Tone::Bad)
+        {
+            headline = format!(
+                "Partition {partition} of {} failed to load on {}",
+                coordinator.topic(),
+                broker_name(broker)
+            );
+        }
+        let gaps: Vec<_> =
+            [lasting, unfinished(&log.windows), unparsed(&log)].into_iter().flatten().collect();
+        let is_open_ended = level == Tone::Bad || !gaps.is_empty();
+        let is_inconclusive = gaps.is_empty() && report.as_ref().is_some_and(Report::is_inconclusive);
+        let past = longest(&log.windows, 1).pop().filter(|_| report.is_some());
+        let was_long = past.is_some_and(|window| is_long(window.seconds, max_window));
+        let past = past.map(|window| format!("The longest window in the broker log was {}.", length(window)));
+        // With a report, this is its first cause.
+        let dead_cleaner = (report.is_none() && log.cleaner.is_dead).then(|| {
+            "A log cleaner thread has died, so the log grows until that broker restarts.".to_owned()
+        });
+        if level == Tone::Good && (was_long || failed.is_some() || dead_cleaner.is_some() || !gaps.is_empty())
+        {
+            level = Tone::Warning;
+        }
+        let max_window_exceeded = is_over(seconds, max_window);
+        let is_undecided = max_window.is_some() && !gaps.is_empty();
+        let limit = max_window.map(duration).and_then(|max| match () {
+            () if max_window_exceeded => Some(format!("This exceeds --max-window ({max}).")),
+            () if is_undecided => Some(format!("--max-window ({max}) cannot be confirmed.")),
+            () => (level != Tone::Bad).then(|| format!("This is within --max-window ({max}).")),
+        });
+        if max_window_exceeded || is_undecided {
+            level = Tone::Bad;
+        }
+        let no_loads =
+            (log.is_given && log.windows.is_empty()).then(|| "The broker log shows no load.".to_owned());
+        if level == Tone::Good && no_loads.is_some() {
+            level = Tone::Warning;
+        }
+        let log_warnings = gaps.iter().chain(&failed).cloned().collect();
+        let healthy = (level == Tone::Good && report.is_some()).then(|| "The log is healthy.".to_owned());
+        let sentences = limit
+            .into_iter()
+            .chain(gaps)
+            .chain([healthy, dead_cleaner, detail, past, failed, no_loads].into_iter().flatten());
+        let detail = sentences.collect::<Vec<_>>().join(" ");
+        Self {
+            coordinator,
+            is_open_ended,
+            is_inconclusive,
+            has_fault,
+            seconds,
+            verdict: Verdict {
+                level,
+                headline,
+                detail,
+                max_window_exceeded,
+                longer_window: None,
+                is_undecided,
+                log_warnings,
+            },
+            report,
+            log,
+        }
+    }
+}
+
+fn is_over(seconds: f64, max_window: Option<Duration>) -> bool {
+    max_window.is_some_and(|max| seconds > max.as_secs_f64())
+}
+
+fn failed(windows: &[Window]) -> Option<String> {
+    let failed =
+        windows.iter().flat_map(|window| &window.partitions).filter(|load| load.failed).count() as u64;
+    (failed > 0).then(|| {
+        format!("In the broker log, {} failed: search it for \"{FAILURE}\".", counted(failed, "load"))
+    })
+}
+
+/// The words after "window" in a headline.
+fn subject(of: Coordinator) -> &'static str {
+    of.choose("", " for __consumer_offsets")
+}
+
+impl Lockout {
+    fn describe(&self) -> String {
+        let [newer, older] = GROUP_FAILURES;
+        let end = match self.seconds {
+            Some(seconds) => format!("until a load succeeded {} later", time(seconds)),
+            None => "until a load succeeds; redrive offsets can export their offsets".to_owned(),
+        };
+        format!(
+            "In the broker log, partition {} failed to load on {}: search it for \"{newer}\" or \"{older}\". That locks its \
+             groups out (4.x) or serves them without offsets (3.x), {end}.",
+            self.partition,
+            broker_name(self.broker),
+        )
+    }
+}
+
+fn unfinished(windows: &[Window]) -> Option<String> {
+    let last = windows.iter().rfind(|window| window.unfinished().next().is_some())?;
+    Some(format!(
+        "{} had not finished, as far as the log shows, most recently on {} (partition {}, {}). Check that broker, or add \
+         the missing log files.",
+        counted(windows.iter().flat_map(Window::unfinished).count() as u64, "load"),
+        broker_name(last.broker),
+        last.unfinished().next()?.partition,
+        last.start.as_deref().unwrap_or("at an unknown time"),
+    ))
+}
+
+pub(crate) fn unparsed(log: &BrokerLog) -> Option<String> {
+    let (lines, first) = (counted(log.unparsed_lines, "line"), log.first_unparsed_line.as_ref()?);
+    Some(format!(
+        "{lines} about a load could not be parsed, first at {first}; pass the log as the broker wrote it."
+    ))
+}
+
+/// The length of an observed window.
+pub(crate) fn length(window: &Window) -> String {
+    let bound = if window.unfinished().next().is_some() { "at least " } else { "" };
+    format!("{bound}{}", time(window.seconds))
+}
+
+/// Returns the window in seconds, the level, the headline and the detail.
+fn estimated(report: &Report) -> (f64, Tone, String, Option<String>) {
+    let (analysis, window) = (&report.analysis, report.analysis.kafka.window);
+    let (of, noun) = (report.coordinator, report.noun());
+    let log = of.choose("this log", of.topic());
+    if analysis.kafka.is_heap_exceeded() {
+        let detail = format!(
+            "The {noun}s need about {}. A broker that runs out of heap can go on to serve with {noun}s missing.",
+            analysis.kafka.heap()
+        );
+        return (
+            f64::INFINITY,
+            Tone::Bad,
+            format!("Kafka would run out of heap while loading {log}"),
+            Some(detail),
+        );
+    }
+    if let Some((partition, failure)) = &report.load_failure {
+        let detail = format!("In that partition, {failure}. Run redrive verify for the remedy.");
+        return (window.seconds, Tone::Bad, format!("Kafka 4.x cannot load {log}-{partition}"), Some(detail));
+    }
+    if report.lacks_memory {
+        let headline = format!("The estimate is incomplete, because redrive needs more --memory for {log}");
+        let detail =
+            "What did not fit was not checked. Raise --memory, or run redrive where more memory is free.";
+        return (window.seconds, Tone::Bad, headline, Some(detail.to_owned()));
+    }
+    if !report.is_complete {
+        let detail = format!(
+            "The readable part takes Kafka about {}. Run redrive verify before you restart the broker.",
+            time(window.seconds)
+        );
+        let headline = format!(
+            "The estimate is incomplete, because part of {} could not be read",
+            of.choose("the log", log)
+        );
+        return (window.seconds, Tone::Bad, headline, Some(detail));
+    }
+    let detail = match analysis.findings.first() {
+        Some(main) => Some(format!("{}. Fixing that {}.", main.title, saving(main))),
+        None if analysis.is_long => {
+            Some("No single cause stands out. More brokers would each load fewer partitions.".to_owned())
+        }
+        None if report.records == 0 => Some(format!(
+            "The log is empty. If the cluster uses {}, check the input.",
+            of.choose("transactions", "consumer groups")
+        )),
+        None => None,
+    };
+    let level = if detail.is_some() { Tone::Warning } else { Tone::Good };
+    let headline =
+        format!("Kafka's load window{} is about {} ({})", subject(of), time(window.seconds), range(window));
+    (window.seconds, level, headline, detail)
+}
+
+fn observed(
+    of: Coordinator,
+    windows: &[Window],
+    max_window: Option<Duration>,
+) -> (f64, Tone, String, Option<String>) {
+    let (seconds, length) =
+        longest(windows, 1).pop().map(|window| (window.seconds, length(window))).unwrap_or_default();
+    let detail = format!(
+        "The broker log shows {}. Add a log directory or --bootstrap-server for an estimate and its causes.",
+        counted(windows.len() as u64, "window")
+    );
+    let level = if is_long(seconds, max_window) { Tone::Warning } else { Tone::Good };
+    let headline = match windows.is_empty() {
+        true => format!("No load of {} was found", of.topic()),
+        false => format!("Kafka's longest load window{} was {length}", subject(of)),
+    };
+    (seconds, level, headline, Some(detail))
+}
+
+/// The assumptions of an estimate, as sentences.
+pub(crate) fn assumptions(report: &Report) -> Vec<String> {
+    let estimate = &report.analysis.kafka;
+    let leaders = match estimate.leaders_known {
+        true => "Each broker is assumed to load the partitions that it led when the log was mirrored.",
+        false => {
+            "Each broker is assumed to lead all its replicas, the worst case; select fewer with --partition."
+        }
+    };
+    let hardware = match &estimate.calibration {
+        Some(calibration) => &calibration.note,
+        None => "The model assumes a warm page cache; calibrate it to your hardware with --broker-log.",
+    };
+    let heap = "The heap is assumed to be large enough; check that with --broker-heap.";
+    let version = match &report.content {
+        Content::Offsets(offsets) => Some(format!(
+            "The model is that of Kafka {}; choose it with --kafka-version.",
+            offsets.kafka_version
+        )),
+        Content::Transactions(_) => None,
+    };
+    let sentences =
+        [leaders, hardware].into_iter().chain(estimate.broker_heap_bytes.is_none().then_some(heap));
+    sentences.map(str::to_owned).chain(version).collect()
+}
+
+pub(crate) fn time(seconds: f64) -> String {
+    duration(Duration::from_micros((seconds * 1e6).round() as u64))
+}
+
+pub(crate) fn range(estimate: Time) -> String {
+    format!("{} to {}", time(estimate.low_seconds), time(estimate.high_seconds))
+}
+
+pub(crate) fn saving(finding: &Finding) -> String {
+    format!(
+        "saves {}{}",
+        if finding.saving_seconds < 0.001 { "" } else { "about " },
+        time(finding.saving_seconds)
+    )
+}
+
+/// The time at which an action takes effect, and the window from then on.
+pub(crate) fn effect(finding: &Finding) -> String {
+    format!("{} The window is then about {}.", finding.action.takes_effect, time(finding.predicted_seconds))
+}
+
+pub(crate) fn node(broker: Option<i32>) -> String {
+    broker.map_or_else(|| "unknown".to_owned(), |id| id.to_string())
+}
+
+/// Broker, window, range, partitions, ids and live heap.
+pub(crate) fn broker_row(estimate: &BrokerEstimate) -> [String; 6] {
+    let &BrokerEstimate { broker, window, ids, heap_bytes, .. } = estimate;
+    let partitions = count(estimate.partitions.len() as u64);
+    [node(broker), time(window.seconds), range(window), partitions, count(ids), size(heap_bytes)]
+}
+
+/// Start, broker, window, partitions, ids or records, and slowest partition.
+pub(crate) fn window_row(window: &Window) -> [String; 6] {
+    let slowest = window.partitions.iter().max_by(|a, b| a.seconds.total_cmp(&b.seconds));
+    [
+        window.start.clone().unwrap_or_else(|| "undated".to_owned()),
+        node(window.broker),
+        length(window),
+        count(window.partitions.len() as u64),
+        match window.size {
+            Size::Ids(n) | Size::Records(Some(n)) => count(n),
+            Size::Records(None) => "unknown".to_owned(),
+        },
+        slowest.map(|load| format!("{} ({})", load.partition, time(load.seconds))).unwrap_or_default(),
+    ]
+}
+
+/// Pattern, ids, records and live bytes.
+pub(crate) fn group_row(group: &Group) -> [String; 4] {
+    [cut(&group.pattern, 60), count(group.ids), count(group.records), size(group.live_bytes)]
+}
+
+/// Group, partition, commits, offsets and interval.
+pub(crate) fn busy_row(busy: &BusyGroup) -> [String; 5] {
+    let interval = busy.interval_ms.map(|ms| time(ms / 1e3)).unwrap_or_default();
+    [cut(&busy.group, 60), busy.partition.to_string(), count(busy.commits), count(busy.offsets), interval]
+}
+
+/// Pattern, groups, keys and live bytes.
+pub(crate) fn abandoned_row(of: &AbandonedGroups) -> [String; 4] {
+    [cut(&of.pattern, 60), count(of.groups), count(of.keys), size(of.live_bytes)]
+}
+
+/// Producer id, partition, first offset and age.
+pub(crate) fn open_row(open: &OpenCommit) -> [String; 4] {
+    [
+        open.producer_id.to_string(),
+        open.partition.to_string(),
+        open.first_offset.to_string(),
+        time(open.age_ms as f64 / 1e3),
+    ]
+}

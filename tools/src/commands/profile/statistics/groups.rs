@@ -1,0 +1,187 @@
+//! Groups transactional ids by the pattern of their names, to find the application that owns them.
+
+use hashbrown::HashMap;
+use redrive::internals::ColdSort;
+use serde::Serialize;
+
+use super::pattern::{ID_BYTES_MAX, write_pattern};
+use super::templates::Templates;
+use crate::load_model::Work;
+
+/// The number of patterns per partition. Further ids go to the group [`OTHER`].
+const GROUPS_MAX: usize = 4096;
+const OTHER: &[u8] = b"(other patterns)";
+
+/// The live ids that share a pattern.
+#[derive(Clone, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Group {
+    pub(crate) pattern: String,
+    pub(crate) example: String,
+    /// Whether a record of the example lists a topic.
+    #[serde(skip)]
+    pub(crate) example_has_topics: bool,
+    /// The first id whose superseded records list a topic. It is the example if no live record does.
+    #[serde(skip)]
+    pub(crate) completed_example: Option<Box<[u8]>>,
+    pub(crate) ids: u64,
+    /// All records of these ids.
+    pub(crate) records: u64,
+    pub(crate) live_bytes: u64,
+    /// The latest records of the ids without an open transaction.
+    #[serde(skip)]
+    pub(crate) idle: Work,
+}
+
+impl Group {
+    /// Takes an id with a record that lists a topic as the example, unless there already is one.
+    #[inline]
+    pub(crate) fn offer_example(&mut self, id: &[u8]) {
+        if !self.example_has_topics && id.len() <= ID_BYTES_MAX {
+            self.example = String::from_utf8_lossy(id).into_owned();
+            self.example_has_topics = true;
+        }
+    }
+
+    /// Remembers an id with a completed transaction and superseded records. The record before a completed transaction's
+    /// is its decision, which lists the topics.
+    pub(crate) fn offer_completed(&mut self, id: &[u8]) {
+        if self.completed_example.is_none() && id.len() <= ID_BYTES_MAX {
+            self.completed_example = Some(id.into());
+        }
+    }
+}
+
+/// The groups of one partition.
+#[derive(Debug, Default)]
+pub(crate) struct Groups {
+    pub(crate) all: Vec<Group>,
+    indexes: HashMap<Box<[u8]>, u16>,
+    templates: Templates,
+    pattern: Vec<u8>,
+}
+
+impl Groups {
+    /// Returns the index of an id's group, which is created if needed.
+    #[inline(always)]
+    pub(crate) fn index(&mut self, id: &[u8]) -> u16 {
+        self.templates.find(id).unwrap_or_else(|| self.index_and_learn(id))
+    }
+
+    /// Gives the groups whose live records list no topic their completed example. Frees the templates, which can take
+    /// 2 MiB for each partition.
+    pub(crate) fn finish(&mut self) {
+        self.templates = Templates::default();
+        for group in &mut self.all {
+            if let Some(id) = group.completed_example.take() {
+                group.offer_example(&id);
+            }
+        }
+    }
+
+    #[inline(never)]
+    fn index_and_learn(&mut self, id: &[u8]) -> u16 {
+        // A pattern keeps its index, also that of `OTHER`, so a template never becomes wrong.
+        let index = self.index_by_pattern(id);
+        self.templates.learn(id, index);
+        index
+    }
+
+    fn index_by_pattern(&mut self, id: &[u8]) -> u16 {
+        write_pattern(id, &mut self.pattern, |_| {});
+        let fallback = if self.all.len() < GROUPS_MAX { &self.pattern[..] } else { OTHER };
+        if let Some(index) = self.indexes.get(&self.pattern[..]).or_else(|| self.indexes.get(fallback)) {
+            return *index;
+        }
+        let [pattern, example] = [fallback, &id[..id.len().min(ID_BYTES_MAX)]]
+            .map(|text| String::from_utf8_lossy(text).into_owned());
+        let index = self.all.len() as u16;
+        self.indexes.insert(fallback.into(), index);
+        self.all.push(Group { pattern, example, ..Group::default() });
+        index
+    }
+}
+
+/// Merges the groups of several partitions, and sorts them by descending number of ids.
+pub(crate) fn merge<'a>(groups: impl Iterator<Item = &'a Group>) -> Vec<Group> {
+    let mut merged = HashMap::<&str, Group>::new();
+    for group in groups {
+        let add = |sum: &mut Group| {
+            sum.ids += group.ids;
+            sum.records += group.records;
+            sum.live_bytes += group.live_bytes;
+            sum.idle += group.idle;
+            if group.example_has_topics {
+                sum.offer_example(group.example.as_bytes());
+            }
+        };
+        merged.entry(&group.pattern).and_modify(add).or_insert_with(|| group.clone());
+    }
+    let mut merged: Vec<_> = merged.into_values().collect();
+    merged.cold_sort_by(|a, b| b.ids.cmp(&a.ids).then_with(|| a.pattern.cmp(&b.pattern)));
+    merged
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn templates_give_every_id_the_group_of_its_pattern() {
+        const SAMPLES: [&str; 8] = [
+            "kafka-sink-12-90817",
+            "scoring-abcdefab-1f2e-beef-9a0b-0123456789ab-3",
+            "billing-7d9f8b6c5-xkqpz",
+            "k8s.s3.producer42",
+            "a1-face-1a2-cafe",
+            "0123456789abcdef",
+            "注文-7",
+            "7",
+        ];
+        let mut fast = Groups::default();
+        let mut simple = Groups::default();
+        let mut hits = 0;
+        for sample in SAMPLES.map(str::as_bytes) {
+            for at in 0..sample.len() {
+                for byte in 0..=u8::MAX {
+                    // Each changed id meets only the template of its sample.
+                    fast.templates = Templates::default();
+                    assert_eq!(fast.index(sample), simple.index_by_pattern(sample));
+                    let mut id = sample.to_vec();
+                    id[at] = byte;
+                    hits += usize::from(fast.templates.find(&id).is_some());
+                    assert_eq!(fast.index(&id), simple.index_by_pattern(&id), "{id:?}");
+                }
+            }
+            fast = Groups::default();
+            simple = Groups::default();
+        }
+        assert!(hits > 1000, "{hits}");
+    }
+
+    #[test]
+    fn an_id_after_a_run_of_another_pattern_gets_its_own_group() {
+        let mut fast = Groups::default();
+        let mut simple = Groups::default();
+        for run in 1..20 {
+            // The last two have the same hash.
+            for name in ["sink", "slab", "sled"] {
+                for number in 0..run {
+                    let id = format!("{name}-{number:02}").into_bytes();
+                    assert_eq!(fast.index(&id), simple.index_by_pattern(&id), "{name} {run} {number}");
+                }
+            }
+        }
+        assert_eq!(fast.all.len(), 3);
+    }
+
+    #[test]
+    fn the_number_of_groups_is_bounded() {
+        let mut groups = Groups::default();
+        for number in 0..5000 {
+            groups.index(&number.to_string().bytes().map(|digit| digit - b'0' + b'm').collect::<Vec<_>>());
+        }
+        assert_eq!((groups.all.len(), groups.index(b"m")), (GROUPS_MAX + 1, 0));
+        assert_eq!(groups.all[GROUPS_MAX].pattern.as_bytes(), OTHER);
+    }
+}

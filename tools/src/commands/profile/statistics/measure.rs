@@ -1,0 +1,240 @@
+//! Loads and analyses one log, then times further loads.
+
+use std::cell::Cell;
+use std::num::NonZero;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use redrive::inspect::Assignments;
+use redrive::io::FileSystem;
+use redrive::log_dir::{LogDir, PinnedLog};
+use redrive::replay::Checkpoints;
+
+use super::latest::Context;
+use super::scan::{Scan, Scanner};
+use crate::cluster::{Client, ClusterFlags};
+use crate::commands::mirror;
+use crate::commands::profile::args::{ProfileArgs, ProfileFlags};
+use crate::commands::profile::explanation::advice::{Advisor, SEGMENT_BYTES, SEGMENT_MS};
+use crate::commands::profile::explanation::analysis::{Analysis, Cluster};
+use crate::commands::profile::explanation::broker_log::BrokerLog;
+use crate::commands::profile::explanation::settings::Settings;
+use crate::commands::profile::presentation::content::Content;
+use crate::commands::profile::presentation::report::Report;
+use crate::commands::profile::timing::runs::{Run, RunKind, more_runs};
+use crate::failure::Failure;
+use crate::input::clock::Clock;
+use crate::input::coordinator::Coordinator;
+use crate::input::load::{LoadArgs, RUNNING_BROKER, warn_about_partitions};
+use crate::input::manifest::Manifest;
+use crate::input::view::LoadView;
+use crate::load_model::Loader;
+use crate::output::console::{Console, Style};
+use crate::output::shell::CommandLine;
+use crate::output::text::now_ms;
+use crate::process::memory;
+
+/// The default of `transactional.id.expiration.ms`.
+const ID_EXPIRATION: Duration = Duration::from_secs(7 * 86_400);
+/// The default of `transaction.max.timeout.ms`.
+const TRANSACTION_TIMEOUT_MS_MAX: u64 = 900_000;
+/// Above this size, repeated loads would dominate the command's time.
+const REPEATED_BYTES_MAX: u64 = 256_000_000;
+
+/// The level of 4.0-IV0.
+const KAFKA_4_METADATA_VERSION: i16 = 22;
+/// A smaller difference between two models changes no decision.
+const CLEARLY_SLOWER_SECONDS: f64 = 1.0;
+
+/// The directories to profile.
+pub(crate) struct Input<'a> {
+    pub(crate) directories: &'a [PathBuf],
+    /// The cluster, if they are its temporary mirror.
+    pub(crate) client: Option<&'a Client>,
+    pub(crate) args: &'a ProfileArgs,
+    pub(crate) flags: &'a ProfileFlags,
+    /// Both logs are in the same directories, so a running broker needs only one warning.
+    pub(crate) has_warned_about_broker: Cell<bool>,
+}
+
+impl Input<'_> {
+    /// The coordinators whose topics have a partition here. The load reports a directory that cannot be opened.
+    pub(crate) fn coordinators(&self) -> Vec<Coordinator> {
+        let dirs: Vec<_> =
+            self.directories.iter().flat_map(|path| LogDir::open(Arc::new(FileSystem), path)).collect();
+        let partitions = || dirs.iter().flat_map(LogDir::partitions);
+        let has =
+            |of: &Coordinator| partitions().any(|partition| partition.topic_partition.topic == of.topic());
+        Coordinator::ALL.into_iter().filter(has).collect()
+    }
+
+    pub(crate) fn measure(
+        &self,
+        of: Coordinator,
+        log: &BrokerLog,
+        console: &mut Console,
+    ) -> Result<Report, Failure> {
+        let (&Self { args, flags, .. }, begun_ms) = (self, now_ms());
+        let topic = of.choose(&*args.load.topic, of.topic());
+        let load_args = LoadArgs { topic: topic.to_owned(), ..args.load.clone() };
+        let mut loader = load_args.open(self.directories, &flags.load, console)?;
+        loader.cancel = self.client.map_or(loader.cancel, |client| client.cancel.clone());
+        // Kafka reads every record, so only the later loads may start from a checkpoint.
+        let replay = loader.replay.clone();
+        loader.replay = loader.replay.checkpoints(Checkpoints::Off);
+
+        let dirs = replay.directories()?;
+        let settings = match self.client {
+            Some(client) => Settings::read(client, of, console)?,
+            None => Settings::from_metadata(&dirs, topic),
+        };
+        let leaders = dirs.iter().find_map(|dir| mirror::leaders(dir.root(), of));
+        let (connection, input) = arguments(args, &flags.cluster);
+        let advisor = Advisor {
+            coordinator: of,
+            settings: &settings,
+            connection: &connection,
+            input: &input,
+            has_directories: leaders.is_none(),
+            topic,
+            segment_ms: SEGMENT_MS[0],
+        };
+        let cluster = Cluster {
+            advisor,
+            dirs: &dirs,
+            topic,
+            leaders: leaders.as_ref(),
+            observed: &log.windows,
+            heap: flags.broker_heap,
+            id_expiration: flags.id_expiration.or(settings.id_expiration()).unwrap_or(ID_EXPIRATION),
+            max_window: flags.max_window,
+            cleaner: &log.cleaner,
+            clock: if flags.now.is_none() && self.client.is_some() {
+                Clock::wall()
+            } else {
+                loader.clock(flags.now)?
+            },
+        };
+        let segment_bytes = settings.topic("segment.bytes").map_or(SEGMENT_BYTES, |bytes| bytes as u64);
+        let timeout_ms = settings.broker("transaction.max.timeout.ms").unwrap_or(TRANSACTION_TIMEOUT_MS_MAX);
+        let scanner = |threads| Scanner {
+            context: Context {
+                now_ms: cluster.clock.now_ms,
+                id_expiration: cluster.id_expiration,
+                transaction_timeout_max: Duration::from_millis(timeout_ms),
+                cancel: &loader.cancel,
+            },
+            threads,
+            counter_bytes: memory::share(threads) / 2,
+            limits: flags.load.limit.limits(),
+            mirrored_segment_bytes: leaders.is_some().then_some(segment_bytes),
+        };
+        let report = |view: &LoadView<'_>, scans: Vec<Scan>, model, content| {
+            let report = Report::new(of, view, Analysis::new(&scans, model, &cluster), content, scans);
+            (report, vec![Run::new(RunKind::AsFound, begun_ms, view)])
+        };
+        // Each branch frees its maps before the next load.
+        let (logs, (mut report, mut runs)) = match of {
+            Coordinator::Transaction => {
+                // The scans count the live bytes.
+                let load = loader.run(false, console)?;
+                let view = LoadView::from(&load.loaded);
+                let logs = self.prepare_scan(&view, &replay.directories()?, console)?;
+                let scanning = Instant::now();
+                let scans = scanner(scan_threads(&view)).transactions(&load, &logs)?;
+                let content = Content::transactions(&load.loaded, &scans, scanning.elapsed());
+                (logs, report(&view, scans, Loader::Transaction, content))
+            }
+            Coordinator::Group => {
+                let loaded = loader.run_offsets(console)?;
+                let view = LoadView::from(&loaded);
+                let logs = self.prepare_scan(&view, &replay.directories()?, console)?;
+                let scans = scanner(scan_threads(&view)).offsets(&loaded, &logs)?;
+                let known = flags.kafka_version.or(log.loader).or(settings.group_loader());
+                let model = known.unwrap_or_else(|| infer_group_loader(&scans, &dirs));
+                let content = Content::offsets(model, &scans);
+                (logs, report(&view, scans, model, content))
+            }
+        };
+        for error in report.partitions.iter().filter_map(|partition| partition.ids_error.as_ref()) {
+            let lists = of.choose("ids", "groups");
+            console.say(Style::Bad, format!("the estimate and the lists of {lists} are incomplete: {error}"));
+        }
+        report.verify_command = match leaders {
+            // Only the leader's own files have a remedy.
+            Some(_) => "redrive verify LOG_DIR".to_owned(),
+            None => format!("redrive verify {input}"),
+        };
+        report.bootstrap_server.clone_from(&flags.cluster.bootstrap_server);
+        report.cluster_id = dirs.iter().find_map(|dir| {
+            let mirrored = || Some(Manifest::read(dir.root(), of).ok()??.cluster_id);
+            dir.meta_properties().and_then(|meta| meta.cluster_id.clone()).or_else(mirrored)
+        });
+        let is_brief = flags.has_default_runs && report.bytes > REPEATED_BYTES_MAX;
+        let args = ProfileArgs { runs: if is_brief { args.runs.min(1) } else { args.runs }, ..args.clone() };
+        loader.replay = replay;
+        more_runs(&mut runs, (of, &loader), &args, report.threads > 1 && !is_brief, &logs, console)?;
+        report.set_runs(runs);
+        Ok(report)
+    }
+
+    /// Reports the problems of the first load, and lists its segments again.
+    fn prepare_scan(
+        &self,
+        view: &LoadView<'_>,
+        dirs: &[LogDir],
+        console: &mut Console,
+    ) -> Result<Vec<Option<PinnedLog>>, Failure> {
+        if self.args.cold && view.is_moving {
+            return Err(Failure::Usage(
+                "--cold would evict a running broker's page cache; profile a copy, or omit the option"
+                    .to_owned(),
+            ));
+        }
+        warn_about_partitions(view, console);
+        if view.is_moving && !self.has_warned_about_broker.get() {
+            console.say(Style::Warning, RUNNING_BROKER);
+            self.has_warned_about_broker.set(true);
+        }
+        Ok(view.pin_logs(dirs))
+    }
+}
+
+/// A scan needs up to twice the memory of its partition's map.
+fn scan_threads(view: &LoadView<'_>) -> NonZero<usize> {
+    view.threads_holding(|stats| 2 * stats.map_bytes)
+}
+
+/// Kafka 4.0 has the new loader, but writes the same commits as 3.9.
+fn infer_group_loader(scans: &[Scan], dirs: &[LogDir]) -> Loader {
+    let metadata_version =
+        || dirs.iter().filter_map(|dir| Assignments::read(dir).ok()??.metadata_version()).max();
+    if scans.iter().any(|scan| scan.commits.is_kafka4) || metadata_version() >= Some(KAFKA_4_METADATA_VERSION)
+    {
+        return Loader::Group4;
+    }
+    // Both are possible, and a gate must not pass on the faster one.
+    let seconds = |loader: Loader| scans.iter().map(|scan| loader.seconds(scan.work)).sum::<f64>();
+    if seconds(Loader::Group4) - seconds(Loader::Group3) > CLEARLY_SLOWER_SECONDS {
+        Loader::Group4
+    } else {
+        Loader::Group3
+    }
+}
+
+/// Returns the arguments that name the cluster to Kafka's tools, and those that name the same log to redrive.
+fn arguments(args: &ProfileArgs, cluster: &ClusterFlags) -> (String, String) {
+    let address = cluster.bootstrap_server.as_deref();
+    let empty = CommandLine::new("");
+    let connection = empty.clone().option("--bootstrap-server", address.unwrap_or("HOST:PORT"));
+    let connection =
+        cluster.command_config.iter().fold(connection, |line, path| line.option("--command-config", path));
+    let words = |line: CommandLine| line.to_string().trim_start_matches("redrive").trim_start().to_owned();
+    let connection = words(connection);
+    let input = match address {
+        Some(_) => format!("{connection}{}", cluster.token_placeholder()),
+        None => words(empty.paths(&args.directories)),
+    };
+    (connection, input)
+}

@@ -1,0 +1,116 @@
+//! The pattern of an id: its name without the parts that differ between the ids of one application.
+
+use std::ops::Range;
+
+/// The bytes of an id that determine its pattern.
+pub(crate) const ID_BYTES_MAX: usize = 256;
+
+const WORD: u8 = 1;
+const DIGIT: u8 = 2;
+const NOT_HEX: u8 = 4;
+const VOWEL: u8 = 8;
+
+/// The flags of each byte. A separator has none.
+static CLASSES: [u8; 256] = {
+    let (mut classes, mut byte) = ([0; 256], 0);
+    while byte < 256 {
+        classes[byte] = match (byte as u8).to_ascii_lowercase() {
+            b'0'..=b'9' => WORD | DIGIT,
+            b'a' | b'e' => WORD | VOWEL,
+            b'b'..=b'd' | b'f' => WORD,
+            b'i' | b'o' | b'u' | b'y' | 128.. => WORD | NOT_HEX | VOWEL,
+            other if other.is_ascii_lowercase() => WORD | NOT_HEX,
+            _ => 0,
+        };
+        byte += 1;
+    }
+    classes
+};
+
+/// A part of an id that the pattern leaves out. Other digits in place of its digits give the same pattern.
+pub(crate) struct Variable {
+    pub(crate) range: Range<usize>,
+    /// Whether any hexadecimal digits in its place do.
+    pub(crate) is_any_hex: bool,
+}
+
+/// Replaces each run of numbers, UUIDs and random suffixes with `*`, and visits the replaced parts.
+pub(crate) fn write_pattern(id: &[u8], pattern: &mut Vec<u8>, mut visit: impl FnMut(Variable)) {
+    pattern.clear();
+    let used = &id[..id.len().min(ID_BYTES_MAX)];
+    let mut rest = used;
+    let mut in_run = false;
+    while !rest.is_empty() {
+        let class = |byte: &u8| CLASSES[usize::from(*byte)];
+        let start = rest.iter().take_while(|byte| class(byte) == 0).count();
+        let classes = rest[start..].iter().map(class).take_while(|class| *class != 0);
+        let (end, flags) = classes.fold((start, 0), |(end, flags), class| (end + 1, flags | class));
+        let kept = fixed_len(&rest[start..end], flags, in_run);
+        let is_variable = start + kept < end;
+        if !(in_run && is_variable && kept == 0) {
+            pattern.extend_from_slice(&rest[..start + kept]);
+            pattern.extend(is_variable.then_some(b'*'));
+        }
+        if is_variable {
+            let at = used.len() - rest.len();
+            let is_any_hex = flags & NOT_HEX == 0 && is_long_for_hex(end - start, in_run);
+            visit(Variable { range: at + start + kept..at + end, is_any_hex });
+        }
+        rest = &rest[end..];
+        in_run = is_variable;
+    }
+    if id.len() > ID_BYTES_MAX && !in_run {
+        pattern.push(b'*');
+    }
+}
+
+/// Whether a word of hexadecimal digits is too long to be a name, even if all of them are letters.
+fn is_long_for_hex(len: usize, follows_variable: bool) -> bool {
+    len >= 8 || follows_variable && len >= 4
+}
+
+/// Returns the length of the prefix of a word that is probably the same in all ids of an application.
+fn fixed_len(word: &[u8], flags: u8, follows_variable: bool) -> usize {
+    let has = |flag: u8| flags & flag != 0;
+    let len = word.len();
+    if !has(NOT_HEX) && (has(DIGIT) || is_long_for_hex(len, follows_variable)) {
+        return 0;
+    }
+    // The random suffix of a Kubernetes pod has no vowels.
+    if follows_variable && len >= 5 && !has(VOWEL) {
+        return 0;
+    }
+    // Short words such as "s3" and "v2" are names.
+    if !has(DIGIT) || len <= 2 {
+        return len;
+    }
+    let letters = word.iter().take_while(|byte| !byte.is_ascii_digit()).count();
+    match word[letters..].iter().all(u8::is_ascii_digit) {
+        true => letters,
+        false if len <= 4 => len,
+        false => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variable_parts_become_wildcards() {
+        let mut pattern = Vec::new();
+        for (id, expected) in [
+            ("kafka-sink-12-90817", "kafka-sink-*"),
+            ("scoring-abcdefab-1f2e-beef-9a0b-0123456789ab-3", "scoring-*"),
+            ("us-east-1-orders-0_17", "us-east-*-orders-*"),
+            ("billing-7d9f8b6c5-xkqpz", "billing-*"),
+            ("k8s.s3.producer42", "k8s.s3.producer*"),
+            ("feed:Zk3uQp9x:", "feed:*:"),
+            ("注文-7", "注文-*"),
+            ("", ""),
+        ] {
+            write_pattern(id.as_bytes(), &mut pattern, |_| {});
+            assert_eq!(String::from_utf8_lossy(&pattern), expected);
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! Times further loads by redrive.
+
+pub(super) mod last;
+pub(super) mod runs;
