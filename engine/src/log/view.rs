@@ -1,5 +1,6 @@
 //! Concurrent reads of a log.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::core::{Core, SegmentList};
@@ -115,8 +116,8 @@ impl Log {
         self.view().read(start, bytes_max, up_to, at_least_one)
     }
 
-    /// Finds the first record within `up_to` whose timestamp is at least `timestamp` (ListOffsets). As in Kafka, only
-    /// the first segment with such a timestamp is searched.
+    /// Finds the first record within `up_to` whose timestamp is at least `timestamp` (ListOffsets). Unlike in Kafka
+    /// 4.4, the search continues after a segment whose only such records are below the log start offset (KAFKA-21317).
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::Corrupt`] and [`Error::Unsupported`] if a batch cannot be read.
@@ -129,7 +130,8 @@ impl Log {
         self.view().find_by_timestamp(timestamp, up_to, limits)
     }
 
-    /// Finds the first record with the largest timestamp (ListOffsets −3).
+    /// Finds the first record with the largest timestamp (ListOffsets −3). Unlike in Kafka 4.4, records below the log
+    /// start offset do not count (KAFKA-21425). If one of them has its segment's largest timestamp, that segment is scanned.
     ///
     /// # Errors
     /// Same as [`find_by_timestamp`](Self::find_by_timestamp).
@@ -215,24 +217,26 @@ impl LogView {
         up_to: ReadUpTo,
         limits: &Limits,
     ) -> Result<Option<TimestampedRecord>, Error> {
-        for segment in &self.view.segments {
-            if segment.largest_timestamp()? >= timestamp {
-                let found = segment.find_by_timestamp(timestamp, self.offsets.log_start_offset, limits)?;
-                return Ok(found.filter(|found| found.offset < self.limit(up_to)));
-            }
-        }
-        Ok(None)
+        let found = self.first_record_at_time(timestamp, limits)?;
+        Ok(found.filter(|found| found.offset < self.limit(up_to)))
     }
 
-    /// The first offset with at least this timestamp. Unlike Kafka's search, it continues after a segment whose only such
-    /// records are below the log start offset.
+    /// The first offset with at least this timestamp, whether or not it is visible yet.
     pub(crate) fn first_at_time(&self, timestamp: i64) -> Result<Option<Offset>, Error> {
+        Ok(self.first_record_at_time(timestamp, &self.limits)?.map(|found| found.offset))
+    }
+
+    fn first_record_at_time(
+        &self,
+        timestamp: i64,
+        limits: &Limits,
+    ) -> Result<Option<TimestampedRecord>, Error> {
         let start = self.offsets.log_start_offset;
         for segment in &self.view.segments {
             if segment.largest_timestamp()? >= timestamp
-                && let Some(found) = segment.find_by_timestamp(timestamp, start, &self.limits)?
+                && let Some(found) = segment.find_by_timestamp(timestamp, start, limits)?
             {
-                return Ok(Some(found.offset));
+                return Ok(Some(found));
             }
         }
         Ok(None)
@@ -243,13 +247,46 @@ impl LogView {
     /// # Errors
     /// The same errors as the corresponding method of [`Log`].
     pub fn find_max_timestamp(&self, limits: &Limits) -> Result<Option<TimestampedRecord>, Error> {
+        let start = self.offsets.log_start_offset;
         let mut largest: Option<(i64, &Arc<Segment>)> = None;
         for segment in &self.view.segments {
-            let timestamp = segment.max_timestamp_so_far()?.timestamp;
-            if timestamp >= 0 && largest.is_none_or(|(before, _)| timestamp > before) {
+            let mut timestamp = segment.max_timestamp_so_far()?.timestamp;
+            let is_largest =
+                |timestamp| timestamp >= 0 && largest.is_none_or(|(before, _)| timestamp > before);
+            if is_largest(timestamp) && segment.base_offset() < start {
+                timestamp = max_timestamp_from(segment, timestamp, start, limits)?;
+            }
+            if is_largest(timestamp) {
                 largest = Some((timestamp, segment));
             }
         }
-        largest.map_or(Ok(None), |(_, segment)| segment.find_max_timestamp(limits))
+        match largest {
+            Some((timestamp, segment)) if segment.base_offset() < start => {
+                segment.find_by_timestamp(timestamp, start, limits)
+            }
+            Some((_, segment)) => segment.find_max_timestamp(limits),
+            None => Ok(None),
+        }
     }
+}
+
+/// The largest timestamp of a segment's records from `start` on, or -1. `overall` is that of all its records.
+fn max_timestamp_from(segment: &Segment, overall: i64, start: Offset, limits: &Limits) -> Result<i64, Error> {
+    if segment.find_by_timestamp(overall, start, limits)?.is_some() {
+        return Ok(overall);
+    }
+    let mut largest = -1;
+    segment.visit_from(start, |found| {
+        if found.frame.base_offset() >= start {
+            largest = largest.max(found.frame.max_timestamp());
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    // The header of a batch that begins below `start` also covers deleted records, so only its records tell.
+    while largest < overall
+        && let Some(later) = segment.find_by_timestamp(largest + 1, start, limits)?
+    {
+        largest = later.timestamp;
+    }
+    Ok(largest)
 }

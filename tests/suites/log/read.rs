@@ -156,3 +156,35 @@ fn the_max_timestamp_is_found_across_segments() {
         assert_eq!([max.timestamp - NOW, max.offset.0], [1, 1]);
     }
 }
+
+#[test]
+fn timestamp_lookups_skip_the_records_below_the_log_start_offset() {
+    let batches: [&[i64]; 4] = [&[90, 10], &[80, 20, 70], &[30, 60], &[40]];
+    // The log start offset, and the offsets of the first record from time 25 on and of the newest.
+    let cases = [
+        (0, Some(0), Some(0)),
+        (1, Some(2), Some(2)),
+        (3, Some(4), Some(4)),
+        (5, Some(5), Some(6)),
+        (7, Some(7), Some(7)),
+        (8, None, None),
+    ];
+    for config in [segments_of(2), every_batch()] {
+        for dir in places() {
+            let log = dir.open(&config);
+            for times in batches {
+                lead(&log, &timed(0, &Vec::from_iter(times.iter().map(|time| NOW + time))));
+            }
+            log.update_high_watermark(log.log_end_offset()).expect("a high watermark");
+            for (start, first, newest) in cases {
+                log.increment_log_start_offset(Offset(start)).expect("a deletion");
+                let found = [
+                    log.find_by_timestamp(NOW + 25, ReadUpTo::LogEnd, &Limits::default()),
+                    log.find_max_timestamp(&Limits::default()),
+                ];
+                let offsets = found.map(|found| found.expect("a search").map(|record| record.offset.0));
+                assert_eq!(offsets, [first, newest], "from offset {start}");
+            }
+        }
+    }
+}
