@@ -85,7 +85,7 @@ fn only_kafkas_transitions_are_valid() {
     };
     for from in TransactionState::ALL {
         let targets: &[_] = match from {
-            Empty | CompleteCommit | CompleteAbort => &[Empty, Ongoing, PrepareAbort, Dead],
+            Empty | CompleteCommit | CompleteAbort => &[Empty, Ongoing, PrepareCommit, PrepareAbort, Dead],
             Ongoing => &[Ongoing, PrepareCommit, PrepareAbort, PrepareEpochFence],
             PrepareCommit => &[CompleteCommit],
             PrepareAbort => &[CompleteAbort],

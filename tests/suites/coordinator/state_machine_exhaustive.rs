@@ -432,8 +432,8 @@ impl Search {
 
 /// Returns whether a transition starts a new transaction.
 fn begins(from: TransactionState, to: TransactionState) -> bool {
-    use TransactionState::{Empty, Ongoing, PrepareAbort};
-    matches!(to, Empty | Ongoing | PrepareAbort) && from != Ongoing
+    use TransactionState::{Empty, Ongoing, PrepareAbort, PrepareCommit};
+    matches!(to, Empty | Ongoing | PrepareCommit | PrepareAbort) && from != Ongoing
 }
 
 impl State {

@@ -19,7 +19,7 @@ impl TransactionStateMachine {
     ///
     /// # Errors
     /// ConcurrentTransactions while a transition is pending; InvalidProducerIdMapping or ProducerFenced if the id has
-    /// another producer; InvalidTxnState if the transaction had the opposite outcome or never started.
+    /// another producer; InvalidTxnState if the transaction had the opposite outcome or, before version 2, never started.
     pub fn end(
         &mut self,
         producer: ProducerIdAndEpoch,
@@ -100,9 +100,10 @@ impl TransactionStateMachine {
             },
             // The coordinator aborted before the commit arrived, so the outcome is known.
             (CompleteAbort, true) if again => Err(CoordinatorError::ProducerFenced),
-            // The client may not know whether anything was added.
-            (Empty | CompleteCommit | CompleteAbort, false) if !again => {
-                self.raise_epoch_and_end(false, fresh, now_ms)
+            // The client may not know whether anything was added. A deposed coordinator may not know either, and its
+            // append fails with an error that the client retries, whereas InvalidTxnState is fatal (KAFKA-21181).
+            (Empty | CompleteCommit | CompleteAbort, _) if !again => {
+                self.raise_epoch_and_end(committed, fresh, now_ms)
             }
             _ => Err(CoordinatorError::InvalidTxnState),
         }

@@ -60,7 +60,8 @@ pub const fn is_valid_transition(from: TransactionState, to: TransactionState) -
     match to {
         Empty | Dead => matches!(from, Empty | CompleteCommit | CompleteAbort),
         Ongoing => matches!(from, Ongoing | Empty | CompleteCommit | CompleteAbort),
-        PrepareCommit | PrepareEpochFence => matches!(from, Ongoing),
+        PrepareEpochFence => matches!(from, Ongoing),
+        PrepareCommit => matches!(from, Ongoing | Empty | CompleteCommit | CompleteAbort),
         PrepareAbort => {
             matches!(from, Ongoing | PrepareEpochFence | Empty | CompleteCommit | CompleteAbort)
         }
@@ -152,8 +153,8 @@ impl TransactionStateMachine {
                     }
                     false => same_producer,
                 };
-                // Aborting without an open transaction sets a new start time.
-                let starts = appended == PrepareAbort && self.state != Ongoing;
+                // Ending without an open transaction sets a new start time.
+                let starts = self.state != Ongoing;
                 follows
                     && same_timeout
                     && target.partitions == self.partitions
