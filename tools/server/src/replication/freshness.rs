@@ -10,6 +10,8 @@
 use std::io::ErrorKind;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use openraft::Instant as _;
@@ -41,6 +43,7 @@ pub(super) struct Freshness {
     /// This node has applied every change that any node acknowledged before this time.
     confirmed: watch::Sender<Option<Instant>>,
     is_cut_off: watch::Sender<bool>,
+    is_handing_over: AtomicBool,
 }
 
 impl Freshness {
@@ -60,6 +63,7 @@ impl Freshness {
             wanted: Notify::new(),
             confirmed: watch::Sender::new(None),
             is_cut_off: watch::Sender::new(false),
+            is_handing_over: AtomicBool::new(false),
         }
     }
 
@@ -69,6 +73,11 @@ impl Freshness {
         self.wanted.notify_one();
         // This cannot fail, because `self` owns the sender.
         drop(self.confirmed.subscribe().wait_for(|confirmed| *confirmed >= Some(now)).await);
+    }
+
+    /// Ends this node's lease for good. It must precede a handover, in which the followers vote without waiting for the lease.
+    pub(super) fn give_up_lease(&self) {
+        self.is_handing_over.store(true, SeqCst);
     }
 
     pub(super) async fn cut_off(&self) {
@@ -167,8 +176,10 @@ impl Freshness {
     fn leased_term(&self) -> Option<u64> {
         let receiver = self.raft.metrics();
         let metrics = receiver.borrow_watched();
-        // Followers grant no vote for this long after they have heard from the leader.
-        let lease = self.peers.election_timeout / 2;
+        if self.is_handing_over.load(SeqCst) {
+            return None;
+        }
+        let lease = self.peers.timeouts.lease();
         let is_recent = metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < lease);
         let is_alone = self.peers.seed.voters.len() == 1;
         (metrics.state.is_leader() && (is_recent || is_alone)).then_some(metrics.current_term)

@@ -11,6 +11,7 @@ mod files;
 mod freshness;
 mod latency;
 mod leader;
+mod lease;
 mod messages;
 mod node;
 mod options;

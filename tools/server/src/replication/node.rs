@@ -24,6 +24,7 @@ use super::error::{Error, Result};
 use super::freshness::Freshness;
 use super::latency::LatencyWarning;
 use super::leader::{Leadership, RETRY_BACKOFF, until};
+use super::lease::ElectionTimeouts;
 use super::options::Options;
 use super::raft_log::RaftLog;
 use super::service::Service;
@@ -139,6 +140,7 @@ impl Node {
             seed: machine.seed.clone(),
             addresses: options.peers.iter().copied().collect(),
             election_timeout: options.election_timeout(),
+            timeouts: ElectionTimeouts::new(options.election_timeout(), options.voters()?),
             timeout: options.election_timeout() * 4,
             status: machine.status.subscribe(),
             mismatched: watch::Sender::new(BTreeSet::new()),
@@ -149,6 +151,9 @@ impl Node {
         });
         if machine.seed.voters.len() > 1 {
             log.slow_sync.get_or_init(|| LatencyWarning::sync(options.election_timeout()));
+            if log.may_hide_a_lease() {
+                sleep(peers.timeouts.lease()).await;
+            }
         }
         let config = Arc::new(options.raft_config()?);
         let raft = Raft::new(options.node_id, config, peers.clone(), log, machine.clone())
@@ -337,6 +342,7 @@ impl Node {
             Some(followers.max_by_key(|(id, seen)| (matched(*id), seen.map(|at| *at))).map(|(id, _)| *id))
         });
         if let Some(successor) = successor.await? {
+            self.0.freshness.give_up_lease();
             raft.trigger().transfer_leader(successor).await.map_err(Error::stopped)?;
             self.until_status(|status| status.leader != Some(self.0.peers.node_id)).await;
         }

@@ -79,6 +79,12 @@ impl RaftLog {
         self.contents.lock().voting_until.is_some_and(|until| Instant::now() < until)
     }
 
+    /// Whether the stored vote hides that this node was following a leader when it stopped, and may have extended its lease.
+    /// Raft honours that lease after a restart only if the vote is marked as won, and that mark is written with the next entry.
+    pub(super) fn may_hide_a_lease(&self) -> bool {
+        self.contents.lock().vote.is_some_and(|vote| !vote.committed)
+    }
+
     /// The term of the latest vote, even during its sync, when Raft's metrics still show the previous one.
     pub(super) fn term(&self) -> u64 {
         self.contents.lock().vote.map_or(0, |vote| vote.leader_id.term)

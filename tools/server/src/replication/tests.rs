@@ -182,6 +182,24 @@ async fn the_commit_file_counts_only_for_entries_of_its_leader() {
 }
 
 #[tokio::test]
+async fn a_vote_that_was_won_after_the_last_entry_may_hide_a_lease_after_a_restart() {
+    let dir = tempdir().unwrap();
+    RaftLog::create(dir.path()).unwrap();
+    let mut log = RaftLog::open(dir.path()).unwrap();
+    assert!(!log.may_hide_a_lease(), "a new node has followed no leader");
+    log.save_vote(&Vote::new(2, 1)).await.unwrap();
+    log.save_vote(&Vote::new_committed(2, 1)).await.unwrap();
+    drop(log);
+
+    let mut log = RaftLog::open(dir.path()).unwrap();
+    assert!(log.may_hide_a_lease());
+    log.save_vote(&Vote::new_committed(2, 1)).await.unwrap();
+    log.blocking_append([entry(2, 0, create_topic())]).await.unwrap();
+    drop(log);
+    assert!(!RaftLog::open(dir.path()).unwrap().may_hide_a_lease());
+}
+
+#[tokio::test]
 async fn a_start_removes_the_partial_copy_of_a_crashed_one() {
     let dir = tempdir().unwrap();
     write_log(dir.path()).await;

@@ -25,6 +25,7 @@ use tokio::time::timeout;
 
 use super::files::MAGIC;
 use super::latency::LatencyWarning;
+use super::lease::ElectionTimeouts;
 use super::messages::{AppendRange, AppendResponse, VoteRequest};
 use super::raft_log::RaftLog;
 use super::snapshot::{self, Snapshot, SnapshotData};
@@ -69,9 +70,14 @@ impl Channel {
     pub(super) async fn open(stream: TcpStream, peers: &Peers) -> io::Result<(Self, Hello)> {
         stream.set_nodelay(true)?;
         let mut channel = Self(BufReader::new(stream));
-        channel.send(&peers.hello()).await?;
-        let hello: Hello = channel.receive(MAX_HELLO_BYTES).await?;
+        // The timeout follows the hello in its frame, where releases up to 0.4.0 ignore it and send none.
+        channel.send(&(peers.hello(), peers.election_timeout)).await?;
+        let frame = channel.receive_frame(MAX_HELLO_BYTES).await?;
+        let (hello, rest): (Hello, _) = postcard::take_from_bytes(&frame).map_err(io::Error::other)?;
         if hello.magic == *MAGIC {
+            if peers.is_same_cluster(&hello) {
+                peers.timeouts.set(hello.node_id, postcard::from_bytes(rest).ok());
+            }
             return Ok((channel, hello));
         }
         if !peers.has_met_other_version.swap(true, Relaxed) {
@@ -94,6 +100,10 @@ impl Channel {
     }
 
     pub(super) async fn receive<T: DeserializeOwned>(&mut self, max_bytes: u32) -> io::Result<T> {
+        postcard::from_bytes(&self.receive_frame(max_bytes).await?).map_err(io::Error::other)
+    }
+
+    async fn receive_frame(&mut self, max_bytes: u32) -> io::Result<Vec<u8>> {
         let size = self.0.read_u32().await?;
         if size > max_bytes {
             return Err(io::Error::other(format!(
@@ -102,7 +112,7 @@ impl Channel {
         }
         let mut frame = Vec::with_capacity(size.min(1 << 20) as usize);
         (&mut self.0).take(size.into()).read_to_end(&mut frame).await?;
-        postcard::from_bytes(&frame).map_err(io::Error::other)
+        Ok(frame)
     }
 }
 
@@ -111,6 +121,7 @@ pub(super) struct Peers {
     pub seed: Seed,
     pub addresses: BTreeMap<NodeId, SocketAddr>,
     pub election_timeout: Duration,
+    pub timeouts: ElectionTimeouts,
     /// For one request.
     pub timeout: Duration,
     pub status: watch::Receiver<Status>,
