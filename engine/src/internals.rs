@@ -41,7 +41,9 @@ pub use crate::segment::index::live::{IndexRefusal, LiveOffsetIndex, LiveTimeInd
 pub use crate::segment::recover::{Recovered, RecoveryError};
 pub use crate::segment::segment::{BatchPosition, Segment, SegmentRead, TimestampOffset};
 pub use crate::segment::writer::{BatchFacts, Incoming, RollReason, SegmentAppendError, SegmentWriter};
+pub use crate::store::config_file::stored_topics;
 pub use crate::store::partitioner::partition_for as partition_for_key;
+pub use crate::store::tombstones::ExpiredTombstones;
 pub use crate::threshold::vary_thresholds;
 pub use crate::transaction_log::outline::ValueOutline;
 pub use crate::transaction_log::partitioner::java_string_hash;

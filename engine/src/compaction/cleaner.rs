@@ -7,6 +7,7 @@ use super::by_keys::ByKeys;
 use super::by_positions::ByPositions;
 use super::dirty::{Dirty, find_keys};
 use super::filter::Rules;
+use super::grown_topic::kept_tombstones;
 use super::key_map::KeyMap;
 use super::output::{Liveness, Output};
 use super::records::Reader;
@@ -14,7 +15,7 @@ use super::sum::Sum;
 use super::types::{LivePosition, Moved};
 use super::{CleanerConfig, CleaningRange, CleaningReport, Pace};
 use crate::error::{Error, Reason};
-use crate::log::{Log, LogConfig, LogView};
+use crate::log::{KeptTombstones, Log, LogConfig, LogView};
 use crate::segment::segment::Segment;
 use crate::threshold::Threshold;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -126,6 +127,7 @@ impl Cleaner {
             log,
             config: &config,
             high_watermark: view.offsets().high_watermark,
+            kept_tombstones: kept_tombstones(log)?,
             live: known,
             is_plan: false,
             is_checked: true,
@@ -207,6 +209,7 @@ impl Cleaner {
             log,
             config: &config,
             high_watermark: view.offsets().high_watermark,
+            kept_tombstones: kept_tombstones(log)?,
             live: ByKeys::new(view, range, dirty, &config, &mut self.map, &mut self.reader)?,
             is_plan,
             is_checked: self.checks_all || log.topic_partition().topic == TRANSACTION_STATE_TOPIC,
@@ -295,6 +298,7 @@ struct Round<'a, L> {
     log: &'a Log,
     config: &'a LogConfig,
     high_watermark: Offset,
+    kept_tombstones: KeptTombstones,
     live: L,
     is_plan: bool,
     is_checked: bool,
@@ -340,7 +344,7 @@ impl<L: Liveness> Round<'_, L> {
     ) -> Result<(), Error> {
         let rules = Rules {
             now_ms,
-            kept_tombstones: self.log.compaction.kept_tombstones.lock().clone(),
+            kept_tombstones: self.kept_tombstones.clone(),
             config: self.config,
             high_watermark: self.high_watermark,
             last_records: self.log.last_records(),

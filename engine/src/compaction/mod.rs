@@ -22,6 +22,9 @@
 //! Offsets never change. A pass skips the active segment, everything from the last stable offset on, and records younger than
 //! `min.compaction.lag.ms`. A log is due when its dirty ratio exceeds `min.cleanable.dirty.ratio`, or when its oldest dirty record is
 //! older than `max.compaction.lag.ms`. A pass rewrites only the segments that change, and merges small neighbours.
+//!
+//! A pass sees one partition. In a topic that a [`Store`](crate::Store) has grown, a tombstone may hide a value in another, so
+//! outside a store every tombstone of such a topic is kept.
 
 mod by_keys;
 mod by_positions;
@@ -32,6 +35,7 @@ mod compat;
 mod dead_data;
 mod dirty;
 mod filter;
+pub(crate) mod grown_topic;
 mod key_map;
 mod live_sample;
 mod log_cleaner;

@@ -11,9 +11,8 @@ use crate::machine::sync::{AtomicBool, Mutex, ReentrantMutex};
 use crate::types::Offset;
 
 /// The batches whose tombstones a pass must keep, even after their delete horizon.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) enum KeptTombstones {
-    #[default]
     None,
     /// Their base offsets, ascending.
     In(Arc<[Offset]>),
@@ -37,8 +36,8 @@ pub(crate) struct CompactionGate {
     /// Reentrant, because a pass calls back into code that may delete the partition.
     running: ReentrantMutex<()>,
     is_closed: AtomicBool,
-    /// A store sets it before each pass.
-    pub(crate) kept_tombstones: Mutex<KeptTombstones>,
+    /// The result of a search of the topic's other partitions. A store sets it before each pass.
+    pub(crate) kept_tombstones: Mutex<Option<KeptTombstones>>,
 }
 
 impl CompactionGate {

@@ -56,3 +56,4 @@ pub use topic::partition::{Ack, Partition};
 pub(crate) use topic::partitioner;
 pub use topic::record::Record;
 pub use topic::records::Records;
+pub(crate) use {config::file as config_file, table::tombstones};

@@ -34,6 +34,14 @@ pub(crate) struct ConfigFile {
     text: Option<String>,
 }
 
+/// The topics of the store in a log directory, with their properties. There are none if no store has written to it.
+///
+/// # Errors
+/// The file cannot be read, or is malformed.
+pub fn stored_topics(storage: &dyn Storage, directory: &Path) -> Result<BTreeMap<String, TopicConfig>> {
+    Ok(ConfigFile::read(storage, directory)?.topics)
+}
+
 impl ConfigFile {
     /// A missing file is empty.
     pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Self> {

@@ -24,7 +24,7 @@ mod skip;
 mod snapshot;
 mod state;
 mod table;
-mod tombstones;
+pub(crate) mod tombstones;
 mod upkeep;
 
 pub use options::TableOptions;

@@ -91,10 +91,11 @@ impl Tables {
             // The topic is being created or deleted.
             None => Ok(KeptTombstones::All),
         };
-        *log.compaction.kept_tombstones.lock() = kept.unwrap_or_else(|error| {
+        let kept = kept.unwrap_or_else(|error| {
             tracing::warn!(%partition, %error, "cannot look for deleted keys in other partitions; keeping all tombstones");
             KeptTombstones::All
         });
+        *log.compaction.kept_tombstones.lock() = Some(kept);
     }
 
     /// Frees the tables of a topic that was deleted.

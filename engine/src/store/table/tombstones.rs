@@ -7,12 +7,14 @@ use std::sync::Arc;
 use super::options::TableOptions;
 use super::partition::settings;
 use super::state::TableState;
-use crate::log::KeptTombstones;
+use crate::error::Error;
+use crate::log::{KeptTombstones, Log};
 use crate::replay::TableSnapshot;
 use crate::store::error::Result;
 use crate::store::topic::additions::Additions;
 use crate::store::topic::catalog::TopicState;
 use crate::store::topic::partition::Partition;
+use crate::types::Offset;
 
 /// The tombstones to keep in a pass at `now_ms`. `tables` are the topic's open tables.
 pub(super) fn kept_tombstones(
@@ -58,30 +60,88 @@ pub(super) fn kept_tombstones(
     if snapshot.has_old_segments() {
         return Ok(KeptTombstones::All);
     }
-    let mut expired = Vec::new();
-    for tombstone in snapshot.tombstones() {
-        let tombstone = tombstone?;
-        let batch = tombstone.consumed().batch;
-        if batch.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= now_ms) {
-            expired.push((tombstone.key().to_vec(), batch.base_offset()));
-        }
-    }
+    let mut expired = ExpiredTombstones::find(&snapshot, now_ms)?;
     if expired.is_empty() {
         return Ok(KeptTombstones::None);
     }
-
-    let mut kept = Vec::new();
     for partition in partitions.values() {
-        let snapshot = snapshot_of(partition)?;
-        for (key, base_offset) in &expired {
-            if kept.last() != Some(base_offset) && snapshot.get(key)?.is_some() {
-                kept.push(*base_offset);
-            }
-        }
+        expired.check_against(&snapshot_of(partition)?)?;
     }
-    if !kept.is_empty() {
+    if expired.needed() > 0 {
         tracing::debug!(partition = %own.topic_partition(), "kept tombstones for a table");
     }
-    kept.sort_unstable();
-    Ok(KeptTombstones::In(kept.into()))
+    Ok(expired.kept())
+}
+
+/// The tombstones of one partition whose delete horizon has passed, and which of them another partition needs.
+#[derive(Debug)]
+pub struct ExpiredTombstones(Vec<Tombstone>);
+
+#[derive(Debug)]
+struct Tombstone {
+    key: Vec<u8>,
+    /// The base offset of its batch.
+    batch: Offset,
+    is_needed: bool,
+}
+
+impl ExpiredTombstones {
+    /// Finds the tombstones that a pass at `now_ms` would remove.
+    ///
+    /// # Errors
+    /// As [`TableSnapshot::get`].
+    pub fn find(snapshot: &TableSnapshot, now_ms: i64) -> Result<Self, Error> {
+        let mut expired = Vec::new();
+        for tombstone in snapshot.tombstones() {
+            let tombstone = tombstone?;
+            let batch = tombstone.consumed().batch;
+            if batch.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= now_ms) {
+                expired.push(Tombstone {
+                    key: tombstone.key().to_vec(),
+                    batch: batch.base_offset(),
+                    is_needed: false,
+                });
+            }
+        }
+        Ok(Self(expired))
+    }
+
+    /// Whether none has expired.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The number of tombstones that must be kept.
+    pub fn needed(&self) -> usize {
+        self.0.iter().filter(|tombstone| tombstone.is_needed).count()
+    }
+
+    /// Marks the tombstones whose keys have a value in another partition.
+    ///
+    /// # Errors
+    /// As [`TableSnapshot::get`].
+    pub fn check_against(&mut self, other: &TableSnapshot) -> Result<(), Error> {
+        for tombstone in self.0.iter_mut().filter(|tombstone| !tombstone.is_needed) {
+            tombstone.is_needed = other.get(&tombstone.key)?.is_some();
+        }
+        Ok(())
+    }
+
+    /// Marks every tombstone, because another partition cannot be searched.
+    pub fn assume_needed(&mut self) {
+        self.0.iter_mut().for_each(|tombstone| tombstone.is_needed = true);
+    }
+
+    /// Makes the later passes over this partition's log, or over a copy of it, keep the marked tombstones.
+    pub fn keep_in(&self, log: &Log) {
+        *log.compaction.kept_tombstones.lock() = Some(self.kept());
+    }
+
+    fn kept(&self) -> KeptTombstones {
+        let needed = self.0.iter().filter(|tombstone| tombstone.is_needed);
+        let mut batches = Vec::from_iter(needed.map(|tombstone| tombstone.batch));
+        batches.sort_unstable();
+        batches.dedup();
+        KeptTombstones::In(batches.into())
+    }
 }

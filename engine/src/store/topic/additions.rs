@@ -16,7 +16,7 @@ use crate::store::context::Context;
 use crate::store::error::Result;
 use crate::types::Offset;
 
-pub(crate) const FILE: &str = "redrive-partitions-added";
+pub(crate) const FILE: &str = crate::compaction::grown_topic::PARTITIONS_ADDED;
 const BYTES_MAX: usize = 64 << 20;
 
 /// For each addition, the log end offsets of the partitions that existed before it.
