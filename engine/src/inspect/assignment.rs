@@ -174,7 +174,12 @@ impl Assignments {
         self.setting(TOPIC_RESOURCE, topic, name)
     }
 
-    /// The dynamic value of a broker's `log.cleaner.*` setting; `None` if `server.properties` decides.
+    /// Whether the cluster has a topic of this name.
+    pub fn has_topic(&self, name: &str) -> bool {
+        self.topics.values().any(|topic| topic.name == name)
+    }
+
+    /// The dynamic value of a broker's `log.*` setting; `None` if `server.properties` decides.
     pub fn cleaner_setting(&self, broker: i32, name: &str) -> Option<&str> {
         self.setting(BROKER_RESOURCE, &broker.to_string(), name)
             .or_else(|| self.setting(BROKER_RESOURCE, "", name))
@@ -270,7 +275,7 @@ impl Assignments {
         let name = fields.text("name")?;
         let value = fields.nullable_text("value")?;
         // Other settings of a broker can be passwords.
-        if kind == TOPIC_RESOURCE || name.starts_with("log.cleaner.") {
+        if kind == TOPIC_RESOURCE || name.starts_with("log.") {
             let settings = self.settings.entry((kind, resource)).or_default();
             match value {
                 Some(value) => settings.insert(name, value),

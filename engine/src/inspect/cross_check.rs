@@ -109,6 +109,7 @@ impl Inspector {
         progress: &mut dyn FnMut(&VerifyProgress),
     ) -> Result<(VerifyReport, Option<CrossCheck>), Error> {
         let verify = Verify::new(self.dirs.clone()).threads(self.threads).limits(self.limits.clone());
+        let verify = verify.now(self.now_ms);
         let names = self.dirs.iter().flat_map(LogDir::partitions).map(|copy| &copy.topic_partition);
         let last =
             names.filter(|name| name.topic == TRANSACTION_STATE_TOPIC).max().filter(|_| !self.is_live());

@@ -216,7 +216,8 @@ impl Inspector {
 
 impl Diagnosis {
     /// Whether the transaction has been idle for five minutes longer than `max_timeout_ms`
-    /// (`transaction.max.timeout.ms`). A coordinated two-phase commit is never late.
+    /// (`transaction.max.timeout.ms`). A coordinated two-phase commit is never late. This ignores the transaction's own
+    /// timeout, which is in the metadata of its [`owner`](Self::owner).
     pub fn is_late(&self, now_ms: i64, max_timeout_ms: i64) -> bool {
         let owner = self.owner.as_ref().filter(|_| self.verdict == Verdict::Coordinated);
         self.transaction.is_late(now_ms, max_timeout_ms)

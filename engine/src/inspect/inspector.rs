@@ -24,6 +24,7 @@ pub struct Inspector {
     pub(super) threads: NonZero<usize>,
     pub(super) limits: Limits,
     pub(super) cancel: Cancel,
+    pub(super) now_ms: i64,
     progress: Box<dyn Fn(usize, usize) + Send + Sync>,
 }
 
@@ -57,6 +58,7 @@ impl Inspector {
             threads,
             limits: Limits::default(),
             cancel: Cancel::new(),
+            now_ms: i64::MAX,
             progress: Box::new(|_, _| {}),
         }
     }
@@ -69,6 +71,11 @@ impl Inspector {
     /// Sets the decompression limits.
     pub fn limits(self, limits: Limits) -> Self {
         Self { limits, ..self }
+    }
+
+    /// Sets the current Unix time in ms, as [`Verify::now`](super::verify::Verify::now) does.
+    pub fn now(self, now_ms: i64) -> Self {
+        Self { now_ms, ..self }
     }
 
     /// Makes calls fail with [`Error::Cancelled`] once `cancel` is triggered.

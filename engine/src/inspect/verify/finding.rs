@@ -572,6 +572,23 @@ pub enum FindingKind {
     /// A log directory's file system has no free block or inode. The CLI checks this, because a storage does not show it.
     #[error("{0}")]
     DiskFull(String),
+
+    // ---- retention ----
+    /// A segment has a timestamp more than an hour after the time given to [`Verify::now`](super::Verify::now).
+    #[error(
+        "a record has the future timestamp {timestamp}, so until then retention by time deletes neither this segment \
+         nor any later one"
+    )]
+    FutureTimestamp {
+        /// The largest timestamp of the segment's batches.
+        timestamp: i64,
+    },
+    /// Retention has deleted the first records of a coordinator's log. The CLI checks this.
+    #[error("{0}")]
+    CoordinatorLogStart(String),
+    /// The settings of a coordinator's topic let retention delete its records. The CLI checks this.
+    #[error("{0}")]
+    CoordinatorRetention(String),
 }
 
 fn or_none(epoch: Option<i32>) -> String {
@@ -679,6 +696,9 @@ impl FindingKind {
             Self::DuplicateSegment { .. } => "duplicate-segment",
             Self::UncertainEnd { .. } => "uncertain-end",
             Self::DiskFull(_) => "disk-full",
+            Self::FutureTimestamp { .. } => "future-timestamp",
+            Self::CoordinatorLogStart(_) => "coordinator-log-start",
+            Self::CoordinatorRetention(_) => "coordinator-retention",
         }
     }
 
@@ -717,6 +737,8 @@ impl FindingKind {
             | Self::PreviewRecords
             | Self::DuplicateSegment { .. }
             | Self::UncertainEnd { .. }
+            | Self::FutureTimestamp { .. }
+            | Self::CoordinatorRetention(_)
             | Self::Changed(_) => Severity::Note,
             _ => Severity::Error,
         }

@@ -209,6 +209,11 @@ impl Indexes {
         self.time.iter_mut().for_each(|index| index.checked = index.entries.len());
     }
 
+    /// The largest timestamp of the batches so far, or -1.
+    pub(super) fn largest_timestamp(&self) -> i64 {
+        self.largest_timestamp
+    }
+
     /// Checks that the time index ends with the largest timestamp, which a broker adds when it closes a segment.
     pub(super) fn check_largest_timestamp(&self, is_last: bool, findings: &mut Findings) {
         // A broker rebuilds both indexes if the offset index is missing, but starts with an empty time index otherwise.

@@ -28,6 +28,9 @@ use crate::pool::parallel_map;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 
+/// Kafka accepts a timestamp this far ahead of its clock (`message.timestamp.after.max.ms` from 4.0).
+const CLOCK_SKEW_MS: i64 = 3_600_000;
+
 /// Progress of a verification.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -57,6 +60,8 @@ pub struct Verify {
     /// Whether a topic or partitions were chosen.
     is_filtered: bool,
     threads: NonZero<usize>,
+    /// A timestamp after this Unix time in ms is in the future.
+    future_ms: i64,
 }
 
 impl Verify {
@@ -90,7 +95,7 @@ impl Verify {
         partitions.cold_sort_by(|(_, a), (_, b)| a.cmp(b));
         partitions.dedup_by(|(_, a), (_, b)| a.path == b.path);
         let threads = thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN);
-        Self { limits: Limits::default(), dirs, partitions, is_filtered: false, threads }
+        Self { limits: Limits::default(), dirs, partitions, is_filtered: false, threads, future_ms: i64::MAX }
     }
 
     /// Checks only this topic.
@@ -116,6 +121,12 @@ impl Verify {
     /// Sets the decompression limits. A batch that exceeds them is reported as [`FindingKind::NotChecked`].
     pub fn limits(mut self, limits: Limits) -> Self {
         self.limits = limits;
+        self
+    }
+
+    /// Sets the current Unix time in ms, to report a [`FindingKind::FutureTimestamp`]. By default none is reported.
+    pub fn now(mut self, now_ms: i64) -> Self {
+        self.future_ms = now_ms.saturating_add(CLOCK_SKEW_MS);
         self
     }
 
@@ -186,6 +197,7 @@ impl Verify {
                 cancel,
                 bytes: &bytes,
                 group_partitions,
+                future_ms: self.future_ms,
             };
             let name = &partition.topic_partition;
             let watch = watch.filter(|_| name.topic == TRANSACTION_STATE_TOPIC);
@@ -234,6 +246,7 @@ impl Verify {
             cancel,
             bytes: &bytes,
             group_partitions: None,
+            future_ms: i64::MAX,
         };
         for notice in dir.notices() {
             if !matches!(notice.kind, NoticeKind::Stray | NoticeKind::Future | NoticeKind::DeleteMarked) {

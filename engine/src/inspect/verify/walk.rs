@@ -40,6 +40,8 @@ pub(super) struct Shared<'a> {
     pub(super) bytes: &'a AtomicU64,
     /// The partition count of `__consumer_offsets`, if the cluster metadata has it.
     pub(super) group_partitions: Option<NonZero<u32>>,
+    /// A timestamp after this Unix time in ms is in the future.
+    pub(super) future_ms: i64,
 }
 
 impl Shared<'_> {
@@ -252,6 +254,10 @@ impl<'a> LogWalk<'a> {
         }
         if !is_preallocated {
             indexes.check_largest_timestamp(segment.is_last, findings);
+        }
+        let timestamp = indexes.largest_timestamp();
+        if timestamp > self.shared.future_ms {
+            findings.push(Location::file(path), FindingKind::FutureTimestamp { timestamp });
         }
         indexes.finish(data_end, highest, is_preallocated, findings);
         let walked = Walked {
