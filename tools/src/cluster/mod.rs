@@ -7,6 +7,7 @@ mod client;
 pub(crate) mod configs;
 mod error;
 mod flags;
+mod log_dirs;
 mod sasl;
 mod topology;
 

@@ -1,4 +1,5 @@
-//! One module per subcommand. `markers` implements the `--markers` option that several of them have.
+//! One module per subcommand. `markers` implements the `--markers` option that several of them have, and `facts`
+//! gathers what their verdicts rest on.
 
 pub mod abort;
 pub(crate) mod checkpoint;
@@ -6,6 +7,7 @@ pub mod compact;
 pub mod describe;
 pub mod describe_producers;
 pub mod dump;
+mod facts;
 pub mod find_hanging;
 pub mod generate;
 pub mod list;

@@ -20,8 +20,27 @@ pub(crate) struct TemporaryMirror {
     pub(crate) path: PathBuf,
     /// Cancelled by a signal.
     pub(crate) client: Client,
-    _parent: TempDir,
+    _place: MirrorPlace,
+}
+
+/// A private directory below `TMPDIR`, which is deleted when this is dropped.
+pub(crate) struct MirrorPlace {
+    parent: TempDir,
     _on_exit: DeleteOnExit,
+}
+
+impl MirrorPlace {
+    pub(crate) fn create() -> Result<Self, Failure> {
+        // Reading the topic needs an ACL, so other users must not see the copy.
+        let parent = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
+        let parent = parent.map_err(|error| mirror::unusable(&env::temp_dir(), &error.to_string()))?;
+        Ok(Self { _on_exit: DeleteOnExit::new(parent.path()), parent })
+    }
+
+    /// The log directory, which the first copy creates.
+    pub(crate) fn path(&self) -> PathBuf {
+        self.parent.path().join("mirror")
+    }
 }
 
 impl TemporaryMirror {
@@ -34,13 +53,10 @@ impl TemporaryMirror {
         if cluster.bootstrap_server.is_none() {
             return Ok(None);
         }
-        // Reading the topic needs an ACL, so other users must not see the copy.
-        let parent = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
-        let parent = parent.map_err(|error| mirror::unusable(&env::temp_dir(), &error.to_string()))?;
-        let on_exit = DeleteOnExit::new(parent.path());
-        let path = parent.path().join("mirror");
-        let client = mirror::copy(cluster, &path, scope, console)?;
-        Ok(Some(Self { path, client, _parent: parent, _on_exit: on_exit }))
+        let place = MirrorPlace::create()?;
+        let client = cluster.client(console)?;
+        mirror::copy(&client, &place.path(), scope, console)?;
+        Ok(Some(Self { path: place.path(), client, _place: place }))
     }
 }
 

@@ -34,6 +34,11 @@ impl Coordinator {
         self.choose("transactional id", "group")
     }
 
+    /// What this coordinator keeps in its log, in the plural.
+    pub(crate) fn state_noun(self) -> &'static str {
+        self.choose("transactional ids", "committed offsets")
+    }
+
     /// Returns the value that belongs to this coordinator.
     pub(crate) fn choose<T>(self, transaction: T, group: T) -> T {
         match self {

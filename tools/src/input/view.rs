@@ -112,6 +112,12 @@ impl LoadView<'_> {
         })
     }
 
+    /// Notes that the coordinators hold nothing that retention has deleted from their log.
+    pub(crate) fn confirm_state(&mut self) {
+        self.coverage();
+        self.coverage.get_mut().into_iter().flatten().for_each(Coverage::confirm_state);
+    }
+
     /// The worst status of a partition's coverage.
     pub(crate) fn status(&self) -> Status {
         self.coverage().iter().map(Coverage::status).fold(Status::Fine, Status::worst)

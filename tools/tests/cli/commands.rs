@@ -333,7 +333,11 @@ fn describe_shows_every_field_and_the_history() {
     assert_eq!(document["transactions"][0]["unknownTaggedFields"], unknown);
     assert_eq!(document["missing"], json!([{ "transactionalId": "b" }]));
     let run = redrive(["describe", dir, "b"]).expect(1);
-    assert_eq!(run.stderr, "redrive: there is no transactional id b\n");
+    assert!(
+        run.stderr.starts_with("redrive: there is no transactional id b: it never existed"),
+        "{}",
+        run.stderr
+    );
 
     let history =
         redrive(["describe", dir, "a", "gone", "--history", "--format", "ndjson"]).expect(0).lines();

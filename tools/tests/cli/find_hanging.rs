@@ -218,10 +218,10 @@ fn late_data_hangs_on_user_and_internal_topics() {
 }
 
 #[test]
-fn only_transactions_past_the_timeout_are_late() {
+fn a_decided_transaction_is_late_five_minutes_after_the_maximum_timeout() {
     let root = tempfile::tempdir().unwrap();
     let names: Vec<String> = (0..5).map(|number| format!("orders-{number}")).collect();
-    // 15 and 20 minutes old, and one millisecond older; without a timestamp; a two-phase commit, which has no limit.
+    // 15 and 20 minutes old, and one millisecond older; new, with a record without a timestamp; a two-phase commit.
     let ages = [Some(15 * MINUTE), Some(20 * MINUTE), Some(20 * MINUTE + 1), None, Some(60 * MINUTE)];
     let now = TIME + 100 * MINUTE;
     let mut ids = Vec::new();
@@ -229,10 +229,9 @@ fn only_transactions_past_the_timeout_are_late() {
         let time = age.map_or(-1, |age| now - age);
         let batch = BatchSpec { base_timestamp: time, ..data(0, 10 + i64::from(number), &["a"]) };
         write_topic(root.path(), name, &[batch]);
-        let mut value = transaction(1, 10 + i64::from(number), Some(("orders", number)));
-        if number == 4 {
-            value.transaction_timeout_ms = i32::MAX;
-        }
+        let mut value = transaction(2, 10 + i64::from(number), Some(("orders", number)));
+        value.start_timestamp_ms = now - age.unwrap_or(0);
+        value.transaction_timeout_ms = if number == 4 { i32::MAX } else { 86_400_000 };
         ids.push((name.as_bytes(), Some(value)));
     }
     write_log(root.path(), 0, &batches(&ids));

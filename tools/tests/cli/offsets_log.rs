@@ -51,6 +51,20 @@ impl OffsetsLog {
         self.rebalance(group, vec![ClassicMember::default()])
     }
 
+    /// Rebalances a group of six members `times` times, once every 5 s. Each record has 6 kB.
+    pub(crate) fn rebalance_often(&mut self, group: &str, times: usize) -> &mut Self {
+        let member = |number| ClassicMember {
+            member_id: format!("member-{number}"),
+            // Version 0, no topics, and the user data with its length.
+            subscription: [&[0; 6][..], &1000_i32.to_be_bytes(), &[0; 1000]].concat(),
+            ..ClassicMember::default()
+        };
+        for _ in 0..times {
+            self.rebalance(group, (0..6).map(member).collect()).now_ms += 5000;
+        }
+        self
+    }
+
     pub(crate) fn leave(&mut self, group: &str) -> &mut Self {
         self.rebalance(group, Vec::new())
     }

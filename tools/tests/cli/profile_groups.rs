@@ -253,3 +253,19 @@ fn a_burst_of_random_group_ids_is_a_cause_before_they_are_a_day_old() {
         assert!(evidence.ends_with(&format!(": {stem}* (1,100 groups).")), "{evidence}");
     }
 }
+
+#[test]
+fn the_group_whose_rebalances_fill_the_log_is_named() {
+    let mut log = OffsetsLog::at(START_MS);
+    log.rebalance_often("calm", 5).rebalance_often("stock-sync", 600).commit_often("app", 8, 5000);
+    let report = diagnose(&log);
+    let finding = &report["findings"][0];
+    assert_eq!(finding["cause"], "frequentRebalances");
+    assert!(
+        finding["evidence"].as_str().unwrap().ends_with("wrote them: stock-sync (599 records, 3.8 MB)."),
+        "{finding}"
+    );
+    assert!(
+        finding["steps"][0]["command"].as_str().unwrap().ends_with("--describe --members --group=stock-sync")
+    );
+}

@@ -10,12 +10,14 @@ use std::time::{Duration, SystemTime};
 
 use redrive::io::{FileSystem, Storage};
 use redrive_tests::corpus;
+use redrive_tests::logs::{BatchSpec, CONTROL};
 use redrive_tests::scale::scaled;
 use redrive_tests::scale::scratch_dir;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::common::{command, finish};
+use crate::common::{self, command, data, finish, write_topic};
+use crate::retention::assert_says;
 
 /// The command's output and exit status.
 #[derive(Debug)]
@@ -542,4 +544,18 @@ fn records_that_are_only_in_a_stores_journal_are_reported_until_recovery_adds_th
     assert!(refused.status != 0 && refused.err.contains("--accept-data-loss"), "{refused:?}");
     run(dir.path(), &["--in-place", "--accept-data-loss"]);
     assert_eq!(run(dir.path(), &["--in-place"]).status, 0);
+}
+
+#[test]
+fn a_partition_with_an_unknown_control_record_is_left_to_its_broker() {
+    let dir = tempfile::tempdir().unwrap();
+    for (name, code) in [("newer-0", 42), ("known-0", 2)] {
+        let control =
+            BatchSpec { attributes: CONTROL, ..BatchSpec::single(1, vec![0, 0, 0, code], Some(vec![0, 0])) };
+        write_topic(dir.path(), name, &[data(0, 7, &["value"]), control]);
+    }
+    let before = common::files(&dir.path().join("newer-0"));
+    let run = finish(command().arg("recover").arg(dir.path()).arg("--in-place")).expect(1);
+    assert_says(&run, &["offset 1 has a control record of the unknown type 42", "1 partition refused"]);
+    assert_eq!(common::files(&dir.path().join("newer-0")), before);
 }

@@ -13,8 +13,10 @@ use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use super::cleaning::{Cleaned, Cleaning};
 use super::copy::Copy;
 use super::report::{PartitionReport, Report};
+use super::tombstones::Search;
 use super::work::Work;
 use super::{json, text};
+use crate::commands::facts::Directories;
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, cancel_on_interrupt, clean_up_on_interrupt, end_on_lost_pages};
 use crate::input::partition::open_root;
@@ -108,7 +110,8 @@ pub(crate) fn run_with(
     }
     let partitions = args.choose(&dir)?;
     let (threads, dedupe_buffer_bytes) = args.fit_in_memory(&dir, &partitions);
-    let run = Run {
+    args.warn_about_settings(&dir, console);
+    let mut run = Run {
         dir: &dir,
         partitions,
         cleaning: Cleaning::new(&args.topic, args.delete_retention_ms, dedupe_buffer_bytes, flags.limits()),
@@ -119,6 +122,8 @@ pub(crate) fn run_with(
         },
     };
     let used_at = last_use(&dir);
+    let search = Search { dir: &dir, topic: &args.topic, cleaning: &run.cleaning, work: &run.work };
+    run.cleaning.tombstones = search.run(&run.partitions, console)?;
     let mut report = run.plan(console)?;
     if let Some(target) = target.filter(|_| report.refused() == 0) {
         run.copy(&mut report, target, used_at)?;
@@ -183,6 +188,23 @@ impl CompactArgs {
         // The rest is for the marks of the records and the output.
         let available = (memory::share(threads) / 4 * 3).max(DEDUPE_BYTES_MIN);
         (threads, self.dedupe_buffer_size.min(available))
+    }
+
+    /// Names the settings under which a broker would keep more than this command does.
+    fn warn_about_settings(&self, dir: &LogDir, console: &mut Console) {
+        let settings = Directories::new(vec![dir.clone()]).settings(&self.topic);
+        let mut clauses = settings.compaction_delays();
+        clauses.iter_mut().for_each(|clause| *clause += "; this command does not wait");
+        if let Some(clause) = settings.lack_of_compaction() {
+            clauses
+                .insert(0, format!("{clause}; a compacted copy lacks records that its consumers may need"));
+        }
+        if let Some(ms) =
+            settings.topic("delete.retention.ms").filter(|ms| *ms > self.delete_retention_ms as f64)
+        {
+            clauses.push(format!("has delete.retention.ms={ms}; pass that to --delete-retention-ms, or new tombstones expire sooner"));
+        }
+        clauses.iter().for_each(|clause| console.say(Style::Warning, format!("{} {clause}", self.topic)));
     }
 
     /// The selected partitions.

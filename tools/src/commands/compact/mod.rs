@@ -7,6 +7,7 @@ mod json;
 mod report;
 mod split;
 mod text;
+mod tombstones;
 mod work;
 
 pub(crate) use command::run_with;

@@ -28,7 +28,7 @@ fn counts(highest: i32) -> impl Iterator<Item = NonZero<u32>> {
     std::iter::once(min.max(DEFAULT_COUNT)).chain(min..).filter_map(NonZero::new).take(COUNTS_MAX)
 }
 
-fn contains(loaded: &Loaded, id: &str) -> bool {
+pub(super) fn contains(loaded: &Loaded, id: &str) -> bool {
     loaded.maps().any(|map| matches!(map.get(id), Ok(Some(_))))
 }
 

@@ -7,6 +7,7 @@ use std::collections::HashSet;
 use std::ffi::OsString;
 use std::fmt::Display;
 use std::io::{self, Write};
+use std::num::NonZero;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,16 +16,17 @@ use redrive::Error;
 use redrive::batch::Limits;
 use redrive::inspect::IdHistory;
 use redrive::log_dir::PinnedLog;
-use redrive::transaction_log::decode_utf8;
+use redrive::transaction_log::{TransactionState, decode_utf8, partition_for};
 
-use self::history::{HistoryEnd, HistoryRow};
+use self::history::{Expiry, ExpirySearch, HistoryEnd, HistoryRow, Rows};
 use crate::cluster::ClusterFlags;
+use crate::commands::facts::Deadline;
 use crate::commands::markers::Markers;
 use crate::commands::mirror::Scope;
 use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
-use crate::input::coverage::{Coverage, Reason};
+use crate::input::coverage::{Coverage, Reason, TopicPartitions};
 use crate::input::load::{Format, Load, LoadArgs, QueryFlags};
 use crate::input::view::LoadView;
 use crate::output::console::{Console, Paint, Style};
@@ -115,26 +117,36 @@ pub(crate) fn run_with(
     let is_live = mirror.is_some();
     let markers = Markers::find(&load, |entry| !is_live && ids.iter().any(|id| *id == entry.id()), console)?;
     let has_all_markers = !markers.tell_unreadable(console);
+    let lacks_id = ids.iter().any(|id| !locate::contains(&load.loaded, id));
+    let count = match lacks_id {
+        true => {
+            let partitions = TopicPartitions::find(&loader.replay.directories()?, &load.loaded.topic).ok();
+            partitions.and_then(|partitions| NonZero::new(partitions.count?))
+        }
+        false => None,
+    };
     let mut describe = Describe {
         load: &load,
         ids,
         markers: &markers,
-        logs: if args.history { load.pin_logs()? } else { Vec::new() },
+        logs: if args.history || lacks_id { load.pin_logs()? } else { Vec::new() },
         limits: flags.query.load.limit.limits(),
         history: args.history,
         clock: loader.current_clock(flags.query.now, is_live)?,
         is_live,
         paint: console.paint_out,
         missing: Vec::new(),
+        expired: Vec::new(),
         broken: Vec::new(),
     };
-    let written = match args.format {
+    let searched = describe.find_expired(count);
+    let written = searched.and_then(|()| match args.format {
         Format::Text => describe.text(&mut *console.out),
         Format::Json => describe.document(&view, &mut *console.out),
         Format::Ndjson => describe.lines(&mut *console.out),
-    };
+    });
     load.check_interrupt()?;
-    let Describe { missing, broken, .. } = describe;
+    let Describe { missing, expired, broken, .. } = describe;
     let mut status = view.status();
     if !missing.is_empty() || !broken.is_empty() || !has_all_markers {
         status = status.worst(Status::FoundWrong);
@@ -144,13 +156,20 @@ pub(crate) fn run_with(
     // The cleaner never removes a live record, so a mirror has every id.
     let is_complete =
         view.coverage().iter().flat_map(Coverage::hidden).all(|reason| reason == Reason::MissedByMirror);
-    let count = missing.first().and_then(|_| locate::partition_count(&load.loaded));
+    let count = count.or_else(|| missing.first().and_then(|_| locate::partition_count(&load.loaded)));
     for id in missing {
-        let but = match count.and_then(|count| locate::absent_partition(&load.loaded, &id, count)) {
-            Some(advice) => format!(" in the input: {advice}"),
-            None if is_complete => String::new(),
-            None if load.loaded.refused().next().is_none() => " in the part that could be read".to_owned(),
-            None => ", but partitions were refused that may hold it".to_owned(),
+        let expiry = expired.iter().find(|expiry| expiry.is_of(&id));
+        let but = match (expiry, count.and_then(|count| locate::absent_partition(&load.loaded, &id, count))) {
+            (Some(expiry), _) => format!(
+                ": it {} (transactional.id.expiration.ms); its producer gets InvalidPidMappingException, and must be created again",
+                expiry.describe()
+            ),
+            (None, Some(advice)) => format!(" in the input: {advice}"),
+            _ if is_complete => {
+                ": it never existed, or it is old enough for compaction to have erased every trace".to_owned()
+            }
+            _ if load.loaded.refused().next().is_none() => " in the part that could be read".to_owned(),
+            _ => ", but partitions were refused that may hold it".to_owned(),
         };
         console.say(Style::Bad, format!("there is no transactional id {}{but}", cut(&id, ID_CHARS_MAX)));
     }
@@ -181,6 +200,8 @@ struct Describe<'a> {
     paint: Paint,
     /// Ids that were not found.
     missing: Vec<String>,
+    /// The ids that are not in the map, and whose tombstone is still in the log.
+    expired: Vec<Expiry>,
     /// Why histories ended early.
     broken: Vec<String>,
 }
@@ -202,15 +223,38 @@ impl<'a> Describe<'a> {
         Ok(found)
     }
 
-    /// Visits every record of an id, partition by partition, and returns their number.
+    /// Looks for the tombstone of each id that is not in the map. `count` is the topic's partition count, if it is known.
+    fn find_expired(&mut self, count: Option<NonZero<u32>>) -> io::Result<()> {
+        for id in self.ids.clone() {
+            if locate::contains(&self.load.loaded, &id) {
+                continue;
+            }
+            let mut search = ExpirySearch::default();
+            self.walk(&id, count.map(|count| partition_for(id.as_bytes(), count)), &mut |row| {
+                search.see(&row);
+                Ok(())
+            })?;
+            self.expired.extend(search.found);
+        }
+        // The load has reported the damage, and a history reports where it ends.
+        self.broken.clear();
+        Ok(())
+    }
+
+    /// Visits every record of an id, in each partition or only one, and returns their number.
     fn walk(
         &mut self,
         id: &str,
+        only: Option<i32>,
         receive: &mut dyn FnMut(HistoryRow<'_>) -> io::Result<()>,
     ) -> io::Result<u64> {
         let mut records = 0;
         for (outcome, log) in self.load.loaded.partitions.iter().zip(&self.logs) {
             let name = &outcome.topic_partition;
+            if only.is_some_and(|partition| partition != name.partition) {
+                continue;
+            }
+            let mut rows = Rows::default();
             let reason = match (log, outcome.error()) {
                 // The load has reported these.
                 (None, Some(_)) | (_, Some(Error::DuplicatePartition { .. })) => continue,
@@ -220,7 +264,7 @@ impl<'a> Describe<'a> {
                     let history = history.limits(self.limits.clone()).cancel(self.load.cancel.clone());
                     match history.for_each(id, |record| {
                         records += 1;
-                        receive(HistoryRow::new(name.partition, &record, self.is_live))
+                        receive(rows.next(name.partition, &record, self.is_live))
                             .map_err(HistoryEnd::Receiver)
                     }) {
                         Ok(()) => continue,
@@ -243,7 +287,7 @@ impl<'a> Describe<'a> {
     fn lines(&mut self, out: &mut dyn Write) -> io::Result<()> {
         for id in self.ids.clone() {
             let found = if self.history {
-                self.walk(&id, &mut |row| write_line(out, &row))? > 0
+                self.walk(&id, None, &mut |row| write_line(out, &row))? > 0
             } else {
                 self.rows(&id, |row| write_line(out, row))?
             };
@@ -268,7 +312,7 @@ impl<'a> Describe<'a> {
             out.write_all(b",\"history\":[")?;
             let mut elements = Elements::default();
             for id in self.ids.clone() {
-                if self.walk(&id, &mut |row| elements.push(out, &row))? > 0 {
+                if self.walk(&id, None, &mut |row| elements.push(out, &row))? > 0 {
                     absent.retain(|absent| *absent != id);
                 }
             }
@@ -278,6 +322,10 @@ impl<'a> Describe<'a> {
         out.write_all(b",\"missing\":")?;
         write_json(out, &absent.iter().map(|id| Id::new(id.as_bytes())).collect::<Vec<_>>())?;
         self.missing = absent;
+        if !self.expired.is_empty() {
+            out.write_all(b",\"expired\":")?;
+            write_json(out, &self.expired)?;
+        }
         out.write_all(b"}\n")
     }
 
@@ -294,12 +342,14 @@ impl<'a> Describe<'a> {
                         "transactional id",
                         self.paint.style(Style::Bold, cut(id, ID_CHARS_MAX)),
                     )?;
-                    self.named(out, "state", "not in the map: never written, or removed by a tombstone")?;
+                    let expiry = self.expired.iter().find(|expiry| expiry.is_of(id)).map(Expiry::describe);
+                    let why = expiry.as_deref().unwrap_or("never written, or its records are gone");
+                    self.named(out, "state", format_args!("not in the map: {why}"))?;
                 }
                 writeln!(out, "  history")?;
                 let paint = self.paint;
                 let mut last_path = String::new();
-                found |= self.walk(id, &mut |row| write_record(out, &row, &mut last_path, paint))? > 0;
+                found |= self.walk(id, None, &mut |row| write_record(out, &row, &mut last_path, paint))? > 0;
             }
             if !found {
                 self.missing.push(id.clone());
@@ -341,6 +391,13 @@ impl<'a> Describe<'a> {
         self.named(out, "timeout", timeout)?;
         self.named(out, "started", self.moment(fields.transaction_start_timestamp_ms))?;
         self.named(out, "last update", self.moment(fields.transaction_last_update_timestamp_ms))?;
+        if fields.transaction_status == TransactionState::Ongoing.name()
+            && fields.transaction_start_timestamp_ms >= 0
+        {
+            let deadline =
+                Deadline { start_ms: fields.transaction_start_timestamp_ms, timeout_ms, is_decided: false };
+            self.named(out, "deadline", deadline.describe(self.clock.now_ms))?;
+        }
         self.named(out, "ages as of", self.clock)?;
         let topics = &fields.transaction_partitions;
         if topics.is_empty() {
@@ -422,6 +479,13 @@ fn write_record(
             }
             for topic in &fields.transaction_partitions {
                 write!(out, "  {}", shown_topic(topic))?;
+            }
+            if let Some(cause) = row.abort_cause {
+                write!(
+                    out,
+                    "  {}",
+                    paint.style(Style::Warning, format_args!("({})", cause.describe(fields)))
+                )?;
             }
             writeln!(out)
         }

@@ -39,6 +39,10 @@ impl Step {
         Self { action: action.into(), command: Some(command.to_string()) }
     }
 
+    pub(crate) fn action(&self) -> &str {
+        &self.action
+    }
+
     pub(crate) fn command(&self) -> Option<&str> {
         self.command.as_deref()
     }
@@ -52,7 +56,7 @@ impl Step {
 }
 
 /// The options with which a printed command reaches the cluster.
-pub(super) struct Connection {
+pub(crate) struct Connection {
     redrive: String,
     kafka: String,
     /// A precondition for Kafka's tools, with its separator.
@@ -60,7 +64,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(client: &Client, flags: &ClusterFlags) -> Self {
+    pub(crate) fn new(client: &Client, flags: &ClusterFlags) -> Self {
         let servers = format!("--bootstrap-server {}", shell_word(client.bootstrap.join(",").as_ref()));
         let config = flags.command_config.as_ref().map(|path| {
             // With an equals sign, the path may start with a hyphen.
@@ -79,7 +83,7 @@ impl Connection {
         }
     }
 
-    fn unknown() -> Self {
+    pub(crate) fn unknown() -> Self {
         let servers = "--bootstrap-server HOST:PORT".to_owned();
         Self { redrive: servers.clone(), kafka: servers, note: "" }
     }
@@ -91,7 +95,45 @@ impl Connection {
         )
     }
 
-    fn redrive(&self, subcommand: &str) -> CommandLine {
+    /// The options for Kafka's tools.
+    pub(crate) fn kafka(&self) -> &str {
+        &self.kafka
+    }
+
+    /// Makes a coordinator's topic only compacted.
+    pub(crate) fn stop_retention(&self, topic: &str) -> Step {
+        let topic = shell_word(topic.as_ref());
+        Step::run(
+            format!("stop the topic's retention{}", self.note),
+            format!(
+                "kafka-configs.sh {} --alter --topic {topic} --add-config cleanup.policy=compact",
+                self.kafka
+            ),
+        )
+    }
+
+    /// The ways to end a transaction that is within its timeout. Only its application knows which is right.
+    pub(crate) fn end_running(&self, id: &str) -> Vec<Step> {
+        vec![
+            Step::new(
+                "if its application has stopped and can be restored, such as a Flink job from its checkpoint, restore it \
+                 before the timeout ends: only it can commit these records",
+            ),
+            Step::run(
+                format!(
+                    "otherwise fence its producer, which aborts it and discards its records in every partition{}",
+                    self.note
+                ),
+                format!(
+                    "kafka-transactions.sh {} forceTerminateTransaction --transactionalId={}",
+                    self.kafka,
+                    shell_word(id.as_ref())
+                ),
+            ),
+        ]
+    }
+
+    pub(crate) fn redrive(&self, subcommand: &str) -> CommandLine {
         CommandLine::new(&format!("{subcommand} {}", self.redrive))
     }
 
@@ -120,12 +162,18 @@ pub(super) fn live_advice(finding: &Finding, connection: &Connection) -> Vec<Ste
             },
             connection.abort("to unblock consumers, abort it", partition, transaction.first_offset),
         ],
+        (Kind::LongRunning, _) => running_advice(finding, connection),
         (Kind::Late, Some(history)) => vec![Step::run(CHECK_COORDINATOR, history)],
         _ => vec![Step::run(
             "do not abort it yet; remove the cause, then check again",
             connection.find_hanging(partition),
         )],
     }
+}
+
+/// The next steps for a transaction that is within its timeout.
+pub(super) fn running_advice(finding: &Finding, connection: &Connection) -> Vec<Step> {
+    finding.owner.iter().flat_map(|(id, _)| connection.end_running(&decode_utf8(id))).collect()
 }
 
 /// Describes the loss from an abort, if the transaction is known to be committed.

@@ -10,10 +10,11 @@ use redrive::log_dir::LogDir;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::TopicPartition;
 
-use super::advice::advice;
-use super::report::{Finding, Kind, Refused, Report, reason};
+use super::advice::{Connection, advice, running_advice};
+use super::report::{Finding, Kind, Refused, Report, coordinated_reason, reason, state_of};
 use super::{json, live, text};
 use crate::cluster::ClusterFlags;
+use crate::commands::facts::Deadline;
 use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
 use crate::input::coordinator::Coordinator;
@@ -47,8 +48,8 @@ pub struct FindHangingArgs {
 
     /// The brokers' transaction.max.timeout.ms
     ///
-    /// In ms, or with a unit (15m); note that kafka-transactions.sh takes minutes. A transaction that is idle for five
-    /// minutes longer is reported as late.
+    /// In ms, or with a unit (15m); note that kafka-transactions.sh takes minutes. A transaction is late five
+    /// minutes after its own timeout. This limit applies if that is unknown, or if only its markers are missing.
     #[arg(long, value_name = "MS", default_value = "900000", value_parser = parse_millis)]
     pub max_transaction_timeout: i64,
 
@@ -164,13 +165,19 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
         console.say(Style::Warning, format!("{}: {}", notice.path.display(), notice.kind));
     }
     let finding = |open: &Diagnosis| {
-        let kind = match open.verdict {
-            Verdict::Hanging => Kind::Hanging,
+        let coordinated = open.owner.as_deref().filter(|_| open.verdict == Verdict::Coordinated);
+        let deadline = coordinated.map(|owner| Deadline::of(&owner.metadata));
+        let kind = match (&open.verdict, deadline) {
+            (_, Some(deadline)) => Kind::of_coordinated(deadline, now_ms, args.max_transaction_timeout)?,
+            (Verdict::Hanging, None) => Kind::Hanging,
             _ if open.is_late(now_ms, args.max_transaction_timeout) => Kind::Late,
-            Verdict::Undecided(_) => Kind::Undecided,
-            Verdict::Coordinated => return None,
+            _ => Kind::Undecided,
         };
-        Some(Finding {
+        let reason = match coordinated.zip(deadline) {
+            Some((owner, deadline)) => coordinated_reason(&state_of(owner), deadline, now_ms),
+            None => reason(open),
+        };
+        let mut finding = Finding {
             path: Some(open.partition.path.clone()),
             offsets: Some((open.offsets.last_stable_offset.0, open.offsets.high_watermark.0)),
             owner: open
@@ -180,9 +187,14 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
             committed: open.committed,
             records: open.records,
             groups: open.groups.iter().cloned().collect(),
-            remedy: advice(open, dirs),
-            ..Finding::new(kind, open.partition.topic_partition.clone(), open.transaction, reason(open))
-        })
+            deadline,
+            ..Finding::new(kind, open.partition.topic_partition.clone(), open.transaction, reason)
+        };
+        finding.remedy = match kind {
+            Kind::LongRunning => running_advice(&finding, &Connection::unknown()),
+            _ => advice(open, dirs),
+        };
+        Some(finding)
     };
     Ok(Report {
         cluster_id: None,

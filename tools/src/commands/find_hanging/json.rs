@@ -5,7 +5,8 @@ use std::io::{self, Write};
 use serde::Serialize;
 
 use super::advice::Step;
-use super::report::{Finding, Refused, Report};
+use super::report::{Finding, Kind, Refused, Report};
+use crate::commands::facts::Deadline;
 use crate::input::coverage::Coverage;
 use crate::output::json::{path_text, write_line};
 use crate::output::row::Id;
@@ -30,6 +31,11 @@ struct FindingJson<'a> {
     id: Option<Id<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     transaction_status: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    transaction_timeout_ms: Option<i32>,
+    /// The Unix time after which the coordinator aborts it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deadline_ms: Option<i64>,
     last_stable_offset: Option<i64>,
     high_watermark: Option<i64>,
     reason: &'a str,
@@ -55,6 +61,9 @@ struct ReportJson<'a> {
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     coverage: &'a [Coverage],
     findings: Vec<FindingJson<'a>>,
+    /// They are no findings, because nothing is wrong with the cluster.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    long_running: Vec<FindingJson<'a>>,
 }
 
 impl<'a> FindingJson<'a> {
@@ -74,6 +83,8 @@ impl<'a> FindingJson<'a> {
             duration_ms: report.idle_ms(finding),
             id: finding.owner.as_ref().map(|(id, _)| Id::new(id)),
             transaction_status: finding.owner.as_ref().map(|(_, state)| state.as_str()),
+            transaction_timeout_ms: finding.deadline.map(|deadline| deadline.timeout_ms),
+            deadline_ms: finding.deadline.filter(|deadline| !deadline.is_decided).and_then(Deadline::at_ms),
             last_stable_offset: finding.offsets.map(|(stable, _)| stable),
             high_watermark: finding.offsets.map(|(_, end)| end),
             message: format!(
@@ -93,6 +104,8 @@ impl<'a> FindingJson<'a> {
 }
 
 pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+    let (long_running, findings): (Vec<_>, Vec<_>) =
+        report.findings.iter().partition(|finding| finding.kind == Kind::LongRunning);
     let document = ReportJson {
         cluster_id: report.cluster_id.as_deref(),
         moving: report.is_moving,
@@ -102,11 +115,13 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
         topics_hidden: report.cluster_id.as_ref().map(|_| report.hides_topics),
         refused: &report.refused,
         coverage: &report.coverage,
-        findings: report.findings.iter().map(|finding| FindingJson::new(report, finding)).collect(),
+        findings: findings.iter().map(|finding| FindingJson::new(report, finding)).collect(),
+        long_running: long_running.iter().map(|finding| FindingJson::new(report, finding)).collect(),
     };
     write_line(out, &document)
 }
 
 pub(super) fn write_lines(out: &mut dyn Write, report: &Report) -> io::Result<()> {
-    report.findings.iter().try_for_each(|finding| write_line(out, &FindingJson::new(report, finding)))
+    let mut findings = report.findings.iter().filter(|finding| finding.kind != Kind::LongRunning);
+    findings.try_for_each(|finding| write_line(out, &FindingJson::new(report, finding)))
 }

@@ -7,7 +7,7 @@ mod live;
 mod report;
 mod text;
 
-pub(crate) use advice::{Step, advice, commit_warning};
+pub(crate) use advice::{Connection, Step, advice, commit_warning};
 pub use command::{FindHangingArgs, run};
 pub(crate) use command::{FindHangingFlags, nothing_checked, run_with, withhold_verdicts};
 pub(crate) use live::log_ranges;

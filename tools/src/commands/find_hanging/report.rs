@@ -10,11 +10,15 @@ use redrive::types::TopicPartition;
 use serde::Serialize;
 
 use super::advice::Step;
+use crate::commands::facts::Deadline;
 use crate::failure::Status;
 use crate::input::coverage::Coverage;
 use crate::output::json::ErrorJson;
 use crate::output::row::ranges;
 use crate::output::text::{cut, utc};
+
+/// A transaction that is within its timeout is listed from this age on, which is the default of `transaction.timeout.ms`.
+const LONG_RUNNING_MS: i64 = 60_000;
 
 pub(super) const NO_OWNER: &str = "no transactional id has its producer id";
 
@@ -55,6 +59,8 @@ pub(super) struct Finding {
     pub(super) offsets: Option<(i64, i64)>,
     /// The transactional id and its state.
     pub(super) owner: Option<(Vec<u8>, String)>,
+    /// Set if that id's coordinator is going to end the transaction.
+    pub(super) deadline: Option<Deadline>,
     pub(super) reason: String,
     pub(super) committed: bool,
     pub(super) records: Option<u64>,
@@ -67,14 +73,28 @@ pub(super) enum Kind {
     Hanging,
     Late,
     Undecided,
+    /// It is within its timeout, so nothing is wrong with the cluster, but it has blocked consumers for a while.
+    LongRunning,
 }
 
 impl Kind {
+    /// The kind of a transaction that a coordinator is going to end. `None` if it needs no attention.
+    pub(super) fn of_coordinated(deadline: Deadline, now_ms: i64, max_timeout_ms: i64) -> Option<Self> {
+        if deadline.is_missed(now_ms, max_timeout_ms) {
+            return Some(Self::Late);
+        }
+        let is_old = now_ms.saturating_sub(deadline.start_ms) > LONG_RUNNING_MS;
+        // The coordinator is about to abort one whose timeout has just ended.
+        let is_within_timeout = deadline.at_ms().is_none_or(|at_ms| now_ms <= at_ms);
+        (is_old && is_within_timeout && !deadline.is_decided).then_some(Self::LongRunning)
+    }
+
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Hanging => "hanging",
             Self::Late => "late",
             Self::Undecided => "undecided",
+            Self::LongRunning => "long-running",
         }
     }
 }
@@ -99,6 +119,7 @@ impl Finding {
             transaction,
             offsets: None,
             owner: None,
+            deadline: None,
             reason,
             committed: false,
             records: None,
@@ -170,6 +191,14 @@ pub(crate) fn reason(open: &Diagnosis) -> String {
             state_of(owner)
         }
         (_, Some(owner)) => format!("{}, but not in {}", state_of(owner), open.partition.topic_partition),
+    }
+}
+
+/// Explains a finding about a transaction that a coordinator is going to end. `state` names its id and state.
+pub(super) fn coordinated_reason(state: &str, deadline: Deadline, now_ms: i64) -> String {
+    match deadline.is_decided {
+        true => format!("{state}, and no marker has been written"),
+        false => format!("{state}, and no marker has been written; {}", deadline.describe(now_ms)),
     }
 }
 

@@ -19,7 +19,7 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
         writeln!(out, "{name}{}", offsets.unwrap_or_default())?;
         for open in findings {
             let kind = open.kind;
-            let style = if kind == Kind::Undecided { Style::Warning } else { Style::Bad };
+            let style = if matches!(kind, Kind::Hanging | Kind::Late) { Style::Bad } else { Style::Warning };
             let idle = report
                 .idle_ms(open)
                 .map(|ms| format!(", last record {} ago", duration(Duration::from_millis(ms))));

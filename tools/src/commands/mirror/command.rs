@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use std::{env, io};
 
 use nix::errno::Errno;
+use redrive::Error;
 use redrive::internals::ColdCollect;
 use serde::Serialize;
 
@@ -97,31 +98,45 @@ pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Fa
     console.finish(written, Status::Fine)
 }
 
-/// Copies topics up to their current ends, into a directory below `TMPDIR`. Returns the client, which a signal cancels.
+/// Copies topics up to their current ends, into a new directory below `TMPDIR` or an earlier copy there.
 pub(crate) fn copy(
-    cluster: &ClusterFlags,
+    client: &Client,
     out: &Path,
     scope: Scope<'_>,
     console: &mut Console,
-) -> Result<Client, Failure> {
-    let client = cluster.client(console)?;
+) -> Result<(), Failure> {
     let directory = env::temp_dir();
     let space = Space::of(&directory)?;
-    let copied = Mirror::open(&client, out, scope, CopyFlags::default(), console).and_then(|mut mirror| {
-        mirror.confine(space, console)?;
+    let is_new = !out.exists();
+    let copied = Mirror::open(client, out, scope, CopyFlags::default(), console).and_then(|mut mirror| {
+        if is_new {
+            mirror.confine(space, console)?;
+        }
         complete(mirror, out, Instant::now(), console)
     });
-    match copied {
-        Ok(_) => Ok(client),
-        Err(failure) if is_disk_full(&failure) => Err(unusable(&directory, "it is full")),
-        Err(failure) => Err(failure),
-    }
+    copied.map(drop).map_err(|failure| match write_failure(&failure, out) {
+        Some(reason) => unusable(&directory, &reason),
+        None => failure,
+    })
 }
 
-/// A log that has failed reports the operating system's error only as text.
-fn is_disk_full(failure: &Failure) -> bool {
+/// Why the mirror in `out` could not be written, if that is what has failed.
+fn write_failure(failure: &Failure, out: &Path) -> Option<String> {
+    // A log that has failed reports the operating system's error only as text.
     let text = failure.to_string();
-    [Errno::ENOSPC, Errno::EDQUOT].into_iter().any(|errno| text.contains(&io::Error::from(errno).to_string()))
+    let has = |errno: Errno| text.contains(&io::Error::from(errno).to_string());
+    if has(Errno::ENOSPC) || has(Errno::EDQUOT) {
+        return Some("it is full".to_owned());
+    }
+    // Another directory does not raise the limit of open files.
+    if has(Errno::EMFILE) || has(Errno::ENFILE) {
+        return None;
+    }
+    match failure {
+        Failure::Output { to, source } => Some(format!("cannot write {to}: {source}")),
+        Failure::Engine(Error::Io { .. } | Error::Poisoned { .. }) => Some(text),
+        _ => (text.contains("(os error ") && text.contains(&*out.to_string_lossy())).then_some(text),
+    }
 }
 
 /// Returns the leader of each partition, if `dir` is a mirror.

@@ -13,7 +13,7 @@ use super::directory::Directory;
 use super::fetcher::{FETCH_BYTES_MAX, Fetcher, test_read};
 use super::gaps::Compaction;
 use super::replica::Replica;
-use super::space::{Space, partition_bytes};
+use super::space::Space;
 use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Configs, Leader, Topology};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
@@ -128,8 +128,10 @@ impl<'a> Mirror<'a> {
         }
         let mut total: u64 = 0;
         for ((address, topic), partitions) in by_leader {
-            let broker = &mut self.fetcher.client.broker(&address);
-            total = total.saturating_add(partition_bytes(broker, &topic, &partitions)?);
+            let sizes = self.fetcher.client.broker(&address).partition_sizes(&topic, &partitions).ok()?;
+            for partition in &partitions {
+                total = total.saturating_add(*sizes.get(partition)?);
+            }
         }
         Some(total)
     }

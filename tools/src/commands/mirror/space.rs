@@ -2,12 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use kafka_protocol::messages::DescribeLogDirsRequest;
-use kafka_protocol::messages::describe_log_dirs_request::DescribableLogDirTopic;
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use redrive::internals::free_container_memory;
 
-use crate::cluster::{Broker, topic_name};
 use crate::failure::Failure;
 use crate::output::text::size;
 
@@ -68,21 +65,4 @@ pub(crate) fn unusable(directory: &Path, reason: &str) -> Failure {
         "cannot keep a temporary mirror in {}: {reason}; set TMPDIR to a writable directory with enough space",
         directory.display()
     ))
-}
-
-/// The total size of some partitions on a broker. `None` unless it reports each, which needs DESCRIBE on the cluster.
-pub(super) fn partition_bytes(broker: &mut Broker<'_>, name: &str, partitions: &[i32]) -> Option<u64> {
-    let topic =
-        DescribableLogDirTopic::default().with_topic(topic_name(name)).with_partitions(partitions.to_vec());
-    let response =
-        broker.call(&DescribeLogDirsRequest::default().with_topics(Some(vec![topic])), 1..=4).ok()?;
-    broker.throttle(response.throttle_time_ms);
-    let topics = || response.results.iter().flat_map(|directory| &directory.topics);
-    let bytes = |index: &i32| {
-        let mut replicas =
-            topics().filter(|topic| topic.name == topic_name(name)).flat_map(|topic| &topic.partitions);
-        let current = replicas.find(|replica| replica.partition_index == *index && !replica.is_future_key)?;
-        u64::try_from(current.partition_size).ok()
-    };
-    partitions.iter().map(bytes).try_fold(0, |sum: u64, bytes| Some(sum.saturating_add(bytes?)))
 }

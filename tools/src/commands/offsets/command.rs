@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 use std::num::NonZero;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use redrive::internals::ColdCollect;
+use redrive::io::FileSystem;
 use redrive::log_dir::LogDir;
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, GroupType, partition_for};
 use redrive::replay::{Checkpoints, CommittedOffset, Group, LoadedOffsets};
@@ -17,11 +19,12 @@ use super::rows::{self, AsOf, Format, Selected, Source};
 use super::selection::{NAME_CHARS_MAX, Selection};
 use super::{history, missing};
 use crate::cluster::ClusterFlags;
+use crate::commands::facts::{Directories, LostStart};
 use crate::commands::mirror::{self, Scope};
 use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::Coordinator;
-use crate::input::coverage::{Coverage, TopicPartitions};
+use crate::input::coverage::{Coverage, Reason, TopicPartitions};
 use crate::input::load::{IdentityArg, LoadArgs, Loader, QueryFlags, warn_about_load};
 use crate::input::paths::{Access, resolve};
 use crate::input::values::parse_duration;
@@ -116,6 +119,8 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
     let directories = resolve(&args.directories, Access::Records, console)?;
     let scope = Scope { coordinators: &[Coordinator::Group], groups: &args.groups, ..Scope::default() };
     let mirror = TemporaryMirror::of(&args.cluster, scope, console)?;
+    let lost_start =
+        mirror.as_ref().map(|mirror| compare_with_memory(args, mirror, console)).transpose()?.flatten();
     let loader = open(args, mirror.as_ref(), &directories, console)?;
     let loaded = loader.run_offsets(console)?;
     let selection = Selection { groups: &args.groups, topics: &args.topics };
@@ -130,7 +135,23 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
         }
         None => Past { loaded, doubts: Vec::new() },
     };
-    print(args, &loader, &loaded, mirror, &doubts, console)
+    print(args, &loader, &loaded, mirror, lost_start.as_ref(), &doubts, console)
+}
+
+/// If retention has deleted the start of the log, asks the coordinators whether they hold offsets that it lacks.
+fn compare_with_memory(
+    args: &OffsetsArgs,
+    mirror: &TemporaryMirror,
+    console: &mut Console,
+) -> Result<Option<LostStart>, Failure> {
+    let of = Coordinator::Group;
+    let dir = LogDir::open(Arc::new(FileSystem), &mirror.path)?;
+    // A partition that was not fetched is empty, and starts at 0.
+    let Some(mut lost) = LostStart::find(of, &Directories::new(vec![dir]).facts(of, of.topic())) else {
+        return Ok(None);
+    };
+    lost.compare(&mirror.client, &mirror.path, &args.groups, console)?;
+    Ok(Some(lost))
 }
 
 fn print(
@@ -138,11 +159,16 @@ fn print(
     loader: &Loader<'_>,
     loaded: &LoadedOffsets,
     mirror: Option<TemporaryMirror>,
+    lost_start: Option<&LostStart>,
     doubts: &[String],
     console: &mut Console,
 ) -> Result<Status, Failure> {
     let dirs = loader.replay.directories()?;
     let mut view = LoadView::from(loaded);
+    // The coordinators vouch only for their present offsets.
+    if args.as_of.is_none() && lost_start.is_some_and(|lost| !lost.is_at_risk()) {
+        view.confirm_state();
+    }
     warn_about_load(&view, console);
     if loaded.refused().next().is_some() && !args.load.lenient {
         console.say(
@@ -175,6 +201,15 @@ fn print(
     let is_complete = view.coverage().iter().all(Coverage::is_complete) && doubts.is_empty();
     let mut problems = problems(args, &groups, &named);
     problems.extend_from_slice(doubts);
+    if view.coverage().iter().any(|coverage| coverage.has(Reason::DeletedState)) {
+        let evidence =
+            lost_start.filter(|lost| lost.is_at_risk()).map(|lost| format!(". {}", lost.describe()));
+        problems.push(format!(
+            "the output may be incomplete, because the log has lost its start; before any restart, save what the coordinators \
+             hold with kafka-consumer-groups.sh --describe --all-groups{}",
+            evidence.unwrap_or_default()
+        ));
+    }
     problems.extend(args.narrow(&mut groups));
     let has_group = named.len() != 1;
     if args.format == Format::Csv && has_group || args.list_groups && args.format == Format::Text {

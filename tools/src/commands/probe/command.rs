@@ -17,6 +17,7 @@ use super::discovery::Discovery;
 use super::gate::{Gate, Goal};
 use super::names::Names;
 use super::poller::{LinkId, Poller, Settings};
+use super::restart::{self, Restart};
 use super::windows::{Report, Window};
 use super::{formats, http};
 use crate::cluster::{Client, ClusterFlags};
@@ -262,8 +263,7 @@ impl Probe<'_> {
                 saved = Instant::now();
             }
             if let Some(outcome) = outcome {
-                console.say(Style::Good, outcome);
-                return Ok(());
+                return self.open_gate(poller, &outcome, console);
             }
             match self.gate.as_ref().and_then(|gate| gate.obstacle.as_ref()) {
                 Some(obstacle) if self.started.elapsed() >= client.timeout() => {
@@ -287,6 +287,30 @@ impl Probe<'_> {
         }
         // An interrupted gate must not look open.
         self.gate.as_ref().map_or(Ok(()), |_| Err(Failure::Interrupted))
+    }
+
+    /// Prints the verdict of a gate whose state is reached. Waiting longer would not make an unsafe restart safe.
+    fn open_gate(
+        &mut self,
+        poller: &Poller<'_>,
+        outcome: &str,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        // A broker is stopped or takes over after the other gates, but only started after this one.
+        if self.args.wait_for == Some(Goal::Serving) {
+            console.say(Style::Good, outcome);
+            return Ok(());
+        }
+        let coordinators: Vec<_> =
+            poller.state.lock().topology.topics.iter().map(|topic| topic.coordinator).collect();
+        match restart::check(self.client, &self.args.cluster, &coordinators, console)? {
+            Restart::Safe(caveat) => console.say(Style::Good, format!("{outcome}{caveat}")),
+            Restart::Unsafe(obstacle) => {
+                console.say(Style::Bad, format!("not ready: {obstacle}"));
+                self.gate.iter_mut().for_each(|gate| gate.obstacle = Some(obstacle.clone()));
+            }
+        }
+        Ok(())
     }
 }
 

@@ -14,7 +14,7 @@ use crate::output::text::{counted, duration};
 pub(super) enum Goal {
     /// Every coordinator answers, and has enough in-sync replicas to write
     Serving,
-    /// Also, every replica of their topics is in the ISR, and its broker answers
+    /// Also, every replica of their topics is in the ISR, its broker answers, and a load would lose no offset or id
     InSync,
     /// Also, every partition is led by its preferred replica, so no failback is pending
     Balanced,

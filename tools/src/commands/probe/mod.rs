@@ -8,6 +8,7 @@ mod http;
 mod names;
 mod poller;
 mod question;
+mod restart;
 mod windows;
 
 pub(crate) use command::{ProbeArgs, run};

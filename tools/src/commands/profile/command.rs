@@ -1,6 +1,6 @@
 //! Runs `redrive profile`.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::slice;
 
 use super::args::{ProfileArgs, ProfileFlags};
@@ -52,7 +52,14 @@ pub(crate) fn run_with(
     let shows_runs = shows_details || args.format != Format::Text || out.is_some();
     let args = &ProfileArgs { runs: if shows_runs { args.runs } else { 0 }, ..args.clone() };
     let client = mirror.as_ref().map(|mirror| &mirror.client);
-    let input = Input { directories, client, args, flags, has_warned_about_broker: Cell::new(false) };
+    let input = Input {
+        directories,
+        client,
+        args,
+        flags,
+        has_warned_about_broker: Cell::new(false),
+        owners: OnceCell::new(),
+    };
     let mut reports = [None, None];
     if has_input {
         for of in selected.map_or_else(|| or_transaction(input.coordinators()), <[_]>::to_vec) {

@@ -23,6 +23,7 @@ use super::record::{Payload, RecordJson, write_text};
 use super::shared_keys::SharedKeys;
 use super::summary::{Summary, Totals};
 use super::table::{has_uncommitted, is_held_back, load};
+use crate::commands::facts::Directories;
 use crate::failure::{Failure, Status};
 use crate::input::coverage::{Coverage, Reason, TopicPartitions};
 use crate::input::load::Format;
@@ -86,6 +87,17 @@ enum ScanIo {
 impl LatestFlags {
     pub(super) fn is_on(&self) -> bool {
         self.latest
+    }
+
+    /// Names the settings that keep the cleaner from the dead bytes of a summary.
+    fn explain_dead_bytes(&self, inputs: &Inputs, topic: &str, console: &mut Console) {
+        if !self.summary {
+            return;
+        }
+        let settings = Directories::new(inputs.dirs.clone()).settings(topic);
+        for clause in settings.lack_of_compaction().into_iter().chain(settings.compaction_delays()) {
+            console.say(Style::Warning, format!("{topic} {clause}"));
+        }
     }
 
     fn view(&self) -> View<'_> {
@@ -166,6 +178,7 @@ pub(super) fn run(
             run.may_hide_key = partitions.count.is_none();
             let written = run.topic(&inputs, topic, &partitions, console);
             run.raise(partitions.report(topic, console));
+            flags.explain_dead_bytes(&inputs, topic, console);
             written
         }
         None => {
@@ -175,6 +188,7 @@ pub(super) fn run(
             let written = written.and_then(|()| run.end_output(&mut *console.out));
             if written.is_ok() {
                 console.say(Style::Dim, partition.offsets());
+                flags.explain_dead_bytes(&inputs, &name.topic, console);
             }
             written
         }

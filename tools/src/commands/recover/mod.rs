@@ -1,6 +1,7 @@
 //! `redrive recover`: runs or previews a broker's log recovery.
 
 mod command;
+mod control_records;
 mod json;
 mod report;
 mod text;

@@ -17,6 +17,7 @@ use redrive::log_dir::{
 use redrive::segment::SegmentFileState;
 use redrive::types::{Offset, TopicPartition};
 
+use super::control_records;
 use crate::failure::Failure;
 use crate::input::partition::open_root;
 use crate::input::preflight::preflight;
@@ -170,7 +171,9 @@ pub(super) fn recover(
     let mut missing: BTreeMap<_, _> =
         parallel_map(found.partitions(), settings.threads, find)?.into_iter().flatten().collect();
     let check = |one: &PartitionDir| {
-        let start = found.listing(one)?.0.log_start_checkpoint;
+        let (log, _) = found.listing(one)?;
+        control_records::check(&log)?;
+        let start = log.log_start_checkpoint;
         let is_accepted = |loss: &MissingRecords| {
             settings.accepts_loss
                 || loss.may_be_unflushed

@@ -12,8 +12,8 @@ use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use serde::Serialize;
 
-use super::inputs::{Inputs, METADATA_TOPIC, node_id};
 use super::space::read_only_mount;
+use crate::commands::facts::{Directories, METADATA_TOPIC, node_id};
 use crate::input::coverage::Evidence;
 use crate::input::load::shown_path;
 
@@ -46,7 +46,7 @@ impl Check {
 /// The scope of a verification.
 pub(super) struct Scope<'a> {
     pub(super) files: &'a VerifyReport,
-    pub(super) inputs: &'a Inputs,
+    pub(super) inputs: &'a Directories,
     /// Whether `--topic` or `--partition` was given.
     pub(super) is_filtered: bool,
     /// Whether the transaction log was loaded and compared with the data.

@@ -10,17 +10,18 @@ use redrive::log_dir::files::layout::RECOVERY_POINTS;
 
 use super::checks::{Scope, UNAPPLIED_JOURNAL};
 use super::configuration::Configuration;
-use super::inputs::Inputs;
 use super::report::Report;
 use super::space::Space;
 use super::startup::Prediction;
-use super::{json, text};
+use super::{json, retention, text};
+use crate::commands::facts::Directories;
 use crate::commands::find_hanging::nothing_checked;
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, RUNNING_BROKER, cancel_on_interrupt};
 use crate::input::paths::{canonical, has_unapplied_journal};
 use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
+use crate::output::text::now_ms;
 use crate::parallel::threads_or_cores;
 use crate::progress::Bar;
 
@@ -115,7 +116,7 @@ fn check(
         };
         let bar = Arc::clone(&bar);
         let inspector = inspector.progress(move |done, total| bar.partitions(done, total));
-        let inspector = inspector.threads(threads).limits(flags.limits()).cancel(cancel);
+        let inspector = inspector.threads(threads).limits(flags.limits()).cancel(cancel).now(now_ms());
         let (files, transactions) = inspector.verify(args.transaction_partitions, progress)?;
         if transactions.is_some() && has_unapplied_journal(&dirs) {
             (files, Err(UNAPPLIED_JOURNAL))
@@ -133,7 +134,8 @@ fn check(
         if verify.selected().next().is_none() {
             return Err(nothing_checked("partition", args.topic.as_deref(), &args.partition));
         }
-        let files = verify.threads(threads).limits(flags.limits()).run(&cancel.flag(), progress)?;
+        let verify = verify.threads(threads).limits(flags.limits()).now(now_ms());
+        let files = verify.run(&cancel.flag(), progress)?;
         (files, Err("only some partitions were selected"))
     };
     if files.counts().segments + files.errors() == 0 {
@@ -143,8 +145,10 @@ fn check(
     let has_configuration = dirs.iter().all(|dir| configurations.iter().any(|one| one.names(dir)));
     let Space { findings, doubt: space_doubt } = Space::of(&dirs);
     files.findings.extend(findings);
-    let inputs = Inputs::new(dirs);
+    let inputs = Directories::new(dirs);
     settle_uncertain_ends(&mut files, &inputs);
+    retention::settle_future_timestamps(&mut files, &inputs);
+    retention::check_coordinators(&mut files, &inputs);
     let has_cross_check = transactions.is_ok();
     let checks = Scope {
         files: &files,
@@ -167,7 +171,7 @@ fn check(
 }
 
 /// Only a follower is truncated, so the only replica of a partition has lost its end.
-fn settle_uncertain_ends(files: &mut VerifyReport, inputs: &Inputs) {
+fn settle_uncertain_ends(files: &mut VerifyReport, inputs: &Directories) {
     for report in &mut files.partitions {
         let partition =
             PartitionDir { topic_partition: report.topic_partition.clone(), path: report.path.clone() };

@@ -52,7 +52,9 @@ pub(super) fn fields(kind: &Kind) -> Value {
         Kind::IndexBeyondLog { data_end, end } => {
             json!({ "logBytes": data_end, "logEndOffset": end.0 })
         }
-        Kind::TimeIndexIncomplete { timestamp } => json!({ "timestamp": timestamp }),
+        Kind::TimeIndexIncomplete { timestamp } | Kind::FutureTimestamp { timestamp } => {
+            json!({ "timestamp": timestamp })
+        }
         Kind::TimeEntryFalse { timestamp, found } => {
             json!({ "timestamp": timestamp, "found": found })
         }

@@ -65,6 +65,8 @@ impl Urgency {
             | Kind::NotChecked(_)
             | Kind::Changed(_)
             | Kind::PreviewRecords
+            | Kind::FutureTimestamp { .. }
+            | Kind::CoordinatorRetention(_)
             | Kind::DuplicateSegment { .. }
             | Kind::UncertainEnd { .. } => Self::Doubt,
             _ if finding.kind.severity() == Severity::Error => Self::Doubt,

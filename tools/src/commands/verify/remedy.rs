@@ -10,14 +10,15 @@ use redrive::log_dir::files::layout::{LEADER_EPOCHS, META_PROPERTIES};
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 
-use super::inputs::{Inputs, METADATA_TOPIC};
+use super::retention;
 use super::startup::{is_log_damaged, is_metadata};
+use crate::commands::facts::{Directories, METADATA_TOPIC};
 use crate::commands::find_hanging::{Step, advice};
 use crate::output::console::shell_word;
 use crate::output::shell::CommandLine;
 
 /// The advice of `find-hanging`. A marker written offline to one of several replicas is lost or makes them diverge.
-pub(super) fn hanging_remedy(open: &Diagnosis, inputs: &Inputs) -> Vec<Step> {
+pub(super) fn hanging_remedy(open: &Diagnosis, inputs: &Directories) -> Vec<Step> {
     let mut steps = advice(open, &inputs.dirs);
     if !inputs.is_only_replica(&open.partition) {
         steps.retain(|step| !step.command().is_some_and(|command| command.starts_with("redrive abort")));
@@ -25,7 +26,10 @@ pub(super) fn hanging_remedy(open: &Diagnosis, inputs: &Inputs) -> Vec<Step> {
     steps
 }
 
-pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Inputs) -> Vec<Step> {
+pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Directories) -> Vec<Step> {
+    if let Some(steps) = retention::remedy(finding, inputs) {
+        return steps;
+    }
     let is_actionable_note =
         finding.is_latent() || matches!(finding.kind, Kind::TornTail { .. } | Kind::UncertainEnd { .. });
     if (finding.severity == Severity::Note || finding.is_repaired_at_start) && !is_actionable_note {
@@ -115,7 +119,7 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Inputs) -
 struct Remedy<'a> {
     finding: &'a Finding,
     files: &'a VerifyReport,
-    inputs: &'a Inputs,
+    inputs: &'a Directories,
     dir: &'a LogDir,
     origin: Origin,
     /// The reports of the finding's partition, in all directories.

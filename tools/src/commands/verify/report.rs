@@ -9,17 +9,17 @@ use serde_json::{Value, json};
 
 use super::checks::Check;
 use super::fields::fields;
-use super::inputs::Inputs;
 use super::order::Urgency;
 use super::remedy::{hanging_remedy, remedy};
 use super::startup::{Prediction, Startup};
+use crate::commands::facts::Directories;
 use crate::commands::find_hanging::{Step, reason, shown_id, state_of};
 use crate::output::shell::CommandLine;
 use crate::output::text::{count, cut};
 
 #[derive(Debug)]
 pub(super) struct Report {
-    pub(super) inputs: Inputs,
+    pub(super) inputs: Directories,
     pub(super) checks: Vec<Check>,
     pub(super) prediction: Prediction,
     pub(super) files: VerifyReport,

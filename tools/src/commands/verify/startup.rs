@@ -8,7 +8,7 @@ use redrive::log::SegmentInfo;
 use redrive::log_dir::{LogDir, PartitionDir};
 
 use super::checks::{Check, other_writer};
-use super::inputs::METADATA_TOPIC;
+use crate::commands::facts::METADATA_TOPIC;
 
 const OFFSET_INDEX_ENTRY_BYTES: u64 = 8;
 
@@ -39,7 +39,7 @@ impl Startup {
             _ if finding.is_latent() => Self::NeedsRepair,
             _ if finding.severity == Severity::Note || finding.is_repaired_at_start => Self::Ok,
             _ if finding.stops_startup() || fails_log_load(finding, dirs) => Self::Fails,
-            Kind::MissingFile | Kind::GroupLoad(_) => Self::LosesData,
+            Kind::MissingFile | Kind::GroupLoad(_) | Kind::CoordinatorLogStart(_) => Self::LosesData,
             _ if is_log_damaged(finding) && is_metadata(finding) => Self::Fails,
             _ if is_log_damaged(finding) => Self::LosesData,
             _ => Self::NeedsRepair,
@@ -73,10 +73,16 @@ impl Prediction {
             return Self { startup: Startup::Unknown, sentence };
         }
         let fails_group_load = files.all_findings().any(|finding| matches!(finding.kind, Kind::GroupLoad(_)));
+        let mut losses =
+            files.all_findings().filter(|finding| Startup::after(finding, dirs) == Startup::LosesData);
+        let is_only_retention = losses.all(|finding| matches!(finding.kind, Kind::CoordinatorLogStart(_)));
         let sentence = match worst {
             Startup::Fails => "a broker is likely to fail at startup",
             Startup::LosesData if fails_group_load => {
                 "a broker will not serve all its data: the group coordinator cannot load a partition"
+            }
+            Startup::LosesData if is_only_retention => {
+                "a broker may not have all its data: retention has deleted the start of a coordinator's log"
             }
             Startup::LosesData => "a broker will not have all its data: records are corrupt or missing",
             Startup::NeedsRepair if is_only_latent => {

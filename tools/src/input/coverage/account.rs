@@ -20,6 +20,9 @@ use crate::process::memory;
 pub(crate) enum Reason {
     /// They are below the log start offset.
     Deleted,
+    /// The same in a coordinator's log, where they may have been live state that the coordinator still holds.
+    #[serde(rename = "deleted")]
+    DeletedState,
     /// An append did not finish.
     TornTail,
     /// Their records have a version that a coordinator skips too.
@@ -138,6 +141,25 @@ impl Coverage {
         self.add_as(status, Reason::Unreadable, at..None, message);
     }
 
+    /// Notes that this is a coordinator's log, whose start only retention moves.
+    pub(super) fn count_deleted_as_state(&mut self) {
+        for gap in self.gaps.iter_mut().filter(|gap| gap.reason == Reason::Deleted) {
+            gap.reason = Reason::DeletedState;
+            gap.message += "; what was last written there is missing here, although a running coordinator may still hold it";
+        }
+    }
+
+    /// Notes that the coordinator holds nothing that the deleted records had.
+    pub(crate) fn confirm_state(&mut self) {
+        for gap in self.gaps.iter_mut().filter(|gap| gap.reason == Reason::DeletedState) {
+            gap.reason = Reason::Deleted;
+            gap.message = format!(
+                "{}: the records before the log start offset were deleted, and none is needed",
+                self.name
+            );
+        }
+    }
+
     /// Leaves out what a consumer with this isolation level cannot read yet.
     pub(crate) fn isolate(&mut self, isolation: Isolation, offsets: LogOffsets) {
         let LogOffsets { last_stable_offset: stable, high_watermark: end, .. } = offsets;
@@ -198,20 +220,25 @@ impl Coverage {
         self.report_if(|reason| reason != Reason::Deleted, console);
     }
 
-    /// Like [`Self::report_if`] for a whole topic. A mirror tends to miss offsets in every partition, so only the worst is named.
+    /// Like [`Self::report_if`] for a whole topic. Some gaps tend to be in every partition, so only the worst is named.
     pub(crate) fn report_all(all: &[Self], is_wanted: impl Fn(Reason) -> bool, console: &mut Console) {
+        let common = [
+            (Reason::MissedByMirror, "the mirror missed offsets in"),
+            (Reason::DeletedState, "retention has deleted the start of"),
+        ];
+        let is_common = |reason| common.iter().any(|(other, _)| *other == reason);
         for coverage in all {
-            coverage.report_if(|reason| reason != Reason::MissedByMirror && is_wanted(reason), console);
+            coverage.report_if(|reason| !is_common(reason) && is_wanted(reason), console);
         }
-        let missed = all.iter().filter(|coverage| coverage.has(Reason::MissedByMirror));
-        if let Some(worst) = missed.clone().max_by_key(|coverage| coverage.status().code()) {
-            worst.report_if(|reason| reason == Reason::MissedByMirror, console);
-        }
-        if let count @ 2.. = missed.count() {
-            console.say(
-                Style::Warning,
-                format!("the mirror missed offsets in {count} partitions; --format json lists them"),
-            );
+        for (reason, summary) in common {
+            let affected = all.iter().filter(|coverage| coverage.has(reason));
+            if let Some(worst) = affected.clone().max_by_key(|coverage| coverage.status().code()) {
+                worst.report_if(|other| other == reason, console);
+            }
+            if let count @ 2.. = affected.count() {
+                console
+                    .say(Style::Warning, format!("{summary} {count} partitions; --format json lists them"));
+            }
         }
     }
 

@@ -102,6 +102,7 @@ impl Evidence {
             }
         };
         let mut coverage = self.around(name, path, stats.log_start_offset..stats.log_end_offset, None);
+        coverage.count_deleted_as_state();
         let skipped = &stats.skipped;
         if skipped.any() {
             let message = format!(
@@ -136,6 +137,20 @@ impl Evidence {
     /// The log start offset that consumers see, for a partition in the directory `path` whose records begin at `local_start`.
     pub(crate) fn log_start(&mut self, name: &TopicPartition, path: &Path, local_start: Offset) -> Offset {
         self.directory(path).log_start(name, path, local_start).unwrap_or(local_start)
+    }
+
+    /// Like [`Self::log_start`], but `None` if no file shows it.
+    pub(crate) fn known_log_start(
+        &mut self,
+        name: &TopicPartition,
+        path: &Path,
+        local_start: Offset,
+    ) -> Option<Offset> {
+        // The directory of loose segments is virtual.
+        if local_start.0 > 0 && !path.is_dir() {
+            return None;
+        }
+        self.directory(path).log_start(name, path, local_start)
     }
 
     /// The coverage of a partition that a mirror has just saved in the directory `path`.

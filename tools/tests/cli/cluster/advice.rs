@@ -3,6 +3,7 @@
 //!
 //! Where an action takes hours, the test divides the durations in its commands by 1,000.
 
+mod faults;
 mod groups;
 
 use std::path::Path;
@@ -120,6 +121,7 @@ impl Trial {
         let command = command
             .replace("HOST:PORT", &self.session.bootstrap)
             .replace("kafka-configs.sh", &format!("{java}.ConfigCommand"))
+            .replace("kafka-delete-records.sh", &format!("{java}.DeleteRecordsCommand"))
             .replace("kafka-transactions.sh", &format!("{java}.TransactionsCommand"))
             .replace("kafka-consumer-groups.sh", &format!("{java}.consumer.group.ConsumerGroupCommand"));
         // A search that finds no error is fine, and find-hanging must find the transaction.

@@ -292,7 +292,8 @@ fn an_old_transaction_is_late_unless_it_has_two_phases() {
     };
     assert_eq!(
         late(60_000).1,
-        "late-transaction transactional id app is Ongoing, and no marker has been written"
+        "late-transaction transactional id app is Ongoing, and no marker has been written; its timeout of 1 min ended at \
+         1970-01-01 00:01:00.001 UTC"
     );
     assert_eq!(late(i32::MAX).0, 0);
 }

@@ -16,7 +16,7 @@ use redrive_kafka::{Cluster, Controllers, Kafka, QUIET, free_port, output};
 use redrive_tests::logs::{BatchSpec, encode_key};
 use serde_json::{Value, json};
 
-pub(super) use self::groups::commit_offsets;
+pub(super) use self::groups::{commit_offsets, fetch_offsets};
 use super::session::{SECRET, Session, jaas};
 use crate::common::{value, wait_for};
 

@@ -1,11 +1,13 @@
 //! `list` and `describe` with `--bootstrap-server`.
 
 use std::fs;
+use std::process::Command;
 
 use kafka_protocol::messages::ApiKey;
 use serde_json::{Value, json};
 
 use super::mock::Mock;
+use crate::common::finish;
 
 #[test]
 fn live_queries_equal_those_of_a_mirror_and_leave_no_files() {
@@ -83,4 +85,24 @@ fn a_temporary_mirror_states_its_size_and_is_refused_before_it_starts_if_that_do
     mock.state().partition_bytes = None;
     session.says("list @", 0, "the size is unknown");
     assert_eq!(fs::read_dir(session.path("")).unwrap().count(), 0);
+}
+
+#[test]
+fn any_failure_to_write_a_temporary_mirror_names_tmpdir() {
+    let (_mock, session) = Mock::start();
+    // The first limit refuses the manifest, and the second a segment.
+    for blocks in [0, 1] {
+        let script = format!(
+            r#"trap '' XFSZ; ulimit -f {blocks}; exec "$0" list --bootstrap-server {}"#,
+            session.bootstrap
+        );
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &script, env!("CARGO_BIN_EXE_redrive")]).env("TMPDIR", session.path(""));
+        let run = finish(&mut shell).expect(3);
+        assert!(
+            run.stderr.contains("File too large") && run.stderr.contains("; set TMPDIR to"),
+            "{}",
+            run.stderr
+        );
+    }
 }

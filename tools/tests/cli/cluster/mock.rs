@@ -18,13 +18,16 @@ use kafka_protocol::messages::describe_log_dirs_response::{
 };
 use kafka_protocol::messages::describe_transactions_response::TransactionState;
 use kafka_protocol::messages::fetch_response::{FetchableTopicResponse, PartitionData};
+use kafka_protocol::messages::list_groups_response::ListedGroup;
 use kafka_protocol::messages::list_offsets_response::{
     ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
 };
 use kafka_protocol::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
-use kafka_protocol::messages::offset_fetch_response::OffsetFetchResponseGroup;
+use kafka_protocol::messages::offset_fetch_response::{
+    OffsetFetchResponseGroup, OffsetFetchResponsePartitions, OffsetFetchResponseTopics,
+};
 use kafka_protocol::messages::offset_for_leader_epoch_response::{
     EpochEndOffset, OffsetForLeaderTopicResult,
 };
@@ -64,6 +67,11 @@ pub(super) struct State {
     pub(super) has_named_ids: bool,
     /// The size that DescribeLogDirs reports for each partition. Without one, it is denied.
     pub(super) partition_bytes: Option<i64>,
+    /// The sizes that differ from it, by broker and partition.
+    pub(super) replica_bytes: BTreeMap<(i32, i32), i64>,
+    /// The transactional ids and groups in the coordinators' memory. Each group has an offset in `orders-0`. Without a list,
+    /// only names that start with `redrive-` may be described.
+    pub(super) held: Option<Vec<&'static str>>,
     /// The number of fetches to answer with only a throttle time.
     pub(super) throttled: u32,
     /// A fetch of more bytes is answered with only a throttle time.
@@ -290,7 +298,19 @@ impl State {
             }
             ApiKey::DescribeTransactions => answer(header, body, |request| self.describe(id, request)),
             ApiKey::OffsetFetch => answer(header, body, |request| self.fetch_offsets(id, request)),
-            ApiKey::DescribeLogDirs => answer(header, body, |request| self.log_dirs(request)),
+            ApiKey::DescribeLogDirs => answer(header, body, |request| self.log_dirs(id, request)),
+            ApiKey::ListGroups => answer(header, body, |_: ListGroupsRequest| {
+                let group = |id: &&'static str| ListedGroup::default().with_group_id(GroupId((*id).into()));
+                ListGroupsResponse::default().with_groups(self.held.iter().flatten().map(group).collect())
+            }),
+            ApiKey::ListTransactions => answer(header, body, |_: ListTransactionsRequest| {
+                let state = |id: &&'static str| {
+                    list_transactions_response::TransactionState::default()
+                        .with_transactional_id(TransactionalId((*id).into()))
+                };
+                ListTransactionsResponse::default()
+                    .with_transaction_states(self.held.iter().flatten().map(state).collect())
+            }),
             // Kafka would create the topic, so only a cluster that hides it should get this.
             ApiKey::FindCoordinator if self.topic_error != 0 || self.has_named_ids => {
                 answer(header, body, |request| self.find_coordinators(request))
@@ -367,11 +387,12 @@ impl State {
         DescribeConfigsResponse::default().with_results(vec![result])
     }
 
-    fn log_dirs(&self, request: DescribeLogDirsRequest) -> DescribeLogDirsResponse {
+    fn log_dirs(&self, broker: i32, request: DescribeLogDirsRequest) -> DescribeLogDirsResponse {
         let Some(bytes) = self.partition_bytes else {
             return DescribeLogDirsResponse::default().with_error_code(31);
         };
         let partition = |index| {
+            let bytes = self.replica_bytes.get(&(broker, index)).copied().unwrap_or(bytes);
             DescribeLogDirsPartition::default().with_partition_index(index).with_partition_size(bytes)
         };
         let topics = request.topics.into_iter().flatten().map(|asked| {
@@ -479,15 +500,22 @@ impl State {
 
     fn fetch_offsets(&self, broker: i32, request: OffsetFetchRequest) -> OffsetFetchResponse {
         let groups = request.groups.into_iter().map(|group| {
-            assert_eq!(group.topics, Some(Vec::new()));
+            assert!(self.held.is_some() || group.topics == Some(Vec::new()));
             let count = NonZero::new(self.offsets.len() as u32).unwrap();
             let partition = &self.offsets[partition_for(group.group_id.as_bytes(), count) as usize];
             let error = match partition.error {
-                _ if !group.group_id.starts_with("redrive-") => 30,
+                _ if !group.group_id.starts_with("redrive-") && self.held.is_none() => 30,
                 _ if partition.leader != broker => 16,
                 error => error,
             };
-            OffsetFetchResponseGroup::default().with_group_id(group.group_id).with_error_code(error)
+            let is_held = self.held.iter().flatten().any(|id| *id == group.group_id.as_str());
+            let orders = OffsetFetchResponseTopics::default()
+                .with_name(TopicName("orders".into()))
+                .with_partitions(vec![OffsetFetchResponsePartitions::default().with_committed_offset(30)]);
+            OffsetFetchResponseGroup::default()
+                .with_group_id(group.group_id)
+                .with_error_code(error)
+                .with_topics(Vec::from_iter(is_held.then_some(orders)))
         });
         OffsetFetchResponse::default().with_groups(groups.collect())
     }
@@ -496,7 +524,7 @@ impl State {
         let states = request.transactional_ids.into_iter().map(|id| {
             let partition = &self.partitions[partition_for(id.as_bytes(), NonZero::new(2).unwrap()) as usize];
             let error = match partition.error {
-                _ if !id.starts_with("redrive-") => 53,
+                _ if !id.starts_with("redrive-") && self.held.is_none() => 53,
                 _ if partition.leader != broker => 16,
                 0 => 105,
                 error => error,

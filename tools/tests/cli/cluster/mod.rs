@@ -2,6 +2,7 @@
 
 mod advice;
 mod connect;
+mod facts;
 mod groups;
 mod hanging;
 mod hidden;

@@ -206,7 +206,8 @@ fn records_below_the_log_start_offset_are_not_loaded() {
     node.write("disk2/__consumer_offsets-1/00000000000000000000.log", segment(0, &records));
     assert_eq!(errors(&node).len(), 1);
     node.write("disk2/log-start-offset-checkpoint", "0\n1\n__consumer_offsets 1 1\n");
-    assert_eq!(node.verify()["startup"], "ok");
+    let kinds: Vec<_> = errors(&node).iter().map(|error| error["kind"].clone()).collect();
+    assert_eq!(kinds, ["coordinator-log-start"]);
 }
 
 #[test]

@@ -15,9 +15,12 @@ use super::coordinators::Coordinators;
 use super::leaders::{Leaders, check_data, leaders};
 use super::partitions::{Confirmed, confirm, open_transactions};
 use crate::cluster::{Bootstrap, ClusterError, ClusterFlags};
+use crate::commands::facts::Deadline;
 use crate::commands::find_hanging::advice::{Connection, Step, live_advice};
 use crate::commands::find_hanging::command::FindHangingArgs;
-use crate::commands::find_hanging::report::{Finding, Kind, NO_OWNER, Refused, Report, shown_id};
+use crate::commands::find_hanging::report::{
+    Finding, Kind, NO_OWNER, Refused, Report, coordinated_reason, shown_id,
+};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::output::console::{Console, Style};
@@ -29,8 +32,6 @@ use crate::output::text::{cut, now_ms};
 const PAUSE: Duration = Duration::from_millis(500);
 /// The states in which a coordinator will still write markers.
 const OPEN: [&str; 4] = ["Ongoing", "PrepareCommit", "PrepareAbort", "PrepareEpochFence"];
-/// The timeout of a two-phase commit, which may stay open indefinitely (KIP-939).
-const TWO_PHASE_TIMEOUT_MS: i32 = i32::MAX;
 /// Only a user who may describe every topic learns that this one does not exist.
 const UNUSED_TOPIC: &str = "unused-by-redrive";
 
@@ -169,7 +170,7 @@ impl Check<'_> {
     ) -> Option<Finding> {
         let (owner, mut remedy) = (coordinators.owners.get(&transaction.producer_id.0), Vec::new());
         let (kind, reason) = match owner {
-            Some(owner) => self.diagnose_owned(&partition, transaction, owner)?,
+            Some(owner) => self.diagnose_owned(&partition, owner)?,
             None if !coordinators.unavailable.is_empty() => {
                 let numbers =
                     ranges(&coordinators.unavailable.keys().map(|name| name.partition).cold_collect());
@@ -190,17 +191,13 @@ impl Check<'_> {
             }
             None => (Kind::Hanging, NO_OWNER.to_owned()),
         };
+        let deadline = owner.map(deadline).filter(|_| kind != Kind::Hanging);
         let owner = owner
             .map(|owner| (owner.transactional_id.as_bytes().to_vec(), owner.transaction_state.to_string()));
-        Some(Finding { owner, remedy, ..Finding::new(kind, partition, transaction, reason) })
+        Some(Finding { owner, deadline, remedy, ..Finding::new(kind, partition, transaction, reason) })
     }
 
-    fn diagnose_owned(
-        &self,
-        partition: &TopicPartition,
-        transaction: OngoingTransaction,
-        owner: &TransactionState,
-    ) -> Option<(Kind, String)> {
+    fn diagnose_owned(&self, partition: &TopicPartition, owner: &TransactionState) -> Option<(Kind, String)> {
         let id = shown_id(owner.transactional_id.as_bytes());
         let state = format!("transactional id {id} is {}", cut(&owner.transaction_state, 40));
         let mut topics = owner.topics.iter().filter(|topic| topic.topic.as_str() == partition.topic);
@@ -210,12 +207,18 @@ impl Check<'_> {
             Some((Kind::Hanging, format!("{state}, but not in {partition}")))
         } else {
             // The producer chooses the timestamps of its records, so they do not show the transaction's age.
-            let mut started = transaction;
-            started.last_timestamp = owner.transaction_start_time_ms;
-            let is_late = started.is_late(self.now_ms, self.args.max_transaction_timeout)
-                && owner.transaction_timeout_ms != TWO_PHASE_TIMEOUT_MS;
-            is_late.then(|| (Kind::Late, format!("{state}, and no marker has been written")))
+            let deadline = deadline(owner);
+            let kind = Kind::of_coordinated(deadline, self.now_ms, self.args.max_transaction_timeout)?;
+            Some((kind, coordinated_reason(&state, deadline, self.now_ms)))
         }
+    }
+}
+
+fn deadline(owner: &TransactionState) -> Deadline {
+    Deadline {
+        start_ms: owner.transaction_start_time_ms,
+        timeout_ms: owner.transaction_timeout_ms,
+        is_decided: owner.transaction_state.as_str() != "Ongoing",
     }
 }
 

@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::settings::{CLEANER_RATE, Settings};
+use crate::commands::facts::{CLEANER_RATE, LostStart, SEGMENT_BYTES, Settings};
+use crate::commands::find_hanging::{self, Connection};
 use crate::commands::profile::statistics::commits::{ABANDONED_AFTER, OpenCommit};
 use crate::commands::profile::statistics::groups::Group;
+use crate::commands::profile::statistics::owners::Owners;
 use crate::input::coordinator::Coordinator;
 use crate::output::shell::{CommandLine, shell_word};
 use crate::output::text::duration;
@@ -23,8 +25,6 @@ const DIRTY_RATIO: f64 = 0.1;
 /// The advised rate of a cleaner that is throttled too much.
 const CLEANER_BYTES_PER_SECOND: u64 = 50 << 20;
 const DELETE_RETENTION_MS: u64 = 3_600_000;
-/// The default of `transaction.state.log.segment.bytes` and `offsets.topic.segment.bytes`.
-pub(crate) const SEGMENT_BYTES: u64 = 100 << 20;
 
 /// Depending on the release, the cleaner's death is in either file. Its cause is on the next line.
 const CLEANER_ERRORS: &str = "grep -E -A1 'log-cleaner-thread.*(Error|uncleanable)|cleaner.enable = false' server.log* log-cleaner.log*";
@@ -60,6 +60,13 @@ fn note(text: impl Into<String>) -> Step {
     Step { text: text.into(), command: None }
 }
 
+/// Turns a step of a remedy, which is a clause, into a sentence.
+fn sentence(step: &find_hanging::Step) -> Step {
+    let mut text = format!("{}.", step.action());
+    text[..1].make_ascii_uppercase();
+    Step { text, command: step.command().map(str::to_owned) }
+}
+
 fn action(
     steps: impl IntoIterator<Item = Step>,
     preconditions: &[&str],
@@ -83,6 +90,8 @@ enum Reach {
 pub(crate) struct Advisor<'a> {
     pub(crate) coordinator: Coordinator,
     pub(crate) settings: &'a Settings,
+    /// Makes the steps that other commands print too.
+    pub(crate) tools: &'a Connection,
     /// The options that connect Kafka's tools to the cluster, quoted.
     pub(crate) connection: &'a str,
     /// The arguments that name the profiled log to redrive, quoted.
@@ -123,7 +132,9 @@ impl Advisor<'_> {
         if is_above("min.compaction.lag.ms", 0.0) != Some(false) {
             changes.push("min.compaction.lag.ms=0".to_owned());
         }
-        if self.settings.policy_without_compaction().is_some() {
+        if self.settings.policy_without_compaction().is_some()
+            || self.settings.policy_with_retention().is_some()
+        {
             changes.push("cleanup.policy=compact".to_owned());
         }
         if changes.is_empty() {
@@ -149,6 +160,47 @@ impl Advisor<'_> {
         let text = "Change each broker's configuration, and do a rolling restart. The restart causes the loads that \
                     this report estimates.";
         step(text, format!(r"printf '\n%s\n' {lines} >> server.properties"))
+    }
+
+    pub(crate) fn save_state(&self, lost: &LostStart) -> Action {
+        action(
+            lost.steps(self.tools).iter().map(sentence),
+            &["Restart no broker, and move no leader, until the last step passes."],
+            "At once. The log start offset stays above 0, so from now on only a live cluster passes this check.",
+        )
+    }
+
+    pub(crate) fn stop_retention(&self) -> Action {
+        action(
+            [sentence(&self.tools.stop_retention(self.topic))],
+            &[CLEANER_RUNS],
+            "At once, without a restart. Profile again before any restart, in case retention has just run.",
+        )
+    }
+
+    /// Restarts only the broker with the large replica. In a rolling restart, it would load that replica.
+    pub(crate) fn oversized_replica(&self, broker: &str) -> Action {
+        let verify = CommandLine::new("verify LOG_DIR").option("--topic", self.topic);
+        let restart = Step {
+            text: format!(
+                "Enable the cleaner of {broker}, and restart only that broker, which also makes it try again."
+            ),
+            ..Self::configure_brokers("log.cleaner.enable=true")
+        };
+        action(
+            [
+                step(
+                    format!("Look in the application logs of {broker} for its cleaner's error."),
+                    CLEANER_ERRORS,
+                ),
+                step("Check its log directories for corruption, and apply the remedy.", verify),
+                restart,
+            ],
+            &[
+                "Stop no other broker, and elect no leader, until this replica has shrunk: it would be loaded.",
+            ],
+            "Once the restarted cleaner has made a pass over the whole replica.",
+        )
     }
 
     pub(crate) fn stalled_cleaner(&self) -> Action {
@@ -351,17 +403,21 @@ impl Advisor<'_> {
         )
     }
 
-    pub(crate) fn blocked_cleaner(&self, overdue: &[OpenCommit]) -> Action {
+    pub(crate) fn blocked_cleaner(&self, blocking: &[OpenCommit], owners: &Owners) -> Action {
         let (connection, topic) = (self.connection, self.topic);
         let check = step(
             "Check that no coordinator will complete the transaction.",
             format!("redrive find-hanging {connection} --topic {topic}"),
         );
-        let aborts = overdue.iter().map(|&OpenCommit { partition, producer_id, first_offset, .. }| {
-            step(
+        let aborts = blocking.iter().flat_map(|&OpenCommit { partition, producer_id, first_offset, overdue, .. }| {
+            // A marker that the coordinator did not write would split a transaction that it goes on to commit.
+            if let Some(owner) = owners.get(&producer_id).filter(|_| !overdue) {
+                return self.tools.end_running(&owner.id).iter().map(sentence).collect();
+            }
+            vec![step(
                 format!("If it reports producer {producer_id} as hanging in partition {partition}, abort its transaction."),
                 format!("kafka-transactions.sh {connection} abort --topic {topic} --partition {partition} --start-offset {first_offset}"),
-            )
+            )]
         });
         let discards =
             "The abort discards the transaction's offsets, so its group may process those records again.";
@@ -389,6 +445,22 @@ impl Advisor<'_> {
                        transactions, their output is visible that much later, and the interval stays well below \
                        transaction.timeout.ms.";
         action(steps, &[repeats, CLEANER_RUNS], format!("After the application has changed, {AFTER_ROLL}."))
+    }
+
+    pub(crate) fn frequent_rebalances(&self, largest: &str) -> Action {
+        let group = shell_word(largest.as_ref());
+        let steps = [
+            step(
+                "Find the application from its members' hosts and client ids.",
+                format!("kafka-consumer-groups.sh {} --describe --members --group={group}", self.connection),
+            ),
+            note(
+                "Keep its members in the group: look in their logs for crashes, and for polls that take longer than \
+                 max.poll.interval.ms. With a group.instance.id, a member restarts without a rebalance.",
+            ),
+            self.compact(Reach::ActiveSegment),
+        ];
+        action(steps, &[CLEANER_RUNS], format!("After the group has become stable, {AFTER_ROLL}."))
     }
 
     /// Copies the log again, because a group may have returned since the profiled log was copied.

@@ -1,9 +1,7 @@
 //! The conclusions about a log: Kafka's window and its causes.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use redrive::log_dir::LogDir;
 use serde::Serialize;
 
 use super::advice::Advisor;
@@ -11,7 +9,9 @@ use super::broker_log::{CleanerFaults, Window};
 use super::calibration::Calibration;
 use super::diagnosis::{Diagnosis, Finding};
 use super::estimate::{Brokers, Estimate};
+use crate::commands::facts::{Facts, LostStart, Unchecked};
 use crate::commands::profile::statistics::groups::merge;
+use crate::commands::profile::statistics::owners::Owners;
 use crate::commands::profile::statistics::scan::Scan;
 use crate::input::clock::Clock;
 use crate::load_model::{Loader, Model};
@@ -21,9 +21,9 @@ const LONG_WINDOW: Duration = Duration::from_secs(2);
 
 /// Facts about the cluster, besides the content of its log.
 pub(crate) struct Cluster<'a> {
-    pub(crate) dirs: &'a [LogDir],
-    pub(crate) topic: &'a str,
-    pub(crate) leaders: Option<&'a BTreeMap<i32, i32>>,
+    pub(crate) facts: &'a Facts,
+    pub(crate) lost_start: Option<&'a LostStart>,
+    pub(crate) owners: &'a Owners,
     pub(crate) observed: &'a [Window],
     pub(crate) cleaner: &'a CleanerFaults,
     pub(crate) heap: Option<u64>,
@@ -43,6 +43,11 @@ pub(crate) struct Analysis {
     pub(crate) clock: Clock,
     #[serde(skip)]
     pub(crate) is_long: bool,
+    /// Says that the log has lost its start, if that loses nothing at the next load.
+    #[serde(skip)]
+    pub(crate) harmless_loss: Option<String>,
+    #[serde(skip)]
+    pub(crate) unchecked: Vec<Unchecked>,
 }
 
 /// Whether a window is worth shortening.
@@ -57,7 +62,7 @@ impl Analysis {
         let calibration =
             (!observed.is_empty()).then(|| Calibration::new(model, scans, observed, clock.now_ms));
         model.factor = calibration.as_ref().and_then(|found| found.factor).unwrap_or(1.0);
-        let brokers = Brokers::new(model, scans, (cluster.dirs, cluster.topic), cluster.leaders);
+        let brokers = Brokers::new(model, scans, cluster.facts);
         let kafka = brokers.estimate(calibration);
         let id_groups = merge(scans.iter().flat_map(|scan| &scan.latest.groups.all));
         let is_long = is_long(kafka.window.seconds, cluster.max_window);
@@ -70,10 +75,19 @@ impl Analysis {
             now_ms: clock.now_ms,
             advisor: cluster.advisor,
             cleaner: cluster.cleaner,
+            lost_start: cluster.lost_start,
+            owners: cluster.owners,
             is_unblocked: false,
             is_cleaner_repaired: false,
         };
         let findings = diagnosis.findings(is_long);
-        Self { kafka, findings, now_ms: clock.now_ms, clock, is_long }
+        let harmless_loss = cluster.lost_start.filter(|lost| !lost.is_at_risk()).map(LostStart::describe);
+        let unchecked = cluster.facts.unchecked.clone();
+        Self { kafka, findings, now_ms: clock.now_ms, clock, is_long, harmless_loss, unchecked }
+    }
+
+    /// Whether the coordinator's next load may lose state. The first finding is then about that.
+    pub(crate) fn is_state_at_risk(&self) -> bool {
+        self.findings.first().is_some_and(Finding::is_state_at_risk)
     }
 }

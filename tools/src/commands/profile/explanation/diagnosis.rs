@@ -9,13 +9,14 @@ use serde::Serialize;
 
 use super::advice::{Action, Advisor, SEGMENT_MS};
 use super::broker_log::CleanerFaults;
-use super::estimate::{Brokers, Estimate, broker_name};
-use super::settings::CLEANER_RATE;
+use super::estimate::{Brokers, Estimate, Replica, broker_name};
+use crate::commands::facts::{CLEANER_RATE, DIRTY_RATIO, LostStart};
 use crate::commands::profile::statistics::commits::{ABANDONED_AFTER, FREQUENT_MS, IDLE_AFTER};
 use crate::commands::profile::statistics::families::Families;
 use crate::commands::profile::statistics::groups::Group;
 use crate::commands::profile::statistics::ids::top;
 use crate::commands::profile::statistics::latest::{NARROW, WIDE};
+use crate::commands::profile::statistics::owners::Owners;
 use crate::commands::profile::statistics::scan::{STALLED_AFTER, Scan};
 use crate::input::coordinator::Coordinator;
 use crate::load_model::{EASY_OCCUPANCY, Model, Work};
@@ -30,8 +31,9 @@ const SAVING_MIN: f64 = 0.01;
 const EXPLOSION_IDS: u64 = 1000;
 /// A partition is skewed if it takes this many times as long as the median.
 const SKEW: f64 = 3.0;
-/// The default of `min.cleanable.dirty.ratio`, by which a scan finds compaction overdue.
-const DIRTY_RATIO: f64 = 0.5;
+/// The causes whose action keeps state from being lost, and does not shorten a load.
+const STATE_AT_RISK: &str = "stateOnlyInMemory";
+const RETENTION: &str = "retention";
 const ID_CHARS_MAX: usize = 80;
 
 /// One cause of the window.
@@ -47,6 +49,17 @@ pub(crate) struct Finding {
     pub(crate) saving_seconds: f64,
     /// The longest window once the action has taken effect. An action can also remove other causes.
     pub(crate) predicted_seconds: f64,
+}
+
+impl Finding {
+    pub(crate) fn is_state_at_risk(&self) -> bool {
+        self.cause == STATE_AT_RISK
+    }
+
+    /// Whether its action keeps state from being lost, and does not shorten a load.
+    pub(crate) fn prevents_loss(&self) -> bool {
+        [STATE_AT_RISK, RETENTION].contains(&self.cause)
+    }
 }
 
 /// A cause before it is ranked.
@@ -81,6 +94,8 @@ pub(crate) struct Diagnosis<'a> {
     pub(crate) now_ms: i64,
     pub(crate) advisor: Advisor<'a>,
     pub(crate) cleaner: &'a CleanerFaults,
+    pub(crate) lost_start: Option<&'a LostStart>,
+    pub(crate) owners: &'a Owners,
     /// Whether to assume that no transaction stops the cleaner.
     pub(crate) is_unblocked: bool,
     /// Whether to assume that the cleaner runs.
@@ -99,7 +114,12 @@ impl Diagnosis<'_> {
                 (&[Self::expired, Self::explosion, Self::skew, Self::wide], Self::small_segments)
             }
             Coordinator::Group => (
-                &[Self::frequent_commits, Self::abandoned_groups, Self::group_explosion],
+                &[
+                    Self::frequent_commits,
+                    Self::frequent_rebalances,
+                    Self::abandoned_groups,
+                    Self::group_explosion,
+                ],
                 Self::blocked_cleaner,
             ),
         };
@@ -109,18 +129,19 @@ impl Diagnosis<'_> {
             found.own_seconds > own_min && window - found.predicted_seconds >= SAVING_MIN * window
         };
         let mut found: Vec<_> = causes.filter(is_worthwhile).collect();
-        found.extend(
-            [self.stalled_cleaner(), self.restricted_cleaner(), fault(&self), self.heap()]
-                .into_iter()
-                .flatten(),
-        );
-        // A load that cannot finish comes first, then a cleaner that is known to be down or held back: the log
-        // keeps growing.
+        let losses = [self.state_at_risk(), self.retention()];
+        let cleaners = [self.oversized_replica(), self.stalled_cleaner(), self.restricted_cleaner()];
+        found.extend(losses.into_iter().chain(cleaners).chain([fault(&self), self.heap()]).flatten());
+        // Data is saved first. A replica that must not be loaded precedes any advice that has a rolling restart. Then comes a
+        // load that cannot finish, and then a cleaner that is known to be down or held back: the log keeps growing.
         let urgency = |found: &Candidate| match found.cause {
-            "heap" if self.estimate.is_heap_exceeded() => 0,
-            "cleanerStalled" if self.cleaner_fault().is_some() => 1,
-            "cleanerRestricted" => 2,
-            _ => 3,
+            STATE_AT_RISK => 0,
+            RETENTION => 1,
+            "replicaNotCompacted" => 2,
+            "heap" if self.estimate.is_heap_exceeded() => 3,
+            "cleanerStalled" if self.cleaner_fault().is_some() => 4,
+            "cleanerRestricted" => 5,
+            _ => 6,
         };
         found.cold_sort_by(|a, b| {
             let by_prediction = a.predicted_seconds.total_cmp(&b.predicted_seconds);
@@ -146,7 +167,10 @@ impl Diagnosis<'_> {
 
     /// The window once the cleaner has left `remaining` of each partition in which it can work freely.
     fn after_compaction(&self, remaining: impl Fn(&Scan) -> Work) -> f64 {
-        self.brokers.window(|scan| {
+        let keeps_surplus = |replica: &Replica<'_>| {
+            self.is_stalled(replica.scan) || replica.is_oversized && !self.is_cleaner_repaired
+        };
+        self.brokers.window_keeping(keeps_surplus, |scan| {
             if self.is_stalled(scan) {
                 scan.work
             } else if self.is_blocked(scan) {
@@ -261,6 +285,63 @@ impl Diagnosis<'_> {
             }
             false => "",
         }
+    }
+
+    fn state_at_risk(&self) -> Option<Candidate> {
+        let lost = self.lost_start.filter(|lost| lost.is_at_risk())?;
+        Some(Candidate {
+            cause: STATE_AT_RISK,
+            title: "The log has lost its start",
+            evidence: lost.describe(),
+            action: self.advisor.save_state(lost),
+            own_seconds: 0.0,
+            predicted_seconds: self.estimate.window.seconds,
+        })
+    }
+
+    /// Without `compact`, the policy is a [`Restriction`] instead. The steps that save the state also stop retention.
+    fn retention(&self) -> Option<Candidate> {
+        let settings = self.advisor.settings;
+        let is_covered = settings.policy_without_compaction().is_some()
+            || self.lost_start.is_some_and(LostStart::is_at_risk);
+        let policy = settings.policy_with_retention().filter(|_| !is_covered)?;
+        Some(Candidate {
+            cause: RETENTION,
+            title: "Retention deletes live records",
+            evidence: format!(
+                "The topic has cleanup.policy={policy}, so retention deletes old segments with their live {}. A coordinator \
+                 goes on serving those from memory, and loses them at its next load.",
+                self.advisor.coordinator.state_noun()
+            ),
+            action: self.advisor.stop_retention(),
+            own_seconds: 0.0,
+            predicted_seconds: self.estimate.window.seconds,
+        })
+    }
+
+    fn oversized_replica(&self) -> Option<Candidate> {
+        let oversized = self.brokers.oversized();
+        let largest = oversized.first()?;
+        let broker = broker_name(largest.broker);
+        let others = match oversized.len() - 1 {
+            0 => String::new(),
+            count => format!(" The same holds for {}.", counted(count as u64, "more replica")),
+        };
+        let predicted_seconds =
+            self.brokers.window_keeping(|replica| !replica.is_oversized, |scan| scan.work);
+        Some(Candidate {
+            cause: "replicaNotCompacted",
+            title: "A replica is far larger than its leader",
+            evidence: format!(
+                "Partition {} has {} on {broker}, against {} on its leader, so that broker's cleaner is not compacting it.{others}",
+                largest.scan.partition,
+                size(largest.bytes),
+                size(largest.scanned_bytes),
+            ),
+            action: self.advisor.oversized_replica(&broker),
+            own_seconds: self.estimate.window.seconds - predicted_seconds,
+            predicted_seconds,
+        })
     }
 
     fn stalled_cleaner(&self) -> Option<Candidate> {
@@ -521,7 +602,8 @@ impl Diagnosis<'_> {
     }
 
     fn blocked_cleaner(&self) -> Option<Candidate> {
-        let overdue = self.scans.iter().flat_map(|scan| &scan.commits.open).filter(|open| open.overdue);
+        let overdue =
+            self.scans.iter().flat_map(|scan| &scan.commits.open).filter(|open| open.blocks_cleaner);
         let (oldest, mut unblocked) =
             (top(overdue.clone(), |open| open.age_ms), Self { is_unblocked: true, ..*self });
         unblocked.advisor.segment_ms = unblocked.segment_ms();
@@ -530,25 +612,30 @@ impl Diagnosis<'_> {
             false => Work::default(),
         };
         let first = oldest.first()?;
+        let timeout = match self.owners.get(&first.producer_id) {
+            Some(owner) => {
+                let id = cut(&owner.id, ID_CHARS_MAX);
+                format!(" Its transactional id is {id}, and {}.", owner.deadline.describe(self.now_ms))
+            }
+            None if self.advisor.settings.brokers.is_empty() => {
+                " This assumes that transaction.max.timeout.ms is 15 min.".to_owned()
+            }
+            None => String::new(),
+        };
         Some(Candidate {
             cause: "cleanerBlocked",
             title: "An open transaction blocks compaction",
             evidence: format!(
                 "Producer {} has had a transaction open for {} in partition {}, from offset {}{}. The cleaner stops before it, \
-                 which keeps {}, and consumers that require stable offsets wait for it.{}",
+                 which keeps {}, and consumers that require stable offsets wait for it.{timeout}",
                 first.producer_id,
                 duration(Duration::from_millis(first.age_ms)),
                 first.partition,
                 first.first_offset,
-                if oldest.len() > 1 { ", and others are overdue too" } else { "" },
+                if oldest.len() > 1 { ", and so have others" } else { "" },
                 self.superseded(removed).as_deref().unwrap_or("no superseded record yet"),
-                if self.advisor.settings.brokers.is_empty() {
-                    " This assumes that transaction.max.timeout.ms is 15 min."
-                } else {
-                    ""
-                },
             ),
-            action: unblocked.advisor.blocked_cleaner(&oldest),
+            action: unblocked.advisor.blocked_cleaner(&oldest, self.owners),
             own_seconds: self.saving(removed),
             predicted_seconds: unblocked.compacted(|scan| scan.commits.blocked),
         })
@@ -585,6 +672,34 @@ impl Diagnosis<'_> {
             ),
             action: self.advisor.frequent_commits(&frequent.first()?.group),
             own_seconds: self.saving(|scan| superseded(scan).scaled(share(scan))),
+            predicted_seconds: self.compacted(|scan| kept(scan).scaled(share(scan))),
+        })
+    }
+
+    fn frequent_rebalances(&self) -> Option<Candidate> {
+        let largest = top(self.scans.iter().flat_map(|scan| &scan.commits.rebalancing), |group| group.bytes);
+        let groups = largest.iter().take(3).map(|group| {
+            format!(
+                "{} ({}, {})",
+                cut(&group.group, ID_CHARS_MAX),
+                counted(group.records, "record"),
+                size(group.bytes)
+            )
+        });
+        let superseded = |scan: &Scan| scan.history.cleanable + scan.history.active + scan.commits.blocked;
+        let share = |scan: &Scan| scan.commits.rebalances.bytes as f64 / superseded(scan).bytes.max(1) as f64;
+        let kept = |scan: &Scan| scan.history.active - self.rolled(scan, self.advisor.segment_ms);
+        Some(Candidate {
+            cause: "frequentRebalances",
+            title: "Groups rebalance very often",
+            evidence: format!(
+                "The records of past rebalances are {} of the log's bytes. These groups wrote them: {}{}.",
+                percent(self.total(|scan| scan.commits.rebalances).bytes, self.total(|scan| scan.work).bytes),
+                groups.collect::<Vec<_>>().join(", "),
+                if largest.len() > 3 { " and others" } else { "" },
+            ),
+            action: self.advisor.frequent_rebalances(&largest.first()?.group),
+            own_seconds: self.saving(|scan| scan.commits.rebalances),
             predicted_seconds: self.compacted(|scan| kept(scan).scaled(share(scan))),
         })
     }

@@ -1,12 +1,15 @@
 //! Kafka's load window per broker. One thread loads a broker's partitions in turn, so the window is their sum.
+//!
+//! A broker loads its own replica, which its own cleaner compacts. Only one replica of a partition is scanned, so what another
+//! has beyond that size counts as superseded records of the same kind.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use redrive::internals::ColdSort;
-use redrive::log_dir::LogDir;
 use serde::Serialize;
 
 use super::calibration::Calibration;
+use crate::commands::facts::{Facts, PartitionFacts};
 use crate::commands::profile::statistics::scan::Scan;
 use crate::load_model::{FULL_OCCUPANCY, Model, Work};
 use crate::output::text::size;
@@ -15,67 +18,137 @@ use crate::output::text::size;
 const RANGE: f64 = 2.0;
 /// The same after calibration with recent loads.
 const CALIBRATED_RANGE: f64 = 1.5;
+/// The size of a record in a batch of its own, assumed where the scanned replica is empty.
+const USUAL_RECORD_BYTES: u64 = 130;
 
-/// The partitions that each broker loads.
+/// One broker's copy of a partition.
+#[derive(Clone, Copy)]
+pub(crate) struct Replica<'a> {
+    pub(crate) scan: &'a Scan,
+    /// The node id, which is unknown without `meta.properties`.
+    pub(crate) broker: Option<i32>,
+    /// Its size, and that of the scanned replica.
+    pub(crate) bytes: u64,
+    pub(crate) scanned_bytes: u64,
+    /// Whether it is so much larger that its broker's cleaner cannot be working on it.
+    pub(crate) is_oversized: bool,
+}
+
+impl<'a> Replica<'a> {
+    fn new(scan: &'a Scan, broker: Option<i32>, partition: &PartitionFacts, facts: &Facts) -> Self {
+        // A load skips a few bytes, such as those of a torn tail, so the scanned replica is the one that comes closest.
+        let closest =
+            partition.replica_bytes.values().copied().min_by_key(|bytes| bytes.abs_diff(scan.work.bytes));
+        let scanned_bytes = match partition.leader {
+            Some(_) => partition.leader_bytes(),
+            None => closest,
+        };
+        let scanned_bytes = scanned_bytes.unwrap_or(scan.work.bytes);
+        let bytes = broker.and_then(|id| partition.replica_bytes.get(&id).copied()).unwrap_or(scanned_bytes);
+        Self { scan, broker, bytes, scanned_bytes, is_oversized: facts.is_oversized(bytes, scanned_bytes) }
+    }
+
+    /// The superseded records that only this replica has.
+    fn surplus(&self) -> Work {
+        let usual = Work { records: 1, bytes: USUAL_RECORD_BYTES, batches: 1, ..Work::default() };
+        let sample =
+            if self.scan.work.records > 0 && self.scan.work.bytes > 0 { self.scan.work } else { usual };
+        // The bound keeps the sums of a wrong size from overflowing.
+        let bytes = self.bytes.saturating_sub(self.scanned_bytes).min(1 << 48);
+        let scaled = sample.scaled(bytes as f64 / sample.bytes as f64);
+        Work { ids: 0, id_bytes: 0, live_topic_partitions: 0, groups: 0, ..scaled }
+    }
+
+    fn work(&self) -> Work {
+        self.scan.work + self.surplus()
+    }
+}
+
+/// The replicas that each broker loads, in ascending order.
 #[derive(Clone)]
 pub(crate) struct Brokers<'a> {
     pub(crate) model: Model,
-    /// By node id, which is unknown without `meta.properties`.
-    pub(crate) partitions: BTreeMap<Option<i32>, Vec<&'a Scan>>,
+    /// Those that it leads, by node id.
+    led: BTreeMap<Option<i32>, Vec<Replica<'a>>>,
+    /// Those that it can take over when one other broker stops, by its node id and that of the leader.
+    takeovers: BTreeMap<(i32, i32), Vec<Replica<'a>>>,
     has_leaders: bool,
 }
 
 impl<'a> Brokers<'a> {
-    /// Assigns partitions to their `leaders`. A log directory does not say who leads, so without them each broker gets
-    /// all its replicas.
-    pub(crate) fn new(
-        model: Model,
-        scans: &'a [Scan],
-        (dirs, topic): (&[LogDir], &str),
-        leaders: Option<&BTreeMap<i32, i32>>,
-    ) -> Self {
-        let mut nodes = BTreeMap::<_, BTreeSet<_>>::new();
-        for dir in dirs {
-            for name in dir.partitions().iter().map(|p| &p.topic_partition).filter(|name| name.topic == topic)
-            {
-                nodes.entry(name.partition).or_default().insert(match leaders {
-                    Some(leaders) => leaders.get(&name.partition).copied(),
-                    None => dir.meta_properties().and_then(|meta| meta.node_id),
-                });
-            }
-        }
-        let mut partitions = BTreeMap::<_, Vec<_>>::new();
+    /// A log directory does not say who leads, so there each broker gets all its replicas.
+    pub(crate) fn new(model: Model, scans: &'a [Scan], facts: &Facts) -> Self {
+        let has_leaders = facts.partitions.values().any(|partition| partition.leader.is_some());
+        let mut brokers = Self { model, led: BTreeMap::new(), takeovers: BTreeMap::new(), has_leaders };
+        let mut scans: Vec<_> = scans.iter().collect();
+        scans.cold_sort_by_key(|scan| scan.partition);
+        let unknown = PartitionFacts::default();
         for scan in scans {
-            for node in nodes.remove(&scan.partition).unwrap_or_else(|| [None].into()) {
-                partitions.entry(node).or_default().push(scan);
+            let partition = facts.partitions.get(&scan.partition).unwrap_or(&unknown);
+            let replica = |broker| Replica::new(scan, broker, partition, facts);
+            if partition.leader.is_some() || partition.replica_bytes.is_empty() {
+                brokers.led.entry(partition.leader).or_default().push(replica(partition.leader));
+            }
+            for &id in partition.replica_bytes.keys() {
+                match partition.leader {
+                    Some(leader) if leader == id => {}
+                    Some(leader) => {
+                        brokers.takeovers.entry((id, leader)).or_default().push(replica(Some(id)))
+                    }
+                    None => brokers.led.entry(Some(id)).or_default().push(replica(Some(id))),
+                }
             }
         }
-        partitions.values_mut().for_each(|scans| scans.cold_sort_by_key(|scan| scan.partition));
-        Self { model, partitions, has_leaders: leaders.is_some() }
+        brokers
     }
 
-    /// The longest window of any broker, if each partition held `work`.
+    fn sets(&self) -> impl Iterator<Item = &Vec<Replica<'a>>> {
+        self.led.values().chain(self.takeovers.values())
+    }
+
+    /// The replicas that are far larger than the scanned one, largest first.
+    pub(crate) fn oversized(&self) -> Vec<Replica<'a>> {
+        let mut found: Vec<_> =
+            self.sets().flatten().filter(|replica| replica.is_oversized).copied().collect();
+        found.cold_sort_by(|a, b| b.bytes.cmp(&a.bytes));
+        found
+    }
+
+    /// The longest window of any broker, if each scanned replica held `work`.
     pub(crate) fn window(&self, work: impl Fn(&Scan) -> Work) -> f64 {
-        let window = |scans: &Vec<&Scan>| self.model.loads(scans.iter().map(|scan| work(scan))).sum();
-        self.partitions.values().map(window).fold(0.0, f64::max)
+        self.window_keeping(|_| true, work)
+    }
+
+    /// Like [`Self::window`], once the cleaners have removed the surplus of each replica for which `keeps_surplus` is false.
+    pub(crate) fn window_keeping(
+        &self,
+        keeps_surplus: impl Fn(&Replica<'_>) -> bool,
+        work: impl Fn(&Scan) -> Work,
+    ) -> f64 {
+        let work = |replica: &Replica<'_>| match keeps_surplus(replica) {
+            true => work(replica.scan) + replica.surplus(),
+            false => work(replica.scan),
+        };
+        self.sets().map(|replicas| self.model.loads(replicas.iter().map(work)).sum()).fold(0.0, f64::max)
     }
 
     pub(crate) fn estimate(&self, calibration: Option<Calibration>) -> Estimate {
         let range =
             if calibration.as_ref().is_some_and(|found| found.recent) { CALIBRATED_RANGE } else { RANGE };
         let time = |seconds| Time { seconds, low_seconds: seconds / range, high_seconds: seconds * range };
-        let broker = |(&broker, scans): (&Option<i32>, &Vec<&Scan>)| {
-            let (works, mut end) = (scans.iter().map(|scan| scan.work), 0.0);
-            let partitions = scans.iter().zip(self.model.loads(works.clone())).map(|(scan, seconds)| {
-                let wait_seconds = end;
-                end += seconds;
-                PartitionEstimate {
-                    partition: scan.partition,
-                    wait_seconds,
-                    load: time(seconds),
-                    work: scan.work,
-                }
-            });
+        let broker = |(&broker, replicas): (&Option<i32>, &Vec<Replica<'_>>)| {
+            let (works, mut end) = (replicas.iter().map(Replica::work), 0.0);
+            let partitions =
+                replicas.iter().zip(self.model.loads(works.clone())).map(|(replica, seconds)| {
+                    let wait_seconds = end;
+                    end += seconds;
+                    PartitionEstimate {
+                        partition: replica.scan.partition,
+                        wait_seconds,
+                        load: time(seconds),
+                        work: replica.work(),
+                    }
+                });
             let (partitions, total) = (partitions.collect(), works.sum::<Work>());
             let (heap_bytes, heap_exceeded) =
                 (self.model.loader.heap_bytes(total), self.model.occupancy(total) >= FULL_OCCUPANCY);
@@ -88,16 +161,35 @@ impl<'a> Brokers<'a> {
                 partitions,
             }
         };
-        let mut brokers: Vec<_> = self.partitions.iter().map(broker).collect();
+        let mut brokers: Vec<_> = self.led.iter().map(broker).collect();
         brokers.cold_sort_by(|a, b| b.window.seconds.total_cmp(&a.window.seconds));
-        let window = brokers.first().map_or(time(0.0), |slowest| slowest.window);
+        let takeovers = self.longest_takeovers(time);
+        let led_seconds = brokers.first().map_or(0.0, |slowest| slowest.window.seconds);
+        let takeover_seconds = takeovers.first().map_or(0.0, |slowest| slowest.window.seconds);
         Estimate {
-            window,
+            window: time(led_seconds.max(takeover_seconds)),
             leaders_known: self.has_leaders,
             broker_heap_bytes: self.model.heap,
             calibration,
             brokers,
+            takeovers,
         }
+    }
+
+    /// The longest takeover of each broker, slowest first.
+    fn longest_takeovers(&self, time: impl Fn(f64) -> Time) -> Vec<Takeover> {
+        let takeover = |(&(broker, leader), replicas): (&(i32, i32), &Vec<Replica<'_>>)| Takeover {
+            broker,
+            leader,
+            window: time(self.model.loads(replicas.iter().map(Replica::work)).sum()),
+            partitions: replicas.iter().map(|replica| replica.scan.partition).collect(),
+            bytes: replicas.iter().map(|replica| replica.work().bytes).sum(),
+        };
+        let mut all: Vec<_> = self.takeovers.iter().map(takeover).collect();
+        all.cold_sort_by(|a, b| b.window.seconds.total_cmp(&a.window.seconds));
+        let mut seen = BTreeSet::new();
+        all.retain(|takeover| seen.insert(takeover.broker));
+        all
     }
 }
 
@@ -113,7 +205,7 @@ pub(crate) struct Time {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Estimate {
-    /// The window of the slowest broker.
+    /// The longest window of any broker, whether it loads the partitions that it leads or takes over another's.
     #[serde(flatten)]
     pub(crate) window: Time,
     pub(crate) leaders_known: bool,
@@ -121,6 +213,20 @@ pub(crate) struct Estimate {
     pub(crate) calibration: Option<Calibration>,
     /// Slowest first.
     pub(crate) brokers: Vec<BrokerEstimate>,
+    /// Slowest first. Only a live cluster has any.
+    pub(crate) takeovers: Vec<Takeover>,
+}
+
+/// A broker's load of all its replicas of the partitions that one other broker leads.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Takeover {
+    pub(crate) broker: i32,
+    pub(crate) leader: i32,
+    #[serde(flatten)]
+    pub(crate) window: Time,
+    pub(crate) partitions: Vec<i32>,
+    pub(crate) bytes: u64,
 }
 
 impl Estimate {

@@ -6,4 +6,3 @@ pub(super) mod broker_log;
 pub(super) mod calibration;
 pub(super) mod diagnosis;
 pub(super) mod estimate;
-pub(super) mod settings;

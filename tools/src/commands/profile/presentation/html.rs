@@ -10,7 +10,7 @@ use super::report::Report;
 use super::summary::Profile;
 use super::verdict::{
     ROWS_MAX, Section, abandoned_row, assumptions, broker_row, busy_row, effect, group_row, node, open_row,
-    range, saving, time, window_row,
+    range, saving, takeover_row, time, window_row,
 };
 use crate::commands::profile::explanation::analysis::Analysis;
 use crate::commands::profile::explanation::broker_log::{Window, longest};
@@ -42,6 +42,9 @@ pub(crate) fn render(profile: &Profile) -> io::Result<String> {
     };
     let mut page = Page::new(title, &subtitle);
     page.verdict(verdict.level, &verdict.headline, lead);
+    if let Some(caveat) = verdict.caveat() {
+        page.text(&caveat);
+    }
     // The coordinator that needs attention comes first.
     let mut sections: Vec<_> = sections.iter().collect();
     sections.cold_sort_by_key(|of| (!of.verdict.is_bad(), verdict.longer_window != Some(of.coordinator)));
@@ -141,6 +144,10 @@ fn timelines(page: &mut Page, report: &Report) {
         ">Live heap",
     ];
     page.table(&columns, kafka.brokers.iter().map(broker_row)).text(&assumptions(report).join(" "));
+    if !kafka.takeovers.is_empty() {
+        let columns = ["Follower", "Replacing", ">Window", ">Range", ">Partitions", ">Size"];
+        page.table(&columns, kafka.takeovers.iter().map(takeover_row));
+    }
 }
 
 fn estimated_timeline(broker: &BrokerEstimate, report: &Report) -> Bars {

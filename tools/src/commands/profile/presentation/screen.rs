@@ -14,7 +14,7 @@ use crate::output::wrap::Wrap;
 const ROWS: usize = 24;
 const COLUMNS: usize = 80;
 
-/// Writes at most [`ROWS`] rows, unless the command or its preconditions alone need more.
+/// Writes at most [`ROWS`] rows, unless the commands or their preconditions alone need more.
 pub(crate) fn write(
     out: &mut dyn Write,
     profile: &Profile,
@@ -26,7 +26,7 @@ pub(crate) fn write(
     let paragraph = |text: &str| wrap.lines("  ", 2, text);
     let main = profile.main_section();
     // No advice that shortens a load helps while the load fails.
-    let loadable = main.report.as_ref().filter(|_| !main.has_fault);
+    let loadable = main.report.as_ref().filter(|_| !main.has_fault || main.is_state_at_risk);
     let findings = loadable.map_or(&[][..], |report| &report.analysis.findings);
 
     let headline = paragraph(&paint.style(profile.verdict.style(), &profile.verdict.headline));
@@ -35,15 +35,20 @@ pub(crate) fn write(
     let mut evidence = Vec::new();
     let mut action = Vec::new();
     if let Some(first) = findings.first() {
-        let text = format!(
-            "{} (the fix {}, which leaves {})",
-            paint.style(Style::Bold, first.title),
-            saving(first),
-            time(first.predicted_seconds)
-        );
+        let name = paint.style(Style::Bold, first.title);
+        let text = match first.prevents_loss() {
+            true => name.to_string(),
+            false => {
+                format!("{name} (the fix {}, which leaves {})", saving(first), time(first.predicted_seconds))
+            }
+        };
         title = [vec![String::new()], wrap.lines("  1. ", 5, &text)].concat();
         evidence = wrap.lines("     ", 5, &first.evidence);
-        action = first_step(first, wrap);
+        action = first_steps(first, wrap);
+        if first.is_state_at_risk() {
+            // The evidence names what is at risk, so it stays with the steps.
+            action.splice(..0, evidence.drain(..));
+        }
     } else if main.has_fault {
         let text = format!("A partition of {} is damaged or fails to load", main.coordinator.topic());
         title = [vec![String::new()], wrap.lines("  1. ", 5, &paint.style(Style::Bold, text))].concat();
@@ -55,8 +60,10 @@ pub(crate) fn write(
         let command = main.report.as_ref().map_or("redrive verify LOG_DIR", |report| &report.verify_command);
         action.push(format!("       {command}"));
     }
+    let caveat = profile.verdict.caveat().map(|text| paragraph(&text)).unwrap_or_default();
     let footer =
-        [vec![String::new()], paragraph(&paint.style(Style::Dim, footer(profile, findings, files)))].concat();
+        [vec![String::new()], caveat, paragraph(&paint.style(Style::Dim, footer(profile, findings, files)))]
+            .concat();
 
     // A command is never shown without its preconditions, so the explanations give way.
     let rows = |lines: &[String]| lines.iter().map(|line| wrap.rows(line)).sum::<usize>();
@@ -68,7 +75,9 @@ pub(crate) fn write(
         while !detail.is_empty() && rows(&detail) + 1 > free {
             detail.pop();
         }
-        detail.push("  …".to_owned());
+        if !detail.is_empty() {
+            detail.push("  …".to_owned());
+        }
     }
     [headline, detail, title, evidence, action, footer]
         .concat()
@@ -88,11 +97,14 @@ fn detail(profile: &Profile, main: &Section) -> String {
     sentences.join(" ").trim_start().to_owned()
 }
 
-fn first_step(finding: &Finding, wrap: Wrap) -> Vec<String> {
+/// The first step, or all of them if they must be taken before the next restart.
+fn first_steps(finding: &Finding, wrap: Wrap) -> Vec<String> {
     let mut lines = wrap.lines("     ", 5, &format!("First check: {}", finding.action.preconditions));
     let steps = &finding.action.steps;
-    if let Some(step) = steps.first() {
-        let label = if steps.len() > 1 { format!("Step 1 of {}", steps.len()) } else { "Action".to_owned() };
+    let shown = if finding.is_state_at_risk() { steps.len() } else { 1 };
+    for (step, number) in steps.iter().take(shown).zip(1..) {
+        let label =
+            if steps.len() > 1 { format!("Step {number} of {}", steps.len()) } else { "Action".to_owned() };
         lines.extend(wrap.lines("     ", 5, &format!("{label}: {}", step.text)));
         lines.extend(step.command.iter().map(|command| format!("       {command}")));
     }

@@ -60,12 +60,12 @@ impl Profile {
         Self { lead: verdict.detail.clone(), verdict, sections }
     }
 
-    /// The section whose first cause is shown: a failing load, then the worst verdict, then one that has a cause, then the longer window.
+    /// The section whose first cause is shown: state that can be lost, then a failing load, then the worst verdict, then one that has a cause, then the longer window.
     pub(crate) fn main_section(&self) -> &Section {
         let rank = |section: &Section| {
             let has_cause =
                 section.report.as_ref().is_some_and(|report| !report.analysis.findings.is_empty());
-            (section.has_fault, section.verdict.is_bad(), has_cause)
+            (section.is_state_at_risk, section.has_fault, section.verdict.is_bad(), has_cause)
         };
         let worst =
             self.sections.iter().max_by(|a, b| rank(a).cmp(&rank(b)).then(a.seconds.total_cmp(&b.seconds)));
@@ -89,7 +89,8 @@ fn combine(sections: [&Section; 2]) -> (Verdict, String) {
         () => Tone::Warning,
     };
     // A failure matters more than the comparison.
-    let faulty = [longer, shorter].into_iter().find(|section| section.has_fault);
+    let at_risk = [longer, shorter].into_iter().find(|section| section.is_state_at_risk);
+    let faulty = at_risk.or([longer, shorter].into_iter().find(|section| section.has_fault));
     let exceeded = faulty.or([longer, shorter].into_iter().find(|section| section.verdict.is_bad()));
     let (headline, comparison) = match exceeded.or(sections.into_iter().find(|section| section.is_open_ended))
     {
@@ -101,7 +102,12 @@ fn combine(sections: [&Section; 2]) -> (Verdict, String) {
     let details =
         sections.map(|section| format!("{}: {}", section.coordinator.topic(), section.verdict.detail));
     let lead: Vec<_> = comparison.into_iter().collect();
+    let mut not_checked = first.verdict.not_checked.clone();
+    not_checked.extend(
+        second.verdict.not_checked.iter().filter(|fact| !first.verdict.not_checked.contains(fact)).cloned(),
+    );
     let verdict = Verdict {
+        not_checked,
         level,
         headline,
         detail: [&lead[..], &details].concat().join(" "),

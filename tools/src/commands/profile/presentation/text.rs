@@ -13,7 +13,7 @@ use super::report::Report;
 use super::summary::Profile;
 use super::verdict::{
     ROWS_MAX, Section, Verdict, abandoned_row, assumptions, broker_row, busy_row, effect, group_row,
-    open_row, saving, time, window_row,
+    open_row, saving, takeover_row, time, window_row,
 };
 use crate::commands::profile::explanation::broker_log::longest;
 use crate::commands::profile::timing::runs::{RunKind, Spread};
@@ -46,6 +46,9 @@ pub(crate) fn write(
     headline(out, verdict, paint, wrap)?;
     if !lead.is_empty() {
         wrap.paragraph(out, 2, lead)?;
+    }
+    if let Some(caveat) = verdict.caveat() {
+        wrap.paragraph(out, 2, &caveat)?;
     }
     if let Some(cluster) = reports.find_map(Report::cluster) {
         writeln!(out, "  {}", paint.style(Style::Dim, cluster))?;
@@ -130,6 +133,10 @@ fn kafka(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::
         partitions.cold_sort_by(|a, b| b.load.seconds.total_cmp(&a.load.seconds));
         let loads = partitions.iter().take(5).map(|p| format!("{} ({})", p.partition, time(p.load.seconds)));
         wrap.write(out, "  Slowest partitions: ", 4, &loads.collect::<Vec<_>>().join(", "))?;
+    }
+    if !analysis.kafka.takeovers.is_empty() {
+        let names = ["FOLLOWER", "REPLACING", "WINDOW", "RANGE", "PARTITIONS", "SIZE"];
+        table(out, &names, analysis.kafka.takeovers.iter().map(takeover_row))?;
     }
     assumptions(report).iter().try_for_each(|sentence| wrap.paragraph(out, 2, sentence))
 }

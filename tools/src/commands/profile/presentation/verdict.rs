@@ -6,12 +6,15 @@ use serde::Serialize;
 
 use super::content::{AbandonedGroups, Content};
 use super::report::Report;
-use crate::commands::profile::explanation::analysis::is_long;
+use crate::commands::facts::Unchecked;
+use crate::commands::profile::explanation::analysis::{Analysis, is_long};
 use crate::commands::profile::explanation::broker_log::{
     BrokerLog, FAILURE, GROUP_FAILURES, Lockout, Size, Window, longest,
 };
 use crate::commands::profile::explanation::diagnosis::Finding;
-use crate::commands::profile::explanation::estimate::{BrokerEstimate, Time, broker_name};
+use crate::commands::profile::explanation::estimate::{
+    BrokerEstimate, Estimate, Takeover, Time, broker_name,
+};
 use crate::commands::profile::statistics::commits::{BusyGroup, OpenCommit};
 use crate::commands::profile::statistics::groups::Group;
 use crate::input::coordinator::Coordinator;
@@ -21,6 +24,8 @@ use crate::output::text::{count, counted, cut, duration, size};
 
 /// The maximum number of rows in a ranking. The JSON output has more.
 pub(crate) const ROWS_MAX: usize = 10;
+/// A follower's window is mentioned if it is this many times as long as the leaders'.
+const CLEARLY_SLOWER: f64 = 1.2;
 
 /// The results for one coordinator.
 #[derive(Debug, Serialize)]
@@ -40,6 +45,9 @@ pub(crate) struct Section {
     /// Whether a partition is damaged or cannot be loaded, or the broker log ends with a group coordinator's failed load.
     #[serde(skip)]
     pub(crate) has_fault: bool,
+    /// Whether the next load may lose offsets or ids that are only in the coordinator's memory.
+    #[serde(skip)]
+    pub(crate) is_state_at_risk: bool,
     pub(crate) verdict: Verdict,
     /// `None` if only broker logs were given.
     #[serde(flatten)]
@@ -55,6 +63,8 @@ pub(crate) struct Verdict {
     pub(crate) headline: String,
     pub(crate) detail: String,
     pub(crate) max_window_exceeded: bool,
+    /// The facts that the input does not show, each with the reason.
+    pub(crate) not_checked: Vec<String>,
     /// The topic with the longer window, if there are two and that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) longer_window: Option<Coordinator>,
@@ -70,6 +80,12 @@ impl Verdict {
     /// Whether the command exits with 1.
     pub(crate) fn is_bad(&self) -> bool {
         self.level == Tone::Bad
+    }
+
+    /// The limits of a verdict that lets the command pass.
+    pub(crate) fn caveat(&self) -> Option<String> {
+        let is_wanted = !self.is_bad() && !self.not_checked.is_empty();
+        is_wanted.then(|| format!("Not checked: {}.", self.not_checked.join("; ")))
     }
 
     pub(crate) fn style(&self) -> Style {
@@ -149,22 +165,28 @@ impl Section {
         }
         let log_warnings = gaps.iter().chain(&failed).cloned().collect();
         let healthy = (level == Tone::Good && report.is_some()).then(|| "The log is healthy.".to_owned());
-        let sentences = limit
-            .into_iter()
-            .chain(gaps)
-            .chain([healthy, dead_cleaner, detail, past, failed, no_loads].into_iter().flatten());
+        let analysis = report.as_ref().map(|report| &report.analysis);
+        let takeover = analysis.and_then(|analysis| slow_takeover(&analysis.kafka));
+        let harmless_loss = analysis.and_then(|analysis| analysis.harmless_loss.clone());
+        let sentences = limit.into_iter().chain(gaps).chain(
+            [healthy, dead_cleaner, detail, takeover, harmless_loss, past, failed, no_loads]
+                .into_iter()
+                .flatten(),
+        );
         let detail = sentences.collect::<Vec<_>>().join(" ");
         Self {
             coordinator,
             is_open_ended,
             is_inconclusive,
             has_fault,
+            is_state_at_risk: analysis.is_some_and(Analysis::is_state_at_risk),
             seconds,
             verdict: Verdict {
                 level,
                 headline,
                 detail,
                 max_window_exceeded,
+                not_checked: analysis.map(|analysis| not_checked(&analysis.unchecked)).unwrap_or_default(),
                 longer_window: None,
                 is_undecided,
                 log_warnings,
@@ -173,6 +195,29 @@ impl Section {
             log,
         }
     }
+}
+
+/// Lists the subjects that have the same reason together.
+fn not_checked(unchecked: &[Unchecked]) -> Vec<String> {
+    let describe = |same: &[Unchecked]| {
+        let subjects: Vec<_> = same.iter().map(|one| one.subject.to_string()).collect();
+        format!("{} ({})", subjects.join(" and "), cut(&same[0].reason, 200))
+    };
+    unchecked.chunk_by(|a, b| a.reason == b.reason).map(describe).collect()
+}
+
+/// Names the follower that the estimate is for, if it is clearly slower than every leader.
+fn slow_takeover(estimate: &Estimate) -> Option<String> {
+    let takeover = estimate.takeovers.first()?;
+    let led_seconds = estimate.brokers.first()?.window.seconds;
+    (takeover.window.seconds > CLEARLY_SLOWER * led_seconds).then(|| {
+        format!(
+            "The window is that of broker {} if it takes over from broker {}; the present leaders need about {}.",
+            takeover.broker,
+            takeover.leader,
+            time(led_seconds)
+        )
+    })
 }
 
 fn is_over(seconds: f64, max_window: Option<Duration>) -> bool {
@@ -238,6 +283,11 @@ fn estimated(report: &Report) -> (f64, Tone, String, Option<String>) {
     let (analysis, window) = (&report.analysis, report.analysis.kafka.window);
     let (of, noun) = (report.coordinator, report.noun());
     let log = of.choose("this log", of.topic());
+    if analysis.is_state_at_risk() {
+        let headline = format!("A restart or leader change can lose {}", of.state_noun());
+        let detail = format!("Save them first. The load itself takes about {}.", time(window.seconds));
+        return (window.seconds, Tone::Bad, headline, Some(detail));
+    }
     if analysis.kafka.is_heap_exceeded() {
         let detail = format!(
             "The {noun}s need about {}. A broker that runs out of heap can go on to serve with {noun}s missing.",
@@ -342,6 +392,9 @@ pub(crate) fn range(estimate: Time) -> String {
 }
 
 pub(crate) fn saving(finding: &Finding) -> String {
+    if finding.prevents_loss() {
+        return "prevents a loss".to_owned();
+    }
     format!(
         "saves {}{}",
         if finding.saving_seconds < 0.001 { "" } else { "about " },
@@ -351,6 +404,9 @@ pub(crate) fn saving(finding: &Finding) -> String {
 
 /// The time at which an action takes effect, and the window from then on.
 pub(crate) fn effect(finding: &Finding) -> String {
+    if finding.prevents_loss() {
+        return finding.action.takes_effect.clone();
+    }
     format!("{} The window is then about {}.", finding.action.takes_effect, time(finding.predicted_seconds))
 }
 
@@ -363,6 +419,13 @@ pub(crate) fn broker_row(estimate: &BrokerEstimate) -> [String; 6] {
     let &BrokerEstimate { broker, window, ids, heap_bytes, .. } = estimate;
     let partitions = count(estimate.partitions.len() as u64);
     [node(broker), time(window.seconds), range(window), partitions, count(ids), size(heap_bytes)]
+}
+
+/// Broker, the leader that it replaces, window, range, partitions and size.
+pub(crate) fn takeover_row(takeover: &Takeover) -> [String; 6] {
+    let &Takeover { broker, leader, window, bytes, .. } = takeover;
+    let partitions = count(takeover.partitions.len() as u64);
+    [broker.to_string(), leader.to_string(), time(window.seconds), range(window), partitions, size(bytes)]
 }
 
 /// Start, broker, window, partitions, ids or records, and slowest partition.

@@ -33,6 +33,10 @@ pub(crate) const IDLE_AFTER: Duration = Duration::from_secs(300);
 pub(crate) const FREQUENT_MS: f64 = 1000.0;
 /// The default of `auto.commit.interval.ms`, which the saving for such groups assumes.
 pub(crate) const USUAL_MS: f64 = 5000.0;
+/// A transaction that is open for longer than the default of `transaction.max.timeout.ms` holds up the cleaner.
+const BLOCKING_AFTER: Duration = Duration::from_secs(900);
+/// A group rebalances too often if this many of its records are superseded.
+const REBALANCE_RECORDS_MIN: u64 = 20;
 /// Fewer superseded commits of a partition do not show a rate.
 const COMMITS_MIN: u64 = 10;
 /// The size of an offset's tombstone, without the names in its key.
@@ -48,6 +52,10 @@ pub(crate) struct Commits {
     pub(crate) busiest: Vec<BusyGroup>,
     /// The superseded commits that groups would not have written at the usual interval.
     pub(crate) excess_records: u64,
+    /// The groups that rebalance often, with the most bytes first.
+    pub(crate) rebalancing: Vec<RebalancingGroup>,
+    /// The superseded records that describe all such groups.
+    pub(crate) rebalances: Work,
     /// The size of the tombstones that would delete the largest idle group.
     pub(crate) deletion_bytes_max: usize,
     /// The groups that are idle, but not yet abandoned.
@@ -77,6 +85,14 @@ pub(crate) struct BusyGroup {
     pub(crate) interval_ms: Option<f64>,
 }
 
+/// A group with many superseded records about its members and assignments. Each rebalance writes at least one.
+#[derive(Clone, Debug)]
+pub(crate) struct RebalancingGroup {
+    pub(crate) group: String,
+    pub(crate) records: u64,
+    pub(crate) bytes: u64,
+}
+
 /// A transaction that has committed offsets, and has no marker yet.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -85,8 +101,11 @@ pub(crate) struct OpenCommit {
     pub(crate) producer_id: i64,
     pub(crate) first_offset: i64,
     pub(crate) age_ms: u64,
-    /// It is older than `transaction.max.timeout.ms`.
+    /// Its own timeout has passed or, if that is unknown, `transaction.max.timeout.ms`.
     pub(crate) overdue: bool,
+    /// It is overdue, or has a long timeout and has used much of it.
+    #[serde(skip)]
+    pub(crate) blocks_cleaner: bool,
 }
 
 /// What the pass needs to know about a group, and finds out.
@@ -100,6 +119,8 @@ struct Activity {
     recently_idle: Option<Box<Work>>,
     /// Of its key with the most superseded commits.
     busiest: Option<Series>,
+    /// Its superseded records other than offsets. Most groups have none.
+    rebalances: Option<Box<Work>>,
 }
 
 /// A key with superseded commits.
@@ -295,17 +316,23 @@ pub(crate) fn read(
 fn find_open(scan: &mut Scan, map: &OffsetMap, layout: &Layout<'_>, context: &Context<'_>) {
     let open = map.open_transactions().iter().take(IDS_MAX).map(|open| {
         let age = age(open.first_timestamp_ms, context.now_ms).unwrap_or_default();
+        let owner = context.owners.get(&open.producer_id.0);
+        let overdue = match owner {
+            Some(owner) => owner.deadline.is_missed(context.now_ms, i64::MAX),
+            None => age > context.transaction_timeout_max,
+        };
         OpenCommit {
             partition: scan.partition,
             producer_id: open.producer_id.0,
             first_offset: open.first_offset.0,
             age_ms: age.as_millis() as u64,
-            overdue: age > context.transaction_timeout_max,
+            overdue,
+            blocks_cleaner: overdue || owner.is_some() && age > BLOCKING_AFTER,
         }
     });
     scan.commits.open = open.collect();
     // The cleaner works on whole segments.
-    scan.commits.blocked_segment = scan.commits.open.iter().find(|open| open.overdue).map(|open| {
+    scan.commits.blocked_segment = scan.commits.open.iter().find(|open| open.blocks_cleaner).map(|open| {
         layout
             .segments
             .partition_point(|segment| segment.base_offset.0 <= open.first_offset)
@@ -402,14 +429,18 @@ impl Pass<'_> {
             self.scan.commits.load_failure =
                 Some(sanitize(&format!("at offset {}, {failure}", record.offset)));
         }
-        if let Some(Key::Group { record_type, .. }) = parsed {
+        if let Some(Key::Group { record_type, group, .. }) = parsed {
             self.scan.commits.is_kafka4 |= GroupType::of_record(record_type) != Some(GroupType::Classic);
             let previous = match record.value {
                 Some(_) => self.metadata.insert(key.into(), (live_work, zone)),
                 None => self.metadata.remove(key),
             };
             if let Some((work, zone)) = previous {
-                *superseded(self.scan, zone) += Work { ids: 0, id_bytes: 0, ..work };
+                let work = Work { ids: 0, id_bytes: 0, ..work };
+                *superseded(self.scan, zone) += work;
+                if let Some(index) = self.groups.get(group) {
+                    **self.activities[*index].rebalances.get_or_insert_default() += work;
+                }
             }
         }
         match (parsed, record.value) {
@@ -449,6 +480,9 @@ impl Pass<'_> {
             *busiest = Some(series).max(*busiest);
         }
         let groups = groups.iter().map(|(id, index)| (id, &activities[*index]));
+        for (id, activity) in groups.clone() {
+            add_rebalances(&mut scan.commits, id, activity);
+        }
         for (id, activity) in groups.filter(|(_, activity)| activity.commits > 0) {
             let Activity { commits, offsets, busiest, .. } = *activity;
             let interval_ms = busiest.as_ref().and_then(Series::interval_ms);
@@ -491,6 +525,18 @@ fn superseded(scan: &mut Scan, zone: Zone) -> &mut Work {
     }
 }
 
+fn add_rebalances(commits: &mut Commits, id: &[u8], activity: &Activity) {
+    let Some(&work) = activity.rebalances.as_deref().filter(|work| work.records >= REBALANCE_RECORDS_MIN)
+    else {
+        return;
+    };
+    commits.rebalances += work;
+    let group = String::from_utf8_lossy(id);
+    let stays_ahead = |other: &RebalancingGroup| (other.bytes, &*group) > (work.bytes, &other.group);
+    let new = || RebalancingGroup { group: group.to_string(), records: work.records, bytes: work.bytes };
+    rank(&mut commits.rebalancing, stays_ahead, new);
+}
+
 fn add_live(scan: &mut Scan, work: Work, activity: Option<&mut Activity>) {
     scan.latest.work += work;
     let Some(activity) = activity else { return };
@@ -518,8 +564,13 @@ mod tests {
     fn runs_in_a_brokers_log_give_the_statistics_of_single_records() {
         let cancel = &Cancel::new();
         let hour = Duration::from_secs(3600);
-        let context =
-            Context { now_ms: 1_900_000_000_000, id_expiration: hour, transaction_timeout_max: hour, cancel };
+        let context = Context {
+            now_ms: 1_900_000_000_000,
+            id_expiration: hour,
+            transaction_timeout_max: hour,
+            owners: &Default::default(),
+            cancel,
+        };
         let mut superseded = 0;
         for case in offsets_cases() {
             let dir = LogDir::open(Arc::new(FileSystem), &case.data_dirs[0]).unwrap();

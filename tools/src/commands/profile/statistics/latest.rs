@@ -8,6 +8,7 @@ use redrive::transaction_log::{TransactionState, decode_utf8};
 
 use super::groups::Groups;
 use super::ids::{LargestId, OpenTransaction, owned_id, rank};
+use super::owners::Owners;
 use crate::load_model::Work;
 use crate::output::text::age;
 
@@ -32,8 +33,9 @@ pub(crate) struct Context<'a> {
     /// The Unix time in ms from which ages count.
     pub(crate) now_ms: i64,
     pub(crate) id_expiration: Duration,
-    /// An older transaction is hanging.
+    /// An older transaction is hanging, unless its owner has a longer timeout.
     pub(crate) transaction_timeout_max: Duration,
+    pub(crate) owners: &'a Owners,
     pub(crate) cancel: &'a Cancel,
 }
 

@@ -1,6 +1,6 @@
 //! Loads and analyses one log, then times further loads.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::num::NonZero;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,14 +12,16 @@ use redrive::log_dir::{LogDir, PinnedLog};
 use redrive::replay::Checkpoints;
 
 use super::latest::Context;
+use super::owners::{self, Owners};
 use super::scan::{Scan, Scanner};
 use crate::cluster::{Client, ClusterFlags};
+use crate::commands::facts::{Directories, Facts, LostStart, Subject};
+use crate::commands::find_hanging::Connection;
 use crate::commands::mirror;
 use crate::commands::profile::args::{ProfileArgs, ProfileFlags};
-use crate::commands::profile::explanation::advice::{Advisor, SEGMENT_BYTES, SEGMENT_MS};
+use crate::commands::profile::explanation::advice::{Advisor, SEGMENT_MS};
 use crate::commands::profile::explanation::analysis::{Analysis, Cluster};
 use crate::commands::profile::explanation::broker_log::BrokerLog;
-use crate::commands::profile::explanation::settings::Settings;
 use crate::commands::profile::presentation::content::Content;
 use crate::commands::profile::presentation::report::Report;
 use crate::commands::profile::timing::runs::{Run, RunKind, more_runs};
@@ -32,7 +34,7 @@ use crate::input::view::LoadView;
 use crate::load_model::Loader;
 use crate::output::console::{Console, Style};
 use crate::output::shell::CommandLine;
-use crate::output::text::now_ms;
+use crate::output::text::{counted, now_ms};
 use crate::process::memory;
 
 /// The default of `transactional.id.expiration.ms`.
@@ -56,6 +58,8 @@ pub(crate) struct Input<'a> {
     pub(crate) flags: &'a ProfileFlags,
     /// Both logs are in the same directories, so a running broker needs only one warning.
     pub(crate) has_warned_about_broker: Cell<bool>,
+    /// The transaction log is measured first, and fills this in for the other.
+    pub(crate) owners: OnceCell<Owners>,
 }
 
 impl Input<'_> {
@@ -78,6 +82,8 @@ impl Input<'_> {
         let (&Self { args, flags, .. }, begun_ms) = (self, now_ms());
         let topic = of.choose(&*args.load.topic, of.topic());
         let load_args = LoadArgs { topic: topic.to_owned(), ..args.load.clone() };
+        // The comparison with the coordinators updates the mirror, so it precedes the load.
+        let live = self.client.map(|client| self.ask_cluster(client, of, console)).transpose()?;
         let mut loader = load_args.open(self.directories, &flags.load, console)?;
         loader.cancel = self.client.map_or(loader.cancel, |client| client.cancel.clone());
         // Kafka reads every record, so only the later loads may start from a checkpoint.
@@ -85,26 +91,33 @@ impl Input<'_> {
         loader.replay = loader.replay.checkpoints(Checkpoints::Off);
 
         let dirs = replay.directories()?;
-        let settings = match self.client {
-            Some(client) => Settings::read(client, of, console)?,
-            None => Settings::from_metadata(&dirs, topic),
-        };
-        let leaders = dirs.iter().find_map(|dir| mirror::leaders(dir.root(), of));
+        let (facts, lost_start) = live.unwrap_or_else(|| {
+            let facts = self.selected(Directories::new(dirs.clone()).facts(of, topic));
+            let lost_start = LostStart::find(of, &facts);
+            (facts, lost_start)
+        });
+        let settings = &facts.settings;
+        let is_mirror = dirs.iter().any(|dir| mirror::leaders(dir.root(), of).is_some());
+        let no_owners = Owners::new();
+        let owners = self.owners.get().unwrap_or(&no_owners);
+        let tools =
+            self.client.map_or_else(Connection::unknown, |client| Connection::new(client, &flags.cluster));
         let (connection, input) = arguments(args, &flags.cluster);
         let advisor = Advisor {
             coordinator: of,
-            settings: &settings,
+            settings,
+            tools: &tools,
             connection: &connection,
             input: &input,
-            has_directories: leaders.is_none(),
+            has_directories: !is_mirror,
             topic,
             segment_ms: SEGMENT_MS[0],
         };
         let cluster = Cluster {
             advisor,
-            dirs: &dirs,
-            topic,
-            leaders: leaders.as_ref(),
+            facts: &facts,
+            lost_start: lost_start.as_ref(),
+            owners,
             observed: &log.windows,
             heap: flags.broker_heap,
             id_expiration: flags.id_expiration.or(settings.id_expiration()).unwrap_or(ID_EXPIRATION),
@@ -116,19 +129,19 @@ impl Input<'_> {
                 loader.clock(flags.now)?
             },
         };
-        let segment_bytes = settings.topic("segment.bytes").map_or(SEGMENT_BYTES, |bytes| bytes as u64);
         let timeout_ms = settings.broker("transaction.max.timeout.ms").unwrap_or(TRANSACTION_TIMEOUT_MS_MAX);
         let scanner = |threads| Scanner {
             context: Context {
                 now_ms: cluster.clock.now_ms,
                 id_expiration: cluster.id_expiration,
                 transaction_timeout_max: Duration::from_millis(timeout_ms),
+                owners,
                 cancel: &loader.cancel,
             },
             threads,
             counter_bytes: memory::share(threads) / 2,
             limits: flags.load.limit.limits(),
-            mirrored_segment_bytes: leaders.is_some().then_some(segment_bytes),
+            mirrored_segment_bytes: is_mirror.then(|| settings.segment_bytes()),
         };
         let report = |view: &LoadView<'_>, scans: Vec<Scan>, model, content| {
             let report = Report::new(of, view, Analysis::new(&scans, model, &cluster), content, scans);
@@ -144,6 +157,7 @@ impl Input<'_> {
                 let scanning = Instant::now();
                 let scans = scanner(scan_threads(&view)).transactions(&load, &logs)?;
                 let content = Content::transactions(&load.loaded, &scans, scanning.elapsed());
+                self.owners.get_or_init(|| owners::find(&load.loaded));
                 (logs, report(&view, scans, Loader::Transaction, content))
             }
             Coordinator::Group => {
@@ -161,10 +175,10 @@ impl Input<'_> {
             let lists = of.choose("ids", "groups");
             console.say(Style::Bad, format!("the estimate and the lists of {lists} are incomplete: {error}"));
         }
-        report.verify_command = match leaders {
+        report.verify_command = match is_mirror {
             // Only the leader's own files have a remedy.
-            Some(_) => "redrive verify LOG_DIR".to_owned(),
-            None => format!("redrive verify {input}"),
+            true => "redrive verify LOG_DIR".to_owned(),
+            false => format!("redrive verify {input}"),
         };
         report.bootstrap_server.clone_from(&flags.cluster.bootstrap_server);
         report.cluster_id = dirs.iter().find_map(|dir| {
@@ -177,6 +191,53 @@ impl Input<'_> {
         more_runs(&mut runs, (of, &loader), &args, report.threads > 1 && !is_brief, &logs, console)?;
         report.set_runs(runs);
         Ok(report)
+    }
+
+    /// Gathers the facts of a live cluster, and warns about those that affect the advice.
+    fn ask_cluster(
+        &self,
+        client: &Client,
+        of: Coordinator,
+        console: &mut Console,
+    ) -> Result<(Facts, Option<LostStart>), Failure> {
+        let facts = Facts::of_cluster(client, of, console)?;
+        for unchecked in &facts.unchecked {
+            let what = match unchecked.subject {
+                Subject::TopicSettings => of.choose("the topic", of.topic()),
+                Subject::BrokerSettings => "the brokers",
+                Subject::LogStart | Subject::ReplicaSizes => continue,
+            };
+            let reason = &unchecked.reason;
+            let text = format!(
+                "cannot read the configuration of {what}: {reason}; some advice may already be applied"
+            );
+            console.say(Style::Warning, text);
+        }
+        let min_isr = facts.settings.topic("min.insync.replicas").map_or(0, |count| count as usize);
+        let below =
+            facts.partitions.values().filter(|partition| partition.replicas.is_below(min_isr)).count();
+        if below > 0 {
+            let text = format!(
+                "writes fail in {} of {}, whose ISR is below min.insync.replicas={min_isr}; start the missing replicas",
+                counted(below as u64, "partition"),
+                of.topic()
+            );
+            console.say(Style::Warning, text);
+        }
+
+        let facts = self.selected(facts);
+        let mut lost_start = LostStart::find(of, &facts);
+        if let (Some(lost), [mirror]) = (&mut lost_start, self.directories) {
+            lost.compare(client, mirror, &[], console)?;
+        }
+        Ok((facts, lost_start))
+    }
+
+    /// Applies `--partition`.
+    fn selected(&self, mut facts: Facts) -> Facts {
+        let chosen = &self.args.load.partition;
+        facts.partitions.retain(|number, _| chosen.is_empty() || chosen.contains(number));
+        facts
     }
 
     /// Reports the problems of the first load, and lists its segments again.

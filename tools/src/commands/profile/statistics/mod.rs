@@ -10,6 +10,7 @@ pub(super) mod history;
 pub(super) mod ids;
 pub(super) mod latest;
 pub(super) mod measure;
+pub(super) mod owners;
 pub(super) mod pattern;
 pub(super) mod scan;
 pub(super) mod templates;

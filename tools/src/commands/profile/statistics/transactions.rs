@@ -151,8 +151,13 @@ mod tests {
     fn assert_passes_agree(root: &Path) {
         let cancel = &Cancel::new();
         let hour = Duration::from_secs(3600);
-        let context =
-            Context { now_ms: 1_800_000_000_000, id_expiration: hour, transaction_timeout_max: hour, cancel };
+        let context = Context {
+            now_ms: 1_800_000_000_000,
+            id_expiration: hour,
+            transaction_timeout_max: hour,
+            owners: &Default::default(),
+            cancel,
+        };
         let dir = LogDir::open(Arc::new(FileSystem), root).unwrap();
         let (log, _) = dir.listing(&dir.partitions()[0]).unwrap();
         let loaded = redrive::replay(root).unwrap().run().unwrap();

@@ -142,3 +142,11 @@ fn the_advised_heap_holds_every_offset() {
     let log = trial.cluster.broker(1).log().unwrap();
     assert!(log.contains("-Xmx1g") && log.contains("Loaded 400000 records"));
 }
+
+#[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
+fn the_records_of_rebalances_are_removed_when_their_group_is_stable() {
+    let trial =
+        start(&[], "@", 9, |log| _ = log.rebalance_often("it's unstable", 3000).leave("it's unstable"));
+    trial.follow("frequentRebalances", 1);
+}

@@ -50,7 +50,7 @@ pub(crate) fn commit_offsets(cluster: &Cluster, group: &str, offsets: &[i64]) {
 }
 
 /// The error code and offsets that a group's coordinator reports, or another broker if none of them is the coordinator.
-pub(super) fn fetch_offsets(cluster: &Cluster, group: &str) -> (i16, Vec<i64>) {
+pub(crate) fn fetch_offsets(cluster: &Cluster, group: &str) -> (i16, Vec<i64>) {
     let group =
         OffsetFetchRequestGroup::default().with_group_id(GroupId(group.to_owned().into())).with_topics(None);
     let responses = ask_all(cluster, &OffsetFetchRequest::default().with_groups(vec![group]), 8);

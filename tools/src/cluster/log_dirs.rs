@@ -1,0 +1,39 @@
+//! The sizes of a broker's replicas, read with DescribeLogDirs.
+
+use std::collections::BTreeMap;
+
+use kafka_protocol::ResponseError::ClusterAuthorizationFailed;
+use kafka_protocol::messages::DescribeLogDirsRequest;
+use kafka_protocol::messages::describe_log_dirs_request::DescribableLogDirTopic;
+
+use super::client::Broker;
+use super::error::ClusterError;
+use super::topology::topic_name;
+
+impl Broker<'_> {
+    /// The size in bytes of each of these partitions that the broker reports. It needs DESCRIBE on the cluster.
+    pub(crate) fn partition_sizes(
+        &mut self,
+        topic: &str,
+        partitions: &[i32],
+    ) -> Result<BTreeMap<i32, u64>, ClusterError> {
+        let name = topic_name(topic);
+        let asked =
+            DescribableLogDirTopic::default().with_topic(name.clone()).with_partitions(partitions.to_vec());
+        let response = self.call(&DescribeLogDirsRequest::default().with_topics(Some(vec![asked])), 1..=4)?;
+        self.throttle(response.throttle_time_ms);
+        // Before version 3, a denial is an empty response.
+        if response.error_code == ClusterAuthorizationFailed.code() || response.results.is_empty() {
+            return Err(ClusterError::Fatal("the user lacks DESCRIBE on the cluster".to_owned()));
+        }
+        let topics = response.results.iter().flat_map(|directory| &directory.topics);
+        let mut sizes = BTreeMap::new();
+        for replica in topics.filter(|topic| topic.name == name).flat_map(|topic| &topic.partitions) {
+            // A future replica is still being copied to another disk.
+            if let (Ok(bytes), false) = (u64::try_from(replica.partition_size), replica.is_future_key) {
+                sizes.insert(replica.partition_index, bytes);
+            }
+        }
+        Ok(sizes)
+    }
+}

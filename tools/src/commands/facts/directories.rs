@@ -1,0 +1,140 @@
+//! Log directories, with the cluster metadata and the settings that they contain.
+
+use std::collections::BTreeMap;
+
+use redrive::TopicConfig;
+use redrive::inspect::{Assignments, Origin};
+use redrive::internals::stored_topics;
+use redrive::io::FileSystem;
+use redrive::log_dir::{LogDir, PartitionDir};
+
+use super::settings::{CLEANER_RATE, Settings};
+use super::topic::{Facts, Subject};
+use crate::commands::mirror;
+use crate::input::coordinator::Coordinator;
+use crate::input::coverage::Evidence;
+
+pub(crate) const METADATA_TOPIC: &str = "__cluster_metadata";
+
+/// The settings of a topic that verdicts depend on, each with the brokers' setting that is its default.
+const TOPIC_SETTINGS: [(&str, &str); 6] = [
+    ("cleanup.policy", "log.cleanup.policy"),
+    ("retention.ms", "log.retention.ms"),
+    ("retention.bytes", "log.retention.bytes"),
+    ("delete.retention.ms", "log.cleaner.delete.retention.ms"),
+    ("min.compaction.lag.ms", "log.cleaner.min.compaction.lag.ms"),
+    ("min.cleanable.dirty.ratio", "log.cleaner.min.cleanable.ratio"),
+];
+
+#[derive(Debug)]
+pub(crate) struct Directories {
+    pub(crate) dirs: Vec<LogDir>,
+    /// Each with the node id of its directory.
+    metadata: Vec<(Option<i32>, Assignments)>,
+    /// The topics of a store.
+    stored: BTreeMap<String, TopicConfig>,
+}
+
+impl Directories {
+    /// A file that cannot be read only leaves its facts unknown. `verify` says why.
+    pub(crate) fn new(dirs: Vec<LogDir>) -> Self {
+        let mut roots: Vec<_> = dirs.iter().collect();
+        roots.dedup_by_key(|dir| dir.root());
+        let metadata = roots.iter().filter_map(|dir| Some((node_id(dir), Assignments::read(dir).ok()??)));
+        let stored = roots.iter().flat_map(|dir| stored_topics(&FileSystem, dir.root()).unwrap_or_default());
+        Self { metadata: metadata.collect(), stored: stored.collect(), dirs }
+    }
+
+    /// The facts about a coordinator's log in the topic of this name.
+    pub(crate) fn facts(&self, of: Coordinator, topic: &str) -> Facts {
+        let mut facts = Facts { settings: self.settings(topic), ..Facts::default() };
+        let mut evidence = Evidence::default();
+        let leaders = self.dirs.iter().find_map(|dir| mirror::leaders(dir.root(), of)).unwrap_or_default();
+        let mut has_every_replica = true;
+        for dir in &self.dirs {
+            for partition in dir.partitions().iter().filter(|one| one.topic_partition.topic == topic) {
+                let name = &partition.topic_partition;
+                let known = facts.partitions.entry(name.partition).or_default();
+                known.leader = leaders.get(&name.partition).copied();
+                has_every_replica &= self.has_every_replica(dir, partition);
+                // The load reports a partition that cannot be listed.
+                let Ok((log, _)) = dir.listing(partition) else { continue };
+                known.replica_bytes.extend(node_id(dir).map(|id| (id, log.bytes())));
+                match evidence.known_log_start(name, &partition.path, log.log_start_offset()) {
+                    Some(start) => known.log_start_offset = known.log_start_offset.max(start.0),
+                    None => facts.lacks(Subject::LogStart, "the input has only a part of a partition"),
+                }
+            }
+        }
+        if !has_every_replica {
+            facts.lacks(Subject::ReplicaSizes, "the input does not show that it has every replica");
+        }
+        if !self.stored.contains_key(topic) && !self.has_metadata_of(topic) {
+            facts.lacks(Subject::TopicSettings, "the input has no metadata log");
+        }
+        facts.lacks(Subject::BrokerSettings, "only a live cluster shows them");
+        facts
+    }
+
+    /// A store's settings, or the dynamic ones in the metadata logs.
+    pub(crate) fn settings(&self, topic: &str) -> Settings {
+        let mut settings = Settings::default();
+        if let Some(config) = self.stored.get(topic) {
+            // A store's own defaults.
+            let policy = if Coordinator::of_topic(topic).is_some() { "compact" } else { "delete" };
+            settings.topic.insert("cleanup.policy".to_owned(), policy.to_owned());
+            settings.topic.insert("retention.ms".to_owned(), "-1".to_owned());
+            settings.topic.extend(config.properties().clone());
+            return settings;
+        }
+        for (broker, metadata) in &self.metadata {
+            let of_broker = |name| metadata.cleaner_setting((*broker)?, name);
+            for (name, default) in TOPIC_SETTINGS {
+                let value = metadata.topic_setting(topic, name).or_else(|| of_broker(default));
+                settings.topic.extend(value.map(|value| (name.to_owned(), value.to_owned())));
+            }
+            let rate = of_broker(CLEANER_RATE).and_then(|rate| rate.parse().ok());
+            settings.cleaner_rate = settings.cleaner_rate.into_iter().chain(rate).reduce(f64::min);
+        }
+        settings.has_default_policy = settings.policy().is_none()
+            && self.has_metadata_of(topic)
+            && Coordinator::of_topic(topic).is_none();
+        settings
+    }
+
+    fn has_metadata_of(&self, topic: &str) -> bool {
+        self.metadata.iter().any(|(_, metadata)| metadata.has_topic(topic))
+    }
+
+    /// Whether the cluster metadata shows that a partition has no replica on another broker than these.
+    fn has_every_replica(&self, dir: &LogDir, partition: &PartitionDir) -> bool {
+        let Some(id) = Assignments::topic_id(dir, partition) else { return false };
+        let number = partition.topic_partition.partition;
+        let is_given = |broker: &i32| self.dirs.iter().any(|dir| node_id(dir) == Some(*broker));
+        let assigned = self.metadata.iter().find_map(|(_, metadata)| metadata.replicas(id, number));
+        assigned.is_some_and(|brokers| brokers.iter().all(is_given))
+    }
+
+    /// A broker's own copy of the cluster metadata.
+    pub(crate) fn assignments_of(&self, broker: i32) -> Option<&Assignments> {
+        self.metadata.iter().find(|(node, _)| *node == Some(broker)).map(|(_, assignments)| assignments)
+    }
+
+    /// The directory that contains a partition.
+    pub(crate) fn dir_of(&self, partition: &PartitionDir) -> Option<&LogDir> {
+        self.dirs.iter().find(|dir| partition.path.parent() == Some(dir.root()))
+    }
+
+    /// Whether the cluster metadata shows that a partition has no other replica.
+    pub(crate) fn is_only_replica(&self, partition: &PartitionDir) -> bool {
+        let dir = self.dir_of(partition).filter(|dir| Origin::of(dir) == Origin::Broker);
+        let Some(id) = dir.and_then(|dir| Assignments::topic_id(dir, partition)) else { return false };
+        let known =
+            self.metadata.iter().filter_map(|(_, all)| all.replicas(id, partition.topic_partition.partition));
+        known.map(<[i32]>::len).max() == Some(1)
+    }
+}
+
+pub(crate) fn node_id(dir: &LogDir) -> Option<i32> {
+    dir.meta_properties()?.node_id
+}

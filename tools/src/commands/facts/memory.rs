@@ -1,0 +1,196 @@
+//! Finds the offsets and transactional ids that a live coordinator holds, but that its log no longer has.
+
+use std::collections::BTreeSet;
+use std::num::NonZero;
+use std::path::Path;
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
+use kafka_protocol::messages::{
+    DescribeTransactionsRequest, GroupId, ListGroupsRequest, ListTransactionsRequest, MetadataRequest,
+    OffsetFetchRequest, TransactionalId,
+};
+use redrive::internals::ColdCollect;
+use redrive::transaction_log::partition_for;
+use redrive::types::TopicPartition;
+
+use crate::cluster::{Bootstrap, Broker, Client, ClusterError, topic_name};
+use crate::commands::mirror::{self, Scope};
+use crate::failure::Failure;
+use crate::input::coordinator::Coordinator;
+use crate::output::console::Console;
+use crate::parallel::threads_or_cores;
+use crate::process::memory::map_budget;
+
+/// Kafka leaves out of a listing whatever the user may not describe. Only a user who may describe everything gets an answer
+/// about this group, transactional id or topic.
+const UNUSED_NAME: &str = "unused-by-redrive";
+const GROUPS_PER_REQUEST: usize = 100;
+
+/// A committed offset, or a transactional id.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    /// The group or the transactional id.
+    pub(super) name: String,
+    /// The partition that a group has consumed.
+    consumed: Option<TopicPartition>,
+}
+
+/// The part of a coordinator's state to compare.
+pub(super) struct Comparison<'a> {
+    pub(super) client: &'a Client,
+    pub(super) of: Coordinator,
+    /// The partitions of the coordinator's topic.
+    pub(super) partitions: BTreeSet<i32>,
+    /// If there are any, only these groups are compared.
+    pub(super) groups: &'a [String],
+}
+
+impl Comparison<'_> {
+    /// Returns the keys that only the coordinators have. It creates or updates the temporary mirror in `mirror`.
+    ///
+    /// The coordinators are asked before the copy, so that no key is newer than it, and again afterwards, so that no key was
+    /// deleted in between.
+    pub(super) fn run(&self, mirror: &Path, console: &mut Console) -> Result<BTreeSet<Key>, Failure> {
+        let mut keys = self.client.retry_and_warn(console, || self.ask_coordinators())?;
+        let scope = Scope { coordinators: &[self.of], groups: self.groups, ..Scope::default() };
+        mirror::copy(self.client, mirror, scope, console)?;
+        self.remove_logged(mirror, &mut keys)?;
+        if !keys.is_empty() {
+            let later = self.client.retry_and_warn(console, || self.ask_coordinators())?;
+            keys.retain(|key| later.contains(key));
+        }
+        Ok(keys)
+    }
+
+    fn ask_coordinators(&self) -> Result<BTreeSet<Key>, ClusterError> {
+        let topology = Bootstrap::new(self.client, &[self.of]).topology()?;
+        let count = NonZero::new(topology.leaders.len() as u32).unwrap_or(NonZero::<u32>::MIN);
+        let leader_of = |partition: i32| topology.leaders.get(partition as usize).map(|leader| leader.id);
+        let leaders: BTreeSet<_> =
+            self.partitions.iter().map(|partition| leader_of(*partition)).cold_collect();
+        let mut keys = BTreeSet::new();
+        for leader in leaders {
+            let Some(address) = leader.and_then(|id| topology.brokers.get(&id)) else {
+                return Err(ClusterError::Retriable(format!(
+                    "a partition of {} has no leader",
+                    self.of.topic()
+                )));
+            };
+            let broker = &mut self.client.broker(address);
+            let is_wanted = |name: &str| {
+                let partition = partition_for(name.as_bytes(), count);
+                self.partitions.contains(&partition) && leader_of(partition) == leader
+            };
+            match self.of {
+                Coordinator::Transaction => {
+                    let ids = list_transactional_ids(broker)?.into_iter().filter(|id| is_wanted(id));
+                    keys.extend(ids.map(|name| Key { name, consumed: None }));
+                }
+                Coordinator::Group => {
+                    let mut groups =
+                        if self.groups.is_empty() { list_groups(broker)? } else { self.groups.to_vec() };
+                    groups.retain(|group| is_wanted(group));
+                    keys.extend(fetch_offsets(broker, &groups)?);
+                }
+            }
+        }
+        Ok(keys)
+    }
+
+    /// Loads one partition at a time, to need no more memory than the largest.
+    fn remove_logged(&self, mirror: &Path, keys: &mut BTreeSet<Key>) -> Result<(), Failure> {
+        let threads = threads_or_cores(None);
+        for &partition in &self.partitions {
+            let replay = redrive::replay(mirror)?.topic(self.of.topic()).partitions([partition]);
+            let replay = replay.threads(threads).memory_budget(map_budget(None, threads));
+            let refused = |error: &redrive::Error| Failure::Input(error.to_string());
+            match self.of {
+                Coordinator::Transaction => {
+                    for outcome in &replay.run()?.partitions {
+                        let (map, _) = outcome.result.as_ref().map_err(refused)?;
+                        keys.retain(|key| !matches!(map.get(&key.name), Ok(Some(_))));
+                    }
+                }
+                Coordinator::Group => {
+                    for outcome in &replay.run_offsets()?.partitions {
+                        let (map, _) = outcome.result.as_ref().map_err(refused)?;
+                        keys.retain(|Key { name, consumed }| {
+                            consumed.as_ref().and_then(|of| map.get(name, &of.topic, of.partition)).is_none()
+                        });
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn hidden(noun: &str) -> ClusterError {
+    ClusterError::Fatal(format!("the user may not describe every {noun}"))
+}
+
+fn list_transactional_ids(broker: &mut Broker<'_>) -> Result<Vec<String>, ClusterError> {
+    let unused = vec![TransactionalId(UNUSED_NAME.into())];
+    let test = broker.call(&DescribeTransactionsRequest::default().with_transactional_ids(unused), 0..=0)?;
+    let denied = ResponseError::TransactionalIdAuthorizationFailed.code();
+    if test.transaction_states.iter().any(|state| state.error_code == denied) {
+        return Err(hidden("transactional id"));
+    }
+    let listed = broker.call(&ListTransactionsRequest::default(), 0..=0)?;
+    broker.throttle(listed.throttle_time_ms);
+    ClusterError::check(listed.error_code)?;
+    Ok(listed.transaction_states.iter().map(|state| state.transactional_id.to_string()).collect())
+}
+
+fn list_groups(broker: &mut Broker<'_>) -> Result<Vec<String>, ClusterError> {
+    let unused = OffsetFetchRequestGroup::default().with_group_id(GroupId(UNUSED_NAME.into()));
+    let request = OffsetFetchRequest::default().with_groups(vec![unused.with_topics(Some(Vec::new()))]);
+    let denied = ResponseError::GroupAuthorizationFailed.code();
+    if broker.call(&request, 8..=9)?.groups.iter().any(|group| group.error_code == denied) {
+        return Err(hidden("group"));
+    }
+    let listed = broker.call(&ListGroupsRequest::default(), 0..=4)?;
+    broker.throttle(listed.throttle_time_ms);
+    ClusterError::check(listed.error_code)?;
+    Ok(listed.groups.iter().map(|group| group.group_id.to_string()).collect())
+}
+
+fn fetch_offsets(broker: &mut Broker<'_>, groups: &[String]) -> Result<Vec<Key>, ClusterError> {
+    let unused = MetadataRequestTopic::default().with_name(Some(topic_name(UNUSED_NAME)));
+    let request =
+        MetadataRequest::default().with_topics(Some(vec![unused])).with_allow_auto_topic_creation(false);
+    let denied = ResponseError::TopicAuthorizationFailed.code();
+    if broker.call(&request, 9..=12)?.topics.iter().any(|topic| topic.error_code == denied) {
+        return Err(hidden("topic"));
+    }
+
+    let mut keys = Vec::new();
+    for groups in groups.chunks(GROUPS_PER_REQUEST) {
+        let all_topics = |id: &String| {
+            OffsetFetchRequestGroup::default().with_group_id(GroupId(id.clone().into())).with_topics(None)
+        };
+        let request = OffsetFetchRequest::default().with_groups(groups.iter().map(all_topics).collect());
+        let response = broker.call(&request, 8..=9)?;
+        broker.throttle(response.throttle_time_ms);
+        if response.groups.len() != groups.len() {
+            return Err(ClusterError::Retriable("the coordinator's response omits a group".to_owned()));
+        }
+        for group in response.groups {
+            match ResponseError::try_from_code(group.error_code) {
+                // A share group has no offsets here.
+                Some(ResponseError::GroupIdNotFound) => {}
+                Some(ResponseError::GroupAuthorizationFailed) => return Err(hidden("group")),
+                _ => ClusterError::check(group.error_code)?,
+            }
+            for topic in &group.topics {
+                for partition in topic.partitions.iter().filter(|partition| partition.committed_offset >= 0) {
+                    let consumed = TopicPartition::new(topic.name.as_str(), partition.partition_index);
+                    keys.push(Key { name: group.group_id.to_string(), consumed: Some(consumed) });
+                }
+            }
+        }
+    }
+    Ok(keys)
+}

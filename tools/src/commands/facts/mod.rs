@@ -1,0 +1,18 @@
+//! The facts about a topic that its records do not show, gathered in one way for every verdict.
+//!
+//! [`Facts`] come from a live cluster or from [`Directories`], and list what the input does not show. [`LostStart`] decides
+//! whether a coordinator's state survives its next load, and [`Deadline`] when a coordinator ends a transaction.
+
+mod cluster;
+mod deadline;
+mod directories;
+mod lost_start;
+mod memory;
+mod settings;
+mod topic;
+
+pub(crate) use deadline::Deadline;
+pub(crate) use directories::{Directories, METADATA_TOPIC, node_id};
+pub(crate) use lost_start::LostStart;
+pub(crate) use settings::{CLEANER_RATE, DIRTY_RATIO, SEGMENT_BYTES, Settings};
+pub(crate) use topic::{Facts, PartitionFacts, Subject, Unchecked};

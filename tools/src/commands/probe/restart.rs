@@ -1,0 +1,82 @@
+//! The last check of a gate: whether the loads of a restart or a failback keep the coordinators' state.
+
+use crate::cluster::{Client, ClusterFlags};
+use crate::commands::facts::{Facts, LostStart, Subject};
+use crate::commands::find_hanging::Connection;
+use crate::commands::temporary_mirror::MirrorPlace;
+use crate::failure::Failure;
+use crate::input::coordinator::Coordinator;
+use crate::output::console::{Console, Style};
+use crate::output::text::size;
+
+/// What the facts about the coordinators' logs mean for a gate.
+pub(super) enum Restart {
+    /// With the end of the gate's verdict, which is empty if everything was checked.
+    Safe(String),
+    Unsafe(String),
+}
+
+/// Prints each risk with its remedy.
+pub(super) fn check(
+    client: &Client,
+    flags: &ClusterFlags,
+    coordinators: &[Coordinator],
+    console: &mut Console,
+) -> Result<Restart, Failure> {
+    let connection = Connection::new(client, flags);
+    let mut caveat = String::new();
+    let mut endangered = Vec::new();
+    for &of in coordinators {
+        let facts = Facts::of_cluster(client, of, console)?;
+        warn(of, &facts, console);
+        if let Some(unchecked) =
+            facts.unchecked.iter().find(|unchecked| unchecked.subject == Subject::LogStart)
+        {
+            caveat = format!("; {} were not checked ({})", unchecked.subject, unchecked.reason);
+        }
+        let Some(mut lost) = LostStart::find(of, &facts) else { continue };
+        let place = MirrorPlace::create()?;
+        lost.compare(client, &place.path(), &[], console)?;
+        if !lost.is_at_risk() {
+            console.say(Style::Dim, lost.describe());
+            continue;
+        }
+        console.say(Style::Bad, lost.describe());
+        for (step, number) in lost.steps(&connection).iter().zip(1..) {
+            let command = step.command().map(|command| format!(": {command}"));
+            console
+                .say(Style::Warning, format!("{number}. {}{}", step.action(), command.unwrap_or_default()));
+        }
+        endangered.push(of.state_noun());
+    }
+    if endangered.is_empty() {
+        return Ok(Restart::Safe(caveat));
+    }
+    Ok(Restart::Unsafe(format!("a restart or leader change can lose {}", endangered.join(" and "))))
+}
+
+/// Names the faults that do not close a gate, because they lose nothing yet.
+fn warn(of: Coordinator, facts: &Facts, console: &mut Console) {
+    let topic = of.topic();
+    if let Some(policy) = facts.settings.policy_with_retention() {
+        let text = format!(
+            "{topic} has cleanup.policy={policy}, so retention deletes live {}; set it to compact",
+            of.state_noun()
+        );
+        console.say(Style::Warning, text);
+    }
+    let oversized = facts.partitions.iter().flat_map(|(number, partition)| {
+        partition.replica_bytes.iter().filter_map(move |(broker, bytes)| {
+            let leader_bytes = partition.leader_bytes()?;
+            facts.is_oversized(*bytes, leader_bytes).then_some((*bytes, leader_bytes, broker, number))
+        })
+    });
+    if let Some((bytes, leader_bytes, broker, number)) = oversized.max() {
+        let text = format!(
+            "broker {broker} would load {} of {topic}-{number}, whose leader has {}; run `redrive profile` before you stop a broker",
+            size(bytes),
+            size(leader_bytes)
+        );
+        console.say(Style::Warning, text);
+    }
+}

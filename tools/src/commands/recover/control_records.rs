@@ -1,0 +1,60 @@
+//! Refuses to rebuild producer state over a control record that this release does not know.
+//!
+//! A newer Kafka may give it an effect on the producers, as KIP-1279 does. A snapshot without that effect would be trusted
+//! by the broker that wrote the log.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use redrive::Error;
+use redrive::batch::{BatchFrame, ControlRecord, ControlRecordType, Decompressor, Limits};
+use redrive::internals::Segment;
+use redrive::io::FileSystem;
+use redrive::log::LogListing;
+use redrive::segment::{Frame, SegmentFileState};
+
+/// Reads the batch headers of the segments that recovery replays after a crash.
+pub(super) fn check(log: &LogListing) -> Result<(), Error> {
+    if log.recovery.clean_shutdown {
+        return Ok(());
+    }
+    let recovery_point = log.recovery.recovery_point.as_broker();
+    let first =
+        log.segments.partition_point(|segment| segment.base_offset <= recovery_point).saturating_sub(1);
+    for info in &log.segments[first..] {
+        let mut unknown = None;
+        let segment =
+            Segment::open(Arc::new(FileSystem), &log.directory, info.base_offset, SegmentFileState::Live);
+        // Recovery itself reports what cannot be read, and truncates the log there.
+        let _ = segment.and_then(|segment| {
+            segment.visit_from(info.base_offset, |found| {
+                if let Frame::Batch(frame) = &found.frame {
+                    unknown = unknown_type(frame).map(|code| (frame.base_offset(), code));
+                }
+                Ok(if unknown.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            })
+        });
+        if let Some((offset, code)) = unknown {
+            let reason = format!(
+                "offset {offset} has a control record of the unknown type {code}, which may change the state of producers; \
+                 let the broker that wrote it recover this partition"
+            );
+            return Err(Error::NotRead { path: info.path.clone(), reason });
+        }
+    }
+    Ok(())
+}
+
+/// A batch with a producer id is one of that producer's transaction markers.
+fn unknown_type(frame: &BatchFrame<'_>) -> Option<i16> {
+    if !frame.is_control() || frame.producer_id().is_some() {
+        return None;
+    }
+    let mut decompressor = Decompressor::new();
+    let batch = frame.verify().ok()?;
+    let record = batch.records(&mut decompressor, &Limits::default()).ok()?.next()?.ok()?;
+    match ControlRecord::parse(&record).ok()?.kind {
+        ControlRecordType::Unknown(code) => Some(code),
+        _ => None,
+    }
+}

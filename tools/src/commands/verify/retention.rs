@@ -1,0 +1,96 @@
+//! The findings about retention, which depend on a topic's settings.
+
+use std::mem;
+
+use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, VerifyReport};
+
+use crate::commands::facts::{Directories, Facts, LostStart, METADATA_TOPIC};
+use crate::commands::find_hanging::{Connection, Step};
+use crate::input::coordinator::Coordinator;
+
+/// Keeps only the first future timestamp of each partition, and only where it stops retention by time.
+pub(super) fn settle_future_timestamps(files: &mut VerifyReport, inputs: &Directories) {
+    for PartitionReport { topic_partition, findings, .. } in &mut files.partitions {
+        let is_future = |finding: &Finding| matches!(finding.kind, Kind::FutureTimestamp { .. });
+        if !findings.iter().any(is_future) {
+            continue;
+        }
+        let topic = &topic_partition.topic;
+        let settings = inputs.settings(topic);
+        let mut is_wanted = match Coordinator::of_topic(topic) {
+            Some(_) => settings.policy_with_retention().is_some(),
+            None => topic != METADATA_TOPIC && settings.may_expire_by_time(),
+        };
+        findings.retain(|finding| !is_future(finding) || mem::take(&mut is_wanted));
+    }
+}
+
+/// Adds one finding for each coordinator's topic from which retention has deleted records, or is going to.
+pub(super) fn check_coordinators(files: &mut VerifyReport, inputs: &Directories) {
+    for of in Coordinator::ALL {
+        let mut reports: Vec<_> =
+            files.partitions.iter_mut().filter(|report| report.topic_partition.topic == of.topic()).collect();
+        let mut facts = inputs.facts(of, of.topic());
+        facts
+            .partitions
+            .retain(|number, _| reports.iter().any(|report| report.topic_partition.partition == *number));
+        // A partition that has lost files has a finding of its own, with another remedy.
+        for report in &reports {
+            if report.findings.iter().any(|finding| matches!(finding.kind, Kind::MissingRecords { .. })) {
+                facts.partitions.remove(&report.topic_partition.partition);
+            }
+        }
+        let Some((number, kind)) = finding_about(of, &facts) else { continue };
+        let Some(report) = reports.iter_mut().find(|report| report.topic_partition.partition == number)
+        else {
+            continue;
+        };
+        let finding = Finding {
+            severity: kind.severity(),
+            topic_partition: Some(report.topic_partition.clone()),
+            path: report.path.clone(),
+            position: None,
+            offset: None,
+            is_repaired_at_start: false,
+            kind,
+        };
+        report.findings.insert(0, finding);
+    }
+}
+
+/// Also returns the first partition that the finding is about.
+fn finding_about(of: Coordinator, facts: &Facts) -> Option<(i32, Kind)> {
+    if let Some(lost) = LostStart::find(of, facts) {
+        let text = lost.describe().trim_end_matches('.').to_owned();
+        return Some((lost.first_partition(), Kind::CoordinatorLogStart(text)));
+    }
+    let policy = facts.settings.policy_with_retention()?;
+    let text = format!(
+        "{} has cleanup.policy={policy}, so retention is going to delete live {}",
+        of.topic(),
+        of.state_noun()
+    );
+    Some((*facts.partitions.keys().next()?, Kind::CoordinatorRetention(text)))
+}
+
+/// The remedy for a finding of this module, or `None` for any other.
+pub(super) fn remedy(finding: &Finding, inputs: &Directories) -> Option<Vec<Step>> {
+    let name = finding.topic_partition.as_ref()?;
+    let connection = Connection::unknown();
+    match finding.kind {
+        Kind::FutureTimestamp { .. } => Some(vec![Step::new(
+            "correct the producer, which may write microseconds; to free the space, set retention.bytes, or delete the \
+             records up to the next segment with kafka-delete-records.sh",
+        )]),
+        Kind::CoordinatorRetention(_) => Some(vec![connection.stop_retention(&name.topic)]),
+        Kind::CoordinatorLogStart(_) => {
+            let of = Coordinator::of_topic(&name.topic)?;
+            let mut steps = vec![Step::new(
+                "restart no broker that is still running; the files keep this error for good, so let the last step decide",
+            )];
+            steps.extend(LostStart::find(of, &inputs.facts(of, of.topic()))?.steps(&connection));
+            Some(steps)
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,115 @@
+//! Compaction outside a store, of a topic whose keys moved when it grew.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+
+use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
+use redrive::io::FileSystem;
+use redrive::log::{CleanupPolicy, LogConfig};
+use redrive::log_dir::{LogManager, OpenOptions};
+use redrive::{Offset, Store, TopicConfig, TopicPartition};
+use redrive_tests::scale::scratch_dir;
+
+use crate::common::redrive;
+use crate::retention::assert_says;
+
+const KEYS: usize = 400;
+
+fn config(partitions: i32) -> TopicConfig {
+    TopicConfig::partitions(partitions).compacted().set("delete.retention.ms", 0)
+}
+
+/// Writes keys to one partition, adds three, and deletes every key. The tombstones have expired at the next pass.
+fn write_store(root: &Path) {
+    let store = Store::open(root).unwrap();
+    let producer = store.producer("writer").unwrap();
+    for (partitions, value) in [(1, Some("value")), (4, None)] {
+        let topic = store.topic("users", config(partitions)).unwrap();
+        let mut transaction = producer.begin().unwrap();
+        for key in (0..KEYS).map(|number| format!("key-{number}")) {
+            match value {
+                Some(value) => transaction.send(&topic, topic.partition_for(&key), &key, value).unwrap(),
+                None => transaction.delete(&topic, topic.partition_for(&key), &key).unwrap(),
+            }
+        }
+        transaction.commit().unwrap();
+    }
+    store.get_topic("users").unwrap().compact().unwrap();
+    store.close().unwrap();
+    assert_eq!(live_keys(root), 0);
+}
+
+fn live_keys(root: &Path) -> usize {
+    let store = Store::open(root).unwrap();
+    let keys = store.topic("users", config(4)).unwrap().table().unwrap().len().unwrap();
+    store.close().unwrap();
+    keys
+}
+
+/// The tombstones in each partition.
+fn tombstones(root: &Path) -> Vec<usize> {
+    let count = |number| {
+        let partition = root.join(format!("users-{number}"));
+        let records = redrive(["read", partition.to_str().unwrap(), "--format", "ndjson"]).expect(0).lines();
+        records.iter().filter(|record| record["value"].is_null()).count()
+    };
+    (0..4).map(count).collect()
+}
+
+#[test]
+fn a_compacted_copy_keeps_only_the_tombstones_that_hide_a_value_in_another_partition() {
+    let dir = scratch_dir().unwrap();
+    let [root, copy] = ["store", "copy"].map(|name| dir.path().join(name));
+    write_store(&root);
+    let before = tombstones(&root);
+    let run =
+        redrive(["compact", root.to_str().unwrap(), "--topic", "users", "--out", copy.to_str().unwrap()]);
+    let moved: usize = before[1..].iter().sum();
+    assert!(moved > KEYS / 2, "{before:?}");
+    assert_says(&run.expect(0), &[&format!("keeping {moved} expired tombstones, because they hide values")]);
+    assert_eq!(tombstones(&copy), [&[0], &before[1..]].concat());
+    assert_eq!(live_keys(&copy), 0);
+}
+
+#[test]
+fn a_copy_keeps_the_expired_tombstones_if_a_partition_of_the_topic_is_elsewhere() {
+    let dir = scratch_dir().unwrap();
+    let [root, copy, elsewhere] = ["store", "copy", "users-0"].map(|name| dir.path().join(name));
+    write_store(&root);
+    std::fs::rename(root.join("users-0"), &elsewhere).unwrap();
+    let run =
+        redrive(["compact", root.to_str().unwrap(), "--topic", "users", "--out", copy.to_str().unwrap()]);
+    assert_says(&run.expect(0), &["they may hide values in partitions that cannot be read in full here: 0"]);
+    std::fs::rename(&elsewhere, copy.join("users-0")).unwrap();
+    assert_eq!(live_keys(&copy), 0);
+}
+
+#[test]
+fn a_cleaner_without_a_store_brings_no_deleted_key_back() {
+    let dir = scratch_dir().unwrap();
+    write_store(dir.path());
+    let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
+    let config =
+        |_: &TopicPartition| LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() };
+    let options = OpenOptions {
+        threads: 1.try_into().unwrap(),
+        config: &config,
+        may_reset: false,
+        now_ms,
+        progress: None,
+    };
+    let (root, _) = LogManager::open(Arc::new(FileSystem), dir.path(), &options).unwrap();
+    for number in 0..4 {
+        let log = root.log(&TopicPartition::new("users", number)).unwrap();
+        let end = log.update_high_watermark(log.log_end_offset()).unwrap();
+        log.roll(now_ms).unwrap();
+        let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: end };
+        let mut cleaner = Cleaner::new(&CleanerConfig::default()).unwrap();
+        let report = cleaner.clean(&log, range, now_ms, &|_| ControlFlow::Continue(())).unwrap();
+        assert_eq!(report.end_offset, end);
+    }
+    root.close(-1).unwrap();
+    assert_eq!(live_keys(dir.path()), 0);
+}

@@ -1,0 +1,164 @@
+//! What the commands conclude from a transaction's own timeout, and from an id's tombstone.
+
+use std::path::Path;
+
+use redrive_tests::logs::{BatchSpec, TopicPartitions, TransactionValue, encode_key};
+use serde_json::{Value, json};
+
+use crate::common::{Run, data, redrive, value, write_log, write_topic};
+use crate::offsets_log::{HOUR_MS, OffsetsLog};
+use crate::retention::assert_says;
+
+/// 2023-11-14 22:13:20 UTC.
+const START_MS: i64 = 1_700_000_000_000;
+const MINUTE_MS: i64 = 60_000;
+const DAY_MS: i64 = 24 * HOUR_MS;
+const EMPTY: i8 = 0;
+const ONGOING: i8 = 1;
+const PREPARE_COMMIT: i8 = 2;
+const PREPARE_ABORT: i8 = 3;
+
+/// A record of producer 1000, some time after its transaction began.
+fn state(status: i8, producer_epoch: i16, after_ms: i64, timeout_ms: i64) -> TransactionValue {
+    TransactionValue {
+        producer_epoch,
+        transaction_timeout_ms: timeout_ms.try_into().unwrap(),
+        start_timestamp_ms: START_MS,
+        last_update_timestamp_ms: START_MS + after_ms,
+        ..value(status)
+    }
+}
+
+fn write_history(root: &Path, values: &[TransactionValue]) {
+    let batch = |(value, offset): (&TransactionValue, i64)| BatchSpec {
+        base_timestamp: value.last_update_timestamp_ms,
+        ..BatchSpec::single(offset, encode_key(0, b"my sink"), Some(value.encode()))
+    };
+    write_log(root, 0, &values.iter().zip(0..).map(batch).collect::<Vec<_>>());
+}
+
+fn run(command: &str, root: &Path, args: &[&str]) -> Run {
+    redrive([command, root.to_str().unwrap()].iter().chain(args))
+}
+
+#[test]
+fn a_transaction_is_late_by_its_own_timeout() {
+    let cases = [
+        ("it is young", ONGOING, MINUTE_MS, 30_000, None),
+        ("its coordinator is about to abort it", ONGOING, MINUTE_MS, 2 * MINUTE_MS, None),
+        ("its short timeout is long past", ONGOING, MINUTE_MS, 10 * MINUTE_MS, Some("late")),
+        ("it is within a long timeout", ONGOING, DAY_MS, 3 * HOUR_MS, Some("long-running")),
+        ("its long timeout is past", ONGOING, DAY_MS, DAY_MS + HOUR_MS, Some("late")),
+        ("a two-phase commit has no timeout", ONGOING, i32::MAX.into(), 90 * DAY_MS, Some("long-running")),
+        ("markers do not wait for a timeout", PREPARE_COMMIT, DAY_MS, 3 * HOUR_MS, Some("late")),
+    ];
+    for (condition, status, timeout_ms, age_ms, kind) in cases {
+        let dir = tempfile::tempdir().unwrap();
+        write_history(dir.path(), &[state(status, 0, 0, timeout_ms)]);
+        write_topic(dir.path(), "orders-0", &[data(0, 1000, &["pending"])]);
+        let now = (START_MS + age_ms).to_string();
+        let found = run("find-hanging", dir.path(), &["--now", &now, "--format", "json"]);
+        let report = found.expect((kind == Some("late")).into()).json();
+        let list = if kind == Some("long-running") { "longRunning" } else { "findings" };
+        assert_eq!(
+            report[list][0]["kind"],
+            json!(kind.map(|kind| format!("{kind}-transaction"))),
+            "{condition}"
+        );
+        assert_eq!(report["findings"] == json!([]), kind != Some("late"), "{condition}");
+    }
+}
+
+#[test]
+fn a_long_transaction_is_shown_with_its_id_its_deadline_and_both_ways_to_end_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let topics = ["__consumer_offsets", "orders"].map(|topic| TopicPartitions {
+        topic: topic.into(),
+        partition_ids: vec![0],
+        tags: Vec::new(),
+    });
+    write_history(
+        dir.path(),
+        &[TransactionValue { partitions: Some(topics.into()), ..state(ONGOING, 0, 0, DAY_MS) }],
+    );
+    write_topic(dir.path(), "orders-0", &[data(0, 1000, &["pending"])]);
+    let mut offsets = OffsetsLog::at(START_MS);
+    offsets.producer_id = Some(1000);
+    offsets.commit("app", 1, 5).write(dir.path(), 0);
+
+    let now = (START_MS + 3 * HOUR_MS).to_string();
+    let deadline = "ends at 2023-11-15 22:13:20.000 UTC, in 21";
+    let terminate = "kafka-transactions.sh --bootstrap-server HOST:PORT forceTerminateTransaction --transactionalId='my sink'";
+    let restore = "restore it before the timeout ends";
+    let search = run("find-hanging", dir.path(), &["--now", &now]).expect(0);
+    assert_says(
+        &search,
+        &["transactional id my sink is Ongoing", deadline, restore, terminate, "none hanging"],
+    );
+    let report = run("find-hanging", dir.path(), &["--now", &now, "--format", "json"]).json();
+    assert_eq!(report["longRunning"][0]["deadlineMs"], START_MS + DAY_MS);
+    assert_says(&run("describe", dir.path(), &["my sink", "--now", &now]).expect(0), &[deadline]);
+
+    let profile = run("profile", dir.path(), &["--now", &now, "--details"]).expect(0);
+    assert_says(
+        &profile,
+        &["blocks compaction", "Its transactional id is my sink", deadline, restore, terminate],
+    );
+    assert!(!profile.text().contains("--start-offset"), "{}", profile.text());
+}
+
+#[test]
+fn a_history_says_who_began_each_abort() {
+    let version_2 = |value| TransactionValue { tags: vec![(2, vec![0, 2])], ..value };
+    let ongoing = state(ONGOING, 0, 0, MINUTE_MS);
+    let abort = |epoch, after_ms| state(PREPARE_ABORT, epoch, after_ms, MINUTE_MS);
+    let cases = [
+        (vec![ongoing.clone(), abort(1, 64_000)], json!("timeout"), "(timed out after"),
+        (vec![ongoing.clone(), abort(1, 20_000)], json!("new-producer"), "by a new producer with this id)"),
+        (vec![ongoing.clone(), abort(0, 64_000)], json!("producer"), "(aborted by its own producer"),
+        (vec![ongoing.clone(), version_2(abort(1, 64_000))], json!("timeout"), "(timed out after"),
+        (vec![ongoing, version_2(abort(1, 20_000))], json!("producer-or-new-producer"), "(aborted in time"),
+        // Compaction has removed the Ongoing record.
+        (vec![abort(1, 20_000)], Value::Null, "orders-0,3 "),
+    ];
+    for (mut values, cause, text) in cases {
+        let dir = tempfile::tempdir().unwrap();
+        // The timeout of the next producer does not count.
+        values.push(state(EMPTY, 2, HOUR_MS, 1000));
+        write_history(dir.path(), &values);
+        let rows =
+            run("describe", dir.path(), &["my sink", "--history", "--format", "ndjson"]).expect(0).lines();
+        assert_eq!(rows[values.len() - 2]["abortCause"], cause);
+        assert_says(&run("describe", dir.path(), &["my sink", "--history"]), &[text]);
+    }
+}
+
+#[test]
+fn an_expired_id_is_told_from_one_that_never_existed() {
+    let dir = tempfile::tempdir().unwrap();
+    let key = encode_key(0, b"nightly");
+    let tombstone =
+        BatchSpec { base_timestamp: START_MS + 7 * DAY_MS, ..BatchSpec::single(1, key.clone(), None) };
+    let others = [BatchSpec::single(2, encode_key(0, b"other"), Some(value(EMPTY).encode()))];
+    write_log(
+        dir.path(),
+        0,
+        &[&[BatchSpec::single(0, key, Some(value(EMPTY).encode())), tombstone][..], &others].concat(),
+    );
+    let expiry = "expired at 2023-11-21 22:13:20.000 UTC, after 7";
+    assert_says(
+        &run("describe", dir.path(), &["nightly"]).expect(1),
+        &[expiry, "InvalidPidMappingException"],
+    );
+    assert_says(&run("describe", dir.path(), &["nightly", "--history"]).expect(0), &[expiry]);
+    assert_says(
+        &run("describe", dir.path(), &["typo"]).expect(1),
+        &["no transactional id typo: it never existed"],
+    );
+    let report = run("describe", dir.path(), &["nightly", "typo", "--format", "json"]).expect(1).json();
+    let expired = json!([{
+        "transactionalId": "nightly", "partition": 0, "offset": 1,
+        "timestamp": START_MS + 7 * DAY_MS, "lastUsedTimestamp": START_MS,
+    }]);
+    assert_eq!((&report["expired"], report["missing"].as_array().unwrap().len()), (&expired, 2));
+}
