@@ -99,6 +99,8 @@ pub mod error;
 
 mod pool;
 
+mod scheduler;
+
 mod state_record;
 
 pub mod producer_state;

@@ -213,10 +213,8 @@ fn event(call: Call, path: &Path) -> Option<&'static str> {
         Call::Rename if name.starts_with("redrive-recovery-checkpoint") => Some("recovery checkpoints"),
         Call::Rename if name.starts_with("redrive-table-checkpoint") => Some("table checkpoints"),
         Call::Rename if name.starts_with("redrive-offsets-checkpoint") => Some("offsets checkpoints"),
-        // Retention can also roll a log on that thread, but rarely does.
         Call::Rename
-            if name.ends_with(".snapshot.tmp")
-                && std::thread::current().name() == Some("redrive-maintain") =>
+            if name.ends_with(".snapshot.tmp") && std::thread::current().name() == Some("redrive-flush") =>
         {
             Some("deferred snapshots")
         }

@@ -12,7 +12,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::interpose::with_kernel;
 use crate::scheduler::lock;
-use crate::trace;
+use crate::{jobs, trace};
 
 pub(crate) const OFFSETS_MERGES: &str = "offsets merges";
 /// A part of an event's text, and the name under which it is counted. Each has a floor.
@@ -29,6 +29,8 @@ pub(crate) const COUNTED: &[(&str, &str)] = &[
     ("rebuilt the index of a table", "table rebuilds"),
     ("holding leftover files", "held leftovers"),
     ("merging committed offsets", OFFSETS_MERGES),
+    ("resumed the cleaner's estimate", "resumed estimates"),
+    ("that short runs have neglected", "neglected logs"),
     ("truncated while its offsets were merged", "truncations during offsets merges"),
 ];
 /// Warnings that only a fault can explain.
@@ -68,11 +70,20 @@ pub(crate) fn take_failure() -> Option<String> {
 fn note(event: &Event<'_>) -> Option<&'static str> {
     let is_warning = *event.metadata().level() <= Level::WARN;
     let mut text = String::new();
+    let mut job = None;
     event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
         if is_warning || field.name() == "message" {
             write!(text, " {value:?}").expect("a string");
+        } else if field.name() == "job" {
+            job = Some(format!("{value:?}"));
         }
     });
+    if let Some(job) = job {
+        trace(|| format!("    job {job}"));
+        let kind = jobs::note_run(&job)?;
+        *lock(&HEARD).counts.entry(kind).or_default() += 1;
+        return Some(kind);
+    }
     trace(|| format!("    {}{text}", event.metadata().level()));
     let mut heard = lock(&HEARD);
     if is_warning && FAILURES.iter().any(|part| text.contains(part)) {

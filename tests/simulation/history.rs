@@ -63,6 +63,8 @@ pub(crate) enum Focus {
     Recovery,
     /// Deletions and new settings, which open tables must follow, and backups and restarts must keep.
     Administration,
+    /// Runs that update a compacted topic and end at once, so that only a close or a start can compact it.
+    ShortLives,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -164,6 +166,8 @@ pub(crate) enum Operation {
     Inspect,
     /// Leaves the store to its background tasks.
     Idle,
+    /// The same for half a minute, in which they must finish.
+    Rest,
     StepClock,
     SetClockBack,
     ChangeRole,
@@ -182,7 +186,7 @@ pub(crate) enum Operation {
 }
 
 /// How often each operation is generated, and about how many storage calls it makes.
-const OPERATIONS: [(Operation, u64, u64); 50] = [
+const OPERATIONS: [(Operation, u64, u64); 51] = [
     (Operation::Commit, 30, 16),
     (Operation::CommitMany, 6, 128),
     (Operation::CommitTogether, 8, 24),
@@ -223,6 +227,7 @@ const OPERATIONS: [(Operation, u64, u64); 50] = [
     (Operation::LoadWideTable, 1, 128),
     (Operation::Inspect, 2, 4),
     (Operation::Idle, 4, 64),
+    (Operation::Rest, 2, 64),
     (Operation::StepClock, 6, 64),
     (Operation::SetClockBack, 2, 64),
     (Operation::ChangeRole, 6, 16),
@@ -246,6 +251,7 @@ impl Operation {
         matches!(
             self,
             Self::Settle
+                | Self::Rest
                 | Self::LoadWideTable
                 | Self::SetClockBack
                 | Self::OpenReadOnly
@@ -310,7 +316,12 @@ impl History {
             steps[0].fault = None;
         }
         // Steps that restart or copy the store cost more.
-        let spread = if matches!(settings.focus, Focus::Recovery | Focus::Administration) { 4 } else { 33 };
+        let spread = if matches!(settings.focus, Focus::Recovery | Focus::Administration | Focus::ShortLives)
+        {
+            4
+        } else {
+            33
+        };
         let count = 11 + generator.random.below(spread) as usize;
         while steps.len() < count {
             let step = generator.step();
@@ -399,6 +410,7 @@ impl Settings {
             9 => Focus::Retention,
             10 => Focus::Recovery,
             11 | 12 => Focus::Administration,
+            13 => Focus::ShortLives,
             _ => Focus::Everything,
         };
         properties.retain(|(_, value)| *value != UNSET);
@@ -406,13 +418,20 @@ impl Settings {
             // A later value replaces an earlier one.
             properties.push(("redrive.checkpoint.min.bytes", "1"));
         }
+        if focus == Focus::ShortLives {
+            // The cleaner's first look then comes a second after the start.
+            properties.push(("log.cleaner.backoff.ms", "15000"));
+        }
         let mode = match focus {
             Focus::Everything | Focus::Clients => {
                 *random.pick(&[Mode::Default, Mode::Default, Mode::KeepsOpenTransactions, Mode::Replicated])
             }
-            Focus::Backups | Focus::Tables | Focus::Retention | Focus::Recovery | Focus::Administration => {
-                Mode::Default
-            }
+            Focus::Backups
+            | Focus::Tables
+            | Focus::Retention
+            | Focus::Recovery
+            | Focus::Administration
+            | Focus::ShortLives => Mode::Default,
             Focus::TornWrites => *random.pick(&[Mode::Default, Mode::Replicated, Mode::Replicated]),
             Focus::Truncations | Focus::Offsets => Mode::Replicated,
         };
@@ -429,7 +448,7 @@ impl Settings {
             | Focus::Retention
             | Focus::Recovery
             | Focus::Administration => *random.pick(&[1, 1, 4]),
-            Focus::Tables | Focus::Offsets | Focus::Clients => 1,
+            Focus::Tables | Focus::Offsets | Focus::Clients | Focus::ShortLives => 1,
             Focus::Backups => 8,
             Focus::Truncations => *random.pick(&[1, 8]),
         };
@@ -503,7 +522,9 @@ impl Focus {
                 Self::Clients,
                 Operation::BrokerInit | Operation::BrokerFencedSend | Operation::StepClock | Operation::Close,
             ) => 2,
-            (_, Operation::Commit | Operation::DeleteRecords | Operation::Crash) => 1,
+            (Self::ShortLives, Operation::Close | Operation::Crash | Operation::CommitMany) => 6,
+            (Self::ShortLives, Operation::StepClock) => 1,
+            (_, Operation::Commit | Operation::DeleteRecords | Operation::Crash | Operation::Rest) => 1,
             _ => 0,
         }
     }
@@ -545,6 +566,7 @@ impl Focus {
                 Commit,
                 Compact,
             ],
+            Self::ShortLives => &[AppendMany, Operation::Close, CommitTogether, Operation::Crash],
             Self::Backups => &[AppendMany, AppendMany, AppendMany, Backup],
             // A transaction spans several segments. It loses its records to a deletion, and then its marker to the
             // cleaner, which takes two passes.

@@ -25,6 +25,7 @@ mod faults;
 mod history;
 #[path = "../../engine/src/machine/interpose.rs"]
 mod interpose;
+mod jobs;
 mod lookups;
 mod model;
 mod observe;

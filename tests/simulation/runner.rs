@@ -11,6 +11,7 @@ use redrive_tests::logs::Rng;
 use crate::events;
 use crate::faults::{Fault, FaultKind};
 use crate::history::{Focus, History, Mode, Operation, Step, Tables};
+use crate::jobs::{self, check_rest};
 use crate::lookups::{check_lookups, check_state_records};
 use crate::model::Model;
 use crate::observe::{Observer, check_followed_ids, check_replayed_ids, verify};
@@ -49,6 +50,7 @@ pub(crate) fn run(history: &History, bug: Option<Bug>) -> Outcome {
         trace(|| format!("{:?}", history.settings));
         vary_thresholds(history.settings.thresholds);
         events::take_counts();
+        jobs::take_runs();
         let world = World::new(scheduler, &history, bug);
         let mut runner = Runner { world: &world, process: None, backups: Vec::new() };
         let result = runner.run(&history);
@@ -197,7 +199,13 @@ impl Runner<'_> {
         if watches_tables {
             check_tables(world, &process.store, process.has_faulted)?;
         }
-        if matches!(operations[..], [Operation::StepClock | Operation::Idle]) && !process.has_faulted {
+        if operations == [Operation::Rest] && !process.has_faulted {
+            check_rest(world, &process.store)?;
+            world.scheduler.reseed(step.seed);
+        }
+        if matches!(operations[..], [Operation::StepClock | Operation::Idle | Operation::Rest])
+            && !process.has_faulted
+        {
             wait_for_none(|| overdue(world, &process.store))?;
         }
         if operations == [Operation::Settle] && !process.has_faulted {

@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering;
 use redrive_tests::isolation::ran_in_child;
 use redrive_tests::scale::scaled;
 
-use crate::IS_TRACING;
 use crate::events::COUNTED;
 use crate::faults::FaultKind;
 use crate::history::{History, Operation};
@@ -17,6 +16,7 @@ use crate::planted::{self, Bug};
 use crate::rules::Invariant;
 use crate::runner::run;
 use crate::world::Coverage;
+use crate::{IS_TRACING, jobs};
 
 pub(crate) const SHORT_RUN: u64 = 120;
 /// A run stops after so many failed histories.
@@ -109,6 +109,7 @@ fn check_floors(coverage: &Coverage, histories: u64) {
         "interrupted opens",
         "journal switches",
         "kept snapshots",
+        "long idle times",
         "moved keys",
         "offsets beyond the end",
         "offsets checkpoints",
@@ -125,8 +126,9 @@ fn check_floors(coverage: &Coverage, histories: u64) {
         "tables with shared keys",
         "verified directories",
     ];
-    let usual = EVENTS.iter().map(|event| (event, histories / 50));
-    for (event, floor) in usual.chain(COUNTED.iter().map(|(_, event)| (event, histories / 200))) {
+    let usual = EVENTS.iter().map(|event| (*event, histories / 50));
+    let rare = COUNTED.iter().map(|(_, event)| *event).chain(jobs::kinds());
+    for (event, floor) in usual.chain(rare.map(|event| (event, histories / 200))) {
         let count = coverage.events.get(event).copied().unwrap_or(0);
         assert!(count >= floor, "only {count} {event}");
     }

@@ -99,6 +99,31 @@ impl LogToClean {
     }
 }
 
+/// The next Unix time in ms after `now_ms` at which a dirty segment passes `min.compaction.lag.ms` or `max.compaction.lag.ms`.
+pub(super) fn next_lag_ms(
+    log: &LogView,
+    config: &LogConfig,
+    range: CleaningRange,
+    now_ms: i64,
+) -> Result<Option<i64>, Error> {
+    let mut deadlines = Vec::new();
+    for pair in log.pinned_segments().windows(2) {
+        let segment = &pair[0];
+        if pair[1].base_offset() <= range.first_dirty_offset {
+            continue;
+        }
+        if config.min_compaction_lag_ms > 0 {
+            deadlines.push(segment.largest_timestamp()?.saturating_add(config.min_compaction_lag_ms));
+        }
+        if config.max_compaction_lag_ms < i64::MAX
+            && let Some(first_ms) = segment.first_batch_timestamp()?
+        {
+            deadlines.push(first_ms.saturating_add(config.max_compaction_lag_ms).saturating_add(1));
+        }
+    }
+    Ok(deadlines.into_iter().filter(|due_ms| *due_ms > now_ms).min())
+}
+
 /// Schedules logs dirtiest first, as Kafka does, but only once per round. In Kafka, a few busy logs can starve the
 /// others, even those past `max.compaction.lag.ms`.
 #[derive(Debug, Default)]

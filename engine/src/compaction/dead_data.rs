@@ -5,36 +5,44 @@
 //! With `L` live bytes and a pass at `k × L` dead ones, the cleaner writes `1 / k` bytes for each that is superseded. The disk
 //! holds at most `(2 + k) × L`, just before the old segments are freed, plus what is appended during the pass. Here `k` is 1,
 //! which is what Kafka's default ratio gives for a log of updates.
+//!
+//! A tombstone takes two passes: the first gives it a delete horizon, and the second removes it. It counts as dead once
+//! `delete.retention.ms` has passed since it was written, and again once its horizon has passed.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
+use parking_lot::{MappedMutexGuard, MutexGuard};
+
+use super::estimate::{Estimate, Knowledge, bytes_below};
 use super::live_sample::LiveSample;
-use super::{CleaningRange, Pace};
+use super::{CleaningRange, CleaningReport, Pace};
 use crate::error::Error;
 use crate::log::{Log, LogView};
 use crate::machine::sync::Mutex;
+use crate::scheduler::{Occasion, Payoff};
 use crate::threshold::Threshold;
 use crate::types::{Offset, TopicPartition};
 
 /// No pass runs for fewer dead bytes, and a smaller log is not even read.
-const BYTES_MIN: Threshold<u64> = Threshold::new(1 << 20, &[1, 64, 512]);
+pub(super) const BYTES_MIN: Threshold<u64> = Threshold::new(1 << 20, &[1, 64, 512]);
 /// A pass takes over a dozen syncs, so it waits for more dead bytes where few logs are large enough to be watched: for
 /// `SHARED_MINIMUMS × BYTES_MIN`, divided by their number.
 const SHARED_MINIMUMS: Threshold<u64> = Threshold::new(16, &[1, 2]);
+/// This long after the last pass, `BYTES_MIN` of expired tombstones are enough for the next.
+const RARE_PASS_MS: i64 = 10_000;
 /// A log of the minimum size gets a sample of this many records.
 const SAMPLED_RECORDS_MIN: u64 = 256;
 /// The first estimate reads the whole log. It may read this many bytes for each one appended since the log was opened, or
 /// for each of `BYTES_MIN`, so that opening a large store does not read it.
 const READ_PER_APPENDED: Threshold<u64> = Threshold::new(1024, &[4]);
+/// A running store saves an estimate whenever it has read this multiple of `BYTES_MIN`.
+const SAVED_MINIMUMS: u64 = 8;
 
-/// The estimates for all logs of a cleaner.
-#[derive(Debug)]
+/// The estimates for all logs of a cleaner. Methods that do I/O need the caller to have claimed the log.
+#[derive(Debug, Default)]
 pub(super) struct DeadData {
-    /// The pause between two looks at the logs.
-    pub(super) interval: Duration,
-    logs: Mutex<BTreeMap<TopicPartition, Watched>>,
+    logs: Mutex<BTreeMap<TopicPartition, Arc<Watched>>>,
 }
 
 #[derive(Debug)]
@@ -43,164 +51,269 @@ struct Watched {
     log: Weak<Log>,
     /// The log's size at the first look.
     first_bytes: u64,
-    /// The last stable offset at the latest look.
-    examined: Offset,
-    due: Option<Due>,
-    estimate: Option<Estimate>,
+    progress: Mutex<Progress>,
+    /// `None` until the file has been read. Held while the log is read.
+    learned: Mutex<Option<Learned>>,
 }
 
-/// Records that wait for a pass.
+/// The state that metrics read, which must not wait for an estimate.
+#[derive(Clone, Copy, Debug, Default)]
+struct Progress {
+    /// The last stable offset at the latest look. `None` before the first.
+    examined: Option<Offset>,
+    rolled: Option<Roll>,
+}
+
+/// A roll for dead data, whose records wait for a pass.
 #[derive(Clone, Copy, Debug)]
-struct Due {
+struct Roll {
     /// The offset at which the log was rolled.
     end: Offset,
     /// The log's count of truncations before that.
     truncations: u64,
 }
 
-/// The live bytes of a log, from one pass to the next.
 #[derive(Debug)]
-struct Estimate {
-    first_dirty: Offset,
-    sample: LiveSample,
-    /// The size of the clean part, minus the sample's figure for it. So what the last pass had to keep, such as unexpired
-    /// markers, never counts as dead and cannot cause another.
-    correction: i64,
+struct Learned {
+    knowledge: Knowledge,
+    has_file: bool,
+    /// The bytes of the log that were read since the file was written.
+    unsaved_bytes: u64,
+}
+
+/// When a log will be mostly dead, unless it changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Forecast {
+    /// A Unix time in ms, which may have passed.
+    From(i64),
+    Never,
+    /// The log is too large to be read for the little that was appended.
+    Unknown,
 }
 
 impl DeadData {
-    pub(super) fn new(interval: Duration) -> Self {
-        Self { interval, logs: Mutex::default() }
-    }
-
     /// Whether the rule applies to a log. It neither waits for appends nor does I/O.
-    pub(super) fn covers(&self, log: &Log) -> bool {
+    pub(super) fn covers(log: &Log) -> bool {
         log.reclaim().compacts_dead_data && written_bytes(&log.view()) >= BYTES_MIN.get()
     }
 
     /// Forgets the logs that were deleted.
     pub(super) fn prune(&self) {
-        self.logs.lock().retain(|_, watched| watched.log.strong_count() > 0);
+        self.logs
+            .lock()
+            .retain(|_, watched| watched.log.upgrade().is_some_and(|log| !log.compaction.is_closed()));
     }
 
-    /// Whether a log has stable records that [`examine`](Self::examine) has not seen.
-    pub(super) fn has_changed(&self, log: &Arc<Log>) -> bool {
-        self.with(log, |watched| watched.examined != log.last_stable_offset())
-    }
-
-    /// Reads a log's new records, and rolls it if a pass is due. The caller has claimed the log. Returns whether a pass is
-    /// due; an open transaction or a replica may still delay it.
+    /// Reads the new records of a log that the rule covers.
     pub(super) fn examine(
         &self,
         log: &Arc<Log>,
         checkpoint: Option<Offset>,
         now_ms: i64,
         pace: &mut Pace<'_>,
-    ) -> Result<bool, Error> {
+    ) -> Result<Forecast, Error> {
+        let watched = self.watch(log);
         let truncations = log.truncations()?;
         let view = log.view();
         let stable = view.offsets().last_stable_offset;
-        let first_dirty = checkpoint.unwrap_or(Offset(0));
-        let mut due = self.with(log, |watched| watched.due);
-        let pass_start = first_dirty.max(view.offsets().log_start_offset);
-        due.take_if(|due| due.end <= pass_start || due.truncations != truncations);
-        if due.is_none() && pass_start < stable && self.is_mostly_dead(log, &view, first_dirty, pace)? {
-            log.roll_in_background(now_ms)?;
-            tracing::debug!(partition = %log.topic_partition(), "rolled to compact dead data");
-            due = log.segment_base_offsets().pop().map(|end| Due { end, truncations });
-        }
-        self.with(log, |watched| {
-            watched.examined = stable;
-            watched.due = due;
-        });
-        Ok(due.is_some())
+        let mut progress = *watched.progress.lock();
+        progress.rolled.take_if(|roll| roll.truncations != truncations);
+        let forecast = if progress.rolled.is_some() {
+            Forecast::From(i64::MIN)
+        } else {
+            let mut learned = watched.learned(log);
+            let growth = written_bytes(&view).abs_diff(watched.first_bytes);
+            learned.extend(&view, checkpoint.unwrap_or(Offset(0)), growth, now_ms, pace)?;
+            self.forecast(&learned.knowledge, log.config().delete_retention_ms)
+        };
+        *watched.progress.lock() = Progress { examined: Some(stable), ..progress };
+        Ok(forecast)
     }
 
-    /// Whether a pass over `range` would compact the records that made a log due.
+    fn forecast(&self, knowledge: &Knowledge, retention_ms: i64) -> Forecast {
+        let Some(estimate) = &knowledge.estimate else { return Forecast::Unknown };
+        let enough_bytes = self.dead_bytes_min();
+        let mut live_bytes = estimate.kept_bytes();
+        let mut expired_bytes = 0;
+        let mut rare_pass_ms = None;
+        let expiries = estimate.sample.expiries(retention_ms, estimate.first_dirty, knowledge.compacted_ms);
+        for (from_ms, bytes) in [(i64::MIN, 0)].into_iter().chain(expiries) {
+            expired_bytes += bytes;
+            live_bytes = live_bytes.saturating_sub(bytes);
+            let dead_bytes = estimate.sampled_bytes.saturating_sub(live_bytes);
+            if dead_bytes <= live_bytes {
+                continue;
+            }
+            if dead_bytes >= enough_bytes {
+                return Forecast::From(from_ms.min(rare_pass_ms.unwrap_or(i64::MAX)));
+            }
+            if expired_bytes >= BYTES_MIN.get() {
+                rare_pass_ms.get_or_insert(from_ms.max(knowledge.compacted_ms.saturating_add(RARE_PASS_MS)));
+            }
+        }
+        rare_pass_ms.map_or(Forecast::Never, Forecast::From)
+    }
+
+    /// The dead bytes that justify a pass at any time.
+    fn dead_bytes_min(&self) -> u64 {
+        let logs = self.logs.lock();
+        let examined = logs.values().filter(|watched| watched.progress.lock().examined.is_some());
+        let count = examined.take(SHARED_MINIMUMS.get() as usize).count().max(1);
+        BYTES_MIN.get() * SHARED_MINIMUMS.get() / count as u64
+    }
+
+    /// Rolls a log that is mostly dead, unless it waits for its pass already.
+    pub(super) fn roll(&self, log: &Arc<Log>, now_ms: i64) -> Result<(), Error> {
+        let watched = self.watch(log);
+        if watched.progress.lock().rolled.is_some() {
+            return Ok(());
+        }
+        let truncations = log.truncations()?;
+        log.roll_in_background(now_ms)?;
+        tracing::debug!(partition = %log.topic_partition(), "rolled to compact dead data");
+        watched.progress.lock().rolled =
+            log.segment_base_offsets().pop().map(|end| Roll { end, truncations });
+        Ok(())
+    }
+
+    /// Whether a pass over `range` would compact the records for which a log was rolled. An open transaction or a replica may
+    /// delay that. The range is empty if only tombstones have expired since the last pass.
     pub(super) fn is_ready(&self, log: &Arc<Log>, range: CleaningRange) -> bool {
-        let is_in_range =
-            |Due { end, .. }| range.first_dirty_offset < end && end <= range.first_uncleanable_offset;
-        self.covers(log) && self.with(log, |watched| watched.due).is_some_and(is_in_range)
+        if !Self::covers(log) {
+            return false;
+        }
+        self.watch(log).progress.lock().rolled.is_some_and(|roll| roll.end <= range.first_uncleanable_offset)
+    }
+
+    /// Notes a pass that began at `started_ms`, after which the estimate has records that the log has not.
+    pub(super) fn compacted(&self, log: &Arc<Log>, report: &CleaningReport, started_ms: i64) {
+        let watched = self.watch(log);
+        watched.progress.lock().rolled.take_if(|roll| roll.end <= report.end_offset);
+        // With a `delete.retention.ms` of 0, the tombstones that a pass has just given a horizon expire at its own time. If it
+        // changed nothing it gave none, so it has kept those too.
+        let compacted_ms = started_ms.saturating_add((report.replaced == 0).into());
+        let mut learned = watched.learned(log);
+        learned.knowledge = Knowledge { compacted_ms, ..Knowledge::default() };
+        if learned.has_file {
+            learned.save(log);
+        }
     }
 
     /// The bytes of a log that wait for the cleaner: the dirty ones if a pass is due, or else those it has not examined.
     pub(super) fn backlog_bytes(&self, log: &Arc<Log>, first_dirty: Offset) -> Result<u64, Error> {
-        if !self.covers(log) {
+        if !Self::covers(log) {
             return Ok(0);
         }
-        let from = self.with(log, |watched| match watched.due {
-            Some(Due { end, .. }) if first_dirty < end => first_dirty,
-            _ => first_dirty.max(watched.examined),
-        });
+        let progress = *self.watch(log).progress.lock();
+        let from = match (progress.rolled, progress.examined) {
+            (None, Some(examined)) => first_dirty.max(examined),
+            _ => first_dirty,
+        };
         let view = log.view();
         Ok(written_bytes(&view).saturating_sub(bytes_below(&view, from)?))
     }
 
-    fn is_mostly_dead(
-        &self,
-        log: &Arc<Log>,
-        view: &LogView,
-        first_dirty: Offset,
-        pace: &mut Pace<'_>,
-    ) -> Result<bool, Error> {
-        let stable = view.offsets().last_stable_offset;
-        let bytes = bytes_below(view, stable)?;
-        let growth = bytes.abs_diff(self.with(log, |watched| watched.first_bytes));
-        // After a pass or a truncation, the sample has records that the log has not.
-        let earlier =
-            self.with(log, |watched| watched.estimate.take().filter(|_| watched.examined <= stable));
-        let mut estimate = match earlier {
-            Some(earlier) if earlier.first_dirty == first_dirty => earlier,
-            None if bytes / READ_PER_APPENDED.get() > growth.max(BYTES_MIN.get()) => return Ok(false),
-            _ => self.estimate_clean_part(view, first_dirty, pace)?,
-        };
-        estimate.sample.extend(view, stable, pace)?;
-        let live = estimate.sample.live_bytes().saturating_add_signed(estimate.correction);
-        self.with(log, |watched| watched.estimate = Some(estimate));
+    // ---- restarts ----
 
-        let dead = bytes.saturating_sub(live);
-        let share = BYTES_MIN.get() * SHARED_MINIMUMS.get() / self.logs.lock().len().max(1) as u64;
-        Ok(dead >= share.max(BYTES_MIN.get()) && dead > live)
+    /// Writes a log's file, if that saves the next start enough reads.
+    pub(super) fn save_if_due(&self, log: &Arc<Log>, occasion: Occasion) {
+        let watched = self.watch(log);
+        let mut learned = watched.learned(log);
+        let cost_bytes = SAVED_MINIMUMS * BYTES_MIN.get();
+        let payoff = Payoff { saved_bytes: learned.unsaved_bytes, cost_bytes, discount: None };
+        if payoff.is_due(occasion, BYTES_MIN.get()) {
+            learned.save(log);
+        }
     }
 
-    fn estimate_clean_part(
-        &self,
-        view: &LogView,
-        first_dirty: Offset,
-        pace: &mut Pace<'_>,
-    ) -> Result<Estimate, Error> {
-        let mut sample = LiveSample::new(BYTES_MIN.get() / SAMPLED_RECORDS_MIN);
-        sample.extend(view, first_dirty, pace)?;
-        let correction = bytes_below(view, first_dirty)?.cast_signed() - sample.live_bytes().cast_signed();
-        Ok(Estimate { first_dirty, sample, correction })
+    /// The size that a log had when a run first ended before the cleaner had dealt with it.
+    pub(super) fn neglected_bytes(&self, log: &Arc<Log>) -> Option<u64> {
+        self.watch(log).learned(log).knowledge.neglected_bytes
     }
 
-    fn with<T>(&self, log: &Arc<Log>, act: impl FnOnce(&mut Watched) -> T) -> T {
-        let new = || Watched {
+    /// Stores whether the cleaner still has to deal with a log. It keeps the size from the first of several calls.
+    pub(super) fn set_neglected(&self, log: &Arc<Log>, is_neglected: bool) {
+        let watched = self.watch(log);
+        let mut learned = watched.learned(log);
+        if learned.knowledge.neglected_bytes.is_some() != is_neglected {
+            learned.knowledge.neglected_bytes = is_neglected.then(|| log.size());
+            learned.save(log);
+        }
+    }
+
+    fn watch(&self, log: &Arc<Log>) -> Arc<Watched> {
+        let mut logs = self.logs.lock();
+        let known = logs.get(log.topic_partition());
+        if let Some(watched) = known.filter(|watched| std::ptr::eq(watched.log.as_ptr(), Arc::as_ptr(log))) {
+            return Arc::clone(watched);
+        }
+        let watched = Arc::new(Watched {
             log: Arc::downgrade(log),
             first_bytes: written_bytes(&log.view()),
-            examined: Offset(0),
-            due: None,
-            estimate: None,
+            progress: Mutex::default(),
+            learned: Mutex::default(),
+        });
+        logs.insert(log.topic_partition().clone(), Arc::clone(&watched));
+        watched
+    }
+}
+
+impl Watched {
+    fn learned(&self, log: &Log) -> MappedMutexGuard<'_, Learned> {
+        let read = || {
+            let stored = Knowledge::read(log);
+            Learned { has_file: stored.is_some(), knowledge: stored.unwrap_or_default(), unsaved_bytes: 0 }
         };
-        let mut logs = self.logs.lock();
-        let watched = logs.entry(log.topic_partition().clone()).or_insert_with(new);
-        if !std::ptr::eq(watched.log.as_ptr(), Arc::as_ptr(log)) {
-            *watched = new();
+        MutexGuard::map(self.learned.lock(), |learned| learned.get_or_insert_with(read))
+    }
+}
+
+impl Learned {
+    /// Brings the estimate up to date, or starts one if the log's `growth` in this run justifies reading all of it.
+    fn extend(
+        &mut self,
+        view: &LogView,
+        first_dirty: Offset,
+        growth: u64,
+        now_ms: i64,
+        pace: &mut Pace<'_>,
+    ) -> Result<(), Error> {
+        let Knowledge { neglected_bytes, compacted_ms, estimate } = &mut self.knowledge;
+        // After a pass or a truncation, the sample has records that the log has not.
+        let end = view.offsets().log_end_offset;
+        estimate
+            .take_if(|estimate| estimate.first_dirty != first_dirty || estimate.sample.next_offset() > end);
+        if estimate.is_none() {
+            let is_affordable = written_bytes(view) / READ_PER_APPENDED.get() <= growth.max(BYTES_MIN.get());
+            // A pass has just read the log, and neglect shows that earlier runs have appended to it.
+            let is_needed = *compacted_ms > i64::MIN || neglected_bytes.is_some();
+            if !is_affordable && !is_needed {
+                return Ok(());
+            }
         }
-        act(watched)
+        let sample = || LiveSample::new(BYTES_MIN.get() / SAMPLED_RECORDS_MIN);
+        let estimate = estimate.get_or_insert_with(|| Estimate::new(first_dirty, sample()));
+        let bytes_before = estimate.sampled_bytes;
+        let extended = estimate.extend(view, now_ms, pace);
+        self.unsaved_bytes += estimate.sampled_bytes.saturating_sub(bytes_before);
+        extended
+    }
+
+    /// Writes the file, or removes it if it would save nothing. A failure only costs reads after the next start.
+    fn save(&mut self, log: &Log) {
+        // The gate keeps a deletion from moving the directory. Its holder may be writing a large checkpoint.
+        let Some(_gate) = log.compaction.try_enter() else { return };
+        self.unsaved_bytes = 0;
+        let has_contents = self.knowledge.estimate.is_some() || self.knowledge.neglected_bytes.is_some();
+        let saved = if has_contents { self.knowledge.write(log) } else { Knowledge::remove(log) };
+        self.has_file = has_contents || saved.is_err();
+        if let Err(error) = saved {
+            let partition = log.topic_partition();
+            tracing::warn!(%partition, %error, "cannot checkpoint the cleaner's estimate; the next start will read more");
+        }
     }
 }
 
 fn written_bytes(view: &LogView) -> u64 {
     view.pinned_segments().iter().map(|segment| segment.written_size()).sum()
-}
-
-/// The size of the stable batches below an offset.
-fn bytes_below(view: &LogView, offset: Offset) -> Result<u64, Error> {
-    let offset = offset.min(view.offsets().last_stable_offset);
-    let segments = view.pinned_segments();
-    let count = segments.partition_point(|segment| segment.base_offset() <= offset);
-    let Some((last, before)) = segments[..count].split_last() else { return Ok(0) };
-    Ok(last.position_of_limit(offset)? + before.iter().map(|segment| segment.size()).sum::<u64>())
 }

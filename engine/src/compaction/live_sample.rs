@@ -5,14 +5,18 @@
 //! few large values among many small ones are counted exactly (threshold sampling).
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher, RandomState};
 use std::ops::ControlFlow;
+
+use bytes::{Buf, BufMut};
 
 use super::Pace;
 use super::records::{Batch, KeyAndValue, Reader};
 use super::transactions::{CleanedTransactions, Role};
+use crate::cold::ColdSort;
 use crate::error::Error;
+use crate::hash::{IdHasher, Seed, mix};
 use crate::log::LogView;
+use crate::machine::cpu::CpuKind;
 use crate::segment::Frame;
 use crate::threshold::Threshold;
 use crate::types::Offset;
@@ -23,13 +27,15 @@ const RECORDS_MAX: Threshold<usize> = Threshold::new(1500, &[8]);
 const MARKER_BYTES: u64 = 78;
 /// The least size of a record without its key and value.
 const RECORD_OVERHEAD: usize = 7;
+/// No stored size is larger, so that sums cannot overflow.
+const STORED_BYTES_MAX: u64 = 1 << 44;
 
 /// A sample of the latest records below an offset.
 #[derive(Debug)]
 pub(super) struct LiveSample {
-    hasher: RandomState,
-    /// The size and offset of each record, by the hash of its key.
-    records: HashMap<u64, (u64, Offset)>,
+    hasher: IdHasher,
+    /// By the hash of their keys.
+    records: HashMap<u64, Sampled>,
     threshold: u64,
     /// The size of the largest record so far.
     bytes_max: u64,
@@ -37,11 +43,31 @@ pub(super) struct LiveSample {
     next_offset: Offset,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Sampled {
+    bytes: u64,
+    offset: Offset,
+    kind: Kind,
+}
+
+/// What a record is. Times are Unix time in ms.
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    Value,
+    /// A tombstone that no pass has seen.
+    NewTombstone {
+        written_ms: i64,
+    },
+    OldTombstone {
+        delete_horizon_ms: i64,
+    },
+}
+
 impl LiveSample {
     /// Creates a sample with about one record for each `threshold` live bytes, until it is full.
     pub(super) fn new(threshold: u64) -> Self {
         Self {
-            hasher: RandomState::new(),
+            hasher: IdHasher::with_seed(Seed::random(), CpuKind::detect()),
             records: HashMap::new(),
             threshold,
             bytes_max: 0,
@@ -49,16 +75,51 @@ impl LiveSample {
         }
     }
 
-    pub(super) fn live_bytes(&self) -> u64 {
-        self.records.values().map(|(bytes, _)| self.threshold.max(*bytes)).sum()
+    pub(super) fn next_offset(&self) -> Offset {
+        self.next_offset
+    }
+
+    /// The size of the latest records, including tombstones.
+    pub(super) fn bytes(&self) -> u64 {
+        self.records.values().map(|record| self.threshold.max(record.bytes)).sum()
+    }
+
+    /// When the tombstones need a pass, in ascending order, each with the bytes that it stands for. It omits those that the
+    /// last pass, up to `first_dirty` at `compacted_ms`, has had to keep.
+    pub(super) fn expiries(
+        &self,
+        retention_ms: i64,
+        first_dirty: Offset,
+        compacted_ms: i64,
+    ) -> Vec<(i64, u64)> {
+        let mut expiries = Vec::new();
+        for record in self.records.values() {
+            let is_dirty = record.offset >= first_dirty;
+            let due_ms = match record.kind {
+                Kind::NewTombstone { written_ms } if is_dirty => written_ms.saturating_add(retention_ms),
+                Kind::OldTombstone { delete_horizon_ms } if is_dirty || delete_horizon_ms >= compacted_ms => {
+                    delete_horizon_ms
+                }
+                _ => continue,
+            };
+            expiries.push((due_ms, self.threshold.max(record.bytes)));
+        }
+        expiries.cold_sort_by(Ord::cmp);
+        expiries
     }
 
     /// Adds the batches below `end`, which is at most the last stable offset. No record is deleted on the word of an
     /// estimate, so this skips the CRCs and with them most bytes of large values.
-    pub(super) fn extend(&mut self, view: &LogView, end: Offset, pace: &mut Pace<'_>) -> Result<(), Error> {
+    pub(super) fn extend(
+        &mut self,
+        view: &LogView,
+        end: Offset,
+        now_ms: i64,
+        pace: &mut Pace<'_>,
+    ) -> Result<(), Error> {
         let segments = view.pinned_segments();
         // Retention may have deleted some.
-        self.records.retain(|_, (_, offset)| *offset >= segments[0].base_offset());
+        self.records.retain(|_, record| record.offset >= segments[0].base_offset());
         let mut reader = Reader::default();
         reader.limits = view.limits.clone();
         let mut keys = Vec::new();
@@ -77,7 +138,7 @@ impl LiveSample {
                 }
                 pace.spend(found.size)?;
                 if batch.role(&mut transactions)? == Role::Data {
-                    self.add_batch(&batch, &mut reader, &mut keys)?;
+                    self.add_batch(&batch, now_ms, &mut reader, &mut keys)?;
                 }
                 self.next_offset = batch.last_offset().next();
                 Ok(ControlFlow::Continue(()))
@@ -90,38 +151,100 @@ impl LiveSample {
     fn add_batch(
         &mut self,
         batch: &Batch<'_>,
+        now_ms: i64,
         reader: &mut Reader,
-        keys: &mut Vec<(u64, usize)>,
+        keys: &mut Vec<(u64, usize, Kind)>,
     ) -> Result<(), Error> {
+        let horizon_ms = match &batch.frame {
+            Frame::Batch(frame) => frame.delete_horizon_ms(),
+            Frame::Legacy(_) => None,
+        };
         keys.clear();
-        reader.each(batch, |KeyAndValue { key, value, .. }| {
-            if let Some(key) = key {
-                let len = RECORD_OVERHEAD + key.len() + value.map_or(0, <[u8]>::len);
-                keys.push((self.hasher.hash_one(key), len));
-            }
+        reader.each(batch, |KeyAndValue { key, value, timestamp, .. }| {
+            let Some(key) = key else { return };
+            let kind = match (value, horizon_ms) {
+                (Some(_), _) => Kind::Value,
+                // A user's timestamp may be far in the future.
+                (None, None) => Kind::NewTombstone { written_ms: timestamp.min(now_ms) },
+                (None, Some(delete_horizon_ms)) => Kind::OldTombstone { delete_horizon_ms },
+            };
+            let len = RECORD_OVERHEAD + key.len() + value.map_or(0, <[u8]>::len);
+            // The rank is taken from the high bits, which the quick hash alone spreads too evenly over numbered keys.
+            keys.push((mix(self.hasher.hash(key)), len, kind));
         })?;
         let has_marker = matches!(&batch.frame, Frame::Batch(frame) if frame.is_transactional());
         let stored_bytes = batch.frame.size() + if has_marker { MARKER_BYTES } else { 0 };
-        let scale = stored_bytes as f64 / keys.iter().map(|(_, len)| len).sum::<usize>() as f64;
-        for &(hash, len) in &*keys {
+        let scale = stored_bytes as f64 / keys.iter().map(|(_, len, _)| len).sum::<usize>() as f64;
+        for &(hash, len, kind) in &*keys {
             let bytes = (len as f64 * scale) as u64;
-            self.add(hash, bytes.max(1), batch.last_offset());
+            self.add(hash, Sampled { bytes: bytes.max(1), offset: batch.last_offset(), kind });
         }
         Ok(())
     }
 
-    fn add(&mut self, hash: u64, bytes: u64, offset: Offset) {
-        self.bytes_max = self.bytes_max.max(bytes);
-        if is_sampled(hash, bytes, self.threshold) {
-            self.records.insert(hash, (bytes, offset));
+    fn add(&mut self, hash: u64, record: Sampled) {
+        self.bytes_max = self.bytes_max.max(record.bytes);
+        if is_sampled(hash, record.bytes, self.threshold) {
+            self.records.insert(hash, record);
         } else if is_sampled(hash, self.bytes_max, self.threshold) {
             // It may supersede a larger record.
             self.records.remove(&hash);
         }
         while self.records.len() > RECORDS_MAX.get() {
             self.threshold += self.threshold / 4 + 1;
-            self.records.retain(|hash, (bytes, _)| is_sampled(*hash, *bytes, self.threshold));
+            self.records.retain(|hash, record| is_sampled(*hash, record.bytes, self.threshold));
         }
+    }
+
+    /// ```text
+    /// hash seed 2 × u64 │ threshold u64 │ size of the largest record u64 │ offset after the last batch i64
+    /// for each record, by hash: hash u64 │ size u64 │ offset i64 │ kind u8 │ time i64
+    /// ```
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        for word in self.hasher.seed().0.into_iter().chain([self.threshold, self.bytes_max]) {
+            out.put_u64(word);
+        }
+        out.put_i64(self.next_offset.0);
+        let mut records = Vec::from_iter(&self.records);
+        records.cold_sort_by(|one, other| one.0.cmp(other.0));
+        for (hash, record) in records {
+            let (code, time_ms) = match record.kind {
+                Kind::Value => (0, 0),
+                Kind::NewTombstone { written_ms } => (1, written_ms),
+                Kind::OldTombstone { delete_horizon_ms } => (2, delete_horizon_ms),
+            };
+            out.put_u64(*hash);
+            out.put_u64(record.bytes);
+            out.put_i64(record.offset.0);
+            out.put_u8(code);
+            out.put_i64(time_ms);
+        }
+    }
+
+    /// Reads all of `bytes`. `None` if they are malformed.
+    pub(super) fn parse(bytes: &mut &[u8]) -> Option<Self> {
+        let size = |bytes: &mut &[u8]| bytes.try_get_u64().ok().filter(|size| *size <= STORED_BYTES_MAX);
+        let seed = Seed([bytes.try_get_u64().ok()?, bytes.try_get_u64().ok()?]);
+        let mut sample = Self {
+            hasher: IdHasher::with_seed(seed, CpuKind::detect()),
+            threshold: size(bytes)?,
+            bytes_max: size(bytes)?,
+            next_offset: Offset(bytes.try_get_i64().ok()?),
+            records: HashMap::new(),
+        };
+        while !bytes.is_empty() {
+            let hash = bytes.try_get_u64().ok()?;
+            let record_bytes = size(bytes)?;
+            let offset = Offset(bytes.try_get_i64().ok()?);
+            let kind = match (bytes.try_get_u8().ok()?, bytes.try_get_i64().ok()?) {
+                (0, _) => Kind::Value,
+                (1, written_ms) => Kind::NewTombstone { written_ms },
+                (2, delete_horizon_ms) => Kind::OldTombstone { delete_horizon_ms },
+                _ => return None,
+            };
+            sample.records.insert(hash, Sampled { bytes: record_bytes, offset, kind });
+        }
+        Some(sample)
     }
 }
 

@@ -34,6 +34,7 @@ mod cleaner;
 mod compat;
 mod dead_data;
 mod dirty;
+mod estimate;
 mod filter;
 pub(crate) mod grown_topic;
 mod key_map;
@@ -41,8 +42,10 @@ mod live_sample;
 mod log_cleaner;
 mod marks;
 mod output;
+mod passes;
 mod records;
 mod states;
+mod store_cleaner;
 mod sum;
 #[cfg(test)]
 mod tests;
@@ -50,11 +53,11 @@ mod transactions;
 pub(crate) mod types;
 
 pub use cleaner::Cleaner;
-pub(crate) use log_cleaner::polling_pause;
-pub use log_cleaner::{CleanerMetrics, LogCleaner, LogCleanerConfig};
+pub use log_cleaner::LogCleaner;
 pub use states::Uncleanable;
+pub(crate) use store_cleaner::{Interest, Step, StoreCleaner};
 use types::Pace;
-pub use types::{CleanerConfig, CleaningRange, CleaningReport};
+pub use types::{CleanerConfig, CleanerMetrics, CleaningRange, CleaningReport, LogCleanerConfig};
 
 #[doc(hidden)]
 pub use compat::*;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use crate::error::Error;
 use crate::log::Log;
 use crate::machine::sync::{Condvar, Mutex};
+use crate::scheduler::backoff_ms;
 use crate::types::TopicPartition;
 
 /// A partition's compaction failure and retry time.
@@ -25,9 +26,6 @@ pub struct Uncleanable {
     pub retry_ms: i64,
 }
 
-/// Maximum backoff: one day.
-const RETRY_MS_MAX: i64 = 24 * 3_600_000;
-
 /// The states of all partitions; a partition without any is free.
 #[derive(Debug, Default)]
 pub(super) struct States {
@@ -42,8 +40,6 @@ struct Inner {
     busy: BTreeSet<TopicPartition>,
     /// Includes the log, so that a recreated partition does not inherit the failure.
     failures: BTreeMap<TopicPartition, (Weak<Log>, Uncleanable)>,
-    /// Counts events that may give an idle thread work.
-    releases: u64,
     is_ending: bool,
 }
 
@@ -87,16 +83,6 @@ impl States {
         }
     }
 
-    /// Applies a change and wakes idle threads.
-    fn release<T>(&self, change: impl FnOnce(&mut Inner) -> T) -> T {
-        let mut inner = self.inner.lock();
-        inner.releases += 1;
-        let result = change(&mut inner);
-        drop(inner);
-        self.changed.notify_all();
-        result
-    }
-
     /// Pauses a partition and waits until it is not busy.
     pub(super) fn pause(&self, partition: &TopicPartition) {
         *self.inner.lock().pauses.entry(partition.clone()).or_default() += 1;
@@ -107,14 +93,13 @@ impl States {
 
     /// Undoes one pause, and returns whether there was one.
     pub(super) fn resume(&self, partition: &TopicPartition) -> bool {
-        self.release(|inner| {
-            let Some(pauses) = inner.pauses.get_mut(partition) else { return false };
-            *pauses -= 1;
-            if *pauses == 0 {
-                inner.pauses.remove(partition);
-            }
-            true
-        })
+        let mut inner = self.inner.lock();
+        let Some(pauses) = inner.pauses.get_mut(partition) else { return false };
+        *pauses -= 1;
+        if *pauses == 0 {
+            inner.pauses.remove(partition);
+        }
+        true
     }
 
     pub(super) fn pauses(&self, partition: &TopicPartition) -> u32 {
@@ -130,6 +115,14 @@ impl States {
             .get(partition)
             .is_some_and(|(failed, uncleanable)| is_same(failed, log) && uncleanable.has_to_wait(now_ms));
         inner.may_work(partition) && !inner.busy.contains(partition) && !has_to_wait
+    }
+
+    /// The Unix time in ms at which a log's backoff ends, if it is backing off.
+    pub(super) fn retry_at_ms(&self, log: &Arc<Log>, now_ms: i64) -> Option<i64> {
+        let inner = self.inner.lock();
+        let (failed, uncleanable) = inner.failures.get(log.topic_partition())?;
+        let is_waiting = is_same(failed, log) && uncleanable.has_to_wait(now_ms);
+        is_waiting.then(|| uncleanable.failed_ms.saturating_add(uncleanable.retry_ms))
     }
 
     /// Claims a partition, unless it is paused or busy.
@@ -159,12 +152,13 @@ impl States {
         if before.is_some_and(|before| before.has_to_wait(now_ms)) {
             return;
         }
+        let failures = before.map_or(1, |before| before.failures.saturating_add(1));
         let uncleanable = Uncleanable {
             reason: error.to_string(),
             kind: error.kind(),
-            failures: before.map_or(1, |before| before.failures.saturating_add(1)),
+            failures,
             failed_ms: now_ms,
-            retry_ms: before.map_or(retry_ms, |before| before.retry_ms.saturating_mul(2)).min(RETRY_MS_MAX),
+            retry_ms: backoff_ms(retry_ms, failures),
         };
         tracing::error!(partition = %log.topic_partition(), %error, uncleanable.retry_ms, "compaction failed");
         inner.failures.insert(log.topic_partition().clone(), (Arc::downgrade(log), uncleanable));
@@ -177,7 +171,7 @@ impl States {
 
     /// Clears a failure for an immediate retry, and returns whether there was one.
     pub(super) fn retry(&self, partition: &TopicPartition) -> bool {
-        self.release(|inner| inner.failures.remove(partition).is_some())
+        self.inner.lock().failures.remove(partition).is_some()
     }
 
     /// The logs that failed and are still there.
@@ -194,22 +188,19 @@ impl States {
 
     /// Rejects new claims and waits for the current ones.
     pub(super) fn end(&self) {
-        self.release(|inner| inner.is_ending = true);
+        self.cancel();
         self.changed.wait_while(&mut self.inner.lock(), |inner| !inner.busy.is_empty());
     }
 
-    pub(super) fn is_ending(&self) -> bool {
-        self.inner.lock().is_ending
+    /// Rejects new claims, and tells the current ones to stop.
+    pub(super) fn cancel(&self) {
+        self.inner.lock().is_ending = true;
+        self.changed.notify_all();
     }
 
-    /// Returns the token to pass to [`idle`](Self::idle). Read it before looking for work.
-    pub(super) fn releases(&self) -> u64 {
-        self.inner.lock().releases
-    }
-
-    /// Sleeps for `time`, or until a partition is released.
-    pub(super) fn idle(&self, releases: u64, time: Duration) {
-        self.wait_while(time, |inner| !inner.is_ending && inner.releases == releases);
+    /// Accepts claims again after [`cancel`](Self::cancel).
+    pub(super) fn reopen(&self) {
+        self.inner.lock().is_ending = false;
     }
 }
 

@@ -8,9 +8,10 @@ use std::sync::{Arc, Barrier, Mutex};
 use std::time::{Duration, Instant};
 
 use super::choice::Turns;
-use super::log_cleaner::{Clean, LogCleaner, LogCleanerConfig, Pace};
+use super::passes::{Clean, Pace};
 use super::states::Throttle;
 use super::{CleaningRange, CleaningReport};
+use super::{LogCleaner, LogCleanerConfig};
 use crate::error::Error;
 use crate::io::memory::MemoryStorage;
 use crate::log::append::CoordinatorRecord;
@@ -74,15 +75,8 @@ fn start(
         let clean: Box<Clean<'static>> = Box::new(move |log, range, _, pace| clean(log, range, pace));
         Ok(clean)
     };
-    LogCleaner::start_with(
-        vec![Arc::clone(root)],
-        config,
-        Box::new(|| NOW),
-        Arc::new(make),
-        None,
-        Duration::ZERO,
-    )
-    .expect("a service")
+    LogCleaner::start_with(vec![Arc::clone(root)], config, Box::new(|| NOW), Arc::new(make))
+        .expect("a service")
 }
 
 /// One whose work a test does itself.
@@ -282,7 +276,10 @@ fn the_throttle_limits_all_work_to_one_rate() {
 fn a_log_that_a_caller_compacts_during_its_selection_is_not_claimed_with_its_old_range() {
     let root = root(1);
     let service = driven(&root);
-    let compact = |log: &Arc<Log>| service.clean_now(log).expect("a pass");
+    let compact = |_: &Arc<Log>| {
+        let mut cleaner = super::Cleaner::new(&super::CleanerConfig::default()).expect("a cleaner");
+        service.clean_next(&mut cleaner).expect("a dirty log").1.expect("a pass");
+    };
     assert_eq!(service.claimed_range(compact), None);
 
     append(&root.logs()[0], 10);

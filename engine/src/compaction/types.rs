@@ -1,9 +1,11 @@
 //! Inputs and results of a compaction pass.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
+use super::states::Uncleanable;
 use crate::error::Error;
-use crate::types::Offset;
+use crate::types::{Offset, TopicPartition};
 
 /// The offset range of a compaction pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +37,53 @@ impl Default for CleanerConfig {
     fn default() -> Self {
         Self { dedupe_buffer_bytes: 128 << 20, load_factor: 0.9, checks_all: false }
     }
+}
+
+/// Settings of a [`LogCleaner`](super::LogCleaner). Kafka's settings have Kafka's defaults.
+#[derive(Clone, Debug)]
+pub struct LogCleanerConfig {
+    /// `log.cleaner.threads`: the most passes at once. With 0, the caller runs [`LogCleaner::clean_next`](super::LogCleaner::clean_next). Default 1.
+    pub threads: usize,
+    /// `log.cleaner.backoff.ms`: the sleep when there is nothing to compact. Default 15,000.
+    pub backoff_ms: u64,
+    /// `log.cleaner.io.max.bytes.per.second`: the combined read and write throughput of all threads, above 0. Default
+    /// unlimited.
+    pub io_max_bytes_per_second: f64,
+    /// Backoff in ms after a partition fails, at least 1. It doubles with each consecutive failure, up to a day. Kafka
+    /// does not retry until a restart. Default 60,000.
+    pub retry_ms: i64,
+    /// The settings of each thread.
+    pub cleaner: CleanerConfig,
+}
+
+impl Default for LogCleanerConfig {
+    fn default() -> Self {
+        Self {
+            threads: 1,
+            backoff_ms: 15_000,
+            io_max_bytes_per_second: f64::MAX,
+            retry_ms: 60_000,
+            cleaner: CleanerConfig::default(),
+        }
+    }
+}
+
+/// Compaction metrics.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct CleanerMetrics {
+    /// `txnlog_cleaner_max_dirty_ratio`: the largest dirty ratio (0 to 1) at the last selection.
+    pub max_dirty_ratio: f64,
+    /// `txnlog_cleaner_max_compaction_delay_seconds`: the largest delay beyond `max.compaction.lag.ms` at the last
+    /// selection.
+    pub max_compaction_delay_seconds: f64,
+    /// `txnlog_cleaner_recopy_ratio`: the fraction of bytes retained by the latest passes, one per thread.
+    pub recopy_ratio: f64,
+    /// Partitions with compaction or retention in progress.
+    pub in_progress: BTreeSet<TopicPartition>,
+    /// Partitions whose compaction failed. `txnlog_cleaner_uncleanable_partitions` is their number.
+    pub uncleanable: BTreeMap<TopicPartition, Uncleanable>,
+    /// The cleanable bytes of those partitions, or their full size if that is unknown.
+    pub uncleanable_bytes: u64,
 }
 
 /// The position of a live record.

@@ -4,7 +4,6 @@ use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::loading::LoadedLog;
 use crate::compaction::{Cleaner, CleaningRange, CleaningReport, LogCleaner, LogCleanerConfig};
@@ -24,7 +23,7 @@ impl LogCleaner {
         config: LogCleanerConfig,
         clock: impl Fn() -> i64 + Send + Sync + 'static,
     ) -> Result<Self, Error> {
-        Self::start_method(roots, config, Box::new(clock), Cleaner::clean_indexed, None, Duration::ZERO)
+        Self::start_method(roots, config, Box::new(clock), Cleaner::clean_indexed)
     }
 }
 

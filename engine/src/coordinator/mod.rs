@@ -60,6 +60,7 @@
 mod compat;
 mod indexed_compaction;
 mod loading;
+mod maintenance;
 pub(crate) mod markers;
 mod notify;
 mod pattern;
@@ -71,6 +72,7 @@ mod standby;
 pub(crate) mod state_machine;
 mod transaction_coordinator;
 
+pub(crate) use loading::{Attempt, Task as StandbyTask};
 pub use loading::{
     Durations, Election, HeldRequest, OpenWindow, PartitionLoad, StandbyConfig, StandbyStatus,
     StateManagerConfig, TransactionStateManager, Windows,
@@ -90,7 +92,7 @@ pub use state_machine::{
     InitProducerId, InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine,
     TransactionVersion, TransitMetadata,
 };
-pub(crate) use transaction_coordinator::HighWatermarks;
+pub(crate) use transaction_coordinator::Owner;
 pub use transaction_coordinator::{Listing, Services, TransactionCoordinator, TransactionCoordinatorConfig};
 
 #[doc(hidden)]

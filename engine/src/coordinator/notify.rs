@@ -1,26 +1,43 @@
-//! Wake-ups for the coordinator's loops.
+//! Wake-ups for the coordinator's work.
 
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam::channel::{Receiver, Sender, bounded};
 
 use crate::machine::sync::Preemptible;
 
-/// Wakes one waiting thread. Pending notifications coalesce, and clones share them.
-#[derive(Clone, Debug)]
-pub(crate) struct Notify(Preemptible<Sender<()>>, Preemptible<Receiver<()>>);
+/// Says that some work is due. Clones share the destination.
+#[derive(Clone)]
+pub(crate) enum Notify {
+    /// Wakes one thread that runs a loop of the coordinator. Pending notifications coalesce.
+    Loop(Preemptible<Sender<()>>, Preemptible<Receiver<()>>),
+    /// Tells an owner that runs the work as a job. The callback may run under the coordinator's locks.
+    Owner(Arc<dyn Fn() + Send + Sync>),
+}
+
+impl fmt::Debug for Notify {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Notify").finish_non_exhaustive()
+    }
+}
 
 impl Notify {
     pub(super) fn new() -> Self {
         let (sender, receiver) = bounded(1);
-        Self(Preemptible(sender), Preemptible(receiver))
+        Self::Loop(Preemptible(sender), Preemptible(receiver))
     }
 
     pub(super) fn notify(&self) {
-        let _ = self.0.try_send(());
+        match self {
+            Self::Loop(sender, _) => _ = sender.try_send(()),
+            Self::Owner(callback) => callback(),
+        }
     }
 
     pub(super) fn wait(&self, timeout: Duration) {
-        let _ = self.1.recv_timeout(timeout);
+        let Self::Loop(_, receiver) = self else { unreachable!("an owner runs no loop of the coordinator") };
+        let _ = receiver.recv_timeout(timeout);
     }
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::loading::{Election, FollowedLog, StandbyConfig, StandbyStatus, Task};
+use super::loading::{Attempt, Election, FollowedLog, StandbyConfig, StandbyStatus, Task};
 use super::services::catch_panic;
 use super::shard::Leadership;
 use super::state_machine::CoordinatorError;
@@ -107,14 +107,7 @@ impl TransactionCoordinator {
     /// Advances every followed log's index to its high watermark, and rebuilds it after a compaction or truncation.
     /// The index of a served partition may lag by up to 1,024 offsets. This writes nothing.
     pub fn catch_up(&self) {
-        let now_ms = self.services.clock.now_ms();
-        for followed in self.states().all_followed() {
-            let shard = self.states().shard_of(&followed.log);
-            // An election loads the index itself, on more threads.
-            if !matches!(shard, Err(CoordinatorError::CoordinatorLoadInProgress)) {
-                self.attempt(&followed, Task::CatchUp, || followed.catch_up(shard.as_deref().ok(), now_ms));
-            }
-        }
+        self.run_on_all(Task::CatchUp);
     }
 
     /// Runs [`catch_up`](Self::catch_up), checks the CRCs of segments that checkpoints let loads skip, and writes the
@@ -122,26 +115,49 @@ impl TransactionCoordinator {
     ///
     /// A corrupt partition is refused. Other failures are retried after 10 s; see [`StandbyStatus::error`].
     pub fn maintain_standby(&self) {
-        self.catch_up();
-        let throttle =
-            Throttle { coordinator: self, owed: Cell::default(), caught_up: Cell::new(Instant::now()) };
-        for followed in self.states().all_followed() {
-            self.attempt(&followed, Task::Verify, || {
-                followed.verify(&|bytes| throttle.pace(&followed, bytes))
-            });
-        }
-        for followed in self.states().all_followed() {
-            self.attempt(&followed, Task::Checkpoint, || {
-                followed.checkpoint(&|bytes| throttle.pace(&followed, bytes))
-            });
+        for task in [Task::CatchUp, Task::Verify, Task::Checkpoint] {
+            self.run_on_all(task);
         }
     }
 
-    fn attempt(&self, followed: &FollowedLog, task: Task, run: impl FnOnce() -> Result<(), Error>) {
-        if let Err(error) = followed.attempt(task, self.services.clock.now_ms(), run) {
-            self.states().refuse(&followed.log, &error);
-            self.refused(followed.partition(), &error);
+    fn run_on_all(&self, task: Task) {
+        let throttle = Throttle::new(Some(self));
+        for followed in self.states().all_followed() {
+            if !followed.is_backing_off(task, self.services.clock.now_ms())
+                && let Err(error) = self.run_throttled(&followed, task, &throttle)
+            {
+                tracing::warn!(partition = followed.partition(), ?task, %error, "standby task failed");
+            }
         }
+    }
+
+    /// Runs one task of [`maintain_standby`](Self::maintain_standby), for an owner that schedules them itself.
+    pub(crate) fn run_standby_task(&self, followed: &FollowedLog, task: Task) -> Result<Attempt, Error> {
+        self.run_throttled(followed, task, &Throttle::new(None))
+    }
+
+    fn run_throttled(
+        &self,
+        followed: &FollowedLog,
+        task: Task,
+        throttle: &Throttle<'_>,
+    ) -> Result<Attempt, Error> {
+        let now_ms = self.services.clock.now_ms();
+        let pace = |bytes| throttle.pace(followed, bytes);
+        let result = match task {
+            Task::CatchUp => match self.states().shard_of(&followed.log) {
+                // An election loads the index itself, on more threads.
+                Err(CoordinatorError::CoordinatorLoadInProgress) => return Ok(Attempt::Done),
+                shard => followed.attempt(task, now_ms, || followed.catch_up(shard.as_deref().ok(), now_ms)),
+            },
+            Task::Verify => followed.attempt(task, now_ms, || followed.verify(&pace)),
+            Task::Checkpoint => followed.attempt(task, now_ms, || followed.checkpoint(&pace)),
+        };
+        if let Err(error @ Error::Corrupt(_)) = &result {
+            self.states().refuse(&followed.log, error);
+            self.refused(followed.partition(), error);
+        }
+        result
     }
 
     /// Runs [`maintain_standby`](Self::maintain_standby) ten times a second until [`shut_down`](Self::shut_down). Give
@@ -167,21 +183,28 @@ impl TransactionCoordinator {
     }
 }
 
-/// Slows down background reads, and keeps the indexes current during them.
+/// Slows down background reads.
 struct Throttle<'a> {
-    coordinator: &'a TransactionCoordinator,
+    /// The coordinator whose indexes this thread must keep current during the reads.
+    coordinator: Option<&'a TransactionCoordinator>,
     owed: Cell<Duration>,
-    caught_up: Cell<Instant>,
+    caught_up: Cell<Option<Instant>>,
 }
 
-impl Throttle<'_> {
+impl<'a> Throttle<'a> {
+    fn new(coordinator: Option<&'a TransactionCoordinator>) -> Self {
+        Self { coordinator, owed: Cell::default(), caught_up: Cell::new(coordinator.map(|_| Instant::now())) }
+    }
+
     fn pace(&self, followed: &FollowedLog, bytes: u64) -> ControlFlow<()> {
         let mut owed = self.owed.take()
             + Duration::from_secs_f64(bytes as f64 / followed.config.io_max_bytes_per_second);
         while !followed.cancel.is_cancelled() && !followed.log.compaction.is_closed() {
-            if self.caught_up.get().elapsed() >= IDLE {
-                self.coordinator.catch_up();
-                self.caught_up.set(Instant::now());
+            if let Some(coordinator) = self.coordinator
+                && self.caught_up.get().is_some_and(|caught_up| caught_up.elapsed() >= IDLE)
+            {
+                coordinator.catch_up();
+                self.caught_up.set(Some(Instant::now()));
             }
             if owed < SLEEP_MIN {
                 self.owed.set(owed);

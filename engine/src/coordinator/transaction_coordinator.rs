@@ -19,12 +19,9 @@ use super::state_machine::{CoordinatorError, TransactionStateMachine, transactio
 use crate::error::Error;
 use crate::log::Log;
 use crate::machine::sync::{AtomicBool, AtomicI64};
-use crate::threshold::Threshold;
 use crate::transaction_log::partition_for;
 use crate::types::TopicPartition;
 
-/// Fewer decoded or deleted ids than this (about 10 MB) do not justify a reload.
-const KEPT_MAX: Threshold<usize> = Threshold::new(100_000, &[2]);
 /// Maximum time between polls.
 pub(super) const IDLE: Duration = Duration::from_millis(100);
 
@@ -89,13 +86,15 @@ impl Default for TransactionCoordinatorConfig {
     }
 }
 
-/// Who raises the high watermarks of the served logs.
-pub(crate) enum HighWatermarks {
-    /// The coordinator, as far as [`Services::replication`] allows.
-    Coordinator,
-    /// The logs' owner, which is told whenever the coordinator may have appended, and must
-    /// [wake](TransactionCoordinator::wake) it when one rises.
-    Owner(Box<dyn Fn(&Log) + Send + Sync>),
+/// The owner of a coordinator's logs, which raises their high watermarks and runs the coordinator's work as jobs.
+pub(crate) struct Owner {
+    /// Called whenever the coordinator may have appended. The owner must [wake](TransactionCoordinator::wake) it when the
+    /// high watermark rises.
+    pub(crate) appended: Box<dyn Fn(&Log) + Send + Sync>,
+    /// Called when [`serve_once`](TransactionCoordinator::serve_once) has work.
+    pub(crate) serve: Arc<dyn Fn() + Send + Sync>,
+    /// Called when [`load_next`](TransactionCoordinator::load_next) has work.
+    pub(crate) load: Arc<dyn Fn() + Send + Sync>,
 }
 
 /// A transaction coordinator. It serves the `__transaction_state` partitions that this broker leads, resumes the
@@ -114,15 +113,17 @@ pub(crate) enum HighWatermarks {
 pub struct TransactionCoordinator {
     pub(super) config: TransactionCoordinatorConfig,
     pub(super) services: Services,
-    high_watermarks: HighWatermarks,
+    /// Without one, the coordinator raises the high watermarks, as far as [`Services::replication`] allows.
+    owner: Option<Owner>,
     states: TransactionStateManager,
     markers: MarkerChannels,
     /// Wake-ups for `serve`, `work` and `run_standby`.
     serving: Notify,
-    working: Notify,
+    pub(super) working: Notify,
     pub(super) following: Notify,
-    aborted_ms: AtomicI64,
-    removed_ms: AtomicI64,
+    /// The times of the last periodic tasks of `run_maintenance`.
+    pub(super) aborted_ms: AtomicI64,
+    pub(super) removed_ms: AtomicI64,
     is_shut_down: AtomicBool,
 }
 
@@ -146,15 +147,17 @@ pub struct Listing {
 impl TransactionCoordinator {
     /// Creates a coordinator that leads no partitions.
     pub fn new(config: TransactionCoordinatorConfig, services: Services) -> Self {
-        Self::with_high_watermarks(config, services, HighWatermarks::Coordinator)
+        Self::with_owner(config, services, None)
     }
 
-    pub(crate) fn with_high_watermarks(
+    pub(crate) fn with_owner(
         config: TransactionCoordinatorConfig,
         services: Services,
-        high_watermarks: HighWatermarks,
+        owner: Option<Owner>,
     ) -> Self {
-        let serving = Notify::new();
+        let serving =
+            owner.as_ref().map_or_else(Notify::new, |owner| Notify::Owner(Arc::clone(&owner.serve)));
+        let working = owner.as_ref().map_or_else(Notify::new, |owner| Notify::Owner(Arc::clone(&owner.load)));
         let producer_ids = Arc::clone(&services.producer_ids);
         let now_ms = services.clock.now_ms();
         Self {
@@ -162,9 +165,9 @@ impl TransactionCoordinator {
             markers: MarkerChannels::new(Arc::clone(&services.markers), config.markers, serving.clone()),
             config,
             services,
-            high_watermarks,
+            owner,
             serving,
-            working: Notify::new(),
+            working,
             following: Notify::new(),
             aborted_ms: AtomicI64::new(now_ms),
             removed_ms: AtomicI64::new(now_ms),
@@ -216,7 +219,14 @@ impl TransactionCoordinator {
     /// Like [`shard`](Self::shard), but holds the request while the partition loads.
     pub fn hold(&self, principal: &str, id: Option<&[u8]>) -> HeldRequest {
         match self.check(id, |id| self.services.authorizer.may_write(principal, id)) {
-            Ok(()) => self.states.hold(id, self.services.clock.now_ms()),
+            Ok(()) => {
+                let request = self.states.hold(id, self.services.clock.now_ms());
+                if request.is_held() {
+                    // The next poll learns of its timeout.
+                    self.serving.notify();
+                }
+                request
+            }
             Err(error) => HeldRequest::answered(Err(error)),
         }
     }
@@ -321,22 +331,28 @@ impl TransactionCoordinator {
     /// due, unless the coordinator is [woken](Self::wake) first.
     pub fn poll(&self) -> Duration {
         let now_ms = self.services.clock.now_ms();
+        let Some(next_ms) = self.serve_once(now_ms) else { return IDLE };
+        Duration::from_millis(u64::try_from(next_ms.saturating_sub(now_ms)).unwrap_or(0)).min(IDLE)
+    }
+
+    /// The work of [`poll`](Self::poll). Returns the Unix time in ms of the next retry or timeout.
+    pub(crate) fn serve_once(&self, now_ms: i64) -> Option<i64> {
         let shards: Vec<_> = self.states.served().into_values().collect();
         shards.iter().for_each(|shard| self.append(shard, now_ms));
-        let next_ms = self.markers.drive(&shards, now_ms);
+        let markers_ms = self.markers.drive(&shards, now_ms);
         // Append the final records of transactions whose markers are written.
         shards.iter().for_each(|shard| self.append(shard, now_ms));
         self.states.answer_overdue(now_ms);
-        let wait_ms = next_ms.map(|next_ms| u64::try_from(next_ms.saturating_sub(now_ms)).unwrap_or(0));
-        wait_ms.map_or(IDLE, Duration::from_millis).min(IDLE)
+        let late_ms = shards.iter().filter_map(|shard| shard.next_late_ms());
+        late_ms.chain(markers_ms).chain(self.states.next_overdue_ms()).min()
     }
 
     fn append(&self, shard: &Shard, now_ms: i64) {
         // Checked before the high watermark is raised: a sync that ends in between must cause another poll.
         let pending = shard.append_waiting(now_ms).filter(|ticket| ticket.status().is_none());
         let log = shard.log();
-        match &self.high_watermarks {
-            HighWatermarks::Coordinator => {
+        match &self.owner {
+            None => {
                 let replication = &self.services.replication;
                 let replicated = catch_panic("Replication::replicated", || replication.replicated(log));
                 // After a panic, nothing counts as replicated.
@@ -346,7 +362,7 @@ impl TransactionCoordinator {
                     shard.acknowledge(now_ms);
                 }
             }
-            HighWatermarks::Owner(appended) => _ = catch_panic("on_append", || appended(log)),
+            Some(owner) => _ = catch_panic("on_append", || (owner.appended)(log)),
         }
         if let Some(ticket) = pending {
             let serving = self.serving.clone();
@@ -382,51 +398,8 @@ impl TransactionCoordinator {
         self.observe(|observer| observer.refused(partition, error));
     }
 
-    fn observe(&self, what: impl FnOnce(&dyn CoordinatorObserver)) {
+    pub(super) fn observe(&self, what: impl FnOnce(&dyn CoordinatorObserver)) {
         catch_panic("CoordinatorObserver", || what(&*self.services.observer));
-    }
-
-    /// Runs the periodic tasks that are due: aborts timed-out transactions, expires ids and evicts idle ids from
-    /// memory. This can be slow, so it also runs any loads that become due. A [followed](Self::follow) log with an
-    /// empty `cleanup.policy` keeps its ids.
-    pub fn run_maintenance(&self) {
-        let now_ms = self.services.clock.now_ms();
-        let is_due = |last_ms: &AtomicI64, interval_ms: i64| {
-            let last = last_ms.load(Ordering::Relaxed);
-            // A clock that was set back must not postpone the task.
-            !(0..interval_ms).contains(&now_ms.saturating_sub(last))
-                && last_ms.compare_exchange(last, now_ms, Ordering::Relaxed, Ordering::Relaxed).is_ok()
-        };
-        if is_due(&self.aborted_ms, self.config.abort_interval_ms) {
-            for shard in self.states.served().into_values() {
-                // The first check of a shard may read all its open transactions.
-                while self.states.followed(shard.log()).is_some() && self.load_next().is_some() {}
-                shard.abort_timed_out(now_ms);
-            }
-        }
-        if is_due(&self.removed_ms, self.config.remove_interval_ms) {
-            for (partition, shard) in self.states.served() {
-                // Loads come first, and this may be the only worker.
-                let run_loads = || while self.load_next().is_some() {};
-                run_loads();
-                let policy = shard.log().config().cleanup_policy;
-                let removed = match policy.compact
-                    || policy.delete
-                    || self.states.followed(shard.log()).is_none()
-                {
-                    true => shard.remove_expired_with(now_ms, &run_loads).map_err(|error| error.to_string()),
-                    false => Ok(0),
-                };
-                let left = match shard.decoded() + shard.removed() {
-                    kept if kept < KEPT_MAX.get() && self.states.has_only_grown(&shard) => Ok(false),
-                    _ => self.states.renew(partition, now_ms).map_err(|error| error.to_string()),
-                };
-                for error in [removed.err(), left.err()].into_iter().flatten() {
-                    tracing::warn!(partition, error, "idle-id maintenance failed");
-                    self.observe(|observer| observer.maintenance_failed(partition, &error));
-                }
-            }
-        }
     }
 
     /// Runs the [`poll`](Self::poll) loop until [`shut_down`](Self::shut_down). A panic in a callback is logged and

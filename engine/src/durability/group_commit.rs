@@ -1,15 +1,14 @@
-//! Group commit: its thresholds, and the threads that sync. `log/core.rs` queues a log here when it is due.
+//! Group commit: its thresholds, and the queue of logs to sync. `log/core.rs` queues a log here when it is due.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
+use std::fmt::{self, Debug};
 use std::num::NonZero;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::error::Error;
-use crate::machine::sync::{AtomicBool, Condvar, Mutex, SegQueue};
+use crate::machine::sync::{Mutex, SegQueue};
+use crate::scheduler::{Due, Failure, Occasion, Policy, Role, Runner, Scheduler, WallClock};
 
 /// The thresholds for [`Durability::Group`](super::Durability::Group). A sync starts when any of them is reached and a [`Syncer`] thread is
 /// free. Appends that arrive during a sync share the next one, so the default, which requests a sync immediately,
@@ -57,18 +56,27 @@ pub(crate) trait SyncTarget: Debug + Send + Sync {
 #[derive(Debug)]
 pub struct Syncer {
     queue: Arc<Queue>,
-    threads: Vec<JoinHandle<()>>,
+    /// `None` if the caller or a store runs the syncs.
+    scheduler: Option<Scheduler<SyncLogs>>,
 }
 
-#[derive(Debug, Default)]
+/// The only job of a syncer's own scheduler.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct SyncLogs;
+
 struct Queue {
     due: SegQueue<Arc<dyn SyncTarget>>,
     /// The due logs whose writeback has not been started.
     unstarted: SegQueue<Arc<dyn SyncTarget>>,
     scheduled: Mutex<BTreeMap<Instant, Vec<Arc<dyn SyncTarget>>>>,
-    /// Waited on under `scheduled`. A channel would let idle threads spin, on the cores that appends need.
-    wake: Condvar,
-    is_stopped: AtomicBool,
+    /// Asks for a call of [`sync_due`](Self::sync_due).
+    wake: Box<dyn Fn(Due) + Send + Sync>,
+}
+
+impl Debug for Queue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Queue").field("due", &self.due.len()).finish_non_exhaustive()
+    }
 }
 
 impl std::panic::UnwindSafe for Syncer {}
@@ -77,24 +85,37 @@ impl std::panic::RefUnwindSafe for Syncer {}
 impl Syncer {
     /// Creates a syncer with no threads. The caller drives it with [`sync_waiting`](Self::sync_waiting).
     pub fn without_threads() -> Arc<Self> {
-        Arc::new(Self { queue: Arc::default(), threads: Vec::new() })
+        Self::with_owner(|_| {})
     }
 
-    /// Starts the sync threads. One log needs only one, because its syncs are serial; 50 logs benefit from up to 8.
+    /// Creates a syncer that tells `wake` when to call [`sync_due`](Self::sync_due). Several calls may run at once.
+    pub(crate) fn with_owner(wake: impl Fn(Due) + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self { queue: Queue::new(wake), scheduler: None })
+    }
+
+    /// Starts a syncer with up to so many sync threads, which run only while there is work. One log needs only one, because
+    /// its syncs are serial; 50 logs benefit from up to 8.
     ///
     /// # Errors
     /// [`Error::Threads`]. No thread is left running.
     pub fn start(threads: NonZero<usize>) -> Result<Arc<Self>, Error> {
-        let mut syncer = Self { queue: Arc::default(), threads: Vec::new() };
-        for number in 0..threads.get() {
-            let queue = Arc::clone(&syncer.queue);
-            let thread = std::thread::Builder::new()
-                .name(format!("redrive-sync-{number}"))
-                .spawn(move || queue.work())
-                .map_err(|source| Error::Threads { threads: threads.get(), source })?;
-            syncer.threads.push(thread);
-        }
-        Ok(Arc::new(syncer))
+        let policy = Policy {
+            name: "sync",
+            lane: "sync",
+            threads: threads.get(),
+            role: Role::Queue,
+            interval_ms: None,
+        };
+        let scheduler = Scheduler::new(move |_| policy, WallClock::system());
+        let waker = scheduler.clone();
+        let queue = Queue::new(move |due| waker.schedule(&SyncLogs, due));
+        scheduler.start(queue.clone())?;
+        Ok(Arc::new(Self { queue, scheduler: Some(scheduler) }))
+    }
+
+    /// Syncs the logs that are due, until none is left.
+    pub(crate) fn sync_due(&self) {
+        self.queue.sync_due();
     }
 
     /// Syncs every waiting log on the calling thread, whether or not it is due.
@@ -105,35 +126,41 @@ impl Syncer {
     /// Syncs a log as soon as a thread is free.
     pub(crate) fn sync_soon(&self, target: Arc<dyn SyncTarget>) {
         self.queue.push(target);
-        self.wake_one();
     }
 
     /// Syncs a log at `deadline`, or earlier.
     pub(crate) fn sync_at(&self, target: Arc<dyn SyncTarget>, deadline: Instant) {
         self.queue.scheduled.lock().entry(deadline).or_default().push(target);
-        self.wake_one();
-    }
-
-    fn wake_one(&self) {
-        // Waits for a thread that has found the queue empty to fall asleep.
-        drop(self.queue.scheduled.lock());
-        self.queue.wake.notify_one();
+        (self.queue.wake)(Due::At(deadline));
     }
 }
 
 impl Queue {
+    fn new(wake: impl Fn(Due) + Send + Sync + 'static) -> Arc<Self> {
+        let wake = Box::new(wake);
+        Arc::new(Self { due: SegQueue::new(), unstarted: SegQueue::new(), scheduled: Mutex::default(), wake })
+    }
+
     fn push(&self, target: Arc<dyn SyncTarget>) {
         self.unstarted.push(Arc::clone(&target));
         self.due.push(target);
+        (self.wake)(Due::Now);
     }
 
-    /// Syncs one log that is due at `now`, or any log for `None`. Returns whether there was one.
-    fn sync_next(&self, now: Option<Instant>) -> bool {
-        while let Some(first) = self.scheduled.lock().first_entry()
-            && now.is_none_or(|now| *first.key() <= now)
-        {
+    /// Queues the scheduled logs that are due at `now`, or all of them for `None`.
+    fn release_scheduled(&self, now: impl Fn() -> Option<Instant>) {
+        let mut scheduled = self.scheduled.lock();
+        while let Some(first) = scheduled.first_entry() {
+            if now().is_some_and(|now| now < *first.key()) {
+                // Only the earliest deadline is remembered.
+                return (self.wake)(Due::At(*first.key()));
+            }
             first.remove().into_iter().for_each(|target| self.push(target));
         }
+    }
+
+    /// Syncs one queued log, and returns whether there was one.
+    fn sync_next(&self) -> bool {
         let Some(next) = self.due.pop() else { return false };
         while let Some(target) = self.unstarted.pop() {
             if !(Arc::ptr_eq(&target, &next) && self.due.is_empty()) {
@@ -144,37 +171,36 @@ impl Queue {
         true
     }
 
-    fn drain(&self) {
-        while self.sync_next(None) {}
+    fn sync_due(&self) {
+        self.sync_until_empty(|| Some(Instant::now()));
     }
 
-    fn work(&self) {
+    fn drain(&self) {
+        self.sync_until_empty(|| None);
+    }
+
+    fn sync_until_empty(&self, now: impl Fn() -> Option<Instant>) {
         loop {
-            while self.sync_next(Some(Instant::now())) {}
-            let mut scheduled = self.scheduled.lock();
-            if self.is_stopped.load(Ordering::Acquire) {
-                drop(scheduled);
-                return self.drain();
-            }
-            match scheduled.keys().next().copied() {
-                _ if !self.due.is_empty() => {}
-                Some(deadline) => _ = self.wake.wait_until(&mut scheduled, deadline),
-                None => self.wake.wait(&mut scheduled),
+            self.release_scheduled(&now);
+            if !self.sync_next() {
+                return;
             }
         }
     }
 }
 
+impl Runner<SyncLogs> for Queue {
+    fn run(&self, _: &SyncLogs, _: Occasion) -> Result<Option<Due>, Failure> {
+        self.sync_due();
+        Ok(None)
+    }
+}
+
 impl Drop for Syncer {
     fn drop(&mut self) {
-        self.queue.is_stopped.store(true, Ordering::Release);
-        drop(self.queue.scheduled.lock());
-        self.queue.wake.notify_all();
-        for thread in self.threads.drain(..) {
-            // A callback on a sync thread may drop the last handle.
-            if thread.thread().id() != std::thread::current().id() {
-                let _ = thread.join();
-            }
+        if let Some(scheduler) = self.scheduler.as_ref().filter(|scheduler| !scheduler.is_forked()) {
+            scheduler.close();
+            self.queue.drain();
         }
     }
 }

@@ -4,7 +4,7 @@
 //! under any of them.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
+use std::fmt::{self, Debug};
 use std::num::NonZero;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -14,7 +14,7 @@ use super::files::{JournalFile, JournalFiles};
 use super::format::{Entry, FrameBuilder, LogEnd, LogEntry, Origin};
 use crate::error::Error;
 use crate::io::clone_error;
-use crate::machine::sync::{AtomicI64, AtomicU64, Event, Mutex, OnceLock};
+use crate::machine::sync::{AtomicI64, AtomicU64, Mutex, OnceLock};
 use crate::pool::map_on_threads;
 use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
@@ -53,8 +53,16 @@ pub(crate) struct Journal {
     limit: AtomicU64,
     next_producer_id: AtomicI64,
     failure: OnceLock<Error>,
-    /// Notified when a checkpoint is due.
-    pub(crate) due: Event,
+    on_due: OnceLock<OnDue>,
+}
+
+/// Called under the journal's locks when a checkpoint is due.
+struct OnDue(Box<dyn Fn() + Send + Sync>);
+
+impl Debug for OnDue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("OnDue")
+    }
 }
 
 #[derive(Debug, Default)]
@@ -130,7 +138,7 @@ impl Journal {
             limit: AtomicU64::new(file_bytes),
             next_producer_id: AtomicI64::new(next_producer_id.0),
             failure: OnceLock::new(),
-            due: Event::new(),
+            on_due: OnceLock::new(),
         }
     }
 
@@ -165,6 +173,11 @@ impl Journal {
             *spare = Some(previous);
             Ok(())
         })
+    }
+
+    /// Sets the callback that asks for a [`checkpoint`](Self::checkpoint). Only the first call has an effect.
+    pub(crate) fn on_due(&self, callback: impl Fn() + Send + Sync + 'static) {
+        let _ = self.on_due.set(OnDue(Box::new(callback)));
     }
 
     /// Returns the journal's first failure, after which it writes nothing.
@@ -341,8 +354,10 @@ impl Journal {
             }
             frame.clear();
             self.used.store(file.position, Ordering::Relaxed);
-            if self.is_due() {
-                self.due.notify(1);
+            if self.is_due()
+                && let Some(OnDue(callback)) = self.on_due.get()
+            {
+                callback();
             }
         }
         *flushed += 1;

@@ -1,7 +1,7 @@
 //! State shared by a log's reader, writer and sync threads.
 
 use std::collections::BTreeSet;
-use std::fmt::Debug;
+use std::fmt::{self, Debug};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,6 +11,7 @@ use nix::libc;
 use parking_lot::MutexGuard;
 
 use super::abort_counts::AbortCounts;
+use super::changes::History;
 use super::directory_storage::DirectoryStorage;
 use super::epochs::LeaderEpochFileCache;
 use super::offsets::{LogOffsets, PublishedOffsets};
@@ -79,6 +80,7 @@ pub(super) struct SegmentList {
     pub(super) directory: PathBuf,
     /// By ascending base offset; never empty.
     pub(super) segments: Vec<Arc<Segment>>,
+    pub(super) history: Arc<History>,
     /// The numbers of the segments that may have aborted transactions, ascending.
     with_aborts: OnceLock<Vec<usize>>,
 }
@@ -91,7 +93,13 @@ impl SegmentList {
             "the segments of {} are out of order",
             directory.display()
         );
-        Self { directory, segments, with_aborts: OnceLock::new() }
+        Self { directory, segments, history: Arc::default(), with_aborts: OnceLock::new() }
+    }
+
+    /// The list that replaces this one.
+    pub(super) fn next(&self, directory: PathBuf, segments: Vec<Arc<Segment>>) -> Self {
+        let history = self.history.with_segments(&self.segments, &segments);
+        Self { history, ..Self::new(directory, segments) }
     }
 
     /// The segments from the one that holds `offset`, without the sealed ones that have no aborted transactions.
@@ -161,6 +169,30 @@ pub(super) struct Core {
     has_notifications: AtomicBool,
     schedule: Mutex<SyncSchedule>,
     pub(super) journal: OnceLock<JournaledLog>,
+    pub(super) listener: OnceLock<Listener>,
+}
+
+/// A callback for the first change of a log after it was armed.
+pub(super) struct Listener {
+    callback: Box<dyn Fn() + Send + Sync>,
+    is_armed: AtomicBool,
+}
+
+impl Listener {
+    pub(super) fn new(callback: impl Fn() + Send + Sync + 'static) -> Self {
+        Self { callback: Box::new(callback), is_armed: AtomicBool::new(false) }
+    }
+
+    pub(super) fn rearm(&self) {
+        // Both sides swap, so either the change finds the listener armed, or the caller sees the change.
+        self.is_armed.swap(true, Ordering::AcqRel);
+    }
+}
+
+impl Debug for Listener {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Listener").finish_non_exhaustive()
+    }
 }
 
 /// The cause of [`Error::Poisoned`].
@@ -244,6 +276,17 @@ impl Core {
             has_notifications: AtomicBool::new(false),
             schedule: Mutex::default(),
             journal: OnceLock::new(),
+            listener: OnceLock::new(),
+        }
+    }
+
+    /// Call it after each change that may need upkeep.
+    #[inline]
+    pub(super) fn changed(&self) {
+        if let Some(listener) = self.listener.get()
+            && listener.is_armed.swap(false, Ordering::AcqRel)
+        {
+            (listener.callback)();
         }
     }
 
@@ -306,6 +349,7 @@ impl Core {
         let cause = cause.into();
         if self.poison.set(cause.clone()).is_ok() {
             tracing::error!(partition = %self.topic_partition, reason = ?cause.reason, "log poisoned; reopen it to write again");
+            self.changed();
         }
     }
 
@@ -443,6 +487,7 @@ impl Core {
             .inspect_err(|error| self.fail_unless_transient(error))?;
         self.recovery_point.fetch_max(end.0, Ordering::AcqRel);
         self.set_durable(end);
+        self.changed();
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::compaction_gate::CompactionGate;
 use super::config::LogConfig;
-use super::core::{Core, LogOwner, SegmentList};
+use super::core::{Core, LogOwner};
 use super::epochs::LeaderEpochFileCache;
 use super::offsets::LogOffsets;
 use super::recovery::{
@@ -430,11 +430,14 @@ impl Log {
         );
         offsets.last_stable_offset = writer.producers.last_stable_offset(high_watermark, log_start_offset);
         self.core.offsets.write(offsets);
+        self.core.changed();
     }
 
     /// Publishes a new segment list to readers.
     pub(super) fn publish(&self, writer: &Writer, segments: Vec<Arc<Segment>>) {
-        self.core.view.store(Arc::new(SegmentList::new(writer.directory.clone(), segments)));
+        let next = self.core.view.load().next(writer.directory.clone(), segments);
+        self.core.view.store(Arc::new(next));
+        self.core.changed();
     }
 
     /// Renames the partition directory ahead of its deletion, and closes the log without flushing.

@@ -60,6 +60,7 @@
 mod abort_counts;
 mod addresses;
 pub(crate) mod append;
+mod changes;
 mod checkpoints;
 mod compaction_gate;
 mod compaction_marker;
@@ -85,11 +86,13 @@ mod state_files;
 #[cfg(test)]
 mod tests;
 mod truncate;
+mod upkeep;
 pub mod validate;
 mod view;
 mod writer;
 
 pub(crate) use addresses::Addresses;
+pub(crate) use changes::{LogChange, LogVersion};
 pub(crate) use compaction_gate::KeptTombstones;
 pub(crate) use compaction_marker::{compacting_below, marker_path};
 pub(crate) use journaled::{BYPASS_BYTES_MIN, Verified};

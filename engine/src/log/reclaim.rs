@@ -76,6 +76,7 @@ impl Log {
         let due_ms = now_ms.saturating_add(writer.config.file_delete_delay_ms);
         writer.deleted.push((Arc::clone(segment), due_ms));
         drop(writer);
+        self.core.changed();
         if successor.is_none() {
             remove_snapshot(&*self.core.storage, &view.directory, base_offset)?;
         }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::core::Syncing;
+use super::core::{SegmentList, Syncing};
 use super::log::{Failure, Log, check_offset};
 use super::offsets::LogOffsets;
 use super::recovery::{Extent, forget_cleaned, forget_cleaned_in_snapshots, rebuild_producers};
@@ -61,7 +61,7 @@ impl Log {
         now_ms: i64,
     ) -> Result<(), Error> {
         // Below the high watermark, compaction may have deleted earlier records in favour of the truncated ones.
-        count_truncation(writer, if offset < self.high_watermark() { Offset(0) } else { offset });
+        self.record_truncation(writer, if offset < self.high_watermark() { Offset(0) } else { offset });
         let view = self.core.view.load_full();
         let Some(last) =
             view.segments.partition_point(|segment| segment.base_offset() <= offset).checked_sub(1)
@@ -138,6 +138,14 @@ impl Log {
         writer.take_snapshot(&*self.core.storage)?;
         self.store_high_watermark(writer, high_watermark);
         Ok(())
+    }
+
+    /// Tells followers that the records from `offset` on are affected. It precedes every other step of a truncation.
+    fn record_truncation(&self, writer: &mut Writer, offset: Offset) {
+        count_truncation(writer, offset);
+        let mut list = SegmentList::clone(&self.core.view.load());
+        list.history = list.history.with_truncation(offset);
+        self.core.view.store(Arc::new(list));
     }
 
     /// Adds an empty segment at the log start if the first segment begins above it. A read there would find nothing.
@@ -285,7 +293,7 @@ impl Log {
     ) -> Result<(), Error> {
         let view = self.core.view.load_full();
         writer.truncations += 1;
-        count_truncation(writer, Offset(0));
+        self.record_truncation(writer, Offset(0));
         self.lower_checkpoints(offset, offset)?;
         let recovery_point = self.recovery_point();
         // The segments go from the end, so the log passes below its start.

@@ -163,6 +163,21 @@ impl ProducerStateManager {
         self.producers.idle.remove_expired(from.unwrap_or(ProducerId(i64::MIN)), is_expired, page_rows)
     }
 
+    /// Whether [`remove_expired`](Self::remove_expired) could remove anything, now or later.
+    pub(crate) fn has_expirable(&self) -> bool {
+        !self.is_empty() || !self.verifications.is_empty()
+    }
+
+    /// A Unix time in ms before which nothing expires. Only the timestamps of a few producers are worth reading.
+    pub(crate) fn next_expiry_ms(&self) -> Option<i64> {
+        if self.is_large() || !self.verifications.is_empty() {
+            return Some(i64::MIN);
+        }
+        let idle = self.snapshot_entries().filter(|entry| entry.current_txn_first_offset.is_none());
+        let oldest_ms = idle.map(|entry| entry.last_timestamp).min()?;
+        Some(oldest_ms.saturating_add(self.producer_id_expiration_ms))
+    }
+
     /// Sets the number of producers that stay active in any case.
     pub(crate) fn set_active_min(&mut self, count: usize) {
         self.producers.active_min = count;

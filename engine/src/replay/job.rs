@@ -119,7 +119,8 @@ impl<'a> Job<'a> {
         let current = open.files.segments.iter().take(known.snapshot.segments.len());
         let is_prefix = known.pinned().iter().map(Arc::as_ptr).eq(current.map(Arc::as_ptr))
             && known.snapshot.log_start_offset() == log.log_start_offset();
-        if is_prefix { earlier.base_for(log) } else { None }
+        debug_assert!(is_prefix, "OLD base_after");
+        earlier.base_for(log)
     }
 
     /// Continues from the partition's checkpoint if it matches the log, and records the reason otherwise.

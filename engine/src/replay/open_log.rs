@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::error::Error;
 use crate::io::{Cache, Entry, FileId, Region, Storage, StorageFile};
-use crate::log::{Log, LogListing, RecoveryState, SegmentInfo};
+use crate::log::{Log, LogListing, LogVersion, RecoveryState, SegmentInfo};
 use crate::segment::segment::Segment;
 use crate::segment::{SegmentFileKind, SegmentFileName};
 use crate::types::Offset;
@@ -15,6 +15,7 @@ use crate::types::Offset;
 #[derive(Debug)]
 pub(crate) struct OpenLog {
     pub(crate) files: PinnedFiles,
+    pub(crate) version: LogVersion,
     snapshot: LogListing,
     until: Option<Offset>,
 }
@@ -41,7 +42,12 @@ impl OpenLog {
             // An open log was recovered, so it has no torn tail.
             recovery: RecoveryState { clean_shutdown: true, ..RecoveryState::default() },
         };
-        Self { files: PinnedFiles { storage: log.storage(), segments }, snapshot, until }
+        Self {
+            files: PinnedFiles { storage: log.storage(), segments },
+            version: view.version(),
+            snapshot,
+            until,
+        }
     }
 
     /// The whole of the pinned segments.

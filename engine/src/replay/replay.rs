@@ -19,7 +19,7 @@ use super::transactions::replayed_partition::{Identity, Loaded, ReplayedPartitio
 use crate::batch::Limits;
 use crate::error::Error;
 use crate::io::{FileSystem, Storage};
-use crate::log::Log;
+use crate::log::{Log, LogChange, LogVersion};
 use crate::log_dir::LogDir;
 use crate::machine::cpu::{CpuKind, CpuPath};
 use crate::types::Offset;
@@ -148,9 +148,12 @@ impl Replay {
     }
 
     /// With [`of_log`](Self::of_log): shares the layers of an earlier load, and replays only what was appended since
-    /// (amortized). The log must not have been truncated. If its segments were replaced, this has no effect.
-    pub(crate) fn after(mut self, earlier: Arc<ReplayedPartition>) -> Self {
-        self.settings.earlier = Some(earlier);
+    /// (amortized). It has no effect if the log has had more than appends since `version`, at which that load started.
+    pub(crate) fn after(mut self, earlier: Arc<ReplayedPartition>, version: &LogVersion) -> Self {
+        let open_log = self.settings.open_log.as_ref().expect("an open log");
+        if open_log.version.change_since(version, Offset(0)) == LogChange::Appended {
+            self.settings.earlier = Some(earlier);
+        }
         self
     }
 

@@ -1,30 +1,41 @@
 //! State shared by all parts of a store.
 
-use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::config::Settings;
 use super::config::options::StoreOptions;
 use super::error::{Result, StoreError};
+use super::executor::Executor;
+use super::garbage::Garbage;
+use super::job::Job;
 use super::producer::holder::Holders;
-use super::task::{Executor, Promise};
+use super::task::Promise;
 use crate::coordinator::{Durations, TransactionCoordinator};
 use crate::error::Error;
 use crate::journal::Journal;
 use crate::log::Log;
 use crate::machine::fork::Process;
 use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex, OnceLock, RwLock};
+use crate::scheduler::{Due, Scheduler, WallClock};
+
+/// The longest time from a change of a log until it is followed.
+const TICK_MS_MAX: i64 = 100;
 
 pub(crate) struct Context {
     pub(crate) options: StoreOptions,
     pub(crate) settings: Settings,
     /// The process that opened the store.
     pub(crate) process: Process,
+    pub(crate) scheduler: Scheduler<Job>,
     pub(crate) executor: Executor,
+    pub(crate) garbage: Garbage,
+    /// When the store was opened.
+    pub(crate) opened: Instant,
+    /// The same as Unix time in ms.
+    opened_ms: i64,
     /// `None` in a replicated store, whose replication protocol has a log of its own, and in a read-only one.
     pub(crate) journal: Option<Arc<Journal>>,
     pub(crate) holders: Arc<Holders>,
@@ -32,10 +43,7 @@ pub(crate) struct Context {
     pub(crate) coordinator: OnceLock<Weak<TransactionCoordinator>>,
     /// Shared by writes and exclusive for role changes, so that no write overlaps one.
     pub(crate) roles: RwLock<()>,
-    /// The reason why the store no longer accepts writes.
-    pub(crate) stopped: Promise<StoreError>,
-    /// Background tasks whose last run failed.
-    pub(crate) failures: Mutex<BTreeMap<&'static str, String>>,
+    pub(crate) stopped: Stopped,
     /// The serial number of the next partition.
     pub(crate) partitions_opened: AtomicUsize,
     /// The number of commits in flight.
@@ -49,24 +57,54 @@ pub(crate) struct Context {
     pub(crate) state_appends: Mutex<Durations>,
 }
 
+/// The reason why the store no longer accepts writes.
+pub(crate) struct Stopped {
+    reason: Promise<StoreError>,
+    scheduler: Scheduler<Job>,
+}
+
+impl Stopped {
+    /// Only the first call has an effect. The caller may hold any lock, so a job ends the waits.
+    pub(crate) fn set(&self, reason: StoreError) {
+        let is_first = self.get().is_none();
+        self.reason.set(reason);
+        if is_first {
+            self.scheduler.schedule(&Job::Stop, Due::Now);
+        }
+    }
+
+    pub(crate) fn get(&self) -> Option<StoreError> {
+        self.reason.get()
+    }
+
+    pub(crate) async fn wait(&self) -> StoreError {
+        self.reason.wait().await
+    }
+}
+
 impl Context {
-    pub(crate) fn new(
-        options: StoreOptions,
-        settings: Settings,
-        executor: Executor,
-        journal: Option<Journal>,
-    ) -> Self {
+    pub(crate) fn new(options: StoreOptions, settings: Settings, journal: Option<Journal>) -> Self {
+        let policies = settings.clone();
+        let scheduler =
+            Scheduler::new(move |job: &Job| job.policy(&policies), wall_clock(&options, &settings));
+        if let Some(journal) = &journal {
+            let scheduler = scheduler.clone();
+            journal.on_due(move || scheduler.schedule(&Job::SwitchJournal, Due::Now));
+        }
         Self {
+            opened: Instant::now(),
+            opened_ms: options.clock.now_ms(),
             options,
             settings,
             process: Process::current(),
-            executor,
+            executor: Executor::new(scheduler.clone()),
+            garbage: Garbage::default(),
+            stopped: Stopped { reason: Promise::new(), scheduler: scheduler.clone() },
+            scheduler,
             journal: journal.map(Arc::new),
             holders: Arc::default(),
             coordinator: OnceLock::new(),
             roles: RwLock::default(),
-            stopped: Promise::new(),
-            failures: Mutex::default(),
             partitions_opened: AtomicUsize::new(0),
             commits: AtomicUsize::new(0),
             is_closing: AtomicBool::new(false),
@@ -138,14 +176,54 @@ impl Context {
         }
     }
 
-    /// Records the result of a background task that is retried.
-    pub(crate) fn report(&self, task: &'static str, result: Result<(), impl Display>) {
-        match result.map_err(|error| error.to_string()) {
-            Ok(()) => _ = self.failures.lock().remove(task),
-            Err(reason) => {
-                tracing::warn!(task, reason, "background task failed");
-                self.failures.lock().insert(task, reason);
-            }
-        }
+    // ---- background work ----
+
+    pub(crate) fn tick(&self) -> Duration {
+        tick(&self.settings)
     }
+
+    /// The time for work that follows a change, or that has found its partition busy.
+    pub(crate) fn next_tick(&self) -> Due {
+        next_tick(self.opened, self.tick())
+    }
+
+    /// The time for a job whose first interval starts with the store.
+    pub(crate) fn after_opening(&self, interval_ms: i64) -> Due {
+        // A clock that was set back does not postpone the job.
+        Due::WallClock(self.opened_ms.min(self.now_ms()).saturating_add(interval_ms))
+    }
+
+    /// Drops a reference in the background, after all others if they go soon.
+    pub(crate) fn free_later(&self, value: Arc<dyn Send + Sync>) {
+        self.garbage.push(value, Instant::now());
+        self.scheduler.schedule(&Job::Free, Due::Now);
+    }
+}
+
+fn tick(settings: &Settings) -> Duration {
+    let intervals = [settings.retention_interval_ms, settings.checkpoint_interval_ms, TICK_MS_MAX];
+    Duration::from_millis(
+        intervals.map(i64::unsigned_abs).into_iter().fold(settings.dead_data_interval_ms, u64::min),
+    )
+}
+
+/// The next multiple of `tick` after `opened`, so that the changes of all partitions share one wake-up.
+pub(crate) fn next_tick(opened: Instant, tick: Duration) -> Due {
+    let now = Instant::now();
+    let into_tick = now.duration_since(opened).as_nanos() % tick.as_nanos();
+    Due::At(now + tick - Duration::from_nanos(into_tick as u64))
+}
+
+fn wall_clock(options: &StoreOptions, settings: &Settings) -> WallClock {
+    let coordinator = &settings.coordinator;
+    let sleep_max = if options.has_own_clock {
+        // It may run at any speed.
+        tick(settings)
+    } else {
+        // Work that a jump of the clock makes due still starts within its interval.
+        let interval_ms = settings.retention_interval_ms.min(coordinator.remove_interval_ms);
+        WallClock::SYSTEM_SLEEP_MAX.min(Duration::from_millis(interval_ms.unsigned_abs()))
+    };
+    let clock = Arc::clone(&options.clock);
+    WallClock { now_ms: Box::new(move || clock.now_ms()), sleep_max }
 }

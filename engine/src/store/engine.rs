@@ -2,34 +2,37 @@
 
 use std::fmt;
 use std::num::NonZero;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use super::broker::requests::Requests;
-use super::broker::services::{high_watermarks, services};
+use super::broker::services::{owner, services};
 use super::commit::queue::CommitQueue;
 use super::config::file::ConfigFile;
 use super::config::options::StoreOptions;
 use super::config::{Settings, TopicConfig};
 use super::context::Context;
 use super::error::{Result, StoreError, ignore_read_only};
+use super::job::{Job, Work};
 use super::recovery::{Leftovers, Phases, Recovered};
 use super::table::Tables;
-use super::task::{Executor, block_on, until};
 use super::topic::catalog::{Catalog, Directory};
+use super::topic::partition::Partition;
+use super::upkeep::{STARTUP_DELAY, Upkeep, release_waiters};
 use super::{maintenance, recovery};
-use crate::compaction::{Cleaner, LogCleaner};
+use crate::compaction::{Cleaner, StoreCleaner};
 use crate::coordinator::{ProducerIds, TransactionCoordinator};
 use crate::durability::{Durability, Syncer};
-use crate::error::{Error, panic_message};
+use crate::error::Error;
 use crate::log_dir::files::change_file;
 use crate::log_dir::restore_witness;
 use crate::machine::fork::ProcessBound;
 use crate::machine::sync::{Mutex, OnceLock, RwLock};
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::scheduler::{Due, Occasion};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::ProducerId;
 
@@ -42,11 +45,10 @@ pub(crate) struct Engine {
     pub(crate) requests: Requests,
     pub(crate) commits: Arc<CommitQueue>,
     pub(crate) producer_ids: Arc<dyn ProducerIds>,
-    pub(crate) cleaner: Arc<LogCleaner>,
+    pub(crate) cleaner: Arc<StoreCleaner>,
     pub(crate) tables: Arc<Tables>,
     /// Shared by the calls that roll, compact or trim logs on a caller's thread. A close waits for them.
     pub(crate) maintaining: RwLock<()>,
-    threads: Mutex<Vec<JoinHandle<()>>>,
     closed: OnceLock<Result<()>>,
 }
 
@@ -76,8 +78,9 @@ impl Engine {
         settings.coordinator.partition_count =
             NonZero::new(count.unsigned_abs()).unwrap_or(NonZero::<u32>::MIN);
 
-        let syncer = Syncer::start(settings.sync_threads)?;
-        let (executor, run_tasks) = Executor::new();
+        let context = Context::new(options, settings, journal);
+        let scheduler = context.scheduler.clone();
+        let syncer = Syncer::with_owner(move |due| scheduler.schedule(&Job::Sync, due));
         file.update(&*storage, &path, |file| *file = wanted)?;
         if interrupted.is_recorded {
             // Only the positions of deleted topics are left, and they need a running store.
@@ -91,8 +94,7 @@ impl Engine {
             has_deleted: false,
             is_reserve_released: false,
         };
-        let engine =
-            Self::new(Context::new(options, settings, executor, journal), directory, next_producer_id)?;
+        let engine = Self::new(context, directory, next_producer_id)?;
         for (name, (config, logs)) in topics {
             engine.catalog().publish(&name, config, logs, &syncer)?;
         }
@@ -107,12 +109,9 @@ impl Engine {
             journal.start()?;
             let state = engine.catalog().state_partitions();
             state.first().map_or(Ok(()), |first| restore_witness(&*storage, &first.log().directory()))?;
-            engine.spawn("journal", |requests| run_checkpoints(&requests.catalog.context))?;
         }
         // Only now: after an interrupted open, the segments must still match the old journal.
-        engine.cleaner.add_root(Arc::clone(&engine.catalog().directory()?.root));
-        engine.spawn("commit", move |_| run_tasks())?;
-        engine.start(phases, leftovers)?;
+        engine.start(syncer, phases, leftovers)?;
         Ok(engine)
     }
 
@@ -129,27 +128,15 @@ impl Engine {
         let services = services(&catalog, &path, next_producer_id)?;
         let producer_ids = Arc::clone(&services.producer_ids);
         let clock = Arc::clone(&services.clock);
-        let coordinator = Arc::new(TransactionCoordinator::with_high_watermarks(
-            context.settings.coordinator,
-            services,
-            high_watermarks(Arc::clone(&catalog)),
-        ));
+        let owner = Some(owner(Arc::clone(&catalog)));
+        let coordinator =
+            Arc::new(TransactionCoordinator::with_owner(context.settings.coordinator, services, owner));
         let _ = context.coordinator.set(Arc::downgrade(&coordinator));
         let config = context.settings.cleaner.clone();
-        let delay = maintenance::STARTUP_DELAY.min(Duration::from_millis(config.backoff_ms));
         let now_ms = Box::new(move || clock.now_ms());
         let tables = Arc::<Tables>::default();
         let before_pass = Box::new(Arc::clone(&tables).before_pass(Arc::clone(&catalog)));
-        let cleaner = LogCleaner::start_method(
-            Vec::new(),
-            config,
-            now_ms,
-            Cleaner::clean_indexed,
-            Some(before_pass),
-            delay,
-        )?;
-        let interval = Duration::from_millis(context.settings.dead_data_interval_ms);
-        cleaner.watch_dead_data(interval);
+        let cleaner = StoreCleaner::new(config, now_ms, Cleaner::clean_indexed, before_pass)?;
         let requests = Requests {
             catalog,
             coordinator,
@@ -165,55 +152,59 @@ impl Engine {
             cleaner: Arc::new(cleaner),
             tables,
             maintaining: RwLock::default(),
-            threads: Mutex::default(),
             closed: OnceLock::new(),
         })
     }
 
-    fn start(&self, mut phases: Phases, leftovers: Leftovers) -> Result<()> {
+    fn start(&self, syncer: Arc<Syncer>, mut phases: Phases, leftovers: Leftovers) -> Result<()> {
+        let context = self.context();
+        let root = Arc::clone(&self.catalog().directory()?.root);
+        let was_clean = root.was_clean();
+        self.cleaner.add_root(root);
         self.requests.coordinator.states().elections_known();
-        let leftovers = Mutex::new(leftovers);
-        self.spawn("maintain", move |requests| {
-            maintenance::run(&requests.catalog, std::mem::take(&mut leftovers.lock()))
-        })?;
-        self.spawn("offsets", |requests| requests.offsets.run(&requests.catalog))?;
-        self.spawn("serve", |requests| requests.coordinator.serve())?;
-        self.spawn("standby", |requests| requests.coordinator.run_standby())?;
-        // One worker can load while the other waits for tombstones to replicate.
-        for _ in 0..2 {
-            self.spawn("load", |requests| requests.coordinator.work())?;
+        context.scheduler.start(Arc::new(Upkeep {
+            requests: self.requests.clone(),
+            cleaner: Arc::clone(&self.cleaner),
+            tables: Arc::clone(&self.tables),
+            syncer,
+            #[cfg(feature = "metrics")]
+            path: self.path.clone(),
+        }))?;
+        if !leftovers.is_empty() {
+            let served = context.opened + STARTUP_DELAY;
+            context.garbage.push(Arc::new(leftovers), served);
+            context.scheduler.schedule(&Job::Free, Due::At(served));
+        }
+        if !context.options.is_read_only {
+            context.scheduler.schedule(&Job::RemoveTopics, context.next_tick());
         }
         phases.finish("start");
-        if !self.context().options.keeps_open_transactions {
+        if !context.options.keeps_open_transactions {
+            // This thread would only wait for the loads.
+            context.scheduler.run_here(&Job::LoadIds, Occasion::Running);
             recovery::finish_transactions(&self.requests)?;
         }
         phases.finish("transactions");
-        let _ = self.context().open_phases.set(phases.finished);
-        #[cfg(feature = "metrics")]
-        {
-            let cleaner = Arc::clone(&self.cleaner);
-            let path = self.path.clone();
-            self.spawn("metrics", move |requests| super::metrics::publish(requests, &cleaner, &path))?;
+        let _ = context.open_phases.set(phases.finished);
+        // A broker runs long enough for its background jobs.
+        if !was_clean && !context.options.is_broker() && !context.options.is_read_only {
+            self.catch_up_after_crash();
         }
+        #[cfg(feature = "metrics")]
+        context.scheduler.schedule(&Job::PublishMetrics, Due::Now);
         Ok(())
     }
 
-    /// A panic stops the store, and `run` is called once more to release its waiters.
-    pub(crate) fn spawn(&self, task: &'static str, run: impl Fn(&Requests) + Send + 'static) -> Result<()> {
-        let requests = self.requests.clone();
-        let body = move || {
-            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&requests))) {
-                requests
-                    .catalog
-                    .context
-                    .stopped
-                    .set(StoreError::Background { task, reason: panic_message(&*panic) });
-                run(&requests);
+    /// Keeps the disk bounded for a program that always exits without a close, and before any background job has run.
+    fn catch_up_after_crash(&self) {
+        let logs =
+            Vec::from_iter(self.catalog().partitions().iter().map(|partition| Arc::clone(partition.log())));
+        self.cleaner.after_crash(&logs);
+        for partition in self.catalog().partitions() {
+            if partition.log().segments_count() > 1 && partition.log().needs().has_retention {
+                partition.schedule(Work::Retention, Due::Now);
             }
-        };
-        let thread = thread::Builder::new().name(format!("redrive-{task}")).spawn(body);
-        self.threads.lock().push(thread.map_err(|source| Error::Threads { threads: 1, source })?);
-        Ok(())
+        }
     }
 
     pub(crate) fn catalog(&self) -> &Catalog {
@@ -234,10 +225,10 @@ impl Engine {
         let uncleanable = self.cleaner.metrics().uncleanable.pop_first();
         let compaction =
             uncleanable.map(|(partition, why)| ("compaction", format!("{partition}: {}", why.reason)));
-        let standby =
-            self.requests.coordinator.standby_status().into_values().find_map(|status| status.error);
-        let standby = standby.map(|reason| ("index maintenance", reason));
-        let failure = context.failures.lock().pop_first().or(compaction).or(standby);
+        let followed = self.requests.coordinator.states().all_followed();
+        let corruption = followed.iter().find_map(|followed| followed.corruption());
+        let corruption = corruption.map(|reason| ("index maintenance", reason));
+        let failure = context.scheduler.failure().or(compaction).or(corruption);
         failure.map_or(Ok(()), |(task, reason)| Err(StoreError::Background { task, reason }))
     }
 
@@ -248,39 +239,49 @@ impl Engine {
     fn shut_down(&self) -> Result<()> {
         let context = self.context();
         self.drain();
-        let health = self.check();
         context.is_closing.store(true, Ordering::Release);
-        context.stopped.set(StoreError::Closed);
-        self.requests.coordinator.shut_down();
-        context.executor.close();
-        context.journal.iter().for_each(|journal| _ = journal.due.notify(1));
-        self.cleaner.stop();
-        // Waits for the maintenance on callers' threads.
-        drop(self.maintaining.write());
-        for thread in self.threads.lock().drain(..) {
-            // A callback may have dropped the last handle.
-            if thread.thread().id() != thread::current().id() {
-                let _ = thread.join();
-            }
+        if context.check().is_ok() {
+            self.reclaim_disk_space();
         }
-        if let Err(error) = self.tables.close(self.catalog(), health.is_ok()) {
-            tracing::warn!(%error, "cannot checkpoint a table; its next load will be slower");
+        let health = self.check();
+        let refused = self.requests.coordinator.states().refused();
+        self.stop_jobs();
+        let may_write = matches!(context.check(), Err(StoreError::Closed));
+        let partitions = if may_write { self.catalog().partitions() } else { Vec::new() };
+        self.tables.close(self.catalog(), may_write);
+        for partition in partitions.iter().filter(|one| one.topic_partition().topic == CONSUMER_OFFSETS_TOPIC)
+        {
+            self.run_last(partition, Work::CheckpointOffsets);
         }
-        let directory = self.catalog().directory.lock().take().ok_or(StoreError::Closed)?;
+        self.requests.offsets.stop(context);
+        let directory = self.catalog().directory.lock().take().expect("only a close takes the directory");
         // A deleted partition was not closed cleanly, but a broker would load it as if it had been.
         if !context.options.is_read_only
             && let Err(error) = maintenance::remove_deleted_topics(self.catalog(), &directory, i64::MAX)
         {
             tracing::warn!(%error, "cannot remove the files of deleted topics");
         }
-        let Directory { root, .. } = directory;
+        let Directory { root, syncer, .. } = directory;
         // Waits for the appends in progress.
         drop(context.roles.write());
-        if health.is_ok()
-            && let Err(error) = self.write_checkpoints()
-        {
-            tracing::warn!(%error, "cannot write checkpoints; the next startup will be slower");
+        for partition in &partitions {
+            if partition.is_state() && !refused.contains_key(&partition.topic_partition().partition) {
+                self.run_last(partition, Work::CheckpointIds);
+            }
+            let log = partition.log();
+            if maintenance::may_checkpoint_log(
+                context,
+                log,
+                log.needs().has_many_producers,
+                Occasion::Closing,
+            ) {
+                self.run_last(partition, Work::CheckpointLog);
+            }
         }
+        context.scheduler.close();
+        context.garbage.clear();
+        // The flushes of rolled segments, and the tickets of the last appends.
+        syncer.sync_waiting();
         let logs = root.logs();
         // No clean shutdown may be marked while a log depends on the journal.
         let closed = context
@@ -288,23 +289,61 @@ impl Engine {
             .as_ref()
             .map_or(Ok(()), |journal| journal.close(context.settings.recovery_threads));
         let closed = closed.and_then(|()| Arc::into_inner(root).map_or(Ok(()), |root| root.close(-1)));
-        // Handles may outlive the store, and must not keep the directory locked or the sync threads alive.
+        // Handles may outlive the store, and must not keep the directory locked.
         for log in logs {
             if closed.is_err() {
                 log.retire();
             }
             log.leave_syncer();
         }
+        // A log that is still queued would keep itself alive.
+        syncer.sync_waiting();
         health.and(closed.map_err(StoreError::from))
     }
 
-    fn write_checkpoints(&self) -> Result<()> {
-        for partition in self.catalog().state_partitions() {
-            partition.log().sync()?;
-            partition.advance();
+    /// The last run of the jobs that bound the disk, for the logs that have grown. The store must still be running.
+    fn reclaim_disk_space(&self) {
+        let scheduler = &self.context().scheduler;
+        scheduler.retire(|job| {
+            matches!(
+                job,
+                Job::Partition(
+                    Work::Compact | Work::Retention | Work::DeleteSegments | Work::RemoveSegments,
+                    _
+                )
+            )
+        });
+        self.cleaner.interrupt(|| scheduler.wait_for_retired());
+        let partitions = self.catalog().partitions();
+        for partition in &partitions {
+            let needs = partition.log().needs();
+            if needs.has_segment_below_start || needs.has_retention && partition.has_grown() {
+                self.run_last(partition, Work::Retention);
+            }
         }
-        self.requests.coordinator.write_checkpoints()?;
-        maintenance::checkpoint_logs(self.catalog(), true)
+        self.cleaner.before_close(maintenance::changed_logs(&partitions));
+        for partition in &partitions {
+            if partition.log().needs().next_removal_ms.is_some() {
+                self.run_last(partition, Work::RemoveSegments);
+            }
+        }
+    }
+
+    /// Stops the store, ends all waits, and waits for the work that is running. Only group commit continues.
+    fn stop_jobs(&self) {
+        let context = self.context();
+        context.scheduler.retire(|job| !job.finishes_commits());
+        context.stopped.set(StoreError::Closed);
+        release_waiters(&self.requests);
+        self.cleaner.stop();
+        // Waits for the maintenance on callers' threads.
+        drop(self.maintaining.write());
+        context.executor.close();
+        context.scheduler.wait_for_retired();
+    }
+
+    fn run_last(&self, partition: &Partition, work: Work) {
+        self.context().scheduler.run_here(&partition.job(work), Occasion::Closing);
     }
 
     /// Waits for the commits in flight and, without replicas, for their final records.
@@ -337,18 +376,6 @@ impl Drop for Engine {
             && let Err(error) = ignore_read_only(self.shut_down())
         {
             tracing::error!(path = ?self.path, %error, "the store closed with an error");
-        }
-    }
-}
-
-/// Checkpoints the journal whenever its file is full, until the store stops.
-fn run_checkpoints(context: &Context) {
-    let Some(journal) = &context.journal else { return };
-    while context.check().is_ok() {
-        let is_due = || (journal.is_due() || context.check().is_err()).then_some(());
-        block_on(until(&journal.due, is_due));
-        if context.check().is_ok() {
-            let _ = context.stop_on(journal.checkpoint(false));
         }
     }
 }

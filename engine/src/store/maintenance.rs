@@ -1,110 +1,65 @@
-//! Periodic tasks.
+//! The upkeep of the logs and their directory. Each function is a job, and returns when it is next due.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
+use super::context::Context;
 use super::error::Result;
-use super::recovery::Leftovers;
-use super::task::block_for;
 use super::topic::catalog::{Catalog, Directory};
 use super::topic::partition::Partition;
-use crate::compaction::polling_pause;
+use crate::compaction::StoreCleaner;
 use crate::error::Error;
-use crate::log::LogOffsets;
-use crate::segment::segment::Segment;
-use crate::types::Offset;
+use crate::log::Log;
+use crate::scheduler::{Due, Occasion};
 
-/// Heavy work that can wait leaves the cores to the loads for this long after a start.
-pub(crate) const STARTUP_DELAY: Duration = Duration::from_secs(1);
-const TICK: Duration = Duration::from_millis(100);
 /// A recovery checkpoint delays commits by several syncs, so a running store waits for this multiple of the minimum.
 const RECOVERY_STEP: u64 = 4;
 
-/// Runs until the store stops, then fails everything that still waits.
-pub(crate) fn run(catalog: &Catalog, mut leftovers: Leftovers) {
-    let started = Instant::now();
-    let context = &catalog.context;
-    let settings = &catalog.context.settings;
-    let mut watched = i64::MIN;
-    let mut retained = i64::MIN;
-    let mut checkpointed = context.now_ms();
-    let mut saved = Vec::new();
-    let mut epochs_written = context.now_ms();
+/// Deletes the segments that are below the log start offset or exceed the limits.
+pub(crate) fn apply_retention(
+    context: &Context,
+    cleaner: &StoreCleaner,
+    log: &Log,
+) -> Result<Option<Due>, Error> {
+    let delete = || log.delete_old_segments(context.now_ms());
+    // Retention must not overlap a compaction pass.
+    let deleted = if log.config().cleanup_policy.compact {
+        cleaner.between_passes(log, delete)
+    } else {
+        Some(delete())
+    };
+    let Some(deleted) = deleted else { return Ok(Some(context.next_tick())) };
+    deleted?;
+    Ok(log.next_retention_ms()?.map(Due::WallClock))
+}
+
+/// When to remove the files of a log's deleted segments, of which the next is due at `next_removal_ms`.
+pub(crate) fn removal_due(log: &Log, next_removal_ms: Option<i64>) -> Option<Due> {
+    let due_ms = next_removal_ms?;
+    // Readers hold their files open, and so need no delay.
+    Some(if log.reclaim().skips_delete_delay { Due::Now } else { Due::WallClock(due_ms) })
+}
+
+/// Removes the names of deleted segments.
+pub(crate) fn remove_segments(context: &Context, log: &Log) -> Result<Option<Due>, Error> {
+    let now_ms = if log.reclaim().skips_delete_delay { i64::MAX } else { context.now_ms() };
     let mut unlinked = Vec::new();
-    let mut next_unlink = started;
-    let tick = TICK.min(Duration::from_millis(settings.retention_interval_ms.unsigned_abs()));
-    while block_for(context.stopped.wait(), tick).is_none() {
-        // Lets waiting requests check their deadlines.
-        catalog.state_partitions().iter().for_each(Partition::notify);
-        if started.elapsed() >= STARTUP_DELAY {
-            leftovers.clear();
-        }
-        if context.options.is_read_only {
-            continue;
-        }
-        let now_ms = context.now_ms();
-        if Instant::now() >= next_unlink {
-            let partitions = catalog.partitions();
-            next_unlink = Instant::now() + polling_pause(tick, partitions.len());
-            unlink_deleted(&partitions, now_ms, &mut unlinked);
-        }
-        // Dropping the last handle frees the file. That is slow, so it must not fall to a reader.
-        for segment in unlinked.extract_if(.., |segment| Arc::strong_count(segment) == 1) {
-            tracing::debug!(bytes = segment.written_size(), "freeing a deleted segment");
-        }
-        if is_due(&mut watched, settings.checkpoint_interval_ms.min(1000), now_ms) {
-            catalog.partitions().iter().for_each(|partition| context.watch(partition.log()));
-            context.report("writing recovery checkpoints", checkpoint_logs(catalog, false));
-        }
-        if is_due(&mut epochs_written, 1000, now_ms) {
-            let written =
-                catalog.partitions().iter().try_for_each(|partition| partition.log().write_deferred_epochs());
-            context.report("writing leader epochs", written);
-        }
-        if is_due(&mut retained, settings.retention_interval_ms, now_ms) {
-            context.report("retention", apply_retention(catalog, now_ms));
-        }
-        if is_due(&mut checkpointed, settings.checkpoint_interval_ms, now_ms) {
-            context.report("checkpointing offsets", checkpoint_if_changed(catalog, &mut saved));
-        }
+    let result = log.unlink_deleted(now_ms, &mut unlinked);
+    for segment in unlinked {
+        // Dropping the last handle frees the file.
+        tracing::debug!(bytes = segment.written_size(), "freeing a deleted segment");
+        context.free_later(segment);
     }
-    if let Ok(coordinator) = context.coordinator() {
-        coordinator.shut_down();
-    }
-    catalog.partitions().iter().for_each(Partition::notify);
-}
-
-/// A clock that was set back does not postpone the task.
-fn is_due(last_ms: &mut i64, interval_ms: i64, now_ms: i64) -> bool {
-    let is_due = !(0..interval_ms).contains(&now_ms.saturating_sub(*last_ms));
-    if is_due {
-        *last_ms = now_ms;
-    }
-    is_due
-}
-
-/// Removes the names of deleted segments. Readers hold their files open, and so need no delay.
-fn unlink_deleted(partitions: &[Partition], now_ms: i64, unlinked: &mut Vec<Arc<Segment>>) {
-    for log in partitions.iter().map(Partition::log) {
-        let due_ms = if log.reclaim().skips_delete_delay { i64::MAX } else { now_ms };
-        // The retention check reports a failure that lasts.
-        let _ = log.unlink_deleted(due_ms, unlinked);
+    result?;
+    match log.needs().next_removal_ms {
+        // A swap was running.
+        Some(due_ms) if due_ms <= now_ms => Ok(Some(context.next_tick())),
+        due_ms => Ok(due_ms.map(Due::WallClock)),
     }
 }
 
-fn apply_retention(catalog: &Catalog, now_ms: i64) -> Result<()> {
-    let directory = catalog.directory()?;
-    let mut result = Ok(());
-    for log in directory.root.logs() {
-        log.remove_expired_producers(now_ms);
-        // The cleaner applies retention to compacted logs.
-        let policy = log.config().cleanup_policy;
-        if policy.delete && !policy.compact {
-            result = result.and(log.delete_old_segments(now_ms).map(drop));
-        }
-        result = result.and(log.remove_deleted(now_ms).map(drop));
-    }
-    Ok(result.and(remove_deleted_topics(catalog, &directory, now_ms))?)
+pub(crate) fn expire_producers(context: &Context, log: &Log) -> Option<Due> {
+    log.remove_expired_producers(context.now_ms());
+    log.next_producer_expiry_ms().map(Due::WallClock)
 }
 
 /// Removes the partitions whose `file.delete.delay.ms` has passed at `now_ms`.
@@ -112,48 +67,48 @@ pub(crate) fn remove_deleted_topics(
     catalog: &Catalog,
     directory: &Directory,
     now_ms: i64,
-) -> Result<(), Error> {
+) -> Result<Option<Due>, Error> {
     // A broker's `-delete` directories stay until the caller has taken over every topic or deletes one.
-    if directory.has_deleted || directory.file.topics.len() == catalog.topics.read().len() {
-        directory.root.remove_deleted(now_ms)?;
+    if !directory.has_deleted && directory.file.topics.len() != catalog.topics.read().len() {
+        return Ok(None);
     }
-    Ok(())
+    directory.root.remove_deleted(now_ms)?;
+    Ok(directory.root.next_removal_ms().map(Due::WallClock))
+}
+
+/// The growth of a log that justifies a recovery checkpoint.
+fn recovery_bytes_min(context: &Context, occasion: Occasion) -> u64 {
+    let step = if occasion == Occasion::Closing { 1 } else { RECOVERY_STEP };
+    context.settings.standby.checkpoint_bytes_min.saturating_mul(step)
+}
+
+/// Whether [`checkpoint_log`] may have work. It does no I/O.
+pub(crate) fn may_checkpoint_log(
+    context: &Context,
+    log: &Log,
+    has_many_producers: bool,
+    occasion: Occasion,
+) -> bool {
+    context.settings.has_checkpoints()
+        && (has_many_producers || log.size() >= recovery_bytes_min(context, occasion))
 }
 
 /// Bounds the bytes that crash recovery has to scan.
-pub(crate) fn checkpoint_logs(catalog: &Catalog, is_closing: bool) -> Result<()> {
-    let settings = &catalog.context.settings;
-    let bytes_min =
-        settings.standby.checkpoint_bytes_min.saturating_mul(if is_closing { 1 } else { RECOVERY_STEP });
-    let mut result = Ok(());
-    for partition in catalog.partitions() {
-        if !settings.has_checkpoints() || !is_closing && catalog.context.check().is_err() {
-            break;
-        }
-        if let Some(count) = catalog.context.options.active_producers_min {
-            partition.log().set_active_producers_min(count);
-        }
-        match partition.log().checkpoint_recovery_if_due(bytes_min, is_closing) {
-            // A closed log belongs to a topic that is being deleted.
-            Ok(_) | Err(Error::Closed { .. }) => {}
-            Err(error) => result = Err(error.into()),
-        }
-    }
-    result
+pub(crate) fn checkpoint_log(context: &Context, log: &Log, occasion: Occasion) -> Result<(), Error> {
+    log.checkpoint_recovery_if_due(recovery_bytes_min(context, occasion), occasion == Occasion::Closing)
+        .map(drop)
 }
 
-/// An idle store writes nothing.
-fn checkpoint_if_changed(catalog: &Catalog, saved: &mut Vec<(LogOffsets, Offset)>) -> Result<()> {
-    let current = Vec::from_iter(
-        catalog.partitions().iter().map(|partition| (partition.offsets(), partition.log().recovery_point())),
-    );
-    if current != *saved {
-        checkpoint(catalog)?;
-        *saved = current;
-    }
-    Ok(())
-}
-
+/// Writes nothing if no offset has changed.
 pub(crate) fn checkpoint(catalog: &Catalog) -> Result<()> {
     Ok(catalog.directory()?.root.checkpoint()?)
+}
+
+/// The logs that were appended to since the store was opened.
+pub(crate) fn changed_logs(partitions: &[Partition]) -> Vec<Arc<Log>> {
+    partitions
+        .iter()
+        .filter(|partition| partition.has_grown())
+        .map(|partition| Arc::clone(partition.log()))
+        .collect()
 }

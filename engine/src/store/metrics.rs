@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::broker::requests::Requests;
 use super::recovery::unfinished;
-use crate::compaction::{CleanerMetrics, LogCleaner};
+use crate::compaction::{CleanerMetrics, StoreCleaner};
 use crate::coordinator::{CoordinatorError, Durations, Shard, StandbyStatus};
 use crate::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
 
@@ -85,7 +85,7 @@ struct Family(&'static str, &'static str, Vec<Sample>);
 struct Sample(&'static str, Option<(&'static str, String)>, f64);
 
 impl Metrics {
-    pub(crate) fn collect(requests: &Requests, cleaner: &LogCleaner) -> Self {
+    pub(crate) fn collect(requests: &Requests, cleaner: &StoreCleaner) -> Self {
         let context = &requests.catalog.context;
         let states = requests.coordinator.states();
         let windows = states.windows();
@@ -229,22 +229,17 @@ impl fmt::Display for Metrics {
     }
 }
 
-/// Publishes to the global recorder until the store stops. Histograms are already aggregated, so their buckets are
-/// published as counters.
+/// Publishes to the global recorder. Histograms are already aggregated, so their buckets are published as counters.
 #[cfg(feature = "metrics")]
-pub(crate) fn publish(requests: &Requests, cleaner: &LogCleaner, directory: &std::path::Path) {
-    let mut pause = Duration::ZERO;
-    while super::task::block_for(requests.catalog.context.stopped.wait(), pause).is_none() {
-        pause = Duration::from_secs(10);
-        for Family(name, kind, samples) in Metrics::collect(requests, cleaner).families() {
-            for Sample(suffix, label, value) in samples {
-                let name = format!("txnlog_{name}{suffix}");
-                let labels: Vec<_> =
-                    label.into_iter().chain([("log_dir", directory.display().to_string())]).collect();
-                match kind == "gauge" || suffix == "_sum" {
-                    true => ::metrics::gauge!(name, &labels).set(value),
-                    false => ::metrics::counter!(name, &labels).absolute(value as u64),
-                }
+pub(crate) fn publish(requests: &Requests, cleaner: &StoreCleaner, directory: &std::path::Path) {
+    for Family(name, kind, samples) in Metrics::collect(requests, cleaner).families() {
+        for Sample(suffix, label, value) in samples {
+            let name = format!("txnlog_{name}{suffix}");
+            let labels: Vec<_> =
+                label.into_iter().chain([("log_dir", directory.display().to_string())]).collect();
+            match kind == "gauge" || suffix == "_sum" {
+                true => ::metrics::gauge!(name, &labels).set(value),
+                false => ::metrics::counter!(name, &labels).absolute(value as u64),
             }
         }
     }

@@ -28,6 +28,9 @@ mod config;
 mod context;
 mod engine;
 mod error;
+mod executor;
+mod garbage;
+mod job;
 mod maintenance;
 mod metrics;
 mod offsets;
@@ -39,6 +42,7 @@ mod task;
 #[cfg(test)]
 mod tests;
 mod topic;
+mod upkeep;
 
 pub use self::metrics::Metrics;
 pub use broker::Broker;

@@ -23,7 +23,8 @@ use crate::machine::fork::ProcessBound;
 
 /// A transactional log store in a Kafka log directory. The [crate documentation](crate) has an example.
 ///
-/// Its own threads run group commit, the transaction coordinator, compaction, retention, expiration and checkpoints.
+/// It runs group commit, the transaction coordinator, compaction, retention, expiration and checkpoints in the background, on
+/// threads that exist only while they have work. An idle store has one sleeping thread.
 /// Clones share the store. It closes when its last handle is dropped, or with [`close`](Self::close).
 ///
 /// A failed write or sync stops the store: writes and waits return that error until it is reopened, and reads keep

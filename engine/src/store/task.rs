@@ -2,14 +2,12 @@
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crossbeam::channel;
-
 use crate::durability::Unpark;
-use crate::machine::sync::{Event, Mutex, OnceLock, RwLock};
+use crate::machine::sync::{Event, Mutex, OnceLock};
 
 pub(crate) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
@@ -110,50 +108,5 @@ impl<T: Clone> Promise<T> {
 
     pub(crate) async fn wait(&self) -> T {
         until(&self.event, || self.get()).await
-    }
-}
-
-/// Runs futures to completion on one thread, so that they do not depend on a caller polling them.
-pub(crate) struct Executor(RwLock<Option<channel::Sender<Arc<Task>>>>);
-
-struct Task {
-    future: Mutex<Option<BoxFuture<()>>>,
-    queue: channel::Sender<Arc<Task>>,
-}
-
-impl Wake for Task {
-    fn wake(self: Arc<Self>) {
-        let _ = self.queue.send(Arc::clone(&self));
-    }
-}
-
-impl Executor {
-    /// Also returns the thread's loop, which ends after [`close`](Self::close) when no task is left. After a panic,
-    /// the loop can be run again.
-    pub(crate) fn new() -> (Self, impl Fn() + Send + 'static) {
-        let (queue, woken) = channel::unbounded::<Arc<Task>>();
-        let run = move || {
-            for task in &woken {
-                let waker = Waker::from(Arc::clone(&task));
-                let mut slot = task.future.lock();
-                if let Some(mut future) = slot.take()
-                    && future.as_mut().poll(&mut Context::from_waker(&waker)).is_pending()
-                {
-                    *slot = Some(future);
-                }
-            }
-        };
-        (Self(RwLock::new(Some(queue))), run)
-    }
-
-    /// Drops the future and returns false if the executor is closed.
-    pub(crate) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) -> bool {
-        let Some(queue) = self.0.read().clone() else { return false };
-        Arc::new(Task { future: Mutex::new(Some(Box::pin(future))), queue }).wake();
-        true
-    }
-
-    pub(crate) fn close(&self) {
-        self.0.write().take();
     }
 }

@@ -89,7 +89,7 @@ impl<'a> Action<'a> {
             Operation::ReadTable => self.read_table(),
             Operation::LoadWideTable => self.load_wide_table(),
             Operation::Inspect => self.inspect(),
-            Operation::Idle => self.idle(Duration::ZERO),
+            Operation::Idle | Operation::Rest => self.idle(Duration::ZERO),
             Operation::StepClock => {
                 // Beyond a retry, a transaction timeout, a retention limit, and each kind of expiration.
                 let seconds = *self.random.pick(&[11_u64, 70, 70, 4000, 100_000, 700_000]);

@@ -180,8 +180,12 @@ impl Action<'_> {
             Focus::TornWrites | Focus::Offsets | Focus::Recovery => {
                 &[("cleanup.policy", "delete"), ("segment.bytes", "20000")]
             }
-            Focus::Tables | Focus::Clients if self.random.once_in(3) => &[("cleanup.policy", "compact")],
-            Focus::Tables | Focus::Clients => &[("cleanup.policy", "compact"), ("delete.retention.ms", "0")],
+            Focus::Tables | Focus::Clients | Focus::ShortLives if self.random.once_in(3) => {
+                &[("cleanup.policy", "compact")]
+            }
+            Focus::Tables | Focus::Clients | Focus::ShortLives => {
+                &[("cleanup.policy", "compact"), ("delete.retention.ms", "0")]
+            }
             Focus::Retention if self.random.once_in(2) => {
                 &[("cleanup.policy", "delete"), ("retention.ms", "60000"), ("segment.bytes", "500")]
             }

@@ -31,3 +31,4 @@ mod table_upkeep;
 mod tables;
 mod topic_changes;
 mod topics;
+mod upkeep;

@@ -370,7 +370,9 @@ fn deleted_records_disappear_at_once_without_a_scan_also_from_a_checkpoint() -> 
                 start += random.below(4) as u32;
                 stock.delete_records(0, start.into())?;
                 model.retain(|_, offset| *offset >= start);
-                let resumed = stock.table_with(TableOptions::default().threads(1))?;
+                // New options each time, because a background job may still hold the previous table.
+                let resumed =
+                    stock.table_with(TableOptions::default().cache_bytes(1_000_000 + first as usize))?;
                 for table in [&table, &resumed] {
                     assert_eq!(contents(table)?, in_step_order(model.clone()), "{codec}");
                     for key in (0..30).map(|key| key.to_string()) {

@@ -217,6 +217,12 @@ impl Partition {
         }
     }
 
+    /// The Unix time in ms at which a failed load is retried.
+    pub(super) fn retry_ms(&self) -> Option<i64> {
+        let LoadState::Refused { retry: Some((failed_ms, wait_ms)), .. } = &self.state else { return None };
+        Some(failed_ms.saturating_add(*wait_ms))
+    }
+
     /// The highest rank loads first. Failing partitions must not starve the others.
     pub(super) fn rank(&self) -> impl Ord + use<> {
         (Reverse(self.failures), self.requests, self.election.priority, Reverse(self.turn))

@@ -11,15 +11,16 @@ use crate::coordinator::services::has_passed;
 use crate::coordinator::shard::Shard;
 use crate::error::Error;
 use crate::io::storage::remove_if_there;
-use crate::log::Log;
+use crate::log::{Log, LogVersion};
 use crate::machine::sync::Mutex;
 use crate::replay::{Cancel, Checkpoints, Observer, Replay};
+use crate::scheduler::Occasion;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// A leader's index advances in steps of this many offsets, because its shard has the newer state.
 const LEADER_STEP: Threshold<i64> = Threshold::new(1024, &[1, 8]);
-/// The backoff after a background task fails.
+/// The backoff in [`maintain_standby`](crate::coordinator::TransactionCoordinator::maintain_standby) after a task fails.
 const RETRY_MS: i64 = 10_000;
 
 /// Settings for [`TransactionCoordinator::follow`](crate::coordinator::TransactionCoordinator::follow).
@@ -76,6 +77,14 @@ pub(crate) enum Task {
     Checkpoint,
 }
 
+/// How a background task has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Attempt {
+    Done,
+    /// Another thread was using the index or the log, so the task must be repeated soon.
+    Blocked,
+}
+
 /// A followed log with its index.
 pub(crate) struct FollowedLog {
     pub(crate) log: Arc<Log>,
@@ -95,8 +104,8 @@ struct IndexState {
     is_rebuilt: bool,
     /// Whether a checkpoint file may exist that does not match the log.
     may_have_stale_file: bool,
-    /// The log's truncation count when corruption was found. A checkpoint would hide it, so none is used.
-    corrupt_at: Option<u64>,
+    /// The log's version when corruption was found, and the error. A checkpoint would hide it, so none is used.
+    corrupt_at: Option<(LogVersion, String)>,
     /// The time and reason of each task's failure.
     failures: [Option<(i64, String)>; 3],
     schedule: CheckpointSchedule,
@@ -148,6 +157,11 @@ impl FollowedLog {
         }
     }
 
+    /// The damage that a background task has found, until a load succeeds.
+    pub(crate) fn corruption(&self) -> Option<String> {
+        self.state.lock().corrupt_at.as_ref().map(|(_, reason)| reason.clone())
+    }
+
     /// Counts the ids below the high watermark, or those of an older index while a new one is due.
     pub(crate) fn ids(&self) -> usize {
         if self.index().is_some_and(|index| index.is_extensible(&self.log)) {
@@ -176,13 +190,13 @@ impl FollowedLog {
     }
 
     /// Advances the index to the high watermark if that is at least `step` offsets ahead, or rebuilds it.
-    pub(super) fn advance(&self, step: i64) -> Result<(), Error> {
-        let Some(_loading) = self.loading.try_lock() else { return Ok(()) };
+    pub(super) fn advance(&self, step: i64) -> Result<Attempt, Error> {
+        let Some(_loading) = self.loading.try_lock() else { return Ok(Attempt::Blocked) };
         let high_watermark = self.log.high_watermark();
         let earlier = self.index();
         let until = match &earlier {
             Some(index) if high_watermark.0 - index.end().0 < step && index.is_extensible(&self.log) => {
-                return Ok(());
+                return Ok(Attempt::Done);
             }
             Some(index) if index.is_valid(&self.log) => Some(high_watermark.max(index.end())),
             // After a restart, the high watermark may be far below the checkpoint.
@@ -191,7 +205,7 @@ impl FollowedLog {
         let index = self.load(&self.replay().threads(NonZero::<usize>::MIN), until, &mut (), &self.cancel)?;
         let prepared = Some(Arc::new(index.find_prepared(&self.log, earlier.as_ref())?));
         self.state.lock().index = Some(LoadedLog { prepared, ..index });
-        Ok(())
+        Ok(Attempt::Done)
     }
 
     /// The caller holds `loading`.
@@ -213,7 +227,7 @@ impl FollowedLog {
             let base = base();
             base_bytes.set(base.map(LoadedLog::bytes));
             match base {
-                Some(base) => replay.after(Arc::clone(&base.outcome)),
+                Some(base) => replay.after(Arc::clone(&base.outcome), &base.version()),
                 None => replay,
             }
         };
@@ -238,50 +252,76 @@ impl FollowedLog {
 
     // ---- background tasks ----
 
-    /// Runs a task unless it is backing off. Fails only if it finds the log corrupt, and then discards the index.
+    /// Whether a task has failed so recently that the standby's own loop leaves it alone.
+    pub(crate) fn is_backing_off(&self, task: Task, now_ms: i64) -> bool {
+        let state = self.state.lock();
+        state.failures[task as usize]
+            .as_ref()
+            .is_some_and(|(failed_ms, _)| !has_passed(*failed_ms, RETRY_MS, now_ms))
+    }
+
+    /// Runs a task and records its result. If it finds the log corrupt, the index is discarded.
     pub(crate) fn attempt(
         &self,
         task: Task,
         now_ms: i64,
-        run: impl FnOnce() -> Result<(), Error>,
-    ) -> Result<(), Error> {
+        run: impl FnOnce() -> Result<Attempt, Error>,
+    ) -> Result<Attempt, Error> {
         // A closed or failed log is followed again once it is reopened.
-        let Ok(truncations) = self.log.all_truncations() else { return Ok(()) };
-        let state = self.state.lock();
-        let failure = state.failures[task as usize].as_ref();
-        let is_waiting = failure.is_some_and(|(failed_ms, _)| !has_passed(*failed_ms, RETRY_MS, now_ms));
-        if is_waiting || state.corrupt_at == Some(truncations) || self.cancel.is_cancelled() {
-            return Ok(());
+        let Ok(version) = self.log.settled_view().map(|view| view.version()) else {
+            return Ok(Attempt::Done);
+        };
+        let corrupt_at = self.state.lock().corrupt_at.clone();
+        // Only a truncation can remove the damage.
+        let is_corrupt = corrupt_at.is_some_and(|(corrupt_at, _)| !version.is_truncated_since(&corrupt_at));
+        if is_corrupt || self.cancel.is_cancelled() {
+            return Ok(Attempt::Done);
         }
-        drop(state);
-        let error = run().err().filter(|error| !matches!(error, Error::Cancelled));
-        self.state.lock().failures[task as usize] = error.as_ref().map(|error| (now_ms, error.to_string()));
-        let Some(error) = error else { return Ok(()) };
-        tracing::warn!(partition = self.partition(), ?task, %error, "standby task failed");
-        if !matches!(error, Error::Corrupt(_)) {
-            return Ok(());
+        let result = match run() {
+            Err(Error::Cancelled) => Ok(Attempt::Done),
+            result => result,
+        };
+        self.state.lock().failures[task as usize] =
+            result.as_ref().err().map(|error| (now_ms, error.to_string()));
+        if let Err(error @ Error::Corrupt(_)) = &result {
+            let _loading = self.loading.lock();
+            let mut state = self.state.lock();
+            state.index = None;
+            state.corrupt_at = Some((version, error.to_string()));
         }
-        let _loading = self.loading.lock();
-        let mut state = self.state.lock();
-        state.index = None;
-        state.corrupt_at = Some(truncations);
-        Err(error)
+        result
+    }
+
+    /// Whether a task has work. Catching up counts only if it takes a load, or has failed.
+    pub(crate) fn is_due(&self, task: Task) -> bool {
+        match task {
+            Task::CatchUp => {
+                let has_failed = self.state.lock().failures[task as usize].is_some();
+                has_failed || !self.index().is_some_and(|index| index.is_extensible(&self.log))
+            }
+            Task::Verify => self.index().is_some_and(|index| !index.outcome.checkpoint().is_verified),
+            // The task reports an error.
+            Task::Checkpoint => {
+                self.may_have_useless_file() || self.is_checkpoint_due(Occasion::Running).unwrap_or(true)
+            }
+        }
     }
 
     /// Brings the index up to date. If `shard` serves the log, lets it release what the index now covers.
-    pub(crate) fn catch_up(&self, shard: Option<&Shard>, now_ms: i64) -> Result<(), Error> {
+    pub(crate) fn catch_up(&self, shard: Option<&Shard>, now_ms: i64) -> Result<Attempt, Error> {
         self.state.lock().schedule.set_log_bytes(self.log.size());
-        self.advance(if shard.is_some() { LEADER_STEP.get() } else { 1 })?;
+        let attempt = self.advance(if shard.is_some() { LEADER_STEP.get() } else { 1 })?;
         if let Some((shard, index)) = shard.zip(self.index())
             && let Some(loaded_to) = shard.loaded_to()
         {
             // Eviction visits every decoded id, so it waits for a proportional number of records.
-            let is_due = index.end().0 - loaded_to.0 >= LEADER_STEP.get().max(shard.decoded() as i64 / 4);
-            if is_due || self.state.lock().is_rebuilt {
-                self.renew(shard, now_ms);
+            let has_grown = index.end().0 - loaded_to.0 >= LEADER_STEP.get().max(shard.decoded() as i64 / 4);
+            let is_due = has_grown || self.state.lock().is_rebuilt;
+            if is_due && !self.renew(shard, now_ms) && !shard.has_resigned() {
+                return Ok(Attempt::Blocked);
             }
         }
-        Ok(())
+        Ok(attempt)
     }
 
     /// Hands the index to the shard; see [`Shard::renew`].
@@ -299,21 +339,21 @@ impl FollowedLog {
     }
 
     /// Checks the CRCs of the segments that the index's checkpoint let it skip.
-    pub(crate) fn verify(&self, pace: &dyn Fn(u64) -> ControlFlow<()>) -> Result<(), Error> {
-        let unverified = self.index().filter(|index| !index.outcome.checkpoint().is_verified);
-        unverified.map_or(Ok(()), |index| index.outcome.verify_skipped(pace))
+    pub(crate) fn verify(&self, pace: &dyn Fn(u64) -> ControlFlow<()>) -> Result<Attempt, Error> {
+        if let Some(index) = self.index().filter(|index| !index.outcome.checkpoint().is_verified) {
+            index.outcome.verify_skipped(pace)?;
+        }
+        Ok(Attempt::Done)
     }
 
     /// Writes a checkpoint if one is due and the log is not being compacted.
-    pub(crate) fn checkpoint(&self, pace: &dyn Fn(u64) -> ControlFlow<()>) -> Result<(), Error> {
+    pub(crate) fn checkpoint(&self, pace: &dyn Fn(u64) -> ControlFlow<()>) -> Result<Attempt, Error> {
         self.remove_stale_checkpoint()?;
-        if self.index().is_some()
-            && self.is_checkpoint_due(false)?
-            && let Some(_gate) = self.log.compaction.try_enter()
-        {
+        if self.is_checkpoint_due(Occasion::Running)? {
+            let Some(_gate) = self.log.compaction.try_enter() else { return Ok(Attempt::Blocked) };
             self.write_checkpoint(pace, &self.cancel)?;
         }
-        Ok(())
+        Ok(Attempt::Done)
     }
 
     /// Writes a checkpoint at full speed unless it would save little, and returns its size.
@@ -322,7 +362,7 @@ impl FollowedLog {
             self.state.lock().may_have_stale_file = true;
         }
         self.remove_stale_checkpoint()?;
-        if !self.is_checkpoint_due(true)? {
+        if !self.is_checkpoint_due(Occasion::Closing)? {
             return Ok(0);
         }
         let Ok(_gate) = self.log.compaction.enter() else { return Ok(0) };
@@ -331,18 +371,23 @@ impl FollowedLog {
             let _loading = self.loading.lock();
             self.load(&self.replay(), None, &mut (), &Cancel::new())?;
         }
-        match self.is_checkpoint_due(true)? {
+        match self.is_checkpoint_due(Occasion::Closing)? {
             true => self.write_checkpoint(&|_| ControlFlow::Continue(()), &Cancel::new()),
             false => Ok(0),
         }
     }
 
     /// A log that has shrunk below the minimum gets no new checkpoint, so every later load would reject the old one.
+    fn may_have_useless_file(&self) -> bool {
+        let may_be_stale = self.state.lock().may_have_stale_file;
+        may_be_stale
+            && self.config.checkpoints != Checkpoints::Off
+            && self.log.size() < self.config.checkpoint_bytes_min
+    }
+
     fn remove_stale_checkpoint(&self) -> Result<(), Error> {
         let log = &*self.log;
-        let may_be_stale = self.state.lock().may_have_stale_file;
-        if may_be_stale
-            && log.size() < self.config.checkpoint_bytes_min
+        if self.may_have_useless_file()
             && let Some(_gate) = log.compaction.try_enter()
             && let Some(path) = self.config.checkpoints.path_of(&log.directory(), log.topic_partition())
         {
@@ -352,20 +397,20 @@ impl FollowedLog {
         Ok(())
     }
 
-    fn is_checkpoint_due(&self, is_shutdown: bool) -> Result<bool, Error> {
+    fn is_checkpoint_due(&self, occasion: Occasion) -> Result<bool, Error> {
         let bytes_min = self.config.checkpoint_bytes_min;
         if self.config.checkpoints == Checkpoints::Off || self.log.size() < bytes_min {
             return Ok(false);
         }
         let Some(index) = self.index().filter(|index| index.is_extensible(&self.log)) else {
-            return Ok(is_shutdown);
+            return Ok(occasion == Occasion::Closing);
         };
         let bytes = replicated_bytes(&self.log)?;
         let schedule = &mut self.state.lock().schedule;
         if !index.outcome.checkpoint().is_used {
             schedule.abandoned();
         }
-        Ok(schedule.is_due(bytes, bytes_min, is_shutdown))
+        Ok(schedule.is_due(bytes, bytes_min, occasion))
     }
 
     /// The caller holds the compaction gate, which also makes a deletion of the directory wait.

@@ -131,6 +131,12 @@ impl HoldQueue {
         Released(taken)
     }
 
+    /// The Unix time in ms at which the next request times out.
+    pub(super) fn next_overdue_ms(&self) -> Option<i64> {
+        let oldest_ms = self.waiting.lock().slots.values().map(|slot| slot.held_ms).min()?;
+        Some(oldest_ms.saturating_add(self.hold_ms_max.into()))
+    }
+
     pub(super) fn count(&self) -> usize {
         self.waiting.lock().slots.len()
     }
@@ -173,6 +179,11 @@ impl fmt::Debug for HeldRequest {
 impl HeldRequest {
     pub(crate) fn answered(answer: Answer) -> Self {
         Self(Held::Answered(answer))
+    }
+
+    /// Whether the request was queued, and not answered at once.
+    pub(crate) fn is_held(&self) -> bool {
+        matches!(self.0, Held::Waiting { .. })
     }
 
     /// Returns the result without blocking, if it is available.

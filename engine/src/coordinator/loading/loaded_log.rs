@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::coordinator::shard::PreparedTransactions;
 use crate::error::Error;
-use crate::log::{Log, LogView};
+use crate::log::{Log, LogChange, LogVersion, LogView};
 use crate::replay::{Cancel, Observer, Replay, ReplayedPartition};
 use crate::segment::Frame;
 use crate::threshold::Threshold;
@@ -19,30 +19,34 @@ const APPENDED_MAX: Threshold<i64> = Threshold::new(50_000, &[5]);
 pub(crate) struct LoadedLog {
     pub(crate) outcome: Arc<ReplayedPartition>,
     /// The log's version when the load started.
-    pub(super) log: LogVersion,
+    pub(super) log: LoadStart,
     /// Known only after a background load.
     pub(super) prepared: Option<Arc<PreparedTransactions>>,
 }
 
 #[derive(Clone)]
-pub(super) struct LogVersion {
+pub(super) struct LoadStart {
     view: LogView,
     truncations: u64,
 }
 
-impl LogVersion {
+impl LoadStart {
     pub(super) fn new(log: &Log) -> Result<Self, Error> {
-        Ok(Self { truncations: log.all_truncations()?, view: log.view() })
+        Ok(Self { view: log.settled_view()?, truncations: log.all_truncations()? })
     }
 
     /// Whether the log has had only appends since this version: no truncation or compaction.
     pub(super) fn is_prefix_of(&self, log: &Log) -> Result<bool, Error> {
         // This waits for a segment swap in progress.
+        let truncations = log.all_truncations()?;
         let now = Self::new(log)?;
         let before = self.view.pinned_segments();
         let segments = now.view.pinned_segments();
         let is_there = |(number, segment)| segments.get(number).is_some_and(|now| Arc::ptr_eq(now, segment));
-        Ok(self.truncations == now.truncations && before.iter().enumerate().all(is_there))
+        let old = self.truncations == truncations && before.iter().enumerate().all(is_there);
+        let new = now.view.version().change_since(&self.view.version(), Offset(0)) == LogChange::Appended;
+        debug_assert!(old || !new, "OLD is_prefix_of");
+        Ok(new)
     }
 }
 
@@ -55,7 +59,7 @@ impl LoadedLog {
         cancel: &Cancel,
     ) -> Result<Self, Error> {
         loop {
-            let before = LogVersion::new(log)?;
+            let before = LoadStart::new(log)?;
             let loaded = replay().run_with(&mut *observer, cancel)?;
             let outcome = loaded.partitions.into_iter().next().ok_or(Error::Cancelled)?;
             if !before.is_prefix_of(log)? {
@@ -89,6 +93,11 @@ impl LoadedLog {
         PreparedTransactions::read(&self.outcome, self.end())
     }
 
+    /// The log's version when the load started.
+    pub(super) fn version(&self) -> LogVersion {
+        self.log.view.version()
+    }
+
     /// The offset after the last loaded record.
     pub(crate) fn end(&self) -> Offset {
         self.outcome.stats().map_or(Offset(0), |stats| stats.log_end_offset)
@@ -107,8 +116,11 @@ impl LoadedLog {
     /// Whether the map is still the state as of its [end](Self::end). That survives compaction, and truncation of later
     /// records, because the map reads the segments that it has pinned.
     pub(crate) fn is_valid(&self, log: &Log) -> bool {
-        log.lowest_truncation_since(self.log.truncations).is_none_or(|offset| offset >= self.end())
-            && self.log.view.offsets().log_start_offset == log.log_start_offset()
+        let old = log.lowest_truncation_since(self.log.truncations).is_none_or(|offset| offset >= self.end())
+            && self.log.view.offsets().log_start_offset == log.log_start_offset();
+        let new = log.change_since(&self.log.view.version(), self.end()).keeps_state();
+        debug_assert!(old || !new, "OLD is_valid");
+        new
     }
 
     /// Whether an incremental load can build on this one.

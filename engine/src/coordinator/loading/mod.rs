@@ -10,7 +10,7 @@ mod schedule;
 mod state_manager;
 
 pub use election::{Election, StateManagerConfig};
-pub(super) use followed_log::{FollowedLog, Task};
+pub(crate) use followed_log::{Attempt, FollowedLog, Task};
 pub use followed_log::{StandbyConfig, StandbyStatus};
 pub use held::HeldRequest;
 pub(super) use loaded_log::LoadedLog;

@@ -5,7 +5,7 @@ use std::time::Instant;
 use std::{fmt, thread};
 
 use super::election::{LoadState, Partition};
-use super::loaded_log::{LoadedLog, LogVersion};
+use super::loaded_log::{LoadStart, LoadedLog};
 use super::state_manager::{Partitions, TransactionStateManager};
 use crate::coordinator::shard::{IdleValues, Shard};
 use crate::coordinator::state_machine::CoordinatorError;
@@ -174,7 +174,7 @@ impl PartitionLoad<'_> {
         }
         let followed = self.manager.followed(&self.log);
         loop {
-            let version = LogVersion::new(&self.log)?;
+            let version = LoadStart::new(&self.log)?;
             let read = match (self.read.take(), &followed) {
                 (_, Some(followed)) => followed.for_election(&self.replay, &mut &*self, &self.cancel)?,
                 (Some(read), _) if read.log.is_prefix_of(&self.log)? && read.is_most_of(&self.log) => read,

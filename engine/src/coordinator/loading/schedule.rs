@@ -1,6 +1,7 @@
-//! Decides when a partition's checkpoint is worth writing.
+//! Tracks what an index checkpoint of a partition would save and cost.
 
 use crate::replay::CheckpointStatus;
+use crate::scheduler::{Occasion, Payoff};
 use crate::types::Offset;
 
 /// Log bytes that must be appended for each checkpoint byte.
@@ -73,15 +74,19 @@ impl CheckpointSchedule {
     }
 
     /// Whether to write a checkpoint that would cover `bytes` of the log.
-    pub(super) fn is_due(&self, bytes: u64, bytes_min: u64, is_shutdown: bool) -> bool {
+    pub(super) fn is_due(&self, bytes: u64, bytes_min: u64, occasion: Occasion) -> bool {
         let Some(Current { covered_bytes, is_slow: false, .. }) = self.current else {
             // A replacement is urgent, so it may be written one checkpoint ahead of the budget.
-            return bytes >= bytes_min.max(1) && (is_shutdown || self.debt <= self.cost);
+            let cost_bytes = if self.debt <= self.cost { 0 } else { u64::MAX };
+            return Payoff { saved_bytes: bytes, cost_bytes, discount: None }.is_due(occasion, bytes_min);
         };
-        let tail = bytes.saturating_sub(covered_bytes);
-        match is_shutdown {
-            true => tail > covered_bytes / SHUTDOWN_GROWTH_DIVISOR,
-            false => self.debt == 0 && tail >= bytes_min.max(self.cost).max(covered_bytes / GROWTH_DIVISOR),
-        }
+        let saved_bytes = bytes.saturating_sub(covered_bytes);
+        let cost_bytes =
+            if self.debt == 0 { self.cost.max(covered_bytes / GROWTH_DIVISOR) } else { u64::MAX };
+        let bytes_min = match occasion {
+            Occasion::Closing => covered_bytes / SHUTDOWN_GROWTH_DIVISOR + 1,
+            Occasion::Running | Occasion::Requested => bytes_min,
+        };
+        Payoff { saved_bytes, cost_bytes, discount: None }.is_due(occasion, bytes_min)
     }
 }

@@ -267,6 +267,16 @@ impl TransactionStateManager {
         self.hold_queue.release_overdue(now_ms).deliver(&Err(CoordinatorError::CoordinatorLoadInProgress));
     }
 
+    /// The Unix time in ms at which the next held request times out.
+    pub(crate) fn next_overdue_ms(&self) -> Option<i64> {
+        self.hold_queue.next_overdue_ms()
+    }
+
+    /// The Unix time in ms at which the next failed load is retried.
+    pub(crate) fn next_retry_ms(&self) -> Option<i64> {
+        self.partitions.lock().all().filter_map(|partition| partition.retry_ms()).min()
+    }
+
     // ---- status ----
 
     /// Returns whether a partition is loading or [`elections_known`](Self::elections_known) has not been called.

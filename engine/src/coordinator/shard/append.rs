@@ -1,6 +1,7 @@
 //! Appends a shard's queued records and applies them once they are replicated.
 
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 
 use super::append_queue::{AppendQueue, Change};
 use super::replies::Replies;
@@ -11,6 +12,7 @@ use crate::durability::Ticket;
 use crate::error::{Error, kafka};
 use crate::log::AppendError;
 use crate::threshold::Threshold;
+use crate::transaction_log::TransactionState::Ongoing;
 use crate::types::Offset;
 
 /// Maximum key and value bytes in one append.
@@ -40,6 +42,10 @@ impl Shard {
         let version = self.leadership.transaction_version.value_version();
         let Some(id) = inner.ids.get(change.slot).map(|known| known.id.clone()) else { return false };
         inner.debug_assert_in_flight(&change);
+        let state = change.transit.target().state();
+        if state == Ongoing || state.is_pending_completion() {
+            self.needs_timeout_check.store(true, Ordering::SeqCst);
+        }
         let is_first = inner.waiting.is_empty();
         let refused = inner.waiting.push(&id, change, version, now_ms);
         let is_queued = refused.is_none();

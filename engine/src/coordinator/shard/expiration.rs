@@ -13,6 +13,7 @@ use crate::log::validate::AppendOrigin;
 use crate::log::{AppendError, LeaderRequest};
 use crate::replay::{ReplayedPartition, TransactionEntry, canonical};
 use crate::threshold::Threshold;
+use crate::transaction_log::TransactionState::Ongoing;
 use crate::transaction_log::encode_key;
 use crate::types::Offset;
 
@@ -28,12 +29,21 @@ struct Removal {
     expiry: Expiry,
 }
 
+/// The result of an expiration.
+pub(crate) struct Expired {
+    count: usize,
+    /// The Unix time in ms at which the next of the remaining ids may expire.
+    pub(crate) next_ms: Option<i64>,
+}
+
 /// The result of the appends so far.
 #[derive(Default)]
 struct Written {
     count: usize,
     /// The first rejection.
     refused: Option<AppendError>,
+    /// The earliest time at which an id that was visited expires.
+    next_ms: Option<i64>,
 }
 
 impl Written {
@@ -47,8 +57,23 @@ impl Written {
         Ok(())
     }
 
-    fn result(self) -> Result<usize, AppendError> {
-        self.refused.map_or(Ok(self.count), Err)
+    /// Notes when an id expires. For one that is removed now, that causes a later check, in case its tombstone is lost.
+    fn visit(&mut self, transaction: &TransactionStateMachine, expiration_ms: i32) {
+        // An unfinished transaction must change before its id can expire.
+        if transaction.state() == Ongoing || transaction.state().is_pending_completion() {
+            return;
+        }
+        let due_ms = transaction.last_update_timestamp_ms().saturating_add(expiration_ms.into());
+        self.next_ms = Some(self.next_ms.unwrap_or(i64::MAX).min(due_ms));
+    }
+
+    /// The result if ids are left to the next call.
+    fn interrupted(self, now_ms: i64) -> Result<Expired, AppendError> {
+        Self { next_ms: Some(now_ms), ..self }.result()
+    }
+
+    fn result(self) -> Result<Expired, AppendError> {
+        self.refused.map_or(Ok(Expired { count: self.count, next_ms: self.next_ms }), Err)
     }
 }
 
@@ -62,7 +87,7 @@ impl Shard {
     /// # Errors
     /// Read and append errors. The affected ids remain for the next call. A rejected batch does not stop the others.
     pub fn remove_expired(&self, now_ms: i64) -> Result<usize, AppendError> {
-        self.remove_expired_with(now_ms, &|| {})
+        self.remove_expired_with(now_ms, &|| {}).map(|expired| expired.count)
     }
 
     /// Like `remove_expired`, and regularly calls `interrupt` with no lock held.
@@ -70,16 +95,20 @@ impl Shard {
         &self,
         now_ms: i64,
         interrupt: &dyn Fn(),
-    ) -> Result<usize, AppendError> {
+    ) -> Result<Expired, AppendError> {
         let _scanning = self.scanning.read_recursive();
+        let expiration_ms = self.leadership.config.transactional_id_expiration_ms;
         let mut written = Written::default();
         for (inner, slots) in self.chunks() {
             drop(inner);
             interrupt();
             if !self.wait_for_replication() {
-                return written.result();
+                return written.interrupted(now_ms);
             }
             let mut inner = self.inner.lock();
+            for known in slots.clone().filter_map(|slot| inner.ids.get(slot)) {
+                written.visit(&known.transaction, expiration_ms);
+            }
             let removals: Vec<_> = slots.filter_map(|slot| self.expire(&mut inner, slot, now_ms)).collect();
             drop(inner);
             self.remove_decoded(&removals, now_ms, &mut written)?;
@@ -101,13 +130,15 @@ impl Shard {
             let entry = entry?;
             if let Ok(mut transaction) =
                 entry.metadata().map(|metadata| TransactionStateMachine::from(&metadata))
-                && transaction.expire(&self.leadership.config, now_ms).is_some()
             {
-                idle.push(entry);
+                written.visit(&transaction, expiration_ms);
+                if transaction.expire(&self.leadership.config, now_ms).is_some() {
+                    idle.push(entry);
+                }
             }
             if idle.len() == ENTRIES_PER_CHUNK.get() {
                 if !self.wait_for_replication() {
-                    return written.result();
+                    return written.interrupted(now_ms);
                 }
                 self.remove_loaded(&loaded, &hasher, &mut idle, now_ms, &mut written)?;
             }
@@ -239,7 +270,7 @@ impl Shard {
             transaction_version: 0,
         };
         // Offsets must be recorded in log order.
-        let _appending = self.appending.lock();
+        let appending = self.appending.lock();
         if self.has_resigned() {
             return Ok(0);
         }
@@ -252,8 +283,10 @@ impl Shard {
             inner.appended.push_back(Appended { offset, batch, at_ms: now_ms, record });
         }
         drop(inner);
-        // Make the serving thread check replication.
+        // The serving thread checks replication now, and again when the tombstones are durable.
         self.notify();
+        drop(appending);
+        self.notify_when_done(appended.ticket);
         Ok(count)
     }
 

@@ -14,6 +14,7 @@ mod ordered;
 mod prepared;
 mod replies;
 mod shard;
+mod timeouts;
 
 pub use append::Truncated;
 pub use completion::DecidedTransaction;

@@ -22,13 +22,14 @@ use crate::coordinator::state_machine::{
     InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine,
     TransactionVersion, is_valid_transition, known, transactional_id,
 };
+use crate::durability::Ticket;
 use crate::error::Error;
 use crate::log::Log;
 use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex, OnceLock, RwLock};
 use crate::replay::{ReplayedPartition, TransactionEntry, canonical};
 use crate::threshold::Threshold;
 use crate::transaction_log::STRING_BYTES_MAX;
-use crate::transaction_log::TransactionState::{Dead, Ongoing};
+use crate::transaction_log::TransactionState::Dead;
 use crate::types::{Offset, ProducerId};
 
 /// The storage of idle ids' values.
@@ -112,6 +113,7 @@ pub struct Shard {
     pub(super) prepared: Mutex<Option<Arc<PreparedTransactions>>>,
     /// Whether open transactions are left to the first timeout check, which is all that needs them.
     pub(super) defers_ongoing: AtomicBool,
+    pub(super) needs_timeout_check: AtomicBool,
     /// The number of requests waiting for the lock.
     lock_waiters: AtomicUsize,
 }
@@ -242,6 +244,7 @@ impl Shard {
             is_left_over: AtomicBool::new(true),
             prepared: Mutex::default(),
             defers_ongoing: AtomicBool::new(false),
+            needs_timeout_check: AtomicBool::new(elected_at > Offset(0)),
             lock_waiters: AtomicUsize::new(0),
         };
         let mut inner = shard.inner.lock();
@@ -338,6 +341,12 @@ impl Shard {
         }
     }
 
+    pub(super) fn notify_when_done(&self, ticket: Ticket) {
+        if let Some(wake) = self.wake.get().cloned() {
+            ticket.on_done(move |_| wake.notify());
+        }
+    }
+
     // ---- requests ----
 
     /// Handles InitProducerId. An id that is too long for a record key gets InvalidRequest.
@@ -416,39 +425,6 @@ impl Shard {
         Ok(transaction.filter(|transaction| transaction.state() != Dead))
     }
 
-    /// Aborts timed-out transactions and returns their number. Also retries final records that the log rejected.
-    pub fn abort_timed_out(&self, now_ms: i64) -> usize {
-        if self.defers_ongoing.swap(false, Ordering::Relaxed)
-            && self.resume_loaded(|state| state == Ongoing).is_err()
-        {
-            // The state manager tries again, and refuses the partition if that fails.
-            self.is_left_over.store(true, Ordering::Relaxed);
-        }
-        let server = self.leadership.transaction_version;
-        let is_due = |inner: &Inner, slot| {
-            inner.ids.get(slot).is_some_and(|known| known.transaction.is_timed_out(now_ms))
-        };
-        let mut begun = 0;
-        for (mut inner, slots) in self.chunks() {
-            let mut replies = Replies::default();
-            for slot in slots {
-                self.resume(&mut inner, slot, now_ms);
-                if is_due(&inner, slot) {
-                    let decide = |transaction: &mut TransactionStateMachine, fresh| {
-                        transaction.abort(server, fresh, now_ms)
-                    };
-                    begun += usize::from(self.step(&mut inner, slot, decide, now_ms, None, &mut replies));
-                }
-            }
-            drop(inner);
-            replies.send();
-        }
-        if begun > 0 {
-            tracing::info!(partition = self.partition(), count = begun, "aborting timed-out transactions");
-        }
-        begun
-    }
-
     /// Calls `act` with the slot of an id. The lock is released while the log is read.
     pub(super) fn with_id<T>(
         &self,
@@ -513,7 +489,7 @@ impl Shard {
     }
 
     /// Runs a state machine step, and returns whether it queued a record.
-    fn step(
+    pub(super) fn step(
         &self,
         inner: &mut Inner,
         slot: usize,
@@ -538,6 +514,8 @@ impl Shard {
             // The response depends on a record that may still be lost.
             Ok(Step::Answer(answer)) if self.log.high_watermark() < self.elected_at => {
                 inner.deferred.extend(reply.map(|reply| DeferredAnswer { reply, answer, at_ms: now_ms }));
+                // The serving thread learns of its timeout.
+                self.notify();
             }
             Ok(Step::Answer(answer)) => replies.push(reply, Ok(answer)),
             Ok(Step::AllocateProducerId) => {

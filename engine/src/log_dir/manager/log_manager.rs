@@ -341,6 +341,11 @@ impl LogManager {
         self.logs.read().len()
     }
 
+    /// Whether the directory had been shut down cleanly.
+    pub(crate) fn was_clean(&self) -> bool {
+        self.was_clean
+    }
+
     /// Partitions that could not be opened, and why.
     pub fn failed(&self) -> &BTreeMap<TopicPartition, Error> {
         &self.failed

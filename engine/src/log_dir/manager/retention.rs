@@ -105,6 +105,11 @@ impl LogManager {
         Ok(true)
     }
 
+    /// The Unix time in ms at which the next deleted partition may be removed.
+    pub(crate) fn next_removal_ms(&self) -> Option<i64> {
+        self.deleted.lock().values().map(|(due_ms, _)| *due_ms).min()
+    }
+
     /// Removes partitions that were deleted, or found deleted at open, at least `file.delete.delay.ms` ago, and returns
     /// their number. On NFS, one with open files is left for a later call. Also calls
     /// [`Log::remove_deleted`](crate::log::Log::remove_deleted) on every log.

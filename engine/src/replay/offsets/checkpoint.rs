@@ -24,7 +24,7 @@ use super::packed::{PackedGroups, put_sized, take_sized};
 use super::stored::{StoredOffset, StoredPending};
 use crate::error::Error;
 use crate::io::storage::replace_checkpoint;
-use crate::log::{Log, LogView, SegmentInfo};
+use crate::log::{Log, LogVersion, LogView, SegmentInfo};
 use crate::machine::crc::crc32c;
 use crate::replay::checkpoint::{
     CoveredSegment, Format, HeaderBytes, Mismatch, TRUNCATED, UNPACED, checked, count,
@@ -43,22 +43,31 @@ const FORMAT: Format =
 #[derive(Clone)]
 pub(crate) struct Anchor {
     segment: Weak<Segment>,
+    /// The log's version when the segment was read.
+    version: LogVersion,
     covered: CoveredSegment,
 }
 
 impl Anchor {
     /// Reads the part of the segment that `earlier` does not cover. `None` if the log has lost the batch before `end`.
     pub(crate) fn new(log: &Log, end: Offset, earlier: Option<&Self>) -> Result<Option<Self>, Error> {
-        let Some((files, info)) = segment_up_to(log, end)? else { return Ok(None) };
+        let view = log.view();
+        let Some((files, info)) = segment_up_to(log, &view, end)? else { return Ok(None) };
         let segment = Arc::downgrade(&files.segments[0]);
-        let earlier = earlier.filter(|earlier| earlier.segment.ptr_eq(&segment));
+        let earlier =
+            earlier.filter(|earlier| earlier.covered.base_offset == info.base_offset && earlier.is_in(&view));
         let covered = CoveredSegment::read_after(earlier.map(|it| &it.covered), &files, &info, UNPACED)?;
-        Ok(Some(Self { segment, covered }))
+        Ok(Some(Self { segment, version: view.version(), covered }))
     }
 
     /// Whether the segment has not been replaced.
     pub(crate) fn is_in(&self, view: &LogView) -> bool {
-        view.pinned_segments().iter().rev().any(|segment| Arc::as_ptr(segment) == self.segment.as_ptr())
+        let old =
+            view.pinned_segments().iter().rev().any(|segment| Arc::as_ptr(segment) == self.segment.as_ptr());
+        let base_offset = self.covered.base_offset;
+        let new = view.version().change_since(&self.version, base_offset).keeps_segments_from(base_offset);
+        debug_assert!(old || !new, "OLD is_in");
+        new
     }
 }
 
@@ -89,14 +98,15 @@ impl OffsetsCheckpoint {
         if log_start_offset != log.log_start_offset() {
             return Err(Mismatch::LogStart(log_start_offset, log.log_start_offset()));
         }
-        let (files, info) = segment_up_to(log, end_offset)?
+        let view = log.view();
+        let (files, info) = segment_up_to(log, &view, end_offset)?
             .filter(|(_, info)| info.len == covered.len)
             .ok_or(Mismatch::Segment(covered.base_offset, "was compacted or truncated"))?;
         if is_too_old(end_offset) {
             return Err(Mismatch::Unsuitable("a replay is faster than applying the records after it"));
         }
         CoveredSegment::check_all(&[covered], &files, &[info], UNPACED)?;
-        let anchor = Anchor { segment: Arc::downgrade(&files.segments[0]), covered };
+        let anchor = Anchor { segment: Arc::downgrade(&files.segments[0]), version: view.version(), covered };
 
         let bytes = file.map()?;
         let start = end as usize;
@@ -138,8 +148,11 @@ impl OffsetsCheckpoint {
 }
 
 /// The segment with a batch that ends just before `end`, without the batches after that one.
-fn segment_up_to(log: &Log, end: Offset) -> Result<Option<(PinnedFiles, SegmentInfo)>, Error> {
-    let view = log.view();
+fn segment_up_to(
+    log: &Log,
+    view: &LogView,
+    end: Offset,
+) -> Result<Option<(PinnedFiles, SegmentInfo)>, Error> {
     let Some(segment) = view.pinned_segments().iter().rfind(|segment| segment.base_offset() < end) else {
         return Ok(None);
     };

@@ -7,7 +7,9 @@
 //! body     hash seed 2 × u64 │ read_committed u8 │ log2 of the lines u8 │ log2 of the initial lines u8
 //!          log start offset i64 │ end offset i64 │ offset after the last batch i64
 //!          entries u64 │ tombstones among them u64 │ counts 5 × u64
-//!          CRC-32 of the aborted transactions u32 │ CRC-32C of the lines u32 │ n × segment
+//!          CRC-32 of the aborted transactions u32 │ CRC-32C of the lines u32
+//!          only in version 2: partition i32 │ partition count i32 │ whether all keys are in their default partition u8
+//!          n × segment
 //! ```
 //!
 //! Integers are big-endian, and the segments are those of an [index checkpoint](crate::replay::transactions::checkpoint). A load checks the
@@ -21,6 +23,7 @@ use bytes::{Buf, BufMut};
 use super::counts::TableCounts;
 use super::layer::{Layer, Slots};
 use super::merge::merge;
+use super::placement::Placement;
 use super::segments::Segments;
 use super::settings::TableCheckpoint;
 use super::state::{End, Scanned, State, visible_end};
@@ -41,6 +44,8 @@ use crate::types::Offset;
 
 const FORMAT: Format =
     Format { magic: *b"RDRVTABL", version: 1, other_magic: "it does not start with RDRVTABL" };
+/// A checkpoint with a [`Placement`]. One without it keeps version 1, which earlier releases read.
+const FORMAT_WITH_PLACEMENT: Format = Format { version: 2, ..FORMAT };
 
 struct Header {
     seed: Seed,
@@ -54,6 +59,8 @@ struct Header {
     counts: TableCounts,
     aborted_crc: u32,
     lines_crc: u32,
+    /// With the number of the partition that it is about.
+    placement: Option<(i32, Placement)>,
     segments: Vec<CoveredSegment>,
 }
 
@@ -80,11 +87,17 @@ impl Header {
         }
         body.put_u32(self.aborted_crc);
         body.put_u32(self.lines_crc);
+        if let Some((partition, placement)) = self.placement {
+            body.put_i32(partition);
+            body.put_i32(placement.partition_count);
+            body.put_u8(placement.is_default.into());
+        }
         self.segments.iter().for_each(|segment| segment.encode(&mut body));
-        FORMAT.with_prefix(&body)
+        let format = if self.placement.is_some() { FORMAT_WITH_PLACEMENT } else { FORMAT };
+        format.with_prefix(&body)
     }
 
-    fn parse(mut body: &[u8]) -> Result<Self, Mismatch> {
+    fn parse(mut body: &[u8], has_placement: bool) -> Result<Self, Mismatch> {
         let body = &mut body;
         let mut header = Self {
             seed: Seed([body.try_get_u64()?, body.try_get_u64()?]),
@@ -104,8 +117,15 @@ impl Header {
             },
             aborted_crc: body.try_get_u32()?,
             lines_crc: body.try_get_u32()?,
+            placement: None,
             segments: Vec::new(),
         };
+        if has_placement {
+            let partition = body.try_get_i32()?;
+            let placement =
+                Placement { partition_count: body.try_get_i32()?, is_default: body.try_get_u8()? != 0 };
+            header.placement = Some((partition, placement));
+        }
         while !body.is_empty() {
             header.segments.push(CoveredSegment::parse(body)?);
         }
@@ -128,7 +148,7 @@ fn aborted_crc(view: &LogView, isolation: Isolation, offsets: Range<Offset>) -> 
 }
 
 /// Writes the checkpoint of a state, and returns its size.
-pub(super) fn write(state: &State, to: &TableCheckpoint) -> Result<u64, Error> {
+pub(super) fn write(state: &State, to: &TableCheckpoint, placement: Option<Placement>) -> Result<u64, Error> {
     let state = &state.stable();
     let lineage = &state.lineage;
     let segments = cover(state)?;
@@ -152,6 +172,7 @@ pub(super) fn write(state: &State, to: &TableCheckpoint) -> Result<u64, Error> {
             lineage.log_start_offset..state.offset(),
         )?,
         lines_crc: 0,
+        placement: placement.map(|placement| (lineage.partition.partition, placement)),
         segments,
     };
 
@@ -197,6 +218,8 @@ pub(super) struct Resumed {
     pub(super) scanned: Scanned,
     pub(super) covered: Vec<CoveredSegment>,
     pub(super) status: CheckpointStatus,
+    /// With the number of the partition that it is about.
+    pub(super) placement: Option<(i32, Placement)>,
 }
 
 /// Reads a checkpoint, and checks it against the segments of a view. `storage` is that of the log. With
@@ -209,8 +232,11 @@ pub(super) fn read(
     storage: Arc<dyn Storage>,
     may_start_earlier: bool,
 ) -> Result<Resumed, Mismatch> {
-    let HeaderBytes { file, body, end } = FORMAT.open(&*from.storage, &from.path)?;
-    let header = Header::parse(&body)?;
+    let (HeaderBytes { file, body, end }, has_placement) = match FORMAT.open(&*from.storage, &from.path) {
+        Err(Mismatch::Version(2)) => (FORMAT_WITH_PLACEMENT.open(&*from.storage, &from.path)?, true),
+        opened => (opened?, false),
+    };
+    let header = Header::parse(&body, has_placement)?;
     let offsets = view.offsets();
     if header.is_read_committed != (isolation == Isolation::ReadCommitted) {
         return Err(Mismatch::Unsuitable("it was written for the other isolation level"));
@@ -264,5 +290,6 @@ pub(super) fn read(
         scanned,
         covered: header.segments,
         status,
+        placement: header.placement,
     })
 }

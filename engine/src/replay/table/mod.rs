@@ -24,6 +24,7 @@ mod interleaved;
 mod layer;
 mod location;
 mod merge;
+mod placement;
 mod record;
 mod records;
 mod segments;
@@ -35,6 +36,7 @@ mod tail;
 
 pub(crate) use following::Rebuilt;
 pub(crate) use merge::Merge;
+pub(crate) use placement::Placement;
 
 pub use counts::TableCounts;
 pub use record::TableRecord;

@@ -6,6 +6,7 @@ use super::checkpoint::{self, Resumed};
 use super::counts::TableCounts;
 use super::location::Lowest;
 use super::merge::merge_top_layers;
+use super::placement::Placement;
 use super::record::TableRecord;
 use super::records::TableRecords;
 use super::segments::Segments;
@@ -17,7 +18,7 @@ use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::hash::{IdHasher, Seed};
 use crate::io::Region;
-use crate::log::{Log, LogView};
+use crate::log::{Log, LogChange, LogView};
 use crate::machine::cpu::CpuKind;
 use crate::machine::sync::Mutex;
 use crate::replay::checkpoint::{CheckpointStatus, Mismatch};
@@ -126,9 +127,11 @@ impl TableSnapshot {
     fn is_extended_by(&self, view: &LogView) -> bool {
         let known = self.0.view.pinned_segments();
         let current = view.pinned_segments().iter().take(known.len());
-        known.iter().map(Arc::as_ptr).eq(current.map(Arc::as_ptr))
-            && view.offsets().log_start_offset == self.log_start_offset()
-            && self.0.can_follow(view)
+        let old = known.iter().map(Arc::as_ptr).eq(current.map(Arc::as_ptr))
+            && view.offsets().log_start_offset == self.log_start_offset();
+        let change = view.version().change_since(&self.0.view.version(), self.offset());
+        debug_assert!(old || change != LogChange::Appended, "OLD is_extended_by");
+        change == LogChange::Appended && self.0.can_follow(view)
     }
 
     /// A snapshot of the log as it is now, with the same settings. This one stays valid, also after an error.
@@ -310,7 +313,21 @@ impl TableSnapshot {
     /// [`Error::Io`]; [`Error::Changed`] if a batch is no longer valid; those of
     /// [`get`](Self::get).
     pub fn write_checkpoint(&self, to: &TableCheckpoint) -> Result<u64, Error> {
-        checkpoint::write(&self.0, to)
+        self.write_checkpoint_with(to, None)
+    }
+
+    /// Like [`write_checkpoint`](Self::write_checkpoint), with the placement of this snapshot's keys.
+    pub(crate) fn write_checkpoint_with(
+        &self,
+        to: &TableCheckpoint,
+        placement: Option<Placement>,
+    ) -> Result<u64, Error> {
+        checkpoint::write(&self.0, to, placement)
+    }
+
+    /// The placement of the keys in the checkpoint that the load has used.
+    pub(crate) fn checkpointed_placement(&self) -> Option<Placement> {
+        self.0.lineage.checkpointed_placement
     }
 }
 
@@ -328,7 +345,7 @@ pub(super) fn start_load(
 
     let read =
         |from| checkpoint::read(from, settings.isolation, &view, &segments, log.storage(), may_start_earlier);
-    let Resumed { seed, log_start_offset, scanned, covered, status } =
+    let Resumed { seed, log_start_offset, scanned, covered, status, placement } =
         match settings.checkpoint.as_ref().map(read) {
             Some(Ok(resumed)) => resumed,
             Some(Err(reason)) => {
@@ -351,6 +368,10 @@ pub(super) fn start_load(
         hasher: Arc::new(IdHasher::with_seed(seed, cpu)),
         cache: Arc::new(BatchCache::new(settings.cache_bytes)),
         checkpoint: status,
+        // The directory may have been renamed.
+        checkpointed_placement: placement
+            .filter(|(number, _)| *number == partition.partition)
+            .map(|(_, placement)| placement),
         covered: Mutex::new(covered),
     });
     let lowest = match view.offsets().log_start_offset {
@@ -382,5 +403,6 @@ fn from_the_start(view: &LogView, segments: &Segments, rejected: Option<String>)
         scanned: Scanned { layers: Vec::new(), counts: TableCounts::default(), end },
         covered: Vec::new(),
         status: CheckpointStatus { rejected, is_verified: true, ..CheckpointStatus::default() },
+        placement: None,
     })
 }

@@ -8,12 +8,13 @@ use super::counts::TableCounts;
 use super::filler::Source;
 use super::layer::Layer;
 use super::location::{Location, Lowest};
+use super::placement::Placement;
 use super::segments::Segments;
 use super::settings::TableSettings;
 use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::io::Storage;
-use crate::log::{LogOffsets, LogView};
+use crate::log::{LogChange, LogOffsets, LogView};
 use crate::machine::sync::Mutex;
 use crate::producer_state::Isolation;
 use crate::replay::checkpoint::{CheckpointStatus, CoveredSegment};
@@ -31,6 +32,7 @@ pub(super) struct Lineage {
     pub(super) hasher: Arc<IdHasher>,
     pub(super) cache: Arc<BatchCache>,
     pub(super) checkpoint: CheckpointStatus,
+    pub(super) checkpointed_placement: Option<Placement>,
     /// The segments of the last checkpoint that was read or written. The next one need not read them again.
     pub(super) covered: Mutex<Vec<CoveredSegment>>,
 }
@@ -104,6 +106,25 @@ impl State {
     /// Whether a later view has everything after the scanned batches unchanged. Only compaction and retention replace earlier
     /// segments alone: a truncation replaces or removes the last one.
     pub(super) fn can_follow(&self, view: &LogView) -> bool {
+        let change = view.version().change_since(&self.view.version(), self.offset());
+        let unscanned = &self.view.pinned_segments()[self.view.segment_number(self.offset())];
+        let has_start_below_end = match change {
+            LogChange::Rewritten { log_start: Some(log_start), .. } => {
+                (self.view.offsets().log_start_offset..self.offset()).contains(&log_start)
+            }
+            _ => true,
+        };
+        let offsets = view.offsets();
+        let new = change.keeps_segments_from(unscanned.base_offset())
+            && has_start_below_end
+            // If every record was deleted, a roll puts the log start into the new segment.
+            && view.segment_number(offsets.log_start_offset) <= view.segment_number(unscanned.base_offset())
+            && visible_end(&offsets, self.lineage.settings.isolation) >= self.offset();
+        debug_assert!(!new || self.old_can_follow(view), "OLD can_follow");
+        new
+    }
+
+    fn old_can_follow(&self, view: &LogView) -> bool {
         let offsets = view.offsets();
         let log_start = offsets.log_start_offset;
         let known_start = self.view.offsets().log_start_offset;

@@ -12,6 +12,7 @@ use crate::coordinator::{
     TransactionCoordinator, TransactionVersion,
 };
 use crate::store::error::{Result, StoreError};
+use crate::store::job::Job;
 use crate::store::offsets::Offsets;
 use crate::store::topic::catalog::Catalog;
 use crate::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
@@ -104,6 +105,8 @@ impl Requests {
                 result => return result.map_err(|error| self.explain(number, error)),
             }
             if let Some(progress) = progress.take() {
+                // Not every cause of an error ends with an event, and neither does the timeout.
+                context.scheduler.schedule(&Job::WakeRequests, context.next_tick());
                 progress.await;
             }
             progress = Some(self.catalog.partition(TRANSACTION_STATE_TOPIC, number)?.0.changed.listen());

@@ -7,17 +7,19 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use crate::coordinator::{
-    CoordinatorObserver, HighWatermarks, MarkerResponse, MarkerSender, PartitionLeader, ProducerIdFile,
-    ProducerIds, Services,
+    CoordinatorObserver, MarkerResponse, MarkerSender, Owner, PartitionLeader, ProducerIdFile, ProducerIds,
+    Services,
 };
 use crate::error::{Error, kafka};
 use crate::log::{Log, MarkerRequest};
 use crate::log_dir::EndedTransaction;
 use crate::machine::sync::AtomicU32;
 use crate::producer_state::ProducerRejection;
+use crate::scheduler::Due;
 use crate::store::config::options::StoreOptions;
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
+use crate::store::job::Job;
 use crate::store::recovery::consistency::OWN_IDS_FROM;
 use crate::store::topic::catalog::Catalog;
 use crate::store::topic::partition::{Partition, Role};
@@ -84,20 +86,33 @@ struct Local {
     requests: AtomicU32,
 }
 
-/// Only a partition moves its high watermark, because it may have become a follower that is truncating the log.
-pub(crate) fn high_watermarks(catalog: Arc<Catalog>) -> HighWatermarks {
-    HighWatermarks::Owner(Box::new(move |log: &Log| {
+/// Runs the coordinator's work as the store's jobs.
+pub(crate) fn owner(catalog: Arc<Catalog>) -> Owner {
+    let waker = |job: Job| {
+        let scheduler = catalog.context.scheduler.clone();
+        Arc::new(move || scheduler.schedule(&job, Due::Now))
+    };
+    let serve = waker(Job::Serve);
+    let load = waker(Job::LoadIds);
+    // Only a partition moves its high watermark, because it may have become a follower that is truncating the log.
+    let appended = Box::new(move |log: &Log| {
         if (log.high_watermark() < log.log_end_offset() || log.is_poisoned())
             && let Ok(partition) = catalog.partition(TRANSACTION_STATE_TOPIC, log.topic_partition().partition)
         {
             partition.announce();
             partition.advance();
         }
-    }))
+    });
+    Owner { appended, serve, load }
 }
 
 impl CoordinatorObserver for Local {
     fn served(&self, partition: i32, epoch: i32) {
+        if let Ok(served) = self.catalog.partition(TRANSACTION_STATE_TOPIC, partition) {
+            // Requests may be waiting for the load, and its ids may time out or expire.
+            served.notify();
+            served.follow_soon();
+        }
         self.catalog.context.options.observer.served(partition, epoch);
     }
 
@@ -113,11 +128,7 @@ impl CoordinatorObserver for Local {
     }
 
     fn maintenance_failed(&self, partition: i32, reason: &str) {
-        let context = &self.catalog.context;
-        if context.check().is_ok() {
-            context.report("id expiration", Err(reason));
-        }
-        context.options.observer.maintenance_failed(partition, reason);
+        self.catalog.context.options.observer.maintenance_failed(partition, reason);
     }
 }
 

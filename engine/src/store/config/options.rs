@@ -36,6 +36,7 @@ pub struct StoreOptions {
     pub(crate) authorizer: Arc<dyn Authorizer>,
     pub(crate) observer: Arc<dyn CoordinatorObserver>,
     pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) has_own_clock: bool,
     pub(crate) storage: Arc<dyn Storage>,
 }
 
@@ -56,6 +57,7 @@ impl Default for StoreOptions {
             authorizer: Arc::new(()),
             observer: Arc::new(()),
             clock: Arc::new(SystemClock),
+            has_own_clock: false,
             storage: Arc::new(FileSystem),
         }
     }
@@ -149,9 +151,11 @@ impl StoreOptions {
         self
     }
 
-    /// Sets the clock for timestamps, timeouts, retention and expiration.
+    /// Sets the clock for timestamps, timeouts, retention and expiration. While work is scheduled for a later time, the store
+    /// reads such a clock ten times a second, because it cannot know when the clock moves.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
+        self.has_own_clock = true;
         self
     }
 

@@ -10,9 +10,9 @@ use std::time::Instant;
 use parking_lot::{MappedMutexGuard, MutexGuard};
 
 use super::groups::Groups;
-use super::pause::{Backoff, Rest};
+use super::rest::Rest;
 use crate::error::{Error, Reason};
-use crate::log::{Log, LogView};
+use crate::log::{Log, LogChange, LogVersion, LogView};
 use crate::machine::sync::Mutex;
 use crate::producer_state::{ConsumeOptions, Isolation};
 use crate::replay::{Anchor, GroupedMap, Mismatch, OffsetsCheckpoint, PackedGroups, load_offsets};
@@ -31,10 +31,10 @@ pub(super) struct Followed {
     pub(super) partition: Partition,
     /// `None` until a load has succeeded. Held during a load.
     pub(super) state: Mutex<Option<Applied>>,
-    following: Backoff,
-    pub(super) checkpointing: Backoff,
+    /// Started if the log has lost the batch that a checkpoint would end with.
+    pub(super) checkpointing: Rest,
     /// A follower that copies a compacted log meets a gap in every append.
-    loading: Rest,
+    pub(super) loading: Rest,
     pub(super) merging: Rest,
 }
 
@@ -43,18 +43,19 @@ pub(super) struct Applied {
     pub(super) log_start_offset: Offset,
     /// The next offset to apply. A checkpoint can put it above a high watermark that a restart has set back.
     pub(super) next: Offset,
-    /// The log's count of truncations, of which none has removed an applied record. `None` if the log had failed or
-    /// was closed before the load, and so truncates no more.
+    /// A version of the log that has all applied records.
+    pub(super) version: LogVersion,
     pub(super) truncations: Option<u64>,
-    /// The role before that count was read. A leader does not truncate, so the count holds while it leads.
+    /// The partition's latest role.
     role: Role,
-    /// The log end offset at that time. A leader applies its own records after it, however many, and keeps its state.
+    /// The log end offset when the role was last seen as a follower's or as new. A leader applies its own records after it,
+    /// however many, and keeps its state.
     inherited_end: Offset,
     /// When the state was loaded or last extended.
     pub(super) changed_ms: i64,
     /// False if replay refuses the log, so that a load is no faster than following.
     can_replay: bool,
-    /// That of the checkpoint on disk, if this state has read or written one.
+    /// The segment in which the checkpoint file ends, if this state has read or written one.
     pub(super) anchor: Option<Anchor>,
     /// The size of the batches that were applied after that checkpoint.
     pub(super) tail_bytes: u64,
@@ -74,8 +75,7 @@ impl Followed {
         Self {
             partition: partition.clone(),
             state: Mutex::default(),
-            following: Backoff::default(),
-            checkpointing: Backoff::default(),
+            checkpointing: Rest::default(),
             loading: Rest::default(),
             merging: Rest::default(),
         }
@@ -99,6 +99,8 @@ impl Followed {
             Ok(applied) => Ok(applied),
             Err(state) => {
                 let loaded = Applied::load(&self.partition)?;
+                // The new state may need a checkpoint.
+                self.partition.follow_soon();
                 Ok(MutexGuard::map(state, |state| state.insert(loaded)))
             }
         }
@@ -114,21 +116,12 @@ impl Followed {
         self.state.try_lock().is_some_and(|state| self.caught_up(state).is_some())
     }
 
-    fn caught_up<'a>(&self, state: MutexGuard<'a, Option<Applied>>) -> Option<MappedMutexGuard<'a, Applied>> {
+    pub(super) fn caught_up<'a>(
+        &self,
+        state: MutexGuard<'a, Option<Applied>>,
+    ) -> Option<MappedMutexGuard<'a, Applied>> {
         let mut applied = MutexGuard::try_map(state, Option::as_mut).ok()?;
         matches!(applied.catch_up(&self.partition), Ok(true)).then_some(applied)
-    }
-
-    /// Loads the partition before a request needs it, unless that was tried recently.
-    pub(super) fn load_in_background(&self) {
-        if self.following.has_passed(self.context()) != Some(false)
-            && self.loading.is_over()
-            && let Err(error) = self.loading.after(|| self.current())
-        {
-            let partition = self.partition.topic_partition();
-            tracing::warn!(%partition, %error, "cannot follow committed offsets");
-            self.following.start(self.context());
-        }
     }
 
     pub(super) fn explain(&self, error: ReadError) -> StoreError {
@@ -146,12 +139,14 @@ impl Applied {
     /// The state before the first record. It must be created before the log is read, to notice every later truncation.
     fn empty(partition: &Partition) -> Self {
         let role = partition.role();
+        let view = settled_view(partition.log());
         let truncations = partition.log().all_truncations().ok();
-        let log_start_offset = partition.log().log_start_offset();
+        let log_start_offset = view.offsets().log_start_offset;
         Self {
             groups: Groups::new(Arc::new(PackedGroups::empty()), 0, Vec::new()),
             log_start_offset,
             next: log_start_offset,
+            version: view.version(),
             truncations,
             role,
             inherited_end: partition.log().log_end_offset(),
@@ -228,18 +223,23 @@ impl Applied {
         let log = partition.log();
         let role = partition.role();
         if role != self.role || role.leader_epoch.is_none() {
-            let truncations = log.all_truncations().ok().or(self.truncations);
-            if is_truncated(log, self.truncations, self.next) {
-                return Ok(false);
-            }
-            self.truncations = truncations;
             self.role = role;
             self.inherited_end = log.log_end_offset();
         }
-        let offsets = log.offsets();
-        if offsets.log_start_offset != self.log_start_offset {
-            return Ok(false);
+        let truncations = log.all_truncations().ok().or(self.truncations);
+        let old = !is_truncated(log, self.truncations, self.next)
+            && log.log_start_offset() == self.log_start_offset;
+        if log.change_since(&self.version, self.next) != LogChange::Appended {
+            let version = settled_view(log).version();
+            // Records that compaction has removed above the applied ones show as a gap.
+            if !version.change_since(&self.version, self.next).keeps_state() {
+                return Ok(false);
+            }
+            self.version = version;
         }
+        debug_assert!(old, "OLD catch_up");
+        self.truncations = log.all_truncations().ok().or(truncations);
+        let offsets = log.offsets();
         if self.next >= offsets.high_watermark {
             return Ok(true);
         }
@@ -269,6 +269,11 @@ impl Applied {
         }
         Ok(self.next >= high_watermark || self.next >= readable_end(records.log())?)
     }
+}
+
+/// A log that has failed or was closed truncates no more, so any view of it is settled.
+fn settled_view(log: &Log) -> LogView {
+    log.settled_view().unwrap_or_else(|_| log.view())
 }
 
 /// Whether a truncation has reached below `end`, since the log's count of them was `truncations`.

@@ -7,13 +7,17 @@
 //!
 //! So requests wait only for steps 1 and 3, which copy no committed offset. Only one merge runs at a time.
 
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use parking_lot::MappedMutexGuard;
 
 use super::followed::{Applied, Followed, is_truncated};
 use crate::error::Error;
+use crate::log::LogChange;
 use crate::replay::{Anchor, CommittedGroups, OffsetsCheckpoint, PackedGroups};
+use crate::scheduler::{Discount, Due, Occasion, Payoff};
 use crate::store::topic::catalog::TopicState;
 use crate::threshold::Threshold;
 
@@ -29,113 +33,130 @@ const USABLE_TAIL_FRACTION: u64 = 16;
 const SMALL_STATE_BYTES: Threshold<u64> = Threshold::new(2 << 20, &[0]);
 /// A log without a new record for this long is idle.
 const IDLE_MS: Threshold<u64> = Threshold::new(10_000, &[0, 200]);
-/// Each attempt on a nearly full disk briefly takes the space that appends need.
-const FULL_DISK_RETRY_MS: u64 = 3_600_000;
-
-#[derive(Clone, Copy)]
-pub(super) enum Occasion {
-    Periodic,
-    /// The store is being closed.
-    Last,
-}
+/// The pause after the log had lost the batch that a checkpoint would end with.
+const UNANCHORED_PAUSE: Duration = Duration::from_secs(10);
 
 impl Followed {
-    pub(super) fn is_merge_due(&self, applied: &Applied) -> bool {
+    /// When the changes are to be merged, unless more come.
+    pub(super) fn merge_due(&self, applied: &Applied) -> Option<Due> {
         let committed = &applied.groups.committed;
         let bytes_min = self.context().settings.standby.checkpoint_bytes_min.min(CHANGED_BYTES_MIN);
+        let changed_bytes = committed.changed_bytes() as u64;
         let below_bytes = committed.below.bytes() as u64;
-        // While the same offsets are committed again and again, merging sooner would save little memory.
-        let bytes_max = if self.merging.is_over() { below_bytes / CHANGED_FRACTION } else { below_bytes };
-        committed.changed_bytes() as u64 > bytes_min.max(bytes_max)
-            || self.is_checkpoint_due(applied, Occasion::Periodic)
+        if changed_bytes > bytes_min.max(below_bytes) {
+            Some(Due::Now)
+        } else if changed_bytes > bytes_min.max(below_bytes / CHANGED_FRACTION) {
+            // While the same offsets are committed again and again, merging sooner would save little memory.
+            Some(self.merging.end())
+        } else {
+            None
+        }
     }
 
-    fn is_checkpoint_due(&self, applied: &Applied, occasion: Occasion) -> bool {
+    /// When a checkpoint is to be written, unless more records come.
+    pub(super) fn checkpoint_due(&self, applied: &Applied, occasion: Occasion) -> Option<Due> {
         let context = self.context();
         if !context.settings.has_checkpoints()
             || context.options.is_read_only
             || applied.next == applied.log_start_offset
         {
-            return false;
+            return None;
         }
-        let bytes_min = context.settings.standby.checkpoint_bytes_min.max(1);
-        let bytes_min = match occasion {
-            Occasion::Last => bytes_min,
-            Occasion::Periodic if self.checkpointing.has_passed(context) == Some(false) => return false,
-            Occasion::Periodic => bytes_min.saturating_mul(CHECKPOINT_STEP),
-        };
+        let bytes_min = context.settings.standby.checkpoint_bytes_min;
+        if occasion == Occasion::Closing {
+            return self.payoff(applied).due(occasion, bytes_min);
+        }
+        match self.payoff(applied).due(occasion, bytes_min.saturating_mul(CHECKPOINT_STEP))? {
+            Due::Now => Some(self.checkpointing.end()),
+            later => Some(later),
+        }
+    }
+
+    fn payoff(&self, applied: &Applied) -> Payoff {
         let log = self.partition.log();
         if !applied.anchor.as_ref().is_some_and(|anchor| anchor.is_in(&log.view())) {
-            return log.size() >= bytes_min;
+            return Payoff { saved_bytes: log.size(), cost_bytes: 0, discount: None };
         }
-        applied.tail_bytes >= bytes_min
-            && (matches!(occasion, Occasion::Last) || self.is_worth_renewing(applied))
-    }
-
-    fn is_worth_renewing(&self, applied: &Applied) -> bool {
+        let saved_bytes = applied.tail_bytes;
         let state_bytes = applied.groups.committed.below.bytes() as u64;
-        let usable_tail_bytes = self.partition.log().size() / USABLE_TAIL_FRACTION;
+        let usable_tail_bytes = log.size() / USABLE_TAIL_FRACTION;
         if state_bytes <= SMALL_STATE_BYTES.get().max(usable_tail_bytes) {
             // These checkpoints write at most half as much as the log.
-            return applied.tail_bytes >= 2 * state_bytes;
+            return Payoff { saved_bytes, cost_bytes: 2 * state_bytes, discount: None };
         }
-        // At that rate, the checkpoint of a larger state would be too old for most loads.
-        applied.tail_bytes >= usable_tail_bytes
-            && self.context().now_ms().abs_diff(applied.changed_ms) >= IDLE_MS.get()
-    }
-
-    /// A failure is not one of the store, which works without the checkpoint.
-    pub(super) fn merge(&self, topic: &TopicState, occasion: Occasion) {
-        if let Err(error) = self.try_merge(topic, occasion) {
-            let partition = self.partition.topic_partition();
-            tracing::warn!(%partition, %error, "cannot checkpoint committed offsets; their next load will be slower");
-            match error {
-                Error::Io { source, .. }
-                    if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) =>
-                {
-                    self.checkpointing.start_for(self.context(), FULL_DISK_RETRY_MS);
-                }
-                _ => self.checkpointing.start(self.context()),
-            }
+        // At that rate, the checkpoint of a larger state would be too old for most loads. So it waits until the log is idle.
+        let is_idle = self.context().now_ms().abs_diff(applied.changed_ms) >= IDLE_MS.get();
+        let from = if is_idle {
+            Due::Now
+        } else {
+            Due::WallClock(applied.changed_ms.saturating_add_unsigned(IDLE_MS.get()))
+        };
+        Payoff {
+            saved_bytes,
+            cost_bytes: u64::MAX,
+            discount: Some(Discount { cost_bytes: usable_tail_bytes, from }),
         }
     }
 
-    fn try_merge(&self, topic: &TopicState, occasion: Occasion) -> Result<(), Error> {
-        // A follower that has fallen behind loads now, so that its next start does not.
-        let may_load = matches!(occasion, Occasion::Last)
-            && self.context().settings.has_checkpoints()
-            && self.state.lock().is_some();
-        let applied = if may_load { self.current().ok() } else { self.warm() };
-        let Some(mut applied) = applied else { return Ok(()) };
-        let is_checkpoint_due = self.is_checkpoint_due(&applied, occasion);
-        if !is_checkpoint_due && matches!(occasion, Occasion::Last) {
-            return Ok(());
+    /// Merges the changes if that is due now, and otherwise returns when it will be.
+    pub(super) fn merge(&self) -> Option<Due> {
+        let applied = self.warm()?;
+        match self.merge_due(&applied)? {
+            Due::Now => drop(self.pack(applied)),
+            later => return Some(later),
         }
+        None
+    }
+
+    /// Steps 1 to 3.
+    fn pack(&self, mut applied: MappedMutexGuard<'_, Applied>) -> (PackedGroups, Arc<dyn CommittedGroups>) {
         let frozen = applied.groups.committed.freeze();
-        let Applied { log_start_offset, next: end_offset, truncations, tail_bytes, .. } = *applied;
-        let live_bytes = applied.groups.live_bytes();
-        let pending = is_checkpoint_due.then(|| applied.groups.all_pending());
-        let earlier = applied.anchor.clone();
         drop(applied);
-
-        let partition = self.partition.topic_partition();
-        tracing::debug!(%partition, "merging committed offsets");
+        tracing::debug!(partition = %self.partition.topic_partition(), "merging committed offsets");
         let groups = self.merging.after(|| PackedGroups::of(&*frozen));
         let packed: Arc<dyn CommittedGroups> = Arc::new(groups.clone());
         self.change_above(&frozen, |applied| applied.groups.committed.below = Arc::clone(&packed));
-        // Frees the old state, outside the lock.
-        drop(frozen);
+        // The old state is freed here, outside the lock.
+        (groups, packed)
+    }
 
-        let Some(pending) = pending else { return Ok(()) };
+    /// Merges the changes and writes a checkpoint if that is due now, and otherwise returns when it will be.
+    pub(super) fn checkpoint(&self, topic: &TopicState, occasion: Occasion) -> Result<Option<Due>, Error> {
+        // A follower that has fallen behind loads now, so that its next start does not.
+        let may_load = occasion == Occasion::Closing
+            && self.context().settings.has_checkpoints()
+            && self.state.lock().is_some();
+        let applied = if may_load { self.current().ok() } else { self.warm() };
+        let Some(applied) = applied else { return Ok(None) };
+        match self.checkpoint_due(&applied, occasion) {
+            Some(Due::Now) => self.write_checkpoint(topic, applied).map(|()| None),
+            later => Ok(later),
+        }
+    }
+
+    fn write_checkpoint(
+        &self,
+        topic: &TopicState,
+        applied: MappedMutexGuard<'_, Applied>,
+    ) -> Result<(), Error> {
+        let Applied { log_start_offset, next: end_offset, truncations, tail_bytes, .. } = *applied;
+        let version = applied.version.clone();
+        let live_bytes = applied.groups.live_bytes();
+        let pending = applied.groups.all_pending();
+        let earlier = applied.anchor.clone();
+        let (groups, packed) = self.pack(applied);
+
         let log = self.partition.log();
         let anchor = Anchor::new(log, end_offset, earlier.as_ref())?;
         // Checked after the anchor was read, which could otherwise be of other records at the same offsets.
-        if is_truncated(log, truncations, end_offset) {
-            tracing::debug!(%partition, "the log was truncated while its offsets were merged");
+        let old = is_truncated(log, truncations, end_offset);
+        if log.change_since(&version, end_offset) == LogChange::MustReload {
+            tracing::debug!(partition = %log.topic_partition(), "the log was truncated while its offsets were merged");
             return Ok(());
         }
+        debug_assert!(!old, "OLD merge");
         let Some(anchor) = anchor else {
-            self.checkpointing.start(self.context());
+            self.checkpointing.start(UNANCHORED_PAUSE);
             return Ok(());
         };
         let checkpoint =

@@ -1,32 +1,28 @@
-//! The partitions of `__consumer_offsets` in a store, and the thread that keeps them current.
+//! The partitions of `__consumer_offsets` in a store, and the jobs that keep them current.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::num::NonZero;
-use std::panic::resume_unwind;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::Poll;
-use std::thread::{self, Scope, ScopedJoinHandle};
 use std::time::Duration;
 
 use super::followed::Followed;
-use super::merge::Occasion;
 use super::shard::Shard;
-use crate::machine::sync::{Event, Mutex};
+use crate::machine::sync::Mutex;
 use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, partition_for};
+use crate::scheduler::{Due, Occasion};
 use crate::store::config::TopicConfig;
+use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
-use crate::store::task::block_for;
+use crate::store::job::Work;
 use crate::store::topic::catalog::{Catalog, TopicState};
 use crate::store::topic::partition::Partition;
 use crate::types::TopicPartition;
 
 /// Kafka's default for `offsets.topic.num.partitions`.
 const KAFKA_PARTITIONS: i32 = 50;
-/// Bounds the records that a request has to apply.
-const TICK: Duration = Duration::from_millis(100);
+/// A request holds the state for less than this, and a load usually for longer.
+const LOCK_WAIT: Duration = Duration::from_millis(5);
 
 impl TopicConfig {
     /// Kafka's settings for `__consumer_offsets`. A store creates that topic with one partition and no `segment.bytes` when
@@ -42,8 +38,6 @@ pub(crate) struct Offsets {
     shards: Mutex<BTreeMap<i32, Arc<Shard>>>,
     /// All partitions, by serial number. Taken after `shards`.
     followed: Mutex<BTreeMap<usize, Arc<Followed>>>,
-    /// Notified when a shard may need a load.
-    added: Event,
 }
 
 impl Offsets {
@@ -57,90 +51,84 @@ impl Offsets {
         catalog.partition(CONSUMER_OFFSETS_TOPIC, partition_for(group.as_bytes(), count))
     }
 
-    /// Runs until the store stops. If it was closed, writes the last checkpoints.
-    pub(crate) fn run(&self, catalog: &Catalog) {
-        thread::scope(|scope| self.follow_until_stopped(catalog, scope));
-        self.shards.lock().clear();
-        match (catalog.context.check(), catalog.topic(CONSUMER_OFFSETS_TOPIC)) {
-            // Its positions are still read.
-            (Err(StoreError::ReadOnly), _) => return,
-            (Err(StoreError::Closed), Some(topic)) => {
-                self.all(&topic).iter().for_each(|followed| followed.merge(&topic, Occasion::Last));
-            }
-            _ => {}
-        }
-        self.followed.lock().clear();
-    }
+    // ---- jobs ----
 
-    fn follow_until_stopped<'scope>(&self, catalog: &Catalog, scope: &'scope Scope<'scope, '_>) {
-        let mut stopped = pin!(catalog.context.stopped.wait());
-        let mut merging: Option<ScopedJoinHandle<'scope, ()>> = None;
-        while catalog.context.check().is_ok() {
-            let mut added = pin!(self.added.listen());
-            self.forget_ended(catalog);
-            if let Some(Err(panic)) =
-                merging.take_if(|thread| thread.is_finished()).map(ScopedJoinHandle::join)
-            {
-                resume_unwind(panic);
-            }
-            let topic = catalog.topic(CONSUMER_OFFSETS_TOPIC);
-            let pause = if topic.is_some() { TICK } else { 10 * TICK };
-            if let Some(topic) = topic {
-                let due = self.follow(catalog, &topic);
-                if merging.is_none() && !due.is_empty() {
-                    merging = start_merges(scope, topic, due);
-                }
-            }
-            let either = poll_fn(|context| match stopped.as_mut().poll(context) {
-                Poll::Ready(_) => Poll::Ready(()),
-                Poll::Pending => added.as_mut().poll(context),
-            });
-            if catalog.context.check().is_ok() {
-                block_for(either, pause);
-            }
+    /// Applies a partition's new records, which bounds those that a request has to apply, and schedules the long work.
+    pub(crate) fn follow(&self, partition: &Partition) {
+        let number = partition.topic_partition().partition;
+        let mut shards = self.shards.lock();
+        let shard = shards.get(&number).cloned().filter(|shard| shard.check().is_ok());
+        if shard.is_none() {
+            shards.remove(&number);
         }
-    }
-
-    /// Frees the shards of earlier leaderships, and the partitions of a deleted topic.
-    fn forget_ended(&self, catalog: &Catalog) {
-        self.shards.lock().retain(|_, shard| shard.check().is_ok());
-        let known = self.followed.lock().clone();
-        for (serial, followed) in known {
-            let current =
-                catalog.partition(CONSUMER_OFFSETS_TOPIC, followed.partition.topic_partition().partition);
-            if !current.is_ok_and(|current| current.0.serial == serial) {
-                self.followed.lock().remove(&serial);
-            }
+        drop(shards);
+        if partition.leader_epoch().is_some() && !shard.as_ref().is_some_and(|shard| shard.is_loaded()) {
+            // The load follows the partition when it has succeeded.
+            return;
         }
-    }
-
-    /// Brings every partition up to date, and returns those whose merge is due.
-    fn follow(&self, catalog: &Catalog, topic: &TopicState) -> Vec<Arc<Followed>> {
-        let is_running = || catalog.context.check().is_ok();
-        let mut due = Vec::new();
-        let mut cold = Vec::new();
-        // Before the loads, so that no merge competes with the requests that have waited for one.
-        for followed in self.all(topic) {
-            let is_merge_due = followed.warm().map(|applied| followed.is_merge_due(&applied));
-            match is_merge_due {
-                Some(true) => due.push(followed),
-                Some(false) => {}
-                None => cold.push(followed),
-            }
-        }
-        // Requests wait for the partitions that this store leads, so those come before each other load.
-        let maintain_led = || {
-            self.led(catalog).iter().take_while(|_| is_running()).for_each(|shard| shard.maintain());
+        let followed = self.followed(partition);
+        let Some(state) = followed.state.try_lock_for(LOCK_WAIT) else { return partition.follow_soon() };
+        let Some(applied) = followed.caught_up(state) else {
+            return partition.schedule(Work::RebuildOffsets, followed.loading.end());
         };
-        maintain_led();
-        for followed in
-            cold.iter().filter(|followed| followed.partition.leader_epoch().is_none() && is_running())
-        {
-            followed.load_in_background();
-            maintain_led();
+        if let Some(shard) = shard {
+            shard.committing.lock().retain(|_, last| *last >= applied.next);
         }
-        due
+        if let Some(due) = followed.checkpoint_due(&applied, Occasion::Running) {
+            partition.schedule(Work::CheckpointOffsets, due);
+        }
+        if let Some(due) = followed.merge_due(&applied) {
+            partition.schedule(Work::MergeOffsets, due);
+        }
     }
+
+    /// Loads a partition that this store leads.
+    pub(crate) fn load(&self, partition: &Partition) -> Option<Due> {
+        self.shard(partition).ok()?.load()
+    }
+
+    /// Loads a partition before a request needs it. A request does not wait for this, but loads by itself.
+    pub(crate) fn rebuild(&self, partition: &Partition) -> Result<Option<Due>> {
+        let followed = self.followed(partition);
+        if let due @ Due::At(_) = followed.loading.end() {
+            return Ok(Some(due));
+        }
+        followed.loading.after(|| followed.current().map(drop)).map_err(|error| followed.explain(error))?;
+        Ok(None)
+    }
+
+    pub(crate) fn merge(&self, partition: &Partition) -> Option<Due> {
+        self.followed(partition).merge()
+    }
+
+    pub(crate) fn checkpoint(
+        &self,
+        catalog: &Catalog,
+        partition: &Partition,
+        occasion: Occasion,
+    ) -> Result<Option<Due>> {
+        let Some(topic) = catalog.topic(CONSUMER_OFFSETS_TOPIC) else { return Ok(None) };
+        Ok(self.followed(partition).checkpoint(&topic, occasion)?)
+    }
+
+    /// Frees the state of a store that has stopped.
+    pub(crate) fn stop(&self, context: &Context) {
+        self.shards.lock().clear();
+        // The positions of a read-only store are still read.
+        if !matches!(context.check(), Err(StoreError::ReadOnly)) || context.is_closed() {
+            self.followed.lock().clear();
+        }
+    }
+
+    /// Frees the partitions, if their topic was deleted. The caller keeps it from being created again.
+    pub(crate) fn forget_deleted(&self, catalog: &Catalog) {
+        if catalog.topic(CONSUMER_OFFSETS_TOPIC).is_none() {
+            self.shards.lock().clear();
+            self.followed.lock().clear();
+        }
+    }
+
+    // ---- requests ----
 
     /// Returns a committed offset from a store that has stopped. Only the first call for a partition loads it.
     pub(crate) fn committed_after_stop(
@@ -175,7 +163,7 @@ impl Offsets {
         let shard = Arc::new(Shard::new(self.followed(partition)));
         shard.role.leader_epoch.ok_or_else(|| StoreError::NotLeader(name.clone()))?;
         shards.insert(name.partition, Arc::clone(&shard));
-        self.added.notify(1);
+        partition.schedule(Work::LoadOffsets, Due::Now);
         Ok(shard)
     }
 
@@ -186,23 +174,12 @@ impl Offsets {
 
     fn followed(&self, partition: &Partition) -> Arc<Followed> {
         let mut all = self.followed.lock();
+        // A job may still have a partition whose topic was deleted. Its entry would keep the files open.
+        if partition.is_deleted() {
+            return Arc::new(Followed::new(partition));
+        }
         Arc::clone(all.entry(partition.0.serial).or_insert_with(|| Arc::new(Followed::new(partition))))
     }
-}
-
-/// Merges take long for many offsets, so they get a thread of their own. If it cannot start, the next tick tries again.
-fn start_merges<'scope>(
-    scope: &'scope Scope<'scope, '_>,
-    topic: Arc<TopicState>,
-    due: Vec<Arc<Followed>>,
-) -> Option<ScopedJoinHandle<'scope, ()>> {
-    let merge_all = move || {
-        for followed in due.iter().take_while(|followed| followed.context().check().is_ok()) {
-            followed.merge(&topic, Occasion::Periodic);
-        }
-    };
-    let started = thread::Builder::new().name("redrive-merge".to_owned()).spawn_scoped(scope, merge_all);
-    started.inspect_err(|error| tracing::warn!(%error, "cannot start a thread to merge offsets")).ok()
 }
 
 fn partition_count(topic: Option<&TopicState>) -> i32 {

@@ -6,12 +6,15 @@ use std::sync::Arc;
 use parking_lot::MappedMutexGuard;
 
 use super::followed::{Applied, Followed, ReadError};
-use super::pause::Backoff;
 use crate::error::Error;
 use crate::machine::sync::{Mutex, OnceLock};
+use crate::scheduler::Due;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::{Partition, Role};
 use crate::types::{Offset, TopicPartition};
+
+/// The time after which a load that an I/O error has failed is repeated.
+const RETRY_MS: i64 = 10_000;
 
 pub(super) struct Shard {
     pub(super) partition: Partition,
@@ -19,8 +22,8 @@ pub(super) struct Shard {
     followed: Arc<Followed>,
     /// The result of the first load, which a warm follower has done before it was elected.
     loaded: OnceLock<Result<()>>,
-    /// Started if an I/O error failed that load.
-    retry: Backoff,
+    /// The Unix time in ms at which an I/O error failed that load.
+    failed_ms: OnceLock<i64>,
     /// The last offset of each group's recent commits, including all that are not applied yet. Taken after the state.
     pub(super) committing: Mutex<HashMap<String, Offset>>,
 }
@@ -32,7 +35,7 @@ impl Shard {
             role: followed.partition.role(),
             followed,
             loaded: OnceLock::new(),
-            retry: Backoff::default(),
+            failed_ms: OnceLock::new(),
             committing: Mutex::default(),
         }
     }
@@ -43,13 +46,21 @@ impl Shard {
 
     /// Fails once the leadership has ended, or a failed load is due to be repeated. A new shard then replaces this one.
     pub(super) fn check(&self) -> Result<()> {
-        self.followed.context().check_process()?;
-        if self.partition.role() == self.role && self.retry.has_passed(self.followed.context()) != Some(true)
-        {
+        let context = self.followed.context();
+        context.check_process()?;
+        let is_retry_due = self
+            .failed_ms
+            .get()
+            .is_some_and(|failed_ms| context.now_ms().abs_diff(*failed_ms) >= RETRY_MS as u64);
+        if self.partition.role() == self.role && !is_retry_due {
             Ok(())
         } else {
             Err(StoreError::NotLeader(self.name().clone()))
         }
+    }
+
+    pub(super) fn is_loaded(&self) -> bool {
+        matches!(self.loaded.get(), Some(Ok(())))
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -80,34 +91,28 @@ impl Shard {
         applied.map_err(|error| self.followed.explain(error))
     }
 
-    pub(super) fn maintain(&self) {
-        match self.loaded.get() {
-            None => self.load(),
-            Some(Err(_)) => {}
-            Some(Ok(())) => match self.followed.warm() {
-                Some(applied) => self.committing.lock().retain(|_, last| *last >= applied.next),
-                // After the first load, each request also retries by itself, and reports a failure.
-                None => self.followed.load_in_background(),
-            },
+    /// Runs the first load, and returns when it must be repeated. After it, each request loads by itself if necessary.
+    pub(super) fn load(&self) -> Option<Due> {
+        let context = self.followed.context();
+        if self.loaded.get().is_none() {
+            let loaded = self.followed.current().map(drop);
+            match &loaded {
+                Err(ReadError::Log(error)) if error.is_transient() => return Some(context.next_tick()),
+                Err(ReadError::Log(Error::Io { .. })) => _ = self.failed_ms.set(context.now_ms()),
+                _ => {}
+            }
+            let loaded = loaded.map_err(|error| self.followed.explain(error));
+            if let (Err(error), Ok(())) = (&loaded, self.check()) {
+                tracing::error!(%error, "cannot load committed offsets");
+            }
+            self.finish_load(loaded);
         }
-    }
-
-    fn load(&self) {
-        let loaded = self.followed.current().map(drop);
-        match &loaded {
-            Err(ReadError::Log(error)) if error.is_transient() => return,
-            Err(ReadError::Log(Error::Io { .. })) => self.retry.start(self.followed.context()),
-            _ => {}
-        }
-        let loaded = loaded.map_err(|error| self.followed.explain(error));
-        if let (Err(error), Ok(())) = (&loaded, self.check()) {
-            tracing::error!(%error, "cannot load committed offsets");
-        }
-        self.finish_load(loaded);
+        self.failed_ms.get().map(|failed_ms| Due::WallClock(failed_ms.saturating_add(RETRY_MS)))
     }
 
     fn finish_load(&self, result: Result<()>) {
         let _ = self.loaded.set(result);
         self.partition.notify();
+        self.partition.follow_soon();
     }
 }

@@ -12,7 +12,7 @@
 //! | `state` | one table, with all its partitions |
 //! | `skip` | tells which partitions cannot have a key |
 //! | `tombstones` | finds those that compaction must keep |
-//! | `registry` | the tables of a store, and their threads |
+//! | `registry` | the open tables of a store |
 //! | `table`, `snapshot`, `options` | the public types |
 
 mod budget;

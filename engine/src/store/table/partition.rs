@@ -8,7 +8,7 @@ use std::time::Instant;
 use super::budget::Budget;
 use super::options::TableOptions;
 use crate::machine::sync::{ArcSwapOption, AtomicI32, Mutex};
-use crate::replay::{TableCheckpoint, TableSettings, TableSnapshot};
+use crate::replay::{Placement, TableCheckpoint, TableSettings, TableSnapshot};
 use crate::store::error::Result;
 use crate::store::topic::partition::Partition;
 use crate::store::topic::partitioner::partition_for;
@@ -32,14 +32,6 @@ pub(super) struct Version {
     pub(super) rebuilds: u64,
     /// `None` until its keys are checked.
     pub(super) placement: Option<Placement>,
-}
-
-/// Where the default partitioner puts the keys of a partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Placement {
-    pub(super) partition_count: i32,
-    /// Whether it puts all of them into this partition. Lookups of other keys can then skip it.
-    pub(super) is_default: bool,
 }
 
 impl Version {
@@ -74,16 +66,14 @@ pub(super) struct Progress {
     pub(super) scanned_bytes: u64,
     /// The value of `scanned_bytes` up to which a checkpoint would spare the next load.
     pub(super) checkpointed_bytes: u64,
-    /// The value of `scanned_bytes` at the last attempt to write one. After a failure, the log must grow before the next.
-    pub(super) attempted_bytes: u64,
-    /// The time of that attempt. `None` if there was none for this index.
-    pub(super) attempted_at: Option<Instant>,
+    /// When a checkpoint of this index was last read or written.
+    pub(super) checkpointed_at: Option<Instant>,
+    /// The placement in that checkpoint.
+    pub(super) checkpointed_placement: Option<Placement>,
     /// Whether the last catch-up failed. Only a read repeats it, because it may be long and fail again.
     pub(super) has_failed: bool,
-    /// When a merge last failed.
-    pub(super) merge_failed_at: Option<Instant>,
-    /// When a check of the placement last failed.
-    pub(super) check_failed_at: Option<Instant>,
+    /// Whether the last merge failed. Only the job for long merges repeats it, after a backoff.
+    pub(super) has_merge_failed: bool,
     /// Whether the next load must make the smallest index, which a checkpoint and its tail are not.
     pub(super) is_short_of_memory: bool,
     /// Versions that the background frees, so that no reader has to unmap an index or a segment.
@@ -100,7 +90,8 @@ impl Progress {
     /// Notes that a checkpoint would spare all that the latest scan has read, because it has made a new index.
     pub(super) fn start_index(&mut self, snapshot: &TableSnapshot) {
         self.checkpointed_bytes = self.scanned_bytes - snapshot.scanned_bytes();
-        self.attempted_at = snapshot.checkpoint().is_used.then(Instant::now);
+        self.checkpointed_at = snapshot.checkpoint().is_used.then(Instant::now);
+        self.checkpointed_placement = snapshot.checkpointed_placement();
     }
 }
 
@@ -183,16 +174,22 @@ impl TablePartition {
         let mut version =
             Version { number: self.number(), snapshot, loads: progress.loads, rebuilds: 0, placement: None };
         let count = self.partition_count.load(Ordering::Relaxed);
-        // After a checkpoint, this would read the batches that the load has skipped.
-        if count > 1
-            && version.snapshot.entries() <= READER_ENTRIES_MAX.get()
-            && !version.snapshot.checkpoint().is_used
-        {
-            version.placement = Some(version.placement_from(Offset(0), count)?);
-        }
+        let checkpoint = version.snapshot.checkpoint();
+        version.placement = match version.snapshot.checkpointed_placement() {
+            _ if count == 1 => None,
+            Some(known) if known.partition_count == count && known.is_default => {
+                Some(version.placement_from(checkpoint.end_offset, count)?)
+            }
+            Some(known) if known.partition_count == count => Some(known),
+            // A check would read the batches that the load has skipped, or keep the reader waiting.
+            _ if checkpoint.is_used || version.snapshot.entries() > READER_ENTRIES_MAX.get() => None,
+            _ => Some(version.placement_from(Offset(0), count)?),
+        };
         let version = self.publish(progress, version, scanned_bytes)?;
         progress.start_index(&version.snapshot);
         progress.is_short_of_memory = false;
+        // The new index may need long work.
+        self.partition.follow_soon();
         Ok(version)
     }
 
@@ -219,9 +216,13 @@ impl TablePartition {
 
     /// Frees the index at once, so that the next load does not need the memory for two.
     pub(super) fn unload(&self, progress: &mut Progress) {
-        self.version.store(None);
+        let was_loaded = self.version.swap(None).is_some();
         progress.retained.clear();
         self.budget.release(&mut progress.memory_bytes);
+        if was_loaded {
+            // The background loads it again.
+            self.partition.follow_soon();
+        }
     }
 
     /// Frees the index if a new load could need less memory than it does, or than catching it up would.

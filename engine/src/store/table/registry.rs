@@ -1,34 +1,23 @@
-//! The tables of a store, and the threads that maintain them.
-//!
-//! One thread does the short work, so that layers do not pile up while the other rebuilds a large index.
+//! The open tables of a store.
 
-use std::sync::atomic::Ordering;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use super::options::TableOptions;
 use super::state::TableState;
 use super::tombstones::kept_tombstones;
-use super::upkeep::Occasion;
 use crate::log::{KeptTombstones, Log};
-use crate::machine::sync::{AtomicBool, Event, Mutex};
+use crate::machine::sync::Mutex;
+use crate::scheduler::{Due, Occasion};
 use crate::store::context::Context;
 use crate::store::error::Result;
-use crate::store::task::{block_for, block_on, until};
+use crate::store::job::Work;
 use crate::store::topic::catalog::{Catalog, TopicState, is_internal};
+use crate::store::topic::partition::Partition;
 
-/// The longest time for which a table that is not read falls behind its log.
-const INTERVAL_MS_MAX: i64 = 100;
-
+/// The tables by the name of their topic.
 #[derive(Default)]
-pub(crate) struct Tables {
-    open: Mutex<Vec<Weak<TableState>>>,
-    /// How many of the threads were started, which the first table does.
-    pub(super) threads: Mutex<usize>,
-    /// Set after each round of short work.
-    has_followed: AtomicBool,
-    followed: Event,
-}
+pub(crate) struct Tables(Mutex<BTreeMap<String, Vec<Weak<TableState>>>>);
 
 impl Tables {
     /// Returns the topic's table with these options, or a new one that has loaded nothing yet.
@@ -38,7 +27,8 @@ impl Tables {
         topic: &Arc<TopicState>,
         options: TableOptions,
     ) -> Arc<TableState> {
-        let mut open = self.open.lock();
+        let mut all = self.0.lock();
+        let open = all.entry(topic.name.clone()).or_default();
         open.retain(|table| table.strong_count() > 0);
         let tables = Vec::from_iter(open.iter().filter_map(Weak::upgrade));
         let known = tables.iter().find(|table| Arc::ptr_eq(&table.topic, topic) && table.options == options);
@@ -48,30 +38,25 @@ impl Tables {
             table
         });
         // Released before `tables`, which may by now have the last reference to one, and then frees its indexes.
-        drop(open);
+        drop(all);
         table
     }
 
-    /// Does the short work until the store stops.
-    pub(super) fn follow(&self, context: &Context) {
-        let interval_ms = context.settings.checkpoint_interval_ms.clamp(1, INTERVAL_MS_MAX);
-        while block_for(context.stopped.wait(), Duration::from_millis(interval_ms.unsigned_abs())).is_none() {
-            self.all().for_each(|table| table.follow());
-            self.has_followed.store(true, Ordering::Release);
-            self.followed.notify(1);
-        }
-        self.followed.notify(1);
+    /// Does the short work on a partition, and schedules the long work that is due.
+    pub(crate) fn follow(&self, partition: &Partition) {
+        self.named(&partition.topic_partition().topic).for_each(|table| table.follow(partition));
     }
 
-    /// Does the long work until the store stops. It starts after the short work, which has then released its layers.
-    pub(super) fn maintain(&self, context: &Context) {
-        let next_round = || match context.check() {
-            Ok(()) => self.has_followed.swap(false, Ordering::AcqRel).then_some(true),
-            Err(_) => Some(false),
-        };
-        while block_on(until(&self.followed, next_round)) {
-            self.all().for_each(|table| table.maintain());
+    /// Does one kind of long work on a partition of each table, and returns when it is next due.
+    pub(crate) fn work(&self, work: Work, partition: &Partition, occasion: Occasion) -> Result<Option<Due>> {
+        let mut result = Ok(());
+        for table in self.named(&partition.topic_partition().topic) {
+            match table.work(work, partition, occasion) {
+                Ok(Some(due)) => partition.schedule(work, due),
+                done => result = result.and(done.map(drop)),
+            }
         }
+        result.map(|()| None)
     }
 
     /// Returns the function for the cleaner to call before each pass.
@@ -101,28 +86,35 @@ impl Tables {
     /// Frees the tables of a topic that was deleted.
     pub(crate) fn release(&self, topic: &Arc<TopicState>) {
         self.of_topic(topic).for_each(|table| table.release());
+        self.0.lock().remove(&topic.name);
     }
 
-    /// Frees all tables of a store that has stopped, after checkpointing them if it is healthy.
-    pub(crate) fn close(&self, catalog: &Catalog, is_healthy: bool) -> Result<()> {
-        let mut result = Ok(());
-        for table in self.all() {
-            result = result.and(table.checkpoint(Occasion::Last, || is_healthy));
-            table.release();
-        }
-        // Waits for the checkpoints that callers' threads began before the store stopped.
+    /// Frees all tables of a store that has stopped, after checkpointing them if it `may_write`.
+    pub(crate) fn close(&self, catalog: &Catalog, may_write: bool) {
         let topics = Vec::from_iter(catalog.topics.read().values().cloned());
-        topics.iter().for_each(|topic| drop(topic.table_files.lock()));
-        result
+        for topic in topics {
+            let tables = Vec::from_iter(self.of_topic(&topic));
+            if may_write && !tables.is_empty() {
+                for partition in topic.partitions.read().clone().values() {
+                    catalog
+                        .context
+                        .scheduler
+                        .run_here(&partition.job(Work::CheckpointTables), Occasion::Closing);
+                }
+            }
+            tables.iter().for_each(|table| table.release());
+            // Waits for a checkpoint that a caller's thread began before the store stopped.
+            drop(topic.table_files.lock());
+        }
     }
 
     fn of_topic(&self, topic: &Arc<TopicState>) -> impl Iterator<Item = Arc<TableState>> {
-        self.all().filter(move |table| Arc::ptr_eq(&table.topic, topic))
+        self.named(&topic.name).filter(move |table| Arc::ptr_eq(&table.topic, topic))
     }
 
     /// Takes each table only when it is reached, so that the others can be freed during its work.
-    fn all(&self) -> impl Iterator<Item = Arc<TableState>> {
-        let open = self.open.lock().clone();
+    fn named(&self, topic: &str) -> impl Iterator<Item = Arc<TableState>> + use<> {
+        let open = self.0.lock().get(topic).cloned().unwrap_or_default();
         open.into_iter().filter_map(|table| table.upgrade())
     }
 }

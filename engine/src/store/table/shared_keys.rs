@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
-use super::partition::{Placement, Version};
-use crate::replay::TableRecord;
+use super::partition::Version;
+use crate::replay::{Placement, TableRecord};
 use crate::store::error::Result;
 use crate::store::topic::additions::Additions;
 use crate::store::topic::partitioner::partition_for;

@@ -3,15 +3,16 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-use super::partition::{Placement, TablePartition, Version};
+use super::partition::{TablePartition, Version};
 use crate::log::{Log, OffsetsWatch};
 use crate::machine::sync::{AtomicU64, Mutex};
+use crate::replay::Placement;
 use crate::store::topic::partitioner::partition_for;
 
 /// How far the keys of one partition are known to belong there, for one partition count.
 pub(super) struct Skip {
     offsets: OffsetsWatch,
-    /// A stamp of the offsets at which all visible keys did.
+    /// The log's offsets stamp when every visible key was last found in its default partition.
     stamp: AtomicU64,
     /// A version, and the byte position up to which the keys after it do.
     checked: Mutex<(Weak<Version>, u64)>,

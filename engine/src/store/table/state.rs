@@ -11,12 +11,14 @@ use super::options::TableOptions;
 use super::partition::{TablePartition, Version};
 use super::shared_keys::{HiddenKeys, Ranking, SharedKeys};
 use super::skip::Skip;
-use super::upkeep::Occasion;
 use crate::machine::sync::{ArcSwap, AtomicUsize, Mutex};
 use crate::replay::TableSnapshot;
+use crate::scheduler::{Due, Occasion};
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
+use crate::store::job::Work;
 use crate::store::topic::catalog::TopicState;
+use crate::store::topic::partition::Partition;
 use crate::store::topic::partitioner::partition_for;
 use crate::types::TopicPartition;
 
@@ -119,6 +121,8 @@ impl TableState {
             skips.push(Skip::new(partition.log()));
             if let Some(known) = known.get(number) {
                 known.partition_count.store(count as i32, Ordering::Relaxed);
+                // The placement of its keys must be checked again.
+                partition.follow_soon();
                 list.push(Arc::clone(known));
             } else {
                 additions = additions.with([&partition])?;
@@ -226,24 +230,32 @@ impl TableState {
         })
     }
 
-    /// The short background work.
-    pub(super) fn follow(&self) {
+    /// The short background work on a partition.
+    pub(super) fn follow(&self, partition: &Partition) {
         let Ok(partitions) = self.partitions() else { return };
-        partitions.list.iter().take_while(|_| self.context.check().is_ok()).for_each(|one| one.follow());
+        if let Some(own) = partitions.get(partition.topic_partition().partition).cloned() {
+            drop(partitions);
+            own.follow();
+        }
     }
 
-    /// The long background work.
-    pub(super) fn maintain(&self) {
-        let is_running = || self.context.check().is_ok();
-        for partition in self.partitions.load_full().list.iter().take_while(|_| is_running()) {
-            if partition.is_being_indexed() {
-                continue;
+    /// Does long background work on a partition, and returns when it is next due.
+    pub(super) fn work(&self, work: Work, partition: &Partition, occasion: Occasion) -> Result<Option<Due>> {
+        let Some(own) = self.partitions.load().get(partition.topic_partition().partition).cloned() else {
+            return Ok(None);
+        };
+        if occasion == Occasion::Running && own.is_being_indexed() {
+            return Ok(Some(self.context.next_tick()));
+        }
+        match work {
+            Work::RebuildTables => own.rebuild_or_load(),
+            Work::MergeTables => own.merge_due_layers().map(|()| None),
+            Work::CheckPlacement => own.check_placement().map(|()| None),
+            Work::CheckpointTables => {
+                let may_write = || occasion == Occasion::Closing || self.context.check().is_ok();
+                self.checkpoint_one(&own, occasion, may_write)
             }
-            partition.maintain();
-            // Not a failure of the store, which would then close without its own checkpoints.
-            if let Err(error) = self.checkpoint_one(partition, Occasion::Periodic, is_running) {
-                tracing::warn!(topic = self.topic.name, %error, "cannot checkpoint a table");
-            }
+            _ => unreachable!("{work:?} is no work of a table"),
         }
     }
 
@@ -259,7 +271,7 @@ impl TableState {
     pub(super) fn checkpoint(&self, occasion: Occasion, may_write: impl Fn() -> bool) -> Result<()> {
         let mut result = Ok(());
         for partition in &self.partitions.load_full().list {
-            result = result.and(self.checkpoint_one(partition, occasion, &may_write));
+            result = result.and(self.checkpoint_one(partition, occasion, &may_write).map(drop));
         }
         result
     }
@@ -269,11 +281,11 @@ impl TableState {
         partition: &TablePartition,
         occasion: Occasion,
         may_write: impl Fn() -> bool,
-    ) -> Result<()> {
+    ) -> Result<Option<Due>> {
         // Until this is released, no deletion can move the directory, and no close can unlock it.
         let _files = self.topic.table_files.lock();
         let exists = self.topic.partitions_len.load(Ordering::Acquire) > 0;
-        if exists && may_write() { partition.checkpoint(occasion) } else { Ok(()) }
+        if exists && may_write() { partition.checkpoint(occasion) } else { Ok(None) }
     }
 
     /// Frees the indexes and the segments that they pin, once the topic is deleted or the store is closed.
@@ -318,7 +330,7 @@ impl Drop for Handle {
             return;
         }
         let may_write = || self.context.check().is_ok() && !std::thread::panicking();
-        if let Err(error) = self.checkpoint(Occasion::Last, may_write) {
+        if let Err(error) = self.checkpoint(Occasion::Closing, may_write) {
             tracing::warn!(topic = self.topic.name, %error, "cannot checkpoint a table; its next load will be slower");
         }
     }

@@ -4,14 +4,12 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::options::TableOptions;
-use super::registry::Tables;
 use super::shared_keys::Newest;
 use super::snapshot::{PartitionSnapshot, TableIter, to_record};
 use super::state::{Handle, Partitions};
-use super::upkeep::Occasion;
 use crate::io::Region;
 use crate::replay::TableRecord;
-use crate::store::context::Context;
+use crate::scheduler::Occasion;
 use crate::store::engine::SharedEngine;
 use crate::store::error::Result;
 use crate::store::topic::Topic;
@@ -117,15 +115,6 @@ impl Topic {
         let engine = Arc::clone(&self.engine);
         let state = engine.tables.open(engine.context(), &self.state, options);
         state.versions()?;
-        let mut started = engine.tables.threads.lock();
-        let threads = [("tables", Tables::follow as fn(&Tables, &Context)), ("index", Tables::maintain)];
-        // The logs of a store that has stopped no longer change.
-        while let Some(&(name, run)) = threads.get(*started).filter(|_| engine.context().check().is_ok()) {
-            let tables = Arc::clone(&engine.tables);
-            engine.spawn(name, move |requests| run(&tables, &requests.catalog.context))?;
-            *started += 1;
-        }
-        drop(started);
         Ok(Table { state: Handle::new(state), engine })
     }
 }

@@ -10,42 +10,67 @@ use std::time::{Duration, Instant};
 use super::budget::is_out_of_memory;
 use super::partition::{Progress, TablePartition, Version};
 use crate::replay::{Merge, Rebuilt, TableSnapshot};
+use crate::scheduler::{Discount, Due, Occasion, Payoff};
 use crate::store::error::Result;
+use crate::store::job::Work;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// The most entries of a merge that may delay following the logs.
 const SHORT_MERGE_ENTRIES_MAX: Threshold<usize> = Threshold::new(1 << 18, &[0, 10]);
-/// The pause after work that has failed, and may be long and fail again.
-const RETRY_DELAY: Threshold<Duration> =
-    Threshold::new(Duration::from_secs(10), &[Duration::from_millis(50)]);
 /// A checkpoint is about as large as the index. One is due when the log has grown by this many times that size.
 const CHECKPOINT_GROWTH: Threshold<u64> = Threshold::new(16, &[0]);
 /// The growth that is enough once the last checkpoint is [`LATE_CHECKPOINT_MS`] old.
 const LATE_CHECKPOINT_GROWTH: u64 = 2;
 const LATE_CHECKPOINT_MS: i64 = 10_000;
 
-/// Which checkpoints are worth their writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Occasion {
-    Periodic,
-    /// The table or its store is being closed.
-    Last,
-    Requested,
-}
-
 impl TablePartition {
-    /// The short work: catches up, merges small layers, and frees the versions that are no longer read.
+    /// The short work: catches up, merges small layers, and schedules the long work that is due.
     pub(super) fn follow(&self) {
         // Its holder is catching up, and may be loading the whole partition.
-        let Some(mut progress) = self.progress.try_lock_for(Duration::from_millis(5)) else { return };
-        let version = self.catch_up_if_loaded(&mut progress);
-        version.iter().for_each(|version| progress.retain(version));
-        let unused = Vec::from_iter(progress.retained.extract_if(.., |old| Arc::strong_count(old) == 1));
+        let Some(mut progress) = self.progress.try_lock_for(Duration::from_millis(5)) else {
+            return self.partition.follow_soon();
+        };
+        let latest = self.catch_up_if_loaded(&mut progress);
+        let is_outdated =
+            |old: &mut Arc<Version>| !latest.as_ref().is_some_and(|latest| Arc::ptr_eq(latest, old));
+        let outdated = Vec::from_iter(progress.retained.extract_if(.., is_outdated));
+        if let Some(latest) = latest {
+            progress.retain(&latest);
+        }
+        let may_merge = !progress.has_merge_failed;
         drop(progress);
-        drop(unused);
-        // After a failure the merge stays due, and `maintain` deals with its error.
-        let _ = self.merge(|snapshot| snapshot.claim_due_layers(SHORT_MERGE_ENTRIES_MAX.get()));
+        for old in outdated.into_iter().filter(|old| Arc::strong_count(old) > 1) {
+            self.partition.0.context.free_later(old);
+        }
+        if may_merge {
+            // After a failure the merge stays due, and the long work deals with its error.
+            let _ = self.merge(|snapshot| snapshot.claim_due_layers(SHORT_MERGE_ENTRIES_MAX.get()));
+        }
+        self.schedule_long_work();
+    }
+
+    fn schedule_long_work(&self) {
+        let Some(progress) = self.progress.try_lock_for(Duration::from_millis(5)) else {
+            return self.partition.follow_soon();
+        };
+        if progress.has_failed {
+            return;
+        }
+        let Some(version) = self.version.load_full() else {
+            return self.partition.schedule(Work::RebuildTables, Due::Now);
+        };
+        let is_due = [
+            (Work::RebuildTables, is_rebuild_due(&version.snapshot)),
+            (Work::MergeTables, version.snapshot.claim_due_layers(usize::MAX).is_some()),
+            (Work::CheckPlacement, self.lacks_placement(&version)),
+        ];
+        for (work, _) in is_due.into_iter().filter(|(_, is_due)| *is_due) {
+            self.partition.schedule(work, Due::Now);
+        }
+        if let Some(due) = self.checkpoint_due(&progress, &version, Occasion::Running) {
+            self.partition.schedule(Work::CheckpointTables, due);
+        }
     }
 
     /// Whether another thread is loading, rebuilding or checkpointing it. Waiting for that would hold up all other tables.
@@ -53,35 +78,32 @@ impl TablePartition {
         self.maintaining.is_locked() || self.version.load().is_none() && self.progress.is_locked()
     }
 
-    /// The long work, except for checkpoints.
-    pub(super) fn maintain(&self) {
+    /// Replaces an index that has old segments, or loads a partition that has none. Returns when to try again.
+    pub(super) fn rebuild_or_load(&self) -> Result<Option<Due>> {
         // A pass replaces one group of segments after another, and one rebuild after it is enough.
-        if !self.partition.log().compaction.is_running() {
-            self.rebuild_if(|snapshot| {
-                let live_offsets = snapshot.offset().0.abs_diff(snapshot.log_start_offset().0);
-                snapshot.has_old_segments() || snapshot.deleted_offsets() > live_offsets
-            });
+        let is_compacting = self.partition.log().compaction.is_running();
+        if !is_compacting {
+            self.rebuild_if(is_rebuild_due);
         }
-        let merged = self.merge(|snapshot| snapshot.claim_due_layers(usize::MAX));
-        let partition = self.partition.topic_partition();
-        match merged {
-            Ok(_) => {}
-            Err(error) if is_out_of_memory(&error) => self.unload_unless_smallest(),
-            Err(error) => {
-                tracing::warn!(%partition, %error, "cannot merge a table's layers; lookups may get slower");
-                self.progress.lock().merge_failed_at = Some(Instant::now());
+        if self.version.load().is_none() {
+            let mut progress = self.progress.lock();
+            if !progress.has_failed {
+                self.catch_up(&mut progress)?;
             }
         }
-        if let Err(error) = self.check_placement() {
-            tracing::warn!(%partition, %error, "cannot check a table's keys; lookups will not skip this partition");
-            self.progress.lock().check_failed_at = Some(Instant::now());
-        }
-        if self.version.load().is_none()
-            && let Some(mut progress) = self.progress.try_lock().filter(|progress| !progress.has_failed)
-            && let Err(error) = self.catch_up(&mut progress)
-        {
-            tracing::warn!(%partition, %error, "cannot load a table; its next read will try again");
-        }
+        Ok(is_compacting.then(|| self.partition.0.context.next_tick()))
+    }
+
+    pub(super) fn merge_due_layers(&self) -> Result<()> {
+        let merged = match self.merge(|snapshot| snapshot.claim_due_layers(usize::MAX)) {
+            Err(error) if is_out_of_memory(&error) => {
+                self.unload_unless_smallest();
+                Ok(())
+            }
+            merged => merged.map(drop),
+        };
+        self.progress.lock().has_merge_failed = merged.is_err();
+        merged
     }
 
     /// Returns the current version, unless that takes a load or has failed. A failed partition releases its replaced segments.
@@ -108,18 +130,15 @@ impl TablePartition {
         None
     }
 
-    /// The latest version, unless the work that wants it has failed recently.
-    fn version_to_maintain(&self, progress: &Progress, failed_at: Option<Instant>) -> Option<Arc<Version>> {
-        let is_paused = failed_at.is_some_and(|time| time.elapsed() < RETRY_DELAY.get());
-        self.version.load_full().filter(|_| !is_paused && !progress.has_failed)
+    /// The latest version, unless it could not follow the log.
+    fn version_to_maintain(&self, progress: &Progress) -> Option<Arc<Version>> {
+        self.version.load_full().filter(|_| !progress.has_failed)
     }
 
-    /// Merges the layers that `claim` chooses, if any, and returns the snapshot that it chose from with the new layer.
-    fn merge(&self, claim: impl FnOnce(&TableSnapshot) -> Option<Merge>) -> Result<Option<TableSnapshot>> {
+    /// Merges the layers that `claim` chooses, if any, and returns the version that it chose from with the new layer.
+    fn merge(&self, claim: impl FnOnce(&TableSnapshot) -> Option<Merge>) -> Result<Option<Version>> {
         let progress = self.progress.lock();
-        let Some(first) = self.version_to_maintain(&progress, progress.merge_failed_at) else {
-            return Ok(None);
-        };
+        let Some(first) = self.version_to_maintain(&progress) else { return Ok(None) };
         let Some(merge) = claim(&first.snapshot) else { return Ok(None) };
         drop(progress);
         let merged = merge.run(self.budget.free())?;
@@ -128,11 +147,23 @@ impl TablePartition {
         if let Some(latest) = self.version.load_full()
             && let Some(snapshot) = latest.snapshot.with_merged(&merged)
         {
-            progress.retain(&latest);
-            self.publish(&mut progress, Version { snapshot, ..*latest }, 0)?;
+            self.replace(&mut progress, &latest, Version { snapshot, ..*latest }, 0)?;
             tracing::debug!(partition = %self.partition.topic_partition(), "merged layers of a table");
         }
-        Ok(first.snapshot.with_merged(&merged))
+        Ok(first.snapshot.with_merged(&merged).map(|snapshot| Version { snapshot, ..*first }))
+    }
+
+    /// Publishes the result of background work. Following the log then frees the `old` version, and finds what else is due.
+    fn replace(
+        &self,
+        progress: &mut Progress,
+        old: &Arc<Version>,
+        new: Version,
+        scanned_bytes: u64,
+    ) -> Result<Arc<Version>> {
+        progress.retain(old);
+        self.partition.follow_soon();
+        self.publish(progress, new, scanned_bytes)
     }
 
     /// Catches up, and replaces the index if `is_due` holds for it. After a failure, the partition is left unloaded.
@@ -164,24 +195,22 @@ impl TablePartition {
         // The keys that belong elsewhere may be gone.
         let placement = latest.placement.filter(|placement| placement.is_default);
         let version = Version { snapshot, rebuilds: latest.rebuilds + 1, placement, ..*latest };
-        progress.retain(&latest);
-        let version = self.publish(&mut progress, version, scanned_bytes)?;
+        let version = self.replace(&mut progress, &latest, version, scanned_bytes)?;
         progress.start_index(&version.snapshot);
         tracing::debug!(partition = %self.partition.topic_partition(), "rebuilt the index of a table");
         Ok(())
     }
 
-    /// Finds the [placement](Version::placement) of the keys, after a load or after partitions were added.
-    fn check_placement(&self) -> Result<()> {
+    fn lacks_placement(&self, version: &Version) -> bool {
         let count = self.partition_count.load(Ordering::Relaxed);
-        let progress = self.progress.lock();
-        let Some(first) = self.version_to_maintain(&progress, progress.check_failed_at) else {
-            return Ok(());
-        };
-        drop(progress);
-        if count == 1 || first.placement.is_some_and(|placement| placement.partition_count == count) {
-            return Ok(());
-        }
+        count > 1 && version.placement.is_none_or(|placement| placement.partition_count != count)
+    }
+
+    /// Finds the [placement](Version::placement) of the keys, after a load or after partitions were added.
+    pub(super) fn check_placement(&self) -> Result<()> {
+        let count = self.partition_count.load(Ordering::Relaxed);
+        let first = self.version_to_maintain(&self.progress.lock());
+        let Some(first) = first.filter(|first| self.lacks_placement(first)) else { return Ok(()) };
         let mut placement = first.placement_from(Offset(0), count)?;
 
         let mut progress = self.progress.lock();
@@ -191,68 +220,80 @@ impl TablePartition {
         if placement.is_default {
             placement = latest.placement_from(first.snapshot.offset(), count)?;
         }
-        self.publish(&mut progress, Version { placement: Some(placement), ..Version::clone(&latest) }, 0)
-            .map(drop)
+        let version = Version { placement: Some(placement), ..Version::clone(&latest) };
+        self.replace(&mut progress, &latest, version, 0).map(drop)
     }
 
-    /// Catches up, and writes a checkpoint if that spares the next load enough. The caller keeps the directory in place.
-    pub(super) fn checkpoint(&self, occasion: Occasion) -> Result<()> {
-        let Some(file) = &self.settings.checkpoint else { return Ok(()) };
+    /// Catches up, and writes a checkpoint if that saves the next load enough. Otherwise returns when it will. The caller
+    /// keeps the directory in place.
+    pub(super) fn checkpoint(&self, occasion: Occasion) -> Result<Option<Due>> {
+        let Some(file) = &self.settings.checkpoint else { return Ok(None) };
         if occasion == Occasion::Requested {
             self.rebuild_if(TableSnapshot::has_old_segments);
             self.catch_up(&mut self.progress.lock())?;
-        } else if occasion == Occasion::Last && self.partition.log().size() >= self.checkpoint_bytes_min() {
+        } else if occasion == Occasion::Closing && self.partition.log().size() >= self.checkpoint_bytes_min()
+        {
             self.rebuild_if(TableSnapshot::has_old_segments);
         }
         let _maintaining = self.maintaining.lock();
         let mut progress = self.progress.lock();
-        // A load here would cost as much as the load that it is to spare.
-        let Some(version) = self.catch_up_if_loaded(&mut progress) else { return Ok(()) };
-        if version.snapshot.has_old_segments() || !self.is_checkpoint_due(&progress, &version, occasion) {
-            return Ok(());
+        // Do not load a table only to checkpoint it.
+        let Some(version) = self.catch_up_if_loaded(&mut progress) else { return Ok(None) };
+        match self.checkpoint_due(&progress, &version, occasion) {
+            Some(Due::Now) => {}
+            later => return Ok(later),
         }
         let scanned_bytes = progress.scanned_bytes;
-        progress.attempted_bytes = scanned_bytes;
-        progress.attempted_at = Some(Instant::now());
         drop(progress);
 
         // The file has one layer, and lookups gain from that merge too. If it fails, writing merges outside the budget.
         let merged = self.merge(TableSnapshot::claim_all_layers).ok().flatten();
         // With old segments, its batches and the log's aborted transactions might not belong together.
-        let snapshot =
-            merged.as_ref().filter(|merged| !merged.has_old_segments()).unwrap_or(&version.snapshot);
+        let written =
+            merged.as_ref().filter(|merged| !merged.snapshot.has_old_segments()).unwrap_or(&version);
         if !self.partition.0.context.options.durability.is_synced() {
             // Otherwise a power loss could keep the checkpoint, and take the records that it points to.
             self.partition.watch(self.partition.log().sync())?;
         }
-        if let Err(error) = snapshot.write_checkpoint(file) {
-            // On a full disk, the partial file would take the space that writers still had.
-            let _ = file.storage.remove_file(&file.path.with_extension("tmp"));
-            return Err(error.into());
-        }
+        written.snapshot.write_checkpoint_with(file, written.placement)?;
         let mut progress = self.progress.lock();
         progress.checkpointed_bytes = progress.checkpointed_bytes.max(scanned_bytes);
-        Ok(())
+        progress.checkpointed_at = Some(Instant::now());
+        progress.checkpointed_placement = written.placement;
+        Ok(None)
     }
 
     fn checkpoint_bytes_min(&self) -> u64 {
         self.partition.0.context.settings.standby.checkpoint_bytes_min.max(1)
     }
 
-    fn is_checkpoint_due(&self, progress: &Progress, version: &Version, occasion: Occasion) -> bool {
-        let settings = &self.partition.0.context.settings;
-        let bytes_min = self.checkpoint_bytes_min();
-        let spared_bytes = progress.scanned_bytes - progress.checkpointed_bytes;
-        match (occasion, progress.attempted_at) {
-            (Occasion::Requested, _) => spared_bytes > 0,
-            (Occasion::Last, _) | (Occasion::Periodic, None) => spared_bytes >= bytes_min,
-            (Occasion::Periodic, Some(attempted_at)) => {
-                let late_ms = settings.checkpoint_interval_ms.clamp(0, LATE_CHECKPOINT_MS);
-                let is_late = attempted_at.elapsed() >= Duration::from_millis(late_ms.unsigned_abs());
-                let growth = if is_late { LATE_CHECKPOINT_GROWTH } else { CHECKPOINT_GROWTH.get() };
-                let grown_bytes = spared_bytes.min(progress.scanned_bytes - progress.attempted_bytes);
-                grown_bytes >= bytes_min.max(growth * version.snapshot.memory_bytes())
-            }
+    fn checkpoint_due(&self, progress: &Progress, version: &Version, occasion: Occasion) -> Option<Due> {
+        if self.settings.checkpoint.is_none() || version.snapshot.has_old_segments() {
+            return None;
         }
+        self.payoff(progress, version).due(occasion, self.checkpoint_bytes_min())
     }
+
+    fn payoff(&self, progress: &Progress, version: &Version) -> Payoff {
+        let saved_bytes = progress.scanned_bytes - progress.checkpointed_bytes;
+        let Some(checkpointed_at) = progress.checkpointed_at else {
+            return Payoff { saved_bytes, cost_bytes: 0, discount: None };
+        };
+        let stored_count = progress.checkpointed_placement.map(|placement| placement.partition_count);
+        if version.placement.is_some_and(|placement| Some(placement.partition_count) != stored_count) {
+            // Without the placement, the next start would read every key again.
+            return Payoff { saved_bytes: self.partition.log().size(), cost_bytes: 0, discount: None };
+        }
+        let index_bytes = version.snapshot.memory_bytes();
+        let late_ms = self.partition.0.context.settings.checkpoint_interval_ms.clamp(0, LATE_CHECKPOINT_MS);
+        let late_at = checkpointed_at + Duration::from_millis(late_ms.unsigned_abs());
+        let from = if Instant::now() >= late_at { Due::Now } else { Due::At(late_at) };
+        let discount = Some(Discount { cost_bytes: LATE_CHECKPOINT_GROWTH * index_bytes, from });
+        Payoff { saved_bytes, cost_bytes: CHECKPOINT_GROWTH.get() * index_bytes, discount }
+    }
+}
+
+fn is_rebuild_due(snapshot: &TableSnapshot) -> bool {
+    let live_offsets = snapshot.offset().0.abs_diff(snapshot.log_start_offset().0);
+    snapshot.has_old_segments() || snapshot.deleted_offsets() > live_offsets
 }

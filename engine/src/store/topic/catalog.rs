@@ -19,11 +19,13 @@ use crate::log_dir::files::Uuid;
 use crate::log_dir::files::change_file::{self, Action, Change};
 use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex, RwLock};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::scheduler::Due;
 use crate::store::commit::gate::CommitGate;
 use crate::store::config::TopicConfig;
 use crate::store::config::file::ConfigFile;
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
+use crate::store::job::{Job, Work};
 use crate::store::recovery::reserve;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
@@ -271,6 +273,10 @@ impl Catalog {
                 .map_err(|error| StoreError::InvalidConfig(error.to_string()))?;
         }
         directory.fill_reserve(context);
+        // The caller may have taken over the last topic of a broker.
+        if directory.root.next_removal_ms().is_some() {
+            context.scheduler.schedule(&Job::RemoveTopics, Due::Now);
+        }
         self.publish(name, config, logs, &directory.syncer)
     }
 
@@ -309,6 +315,9 @@ impl Catalog {
             }
             log.set_durability(self.context.options.durability, Some(Arc::clone(syncer)))?;
             log.set_transaction_verification(true);
+            if let Some(count) = self.context.options.active_producers_min {
+                log.set_active_producers_min(count);
+            }
             // Only for a replicated store in a synced mode: a journal combines writes itself.
             log.set_write_coalescing(true);
             if self.context.options.is_replicated && !self.context.options.durability.is_synced() {
@@ -333,6 +342,13 @@ impl Catalog {
         }
         *topic.config.write() = config;
         self.topics.write().insert(name.to_owned(), Arc::clone(&topic));
+        // Only now can jobs find the partitions. New settings may also make work due.
+        for partition in topic.partitions.read().values() {
+            partition.follow_soon();
+            if name == CONSUMER_OFFSETS_TOPIC && partition.leader_epoch().is_some() {
+                partition.schedule(Work::LoadOffsets, Due::Now);
+            }
+        }
         Ok(topic)
     }
 
@@ -369,6 +385,7 @@ impl Catalog {
         directory.has_deleted = true;
 
         let names = self.withdraw(topic);
+        context.scheduler.forget(|job| job.is_of_topic(name));
         // Freeing large files is slow, and a replica's caller also has a replication log to apply.
         let frees_now = !context.options.is_replicated;
         reserve::retry(storage, root.path(), || Ok(root.delete_all(&names, frees_now, context.now_ms())?))?;
@@ -381,6 +398,13 @@ impl Catalog {
             reserve::retry(storage, root.path(), || Ok(root.checkpoint()?))?;
         }
         directory.fill_reserve(context);
+        if let Some(due_ms) = root.next_removal_ms() {
+            context.scheduler.schedule(&Job::RemoveTopics, Due::WallClock(due_ms));
+        }
+        context.scheduler.schedule(
+            &Job::CheckpointDirectory,
+            context.after_opening(context.settings.checkpoint_interval_ms),
+        );
         Ok(())
     }
 

@@ -46,6 +46,8 @@ impl Store {
         let _changing = catalog.changing.lock();
         let topic = catalog.delete(name)?;
         self.0.tables.release(&topic);
+        self.0.cleaner.prune();
+        self.0.requests.offsets.forget_deleted(catalog);
         // A replica's commits wait for its caller.
         if !catalog.context.options.is_replicated {
             block_on(topic.position_commits.drained());

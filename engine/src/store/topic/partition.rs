@@ -16,8 +16,10 @@ use crate::log::{
 use crate::machine::sync::{ArcSwap, AtomicI64, AtomicUsize, Event, Mutex};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::producer_state::{Isolation, VerificationGuard};
-use crate::store::context::Context;
+use crate::scheduler::Due;
+use crate::store::context::{Context, next_tick};
 use crate::store::error::{Result, StoreError};
+use crate::store::job::{Job, Work};
 use crate::store::offsets::user_records;
 use crate::store::task::{BoxFuture, until};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -35,6 +37,10 @@ pub(crate) struct Replica {
     /// Unique in the store, unlike the name, which a later topic can have too. Commits order their writes by it.
     pub(crate) serial: usize,
     log: Arc<Log>,
+    /// The partition in the names of its jobs.
+    name: Arc<TopicPartition>,
+    /// The log end offset when the store opened or created the log.
+    opened_at: Offset,
     pub(crate) clock: Arc<TopicClock>,
     role: Mutex<Role>,
     /// The offset that the high watermark advances to, as far as the log is durable.
@@ -348,6 +354,8 @@ impl Partition {
             serial: context.partitions_opened.fetch_add(1, Ordering::Relaxed),
             context,
             config: ArcSwap::from_pointee(log.config()),
+            name: Arc::new(log.topic_partition().clone()),
+            opened_at: log.log_end_offset(),
             log,
             clock,
             role: Mutex::default(),
@@ -359,7 +367,37 @@ impl Partition {
         }));
         partition.config_changed();
         partition.advance();
+        partition.listen();
         partition
+    }
+
+    /// Has each change of the log followed, once [`Work::Follow`] has run for the first time.
+    fn listen(&self) {
+        let context = &self.0.context;
+        // The log must not keep the context, which has the log's journal.
+        let scheduler = context.scheduler.clone();
+        let opened = context.opened;
+        let tick = context.tick();
+        let job = self.job(Work::Follow);
+        self.log().listen(move || scheduler.schedule(&job, next_tick(opened, tick)));
+    }
+
+    pub(crate) fn job(&self, work: Work) -> Job {
+        Job::Partition(work, Arc::clone(&self.0.name))
+    }
+
+    pub(crate) fn schedule(&self, work: Work, due: Due) {
+        self.0.context.scheduler.schedule(&self.job(work), due);
+    }
+
+    /// Has the partition followed as if its log had changed.
+    pub(crate) fn follow_soon(&self) {
+        self.schedule(Work::Follow, self.0.context.next_tick());
+    }
+
+    /// Whether the log was appended to since the store opened it.
+    pub(crate) fn has_grown(&self) -> bool {
+        self.log().log_end_offset() != self.0.opened_at
     }
 
     pub(crate) fn config_changed(&self) {
@@ -395,6 +433,8 @@ impl Partition {
         if self.is_state() {
             let leadership = Leadership { epoch, ..context.settings.leadership };
             context.coordinator()?.promote(name.partition, leadership)?;
+        } else if name.topic == CONSUMER_OFFSETS_TOPIC {
+            self.schedule(Work::LoadOffsets, Due::Now);
         }
         Ok(())
     }
@@ -407,6 +447,8 @@ impl Partition {
             coordinator.resign(self.topic_partition().partition, None);
         }
         self.set_role(None);
+        // A follower's ids and offsets keep less in memory, and lag less.
+        self.follow_soon();
     }
 
     /// Ends all writes and waits for good. The caller holds `roles` exclusively.
@@ -415,6 +457,10 @@ impl Partition {
         *role = Role { leader_epoch: None, changes: role.changes + 1, is_deleted: true };
         drop(role);
         self.notify();
+    }
+
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.role().is_deleted
     }
 
     fn check_exists(&self, role: Role) -> Result<()> {

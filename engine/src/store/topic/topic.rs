@@ -178,7 +178,7 @@ impl Topic {
     }
 
     /// Durably deletes a partition's records below an offset (Kafka's DeleteRecords), and returns the log start offset.
-    /// Segments with only such records are removed like those that retention deletes.
+    /// Segments with only such records are deleted in the background right away.
     ///
     /// # Errors
     /// [`StoreError::UnknownPartition`]; [`StoreError::InvalidName`] for an internal topic; a storage error, which is

@@ -1,0 +1,177 @@
+//! What the cleaner has learned about one log, and the file in which that survives a restart.
+//!
+//! ```text
+//! "RDRVCLNR" │ version u32 │ CRC-32C of the rest u32
+//! size when neglected u64, or 0 │ time of the last pass i64
+//! with an estimate: first dirty offset i64 │ sampled bytes of the log u64 │ has a correction u8 │ correction i64 │ sample
+//! ```
+//!
+//! The file is a cache that only decides when a pass runs, never what the pass keeps. So it is not synced, and one that is
+//! damaged or does not match the log is ignored.
+
+use std::io;
+
+use bytes::{Buf, BufMut};
+
+use super::Pace;
+use super::live_sample::LiveSample;
+use crate::error::Error;
+use crate::io::storage::{read_small, remove_if_there};
+use crate::log::{Log, LogView};
+use crate::machine::crc::crc32c;
+use crate::types::Offset;
+
+const FILE: &str = "redrive-cleaner-estimate";
+const MAGIC: [u8; 8] = *b"RDRVCLNR";
+const VERSION: u32 = 1;
+/// Far more than a full sample takes.
+const FILE_BYTES_MAX: usize = 1 << 20;
+
+/// The contents of the file.
+#[derive(Debug)]
+pub(super) struct Knowledge {
+    /// The log's size when a run first ended before the cleaner had dealt with it.
+    pub(super) neglected_bytes: Option<u64>,
+    /// The Unix time in ms of the last pass. The tombstones that had expired before it and are still there had to be kept.
+    pub(super) compacted_ms: i64,
+    pub(super) estimate: Option<Estimate>,
+}
+
+/// The live bytes of a log, from one pass to the next.
+#[derive(Debug)]
+pub(super) struct Estimate {
+    pub(super) first_dirty: Offset,
+    pub(super) sample: LiveSample,
+    /// The size of the batches that the sample has read.
+    pub(super) sampled_bytes: u64,
+    /// The size of the clean part, minus the sample's figure for it. So what the last pass had to keep, such as unexpired
+    /// markers, never counts as dead and cannot cause another. `None` until the clean part has been read.
+    correction: Option<i64>,
+}
+
+impl Default for Knowledge {
+    fn default() -> Self {
+        Self { neglected_bytes: None, compacted_ms: i64::MIN, estimate: None }
+    }
+}
+
+impl Estimate {
+    pub(super) fn new(first_dirty: Offset, sample: LiveSample) -> Self {
+        Self { first_dirty, sample, sampled_bytes: 0, correction: None }
+    }
+
+    /// Reads the stable batches that are new. After an error, a later call continues where this one has stopped.
+    pub(super) fn extend(&mut self, view: &LogView, now_ms: i64, pace: &mut Pace<'_>) -> Result<(), Error> {
+        let extended = self.extend_sample(view, now_ms, pace);
+        self.sampled_bytes = written_below(view, self.sample.next_offset())?;
+        extended
+    }
+
+    fn extend_sample(&mut self, view: &LogView, now_ms: i64, pace: &mut Pace<'_>) -> Result<(), Error> {
+        let stable = view.offsets().last_stable_offset;
+        if self.correction.is_none() {
+            self.sample.extend(view, self.first_dirty.min(stable), now_ms, pace)?;
+            let clean_bytes = bytes_below(view, self.first_dirty)?;
+            self.correction = Some(clean_bytes.cast_signed() - self.sample.bytes().cast_signed());
+        }
+        self.sample.extend(view, stable, now_ms, pace)
+    }
+
+    /// The bytes that a pass would keep, if no tombstone had expired.
+    pub(super) fn kept_bytes(&self) -> u64 {
+        self.sample.bytes().saturating_add_signed(self.correction.unwrap_or(0))
+    }
+
+    /// Whether the log still has as many bytes below the sample's end as were read. It may have changed since the file was
+    /// written, by a crash or by another program.
+    fn matches(&self, view: &LogView) -> bool {
+        let end = self.sample.next_offset();
+        end <= view.offsets().log_end_offset
+            && written_below(view, end).is_ok_and(|bytes| bytes == self.sampled_bytes)
+    }
+}
+
+impl Knowledge {
+    /// Reads a log's file. `None` if there is none.
+    pub(super) fn read(log: &Log) -> Option<Self> {
+        let path = log.directory().join(FILE);
+        let knowledge = match read_small(&*log.storage(), &path, FILE_BYTES_MAX) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+            Err(_) => None,
+            Ok(bytes) => Self::parse(&bytes),
+        };
+        let mut knowledge = knowledge.unwrap_or_else(|| {
+            tracing::info!(?path, "cannot use the cleaner's estimate; reading the log");
+            Self::default()
+        });
+        knowledge.estimate.take_if(|estimate| !estimate.matches(&log.view()));
+        if knowledge.estimate.is_some() {
+            tracing::debug!(?path, "resumed the cleaner's estimate");
+        }
+        Some(knowledge)
+    }
+
+    /// Replaces a log's file. The caller keeps the directory in place.
+    pub(super) fn write(&self, log: &Log) -> Result<(), Error> {
+        let storage = log.storage();
+        let path = log.directory().join(FILE);
+        let write = || {
+            remove_if_there(&*storage, &path)?;
+            storage.create_file(&path)?.write_at(0, &self.encode())
+        };
+        write().map_err(Error::io("write", &path))
+    }
+
+    /// Removes a log's file. The caller keeps the directory in place.
+    pub(super) fn remove(log: &Log) -> Result<(), Error> {
+        let path = log.directory().join(FILE);
+        remove_if_there(&*log.storage(), &path).map(drop).map_err(Error::io("remove", &path))
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut body = Vec::new();
+        body.put_u64(self.neglected_bytes.unwrap_or(0));
+        body.put_i64(self.compacted_ms);
+        if let Some(estimate) = &self.estimate {
+            body.put_i64(estimate.first_dirty.0);
+            body.put_u64(estimate.sampled_bytes);
+            body.put_u8(estimate.correction.is_some().into());
+            body.put_i64(estimate.correction.unwrap_or(0));
+            estimate.sample.encode(&mut body);
+        }
+        [&MAGIC[..], &VERSION.to_be_bytes(), &crc32c(&body).to_be_bytes(), &body].concat()
+    }
+
+    pub(super) fn parse(file: &[u8]) -> Option<Self> {
+        let body = &mut file.strip_prefix(&MAGIC)?;
+        let version = body.try_get_u32().ok()?;
+        let crc = body.try_get_u32().ok()?;
+        if version != VERSION || crc != crc32c(body) {
+            return None;
+        }
+        let neglected_bytes = Some(body.try_get_u64().ok()?).filter(|bytes| *bytes > 0);
+        let compacted_ms = body.try_get_i64().ok()?;
+        if body.is_empty() {
+            return Some(Self { neglected_bytes, compacted_ms, estimate: None });
+        }
+        let first_dirty = Offset(body.try_get_i64().ok()?);
+        let sampled_bytes = body.try_get_u64().ok()?;
+        let has_correction = body.try_get_u8().ok()? != 0;
+        let correction = has_correction.then_some(body.try_get_i64().ok()?);
+        let sample = LiveSample::parse(body)?;
+        let estimate = Estimate { first_dirty, sample, sampled_bytes, correction };
+        Some(Self { neglected_bytes, compacted_ms, estimate: Some(estimate) })
+    }
+}
+
+/// The size of the stable batches below an offset.
+pub(super) fn bytes_below(view: &LogView, offset: Offset) -> Result<u64, Error> {
+    written_below(view, offset.min(view.offsets().last_stable_offset))
+}
+
+fn written_below(view: &LogView, offset: Offset) -> Result<u64, Error> {
+    let segments = view.pinned_segments();
+    let count = segments.partition_point(|segment| segment.base_offset() <= offset);
+    let Some((last, before)) = segments[..count].split_last() else { return Ok(0) };
+    Ok(last.position_of_limit(offset)? + before.iter().map(|segment| segment.size()).sum::<u64>())
+}

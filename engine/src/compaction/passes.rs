@@ -1,0 +1,253 @@
+//! Runs the passes of a background cleaner, and records their results.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::ControlFlow;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::choice::LogToClean;
+use super::states::{Busy, States, Throttle};
+use super::types::{CleanerMetrics, LogCleanerConfig};
+use super::{Cleaner, CleaningRange, CleaningReport};
+use crate::error::{Error, panic_message};
+use crate::log::Log;
+use crate::log_dir::LogManager;
+use crate::machine::sync::Mutex;
+use crate::types::TopicPartition;
+
+/// The throttle: receives a byte count, and may block or cancel.
+pub(crate) type Pace<'p> = &'p dyn Fn(u64) -> ControlFlow<()>;
+/// [`Cleaner::clean`], or a test's substitute.
+pub(super) type Clean<'c> =
+    dyn FnMut(&Log, CleaningRange, i64, Pace<'_>) -> Result<CleaningReport, Error> + 'c;
+/// A method of [`Cleaner`] that runs one pass.
+pub(crate) type Method =
+    fn(&mut Cleaner, &Log, CleaningRange, i64, Pace<'_>) -> Result<CleaningReport, Error>;
+/// Called with the time of a pass, after its range is chosen and before it holds any lock of the log.
+pub(crate) type BeforePass = Box<dyn Fn(&Log, i64) + Send + Sync>;
+
+pub(super) struct Passes {
+    /// Empty after `stop`.
+    pub(super) roots: Mutex<Vec<Arc<LogManager>>>,
+    pub(super) config: LogCleanerConfig,
+    pub(super) clock: Box<dyn Fn() -> i64 + Send + Sync>,
+    before_pass: Option<BeforePass>,
+    pub(super) states: States,
+    throttle: Throttle,
+    /// The partitions whose last pass was cancelled for no reason that could still be seen.
+    cancelled: Mutex<BTreeSet<TopicPartition>>,
+    figures: Mutex<Figures>,
+}
+
+#[derive(Debug, Default)]
+struct Figures {
+    /// The dirty ratio and the compaction delay in ms of each log, when it was last looked at.
+    ratios: BTreeMap<TopicPartition, (f64, i64)>,
+    /// Bytes before and after the latest passes.
+    sizes: VecDeque<(u64, u64)>,
+}
+
+/// A log that is claimed for a pass.
+#[derive(Clone, Copy)]
+pub(super) struct Chosen<'a> {
+    pub(super) root: &'a LogManager,
+    pub(super) log: &'a Arc<Log>,
+    /// The truncation count when the range was found.
+    pub(super) truncations: u64,
+    pub(super) range: CleaningRange,
+    pub(super) busy: &'a Busy<'a>,
+}
+
+impl Passes {
+    pub(super) fn new(
+        roots: Vec<Arc<LogManager>>,
+        config: LogCleanerConfig,
+        clock: Box<dyn Fn() -> i64 + Send + Sync>,
+        before_pass: Option<BeforePass>,
+    ) -> Result<Self, Error> {
+        let has_range = config.io_max_bytes_per_second > 0.0 && config.retry_ms >= 1;
+        if !has_range {
+            let reason = "log.cleaner.io.max.bytes.per.second must be above 0, and retry_ms at least 1";
+            return Err(Error::Config { reason: reason.to_owned() });
+        }
+        Ok(Self {
+            roots: Mutex::new(roots),
+            states: States::default(),
+            throttle: Throttle::new(config.io_max_bytes_per_second),
+            config,
+            clock,
+            before_pass,
+            cancelled: Mutex::default(),
+            figures: Mutex::default(),
+        })
+    }
+
+    /// Each pass gets a new one, so that an idle cleaner holds no buffers and a panic leaves none inconsistent.
+    pub(super) fn new_cleaner(&self) -> Result<Cleaner, Error> {
+        Cleaner::new(&self.config.cleaner)
+    }
+
+    /// Returns every open log with its log directory.
+    pub(super) fn logs(&self) -> Vec<(Arc<LogManager>, Arc<Log>)> {
+        let roots = self.roots.lock().clone();
+        let logs = |root: Arc<LogManager>| root.logs().into_iter().map(move |log| (Arc::clone(&root), log));
+        roots.into_iter().flat_map(logs).collect()
+    }
+
+    /// The log directory in which a log is open.
+    pub(super) fn root_of(&self, log: &Arc<Log>) -> Option<Arc<LogManager>> {
+        let roots = self.roots.lock().clone();
+        roots
+            .into_iter()
+            .find(|root| root.log(log.topic_partition()).is_some_and(|open| Arc::ptr_eq(&open, log)))
+    }
+
+    /// Waits as long as the throttle asks, in steps, so that it does not hold up a deletion.
+    pub(super) fn pace(&self, log: &Log, busy: &Busy<'_>, bytes: u64) -> ControlFlow<()> {
+        const STEP: Duration = Duration::from_millis(50);
+        let mut left = self.throttle.wait_after(bytes, Instant::now());
+        while !log.compaction.is_closed() {
+            if left <= STEP {
+                return busy.wait(left);
+            }
+            busy.wait(STEP)?;
+            left -= STEP;
+        }
+        ControlFlow::Break(())
+    }
+
+    pub(super) fn clean(&self, chosen: &Chosen<'_>, clean: &mut Clean<'_>) -> Result<CleaningReport, Error> {
+        let Chosen { root, log, truncations, range, busy } = *chosen;
+        let result = catch_panic(log, || {
+            let now_ms = (self.clock)();
+            self.before_pass.iter().for_each(|before_pass| before_pass(log, now_ms));
+            log.mark_compacting(range.first_uncleanable_offset)?;
+            clean(log, range, now_ms, &|bytes| self.pace(log, busy, bytes))
+        });
+        let result = result.and_then(|report| {
+            // A pass for expired tombstones may have no dirty records.
+            let has_dirty = range.first_dirty_offset < range.first_uncleanable_offset;
+            if has_dirty && report.end_offset <= range.first_dirty_offset {
+                // Without progress, the log would be selected forever.
+                let reason = format!(
+                    "compaction of {} made no progress at offset {}",
+                    log.topic_partition(),
+                    report.end_offset
+                );
+                return Err(Error::Config { reason });
+            }
+            if root.set_cleaner_offset(log, truncations, report.end_offset)? {
+                log.unmark_compacting(report.end_offset)?;
+            }
+            Ok(report)
+        });
+        let was_cancelled = self.cancelled.lock().remove(log.topic_partition());
+        match &result {
+            Ok(report) => {
+                self.states.succeed(log.topic_partition());
+                let sizes = &mut self.figures.lock().sizes;
+                sizes.push_back((report.bytes_before, report.bytes_after));
+                let surplus = sizes.len().saturating_sub(self.config.threads.max(1));
+                sizes.drain(..surplus);
+            }
+            // Not a failure: the log was paused or truncated, or its high watermark was lowered.
+            Err(Error::Cancelled)
+                if !busy.may_go_on()
+                    || log.compaction.is_closed()
+                    || log.truncations().ok() != Some(truncations)
+                    || log.last_stable_offset() < range.first_uncleanable_offset => {}
+            // The high watermark may have risen again. A second time counts as a failure, so that this thread cannot spin.
+            Err(Error::Cancelled) if !was_cancelled => {
+                self.cancelled.lock().insert(log.topic_partition().clone());
+            }
+            Err(error) => self.fail(log, error),
+        }
+        result
+    }
+
+    pub(super) fn fail(&self, log: &Arc<Log>, error: &Error) {
+        // A deletion can close the log at any step.
+        if matches!(error, Error::Closed { .. }) && log.compaction.is_closed() {
+            return;
+        }
+        self.states.fail(log, error, (self.clock)(), self.config.retry_ms);
+    }
+
+    /// Cancels the running passes, waits for them, and releases the log directories so that they can be closed.
+    pub(super) fn stop(&self) {
+        self.states.end();
+        self.roots.lock().clear();
+    }
+
+    // ---- metrics ----
+
+    /// The cleanable range of a compacted log. Unlike [`cleanable_range`], it changes nothing.
+    pub(super) fn log_to_clean(&self, root: &LogManager, log: &Log) -> Result<Option<LogToClean>, Error> {
+        let config = log.config();
+        if !config.cleanup_policy.compact {
+            return Ok(None);
+        }
+        let checkpoint = root.cleaner_offset(log.topic_partition());
+        LogToClean::new(&log.view(), &config, checkpoint, (self.clock)()).map(Some)
+    }
+
+    pub(super) fn note_ratios(&self, log: &Log, found: &LogToClean) {
+        let ratios = (found.dirty_ratio(), found.compaction_delay_ms);
+        self.figures.lock().ratios.insert(log.topic_partition().clone(), ratios);
+    }
+
+    /// Forgets the ratios of the partitions that are not selected.
+    pub(super) fn retain_ratios(&self, is_kept: impl Fn(&TopicPartition) -> bool) {
+        self.figures.lock().ratios.retain(|partition, _| is_kept(partition));
+    }
+
+    pub(super) fn metrics(&self) -> CleanerMetrics {
+        let mut uncleanable = BTreeMap::new();
+        let mut uncleanable_bytes = 0;
+        for (log, why) in self.states.failures() {
+            let Some(root) = self.root_of(&log) else { continue };
+            let checkpoint = root.cleaner_offset(log.topic_partition());
+            let found = LogToClean::new(&log.view(), &log.config(), checkpoint, (self.clock)());
+            uncleanable_bytes += found.map_or_else(|_| log.size(), |found| found.cleanable_bytes);
+            uncleanable.insert(log.topic_partition().clone(), why);
+        }
+        let in_progress = self.states.in_progress();
+        let figures = self.figures.lock();
+        let (before, after) = figures.sizes.iter().fold((0, 0), |sum, size| (sum.0 + size.0, sum.1 + size.1));
+        let delay_ms = figures.ratios.values().map(|(_, delay_ms)| *delay_ms).max().unwrap_or(0);
+        CleanerMetrics {
+            max_dirty_ratio: figures.ratios.values().map(|(ratio, _)| *ratio).fold(0.0, f64::max),
+            max_compaction_delay_seconds: delay_ms as f64 / 1000.0,
+            recopy_ratio: if before == 0 { 0.0 } else { after as f64 / before as f64 },
+            in_progress,
+            uncleanable,
+            uncleanable_bytes,
+        }
+    }
+}
+
+pub(super) fn catch_panic<T>(log: &Log, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
+    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
+        Err(Error::Panicked { partition: log.topic_partition().clone(), reason: panic_message(&*panic) })
+    })
+}
+
+/// Returns a compacted log's truncation count and cleanable range. Always resets an out-of-range checkpoint.
+pub(super) fn cleanable_range(
+    root: &LogManager,
+    log: &Log,
+    now_ms: i64,
+) -> Result<Option<(u64, LogToClean)>, Error> {
+    let config = log.config();
+    if !config.cleanup_policy.compact {
+        return Ok(None);
+    }
+    let truncations = log.truncations()?;
+    let checkpoint = root.cleaner_offset(log.topic_partition());
+    let found = LogToClean::new(&log.view(), &config, checkpoint, now_ms)?;
+    if found.is_checkpoint_invalid {
+        root.set_cleaner_offset(log, truncations, found.range.first_dirty_offset)?;
+    }
+    Ok(Some((truncations, found)))
+}

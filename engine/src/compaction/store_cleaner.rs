@@ -1,0 +1,359 @@
+//! The cleaner of a store, which looks at one log when the store asks it to.
+//!
+//! # Short runs
+//!
+//! A program may always exit before a pass could finish. So a close runs the passes that are due and short, and marks the other
+//! logs as *neglected*, as does a start after a crash. The cleaner clears the mark as soon as it has dealt with the log. Once a
+//! neglected log has grown by half, the next close or start waits for its pass. Waiting thus costs a constant per byte written.
+
+use std::cell::Cell;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::Pace;
+use super::choice::next_lag_ms;
+use super::dead_data::{BYTES_MIN, DeadData, Forecast};
+use super::passes::{BeforePass, Chosen, Method, Passes, catch_panic, cleanable_range};
+use super::states::Busy;
+use super::types::{CleanerMetrics, LogCleanerConfig};
+use crate::cold::ColdSort;
+use crate::error::Error;
+use crate::log::Log;
+use crate::log_dir::LogManager;
+use crate::scheduler::Occasion;
+use crate::threshold::Threshold;
+
+#[cfg(test)]
+mod tests;
+
+/// The size of the logs that a close compacts although none is neglected. That takes about a tenth of a second.
+const QUICK_PASS_BYTES: Threshold<u64> = Threshold::new(32 << 20, &[0, 2000]);
+/// The same for the number of passes, each of which takes over a dozen syncs.
+const QUICK_PASSES: u32 = 4;
+/// The same for the bytes that estimates read.
+const QUICK_READ_BYTES: u64 = 64 << 20;
+/// A start after a crash ignores a log below this multiple of the minimum size for a pass.
+const CRASHED_MINIMUMS: u64 = 4;
+
+pub(crate) struct StoreCleaner {
+    passes: Passes,
+    method: Method,
+    dead_data: DeadData,
+}
+
+/// The result of looking at a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// A pass has run, and another may be due.
+    Compacted,
+    /// Nothing can be done until the log changes, or until this Unix time in ms.
+    Idle(Option<i64>),
+    /// Another thread is working on the log.
+    Blocked,
+    /// There may be work, but it was not worth its time.
+    Postponed,
+}
+
+/// What the cleaner has to look at in a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Interest {
+    None,
+    /// Only Kafka's rules can make a pass due.
+    SealedSegments,
+    DeadData,
+}
+
+/// Limits the work that a caller waits for.
+struct Allowance {
+    read_bytes: Cell<u64>,
+    pass_bytes: Cell<u64>,
+    passes: Cell<u32>,
+}
+
+impl Allowance {
+    fn new(read_bytes: u64, pass_bytes: u64, passes: u32) -> Self {
+        Self { read_bytes: read_bytes.into(), pass_bytes: pass_bytes.into(), passes: passes.into() }
+    }
+
+    /// The number of passes is still bounded, because a broker's clients may keep appending.
+    fn unlimited() -> Self {
+        Self::new(u64::MAX, u64::MAX, 64)
+    }
+
+    fn take_read(&self, bytes: u64) -> ControlFlow<()> {
+        self.read_bytes.set(self.read_bytes.get().saturating_sub(bytes));
+        if self.read_bytes.get() == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+
+    fn take_pass(&self, log_bytes: u64) -> bool {
+        let is_allowed = self.passes.get() > 0 && log_bytes <= self.pass_bytes.get();
+        if is_allowed {
+            self.passes.set(self.passes.get() - 1);
+            self.pass_bytes.set(self.pass_bytes.get() - log_bytes);
+        }
+        is_allowed
+    }
+}
+
+impl StoreCleaner {
+    /// Creates a cleaner that does nothing until it has a [log directory](Self::add_root).
+    pub(crate) fn new(
+        config: LogCleanerConfig,
+        clock: Box<dyn Fn() -> i64 + Send + Sync>,
+        method: Method,
+        before_pass: BeforePass,
+    ) -> Result<Self, Error> {
+        let passes = Passes::new(Vec::new(), config, clock, Some(before_pass))?;
+        Ok(Self { passes, method, dead_data: DeadData::default() })
+    }
+
+    pub(crate) fn add_root(&self, root: Arc<LogManager>) {
+        self.passes.roots.lock().push(root);
+    }
+
+    /// What the cleaner has to look at in a log whose policy is to compact. It does no I/O.
+    pub(crate) fn interest(&self, log: &Log) -> Interest {
+        if self.passes.config.threads == 0 {
+            Interest::None
+        } else if DeadData::covers(log) {
+            Interest::DeadData
+        } else if log.segments_count() > 1 {
+            Interest::SealedSegments
+        } else {
+            Interest::None
+        }
+    }
+
+    /// Looks at a log, and runs one pass if that is due.
+    pub(crate) fn step(&self, log: &Arc<Log>) -> Step {
+        self.step_within(log, &Allowance::unlimited(), Occasion::Running)
+    }
+
+    fn step_within(&self, log: &Arc<Log>, allowance: &Allowance, occasion: Occasion) -> Step {
+        let passes = &self.passes;
+        let Some(root) = passes.root_of(log).filter(|_| !log.compaction.is_closed()) else {
+            return Step::Idle(None);
+        };
+        if let Some(retry_ms) = passes.states.retry_at_ms(log, (passes.clock)()) {
+            return Step::Idle(Some(retry_ms));
+        }
+        let Some(busy) = passes.states.begin(log.topic_partition()) else { return Step::Blocked };
+        match catch_panic(log, || self.try_step(&root, log, &busy, allowance, occasion)) {
+            Ok(step) => step,
+            Err(_) if !busy.may_go_on() || log.compaction.is_closed() => Step::Postponed,
+            Err(error) => {
+                passes.fail(log, &error);
+                Step::Idle(passes.states.retry_at_ms(log, (passes.clock)()))
+            }
+        }
+    }
+
+    fn try_step(
+        &self,
+        root: &Arc<LogManager>,
+        log: &Arc<Log>,
+        busy: &Busy<'_>,
+        allowance: &Allowance,
+        occasion: Occasion,
+    ) -> Result<Step, Error> {
+        let now_ms = (self.passes.clock)();
+        let forecast = self.forecast(root, log, busy, allowance, occasion)?;
+        let is_mostly_dead = matches!(forecast, Forecast::From(from_ms) if from_ms <= now_ms);
+        let Some((_, found)) = cleanable_range(root, log, now_ms)? else { return Ok(Step::Idle(None)) };
+        self.passes.note_ratios(log, &found);
+        if !is_mostly_dead && !found.is_eligible {
+            // An earlier failure no longer matters.
+            self.passes.states.succeed(log.topic_partition());
+            let dead_ms = match forecast {
+                Forecast::From(from_ms) => Some(from_ms),
+                Forecast::Never => None,
+                Forecast::Unknown => return Ok(Step::Postponed),
+            };
+            self.set_neglected(log, false);
+            let lag_ms = next_lag_ms(&log.view(), &log.config(), found.range, now_ms)?;
+            return Ok(Step::Idle(dead_ms.into_iter().chain(lag_ms).min()));
+        }
+        if !allowance.take_pass(log.size()) {
+            return Ok(Step::Postponed);
+        }
+        if is_mostly_dead {
+            self.dead_data.roll(log, now_ms)?;
+        }
+        match cleanable_range(root, log, now_ms)? {
+            Some((truncations, found)) if found.is_eligible || self.dead_data.is_ready(log, found.range) => {
+                // A pass records its own failure, which the next step finds.
+                let _ = self.clean(&Chosen { root, log, truncations, range: found.range, busy }, self.method);
+                Ok(Step::Compacted)
+            }
+            _ => Ok(Step::Idle(None)),
+        }
+    }
+
+    fn forecast(
+        &self,
+        root: &LogManager,
+        log: &Arc<Log>,
+        busy: &Busy<'_>,
+        allowance: &Allowance,
+        occasion: Occasion,
+    ) -> Result<Forecast, Error> {
+        if !DeadData::covers(log) {
+            return Ok(Forecast::Never);
+        }
+        let ask = |bytes| {
+            allowance.take_read(bytes)?;
+            self.passes.pace(log, busy, bytes)
+        };
+        let checkpoint = root.cleaner_offset(log.topic_partition());
+        let now_ms = (self.passes.clock)();
+        let forecast = self.dead_data.examine(log, checkpoint, now_ms, &mut Pace { ask: &ask, spent: 0 });
+        self.dead_data.save_if_due(log, occasion);
+        match forecast {
+            Err(Error::Cancelled) => Ok(Forecast::Unknown),
+            forecast => forecast,
+        }
+    }
+
+    fn clean(&self, chosen: &Chosen<'_>, method: Method) -> Result<(), Error> {
+        let started_ms = Cell::new(0);
+        let report = self.passes.clean(chosen, &mut |log, range, now_ms, pace| {
+            started_ms.set(now_ms);
+            method(&mut self.passes.new_cleaner()?, log, range, now_ms, pace)
+        })?;
+        self.dead_data.compacted(chosen.log, &report, started_ms.get());
+        Ok(())
+    }
+
+    /// Rolls a log and compacts its cleanable range on this thread, whatever its dirty ratio.
+    pub(crate) fn clean_now(&self, log: &Arc<Log>) -> Result<(), Error> {
+        let passes = &self.passes;
+        log.roll((passes.clock)())?;
+        let end = log.log_end_offset();
+        // One pass ends where the key map is full.
+        loop {
+            let busy = passes.states.begin_when_idle(log.topic_partition()).ok_or(Error::Cancelled)?;
+            let root = passes.root_of(log).ok_or(Error::Cancelled)?;
+            let Some((truncations, found)) = cleanable_range(&root, log, (passes.clock)())? else {
+                return Ok(());
+            };
+            let range = found.range;
+            if range.first_dirty_offset >= range.first_uncleanable_offset.min(end) {
+                return Ok(());
+            }
+            self.clean(&Chosen { root: &root, log, truncations, range, busy: &busy }, super::Cleaner::clean)?;
+        }
+    }
+
+    /// Runs `work` while no pass can start on a log. Returns `None` if one is running.
+    pub(crate) fn between_passes<T>(&self, log: &Log, work: impl FnOnce() -> T) -> Option<T> {
+        let _busy = self.passes.states.begin(log.topic_partition())?;
+        Some(work())
+    }
+
+    /// Forgets the logs that were deleted.
+    pub(crate) fn prune(&self) {
+        self.dead_data.prune();
+        let open =
+            BTreeSet::from_iter(self.passes.logs().iter().map(|(_, log)| log.topic_partition().clone()));
+        self.passes.retain_ratios(|partition| open.contains(partition));
+    }
+
+    // ---- short runs ----
+
+    /// Cancels the running passes, and keeps others from starting until `wait` has returned.
+    pub(crate) fn interrupt(&self, wait: impl FnOnce()) {
+        self.passes.states.cancel();
+        wait();
+        self.passes.states.reopen();
+    }
+
+    /// Does the quick work on the logs that this run has changed, and all work on those that were neglected for too long.
+    pub(crate) fn before_close(&self, mut logs: Vec<Arc<Log>>) {
+        // A throttle must not make the close slow.
+        let throttled_bytes = (self.passes.config.io_max_bytes_per_second / 10.0) as u64;
+        let pass_bytes = QUICK_PASS_BYTES.get().min(throttled_bytes);
+        let quick = Allowance::new(QUICK_READ_BYTES.min(throttled_bytes), pass_bytes, QUICK_PASSES);
+        logs.retain(|log| self.has_work(log));
+        // Large logs come first, so that many small ones take turns.
+        let mut logs = Vec::from_iter(logs.into_iter().map(|log| (Reverse(log.size()), log)));
+        logs.cold_sort_by(|one, other| one.0.cmp(&other.0));
+        for (_, log) in &logs {
+            let step = if self.is_overdue(log) { self.catch_up(log) } else { self.run_passes(log, &quick) };
+            if step == Step::Postponed {
+                self.set_neglected(log, true);
+            }
+        }
+    }
+
+    /// Marks the large logs as neglected, because the previous run could not, and compacts those that were for too long.
+    pub(crate) fn after_crash(&self, logs: &[Arc<Log>]) {
+        for log in logs {
+            if log.size() < CRASHED_MINIMUMS * BYTES_MIN.get() || !self.has_work(log) {
+                continue;
+            }
+            if self.is_overdue(log) {
+                self.catch_up(log);
+            }
+            // This run may be as short as the last.
+            self.set_neglected(log, true);
+        }
+    }
+
+    fn has_work(&self, log: &Log) -> bool {
+        self.interest(log) != Interest::None && log.config().cleanup_policy.compact
+    }
+
+    fn is_overdue(&self, log: &Arc<Log>) -> bool {
+        let size = log.size();
+        size >= BYTES_MIN.get()
+            && self
+                .dead_data
+                .neglected_bytes(log)
+                .is_some_and(|bytes| size >= bytes.saturating_add(bytes / 2))
+    }
+
+    fn catch_up(&self, log: &Arc<Log>) -> Step {
+        tracing::info!(partition = %log.topic_partition(), "catching up on a log that short runs have neglected");
+        self.run_passes(log, &Allowance::unlimited())
+    }
+
+    fn run_passes(&self, log: &Arc<Log>, allowance: &Allowance) -> Step {
+        loop {
+            match self.step_within(log, allowance, Occasion::Closing) {
+                Step::Compacted => {}
+                step => return step,
+            }
+        }
+    }
+
+    /// A smaller log needs no mark, and so no file: it gets one when it has grown.
+    fn set_neglected(&self, log: &Arc<Log>, is_neglected: bool) {
+        if log.size() >= BYTES_MIN.get() {
+            self.dead_data.set_neglected(log, is_neglected);
+        }
+    }
+
+    // ---- metrics and shutdown ----
+
+    pub(crate) fn metrics(&self) -> CleanerMetrics {
+        self.passes.metrics()
+    }
+
+    /// The bytes that wait for a pass that is due, or for an estimate of their dead data.
+    pub(crate) fn backlog_bytes(&self) -> u64 {
+        let backlog_bytes = |root: &LogManager, log: &Arc<Log>| {
+            let Some(found) = self.passes.log_to_clean(root, log)? else { return Ok(0) };
+            let eligible = if found.is_eligible { found.cleanable_bytes } else { 0 };
+            Ok::<_, Error>(eligible.max(self.dead_data.backlog_bytes(log, found.range.first_dirty_offset)?))
+        };
+        // A log that cannot be read is reported as uncleanable.
+        self.passes.logs().iter().filter_map(|(root, log)| backlog_bytes(root, log).ok()).sum()
+    }
+
+    /// Cancels the running passes for good, and releases the log directory.
+    pub(crate) fn stop(&self) {
+        self.passes.stop();
+    }
+}

@@ -1,0 +1,122 @@
+use std::num::NonZero;
+use std::path::Path;
+
+use super::*;
+use crate::compaction::Cleaner;
+use crate::io::{MemoryStorage, Storage};
+use crate::log::append::CoordinatorRecord;
+use crate::log::core::Reclaim;
+use crate::log::{CleanupPolicy, KeptTombstones, LogConfig};
+use crate::log_dir::OpenOptions;
+use crate::types::TopicPartition;
+
+const NOW: i64 = 1_700_000_000_000;
+const MB: u64 = 1_000_000;
+
+/// One run of a program, without background jobs.
+struct Run {
+    root: Arc<LogManager>,
+    log: Arc<Log>,
+    cleaner: StoreCleaner,
+}
+
+impl Run {
+    /// A close may compact 10 MB.
+    fn start(storage: &Arc<dyn Storage>, now_ms: i64) -> Self {
+        let config = LogConfig {
+            cleanup_policy: CleanupPolicy::COMPACT,
+            delete_retention_ms: 0,
+            segment_index_bytes: 1 << 16,
+            ..LogConfig::default()
+        };
+        let options = OpenOptions {
+            threads: NonZero::<usize>::MIN,
+            config: &|_| config.clone(),
+            may_reset: false,
+            now_ms,
+            progress: None,
+        };
+        let root =
+            Arc::new(LogManager::open(Arc::clone(storage), Path::new("/root"), &options).expect("a root").0);
+        let log = root.create(&TopicPartition::new("t", 0), None, config.clone(), now_ms).expect("a log");
+        log.set_reclaim(Reclaim { compacts_dead_data: true, ..Reclaim::default() });
+        let config = LogCleanerConfig { io_max_bytes_per_second: 1e8, ..LogCleanerConfig::default() };
+        let cleaner =
+            StoreCleaner::new(config, Box::new(move || now_ms), Cleaner::clean, Box::new(|_, _| {}));
+        let cleaner = cleaner.expect("a cleaner");
+        cleaner.add_root(Arc::clone(&root));
+        Self { root, log, cleaner }
+    }
+
+    fn append(&self, key: &[u8], value: Option<&[u8]>) {
+        let record = CoordinatorRecord { timestamp_ms: NOW, key, value };
+        self.log.append_as_coordinator([record], 0, NOW).expect("an append");
+        self.log.update_high_watermark(self.log.log_end_offset()).expect("an offset");
+    }
+
+    /// Writes so many MB to the same two keys.
+    fn update(&self, megabytes: u8) {
+        (0..megabytes).for_each(|number| self.append(&[number % 2], Some(&vec![0; MB as usize])));
+    }
+
+    /// Returns the log's size in MB.
+    fn end(self) -> u64 {
+        self.cleaner.stop();
+        Arc::into_inner(self.root).expect("the last reference").close(0).expect("a close");
+        self.log.size() / MB
+    }
+
+    fn close(self) -> u64 {
+        self.cleaner.before_close(vec![Arc::clone(&self.log)]);
+        self.end()
+    }
+}
+
+fn storage() -> Arc<dyn Storage> {
+    let memory = MemoryStorage::new();
+    memory.create_directory("/root");
+    Arc::new(memory)
+}
+
+#[test]
+fn a_close_leaves_a_long_pass_to_later_runs_until_the_log_has_grown_by_half() {
+    let storage = storage();
+    let sizes = [18, 8, 2, 2].map(|megabytes| {
+        let run = Run::start(&storage, NOW);
+        run.update(megabytes);
+        run.close()
+    });
+    assert_eq!(sizes, [18, 26, 2, 4]);
+}
+
+#[test]
+fn a_start_after_a_crash_compacts_only_a_log_that_the_cleaner_has_not_reached_since_it_was_smaller() {
+    for (has_time, expected) in [(false, [6, 12, 18, 24, 30, 8]), (true, [6, 12, 18, 24, 30, 36])] {
+        let storage = storage();
+        let sizes = [0, 1, 2, 3, 4, 5].map(|number| {
+            let run = Run::start(&storage, NOW);
+            run.cleaner.after_crash(&[Arc::clone(&run.log)]);
+            if has_time && number == 3 {
+                // Nothing is due yet, so this only clears the mark.
+                assert_eq!(run.cleaner.step(&run.log), Step::Idle(None));
+            }
+            run.update(6);
+            run.end()
+        });
+        assert_eq!(sizes, expected);
+    }
+}
+
+#[test]
+fn tombstones_that_a_pass_has_had_to_keep_cause_no_further_pass() {
+    let storage = storage();
+    let run = Run::start(&storage, NOW);
+    (0..18).for_each(|number| run.append(&vec![number; MB as usize], None));
+    *run.log.compaction.kept_tombstones.lock() = KeptTombstones::All;
+    let steps = [(); 3].map(|()| run.cleaner.step(&run.log));
+    assert_eq!(steps, [Step::Compacted, Step::Compacted, Step::Idle(None)]);
+    assert_eq!(run.close(), 18);
+
+    let run = Run::start(&storage, NOW + 60_000);
+    assert_eq!(run.cleaner.step(&run.log), Step::Idle(None));
+}

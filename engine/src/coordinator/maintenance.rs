@@ -1,0 +1,103 @@
+//! Transaction timeouts and the expiration of ids.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::shard::Shard;
+use super::transaction_coordinator::TransactionCoordinator;
+use crate::machine::sync::AtomicI64;
+use crate::threshold::Threshold;
+
+/// Fewer decoded or deleted ids than this (about 10 MB) do not justify a reload.
+const KEPT_MAX: Threshold<usize> = Threshold::new(100_000, &[2]);
+
+impl TransactionCoordinator {
+    /// Runs the periodic tasks that are due: aborts timed-out transactions, expires ids and evicts idle ids from
+    /// memory. This can be slow, so it also runs any loads that become due. A [followed](Self::follow) log with an
+    /// empty `cleanup.policy` keeps its ids.
+    pub fn run_maintenance(&self) {
+        let now_ms = self.services.clock.now_ms();
+        let is_due = |last_ms: &AtomicI64, interval_ms: i64| {
+            let last = last_ms.load(Ordering::Relaxed);
+            // A clock that was set back must not postpone the task.
+            !(0..interval_ms).contains(&now_ms.saturating_sub(last))
+                && last_ms.compare_exchange(last, now_ms, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+        };
+        // Loads come first, and this may be the only worker.
+        let run_loads = || while self.load_next().is_some() {};
+        if is_due(&self.aborted_ms, self.config.abort_interval_ms) {
+            self.abort_timed_out(now_ms, &run_loads);
+        }
+        if is_due(&self.removed_ms, self.config.remove_interval_ms) {
+            // The observer is told of failures.
+            let _ = self.expire_ids(now_ms, &run_loads);
+        }
+    }
+
+    /// Aborts the timed-out transactions of all served partitions. Returns the Unix time in ms at which the next one of
+    /// those that are open now times out. `interrupt` is called before slow steps.
+    pub(crate) fn abort_timed_out(&self, now_ms: i64, interrupt: &dyn Fn()) -> Option<i64> {
+        let mut deadlines = Vec::new();
+        for shard in self.states().served().into_values() {
+            // The first check of a followed shard may read all its open transactions.
+            if self.states().followed(shard.log()).is_some() {
+                interrupt();
+            }
+            deadlines.extend(shard.check_timeouts(now_ms).next_ms);
+            if shard.is_left_over() {
+                self.working.notify();
+            }
+        }
+        deadlines.into_iter().min()
+    }
+
+    /// Expires and evicts the idle ids of all served partitions. Returns the Unix time in ms at which there is more to do
+    /// even without a request. `interrupt` is called regularly.
+    ///
+    /// # Errors
+    /// The reason for the first failure, after all partitions were tried.
+    pub(crate) fn expire_ids(&self, now_ms: i64, interrupt: &dyn Fn()) -> Result<Option<i64>, String> {
+        let mut deadlines = Vec::new();
+        let mut first_failure = None;
+        for (partition, shard) in self.states().served() {
+            interrupt();
+            let removed = self.remove_expired(&shard, now_ms, interrupt);
+            let evicted = self.evict_idle(&shard, now_ms);
+            for result in [removed, evicted] {
+                match result {
+                    Ok(next_ms) => deadlines.extend(next_ms),
+                    Err(error) => {
+                        tracing::warn!(partition, error, "idle-id maintenance failed");
+                        self.observe(|observer| observer.maintenance_failed(partition, &error));
+                        first_failure.get_or_insert(error);
+                    }
+                }
+            }
+        }
+        first_failure.map_or(Ok(deadlines.into_iter().min()), Err)
+    }
+
+    fn remove_expired(
+        &self,
+        shard: &Shard,
+        now_ms: i64,
+        interrupt: &dyn Fn(),
+    ) -> Result<Option<i64>, String> {
+        let policy = shard.log().config().cleanup_policy;
+        let keeps_ids = !policy.compact && !policy.delete && self.states().followed(shard.log()).is_some();
+        if keeps_ids {
+            return Ok(None);
+        }
+        let expired = shard.remove_expired_with(now_ms, interrupt).map_err(|error| error.to_string())?;
+        Ok(expired.next_ms)
+    }
+
+    fn evict_idle(&self, shard: &Arc<Shard>, now_ms: i64) -> Result<Option<i64>, String> {
+        let kept = || shard.decoded() + shard.removed();
+        if kept() >= KEPT_MAX.get() || !self.states().has_only_grown(shard) {
+            self.states().renew(shard.partition(), now_ms).map_err(|error| error.to_string())?;
+        }
+        // Ids that were used recently stay decoded. A few of them are not worth a wake-up.
+        Ok((kept() >= KEPT_MAX.get()).then_some(now_ms))
+    }
+}

@@ -1,0 +1,90 @@
+//! The deadlines of a shard's transactions and requests.
+
+use std::sync::atomic::Ordering;
+
+use super::replies::Replies;
+use super::shard::Shard;
+use crate::coordinator::state_machine::TransactionStateMachine;
+use crate::transaction_log::TransactionState::Ongoing;
+
+/// The result of a check for timed-out transactions.
+pub(crate) struct Timeouts {
+    aborted: usize,
+    /// The Unix time in ms at which another check is due, unless a transaction begins first.
+    pub(crate) next_ms: Option<i64>,
+}
+
+impl Shard {
+    /// Aborts timed-out transactions and returns their number. Also retries final records that the log rejected.
+    pub fn abort_timed_out(&self, now_ms: i64) -> usize {
+        self.check_timeouts(now_ms).aborted
+    }
+
+    pub(crate) fn check_timeouts(&self, now_ms: i64) -> Timeouts {
+        // Cleared first, so that a transaction which begins during the scan sets it again.
+        self.needs_timeout_check.store(false, Ordering::SeqCst);
+        if self.defers_ongoing.swap(false, Ordering::Relaxed)
+            && self.resume_loaded(|state| state == Ongoing).is_err()
+        {
+            // The state manager tries again, and refuses the partition if that fails.
+            self.is_left_over.store(true, Ordering::Relaxed);
+            self.needs_timeout_check.store(true, Ordering::SeqCst);
+        }
+        let server = self.leadership.transaction_version;
+        let mut aborted = 0;
+        let mut next_ms = None;
+        for (mut inner, slots) in self.chunks() {
+            let mut replies = Replies::default();
+            for slot in slots {
+                self.resume(&mut inner, slot, now_ms);
+                let Some(known) = inner.ids.get(slot) else { continue };
+                next_ms = next_ms.into_iter().chain(next_check_ms(&known.transaction, now_ms)).min();
+                if known.transaction.is_timed_out(now_ms) {
+                    let decide = |transaction: &mut TransactionStateMachine, fresh| {
+                        transaction.abort(server, fresh, now_ms)
+                    };
+                    aborted += usize::from(self.step(&mut inner, slot, decide, now_ms, None, &mut replies));
+                }
+            }
+            drop(inner);
+            replies.send();
+        }
+        if aborted > 0 {
+            tracing::info!(partition = self.partition(), count = aborted, "aborting timed-out transactions");
+        }
+        if self.needs_timeout_check() {
+            next_ms = Some(now_ms);
+        }
+        Timeouts { aborted, next_ms }
+    }
+
+    /// Whether a transaction may have begun, or been loaded, since the last [check](Self::check_timeouts).
+    pub(crate) fn needs_timeout_check(&self) -> bool {
+        self.needs_timeout_check.load(Ordering::SeqCst)
+    }
+
+    /// The Unix time in ms at which the next request that waits for replication times out.
+    pub(crate) fn next_late_ms(&self) -> Option<i64> {
+        let inner = self.inner.lock();
+        if inner.has_ended {
+            return None;
+        }
+        let appended_ms = inner.appended.get(inner.late).map(|appended| appended.at_ms);
+        let oldest_ms = inner.deferred.iter().map(|deferred| deferred.at_ms).chain(appended_ms).min()?;
+        Some(oldest_ms.saturating_add(self.leadership.config.request_timeout_ms.into()))
+    }
+}
+
+/// When a check may next have to act on a transaction.
+fn next_check_ms(transaction: &TransactionStateMachine, now_ms: i64) -> Option<i64> {
+    // A change in flight may fail, and a final record may be rejected.
+    if transaction.pending_state().is_some() || transaction.state().is_pending_completion() {
+        return Some(now_ms);
+    }
+    let timeout_ms = transaction.transaction_timeout_ms();
+    // A two-phase commit has no timeout.
+    if transaction.state() != Ongoing || timeout_ms == i32::MAX {
+        return None;
+    }
+    Some(transaction.start_timestamp_ms().saturating_add(i64::from(timeout_ms) + 1))
+}

@@ -1,0 +1,41 @@
+//! The rule that decides when a checkpoint is worth writing.
+
+use super::job::{Due, Occasion};
+
+/// What a new checkpoint would save and cost, both in bytes of the log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Payoff {
+    /// The bytes that the next load would no longer read.
+    pub(crate) saved_bytes: u64,
+    /// The bytes that it must save to pay for its writes.
+    pub(crate) cost_bytes: u64,
+    pub(crate) discount: Option<Discount>,
+}
+
+/// A lower cost from some time on, so that a log with little traffic also gets a checkpoint.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Discount {
+    pub(crate) cost_bytes: u64,
+    /// [`Due::Now`] if the discount applies already.
+    pub(crate) from: Due,
+}
+
+impl Payoff {
+    /// When to write the checkpoint, or `None` if the log must grow first. Only a request gets one that saves less than
+    /// `bytes_min`. A close ignores the cost, because it is paid once and the next start is certain.
+    pub(crate) fn due(self, occasion: Occasion, bytes_min: u64) -> Option<Due> {
+        let saves = |bytes: u64| self.saved_bytes >= bytes.max(1);
+        match (occasion, self.discount) {
+            (Occasion::Requested, _) if saves(1) => Some(Due::Now),
+            _ if !saves(bytes_min) => None,
+            (Occasion::Closing, _) => Some(Due::Now),
+            _ if saves(self.cost_bytes) => Some(Due::Now),
+            (_, Some(discount)) if saves(discount.cost_bytes) => Some(discount.from),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_due(self, occasion: Occasion, bytes_min: u64) -> bool {
+        self.due(occasion, bytes_min) == Some(Due::Now)
+    }
+}

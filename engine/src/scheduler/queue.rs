@@ -1,0 +1,351 @@
+//! Tracks which jobs are waiting, ready and running. It starts no thread and reads no clock.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
+use std::sync::Arc;
+use std::thread::ThreadId;
+use std::time::Instant;
+
+use super::job::{Due, Failure, Job, Policy, Role, backoff_ms};
+use crate::machine::sync::Condvar;
+
+/// The backoff after a job's first failure, unless its interval is shorter.
+const FIRST_BACKOFF_MS: i64 = 10_000;
+/// The least backoff of a cache on a full disk, where each attempt briefly takes the space that appends need.
+const FULL_DISK_BACKOFF_MS: i64 = 3_600_000;
+
+pub(super) struct Queue<J> {
+    policy: Box<dyn Fn(&J) -> Policy + Send>,
+    entries: BTreeMap<J, Entry>,
+    pub(super) lanes: BTreeMap<&'static str, Lane<J>>,
+    deadlines: BTreeSet<(Instant, J)>,
+    wall_deadlines: BTreeSet<(i64, J)>,
+    /// Selects the jobs that no longer start.
+    is_retired: fn(&J) -> bool,
+    /// The deadlines for which the dispatcher sleeps. A job that keeps moving its deadline back then never wakes it.
+    awaited: (Option<Instant>, Option<i64>),
+    /// Whether there is an earlier deadline than those, or a lane that needs a thread.
+    pub(super) needs_dispatcher: bool,
+}
+
+pub(super) struct Lane<J> {
+    ready: VecDeque<J>,
+    pub(super) threads: usize,
+    threads_max: usize,
+    /// The number of jobs that were taken and have not finished.
+    busy: usize,
+    /// Notified for each job that becomes ready.
+    pub(super) wake: Arc<Condvar>,
+}
+
+struct Entry {
+    policy: Policy,
+    /// How often the job is among the ready jobs of its lane.
+    ready: usize,
+    running_on: Vec<ThreadId>,
+    /// Whether the job became due during a run, which may have missed the cause.
+    is_repeated: bool,
+    deadline: Option<Instant>,
+    wall_deadline_ms: Option<i64>,
+    /// The end of the job's interval or backoff.
+    not_before_ms: Option<i64>,
+    /// The number of consecutive failures, and the reason for the last.
+    failure: Option<(u32, String)>,
+}
+
+/// How a run has ended.
+pub(super) enum Outcome {
+    Done { next: Option<Due>, started_ms: Option<i64> },
+    Failed { failure: Failure, failed_ms: i64 },
+}
+
+impl<J> Lane<J> {
+    pub(super) fn needs_thread(&self) -> bool {
+        self.threads < self.threads_max && self.ready.len() + self.busy > self.threads
+    }
+
+    pub(super) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+}
+
+impl Entry {
+    fn new(policy: Policy) -> Self {
+        Self {
+            policy,
+            ready: 0,
+            running_on: Vec::new(),
+            is_repeated: false,
+            deadline: None,
+            wall_deadline_ms: None,
+            not_before_ms: None,
+            failure: None,
+        }
+    }
+
+    fn is_blank(&self) -> bool {
+        let is_pending = self.ready > 0 || self.deadline.is_some() || self.wall_deadline_ms.is_some();
+        !is_pending && self.running_on.is_empty() && self.not_before_ms.is_none() && self.failure.is_none()
+    }
+
+    fn fail(&mut self, failure: Failure, failed_ms: i64) {
+        let failures = self.failure.as_ref().map_or(1, |(count, _)| count.saturating_add(1));
+        let first_ms = FIRST_BACKOFF_MS.min(self.policy.interval_ms.unwrap_or(i64::MAX));
+        let mut wait_ms = backoff_ms(first_ms.max(1), failures);
+        if failure.is_disk_full && self.policy.role == Role::Cache {
+            wait_ms = wait_ms.max(FULL_DISK_BACKOFF_MS);
+        }
+        self.not_before_ms = Some(failed_ms.saturating_add(wait_ms));
+        self.failure = Some((failures, failure.reason));
+    }
+}
+
+impl<J: Job> Queue<J> {
+    pub(super) fn new(policy: Box<dyn Fn(&J) -> Policy + Send>) -> Self {
+        Self {
+            policy,
+            entries: BTreeMap::new(),
+            lanes: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
+            wall_deadlines: BTreeSet::new(),
+            is_retired: |_| false,
+            awaited: (None, None),
+            needs_dispatcher: false,
+        }
+    }
+
+    fn entry(&mut self, job: &J) -> &mut Entry {
+        if !self.entries.contains_key(job) {
+            self.entries.insert(job.clone(), Entry::new((self.policy)(job)));
+        }
+        self.entries.get_mut(job).expect("the entry was just inserted")
+    }
+
+    // ---- becoming due ----
+
+    /// Makes a job start at `due` or earlier, but not during its interval or backoff.
+    pub(super) fn schedule(&mut self, job: &J, due: Due) {
+        if (self.is_retired)(job) {
+            return;
+        }
+        match (due, self.entry(job).not_before_ms) {
+            (Due::Now, None) => self.make_ready(job),
+            (Due::Now, Some(not_before_ms)) => self.set_wall_deadline(job, not_before_ms),
+            (Due::At(deadline), _) => self.set_deadline(job, deadline),
+            (Due::WallClock(due_ms), not_before_ms) => {
+                self.set_wall_deadline(job, due_ms.max(not_before_ms.unwrap_or(i64::MIN)));
+            }
+        }
+    }
+
+    fn set_deadline(&mut self, job: &J, deadline: Instant) {
+        let entry = self.entry(job);
+        if entry.deadline.is_some_and(|known| known <= deadline) {
+            return;
+        }
+        if let Some(later) = entry.deadline.replace(deadline) {
+            self.deadlines.remove(&(later, job.clone()));
+        }
+        if self.awaited.0.is_none_or(|awaited| deadline < awaited) {
+            self.awaited.0 = Some(deadline);
+            self.needs_dispatcher = true;
+        }
+        self.deadlines.insert((deadline, job.clone()));
+    }
+
+    fn set_wall_deadline(&mut self, job: &J, due_ms: i64) {
+        let entry = self.entry(job);
+        if entry.wall_deadline_ms.is_some_and(|known_ms| known_ms <= due_ms) {
+            return;
+        }
+        if let Some(later_ms) = entry.wall_deadline_ms.replace(due_ms) {
+            self.wall_deadlines.remove(&(later_ms, job.clone()));
+        }
+        if self.awaited.1.is_none_or(|awaited_ms| due_ms < awaited_ms) {
+            self.awaited.1 = Some(due_ms);
+            self.needs_dispatcher = true;
+        }
+        self.wall_deadlines.insert((due_ms, job.clone()));
+    }
+
+    /// Removes and returns a job's deadlines.
+    fn take_deadlines(&mut self, job: &J) -> [Option<Due>; 2] {
+        let entry = self.entry(job);
+        let deadline = entry.deadline.take();
+        let wall_deadline_ms = entry.wall_deadline_ms.take();
+        if let Some(deadline) = deadline {
+            self.deadlines.remove(&(deadline, job.clone()));
+        }
+        if let Some(due_ms) = wall_deadline_ms {
+            self.wall_deadlines.remove(&(due_ms, job.clone()));
+        }
+        [deadline.map(Due::At), wall_deadline_ms.map(Due::WallClock)]
+    }
+
+    fn make_ready(&mut self, job: &J) {
+        let entry = self.entry(job);
+        let Policy { lane, threads, role, .. } = entry.policy;
+        let runs_max = if role == Role::Queue { threads } else { 1 };
+        if entry.ready + entry.running_on.len() >= runs_max {
+            // A run that has yet to start will see the cause.
+            entry.is_repeated |= entry.ready == 0;
+            return;
+        }
+        entry.ready += 1;
+        let lane = self.lanes.entry(lane).or_insert_with(|| Lane {
+            ready: VecDeque::new(),
+            threads: 0,
+            threads_max: threads,
+            busy: 0,
+            wake: Arc::default(),
+        });
+        debug_assert_eq!(lane.threads_max, threads, "the jobs of a lane disagree about its threads");
+        lane.ready.push_back(job.clone());
+        lane.wake.notify_one();
+        self.needs_dispatcher |= lane.needs_thread();
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.deadlines.first().map(|(deadline, _)| *deadline)
+    }
+
+    pub(super) fn next_wall_deadline_ms(&self) -> Option<i64> {
+        self.wall_deadlines.first().map(|(due_ms, _)| *due_ms)
+    }
+
+    /// Records that the dispatcher is going to sleep until the next deadlines.
+    pub(super) fn await_deadlines(&mut self) {
+        self.awaited = (self.next_deadline(), self.next_wall_deadline_ms());
+        self.needs_dispatcher = false;
+    }
+
+    /// Schedules the jobs whose deadlines have passed.
+    pub(super) fn advance_to(&mut self, now: Instant) {
+        while self.next_deadline().is_some_and(|deadline| deadline <= now)
+            && let Some((_, job)) = self.deadlines.pop_first()
+        {
+            self.entry(&job).deadline = None;
+            self.schedule(&job, Due::Now);
+        }
+    }
+
+    /// Makes the jobs ready whose deadlines on the wall clock have passed.
+    pub(super) fn advance_wall_clock_to(&mut self, now_ms: i64) {
+        while self.next_wall_deadline_ms().is_some_and(|due_ms| due_ms <= now_ms)
+            && let Some((_, job)) = self.wall_deadlines.pop_first()
+        {
+            let entry = self.entry(&job);
+            entry.wall_deadline_ms = None;
+            entry.not_before_ms = None;
+            self.make_ready(&job);
+        }
+    }
+
+    /// Ends every wait for the wall clock, so that a clock which was set back postpones no job.
+    pub(super) fn reset_wall_clock(&mut self) {
+        self.advance_wall_clock_to(i64::MAX);
+        for entry in self.entries.values_mut() {
+            entry.not_before_ms = None;
+        }
+    }
+
+    // ---- running ----
+
+    /// Takes the next ready job of a lane. The caller must [`finish`](Self::finish) it, and then [`release`](Self::release) the lane.
+    pub(super) fn take(&mut self, lane: &str, thread: ThreadId) -> Option<(J, Policy)> {
+        let lane = self.lanes.get_mut(lane)?;
+        let job = lane.ready.pop_front()?;
+        lane.busy += 1;
+        self.entry(&job).ready -= 1;
+        let policy = self.start(&job, thread);
+        Some((job, policy))
+    }
+
+    pub(super) fn release(&mut self, lane: &str) {
+        self.lanes.get_mut(lane).expect("a lane is never removed").busy -= 1;
+    }
+
+    /// Records that a job runs on a thread.
+    pub(super) fn start(&mut self, job: &J, thread: ThreadId) -> Policy {
+        let entry = self.entry(job);
+        entry.running_on.push(thread);
+        let policy = entry.policy;
+        // This run does what the deadlines were set for, except that a queue may have items for later.
+        if policy.role != Role::Queue {
+            self.take_deadlines(job);
+        }
+        policy
+    }
+
+    pub(super) fn finish(&mut self, job: &J, thread: ThreadId, outcome: Outcome) {
+        let entry = self.entry(job);
+        let index = entry.running_on.iter().position(|other| *other == thread);
+        entry.running_on.swap_remove(index.expect("a job finishes on the thread that started it"));
+        let repeat = mem::take(&mut entry.is_repeated).then_some(Due::Now);
+        let next = match outcome {
+            Outcome::Done { next, started_ms } => {
+                let interval = started_ms.zip(entry.policy.interval_ms);
+                entry.not_before_ms =
+                    interval.map(|(started_ms, interval_ms)| started_ms.saturating_add(interval_ms));
+                entry.failure = None;
+                next
+            }
+            Outcome::Failed { failure, failed_ms } => {
+                entry.fail(failure, failed_ms);
+                Some(Due::Now)
+            }
+        };
+        // The deadlines that were set during the run must respect the new interval or backoff.
+        let deadlines = if entry.not_before_ms.is_some() { self.take_deadlines(job) } else { [None; 2] };
+        for due in [repeat, next].into_iter().chain(deadlines).flatten() {
+            self.schedule(job, due);
+        }
+        if self.entry(job).is_blank() {
+            self.entries.remove(job);
+        }
+    }
+
+    /// The name of a duty whose last run has failed, and the reason.
+    pub(super) fn failure(&self) -> Option<(&'static str, String)> {
+        let mut duties = self.entries.values().filter(|entry| entry.policy.role != Role::Cache);
+        duties.find_map(|entry| Some((entry.policy.name, entry.failure.as_ref()?.1.clone())))
+    }
+
+    // ---- ending ----
+
+    /// Keeps the selected jobs from starting, now and later. It replaces an earlier selection.
+    pub(super) fn retire(&mut self, is_retired: fn(&J) -> bool) {
+        self.is_retired = is_retired;
+        self.cancel(&is_retired);
+    }
+
+    pub(super) fn is_retired(&self, job: &J) -> bool {
+        (self.is_retired)(job)
+    }
+
+    /// Whether a retired job still runs on a thread other than `caller`.
+    pub(super) fn has_retired_run(&self, caller: ThreadId) -> bool {
+        let runs_elsewhere = |entry: &Entry| entry.running_on.iter().any(|thread| *thread != caller);
+        self.entries.iter().any(|(job, entry)| runs_elsewhere(entry) && self.is_retired(job))
+    }
+
+    /// Cancels the selected jobs, and forgets their intervals and failures.
+    pub(super) fn forget(&mut self, is_selected: &dyn Fn(&J) -> bool) {
+        self.cancel(is_selected);
+        self.entries.retain(|job, entry| !is_selected(job) || !entry.running_on.is_empty());
+    }
+
+    fn cancel(&mut self, is_selected: &dyn Fn(&J) -> bool) {
+        self.deadlines.retain(|(_, job)| !is_selected(job));
+        self.wall_deadlines.retain(|(_, job)| !is_selected(job));
+        for lane in self.lanes.values_mut() {
+            lane.ready.retain(|job| !is_selected(job));
+        }
+        for (_, entry) in self.entries.iter_mut().filter(|(job, _)| is_selected(job)) {
+            entry.ready = 0;
+            entry.is_repeated = false;
+            entry.deadline = None;
+            entry.wall_deadline_ms = None;
+        }
+    }
+}

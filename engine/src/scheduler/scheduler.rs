@@ -1,0 +1,310 @@
+//! The scheduler's threads.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+use std::{fmt, io, mem};
+
+use parking_lot::MutexGuard;
+
+use super::job::{Due, Job, Occasion, Policy, Role, Runner, WallClock};
+use super::queue::{Outcome, Queue};
+use crate::error::{Error, panic_message};
+use crate::machine::fork::Process;
+use crate::machine::sync::{Condvar, Mutex};
+use crate::threshold::Threshold;
+
+/// How long a thread waits for another job before it ends.
+const LINGER: Threshold<Duration> = Threshold::new(Duration::from_millis(500), &[Duration::from_millis(20)]);
+
+/// A handle of a scheduler. Its lock is taken last, so jobs may be scheduled under any other.
+#[derive(Clone)]
+pub(crate) struct Scheduler<J>(Arc<Shared<J>>);
+
+struct Shared<J> {
+    state: Mutex<State<J>>,
+    clock: WallClock,
+    /// The process that has the threads.
+    process: Process,
+    dispatcher: Condvar,
+    /// Notified when a retired job finishes.
+    finished: Condvar,
+}
+
+struct State<J> {
+    queue: Queue<J>,
+    /// Set from the start to the close. The runner usually has a handle of the scheduler.
+    runner: Option<Arc<dyn Runner<J>>>,
+    threads: Vec<JoinHandle<()>>,
+    /// The thread that ended last. The next one to end joins it, so that a close can wait for them all.
+    ended: Option<JoinHandle<()>>,
+    /// The latest reading of the wall clock, which shows when it is set back.
+    latest_wall_ms: i64,
+}
+
+type Locked<'a, J> = MutexGuard<'a, State<J>>;
+
+impl<J> fmt::Debug for Scheduler<J> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Scheduler").finish_non_exhaustive()
+    }
+}
+
+impl<J: Job> Scheduler<J> {
+    /// Creates a scheduler that collects jobs until it is [started](Self::start).
+    pub(crate) fn new(policy: impl Fn(&J) -> Policy + Send + 'static, clock: WallClock) -> Self {
+        let state = State {
+            queue: Queue::new(Box::new(policy)),
+            runner: None,
+            threads: Vec::new(),
+            ended: None,
+            latest_wall_ms: i64::MIN,
+        };
+        let dispatcher = Condvar::new();
+        let finished = Condvar::new();
+        Self(Arc::new(Shared {
+            state: Mutex::new(state),
+            clock,
+            process: Process::current(),
+            dispatcher,
+            finished,
+        }))
+    }
+
+    /// Starts the dispatcher, which lives until [`close`](Self::close). It starts all other threads, so that they inherit
+    /// this thread's affinity and priority, and not those of whichever thread causes a job.
+    pub(crate) fn start(&self, runner: Arc<dyn Runner<J>>) -> Result<(), Error> {
+        let mut state = self.0.state.lock();
+        assert!(state.runner.is_none(), "a scheduler starts once");
+        let scheduler = self.clone();
+        let shared_runner = Arc::clone(&runner);
+        let dispatcher = spawn("jobs", move || scheduler.dispatch(&shared_runner));
+        state.threads.push(dispatcher.map_err(|source| Error::Threads { threads: 1, source })?);
+        state.runner = Some(runner);
+        Ok(())
+    }
+
+    /// Makes a job start at `due` or earlier, but not during its interval or backoff. It has no effect on a retired job.
+    pub(crate) fn schedule(&self, job: &J, due: Due) {
+        if self.is_forked() {
+            return;
+        }
+        let mut state = self.0.state.lock();
+        state.queue.schedule(job, due);
+        self.wake_dispatcher(&mut state);
+    }
+
+    /// Runs a job on this thread, even if it is retired or backing off. Only a queue may be running elsewhere.
+    pub(crate) fn run_here(&self, job: &J, occasion: Occasion) {
+        let mut state = self.0.state.lock();
+        let Some(runner) = state.runner.clone() else { return };
+        let policy = state.queue.start(job, thread::current().id());
+        let outcome = self.run(&mut state, &*runner, job, policy, occasion);
+        self.finish(&mut state, job, outcome);
+        // The runner must not be dropped under the lock.
+        drop(state);
+    }
+
+    /// The name of a job whose last run has failed, and the reason. Jobs that write caches are left out.
+    pub(crate) fn failure(&self) -> Option<(&'static str, String)> {
+        self.0.state.lock().queue.failure()
+    }
+
+    /// Cancels the selected jobs, and forgets their intervals and failures.
+    pub(crate) fn forget(&self, is_selected: impl Fn(&J) -> bool) {
+        self.0.state.lock().queue.forget(&is_selected);
+    }
+
+    /// Keeps the selected jobs from starting, now and later. The selection must include any earlier one.
+    pub(crate) fn retire(&self, is_retired: fn(&J) -> bool) {
+        self.0.state.lock().queue.retire(is_retired);
+    }
+
+    /// Waits for the retired jobs that are running, except on this thread.
+    pub(crate) fn wait_for_retired(&self) {
+        let caller = thread::current().id();
+        self.0.finished.wait_while(&mut self.0.state.lock(), |state| state.queue.has_retired_run(caller));
+    }
+
+    /// Retires all jobs, and waits for the threads to end. A job may call it, and its own thread then ends after it.
+    pub(crate) fn close(&self) {
+        let mut state = self.0.state.lock();
+        state.queue.retire(|_| true);
+        let runner = state.runner.take();
+        let mut threads = mem::take(&mut state.threads);
+        threads.extend(state.ended.take());
+        for lane in state.queue.lanes.values() {
+            lane.wake.notify_all();
+        }
+        drop(state);
+        self.0.dispatcher.notify_one();
+        for thread in threads.into_iter().filter(|thread| thread.thread().id() != thread::current().id()) {
+            // The panics of jobs are caught.
+            let _ = thread.join();
+        }
+        drop(runner);
+    }
+
+    /// Whether this is the child of a `fork`, which has none of the threads and must not wait for their locks.
+    pub(crate) fn is_forked(&self) -> bool {
+        self.0.process.is_forked()
+    }
+
+    fn wake_dispatcher(&self, state: &mut State<J>) {
+        if mem::take(&mut state.queue.needs_dispatcher) {
+            self.0.dispatcher.notify_one();
+        }
+    }
+
+    // ---- the dispatcher ----
+
+    fn dispatch(&self, runner: &Arc<dyn Runner<J>>) {
+        let mut state = self.0.state.lock();
+        while state.runner.is_some() {
+            if state.queue.next_deadline().is_some() {
+                state.queue.advance_to(Instant::now());
+            }
+            let wall_sleep = self.advance_wall_clock(&mut state, &**runner);
+            // The lock was released for the clock.
+            if state.runner.is_none() {
+                break;
+            }
+            if let Some(lane) = self.start_threads(&mut state, runner) {
+                // Requests may be waiting, and the process may never get another thread.
+                self.run_next(&mut state, &**runner, lane);
+                continue;
+            }
+            state.queue.await_deadlines();
+            let wall_deadline = wall_sleep.map(|sleep| Instant::now() + sleep);
+            match state.queue.next_deadline().into_iter().chain(wall_deadline).min() {
+                Some(deadline) => _ = self.0.dispatcher.wait_until(&mut state, deadline),
+                None => self.0.dispatcher.wait(&mut state),
+            }
+        }
+    }
+
+    /// Makes the jobs ready that are due by the wall clock, and returns how long to sleep for the others.
+    fn advance_wall_clock(&self, state: &mut Locked<'_, J>, runner: &dyn Runner<J>) -> Option<Duration> {
+        state.queue.next_wall_deadline_ms()?;
+        let Some(now_ms) = self.read_wall_clock(state, runner) else { return Some(self.0.clock.sleep_max) };
+        state.queue.advance_wall_clock_to(now_ms);
+        let left_ms = state.queue.next_wall_deadline_ms()?.abs_diff(now_ms);
+        Some(Duration::from_millis(left_ms).min(self.0.clock.sleep_max))
+    }
+
+    /// Calls the user's clock without the lock. Returns `None` if it panics.
+    fn read_wall_clock(&self, state: &mut Locked<'_, J>, runner: &dyn Runner<J>) -> Option<i64> {
+        // Taken first, because another thread may store a later reading during this one.
+        let earlier_ms = state.latest_wall_ms;
+        let now_ms = MutexGuard::unlocked(state, || catch_panic(runner, "clock", &self.0.clock.now_ms))?;
+        if now_ms < earlier_ms {
+            state.queue.reset_wall_clock();
+            self.wake_dispatcher(state);
+            state.latest_wall_ms = now_ms;
+        }
+        state.latest_wall_ms = state.latest_wall_ms.max(now_ms);
+        Some(now_ms)
+    }
+
+    /// Starts the threads that ready jobs need. Returns a lane that has none and cannot get one.
+    fn start_threads(&self, state: &mut State<J>, runner: &Arc<dyn Runner<J>>) -> Option<&'static str> {
+        let mut stranded = None;
+        for (&name, lane) in &mut state.queue.lanes {
+            while lane.needs_thread() {
+                let scheduler = self.clone();
+                let runner = Arc::clone(runner);
+                match spawn(name, move || scheduler.work(&*runner, name)) {
+                    Ok(thread) => state.threads.push(thread),
+                    Err(error) => {
+                        tracing::warn!(lane = name, %error, "cannot start a thread; its jobs will share one");
+                        if lane.threads == 0 && lane.has_ready() {
+                            stranded = Some(name);
+                        }
+                        break;
+                    }
+                }
+                lane.threads += 1;
+            }
+        }
+        stranded
+    }
+
+    // ---- the threads of a lane ----
+
+    fn work(&self, runner: &dyn Runner<J>, lane: &'static str) {
+        let mut state = self.0.state.lock();
+        let wake = Arc::clone(&state.queue.lanes[lane].wake);
+        loop {
+            while self.run_next(&mut state, runner, lane) {}
+            if state.runner.is_none() {
+                return;
+            }
+            let has_timed_out = wake.wait_for(&mut state, LINGER.get()).timed_out();
+            if has_timed_out && !state.queue.lanes[lane].has_ready() {
+                break;
+            }
+        }
+        state.queue.lanes.get_mut(lane).expect("a lane is never removed").threads -= 1;
+        // A close may have taken the handle.
+        let own = state.threads.iter().position(|thread| thread.thread().id() == thread::current().id());
+        let Some(own) = own.map(|index| state.threads.swap_remove(index)) else { return };
+        let previous = state.ended.replace(own);
+        drop(state);
+        if let Some(previous) = previous {
+            let _ = previous.join();
+        }
+    }
+
+    /// Runs a ready job of a lane, and returns whether there was one.
+    fn run_next(&self, state: &mut Locked<'_, J>, runner: &dyn Runner<J>, lane: &str) -> bool {
+        let Some((job, policy)) = state.queue.take(lane, thread::current().id()) else { return false };
+        let outcome = self.run(state, runner, &job, policy, Occasion::Running);
+        // Released first, so that a job which is due again needs no second thread.
+        state.queue.release(lane);
+        self.finish(state, &job, outcome);
+        true
+    }
+
+    /// Runs a job that has been recorded as running, without the lock.
+    fn run(
+        &self,
+        state: &mut Locked<'_, J>,
+        runner: &dyn Runner<J>,
+        job: &J,
+        policy: Policy,
+        occasion: Occasion,
+    ) -> Outcome {
+        let started_ms = policy.interval_ms.and_then(|_| self.read_wall_clock(state, runner));
+        let run = || {
+            tracing::trace!(?job, "running a background job");
+            let result = runner.run(job, occasion);
+            result
+                .inspect_err(|failure| tracing::warn!(?job, reason = failure.reason, "background job failed"))
+        };
+        match MutexGuard::unlocked(state, || catch_panic(runner, policy.name, run)) {
+            Some(Ok(next)) => Outcome::Done { next, started_ms },
+            Some(Err(failure)) => {
+                let failed_ms = self.read_wall_clock(state, runner).unwrap_or(state.latest_wall_ms);
+                Outcome::Failed { failure, failed_ms }
+            }
+            None => Outcome::Done { next: (policy.role == Role::Queue).then_some(Due::Now), started_ms },
+        }
+    }
+
+    fn finish(&self, state: &mut State<J>, job: &J, outcome: Outcome) {
+        state.queue.finish(job, thread::current().id(), outcome);
+        self.wake_dispatcher(state);
+        if state.queue.is_retired(job) {
+            self.0.finished.notify_all();
+        }
+    }
+}
+
+fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+    thread::Builder::new().name(format!("redrive-{name}")).spawn(body)
+}
+
+fn catch_panic<J, T>(runner: &dyn Runner<J>, name: &'static str, work: impl FnOnce() -> T) -> Option<T> {
+    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| runner.panicked(name, panic_message(&*panic))).ok()
+}

@@ -1,0 +1,49 @@
+//! Frees large things in the background, so that no reader has to.
+//!
+//! Unmapping an index, or closing a file that has no name left, takes about half a second per GiB.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::machine::sync::Mutex;
+
+/// The first wait for a reader to let go.
+const WAIT_MIN: Duration = Duration::from_millis(20);
+/// A reader that holds something for longer frees it itself. No event tells when it lets go.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(crate) struct Garbage(Mutex<Vec<Item>>);
+
+struct Item {
+    value: Arc<dyn Send + Sync>,
+    not_before: Instant,
+}
+
+impl Garbage {
+    pub(crate) fn push(&self, value: Arc<dyn Send + Sync>, not_before: Instant) {
+        self.0.lock().push(Item { value, not_before });
+    }
+
+    /// Frees what no reader holds, and returns when to look at the rest again.
+    pub(crate) fn collect(&self) -> Option<Instant> {
+        let now = Instant::now();
+        let age = |item: &Item| now.checked_duration_since(item.not_before);
+        let is_over = |item: &mut Item| {
+            age(item).is_some_and(|age| Arc::strong_count(&item.value) == 1 || age > WAIT_MAX)
+        };
+        let mut items = self.0.lock();
+        let freed = Vec::from_iter(items.extract_if(.., is_over));
+        // Each wait doubles an item's age.
+        let next_look = |item: &Item| age(item).map_or(item.not_before, |age| now + age.max(WAIT_MIN));
+        let next = items.iter().map(next_look).min();
+        drop(items);
+        drop(freed);
+        next
+    }
+
+    pub(crate) fn clear(&self) {
+        let items = std::mem::take(&mut *self.0.lock());
+        drop(items);
+    }
+}

@@ -1,0 +1,147 @@
+//! The background jobs of a store. `docs/design/architecture.md` says what starts each.
+
+use std::sync::Arc;
+
+use super::config::Settings;
+use crate::scheduler::Role::{Cache, Duty, Queue};
+use crate::scheduler::{Policy, Role};
+use crate::types::TopicPartition;
+
+/// The least time between two recovery checkpoints or writes of leader epochs.
+pub(crate) const FLUSH_INTERVAL_MS: i64 = 1000;
+/// One load can run while another waits for the disk.
+const LOAD_THREADS: usize = 2;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Job {
+    /// Runs async commits and appends, and batches of waiting commits.
+    Commit,
+    /// Group commit.
+    Sync,
+    /// Switches journal files and syncs their logs.
+    SwitchJournal,
+    /// Appends the coordinator's records, and sends responses and markers.
+    Serve,
+    /// Lets the requests that wait for the coordinator try again, and notice their timeouts.
+    WakeRequests,
+    /// Loads the partitions of `__transaction_state` that the store was elected for.
+    LoadIds,
+    AbortTimedOut,
+    ExpireIds,
+    /// Writes Kafka's files of recovery points, log start offsets and high watermarks.
+    CheckpointDirectory,
+    /// Removes the directories of deleted topics.
+    RemoveTopics,
+    /// Frees the segments and indexes that readers no longer use.
+    Free,
+    /// Fails everything that still waits, once the store has stopped.
+    Stop,
+    #[cfg(feature = "metrics")]
+    PublishMetrics,
+    Partition(Work, Arc<TopicPartition>),
+}
+
+/// The jobs that each partition can have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Work {
+    /// Applies new records to the ids, offsets and tables that follow the log, and schedules the other work that is due.
+    Follow,
+    /// Loads the index of transactional ids again.
+    RebuildIds,
+    /// Checks the CRCs that a checkpoint has let a load skip.
+    VerifyIds,
+    CheckpointIds,
+    /// Loads the committed offsets for a new leadership, which requests wait for.
+    LoadOffsets,
+    /// Loads the committed offsets that could not follow their log.
+    RebuildOffsets,
+    MergeOffsets,
+    CheckpointOffsets,
+    RebuildTables,
+    MergeTables,
+    /// Finds out whether the keys of the tables are where the default partitioner puts them.
+    CheckPlacement,
+    CheckpointTables,
+    /// Estimates dead data, rolls and compacts.
+    Compact,
+    /// Deletes the segments that exceed the limits of size and age.
+    Retention,
+    /// Deletes the segments below the log start offset.
+    DeleteSegments,
+    /// Removes the files of deleted segments.
+    RemoveSegments,
+    ExpireProducers,
+    /// Writes a recovery checkpoint, and a deferred producer snapshot.
+    CheckpointLog,
+    WriteEpochs,
+}
+
+impl Job {
+    pub(crate) fn policy(&self, settings: &Settings) -> Policy {
+        let coordinator = &settings.coordinator;
+        match self {
+            Self::Commit => policy("commit", "commit", Queue),
+            Self::Sync => Policy { threads: settings.sync_threads.get(), ..policy("sync", "sync", Queue) },
+            Self::SwitchJournal => policy("journal", "journal", Duty),
+            Self::Serve | Self::WakeRequests => policy("serve", "serve", Duty),
+            Self::LoadIds => Policy { threads: LOAD_THREADS, ..policy("load", "load", Queue) },
+            Self::AbortTimedOut => every(coordinator.abort_interval_ms, policy("timeouts", "abort", Duty)),
+            Self::ExpireIds => every(coordinator.remove_interval_ms, policy("id expiration", "expire", Duty)),
+            Self::CheckpointDirectory => {
+                every(settings.checkpoint_interval_ms, policy("checkpointing offsets", "maintain", Duty))
+            }
+            Self::RemoveTopics => every(settings.retention_interval_ms, policy("retention", "free", Duty)),
+            Self::Free => policy("free", "free", Duty),
+            Self::Stop => policy("stop", "stop", Duty),
+            #[cfg(feature = "metrics")]
+            Self::PublishMetrics => policy("metrics", "metrics", Cache),
+            Self::Partition(work, _) => work.policy(settings),
+        }
+    }
+
+    /// Whether a close needs the job, to finish the commits in flight.
+    pub(crate) fn finishes_commits(&self) -> bool {
+        matches!(self, Self::Commit | Self::Sync)
+    }
+
+    pub(crate) fn is_of_topic(&self, topic: &str) -> bool {
+        matches!(self, Self::Partition(_, partition) if partition.topic == topic)
+    }
+}
+
+impl Work {
+    fn policy(self, settings: &Settings) -> Policy {
+        let retention = policy("retention", "maintain", Duty);
+        let flush_interval_ms = FLUSH_INTERVAL_MS.min(settings.checkpoint_interval_ms);
+        match self {
+            Self::Follow => policy("follow", "follow", Duty),
+            Self::RebuildIds => policy("index maintenance", "index", Duty),
+            Self::VerifyIds => policy("index maintenance", "standby", Duty),
+            Self::CheckpointIds => policy("index checkpoint", "standby", Cache),
+            Self::LoadOffsets => policy("offsets", "offsets", Duty),
+            Self::RebuildOffsets | Self::MergeOffsets | Self::CheckpointOffsets => {
+                policy("merge", "merge", Cache)
+            }
+            Self::RebuildTables | Self::MergeTables | Self::CheckPlacement | Self::CheckpointTables => {
+                policy("index", "index", Cache)
+            }
+            Self::Compact => {
+                Policy { threads: settings.cleaner.threads.max(1), ..policy("compaction", "clean", Duty) }
+            }
+            Self::Retention | Self::ExpireProducers => every(settings.retention_interval_ms, retention),
+            Self::DeleteSegments => retention,
+            Self::RemoveSegments => policy("retention", "free", Duty),
+            Self::CheckpointLog => every(flush_interval_ms, policy("recovery checkpoint", "flush", Cache)),
+            Self::WriteEpochs => every(FLUSH_INTERVAL_MS, policy("writing leader epochs", "maintain", Duty)),
+        }
+    }
+}
+
+fn policy(name: &'static str, lane: &'static str, role: Role) -> Policy {
+    Policy { name, lane, threads: 1, role, interval_ms: None }
+}
+
+/// The policy for a job that runs at most once in an interval.
+fn every(interval_ms: i64, policy: Policy) -> Policy {
+    Policy { interval_ms: Some(interval_ms), ..policy }
+}

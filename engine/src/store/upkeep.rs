@@ -1,0 +1,305 @@
+//! Runs the store's [jobs](super::job), and decides which of them a change of a log has made due.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::broker::requests::Requests;
+use super::context::Context;
+use super::error::StoreError;
+use super::job::{FLUSH_INTERVAL_MS, Job, Work};
+use super::maintenance;
+use super::table::Tables;
+use super::topic::catalog::Catalog;
+use super::topic::partition::Partition;
+use crate::compaction::{Interest, Step, StoreCleaner};
+use crate::coordinator::{Attempt, StandbyTask};
+use crate::durability::Syncer;
+use crate::error::Error;
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::scheduler::{Due, Failure, Occasion, Runner};
+
+/// Heavy work that can wait leaves the cores to the loads for this long after a start.
+pub(crate) const STARTUP_DELAY: Duration = Duration::from_secs(1);
+#[cfg(feature = "metrics")]
+const METRICS_INTERVAL: Duration = Duration::from_secs(10);
+
+type Next = Result<Option<Due>, Failure>;
+
+pub(crate) struct Upkeep {
+    pub(crate) requests: Requests,
+    pub(crate) cleaner: Arc<StoreCleaner>,
+    pub(crate) tables: Arc<Tables>,
+    pub(crate) syncer: Arc<Syncer>,
+    #[cfg(feature = "metrics")]
+    pub(crate) path: std::path::PathBuf,
+}
+
+impl From<StoreError> for Failure {
+    fn from(error: StoreError) -> Self {
+        Self { reason: error.to_string(), is_disk_full: matches!(error, StoreError::DiskFull(_)) }
+    }
+}
+
+impl Runner<Job> for Upkeep {
+    fn run(&self, job: &Job, occasion: Occasion) -> Next {
+        let context = self.context();
+        let is_running = || occasion == Occasion::Closing || context.check().is_ok();
+        if !job.finishes_commits() && *job != Job::Stop && !is_running() {
+            return Ok(None);
+        }
+        match self.run_job(job, occasion) {
+            // The store's own error says why.
+            Err(_) if !is_running() => Ok(None),
+            next => next,
+        }
+    }
+
+    /// A job may have left its state halfway through a change, so nothing more is written.
+    fn panicked(&self, name: &'static str, reason: String) {
+        self.context().stopped.set(StoreError::Background { task: name, reason });
+    }
+}
+
+impl Upkeep {
+    fn catalog(&self) -> &Catalog {
+        &self.requests.catalog
+    }
+
+    fn context(&self) -> &Context {
+        &self.catalog().context
+    }
+
+    fn run_job(&self, job: &Job, occasion: Occasion) -> Next {
+        let context = self.context();
+        let catalog = self.catalog();
+        let coordinator = &self.requests.coordinator;
+        match job {
+            Job::Commit => context.executor.run(),
+            Job::Sync => self.syncer.sync_due(),
+            Job::SwitchJournal => {
+                let journal = context.journal.as_ref().expect("only a journal schedules this job");
+                context.stop_on(journal.checkpoint(false))?;
+            }
+            Job::Serve => return Ok(coordinator.serve_once(context.now_ms()).map(Due::WallClock)),
+            Job::WakeRequests => catalog.state_partitions().iter().for_each(Partition::notify),
+            Job::LoadIds => {
+                while coordinator.load_next().is_some() {}
+                return Ok(coordinator.states().next_retry_ms().map(Due::WallClock));
+            }
+            Job::AbortTimedOut => {
+                return Ok(coordinator.abort_timed_out(context.now_ms(), &|| {}).map(Due::WallClock));
+            }
+            Job::ExpireIds => {
+                let next_ms = coordinator.expire_ids(context.now_ms(), &|| {});
+                return Ok(next_ms
+                    .map_err(|reason| Failure { reason, is_disk_full: false })?
+                    .map(Due::WallClock));
+            }
+            Job::CheckpointDirectory => maintenance::checkpoint(catalog)?,
+            Job::RemoveTopics => {
+                return Ok(maintenance::remove_deleted_topics(
+                    catalog,
+                    &*catalog.directory()?,
+                    context.now_ms(),
+                )?);
+            }
+            Job::Free => return Ok(context.garbage.collect().map(Due::At)),
+            Job::Stop => {
+                release_waiters(&self.requests);
+                self.requests.offsets.stop(context);
+                context.garbage.clear();
+            }
+            #[cfg(feature = "metrics")]
+            Job::PublishMetrics => {
+                super::metrics::publish(&self.requests, &self.cleaner, &self.path);
+                return Ok(Some(Due::after(METRICS_INTERVAL)));
+            }
+            Job::Partition(work, name) => {
+                // The topic may have been deleted.
+                let Ok(partition) = catalog.partition(&name.topic, name.partition) else { return Ok(None) };
+                return match self.work(*work, &partition, occasion) {
+                    Err(_) if partition.log().compaction.is_closed() => Ok(None),
+                    next => next,
+                };
+            }
+        }
+        Ok(None)
+    }
+
+    fn work(&self, work: Work, partition: &Partition, occasion: Occasion) -> Next {
+        let context = self.context();
+        let catalog = self.catalog();
+        let offsets = &self.requests.offsets;
+        let log = partition.log();
+        Ok(match work {
+            Work::Follow => {
+                self.follow(partition);
+                None
+            }
+            Work::RebuildIds => {
+                let next = self.run_standby_task(partition, StandbyTask::CatchUp, occasion)?;
+                // The new index may need a check or a checkpoint.
+                self.schedule_index_upkeep(partition);
+                next
+            }
+            Work::VerifyIds => self.run_standby_task(partition, StandbyTask::Verify, occasion)?,
+            Work::CheckpointIds => self.run_standby_task(partition, StandbyTask::Checkpoint, occasion)?,
+            Work::LoadOffsets => offsets.load(partition),
+            Work::RebuildOffsets => offsets.rebuild(partition)?,
+            Work::MergeOffsets => offsets.merge(partition),
+            Work::CheckpointOffsets => offsets.checkpoint(catalog, partition, occasion)?,
+            Work::RebuildTables | Work::MergeTables | Work::CheckPlacement | Work::CheckpointTables => {
+                self.tables.work(work, partition, occasion)?
+            }
+            Work::Compact => match self.cleaner.step(log) {
+                Step::Compacted => Some(Due::Now),
+                Step::Idle(next_ms) => next_ms.map(Due::WallClock),
+                Step::Blocked => Some(context.next_tick()),
+                Step::Postponed => None,
+            },
+            Work::Retention | Work::DeleteSegments => {
+                let next = maintenance::apply_retention(context, &self.cleaner, log)?;
+                // Only the job with an interval waits for segments to grow old.
+                next.filter(|due| work == Work::Retention || matches!(due, Due::At(_)))
+            }
+            Work::RemoveSegments => maintenance::remove_segments(context, log)?,
+            Work::ExpireProducers => maintenance::expire_producers(context, log),
+            Work::CheckpointLog => maintenance::checkpoint_log(context, log, occasion).map(|()| None)?,
+            Work::WriteEpochs => log.write_deferred_epochs().map(|()| None)?,
+        })
+    }
+
+    // ---- following ----
+
+    /// Does only short work, because it delays the same job of every other partition.
+    fn follow(&self, partition: &Partition) {
+        let context = self.context();
+        partition.log().take_change();
+        context.watch(partition.log());
+        if context.check().is_err() {
+            return;
+        }
+        if partition.is_state() {
+            self.follow_ids(partition);
+        } else if partition.topic_partition().topic == CONSUMER_OFFSETS_TOPIC {
+            self.requests.offsets.follow(partition);
+        }
+        self.tables.follow(partition);
+        if !context.options.is_read_only {
+            self.schedule_log_upkeep(partition);
+        }
+    }
+
+    fn follow_ids(&self, partition: &Partition) {
+        let context = self.context();
+        let coordinator = &self.requests.coordinator;
+        let Some(followed) = coordinator.states().followed(partition.log()) else { return };
+        if followed.is_due(StandbyTask::CatchUp) {
+            partition.schedule(Work::RebuildIds, Due::Now);
+        } else {
+            match coordinator.run_standby_task(&followed, StandbyTask::CatchUp) {
+                Ok(Attempt::Done) => {}
+                Ok(Attempt::Blocked) => partition.follow_soon(),
+                // That job tries again, and reports a failure.
+                Err(_) => partition.schedule(Work::RebuildIds, Due::Now),
+            }
+            self.schedule_index_upkeep(partition);
+        }
+        let Ok(shard) = coordinator.states().shard_of(partition.log()) else { return };
+        let config = &context.settings.coordinator;
+        if shard.needs_timeout_check() {
+            context.scheduler.schedule(&Job::AbortTimedOut, context.after_opening(config.abort_interval_ms));
+        }
+        if partition.log().log_end_offset().0 > 0 {
+            context.scheduler.schedule(&Job::ExpireIds, context.after_opening(config.remove_interval_ms));
+        }
+    }
+
+    fn schedule_index_upkeep(&self, partition: &Partition) {
+        let Some(followed) = self.requests.coordinator.states().followed(partition.log()) else { return };
+        for (task, work) in
+            [(StandbyTask::Verify, Work::VerifyIds), (StandbyTask::Checkpoint, Work::CheckpointIds)]
+        {
+            if followed.is_due(task) {
+                partition.schedule(work, Due::Now);
+            }
+        }
+    }
+
+    fn run_standby_task(
+        &self,
+        partition: &Partition,
+        task: StandbyTask,
+        occasion: Occasion,
+    ) -> Result<Option<Due>, Error> {
+        let coordinator = &self.requests.coordinator;
+        let Some(followed) = coordinator.states().followed(partition.log()) else { return Ok(None) };
+        if occasion == Occasion::Closing {
+            // A checkpoint covers only the records below the high watermark.
+            partition.log().sync()?;
+            partition.advance();
+            return followed.checkpoint_now().map(|_| None);
+        }
+        match coordinator.run_standby_task(&followed, task)? {
+            Attempt::Done => Ok(None),
+            Attempt::Blocked => Ok(Some(self.context().next_tick())),
+        }
+    }
+
+    fn schedule_log_upkeep(&self, partition: &Partition) {
+        let context = self.context();
+        let log = partition.log();
+        let needs = log.needs();
+        let is_due = [
+            (Work::DeleteSegments, needs.has_segment_below_start),
+            (Work::Retention, needs.has_retention),
+            (Work::ExpireProducers, needs.has_producers),
+            (
+                Work::CheckpointLog,
+                maintenance::may_checkpoint_log(context, log, needs.has_many_producers, Occasion::Running),
+            ),
+        ];
+        for (work, _) in is_due.into_iter().filter(|(_, is_due)| *is_due) {
+            partition.schedule(work, Due::Now);
+        }
+        if needs.has_deferred_epochs {
+            partition.schedule(Work::WriteEpochs, context.after_opening(FLUSH_INTERVAL_MS));
+        }
+        if let Some(due) = maintenance::removal_due(log, needs.next_removal_ms) {
+            partition.schedule(Work::RemoveSegments, due);
+        }
+        if needs.is_compacted
+            && let Some(due) = self.compaction_due(partition)
+        {
+            partition.schedule(Work::Compact, due);
+        }
+        let due = context.after_opening(context.settings.checkpoint_interval_ms);
+        context.scheduler.schedule(&Job::CheckpointDirectory, due);
+    }
+
+    /// When the cleaner is to look at a compacted log that has changed.
+    fn compaction_due(&self, partition: &Partition) -> Option<Due> {
+        let context = self.context();
+        let settings = &context.settings;
+        let backoff = Duration::from_millis(settings.cleaner.backoff_ms);
+        let delay = match self.cleaner.interest(partition.log()) {
+            Interest::None => return None,
+            Interest::SealedSegments => backoff,
+            Interest::DeadData => Duration::from_millis(settings.dead_data_interval_ms),
+        };
+        let first_look = context.opened + STARTUP_DELAY.min(backoff);
+        let now = Instant::now();
+        // The first look does not wait for a backoff. The change itself has already waited for a tick.
+        Some(Due::At(if now <= first_look + context.tick() {
+            first_look
+        } else {
+            now + delay.saturating_sub(context.tick())
+        }))
+    }
+}
+
+/// Ends the requests and waits of a store that has stopped.
+pub(crate) fn release_waiters(requests: &Requests) {
+    requests.coordinator.shut_down();
+    requests.catalog.partitions().iter().for_each(Partition::notify);
+}

@@ -1,0 +1,72 @@
+//! Counts the runs of the store's background jobs, and checks that they come to rest.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::sync::Mutex;
+use std::thread;
+use std::time::Duration;
+
+use redrive::Store;
+
+use crate::rules::{Checked, Invariant};
+use crate::scheduler::lock;
+use crate::world::World;
+
+/// The time in which the work that is due ends. It includes the cleaner's longest backoff.
+const WORK_TIME: Duration = Duration::from_secs(20);
+const QUIET_TIME: Duration = Duration::from_secs(8);
+/// Deadlines may still pass in the quiet time, but a job that polls runs more often than this.
+const QUIET_RUNS_MAX: u64 = 20;
+/// These jobs have work in each of their intervals while there are many producers or ids, which some histories pretend.
+const PERIODIC: [&str; 2] = ["ExpireProducers", "ExpireIds"];
+
+/// The runs of each job, by its debug text.
+static RUNS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
+
+/// The name of every kind of job, from the engine's source.
+pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {
+    let source = include_str!("../../engine/src/store/job.rs");
+    let declarations = source.split_once("\nimpl ").expect("the enums precede their methods").0;
+    let variants = declarations.lines().filter_map(|line| line.strip_prefix("    ")?.strip_suffix(','));
+    // It is compiled only with the `metrics` feature, and does no I/O of its own.
+    variants.filter(|name| name.chars().all(char::is_alphabetic) && *name != "PublishMetrics")
+}
+
+/// Counts a run, and returns the kind of its job.
+pub(crate) fn note_run(job: &str) -> Option<&'static str> {
+    *lock(&RUNS).entry(job.to_owned()).or_default() += 1;
+    let name = job.strip_prefix("Partition(").and_then(|rest| rest.split(',').next()).unwrap_or(job);
+    kinds().find(|kind| *kind == name)
+}
+
+pub(crate) fn take_runs() -> BTreeMap<String, u64> {
+    mem::take(&mut lock(&RUNS))
+}
+
+/// Leaves a store alone for a long time. It must have met no fault, and then does all that is due and nothing more.
+pub(crate) fn check_rest(world: &World, store: &Store) -> Checked {
+    thread::sleep(WORK_TIME);
+    take_runs();
+    thread::sleep(QUIET_TIME);
+    let mut busy = take_runs();
+    busy.retain(|job, runs| {
+        *runs > QUIET_RUNS_MAX && !PERIODIC.iter().any(|periodic| job.contains(periodic))
+    });
+    Invariant::Progress.require(busy.is_empty(), || format!("an idle store keeps running {busy:?}"))?;
+
+    // An open transaction can keep the cleaner waiting, and a deadline can give it new work at any moment.
+    let is_stable = store.broker().partitions().iter().all(|partition| {
+        let offsets = partition.offsets();
+        offsets.last_stable_offset == offsets.log_end_offset
+    });
+    let has_backlog = || {
+        thread::sleep(WORK_TIME / 4);
+        store.metrics().cleaner_backlog_bytes > 0
+    };
+    let is_stuck = is_stable && (0..5).all(|_| has_backlog());
+    Invariant::Progress.require(!is_stuck, || "the cleaner of an idle store has a backlog".to_owned())?;
+    let unverified = store.metrics().partitions_unverified;
+    Invariant::Progress.require(unverified == 0, || format!("{unverified} indexes are still unverified"))?;
+    world.count_event("long idle times", 1);
+    Ok(())
+}

@@ -1,0 +1,252 @@
+//! Background work is started by events, and what it has learned survives a restart.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::{fs, io};
+
+use redrive::io::{EntryKind, Storage};
+use redrive::store::{Store, StoreOptions, Topic, TopicConfig};
+use redrive::testing::CrashStorage;
+use redrive_tests::corpus::fixtures;
+use redrive_tests::isolation::ran_in_child;
+use redrive_tests::scale::scratch_dir;
+
+use super::hooked::hooked;
+use super::image::crash;
+use super::support::{DAY_MS, DIR, Outcome, assert_verifies, clock, eventually, on, values};
+
+const MB: u64 = 1_000_000;
+const ESTIMATE: &str = "redrive-cleaner-estimate";
+
+/// The default options, under which the cleaner's first look comes a second after the start.
+fn defaults(disk: &CrashStorage) -> StoreOptions {
+    Store::options().set("log.index.size.max.bytes", 1 << 16).storage(Arc::new(disk.clone()))
+}
+
+fn compacted() -> TopicConfig {
+    TopicConfig::partitions(1).compacted()
+}
+
+fn file(name: &str) -> PathBuf {
+    Path::new(DIR).join("t-0").join(name)
+}
+
+/// The size of the segment files of `t-0`, including those that are deleted but not removed.
+fn log_bytes(disk: &CrashStorage) -> u64 {
+    let entries = disk.list(&file("")).expect("a partition");
+    let size = |entry: &redrive::io::Entry| match entry.kind {
+        EntryKind::File { len } if entry.name.to_string_lossy().contains(".log") => len,
+        _ => 0,
+    };
+    entries.iter().map(size).sum()
+}
+
+/// Commits keys of 200 bytes, with values of `len` bytes or as tombstones.
+fn write(store: &Store, topic: &Topic, keys: Range<u32>, len: Option<usize>) -> Outcome {
+    let mut txn = store.producer("p")?.begin()?;
+    for key in keys.map(|key| format!("{key:0200}")) {
+        let partition = topic.partition_for(&key);
+        match len {
+            Some(len) => txn.send(topic, partition, key, vec![b'v'; len])?,
+            None => txn.delete(topic, partition, key)?,
+        }
+    }
+    Ok(txn.commit()?)
+}
+
+/// The names of this process's threads that belong to a store.
+fn threads() -> Vec<String> {
+    let tasks = fs::read_dir("/proc/self/task").expect("the process's threads").flatten();
+    let names = tasks.filter_map(|task| fs::read_to_string(task.path().join("comm")).ok());
+    names.filter(|name| name.starts_with("redrive-")).map(|name| name.trim().to_owned()).collect()
+}
+
+#[test]
+fn an_idle_store_has_one_thread_and_a_closed_one_has_none() -> Outcome {
+    if ran_in_child() {
+        return Ok(());
+    }
+    let dir = scratch_dir()?;
+    let store = Store::open(&dir)?;
+    let topic = store.topic("t", TopicConfig::partitions(20).compacted())?;
+    let table = topic.table()?;
+    write(&store, &topic, 0..100, Some(10))?;
+    eventually(|| threads() == ["redrive-jobs"]);
+    redrive::block_on(topic.append_async(0, "key", "value"))?;
+    assert_eq!(table.len()?, 101);
+    store.close()?;
+    // A thread leaves `/proc` a moment after it was joined.
+    eventually(|| threads().is_empty());
+    Ok(())
+}
+
+#[test]
+fn short_runs_that_close_keep_the_disk_bounded() -> Outcome {
+    let small_segments = compacted().set("segment.bytes", 2 * MB);
+    for (config, bytes_max) in [(compacted(), 19 * MB), (small_segments, 5 * MB)] {
+        let disk = CrashStorage::new(0);
+        for run in 0..25 {
+            let store = defaults(&disk).open(DIR)?;
+            write(&store, &store.topic("t", config.clone())?, 0..10, Some(100_000))?;
+            store.close()?;
+            assert!(log_bytes(&disk) < bytes_max, "{} bytes after run {run}", log_bytes(&disk));
+        }
+        assert_verifies(&disk, DIR)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn short_runs_that_are_killed_keep_the_disk_bounded() -> Outcome {
+    let disk = CrashStorage::new(0);
+    for run in 0..20 {
+        let store = defaults(&disk).open(DIR)?;
+        let topic = store.topic("t", compacted())?;
+        assert_eq!(topic.table()?.len()?, if run == 0 { 0 } else { 10 });
+        write(&store, &topic, 0..10, Some(200_000))?;
+        crash(&disk, &store, None);
+        assert!(log_bytes(&disk) < 32 * MB, "{} bytes after run {run}", log_bytes(&disk));
+    }
+    Ok(())
+}
+
+/// Changes the first record's length, which only a reader of that batch notices.
+fn damage_first_batch(disk: &CrashStorage) -> io::Result<()> {
+    disk.open_writable(&file("00000000000000000000.log"))?.write_at(61, &[0x7f; 4])
+}
+
+/// Replaces a file of `t-0` with a fixture.
+fn install(disk: &CrashStorage, fixture: &str, name: &str) -> io::Result<()> {
+    disk.remove_file(&file(name))?;
+    disk.create_file(&file(name))?.write_at(0, &fs::read(fixtures().join(fixture))?)
+}
+
+#[test]
+fn a_restart_resumes_the_cleaners_estimate_instead_of_reading_the_log() -> Outcome {
+    for estimate in ["written", "fixture", "damaged"] {
+        let disk = CrashStorage::new(0);
+        let store = defaults(&disk).open(DIR)?;
+        write(&store, &store.topic("t", compacted())?, 0..30, Some(100_000))?;
+        store.close()?;
+        damage_first_batch(&disk)?;
+        match estimate {
+            "fixture" => install(&disk, "cleaner-estimate-v1.bin", ESTIMATE)?,
+            "damaged" => disk.open_writable(&file(ESTIMATE))?.write_at(40, b"damage")?,
+            _ => {}
+        }
+        let store = on(&disk).open(DIR)?;
+        eventually(|| store.metrics().cleaner_backlog_bytes == 0 || store.check().is_err());
+        assert_eq!(store.check().is_err(), estimate == "damaged", "{estimate}: {:?}", store.check());
+    }
+    Ok(())
+}
+
+#[test]
+fn expired_tombstones_are_removed_without_any_write_and_after_a_restart() -> Outcome {
+    for restarts in [false, true] {
+        let disk = CrashStorage::new(0);
+        let clock = clock();
+        let open = || on(&disk).clock(clock.clone()).open(DIR);
+        let mut store = open()?;
+        let topic = store.topic("t", compacted())?;
+        write(&store, &topic, 0..6000, Some(8))?;
+        write(&store, &topic, 0..6000, None)?;
+        write(&store, &topic, 6000..6001, Some(8))?;
+        // The first pass gives them a horizon, and the second removes them.
+        for bytes_max in [2 * MB, MB / 100] {
+            eventually(|| store.metrics().cleaner_backlog_bytes == 0);
+            assert!(log_bytes(&disk) > bytes_max);
+            if restarts {
+                store.close()?;
+                store = open()?;
+            }
+            clock.advance(DAY_MS);
+            eventually(|| log_bytes(&disk) < bytes_max);
+        }
+        assert_eq!(values(&store.get_topic("t").ok_or("no topic")?, 0), ["vvvvvvvv"]);
+    }
+    Ok(())
+}
+
+#[test]
+fn delete_records_frees_whole_segments_without_waiting_for_the_retention_check() -> Outcome {
+    for config in [TopicConfig::partitions(1), compacted()] {
+        let disk = CrashStorage::new(0);
+        let store = defaults(&disk).open(DIR)?;
+        let topic = store.topic("t", config.set("segment.bytes", MB))?;
+        for round in 0..2 {
+            (0..4)
+                .try_for_each(|key| topic.append(0, format!("{round} {key}"), vec![0; 600_000]).map(drop))?;
+            topic.delete_records(0, 4 * round + 3)?;
+            eventually(|| log_bytes(&disk) < MB);
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_cache_that_cannot_be_written_neither_fails_a_close_nor_skips_another() -> Outcome {
+    let caches = ["redrive-checkpoint", "redrive-table-checkpoint", "redrive-recovery-checkpoint", ESTIMATE];
+    for failing in caches {
+        let disk = CrashStorage::new(0);
+        let has_failed = Arc::new(AtomicBool::new(false));
+        let failed = Arc::clone(&has_failed);
+        let options = hooked(&disk, move |call, path| {
+            let is_failing = call == "create_file" && path.to_string_lossy().contains(failing);
+            failed.fetch_or(is_failing, Ordering::SeqCst);
+            if is_failing { Err(io::ErrorKind::PermissionDenied.into()) } else { Ok(()) }
+        });
+        let store = options.set("redrive.checkpoint.min.bytes", 1).open(DIR)?;
+        let topic = store.topic("t", compacted())?;
+        let _table = topic.table()?;
+        write(&store, &topic, 0..90, Some(100_000))?;
+        eventually(|| has_failed.load(Ordering::SeqCst));
+        store.check()?;
+        store.close()?;
+        let exists = |cache: &&str| {
+            let state = Path::new(DIR).join("__transaction_state-0").join(cache);
+            disk.open(&file(cache)).is_ok() || disk.open(&state).is_ok()
+        };
+        assert_eq!(Vec::from_iter(caches.into_iter().filter(|cache| !exists(cache))), [failing]);
+    }
+    Ok(())
+}
+
+/// A lookup that could not skip the other partition would find the key there.
+#[test]
+fn a_tables_checkpoint_remembers_which_partitions_have_foreign_keys() -> Outcome {
+    for (is_in_checkpoint, uses_fixture) in [(true, false), (false, false), (false, true)] {
+        let disk = CrashStorage::new(0);
+        // With this clock, the log is the same in every run.
+        let open = || on(&disk).clock(clock()).open(DIR);
+        let store = open()?;
+        let topic = store.topic("t", TopicConfig::partitions(2).compacted())?;
+        let table = topic.table()?;
+        write(&store, &topic, 0..100, Some(10))?;
+        let other = 1 - topic.partition_for("moved");
+        if is_in_checkpoint {
+            topic.append(other, "moved", "here")?;
+        }
+        table.checkpoint()?;
+        drop(table);
+        if !is_in_checkpoint {
+            topic.append(other, "moved", "here")?;
+        }
+        store.close()?;
+        assert!(
+            disk.content(file("redrive-table-checkpoint"))
+                .ok_or("no file")?
+                .starts_with(b"RDRVTABL\0\0\0\x02")
+        );
+        if uses_fixture {
+            install(&disk, "table-checkpoint-v2.bin", "redrive-table-checkpoint")?;
+        }
+
+        let table = open()?.get_topic("t").ok_or("no topic")?.table()?;
+        assert_eq!(table.get("moved")?.as_deref(), Some(&b"here"[..]));
+        assert!(table.stats()?.scanned_bytes < 100);
+    }
+    Ok(())
+}
