@@ -64,10 +64,12 @@ impl Cleaner {
             log.sync()?;
             // This runs before every swap.
             let pace = |bytes| if index.is_valid(log) { pace(bytes) } else { ControlFlow::Break(()) };
-            let truncations = log.all_truncations()?;
+            let version = log.settled_view()?.version();
+            let is_truncated =
+                || log.settled_view().ok().is_none_or(|now| now.version().is_truncated_since(&version));
             match self.clean_by_positions(log, end, &live, now_ms, &pace, &mut |_| {}) {
                 // A pass by key tolerates truncation of the active segment, and a new log start offset.
-                Err(_) if !index.is_valid(log) || log.all_truncations().ok() != Some(truncations) => {}
+                Err(_) if !index.is_valid(log) || is_truncated() => {}
                 result => return result,
             }
         }

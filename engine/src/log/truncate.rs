@@ -141,8 +141,7 @@ impl Log {
     }
 
     /// Tells followers that the records from `offset` on are affected. It precedes every other step of a truncation.
-    fn record_truncation(&self, writer: &mut Writer, offset: Offset) {
-        count_truncation(writer, offset);
+    fn record_truncation(&self, _: &Writer, offset: Offset) {
         let mut list = SegmentList::clone(&self.core.view.load());
         list.history = list.history.with_truncation(offset);
         self.core.view.store(Arc::new(list));
@@ -204,26 +203,8 @@ impl Log {
     /// # Errors
     /// [`Error::Poisoned`]; [`Error::Closed`], also where the partition was deleted.
     pub(crate) fn truncations(&self) -> Result<u64, Error> {
-        self.count(|writer| writer.truncations)
-    }
-
-    /// A number that grows with every truncation, however small: as long as it is the same, the log has only grown.
-    ///
-    /// Cost, errors: as [`truncations`](Self::truncations).
-    pub(crate) fn all_truncations(&self) -> Result<u64, Error> {
-        self.count(|writer| writer.all_truncations)
-    }
-
-    /// A lower bound on the offsets that truncations have affected since [`all_truncations`](Self::all_truncations) was `count`.
-    pub(crate) fn lowest_truncation_since(&self, count: u64) -> Option<Offset> {
         let writer = self.lock();
-        let recent = writer.truncated_to.get(..(writer.all_truncations - count) as usize);
-        recent.map_or(Some(Offset(0)), |offsets| offsets.iter().min().copied())
-    }
-
-    fn count(&self, count: impl FnOnce(&Writer) -> u64) -> Result<u64, Error> {
-        let writer = self.lock();
-        self.check_writable(&writer).map(|()| count(&writer))
+        self.check_writable(&writer).map(|()| writer.truncations)
     }
 
     /// Runs `act` under the writer lock. Returns `None` if the log is closed or [`truncations`](Self::truncations)
@@ -356,10 +337,4 @@ fn loses_start(segment: &Segment, log_start: Offset, offset: Offset) -> Result<b
     }
     let reaching_start = segment.find(Offset(log_start.0 - 1))?;
     Ok(reaching_start.is_none_or(|batch| batch.last_offset >= offset))
-}
-
-fn count_truncation(writer: &mut Writer, offset: Offset) {
-    writer.all_truncations += 1;
-    writer.truncated_to.rotate_right(1);
-    writer.truncated_to[0] = offset;
 }

@@ -77,10 +77,6 @@ pub(super) struct Writer {
     pub(super) newest_snapshot: Option<Offset>,
     /// How many truncations removed whole segments.
     pub(super) truncations: u64,
-    /// How many removed anything.
-    pub(super) all_truncations: u64,
-    /// The offsets of the latest of those, newest first.
-    pub(super) truncated_to: [Offset; 16],
     /// Whether an open or a close takes no snapshot while the newest one is recent.
     pub(super) keeps_recent_snapshot: bool,
 }

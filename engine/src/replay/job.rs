@@ -111,16 +111,10 @@ impl<'a> Job<'a> {
         }
     }
 
-    /// What an earlier map of the same open log covers. `None` if its segments have been replaced.
+    /// What an earlier map of the same open log covers. The log has had only appends since.
     pub(super) fn base_after(&self, earlier: &PartitionMap) -> Option<Base> {
-        let (Origin::Open(open), Some(log)) = (self.origin, &self.snapshot) else { return None };
-        let earlier = earlier.stack();
-        let known = &earlier.newest().records;
-        let current = open.files.segments.iter().take(known.snapshot.segments.len());
-        let is_prefix = known.pinned().iter().map(Arc::as_ptr).eq(current.map(Arc::as_ptr))
-            && known.snapshot.log_start_offset() == log.log_start_offset();
-        debug_assert!(is_prefix, "OLD base_after");
-        earlier.base_for(log)
+        let (Origin::Open(_), Some(log)) = (self.origin, &self.snapshot) else { return None };
+        earlier.stack().base_for(log)
     }
 
     /// Continues from the partition's checkpoint if it matches the log, and records the reason otherwise.

@@ -112,7 +112,7 @@ fn tombstones_that_a_pass_has_had_to_keep_cause_no_further_pass() {
     let storage = storage();
     let run = Run::start(&storage, NOW);
     (0..18).for_each(|number| run.append(&vec![number; MB as usize], None));
-    *run.log.compaction.kept_tombstones.lock() = KeptTombstones::All;
+    *run.log.compaction.kept_tombstones.lock() = Some(KeptTombstones::All);
     let steps = [(); 3].map(|()| run.cleaner.step(&run.log));
     assert_eq!(steps, [Step::Compacted, Step::Compacted, Step::Idle(None)]);
     assert_eq!(run.close(), 18);

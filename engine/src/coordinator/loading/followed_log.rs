@@ -227,7 +227,7 @@ impl FollowedLog {
             let base = base();
             base_bytes.set(base.map(LoadedLog::bytes));
             match base {
-                Some(base) => replay.after(Arc::clone(&base.outcome), &base.version()),
+                Some(base) => replay.after(Arc::clone(&base.outcome), &base.version),
                 None => replay,
             }
         };

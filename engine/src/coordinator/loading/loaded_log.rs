@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::coordinator::shard::PreparedTransactions;
 use crate::error::Error;
-use crate::log::{Log, LogChange, LogVersion, LogView};
+use crate::log::{Log, LogChange, LogVersion};
 use crate::replay::{Cancel, Observer, Replay, ReplayedPartition};
 use crate::segment::Frame;
 use crate::threshold::Threshold;
@@ -19,35 +19,14 @@ const APPENDED_MAX: Threshold<i64> = Threshold::new(50_000, &[5]);
 pub(crate) struct LoadedLog {
     pub(crate) outcome: Arc<ReplayedPartition>,
     /// The log's version when the load started.
-    pub(super) log: LoadStart,
+    pub(crate) version: LogVersion,
     /// Known only after a background load.
     pub(super) prepared: Option<Arc<PreparedTransactions>>,
 }
 
-#[derive(Clone)]
-pub(super) struct LoadStart {
-    view: LogView,
-    truncations: u64,
-}
-
-impl LoadStart {
-    pub(super) fn new(log: &Log) -> Result<Self, Error> {
-        Ok(Self { view: log.settled_view()?, truncations: log.all_truncations()? })
-    }
-
-    /// Whether the log has had only appends since this version: no truncation or compaction.
-    pub(super) fn is_prefix_of(&self, log: &Log) -> Result<bool, Error> {
-        // This waits for a segment swap in progress.
-        let truncations = log.all_truncations()?;
-        let now = Self::new(log)?;
-        let before = self.view.pinned_segments();
-        let segments = now.view.pinned_segments();
-        let is_there = |(number, segment)| segments.get(number).is_some_and(|now| Arc::ptr_eq(now, segment));
-        let old = self.truncations == truncations && before.iter().enumerate().all(is_there);
-        let new = now.view.version().change_since(&self.view.version(), Offset(0)) == LogChange::Appended;
-        debug_assert!(old || !new, "OLD is_prefix_of");
-        Ok(new)
-    }
+/// Whether a log has had only appends since it had this version. It waits for a truncation in progress.
+pub(super) fn has_only_grown(log: &Log, since: &LogVersion) -> Result<bool, Error> {
+    Ok(log.settled_view()?.version().change_since(since, Offset(0)) == LogChange::Appended)
 }
 
 impl LoadedLog {
@@ -59,10 +38,10 @@ impl LoadedLog {
         cancel: &Cancel,
     ) -> Result<Self, Error> {
         loop {
-            let before = LoadStart::new(log)?;
+            let before = log.settled_view()?;
             let loaded = replay().run_with(&mut *observer, cancel)?;
             let outcome = loaded.partitions.into_iter().next().ok_or(Error::Cancelled)?;
-            if !before.is_prefix_of(log)? {
+            if !has_only_grown(log, &before.version())? {
                 // The load may have mixed two versions of the log, so even its errors mean nothing.
                 continue;
             }
@@ -72,8 +51,8 @@ impl LoadedLog {
                 Err(outcome) => outcome,
             };
             // Pin the segments: values are read lazily, possibly after compaction replaced the files.
-            outcome.pin(before.view.pinned_segments())?;
-            return Ok(Self { outcome, log: before, prepared: None });
+            outcome.pin(before.pinned_segments())?;
+            return Ok(Self { outcome, version: before.version(), prepared: None });
         }
     }
 
@@ -91,11 +70,6 @@ impl LoadedLog {
             return Ok(prepared);
         }
         PreparedTransactions::read(&self.outcome, self.end())
-    }
-
-    /// The log's version when the load started.
-    pub(super) fn version(&self) -> LogVersion {
-        self.log.view.version()
     }
 
     /// The offset after the last loaded record.
@@ -116,23 +90,24 @@ impl LoadedLog {
     /// Whether the map is still the state as of its [end](Self::end). That survives compaction, and truncation of later
     /// records, because the map reads the segments that it has pinned.
     pub(crate) fn is_valid(&self, log: &Log) -> bool {
-        let old = log.lowest_truncation_since(self.log.truncations).is_none_or(|offset| offset >= self.end())
-            && self.log.view.offsets().log_start_offset == log.log_start_offset();
-        let new = log.change_since(&self.log.view.version(), self.end()).keeps_state();
-        debug_assert!(old || !new, "OLD is_valid");
-        new
+        log.change_since(&self.version, self.end()).keeps_state()
     }
 
     /// Whether an incremental load can build on this one.
     pub(super) fn is_extensible(&self, log: &Log) -> bool {
-        self.log.is_prefix_of(log).unwrap_or(false) && self.is_valid(log)
+        has_only_grown(log, &self.version).unwrap_or(false)
     }
 
     /// Whether the map and a short tail of the log give the current state.
     pub(super) fn can_serve(&self, log: &Log) -> Result<bool, Error> {
-        Ok(self.is_valid(log)
-            && self.is_most_of(log)
-            && (self.log.is_prefix_of(log)? || has_every_offset(log, self.end())?))
+        if !self.is_most_of(log) {
+            return Ok(false);
+        }
+        match log.settled_view()?.version().change_since(&self.version, self.end()) {
+            LogChange::Appended => Ok(true),
+            LogChange::Rewritten { log_start: None, .. } => has_every_offset(log, self.end()),
+            LogChange::Rewritten { log_start: Some(_), .. } | LogChange::MustReload => Ok(false),
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 use std::{fmt, thread};
 
 use super::election::{LoadState, Partition};
-use super::loaded_log::{LoadStart, LoadedLog};
+use super::loaded_log::{LoadedLog, has_only_grown};
 use super::state_manager::{Partitions, TransactionStateManager};
 use crate::coordinator::shard::{IdleValues, Shard};
 use crate::coordinator::state_machine::CoordinatorError;
@@ -72,10 +72,10 @@ impl TransactionStateManager {
     /// Whether a served log has had only appends since its load. If not, drops the cached load, which cannot be reused
     /// and pins the disk space of compacted segments.
     pub(crate) fn has_only_grown(&self, shard: &Arc<Shard>) -> bool {
-        let before = |known: &mut Partition| Some(known.read.as_ref()?.log.clone());
+        let before = |known: &mut Partition| Some(known.read.as_ref()?.version.clone());
         let Some(before) = self.partitions.lock().served_by(shard).and_then(before) else { return false };
         // Unlocked, because this may wait for an append. A failed log needs a new election anyway.
-        let has_only_grown = before.is_prefix_of(shard.log()).unwrap_or(true);
+        let has_only_grown = has_only_grown(shard.log(), &before).unwrap_or(true);
         if !has_only_grown && let Some(known) = self.partitions.lock().served_by(shard) {
             known.read = None;
         }
@@ -104,7 +104,7 @@ impl TransactionStateManager {
         let read = LoadedLog::new(shard.log(), &|| replay.clone(), &mut (), &Cancel::new())?;
         // Order matters: acknowledged records are never truncated, so the second check stays true.
         if !shard.has_acknowledged(&read.outcome)
-            || !read.log.is_prefix_of(shard.log())?
+            || !has_only_grown(shard.log(), &read.version)?
             || !shard.renew(&read.outcome, now_ms)
         {
             return Ok(false);
@@ -174,10 +174,14 @@ impl PartitionLoad<'_> {
         }
         let followed = self.manager.followed(&self.log);
         loop {
-            let version = LoadStart::new(&self.log)?;
+            let version = self.log.settled_view()?.version();
             let read = match (self.read.take(), &followed) {
                 (_, Some(followed)) => followed.for_election(&self.replay, &mut &*self, &self.cancel)?,
-                (Some(read), _) if read.log.is_prefix_of(&self.log)? && read.is_most_of(&self.log) => read,
+                (Some(read), _)
+                    if has_only_grown(&self.log, &read.version)? && read.is_most_of(&self.log) =>
+                {
+                    read
+                }
                 (outdated, _) => {
                     // There may not be enough memory for two maps.
                     drop(outdated);
@@ -202,7 +206,7 @@ impl PartitionLoad<'_> {
                 shard.shorten_take_over(read.prepared.clone());
             }
             self.check_epochs(leadership.epoch)?;
-            if version.is_prefix_of(&self.log)? {
+            if has_only_grown(&self.log, &version)? {
                 let mut partitions = self.manager.partitions.lock();
                 let Some(partition) = partitions.claimed_by(self) else { return Ok(None) };
                 if partition.election.leadership.epoch == leadership.epoch {

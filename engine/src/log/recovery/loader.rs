@@ -229,8 +229,6 @@ impl LogLoader {
             deleted: Vec::new(),
             newest_snapshot: None,
             truncations: 0,
-            all_truncations: 0,
-            truncated_to: Default::default(),
             keeps_recent_snapshot: matches!(opener, Opener::Store { .. }),
         };
         let segment_config = segment_config(&config, jitter(config.segment_jitter_ms));

@@ -16,7 +16,7 @@
 //! to be of this log's history. So it covers one segment, its *anchor*, which holds the last batch that it has applied.
 //! Compaction may also have removed tombstones and markers after its end: the caller must check that no offset is missing there.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 
@@ -31,7 +31,6 @@ use crate::replay::checkpoint::{
 };
 use crate::replay::open_log::PinnedFiles;
 use crate::segment::SegmentFileKind;
-use crate::segment::segment::Segment;
 use crate::transaction_log::decode_utf8;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
@@ -42,7 +41,6 @@ const FORMAT: Format =
 /// The identity of the segment in which a checkpoint ends, up to that end.
 #[derive(Clone)]
 pub(crate) struct Anchor {
-    segment: Weak<Segment>,
     /// The log's version when the segment was read.
     version: LogVersion,
     covered: CoveredSegment,
@@ -53,21 +51,16 @@ impl Anchor {
     pub(crate) fn new(log: &Log, end: Offset, earlier: Option<&Self>) -> Result<Option<Self>, Error> {
         let view = log.view();
         let Some((files, info)) = segment_up_to(log, &view, end)? else { return Ok(None) };
-        let segment = Arc::downgrade(&files.segments[0]);
         let earlier =
             earlier.filter(|earlier| earlier.covered.base_offset == info.base_offset && earlier.is_in(&view));
         let covered = CoveredSegment::read_after(earlier.map(|it| &it.covered), &files, &info, UNPACED)?;
-        Ok(Some(Self { segment, version: view.version(), covered }))
+        Ok(Some(Self { version: view.version(), covered }))
     }
 
     /// Whether the segment has not been replaced.
     pub(crate) fn is_in(&self, view: &LogView) -> bool {
-        let old =
-            view.pinned_segments().iter().rev().any(|segment| Arc::as_ptr(segment) == self.segment.as_ptr());
         let base_offset = self.covered.base_offset;
-        let new = view.version().change_since(&self.version, base_offset).keeps_segments_from(base_offset);
-        debug_assert!(old || !new, "OLD is_in");
-        new
+        view.version().change_since(&self.version, base_offset).keeps_segments_from(base_offset)
     }
 }
 
@@ -106,7 +99,7 @@ impl OffsetsCheckpoint {
             return Err(Mismatch::Unsuitable("a replay is faster than applying the records after it"));
         }
         CoveredSegment::check_all(&[covered], &files, &[info], UNPACED)?;
-        let anchor = Anchor { segment: Arc::downgrade(&files.segments[0]), version: view.version(), covered };
+        let anchor = Anchor { version: view.version(), covered };
 
         let bytes = file.map()?;
         let start = end as usize;

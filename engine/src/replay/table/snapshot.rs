@@ -125,12 +125,7 @@ impl TableSnapshot {
     }
 
     fn is_extended_by(&self, view: &LogView) -> bool {
-        let known = self.0.view.pinned_segments();
-        let current = view.pinned_segments().iter().take(known.len());
-        let old = known.iter().map(Arc::as_ptr).eq(current.map(Arc::as_ptr))
-            && view.offsets().log_start_offset == self.log_start_offset();
         let change = view.version().change_since(&self.0.view.version(), self.offset());
-        debug_assert!(old || change != LogChange::Appended, "OLD is_extended_by");
         change == LogChange::Appended && self.0.can_follow(view)
     }
 

@@ -103,38 +103,22 @@ impl State {
         state
     }
 
-    /// Whether a later view has everything after the scanned batches unchanged. Only compaction and retention replace earlier
-    /// segments alone: a truncation replaces or removes the last one.
+    /// Whether a later view has the same segments from the end of the scanned batches on, and starts before that end.
     pub(super) fn can_follow(&self, view: &LogView) -> bool {
         let change = view.version().change_since(&self.view.version(), self.offset());
-        let unscanned = &self.view.pinned_segments()[self.view.segment_number(self.offset())];
-        let has_start_below_end = match change {
-            LogChange::Rewritten { log_start: Some(log_start), .. } => {
-                (self.view.offsets().log_start_offset..self.offset()).contains(&log_start)
-            }
-            _ => true,
-        };
+        let unscanned_base =
+            self.view.pinned_segments()[self.view.segment_number(self.offset())].base_offset();
+        if !change.keeps_segments_from(unscanned_base) {
+            return false;
+        }
+        if let LogChange::Rewritten { log_start: Some(log_start), .. } = change
+            && !(self.view.offsets().log_start_offset..self.offset()).contains(&log_start)
+        {
+            return false;
+        }
         let offsets = view.offsets();
-        let new = change.keeps_segments_from(unscanned.base_offset())
-            && has_start_below_end
-            // If every record was deleted, a roll puts the log start into the new segment.
-            && view.segment_number(offsets.log_start_offset) <= view.segment_number(unscanned.base_offset())
-            && visible_end(&offsets, self.lineage.settings.isolation) >= self.offset();
-        debug_assert!(!new || self.old_can_follow(view), "OLD can_follow");
-        new
-    }
-
-    fn old_can_follow(&self, view: &LogView) -> bool {
-        let offsets = view.offsets();
-        let log_start = offsets.log_start_offset;
-        let known_start = self.view.offsets().log_start_offset;
-        let known = &self.view.pinned_segments()[self.view.segment_number(self.offset())..];
-        let first = view.segment_number(known[0].base_offset());
-        let current = view.pinned_segments()[first..].iter().take(known.len());
-        known.iter().map(Arc::as_ptr).eq(current.map(Arc::as_ptr))
-            // If every record was deleted, a roll puts the log start into the new segment.
-            && view.segment_number(log_start) <= first
-            && (log_start == known_start || (known_start..self.offset()).contains(&log_start))
+        // If every record was deleted, a roll puts the log start into the new segment.
+        view.segment_number(offsets.log_start_offset) <= view.segment_number(unscanned_base)
             && visible_end(&offsets, self.lineage.settings.isolation) >= self.offset()
     }
 

@@ -45,7 +45,6 @@ pub(super) struct Applied {
     pub(super) next: Offset,
     /// A version of the log that has all applied records.
     pub(super) version: LogVersion,
-    pub(super) truncations: Option<u64>,
     /// The partition's latest role.
     role: Role,
     /// The log end offset when the role was last seen as a follower's or as new. A leader applies its own records after it,
@@ -140,14 +139,12 @@ impl Applied {
     fn empty(partition: &Partition) -> Self {
         let role = partition.role();
         let view = settled_view(partition.log());
-        let truncations = partition.log().all_truncations().ok();
         let log_start_offset = view.offsets().log_start_offset;
         Self {
             groups: Groups::new(Arc::new(PackedGroups::empty()), 0, Vec::new()),
             log_start_offset,
             next: log_start_offset,
             version: view.version(),
-            truncations,
             role,
             inherited_end: partition.log().log_end_offset(),
             changed_ms: partition.0.context.now_ms(),
@@ -226,9 +223,6 @@ impl Applied {
             self.role = role;
             self.inherited_end = log.log_end_offset();
         }
-        let truncations = log.all_truncations().ok().or(self.truncations);
-        let old = !is_truncated(log, self.truncations, self.next)
-            && log.log_start_offset() == self.log_start_offset;
         if log.change_since(&self.version, self.next) != LogChange::Appended {
             let version = settled_view(log).version();
             // Records that compaction has removed above the applied ones show as a gap.
@@ -237,8 +231,6 @@ impl Applied {
             }
             self.version = version;
         }
-        debug_assert!(old, "OLD catch_up");
-        self.truncations = log.all_truncations().ok().or(truncations);
         let offsets = log.offsets();
         if self.next >= offsets.high_watermark {
             return Ok(true);
@@ -274,11 +266,6 @@ impl Applied {
 /// A log that has failed or was closed truncates no more, so any view of it is settled.
 fn settled_view(log: &Log) -> LogView {
     log.settled_view().unwrap_or_else(|_| log.view())
-}
-
-/// Whether a truncation has reached below `end`, since the log's count of them was `truncations`.
-pub(super) fn is_truncated(log: &Log, truncations: Option<u64>, end: Offset) -> bool {
-    truncations.and_then(|count| log.lowest_truncation_since(count)).is_some_and(|lowest| lowest < end)
 }
 
 /// Whether replaying the whole log takes less time than applying the records from `next` on.

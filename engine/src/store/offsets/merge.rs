@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use parking_lot::MappedMutexGuard;
 
-use super::followed::{Applied, Followed, is_truncated};
+use super::followed::{Applied, Followed};
 use crate::error::Error;
 use crate::log::LogChange;
 use crate::replay::{Anchor, CommittedGroups, OffsetsCheckpoint, PackedGroups};
@@ -139,7 +139,7 @@ impl Followed {
         topic: &TopicState,
         applied: MappedMutexGuard<'_, Applied>,
     ) -> Result<(), Error> {
-        let Applied { log_start_offset, next: end_offset, truncations, tail_bytes, .. } = *applied;
+        let Applied { log_start_offset, next: end_offset, tail_bytes, .. } = *applied;
         let version = applied.version.clone();
         let live_bytes = applied.groups.live_bytes();
         let pending = applied.groups.all_pending();
@@ -149,12 +149,10 @@ impl Followed {
         let log = self.partition.log();
         let anchor = Anchor::new(log, end_offset, earlier.as_ref())?;
         // Checked after the anchor was read, which could otherwise be of other records at the same offsets.
-        let old = is_truncated(log, truncations, end_offset);
         if log.change_since(&version, end_offset) == LogChange::MustReload {
             tracing::debug!(partition = %log.topic_partition(), "the log was truncated while its offsets were merged");
             return Ok(());
         }
-        debug_assert!(!old, "OLD merge");
         let Some(anchor) = anchor else {
             self.checkpointing.start(UNANCHORED_PAUSE);
             return Ok(());
