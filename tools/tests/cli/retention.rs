@@ -11,8 +11,11 @@ use crate::startup::records::commit;
 
 const OFFSETS: &str = "__consumer_offsets";
 
+/// Names and values.
+type Settings = &'static [(&'static str, &'static str)];
+
 /// Adds a topic's settings, or with an empty name the brokers' defaults, to the metadata log.
-fn configure(node: &Node, topic: &str, settings: &[(&str, &str)]) {
+fn configure(node: &Node, topic: &str, settings: Settings) {
     let path = format!("{METADATA_LOG}/{:020}.log", 100);
     let mut log = node.read(&path);
     let resource_type = if topic.is_empty() { 4 } else { 2 };
@@ -75,7 +78,7 @@ fn a_coordinators_log_without_its_start_fails_every_check_and_the_steps_save_the
 
 #[test]
 fn a_policy_that_lets_retention_delete_offsets_is_named_before_anything_is_lost() {
-    let cases: [(&str, &[(&str, &str)], bool); 4] = [
+    let cases: [(&str, Settings, bool); 4] = [
         ("only compaction is safe", &[("cleanup.policy", "compact")], false),
         ("the default retention applies", &[("cleanup.policy", "compact,delete")], true),
         ("there is no limit", &[("cleanup.policy", "compact,delete"), ("retention.ms", "-1")], false),
@@ -99,7 +102,7 @@ fn a_policy_that_lets_retention_delete_offsets_is_named_before_anything_is_lost(
 
 #[test]
 fn a_setting_that_keeps_a_topic_from_being_compacted_is_named() {
-    let cases: [(&str, &[(&str, &str)], &str); 6] = [
+    let cases: [(&str, Settings, &str); 6] = [
         ("orders", &[("cleanup.policy", "compact")], ""),
         ("", &[("log.cleanup.policy", "compact")], ""),
         ("orders", &[], "orders sets no cleanup.policy, so it is never compacted unless"),
@@ -136,7 +139,7 @@ fn a_setting_that_keeps_a_topic_from_being_compacted_is_named() {
 #[test]
 fn a_future_timestamp_is_noted_once_where_it_stops_retention() {
     let microseconds = 1_700_000_000_000_000;
-    let cases: [(&[(&str, &str)], bool); 3] =
+    let cases: [(Settings, bool); 3] =
         [(&[], true), (&[("retention.ms", "-1")], false), (&[("cleanup.policy", "compact")], false)];
     for (settings, is_noted) in cases {
         let node = Node::healthy();

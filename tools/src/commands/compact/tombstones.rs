@@ -35,10 +35,11 @@ impl Search<'_> {
         console: &mut Console,
     ) -> Result<BTreeMap<i32, ExpiredTombstones>, Failure> {
         let mut found = BTreeMap::new();
+        if Coordinator::of_topic(self.topic).is_some() {
+            return Ok(found);
+        }
         let partitions = TopicPartitions::find(std::slice::from_ref(self.dir), self.topic)?;
-        if Coordinator::of_topic(self.topic).is_some()
-            || partitions.present.len() + partitions.missing.len() < 2
-        {
+        if partitions.present.len() + partitions.missing.len() < 2 {
             return Ok(found);
         }
         for partition in chosen {
@@ -47,9 +48,17 @@ impl Search<'_> {
                 .and_then(|(table, _)| ExpiredTombstones::find(&table, self.cleaning.now_ms))
             {
                 Ok(expired) => _ = found.insert(partition.topic_partition.partition, expired),
-                // The plan refuses a damaged partition, and says why.
-                Err(Error::Corrupt(_)) => {}
-                Err(error) => return Err(error.into()),
+                // The plan might succeed after these, and would then drop a tombstone that was never checked.
+                Err(
+                    error @ (Error::Memory { .. }
+                    | Error::Io { .. }
+                    | Error::Threads { .. }
+                    | Error::Cancelled),
+                ) => {
+                    return Err(error.into());
+                }
+                // The plan refuses a partition that cannot be decoded, and says why.
+                Err(_) => {}
             }
         }
         if found.values().all(ExpiredTombstones::is_empty) {

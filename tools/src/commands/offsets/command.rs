@@ -205,8 +205,8 @@ fn print(
         let evidence =
             lost_start.filter(|lost| lost.is_at_risk()).map(|lost| format!(". {}", lost.describe()));
         problems.push(format!(
-            "the output may be incomplete, because the log has lost its start; before any restart, save what the coordinators \
-             hold with kafka-consumer-groups.sh --describe --all-groups{}",
+            "the output may be incomplete, because the log has lost its start; restart no broker before you have taken the steps \
+             that `redrive profile` prints{}",
             evidence.unwrap_or_default()
         ));
     }
