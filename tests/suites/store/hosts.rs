@@ -9,6 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use nix::sys::statfs::{EXT4_SUPER_MAGIC, fstatfs};
 use rayon::ThreadPoolBuilder;
 use rayon::prelude::*;
 use redrive::inspect::verify::Verify;
@@ -18,7 +19,7 @@ use redrive::replay::{IoChoice, IoUsed};
 use redrive::store::{Store, StoreError, TableOptions, Topic, TopicConfig};
 use redrive::{TransactionFilter, block_on};
 use redrive_tests::isolation::ran_in_child;
-use redrive_tests::kernel_probe::{can_evict, has_uring};
+use redrive_tests::kernel_probe::{require_eviction, require_uring};
 use redrive_tests::seccomp::as_system_service;
 
 use super::support::{DIR, Outcome, eventually, in_memory};
@@ -184,29 +185,46 @@ fn the_library_runs_under_the_system_call_filter_of_a_service() {
     }
 }
 
-#[test]
-fn under_a_system_call_filter_a_load_still_tells_warm_from_cold() -> Outcome {
-    if ran_in_child() {
-        return Ok(());
-    }
+/// A closed store whose transaction log has one record.
+fn closed_store() -> Outcome<tempfile::TempDir> {
     let directory = tempfile::tempdir()?;
     let store = Store::open(&directory)?;
     store.producer("p")?;
     store.close()?;
+    Ok(directory)
+}
+
+#[test]
+#[ignore = "needs io_uring; run by .ci/run external"]
+fn every_io_mode_runs_under_the_system_call_filter_of_a_service() -> Outcome {
+    require_uring();
+    if ran_in_child() {
+        return Ok(());
+    }
+    let directory = closed_store()?;
     let load = |io| as_system_service(|| redrive::replay(directory.path())?.io(io).run());
     assert_eq!(load(IoChoice::Pread)?.io, IoUsed::Pread);
     assert_eq!(load(IoChoice::Mmap)?.io, IoUsed::Mmap);
-    if has_uring() {
-        assert_eq!(load(IoChoice::Uring)?.io, IoUsed::Uring);
+    assert_eq!(load(IoChoice::Uring)?.io, IoUsed::Uring);
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs a page cache that can be dropped; run by .ci/run external"]
+fn under_a_system_call_filter_a_load_tells_warm_from_cold_or_says_mixed() -> Outcome {
+    require_eviction();
+    if ran_in_child() {
+        return Ok(());
     }
+    let directory = closed_store()?;
+    let load = || as_system_service(|| redrive::replay(directory.path())?.run());
     let segment = File::open(directory.path().join("__transaction_state-0/00000000000000000000.log"))?;
-    // Overlayfs and tmpfs refuse reads that may not wait, and the answer there is that the state is unknown.
-    let file_system = nix::sys::statfs::fstatfs(&segment)?.filesystem_type();
-    if file_system == nix::sys::statfs::EXT4_SUPER_MAGIC && can_evict() {
-        assert_eq!(load(IoChoice::Auto)?.cache, Cache::Warm);
-        posix_fadvise(&segment, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
-        assert_eq!(load(IoChoice::Auto)?.cache, Cache::Cold);
-    }
+    let warm = load()?.cache;
+    posix_fadvise(&segment, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
+    let found = [warm, load()?.cache];
+    // Some other file systems, such as overlayfs, refuse reads that may not wait.
+    let is_ext4 = fstatfs(&segment)?.filesystem_type() == EXT4_SUPER_MAGIC;
+    assert!(found == [Cache::Warm, Cache::Cold] || !is_ext4 && found == [Cache::Mixed; 2], "{found:?}");
     Ok(())
 }
 
