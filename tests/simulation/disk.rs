@@ -68,7 +68,11 @@ struct File<F> {
 
 impl Disk {
     pub(crate) fn new(seed: u64, file_system: FileSystem) -> Arc<Self> {
-        Arc::new(Self { storage: CrashStorage::new(seed), file_system, state: Mutex::default() })
+        let storage = CrashStorage::new(seed);
+        if file_system == FileSystem::Local {
+            storage.keep_birth_times();
+        }
+        Arc::new(Self { storage, file_system, state: Mutex::default() })
     }
 
     /// Returns the storage of the running process.

@@ -95,6 +95,7 @@ pub(crate) enum Syncs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileSystem {
+    /// Files have birth times, so a load trusts a checkpoint and verifies the covered batches later.
     Local,
     /// Renaming a directory from before the process started fails with EXDEV.
     Overlay,

@@ -20,6 +20,10 @@ impl CrashStorage {
     pub fn sabotage(&self, sabotage: Sabotage) {
         self.set_sabotage(sabotage);
     }
+
+    pub fn keep_birth_times(&self) {
+        self.start_birth_times();
+    }
 }
 
 #[doc(hidden)]

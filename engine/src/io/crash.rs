@@ -81,6 +81,8 @@ struct Machine {
     fault: Option<(usize, CrashFault)>,
     locked: BTreeSet<PathBuf>,
     sabotage: Option<Sabotage>,
+    /// The birth time of the newest file, if files have one.
+    last_birth: Option<u64>,
     /// Directory changes that are not durable yet, oldest first.
     pending: Vec<NameChange>,
     random: Random,
@@ -136,10 +138,14 @@ struct Content {
     shared: u64,
     /// Cloned by each handle, to count them.
     handles: Arc<()>,
+    birth: Option<u64>,
+    /// The number of changes, which stands for the modification time of a file with a birth time.
+    changes: i64,
 }
 
 impl Content {
     fn touch(&mut self, range: Range<usize>) {
+        self.changes += 1;
         if !range.is_empty() {
             self.dirty.extend(range.start / PAGE..=(range.end - 1) / PAGE);
         }
@@ -370,6 +376,11 @@ impl CrashStorage {
         self.state.lock().sabotage = Some(sabotage);
     }
 
+    /// Gives new files an identity that survives a restart, so that checkpoints recognize them without reading them.
+    pub(crate) fn start_birth_times(&self) {
+        self.state.lock().last_birth.get_or_insert(0);
+    }
+
     /// Simulates a process crash. Written data stays in the page cache.
     pub fn kill(&self) {
         let mut state = self.state.lock();
@@ -566,6 +577,10 @@ impl Storage for CrashStorage {
 
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         let inode = Arc::<Inode>::default();
+        if let Some(last_birth) = &mut self.state.lock().last_birth {
+            *last_birth += 1;
+            inode.0.lock().birth = Some(*last_birth);
+        }
         self.make(path, Operation::CreateFile(path.to_path_buf()), Node::File(Arc::clone(&inode)))?;
         let life = self.state.lock().life;
         Ok(Arc::new(self.handle(path, inode, life)))
@@ -671,11 +686,12 @@ impl StorageFile for CrashFile {
     }
 
     fn id(&self) -> Option<FileId> {
-        Some(FileId::in_memory(&self.inode))
+        Some(FileId::in_memory_since(&self.inode, self.inode.0.lock().birth))
     }
 
     fn modified_ms(&self) -> io::Result<i64> {
-        Ok(0)
+        let content = self.inode.0.lock();
+        Ok(if content.birth.is_some() { content.changes } else { 0 })
     }
 }
 

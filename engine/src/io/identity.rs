@@ -25,6 +25,11 @@ impl FileId {
         Self::in_overlay(inode, None)
     }
 
+    /// `birth` is unique within the storage.
+    pub(super) fn in_memory_since<T: Any + Send + Sync>(inode: &Arc<T>, birth: Option<u64>) -> Self {
+        Self(Kind::Memory(Arc::<T>::downgrade(inode), birth.map(|birth| [birth, birth])))
+    }
+
     /// `base` is the file below an overlay's, if it starts with all of that one's bytes.
     pub(super) fn in_overlay<T: Any + Send + Sync>(inode: &Arc<T>, base: Option<Self>) -> Self {
         Self(Kind::Memory(Arc::<T>::downgrade(inode), base.and_then(|base| base.of_content())))
