@@ -37,7 +37,10 @@ impl Notify {
     }
 
     pub(super) fn wait(&self, timeout: Duration) {
-        let Self::Loop(_, receiver) = self else { unreachable!("an owner runs no loop of the coordinator") };
-        let _ = receiver.recv_timeout(timeout);
+        match self {
+            Self::Loop(_, receiver) => _ = receiver.recv_timeout(timeout),
+            // The owner does the work. A loop that runs beside it only has to notice a shutdown.
+            Self::Owner(_) => std::thread::sleep(timeout.min(Duration::from_millis(100))),
+        }
     }
 }

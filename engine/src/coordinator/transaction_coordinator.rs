@@ -219,16 +219,19 @@ impl TransactionCoordinator {
     /// Like [`shard`](Self::shard), but holds the request while the partition loads.
     pub fn hold(&self, principal: &str, id: Option<&[u8]>) -> HeldRequest {
         match self.check(id, |id| self.services.authorizer.may_write(principal, id)) {
-            Ok(()) => {
-                let request = self.states.hold(id, self.services.clock.now_ms());
-                if request.is_held() {
-                    // The next poll learns of its timeout.
-                    self.serving.notify();
-                }
-                request
-            }
+            Ok(()) => self.hold_authorized(id),
             Err(error) => HeldRequest::answered(Err(error)),
         }
+    }
+
+    /// [`hold`](Self::hold) for a request that has been checked.
+    pub(crate) fn hold_authorized(&self, id: Option<&[u8]>) -> HeldRequest {
+        let request = self.states.hold(id, self.services.clock.now_ms());
+        if request.is_held() {
+            // The next poll learns of its timeout.
+            self.serving.notify();
+        }
+        request
     }
 
     /// Returns the broker that coordinates an id (FindCoordinator), even while it is loading.

@@ -145,7 +145,7 @@ impl Broker {
         let describe = || self.coordinator().describe(&self.requests.principal, id);
         match describe() {
             Err(CoordinatorError::CoordinatorLoadInProgress) => {
-                self.coordinator().states().hold(Some(id), self.engine.context().now_ms()).await?;
+                self.coordinator().hold_authorized(Some(id)).await?;
                 Ok(describe()?)
             }
             described => Ok(described?),
