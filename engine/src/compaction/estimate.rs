@@ -115,11 +115,16 @@ impl Knowledge {
     pub(super) fn write(&self, log: &Log) -> Result<(), Error> {
         let storage = log.storage();
         let path = log.directory().join(FILE);
+        // A program that is killed at the same point of each run must not lose the mark of neglect each time.
+        let temporary = path.with_extension("tmp");
         let write = || {
-            remove_if_there(&*storage, &path)?;
-            storage.create_file(&path)?.write_at(0, &self.encode())
+            remove_if_there(&*storage, &temporary)?;
+            storage.create_file(&temporary)?.write_at(0, &self.encode())?;
+            storage.rename(&temporary, &path)
         };
-        write().map_err(Error::io("write", &path))
+        write()
+            .inspect_err(|_| drop(remove_if_there(&*storage, &temporary)))
+            .map_err(Error::io("write", &path))
     }
 
     /// Removes a log's file. The caller keeps the directory in place.
