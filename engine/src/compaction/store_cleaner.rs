@@ -11,6 +11,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::Pace;
 use super::choice::next_lag_ms;
@@ -316,7 +317,10 @@ impl StoreCleaner {
 
     fn catch_up(&self, log: &Arc<Log>) -> Step {
         tracing::info!(partition = %log.topic_partition(), "catching up on a log that short runs have neglected");
-        self.run_passes(log, &Allowance::unlimited())
+        self.passes.is_hurried.store(true, Ordering::Relaxed);
+        let step = self.run_passes(log, &Allowance::unlimited());
+        self.passes.is_hurried.store(false, Ordering::Relaxed);
+        step
     }
 
     fn run_passes(&self, log: &Arc<Log>, allowance: &Allowance) -> Step {

@@ -304,24 +304,27 @@ impl Engine {
     /// The last run of the jobs that bound the disk, for the logs that have grown. The store must still be running.
     fn reclaim_disk_space(&self) {
         let scheduler = &self.context().scheduler;
-        scheduler.retire(|job| {
-            matches!(
-                job,
-                Job::Partition(
-                    Work::Compact | Work::Retention | Work::DeleteSegments | Work::RemoveSegments,
-                    _
-                )
-            )
-        });
+        scheduler.retire(Job::frees_disk_space);
         self.cleaner.interrupt(|| scheduler.wait_for_retired());
         let partitions = self.catalog().partitions();
         for partition in &partitions {
             let needs = partition.log().needs();
-            if needs.has_segment_below_start || needs.has_retention && partition.has_grown() {
+            if needs.has_segment_below_start {
+                self.run_last(partition, Work::DeleteSegments);
+            }
+            if needs.has_retention && partition.has_grown() {
                 self.run_last(partition, Work::Retention);
             }
         }
-        self.cleaner.before_close(maintenance::changed_logs(&partitions));
+        // A broker runs long enough for its background jobs.
+        if !self.context().options.is_broker() {
+            if partitions.iter().any(maintenance::is_expiration_due) {
+                scheduler.retire(|job| job.frees_disk_space() || *job == Job::ExpireIds);
+                scheduler.wait_for_retired();
+                scheduler.run_here(&Job::ExpireIds, Occasion::Closing);
+            }
+            self.cleaner.before_close(maintenance::changed_logs(&partitions));
+        }
         for partition in &partitions {
             if partition.log().needs().next_removal_ms.is_some() {
                 self.run_last(partition, Work::RemoveSegments);

@@ -104,6 +104,14 @@ impl Job {
         matches!(self, Self::Commit | Self::Sync)
     }
 
+    /// Whether the job removes or replaces segments.
+    pub(crate) fn frees_disk_space(&self) -> bool {
+        matches!(
+            self,
+            Self::Partition(Work::Compact | Work::Retention | Work::DeleteSegments | Work::RemoveSegments, _)
+        )
+    }
+
     pub(crate) fn is_of_topic(&self, topic: &str) -> bool {
         matches!(self, Self::Partition(_, partition) if partition.topic == topic)
     }
@@ -115,7 +123,7 @@ impl Work {
         let flush_interval_ms = FLUSH_INTERVAL_MS.min(settings.checkpoint_interval_ms);
         match self {
             Self::Follow => policy("follow", "follow", Duty),
-            Self::RebuildIds => policy("index maintenance", "index", Duty),
+            Self::RebuildIds => policy("index maintenance", "ids", Duty),
             Self::VerifyIds => policy("index maintenance", "standby", Duty),
             Self::CheckpointIds => policy("index checkpoint", "standby", Cache),
             Self::LoadOffsets => policy("offsets", "offsets", Duty),

@@ -10,9 +10,15 @@ use crate::compaction::StoreCleaner;
 use crate::error::Error;
 use crate::log::Log;
 use crate::scheduler::{Due, Occasion};
+use crate::threshold::Threshold;
+use crate::types::Offset;
 
 /// A recovery checkpoint delays commits by several syncs, so a running store waits for this multiple of the minimum.
 const RECOVERY_STEP: u64 = 4;
+/// The fewest records of a partition of `__transaction_state` between two closes that expire ids.
+const EXPIRATION_RECORDS_MIN: Threshold<u64> = Threshold::new(1024, &[4]);
+/// A close that expires ids may read the whole log, so it needs a new record for at most this many bytes of it.
+const EXPIRATION_BYTES_PER_RECORD: u64 = 512;
 
 /// Deletes the segments that are below the log start offset or exceed the limits.
 pub(crate) fn apply_retention(
@@ -60,6 +66,16 @@ pub(crate) fn remove_segments(context: &Context, log: &Log) -> Result<Option<Due
 pub(crate) fn expire_producers(context: &Context, log: &Log) -> Option<Due> {
     log.remove_expired_producers(context.now_ms());
     log.next_producer_expiry_ms().map(Due::WallClock)
+}
+
+/// Whether a close has to expire ids, because runs may be too short for the background job. That is so whenever the log's
+/// end passes a multiple of a step, which needs no memory of earlier runs.
+pub(crate) fn is_expiration_due(partition: &Partition) -> bool {
+    let log = partition.log();
+    let step =
+        (log.size() / EXPIRATION_BYTES_PER_RECORD).next_power_of_two().max(EXPIRATION_RECORDS_MIN.get());
+    let steps_to = |offset: Offset| offset.0.unsigned_abs() / step;
+    partition.is_state() && steps_to(log.log_end_offset()) > steps_to(partition.opened_at())
 }
 
 /// Removes the partitions whose `file.delete.delay.ms` has passed at `now_ms`.

@@ -56,6 +56,8 @@ impl Runner<Job> for Upkeep {
 
     /// A job may have left its state halfway through a change, so nothing more is written.
     fn panicked(&self, name: &'static str, reason: String) {
+        // A store that is closing has already stopped, and keeps that as its error.
+        tracing::error!(job = name, reason, "a background job has panicked");
         self.context().stopped.set(StoreError::Background { task: name, reason });
     }
 }
@@ -159,8 +161,12 @@ impl Upkeep {
             },
             Work::Retention | Work::DeleteSegments => {
                 let next = maintenance::apply_retention(context, &self.cleaner, log)?;
+                if let Some(tick @ Due::At(_)) = next {
+                    // The log is busy. This job has no interval, so it can try again soon.
+                    partition.schedule(Work::DeleteSegments, tick);
+                }
                 // Only the job with an interval waits for segments to grow old.
-                next.filter(|due| work == Work::Retention || matches!(due, Due::At(_)))
+                next.filter(|_| work == Work::Retention)
             }
             Work::RemoveSegments => maintenance::remove_segments(context, log)?,
             Work::ExpireProducers => maintenance::expire_producers(context, log),

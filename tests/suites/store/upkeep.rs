@@ -99,6 +99,39 @@ fn short_runs_that_close_keep_the_disk_bounded() -> Outcome {
 }
 
 #[test]
+fn short_runs_with_fresh_transactional_ids_expire_the_old_ones() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let clock = clock();
+    let options = defaults(&disk).set("transaction.state.log.num.partitions", 1).clock(clock.clone());
+    for run in 0..3 {
+        let store = options.clone().open(DIR)?;
+        for number in 0..400 {
+            store.producer(&format!("{run}-{number}"))?;
+        }
+        store.close()?;
+        clock.advance(8 * DAY_MS);
+    }
+    let store = options.open(DIR)?;
+    let is_known = |id: &str| redrive::block_on(store.broker().describe_transaction(id.as_bytes())).is_ok();
+    assert_eq!(["0-0", "1-399", "2-0"].map(is_known), [false, false, true]);
+    Ok(())
+}
+
+#[test]
+fn a_throttle_does_not_hold_up_a_close_that_catches_up() -> Outcome {
+    let disk = CrashStorage::new(0);
+    for _ in 0..3 {
+        // At this rate a pass would take days.
+        let store = defaults(&disk).set("log.cleaner.io.max.bytes.per.second", 100).open(DIR)?;
+        let topic = store.topic("t", compacted())?;
+        (0..18).try_for_each(|_| write(&store, &topic, 0..10, Some(100_000)))?;
+        store.close()?;
+    }
+    assert!(log_bytes(&disk) < 25 * MB, "{} bytes", log_bytes(&disk));
+    Ok(())
+}
+
+#[test]
 fn short_runs_that_are_killed_keep_the_disk_bounded() -> Outcome {
     let disk = CrashStorage::new(0);
     for run in 0..20 {

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use parking_lot::MutexGuard;
+
 use super::budget::is_out_of_memory;
 use super::partition::{Progress, TablePartition, Version};
 use crate::replay::{Merge, Rebuilt, TableSnapshot};
@@ -38,14 +40,14 @@ impl TablePartition {
         if let Some(latest) = latest {
             progress.retain(&latest);
         }
-        let may_merge = !progress.has_merge_failed;
-        drop(progress);
+        if progress.has_merge_failed {
+            drop(progress);
+        } else {
+            // After a failure the merge stays due, and the long work deals with its error.
+            let _ = self.merge(progress, |snapshot| snapshot.claim_due_layers(SHORT_MERGE_ENTRIES_MAX.get()));
+        }
         for old in outdated.into_iter().filter(|old| Arc::strong_count(old) > 1) {
             self.partition.0.context.free_later(old);
-        }
-        if may_merge {
-            // After a failure the merge stays due, and the long work deals with its error.
-            let _ = self.merge(|snapshot| snapshot.claim_due_layers(SHORT_MERGE_ENTRIES_MAX.get()));
         }
         self.schedule_long_work();
     }
@@ -95,7 +97,8 @@ impl TablePartition {
     }
 
     pub(super) fn merge_due_layers(&self) -> Result<()> {
-        let merged = match self.merge(|snapshot| snapshot.claim_due_layers(usize::MAX)) {
+        let merged = match self.merge(self.progress.lock(), |snapshot| snapshot.claim_due_layers(usize::MAX))
+        {
             Err(error) if is_out_of_memory(&error) => {
                 self.unload_unless_smallest();
                 Ok(())
@@ -136,8 +139,11 @@ impl TablePartition {
     }
 
     /// Merges the layers that `claim` chooses, if any, and returns the version that it chose from with the new layer.
-    fn merge(&self, claim: impl FnOnce(&TableSnapshot) -> Option<Merge>) -> Result<Option<Version>> {
-        let progress = self.progress.lock();
+    fn merge(
+        &self,
+        progress: MutexGuard<'_, Progress>,
+        claim: impl FnOnce(&TableSnapshot) -> Option<Merge>,
+    ) -> Result<Option<Version>> {
         let Some(first) = self.version_to_maintain(&progress) else { return Ok(None) };
         let Some(merge) = claim(&first.snapshot) else { return Ok(None) };
         drop(progress);
@@ -247,7 +253,7 @@ impl TablePartition {
         drop(progress);
 
         // The file has one layer, and lookups gain from that merge too. If it fails, writing merges outside the budget.
-        let merged = self.merge(TableSnapshot::claim_all_layers).ok().flatten();
+        let merged = self.merge(self.progress.lock(), TableSnapshot::claim_all_layers).ok().flatten();
         // With old segments, its batches and the log's aborted transactions might not belong together.
         let written =
             merged.as_ref().filter(|merged| !merged.snapshot.has_old_segments()).unwrap_or(&version);

@@ -400,6 +400,11 @@ impl Partition {
         self.log().log_end_offset() != self.0.opened_at
     }
 
+    /// The log end offset when the partition was opened.
+    pub(crate) fn opened_at(&self) -> Offset {
+        self.0.opened_at
+    }
+
     pub(crate) fn config_changed(&self) {
         let config = self.log().config();
         self.0.batch_bytes_max.store(config.batch_bytes_max(), Ordering::Relaxed);
