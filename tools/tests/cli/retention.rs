@@ -160,6 +160,22 @@ fn a_future_timestamp_is_noted_once_where_it_stops_retention() {
 }
 
 #[test]
+fn a_future_timestamp_in_a_coordinators_topic_gets_no_advice_to_delete_records() {
+    let node = Node::healthy();
+    configure(&node, OFFSETS, &[("cleanup.policy", "compact,delete")]);
+    for base_offset in [1, 2] {
+        let batch = BatchSpec::single(base_offset, b"key".to_vec(), None);
+        let batch = BatchSpec { base_timestamp: 1_700_000_000_000_000, partition_leader_epoch: 1, ..batch };
+        node.write(&format!("disk1/{OFFSETS}-0/{base_offset:020}.log"), batch.encode());
+    }
+    let mut found = node.run("verify --format ndjson").lines();
+    found.retain(|finding| finding["kind"] == "future-timestamp");
+    let [finding] = &found[..] else { panic!("{found:?}") };
+    let text = finding.to_string();
+    assert!(text.contains("cleanup.policy=compact") && !text.contains("kafka-delete-records"), "{text}");
+}
+
+#[test]
 fn each_broker_is_charged_for_its_own_replica_and_an_all_clear_says_what_it_lacks() {
     let dir = tempfile::tempdir().unwrap();
     let log = batches(&vec![(&b"id"[..], Some(value(4))); 20_001]);

@@ -234,10 +234,13 @@ impl<'a> Describe<'a> {
                 search.see(&row);
                 Ok(())
             })?;
-            self.expired.extend(search.found);
+            // The id may have been created again after the place where the walk ended.
+            if self.broken.is_empty() {
+                self.expired.extend(search.found);
+            }
+            // The load has reported the damage, and a history reports where it ends.
+            self.broken.clear();
         }
-        // The load has reported the damage, and a history reports where it ends.
-        self.broken.clear();
         Ok(())
     }
 

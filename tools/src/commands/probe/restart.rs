@@ -29,10 +29,12 @@ pub(super) fn check(
     for &of in coordinators {
         let facts = Facts::of_cluster(client, of, console)?;
         warn(of, &facts, console);
-        if let Some(unchecked) =
-            facts.unchecked.iter().find(|unchecked| unchecked.subject == Subject::LogStart)
-        {
-            caveat = format!("; {} were not checked ({})", unchecked.subject, unchecked.reason);
+        for unchecked in &facts.unchecked {
+            let clause = format!("; {} were not checked ({})", unchecked.subject, unchecked.reason);
+            // The gate uses no setting of the brokers, and both topics usually lack the same facts.
+            if unchecked.subject != Subject::BrokerSettings && !caveat.contains(&clause) {
+                caveat.push_str(&clause);
+            }
         }
         let Some(mut lost) = LostStart::find(of, &facts) else { continue };
         let place = MirrorPlace::create()?;

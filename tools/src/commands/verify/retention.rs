@@ -78,6 +78,10 @@ pub(super) fn remedy(finding: &Finding, inputs: &Directories) -> Option<Vec<Step
     let name = finding.topic_partition.as_ref()?;
     let connection = Connection::unknown();
     match finding.kind {
+        // Deleting records of a coordinator's topic would lose live state.
+        Kind::FutureTimestamp { .. } if Coordinator::of_topic(&name.topic).is_some() => {
+            Some(vec![connection.stop_retention(&name.topic)])
+        }
         Kind::FutureTimestamp { .. } => Some(vec![Step::new(
             "correct the producer, which may write microseconds; to free the space, set retention.bytes, or delete the \
              records up to the next segment with kafka-delete-records.sh",

@@ -198,6 +198,9 @@ impl Advisor<'_> {
             ],
             &[
                 "Stop no other broker, and elect no leader, until this replica has shrunk: it would be loaded.",
+                "With auto.leader.rebalance.enable, which is the default, this broker takes back its preferred partitions \
+                 within minutes, and loads whatever has not shrunk by then.",
+                "If other brokers have oversized replicas too, the restart can make one of them the leader.",
             ],
             "Once the restarted cleaner has made a pass over the whole replica.",
         )
