@@ -69,7 +69,7 @@ const EXCEPTIONS: [(&str, &str); 6] = [
 ];
 
 /// Types whose methods use no store.
-const PLAIN_DATA: [&str; 2] = ["StoreError", "Metrics"];
+const PLAIN_DATA: [&str; 3] = ["StoreError", "Metrics", "ExpiredTombstones"];
 
 fn sources(directory: &Path) -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();

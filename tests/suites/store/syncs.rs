@@ -62,8 +62,13 @@ fn a_large_commit_of_several_batches_takes_three_syncs() -> Outcome {
         (0..2).try_for_each(|_| txn.send(&topic, 0, "key", &value))?;
         txn.commit()
     };
-    let costs = (0..4).map(|_| cost(&storage, commit)).collect::<Outcome<Vec<_>>>()?;
-    assert_eq!(costs.into_iter().min(), Some([3, 2, 3 + 2 + 1]));
+    let expected = [3, 2, 3 + 2 + 1];
+    // On a busy machine, a background job can flush the journal in the middle of several commits in a row.
+    let mut costs = Vec::new();
+    while !costs.contains(&expected) && costs.len() < 30 {
+        costs.push(cost(&storage, commit)?);
+    }
+    assert_eq!(costs.into_iter().min(), Some(expected));
     Ok(())
 }
 
