@@ -54,7 +54,7 @@ impl<'a> Action<'a> {
     pub(crate) fn run(&mut self) -> Checked {
         match self.operation {
             Operation::Commit | Operation::CommitLarge => self.commit(),
-            Operation::CommitMany => (0..4 + self.random.below(12)).try_for_each(|_| self.commit()),
+            Operation::CommitMany => self.commit_many(),
             Operation::CommitTogether => self.commit_together(),
             Operation::Prepare => self.prepare(),
             Operation::CommitPrepared => self.commit_prepared(),

@@ -1,5 +1,7 @@
 //! The application level: `Producer`, `Transaction` and plain appends.
 
+use std::time::{Duration, Instant};
+
 use redrive::batch::NewRecord;
 use redrive::store::CommittedOffsets;
 use redrive::{
@@ -36,6 +38,18 @@ impl Action<'_> {
     pub(super) fn commit(&mut self) -> Checked {
         let Some(prepared) = self.fill_any()? else { return Ok(()) };
         self.commit_transaction(prepared, self.may_be_interrupted())
+    }
+
+    pub(super) fn commit_many(&mut self) -> Checked {
+        let started = Instant::now();
+        for _ in 0..4 + self.random.below(12) {
+            // While a partition has no leader, each commit waits for its timeouts, and many of those would look like a hang.
+            if started.elapsed() > Duration::from_secs(30) {
+                break;
+            }
+            self.commit()?;
+        }
+        Ok(())
     }
 
     pub(super) fn commit_together(&mut self) -> Checked {
