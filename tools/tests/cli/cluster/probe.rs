@@ -269,12 +269,12 @@ fn the_gate_opens_after_the_load_the_isr_and_the_failback() {
     gate.wait_for("waiting: failback is pending for 1 partition; run kafka-leader-election.sh");
     session.says(&format!("{GATE} in-sync"), 0, "in sync; failback is pending for 1 partition");
     mock.state().partitions[1].elect(1);
-    assert!(
-        gate.finish()
-            .expect(0)
-            .stderr
-            .ends_with("in sync; no failback is pending (the other coordinator was not checked)\n")
-    );
+    // The mock denies DescribeLogDirs.
+    let ready = "in sync; no failback is pending (the other coordinator was not checked); the sizes of other replicas \
+                 were not checked";
+    let run = gate.finish();
+    let stderr = &run.expect(0).stderr;
+    assert!(stderr.contains(ready), "{stderr}");
 }
 
 #[test]
