@@ -137,7 +137,8 @@ impl<'a> Brokers<'a> {
             if calibration.as_ref().is_some_and(|found| found.recent) { CALIBRATED_RANGE } else { RANGE };
         let time = |seconds| Time { seconds, low_seconds: seconds / range, high_seconds: seconds * range };
         let broker = |(&broker, replicas): (&Option<i32>, &Vec<Replica<'_>>)| {
-            let (works, mut end) = (replicas.iter().map(Replica::work), 0.0);
+            let works = replicas.iter().map(Replica::work);
+            let mut end = 0.0;
             let partitions =
                 replicas.iter().zip(self.model.loads(works.clone())).map(|(replica, seconds)| {
                     let wait_seconds = end;
@@ -149,9 +150,10 @@ impl<'a> Brokers<'a> {
                         work: replica.work(),
                     }
                 });
-            let (partitions, total) = (partitions.collect(), works.sum::<Work>());
-            let (heap_bytes, heap_exceeded) =
-                (self.model.loader.heap_bytes(total), self.model.occupancy(total) >= FULL_OCCUPANCY);
+            let partitions = partitions.collect();
+            let total = works.sum::<Work>();
+            let heap_bytes = self.model.loader.heap_bytes(total);
+            let heap_exceeded = self.model.occupancy(total) >= FULL_OCCUPANCY;
             BrokerEstimate {
                 broker,
                 window: time(end),
