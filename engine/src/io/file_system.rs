@@ -19,7 +19,7 @@ use super::{
     Cache, DirectFile, Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile,
 };
 use crate::machine::fork::Process;
-use crate::machine::mapping::{MappedFile, borrowed_bytes};
+use crate::machine::mapping::{MappedFile, Pattern, borrowed_bytes};
 use crate::machine::{residency, writeback};
 
 /// The operating system's file system. It holds no descriptors.
@@ -160,12 +160,39 @@ impl OpenFile {
         fstatfs(self.mapped.file()).is_ok_and(|mount| mount.filesystem_type() == EXT4_SUPER_MAGIC)
     }
 
-    fn borrow(&self, range: Range<u64>) -> io::Result<Region> {
+    fn borrow(&self, range: Range<u64>, pattern: Pattern) -> io::Result<Region> {
         if range.is_empty() {
             Ok(Region::from(Vec::new()))
         } else {
-            self.mapped.part(range).map(Region::from_owner)
+            self.mapped.part(range, pattern).map(Region::from_owner)
         }
+    }
+
+    fn borrow_written(&self, range: Range<u64>, pattern: Pattern) -> io::Result<Region> {
+        if range.start > range.end || range.end > self.written() {
+            return Err(not_written());
+        }
+        self.borrow(range, pattern)
+    }
+
+    fn borrow_prefix(&self, len: u64, pattern: Pattern) -> io::Result<Region> {
+        if self.is_writable {
+            return self.borrow(0..len.min(self.written()), pattern);
+        }
+        let len = len.min(self.size()?);
+        if let Some(written) = self.mapped.preallocated_from().filter(|written| *written < len) {
+            // A writer is going to fill the rest. The untouched pages of the copy take no memory.
+            let mut copy = memmap2::MmapMut::map_anon(len as usize)?;
+            let end = self.data_end().unwrap_or(len).clamp(written, len);
+            read_full_at(self, 0, &mut copy[..end as usize])?;
+            return Ok(Region::from_owner(copy));
+        }
+        let region = self.borrow(0..len, pattern)?;
+        if pattern == Pattern::Scan {
+            // With huge pages in the page cache, scanning a warm file takes few page faults.
+            self.mapped.advise_all(Advice::HugePage);
+        }
+        Ok(region)
     }
 }
 
@@ -183,21 +210,11 @@ impl StorageFile for OpenFile {
     }
 
     fn map_prefix(&self, len: u64) -> io::Result<Region> {
-        if self.is_writable {
-            return self.borrow(0..len.min(self.written()));
-        }
-        let len = len.min(self.size()?);
-        if let Some(written) = self.mapped.preallocated_from().filter(|written| *written < len) {
-            // A writer is going to fill the rest. The untouched pages of the copy take no memory.
-            let mut copy = memmap2::MmapMut::map_anon(len as usize)?;
-            let end = self.data_end().unwrap_or(len).clamp(written, len);
-            read_full_at(self, 0, &mut copy[..end as usize])?;
-            return Ok(Region::from_owner(copy));
-        }
-        let region = self.borrow(0..len)?;
-        // With huge pages in the page cache, scanning a warm file takes few page faults.
-        self.mapped.advise_all(Advice::HugePage);
-        Ok(region)
+        self.borrow_prefix(len, Pattern::Scan)
+    }
+
+    fn map_for_lookups(&self, len: u64) -> io::Result<Region> {
+        self.borrow_prefix(len, Pattern::Lookup)
     }
 
     fn data_end(&self) -> Option<u64> {
@@ -276,10 +293,11 @@ impl WritableFile for OpenFile {
     }
 
     fn region(&self, range: Range<u64>) -> io::Result<Region> {
-        if range.start > range.end || range.end > self.written() {
-            return Err(not_written());
-        }
-        self.borrow(range)
+        self.borrow_written(range, Pattern::Scan)
+    }
+
+    fn region_for_lookups(&self, range: Range<u64>) -> io::Result<Region> {
+        self.borrow_written(range, Pattern::Lookup)
     }
 
     fn populate(&self, range: Range<u64>) {

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::storage::{copy_pieces, not_regular, not_written, read_full_at};
 use super::{Entry, EntryKind, FileChanged, FileId, FileLock, Region, Storage, StorageFile, WritableFile};
 use crate::cold::ColdCollect;
-use crate::machine::mapping::borrowed_bytes;
+use crate::machine::mapping::{Pattern, borrowed_bytes};
 
 /// A storage that keeps all changes to a base storage in memory, for dry runs.
 ///
@@ -243,6 +243,7 @@ impl Overlay {
             inode,
             base,
             map: OnceLock::new(),
+            lookup_map: OnceLock::new(),
             written: AtomicU64::new(len),
             is_shared: AtomicBool::new(false),
         })
@@ -490,6 +491,7 @@ struct OverlayFile {
     /// The base file, if any of it is still needed.
     base: Option<Box<dyn StorageFile>>,
     map: OnceLock<Region>,
+    lookup_map: OnceLock<Region>,
     /// The end of the written bytes.
     written: AtomicU64,
     /// Whether a region was given out since the file was opened.
@@ -527,7 +529,31 @@ impl OverlayFile {
         Ok(())
     }
 
-    fn region_of(&self, content: &mut Content, range: Range<u64>) -> io::Result<Region> {
+    /// The first `kept` bytes of the base file, or more if it was mapped before a truncation.
+    fn base_map(&self, kept: u64, pattern: Pattern) -> io::Result<&Region> {
+        let cached = match pattern {
+            Pattern::Scan => &self.map,
+            Pattern::Lookup => &self.lookup_map,
+        };
+        if let Some(map) = cached.get() {
+            return Ok(map);
+        }
+        let map = match pattern {
+            Pattern::Scan => self.base()?.map_prefix(kept)?,
+            Pattern::Lookup => self.base()?.map_for_lookups(kept)?,
+        };
+        Ok(cached.get_or_init(|| map))
+    }
+
+    fn written_region(&self, range: Range<u64>, pattern: Pattern) -> io::Result<Region> {
+        let mut content = self.inode.content.lock();
+        if range.start > range.end || range.end > self.written() {
+            return Err(not_written());
+        }
+        self.region_of(&mut content, range, pattern)
+    }
+
+    fn region_of(&self, content: &mut Content, range: Range<u64>, pattern: Pattern) -> io::Result<Region> {
         if range.is_empty() {
             return Ok(Region::from(Vec::new()));
         }
@@ -538,13 +564,7 @@ impl OverlayFile {
         let from = usize::try_from(range.start).map_err(too_long)?;
         let to = usize::try_from(range.end).map_err(too_long)?;
         let bytes = if range.end <= content.kept {
-            let map = match self.map.get() {
-                Some(map) => map,
-                None => {
-                    let map = self.base()?.map_prefix(content.kept)?;
-                    self.map.get_or_init(|| map)
-                }
-            };
+            let map = self.base_map(content.kept, pattern)?;
             if map.len() < to {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
@@ -578,7 +598,12 @@ impl StorageFile for OverlayFile {
 
     fn map(&self) -> io::Result<Region> {
         let content = &mut *self.inode.content.lock();
-        self.region_of(content, 0..content.len)
+        self.region_of(content, 0..content.len, Pattern::Scan)
+    }
+
+    fn map_for_lookups(&self, len: u64) -> io::Result<Region> {
+        let content = &mut *self.inode.content.lock();
+        self.region_of(content, 0..content.len.min(len), Pattern::Lookup)
     }
 
     fn id(&self) -> Option<FileId> {
@@ -648,10 +673,10 @@ impl WritableFile for OverlayFile {
     }
 
     fn region(&self, range: Range<u64>) -> io::Result<Region> {
-        let mut content = self.inode.content.lock();
-        if range.start > range.end || range.end > self.written() {
-            return Err(not_written());
-        }
-        self.region_of(&mut content, range)
+        self.written_region(range, Pattern::Scan)
+    }
+
+    fn region_for_lookups(&self, range: Range<u64>) -> io::Result<Region> {
+        self.written_region(range, Pattern::Lookup)
     }
 }

@@ -258,6 +258,15 @@ pub trait StorageFile: Debug + Send + Sync {
         self.map().map(|whole| whole.slice(..whole.len().min(len as usize)))
     }
 
+    /// Like [`map_prefix`](Self::map_prefix), which is the default, for reads at scattered positions: a miss in the page
+    /// cache reads only its own page. Other regions of the file keep their read-ahead. A wrapper should forward this.
+    ///
+    /// # Errors
+    /// Any I/O error.
+    fn map_for_lookups(&self, len: u64) -> io::Result<Region> {
+        self.map_prefix(len)
+    }
+
     /// The position from which the file is a hole (`SEEK_HOLE`), or its length. The default is `None`: unknown.
     fn data_end(&self) -> Option<u64> {
         None
@@ -347,6 +356,15 @@ pub trait WritableFile: StorageFile {
     /// # Errors
     /// `InvalidInput` for a range beyond [`written`](Self::written), or any error from mapping the file.
     fn region(&self, range: Range<u64>) -> io::Result<Region>;
+
+    /// Like [`region`](Self::region), which is the default, and without read-ahead, as
+    /// [`map_for_lookups`](StorageFile::map_for_lookups).
+    ///
+    /// # Errors
+    /// The same as for `region`.
+    fn region_for_lookups(&self, range: Range<u64>) -> io::Result<Region> {
+        self.region(range)
+    }
 
     /// A hint that this range is about to be read sequentially, which saves page faults. It may block on I/O.
     fn populate(&self, range: Range<u64>) {

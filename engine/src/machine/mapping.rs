@@ -4,6 +4,8 @@
 //! lent out in a [`Lease`], and a write or truncation that would touch a leased range fails. The table of inodes is
 //! process-wide because the aliasing is: any code can open any path.
 //!
+//! Read-ahead is a property of a whole mapping, so a file that serves both scans and lookups has a mapping for each.
+//!
 //! No mapping can be protected from writers that bypass this crate, such as another process. Readers therefore treat
 //! mapped bytes as untrusted, and a truncation from outside raises SIGBUS.
 #![expect(unsafe_code, reason = "the type system cannot check a file mapping")]
@@ -18,7 +20,10 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::ArcSwapOption;
 use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
+use nix::libc;
 use parking_lot::{Mutex, MutexGuard};
+
+use super::residency::page_bytes;
 
 /// Open or mapped files, by device and inode number.
 static INODES: Mutex<BTreeMap<(u64, u64), Weak<Inode>>> = Mutex::new(BTreeMap::new());
@@ -31,10 +36,24 @@ static MAPPINGS: AtomicU64 = AtomicU64::new(0);
 /// With fewer mappings, the kernel's limit is not worth reading.
 const MAPPINGS_UNCHECKED: u64 = 1024;
 
+/// The number of mappings for lookups.
+static LOOKUP_MAPPINGS: AtomicU64 = AtomicU64::new(0);
+/// A sixteenth of Linux's default `vm.max_map_count`. Beyond it, lookups share the mappings of scans, and their read-ahead.
+const LOOKUP_MAPPINGS_MAX: u64 = 4096;
+
 /// Shorter mappings are not worth the system call.
 const LEN_MIN: u64 = 64 << 10;
 /// From this length, a mapping drops its pages before it is unmapped.
 const DROP_PAGES_FROM: u64 = 1 << 20;
+
+/// The order in which mapped bytes will be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pattern {
+    /// A miss in the page cache also reads the pages around it.
+    Scan,
+    /// A miss reads one page.
+    Lookup,
+}
 
 /// An open file that lends out its bytes without copying them.
 ///
@@ -46,6 +65,7 @@ pub(crate) struct MappedFile {
     lease: Arc<Lease>,
     file: File,
     map: ArcSwapOption<Mapping>,
+    lookup_map: ArcSwapOption<Mapping>,
     expected_len: OnceLock<u64>,
 }
 
@@ -60,6 +80,7 @@ pub(crate) struct MappedPart {
 struct Mapping {
     lease: Arc<Lease>,
     raw: MmapRaw,
+    pattern: Pattern,
 }
 
 /// The smallest range that covers everything one handle has lent out. It changes under [`Inode::leases`], and shrinks
@@ -92,7 +113,14 @@ impl MappedFile {
         let metadata = file.metadata()?;
         let inode = Inode::get((metadata.dev(), metadata.ino()));
         let lease = Arc::new(Lease { inode, start: u64::MAX.into(), end: 0.into(), parts: 0.into() });
-        Ok((Self { lease, file, map: ArcSwapOption::empty(), expected_len: OnceLock::new() }, metadata))
+        let mapped = Self {
+            lease,
+            file,
+            map: ArcSwapOption::empty(),
+            lookup_map: ArcSwapOption::empty(),
+            expected_len: OnceLock::new(),
+        };
+        Ok((mapped, metadata))
     }
 
     /// The descriptor, for operations that change neither content nor length.
@@ -158,7 +186,7 @@ impl MappedFile {
 
     /// Whether this handle has ever lent out bytes.
     pub(crate) fn is_borrowed(&self) -> bool {
-        self.map.load().is_some()
+        self.map.load().is_some() || self.lookup_map.load().is_some()
     }
 
     /// Passes a hint about a mapped range to the kernel, which may ignore it.
@@ -176,11 +204,17 @@ impl MappedFile {
     }
 
     /// Borrows a non-empty range. It stays immutable while any part of this handle is alive.
-    pub(crate) fn part(&self, range: Range<u64>) -> io::Result<MappedPart> {
+    pub(crate) fn part(&self, range: Range<u64>, pattern: Pattern) -> io::Result<MappedPart> {
         if range.is_empty() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "an empty range cannot be mapped"));
         }
-        let mapping = self.mapping(range.end)?;
+        let mapping = match pattern {
+            // Read-ahead cannot waste much in a short file.
+            Pattern::Lookup if range.end > LEN_MIN => self
+                .mapping(range.end, Pattern::Lookup)
+                .or_else(|_| self.mapping(range.end, Pattern::Scan))?,
+            _ => self.mapping(range.end, Pattern::Scan)?,
+        };
         // The part is counted before the lease is read; `Lease::try_release` does the reverse.
         let Lease { start, end, parts, .. } = &*self.lease;
         parts.fetch_add(1, Ordering::SeqCst);
@@ -192,20 +226,31 @@ impl MappedFile {
     }
 
     /// Returns a mapping of at least `end` bytes.
-    fn mapping(&self, end: u64) -> io::Result<Arc<Mapping>> {
-        let outgrown = match self.map.load_full() {
+    fn mapping(&self, end: u64, pattern: Pattern) -> io::Result<Arc<Mapping>> {
+        let current = match pattern {
+            Pattern::Scan => &self.map,
+            Pattern::Lookup => &self.lookup_map,
+        };
+        let outgrown = match current.load_full() {
             Some(mapping) if end <= mapping.len() => return Ok(mapping),
             outgrown => outgrown.map_or(0, |mapping| mapping.len()),
         };
         let len_max = self.expected_len.get().copied().filter(|len| end <= *len).unwrap_or(u64::MAX);
         let len = outgrown.saturating_mul(2).min(len_max).max(end).max(LEN_MIN);
+        if pattern == Pattern::Lookup && LOOKUP_MAPPINGS.load(Ordering::Relaxed) >= LOOKUP_MAPPINGS_MAX {
+            return Err(io::ErrorKind::OutOfMemory.into());
+        }
         check_mapping_count()?;
         let raw = MmapOptions::new().len(len as usize).map_raw_read_only(&self.file)?;
         MAPPED_BYTES.fetch_add(len, Ordering::Relaxed);
         MAPPINGS.fetch_add(1, Ordering::Relaxed);
-        let mapping = Arc::new(Mapping { lease: Arc::clone(&self.lease), raw });
+        if pattern == Pattern::Lookup {
+            LOOKUP_MAPPINGS.fetch_add(1, Ordering::Relaxed);
+            let _ = raw.advise(Advice::Random);
+        }
+        let mapping = Arc::new(Mapping { lease: Arc::clone(&self.lease), raw, pattern });
         // If this replaces a larger one from another thread, the next reader maps the file again.
-        self.map.store(Some(Arc::clone(&mapping)));
+        current.store(Some(Arc::clone(&mapping)));
         Ok(mapping)
     }
 
@@ -244,6 +289,9 @@ impl Drop for Mapping {
         }
         MAPPED_BYTES.fetch_sub(self.len(), Ordering::Relaxed);
         MAPPINGS.fetch_sub(1, Ordering::Relaxed);
+        if self.pattern == Pattern::Lookup {
+            LOOKUP_MAPPINGS.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 }
 
@@ -337,6 +385,24 @@ fn check_mapping_count() -> io::Result<()> {
 /// Returns the address space in bytes that this process uses for [`MappedFile`]s.
 pub(crate) fn mapped_bytes() -> u64 {
     MAPPED_BYTES.load(Ordering::Relaxed)
+}
+
+/// Starts to read the pages of mapped bytes that are not in the page cache, and no others, without waiting for them.
+///
+/// Cost: a system call for each 128 KiB, also if they are cached. It has no effect on bytes that are not from a file.
+pub(crate) fn prefetch_pages(bytes: &[u8]) {
+    /// The kernel reads at most its read-ahead window for one call, and this is the default.
+    const CALL_BYTES: usize = 128 << 10;
+    if cfg!(miri) {
+        return;
+    }
+    let Ok(page_bytes) = page_bytes() else { return };
+    for piece in bytes.chunks(CALL_BYTES) {
+        let before = piece.as_ptr().addr() % page_bytes;
+        let start = piece.as_ptr().wrapping_sub(before).cast_mut();
+        // SAFETY: the pages are mapped, because each holds some of `bytes`, and this advice changes no content.
+        unsafe { libc::madvise(start.cast(), before + piece.len(), libc::MADV_WILLNEED) };
+    }
 }
 
 /// The error for a change to borrowed bytes.

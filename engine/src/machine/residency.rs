@@ -109,7 +109,7 @@ fn present(file: &File, len: u64, samples: u64) -> io::Result<(usize, usize)> {
     Ok((present, pages.len()))
 }
 
-fn page_bytes() -> io::Result<usize> {
+pub(super) fn page_bytes() -> io::Result<usize> {
     // SAFETY: it only returns a number.
     usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).map_err(io::Error::other)
 }

@@ -114,6 +114,10 @@ impl StorageFile for SharedFile {
         self.0.map()
     }
 
+    fn map_for_lookups(&self, len: u64) -> io::Result<Region> {
+        self.0.map_for_lookups(len)
+    }
+
     fn id(&self) -> Option<FileId> {
         self.0.id()
     }

@@ -193,6 +193,10 @@ impl StorageFile for Prefix {
         self.file.map_prefix(self.len)
     }
 
+    fn map_for_lookups(&self, len: u64) -> io::Result<Region> {
+        self.file.map_for_lookups(len.min(self.len))
+    }
+
     fn data_end(&self) -> Option<u64> {
         self.file.data_end().map(|end| end.min(self.len))
     }

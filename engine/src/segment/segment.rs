@@ -234,6 +234,11 @@ impl Segment {
         self.log.region(0..len).map_err(|e| self.io("map", e))
     }
 
+    /// Like [`first_bytes`](Self::first_bytes), without read-ahead.
+    pub(crate) fn first_bytes_for_lookups(&self, len: u64) -> Result<Region, Error> {
+        self.log.region_for_lookups(0..len).map_err(|e| self.io("map", e))
+    }
+
     /// Like [`bytes`](Self::bytes), for a search from `start`. Batches that wait in a journal are not durable, so a
     /// reader neither needs them nor has to sync them.
     pub(super) fn visible_bytes(&self, start: OffsetIndexEntry) -> Result<Region, Error> {

@@ -51,6 +51,10 @@ impl StorageFile for CachedFile {
         self.region(0..len.min(self.written()))
     }
 
+    fn map_for_lookups(&self, len: u64) -> io::Result<Region> {
+        self.region_for_lookups(0..len.min(self.written()))
+    }
+
     fn data_end(&self) -> Option<u64> {
         self.file().ok()?.data_end()
     }
@@ -145,6 +149,17 @@ impl WritableFile for CachedFile {
             Backing::Open(file) => self.pool.region(&self.slot, &file, range),
             Backing::Mapped { bytes, .. } => Ok(bytes.slice(range.start as usize..range.end as usize)),
         }
+    }
+
+    fn region_for_lookups(&self, range: Range<u64>) -> io::Result<Region> {
+        // A second mapping would double the file's share of a limited address space.
+        if !self.pool.has_address_space_limit()
+            && range.end <= self.written()
+            && let Backing::Open(file) = self.backing()?
+        {
+            return file.region_for_lookups(range);
+        }
+        self.region(range)
     }
 
     fn populate(&self, range: Range<u64>) {

@@ -102,6 +102,10 @@ impl Pool {
         self.clock.lock().open.len()
     }
 
+    pub(super) fn has_address_space_limit(&self) -> bool {
+        self.mapped_bytes_max.is_some()
+    }
+
     /// Runs an operation that needs a descriptor, closing files for as long as the process has none.
     pub(super) fn retry<T>(&self, operation: impl Fn() -> io::Result<T>) -> io::Result<T> {
         loop {

@@ -26,7 +26,9 @@ const DEFAULT_LIMIT_MAX: u64 = 16_384;
 /// - Handles follow renames. After a removal they stay readable, but may reject writes. Make both changes through this
 ///   cache, and spell the path as it was opened.
 /// - Using a closed file fails if another program has replaced it.
-/// - A mapping takes at most twice its file's size in address space. Mappings outside the limit also count toward
+/// - A mapping takes at most twice its file's size in address space. Up to 4,096 files of the process have a second one
+///   [for lookups](WritableFile::region_for_lookups), except under an address space limit.
+///   Mappings outside the limit also count toward
 ///   `vm.max_map_count`: those of live regions, of deleted segments that are still pinned, and of each sealed `.txnindex` over 16 KiB.
 ///
 /// ```

@@ -1,10 +1,12 @@
-//! The parts that all checkpoint files share: their location, their prefix, and their validation against the log.
+//! The parts that all checkpoint files share: their location, their prefix, their checked blocks, and their validation against the log.
 
+mod blocks;
 mod checkpoints;
 mod coverage;
 mod format;
 mod mismatch;
 
+pub(crate) use blocks::{BlockChecksums, BlockLayout, BlockSet, CheckedBlocks};
 pub use checkpoints::{CheckpointStatus, Checkpoints};
 pub(crate) use coverage::{CoveredSegment, Pace, UNPACED};
 pub(crate) use format::{Format, HeaderBytes, TRUNCATED, checked, count, read};
