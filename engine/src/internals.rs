@@ -20,6 +20,7 @@ pub use crate::log::core::LogOwner;
 pub use crate::log::validate::follower::{FollowerAppend, FollowerScan, StoredBatch};
 pub use crate::log::validate::leader::{LeaderAppend, LogValidator, ValidatedBatch};
 pub use crate::log_dir::files::identity::java_properties;
+pub use crate::machine::mapping::evict_file;
 pub use crate::machine::memory::{free_container_memory, memory_limit};
 pub use crate::machine::memory_bound::{
     BoundedAllocator, bound_memory, lift_memory_bound, memory_headroom, refuse_if_bounded,

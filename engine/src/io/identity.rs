@@ -7,6 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
+use crate::machine::mapping::InodeWatch;
+
 /// The identity of a file. It survives renames and appends, and holds no descriptor.
 #[derive(Clone, Debug)]
 pub struct FileId(Kind);
@@ -48,6 +50,12 @@ impl FileId {
         let Kind::Inode((_, inode, Some(born))) = self.0 else { return None };
         let nanos = born.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_nanos() as u64;
         (nanos > 0).then_some([inode, nanos])
+    }
+
+    /// Watches an open file of the operating system.
+    pub(super) fn watch(&self) -> Option<InodeWatch> {
+        let Kind::Inode((device, inode, _)) = self.0 else { return None };
+        Some(InodeWatch::new((device, inode)))
     }
 
     /// Whether a later file cannot have the same identity.

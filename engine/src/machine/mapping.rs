@@ -20,6 +20,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::ArcSwapOption;
 use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::libc;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -47,9 +48,10 @@ const LEN_MIN: u64 = 64 << 10;
 const DROP_PAGES_FROM: u64 = 1 << 20;
 
 /// The order in which mapped bytes will be read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Pattern {
     /// A miss in the page cache also reads the pages around it.
+    #[default]
     Scan,
     /// A miss reads one page.
     Lookup,
@@ -105,6 +107,23 @@ struct Inode {
     leases: Mutex<Vec<Weak<Lease>>>,
     /// The start of preallocated space that a writer is still filling.
     unwritten: Mutex<Weak<AtomicU64>>,
+    /// Those of all handles, including outgrown ones. Nothing is locked under it.
+    mappings: Mutex<Vec<Weak<Mapping>>>,
+}
+
+/// Tells whether this process still has a file open or mapped, without keeping it so.
+#[derive(Debug)]
+pub(crate) struct InodeWatch(Weak<Inode>);
+
+impl InodeWatch {
+    /// Watches the file with a device and inode number, until its current handles and parts are gone.
+    pub(crate) fn new(key: (u64, u64)) -> Self {
+        Self(INODES.lock().get(&key).cloned().unwrap_or_default())
+    }
+
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.0.strong_count() > 0
+    }
 }
 
 impl MappedFile {
@@ -249,6 +268,10 @@ impl MappedFile {
             let _ = raw.advise(Advice::Random);
         }
         let mapping = Arc::new(Mapping { lease: Arc::clone(&self.lease), raw, pattern });
+        let mut mappings = self.lease.inode.mappings.lock();
+        mappings.retain(|mapping| mapping.strong_count() > 0);
+        mappings.push(Arc::downgrade(&mapping));
+        drop(mappings);
         // If this replaces a larger one from another thread, the next reader maps the file again.
         current.store(Some(Arc::clone(&mapping)));
         Ok(mapping)
@@ -278,14 +301,19 @@ impl Mapping {
     fn len(&self) -> u64 {
         self.raw.len() as u64
     }
+
+    /// Removes its pages from the page tables. The next read maps them again.
+    fn drop_pages(&self) {
+        // SAFETY: a shared mapping of a file keeps its contents, so no borrowed byte changes.
+        let _ = unsafe { self.raw.unchecked_advise(UncheckedAdvice::DontNeed) };
+    }
 }
 
 impl Drop for Mapping {
     fn drop(&mut self) {
         // `munmap` would do this under a lock that every other `mmap` and `munmap` of the process waits for.
         if self.len() >= DROP_PAGES_FROM {
-            // SAFETY: no part is alive, and a shared mapping of a file keeps its contents in any case.
-            let _ = unsafe { self.raw.unchecked_advise(UncheckedAdvice::DontNeed) };
+            self.drop_pages();
         }
         MAPPED_BYTES.fetch_sub(self.len(), Ordering::Relaxed);
         MAPPINGS.fetch_sub(1, Ordering::Relaxed);
@@ -331,8 +359,8 @@ impl Inode {
     fn get(key: (u64, u64)) -> Arc<Self> {
         let mut inodes = INODES.lock();
         inodes.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let (writer, known_len, leases, unwritten) = Default::default();
-            let inode = Arc::new(Self { key, writer, known_len, leases, unwritten });
+            let (writer, known_len, leases, unwritten, mappings) = Default::default();
+            let inode = Arc::new(Self { key, writer, known_len, leases, unwritten, mappings });
             inodes.insert(key, Arc::downgrade(&inode));
             inode
         })
@@ -385,6 +413,19 @@ fn check_mapping_count() -> io::Result<()> {
 /// Returns the address space in bytes that this process uses for [`MappedFile`]s.
 pub(crate) fn mapped_bytes() -> u64 {
     MAPPED_BYTES.load(Ordering::Relaxed)
+}
+
+/// Evicts the clean pages of a file from the page cache, as memory pressure would: also those that this crate has mapped.
+///
+/// # Errors
+/// Any I/O error.
+pub fn evict_file(file: &File) -> io::Result<()> {
+    let metadata = file.metadata()?;
+    if let Some(inode) = InodeWatch::new((metadata.dev(), metadata.ino())).0.upgrade() {
+        let mappings = inode.mappings.lock().clone();
+        mappings.iter().filter_map(Weak::upgrade).for_each(|mapping| mapping.drop_pages());
+    }
+    Ok(posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
 }
 
 /// Starts to read the pages of mapped bytes that are not in the page cache, and no others, without waiting for them.

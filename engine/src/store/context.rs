@@ -15,6 +15,7 @@ use super::producer::holder::Holders;
 use super::task::Promise;
 use crate::coordinator::{Durations, TransactionCoordinator};
 use crate::error::Error;
+use crate::io::FileCache;
 use crate::journal::Journal;
 use crate::log::Log;
 use crate::machine::fork::Process;
@@ -27,6 +28,8 @@ const TICK_MS_MAX: i64 = 100;
 pub(crate) struct Context {
     pub(crate) options: StoreOptions,
     pub(crate) settings: Settings,
+    /// The storage of the logs.
+    pub(crate) files: FileCache,
     /// The process that opened the store.
     pub(crate) process: Process,
     pub(crate) scheduler: Scheduler<Job>,
@@ -83,7 +86,12 @@ impl Stopped {
 }
 
 impl Context {
-    pub(crate) fn new(options: StoreOptions, settings: Settings, journal: Option<Journal>) -> Self {
+    pub(crate) fn new(
+        options: StoreOptions,
+        settings: Settings,
+        files: FileCache,
+        journal: Option<Journal>,
+    ) -> Self {
         let policies = settings.clone();
         let scheduler =
             Scheduler::new(move |job: &Job| job.policy(&policies), wall_clock(&options, &settings));
@@ -96,6 +104,7 @@ impl Context {
             opened_ms: options.clock.now_ms(),
             options,
             settings,
+            files,
             process: Process::current(),
             executor: Executor::new(scheduler.clone()),
             garbage: Garbage::default(),

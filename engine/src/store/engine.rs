@@ -69,7 +69,7 @@ impl Engine {
         let mut wanted = file.clone();
         wanted.properties.extend(options.properties.clone());
         let mut settings = Settings::parse(&wanted.properties)?;
-        let Recovered { root, journal, next_producer_id, interrupted, leftovers } =
+        let Recovered { root, files, journal, next_producer_id, interrupted, leftovers } =
             recovery::open_root(&path, &options, &settings, &file, &mut phases)?;
         let root = Arc::new(root);
         let mut topics = recovery::find_topics(&root, &settings, &mut wanted)?;
@@ -78,7 +78,7 @@ impl Engine {
         settings.coordinator.partition_count =
             NonZero::new(count.unsigned_abs()).unwrap_or(NonZero::<u32>::MIN);
 
-        let context = Context::new(options, settings, journal);
+        let context = Context::new(options, settings, files, journal);
         let scheduler = context.scheduler.clone();
         let syncer = Syncer::with_owner(move |due| scheduler.schedule(&Job::Sync, due));
         file.update(&*storage, &path, |file| *file = wanted)?;

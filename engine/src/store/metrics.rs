@@ -72,6 +72,9 @@ pub struct Metrics {
     /// `txnlog_cleaner_backlog_bytes`: the bytes that wait for a compaction pass that is due, or that the cleaner has yet to
     /// examine for dead data. It keeps growing if the cleaner falls behind.
     pub cleaner_backlog_bytes: u64,
+    /// `txnlog_pinned_bytes`: the disk space of deleted or replaced segments that are still in use. A value, a record or a
+    /// snapshot keeps its whole segment, so copy what you keep for long. It is 0 for a storage without real files.
+    pub pinned_bytes: u64,
     /// `txnlog_marker_append_seconds`: from writing a group of markers until it is acknowledged.
     pub marker_append: Durations,
     /// `txnlog_state_append_seconds`: from a request until its state record is acknowledged.
@@ -96,6 +99,7 @@ impl Metrics {
             load_queue_wait: windows.queued,
             cleaner: cleaner.metrics(),
             cleaner_backlog_bytes: cleaner.backlog_bytes(),
+            pinned_bytes: context.files.unlinked_bytes(),
             marker_append: context.marker_appends.lock().clone(),
             state_append: context.state_appends.lock().clone(),
             ..Self::default()
@@ -200,6 +204,7 @@ impl Metrics {
             gauge("cleaner_max_compaction_delay_seconds", self.cleaner.max_compaction_delay_seconds),
             gauge("cleaner_recopy_ratio", self.cleaner.recopy_ratio),
             gauge("cleaner_backlog_bytes", self.cleaner_backlog_bytes as f64),
+            gauge("pinned_bytes", self.pinned_bytes as f64),
             histogram("marker_append_seconds", &self.marker_append),
             histogram("state_append_seconds", &self.state_append),
         ]

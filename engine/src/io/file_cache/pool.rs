@@ -14,7 +14,7 @@ use nix::libc;
 use nix::sys::resource::{Resource, getrlimit};
 
 use crate::io::{FileChanged, FileId, Region, Storage, WritableFile};
-use crate::machine::mapping::mapped_bytes;
+use crate::machine::mapping::{InodeWatch, mapped_bytes};
 use crate::machine::sync::{AtomicBool, AtomicU8, AtomicU64, Mutex, OnceLock, RwLock};
 
 /// An empty file that tells recovery that a sync failed in its directory.
@@ -33,6 +33,8 @@ pub(super) struct Pool {
     /// The slots of each path. Write-locked while one of these files is renamed or removed.
     names: RwLock<BTreeMap<PathBuf, Vec<Arc<Slot>>>>,
     clock: Mutex<Clock>,
+    /// The files that had a handle when they were unlinked, with their sizes. Nothing is locked under it.
+    unlinked: Mutex<Vec<(InodeWatch, u64)>>,
 }
 
 #[derive(Default)]
@@ -92,10 +94,10 @@ impl Slot {
 
 impl Pool {
     pub(super) fn new(storage: Arc<dyn Storage>, limit: usize) -> Self {
-        let (mapped, next_number, names, clock) = Default::default();
+        let (mapped, next_number, names, clock, unlinked) = Default::default();
         let limits = getrlimit(Resource::RLIMIT_AS).ok().filter(|(soft, _)| *soft != libc::RLIM_INFINITY);
         let mapped_bytes_max = limits.map(|(soft, _)| soft / 3);
-        Self { storage, limit, mapped_bytes_max, mapped, next_number, names, clock }
+        Self { storage, limit, mapped_bytes_max, mapped, next_number, names, clock, unlinked }
     }
 
     pub(super) fn open_files(&self) -> usize {
@@ -192,7 +194,7 @@ impl Pool {
         let paths: Vec<_> =
             below.map(|(path, _)| path.clone()).take_while(|path| path.starts_with(from)).collect();
         let moved: Vec<_> = paths.iter().filter_map(|path| names.remove_entry(path)).collect();
-        set_paths(&names.remove(to).unwrap_or_default(), None);
+        self.note_unlinked(&names.remove(to).unwrap_or_default());
         for (path, slots) in moved {
             let path: PathBuf = to.iter().chain(path.iter().skip(from.iter().count())).collect();
             set_paths(&slots, Some(&path));
@@ -206,8 +208,24 @@ impl Pool {
         // Freeing a large file is slow, and happens here only if it has no handle.
         let names = (!removed.is_empty()).then(|| self.names.write());
         self.storage.remove_file(path)?;
-        set_paths(&names.and_then(|mut names| names.remove(path)).unwrap_or_default(), None);
+        self.note_unlinked(&names.and_then(|mut names| names.remove(path)).unwrap_or_default());
         Ok(())
+    }
+
+    /// Notes that the file of some open handles has lost its name.
+    fn note_unlinked(&self, slots: &[Arc<Slot>]) {
+        set_paths(slots, None);
+        let Some(watch) = slots.first().and_then(|slot| slot.id.as_ref()?.watch()) else { return };
+        let bytes = slots.iter().map(|slot| slot.written.load(Ordering::Acquire)).max().unwrap_or(0);
+        let mut unlinked = self.unlinked.lock();
+        if unlinked.len() == unlinked.capacity() {
+            unlinked.retain(|(watch, _)| watch.is_in_use());
+        }
+        unlinked.push((watch, bytes));
+    }
+
+    pub(super) fn unlinked_bytes(&self) -> u64 {
+        self.unlinked.lock().iter().filter(|(watch, _)| watch.is_in_use()).map(|(_, bytes)| bytes).sum()
     }
 
     /// Opens the handles of a file that is about to lose its name.

@@ -60,6 +60,12 @@ impl FileCache {
         self.pool.open_files()
     }
 
+    /// The size of the files that were removed or replaced through this cache, but are still open or mapped. It counts only
+    /// the operating system's files, and only those that had a writable handle then.
+    pub(crate) fn unlinked_bytes(&self) -> u64 {
+        self.pool.unlinked_bytes()
+    }
+
     fn handle(&self, slot: Arc<Slot>) -> Arc<dyn WritableFile> {
         Arc::new(CachedFile { pool: Arc::clone(&self.pool), slot })
     }

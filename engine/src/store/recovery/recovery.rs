@@ -69,6 +69,8 @@ pub(crate) fn create_directory(storage: &dyn Storage, path: &Path) -> Result<(),
 
 pub(crate) struct Recovered {
     pub(crate) root: LogManager,
+    /// The storage of its logs.
+    pub(crate) files: FileCache,
     /// Not started yet.
     pub(crate) journal: Option<Journal>,
     /// No lower id is unused.
@@ -114,9 +116,9 @@ pub(crate) fn open_root(
         now_ms: options.clock.now_ms(),
         progress: None,
     };
-    let storage = Arc::new(FileCache::new(Arc::clone(&options.storage), settings.open_files_max));
+    let files = FileCache::new(Arc::clone(&options.storage), settings.open_files_max);
     let (root, _) = LogManager::open_with(
-        storage,
+        Arc::new(files.clone()),
         path,
         &open,
         &|_| Ok(()),
@@ -134,6 +136,7 @@ pub(crate) fn open_root(
     let Some(plan) = plan else {
         return Ok(Recovered {
             root,
+            files,
             journal: None,
             next_producer_id: ProducerId(0),
             interrupted,
@@ -154,7 +157,7 @@ pub(crate) fn open_root(
             next_producer_id,
         )
     });
-    Ok(Recovered { root, journal, next_producer_id, interrupted, leftovers })
+    Ok(Recovered { root, files, journal, next_producer_id, interrupted, leftovers })
 }
 
 /// What was found before crash recovery.
