@@ -27,6 +27,8 @@ pub(crate) const COUNTED: &[(&str, &str)] = &[
     ("kept tombstones for a table", "tombstones kept for tables"),
     ("merged layers of a table", "table merges"),
     ("rebuilt the index of a table", "table rebuilds"),
+    ("cannot use the table's checkpoint any longer", "table checkpoints rejected late"),
+    ("applying updates of a table in log order", "sweeps of table updates"),
     ("holding leftover files", "held leftovers"),
     ("merging committed offsets", OFFSETS_MERGES),
     ("resumed the cleaner's estimate", "resumed estimates"),

@@ -172,3 +172,20 @@ pub(crate) fn corrupt_segment(world: &World) {
             .expect("a disk without faults");
     }
 }
+
+/// Flips a bit in some of the tables' checkpoints, in any of their blocks. They are caches, so no answer may change.
+pub(crate) fn damage_table_checkpoints(world: &World, random: &mut Rng) {
+    let storage = &world.disk.storage;
+    for (path, _) in world.disk.walk(Path::new(DIRECTORY)) {
+        if !path.ends_with("redrive-table-checkpoint") || !random.once_in(2) {
+            continue;
+        }
+        let Some(bytes) = storage.content(&path).filter(|bytes| !bytes.is_empty()) else { continue };
+        let position = random.below(bytes.len() as u64);
+        let byte = bytes[position as usize] ^ 1 << random.below(8);
+        trace(|| format!("  byte {position} of {} is damaged", path.display()));
+        // A snapshot that a client has kept may still map the file, which then refuses the write.
+        let written = storage.open_writable(&path).and_then(|file| file.write_at(position, &[byte]));
+        world.count_event("damaged table checkpoints", written.is_ok().into());
+    }
+}

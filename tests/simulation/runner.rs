@@ -358,6 +358,8 @@ impl Runner<'_> {
         if random.once_in(2) {
             world.crash(random.draw());
         }
+        let seed = world.model().step as u64;
+        offline::damage_table_checkpoints(world, &mut Rng::new(seed));
         Ok(())
     }
 

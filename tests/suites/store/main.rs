@@ -4,6 +4,7 @@ mod api;
 mod backup;
 mod bank;
 mod broker;
+mod cold_tables;
 mod config;
 mod costs;
 mod crashes;

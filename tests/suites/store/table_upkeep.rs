@@ -1,11 +1,13 @@
 //! Tables while their logs change: interleaved transactions, added partitions, compaction, and work in the background.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::{PartitionSet, ProducerIdAndEpoch, TransactionVersion};
+use redrive::io::Storage;
 use redrive::testing::CrashStorage;
 use redrive::{Offset, Store, TableOptions, Topic, TopicConfig, block_on};
 use redrive_tests::corpus::fixtures;
@@ -438,5 +440,64 @@ fn a_close_right_after_compaction_leaves_a_checkpoint() -> Outcome {
     store.close()?;
     let table = with_stock(options, one_partition())?.1.table()?;
     assert_eq!((contents(&table)?.as_str(), table.stats()?.scanned_bytes), ("a=2", 0));
+    Ok(())
+}
+
+#[test]
+fn a_checkpoint_whose_damage_is_found_by_a_read_is_replaced_without_a_write() -> Outcome {
+    const CHECKPOINT: &str = "/data/store/stock-0/redrive-table-checkpoint";
+    let open = |storage: &CrashStorage| {
+        with_stock(on(storage).set("redrive.checkpoint.min.bytes", 1), one_partition())
+    };
+    let storage = CrashStorage::new(0);
+    let (store, stock) = open(&storage)?;
+    write(&store, &stock, 0, &Vec::from_iter((0..4000).map(|key| format!("{key}=v"))).join(" "))?;
+    stock.table()?.checkpoint()?;
+    store.close()?;
+    let byte = storage.content(CHECKPOINT).ok_or("no checkpoint")?[20_000];
+    storage.open_writable(CHECKPOINT.as_ref())?.write_at(20_000, &[!byte])?;
+
+    for is_damaged in [true, false] {
+        let before = storage.content(CHECKPOINT);
+        let (store, stock) = open(&storage)?;
+        let table = stock.table()?;
+        assert_eq!(table.stats()?.scanned_bytes, 0);
+        for key in 0..4000 {
+            assert_eq!(get(&table, &key.to_string())?.as_deref(), Some("v"));
+        }
+        store.close()?;
+        assert_eq!(storage.content(CHECKPOINT) != before, is_damaged);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_record_is_checked_on_each_read_with_its_header_but_without_the_rest_of_its_batch() -> Outcome {
+    for (what, position, is_readable) in [
+        ("its value", 50_000, false),
+        ("the timestamp of its batch", 30, false),
+        ("another value", 20_000, true),
+    ] {
+        let directory = tempfile::tempdir()?;
+        let store = Store::open(&directory)?;
+        let stock = store.topic("stock", one_partition())?;
+        let long = "v".repeat(40_000);
+        write(&store, &stock, 0, &format!("first={long} second={long}"))?;
+        let table = stock.table()?;
+        table.checkpoint()?;
+        assert_eq!(table.record("second")?.map(|record| record.offset()), Some(1));
+
+        let segment = directory.path().join("stock-0/00000000000000000000.log");
+        let damaged = !std::fs::read(&segment)?[position];
+        std::fs::File::options().write(true).open(segment)?.write_all_at(&[damaged], position as u64)?;
+        match table.record("second") {
+            Ok(record) => {
+                assert!(is_readable && record.is_some_and(|it| it.value() == Some(long.as_bytes())), "{what}")
+            }
+            Err(error) => {
+                assert!(!is_readable && error.to_string().contains("CRC does not match"), "{what}: {error}")
+            }
+        }
+    }
     Ok(())
 }

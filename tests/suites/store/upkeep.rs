@@ -271,7 +271,7 @@ fn a_tables_checkpoint_remembers_which_partitions_have_foreign_keys() -> Outcome
         assert!(
             disk.content(file("redrive-table-checkpoint"))
                 .ok_or("no file")?
-                .starts_with(b"RDRVTABL\0\0\0\x02")
+                .starts_with(b"RDRVTABL\0\0\0\x03")
         );
         if uses_fixture {
             install(&disk, "table-checkpoint-v2.bin", "redrive-table-checkpoint")?;

@@ -65,12 +65,7 @@ impl BlockLayout {
     }
 
     pub(crate) fn parse(body: &mut &[u8]) -> Result<Self, Mismatch> {
-        let len = count(body)? as usize;
-        let block_bits = body.try_get_u8()?;
-        if !VALID_BLOCK_BITS.contains(&block_bits) {
-            return Err(Mismatch::Corrupt("the block size is invalid"));
-        }
-        Ok(Self { len, block_bits, digest: body.try_get_u32()? })
+        Ok(Self { len: count(body)? as usize, block_bits: block_bits(body)?, digest: body.try_get_u32()? })
     }
 
     fn block_bytes(&self) -> usize {
@@ -83,6 +78,16 @@ impl BlockLayout {
 
     fn contents_at(&self, header_end: usize) -> usize {
         (header_end + self.blocks() * CHECKSUM_LEN).next_multiple_of(self.block_bytes())
+    }
+}
+
+/// Takes the log2 of a block size off the front of a body.
+pub(crate) fn block_bits(body: &mut &[u8]) -> Result<u8, Mismatch> {
+    let bits = body.try_get_u8()?;
+    if VALID_BLOCK_BITS.contains(&bits) {
+        Ok(bits)
+    } else {
+        Err(Mismatch::Corrupt("a block size is invalid"))
     }
 }
 
@@ -119,6 +124,7 @@ pub(crate) struct CheckedBlocks {
 #[derive(Debug)]
 struct Checks {
     layout: BlockLayout,
+    /// With the padding after them.
     checksums: Region,
     passed: BlockSet,
 }
@@ -136,7 +142,7 @@ impl CheckedBlocks {
         if bytes.len() != contents_at + layout.len {
             return Err(TRUNCATED);
         }
-        let checksums = bytes.slice(header_end..header_end + layout.blocks() * CHECKSUM_LEN);
+        let checksums = bytes.slice(header_end..contents_at);
         let checks = Checks { layout, checksums, passed: BlockSet::new(layout.blocks()) };
         Ok(Self { contents: bytes.slice(contents_at..), checks: Some(checks) })
     }
@@ -161,6 +167,15 @@ impl CheckedBlocks {
             }
         }
         Ok(bytes)
+    }
+
+    /// Checks every byte after the header now.
+    pub(crate) fn check_all(&self) -> Result<(), Mismatch> {
+        let Some(checks) = &self.checks else { return Ok(()) };
+        if checks.checksums[checks.layout.blocks() * CHECKSUM_LEN..].iter().any(|byte| *byte != 0) {
+            return Err(Mismatch::Corrupt("the padding is not zero"));
+        }
+        self.pieces(0..self.len()).try_for_each(|piece| piece.map(drop))
     }
 
     /// Starts to read a range that has not been used yet, so that this overlaps with other reads.

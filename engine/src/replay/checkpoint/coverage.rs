@@ -60,6 +60,17 @@ impl CoveredSegment {
         info: &SegmentInfo,
         pace: Pace<'_>,
     ) -> Result<Self, Error> {
+        Self::read_visiting(earlier, storage, info, pace, &mut |_| {})
+    }
+
+    /// Like [`read_after`](Self::read_after), and calls `visit` with each batch that it has read and checked.
+    pub(crate) fn read_visiting(
+        earlier: Option<&Self>,
+        storage: &dyn Storage,
+        info: &SegmentInfo,
+        pace: Pace<'_>,
+        visit: &mut dyn FnMut(&[u8]),
+    ) -> Result<Self, Error> {
         let earlier = earlier.copied().unwrap_or(Self { leader_epoch: -1, ..Self::default() });
         let SegmentInfo { base_offset, len, ref path, .. } = *info;
         let access = Access::Positioned { buffer_bytes: READ_BYTES as usize };
@@ -78,6 +89,7 @@ impl CoveredSegment {
                 Frame::Legacy(message) => message.bytes(),
             };
             crc.update(bytes);
+            visit(bytes);
             covered.last_batch = found.position;
             // A message of an old format has its CRC there, which serves as well.
             covered.leader_epoch = (&bytes[EPOCH_AT as usize..]).get_i32();

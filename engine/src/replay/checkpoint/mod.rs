@@ -6,7 +6,7 @@ mod coverage;
 mod format;
 mod mismatch;
 
-pub(crate) use blocks::{BlockChecksums, BlockLayout, BlockSet, CheckedBlocks};
+pub(crate) use blocks::{BlockChecksums, BlockLayout, BlockSet, CheckedBlocks, block_bits};
 pub use checkpoints::{CheckpointStatus, Checkpoints};
 pub(crate) use coverage::{CoveredSegment, Pace, UNPACED};
 pub(crate) use format::{Format, HeaderBytes, TRUNCATED, checked, count, read};

@@ -12,5 +12,5 @@ pub(crate) use growing::{Access, Growable, Growing};
 pub(crate) use stored::StoredTable;
 #[cfg(test)]
 pub(crate) use table::Probe;
-pub(crate) use table::{CONTENT_BITS, CONTENT_SHIFT, Found, GrowError, Table, Words};
+pub(crate) use table::{CONTENT_BITS, CONTENT_SHIFT, Found, GrowError, Shape, Table, Words};
 pub(crate) use upsert::{Entries, Upsert};

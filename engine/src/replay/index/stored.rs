@@ -1,79 +1,109 @@
 //! A [`Table`] as it is stored in a file, and searched in place: the same lines, with big-endian words.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::table::{CONTENT_SHIFT, Found, Probe, ReadWords, Shape, Table};
-use crate::io::Region;
 use crate::machine::cpu::{Cpu, CpuKind, Work};
 use crate::machine::lines::WORDS;
+use crate::replay::checkpoint::{CheckedBlocks, Mismatch};
 
 type StoredLine = [[u8; 8]; WORDS];
 
-/// A read-only table. Whatever its bytes are, a search ends and stays inside them.
+const LINE_LEN: usize = size_of::<StoredLine>();
+const EMPTY_LINE: StoredLine = [[0; 8]; WORDS];
+
+/// A read-only table at the start of a checkpoint's contents. Whatever its bytes are, a search ends and stays inside them.
 #[derive(Debug)]
 pub(crate) struct StoredTable {
-    bytes: Region,
+    contents: Arc<CheckedBlocks>,
     shape: Shape,
 }
 
 impl StoredTable {
-    /// Appends the lines of a table to a file's content.
+    /// Appends the lines of a table to a file's contents.
     pub(crate) fn encode(table: &Table, out: &mut Vec<u8>) {
-        out.reserve(table.lines().bytes());
         for word in table.lines().flat() {
             out.extend_from_slice(&word.load(Ordering::Relaxed).to_be_bytes());
         }
     }
 
-    /// `None` unless the shape is valid and has as many lines as `bytes`.
-    pub(crate) fn new(shape: [u8; 2], bytes: Region) -> Option<Self> {
-        let shape = Shape::from_bytes(shape)?;
-        (bytes.len() == shape.lines() * size_of::<StoredLine>()).then_some(Self { bytes, shape })
+    /// `None` unless the shape is valid and the contents are long enough for its lines.
+    pub(crate) fn new(shape: [u8; 2], contents: Arc<CheckedBlocks>) -> Option<Self> {
+        let table = Self { contents, shape: Shape::from_bytes(shape)? };
+        (table.bytes() <= table.contents.len()).then_some(table)
     }
 
-    pub(crate) fn bytes(&self) -> &[u8] {
-        &self.bytes
+    /// The size of its lines.
+    pub(crate) fn bytes(&self) -> usize {
+        self.shape.lines() * LINE_LEN
     }
 
     pub(crate) fn shape(&self) -> Shape {
         self.shape
     }
 
-    /// As [`Table::find`].
+    /// As [`Table::find`]. It reads and checks only the blocks of the lines that it searches.
+    #[inline]
     pub(crate) fn find(
         &self,
         cpu: CpuKind,
         hash: u64,
         is_key: &mut dyn FnMut(Found) -> bool,
-    ) -> Option<Found> {
-        match cpu.run(Find { table: self, hash, is_key }) {
-            Probe::Found(found) => Some(found),
-            Probe::Vacant(_) | Probe::Full => None,
+    ) -> Result<Option<Found>, Mismatch> {
+        let mut mismatch = None;
+        let lines = Lines { contents: &self.contents, current: &EMPTY_LINE, mismatch: &mut mismatch };
+        match cpu.run(Find { shape: self.shape, lines, hash, is_key }) {
+            Probe::Found(found) => Ok(Some(found)),
+            Probe::Vacant(_) | Probe::Full => mismatch.map_or(Ok(None), Err),
         }
     }
 
-    /// As [`Table::contents`].
-    pub(crate) fn contents(&self) -> impl Iterator<Item = u64> {
-        self.bytes.as_chunks().0.iter().map(|word| u64::from_be_bytes(*word) >> CONTENT_SHIFT)
+    /// Calls `visit` with all its lines, in consecutive pieces.
+    pub(crate) fn visit_lines(&self, mut visit: impl FnMut(&[u8])) -> Result<(), Mismatch> {
+        self.contents.pieces(0..self.bytes()).try_for_each(|piece| piece.map(&mut visit))
+    }
+
+    /// Calls `visit` with the content of each slot, which is 0 if it is empty.
+    pub(crate) fn visit_contents(&self, mut visit: impl FnMut(u64)) -> Result<(), Mismatch> {
+        self.visit_lines(|lines| {
+            lines.as_chunks().0.iter().for_each(|word| visit(u64::from_be_bytes(*word) >> CONTENT_SHIFT));
+        })
     }
 }
 
-impl ReadWords for &[StoredLine] {
+/// The lines that one search reads. A damaged one reads as empty, which ends the search.
+struct Lines<'a> {
+    contents: &'a CheckedBlocks,
+    current: &'a StoredLine,
+    mismatch: &'a mut Option<Mismatch>,
+}
+
+impl ReadWords for Lines<'_> {
     const IS_SHARED: bool = false;
 
     #[inline(always)]
     fn line(&mut self, line: usize) -> [u64; WORDS] {
-        std::array::from_fn(|word| u64::from_be_bytes(self[line][word]))
+        self.current = match self.contents.get(line * LINE_LEN..(line + 1) * LINE_LEN) {
+            Ok(bytes) => &bytes.as_chunks().0.as_chunks().0[0],
+            Err(mismatch) => {
+                *self.mismatch = Some(mismatch);
+                &EMPTY_LINE
+            }
+        };
+        std::array::from_fn(|word| u64::from_be_bytes(self.current[word]))
     }
 
+    /// A search reads only words of the line that it has loaded last.
     #[inline(always)]
-    fn word(&mut self, line: usize, word: usize) -> u64 {
-        u64::from_be_bytes(self[line][word])
+    fn word(&mut self, _line: usize, word: usize) -> u64 {
+        u64::from_be_bytes(self.current[word])
     }
 }
 
 struct Find<'a> {
-    table: &'a StoredTable,
+    shape: Shape,
+    lines: Lines<'a>,
     hash: u64,
     is_key: &'a mut dyn FnMut(Found) -> bool,
 }
@@ -82,8 +112,7 @@ impl Work for Find<'_> {
     type Output = Probe;
 
     #[inline(always)]
-    fn run<C: Cpu>(self, cpu: C) -> Probe {
-        let mut lines: &[StoredLine] = self.table.bytes.as_chunks().0.as_chunks().0;
-        self.table.shape.probe(cpu, &mut lines, self.hash, self.is_key)
+    fn run<C: Cpu>(mut self, cpu: C) -> Probe {
+        self.shape.probe(cpu, &mut self.lines, self.hash, self.is_key)
     }
 }

@@ -5,11 +5,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::location::Location;
-use super::segments::{Part, Segments, Target};
-use crate::batch::cursor::Frame;
+use super::part::{Part, Target};
+use super::segments::Segments;
+use crate::batch::cursor::{Frame, FrameAt};
 use crate::batch::{BatchFrame, Decompressor, HEADER_LEN, RecordSpan, all_spans, record_span};
 use crate::error::{Error, Reason};
 use crate::io::Region;
+use crate::machine::mapping::Pattern;
 use crate::machine::sync::Mutex;
 use crate::segment::SegmentFileKind;
 use crate::threshold::Threshold;
@@ -21,7 +23,7 @@ const NEAR_OFFSETS: Threshold<u64> = Threshold::new(32, &[0, 3]);
 /// The memory of a cached batch besides its records.
 const ENTRY_BYTES: usize = 256;
 
-/// A batch whose CRC has been checked.
+/// A batch whose CRC has been checked, unless it is [for one record](Self::for_one_record).
 #[derive(Debug)]
 pub(super) struct ReadBatch {
     /// As stored, or converted from an old format.
@@ -56,7 +58,20 @@ impl ReadBatch {
         address: u64,
         decompressor: &mut Decompressor,
     ) -> Result<Self, Error> {
-        Self::read(segments, Location::plain(address, false), None, decompressor)
+        Self::read(segments, Location::plain(address, false), None, Pattern::Scan, decompressor)
+    }
+
+    /// Reads the batch of a plain record. Its other records may be unchecked, so they must not be used.
+    pub(super) fn for_one_record(
+        segments: &Segments,
+        location: Location,
+    ) -> Result<(Arc<Self>, RecordSpan), Error> {
+        let part = segments.part_at(location.number());
+        let position = location.number() - part.address;
+        let found = segments.checks.batch_of_record(part, position)?;
+        let batch = Self::decode(segments, location, found, Pattern::Lookup, &mut Decompressor::default())?;
+        let span = batch.span(location).ok_or_else(|| part.changed(position))?;
+        Ok((Arc::new(batch), span))
     }
 
     /// Reads the batch of a location. `before` is any other batch, and helps if it is shortly before.
@@ -64,6 +79,7 @@ impl ReadBatch {
         segments: &Segments,
         location: Location,
         before: Option<&Self>,
+        pattern: Pattern,
         decompressor: &mut Decompressor,
     ) -> Result<Self, Error> {
         let number = location.number();
@@ -78,8 +94,18 @@ impl ReadBatch {
             false => number.wrapping_sub(before.addresses.end) < NEAR_BYTES.get(),
         };
         let near = before.filter(is_near).map(|before| before.addresses.end.saturating_sub(part.address));
-        let found = part.find_batch(target, near)?;
+        Self::decode(segments, location, part.find_batch(target, near, pattern)?, pattern, decompressor)
+    }
 
+    /// Makes the records of a location's batch readable.
+    fn decode(
+        segments: &Segments,
+        location: Location,
+        found: FrameAt<'_>,
+        pattern: Pattern,
+        decompressor: &mut Decompressor,
+    ) -> Result<Self, Error> {
+        let part = part_of(segments, location);
         let position = found.position;
         let offset = found.frame.base_offset();
         let unsupported = |reason| {
@@ -88,7 +114,9 @@ impl ReadBatch {
         };
         let corrupt = |reason| part.segment.corrupt(position, offset, reason);
         let stored = match found.frame {
-            Frame::Batch(_) => part.bytes()?.slice(position as usize..(position + found.size) as usize),
+            Frame::Batch(_) => {
+                part.bytes(pattern)?.slice(position as usize..(position + found.size) as usize)
+            }
             Frame::Legacy(message) => match message.to_batch(&segments.limits) {
                 Ok(batch) => Region::from(batch),
                 Err(fault) if fault.is_unsupported() => return Err(unsupported(fault.to_string())),
@@ -199,9 +227,16 @@ impl BatchCache {
 pub(super) struct Cursor {
     batch: Option<Arc<ReadBatch>>,
     decompressor: Decompressor,
+    pattern: Pattern,
 }
 
 impl Cursor {
+    /// A cursor for one key. The default is for a pass in log order, and reads ahead.
+    #[inline]
+    pub(super) fn for_lookup() -> Self {
+        Self { batch: None, decompressor: Decompressor::default(), pattern: Pattern::Lookup }
+    }
+
     /// A record and its batch. A pass over many records gives no `cache`, so that it evicts nothing.
     pub(super) fn read(
         &mut self,
@@ -219,8 +254,14 @@ impl Cursor {
         let batch = match cache.and_then(|cache| cache.get(location.number())) {
             Some(batch) => batch,
             None => {
-                let batch =
-                    Arc::new(ReadBatch::read(segments, location, before.as_deref(), &mut self.decompressor)?);
+                let before = before.as_deref();
+                let batch = Arc::new(ReadBatch::read(
+                    segments,
+                    location,
+                    before,
+                    self.pattern,
+                    &mut self.decompressor,
+                )?);
                 cache.inspect(|cache| cache.insert(&batch));
                 batch
             }
@@ -243,7 +284,7 @@ impl Cursor {
         if location.is_packed() {
             self.read(segments, cache, location).map(|(batch, span)| (&batch.records, span))
         } else {
-            segments.plain(location)
+            segments.plain(location, self.pattern)
         }
     }
 

@@ -1,51 +1,69 @@
 //! The checkpoint of a table: its layers merged into one, which a load maps and searches in place.
 //!
 //! ```text
-//! │ header │ zeros up to a multiple of 64 bytes │ the lines of the hash table │
+//! │ header │ checksums of the contents │ padding │ contents: the lines of the hash table, the blocks of the log │
 //!
 //! header   "RDRVTABL" │ version u32 │ body length u32 │ CRC-32C of the body u32 │ body
 //! body     hash seed 2 × u64 │ read_committed u8 │ log2 of the lines u8 │ log2 of the initial lines u8
 //!          log start offset i64 │ end offset i64 │ offset after the last batch i64
-//!          entries u64 │ tombstones among them u64 │ counts 5 × u64
-//!          CRC-32 of the aborted transactions u32 │ CRC-32C of the lines u32
-//!          only in version 2: partition i32 │ partition count i32 │ whether all keys are in their default partition u8
+//!          entries u64 │ tombstones among them u64 │ counts 5 × u64 │ CRC-32 of the aborted transactions u32
+//!          layout of the contents │ log2 of the size of the log's blocks u8
+//!          partition i32 │ partition count i32, or 0 if unknown │ whether all keys are in their default partition u8
 //!          n × segment
 //! ```
 //!
-//! Integers are big-endian, and the segments are those of an [index checkpoint](crate::replay::transactions::checkpoint). A load checks the
-//! whole file before it uses any of it.
+//! Integers are big-endian, and the segments are those of an [index checkpoint](crate::replay::transactions::checkpoint). The
+//! contents are [checked when they are used](CheckedBlocks), and [vouch for the log](super::log_blocks).
+//!
+//! Versions 1 and 2 have only the lines, after padding to a multiple of 64 bytes, and a load checks all of them. Their CRC-32C
+//! takes the place of the layout and the block size. Version 1 also lacks the three fields after those.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 
+use super::checks::Coverage;
 use super::counts::TableCounts;
-use super::layer::{Layer, Slots};
+use super::log_blocks::{LogBlocks, SegmentBlocks};
 use super::merge::merge;
 use super::placement::Placement;
 use super::segments::Segments;
 use super::settings::TableCheckpoint;
-use super::state::{End, Scanned, State, visible_end};
+use super::state::{End, State, visible_end};
 use crate::error::Error;
 use crate::hash::Seed;
-use crate::io::Storage;
 use crate::io::storage::replace_checkpoint;
+use crate::io::{Region, Storage, StorageFile};
 use crate::log::LogView;
-use crate::machine::crc::crc32c;
 use crate::machine::lines::Line;
 use crate::producer_state::Isolation;
 use crate::replay::checkpoint::{
-    CheckpointStatus, CoveredSegment, Format, HeaderBytes, Mismatch, TRUNCATED, UNPACED, checked, count,
+    BlockChecksums, BlockLayout, CheckedBlocks, CheckpointStatus, CoveredSegment, Format, HeaderBytes,
+    Mismatch, TRUNCATED, UNPACED, block_bits, checked, count,
 };
 use crate::replay::index::StoredTable;
 use crate::replay::scan::Budget;
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 const FORMAT: Format =
-    Format { magic: *b"RDRVTABL", version: 1, other_magic: "it does not start with RDRVTABL" };
-/// A checkpoint with a [`Placement`]. One without it keeps version 1, which earlier releases read.
-const FORMAT_WITH_PLACEMENT: Format = Format { version: 2, ..FORMAT };
+    Format { magic: *b"RDRVTABL", version: 3, other_magic: "it does not start with RDRVTABL" };
+/// A load checks contents of up to this size at once, because one request reads all of them.
+const CHECKED_AT_ONCE_BYTES: Threshold<usize> = Threshold::new(32 << 10, &[0, 1]);
+
+/// How the bytes after the header are checked.
+#[derive(Clone, Copy)]
+enum Contents {
+    /// Versions 1 and 2.
+    Whole {
+        crc: u32,
+    },
+    Blocks {
+        layout: BlockLayout,
+        log_block_bits: u8,
+    },
+}
 
 struct Header {
     seed: Seed,
@@ -58,7 +76,7 @@ struct Header {
     tombstones: u64,
     counts: TableCounts,
     aborted_crc: u32,
-    lines_crc: u32,
+    contents: Contents,
     /// With the number of the partition that it is about.
     placement: Option<(i32, Placement)>,
     segments: Vec<CoveredSegment>,
@@ -86,18 +104,21 @@ impl Header {
             body.put_u64(count);
         }
         body.put_u32(self.aborted_crc);
-        body.put_u32(self.lines_crc);
-        if let Some((partition, placement)) = self.placement {
-            body.put_i32(partition);
-            body.put_i32(placement.partition_count);
-            body.put_u8(placement.is_default.into());
-        }
+        let Contents::Blocks { layout, log_block_bits } = self.contents else {
+            unreachable!("earlier versions are only read")
+        };
+        layout.encode(&mut body);
+        body.put_u8(log_block_bits);
+        let unknown = Placement { partition_count: 0, is_default: false };
+        let (partition, placement) = self.placement.unwrap_or((0, unknown));
+        body.put_i32(partition);
+        body.put_i32(placement.partition_count);
+        body.put_u8(placement.is_default.into());
         self.segments.iter().for_each(|segment| segment.encode(&mut body));
-        let format = if self.placement.is_some() { FORMAT_WITH_PLACEMENT } else { FORMAT };
-        format.with_prefix(&body)
+        FORMAT.with_prefix(&body)
     }
 
-    fn parse(mut body: &[u8], has_placement: bool) -> Result<Self, Mismatch> {
+    fn parse(mut body: &[u8], version: u32) -> Result<Self, Mismatch> {
         let body = &mut body;
         let mut header = Self {
             seed: Seed([body.try_get_u64()?, body.try_get_u64()?]),
@@ -116,15 +137,20 @@ impl Header {
                 aborted_records: count(body)?,
             },
             aborted_crc: body.try_get_u32()?,
-            lines_crc: body.try_get_u32()?,
+            contents: match version {
+                1 | 2 => Contents::Whole { crc: body.try_get_u32()? },
+                _ => {
+                    Contents::Blocks { layout: BlockLayout::parse(body)?, log_block_bits: block_bits(body)? }
+                }
+            },
             placement: None,
             segments: Vec::new(),
         };
-        if has_placement {
+        if version > 1 {
             let partition = body.try_get_i32()?;
             let placement =
                 Placement { partition_count: body.try_get_i32()?, is_default: body.try_get_u8()? != 0 };
-            header.placement = Some((partition, placement));
+            header.placement = (placement.partition_count > 0).then_some((partition, placement));
         }
         while !body.is_empty() {
             header.segments.push(CoveredSegment::parse(body)?);
@@ -151,15 +177,18 @@ fn aborted_crc(view: &LogView, isolation: Isolation, offsets: Range<Offset>) -> 
 pub(super) fn write(state: &State, to: &TableCheckpoint, placement: Option<Placement>) -> Result<u64, Error> {
     let state = &state.stable();
     let lineage = &state.lineage;
-    let segments = cover(state)?;
     let layer = match &state.scanned.layers[..] {
         [layer] => Arc::clone(layer),
         layers => Arc::new(merge(state, layers, &Budget::new(None))?),
     };
-    let mut header = Header {
+    let (segments, log_blocks) = cover(state)?;
+    let (shape, mut contents) = layer.encode(log_blocks.len())?;
+    contents.extend_from_slice(&log_blocks);
+    let checksums = BlockChecksums::of(&contents);
+    let header = Header {
         seed: lineage.hasher.seed(),
         is_read_committed: lineage.settings.isolation == Isolation::ReadCommitted,
-        shape: [0; 2],
+        shape: shape.to_bytes(),
         log_start_offset: lineage.log_start_offset,
         end_offset: state.offset(),
         next_offset: state.scanned.end.next_offset,
@@ -171,53 +200,66 @@ pub(super) fn write(state: &State, to: &TableCheckpoint, placement: Option<Place
             lineage.settings.isolation,
             lineage.log_start_offset..state.offset(),
         )?,
-        lines_crc: 0,
+        contents: Contents::Blocks {
+            layout: checksums.layout,
+            log_block_bits: state.segments.checks.block_bits,
+        },
         placement: placement.map(|placement| (lineage.partition.partition, placement)),
         segments,
     };
-
-    // The header's length does not depend on the fields that are still missing.
-    let lines_at = header.encode().len().next_multiple_of(size_of::<Line>());
-    let mut file = vec![0; lines_at];
-    let shape = match &layer.slots {
-        Slots::Built(table) => {
-            StoredTable::encode(table, &mut file);
-            table.shape()
-        }
-        Slots::Stored(table) => {
-            file.extend_from_slice(table.bytes());
-            table.shape()
-        }
-    };
-    header.shape = shape.to_bytes();
-    header.lines_crc = crc32c(&file[lines_at..]);
-    let encoded = header.encode();
-    file[..encoded.len()].copy_from_slice(&encoded);
-    replace_checkpoint(&*to.storage, &to.path, &[&file]).map_err(Error::io("write", &to.path))?;
-    Ok(file.len() as u64)
+    let mut start = header.encode();
+    checksums.append_to(&mut start);
+    replace_checkpoint(&*to.storage, &to.path, &[&start, &contents]).map_err(Error::io("write", &to.path))?;
+    Ok((start.len() + contents.len()) as u64)
 }
 
-/// Identifies the segments of a state. It reads only what the last checkpoint did not cover.
-fn cover(state: &State) -> Result<Vec<CoveredSegment>, Error> {
+/// Identifies the segments of a state, and encodes their blocks. It reads only what the last checkpoint did not cover.
+fn cover(state: &State) -> Result<(Vec<CoveredSegment>, Region), Error> {
     let (files, infos) = state.segments.files(0, Arc::clone(&state.lineage.storage));
-    let mut earlier = state.lineage.covered.lock();
+    let checks = &state.segments.checks;
+    let earlier = checks.coverage.load_full();
     let mut segments = Vec::new();
+    let mut all_blocks = Vec::new();
     for (number, info) in infos.iter().enumerate() {
         // The last checkpoint may be that of a later snapshot.
-        let start = earlier.get(number).filter(|covered| covered.len <= info.len);
-        segments.push(CoveredSegment::read_after(start, &files, info, UNPACED)?);
+        let mut start = earlier.segments.get(number).filter(|covered| covered.len <= info.len);
+        let mut blocks = SegmentBlocks::new(checks.block_bits);
+        match start.and(earlier.blocks.as_ref()).map(|earlier| earlier.of_segment(number)) {
+            Some(Ok(earlier)) => blocks = earlier,
+            // Without the earlier checksums, the whole segment is read again.
+            Some(Err(_)) | None => start = None,
+        }
+        segments.push(CoveredSegment::read_visiting(start, &files, info, UNPACED, &mut |batch| {
+            blocks.push(batch)
+        })?);
+        all_blocks.push(blocks);
     }
-    earlier.clone_from(&segments);
-    Ok(segments)
+    let encoded = SegmentBlocks::encode(&all_blocks);
+    let contents = Arc::new(CheckedBlocks::already_checked(encoded.clone()));
+    let blocks = LogBlocks::new(contents, 0, checks.block_bits, &segments).expect("an entry for each block");
+    checks.coverage.store(Arc::new(Coverage { segments: segments.clone(), blocks: Some(blocks) }));
+    Ok((segments, encoded))
+}
+
+/// The hash table of a checkpoint.
+pub(super) struct StoredIndex {
+    pub(super) table: StoredTable,
+    pub(super) entries: usize,
+    pub(super) tombstones: usize,
 }
 
 /// A checkpoint that matches its log.
 pub(super) struct Resumed {
     pub(super) seed: Seed,
     pub(super) log_start_offset: Offset,
-    pub(super) scanned: Scanned,
-    pub(super) covered: Vec<CoveredSegment>,
+    /// `None` if it has no entries.
+    pub(super) index: Option<StoredIndex>,
+    pub(super) counts: TableCounts,
+    pub(super) end: End,
+    pub(super) coverage: Coverage,
     pub(super) status: CheckpointStatus,
+    /// Whether a new one of the same records would let a load and its lookups read less.
+    pub(super) is_slow: bool,
     /// With the number of the partition that it is about.
     pub(super) placement: Option<(i32, Placement)>,
 }
@@ -232,11 +274,13 @@ pub(super) fn read(
     storage: Arc<dyn Storage>,
     may_start_earlier: bool,
 ) -> Result<Resumed, Mismatch> {
-    let (HeaderBytes { file, body, end }, has_placement) = match FORMAT.open(&*from.storage, &from.path) {
-        Err(Mismatch::Version(2)) => (FORMAT_WITH_PLACEMENT.open(&*from.storage, &from.path)?, true),
-        opened => (opened?, false),
+    let (HeaderBytes { file, body, end }, version) = match FORMAT.open(&*from.storage, &from.path) {
+        Err(Mismatch::Version(version @ (1 | 2))) => {
+            (Format { version, ..FORMAT }.open(&*from.storage, &from.path)?, version)
+        }
+        opened => (opened?, FORMAT.version),
     };
-    let header = Header::parse(&body, has_placement)?;
+    let header = Header::parse(&body, version)?;
     let offsets = view.offsets();
     if header.is_read_committed != (isolation == Isolation::ReadCommitted) {
         return Err(Mismatch::Unsuitable("it was written for the other isolation level"));
@@ -246,7 +290,7 @@ pub(super) fn read(
         return Err(Mismatch::LogStart(header.log_start_offset, offsets.log_start_offset));
     }
     let (files, infos) = segments.files(0, storage);
-    CoveredSegment::check_all(&header.segments, &files, &infos, UNPACED)?;
+    let was_compared = CoveredSegment::check_all(&header.segments, &files, &infos, UNPACED)?;
     if header.end_offset > visible_end(&offsets, isolation) {
         return Err(Mismatch::Unsuitable("it ends after the part of the log that can be read"));
     }
@@ -254,31 +298,20 @@ pub(super) fn read(
         return Err(Mismatch::Unsuitable("the aborted transactions have changed"));
     }
 
-    let bytes = file.map()?;
-    let lines_at = (end as usize).next_multiple_of(size_of::<Line>());
-    let lines = bytes.get(lines_at..).ok_or(TRUNCATED)?;
-    let table = StoredTable::new(header.shape, bytes.slice(lines_at..)).ok_or(TRUNCATED)?;
-    checked(lines, header.lines_crc)?;
-    let is_consistent = header.tombstones <= header.entries && header.entries <= lines.len() as u64 / 8;
+    let (table, blocks) = map_contents(&*file, end, &header)?;
+    let is_consistent = header.tombstones <= header.entries && header.entries <= table.bytes() as u64 / 8;
     let Some(last) = header.segments.last().filter(|_| is_consistent) else {
         return Err(Mismatch::Corrupt("the header is inconsistent"));
     };
-
-    let layer = Layer::new(
-        Slots::Stored(table),
-        header.entries as usize,
-        header.tombstones as usize,
-        header.end_offset,
-    );
-    let scanned = Scanned {
-        layers: if layer.entries > 0 { vec![Arc::new(layer)] } else { Vec::new() },
-        counts: header.counts,
-        end: End { part: header.segments.len() - 1, position: last.len, next_offset: header.next_offset },
-    };
+    // The files are copies. On a storage without identities, a new checkpoint would be compared too.
+    let has_identities = segments.last().segment.file().id().is_some_and(|id| id.of_content().is_some());
+    let is_slow = blocks.is_none() || was_compared && has_identities;
+    let index =
+        StoredIndex { table, entries: header.entries as usize, tombstones: header.tombstones as usize };
     let status = CheckpointStatus {
         is_used: true,
         rejected: None,
-        bytes: bytes.len() as u64,
+        bytes: file.size()?,
         covered_bytes: header.segments.iter().map(|segment| segment.len).sum(),
         covered_records: header.counts.records,
         end_offset: header.end_offset,
@@ -287,9 +320,39 @@ pub(super) fn read(
     Ok(Resumed {
         seed: header.seed,
         log_start_offset: header.log_start_offset,
-        scanned,
-        covered: header.segments,
+        index: (index.entries > 0).then_some(index),
+        counts: header.counts,
+        end: End { part: header.segments.len() - 1, position: last.len, next_offset: header.next_offset },
+        coverage: Coverage { segments: header.segments, blocks },
         status,
+        is_slow,
         placement: header.placement,
     })
+}
+
+/// Maps the bytes after a header that ends at `header_end`.
+fn map_contents(
+    file: &dyn StorageFile,
+    header_end: u64,
+    header: &Header,
+) -> Result<(StoredTable, Option<LogBlocks>), Mismatch> {
+    match header.contents {
+        Contents::Whole { crc } => {
+            let bytes = file.map()?;
+            let lines_at = (header_end as usize).next_multiple_of(size_of::<Line>());
+            let lines = checked(bytes.get(lines_at..).ok_or(TRUNCATED)?, crc)?;
+            let contents = Arc::new(CheckedBlocks::already_checked(bytes.slice(lines_at..)));
+            let table = StoredTable::new(header.shape, contents).filter(|table| table.bytes() == lines.len());
+            Ok((table.ok_or(TRUNCATED)?, None))
+        }
+        Contents::Blocks { layout, log_block_bits } => {
+            let contents = Arc::new(CheckedBlocks::open(file, header_end, layout)?);
+            if contents.len() <= CHECKED_AT_ONCE_BYTES.get() {
+                contents.check_all()?;
+            }
+            let table = StoredTable::new(header.shape, Arc::clone(&contents)).ok_or(TRUNCATED)?;
+            let blocks = LogBlocks::new(contents, table.bytes(), log_block_bits, &header.segments)?;
+            Ok((table, Some(blocks)))
+        }
+    }
 }

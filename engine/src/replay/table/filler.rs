@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
 use super::apply::{Applied, KeyEntries, make_note};
 use super::batches::{BatchCache, Cursor};
 use super::candidates::{Candidate, KeyCandidates, Keys};
+use super::deferred::Deferred;
 use super::layer::{Layer, Slots};
 use super::location::Location;
 use super::segments::Segments;
@@ -47,6 +48,7 @@ pub(super) struct Filler {
     packed_batches: AtomicUsize,
     /// The older keys that were read from packed batches.
     reads: AtomicUsize,
+    deferred: Deferred,
 }
 
 #[derive(Debug)]
@@ -152,6 +154,7 @@ impl Filler {
             tombstones: AtomicIsize::new(0),
             packed_batches: AtomicUsize::new(0),
             reads: AtomicUsize::new(0),
+            deferred: Deferred::default(),
         })
     }
 
@@ -168,12 +171,76 @@ impl Filler {
         charge: &Charge<'_>,
         expected_keys: &dyn Fn(usize) -> usize,
     ) -> Result<usize, Error> {
-        let batches =
-            self.packed_batches.fetch_add(step.packed_batches, Ordering::Relaxed) + step.packed_batches;
-        let reads_max = READS_MAX.get() + batches / BATCHES_PER_READ;
-        let reads_left = || reads_max.saturating_sub(self.reads.load(Ordering::Relaxed));
+        self.packed_batches.fetch_add(step.packed_batches, Ordering::Relaxed);
         found.pad();
-        let keys = Keys([step.window, &found.copied]);
+        let KeyCandidates { list, copied, extent, .. } = found;
+        let keys = Keys([step.window, copied]);
+        let mut work = Work { extent, is_alone: step.is_alone, charge, expected_keys };
+        if self.deferred.is_on() {
+            let others = self.defer_updates(list, keys, charge);
+            self.apply_now(&others, keys, &mut work)?;
+            self.join_sweep(&mut work)?;
+        } else {
+            self.deferred.watch(list.len(), || self.apply_now(list, keys, &mut work))?;
+        }
+        let index = self.index.read();
+        index.charge(charge)?;
+        Ok(index.table.len())
+    }
+
+    /// Defers the candidates that would be compared with a plain record, and returns the others. It does not read the log.
+    fn defer_updates(&self, candidates: &[Candidate], keys: Keys<'_>, charge: &Charge<'_>) -> Vec<Candidate> {
+        let mut updates = Vec::new();
+        let mut others = Vec::new();
+        let index = self.index.read();
+        for candidate in candidates {
+            let same_tag = index.table.find(self.source.cpu, candidate.hash, |_| true);
+            match same_tag.map(|slot| Location(slot.content())) {
+                Some(older) if !older.is_packed() && !candidate.location.is_packed() => {
+                    updates.push((older, *candidate))
+                }
+                _ => others.push(*candidate),
+            }
+        }
+        let index_bytes = index.bytes();
+        drop(index);
+        let refused = self.deferred.add(&updates, keys, index_bytes, charge.budget.free());
+        others.extend(refused.iter().map(|(_, candidate)| candidate));
+        others
+    }
+
+    /// Applies updates of the running sweep until none are left to take.
+    fn join_sweep(&self, work: &mut Work<'_, '_>) -> Result<(), Error> {
+        while let Some(sweep) = self.deferred.running() {
+            self.apply_now(&sweep.take(), sweep.keys(), work)?;
+        }
+        Ok(())
+    }
+
+    /// Applies all deferred updates. No other thread may work on the layer.
+    pub(super) fn apply_deferred(&self, charge: &Charge<'_>) -> Result<(), Error> {
+        if !self.deferred.is_on() {
+            return Ok(());
+        }
+        debug_assert!(self.deferred.running().is_none(), "a thread that starts a sweep finishes it");
+        self.deferred.start_sweep();
+        self.join_sweep(&mut Work {
+            extent: &mut Extent::default(),
+            is_alone: true,
+            charge,
+            expected_keys: &|_| 0,
+        })
+    }
+
+    fn apply_now(
+        &self,
+        candidates: &[Candidate],
+        keys: Keys<'_>,
+        work: &mut Work<'_, '_>,
+    ) -> Result<(), Error> {
+        let Work { is_alone, charge, expected_keys, .. } = *work;
+        let reads_max = READS_MAX.get() + self.packed_batches.load(Ordering::Relaxed) / BATCHES_PER_READ;
+        let reads_left = || reads_max.saturating_sub(self.reads.load(Ordering::Relaxed));
         let Source { segments, cache, cpu } = &self.source;
         let apply = |access: Access<'_, Index>, candidates: &[Candidate]| {
             let mut outcome = Applied::default();
@@ -183,7 +250,7 @@ impl Filler {
                 ($index:ident, $access:ident) => {{
                     let shape = $index.table.shape();
                     let (words, notes) = $index.table.$access();
-                    let arena = $index.arena.as_ref().map(|arena| arena.writer(&mut found.extent));
+                    let arena = $index.arena.as_ref().map(|arena| arena.writer(work.extent));
                     let reads_max = if arena.is_some() { usize::MAX } else { reads_left() };
                     let entries = KeyEntries { notes, arena, keys, segments, cache, reads_max, applied };
                     cpu.run(Upsert { shape, words, candidates, entries })
@@ -197,7 +264,7 @@ impl Filler {
             self.reads.fetch_add(outcome.reads, Ordering::Relaxed);
             outcome.error.map_or(Ok(count), Err)
         };
-        self.index.apply_all(&found.list, step.is_alone, apply, |index| {
+        self.index.apply_all(candidates, is_alone, apply, |index| {
             if index.arena.is_none() && reads_left() == 0 {
                 index.copy_keys(charge, &self.source)
             } else {
@@ -207,9 +274,7 @@ impl Filler {
         if reads_left() == 0 {
             self.copy_keys(charge)?;
         }
-        let index = self.index.read();
-        index.charge(charge)?;
-        Ok(index.table.len())
+        Ok(())
     }
 
     /// Copies the keys of packed records, those so far and all later ones.
@@ -224,6 +289,7 @@ impl Filler {
 
     /// Reduces the index to what lookups need: no copies of keys, and no spare capacity.
     pub(super) fn finish(self, charge: &Charge<'_>) -> Result<Layer, Error> {
+        self.apply_deferred(charge)?;
         let mut index = self.index.into_inner();
         index.arena = None;
         index.table.replace_notes(Lines::default());
@@ -236,6 +302,15 @@ impl Filler {
         debug_assert!(tombstones <= entries, "each tombstone is an entry");
         Ok(Layer::new(Slots::Built(index.table), entries, tombstones, self.source.segments.end_offset))
     }
+}
+
+/// What one thread needs to apply candidates.
+struct Work<'a, 'b> {
+    /// Its space in the arena.
+    extent: &'a mut Extent,
+    is_alone: bool,
+    charge: &'a Charge<'b>,
+    expected_keys: &'a dyn Fn(usize) -> usize,
 }
 
 /// The circumstances of some candidates.

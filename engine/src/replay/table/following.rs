@@ -8,15 +8,17 @@ use std::sync::Arc;
 
 use super::batches::Cursor;
 use super::interleaved::complete_transactions;
+use super::load::start_load;
 use super::merge::{Merge, Merged, due_layers};
 use super::records::TableRecords;
 use super::settings::TableSettings;
-use super::snapshot::{TableSnapshot, start_load};
+use super::snapshot::TableSnapshot;
 use super::state::State;
 use super::tail::scan_tail;
 use crate::batch::{BatchFrame, HEADER_LEN, all_spans};
 use crate::error::Error;
 use crate::log::{Log, LogView};
+use crate::machine::mapping::Pattern;
 use crate::types::Offset;
 
 /// A new index of a log, which is yet to [replace](TableSnapshot::with_index) the one that serves.
@@ -85,6 +87,16 @@ impl TableSnapshot {
         let current = &view.pinned_segments()[view.segment_number(self.log_start_offset())..];
         let current = current.iter().take(parts.len()).map(Arc::as_ptr);
         !parts.iter().map(|part| Arc::as_ptr(&part.segment)).eq(current)
+    }
+
+    /// Whether it has old segments, or a mismatch was found in its checkpoint after the load.
+    pub(crate) fn needs_new_index(&self) -> bool {
+        self.has_old_segments() || self.0.segments.checks.is_rejected()
+    }
+
+    /// Whether the load has used a checkpoint of an earlier format, or had to compare it with the whole log.
+    pub(crate) fn is_checkpoint_slow(&self) -> bool {
+        self.0.lineage.is_checkpoint_slow
     }
 
     /// The number of offsets that its index covers below the log start offset.
@@ -165,12 +177,16 @@ impl TableSnapshot {
     }
 
     /// The tombstone of each deleted key, in offset order. It may include superseded ones.
-    pub(crate) fn tombstones(&self) -> TableRecords {
+    pub(crate) fn tombstones(&self) -> Result<TableRecords, Error> {
         TableRecords::tombstones(&self.0)
     }
 
     /// Maps all its segments, so that it no longer depends on the names of their files.
     pub(crate) fn map_segments(&self) -> Result<(), Error> {
-        self.0.segments.parts().iter().try_for_each(|part| part.bytes().map(drop))
+        for part in self.0.segments.parts() {
+            part.bytes(Pattern::Scan)?;
+            part.bytes(Pattern::Lookup)?;
+        }
+        Ok(())
     }
 }

@@ -4,16 +4,21 @@ use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 
 use super::location::{Location, Lowest};
+use super::stored_slots::StoredSlots;
+use crate::error::Error;
 use crate::machine::cpu::CpuKind;
 use crate::machine::sync::Mutex;
-use crate::replay::index::{Found, StoredTable, Table};
+use crate::replay::index::{Found, Shape, StoredTable, Table};
 use crate::types::Offset;
+
+/// Reading this many bytes of a stored index in sequence takes about as long as one random read, even on a fast disk.
+const BYTES_PER_RANDOM_READ: usize = 32 << 10;
 
 #[derive(Debug)]
 pub(super) enum Slots {
     Built(Table),
     /// In a checkpoint.
-    Stored(StoredTable),
+    Stored(StoredSlots),
 }
 
 /// The location of the latest record in a range of the log, for each key there. It never changes.
@@ -55,63 +60,110 @@ impl Layer {
     }
 
     /// By how much it changes the number of keys with a value after `lowest`, given what it supersedes.
-    pub(super) fn added_values(&self, shadowed: &Shadowed, lowest: Lowest) -> isize {
+    pub(super) fn added_values(&self, shadowed: &Shadowed, lowest: Lowest) -> Result<isize, Error> {
         if lowest == Lowest::START {
-            return (self.entries - self.tombstones) as isize - shadowed.values as isize;
+            return Ok((self.entries - self.tombstones) as isize - shadowed.values as isize);
         }
         let mut last = self.added_values.lock();
         if let Some((_, added)) = last.filter(|(point, _)| *point == lowest) {
-            return added;
+            return Ok(added);
         }
         let values = |locations: &[Location]| {
             locations.iter().filter(|location| !location.is_tombstone() && lowest.admits(**location)).count()
         };
         let mut locations = Vec::new();
-        self.push_locations(&mut locations);
+        self.push_locations(&mut locations)?;
         let added = values(&locations) as isize - values(&shadowed.locations) as isize;
         *last = Some((lowest, added));
-        added
+        Ok(added)
     }
 
-    /// The first location that matches a hash and that `is_key` accepts.
+    /// The first location that matches a hash and that `is_key` accepts. It may offer a location twice.
     #[inline]
     pub(super) fn find(
         &self,
         cpu: CpuKind,
         hash: u64,
         mut is_key: impl FnMut(Location) -> bool,
-    ) -> Option<Location> {
+    ) -> Result<Option<Location>, Error> {
         let is_key: &mut dyn FnMut(Found) -> bool = &mut |slot| is_key(Location(slot.content()));
-        let found = match &self.slots {
-            Slots::Built(table) => table.find(cpu, hash, is_key),
-            Slots::Stored(table) => table.find(cpu, hash, is_key),
+        let table = match &self.slots {
+            Slots::Built(table) => table,
+            Slots::Stored(slots) => match slots.read(|table| table.find(cpu, hash, is_key)) {
+                Some(found) => return Ok(found.map(|slot| Location(slot.content()))),
+                None => slots.rebuilt()?,
+            },
         };
-        found.map(|slot| Location(slot.content()))
+        Ok(table.find(cpu, hash, is_key).map(|slot| Location(slot.content())))
     }
 
-    /// Appends the locations of all entries, in no order.
-    pub(super) fn push_locations(&self, locations: &mut Vec<Location>) {
-        let is_used = |content: &u64| *content != 0;
-        locations.reserve(self.entries);
-        match &self.slots {
-            Slots::Built(table) => locations.extend(table.contents().filter(is_used).map(Location)),
-            Slots::Stored(table) => locations.extend(table.contents().filter(is_used).map(Location)),
+    /// Reads a stored index in sequence, if that is faster than the random reads of so many searches.
+    pub(super) fn prepare_searches(&self, count: usize) {
+        if let Slots::Stored(slots) = &self.slots
+            && count >= slots.bytes() / BYTES_PER_RANDOM_READ
+        {
+            slots.read(|table| table.visit_lines(|_| {}));
         }
     }
 
+    /// Appends the locations of all entries, in no order.
+    pub(super) fn push_locations(&self, locations: &mut Vec<Location>) -> Result<(), Error> {
+        let len_before = locations.len();
+        locations.reserve(self.entries);
+        let table = match &self.slots {
+            Slots::Built(table) => table,
+            Slots::Stored(slots) => {
+                let push = |content| {
+                    if content != 0 {
+                        locations.push(Location(content));
+                    }
+                };
+                if slots.read(|table| table.visit_contents(push)).is_some() {
+                    return Ok(());
+                }
+                locations.truncate(len_before);
+                slots.rebuilt()?
+            }
+        };
+        locations.extend(table.contents().filter(|content| *content != 0).map(Location));
+        Ok(())
+    }
+
     /// The locations of all entries. Those of each kind are in log order.
-    pub(super) fn sorted_locations(&self) -> Vec<Location> {
+    pub(super) fn sorted_locations(&self) -> Result<Vec<Location>, Error> {
         let mut locations = Vec::new();
-        self.push_locations(&mut locations);
+        self.push_locations(&mut locations)?;
         locations.sort_unstable();
-        locations
+        Ok(locations)
+    }
+
+    /// Its lines as a checkpoint stores them, with spare capacity for `spare_bytes`.
+    pub(super) fn encode(&self, spare_bytes: usize) -> Result<(Shape, Vec<u8>), Error> {
+        let mut lines = Vec::new();
+        let table = match &self.slots {
+            Slots::Built(table) => table,
+            Slots::Stored(slots) => {
+                let copy = |table: &StoredTable| {
+                    lines.reserve_exact(table.bytes() + spare_bytes);
+                    table.visit_lines(|piece| lines.extend_from_slice(piece)).map(|()| table.shape())
+                };
+                if let Some(shape) = slots.read(copy) {
+                    return Ok((shape, lines));
+                }
+                lines.clear();
+                slots.rebuilt()?
+            }
+        };
+        lines.reserve_exact(table.bytes() + spare_bytes);
+        StoredTable::encode(table, &mut lines);
+        Ok((table.shape(), lines))
     }
 
     /// Memory use in bytes.
     pub(super) fn bytes(&self) -> u64 {
         let slots = match &self.slots {
             Slots::Built(table) => table.bytes(),
-            Slots::Stored(table) => table.bytes().len(),
+            Slots::Stored(slots) => slots.bytes(),
         };
         let shadowed = self.shadowed.get().map_or(0, |shadowed| size_of_val(&shadowed.locations[..]));
         (slots + shadowed) as u64

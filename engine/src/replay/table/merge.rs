@@ -136,13 +136,15 @@ pub(super) fn merge(state: &State, layers: &[Arc<Layer>], budget: &Budget) -> Re
         // Layers usually share keys, so those of packed records are copied from the start.
         if has_packed {
             filler.copy_keys(&charge)?;
+            // Between a plain and a packed record, only the order in which they are applied decides here.
+            filler.apply_deferred(&charge)?;
         }
         filler.apply(found, Step { window: &[], packed_batches: 0, is_alone: true }, &charge, &|_| 0)?;
         found.clear();
         Ok::<(), Error>(())
     };
     for layer in layers {
-        for location in layer.sorted_locations() {
+        for location in layer.sorted_locations()? {
             let (bytes, span) = cursor.fields(&state.segments, Some(&state.lineage.cache), location)?;
             if found.len() >= STEP.get() || found.is_full() || !found.has_room(span.key_len) {
                 apply(&mut found)?;

@@ -6,7 +6,8 @@
 //!
 //! The shared [scan](super::scan) reads a range of the log. `fast_path` and `candidates` turn its batches into candidates,
 //! `builder` drops those of aborted transactions, and `filler` and `apply` put the others into the shared hash table, from
-//! any number of threads. `segments` and `batches` read the records back.
+//! any number of threads. If the log is not in the page cache, updates are `deferred` and sorted. `segments` and `batches` read
+//! the records back, and `checks` verifies those that a checkpoint let the `load` skip.
 //!
 //! A store's tables use `following`, which leaves merges and loads to the caller, and completes `interleaved` transactions.
 
@@ -15,15 +16,20 @@ mod batches;
 mod builder;
 mod candidates;
 mod checkpoint;
+mod checks;
 mod counts;
+mod deferred;
 mod estimate;
 mod fast_path;
 mod filler;
 mod following;
 mod interleaved;
 mod layer;
+mod load;
 mod location;
+mod log_blocks;
 mod merge;
+mod part;
 mod placement;
 mod record;
 mod records;
@@ -32,6 +38,7 @@ mod settings;
 mod shadows;
 mod snapshot;
 mod state;
+mod stored_slots;
 mod tail;
 
 pub(crate) use following::Rebuilt;

@@ -55,7 +55,7 @@ impl TableRecords {
         let mut locations = Vec::new();
         let mut superseded = Vec::new();
         for (number, layer) in state.scanned.layers.iter().enumerate() {
-            layer.push_locations(&mut locations);
+            layer.push_locations(&mut locations)?;
             superseded.extend_from_slice(&shadowed_by(state, number)?.locations);
         }
         locations.sort_unstable();
@@ -72,14 +72,14 @@ impl TableRecords {
     }
 
     /// The entries of all layers that are tombstones.
-    pub(super) fn tombstones(state: &Arc<State>) -> Self {
+    pub(super) fn tombstones(state: &Arc<State>) -> Result<Self, Error> {
         let mut locations = Vec::new();
         for layer in state.scanned.layers.iter().filter(|layer| layer.tombstones > 0) {
-            layer.push_locations(&mut locations);
+            layer.push_locations(&mut locations)?;
         }
         locations.retain(|location| location.is_tombstone() && state.lowest.admits(*location));
         locations.sort_unstable();
-        Self::new(state, locations, Offset(0))
+        Ok(Self::new(state, locations, Offset(0)))
     }
 
     /// The locations must be sorted.

@@ -9,9 +9,11 @@ use super::state::State;
 use crate::error::Error;
 use crate::threshold::Threshold;
 
-/// The most keys, and about the most bytes of keys, that are looked up together.
+/// The keys that are looked up together. Each group may read the whole log, so a large table has at most [`GROUPS_MAX`].
 const GROUP_KEYS: Threshold<usize> = Threshold::new(1 << 16, &[1, 3]);
-const GROUP_BYTES: usize = 4 << 20;
+const GROUPS_MAX: usize = 8;
+/// A group of longer keys has fewer.
+const GROUP_BYTES_PER_KEY: usize = 64;
 
 /// A key whose older record has not been found yet.
 struct Sought {
@@ -28,7 +30,8 @@ pub(super) fn shadowed_by(state: &State, number: usize) -> Result<&Shadowed, Err
         return Ok(shadowed);
     }
     let mut shadowed = Shadowed::default();
-    let locations = if number == 0 { Vec::new() } else { layer.sorted_locations() };
+    let locations = if number == 0 { Vec::new() } else { layer.sorted_locations()? };
+    let keys_max = GROUP_KEYS.get().max(state.entries() / GROUPS_MAX);
     let mut cursor = Cursor::default();
     let mut sought = Vec::new();
     let mut copies = Vec::new();
@@ -37,7 +40,8 @@ pub(super) fn shadowed_by(state: &State, number: usize) -> Result<&Shadowed, Err
         let hash = state.lineage.hasher.hash(key);
         sought.push(Sought { hash, key: copies.len()..copies.len() + key.len(), is_found: false });
         copies.extend_from_slice(key);
-        if sought.len() >= GROUP_KEYS.get() || copies.len() >= GROUP_BYTES || done + 1 == locations.len() {
+        let is_full = sought.len() >= keys_max || copies.len() >= keys_max * GROUP_BYTES_PER_KEY;
+        if is_full || done + 1 == locations.len() {
             find_below(state, number, &mut sought, &copies, &mut shadowed.locations)?;
             sought.clear();
             copies.clear();
@@ -60,13 +64,15 @@ fn find_below(
     for layer in state.scanned.layers[..number].iter().rev() {
         // Comparing in log order decompresses each batch once.
         let mut matches = Vec::new();
+        layer.prepare_searches(sought.len());
         for (at, key) in sought.iter().enumerate() {
             layer.find(state.lineage.hasher.cpu(), key.hash, |location| {
                 matches.push((location, at));
                 false
-            });
+            })?;
         }
         matches.sort_unstable();
+        matches.dedup();
         for (location, at) in matches {
             let key = &mut sought[at];
             if *cursor.key(&state.segments, Some(&state.lineage.cache), location)? == copies[key.key.clone()]

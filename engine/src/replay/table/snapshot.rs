@@ -1,28 +1,28 @@
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::batches::{BatchCache, Cursor};
-use super::checkpoint::{self, Resumed};
+use super::batches::{Cursor, ReadBatch};
+use super::checkpoint;
 use super::counts::TableCounts;
-use super::location::Lowest;
+use super::load::start_load;
 use super::merge::merge_top_layers;
 use super::placement::Placement;
 use super::record::TableRecord;
 use super::records::TableRecords;
-use super::segments::Segments;
 use super::settings::{TableCheckpoint, TableSettings};
 use super::shadows::shadowed_by;
-use super::state::{End, Lineage, Scanned, State, visible_end};
+use super::state::{State, visible_end};
 use super::tail::{budget_after, scan_tail};
 use crate::cold::ColdSort;
 use crate::error::Error;
-use crate::hash::{IdHasher, Seed};
 use crate::io::Region;
 use crate::log::{Log, LogChange, LogView};
-use crate::machine::cpu::CpuKind;
-use crate::machine::sync::Mutex;
-use crate::replay::checkpoint::{CheckpointStatus, Mismatch};
+use crate::machine::mapping::Pattern;
+use crate::replay::checkpoint::CheckpointStatus;
+use crate::threshold::Threshold;
 use crate::types::Offset;
+
+/// A longer value is returned from the mapping with read-ahead. Otherwise its reader would wait for each of its pages in turn.
+const LOOKUP_VALUE_BYTES_MAX: Threshold<usize> = Threshold::new(32 << 10, &[4]);
 
 /// The latest record of each key in one partition, up to an offset.
 ///
@@ -58,7 +58,8 @@ use crate::types::Offset;
 /// | while keys of compressed batches are copied, in a scan with updates or in a merge | twice the index, plus each key rounded up to 8 bytes, and briefly 16 more |
 ///
 /// A merge, `len` and iteration also sort the entries that they read, at 8 to 24 bytes each, outside the
-/// [budget](TableSettings::memory_budget).
+/// [budget](TableSettings::memory_budget). A scan or merge whose log is not in the page cache collects updates with their keys, to
+/// read the older keys in log order. That takes up to four times the index or 32 MiB, and at most half of the free budget.
 #[derive(Clone, Debug)]
 pub struct TableSnapshot(pub(super) Arc<State>);
 
@@ -88,10 +89,12 @@ impl TableSnapshot {
     /// The load is complete or refused. It checks each batch's length, header, offsets and CRC, and each record's framing and
     /// offset, also in aborted batches. Like a consumer, it takes the aborted transactions from the transaction indexes.
     ///
-    /// After a checkpoint it reads only the tail. The CRC of an earlier batch is checked when the batch is first used, at least
-    /// 4 KiB of log at a time. The load checks the whole checkpoint file, and its segments as for an
+    /// After a checkpoint it reads only the tail. It checks the checkpoint's header, and its segments as for an
     /// [index checkpoint](crate::replay::Checkpoints#validation). It also rejects the file if the isolation level differs, if the
     /// file ends after the readable part of the log, or if the aborted transactions that begin in it have changed.
+    ///
+    /// Each 4 KiB block of the checkpoint, and of the log that it covers, is checked when it is first used. Damage in the log
+    /// fails that read. After damage in the checkpoint, the read scans the covered log and gives the right answer.
     ///
     /// # Errors
     /// [`Error::Corrupt`] and [`Error::Unsupported`] with the place of the first batch that cannot be read; [`Error::Memory`];
@@ -158,7 +161,7 @@ impl TableSnapshot {
     /// decompressed batch.
     ///
     /// Cost: a bucket in each layer of the index, newest first, and the record in the log. A compressed batch is decompressed
-    /// unless it is cached.
+    /// unless it is cached. Outside the page cache, only those pages are read, or the whole batch if it is compressed.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::Corrupt`], [`Error::Unsupported`] and [`Error::Changed`] if a record cannot be read back.
@@ -168,12 +171,15 @@ impl TableSnapshot {
 
     /// Like [`get`](Self::get), but a tombstone gives `Some(None)`.
     pub(crate) fn lookup(&self, key: &[u8]) -> Result<Option<Option<Region>>, Error> {
-        let mut cursor = Cursor::default();
+        let mut cursor = Cursor::for_lookup();
         let Some(location) = self.0.find(key, &mut cursor)? else { return Ok(None) };
         if location.is_tombstone() {
             return Ok(Some(None));
         }
-        let (bytes, span) = cursor.fields(&self.0.segments, None, location)?;
+        let (mut bytes, span) = cursor.fields(&self.0.segments, None, location)?;
+        if span.value_len > LOOKUP_VALUE_BYTES_MAX.get() && !location.is_packed() {
+            bytes = self.0.segments.part_at(location.number()).bytes(Pattern::Scan)?;
+        }
         Ok(Some(Some(bytes.slice(span.value_at..span.value_at + span.value_len))))
     }
 
@@ -190,9 +196,21 @@ impl TableSnapshot {
     /// # Errors
     /// As [`get`](Self::get).
     pub fn latest(&self, key: &[u8]) -> Result<Option<TableRecord>, Error> {
-        let mut cursor = Cursor::default();
+        let mut cursor = Cursor::for_lookup();
         let Some(location) = self.0.find(key, &mut cursor)? else { return Ok(None) };
         cursor.read(&self.0.segments, None, location).map(TableRecord::new).map(Some)
+    }
+
+    /// Like [`latest`](Self::latest), for a caller that uses no other record of the batch. As far as a checkpoint covers the
+    /// log, it reads and checks only the pages of the record and of the batch's header.
+    pub(crate) fn latest_alone(&self, key: &[u8]) -> Result<Option<TableRecord>, Error> {
+        let mut cursor = Cursor::for_lookup();
+        let Some(location) = self.0.find(key, &mut cursor)? else { return Ok(None) };
+        if location.is_packed() {
+            return cursor.read(&self.0.segments, None, location).map(TableRecord::new).map(Some);
+        }
+        let (batch, span) = ReadBatch::for_one_record(&self.0.segments, location)?;
+        Ok(Some(TableRecord::new((&batch, span))))
     }
 
     /// The number of keys with a value. The first call after a catch-up, or after a checkpoint's tail, looks up the new keys.
@@ -202,7 +220,8 @@ impl TableSnapshot {
     pub fn len(&self) -> Result<usize, Error> {
         let mut len = 0_usize;
         for (number, layer) in self.0.scanned.layers.iter().enumerate() {
-            len = len.saturating_add_signed(layer.added_values(shadowed_by(&self.0, number)?, self.0.lowest));
+            len =
+                len.saturating_add_signed(layer.added_values(shadowed_by(&self.0, number)?, self.0.lowest)?);
         }
         Ok(len)
     }
@@ -293,16 +312,16 @@ impl TableSnapshot {
         self.0.segments.parts().iter().map(|part| part.len).sum()
     }
 
-    /// Whether the last load started from a checkpoint, and otherwise why not.
+    /// Whether the last load started from a checkpoint in which no mismatch has been found since, and otherwise why not.
     pub fn checkpoint(&self) -> &CheckpointStatus {
-        &self.0.lineage.checkpoint
+        self.0.segments.checks.rejection.get().unwrap_or(&self.0.lineage.checkpoint)
     }
 
     /// Atomically replaces a checkpoint with one of this snapshot, and returns its size in bytes.
     ///
     /// It reads the batches that the last checkpoint did not cover. If there were catch-ups, it also reads each key once. Until
     /// it returns, it holds two more copies of the index, and of the keys in compressed batches one, outside the memory
-    /// budget.
+    /// budget. Afterwards, this snapshot and its successors keep 8 bytes for each 4 KiB of the log.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Changed`] if a batch is no longer valid; those of
@@ -324,80 +343,4 @@ impl TableSnapshot {
     pub(crate) fn checkpointed_placement(&self) -> Option<Placement> {
         self.0.lineage.checkpointed_placement
     }
-}
-
-/// A state with what the checkpoint has, if there is one. See [`checkpoint::read`] for `may_start_earlier`.
-pub(super) fn start_load(
-    log: &Log,
-    settings: &TableSettings,
-    may_start_earlier: bool,
-) -> Result<State, Error> {
-    let cpu = CpuKind::select(settings.cpu).map_err(|reason| Error::Config { reason })?;
-    let view = log.view();
-    let partition = log.topic_partition();
-    let mut segments =
-        Segments::new(partition, &view, visible_end(&view.offsets(), settings.isolation), None)?;
-
-    let read =
-        |from| checkpoint::read(from, settings.isolation, &view, &segments, log.storage(), may_start_earlier);
-    let Resumed { seed, log_start_offset, scanned, covered, status, placement } =
-        match settings.checkpoint.as_ref().map(read) {
-            Some(Ok(resumed)) => resumed,
-            Some(Err(reason)) => {
-                if !matches!(reason, Mismatch::Absent) {
-                    tracing::info!(%partition, %reason, "cannot use the table's checkpoint; reading the log");
-                }
-                from_the_start(&view, &segments, Some(reason.to_string()))?
-            }
-            None => from_the_start(&view, &segments, None)?,
-        };
-    if status.is_used {
-        segments.skip_to(status.covered_bytes);
-    }
-
-    let lineage = Arc::new(Lineage {
-        settings: settings.clone(),
-        partition: partition.clone(),
-        storage: log.storage(),
-        log_start_offset,
-        hasher: Arc::new(IdHasher::with_seed(seed, cpu)),
-        cache: Arc::new(BatchCache::new(settings.cache_bytes)),
-        checkpoint: status,
-        // The directory may have been renamed.
-        checkpointed_placement: placement
-            .filter(|(number, _)| *number == partition.partition)
-            .map(|(_, placement)| placement),
-        covered: Mutex::new(covered),
-    });
-    let lowest = match view.offsets().log_start_offset {
-        start if start == log_start_offset => Lowest::START,
-        start => segments.exact_lowest_from(start)?,
-    };
-    Ok(State {
-        lineage,
-        view,
-        segments: Arc::new(segments),
-        scanned,
-        scanned_bytes: 0,
-        lowest,
-        divided: BTreeSet::new(),
-        stable_segments: None,
-    })
-}
-
-/// The start of a load without a checkpoint: the batch that holds the log start offset.
-fn from_the_start(view: &LogView, segments: &Segments, rejected: Option<String>) -> Result<Resumed, Error> {
-    let log_start = view.offsets().log_start_offset;
-    let first = &segments.parts()[0];
-    let base_offset = first.segment.base_offset();
-    let position = if log_start > base_offset { first.segment.position_of_limit(log_start)? } else { 0 };
-    let end = End { part: 0, position: position.min(first.len), next_offset: base_offset };
-    Ok(Resumed {
-        seed: Seed::random(),
-        log_start_offset: log_start,
-        scanned: Scanned { layers: Vec::new(), counts: TableCounts::default(), end },
-        covered: Vec::new(),
-        status: CheckpointStatus { rejected, is_verified: true, ..CheckpointStatus::default() },
-        placement: None,
-    })
 }

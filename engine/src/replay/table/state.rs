@@ -15,9 +15,8 @@ use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::io::Storage;
 use crate::log::{LogChange, LogOffsets, LogView};
-use crate::machine::sync::Mutex;
 use crate::producer_state::Isolation;
-use crate::replay::checkpoint::{CheckpointStatus, CoveredSegment};
+use crate::replay::checkpoint::CheckpointStatus;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// What the snapshots that follow from one load have in common. Their logs start with the same bytes.
@@ -33,8 +32,8 @@ pub(super) struct Lineage {
     pub(super) cache: Arc<BatchCache>,
     pub(super) checkpoint: CheckpointStatus,
     pub(super) checkpointed_placement: Option<Placement>,
-    /// The segments of the last checkpoint that was read or written. The next one need not read them again.
-    pub(super) covered: Mutex<Vec<CoveredSegment>>,
+    /// Whether a new checkpoint of the same records would let a load and its lookups read less.
+    pub(super) is_checkpoint_slow: bool,
 }
 
 /// The point up to which a log has been scanned.
@@ -140,7 +139,7 @@ impl State {
     pub(super) fn locations_from(&self, from: Offset) -> Result<Vec<Location>, Error> {
         let mut locations = Vec::new();
         for layer in self.scanned.layers.iter().filter(|layer| layer.end_offset > from) {
-            layer.push_locations(&mut locations);
+            layer.push_locations(&mut locations)?;
         }
         let lowest = self.segments.lowest_from(from)?;
         locations.retain(|location| lowest.admits(*location) && self.lowest.admits(*location));
@@ -177,7 +176,7 @@ impl State {
                         true
                     }
                 }
-            });
+            })?;
             if found.is_some() {
                 return read.map(|()| found.filter(|location| self.lowest.admits(*location)));
             }

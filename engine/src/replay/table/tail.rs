@@ -69,7 +69,7 @@ pub(super) fn scan_layer(
         topic_partition: partition.clone(),
         directory: segments[0].path.parent().map(Into::into).unwrap_or_default(),
         segments,
-        log_start_checkpoint: Some(state.view.offsets().log_start_offset),
+        log_start_checkpoint: Some(state.lineage.log_start_offset),
         // An open log was recovered, so it has no torn tail.
         recovery: RecoveryState { clean_shutdown: true, ..RecoveryState::default() },
     });

@@ -183,7 +183,7 @@ impl SharedKeys {
         let mut newest = Newest::new(key, ranking);
         let mut live_count = 0;
         for version in versions {
-            if let Some(record) = version.snapshot.latest(key)? {
+            if let Some(record) = version.snapshot.latest_alone(key)? {
                 live_count += u32::from(!record.is_tombstone());
                 newest.offer(version.number, record);
             }

@@ -34,7 +34,8 @@ impl PartitionSnapshot {
 
     /// Like [`get`](Self::get), with the record's offset, timestamp and headers.
     pub fn record(&self, key: impl AsRef<[u8]>) -> Result<Option<Record>> {
-        Ok(self.0.snapshot.record(key.as_ref())?.as_ref().map(to_record))
+        let latest = self.0.snapshot.latest_alone(key.as_ref())?;
+        Ok(latest.as_ref().filter(|record| !record.is_tombstone()).map(to_record))
     }
 
     /// Returns the number of keys that have a value.

@@ -121,7 +121,8 @@ impl Topic {
 
 impl Table {
     /// Returns the latest value of a key. It refers to the mapped segment without copying, or to its decompressed batch,
-    /// and stays valid whatever happens to the log.
+    /// and stays valid whatever happens to the log. So it keeps the disk space of a replaced segment, which
+    /// [`Metrics::pinned_bytes`](crate::store::Metrics::pinned_bytes) shows; copy a value that you keep for long.
     ///
     /// Cost: a lookup in [`Topic::partition_for`], and in each partition that has keys which that function puts elsewhere.
     /// After a load it looks in all partitions, until their keys have been checked in the background. [`TableSnapshot::get`]
@@ -228,7 +229,7 @@ impl Table {
     fn newest(&self, partitions: &Partitions, key: &[u8]) -> Result<Option<TableRecord>> {
         let mut newest = Newest::new(key, &partitions.ranking);
         self.state.for_key(partitions, key, |version| {
-            if let Some(record) = version.snapshot.latest(key)? {
+            if let Some(record) = version.snapshot.latest_alone(key)? {
                 newest.offer(version.number, record);
             }
             Ok(())

@@ -92,7 +92,7 @@ impl ExpiredTombstones {
     /// As [`TableSnapshot::get`].
     pub fn find(snapshot: &TableSnapshot, now_ms: i64) -> Result<Self, Error> {
         let mut expired = Vec::new();
-        for tombstone in snapshot.tombstones() {
+        for tombstone in snapshot.tombstones()? {
             let tombstone = tombstone?;
             let batch = tombstone.consumed().batch;
             if batch.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= now_ms) {

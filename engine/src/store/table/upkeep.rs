@@ -80,7 +80,7 @@ impl TablePartition {
         self.maintaining.is_locked() || self.version.load().is_none() && self.progress.is_locked()
     }
 
-    /// Replaces an index that has old segments, or loads a partition that has none. Returns when to try again.
+    /// Replaces an index that has old segments or a damaged checkpoint, or loads a partition that has none. Returns when to try again.
     pub(super) fn rebuild_or_load(&self) -> Result<Option<Due>> {
         // A pass replaces one group of segments after another, and one rebuild after it is enough.
         let is_compacting = self.partition.log().compaction.is_running();
@@ -235,11 +235,11 @@ impl TablePartition {
     pub(super) fn checkpoint(&self, occasion: Occasion) -> Result<Option<Due>> {
         let Some(file) = &self.settings.checkpoint else { return Ok(None) };
         if occasion == Occasion::Requested {
-            self.rebuild_if(TableSnapshot::has_old_segments);
+            self.rebuild_if(TableSnapshot::needs_new_index);
             self.catch_up(&mut self.progress.lock())?;
         } else if occasion == Occasion::Closing && self.partition.log().size() >= self.checkpoint_bytes_min()
         {
-            self.rebuild_if(TableSnapshot::has_old_segments);
+            self.rebuild_if(TableSnapshot::needs_new_index);
         }
         let _maintaining = self.maintaining.lock();
         let mut progress = self.progress.lock();
@@ -266,6 +266,7 @@ impl TablePartition {
         progress.checkpointed_bytes = progress.checkpointed_bytes.max(scanned_bytes);
         progress.checkpointed_at = Some(Instant::now());
         progress.checkpointed_placement = written.placement;
+        progress.is_checkpoint_slow = false;
         Ok(None)
     }
 
@@ -274,7 +275,7 @@ impl TablePartition {
     }
 
     fn checkpoint_due(&self, progress: &Progress, version: &Version, occasion: Occasion) -> Option<Due> {
-        if self.settings.checkpoint.is_none() || version.snapshot.has_old_segments() {
+        if self.settings.checkpoint.is_none() || version.snapshot.needs_new_index() {
             return None;
         }
         self.payoff(progress, version).due(occasion, self.checkpoint_bytes_min())
@@ -286,8 +287,10 @@ impl TablePartition {
             return Payoff { saved_bytes, cost_bytes: 0, discount: None };
         };
         let stored_count = progress.checkpointed_placement.map(|placement| placement.partition_count);
-        if version.placement.is_some_and(|placement| Some(placement.partition_count) != stored_count) {
-            // Without the placement, the next start would read every key again.
+        // Without the placement, the next start would read every key again.
+        let lacks_placement =
+            version.placement.is_some_and(|placement| Some(placement.partition_count) != stored_count);
+        if lacks_placement || progress.is_checkpoint_slow {
             return Payoff { saved_bytes: self.partition.log().size(), cost_bytes: 0, discount: None };
         }
         let index_bytes = version.snapshot.memory_bytes();
@@ -301,5 +304,5 @@ impl TablePartition {
 
 fn is_rebuild_due(snapshot: &TableSnapshot) -> bool {
     let live_offsets = snapshot.offset().0.abs_diff(snapshot.log_start_offset().0);
-    snapshot.has_old_segments() || snapshot.deleted_offsets() > live_offsets
+    snapshot.needs_new_index() || snapshot.deleted_offsets() > live_offsets
 }

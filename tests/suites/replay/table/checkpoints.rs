@@ -138,7 +138,7 @@ fn a_damaged_or_truncated_file_changes_no_answer() {
             model.check(&table, &format!("byte {at}"));
         }
     }
-    assert!(used <= 64 / 11 + 1, "{used} files were used, and only their padding has no checksum");
+    assert_eq!(used, 0, "the load checks all of a small file");
 }
 
 #[test]
@@ -164,13 +164,20 @@ fn damage_that_a_checkpoint_skips_is_found_by_the_lookup() {
 }
 
 #[test]
-fn the_version_1_fixture_is_used() {
-    let dir = memory().0;
-    let batches = batches();
-    let (log, mut settings) = written(&dir, &batches);
-    let path = fixtures().join("table-checkpoint-v1.bin");
-    settings.checkpoint = Some(TableCheckpoint { storage: Arc::new(FileSystem), path });
-    let table = TableSnapshot::load(&log, &settings).expect("a table");
-    assert_eq!((&table.checkpoint().rejected, table.scanned_bytes()), (&None, 0));
-    Model::of(&batches, &log, Isolation::ReadCommitted).check(&table, "the fixture");
+fn the_fixtures_of_versions_1_and_3_are_used_and_continued() {
+    for name in ["table-checkpoint-v1.bin", "table-checkpoint-v3.bin"] {
+        let dir = memory().0;
+        let batches = batches();
+        let (log, own) = written(&dir, &batches);
+        let model = Model::of(&batches, &log, Isolation::ReadCommitted);
+        let mut with_fixture = own.clone();
+        with_fixture.checkpoint =
+            Some(TableCheckpoint { storage: Arc::new(FileSystem), path: fixtures().join(name) });
+        for settings in [&with_fixture, &own] {
+            let table = TableSnapshot::load(&log, settings).expect("a table");
+            model.check(&table, name);
+            assert_eq!((&table.checkpoint().rejected, table.scanned_bytes()), (&None, 0), "{name}");
+            table.write_checkpoint(own.checkpoint.as_ref().expect("a path")).expect("a checkpoint");
+        }
+    }
 }

@@ -1,0 +1,254 @@
+//! The checks of records that are read in place.
+//!
+//! A scan checks all that it reads, but a load skips the bytes that its checkpoint covers. Each block of those is checked when it
+//! is first used: against the checkpoint's [checksum](super::log_blocks), or else by the CRCs of its batches. So damage in the log
+//! is always reported by a batch. If the batches are intact, a wrong checksum rejects the checkpoint.
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use super::log_blocks::LogBlocks;
+use super::part::{Part, Target, prefetch_if_long};
+use crate::batch::cursor::FrameAt;
+use crate::batch::{HEADER_LEN, RecordSpan, record_span};
+use crate::error::Error;
+use crate::machine::mapping::{Pattern, prefetch_pages};
+use crate::machine::sync::ArcSwap;
+use crate::replay::checkpoint::{BlockSet, CheckpointStatus, CoveredSegment, Mismatch};
+use crate::threshold::Threshold;
+use crate::types::TopicPartition;
+
+/// Log2 of the size of the log's blocks, unless a checkpoint has another: one page.
+const BLOCK_BITS: Threshold<u8> = Threshold::new(12, &[6, 9]);
+/// A batch up to this size is cheaper to check whole than by the blocks of its header and of one record.
+const WHOLE_BATCH_BYTES_MAX: Threshold<u64> = Threshold::new(8 << 10, &[0]);
+/// The most bytes that a lookup asks for before it knows the size of its record.
+const EXPECTED_RECORD_BYTES_MAX: u64 = 16 << 10;
+
+/// The part of a log that a checkpoint covers.
+#[derive(Debug, Default)]
+pub(super) struct Coverage {
+    pub(super) segments: Vec<CoveredSegment>,
+    /// `None` before format version 3.
+    pub(super) blocks: Option<LogBlocks>,
+}
+
+/// What the snapshots that follow from one load know about the integrity of their log and checkpoint.
+#[derive(Debug)]
+pub(super) struct Checks {
+    partition: TopicPartition,
+    /// The load has skipped the addresses below this one.
+    skipped_end: u64,
+    /// The mean size of the skipped records.
+    record_bytes: u64,
+    pub(super) block_bits: u8,
+    /// The blocks whose skipped bytes have been checked.
+    passed: BlockSet,
+    /// That of the last checkpoint that was read or written. The next one need not read those bytes again.
+    pub(super) coverage: ArcSwap<Coverage>,
+    /// Set by the first mismatch after the load.
+    pub(super) rejection: OnceLock<CheckpointStatus>,
+}
+
+/// The result of comparing bytes with their checksums.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Same,
+    Different,
+    /// There is no checksum for some of them.
+    Unknown,
+}
+
+impl Checks {
+    /// For a load that skips the bytes of `coverage`, whose records have `record_bytes` on average.
+    pub(super) fn new(partition: &TopicPartition, coverage: Coverage, record_bytes: u64) -> Self {
+        let skipped_end: u64 = coverage.segments.iter().map(|segment| segment.len).sum();
+        let block_bits = coverage.blocks.as_ref().map_or(BLOCK_BITS.get(), |blocks| blocks.bits);
+        Self {
+            partition: partition.clone(),
+            skipped_end,
+            record_bytes: record_bytes.min(EXPECTED_RECORD_BYTES_MAX),
+            block_bits,
+            passed: BlockSet::new((skipped_end >> block_bits) as usize + coverage.segments.len()),
+            coverage: ArcSwap::from_pointee(coverage),
+            rejection: OnceLock::new(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn is_rejected(&self) -> bool {
+        self.rejection.get().is_some()
+    }
+
+    /// Stops relying on the checkpoint.
+    #[cold]
+    pub(super) fn reject(&self, reason: &Mismatch) {
+        self.coverage.store(Arc::default());
+        let status = CheckpointStatus { rejected: Some(reason.to_string()), ..CheckpointStatus::default() };
+        if self.rejection.set(status).is_ok() {
+            let partition = &self.partition;
+            tracing::warn!(%partition, %reason, "cannot use the table's checkpoint any longer; reading the log");
+        }
+    }
+
+    /// The record at a position in the `bytes` of a part. All of it has been checked, now or before.
+    #[inline]
+    pub(super) fn record(
+        &self,
+        part: &Part,
+        bytes: &[u8],
+        position: u64,
+        pattern: Pattern,
+    ) -> Result<RecordSpan, Error> {
+        if part.address + position >= self.skipped_end {
+            return record_span(bytes, position as usize).ok_or_else(|| part.changed(position));
+        }
+        let first_block = position >> self.block_bits;
+        if !self.passed.contains(self.bit(part, first_block)) {
+            self.check_first_block(part, bytes, position, pattern)?;
+        }
+        // The span depends only on the record's own bytes, which are checked before it is returned.
+        let Some(span) = record_span(bytes, position as usize) else {
+            part.check_batches(position..position + 1, pattern)?;
+            return Err(part.changed(position));
+        };
+        // Only a damaged length can reach past the skipped bytes, and the block that has it comes first.
+        let end = (span.end as u64).min(self.skipped_end - part.address);
+        for block in first_block + 1..=(end - 1) >> self.block_bits {
+            if !self.passed.contains(self.bit(part, block)) {
+                self.check_rest(part, bytes, block << self.block_bits..end, pattern)?;
+                break;
+            }
+        }
+        Ok(span)
+    }
+
+    /// The number of a part's block in `passed`. Each part may end with a short block.
+    #[inline(always)]
+    fn bit(&self, part: &Part, block: u64) -> usize {
+        ((part.address >> self.block_bits) + block) as usize + part.number
+    }
+
+    #[cold]
+    fn check_first_block(
+        &self,
+        part: &Part,
+        bytes: &[u8],
+        position: u64,
+        pattern: Pattern,
+    ) -> Result<(), Error> {
+        let block = position >> self.block_bits;
+        let expected_end = (position + self.record_bytes).min(part.len);
+        if pattern == Pattern::Lookup && expected_end > (block + 1) << self.block_bits {
+            // One request, instead of another after the record's length is known.
+            prefetch_pages(bytes.get(position as usize..expected_end as usize).unwrap_or_default());
+        }
+        self.check_block(part, bytes, block, pattern)
+    }
+
+    /// Checks the blocks of some positions, which start at a block boundary.
+    #[cold]
+    fn check_rest(
+        &self,
+        part: &Part,
+        bytes: &[u8],
+        positions: Range<u64>,
+        pattern: Pattern,
+    ) -> Result<(), Error> {
+        let blocks = positions.start >> self.block_bits..positions.end.div_ceil(1 << self.block_bits);
+        if pattern == Pattern::Lookup && blocks.end - blocks.start > 1 {
+            prefetch_pages(&bytes[positions.start as usize..positions.end as usize]);
+        }
+        for block in blocks {
+            if !self.passed.contains(self.bit(part, block)) {
+                self.check_block(part, bytes, block, pattern)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_block(&self, part: &Part, bytes: &[u8], block: u64, pattern: Pattern) -> Result<(), Error> {
+        let skipped_len = part.len.min(self.skipped_end - part.address);
+        let positions = block << self.block_bits..((block + 1) << self.block_bits).min(skipped_len);
+        let verdict = self.compare(part, bytes, positions.clone());
+        if verdict != Verdict::Same {
+            let checked = part.check_batches(positions, pattern)?;
+            self.reject_if_different(part, verdict);
+            let filled =
+                checked.start.div_ceil(1 << self.block_bits)..checked.end.min(skipped_len) >> self.block_bits;
+            filled.for_each(|block| self.passed.insert(self.bit(part, block)));
+        }
+        self.passed.insert(self.bit(part, block));
+        Ok(())
+    }
+
+    /// The batch of the record at a position, after a new check of at least its header and that record.
+    pub(super) fn batch_of_record<'a>(&self, part: &'a Part, position: u64) -> Result<FrameAt<'a>, Error> {
+        let target = Target::Position(position);
+        let bytes = part.bytes(Pattern::Lookup)?;
+        let near = self.batch_near(part, position);
+        let mut verdict = Verdict::Unknown;
+        if let Some(near) = near
+            && let Ok(found) = part.walk_to(near, target, Pattern::Lookup)
+            && found.size > WHOLE_BATCH_BYTES_MAX.get()
+            && let Some(span) = record_span(bytes, position as usize)
+        {
+            prefetch_if_long(&bytes[span.start..span.end], Pattern::Lookup);
+            verdict = self.compare(part, bytes, found.position..found.position + HEADER_LEN as u64);
+            if verdict == Verdict::Same {
+                verdict = self.compare(part, bytes, position..span.end as u64);
+            }
+            if verdict == Verdict::Same {
+                return Ok(found);
+            }
+        }
+        let found = part.find_batch(target, near, Pattern::Lookup)?;
+        if verdict == Verdict::Different {
+            // The difference may be damage in another batch, which concerns neither this record nor the checkpoint.
+            let start = found.position >> self.block_bits << self.block_bits;
+            let end = (found.position + found.size).next_multiple_of(1 << self.block_bits);
+            if part.check_batches(start..end, Pattern::Lookup).is_ok() {
+                self.reject_if_different(part, verdict);
+            }
+        }
+        Ok(found)
+    }
+
+    /// The position of the batch in which the block of a position starts, if the checkpoint has it.
+    fn batch_near(&self, part: &Part, position: u64) -> Option<u64> {
+        let coverage = self.coverage.load();
+        let blocks = coverage.blocks.as_ref()?;
+        let block = blocks.block_at(part.number, position)?;
+        blocks.first_batch(&block).inspect_err(|reason| self.reject(reason)).ok()
+    }
+
+    /// Compares the blocks of some positions in the `bytes` of a part with their checksums.
+    fn compare(&self, part: &Part, bytes: &[u8], positions: Range<u64>) -> Verdict {
+        let coverage = self.coverage.load();
+        let Some(blocks) = &coverage.blocks else { return Verdict::Unknown };
+        let mut position = positions.start;
+        loop {
+            let Some(block) = blocks.block_at(part.number, position) else { return Verdict::Unknown };
+            // The checkpoint of a later snapshot may have more of the block.
+            let Some(found) = bytes.get(block.positions.clone()) else { return Verdict::Unknown };
+            match blocks.matches(&block, found) {
+                Ok(true) => position = block.positions.end as u64,
+                Ok(false) => return Verdict::Different,
+                Err(reason) => {
+                    self.reject(&reason);
+                    return Verdict::Unknown;
+                }
+            }
+            if position >= positions.end {
+                return Verdict::Same;
+            }
+        }
+    }
+
+    /// For bytes whose batches are intact.
+    fn reject_if_different(&self, part: &Part, verdict: Verdict) {
+        if verdict == Verdict::Different {
+            self.reject(&Mismatch::Segment(part.segment.base_offset(), "has different content"));
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! A checkpoint that is too large to be checked by the load, and the log that it vouches for.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use redrive::log::{Log, LogConfig};
+use redrive::replay::{TableCheckpoint, TableSettings, TableSnapshot};
+use redrive::{Error, Isolation, Offset};
+use redrive_tests::harness::log::{Fixture, NOW, log_name, memory, on_disk};
+use redrive_tests::logs::{BatchSpec, Codec};
+
+use super::model::{Model, append, key, keyed, settings};
+
+const FILE: &str = "redrive-table-checkpoint";
+const KEYS: i64 = 4000;
+const BLOCK: usize = 4096;
+
+/// Two segments with two batches each, and a checkpoint whose index has 16 blocks.
+fn written(dir: &Fixture) -> (Log, Vec<BatchSpec>, TableSettings) {
+    let batches = Vec::from_iter((0..KEYS).step_by(1000).map(|at| keyed(at, Codec::None, at..at + 1000)));
+    let log = dir.open(&LogConfig::default());
+    append(&log, &batches[..2]);
+    log.roll(NOW).expect("a roll");
+    append(&log, &batches[2..]);
+    let checkpoint = TableCheckpoint { storage: Arc::clone(&dir.storage), path: dir.path(FILE) };
+    let mut settings = settings(1);
+    let table = TableSnapshot::load(&log, &settings).expect("a table");
+    table.write_checkpoint(&checkpoint).expect("a checkpoint");
+    settings.checkpoint = Some(checkpoint);
+    (log, batches, settings)
+}
+
+/// Changes a segment as a disk would, without a new modification time.
+fn overwrite(dir: &Fixture, base_offset: i64, position: usize, bytes: &[u8]) {
+    let file = File::options().write(true).open(dir.path(log_name(base_offset))).expect("a segment");
+    let modified = file.metadata().and_then(|metadata| metadata.modified()).expect("a time");
+    file.write_all_at(bytes, position as u64).expect("a write");
+    file.set_modified(modified).expect("a time");
+}
+
+#[test]
+fn damage_in_any_block_of_the_checkpoint_is_found_on_use_and_changes_no_answer() {
+    let dir = memory().0;
+    let (log, batches, settings) = written(&dir);
+    let model = Model::of(&batches, &log, Isolation::ReadCommitted);
+    let good = dir.file(FILE);
+    assert_eq!(good.len().div_ceil(BLOCK), 18, "the header, the index, and the checksums of the log");
+    for block in 1..18 {
+        let mut damaged = good.clone();
+        damaged[block * BLOCK + 5] ^= 1;
+        dir.put(FILE, &damaged);
+        let table = TableSnapshot::load(&log, &settings).expect("a table");
+        assert_eq!((table.checkpoint().is_used, table.scanned_bytes()), (true, 0));
+        // Each kind of read is the first to meet the damage in some round.
+        match block % 3 {
+            0 => assert_eq!(table.records().expect("records").count(), KEYS as usize),
+            1 => {
+                table.write_checkpoint(settings.checkpoint.as_ref().expect("a path")).expect("a checkpoint");
+                let next = TableSnapshot::load(&log, &settings).expect("a table");
+                model.check(&next, "the next checkpoint");
+                assert!(next.checkpoint().is_used, "block {block} was copied");
+            }
+            _ => {}
+        }
+        model.check(&table, &format!("block {block}"));
+        let rejected = table.checkpoint().rejected.as_deref();
+        assert_eq!(rejected, Some("the file is corrupt: a checksum is wrong"), "block {block}");
+    }
+}
+
+#[test]
+fn an_index_that_is_rebuilt_late_has_the_records_of_its_checkpoint_whatever_the_log_has_done_since() {
+    let dir = memory().0;
+    let (log, mut batches, settings) = written(&dir);
+    dir.edit(FILE, |bytes| bytes[3 * BLOCK] ^= 1);
+    let loaded = TableSnapshot::load(&log, &settings).expect("a table");
+    let model_of_loaded = Model::of(&batches, &log, Isolation::ReadCommitted);
+    batches.push(keyed(KEYS, Codec::None, 990..1010));
+    append(&log, &batches[4..]);
+    let caught_up = loaded.catch_up(&log).expect("a table");
+    let model = Model::of(&batches, &log, Isolation::ReadCommitted);
+    log.truncate_to(Offset(1000), NOW).expect("a truncation");
+
+    assert!(caught_up.checkpoint().is_used);
+    model.check(&caught_up, "with a tail");
+    model_of_loaded.check(&loaded, "without it");
+    assert!(!loaded.checkpoint().is_used);
+}
+
+#[test]
+fn damage_in_the_log_fails_exactly_the_records_that_touch_its_block() {
+    let dir = on_disk();
+    let (log, batches, settings) = written(&dir);
+    let table = TableSnapshot::load(&log, &settings).expect("a table");
+    let second_batch = batches[0].encode().len();
+    let damaged_block = second_batch / BLOCK + 2;
+    overwrite(&dir, 0, damaged_block * BLOCK + 2000, b"X");
+
+    let mut position = second_batch + 61;
+    let mut failed = 0;
+    for (number, record) in (1000..).zip(&batches[1].records) {
+        let end = position + redrive_tests::logs::encode_record(record).len();
+        let found = table.get(&key(number));
+        if (position / BLOCK..=(end - 1) / BLOCK).contains(&damaged_block) {
+            let is_reported = matches!(&found, Err(Error::Corrupt(at)) if at.position == second_batch as u64);
+            assert!(is_reported, "key {number}: {found:?}");
+            failed += 1;
+        } else {
+            assert_eq!(found.expect("an intact record").as_deref(), record.value.as_deref());
+        }
+        position = end;
+    }
+    assert!(failed > 10, "{failed} records");
+    assert!(table.checkpoint().is_used, "the checkpoint is not at fault");
+    // This one gives access to the whole batch.
+    assert!(matches!(table.record(&key(1000)), Err(Error::Corrupt(_))));
+}
+
+#[test]
+fn a_valid_batch_in_place_of_a_covered_one_rejects_the_checkpoint_and_is_indexed() {
+    let dir = on_disk();
+    let (log, mut batches, settings) = written(&dir);
+    let table = TableSnapshot::load(&log, &settings).expect("a table");
+    let [first, second] = batches[0].records.get_disjoint_mut([500, 501]).expect("two records");
+    std::mem::swap(&mut first.key, &mut second.key);
+    overwrite(&dir, 0, 0, &batches[0].encode());
+
+    assert_eq!(table.get(&key(500)).expect("a lookup").as_deref(), Some(&b"501"[..]));
+    assert_eq!(table.checkpoint().rejected.as_deref(), Some("the segment at offset 0 has different content"));
+    Model::of(&batches, &log, Isolation::ReadCommitted).check(&table, "the new batch");
+}

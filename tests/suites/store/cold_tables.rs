@@ -1,0 +1,147 @@
+//! Tables on a real disk: what they read outside the page cache, what they keep there, and copies of their directory.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::Command;
+
+use nix::sys::resource::{UsageWho, getrusage};
+use redrive::internals::evict_file;
+use redrive::store::{Store, StoreOptions, Table, TopicConfig};
+use redrive_tests::kernel_probe::require_eviction;
+use tempfile::TempDir;
+
+use super::support::{Outcome, eventually};
+
+const KEYS: u64 = 20_000;
+const PAGE: u64 = 4096;
+
+fn value(key: u64) -> Vec<u8> {
+    key.to_be_bytes().repeat(125)
+}
+
+fn open(options: StoreOptions, directory: &Path) -> Outcome<(Store, Table)> {
+    let store = options.set("log.cleaner.threads", 0).open(directory)?;
+    let table = store.get_topic("stock").ok_or("no topic")?.table()?;
+    Ok((store, table))
+}
+
+/// A closed store with a table of 20 MB in batches of 1 MB, and its checkpoint.
+fn filled() -> Outcome<TempDir> {
+    let directory = tempfile::tempdir()?;
+    let store = Store::open(&directory)?;
+    let stock = store.topic("stock", TopicConfig::partitions(1).compacted())?;
+    let producer = store.producer("writer")?;
+    for first in (0..KEYS).step_by(1000) {
+        let mut txn = producer.begin()?;
+        (first..first + 1000).try_for_each(|key| txn.send(&stock, 0, key.to_be_bytes(), value(key)))?;
+        txn.commit()?;
+    }
+    stock.table()?.checkpoint()?;
+    store.close()?;
+    Ok(directory)
+}
+
+fn evict(directory: &Path) -> Outcome {
+    for entry in fs::read_dir(directory.join("stock-0"))? {
+        let file = File::open(entry?.path())?;
+        file.sync_data()?;
+        evict_file(&file)?;
+    }
+    Ok(())
+}
+
+/// The bytes that this thread has read from the device.
+fn read_bytes() -> Outcome<u64> {
+    Ok(getrusage(UsageWho::RUSAGE_THREAD)?.block_reads().unsigned_abs() * 512)
+}
+
+#[test]
+#[ignore = "needs a page cache that can be dropped; run by .ci/run external"]
+fn a_cold_lookup_reads_a_few_pages_of_a_large_batch_also_in_a_read_only_store() -> Outcome {
+    require_eviction();
+    let directory = filled()?;
+    for options in [StoreOptions::default(), StoreOptions::default().read_only()] {
+        let (_store, table) = open(options, directory.path())?;
+        for key in (500..KEYS).step_by(1700) {
+            evict(directory.path())?;
+            let before = read_bytes()?;
+            assert_eq!(table.get(key.to_be_bytes())?.as_deref(), Some(&value(key)[..]));
+            let after_get = read_bytes()?;
+            // A page or two each of the index and the log, and their checksums.
+            assert!((1..=8 * PAGE).contains(&(after_get - before)), "a get read {}", after_get - before);
+
+            let record = table.record(key.to_be_bytes())?.ok_or("no record")?;
+            assert_eq!(record.offset() as u64, key + key / 1000, "each commit has a marker");
+            let for_header = read_bytes()? - after_get;
+            assert!(for_header <= 6 * PAGE, "a record read another {for_header}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs a page cache that can be dropped; run by .ci/run external"]
+fn a_cold_iteration_keeps_its_read_ahead_between_lookups_in_the_same_segment() -> Outcome {
+    require_eviction();
+    let directory = filled()?;
+    let (_store, table) = open(StoreOptions::default(), directory.path())?;
+    evict(directory.path())?;
+    let waits = || getrusage(UsageWho::RUSAGE_THREAD).map(|usage| usage.major_page_faults());
+    let before = waits()?;
+    for (key, record) in (0..).zip(table.iter()?) {
+        assert_eq!(record?.value(), Some(&value(key)[..]));
+        if key % 500 == 0 {
+            table.get((KEYS - 1 - key).to_be_bytes())?.ok_or("no value")?;
+        }
+    }
+    let waits = waits()? - before;
+    assert!(waits < 1000, "{waits} waits for the 5,000 pages of the log");
+    Ok(())
+}
+
+#[test]
+fn a_directory_that_was_copied_gives_the_same_answers_and_gets_its_own_checkpoint() -> Outcome {
+    let original = filled()?;
+    let parent = tempfile::tempdir()?;
+    let copy = parent.path().join("copy");
+    assert!(Command::new("cp").arg("-a").arg(original.path()).arg(&copy).status()?.success());
+    let checkpoint = || fs::read(copy.join("stock-0/redrive-table-checkpoint"));
+    let copied = checkpoint()?;
+    for _ in 0..2 {
+        let (store, table) = open(StoreOptions::default(), &copy)?;
+        for key in 0..KEYS {
+            assert_eq!(table.get(key.to_be_bytes())?.as_deref(), Some(&value(key)[..]));
+        }
+        assert_eq!((table.len()?, table.stats()?.scanned_bytes), (KEYS as usize, 0));
+        store.close()?;
+    }
+    // It names the new files, so that a load need not compare all their bytes. That takes birth times.
+    assert_eq!(checkpoint()? != copied, fs::metadata(&copy)?.created().is_ok());
+    Ok(())
+}
+
+#[test]
+fn a_kept_value_shows_its_replaced_segment_in_the_pinned_bytes_until_it_is_dropped() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let store = StoreOptions::default().set("log.cleaner.threads", 0).open(&directory)?;
+    let config = TopicConfig::partitions(1).compacted().set("file.delete.delay.ms", 0);
+    let stock = store.topic("stock", config)?;
+    let table = stock.table()?;
+    stock.append(0, "small", "1")?;
+    for _ in 0..3 {
+        stock.append(0, "large", vec![7; 100_000])?;
+    }
+    let segment_bytes = stock.partition(0)?.log().size();
+    let kept = table.get("small")?.ok_or("no value")?;
+    assert_eq!(store.metrics().pinned_bytes, 0);
+
+    stock.compact()?;
+    // After this, the table itself no longer needs the segment.
+    table.checkpoint()?;
+    eventually(|| store.metrics().pinned_bytes == segment_bytes);
+    assert!(store.metrics().to_string().contains(&format!("\ntxnlog_pinned_bytes {segment_bytes}\n")));
+    assert_eq!(*kept, *b"1");
+    drop(kept);
+    eventually(|| store.metrics().pinned_bytes == 0);
+    Ok(())
+}
