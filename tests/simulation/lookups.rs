@@ -99,7 +99,9 @@ fn check_batches(log: &Log, random: &mut Rng) -> Checked {
     // An emptied batch keeps a timestamp that no record has.
     if start == Offset(0) && batches.iter().all(|batch| batch.records_count() > 0) {
         let found = view.find_max_timestamp(&Limits::default()).expect(HEALTHY);
-        if log.log_end_offset() == offsets.high_watermark && !batches.is_empty() {
+        // A segment knows the timestamp of a marker before the log's end moves past it.
+        let is_appending = found.as_ref().is_some_and(|record| record.offset >= offsets.log_end_offset);
+        if log.log_end_offset() == offsets.high_watermark && !is_appending && !batches.is_empty() {
             let time = random.pick(&batches).max_timestamp();
             let first = batches.iter().find(|batch| batch.max_timestamp() >= time).expect("the chosen batch");
             let at_time =

@@ -130,6 +130,8 @@ impl Runner<'_> {
             return Ok(());
         }
         process.has_faulted = false;
+        // A job may have logged the fault after the last check.
+        events::take_failure();
         self.world.count_event("survived faults", 1);
         self.run_each(&[Operation::Settle, Operation::Commit], random)
     }
