@@ -24,6 +24,7 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::libc;
 use parking_lot::{Mutex, MutexGuard};
 
+use super::fork::Process;
 use super::residency::page_bytes;
 
 /// Open or mapped files, by device and inode number.
@@ -109,6 +110,7 @@ struct Inode {
     unwritten: Mutex<Weak<AtomicU64>>,
     /// Those of all handles, including outgrown ones. Nothing is locked under it.
     mappings: Mutex<Vec<Weak<Mapping>>>,
+    process: Process,
 }
 
 /// Tells whether this process still has a file open or mapped, without keeping it so.
@@ -360,7 +362,15 @@ impl Inode {
         let mut inodes = INODES.lock();
         inodes.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             let (writer, known_len, leases, unwritten, mappings) = Default::default();
-            let inode = Arc::new(Self { key, writer, known_len, leases, unwritten, mappings });
+            let inode = Arc::new(Self {
+                key,
+                writer,
+                known_len,
+                leases,
+                unwritten,
+                mappings,
+                process: Process::current(),
+            });
             inodes.insert(key, Arc::downgrade(&inode));
             inode
         })
@@ -379,6 +389,10 @@ impl Inode {
 
 impl Drop for Inode {
     fn drop(&mut self) {
+        // A thread of the parent may have held the lock.
+        if self.process.is_forked() {
+            return;
+        }
         let mut inodes = INODES.lock();
         // Another thread may have reopened the file.
         if inodes.get(&self.key).is_some_and(|inode| inode.strong_count() == 0) {

@@ -5,18 +5,19 @@ use std::fs;
 use std::num::NonZero;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
 use fork::Fork;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{Pid, alarm};
-use redrive::io::FileSystem;
+use redrive::io::{FileCache, FileSystem, Storage};
 use redrive::log::LogConfig;
 use redrive::log_dir::{LogManager, OpenOptions};
 use redrive::store::{Store, StoreError, TopicConfig};
 use redrive::{TopicPartition, TransactionFilter, block_on};
+use redrive_tests::harness::hooked::hooked;
 use redrive_tests::isolation::ran_in_child;
 
 use super::support::{Outcome, commit, init, values};
@@ -145,6 +146,41 @@ fn a_child_does_not_wait_for_the_locks_of_a_busy_parent() -> Outcome {
         is_done.store(true, Ordering::SeqCst);
         busy.join().expect("no panic")?;
         forked.expect("every child succeeds")
+    })
+}
+
+/// A table or a reader can hold the last handle of a segment that compaction has replaced.
+#[test]
+fn a_child_drops_a_file_while_its_parent_renames_another() -> Outcome {
+    if ran_in_child() {
+        return Ok(());
+    }
+    let directory = tempfile::tempdir()?;
+    let renaming = Arc::new(Barrier::new(2));
+    let in_hook = Arc::clone(&renaming);
+    let storage = hooked(Arc::new(FileSystem), move |call, _| {
+        if call == "rename" {
+            // Once for the start of the rename, and once for the end of the child.
+            in_hook.wait();
+            in_hook.wait();
+        }
+        Ok(())
+    });
+    let cache = FileCache::new(storage, NonZero::new(8).ok_or("a limit")?);
+    let inherited = cache.create_file(&directory.path().join("inherited"))?;
+    let [from, to] = ["from", "to"].map(|name| directory.path().join(name));
+    fs::write(&from, "")?;
+    std::thread::scope(|scope| {
+        scope.spawn(|| cache.rename(&from, &to).expect("a rename"));
+        renaming.wait();
+        let forked = catch_unwind(AssertUnwindSafe(|| {
+            in_forked_child(inherited, |file| {
+                drop(file);
+                Ok(())
+            })
+        }));
+        renaming.wait();
+        forked.expect("the child ends").map(drop)
     })
 }
 

@@ -14,6 +14,7 @@ use nix::libc;
 use nix::sys::resource::{Resource, getrlimit};
 
 use crate::io::{FileChanged, FileId, Region, Storage, WritableFile};
+use crate::machine::fork::Process;
 use crate::machine::mapping::{InodeWatch, mapped_bytes};
 use crate::machine::sync::{AtomicBool, AtomicU8, AtomicU64, Mutex, OnceLock, RwLock};
 
@@ -35,6 +36,7 @@ pub(super) struct Pool {
     clock: Mutex<Clock>,
     /// The files that had a handle when they were unlinked, with their sizes. Nothing is locked under it.
     unlinked: Mutex<Vec<(InodeWatch, u64)>>,
+    process: Process,
 }
 
 #[derive(Default)]
@@ -97,7 +99,8 @@ impl Pool {
         let (mapped, next_number, names, clock, unlinked) = Default::default();
         let limits = getrlimit(Resource::RLIMIT_AS).ok().filter(|(soft, _)| *soft != libc::RLIM_INFINITY);
         let mapped_bytes_max = limits.map(|(soft, _)| soft / 3);
-        Self { storage, limit, mapped_bytes_max, mapped, next_number, names, clock, unlinked }
+        let process = Process::current();
+        Self { storage, limit, mapped_bytes_max, mapped, next_number, names, clock, unlinked, process }
     }
 
     pub(super) fn open_files(&self) -> usize {
@@ -143,6 +146,10 @@ impl Pool {
 
     /// Closes the file of a dropped handle.
     pub(super) fn forget(&self, slot: &Slot) {
+        // A thread of the parent may have held the locks.
+        if self.process.is_forked() {
+            return;
+        }
         let mut state = slot.state.lock();
         *state = None;
         self.clock.lock().open.remove(&slot.number);
