@@ -210,7 +210,11 @@ fn a_background_failure_is_reported_and_retried() -> Outcome {
     });
     storage.clear_fault();
     commit(&producer, &orders, "still works")?;
-    eventually(|| store.check().is_ok());
+    eventually(|| {
+        // The retry waits for a backoff.
+        clock.advance(60_000);
+        store.check().is_ok()
+    });
     Ok(())
 }
 

@@ -5,6 +5,8 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, fcntl};
@@ -20,6 +22,12 @@ const HANGS_AFTER: Duration = Duration::from_secs(60);
 
 /// The command, without the environment variables that affect it.
 pub(crate) fn command() -> Command {
+    // Under `nohup` the command would inherit an ignored SIGHUP. It inherits a handled signal with the default action.
+    static HANDLE_HANGUP: Once = Once::new();
+    HANDLE_HANGUP.call_once(|| {
+        let always = Arc::new(AtomicBool::new(true));
+        signal_hook::flag::register_conditional_default(libc::SIGHUP, always).unwrap();
+    });
     let mut command = Command::new(env!("CARGO_BIN_EXE_redrive"));
     command.env_remove("NO_COLOR").env_remove("RUST_BACKTRACE").env_remove("RUST_LOG").stdin(Stdio::null());
     command
