@@ -12,6 +12,7 @@ use super::recovery::{CheckpointFile, RecoveryCheckpoint};
 use super::state_files::{snapshot_crc, write_producers};
 use super::writer::{DeferredSnapshot, Writer};
 use crate::error::Error;
+use crate::scheduler::{Occasion, Payoff};
 use crate::segment::ResumePoint;
 
 /// Log bytes that must be appended for each byte of idle producers in a checkpoint.
@@ -65,20 +66,33 @@ impl Log {
         written.map(|()| true).inspect_err(|_| self.lock().recovery_checkpoint = CheckpointFile::Unchecked)
     }
 
-    /// Like [`checkpoint_recovery`](Self::checkpoint_recovery), but adapts `min_bytes` to the idle producers. Each
-    /// checkpoint has all of them, so the interval grows with their size, and the bytes written stay linear.
-    pub(crate) fn checkpoint_recovery_if_due(&self, min_bytes: u64, is_closing: bool) -> Result<bool, Error> {
+    /// Like [`checkpoint_recovery`](Self::checkpoint_recovery), if the checkpoint pays off. It costs as much as scanning `cost_bytes`,
+    /// or more with many idle producers. Each checkpoint has all of them, so that keeps the bytes written linear.
+    pub(crate) fn checkpoint_recovery_if_due(
+        &self,
+        occasion: Occasion,
+        bytes_min: u64,
+        cost_bytes: u64,
+    ) -> Result<bool, Error> {
         let mut writer = self.lock();
         self.check_writable(&writer)?;
-        let has_checkpoint = covered_bytes(&mut writer).is_some();
-        let min_bytes = match writer.producers.is_large() {
-            // Otherwise the next open would load the newer snapshot, which is many times larger.
-            true if is_closing || !has_checkpoint => 0,
-            true => min_bytes.max(LOG_BYTES_PER_BYTE * writer.producers.idle_bytes() as u64),
-            false => min_bytes,
+        let covered = covered_bytes(&mut writer);
+        let has_many_producers = writer.producers.is_large();
+        let idle_bytes = if has_many_producers { writer.producers.idle_bytes() as u64 } else { 0 };
+        let payoff = Payoff {
+            saved_bytes: writer.active().size().saturating_sub(covered.unwrap_or(0)),
+            cost_bytes: cost_bytes.max(LOG_BYTES_PER_BYTE * idle_bytes),
+            discount: None,
         };
         drop(writer);
-        self.checkpoint_recovery(min_bytes)
+        if has_many_producers && (occasion == Occasion::Closing || covered.is_none()) {
+            // Otherwise the next open would load the newer snapshot, which is many times larger.
+            self.checkpoint_recovery(0)
+        } else if payoff.is_due(occasion, bytes_min) {
+            self.checkpoint_recovery(bytes_min)
+        } else {
+            self.write_deferred_snapshot().map(|()| false)
+        }
     }
 
     /// The end of the log, unless it is too close to the last checkpoint.

@@ -111,8 +111,8 @@ pub(crate) fn may_checkpoint_log(
 
 /// Bounds the bytes that crash recovery has to scan.
 pub(crate) fn checkpoint_log(context: &Context, log: &Log, occasion: Occasion) -> Result<(), Error> {
-    log.checkpoint_recovery_if_due(recovery_bytes_min(context, occasion), occasion == Occasion::Closing)
-        .map(drop)
+    let bytes_min = context.settings.standby.checkpoint_bytes_min;
+    log.checkpoint_recovery_if_due(occasion, bytes_min, recovery_bytes_min(context, occasion)).map(drop)
 }
 
 /// Writes nothing if no offset has changed.
