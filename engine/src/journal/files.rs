@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::format::{FrameBuilder, HEADER_BYTES, Header, Origin, Salt};
 use crate::cold::ColdSort;
 use crate::error::Error;
-use crate::io::storage::{read_full_at, remove_if_there};
+use crate::io::storage::{list_names, read_full_at, remove_if_there};
 use crate::io::{EntryKind, Storage, WritableFile};
 use crate::threshold::Threshold;
 use crate::types::ProducerId;
@@ -57,7 +57,7 @@ pub(crate) struct JournalFiles {
 
 impl JournalFiles {
     pub(crate) fn list(storage: &Arc<dyn Storage>, directory: &Path) -> Result<Self, Error> {
-        let entries = storage.list(directory).map_err(Error::io("list", directory))?;
+        let entries = list_names(&**storage, directory).map_err(Error::io("list", directory))?;
         let number = |name: &str| {
             let digits = name.strip_prefix(PREFIX)?;
             let number: i64 = digits.parse().ok()?;

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::directory_name::DirectoryName;
 use crate::error::Error;
+use crate::io::storage::list_names;
 use crate::io::{Entry, EntryKind, Storage};
 use crate::segment::SegmentFileName;
 
@@ -39,7 +40,7 @@ pub(crate) fn check_level(storage: &dyn Storage, path: &Path, entries: &[Entry])
     }
     let mut result = Ok(());
     for entry in entries.iter().filter(|entry| is_named_like_partition(entry)) {
-        let Ok(inner) = storage.list(&path.join(&entry.name)) else { continue };
+        let Ok(inner) = list_names(storage, &path.join(&entry.name)) else { continue };
         if has_log_files(&inner) && !has_root_files(&inner) {
             return Ok(());
         }

@@ -8,6 +8,7 @@ use super::directories::{is_immovable, remove_in_place, remove_tree};
 use super::log_manager::LogManager;
 use crate::error::Error;
 use crate::io::EntryKind;
+use crate::io::storage::list_names;
 use crate::log::DeletedSegments;
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState, deleted_name};
 use crate::types::TopicPartition;
@@ -124,7 +125,7 @@ impl LogManager {
             result = result.and(log.remove_deleted(now_ms).map(drop));
         }
         let mut deleted = self.deleted.lock();
-        for entry in self.storage.list(&self.path).map_err(Error::io("list", &self.path))? {
+        for entry in list_names(&*self.storage, &self.path).map_err(Error::io("list", &self.path))? {
             let name = entry.name.to_str().and_then(DirectoryName::parse);
             // A symlink's target is not ours to delete.
             if entry.kind == EntryKind::Directory

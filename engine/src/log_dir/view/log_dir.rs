@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::segments::{NamedFile, segments};
 use crate::cold::ColdSort;
 use crate::error::Error;
-use crate::io::storage::read_small;
+use crate::io::storage::{list_names, read_small};
 use crate::io::{Entry, EntryKind, FileLock, Storage};
 use crate::log::{LogListing, RecoveryPoint, RecoveryState};
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
@@ -173,7 +173,7 @@ impl LogDir {
     /// [`Error::Io`]; [`Error::NotALogDirectory`] if the path has no Kafka files or is the parent of a log directory.
     pub fn open(storage: Arc<dyn Storage>, path: &Path) -> Result<Self, Error> {
         let resolved = storage.resolve(path).map_err(Error::io("open", path))?;
-        let entries = storage.list(&resolved).map_err(Error::io("list", path))?;
+        let entries = list_names(&*storage, &resolved).map_err(Error::io("list", path))?;
         if layout::is_partition(&entries) {
             // A symlinked partition belongs to the log directory that contains the link.
             let in_root = path.parent().zip(path.file_name()).and_then(|(parent, name)| {
@@ -196,7 +196,7 @@ impl LogDir {
 
     /// As [`open`](Self::open), of a log directory that may be empty.
     pub(crate) fn open_root_for_writing(storage: Arc<dyn Storage>, root: &Path) -> Result<Self, Error> {
-        let entries = storage.list(root).map_err(Error::io("list", root))?;
+        let entries = list_names(&*storage, root).map_err(Error::io("list", root))?;
         let mut dir = Self::with_root_files(storage, root.to_path_buf())?;
         dir.take_entries(entries);
         Ok(dir)
