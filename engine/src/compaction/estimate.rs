@@ -16,7 +16,7 @@ use bytes::{Buf, BufMut};
 use super::Pace;
 use super::live_sample::LiveSample;
 use crate::error::Error;
-use crate::io::storage::{read_small, remove_if_there};
+use crate::io::storage::{read_small, remove_if_there, temporary_path};
 use crate::log::{Log, LogView};
 use crate::machine::crc::crc32c;
 use crate::types::Offset;
@@ -116,7 +116,7 @@ impl Knowledge {
         let storage = log.storage();
         let path = log.directory().join(FILE);
         // A program that is killed at the same point of each run must not lose the mark of neglect each time.
-        let temporary = path.with_extension("tmp");
+        let temporary = temporary_path(&path);
         let write = || {
             remove_if_there(&*storage, &temporary)?;
             storage.create_file(&temporary)?.write_at(0, &self.encode())?;

@@ -306,7 +306,8 @@ impl StoreCleaner {
         self.interest(log) != Interest::None && log.config().cleanup_policy.compact
     }
 
-    fn is_overdue(&self, log: &Arc<Log>) -> bool {
+    /// Whether a neglected log has grown so much that a close or a start waits for its pass.
+    pub(crate) fn is_overdue(&self, log: &Arc<Log>) -> bool {
         let size = log.size();
         size >= BYTES_MIN.get()
             && self

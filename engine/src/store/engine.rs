@@ -199,6 +199,11 @@ impl Engine {
     fn catch_up_after_crash(&self) {
         let logs =
             Vec::from_iter(self.catalog().partitions().iter().map(|partition| Arc::clone(partition.log())));
+        // The pass can only drop the ids that have their tombstones by then.
+        if self.catalog().state_partitions().iter().any(|partition| self.cleaner.is_overdue(partition.log()))
+        {
+            self.context().scheduler.run_here(&Job::ExpireIds, Occasion::Closing);
+        }
         self.cleaner.after_crash(&logs);
         for partition in self.catalog().partitions() {
             if partition.log().segments_count() > 1 && partition.log().needs().has_retention {

@@ -118,6 +118,27 @@ fn short_runs_with_fresh_transactional_ids_expire_the_old_ones() -> Outcome {
 }
 
 #[test]
+fn short_runs_that_are_killed_expire_old_transactional_ids() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let clock = clock();
+    let options = defaults(&disk).set("transaction.state.log.num.partitions", 1).clock(clock.clone());
+    // Each run writes 3 MB of ids.
+    let id = |run: u32, number: u32| format!("{run}-{number:030000}");
+    for run in 0..4 {
+        let store = options.clone().open(DIR)?;
+        for number in 0..100 {
+            store.producer(&id(run, number))?;
+        }
+        crash(&disk, &store, None);
+        clock.advance(8 * DAY_MS);
+    }
+    let store = options.open(DIR)?;
+    let described = redrive::block_on(store.broker().describe_transaction(id(0, 0).as_bytes()));
+    assert!(described.is_err(), "the first id is still known");
+    Ok(())
+}
+
+#[test]
 fn a_throttle_does_not_hold_up_a_close_that_catches_up() -> Outcome {
     let disk = CrashStorage::new(0);
     for _ in 0..3 {

@@ -1,5 +1,7 @@
 use std::num::NonZero;
 use std::path::Path;
+use std::thread;
+use std::time::Duration;
 
 use super::*;
 use crate::compaction::Cleaner;
@@ -87,6 +89,23 @@ fn a_close_leaves_a_long_pass_to_later_runs_until_the_log_has_grown_by_half() {
         run.close()
     });
     assert_eq!(sizes, [18, 26, 2, 4]);
+}
+
+#[test]
+fn a_close_marks_a_neglected_log_also_while_a_checkpoint_has_its_gate() {
+    let storage = storage();
+    let run = Run::start(&storage, NOW);
+    run.update(18);
+    let gate = run.log.compaction.enter().expect("an open log");
+    thread::scope(|scope| {
+        scope.spawn(|| run.cleaner.set_neglected(&run.log, true));
+        thread::sleep(Duration::from_millis(50));
+        drop(gate);
+    });
+    run.end();
+
+    let run = Run::start(&storage, NOW);
+    assert_eq!(run.cleaner.dead_data.neglected_bytes(&run.log), Some(run.log.size()));
 }
 
 #[test]
