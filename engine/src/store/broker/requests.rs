@@ -92,7 +92,7 @@ impl Requests {
             let result = match self.coordinator.hold(&self.principal, Some(id)).await {
                 Ok(shard) => {
                     if progress.is_some() {
-                        // The notification can arrive before the coordinator's thread has seen the high watermark.
+                        // The notification can arrive before the `Serve` job has seen the high watermark.
                         shard.acknowledge(context.now_ms());
                     }
                     attempt(&shard).await

@@ -82,7 +82,7 @@ impl CommitQueue {
         context.stop_on_panic(|| batch.run(commits))
     }
 
-    /// Has the store's thread run the waiting commits, or else marks the queue as idle.
+    /// Has the `Commit` job run the waiting commits, or else marks the queue as idle.
     fn schedule_next(self: &Arc<Self>) {
         let mut waiting = self.waiting.lock();
         if waiting.commits.is_empty() {

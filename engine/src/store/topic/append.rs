@@ -64,7 +64,7 @@ impl Topic {
         block_on(wait_visible(&self.engine.commits, &partition, role, offset))
     }
 
-    /// Like [`append`](Self::append), as a future. The append starts now, on the store's thread, and continues if the
+    /// Like [`append`](Self::append), as a future. The append starts now, on a thread of the store, and continues if the
     /// future is dropped. Such appends get their offsets in call order, and share syncs, so start many before awaiting
     /// them. Each holds its record in memory until it is written.
     ///
