@@ -247,14 +247,25 @@ impl Journal {
         }
     }
 
-    /// Syncs the logs on `threads` threads, and leaves a small file with their ends. No append may follow.
-    pub(crate) fn close(&self, threads: NonZero<usize>) -> Result<(), Error> {
+    /// Syncs the logs on `threads` threads, before a close. No append may follow.
+    pub(crate) fn sync_logs(&self, threads: NonZero<usize>) -> Result<(), Error> {
+        let spare = self.spare.lock();
+        if spare.is_none() {
+            return Ok(());
+        }
+        self.guard(|| {
+            self.flush()?;
+            let dirty = self.queue.lock().take_dirty();
+            sync_logs(&dirty, threads.get())
+        })
+    }
+
+    /// Leaves a small file with the ends of the logs, which [`sync_logs`](Self::sync_logs) has made durable. After a failure it
+    /// only releases the files.
+    pub(crate) fn close(&self) -> Result<(), Error> {
         let mut held = self.spare.lock();
         let Some(mut spare) = held.take() else { return Ok(()) };
         let closed = self.guard(|| {
-            self.flush()?;
-            let dirty = self.queue.lock().take_dirty();
-            sync_logs(&dirty, threads.get())?;
             spare.shrink(0)?;
             self.rotate(&mut spare, Origin::Close)?;
             spare.shrink(0)

@@ -188,7 +188,8 @@ fn record_sizes(journal: &Arc<Journal>, root: &LogManager, sources: &[Source]) -
     {
         create_witness(&*state.directory_storage(), &state.directory())?;
     }
-    journal.close(NonZero::<usize>::MIN)
+    journal.sync_logs(NonZero::<usize>::MIN)?;
+    journal.close()
 }
 
 fn write_checkpoint(

@@ -28,7 +28,7 @@ use crate::coordinator::{ProducerIds, TransactionCoordinator};
 use crate::durability::{Durability, Syncer};
 use crate::error::Error;
 use crate::log_dir::files::change_file;
-use crate::log_dir::restore_witness;
+use crate::log_dir::{LogManager, restore_witness};
 use crate::machine::fork::ProcessBound;
 use crate::machine::sync::{Mutex, OnceLock, RwLock};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
@@ -288,12 +288,7 @@ impl Engine {
         // The flushes of rolled segments, and the tickets of the last appends.
         syncer.sync_waiting();
         let logs = root.logs();
-        // No clean shutdown may be marked while a log depends on the journal.
-        let closed = context
-            .journal
-            .as_ref()
-            .map_or(Ok(()), |journal| journal.close(context.settings.recovery_threads));
-        let closed = closed.and_then(|()| Arc::into_inner(root).map_or(Ok(()), |root| root.close(-1)));
+        let closed = self.close_files(root);
         // Handles may outlive the store, and must not keep the directory locked.
         for log in logs {
             if closed.is_err() {
@@ -304,6 +299,20 @@ impl Engine {
         // A log that is still queued would keep itself alive.
         syncer.sync_waiting();
         health.and(closed.map_err(StoreError::from))
+    }
+
+    /// Closes the journal and the logs, and marks a clean shutdown.
+    fn close_files(&self, root: Arc<LogManager>) -> Result<(), Error> {
+        let context = self.context();
+        // Once the logs are synced, they and the journal can be closed in either order.
+        let journal = context.journal.as_ref();
+        let synced = journal.map_or(Ok(()), |journal| journal.sync_logs(context.settings.recovery_threads));
+        let close_journal = || journal.map_or(Ok(()), |journal| journal.close());
+        match Arc::into_inner(root) {
+            Some(root) if synced.is_ok() => root.close_beside(-1, &close_journal),
+            // The journal's failure repeats that of the sync. The directory stays locked until it is closed.
+            _ => close_journal(),
+        }
     }
 
     /// The last run of the jobs that bound the disk, for the logs that have grown. The store must still be running.

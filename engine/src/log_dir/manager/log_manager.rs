@@ -200,7 +200,11 @@ impl LogManager {
     ) -> Result<(Self, LogDirRecovery), Error> {
         create_directory(&*storage, path)?;
         let path = storage.resolve(path).map_err(Error::io("open", path))?;
-        layout::check_level(&*storage, &path, &storage.list(&path).map_err(Error::io("list", &path))?)?;
+        layout::check_level(
+            &*storage,
+            &path,
+            &list_names(&*storage, &path).map_err(Error::io("list", &path))?,
+        )?;
         let lock = lock_root(&*storage, &path)?;
         let read = |name| read_checkpoint(&*storage, &path.join(name));
         // A malformed checkpoint is refused before anything changes. They are read again, because `prepare` may remove some.
@@ -565,6 +569,28 @@ impl LogManager {
     /// The first failure, after every log was tried. The next startup then runs recovery.
     pub fn close(self, broker_epoch: i64) -> Result<(), Error> {
         self.check_process()?;
+        if self.prepare_shutdown(broker_epoch)? { self.mark_clean_shutdown() } else { Ok(()) }
+    }
+
+    /// Like [`close`](Self::close), with a step that runs at the same time and must succeed before the marker is written.
+    pub(crate) fn close_beside(
+        self,
+        broker_epoch: i64,
+        step: &(dyn Fn() -> Result<(), Error> + Sync),
+    ) -> Result<(), Error> {
+        self.check_process()?;
+        let prepare = || self.prepare_shutdown(broker_epoch);
+        let other = || step().map(|()| true);
+        let steps: [&(dyn Fn() -> Result<bool, Error> + Sync); 2] = [&prepare, &other];
+        let mut is_clean = true;
+        for result in map_on_threads(&steps, self.threads, |step| step()) {
+            is_clean &= result?;
+        }
+        if is_clean { self.mark_clean_shutdown() } else { Ok(()) }
+    }
+
+    /// Closes the logs and writes the checkpoints. Returns whether the shutdown is clean, and the marker then lacks only its name.
+    fn prepare_shutdown(&self, broker_epoch: i64) -> Result<bool, Error> {
         let closed = map_on_threads(&self.logs(), self.threads, |log| log.close());
         let closed: Result<(), Error> = closed.into_iter().collect();
         let logs = self.logs.read().clone();
@@ -572,9 +598,8 @@ impl LogManager {
         let is_clean =
             closed.is_ok() && (self.was_clean || self.failed.is_empty() && self.finish_inactive_recovery());
         if !is_clean {
-            return closed.and(checkpoint());
+            return closed.and(checkpoint()).map(|()| false);
         }
-        // The marker is written together with the checkpoints, and gets its name only once those are durable.
         let path = self.path.join(CLEAN_SHUTDOWN);
         let text = CleanShutdown::encode(broker_epoch);
         let write_marker = || {
@@ -583,6 +608,11 @@ impl LogManager {
         };
         let steps: [&(dyn Fn() -> Result<(), Error> + Sync); 2] = [&checkpoint, &write_marker];
         map_on_threads(&steps, self.threads, |step| step()).into_iter().collect::<Result<(), Error>>()?;
+        Ok(true)
+    }
+
+    fn mark_clean_shutdown(&self) -> Result<(), Error> {
+        let path = self.path.join(CLEAN_SHUTDOWN);
         self.storage.rename(&temporary_path(&path), &path).map_err(Error::io("write", &path))?;
         self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))
     }
