@@ -30,6 +30,7 @@
 //! |---|---|
 //! | commit and read transactions | [`Store`] |
 //! | look up the latest value of a key | [`Topic::table`] |
+//! | update a value without losing a concurrent update | [`Producer::transact`], [`Transaction::get`] |
 //! | build a broker: raw batches, coordinator requests, replication | [`Broker`] |
 //! | load the latest state of every transactional id, read-only | [`replay()`] |
 //! | verify files, find hanging transactions | [`inspect::Inspector`] |
@@ -39,8 +40,7 @@
 //! # Limits
 //!
 //! - It is not a Kafka client or plugin, and does not speed up Apache Kafka's own load.
-//! - A transaction makes writes atomic, but locks no key and detects no conflict. To read a value and write a new one,
-//!   hold your own lock until the commit returns.
+//! - Only [`Transaction::get`] and [`Transaction::expect_no_records_from`] detect conflicts, and a replicated store refuses them.
 //! - A transaction is in memory until it commits, and so is the index of a [`Table`]. Tables have no key order.
 //! - A failed write or sync stops all writes of a [`Store`] until it is reopened.
 //! - Reads use mapped files, so a disk error, or another program truncating a segment, raises SIGBUS.

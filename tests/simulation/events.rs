@@ -35,6 +35,13 @@ pub(crate) const COUNTED: &[(&str, &str)] = &[
     ("that short runs have neglected", "neglected logs"),
     ("truncated while its offsets were merged", "truncations during offsets merges"),
 ];
+/// The same for the rounds of [`serializable`](crate::serializable).
+pub(crate) const OF_CONFLICTS: &[(&str, &str)] = &[
+    ("read a pending write", "reads of pending writes"),
+    ("gave priority to a transaction", "attempts with priority"),
+    ("flushed appends for a reader", "appends flushed for readers"),
+    ("stopped the writers for a snapshot", "writers stopped for snapshots"),
+];
 /// Warnings that only a fault can explain.
 const FAILURES: [&str; 4] = ["failed", "poisoned", "cannot checkpoint", "cannot serve"];
 /// A merge makes no storage call, and would otherwise take no time.
@@ -91,7 +98,7 @@ fn note(event: &Event<'_>) -> Option<&'static str> {
     if is_warning && FAILURES.iter().any(|part| text.contains(part)) {
         heard.failure.get_or_insert_with(|| text.clone());
     }
-    let (_, name) = COUNTED.iter().find(|(part, _)| text.contains(part))?;
+    let (_, name) = COUNTED.iter().chain(OF_CONFLICTS).find(|(part, _)| text.contains(part))?;
     *heard.counts.entry(name).or_default() += 1;
     Some(name)
 }

@@ -9,6 +9,7 @@
 //! | `model`, `rules`, `observe`, `tables`, `lookups`, `producers`, `overdue`, `events` | check what the store shows |
 //! | `scheduler`, `preemption`, `disk` | replace the kernel |
 //! | `races/` | a denser workload that checks every concurrent read, also on the real kernel |
+//! | `serializable/` | transactions that read, and a checker that searches for their serial order |
 //! | `search`, `planted`, `public_api` | the tests |
 //!
 //! This is a binary of its own, because it replaces functions of the C library. A process can run only one simulation at
@@ -42,6 +43,7 @@ mod rules;
 mod runner;
 mod scheduler;
 mod search;
+mod serializable;
 mod tables;
 mod world;
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The methods that the simulation calls, by type.
-const SIMULATED: [(&str, &str); 15] = [
+const SIMULATED: [(&str, &str); 16] = [
     (
         "Store",
         "options topic create_topic get_topic topic_by_id topics delete_topic producer producer_async properties broker \
@@ -21,16 +21,18 @@ const SIMULATED: [(&str, &str); 15] = [
         "name id partition_count config offsets offset_for_time partition read_committed wait wait_async compact \
          delete_records append append_record append_async append_record_async table table_with partition_for",
     ),
-    ("Table", "get record len is_empty iter snapshot checkpoint stats"),
+    ("Table", "get record len is_empty iter snapshot snapshot_all checkpoint stats"),
+    ("TopicSnapshot", "get record len is_empty iter"),
     ("TableOptions", "memory_bytes_max cache_bytes threads checkpoints"),
     ("PartitionSnapshot", "offset get record len is_empty iter"),
     ("TopicConfig", "partitions id set properties consumer_offsets"),
     ("Records", "removed beyond_end next_offset"),
     ("Record", "offset timestamp key value headers"),
-    ("Producer", "begin"),
+    ("Producer", "begin transact transact_async"),
     (
         "Transaction",
-        "send delete send_record set_position commit commit_with_offsets commit_async commit_with_offsets_async abort",
+        "send delete send_record set_position commit commit_with_offsets commit_async commit_with_offsets_async abort \
+         get expect_no_records_from",
     ),
     ("CommittedOffsets", "get"),
     (

@@ -48,6 +48,8 @@ struct Log {
     /// The committed transactions after `offsets` whose first records may have been deleted. A table that has shown one
     /// keeps showing it, and a new load does not.
     optional: Vec<Vec<Entry>>,
+    /// The records after `offsets` of all committed transactions. `iter` and `len` may show them, in all partitions or none.
+    hidden: Vec<Entry>,
     /// If partitions were added from this one on, the end offsets that the earlier ones had then.
     addition: Option<Vec<i64>>,
 }
@@ -107,6 +109,10 @@ fn compare(world: &World, topic: &Topic) -> Result<Checked, StoreError> {
     for variant in variants(&logs) {
         expected = expect(&variant, step);
         shown = show(world, topic, &table, expected.lookups.keys())?;
+        let whole = expect(&with_hidden_commits(variant), step);
+        if logs.len() > 1 && shown.records == whole.records {
+            expected = Shown { len: whole.len, is_empty: whole.is_empty, records: whole.records, ..expected };
+        }
         if shown == expected {
             break;
         }
@@ -163,23 +169,26 @@ fn read_logs(topic: &Topic) -> Result<Vec<Log>, StoreError> {
         let offsets = topic.offsets(partition)?;
         let replica = topic.partition(partition)?;
         let mut records = entries(topic.read_committed(partition, ..)?)?;
-        let (rest, optional) = rest_of_transactions(replica.log(), offsets.end)?;
+        let (rest, optional, hidden) = rest_of_transactions(replica.log(), offsets.end)?;
         records.extend(rest);
-        Ok(Log { offsets, records, optional, addition: read_addition(replica.log())? })
+        Ok(Log { offsets, records, optional, hidden, addition: read_addition(replica.log())? })
     };
     (0..topic.partition_count()).map(read).collect()
 }
 
-/// The records from `end` on of the committed transactions that begin below it, and those that [may have](Log::optional).
+/// The records from `end` on of the committed transactions that begin below it, of those that [may have](Log::optional), and of
+/// [all](Log::hidden).
+#[expect(clippy::type_complexity, reason = "they are three fields of a `Log`")]
 fn rest_of_transactions(
     log: &redrive::log::Log,
     end: i64,
-) -> Result<(Vec<Entry>, Vec<Vec<Entry>>), redrive::Error> {
+) -> Result<(Vec<Entry>, Vec<Vec<Entry>>, Vec<Entry>), redrive::Error> {
     let view = log.view();
     let mut next = view.offsets().log_start_offset;
     let mut open = BTreeMap::<_, Vec<Entry>>::new();
     let mut rest = Vec::new();
     let mut optional = Vec::new();
+    let mut hidden = Vec::new();
     let mut ended = BTreeSet::new();
     let mut decompressor = Decompressor::new();
     while view.offsets().high_watermark.0 > end {
@@ -194,6 +203,7 @@ fn rest_of_transactions(
                 let is_commit = record.key == Some(&[0, 0, 0, 1]);
                 let may_lack_start =
                     ended.insert(frame.producer_id()) && view.offsets().log_start_offset.0 > 0;
+                hidden.extend(records.iter().filter(|record| is_commit && record.offset >= end).cloned());
                 if is_commit && records.first().is_some_and(|first| first.offset < end) {
                     rest.extend(records.into_iter().filter(|record| record.offset >= end));
                 } else if is_commit && may_lack_start && !records.is_empty() {
@@ -210,7 +220,16 @@ fn rest_of_transactions(
         }
     }
     rest.sort_by_key(|record| record.offset);
-    Ok((rest, optional))
+    Ok((rest, optional, hidden))
+}
+
+fn with_hidden_commits(mut logs: Vec<Log>) -> Vec<Log> {
+    for Log { records, hidden, .. } in &mut logs {
+        records.append(hidden);
+        records.sort_by_key(|record| record.offset);
+        records.dedup();
+    }
+    logs
 }
 
 /// The logs with each choice of their optional transactions, starting with none.

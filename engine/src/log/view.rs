@@ -146,6 +146,12 @@ impl LogView {
         self.offsets
     }
 
+    /// The same view, in which `read_committed` goes on to the high watermark, as if every open transaction had committed.
+    pub(crate) fn with_open_transactions(mut self) -> Self {
+        self.offsets.last_stable_offset = self.offsets.high_watermark;
+        self
+    }
+
     /// The segments, by ascending base offset. The last may have grown since the view was taken.
     pub(crate) fn pinned_segments(&self) -> &[Arc<Segment>] {
         &self.view.segments

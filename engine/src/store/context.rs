@@ -12,14 +12,14 @@ use super::executor::Executor;
 use super::garbage::Garbage;
 use super::job::Job;
 use super::producer::holder::Holders;
-use super::task::Promise;
+use super::task::{Promise, until};
 use crate::coordinator::{Durations, TransactionCoordinator};
 use crate::error::Error;
 use crate::io::FileCache;
 use crate::journal::Journal;
 use crate::log::Log;
 use crate::machine::fork::Process;
-use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex, OnceLock, RwLock};
+use crate::machine::sync::{AtomicBool, AtomicUsize, Event, Mutex, OnceLock, RwLock};
 use crate::scheduler::{Due, Scheduler, WallClock};
 
 /// The longest time from a change of a log until it is followed.
@@ -44,11 +44,13 @@ pub(crate) struct Context {
     pub(crate) holders: Arc<Holders>,
     /// Weak, because the coordinator's services refer to this context.
     pub(crate) coordinator: OnceLock<Weak<TransactionCoordinator>>,
-    /// Shared by writes and exclusive for role changes, so that no write overlaps one.
+    /// Shared by writes, and exclusive for what no write may overlap: a role change, or the check of a transaction's reads.
     pub(crate) roles: RwLock<()>,
     pub(crate) stopped: Stopped,
-    /// The serial number of the next partition.
-    pub(crate) partitions_opened: AtomicUsize,
+    /// Notified by [`Job::WakeRequests`], and when the store stops.
+    pub(crate) alarm: Event,
+    /// The serial number of the next topic or partition.
+    pub(crate) next_serial: AtomicUsize,
     /// The number of commits in flight.
     pub(crate) commits: AtomicUsize,
     /// Whether new transactions are refused, so that those in flight can drain.
@@ -114,7 +116,8 @@ impl Context {
             holders: Arc::default(),
             coordinator: OnceLock::new(),
             roles: RwLock::default(),
-            partitions_opened: AtomicUsize::new(0),
+            alarm: Event::new(),
+            next_serial: AtomicUsize::new(0),
             commits: AtomicUsize::new(0),
             is_closing: AtomicBool::new(false),
             has_refused: AtomicBool::new(false),
@@ -134,6 +137,11 @@ impl Context {
 
     pub(crate) fn coordinator(&self) -> Result<Arc<TransactionCoordinator>> {
         self.coordinator.get().and_then(Weak::upgrade).ok_or(StoreError::Closed)
+    }
+
+    /// Whether the journal orders all commits, and the store writes all their markers.
+    pub(crate) fn orders_commits(&self) -> bool {
+        self.journal.is_some() && self.options.markers.is_none()
     }
 
     /// Fails in the child of a `fork`, which could neither write nor see the parent's writes. A public call makes this check
@@ -194,6 +202,19 @@ impl Context {
     /// The time for work that follows a change, or that has found its partition busy.
     pub(crate) fn next_tick(&self) -> Due {
         next_tick(self.opened, self.tick())
+    }
+
+    /// Waits until a deadline, or until the store has stopped.
+    pub(crate) async fn sleep_until(&self, deadline: Instant) {
+        until(&self.alarm, || {
+            if Instant::now() >= deadline || self.stopped.get().is_some() {
+                return Some(());
+            }
+            // Each time, because the job keeps only its earliest deadline.
+            self.scheduler.schedule(&Job::WakeRequests, Due::At(deadline));
+            None
+        })
+        .await;
     }
 
     /// The time for a job whose first interval starts with the store.

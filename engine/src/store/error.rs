@@ -57,6 +57,25 @@ pub enum StoreError {
         /// The property that sets the limit.
         property: &'static str,
     },
+    /// A key that the transaction has [read](super::Transaction::get) has changed. Nothing was committed.
+    #[error("key {} of topic {topic:?} has changed since it was read; run the transaction again", quoted(.key))]
+    Conflict {
+        /// The topic.
+        topic: String,
+        /// The key.
+        key: Vec<u8>,
+    },
+    /// A partition has records where the transaction [expected none](super::Transaction::expect_no_records_from), or may have
+    /// had them before a deletion. Nothing was committed.
+    #[error(
+        "{partition} has changed at or after offset {offset}; read it from there and run the transaction again"
+    )]
+    OffsetConflict {
+        /// The partition.
+        partition: TopicPartition,
+        /// The offset from which no records were expected.
+        offset: i64,
+    },
     /// The log rejected a batch and is unchanged.
     #[error(transparent)]
     Rejected(Arc<AppendError>),
@@ -106,6 +125,11 @@ impl StoreError {
         matches!(self, Self::Coordinator(CoordinatorError::ProducerFenced))
     }
 
+    /// Whether something that the transaction has read has changed. The producer stays usable, and a new transaction may succeed.
+    pub fn is_conflict(&self) -> bool {
+        matches!(self, Self::Conflict { .. } | Self::OffsetConflict { .. })
+    }
+
     /// Returns Kafka's protocol error code.
     pub fn error_code(&self) -> i16 {
         match self {
@@ -118,6 +142,9 @@ impl StoreError {
                 kafka::NOT_LEADER_OR_FOLLOWER
             }
             Self::TooLarge { .. } => kafka::MESSAGE_TOO_LARGE,
+            Self::Conflict { .. } | Self::OffsetConflict { .. } => {
+                CoordinatorError::TransactionAbortable.error_code()
+            }
             Self::Unavailable(_) => kafka::COORDINATOR_NOT_AVAILABLE,
             Self::InvalidName { .. } => kafka::INVALID_TOPIC_EXCEPTION,
             Self::TopicExists(_) => kafka::TOPIC_ALREADY_EXISTS,
@@ -192,6 +219,13 @@ impl From<AppendError> for StoreError {
             error => Self::Rejected(Arc::new(error)),
         }
     }
+}
+
+/// A key for a message: its first 256 bytes, with all but printable ASCII escaped.
+fn quoted(key: &[u8]) -> String {
+    let shown = &key[..key.len().min(256)];
+    let rest = if shown.len() < key.len() { "..." } else { "" };
+    format!("\"{}\"{rest}", shown.escape_ascii())
 }
 
 /// Being read-only is not a failure.

@@ -22,7 +22,7 @@ pub(crate) enum Job {
     SwitchJournal,
     /// Appends the coordinator's records, and sends responses and markers.
     Serve,
-    /// Lets the requests that wait for the coordinator try again, and notice their timeouts.
+    /// Lets the requests that wait for the coordinator try again, and notice their timeouts. Also ends sleeps.
     WakeRequests,
     /// Loads the partitions of `__transaction_state` that the store was elected for.
     LoadIds,

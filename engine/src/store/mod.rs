@@ -52,7 +52,7 @@ pub use error::{Result, StoreError};
 pub use offsets::{FetchedOffset, GroupPartition, OffsetsTransaction};
 pub use producer::{CommittedOffsets, Producer, Transaction};
 pub use store::Store;
-pub use table::{PartitionSnapshot, Table, TableIter, TableOptions, TableStats};
+pub use table::{PartitionSnapshot, Table, TableIter, TableOptions, TableStats, TopicSnapshot};
 pub use task::block_on;
 pub use topic::Topic;
 pub use topic::append::Append;

@@ -83,7 +83,10 @@ impl Upkeep {
                 context.stop_on(journal.checkpoint(false))?;
             }
             Job::Serve => return Ok(coordinator.serve_once(context.now_ms()).map(Due::WallClock)),
-            Job::WakeRequests => catalog.state_partitions().iter().for_each(Partition::notify),
+            Job::WakeRequests => {
+                catalog.state_partitions().iter().for_each(Partition::notify);
+                context.alarm.notify(usize::MAX);
+            }
             Job::LoadIds => {
                 while coordinator.load_next().is_some() {}
                 return Ok(coordinator.states().next_retry_ms().map(Due::WallClock));
@@ -307,5 +310,6 @@ impl Upkeep {
 /// Ends the requests and waits of a store that has stopped.
 pub(crate) fn release_waiters(requests: &Requests) {
     requests.coordinator.shut_down();
+    requests.catalog.context.alarm.notify(usize::MAX);
     requests.catalog.partitions().iter().for_each(Partition::notify);
 }

@@ -1,11 +1,13 @@
 //! `Store`: both API levels, stored configuration, and a bank under power loss and SIGKILL.
 
+mod anomalies;
 mod api;
 mod backup;
 mod bank;
 mod broker;
 mod cold_tables;
 mod config;
+mod conflicts;
 mod costs;
 mod crashes;
 mod deleted_topics;
@@ -17,6 +19,7 @@ mod image;
 mod internal_data;
 mod interrupted_work;
 mod journal;
+mod ledger;
 mod leftovers;
 mod limits;
 mod offsets;
@@ -25,6 +28,7 @@ mod producers;
 mod races;
 mod readers;
 mod services;
+mod shop;
 mod short_lives;
 mod support;
 mod syncs;
@@ -32,4 +36,6 @@ mod table_upkeep;
 mod tables;
 mod topic_changes;
 mod topics;
+mod transact;
 mod upkeep;
+mod whole_tables;

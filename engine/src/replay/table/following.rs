@@ -7,9 +7,10 @@
 use std::sync::Arc;
 
 use super::batches::Cursor;
-use super::interleaved::complete_transactions;
+use super::interleaved::{add_hidden_commits, complete_transactions};
 use super::load::start_load;
 use super::merge::{Merge, Merged, due_layers};
+use super::record::TableRecord;
 use super::records::TableRecords;
 use super::settings::TableSettings;
 use super::snapshot::TableSnapshot;
@@ -59,7 +60,33 @@ impl TableSnapshot {
     /// Scans the new batches. `None` if the log must be loaded again: it was truncated, or has lost batches that this
     /// snapshot has not read.
     pub(crate) fn follow(&self, log: &Log) -> Result<Option<Self>, Error> {
-        Ok(self.extend(&self.0, log.view())?.map(|state| Self(Arc::new(state))))
+        self.follow_to(log.view())
+    }
+
+    /// Like [`follow`](Self::follow), up to a view of the log.
+    pub(crate) fn follow_to(&self, view: LogView) -> Result<Option<Self>, Error> {
+        Ok(self.extend(&self.0, view)?.map(|state| Self(Arc::new(state))))
+    }
+
+    /// A snapshot that also has the committed transactions which an open one hides in its view. It must not follow the log.
+    pub(crate) fn with_hidden_commits(&self) -> Result<Self, Error> {
+        let mut state = self.0.stable();
+        add_hidden_commits(&mut state)?;
+        Ok(Self(Arc::new(state)))
+    }
+
+    /// Whether it has completed transactions with records at or above its offset.
+    pub(crate) fn has_records_from_its_offset(&self) -> bool {
+        self.0.stable_segments.is_some()
+    }
+
+    /// Like [`latest`](Self::latest), if that record is at or above an offset. An earlier batch is not read.
+    pub(crate) fn latest_from(&self, key: &[u8], from: Offset) -> Result<Option<TableRecord>, Error> {
+        let Some(location) = self.0.find(key, &mut Cursor::for_lookup())? else { return Ok(None) };
+        if !self.0.segments.lowest_from(from)?.admits(location) {
+            return Ok(None);
+        }
+        Ok(self.latest_alone(key)?.filter(|record| record.offset() >= from))
     }
 
     /// The same records with a new index, unless that cannot follow the log to this snapshot.

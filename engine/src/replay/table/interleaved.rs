@@ -28,6 +28,26 @@ pub(super) fn complete_transactions(state: &mut State, earlier: Option<&State>) 
     debug_assert!(state.stable_segments.is_none(), "a state is completed once");
     state.divided = divided_producers(state, earlier)?;
     let last_offsets = last_offsets(state)?;
+    add_layer(state, last_offsets)
+}
+
+/// Adds the records of every committed transaction that has its marker below the high watermark.
+pub(super) fn add_hidden_commits(state: &mut State) -> Result<(), Error> {
+    let mut open = BTreeMap::new();
+    let mut last_offsets = BTreeMap::new();
+    visit_transactional(&state.view, state.offset(), |frame| {
+        if frame.is_control() {
+            last_offsets.extend(open.remove_entry(&frame.producer_id()));
+        } else {
+            open.insert(frame.producer_id(), frame.last_offset());
+        }
+        ControlFlow::Continue(())
+    })?;
+    add_layer(state, last_offsets)
+}
+
+/// Adds a layer with the committed records of these producers, from the state's offset to the last offset of each.
+fn add_layer(state: &mut State, last_offsets: BTreeMap<ProducerId, Offset>) -> Result<(), Error> {
     let Some(end) = last_offsets.values().max().map(|last| last.next()) else { return Ok(()) };
     debug_assert!(end < state.view.offsets().high_watermark, "their markers are replicated");
 

@@ -22,6 +22,7 @@ use crate::store::error::{Result, StoreError};
 use crate::store::job::Job;
 use crate::store::recovery::consistency::OWN_IDS_FROM;
 use crate::store::topic::catalog::Catalog;
+use crate::store::topic::moment::Marking;
 use crate::store::topic::partition::{Partition, Role};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, ProducerId, TopicPartition};
@@ -167,10 +168,17 @@ pub(crate) fn write_markers(
                 .push(MarkerRequest { marker: ended.marker, transaction_version: ended.transaction_version });
         }
     }
-    let appends = by_partition
-        .into_iter()
-        .map(|(name, (cells, markers))| (cells, append_markers(catalog, name, &markers)));
-    let appends: Vec<_> = appends.collect();
+    // Held once for all partitions, so that a snapshot finds all of a transaction's markers or none.
+    let roles = context.check_process().is_ok().then(|| context.roles.read());
+    let partitions =
+        Vec::from_iter(by_partition.keys().map(|name| catalog.partition(&name.topic, name.partition)));
+    let markings =
+        if context.orders_commits() { Marking::begin(partitions.iter().flatten()) } else { Vec::new() };
+    let mut appends = Vec::with_capacity(partitions.len());
+    for (partition, (cells, markers)) in partitions.into_iter().zip(by_partition.into_values()) {
+        appends.push((cells, partition.and_then(|partition| append_markers(partition, &markers))));
+    }
+    drop(roles);
     let mut codes: Vec<_> = transactions.iter().map(|ended| vec![0; ended.partitions.len()]).collect();
     async move {
         for (cells, appended) in appends {
@@ -181,6 +189,7 @@ pub(crate) fn write_markers(
                 };
             }
         }
+        drop(markings);
         if !context.process.is_forked() {
             context.marker_appends.lock().record(started.elapsed());
         }
@@ -209,17 +218,12 @@ impl AppendedMarkers {
     }
 }
 
-fn append_markers(
-    catalog: &Catalog,
-    name: &TopicPartition,
-    markers: &[MarkerRequest],
-) -> Result<AppendedMarkers> {
-    let partition = catalog.partition(&name.topic, name.partition)?;
-    let _roles = catalog.context.roles.read();
+/// The caller holds `roles`.
+fn append_markers(partition: Partition, markers: &[MarkerRequest]) -> Result<AppendedMarkers> {
     let role = partition.role();
     let epoch = partition.check_writable()?;
     let appended =
-        partition.watch(partition.log().append_markers(markers, epoch, catalog.context.now_ms()))?;
+        partition.watch(partition.log().append_markers(markers, epoch, partition.0.context.now_ms()))?;
     if let Some(ticket) = appended.ticket {
         partition.announce();
         partition.advance_after(ticket);

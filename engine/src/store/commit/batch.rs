@@ -1,10 +1,13 @@
 //! Takes commits through their five steps together, so that each step costs one write per log and all of them one
 //! sync. The [`commit`](crate::store::commit) module says why the order of the steps makes a commit atomic.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
 use super::buffer::{Placed, Write, partition_set};
+use super::check::Checker;
+use super::reads::Reads;
 use crate::batch::increment_sequence;
 use crate::coordinator::{OrderedTransaction, ProducerIdAndEpoch};
 use crate::journal::Journal;
@@ -12,6 +15,7 @@ use crate::log::MarkerRequest;
 use crate::store::broker::requests::Requests;
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
+use crate::store::topic::moment::Marking;
 use crate::store::topic::partition::Partition;
 use crate::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Ongoing, PrepareAbort, PrepareCommit,
@@ -25,12 +29,14 @@ pub(crate) struct NewCommit {
     pub(crate) producer: ProducerIdAndEpoch,
     /// One for each partition.
     pub(crate) writes: Vec<Write>,
+    pub(crate) reads: Option<Box<Reads>>,
 }
 
 /// A commit from step 1 on. It must be taken through all steps, as a commit or as an abort.
 pub(crate) struct BegunCommit {
     transaction: OrderedTransaction,
     pub(crate) writes: Vec<Write>,
+    reads: Option<Box<Reads>>,
     /// The number of record batches in the transaction.
     batch_count: usize,
     /// Those that are in their logs.
@@ -44,9 +50,11 @@ pub(crate) struct BegunCommit {
 /// A commit that waits for a batch.
 pub(crate) enum Submission {
     /// It needs all steps. Its batches are [sealed](NewCommit::seal), and have at most `bytes`.
-    Small { commit: NewCommit, bytes: usize },
+    Small { commit: NewCommit, bytes: usize, has_claim: bool },
     /// It has taken steps 1 and 2.
     Large(Box<BegunCommit>),
+    /// It takes no step, and only has its reads checked.
+    Check(Box<Reads>),
 }
 
 /// The result of a batch for one commit.
@@ -55,6 +63,10 @@ pub(crate) enum Verdict {
     /// All steps are durable. Its `result` says whether it was committed or aborted.
     Ended(BegunCommit),
     Refused(Box<Refusal>),
+    /// The answer to [`Submission::Check`]. All that precedes it is durable.
+    Checked(Box<Reads>, Result<()>),
+    /// The queue has returned a commit without a claim, because another is exclusive.
+    NeedsClaim(Box<NewCommit>),
 }
 
 /// A commit that step 1 did not accept. Nothing was written, so it can be submitted again.
@@ -71,8 +83,8 @@ pub(crate) struct CommitBatch<'a> {
     now_ms: i64,
 }
 
-/// The commits that step 1 refused, each with its index among those that were submitted.
-type Refusals = Vec<(usize, Box<Refusal>)>;
+/// The verdicts for the submissions that take no step, each with its index among all.
+type EarlyVerdicts = Vec<(usize, Verdict)>;
 
 /// Refers to `commits[commit].writes[write]`. Sorts by partition, and then by arrival.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,15 +121,25 @@ impl<'a> CommitBatch<'a> {
     pub(crate) fn run(self, submitted: Vec<Submission>) -> Result<Vec<Verdict>> {
         self.stop_on_error(|| {
             let started = Instant::now();
-            // No partition is deleted or closed between the steps.
-            let roles = self.context.roles.read();
-            let (mut commits, refusals) = self.queue_ongoing(submitted)?; // step 1
+            // No partition is deleted or closed between the steps, and nothing is appended after the check of a commit's reads.
+            let has_reads = submitted.iter().any(|submission| submission.reads().is_some());
+            let exclusive_roles = has_reads.then(|| self.context.roles.write());
+            let shared_roles = (!has_reads).then(|| self.context.roles.read());
+            let (mut commits, mut early) = self.queue_ongoing(submitted)?; // step 1
+            if commits.is_empty() {
+                return Ok(verdicts(commits, early));
+            }
             let writes = writes_by_partition(&commits);
             self.queue_records(&mut commits, &writes)?; // step 2
+            if commits.iter().any(|commit| commit.result.is_err()) {
+                fail_readers_of_pending_writes(&mut commits, &mut early);
+            }
+            let markings = begin_markings(&commits);
             let markers = self.queue_prepare(&mut commits)?; // step 3
             let marker_ends = self.queue_markers(&mut commits, &writes, &markers)?; // step 4
             let state_ends = self.queue_complete(&mut commits)?; // step 5
-            drop(roles);
+            drop(exclusive_roles);
+            drop(shared_roles);
 
             // Until this returns, the batch raises no high watermark and answers no caller.
             self.journal.flush()?;
@@ -125,7 +147,8 @@ impl<'a> CommitBatch<'a> {
             self.context.state_appends.lock().record(elapsed);
             self.context.marker_appends.lock().record(elapsed);
             self.publish(&mut commits, &marker_ends, &state_ends);
-            Ok(verdicts(commits, refusals))
+            drop(markings);
+            Ok(verdicts(commits, early))
         })
     }
 
@@ -139,20 +162,43 @@ impl<'a> CommitBatch<'a> {
     }
 
     /// Step 1: Ongoing. It lists the partitions, so that recovery can abort whatever part of the records exists.
-    fn queue_ongoing(&self, submitted: Vec<Submission>) -> Result<(Vec<BegunCommit>, Refusals)> {
+    ///
+    /// A commit whose reads have changed is refused instead, or aborted if it has taken this step before.
+    fn queue_ongoing(&self, submitted: Vec<Submission>) -> Result<(Vec<BegunCommit>, EarlyVerdicts)> {
         let mut commits = Vec::with_capacity(submitted.len());
-        let mut refusals = Refusals::new();
+        let mut early = EarlyVerdicts::new();
+        let last_reader = submitted.iter().rposition(|submission| submission.reads().is_some());
+        let mut checker = last_reader.map(|_| Checker::new(submitted.iter().filter_map(Submission::reads)));
         for (index, submission) in submitted.into_iter().enumerate() {
+            let checked = match (&checker, submission.reads()) {
+                (Some(checker), Some(reads)) => checker.check(reads, submission.placed()),
+                _ => Ok(()),
+            };
             match submission {
-                Submission::Small { commit, .. } => match self.begin(commit) {
-                    Ok(begun) => commits.push(begun),
-                    Err(refusal) => refusals.push((index, refusal)),
-                },
-                Submission::Large(begun) => commits.push(*begun),
+                Submission::Small { commit, .. } => {
+                    let begun = match checked {
+                        Ok(()) => self.begin(commit),
+                        Err(error) => Err(Box::new(Refusal { commit, error })),
+                    };
+                    match begun {
+                        Ok(begun) => {
+                            if let Some(checker) = checker.as_mut().filter(|_| Some(index) < last_reader) {
+                                checker.add(&begun.writes);
+                            }
+                            commits.push(begun);
+                        }
+                        Err(refusal) => early.push((index, Verdict::Refused(refusal))),
+                    }
+                }
+                Submission::Large(mut begun) => {
+                    begun.result = checked.and(begun.result);
+                    commits.push(*begun);
+                }
+                Submission::Check(reads) => early.push((index, Verdict::Checked(reads, checked))),
             }
         }
         self.queue_states(commits.iter_mut().filter(|commit| commit.transaction.queued_state().is_none()))?;
-        Ok((commits, refusals))
+        Ok((commits, early))
     }
 
     /// Step 2: the records. A large commit has none left.
@@ -267,6 +313,7 @@ impl<'a> CommitBatch<'a> {
                     result: Ok(()),
                     markers_due: commit.writes.len(),
                     writes: commit.writes,
+                    reads: commit.reads,
                 })
             }
             Err(error) => Err(Box::new(Refusal { commit, error })),
@@ -275,7 +322,7 @@ impl<'a> CommitBatch<'a> {
 
     fn begin_transaction(
         &self,
-        NewCommit { id, producer, writes }: &NewCommit,
+        NewCommit { id, producer, writes, .. }: &NewCommit,
     ) -> Result<OrderedTransaction> {
         for write in writes {
             write.partition.check_writable()?;
@@ -352,7 +399,23 @@ impl Submission {
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Small { bytes, .. } => *bytes,
-            Self::Large(_) => 0,
+            Self::Large(_) | Self::Check(_) => 0,
+        }
+    }
+
+    pub(crate) fn reads(&self) -> Option<&Reads> {
+        match self {
+            Self::Small { commit, .. } => commit.reads.as_deref(),
+            Self::Large(begun) => begun.reads.as_deref(),
+            Self::Check(reads) => Some(reads),
+        }
+    }
+
+    /// Its batches that are in their logs already.
+    fn placed(&self) -> &[(Partition, Range<i64>)] {
+        match self {
+            Self::Large(begun) => &begun.placed,
+            Self::Small { .. } | Self::Check(_) => &[],
         }
     }
 }
@@ -377,11 +440,38 @@ fn queue_write(Write { partition, batches, .. }: &mut Write, placed: &mut Placed
     Ok(())
 }
 
+/// The check has taken the writes of the batch's earlier commits for granted, but one of those commits is aborting.
+#[cold]
+fn fail_readers_of_pending_writes(commits: &mut [BegunCommit], early: &mut EarlyVerdicts) {
+    let fail = |reads: &Reads, result: &mut Result<()>| {
+        if result.is_ok() {
+            *result = reads.check_nothing_pending();
+        }
+    };
+    for BegunCommit { reads, result, .. } in commits {
+        reads.iter().for_each(|reads| fail(reads, result));
+    }
+    for (_, verdict) in early {
+        if let Verdict::Checked(reads, result) = verdict {
+            fail(reads, result);
+        }
+    }
+}
+
+/// Tells the readers of whole tables about the markers of the commits that have several partitions.
+fn begin_markings(commits: &[BegunCommit]) -> Vec<Marking> {
+    let mut markings = Vec::new();
+    for commit in commits.iter().filter(|commit| commit.writes.len() > 1) {
+        markings.append(&mut Marking::begin(commit.writes.iter().map(|write| &write.partition)));
+    }
+    markings
+}
+
 /// Restores the order in which the commits were submitted.
-fn verdicts(commits: Vec<BegunCommit>, refusals: Refusals) -> Vec<Verdict> {
+fn verdicts(commits: Vec<BegunCommit>, early: EarlyVerdicts) -> Vec<Verdict> {
     let mut verdicts = Vec::from_iter(commits.into_iter().map(Verdict::Ended));
-    for (index, refusal) in refusals {
-        verdicts.insert(index, Verdict::Refused(refusal));
+    for (index, verdict) in early {
+        verdicts.insert(index, verdict);
     }
     verdicts
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::BufMut;
 
 use crate::batch::varint::{varint_len, write_varint, write_varlong};
-use crate::batch::{CRC_START, Compression, HEADER_LEN, LOG_OVERHEAD, NewRecord, TimestampType};
+use crate::batch::{CRC_START, Compression, HEADER_LEN, LOG_OVERHEAD, NewRecord, Records, TimestampType};
 use crate::coordinator::{PartitionSet, ProducerIdAndEpoch};
 use crate::log::validate::{AppendRejection, RecordRejection, RejectedRecord};
 use crate::log::{AppendError, LogConfig};
@@ -43,6 +43,23 @@ pub(crate) struct Batch {
     max_timestamp: i64,
     /// `None` until the topic's codec was applied.
     codec: Option<Compression>,
+}
+
+/// Where a record is in a [`Write`] that is not sealed yet.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Position {
+    batch: u32,
+    /// The batch limit fits in 31 bits.
+    byte: u32,
+}
+
+/// A record that a transaction reads back.
+pub(crate) struct BufferedRecord<'a> {
+    pub(crate) partition: i32,
+    pub(crate) timestamp: i64,
+    pub(crate) key: Option<&'a [u8]>,
+    pub(crate) value: Option<&'a [u8]>,
+    size: usize,
 }
 
 /// An upper bound for the encoded size of a record.
@@ -80,7 +97,7 @@ impl Write {
 
     /// Adds a record whose size was checked, or changes nothing. A timestamp of 0 or less means now. The buffer grows by at most `spare` bytes,
     /// or a sixteenth, more than it needs.
-    pub(crate) fn push(&mut self, record: &NewRecord<'_>, now_ms: i64, spare: usize) -> Result<()> {
+    pub(crate) fn push(&mut self, record: &NewRecord<'_>, now_ms: i64, spare: usize) -> Result<Position> {
         let size = size_bound(record);
         let limit = self.config.batch_bytes_max();
         let has_timestamp = record.timestamp > 0;
@@ -102,14 +119,40 @@ impl Write {
                 codec: None,
             });
         }
-        if let Some(batch) = self.batches.last_mut() {
-            let len = batch.bytes.len();
-            if len + size > batch.bytes.capacity() {
-                batch.bytes.reserve_exact((size + spare.clamp(len / 16, 3 * len)).min(limit - len));
-            }
-            batch.push(record, timestamp);
+        let index = self.batches.len() - 1;
+        let batch = &mut self.batches[index];
+        let len = batch.bytes.len();
+        if len + size > batch.bytes.capacity() {
+            batch.bytes.reserve_exact((size + spare.clamp(len / 16, 3 * len)).min(limit - len));
         }
-        Ok(())
+        batch.push(record, timestamp);
+        Ok(Position { batch: index as u32, byte: len as u32 })
+    }
+
+    /// The positions of all records, in the order in which they were added.
+    pub(crate) fn positions(&self) -> impl Iterator<Item = Position> {
+        (0..).zip(&self.batches).flat_map(move |(index, batch)| {
+            let first = Position { batch: index, byte: HEADER_LEN as u32 };
+            let next = |position: &Position| {
+                let byte = position.byte + self.record_at(*position).size as u32;
+                (byte < batch.bytes.len() as u32).then_some(Position { byte, ..*position })
+            };
+            std::iter::successors(Some(first), next)
+        })
+    }
+
+    pub(crate) fn record_at(&self, position: Position) -> BufferedRecord<'_> {
+        let batch = &self.batches[position.batch as usize];
+        debug_assert!(batch.codec.is_none(), "a sealed batch may be compressed");
+        let record = Records::first_of(None, &batch.bytes[position.byte as usize..]);
+        let record = record.expect("this process has encoded the record");
+        BufferedRecord {
+            partition: self.partition.topic_partition().partition,
+            timestamp: batch.base_timestamp + record.timestamp,
+            key: record.key,
+            value: record.value,
+            size: record.size,
+        }
     }
 
     fn check(&self, has_key: bool, timestamp: i64, now_ms: i64) -> Result<(), AppendRejection> {

@@ -6,6 +6,8 @@
 //! | [`commit_large`] | otherwise | the journal, and a sync of the records that bypass it |
 //! | [`commit_replicated`] | with replicas or a marker transport | each step waits for the previous one's acknowledgement |
 //!
+//! If the transaction has read, its batch [checks](super::check) the reads before step 1, or for a large commit before step 3.
+//!
 //! # Why a crash never shows half of a commit
 //!
 //! Readers see a transaction's records in a partition only once its COMMIT marker is there. The five steps are:
@@ -29,15 +31,17 @@
 //! recovered them, the journal can no longer be applied. The commits of its last frame may then be lost, or be in only some
 //! of their partitions.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::admission::{Access, Claim, Topics};
 use super::append::{SyncBy, Written, append_records};
 use super::batch::{BegunCommit, CommitBatch, NewCommit, Refusal, Submission, Verdict};
 use super::buffer::{Placed, Write, partition_set};
 use super::gate::Pass;
+use super::own_writes::Writes;
 use super::queue::{Caller, CommitQueue};
+use super::reads::Reads;
 use crate::coordinator::CoordinatorError::{
     ConcurrentTransactions, CoordinatorLoadInProgress, CoordinatorNotAvailable, InvalidProducerIdMapping,
     InvalidTxnState, ProducerFenced, TransactionAbortable,
@@ -59,10 +63,45 @@ const LARGE_BYTES: Threshold<usize> = Threshold::new(256 << 10, &[150, 600]);
 /// The contents of a transaction.
 #[derive(Debug, Default)]
 pub(crate) struct Buffered {
-    /// By the serial number of their partition.
-    pub(crate) writes: BTreeMap<usize, Write>,
+    pub(crate) writes: Writes,
     /// An upper bound for the size of the records, including positions that are not in `writes` yet.
     pub(crate) bytes: usize,
+    /// `None` until it reads.
+    pub(crate) reads: Option<Box<Reads>>,
+}
+
+impl Buffered {
+    /// The size that counts against `buffer.memory`.
+    #[inline]
+    pub(crate) fn total_bytes(&self) -> usize {
+        self.bytes + self.reads.as_ref().map_or(0, |reads| reads.bytes)
+    }
+
+    pub(crate) fn is_large(&self) -> bool {
+        self.bytes >= LARGE_BYTES.get()
+    }
+
+    /// The topics that it reads or writes.
+    pub(crate) fn topics(&self) -> Topics {
+        let read = self.reads.iter().flat_map(|reads| reads.topics());
+        self.writes.values().map(|write| write.partition.0.topic_serial).chain(read).collect()
+    }
+
+    /// Waits for the commits that must come before this one. `None` if it needs no claim unless the queue asks for one.
+    async fn claim(&self, queue: &CommitQueue) -> Option<Claim> {
+        let access = match (&self.reads, self.is_large()) {
+            (None, false) => return None,
+            (None, true) => Access::Large,
+            (Some(_), false) => Access::Checked,
+            (Some(_), true) => Access::Exclusive,
+        };
+        // Before the claim, which those commits might otherwise wait for.
+        let sources = Vec::from_iter(self.reads.iter().flat_map(|reads| reads.sources()));
+        for source in sources {
+            source.queued.wait().await;
+        }
+        Some(queue.admission.claim(access, self.topics()).await)
+    }
 }
 
 #[derive(Debug)]
@@ -83,7 +122,8 @@ impl Outcome {
     }
 }
 
-/// `passes` keep the topics whose positions the transaction sets from being deleted until those are in the log.
+/// `passes` keep the topics whose positions the transaction sets from being deleted until those are in the log. `claim` is an
+/// exclusive one on all its topics, if it has that already.
 ///
 /// # Errors
 /// Here and below, only those after which the producer cannot continue.
@@ -93,21 +133,42 @@ pub(crate) async fn commit(
     producer: ProducerIdAndEpoch,
     buffered: Buffered,
     passes: Vec<Pass>,
+    claim: Option<Claim>,
     caller: Caller,
 ) -> Result<Outcome> {
-    if buffered.writes.is_empty() {
+    if buffered.writes.is_empty() && buffered.reads.is_none() {
         return Ok(Outcome { result: Ok(Vec::new()), next: Ok(producer) });
     }
     holder.check()?;
-    let context = &queue.requests.catalog.context;
-    let writes = Vec::from_iter(buffered.writes.into_values());
-    let commit = NewCommit { id: Arc::clone(&holder.id), producer, writes };
-    if context.journal.is_none() || context.options.markers.is_some() {
+    let orders_commits = queue.requests.catalog.context.orders_commits();
+    let claim = match claim {
+        None if orders_commits => buffered.claim(queue).await,
+        claim => claim,
+    };
+    let is_large = buffered.is_large();
+    let Buffered { writes, bytes, mut reads } = buffered;
+
+    // A large commit is checked here too, so that it rarely writes its records in vain. That also waits for the small commits that
+    // were queued before its claim.
+    if let Some(unchecked) = reads.take_if(|_| writes.is_empty() || is_large) {
+        match queue.check(unchecked, caller).await? {
+            Ok(checked) => reads = Some(checked),
+            Err(error) => return Ok(Outcome::refused(error, producer)),
+        }
+    }
+    if writes.is_empty() {
+        return Ok(Outcome { result: Ok(Vec::new()), next: Ok(producer) });
+    }
+
+    let writes = Vec::from_iter(writes.into_values());
+    let commit = NewCommit { id: Arc::clone(&holder.id), producer, writes, reads };
+    if !orders_commits {
+        assert!(commit.reads.is_none(), "such a store refuses reads");
         commit_replicated(&queue.requests, holder, commit, passes).await
-    } else if buffered.bytes < LARGE_BYTES.get() {
-        commit_small(queue, holder, commit, buffered.bytes, caller).await
-    } else {
+    } else if is_large {
         commit_large(queue, holder, commit, caller).await
+    } else {
+        commit_small(queue, holder, commit, bytes, claim, caller).await
     }
 }
 
@@ -117,6 +178,7 @@ async fn commit_small(
     holder: &Holder,
     mut commit: NewCommit,
     bytes: usize,
+    mut claim: Option<Claim>,
     caller: Caller,
 ) -> Result<Outcome> {
     let mut attempts = 0;
@@ -125,9 +187,17 @@ async fn commit_small(
         let producer = commit.producer;
         // Here, because the thread that runs the batch works for all commits.
         commit.seal();
-        let refusal = match queue.submit(Submission::Small { commit, bytes }, caller).await? {
+        let submission = Submission::Small { commit, bytes, has_claim: claim.is_some() };
+        let refusal = match queue.submit(submission, caller).await? {
             Verdict::Ended(ended) => return Ok(wait_until_visible(ended).await),
             Verdict::Refused(refusal) => refusal,
+            Verdict::NeedsClaim(returned) => {
+                commit = *returned;
+                let topics = commit.writes.iter().map(|write| write.partition.0.topic_serial).collect();
+                claim = Some(queue.admission.claim(Access::Small, topics).await);
+                continue;
+            }
+            Verdict::Checked(..) => unreachable!("the commit has writes"),
         };
         commit = match prepare_retry(&queue.requests, holder, *refusal, attempts).await {
             Ok(commit) => commit,
@@ -237,6 +307,8 @@ async fn prepare_retry(
     attempts: usize,
 ) -> Result<NewCommit> {
     match error {
+        // A producer that was fenced during the commit must learn that, and not repeat its transaction.
+        error if error.is_conflict() => return holder.check().and(Err(error)),
         error if attempts > ATTEMPTS => return Err(error),
         // The id has expired.
         StoreError::Coordinator(InvalidProducerIdMapping) => {

@@ -6,7 +6,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use super::admission::Admission;
 use super::batch::{CommitBatch, Submission, Verdict};
+use super::pending::PendingWrites;
+use super::reads::Reads;
 use crate::machine::sync::Mutex;
 use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
@@ -26,6 +29,8 @@ pub(crate) enum Caller {
 
 pub(crate) struct CommitQueue {
     pub(crate) requests: Requests,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) pending: Arc<Mutex<PendingWrites>>,
     waiting: Mutex<Waiting>,
     /// Held while a batch has transactions open in the logs.
     running: Mutex<()>,
@@ -40,7 +45,13 @@ struct Waiting {
 
 impl CommitQueue {
     pub(crate) fn new(requests: Requests) -> Self {
-        Self { requests, waiting: Mutex::default(), running: Mutex::default() }
+        Self {
+            requests,
+            admission: Arc::default(),
+            pending: Arc::default(),
+            waiting: Mutex::default(),
+            running: Mutex::default(),
+        }
     }
 
     /// Runs a commit in the next batch.
@@ -50,6 +61,17 @@ impl CommitQueue {
     pub(crate) async fn submit(self: &Arc<Self>, commit: Submission, caller: Caller) -> Result<Verdict> {
         let receiver = {
             let mut waiting = self.waiting.lock();
+            // Under the lock, so that a commit without a claim is queued before all that an exclusive claim submits.
+            let commit = match commit {
+                Submission::Small { commit, has_claim: false, .. } if self.admission.has_exclusive() => {
+                    return Ok(Verdict::NeedsClaim(Box::new(commit)));
+                }
+                commit => commit,
+            };
+            // Those that have read its writes may follow it now.
+            if let Some(announced) = commit.reads().and_then(|reads| reads.announced.as_ref()) {
+                announced.queued.set(());
+            }
             let was_idle = !waiting.is_busy;
             waiting.is_busy = true;
             if was_idle && caller == Caller::Blocking {
@@ -67,6 +89,21 @@ impl CommitQueue {
         };
         let stopped = &self.requests.catalog.context.stopped;
         receiver.await.ok_or_else(|| stopped.get().unwrap_or(StoreError::Closed))
+    }
+
+    /// Checks reads after all the commits that are queued now, and returns them if they hold.
+    ///
+    /// # Errors
+    /// The store has stopped.
+    pub(crate) async fn check(
+        self: &Arc<Self>,
+        reads: Box<Reads>,
+        caller: Caller,
+    ) -> Result<Result<Box<Reads>>> {
+        match self.submit(Submission::Check(reads), caller).await? {
+            Verdict::Checked(reads, result) => Ok(result.map(|()| reads)),
+            _ => unreachable!("a check takes no step"),
+        }
     }
 
     /// Waits for the batch that is running now, if any.

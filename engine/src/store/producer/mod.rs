@@ -1,8 +1,12 @@
 //! Producers, their transactions, and the fencing between holders of one transactional id.
 
 pub(super) mod holder;
+mod priority;
 mod producer;
+mod reading;
 pub(super) mod requests;
+mod running;
+mod transact;
 
 pub(super) use producer::Position;
 pub use producer::{CommittedOffsets, Producer, Transaction};

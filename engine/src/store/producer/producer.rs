@@ -3,21 +3,21 @@
 use std::collections::btree_map::Entry;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use super::holder::{self, Holder, Next};
+use super::holder::{self, Holder};
 use super::requests;
+use super::running::Running;
 use crate::batch::NewRecord;
 use crate::coordinator::{ProducerIdAndEpoch, TransactionVersion};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::store::commit::Buffered;
 use crate::store::commit::buffer::{Placed, Write, size_bound};
 use crate::store::commit::gate::{CommitGate, Pass};
-use crate::store::commit::queue::{Caller, CommitQueue};
-use crate::store::commit::{self, Buffered, Outcome};
+use crate::store::commit::queue::Caller;
 use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
 use crate::store::offsets::user_records;
-use crate::store::task::{Promise, block_on, oneshot};
+use crate::store::task::{block_on, oneshot};
 use crate::store::topic::Topic;
 use crate::store::topic::partition::Partition;
 use crate::transaction_log::STRING_BYTES_MAX;
@@ -30,20 +30,22 @@ use crate::types::TopicPartition;
 #[derive(Clone, Debug)]
 pub struct Producer {
     pub(crate) engine: SharedEngine,
-    holder: Arc<Holder>,
+    pub(super) holder: Arc<Holder>,
 }
 
 /// Records that are committed atomically. Dropping it aborts.
 ///
 /// The records stay in memory until the commit, up to `buffer.memory` (256 MiB). So sending does no I/O, and an open
-/// transaction neither times out nor delays readers.
+/// transaction neither times out nor delays readers. If a new value depends on an old one, read that with [`get`](Self::get).
 #[derive(Debug)]
 #[must_use = "dropping a transaction aborts it"]
 pub struct Transaction {
     pub(crate) producer: Producer,
-    buffered: Buffered,
+    pub(super) buffered: Buffered,
     /// Kept apart until the commit, which leaves out those whose topic was deleted.
     positions: Vec<Position>,
+    /// Whether its reads see the writes of commits in flight.
+    pub(super) reads_pending: bool,
 }
 
 /// A record for `__consumer_offsets`.
@@ -107,7 +109,12 @@ impl Producer {
     pub fn begin(&self) -> Result<Transaction> {
         self.engine.context().check()?;
         self.holder.latest.lock().get().transpose()?;
-        Ok(Transaction { producer: self.clone(), buffered: Buffered::default(), positions: Vec::new() })
+        Ok(Transaction {
+            producer: self.clone(),
+            buffered: Buffered::default(),
+            positions: Vec::new(),
+            reads_pending: false,
+        })
     }
 }
 
@@ -155,25 +162,54 @@ impl Transaction {
         let bytes = self.bytes_with(&partition, record);
         // The buffers of all partitions together overshoot by about a sixteenth of the limit.
         let spare = context.settings.transaction_bytes_max / 16 / (self.buffered.writes.len() + 1);
-        let now_ms = context.now_ms();
-        match self.buffered.writes.entry(partition.0.serial) {
+        let now_ms = self.time_for(&partition, record)?;
+        let serial = partition.0.serial;
+        let topic_serial = partition.0.topic_serial;
+        let Buffered { writes, reads, .. } = &mut self.buffered;
+        let (position, bytes) = match writes.entry(serial) {
             Entry::Occupied(write) => {
                 write.get().check_size(record)?;
                 let bytes = bytes?;
-                write.into_mut().push(record, now_ms, spare)?;
-                self.buffered.bytes = bytes;
+                (write.into_mut().push(record, now_ms, spare)?, bytes)
             }
             Entry::Vacant(entry) => {
                 partition.check_writable()?;
                 let mut write = Write::new(partition);
                 write.check_size(record)?;
                 let bytes = bytes?;
-                write.push(record, now_ms, spare)?;
+                let position = write.push(record, now_ms, spare)?;
                 entry.insert(write);
-                self.buffered.bytes = bytes;
+                (position, bytes)
             }
+        };
+        if let Some(table_reads) = reads.as_mut().and_then(|reads| reads.tables.get_mut(&topic_serial)) {
+            table_reads.own_writes.add(writes, serial, position);
         }
+        self.buffered.bytes = bytes;
         Ok(())
+    }
+
+    /// The current time, or a later one if the record would otherwise not replace its key's records in other partitions.
+    fn time_for(&self, partition: &Partition, record: &NewRecord<'_>) -> Result<i64> {
+        let now_ms = self.producer.engine.context().now_ms();
+        let Buffered { writes, reads, .. } = &self.buffered;
+        if let Some(reads) = reads
+            && let Some(table_reads) = reads.tables.get(&partition.0.topic_serial)
+            && let Some(key) = record.key
+            && record.timestamp <= 0
+            && let Some(other) =
+                table_reads.timestamp_outside(writes, key, partition.topic_partition().partition)?
+        {
+            return Ok(now_ms.max(other.saturating_add(1)));
+        }
+        Ok(now_ms)
+    }
+
+    /// Leaves only the reads to commit.
+    pub(super) fn discard_writes(&mut self) {
+        self.positions.clear();
+        self.buffered.writes.clear();
+        self.buffered.bytes = 0;
     }
 
     pub(crate) fn push_position(&mut self, position: Position) -> Result<()> {
@@ -185,19 +221,20 @@ impl Transaction {
         Ok(())
     }
 
-    /// The size with one more record, unless that exceeds the limit.
+    /// The size of the records with one more, unless the transaction would exceed the limit.
     fn bytes_with(&self, partition: &Partition, record: &NewRecord<'_>) -> Result<usize> {
-        let bytes = self.buffered.bytes + size_bound(record);
+        let size = size_bound(record);
+        let bytes = self.buffered.total_bytes() + size;
         let limit = self.producer.engine.context().settings.transaction_bytes_max;
         if bytes > limit {
             let partition = partition.topic_partition().clone();
             return Err(StoreError::TooLarge { partition, bytes, limit, property: "buffer.memory" });
         }
-        Ok(bytes)
+        Ok(self.buffered.bytes + size)
     }
 
     /// Adds the positions whose topics still exist to the writes. Their deletion waits until the result is dropped.
-    fn admit_positions(&mut self) -> Result<Vec<Pass>> {
+    pub(super) fn admit_positions(&mut self) -> Result<Vec<Pass>> {
         self.producer.engine.context().check_process()?;
         let mut passes = Vec::with_capacity(self.positions.len());
         for position in std::mem::take(&mut self.positions) {
@@ -216,7 +253,8 @@ impl Transaction {
     /// transaction that a [`Broker`](crate::store::Broker) client keeps open can still hide them, as in Kafka.
     ///
     /// # Errors
-    /// After [`StoreError::Rejected`], [`StoreError::UnknownPartition`], a [fenced](StoreError::is_fenced) error or
+    /// After a [conflict](StoreError::is_conflict), [`StoreError::Rejected`], [`StoreError::UnknownPartition`], a
+    /// [fenced](StoreError::is_fenced) error or
     /// [`TransactionAbortable`](crate::CoordinatorError::TransactionAbortable), nothing was committed. After any other
     /// error the transaction is either committed or aborted as a whole; reopen the store to see which.
     pub fn commit(self) -> Result<()> {
@@ -257,18 +295,40 @@ impl Transaction {
     pub fn abort(self) {}
 
     fn commit_here(mut self) -> Result<Placed> {
-        let passes = self.admit_positions()?;
-        let Producer { engine, holder } = self.producer;
-        let running = Running::new(Arc::clone(&engine.commits), holder, passes)?;
-        engine.context().stop_on_panic(|| block_on(running.run(self.buffered, Caller::Blocking)))
+        let running = self.start()?;
+        self.run_here(running)
     }
 
     fn spawn(mut self) -> impl Future<Output = Result<Placed>> + Send + 'static {
-        let passes = self.admit_positions();
-        let Producer { engine, holder } = self.producer;
+        let running = self.start();
+        self.run_in_background(running)
+    }
+
+    fn start(&mut self) -> Result<Running> {
+        let passes = self.admit_positions()?;
+        let mut running = self.take_turn()?;
+        running.passes = passes;
+        Ok(running)
+    }
+
+    /// Takes the next place among the producer's commits.
+    pub(super) fn take_turn(&self) -> Result<Running> {
+        let Producer { engine, holder } = &self.producer;
+        Running::new(Arc::clone(&engine.commits), Arc::clone(holder))
+    }
+
+    pub(super) fn run_here(self, running: Running) -> Result<Placed> {
+        let context = self.producer.engine.context();
+        context.stop_on_panic(|| block_on(running.run(self.buffered, Caller::Blocking)))
+    }
+
+    pub(super) fn run_in_background(
+        self,
+        running: Result<Running>,
+    ) -> impl Future<Output = Result<Placed>> + Send + 'static {
+        let engine = self.producer.engine;
         let buffered = self.buffered;
         let (sender, receiver) = oneshot();
-        let running = passes.and_then(|passes| Running::new(Arc::clone(&engine.commits), holder, passes));
         let started = running.map(|running| {
             let commit = async move { sender.send(running.run(buffered, Caller::Async).await) };
             engine.context().executor.spawn(commit)
@@ -279,49 +339,5 @@ impl Transaction {
                 .await
                 .unwrap_or_else(|| Err(engine.context().stopped.get().unwrap_or(StoreError::Closed)))
         }
-    }
-}
-
-/// A commit in flight, which the id's next commit and a closing store wait for. It stops the producer if it is dropped
-/// without an outcome.
-struct Running {
-    queue: Arc<CommitQueue>,
-    holder: Arc<Holder>,
-    previous: Next,
-    next: Next,
-    passes: Vec<Pass>,
-}
-
-impl Running {
-    fn new(queue: Arc<CommitQueue>, holder: Arc<Holder>, passes: Vec<Pass>) -> Result<Self> {
-        let next = Arc::new(Promise::new());
-        let previous = std::mem::replace(&mut *holder.latest.lock(), Arc::clone(&next));
-        // Counted before the check, so that a close either waits for this commit or refuses it.
-        queue.requests.catalog.context.commits.fetch_add(1, Ordering::AcqRel);
-        let running = Self { queue, holder, previous, next, passes };
-        running.queue.requests.catalog.context.check_accepting()?;
-        Ok(running)
-    }
-
-    async fn run(mut self, buffered: Buffered, caller: Caller) -> Result<Placed> {
-        let passes = std::mem::take(&mut self.passes);
-        let outcome = match self.previous.wait().await {
-            Ok(producer) => {
-                commit::commit(&self.queue, &self.holder, producer, buffered, passes, caller).await
-            }
-            Err(error) => Err(error),
-        };
-        let Outcome { result, next } = outcome.unwrap_or_else(Outcome::fatal);
-        self.next.set(next);
-        result
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let context = &self.queue.requests.catalog.context;
-        // Without effect if `run` has set it.
-        self.next.set(Err(context.stopped.get().unwrap_or(StoreError::Closed)));
-        context.commits.fetch_sub(1, Ordering::AcqRel);
     }
 }

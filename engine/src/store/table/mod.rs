@@ -12,12 +12,14 @@
 //! | `state` | one table, with all its partitions |
 //! | `skip` | tells which partitions cannot have a key |
 //! | `tombstones` | finds those that compaction must keep |
+//! | `reader` | tells a transaction whether a key has changed |
 //! | `registry` | the open tables of a store |
 //! | `table`, `snapshot`, `options` | the public types |
 
 mod budget;
 mod options;
 mod partition;
+mod reader;
 mod registry;
 mod shared_keys;
 mod skip;
@@ -28,6 +30,7 @@ pub(crate) mod tombstones;
 mod upkeep;
 
 pub use options::TableOptions;
+pub(super) use reader::{KeyVersion, TableReader};
 pub(super) use registry::Tables;
-pub use snapshot::{PartitionSnapshot, TableIter};
+pub use snapshot::{PartitionSnapshot, TableIter, TopicSnapshot};
 pub use table::{Table, TableStats};

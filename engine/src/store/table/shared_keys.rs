@@ -9,6 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use super::partition::Version;
+use crate::io::Region;
 use crate::replay::{Placement, TableRecord};
 use crate::store::error::Result;
 use crate::store::topic::additions::Additions;
@@ -19,10 +20,42 @@ use crate::types::Offset;
 const ENTRY_BYTES: u64 = 64;
 
 /// What orders the records of different partitions, besides their timestamps.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Ranking {
     pub(super) partition_count: i32,
     pub(super) additions: Additions,
+}
+
+impl Ranking {
+    /// The value of a key and its partition. `found` has the versions with a record of the key in ascending order, each with the
+    /// value of that record.
+    pub(super) fn live_value(
+        &self,
+        key: &[u8],
+        mut found: Vec<(Arc<Version>, Option<Region>)>,
+    ) -> Result<Option<(i32, Region)>> {
+        // Ranking a record costs a search for its batch, so that is done only if there are two to compare.
+        if found.len() < 2 {
+            return Ok(found.pop().and_then(|(version, value)| Some((version.number, value?))));
+        }
+        let live = self.live_record(key, found.iter().map(|(version, _)| version))?;
+        Ok(live.map(|(partition, record)| (partition, record.value())))
+    }
+
+    /// The record that decides a key among some versions in ascending order, and its partition, unless it is a tombstone.
+    pub(super) fn live_record<'a>(
+        &self,
+        key: &[u8],
+        versions: impl Iterator<Item = &'a Arc<Version>>,
+    ) -> Result<Option<(i32, TableRecord)>> {
+        let mut newest = Newest::new(key, self);
+        for version in versions {
+            if let Some(record) = version.snapshot.latest_alone(key)? {
+                newest.offer(version.number, record);
+            }
+        }
+        Ok(newest.live())
+    }
 }
 
 /// Picks the record that decides a key, from the latest ones of its partitions in ascending order.
@@ -69,7 +102,7 @@ pub(super) struct Hidden {
 pub(super) type HiddenKeys = HashMap<Box<[u8]>, Hidden>;
 
 /// How far a partition is covered. No snapshot is kept, as it pins segments.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Covered {
     loads: u64,
     rebuilds: u64,
@@ -92,7 +125,7 @@ impl Covered {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct SharedKeys {
     /// One for each partition. The ranking changes only with their number.
     covered: Vec<Covered>,
@@ -128,7 +161,7 @@ impl SharedKeys {
                 reserve(&self)?;
             }
             for (Covered { offset, .. }, version) in covered.iter().zip(versions) {
-                if *offset == version.snapshot.offset() {
+                if *offset == version.snapshot.offset() && !version.snapshot.has_records_from_its_offset() {
                     continue;
                 }
                 for record in version.snapshot.changes(*offset)? {

@@ -1,13 +1,15 @@
-//! A table's partition at one offset, and iteration.
+//! Snapshots of a table's partition and of a whole table, and iteration.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::partition::Version;
 use super::shared_keys::HiddenKeys;
+use super::state::Contents;
 use crate::io::Region;
-use crate::replay::{TableRecord, TableRecords};
+use crate::replay::{Placement, TableRecord, TableRecords};
 use crate::store::error::Result;
+use crate::store::topic::partitioner::partition_for;
 use crate::store::topic::record::Record;
 
 /// One partition of a [`Table`](super::Table) at one offset, from [`Table::snapshot`](super::Table::snapshot).
@@ -54,6 +56,69 @@ impl PartitionSnapshot {
     /// Iterates over the latest record of each key that has a value, in offset order.
     pub fn iter(&self) -> TableIter {
         TableIter::new(vec![Arc::clone(&self.0)], Arc::default())
+    }
+}
+
+/// A whole [`Table`](super::Table) at one moment, from [`Table::snapshot_all`](super::Table::snapshot_all).
+///
+/// Like a [`PartitionSnapshot`], it never changes, and keeps the disk space of its segments until it is dropped.
+#[derive(Clone, Debug)]
+pub struct TopicSnapshot(Arc<Contents>);
+
+impl TopicSnapshot {
+    /// Returns the latest value of a key.
+    ///
+    /// # Errors
+    /// A storage error if its batch cannot be read.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Region>> {
+        let key = key.as_ref();
+        let mut found = Vec::new();
+        for version in self.versions_for(key) {
+            found.extend(version.snapshot.lookup(key)?.map(|value| (Arc::clone(version), value)));
+        }
+        Ok(self.0.ranking.live_value(key, found)?.map(|(_, value)| value))
+    }
+
+    /// Like [`get`](Self::get), with the record's offset, timestamp and headers.
+    pub fn record(&self, key: impl AsRef<[u8]>) -> Result<Option<Record>> {
+        let key = key.as_ref();
+        let live = self.0.ranking.live_record(key, self.versions_for(key))?;
+        Ok(live.map(|(_, record)| to_record(&record)))
+    }
+
+    /// Returns the number of keys that have a value.
+    ///
+    /// # Errors
+    /// Those of [`get`](Self::get).
+    pub fn len(&self) -> Result<usize> {
+        self.0.len()
+    }
+
+    /// Returns whether no key has a value.
+    pub fn is_empty(&self) -> Result<bool> {
+        Ok(self.len()? == 0)
+    }
+
+    /// Iterates over the record of each key that has a value, by partition and then by offset.
+    pub fn iter(&self) -> TableIter {
+        TableIter::new(self.0.versions.clone(), Arc::clone(&self.0.shared_keys.hidden))
+    }
+
+    pub(super) fn new(contents: Contents) -> Result<Self> {
+        // The file cache may close their files, and could not open them again once a later store has replaced them.
+        contents.versions.iter().try_for_each(|version| version.snapshot.map_segments())?;
+        Ok(Self(Arc::new(contents)))
+    }
+
+    /// The partitions that may have a key.
+    fn versions_for(&self, key: &[u8]) -> impl Iterator<Item = &Arc<Version>> {
+        let partition_count = self.0.ranking.partition_count;
+        let default = partition_for(key, partition_count);
+        let has_only_own_keys = Some(Placement { partition_count, is_default: true });
+        let may_have_key = move |version: &&Arc<Version>| {
+            version.number == default || version.placement != has_only_own_keys
+        };
+        self.0.versions.iter().filter(may_have_key)
     }
 }
 

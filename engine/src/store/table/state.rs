@@ -9,15 +9,17 @@ use arc_swap::Guard;
 use super::budget::{Budget, is_out_of_memory};
 use super::options::TableOptions;
 use super::partition::{TablePartition, Version};
-use super::shared_keys::{HiddenKeys, Ranking, SharedKeys};
+use super::shared_keys::{Ranking, SharedKeys};
 use super::skip::Skip;
+use crate::log::LogView;
 use crate::machine::sync::{ArcSwap, AtomicUsize, Mutex};
-use crate::replay::TableSnapshot;
+use crate::replay::{Placement, TableSnapshot};
 use crate::scheduler::{Due, Occasion};
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
 use crate::store::job::Work;
 use crate::store::topic::catalog::TopicState;
+use crate::store::topic::moment::Moment;
 use crate::store::topic::partition::Partition;
 use crate::store::topic::partitioner::partition_for;
 use crate::types::TopicPartition;
@@ -48,11 +50,61 @@ pub(super) struct TableState {
     handles: AtomicUsize,
 }
 
-/// All partitions, each at one moment.
+/// All partitions, in ascending order.
+#[derive(Debug)]
 pub(super) struct Contents {
     pub(super) versions: Vec<Arc<Version>>,
-    pub(super) hidden: Arc<HiddenKeys>,
-    pub(super) hidden_count: usize,
+    pub(super) ranking: Ranking,
+    /// Up to date for `versions`.
+    pub(super) shared_keys: SharedKeys,
+}
+
+impl Contents {
+    /// The number of keys that have a value.
+    pub(super) fn len(&self) -> Result<usize> {
+        let mut live_count = 0;
+        for version in &self.versions {
+            live_count += version.snapshot.len()?;
+        }
+        Ok(live_count - self.shared_keys.hidden_count)
+    }
+
+    /// The same partitions at a later moment, for this reader alone. `None` if a log has lost records that they have yet to read.
+    fn at(mut self, Moment { views, may_hide_part }: Moment) -> Result<Option<Self>> {
+        for (version, view) in self.versions.iter_mut().zip(views) {
+            let Some(later) = version_at(version, view, may_hide_part)? else { return Ok(None) };
+            *version = later;
+        }
+        // Like an iterator's, its memory is outside the budget.
+        self.shared_keys = self.shared_keys.update(&self.versions, &self.ranking, |_| Ok(()))?;
+        Ok(Some(self))
+    }
+}
+
+/// Follows a partition up to a later view. The result is not published, because other readers may be ahead of it.
+fn version_at(
+    version: &Arc<Version>,
+    view: LogView,
+    with_hidden_commits: bool,
+) -> Result<Option<Arc<Version>>> {
+    let offsets = view.offsets();
+    let old = &version.snapshot;
+    let adds_commits = with_hidden_commits && offsets.last_stable_offset < offsets.high_watermark;
+    if !adds_commits
+        && offsets.last_stable_offset == old.offset()
+        && offsets.log_start_offset == old.log_start_offset()
+    {
+        return Ok(Some(Arc::clone(version)));
+    }
+    let Some(mut snapshot) = old.follow_to(view)? else { return Ok(None) };
+    if adds_commits {
+        snapshot = snapshot.with_hidden_commits()?;
+    }
+    let mut later = Version { snapshot, ..**version };
+    if let Some(Placement { partition_count, is_default: true }) = version.placement {
+        later.placement = Some(later.placement_from(old.offset(), partition_count)?);
+    }
+    Ok(Some(Arc::new(later)))
 }
 
 impl Partitions {
@@ -147,7 +199,7 @@ impl TableState {
         &self,
         partitions: &Partitions,
         key: &[u8],
-        mut read: impl FnMut(&Version) -> Result<()>,
+        mut read: impl FnMut(&Arc<Version>) -> Result<()>,
     ) -> Result<()> {
         if let [only] = &partitions.list[..] {
             return self.with_current(only, |version| read(version));
@@ -202,12 +254,35 @@ impl TableState {
         self.partitions()?.list.iter().map(|partition| self.current(partition)).collect()
     }
 
-    pub(super) fn contents(&self) -> Result<Contents> {
-        self.context.check_process()?;
-        self.within_budget(|| self.try_contents())
+    /// Whether the store writes the markers of all transactions itself, in all their partitions.
+    pub(super) fn knows_whole_transactions(&self) -> bool {
+        !self.context.options.is_replicated && self.context.options.markers.is_none()
     }
 
-    fn try_contents(&self) -> Result<Contents> {
+    /// Returns the partitions at one moment, with whole transactions if the store [knows them](Self::knows_whole_transactions).
+    pub(super) fn contents(&self) -> Result<Contents> {
+        self.context.check_process()?;
+        // It is repeated only if compaction, retention or new partitions came between the two steps.
+        loop {
+            let contents = self.within_budget(|| self.current_contents())?;
+            let count = contents.versions.len();
+            if !self.knows_whole_transactions()
+                || count == 1 && self.topic.partitions_len.load(Ordering::Acquire) == 1
+            {
+                return Ok(contents);
+            }
+            let partitions = self.all_partitions()?;
+            let moment = Moment::of(&Vec::from_iter(partitions.list.iter().map(|one| &one.partition)))?;
+            if self.topic.partitions_len.load(Ordering::Acquire) == count
+                && let Some(contents) = contents.at(moment)?
+            {
+                return Ok(contents);
+            }
+        }
+    }
+
+    /// Each partition as it is when its turn comes.
+    fn current_contents(&self) -> Result<Contents> {
         // Locked first, so that each update gets later versions than the one before it.
         let mut guard = self.shared_keys.lock();
         let (shared_keys, held) = &mut *guard;
@@ -223,11 +298,7 @@ impl TableState {
             let updated = std::mem::take(shared_keys).update(&versions, &partitions.ranking, reserve);
             *shared_keys = updated.inspect_err(|_| self.budget.release(held))?;
         }
-        Ok(Contents {
-            versions,
-            hidden: Arc::clone(&shared_keys.hidden),
-            hidden_count: shared_keys.hidden_count,
-        })
+        Ok(Contents { versions, ranking: partitions.ranking.clone(), shared_keys: shared_keys.clone() })
     }
 
     /// The short background work on a partition.
@@ -307,6 +378,10 @@ impl Handle {
     pub(super) fn new(state: Arc<TableState>) -> Self {
         state.handles.fetch_add(1, Ordering::Relaxed);
         Self(state)
+    }
+
+    pub(super) fn shared(&self) -> Arc<TableState> {
+        Arc::clone(&self.0)
     }
 }
 

@@ -4,15 +4,17 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::options::TableOptions;
+use super::reader::TableReader;
 use super::shared_keys::Newest;
-use super::snapshot::{PartitionSnapshot, TableIter, to_record};
+use super::snapshot::{PartitionSnapshot, TableIter, TopicSnapshot, to_record};
 use super::state::{Handle, Partitions};
 use crate::io::Region;
 use crate::replay::TableRecord;
 use crate::scheduler::Occasion;
 use crate::store::engine::SharedEngine;
-use crate::store::error::Result;
+use crate::store::error::{Result, StoreError};
 use crate::store::topic::Topic;
+use crate::store::topic::catalog::TopicState;
 use crate::store::topic::record::Record;
 
 /// The latest committed value of each key of a topic, from [`Topic::table`].
@@ -21,8 +23,10 @@ use crate::store::topic::record::Record;
 /// as bytes. Only an index is in memory; the values stay in the log.
 ///
 /// Every read first scans the records that have become visible since the last one, so it sees each commit that has
-/// returned. Within a partition, it sees whole transactions. Merges, and the new index after compaction or retention, are
-/// made in the background while the old index serves.
+/// returned. Merges, and the new index after compaction or retention, are made in the background while the old index serves.
+///
+/// Two calls can see different commits. To read several keys that must agree, take a [snapshot](Self::snapshot_all). To write a
+/// value that depends on another, read that with [`Transaction::get`](crate::Transaction::get).
 ///
 /// # Keys in several partitions
 ///
@@ -139,18 +143,13 @@ impl Table {
         Ok(self.newest(&partitions, key.as_ref())?.as_ref().map(to_record))
     }
 
-    /// Returns the number of keys that have a value.
+    /// Returns the number of keys that have a value, at one moment as for [`iter`](Self::iter).
     ///
     /// Cost: with several partitions, the first call after a load may read every key, to find the keys that are in two
     /// partitions, and keeps a copy of those. Later calls check the keys of new records. The first call after the log has lost
     /// records checks the shared keys again, and may read the whole index.
     pub fn len(&self) -> Result<usize> {
-        let contents = self.state.contents()?;
-        let mut live_count = 0;
-        for version in &contents.versions {
-            live_count += version.snapshot.len()?;
-        }
-        Ok(live_count - contents.hidden_count)
+        self.state.contents()?.len()
     }
 
     /// Returns whether no key has a value.
@@ -158,12 +157,46 @@ impl Table {
         Ok(self.len()? == 0)
     }
 
-    /// Iterates over the record of each key that has a value, by partition and then by offset. It reads a snapshot of
-    /// each partition, so a concurrent commit may show in only some of them. Cost: also that of [`len`](Self::len).
+    /// Iterates over the record of each key that has a value, by partition and then by offset. It reads a
+    /// [snapshot of the whole table](Self::snapshot_all). Where the store refuses that, it reads a snapshot of each partition, so a
+    /// concurrent commit may show in only some of them.
     pub fn iter(&self) -> Result<TableIter> {
+        Ok(TopicSnapshot::new(self.state.contents()?)?.iter())
+    }
+
+    /// Returns all partitions at one moment, without copying them. It has each transaction wholly or not at all.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let store = redrive::Store::open(&dir)?;
+    /// let stock = store.topic("stock", redrive::TopicConfig::partitions(2).compacted())?;
+    /// stock.append(stock.partition_for("apples"), "apples", "12")?;
+    /// let before = stock.table()?.snapshot_all()?;
+    /// stock.append(stock.partition_for("pears"), "pears", "3")?;
+    /// assert!(before.get("apples")?.is_some() && before.get("pears")?.is_none());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// An open transaction hides the later commits in its partition. If such a commit may show in another partition, the snapshot has
+    /// all hidden commits, although [`get`](Self::get) does not show them yet.
+    ///
+    /// Cost: that of [`len`](Self::len), and it maps all segments. If commits keep becoming visible while it looks, it stops the
+    /// store's appends for one sync.
+    ///
+    /// # Errors
+    /// Those of a [read](Table#errors); [`StoreError::InvalidConfig`] for several partitions in a
+    /// [replicated](crate::StoreOptions::replicated) store or one with a [marker transport](crate::StoreOptions::markers), where each
+    /// partition gets its markers by itself.
+    pub fn snapshot_all(&self) -> Result<TopicSnapshot> {
         let contents = self.state.contents()?;
-        contents.versions.iter().try_for_each(|version| version.snapshot.map_segments())?;
-        Ok(TableIter::new(contents.versions, contents.hidden))
+        if contents.versions.len() > 1 && !self.state.knows_whole_transactions() {
+            return Err(StoreError::InvalidConfig(format!(
+                "a store with replicas or a marker transport cannot show whole transactions across the partitions of topic {}; \
+                 use Table::snapshot for one partition",
+                self.state.topic.name
+            )));
+        }
+        TopicSnapshot::new(contents)
     }
 
     /// Returns a partition as it is now, without copying it. This maps all segments of the partition.
@@ -206,6 +239,18 @@ impl Table {
         }
         stats.memory_bytes = self.state.budget.used();
         Ok(stats)
+    }
+
+    pub(crate) fn engine(&self) -> &SharedEngine {
+        &self.engine
+    }
+
+    pub(crate) fn topic(&self) -> &TopicState {
+        &self.state.topic
+    }
+
+    pub(crate) fn reader(&self) -> TableReader {
+        TableReader(self.state.shared())
     }
 
     fn value(&self, key: &[u8]) -> Result<Option<Region>> {

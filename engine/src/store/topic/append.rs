@@ -12,6 +12,7 @@ use super::topic::Topic;
 use crate::batch::NewRecord;
 use crate::coordinator::ProducerIdAndEpoch;
 use crate::log::{BYPASS_BYTES_MIN, Verified};
+use crate::store::commit::admission::{Access, Topics};
 use crate::store::commit::buffer::Write;
 use crate::store::commit::queue::CommitQueue;
 use crate::store::error::{Result, StoreError};
@@ -48,6 +49,9 @@ impl Topic {
         let partition = write.partition.clone();
         let role = partition.role();
         let batch = &mut write.seal(0, ProducerIdAndEpoch::NONE, 0).bytes;
+        let admission = &self.engine.commits.admission;
+        let claim = || block_on(admission.claim(Access::Small, Topics::from([self.state.serial])));
+        let _claim = admission.has_exclusive().then(claim);
         let offset = match context.journal.as_ref().filter(|_| batch.len() < BYPASS_BYTES_MIN.get()) {
             Some(journal) => {
                 context.admit()?;

@@ -58,6 +58,8 @@ pub(crate) struct Directory {
 #[derive(Debug)]
 pub(crate) struct TopicState {
     pub(crate) name: String,
+    /// Unique in the store, unlike the name.
+    pub(crate) serial: usize,
     clock: Arc<TopicClock>,
     pub(crate) config: RwLock<TopicConfig>,
     /// A broker's directory may hold only some of the partitions.
@@ -291,6 +293,7 @@ impl Catalog {
         let topic = self.topic(name).unwrap_or_else(|| {
             Arc::new(TopicState {
                 name: name.to_owned(),
+                serial: self.context.next_serial.fetch_add(1, Ordering::Relaxed),
                 clock: Arc::default(),
                 config: RwLock::new(config.clone()),
                 partitions: RwLock::default(),
@@ -327,7 +330,8 @@ impl Catalog {
             if let Some(journal) = &self.context.journal {
                 log.attach(journal, config.id.map_or([0; 16], |id| id.0))?;
             }
-            let partition = Partition::new(Arc::clone(&self.context), log, Arc::clone(&topic.clock));
+            let partition =
+                Partition::new(Arc::clone(&self.context), log, topic.serial, Arc::clone(&topic.clock));
             if partition.is_state() {
                 self.context
                     .coordinator()?

@@ -5,6 +5,7 @@ pub(super) mod append;
 pub(super) mod catalog;
 mod clock;
 mod deletion;
+pub(super) mod moment;
 pub(super) mod partition;
 pub(crate) mod partitioner;
 pub(super) mod record;

@@ -36,6 +36,8 @@ pub(crate) struct Replica {
     pub(crate) context: Arc<Context>,
     /// Unique in the store, unlike the name, which a later topic can have too. Commits order their writes by it.
     pub(crate) serial: usize,
+    /// The same for its topic.
+    pub(crate) topic_serial: usize,
     log: Arc<Log>,
     /// The partition in the names of its jobs.
     name: Arc<TopicPartition>,
@@ -51,6 +53,10 @@ pub(crate) struct Replica {
     announced: AtomicI64,
     /// The first offsets of the [`Producer`](crate::store::Producer) commits that take several steps.
     pub(crate) committing: Mutex<Vec<FirstOffset>>,
+    /// An offset for each [`Marking`](super::moment::Marking) that is held.
+    pub(super) markings: Mutex<Vec<Offset>>,
+    /// The records of every ended transaction that spans several partitions of the topic are below this offset.
+    pub(super) spanning_end: AtomicI64,
     /// A copy of the batch size limit, to read without the log's lock.
     pub(crate) batch_bytes_max: AtomicUsize,
     /// The same for all settings.
@@ -263,6 +269,25 @@ impl Partition {
         self.check_writable().and(self.watch(synced))
     }
 
+    /// Makes all appends durable, and raises the high watermark over them. The caller holds `roles` exclusively, and the store
+    /// has a journal.
+    pub(crate) fn flush_appends(&self) -> Result<()> {
+        let LogOffsets { high_watermark, log_end_offset, .. } = self.offsets();
+        if high_watermark == log_end_offset || self.is_deleted() {
+            return Ok(());
+        }
+        let context = &self.0.context;
+        context.check()?;
+        tracing::trace!("flushed appends for a reader");
+        self.watch(self.log().sync_bypassed())?;
+        context.stop_on(context.journal.as_ref().expect("the caller has checked it").flush())?;
+        // Not `confirm`, which would run the user's `on_append` under the lock. Each append's own thread does that.
+        self.log().confirm(log_end_offset);
+        self.log().increment_high_watermark(log_end_offset)?;
+        self.notify();
+        Ok(())
+    }
+
     /// The time for the log, which stamps the batch with it under `LogAppendTime`.
     fn append_time(&self, now_ms: i64) -> i64 {
         match self.0.config.load().message_timestamp_type {
@@ -348,14 +373,21 @@ impl Partition {
     }
 
     /// Creates a follower.
-    pub(crate) fn new(context: Arc<Context>, log: Arc<Log>, clock: Arc<TopicClock>) -> Self {
+    pub(crate) fn new(
+        context: Arc<Context>,
+        log: Arc<Log>,
+        topic_serial: usize,
+        clock: Arc<TopicClock>,
+    ) -> Self {
         let replicated = Offset(if context.options.is_replicated { 0 } else { i64::MAX });
         let partition = Self(Arc::new(Replica {
-            serial: context.partitions_opened.fetch_add(1, Ordering::Relaxed),
+            serial: context.next_serial.fetch_add(1, Ordering::Relaxed),
+            topic_serial,
             context,
             config: ArcSwap::from_pointee(log.config()),
             name: Arc::new(log.topic_partition().clone()),
             opened_at: log.log_end_offset(),
+            spanning_end: AtomicI64::new(log.log_end_offset().0),
             log,
             clock,
             role: Mutex::default(),
@@ -363,6 +395,7 @@ impl Partition {
             changed: Event::new(),
             announced: AtomicI64::new(0),
             committing: Mutex::default(),
+            markings: Mutex::default(),
             batch_bytes_max: AtomicUsize::new(0),
         }));
         partition.config_changed();

@@ -1,0 +1,193 @@
+//! The reads of a transaction.
+
+use std::sync::Arc;
+
+use super::producer::Transaction;
+use crate::io::Region;
+use crate::store::commit::Buffered;
+use crate::store::commit::own_writes::OwnWrites;
+use crate::store::commit::reads::{Read, TableReads};
+use crate::store::engine::SharedEngine;
+use crate::store::error::{Result, StoreError};
+use crate::store::table::Table;
+use crate::store::topic::Topic;
+use crate::store::topic::partitioner::partition_for;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::{Offset, TopicPartition};
+
+/// The memory for a key that was read besides its bytes: its slot in a map that may be half full, and two allocations.
+const READ_OVERHEAD: usize = 192;
+/// A transaction reads no more pending writes once it keeps this many bytes of their values.
+const PENDING_BYTES_MAX: usize = 1 << 20;
+
+impl Transaction {
+    /// Returns the value of a key, and has the commit fail with a [conflict](StoreError::is_conflict) if the key has changed by
+    /// then. It sees this transaction's own records and tombstones. It takes no lock.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let store = redrive::Store::open(&dir)?;
+    /// let seats = store.topic("seats", redrive::TopicConfig::partitions(1).compacted())?;
+    /// let table = seats.table()?;
+    /// let mut txn = store.producer("booking")?.begin()?;
+    /// assert!(txn.get(&table, "12A")?.is_none());
+    /// txn.send(&seats, 0, "12A", "alice")?;
+    ///
+    /// seats.append(0, "12A", "bob")?;
+    /// assert!(txn.commit().is_err_and(|error| error.is_conflict()));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// Transactions that read this way are serializable, across partitions and topics. Each call returns the latest value, so only
+    /// a successful commit shows that the values belong together: commit even if there is nothing to write.
+    /// [`Producer::transact`](crate::Producer::transact) repeats a transaction after a conflict.
+    ///
+    /// | after the read | conflict |
+    /// |---|---|
+    /// | any writer gives the key a value, even the same one or in another partition, or deletes it | yes |
+    /// | retention or [`Topic::delete_records`] removes its value, or its topic is deleted | yes |
+    /// | the key has a record in a transaction that a [`Broker`](crate::Broker) client keeps open, or hidden by one | yes |
+    /// | a key without a value has none again by the commit | possibly |
+    /// | other keys are written, a transaction aborts, the log is compacted or the index rebuilt | no |
+    ///
+    /// If the transaction then sends a key to one partition, and knows it from another, the record gets a timestamp that makes it the
+    /// [newest](Table#keys-in-several-partitions). That needs the default `CreateTime`, and a record without a timestamp of its own.
+    ///
+    /// Cost: a lookup now and another in the commit, during which the store's appends wait. The commit waits for commits of 256 KiB
+    /// or more on its topics, and if it is that large itself, the other commits there wait for it. While a client's transaction is
+    /// open in the topic, it also reads the log from there on. Each key counts against `buffer.memory`, with 192 bytes more.
+    ///
+    /// # Errors
+    /// Those of a [table's read](Table#errors); [`StoreError::TooLarge`]; [`StoreError::InvalidName`] for `__transaction_state` or
+    /// a table of another store; [`StoreError::InvalidConfig`] in a [replicated](crate::StoreOptions::replicated) store or one with a
+    /// [marker transport](crate::StoreOptions::markers), which cannot make the check. The transaction is still usable.
+    pub fn get(&mut self, table: &Table, key: impl AsRef<[u8]>) -> Result<Option<Region>> {
+        self.read(table, key.as_ref())
+    }
+
+    /// Has the commit fail with a [conflict](StoreError::is_conflict) if a partition has a committed record at or after `offset` by
+    /// then. This is the check of [`get`](Self::get) for a log without a table, as in event sourcing.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let store = redrive::Store::open(&dir)?;
+    /// let events = store.topic("events", redrive::TopicConfig::partitions(1))?;
+    /// let mut history = events.read_committed(0, ..)?;
+    /// assert_eq!(history.by_ref().count(), 0);
+    ///
+    /// let mut txn = store.producer("accounts")?.begin()?;
+    /// txn.expect_no_records_from(&events, 0, history.next_offset())?;
+    /// txn.send(&events, 0, "account-7", "opened")?;
+    /// txn.commit()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// Markers, aborted records and the transaction's own records do not count. These do conflict: a record in a transaction that a
+    /// [`Broker`](crate::Broker) client keeps open, the deletion of the topic, and a log start offset above `offset`, because the
+    /// offsets that were deleted may have had records.
+    ///
+    /// # Errors
+    /// [`StoreError::UnknownPartition`]; [`StoreError::InvalidConfig`] for a negative offset; [`StoreError::OffsetBeyondEnd`] with
+    /// [`strict_offsets`](crate::StoreOptions::strict_offsets); the refusals of [`get`](Self::get).
+    pub fn expect_no_records_from(&mut self, topic: &Topic, partition: i32, offset: i64) -> Result<()> {
+        self.check_readable(&topic.engine, topic.name())?;
+        let partition = topic.partition(partition)?;
+        if offset < 0 {
+            return Err(StoreError::InvalidConfig(format!("offset {offset} is negative; use 0 or more")));
+        }
+        let offset = Offset(offset);
+        partition.check_reader(offset, partition.offsets())?;
+        let ends = &mut self.buffered.reads.get_or_insert_default().ends;
+        let (_, end) = ends.entry(partition.0.serial).or_insert((partition, offset));
+        *end = offset.min(*end);
+        Ok(())
+    }
+
+    fn read(&mut self, table: &Table, key: &[u8]) -> Result<Option<Region>> {
+        let topic = table.topic();
+        self.check_readable(table.engine(), &topic.name)?;
+        let engine = &self.producer.engine;
+        let total_bytes = self.buffered.total_bytes();
+        let Buffered { writes, reads, .. } = &mut self.buffered;
+        let reads = &mut **reads.get_or_insert_default();
+        let TableReads { table, keys, own_writes } = reads.tables.entry(topic.serial).or_insert_with(|| {
+            let own_writes = OwnWrites::new(writes, topic.serial);
+            TableReads { table: table.reader(), keys: Default::default(), own_writes }
+        });
+        let default_partition = || partition_for(key, topic.config.read().partitions);
+
+        // Of its records in several partitions, the one that the table will show.
+        let own = own_writes.of_key(writes, key).max_by(|one, other| {
+            let by_partition = |partition| (partition == default_partition(), partition);
+            let by_time = one.timestamp.cmp(&other.timestamp);
+            by_time.then_with(|| by_partition(one.partition).cmp(&by_partition(other.partition)))
+        });
+        if let Some(own) = own {
+            return Ok(own.value.map(|value| Region::from(value.to_vec())));
+        }
+
+        match keys.get(key) {
+            Some(Read::Pending(write)) => return Ok(write.value.clone()),
+            Some(Read::Stored(version)) => {
+                let (value, is_unchanged) = table.read_again(key, version)?;
+                if !is_unchanged {
+                    reads.conflict.get_or_insert_with(|| table.conflict(key));
+                }
+                return Ok(value);
+            }
+            None => {}
+        }
+
+        let read_bytes = READ_OVERHEAD + key.len();
+        let bytes = total_bytes + read_bytes;
+        let limit = engine.context().settings.transaction_bytes_max;
+        if bytes > limit {
+            let partition = TopicPartition::new(&*topic.name, default_partition());
+            return Err(StoreError::TooLarge { partition, bytes, limit, property: "buffer.memory" });
+        }
+        // Before the table, which shows a write by the time that it is no longer pending.
+        let may_read_pending = self.reads_pending && reads.pending_bytes < PENDING_BYTES_MAX;
+        let pending = if may_read_pending {
+            engine.commits.pending.lock().get(topic.serial, key).cloned()
+        } else {
+            None
+        };
+        let (stored, version) = table.read(key)?;
+        let (value, read) = match pending {
+            Some(write) if version.is_only_in(write.partition) => {
+                tracing::trace!("read a pending write");
+                reads.pending_bytes += write.value.as_deref().map_or(0, <[u8]>::len);
+                (write.value.clone(), Read::Pending(write))
+            }
+            _ => (stored, Read::Stored(version)),
+        };
+        keys.insert(key.into(), read);
+        reads.bytes += read_bytes;
+        Ok(value)
+    }
+
+    fn check_readable(&self, engine: &SharedEngine, topic: &str) -> Result<()> {
+        let context = self.producer.engine.context();
+        context.check_process()?;
+        if !Arc::ptr_eq(engine, &self.producer.engine) {
+            return Err(StoreError::invalid_name(
+                topic,
+                "the topic and the producer belong to different stores",
+            ));
+        }
+        if topic == TRANSACTION_STATE_TOPIC {
+            return Err(StoreError::invalid_name(
+                topic,
+                "every commit changes this topic; read it outside a transaction",
+            ));
+        }
+        if !context.orders_commits() {
+            return Err(StoreError::InvalidConfig(
+                "a store with replicas or a marker transport cannot detect conflicts; \
+                 read outside the transaction, and hold your own lock until the commit returns"
+                    .to_owned(),
+            ));
+        }
+        Ok(())
+    }
+}

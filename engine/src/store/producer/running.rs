@@ -1,0 +1,76 @@
+//! A commit in flight, and its place among the commits of its transactional id.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::holder::{Holder, Next};
+use crate::store::commit::admission::Claim;
+use crate::store::commit::buffer::Placed;
+use crate::store::commit::gate::Pass;
+use crate::store::commit::pending::Announcement;
+use crate::store::commit::queue::{Caller, CommitQueue};
+use crate::store::commit::{self, Buffered, Outcome};
+use crate::store::error::{Result, StoreError};
+use crate::store::task::Promise;
+
+/// A commit in flight, which the id's next commit and a closing store wait for. It stops the producer if it is dropped
+/// without an outcome.
+pub(super) struct Running {
+    queue: Arc<CommitQueue>,
+    pub(super) holder: Arc<Holder>,
+    previous: Next,
+    next: Next,
+    pub(super) passes: Vec<Pass>,
+    /// An exclusive claim on all its topics, if it has had one since before its reads.
+    pub(super) claim: Option<Claim>,
+    pub(super) announcement: Option<Announcement>,
+}
+
+impl Running {
+    pub(super) fn new(queue: Arc<CommitQueue>, holder: Arc<Holder>) -> Result<Self> {
+        let next = Arc::new(Promise::new());
+        let previous = std::mem::replace(&mut *holder.latest.lock(), Arc::clone(&next));
+        // Counted before the check, so that a close either waits for this commit or refuses it.
+        queue.requests.catalog.context.commits.fetch_add(1, Ordering::AcqRel);
+        let running =
+            Self { queue, holder, previous, next, passes: Vec::new(), claim: None, announcement: None };
+        running.queue.requests.catalog.context.check_accepting()?;
+        Ok(running)
+    }
+
+    /// Waits until the id's earlier commits have ended.
+    pub(super) async fn wait_for_turn(&self) {
+        let _ = self.previous.wait().await;
+    }
+
+    /// Leaves the id to its next commit, without committing anything. It must have had its [turn](Self::wait_for_turn).
+    pub(super) fn skip(self) {
+        self.next.set(self.previous.get().expect("the previous commit has ended"));
+    }
+
+    pub(super) async fn run(mut self, buffered: Buffered, caller: Caller) -> Result<Placed> {
+        let passes = std::mem::take(&mut self.passes);
+        let claim = self.claim.take();
+        let outcome = match self.previous.wait().await {
+            Ok(producer) => {
+                commit::commit(&self.queue, &self.holder, producer, buffered, passes, claim, caller).await
+            }
+            Err(error) => Err(error),
+        };
+        let Outcome { result, next } = outcome.unwrap_or_else(Outcome::fatal);
+        if let Some(mut announcement) = self.announcement.take() {
+            announcement.is_committed = result.is_ok();
+        }
+        self.next.set(next);
+        result
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let context = &self.queue.requests.catalog.context;
+        // Without effect if `run` has set it.
+        self.next.set(Err(context.stopped.get().unwrap_or(StoreError::Closed)));
+        context.commits.fetch_sub(1, Ordering::AcqRel);
+    }
+}

@@ -1,0 +1,136 @@
+//! Reads keys for a transaction, and tells later whether they have changed.
+//!
+//! A key's version is made of offsets, which compaction and a new index leave as they are.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::state::TableState;
+use crate::io::Region;
+use crate::store::error::{Result, StoreError};
+use crate::store::topic::partition::Partition;
+use crate::types::Offset;
+
+/// A table as a commit uses it. Unlike a [`Table`](super::Table), it does not keep the store open.
+pub(crate) struct TableReader(pub(super) Arc<TableState>);
+
+/// The records that a key had when it was read.
+#[derive(Debug)]
+pub(crate) struct KeyVersion {
+    /// One for each partition that had a record of the key.
+    holders: Vec<Holder>,
+    /// The partition whose value the key had. `None` if it had no value.
+    deciding: Option<i32>,
+}
+
+#[derive(Debug)]
+struct Holder {
+    partition: i32,
+    /// Whether its latest record had a value.
+    is_live: bool,
+    /// An offset after that record, and not after any later record of the key.
+    end: Offset,
+}
+
+impl KeyVersion {
+    /// Whether no other partition had a record of the key.
+    pub(crate) fn is_only_in(&self, partition: i32) -> bool {
+        self.holders.iter().all(|holder| holder.partition == partition)
+    }
+
+    /// Whether the read has seen the key's record at this offset, or a later one.
+    pub(crate) fn covers(&self, partition: i32, offset: Offset) -> bool {
+        self.holders.iter().any(|holder| holder.partition == partition && offset < holder.end)
+    }
+
+    /// Tombstones are left out, because compaction removes them.
+    fn live_holders(&self) -> impl Iterator<Item = &Holder> {
+        self.holders.iter().filter(|holder| holder.is_live)
+    }
+}
+
+impl TableReader {
+    /// Returns the value of a key, and its version.
+    pub(crate) fn read(&self, key: &[u8]) -> Result<(Option<Region>, KeyVersion)> {
+        self.read_since(key, None).map(|(value, version, _)| (value, version))
+    }
+
+    /// Whether a key still has the same records with a value, of which the same one decides.
+    pub(crate) fn is_unchanged(&self, key: &[u8], earlier: &KeyVersion) -> Result<bool> {
+        self.read_again(key, earlier).map(|(_, is_unchanged)| is_unchanged)
+    }
+
+    /// Returns the value of a key, and whether the key [is unchanged](Self::is_unchanged).
+    pub(crate) fn read_again(&self, key: &[u8], earlier: &KeyVersion) -> Result<(Option<Region>, bool)> {
+        let (value, version, is_rewritten) = self.read_since(key, Some(earlier))?;
+        let partition = |holder: &Holder| holder.partition;
+        let has_same_holders =
+            version.live_holders().map(partition).eq(earlier.live_holders().map(partition));
+        Ok((value, !is_rewritten && has_same_holders && version.deciding == earlier.deciding))
+    }
+
+    /// The highest timestamp of a key's records in the other partitions.
+    pub(crate) fn timestamp_outside(&self, key: &[u8], partition: i32) -> Result<Option<i64>> {
+        let mut highest = None;
+        let partitions = self.0.all_partitions()?;
+        self.0.for_key(&partitions, key, |version| {
+            if version.number != partition {
+                highest = highest
+                    .max(version.snapshot.latest_alone(key)?.map(|record| record.consumed().timestamp));
+            }
+            Ok(())
+        })?;
+        Ok(highest)
+    }
+
+    /// The topic's partitions. A deleted topic has none.
+    pub(crate) fn partitions(&self) -> Vec<Partition> {
+        self.0.topic.partitions.read().values().cloned().collect()
+    }
+
+    pub(crate) fn conflict(&self, key: &[u8]) -> StoreError {
+        StoreError::Conflict { topic: self.0.topic.name.clone(), key: key.to_vec() }
+    }
+
+    /// Also returns whether a value of `earlier` was replaced in its partition.
+    fn read_since(
+        &self,
+        key: &[u8],
+        earlier: Option<&KeyVersion>,
+    ) -> Result<(Option<Region>, KeyVersion, bool)> {
+        let partitions = self.0.all_partitions()?;
+        // The versions are kept, so that the value and the offsets are of the same moment.
+        let mut found = Vec::new();
+        self.0.for_key(&partitions, key, |version| {
+            found.extend(version.snapshot.lookup(key)?.map(|value| (Arc::clone(version), value)));
+            Ok(())
+        })?;
+
+        let mut holders = Vec::with_capacity(found.len());
+        let mut is_rewritten = false;
+        for (version, value) in &found {
+            let snapshot = &version.snapshot;
+            let mut end = snapshot.offset();
+            if snapshot.has_records_from_its_offset()
+                && let Some(record) = snapshot.latest_from(key, end)?
+            {
+                end = record.offset().next();
+            }
+            holders.push(Holder { partition: version.number, is_live: value.is_some(), end });
+            let mut earlier_holders = earlier.into_iter().flat_map(KeyVersion::live_holders);
+            if let Some(earlier) = earlier_holders.find(|holder| holder.partition == version.number) {
+                is_rewritten |= earlier.end != end && snapshot.latest_from(key, earlier.end)?.is_some();
+            }
+        }
+
+        let live = partitions.ranking.live_value(key, found)?;
+        let deciding = live.as_ref().map(|(partition, _)| *partition);
+        Ok((live.map(|(_, value)| value), KeyVersion { holders, deciding }, is_rewritten))
+    }
+}
+
+impl fmt::Debug for TableReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Table({})", self.0.topic.name)
+    }
+}

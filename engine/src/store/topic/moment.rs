@@ -1,0 +1,97 @@
+//! Views of a topic's partitions at one moment, between two transactions.
+//!
+//! A transaction's markers become visible one partition after the other. So their writer leaves a [`Marking`] in each
+//! partition, by which a reader can tell that it has looked in between.
+
+use std::sync::atomic::Ordering;
+
+use super::partition::Partition;
+use crate::log::LogView;
+use crate::store::error::Result;
+use crate::threshold::Threshold;
+use crate::types::Offset;
+
+/// The attempts to find the logs at rest, before a reader stops the writers.
+const ATTEMPTS: Threshold<usize> = Threshold::new(4, &[1]);
+
+/// Held from before a transaction's marker is appended to a partition, until its markers are visible in all partitions.
+pub(crate) struct Marking {
+    partition: Partition,
+    /// The marker is at or after it.
+    from: Offset,
+}
+
+impl Marking {
+    /// Returns one for each of a transaction's partitions that shares its topic with another.
+    pub(crate) fn begin<'a>(partitions: impl Iterator<Item = &'a Partition>) -> Vec<Self> {
+        let mut partitions = Vec::from_iter(partitions);
+        partitions.sort_unstable_by_key(|partition| partition.0.topic_serial);
+        let topics = partitions.chunk_by(|one, other| one.0.topic_serial == other.0.topic_serial);
+        topics.filter(|topic| topic.len() > 1).flatten().map(|partition| Self::new(partition)).collect()
+    }
+
+    fn new(partition: &Partition) -> Self {
+        let from = partition.log().log_end_offset();
+        partition.0.spanning_end.fetch_max(from.0, Ordering::AcqRel);
+        partition.0.markings.lock().push(from);
+        Self { partition: partition.clone(), from }
+    }
+}
+
+impl Drop for Marking {
+    fn drop(&mut self) {
+        let mut markings = self.partition.0.markings.lock();
+        let index = markings.iter().position(|from| *from == self.from).expect("it has listed itself");
+        markings.swap_remove(index);
+    }
+}
+
+/// The logs of a topic at one moment. Each transaction has its markers below all their high watermarks, or below none.
+pub(crate) struct Moment {
+    pub(crate) views: Vec<LogView>,
+    /// Whether an open transaction in one partition may hide a commit that another partition shows.
+    pub(crate) may_hide_part: bool,
+}
+
+impl Moment {
+    /// The store must have no replicas and no marker transport.
+    pub(crate) fn of(partitions: &[&Partition]) -> Result<Self> {
+        let views = match (0..ATTEMPTS.get()).find_map(|_| views_at_rest(partitions)) {
+            Some(views) => views,
+            None => views_without_writers(partitions)?,
+        };
+        let may_hide_part = partitions.iter().zip(&views).any(|(partition, view)| {
+            let offsets = view.offsets();
+            let spanning_end = Offset(partition.0.spanning_end.load(Ordering::Acquire));
+            offsets.last_stable_offset < spanning_end.min(offsets.high_watermark)
+        });
+        Ok(Self { views, may_hide_part })
+    }
+}
+
+fn views(partitions: &[&Partition]) -> Vec<LogView> {
+    partitions.iter().map(|partition| partition.log().view()).collect()
+}
+
+/// It waits for no writer and no sync, and returns `None` if records or markers were becoming visible.
+fn views_at_rest(partitions: &[&Partition]) -> Option<Vec<LogView>> {
+    let views = views(partitions);
+    let pairs = || partitions.iter().zip(views.iter().map(LogView::offsets));
+    let is_marking = pairs().any(|(partition, offsets)| {
+        partition.0.markings.lock().iter().any(|from| *from < offsets.high_watermark)
+    });
+    // Checked last: a marking that has ended since the views were taken has raised a high watermark.
+    let has_moved = pairs().any(|(partition, offsets)| {
+        let now = partition.offsets();
+        now.high_watermark != offsets.high_watermark || now.log_start_offset != offsets.log_start_offset
+    });
+    (!is_marking && !has_moved).then_some(views)
+}
+
+/// A transaction's markers are all appended under one hold of `roles`, so here the logs have all of them or none.
+fn views_without_writers(partitions: &[&Partition]) -> Result<Vec<LogView>> {
+    let _roles = partitions[0].0.context.roles.write();
+    partitions.iter().try_for_each(|partition| partition.flush_appends())?;
+    tracing::trace!("stopped the writers for a snapshot");
+    Ok(views(partitions))
+}

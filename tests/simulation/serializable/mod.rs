@@ -1,0 +1,16 @@
+//! Rounds of concurrent transactions that read, among every other kind of writer, under crashes and preemption.
+//!
+//! Each write has a value of its own. After a round, some serial order of its calls must explain every value that was read
+//! and the values that are left.
+//!
+//! | file | job |
+//! |---|---|
+//! | `checker` | searches for that order; it knows nothing of the engine |
+//! | `calls` | the operations, which record what they read and write |
+//! | `rounds` | runs the rounds of one seed |
+//! | `search` | the tests |
+
+mod calls;
+mod checker;
+mod rounds;
+mod search;

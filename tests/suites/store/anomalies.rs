@@ -1,0 +1,167 @@
+//! The anomalies of Adya's "Weak Consistency", each with `x` = 10 and `y` = 20 in different partitions.
+
+use std::thread;
+
+use super::shop::{Shop, assert_conflict};
+use super::support::Outcome;
+
+#[test]
+fn no_dirty_write_mixes_the_values_of_two_transactions() -> Outcome {
+    let shop = Shop::new()?;
+    let (mut first, mut second) = (shop.begin()?, shop.begin()?);
+    shop.put(&mut first, "x", "11")?;
+    shop.put(&mut second, "x", "12")?;
+    shop.put(&mut second, "y", "22")?;
+    shop.put(&mut first, "y", "21")?;
+    first.commit()?;
+    assert_eq!(shop.values(), ["11", "21"]);
+    second.commit()?;
+    assert_eq!(shop.values(), ["12", "22"]);
+    Ok(())
+}
+
+#[test]
+fn no_dirty_write_comes_between_the_records_of_a_large_transaction() -> Outcome {
+    let shop = Shop::new()?;
+    let write = |value: &str, reads: bool, is_large: bool| {
+        let mut txn = shop.begin()?;
+        if reads {
+            shop.get(&mut txn, "unchanged")?;
+        }
+        shop.put(&mut txn, "x", value)?;
+        shop.put(&mut txn, "y", value)?;
+        if is_large {
+            shop.pad(&mut txn)?;
+        }
+        Ok::<_, redrive::StoreError>(txn)
+    };
+    for (large_reads, other_reads, is_other_large) in
+        [(true, false, false), (false, true, false), (true, true, true), (true, false, true)].repeat(4)
+    {
+        // The store's thread would take turns between the two, at each of their batches.
+        let large = write("large", large_reads, true)?;
+        let other = write("other", other_reads, is_other_large)?;
+        let large = large.commit_async();
+        let other = other.commit_async();
+        redrive::block_on(large).and(redrive::block_on(other))?;
+        let [x, y] = shop.values();
+        assert_eq!(x, y, "{large_reads}, {other_reads}, {is_other_large}");
+    }
+    Ok(())
+}
+
+#[test]
+fn no_aborted_read_shows_the_value_of_a_transaction_that_aborts() -> Outcome {
+    let shop = Shop::new()?;
+    let (mut writer, mut reader) = (shop.begin()?, shop.begin()?);
+    shop.put(&mut writer, "x", "101")?;
+    let client = shop.open_as_client("y", "201")?;
+    assert_eq!([shop.get(&mut reader, "x")?, shop.get(&mut reader, "y")?], ["10", "20"]);
+    writer.abort();
+    shop.end_as_client(client, false)?;
+    assert_eq!([shop.get(&mut reader, "x")?, shop.get(&mut reader, "y")?], ["10", "20"]);
+    Ok(reader.commit()?)
+}
+
+#[test]
+fn no_intermediate_read_shows_a_value_that_its_transaction_replaces() -> Outcome {
+    let shop = Shop::new()?;
+    let (mut writer, mut reader) = (shop.begin()?, shop.begin()?);
+    shop.put(&mut writer, "x", "101")?;
+    assert_eq!(shop.get(&mut reader, "x")?, "10");
+    shop.put(&mut writer, "x", "11")?;
+    writer.commit()?;
+    assert_eq!(shop.get(&mut reader, "x")?, "11");
+    assert_conflict(reader.commit(), "x");
+    Ok(())
+}
+
+#[test]
+fn no_circular_information_flow_lets_two_transactions_read_each_other() -> Outcome {
+    let shop = Shop::new()?;
+    let (mut first, mut second) = (shop.begin()?, shop.begin()?);
+    shop.put(&mut first, "x", "11")?;
+    shop.put(&mut second, "y", "22")?;
+    assert_eq!([shop.get(&mut first, "y")?, shop.get(&mut second, "x")?], ["20", "10"]);
+    first.commit()?;
+    assert_conflict(second.commit(), "x");
+    assert_eq!(shop.values(), ["11", "20"]);
+    Ok(())
+}
+
+#[test]
+fn no_lost_update_lets_two_increments_start_from_one_value() -> Outcome {
+    let shop = Shop::new()?;
+    let (mut first, mut second) = (shop.begin()?, shop.begin()?);
+    assert_eq!([shop.add(&mut first, "x", 1)?, shop.add(&mut second, "x", 5)?], [11, 15]);
+    first.commit()?;
+    assert_conflict(second.commit(), "x");
+    assert_eq!(shop.values(), ["11", "20"]);
+    Ok(())
+}
+
+#[test]
+fn no_lost_update_occurs_among_threads_that_retry_by_themselves() -> Outcome {
+    let shop = Shop::new()?;
+    let shared = shop.producer()?;
+    thread::scope(|scope| {
+        for number in 0..6 {
+            let (shop, shared) = (&shop, &shared);
+            scope.spawn(move || {
+                let producer = if number < 3 { shared.clone() } else { shop.producer().expect("a producer") };
+                let increment = || {
+                    let mut txn = producer.begin()?;
+                    shop.add(&mut txn, "x", 1)?;
+                    if number % 2 == 0 { txn.commit() } else { redrive::block_on(txn.commit_async()) }
+                };
+                for _ in 0..30 {
+                    while let Err(error) = increment() {
+                        assert!(error.is_conflict(), "{error}");
+                    }
+                }
+            });
+        }
+    });
+    assert_eq!(shop.values(), ["190", "20"]);
+    Ok(())
+}
+
+#[test]
+fn no_read_skew_passes_the_commit_of_a_transaction_that_only_reads() -> Outcome {
+    let shop = Shop::new()?;
+    let mut reader = shop.begin()?;
+    assert_eq!(shop.get(&mut reader, "x")?, "10");
+    shop.set(&[("x", "12"), ("y", "18")])?;
+    assert_eq!(shop.get(&mut reader, "y")?, "18");
+    assert_conflict(reader.commit(), "x");
+    Ok(())
+}
+
+#[test]
+fn no_write_skew_lets_each_of_two_transactions_change_what_the_other_has_read() -> Outcome {
+    let shop = Shop::new()?;
+    let (mut first, mut second) = (shop.begin()?, shop.begin()?);
+    for txn in [&mut first, &mut second] {
+        assert_eq!([shop.get(txn, "x")?, shop.get(txn, "y")?], ["10", "20"]);
+    }
+    shop.put(&mut first, "x", "-20")?;
+    shop.put(&mut second, "y", "-10")?;
+    first.commit()?;
+    assert_conflict(second.commit(), "x");
+    assert_eq!(shop.values(), ["-20", "20"]);
+    Ok(())
+}
+
+#[test]
+fn no_write_skew_spans_two_topics_or_keys_without_a_value() -> Outcome {
+    let shop = Shop::new()?;
+    let orders = shop.store.topic("orders", redrive::TopicConfig::partitions(1))?;
+    let (mut first, mut second) = (shop.begin()?, shop.begin()?);
+    assert!(first.get(&orders.table()?, "order")?.is_none());
+    shop.put(&mut first, "closed", "yes")?;
+    assert_eq!(shop.get(&mut second, "closed")?, "");
+    second.send(&orders, 0, "order", "1")?;
+    first.commit()?;
+    assert_conflict(second.commit(), "closed");
+    Ok(())
+}
