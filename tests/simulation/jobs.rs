@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use redrive::Store;
 
+use crate::history::FileSystem;
 use crate::rules::{Checked, Invariant};
 use crate::scheduler::lock;
 use crate::world::World;
@@ -52,6 +53,10 @@ pub(crate) fn check_rest(world: &World, store: &Store) -> Checked {
     busy.retain(|job, runs| {
         *runs > QUIET_RUNS_MAX && !PERIODIC.iter().any(|periodic| job.contains(periodic))
     });
+    // NFS cannot remove a directory while a reader has one of its files open, and no event tells when that ends.
+    if world.settings.file_system == FileSystem::Nfs {
+        busy.remove("RemoveTopics");
+    }
     Invariant::Progress.require(busy.is_empty(), || format!("an idle store keeps running {busy:?}"))?;
 
     // An open transaction can keep the cleaner waiting, and a deadline can give it new work at any moment.

@@ -250,8 +250,13 @@ impl Action<'_> {
             && TOPICS.contains(&topic.name())
             && !topic.config().properties().contains_key("min.compaction.lag.ms")
             && (0..topic.partition_count()).all(is_stable);
+        let end_offset = |number| topic.partition(number).ok().map(|one| one.offsets().log_end_offset);
+        let end_offsets = || Vec::from_iter((0..topic.partition_count()).map(end_offset));
+        let ends_before = end_offsets();
         let compacted = self.finish_write(topic.name(), topic.compact())?;
-        if compacted.is_some() && is_cleanable && !self.may_fail() {
+        // A marker that is sent again keeps its segment from being compacted until the replicas have it.
+        let is_unchanged = end_offsets() == ends_before;
+        if compacted.is_some() && is_cleanable && is_unchanged && !self.may_fail() {
             self.check_compacted(&topic)?;
         }
         Ok(())
