@@ -89,6 +89,8 @@ pub(crate) mod hash;
 
 pub mod io;
 
+mod block_tree;
+
 pub mod batch;
 
 pub mod transaction_log;

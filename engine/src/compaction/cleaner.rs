@@ -104,7 +104,7 @@ impl Cleaner {
         pace: &dyn Fn(u64) -> ControlFlow<()>,
         moved: &mut dyn FnMut(Moved),
     ) -> Result<CleaningReport, Error> {
-        if !log.last_records().is_empty() {
+        if !log.last_records()?.is_empty() {
             let reason =
                 format!("{} has producers; compact it by key with Cleaner::clean", log.topic_partition());
             return Err(Error::Config { reason });
@@ -347,7 +347,7 @@ impl<L: Liveness> Round<'_, L> {
             kept_tombstones: self.kept_tombstones.clone(),
             config: self.config,
             high_watermark: self.high_watermark,
-            last_records: self.log.last_records(),
+            last_records: self.log.last_records()?,
             drops_markers: self.log.reclaim().drops_markers,
         };
         let before: u64 = group.iter().map(|segment| segment.size()).sum();

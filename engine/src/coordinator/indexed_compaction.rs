@@ -46,7 +46,7 @@ impl Cleaner {
         let _gate = log.compaction.enter()?;
         let end = range.first_uncleanable_offset;
         let is_suitable =
-            log.topic_partition().topic == TRANSACTION_STATE_TOPIC && log.last_records().is_empty();
+            log.topic_partition().topic == TRANSACTION_STATE_TOPIC && log.last_records()?.is_empty();
         if is_suitable
             && let replay = Replay::open(log.storage(), Vec::<PathBuf>::new())?
             && let replay = replay.limits(log.limits()).threads(NonZero::<usize>::MIN)

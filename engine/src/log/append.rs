@@ -173,6 +173,7 @@ impl Log {
                 AppendOrigin::Client => ProducerAppendOrigin::Client,
                 AppendOrigin::Coordinator => ProducerAppendOrigin::Coordinator,
             };
+            writer.producers.read_idle(frame.producer_id())?;
             let mut analysis = writer.producers.begin_analysis(origin);
             let verdict = writer.producers.analyze_batch(
                 &mut analysis,
@@ -425,6 +426,7 @@ impl Log {
                 self.check_epoch(epoch)?;
                 let frame = BatchFrame::new(&bytes[position..position + size])
                     .map_err(|fault| AppendRejection::Frame { position, fault })?;
+                producers.read_idle(frame.producer_id())?;
                 producers.analyze_batch(&mut analysis, &frame, None, 0)?;
             }
         }

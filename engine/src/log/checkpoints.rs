@@ -25,7 +25,7 @@ impl Log {
     ///
     /// Once a log with over 1,024 producers has a checkpoint, its rolls leave their producer snapshot to the next call.
     /// After a crash before that call, redrive or Kafka rebuilds the snapshot from the previous one and the sealed segment. A
-    /// restart loads idle producers from the checkpoint, without decoding them. It loads the newest snapshot instead if the
+    /// restart leaves idle producers in the checkpoint until they are needed. It loads the newest snapshot instead if the
     /// checkpoint is damaged or missing, or if Kafka or an earlier release has appended since.
     ///
     /// Cost: up to seven syncs, of which five delay tickets. The file has 46 bytes per producer, or

@@ -163,6 +163,7 @@ impl Log {
         let frame = BatchFrame::new(batch).map_err(refused)?;
         let producer_id = frame.producer_id();
         let epoch = frame.producer_epoch();
+        writer.producers.read_idle(producer_id)?;
         let guard = match verified {
             Verified::By(guard) => guard,
             Verified::Exclusive if !frame.is_transactional() => None,

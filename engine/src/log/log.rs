@@ -4,7 +4,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use super::compaction_gate::CompactionGate;
 use super::config::LogConfig;
@@ -31,9 +30,6 @@ use crate::segment::config::SegmentConfig;
 use crate::segment::segment::Segment;
 use crate::segment::writer::SegmentWriter;
 use crate::types::{Offset, ProducerId, TopicPartition};
-
-/// The writer lock is unfair, so without a pause expiration would take it again before a waiting append wakes up.
-const EXPIRATION_PAUSE: Duration = Duration::from_micros(100);
 
 /// One partition's log, shared by all threads that use it.
 ///
@@ -216,32 +212,6 @@ impl Log {
     /// A copy of the leader epochs.
     pub fn leader_epochs(&self) -> LeaderEpochFileCache {
         self.lock().epochs.clone()
-    }
-
-    /// A copy of the producer state. The copy is cheap, but its `entries` decodes every producer.
-    pub fn producer_state(&self) -> ProducerStateManager {
-        self.lock().producers.clone()
-    }
-
-    /// Removes producers and verifications that have been idle for `producer.id.expiration.ms`, and returns the
-    /// number of producers. Call it about every ten minutes. Appends can run concurrently.
-    pub fn remove_expired_producers(&self, now_ms: i64) -> usize {
-        let mut removed = 0;
-        let mut next = None;
-        loop {
-            let mut writer = self.lock();
-            let before = writer.producers.len();
-            next = writer.producers.remove_some_expired(next, now_ms);
-            let count = before - writer.producers.len();
-            drop(writer);
-            removed += count;
-            if next.is_none() {
-                return removed;
-            }
-            if count > 0 {
-                std::thread::sleep(EXPIRATION_PAUSE);
-            }
-        }
     }
 
     /// Sets the number of producers that stay active in any case.

@@ -102,6 +102,9 @@ impl Log {
         now_ms: i64,
     ) -> Result<(Vec<Result<Offset, ProducerRejection>>, usize), AppendError> {
         self.check_epoch(leader_epoch)?;
+        if writer.producers.has_unread() {
+            markers.iter().try_for_each(|request| writer.producers.read_idle(request.marker.producer_id))?;
+        }
         // No append is larger than a segment.
         let count_max = markers.len().min(writer.config.segment_bytes as usize / MARKER_LEN).max(1);
         // Not kept per log: with many logs, the allocator's last block is more likely to be in the CPU cache.

@@ -76,6 +76,7 @@ mod listing;
 mod log;
 mod markers;
 mod offsets;
+mod producers;
 mod reclaim;
 mod records;
 mod recovery;

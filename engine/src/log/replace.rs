@@ -58,8 +58,8 @@ impl LastRecords {
 impl Log {
     /// Where each producer was seen last. The batches there must stay, if only as headers: after a restart they are all that
     /// is known of their producers.
-    pub(crate) fn last_records(&self) -> LastRecords {
-        LastRecords(self.producer_state())
+    pub(crate) fn last_records(&self) -> Result<LastRecords, Error> {
+        self.try_producer_state().map(LastRecords)
     }
 
     /// Creates a `.cleaned` segment to replace all or part of `old`. Returns `None` if `old` is no longer in the log.

@@ -46,6 +46,8 @@ impl Log {
             }
             self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
             self.settle_snapshots()?;
+            // The truncation may remove their checkpoint.
+            writer.producers.read_all_idle()?;
             let syncing = self.core.lock_syncs();
             self.truncate_segments(&syncing, writer, offset, now_ms)
                 .inspect_err(|error| self.lose(writer, error))?;

@@ -1,10 +1,18 @@
 //! The idle producers of a partition, in encoded pages. Every change rewrites only the pages that it affects.
+//!
+//! After a restart, the pages are still in the [blocks](super::blocks) of the recovery checkpoint. Reading one can fail, so it is
+//! a step of its own, which must precede any use of the producers in its range.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
 
+use super::blocks::{self, Bounds, PageSource, Pages};
 use super::entry::Entry;
-use super::page::{Page, Row};
+use super::page::{Page, ROWS_MAX, Row};
+use crate::block_tree::{BYTES_PER_SEEK, Block, BlockSource, Content, EncodedTree};
+use crate::error::Error;
 use crate::types::ProducerId;
 
 /// Pages that one step of expiration examines.
@@ -14,32 +22,133 @@ const EXPIRATION_PAGES: usize = 256;
 pub(crate) struct IdleProducers {
     /// By first id. No page is empty, and their ranges of ids do not overlap.
     pages: BTreeMap<ProducerId, Page>,
+    /// By first id. Their ranges overlap neither each other nor a page, and contain no active producer.
+    unread: BTreeMap<ProducerId, Arc<Block<Pages>>>,
+    /// Where `unread` came from.
+    source: Option<Arc<dyn PageSource>>,
+    /// The number of blocks that lookups have needed.
+    seeks: u64,
+    /// These two include the unread blocks.
     len: usize,
     stored_bytes: usize,
 }
 
 impl IdleProducers {
-    /// Reads what [`write`](Self::write) has written. The caller has verified its checksum.
-    pub(crate) fn parse(mut bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn of_pages(pages: Pages) -> Self {
         let mut idle = Self::default();
-        let mut last_id = None;
-        while !bytes.is_empty() {
-            let page = Page::read(&mut bytes)?;
-            if Some(page.first_id) <= last_id || page.last_id < page.first_id || page.len() == 0 {
-                return None;
-            }
-            last_id = Some(page.last_id);
-            idle.add_page(page);
-        }
+        pages.0.into_iter().for_each(|page| idle.add_page(page));
+        idle
+    }
+
+    /// The producers of a tree with this root, whose checksum the caller has verified. It reads nothing.
+    pub(crate) fn of_root(root: &[u8], source: Arc<dyn PageSource>) -> Option<Self> {
+        let mut idle = Self { source: Some(source), ..Self::default() };
+        Block::parse_root(root)?.into_iter().for_each(|block| idle.add_block(block));
         Some(idle)
     }
 
-    pub(crate) fn write(&self, out: &mut Vec<u8>) {
-        out.reserve(self.stored_bytes);
-        self.pages().for_each(|page| page.write(out));
+    pub(crate) fn encode(&self) -> EncodedTree {
+        blocks::encode(self.pages())
     }
 
-    /// The number of bytes that [`write`](Self::write) appends.
+    /// Copies the producers in a range that `keeps` accepts.
+    pub(crate) fn select(
+        &self,
+        ids: RangeInclusive<ProducerId>,
+        keeps: impl Fn(ProducerId) -> bool,
+    ) -> Pages {
+        let from = self.page_of(*ids.start()).map_or(*ids.start(), |page| page.first_id);
+        let rows = self.pages.range(from..=*ids.end()).flat_map(|(_, page)| page.rows());
+        let rows =
+            Vec::from_iter(rows.filter(|row| ids.contains(&row.producer_id) && keeps(row.producer_id)));
+        Pages(rows.chunks(ROWS_MAX).map(Page::new).collect())
+    }
+
+    // ---- unread blocks ----
+
+    #[inline]
+    pub(super) fn has_unread(&self) -> bool {
+        !self.unread.is_empty()
+    }
+
+    /// Whether the lookups so far have taken as long as a sequential read of all blocks would.
+    pub(super) fn is_worth_reading_all(&self) -> bool {
+        self.seeks * BYTES_PER_SEEK > self.stored_bytes as u64
+    }
+
+    /// Reads the blocks on the path to a producer.
+    #[inline(never)]
+    pub(super) fn read(&mut self, producer_id: ProducerId) -> Result<(), Error> {
+        let mut file = None;
+        while let Some(first_id) = self.block_of(producer_id) {
+            self.read_block(first_id, &mut file)?;
+            self.seeks += 1;
+        }
+        Ok(())
+    }
+
+    /// Reads one level after the other, which is sequential in the file.
+    pub(super) fn read_all(&mut self) -> Result<(), Error> {
+        let mut file = None;
+        while self.has_unread() {
+            for first_id in Vec::from_iter(self.unread.keys().copied()) {
+                self.read_block(first_id, &mut file)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the unread blocks that `is_dropped` selects.
+    pub(super) fn drop_unread(&mut self, is_dropped: impl Fn(&Bounds) -> bool) {
+        let bounds = self.unread.values().map(|block| block.summary());
+        let dropped = Vec::from_iter(bounds.filter(|it| is_dropped(it)).map(|it| it.first_id));
+        dropped.into_iter().for_each(|first_id| self.remove_block(first_id));
+    }
+
+    /// The first id of the unread block that may have the producer.
+    fn block_of(&self, producer_id: ProducerId) -> Option<ProducerId> {
+        let (first_id, block) = self.unread.range(..=producer_id).next_back()?;
+        (producer_id <= block.summary().last_id).then_some(*first_id)
+    }
+
+    /// Replaces a block with its content. `file` keeps the checkpoint open for the caller's next block.
+    fn read_block(&mut self, first_id: ProducerId, file: &mut Option<BlockSource>) -> Result<(), Error> {
+        let block = Arc::clone(&self.unread[&first_id]);
+        let source = Arc::clone(self.source.as_ref().expect("blocks come with their source"));
+        let content = blocks::read_or_rebuild(&block, &*source, file)?;
+        self.remove_block(first_id);
+        match content {
+            Content::Leaf(pages) => pages.0.iter().for_each(|page| self.add_page(page.clone())),
+            Content::Inner(children) => children.iter().for_each(|child| self.add_block(Arc::clone(child))),
+        }
+        Ok(())
+    }
+
+    /// Drops the blocks that have wholly expired, and reads one that has partly. Returns whether it has read one.
+    fn expire_blocks(&mut self, is_expired: impl Fn(i64) -> bool) -> bool {
+        self.drop_unread(|bounds| is_expired(bounds.max_timestamp));
+        let mut bounds = self.unread.values().map(|block| block.summary());
+        let mixed = bounds.find(|it| is_expired(it.min_timestamp)).map(|it| it.first_id);
+        // After a failure, its producers stay until the next expiration.
+        mixed.is_some_and(|first_id| self.read_block(first_id, &mut None).is_ok())
+    }
+
+    fn add_block(&mut self, block: Arc<Block<Pages>>) {
+        let bounds = *block.summary();
+        self.len += bounds.len;
+        self.stored_bytes += bounds.stored_bytes;
+        self.unread.insert(bounds.first_id, block);
+    }
+
+    fn remove_block(&mut self, first_id: ProducerId) {
+        let block = self.unread.remove(&first_id).expect("the block was just found");
+        self.len -= block.summary().len;
+        self.stored_bytes -= block.summary().stored_bytes;
+    }
+
+    // ---- pages ----
+
+    /// The size of all pages in a checkpoint.
     pub(crate) fn stored_bytes(&self) -> usize {
         self.stored_bytes
     }
@@ -50,11 +159,13 @@ impl IdleProducers {
 
     /// In ascending order.
     pub(super) fn pages(&self) -> impl Iterator<Item = &Page> {
+        assert!(!self.has_unread(), "all idle producers must be read first");
         self.pages.values()
     }
 
     /// The only page that can have the producer.
     pub(super) fn page_of(&self, producer_id: ProducerId) -> Option<&Page> {
+        assert!(self.block_of(producer_id).is_none(), "{producer_id:?} must be read first");
         self.pages.range(..=producer_id).next_back().map(|(_, page)| page)
     }
 
@@ -64,7 +175,8 @@ impl IdleProducers {
     }
 
     pub(super) fn remove(&mut self, producer_id: ProducerId) -> Option<Entry> {
-        let (&first_id, page) = self.pages.range_mut(..=producer_id).next_back()?;
+        let first_id = self.page_of(producer_id)?.first_id;
+        let page = self.pages.get_mut(&first_id)?;
         let entry = page.remove(producer_id)?;
         self.len -= 1;
         if page.len() == 0 {
@@ -86,8 +198,11 @@ impl IdleProducers {
         is_expired: impl Fn(i64) -> bool,
         page_rows: usize,
     ) -> Option<ProducerId> {
+        if from == ProducerId(i64::MIN) && self.expire_blocks(&is_expired) {
+            return Some(from);
+        }
         // Pages may have been merged since the last step.
-        let from = self.page_of(from).map_or(from, |page| page.first_id);
+        let from = self.pages.range(..=from).next_back().map_or(from, |(first_id, _)| *first_id);
         let mut later = self.pages.range(from..).map(|(_, page)| page);
         let affected = later.by_ref().take(EXPIRATION_PAGES).filter(|page| is_expired(page.min_timestamp));
         let affected = Vec::from_iter(affected.map(|page| page.first_id));
@@ -102,12 +217,8 @@ impl IdleProducers {
 
     fn insert_rows(&mut self, mut rows: &[Row<'_>], page_rows: usize) {
         while let Some(first) = rows.first() {
-            // An id below all others joins the first page.
-            let target = self.page_of(first.producer_id).or_else(|| self.pages().next());
-            let target = target.map(|page| page.first_id);
-            let next = target.and_then(|id| self.pages.range((Excluded(id), Unbounded)).next());
-            let count =
-                next.map_or(rows.len(), |(next, _)| rows.partition_point(|row| row.producer_id < *next));
+            let (target, next) = self.place_of(first.producer_id);
+            let count = next.map_or(rows.len(), |next| rows.partition_point(|row| row.producer_id < next));
             let old = target.map(|first_id| self.remove_page(first_id));
             let mut merged = Vec::with_capacity(page_rows + count);
             merged.extend(old.iter().flat_map(Page::rows));
@@ -120,6 +231,21 @@ impl IdleProducers {
             }
             rows = &rows[count..];
         }
+    }
+
+    /// The first id of the page that a producer joins, and the id at which the page or block after that one starts.
+    fn place_of(&self, producer_id: ProducerId) -> (Option<ProducerId>, Option<ProducerId>) {
+        let page_after = |id| self.pages.range((Excluded(id), Unbounded)).next().map(|(first, _)| *first);
+        let block_before = self.unread.range(..producer_id).next_back().map(|(first, _)| *first);
+        let block_after = self.unread.range(producer_id..).next().map(|(first, _)| *first);
+        // A page must not grow across an unread block.
+        let is_reachable =
+            |id: &ProducerId| Some(*id) > block_before && block_after.is_none_or(|end| *id < end);
+        let before = self.page_of(producer_id).map(|page| page.first_id).filter(is_reachable);
+        // An id below all others joins the first page.
+        let target = before.or_else(|| page_after(producer_id).filter(is_reachable));
+        let next = target.and_then(page_after).filter(is_reachable).or(block_after);
+        (target, next)
     }
 
     fn add_page(&mut self, page: Page) {

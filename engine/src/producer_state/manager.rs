@@ -1,5 +1,7 @@
 //! The producer state of one partition (Kafka's ProducerStateManager).
 
+use std::borrow::Cow;
+
 use super::entry::Entry;
 use super::idle::IdleProducers;
 use super::table::{ACTIVE_PRODUCERS_MIN, Table};
@@ -9,6 +11,7 @@ use super::{
     OngoingTransaction, ProducerEntry, ProducerRejection, ProducerSnapshot, ProducerStateEntry,
     VerificationGuard,
 };
+use crate::error::Error;
 use crate::types::{Offset, ProducerId};
 
 /// The producer state of one partition, covering all batches below [`map_end_offset`](Self::map_end_offset).
@@ -141,7 +144,8 @@ impl ProducerStateManager {
         while next.is_some() {
             next = self.remove_some_expired(next, now_ms);
         }
-        before - self.len()
+        // The rebuild of a damaged block can add producers.
+        before.saturating_sub(self.len())
     }
 
     /// One short step of [`remove_expired`](Self::remove_expired). Start with `None`, and pass each result to the next
@@ -200,13 +204,57 @@ impl ProducerStateManager {
     }
 
     /// Reverses [`split_off_idle`](Self::split_off_idle). Returns false if `idle` cannot be from this state.
-    pub(crate) fn join_idle(&mut self, idle: IdleProducers) -> bool {
+    pub(crate) fn join_idle(&mut self, mut idle: IdleProducers) -> bool {
+        let mut lacks = |producer_id| idle.read(producer_id).is_ok() && idle.get(producer_id).is_none();
         let is_disjoint = self.producers.idle.len() == 0
-            && self.producers.active_views().all(|active| idle.get(active.producer_id()).is_none());
+            && self.producers.active_views().all(|active| lacks(active.producer_id()));
         if is_disjoint {
             self.producers.idle = idle;
         }
         is_disjoint
+    }
+
+    /// Whether some idle producers may still be only in the recovery checkpoint.
+    #[inline]
+    pub(crate) fn has_unread(&self) -> bool {
+        self.producers.idle.has_unread()
+    }
+
+    /// Reads a producer from the recovery checkpoint, if it may still be only there. It must precede any other use of the producer.
+    ///
+    /// # Errors
+    /// Its block is unreadable, and so are the files from which it would be rebuilt. No producer has changed.
+    #[inline]
+    pub(crate) fn read_idle(&mut self, producer_id: ProducerId) -> Result<(), Error> {
+        if self.has_unread() { self.producers.idle.read(producer_id) } else { Ok(()) }
+    }
+
+    /// Like [`read_idle`](Self::read_idle), for a caller that needs many producers in a row.
+    #[inline]
+    pub(crate) fn read_idle_ahead(&mut self, producer_id: ProducerId) -> Result<(), Error> {
+        if self.has_unread() && self.producers.idle.is_worth_reading_all() {
+            return self.read_all_idle();
+        }
+        self.read_idle(producer_id)
+    }
+
+    /// Like [`read_idle`](Self::read_idle), for all producers. Copies of the state share what any of them has read.
+    pub(crate) fn read_all_idle(&mut self) -> Result<(), Error> {
+        self.producers.idle.read_all()
+    }
+
+    /// This state, or a copy of it in which all idle producers are read.
+    pub(crate) fn wholly_read(&self) -> Result<Cow<'_, Self>, Error> {
+        let mut whole = Cow::Borrowed(self);
+        if self.has_unread() {
+            whole.to_mut().read_all_idle()?;
+        }
+        Ok(whole)
+    }
+
+    /// Drops the idle producers that have not been read.
+    pub(crate) fn forget_unread(&mut self) {
+        self.producers.idle.drop_unread(|_| true);
     }
 
     /// A copy that has only the producers with an open transaction, which suffices to rebuild transaction indexes.
@@ -322,7 +370,10 @@ impl ProducerStateManager {
         supports_epoch_bump: bool,
         now_ms: i64,
     ) -> Result<Option<VerificationGuard>, ProducerRejection> {
-        if let Some(entry) = self.producers.get(producer_id) {
+        // After a failure the producer counts as unknown. Its append reads it again, and checks the epoch too.
+        if self.read_idle(producer_id).is_ok()
+            && let Some(entry) = self.producers.get(producer_id)
+        {
             let known_epoch = entry.producer_epoch();
             if known_epoch > producer_epoch {
                 let offset = self.map_end_offset;

@@ -1,5 +1,5 @@
 //! Per-partition producer state for idempotence and transactions (Kafka's ProducerStateManager; KIP-98,
-//! KIP-360, KIP-890, KIP-1228). This module does no I/O, starts no threads and reads no clock.
+//! KIP-360, KIP-890, KIP-1228). This module opens no files, starts no threads and reads no clock.
 //!
 //! | state | accessor | restored after a restart |
 //! |---|---|---|
@@ -21,6 +21,7 @@
 //! transaction, so a lookup in its index can miss an abort.
 
 pub(crate) mod append;
+mod blocks;
 mod committed;
 mod compat;
 pub(crate) mod entry;
@@ -37,6 +38,7 @@ mod table;
 pub(crate) mod transactions;
 pub(crate) mod verification;
 
+pub(crate) use blocks::{PageSource, Pages};
 pub use committed::{
     CommittedRecords, ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation,
 };

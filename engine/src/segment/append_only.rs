@@ -44,13 +44,23 @@ impl<S: Slot> AppendOnlyVec<S> {
         self.len.load(Ordering::Acquire)
     }
 
+    /// A vector of `len` values that are not known yet. Each must be [set](Self::set) before it is read or searched.
+    pub(super) fn unset(len: usize) -> Self {
+        Self { len: AtomicUsize::new(len), ..Self::default() }
+    }
+
     /// Appends a value. For one thread at a time.
     pub(super) fn push(&self, value: S::Value) {
         let index = self.len.load(Ordering::Relaxed);
+        self.set(index, value);
+        self.len.store(index + 1, Ordering::Release);
+    }
+
+    /// Stores a value that no other thread reads yet.
+    pub(super) fn set(&self, index: usize, value: S::Value) {
         let (block, at) = locate(index);
         let slots = || (0..CHUNK.min(FIRST_BLOCK << block)).map(|_| S::default()).collect();
         self.cell(index).get_or_init(slots)[at % CHUNK].store(value);
-        self.len.store(index + 1, Ordering::Release);
     }
 
     /// The value at an index, `None` at [`len`](Self::len) and after.
@@ -102,12 +112,21 @@ impl<S: Slot> AppendOnlyVec<S> {
 
     /// How many values at the front satisfy a condition that none after them does.
     pub(super) fn partition_point(&self, is_before: impl Fn(S::Value) -> bool) -> usize {
-        let mut from = 0;
+        self.partition_point_from(0, is_before)
+    }
+
+    /// Like [`partition_point`](Self::partition_point), where the values below `from` count as satisfying it, and are not read.
+    pub(super) fn partition_point_from(
+        &self,
+        mut from: usize,
+        is_before: impl Fn(S::Value) -> bool,
+    ) -> usize {
         let mut to = self.len();
         while from < to
-            && let Some((start, chunk)) = self.chunk(from.midpoint(to))
+            && let Some((chunk_start, chunk)) = self.chunk(from.midpoint(to))
         {
-            let slots = &chunk[..chunk.len().min(to - start)];
+            let start = chunk_start.max(from);
+            let slots = &chunk[start - chunk_start..chunk.len().min(to - chunk_start)];
             if is_before(slots[slots.len() - 1].load()) {
                 from = start + slots.len();
             } else if is_before(slots[0].load()) {

@@ -53,7 +53,7 @@ impl Segment {
         mut see: impl FnMut(&FrameAt<'_>, &[u8]) -> Result<ControlFlow<(), usize>, Error>,
     ) -> Result<(), Error> {
         let region = self.bytes()?;
-        let index = self.offset_index()?;
+        let index = self.offset_index_end()?;
         let bytes = &region[..];
         let mut ahead = (index.first_after(position)..).map_while(|entry| index.get(entry));
         let mut prefetch_header = || {

@@ -3,6 +3,7 @@
 //! Lookups verify each index entry that they use, but the last entries are trusted: they give the end offset and the largest
 //! timestamp, on which retention and timestamp searches depend.
 
+use super::index::live::{LiveOffsetIndex, LiveTimeIndex};
 use super::index::{OffsetIndex, OffsetIndexEntry, TimeIndex, TimeIndexEntry};
 use super::name::SegmentFileKind;
 use super::reader::{Access, Next, SegmentReader};
@@ -21,7 +22,7 @@ impl Segment {
     /// and neither maps the segment nor loads its offset and time indexes.
     pub(crate) fn check_indexes(&self) -> Result<Result<Offset, SegmentFileKind>, Error> {
         let base_offset = self.base_offset();
-        let (bytes, is_whole) = self.index_tail(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
+        let (bytes, skipped) = self.index_tail(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
         let offsets: Vec<_> = OffsetIndex::new(base_offset, &bytes).entries_used(self.size()).collect();
         if offsets.len() * OffsetIndexEntry::BYTES != bytes.len() {
             return Ok(Err(SegmentFileKind::OffsetIndex));
@@ -51,7 +52,7 @@ impl Segment {
         let TimeIndexEntry { timestamp, offset } = times.last().copied().unwrap_or(none);
         let mut matches = times.len() * TimeIndexEntry::BYTES == entries.len() && timestamp >= max_timestamp;
         let start = offsets.iter().rfind(|entry| entry.offset <= offset);
-        if matches && !bytes.is_empty() && (start.is_some() || is_whole) {
+        if matches && !bytes.is_empty() && (start.is_some() || skipped == 0) {
             reader.skip_to(position(start));
             matches = loop {
                 let Next::Frame(found) = reader.next()? else { break false };
@@ -78,8 +79,26 @@ impl Segment {
         Ok(Ok(end))
     }
 
-    /// The end of an index file from an entry boundary on, and whether that is the whole file.
-    fn index_tail(&self, kind: SegmentFileKind, entry_bytes: usize) -> Result<(Vec<u8>, bool), Error> {
+    /// Loads only the entries that [`check_indexes`](Self::check_indexes) has accepted, of each index that has more.
+    pub(crate) fn load_index_ends(&self) -> Result<(), Error> {
+        let base_offset = self.base_offset();
+        let (bytes, skipped) = self.index_tail(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
+        let end = Vec::from_iter(OffsetIndex::new(base_offset, &bytes).entries_used(self.size()));
+        if skipped > 0 && !end.is_empty() && end.len() * OffsetIndexEntry::BYTES == bytes.len() {
+            let index = LiveOffsetIndex::of_end(base_offset, skipped + end.len(), &end);
+            self.files.lock().loaded(self.offset_index.get_or_init(|| index).len(), 0);
+        }
+        let (bytes, skipped) = self.index_tail(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES)?;
+        let end = Vec::from_iter(TimeIndex::new(base_offset, &bytes).entries_used());
+        if skipped > 0 && !end.is_empty() && end.len() * TimeIndexEntry::BYTES == bytes.len() {
+            let index = LiveTimeIndex::of_end(base_offset, skipped + end.len(), &end);
+            self.files.lock().loaded(0, self.time_index.get_or_init(|| index).len());
+        }
+        Ok(())
+    }
+
+    /// The end of an index file from an entry boundary on, and the number of entries before it.
+    fn index_tail(&self, kind: SegmentFileKind, entry_bytes: usize) -> Result<(Vec<u8>, usize), Error> {
         let path = self.path(kind);
         let entry_bytes = entry_bytes as u64;
         let tail = self.storage.open(&path).and_then(|file| {
@@ -87,7 +106,7 @@ impl Segment {
             let start = (len / entry_bytes).saturating_sub(TAIL_ENTRIES.get()) * entry_bytes;
             let mut bytes = vec![0; (len - start) as usize];
             read_full_at(&*file, start, &mut bytes)?;
-            Ok((bytes, start == 0))
+            Ok((bytes, (start / entry_bytes) as usize))
         });
         tail.map_err(Error::io("read", path))
     }

@@ -214,7 +214,7 @@ impl Source {
 }
 
 /// The error for a corrupt batch or segment file.
-pub(super) fn corrupt(path: PathBuf, position: u64, offset: Offset, reason: Reason) -> Error {
+pub(crate) fn corrupt(path: PathBuf, position: u64, offset: Offset, reason: Reason) -> Error {
     let broker = match reason {
         Reason::SegmentTooLarge(_) => BrokerView::RefusesToLoad,
         _ => BrokerView::Unknown,

@@ -31,9 +31,9 @@ pub(crate) struct ResumePoint {
 impl Segment {
     /// The current end. The caller must exclude appends.
     pub(crate) fn resume_point(&self) -> Result<ResumePoint, Error> {
-        let index = self.offset_index()?;
+        let index = self.offset_index_end()?;
         let bytes = self.bytes()?;
-        let last_indexed = index.lookup(index.last_offset()).position.cast_unsigned();
+        let last_indexed = self.index_entry(index.last_offset())?.position.cast_unsigned();
         Ok(ResumePoint {
             base_offset: self.base_offset(),
             next_offset: self.next_offset()?,
@@ -41,7 +41,7 @@ impl Segment {
             position: bytes.len() as u32,
             last_indexed,
             tail_crc: crc32c(bytes.get(last_indexed as usize..).unwrap_or_default()),
-            entries: [index.len(), self.time_index()?.len(), self.transactions_count()?]
+            entries: [index.len(), self.time_index_end()?.len(), self.transactions_count()?]
                 .map(|len| len as u32),
         })
     }

@@ -8,16 +8,17 @@ use super::aborted::AbortedTransactions;
 use super::buffer::WriteBuffer;
 use super::config::SegmentConfig;
 use super::end::SegmentEnd;
-use super::files::{IndexFiles, Location, UnsyncedFile, load_offset_index, load_time_index};
+use super::files::{IndexFiles, Location, UnsyncedFile};
 use super::index::live::{LiveOffsetIndex, LiveTimeIndex};
 use super::index::{AbortedTransaction, IndexError, OffsetIndexEntry, TimeIndexEntry};
 use super::{SegmentFileKind, SegmentFileState};
-use crate::batch::FrameError;
 use crate::batch::cursor::{BatchCursor, FrameAt};
+use crate::batch::{FrameError, HEADER_LEN};
 use crate::error::{Error, Reason};
 use crate::io::storage::remove_if_there;
 use crate::io::{Region, Storage, StorageFile, WritableFile};
 use crate::journal::SegmentSink;
+use crate::machine::mapping::prefetch_pages;
 use crate::machine::sync::{ArcSwapOption, AtomicI64, AtomicU64, Mutex, OnceLock, RwLock};
 use crate::types::Offset;
 
@@ -38,8 +39,8 @@ pub struct Segment {
     max_timestamp_offset: AtomicI64,
     /// The last read limit, as its relative offset in the upper half and its byte position in the lower.
     read_limit: AtomicU64,
-    offset_index: OnceLock<LiveOffsetIndex>,
-    time_index: OnceLock<LiveTimeIndex>,
+    pub(super) offset_index: OnceLock<LiveOffsetIndex>,
+    pub(super) time_index: OnceLock<LiveTimeIndex>,
     /// The offset index as it should be, made when an entry of the other was found to be wrong.
     rebuilt_index: OnceLock<LiveOffsetIndex>,
     pub(super) transactions: ArcSwapOption<AbortedTransactions>,
@@ -285,32 +286,6 @@ impl Segment {
         self.transactions.store(Some(Arc::new(AbortedTransactions::written(entries))));
     }
 
-    /// Its offset index.
-    ///
-    /// # Errors
-    /// [`Error::Io`] if the index cannot be loaded.
-    pub fn offset_index(&self) -> Result<&LiveOffsetIndex, Error> {
-        if let Some(index) = self.offset_index.get() {
-            return Ok(index);
-        }
-        let index = load_offset_index(&*self.storage, &self.location(), self.size(), None)?;
-        self.files.lock().loaded(index.len(), 0);
-        Ok(self.offset_index.get_or_init(|| index))
-    }
-
-    /// Its time index.
-    ///
-    /// # Errors
-    /// [`Error::Io`] if the index cannot be loaded.
-    pub fn time_index(&self) -> Result<&LiveTimeIndex, Error> {
-        if let Some(index) = self.time_index.get() {
-            return Ok(index);
-        }
-        let index = load_time_index(&*self.storage, &self.location(), None)?;
-        self.files.lock().loaded(0, index.len());
-        Ok(self.time_index.get_or_init(|| index))
-    }
-
     pub(super) fn transactions(&self) -> Result<Arc<AbortedTransactions>, Error> {
         if let Some(transactions) = self.transactions.load_full() {
             return Ok(transactions);
@@ -411,8 +386,8 @@ impl Segment {
 
     /// Bytes of what is in its offset index and its time index.
     pub(crate) fn index_sizes(&self) -> Result<[u64; 2], Error> {
-        let offsets = self.offset_index()?.len();
-        let times = self.time_index()?.len();
+        let offsets = self.offset_index_end()?.len();
+        let times = self.time_index_end()?.len();
         Ok([(offsets * OffsetIndexEntry::BYTES) as u64, (times * TimeIndexEntry::BYTES) as u64])
     }
 
@@ -424,7 +399,7 @@ impl Segment {
     /// # Errors
     /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch.
     pub fn find(&self, target: Offset) -> Result<Option<BatchPosition>, Error> {
-        let start = self.offset_index()?.lookup(target);
+        let start = self.index_entry(target)?;
         let bytes = self.bytes()?;
         Ok(self.find_in(&bytes, start, target)?.map(|found| found.at))
     }
@@ -437,7 +412,7 @@ impl Segment {
         if cached >> 32 == relative {
             return Ok(cached & u64::from(u32::MAX));
         }
-        let start = self.offset_index()?.lookup(limit);
+        let start = self.index_entry(limit)?;
         let bytes = self.visible_bytes(start)?;
         let position =
             self.find_in(&bytes, start, limit)?.map_or(bytes.len() as u64, |found| found.at.position);
@@ -511,7 +486,7 @@ impl Segment {
         position_max: Option<u64>,
         at_least_one: bool,
     ) -> Result<Option<SegmentRead>, Error> {
-        let entry = self.offset_index()?.lookup(start);
+        let entry = self.index_entry(start)?;
         let bytes = self.visible_bytes(entry)?;
         let Some(Found { at, .. }) = self.find_in(&bytes, entry, start)? else { return Ok(None) };
         let mut most = u64::from(bytes_max);
@@ -547,8 +522,7 @@ impl Segment {
     /// # Errors
     /// Same as [`next_offset`](Self::next_offset).
     pub fn end(&self) -> Result<(Offset, u64), Error> {
-        let index = self.offset_index()?;
-        let last = index.lookup(index.last_offset());
+        let last = self.index_entry(self.offset_index_end()?.last_offset())?;
         let bytes = self.bytes()?;
         let end = self.end_from(&bytes, self.checked_start(&bytes, last, last.offset)?)?;
         Ok((end.next_offset, end.position))
@@ -585,7 +559,7 @@ impl Segment {
         let offset = Offset(self.max_timestamp_offset.load(Ordering::Acquire));
         match self.max_timestamp.load(Ordering::Acquire) {
             UNKNOWN => {
-                let TimeIndexEntry { timestamp, offset } = self.time_index()?.last_entry();
+                let TimeIndexEntry { timestamp, offset } = self.time_index_end()?.last_entry();
                 Ok(TimestampOffset { timestamp, offset })
             }
             timestamp => Ok(TimestampOffset { timestamp, offset }),
@@ -609,6 +583,8 @@ impl Segment {
     /// [`Error::Io`]; [`Error::Corrupt`]
     pub fn first_batch_timestamp(&self) -> Result<Option<i64>, Error> {
         let bytes = self.bytes()?;
+        // Only the header is needed, and a page fault would read far ahead.
+        prefetch_pages(&bytes[..bytes.len().min(HEADER_LEN)]);
         let first = self.next_batch(&mut BatchCursor::new(&bytes, 0))?;
         Ok(first.map(|first| first.frame.max_timestamp()))
     }
@@ -629,7 +605,7 @@ impl Segment {
             }
         }
         let target = target.max(start);
-        let entry = self.offset_index()?.lookup(target);
+        let entry = self.index_entry(target)?;
         self.checked_start(&self.bytes()?, entry, target)
     }
 
@@ -638,8 +614,8 @@ impl Segment {
     /// Writes the index entries that are only in memory yet.
     pub(super) fn write_indexes(&self) -> Result<(), Error> {
         self.write_buffered()?;
-        let offset_index = self.offset_index()?;
-        let time_index = self.time_index()?;
+        let offset_index = self.offset_index_end()?;
+        let time_index = self.time_index_end()?;
         let mut files = self.files.lock();
         if files.is_detached {
             return Ok(());

@@ -164,8 +164,8 @@ impl SegmentWriter {
     pub fn resume(segment: Arc<Segment>, config: SegmentConfig, now_ms: i64) -> Result<Self, Error> {
         let writer = Self::resume_trimmed(segment, config, now_ms)?;
         let segment = &writer.segment;
-        let offset_capacity = segment.offset_index()?.capacity();
-        let time_capacity = segment.time_index()?.capacity();
+        let offset_capacity = segment.offset_index_end()?.capacity();
+        let time_capacity = segment.time_index_end()?.capacity();
         segment.files.lock().grow(&*segment.storage, &segment.location(), offset_capacity, time_capacity)?;
         Ok(writer)
     }
@@ -183,8 +183,8 @@ impl SegmentWriter {
     }
 
     fn resume_trimmed(segment: Arc<Segment>, config: SegmentConfig, now_ms: i64) -> Result<Self, Error> {
-        let offset_index = segment.offset_index()?;
-        let time_index = segment.time_index()?;
+        let offset_index = segment.offset_index_end()?;
+        let time_index = segment.time_index_end()?;
         let next_offset = segment.next_offset()?;
         if segment.is_index_wrong() || (!offset_index.is_empty() && offset_index.last_offset() >= next_offset)
         {
@@ -240,11 +240,11 @@ impl SegmentWriter {
     }
 
     fn offset_index(&self) -> Result<&LiveOffsetIndex, Error> {
-        self.segment.offset_index()
+        self.segment.offset_index_end()
     }
 
     fn time_index(&self) -> Result<&LiveTimeIndex, Error> {
-        self.segment.time_index()
+        self.segment.time_index_end()
     }
 
     /// The segment's age in ms: from the first batch's largest timestamp to `max_timestamp`, or from its creation to
@@ -553,7 +553,7 @@ pub(super) fn seal(segment: &Segment) -> Result<(), Error> {
 pub(super) fn append_closing_entry(segment: &Segment) -> Result<(), Error> {
     let max = segment.max_timestamp_so_far()?;
     let entry = TimeIndexEntry { timestamp: max.timestamp, offset: max.offset };
-    segment.time_index()?.append_closing(entry).map_err(|refusal| Error::Index {
+    segment.time_index_end()?.append_closing(entry).map_err(|refusal| Error::Index {
         path: segment.path(super::SegmentFileKind::TimeIndex),
         reason: refusal.to_string(),
     })

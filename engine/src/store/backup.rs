@@ -113,7 +113,7 @@ impl Store {
         let roles = catalog.context.roles.write();
         let mut sources = Vec::from_iter(logs.into_iter().map(|(first_dirty, topic_id, log)| Source {
             view: log.view(),
-            producers: log.producer_state(),
+            producers: log.partly_read_producers(),
             log,
             topic_id,
             first_dirty,
@@ -122,6 +122,7 @@ impl Store {
         }));
         drop(roles);
         for source in &mut sources {
+            source.producers.read_all_idle()?;
             // A pass stores its end in the checkpoint before it removes its marker, so one of the two has it.
             let path = source.log.directory();
             let entries = catalog.context.options.storage.list(&path).map_err(Error::io("list", path))?;

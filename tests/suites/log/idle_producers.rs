@@ -96,35 +96,44 @@ fn a_clean_restart_knows_every_producer_without_reading_a_snapshot() {
 fn damage_to_any_byte_of_a_checkpoint_loses_no_producer() {
     let dir = memory().0;
     drop(checkpointed(&dir));
+    let header_len = u32::from_be_bytes(*dir.file(FILE)[68..].first_chunk().expect("a header")) as usize;
     for at in (0..dir.file(FILE).len()).step_by(7) {
         let dir = memory().0;
         drop(checkpointed(&dir));
         dir.edit(FILE, |bytes| if at % 3 == 0 { bytes.truncate(at) } else { bytes[at] ^= 1 });
         let (_manager, log, recovery) = open(&dir);
-        assert_eq!(recovery.segments[0].batches, 40);
+        // Damage after the header leaves the point from which recovery resumes.
+        assert_eq!(recovery.segments[0].batches, if at < header_len { 40 } else { 10 });
         assert_known(&log, 40);
     }
 }
 
 #[test]
-fn version_2_is_written_and_read() {
-    let dir = memory().0;
-    let (manager, log) = checkpointed(&dir);
-    follow(
-        &log,
-        &[transactional(produced(40, 2, 5, 3, 8)), produced(42, 3, 6, 3, 8), produced(45, 1, 7, 4, 0)],
-    );
-    log.checkpoint_recovery(0).expect("a checkpoint");
-    let before = producers(&log);
-    drop((manager, log));
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/recovery-checkpoint-v2.bin");
-    assert_eq!(dir.file(FILE), std::fs::read(fixture).expect("the fixture"));
-    let (_manager, log, recovery) = open(&dir);
-    assert_eq!(recovery.segments[0].batches, 0);
-    assert_eq!(producers(&log), before);
-    assert_eq!(log.ongoing_transactions()[0].first_offset, Offset(40));
-    // Unlike a snapshot, it also has a producer's earlier batches.
-    assert_eq!(lead(&log, &produced(0, 1, 6, 3, 7)).first_offset, Offset(6));
+fn version_3_is_written_and_versions_2_and_3_are_read() {
+    let fixture = |version: u8| {
+        let name = format!("fixtures/recovery-checkpoint-v{version}.bin");
+        std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join(name)).expect("the fixture")
+    };
+    for version in [2, 3] {
+        let dir = memory().0;
+        let (manager, log) = checkpointed(&dir);
+        follow(
+            &log,
+            &[transactional(produced(40, 2, 5, 3, 8)), produced(42, 3, 6, 3, 8), produced(45, 1, 7, 4, 0)],
+        );
+        log.checkpoint_recovery(0).expect("a checkpoint");
+        let before = producers(&log);
+        drop((manager, log));
+        assert_eq!(dir.file(FILE), fixture(3));
+        dir.put(FILE, &fixture(version));
+        let (_manager, log, recovery) = open(&dir);
+        assert_eq!(recovery.segments[0].batches, 0);
+        assert_eq!(producers(&log), before);
+        assert_eq!(log.ongoing_transactions()[0].first_offset, Offset(40));
+        // Unlike a snapshot, it also has a producer's earlier batches.
+        assert_eq!(lead(&log, &produced(0, 1, 6, 3, 7)).first_offset, Offset(6));
+        assert_eq!(log.checkpoint_recovery(0).expect("a log"), version == 2, "only version 2 is replaced");
+    }
 }
 
 #[test]
@@ -339,5 +348,5 @@ fn version_1_with_many_producers_is_loaded_and_then_replaced_without_an_append()
     assert_eq!(recovery.segments[0].batches, 0);
     assert_known(&log, 1100);
     assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
-    assert_eq!(dir.file(FILE)[4..8], [0, 0, 0, 2]);
+    assert_eq!(dir.file(FILE)[4..8], [0, 0, 0, 3]);
 }

@@ -325,7 +325,7 @@ impl LogLoader {
         }
         let expiration_ms = self.config.producer_id_expiration_ms;
         if let Some((RecoveryCheckpoint { point, producers }, file)) =
-            RecoveryCheckpoint::read(&*self.storage, &self.directory, expiration_ms, self.state.now_ms)
+            RecoveryCheckpoint::read(&self.storage, &self.directory, expiration_ms, self.state.now_ms)
             && let Some(segment) =
                 self.segments.iter().rfind(|segment| segment.base_offset() == point.base_offset)
             && self.matches(segment, &point)?
@@ -427,6 +427,9 @@ impl LogLoader {
                 None => match self.segments[number].check_indexes()? {
                     Ok(end) => {
                         self.ends.insert(base_offset, end);
+                        if number + 1 == self.segments.len() {
+                            self.segments[number].load_index_ends()?;
+                        }
                         continue;
                     }
                     Err(index) => RecoveryReason::IndexMismatch(index),
@@ -449,7 +452,7 @@ impl LogLoader {
         };
         let segment = &self.segments[last];
         let (end, position) = segment.end()?;
-        let index = segment.offset_index()?;
+        let index = segment.offset_index_end()?;
         // Nothing may be appended after an incomplete batch.
         let why = if position < segment.size() {
             RecoveryReason::TornTail

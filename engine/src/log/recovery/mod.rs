@@ -8,6 +8,7 @@ mod producer_state;
 mod recovery_checkpoint;
 mod report;
 mod split;
+mod stored_producers;
 mod temporary_files;
 
 pub(super) use cleaned_transactions::{forget_cleaned, forget_cleaned_in_snapshots};

@@ -63,6 +63,10 @@ pub(crate) fn rebuild_producers(
     let mut report = load(storage, directory, producers, candidates, now_ms)?;
     if let Some(savepoint) = savepoint.filter(|state| state.map_end_offset() > producers.map_end_offset()) {
         producers.restore(savepoint);
+        // The log has dropped its expired blocks without reading them, and may have replaced their file since.
+        if producers.has_unread() {
+            producers.remove_expired(now_ms);
+        }
     }
     forget_cleaned(producers, segments)?;
     for (offset, _) in &report.unusable {
@@ -80,6 +84,7 @@ pub(crate) fn rebuild_producers(
             && base_offset > extent.snapshot_max
             && let Ok(snapshot) = read_snapshot(storage, directory, base_offset)?
         {
+            producers.read_all_idle()?;
             producers.merge_snapshot(&snapshot, now_ms);
         }
         if gets_snapshot_on_rebuild(&bases, base_offset) && producers.is_snapshot_due(*newest_snapshot) {
@@ -240,6 +245,7 @@ pub(crate) fn observe(
     path: &Path,
     position: u64,
 ) -> Result<Option<CompletedTransaction>, Error> {
+    producers.read_idle_ahead(frame.producer_id())?;
     producers.replay_batch(frame).map_err(|rejection| {
         Corruption {
             path: path.to_path_buf(),

@@ -3,8 +3,8 @@
 //!
 //! | position | type | field |
 //! |---|---|---|
-//! | 0 | u32 | CRC-32C of the rest of the file |
-//! | 4 | u32 | version, 1 or 2 |
+//! | 0 | u32 | CRC-32C of the rest of the file, or in version 3 of the rest of the header |
+//! | 4 | u32 | version, 1 to 3 |
 //! | 8 | 2 × i64 | the segment's base offset; the offset after the last flushed batch |
 //! | 24 | 2 × i64 | the largest timestamp so far, and its offset |
 //! | 40 | 3 × u32 | the byte position; that of the last offset index entry; CRC-32C of the bytes between them |
@@ -13,21 +13,30 @@
 //! | 68 | n × 2 × i64 | the marker offset and first offset of each |
 //! | 68 + 16 n | | the producers |
 //!
-//! Version 1, for few producers, has them as a snapshot in Kafka's format. Version 2 has a u64 size, a snapshot of that
-//! size with the producers that have an open transaction, and the others in the pages of `producer_state/page.rs`.
-//! Its byte position may be 0. No batches identify that point, so their CRC is replaced by that of the snapshot there.
+//! Version 1, for few producers, has them as a snapshot in Kafka's format. The later versions have a u64 size, a snapshot of
+//! that size with the producers that have an open transaction, and then the idle ones:
+//!
+//! - Version 2, which is only read, has them in the pages of `producer_state/page.rs`.
+//! - Version 3 has them in the blocks of `producer_state/blocks.rs`. It has a u32 at position 68, which moves the later fields: the
+//!   size of the header, which ends with the root of those blocks.
+//!
+//! Their byte position may be 0. No batches identify that point, so their CRC is replaced by that of the snapshot there.
 
 use std::io::{self, ErrorKind};
+use std::panic::AssertUnwindSafe;
 use std::path::Path;
+use std::sync::{Arc, OnceLock};
 
 use bytes::{Buf, BufMut};
 
+use super::stored_producers::StoredProducers;
+use crate::block_tree::SMALL_TREE_BYTES;
 use crate::error::Error;
 use crate::io::Storage;
-use crate::io::storage::{read_small, remove_if_there};
+use crate::io::storage::{read_full_at, remove_if_there, size_within};
 use crate::log::state_files::replace_large_file;
 use crate::machine::crc::crc32c;
-use crate::producer_state::{IdleProducers, ProducerSnapshot, ProducerStateManager};
+use crate::producer_state::{IdleProducers, Pages, ProducerSnapshot, ProducerStateManager};
 use crate::segment::ResumePoint;
 use crate::segment::segment::TimestampOffset;
 use crate::types::Offset;
@@ -35,7 +44,9 @@ use crate::types::Offset;
 pub(crate) const FILE: &str = "redrive-recovery-checkpoint";
 const VERSION_SNAPSHOT: u32 = 1;
 const VERSION_PAGES: u32 = 2;
-const HEADER_BYTES: usize = 68;
+const VERSION_BLOCKS: u32 = 3;
+/// The size of the fields that all versions have at the same positions.
+const FIXED_BYTES: usize = 68;
 /// As for a snapshot. A larger file is ignored.
 const BYTES_MAX: usize = i32::MAX as usize;
 
@@ -54,41 +65,58 @@ pub(crate) enum CheckpointFile {
     At(ResumePoint),
 }
 
-/// The point in a partition directory's recovery checkpoint, if it has an intact one.
+/// The point in a partition directory's recovery checkpoint, if it has one with an intact header.
 pub(crate) fn resume_point(storage: &dyn Storage, directory: &Path) -> Option<ResumePoint> {
-    let bytes = read_small(storage, &directory.join(FILE), BYTES_MAX).ok()?;
+    let bytes = read_header(storage, &directory.join(FILE))?;
     Header::parse(&bytes).map(|header| header.point)
 }
 
 impl RecoveryCheckpoint {
-    /// Returns the checkpoint without expired producers, and the state of its file. Returns `None` for a file that is
-    /// unreadable, damaged or of another version.
+    /// Returns the checkpoint without expired producers, and the state of its file. Returns `None` if the header is
+    /// unreadable, damaged or of another version. Many idle producers are left in the file.
     pub(crate) fn read(
-        storage: &dyn Storage,
+        storage: &Arc<dyn Storage>,
         directory: &Path,
         expiration_ms: i64,
         now_ms: i64,
     ) -> Option<(Self, CheckpointFile)> {
-        let bytes = read_small(storage, &directory.join(FILE), BYTES_MAX).ok()?;
-        let Header { has_pages, point, unreplicated } = Header::parse(&bytes)?;
-        let (pairs, mut rest) = bytes[HEADER_BYTES..].split_at_checked(unreplicated * 16)?;
-        let snapshot_bytes = if has_pages { rest.try_get_u64().ok()? as usize } else { rest.len() };
-        let (snapshot, pages) = rest.split_at_checked(snapshot_bytes)?;
+        let path = directory.join(FILE);
+        let bytes = read_header(&**storage, &path)?;
+        let Header { version, point, unreplicated, snapshot, idle } = Header::parse(&bytes)?;
+        let snapshot = ProducerSnapshot::parse(snapshot).ok()?;
         let mut producers = ProducerStateManager::new(expiration_ms);
-        producers.load_snapshot(&ProducerSnapshot::parse(snapshot).ok()?, point.next_offset, now_ms);
-        let pairs = pairs.chunks(16).map(|mut pair| (Offset(pair.get_i64()), Offset(pair.get_i64())));
+        producers.load_snapshot(&snapshot, point.next_offset, now_ms);
+        let pairs = unreplicated.chunks(16).map(|mut pair| (Offset(pair.get_i64()), Offset(pair.get_i64())));
         producers.set_unreplicated(pairs.collect());
-        if has_pages && !producers.join_idle(IdleProducers::parse(pages)?) {
-            return None;
+        if version == VERSION_PAGES {
+            producers.join_idle(IdleProducers::of_pages(Pages::read(idle)?)).then_some(())?;
+        } else if version == VERSION_BLOCKS {
+            let source = StoredProducers {
+                storage: AssertUnwindSafe(Arc::clone(storage)),
+                directory: directory.to_owned(),
+                path,
+                blocks_at: bytes.len() as u64,
+                end: point.next_offset,
+                open: snapshot.entries.iter().map(|entry| entry.producer_id).collect(),
+                expiration_ms,
+                opened_ms: now_ms,
+                rebuilt: OnceLock::new(),
+            };
+            producers.join_idle(IdleProducers::of_root(idle, Arc::new(source))?).then_some(())?;
+        }
+        if producers.idle_bytes() as u64 <= SMALL_TREE_BYTES.get() {
+            producers.read_all_idle().ok()?;
         }
         producers.remove_expired(now_ms);
         // An earlier release wrote it. It is slow to load, so it must be replaced even if the log does not grow.
-        let is_outdated = !has_pages && producers.is_large();
+        let is_outdated = version != VERSION_BLOCKS && producers.is_large();
         let file = if is_outdated { CheckpointFile::Unchecked } else { CheckpointFile::At(point) };
         Some((Self { point, producers }, file))
     }
 
-    pub(crate) fn write(self, storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
+    pub(crate) fn write(mut self, storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
+        // The log's own state shares the blocks, and so no longer needs the old file either.
+        self.producers.read_all_idle()?;
         let path = directory.join(FILE);
         let bytes = self.encode().map_err(Error::io("write", &path))?;
         replace_large_file(storage, &path, &|file| file.write_at(0, &bytes))
@@ -97,63 +125,93 @@ impl RecoveryCheckpoint {
     fn encode(mut self) -> io::Result<Vec<u8>> {
         let ResumePoint { base_offset, next_offset, max, position, last_indexed, tail_crc, entries } =
             self.point;
-        let idle = self.producers.is_large().then(|| self.producers.split_off_idle());
+        let idle = self.producers.is_large().then(|| self.producers.split_off_idle().encode());
         let mut file = vec![0; 4];
-        file.put_u32(if idle.is_some() { VERSION_PAGES } else { VERSION_SNAPSHOT });
+        file.put_u32(if idle.is_some() { VERSION_BLOCKS } else { VERSION_SNAPSHOT });
         file.extend(
             [base_offset.0, next_offset.0, max.timestamp, max.offset.0].map(i64::to_be_bytes).as_flattened(),
         );
         file.extend([position, last_indexed, tail_crc].into_iter().chain(entries).flat_map(u32::to_be_bytes));
         let unreplicated = self.producers.unreplicated();
         file.put_u32(unreplicated.len() as u32);
+
+        let mut rest = Vec::new();
         for (marker, first) in unreplicated {
-            file.put_i64(marker.0);
-            file.put_i64(first.0);
+            rest.put_i64(marker.0);
+            rest.put_i64(first.0);
         }
         let snapshot = self.producers.snapshot().encode();
         let snapshot = snapshot.map_err(|error| io::Error::new(ErrorKind::FileTooLarge, error))?;
-        match idle {
+        match &idle {
             Some(idle) => {
-                file.put_u64(snapshot.len() as u64);
-                file.extend(snapshot);
-                idle.write(&mut file);
+                rest.put_u64(snapshot.len() as u64);
+                rest.extend(snapshot);
+                rest.extend(&idle.root);
+                file.put_u32((FIXED_BYTES + size_of::<u32>() + rest.len()) as u32);
             }
-            None => file.extend(snapshot),
+            None => rest.extend(snapshot),
         }
+        file.extend(rest);
         let crc = crc32c(&file[4..]);
         file[..4].copy_from_slice(&crc.to_be_bytes());
+        if let Some(idle) = idle {
+            file.extend(idle.blocks);
+        }
         Ok(file)
     }
 }
 
-struct Header {
-    has_pages: bool,
-    point: ResumePoint,
-    unreplicated: usize,
+/// The bytes that the first CRC covers, with that CRC: the whole file, except in version 3.
+fn read_header(storage: &dyn Storage, path: &Path) -> Option<Vec<u8>> {
+    let file = storage.open(path).ok()?;
+    let file_len = size_within(&*file, BYTES_MAX).ok()?;
+    let mut start = [0; FIXED_BYTES + size_of::<u32>()];
+    read_full_at(&*file, 0, &mut start).ok()?;
+    let len = match (&start[4..]).get_u32() {
+        VERSION_BLOCKS => file_len.min((&start[FIXED_BYTES..]).get_u32() as usize),
+        _ => file_len,
+    };
+    let mut bytes = vec![0; len];
+    (read_full_at(&*file, 0, &mut bytes).ok()? == len).then_some(bytes)
 }
 
-impl Header {
-    /// Also checks the CRC of the whole file.
-    fn parse(file: &[u8]) -> Option<Self> {
-        let mut header = file.get(..HEADER_BYTES)?;
-        if header.get_u32() != crc32c(&file[4..]) {
+struct Header<'a> {
+    version: u32,
+    point: ResumePoint,
+    unreplicated: &'a [u8],
+    snapshot: &'a [u8],
+    /// The pages of version 2, or the root of version 3.
+    idle: &'a [u8],
+}
+
+impl<'a> Header<'a> {
+    /// Also checks the CRC.
+    fn parse(bytes: &'a [u8]) -> Option<Self> {
+        let (mut fixed, mut rest) = bytes.split_at_checked(FIXED_BYTES)?;
+        if fixed.get_u32() != crc32c(&bytes[4..]) {
             return None;
         }
-        let has_pages = match header.get_u32() {
-            VERSION_SNAPSHOT => false,
-            VERSION_PAGES => true,
+        let version = fixed.get_u32();
+        let point = ResumePoint {
+            base_offset: Offset(fixed.get_i64()),
+            next_offset: Offset(fixed.get_i64()),
+            max: TimestampOffset { timestamp: fixed.get_i64(), offset: Offset(fixed.get_i64()) },
+            position: fixed.get_u32(),
+            last_indexed: fixed.get_u32(),
+            tail_crc: fixed.get_u32(),
+            entries: std::array::from_fn(|_| fixed.get_u32()),
+        };
+        if version == VERSION_BLOCKS {
+            rest.try_get_u32().ok()?;
+        }
+        let unreplicated = rest.split_off(..fixed.get_u32() as usize * 16)?;
+        let snapshot_bytes = match version {
+            VERSION_SNAPSHOT => rest.len(),
+            VERSION_PAGES | VERSION_BLOCKS => rest.try_get_u64().ok()? as usize,
             _ => return None,
         };
-        let point = ResumePoint {
-            base_offset: Offset(header.get_i64()),
-            next_offset: Offset(header.get_i64()),
-            max: TimestampOffset { timestamp: header.get_i64(), offset: Offset(header.get_i64()) },
-            position: header.get_u32(),
-            last_indexed: header.get_u32(),
-            tail_crc: header.get_u32(),
-            entries: std::array::from_fn(|_| header.get_u32()),
-        };
-        Some(Self { has_pages, point, unreplicated: header.get_u32() as usize })
+        let (snapshot, idle) = rest.split_at_checked(snapshot_bytes)?;
+        Some(Self { version, point, unreplicated, snapshot, idle })
     }
 }
 

@@ -45,7 +45,39 @@ macro_rules! common_methods {
         /// An empty index with capacity for the entries that fit in `bytes`. Memory is allocated as it grows.
         pub fn new(base_offset: Offset, bytes: usize) -> Self {
             let capacity = AtomicUsize::new(bytes / $entry::BYTES);
-            Self { base_offset, capacity, entries: AppendOnlyVec::default() }
+            Self { base_offset, capacity, entries: AppendOnlyVec::default(), skipped: AtomicUsize::new(0) }
+        }
+
+        /// An index of `len` entries, of which only the last ones are given. `end` is in order, and not empty.
+        pub(in crate::segment) fn of_end(base_offset: Offset, len: usize, end: &[$entry]) -> Self {
+            let skipped = len - end.len();
+            let index = Self {
+                entries: AppendOnlyVec::unset(skipped),
+                skipped: AtomicUsize::new(skipped),
+                ..Self::new(base_offset, len * $entry::BYTES)
+            };
+            end.iter().for_each(|entry| index.push(*entry));
+            index
+        }
+
+        /// The number of first entries that are not loaded. While there are any, only the end of the index may be used.
+        pub(in crate::segment) fn skipped(&self) -> usize {
+            self.skipped.load(Ordering::Acquire)
+        }
+
+        /// Takes the skipped entries from `start`. Where those are missing or out of order, the last good one is repeated, from
+        /// which a search finds the same batch. To be called by one thread at a time.
+        pub(in crate::segment) fn complete(&self, start: &Self) {
+            let skipped = self.skipped();
+            let Some(next) = self.entries.get(skipped).filter(|_| skipped > 0) else { return };
+            let mut last_good = Self::BEFORE_ALL;
+            for number in 0..skipped {
+                if let Some(entry) = start.entries.get(number).filter(|it| it.0 < next.0 && it.1 <= next.1) {
+                    last_good = entry;
+                }
+                self.entries.set(number, last_good);
+            }
+            self.skipped.store(0, Ordering::Release);
         }
 
         /// Base offset of the segment.
@@ -117,9 +149,13 @@ pub struct LiveOffsetIndex {
     base_offset: Offset,
     capacity: AtomicUsize,
     entries: AppendOnlyVec<OffsetSlot>,
+    skipped: AtomicUsize,
 }
 
 impl LiveOffsetIndex {
+    /// The base offset at position 0.
+    const BEFORE_ALL: (i32, i32) = (0, 0);
+
     common_methods!(OffsetIndexEntry);
 
     /// Whether no further entry fits.
@@ -152,9 +188,20 @@ impl LiveOffsetIndex {
         Ok(())
     }
 
-    /// Number of the first entry whose batch begins after a byte position.
+    /// Number of the first loaded entry whose batch begins after a byte position.
     pub(crate) fn first_after(&self, position: u64) -> usize {
-        self.entries.partition_point(|(_, at)| u64::try_from(at).is_ok_and(|at| at <= position))
+        let is_before = |(_, at)| u64::try_from(at).is_ok_and(|at| at <= position);
+        self.entries.partition_point_from(self.skipped(), is_before)
+    }
+
+    /// Like [`lookup`](Self::lookup), or `None` if the result may be a skipped entry.
+    pub(in crate::segment) fn lookup_in_end(&self, target: Offset) -> Option<OffsetIndexEntry> {
+        let skipped = self.skipped();
+        if skipped == 0 {
+            return Some(self.lookup(target));
+        }
+        let above = self.entries.partition_point_from(skipped, |entry| self.entry(entry).offset <= target);
+        if above > skipped { self.get(above - 1) } else { None }
     }
 
     /// The entry with the largest offset that is not above `target`, or (base offset, 0). Cost: a binary search.
@@ -207,9 +254,13 @@ pub struct LiveTimeIndex {
     base_offset: Offset,
     capacity: AtomicUsize,
     entries: AppendOnlyVec<TimeSlot>,
+    skipped: AtomicUsize,
 }
 
 impl LiveTimeIndex {
+    /// No timestamp at the base offset.
+    const BEFORE_ALL: (i64, i32) = (-1, 0);
+
     common_methods!(TimeIndexEntry);
 
     /// Whether only the slot reserved for the closing entry is left.

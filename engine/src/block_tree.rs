@@ -1,0 +1,258 @@
+//! The part of a checkpoint file that is read block by block, as lookups need it.
+//!
+//! A *leaf* holds sorted data. An inner block holds references to other blocks, and so does the *root*, which is in the file's
+//! header. A reference has the checksum of its block, so the header's checksum vouches for all of them, and a block of another
+//! file or position is rejected.
+//!
+//! ```text
+//! │ header, with the root │ leaves, in order │ inner blocks, the lowest level first │
+//!
+//! reference   position after the header u64 │ length u32 │ CRC-32C u32 │ height u8, 0 for a leaf │ summary
+//! ```
+//!
+//! Blocks are copied by positioned reads. So a lookup reads only their pages, a read of all leaves gets the kernel's read-ahead,
+//! and a bad sector is an error that the caller can answer with a rebuild.
+
+use std::fmt::{self, Debug};
+use std::io::{self, ErrorKind};
+use std::sync::{Arc, OnceLock};
+
+use bytes::{Buf, BufMut};
+
+use crate::io::storage::read_full_at;
+use crate::io::{Region, StorageFile};
+use crate::machine::crc::crc32c;
+use crate::threshold::Threshold;
+
+/// A block ends once it has this size.
+pub(crate) const BLOCK_BYTES: Threshold<usize> = Threshold::new(4 << 10, &[1, 200]);
+/// A tree of up to this size is not worth leaving on the disk.
+pub(crate) const SMALL_TREE_BYTES: Threshold<u64> = Threshold::new(32 << 10, &[0, 1]);
+/// A disk transfers about this much in the time of one random read.
+pub(crate) const BYTES_PER_SEEK: u64 = 64 << 10;
+
+/// The data of a leaf, in memory.
+pub(crate) trait Leaf: Sized {
+    type Summary: Summary;
+
+    /// The checksum of `bytes` is right.
+    fn parse(bytes: Region) -> Option<Self>;
+}
+
+/// The facts about a block's data that are known without reading it.
+pub(crate) trait Summary: Clone + Debug {
+    fn write(&self, out: &mut Vec<u8>);
+
+    /// Takes a summary off the front of `bytes`.
+    fn read(bytes: &mut &[u8]) -> Option<Self>;
+
+    /// Also covers the block that follows.
+    fn extend(&mut self, next: &Self);
+}
+
+#[derive(Debug)]
+struct Reference<S> {
+    position: u64,
+    len: u32,
+    crc: u32,
+    height: u8,
+    summary: S,
+}
+
+impl<S: Summary> Reference<S> {
+    fn write(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.position);
+        out.put_u32(self.len);
+        out.put_u32(self.crc);
+        out.put_u8(self.height);
+        self.summary.write(out);
+    }
+
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
+        Some(Self {
+            position: bytes.try_get_u64().ok()?,
+            len: bytes.try_get_u32().ok()?,
+            crc: bytes.try_get_u32().ok()?,
+            height: bytes.try_get_u8().ok()?,
+            summary: S::read(bytes)?,
+        })
+    }
+}
+
+/// A block, which keeps its content once any of its holders has read it.
+pub(crate) struct Block<L: Leaf> {
+    reference: Reference<L::Summary>,
+    content: OnceLock<Content<L>>,
+}
+
+/// The children of the root or of an inner block, in order.
+pub(crate) type Blocks<L> = Vec<Arc<Block<L>>>;
+
+pub(crate) enum Content<L: Leaf> {
+    Leaf(L),
+    Inner(Blocks<L>),
+}
+
+impl<L: Leaf> Debug for Block<L> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.reference.fmt(f)
+    }
+}
+
+impl<L: Leaf> Block<L> {
+    /// Parses a root, whose checksum the caller has verified.
+    pub(crate) fn parse_root(bytes: &[u8]) -> Option<Blocks<L>> {
+        Self::parse_below(u8::MAX, bytes)
+    }
+
+    fn parse_below(height: u8, mut bytes: &[u8]) -> Option<Blocks<L>> {
+        let mut blocks = Vec::new();
+        while !bytes.is_empty() {
+            // Heights fall, so every descent ends.
+            let reference = Reference::read(&mut bytes).filter(|child| child.height < height)?;
+            blocks.push(Arc::new(Self { reference, content: OnceLock::new() }));
+        }
+        Some(blocks)
+    }
+
+    pub(crate) fn summary(&self) -> &L::Summary {
+        &self.reference.summary
+    }
+
+    /// `None` until the block has been read.
+    pub(crate) fn content(&self) -> Option<&Content<L>> {
+        self.content.get()
+    }
+
+    /// Reads and checks the block, unless that has been done.
+    ///
+    /// # Errors
+    /// `InvalidData` if the block is damaged, or any I/O error.
+    pub(crate) fn read(&self, source: &BlockSource) -> io::Result<&Content<L>> {
+        if let Some(content) = self.content() {
+            return Ok(content);
+        }
+        let Reference { position, len, crc, height, .. } = self.reference;
+        let damaged = |reason| io::Error::new(ErrorKind::InvalidData, format!("block {position} {reason}"));
+        let bytes = source.read(position, len)?.ok_or_else(|| damaged("is truncated"))?;
+        if crc32c(&bytes) != crc {
+            return Err(damaged("has a wrong checksum"));
+        }
+        let content = match height {
+            0 => L::parse(bytes).map(Content::Leaf),
+            _ => Self::parse_below(height, &bytes).map(Content::Inner),
+        };
+        let content = content.ok_or_else(|| damaged("is malformed"))?;
+        Ok(self.content.get_or_init(|| content))
+    }
+
+    /// Gives an unreadable block, of any height, the data that it should have led to.
+    pub(crate) fn replace(&self, data: L) -> &Content<L> {
+        self.content.get_or_init(|| Content::Leaf(data))
+    }
+}
+
+/// The bytes of a tree's blocks.
+pub(crate) enum BlockSource {
+    File {
+        file: Box<dyn StorageFile>,
+        /// The position after the header.
+        start: u64,
+        /// The bytes from there to the end of the file.
+        len: u64,
+    },
+    Memory(Region),
+}
+
+impl BlockSource {
+    /// The blocks of a file whose header ends at `start`.
+    pub(crate) fn of_file(file: Box<dyn StorageFile>, start: u64) -> io::Result<Self> {
+        let len = file.size()?.saturating_sub(start);
+        Ok(Self::File { file, start, len })
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        match self {
+            Self::File { len, .. } => *len,
+            Self::Memory(bytes) => bytes.len() as u64,
+        }
+    }
+
+    /// `None` if the range is not all there.
+    fn read(&self, position: u64, len: u32) -> io::Result<Option<Region>> {
+        let end = position.saturating_add(len.into());
+        if end > self.len() {
+            return Ok(None);
+        }
+        match self {
+            Self::File { file, start, .. } => {
+                let mut bytes = vec![0; len as usize];
+                let is_whole = read_full_at(&**file, start + position, &mut bytes)? == bytes.len();
+                Ok(is_whole.then(|| Region::from(bytes)))
+            }
+            Self::Memory(bytes) => Ok(Some(bytes.slice(position as usize..end as usize))),
+        }
+    }
+}
+
+/// Encodes a tree from its leaves.
+pub(crate) struct TreeWriter<S> {
+    blocks: Vec<u8>,
+    /// The blocks that have no parent yet.
+    level: Vec<Reference<S>>,
+}
+
+/// A tree as it is written to a file.
+pub(crate) struct EncodedTree {
+    /// For the header.
+    pub(crate) root: Vec<u8>,
+    /// The bytes after the header.
+    pub(crate) blocks: Vec<u8>,
+}
+
+impl<S: Summary> TreeWriter<S> {
+    pub(crate) fn new() -> Self {
+        Self { blocks: Vec::new(), level: Vec::new() }
+    }
+
+    /// Adds the next leaf, which has less than 4 GiB.
+    pub(crate) fn push(&mut self, summary: S, leaf: &[u8]) {
+        self.push_block(0, summary, leaf);
+    }
+
+    pub(crate) fn finish(mut self) -> EncodedTree {
+        loop {
+            let mut root = Vec::new();
+            self.level.iter().for_each(|reference| reference.write(&mut root));
+            if self.level.len() <= 1 || root.len() <= BLOCK_BYTES.get() {
+                return EncodedTree { root, blocks: self.blocks };
+            }
+            self.add_level();
+        }
+    }
+
+    /// Gives the blocks parents. Each but the last has at least two children, so the level shrinks.
+    fn add_level(&mut self) {
+        let mut children = std::mem::take(&mut self.level).into_iter();
+        while let Some(first) = children.next() {
+            let mut bytes = Vec::new();
+            first.write(&mut bytes);
+            let mut summary = first.summary;
+            for child in children.by_ref() {
+                child.write(&mut bytes);
+                summary.extend(&child.summary);
+                if bytes.len() >= BLOCK_BYTES.get() {
+                    break;
+                }
+            }
+            self.push_block(first.height + 1, summary, &bytes);
+        }
+    }
+
+    fn push_block(&mut self, height: u8, summary: S, bytes: &[u8]) {
+        let position = self.blocks.len() as u64;
+        let len = u32::try_from(bytes.len()).expect("a block ends after the item that fills it");
+        self.level.push(Reference { position, len, crc: crc32c(bytes), height, summary });
+        self.blocks.extend_from_slice(bytes);
+    }
+}

@@ -1,0 +1,148 @@
+//! The idle producers of a recovery checkpoint, as a [tree of blocks](crate::block_tree). A leaf is a run of [pages](super::page).
+//!
+//! | position | type | field of a block's summary |
+//! |---|---|---|
+//! | 0 | 2 × i64 | the first and last producer id of its pages |
+//! | 16 | 2 × i64 | the min and max of their timestamps |
+//! | 32 | 2 × u32 | the number of their live rows; their size |
+
+use std::fmt::Debug;
+use std::io;
+use std::ops::RangeInclusive;
+use std::panic::RefUnwindSafe;
+
+use bytes::{Buf, BufMut};
+
+use super::page::Page;
+use crate::block_tree::{BLOCK_BYTES, Block, BlockSource, Content, EncodedTree, Leaf, Summary, TreeWriter};
+use crate::error::Error;
+use crate::io::Region;
+use crate::types::ProducerId;
+
+/// Does the I/O for the blocks that have not been read.
+pub(crate) trait PageSource: Debug + Send + Sync + RefUnwindSafe {
+    fn open(&self) -> io::Result<BlockSource>;
+
+    /// The idle producers in a range, as of the checkpoint but without it. `cause` is the failure of their block.
+    fn rebuild(&self, ids: RangeInclusive<ProducerId>, cause: &io::Error) -> Result<Pages, Error>;
+}
+
+/// Pages by ascending id. None is empty, and their ranges of ids do not overlap.
+pub(crate) struct Pages(pub(super) Vec<Page>);
+
+impl Pages {
+    /// Parses a run of pages, whose checksum the caller has verified.
+    pub(crate) fn read(mut bytes: &[u8]) -> Option<Self> {
+        let mut pages: Vec<Page> = Vec::new();
+        while !bytes.is_empty() {
+            let page = Page::read(&mut bytes)?;
+            let overlaps = pages.last().is_some_and(|previous| page.first_id <= previous.last_id);
+            if overlaps || page.last_id < page.first_id || page.len() == 0 {
+                return None;
+            }
+            pages.push(page);
+        }
+        Some(Self(pages))
+    }
+}
+
+impl Leaf for Pages {
+    type Summary = Bounds;
+
+    fn parse(bytes: Region) -> Option<Self> {
+        Self::read(&bytes)
+    }
+}
+
+/// The summary of some pages.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Bounds {
+    pub(super) first_id: ProducerId,
+    pub(super) last_id: ProducerId,
+    pub(super) min_timestamp: i64,
+    pub(super) max_timestamp: i64,
+    pub(super) len: usize,
+    pub(super) stored_bytes: usize,
+}
+
+impl Bounds {
+    fn of(page: &Page) -> Self {
+        let Page { first_id, last_id, min_timestamp, max_timestamp, .. } = *page;
+        let stored_bytes = page.stored_bytes();
+        Self { first_id, last_id, min_timestamp, max_timestamp, len: page.len(), stored_bytes }
+    }
+}
+
+impl Summary for Bounds {
+    fn write(&self, out: &mut Vec<u8>) {
+        out.put_i64(self.first_id.0);
+        out.put_i64(self.last_id.0);
+        out.put_i64(self.min_timestamp);
+        out.put_i64(self.max_timestamp);
+        // A checkpoint of 2 GiB or more is ignored.
+        out.put_u32(self.len as u32);
+        out.put_u32(self.stored_bytes as u32);
+    }
+
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
+        let bounds = Self {
+            first_id: ProducerId(bytes.try_get_i64().ok()?),
+            last_id: ProducerId(bytes.try_get_i64().ok()?),
+            min_timestamp: bytes.try_get_i64().ok()?,
+            max_timestamp: bytes.try_get_i64().ok()?,
+            len: bytes.try_get_u32().ok()? as usize,
+            stored_bytes: bytes.try_get_u32().ok()? as usize,
+        };
+        (bounds.first_id <= bounds.last_id && bounds.len > 0).then_some(bounds)
+    }
+
+    fn extend(&mut self, next: &Self) {
+        self.last_id = next.last_id;
+        self.min_timestamp = self.min_timestamp.min(next.min_timestamp);
+        self.max_timestamp = self.max_timestamp.max(next.max_timestamp);
+        self.len += next.len;
+        self.stored_bytes += next.stored_bytes;
+    }
+}
+
+/// Encodes pages that are given by ascending id.
+pub(super) fn encode<'a>(mut pages: impl Iterator<Item = &'a Page>) -> EncodedTree {
+    let mut tree = TreeWriter::new();
+    let mut leaf = Vec::new();
+    while let Some(first) = pages.next() {
+        leaf.clear();
+        first.write(&mut leaf);
+        let mut bounds = Bounds::of(first);
+        while leaf.len() < BLOCK_BYTES.get()
+            && let Some(page) = pages.next()
+        {
+            page.write(&mut leaf);
+            bounds.extend(&Bounds::of(page));
+        }
+        tree.push(bounds, &leaf);
+    }
+    tree.finish()
+}
+
+/// The content of a block. `file` is opened if necessary.
+pub(super) fn read_or_rebuild<'b>(
+    block: &'b Block<Pages>,
+    source: &dyn PageSource,
+    file: &mut Option<BlockSource>,
+) -> Result<&'b Content<Pages>, Error> {
+    if let Some(content) = block.content() {
+        return Ok(content);
+    }
+    let read = match file {
+        Some(file) => block.read(file),
+        None => source.open().and_then(|opened| block.read(file.insert(opened))),
+    };
+    read.or_else(|cause| match block.content() {
+        // Another thread has read all blocks since, and replaced the file.
+        Some(content) => Ok(content),
+        None => {
+            let Bounds { first_id, last_id, .. } = *block.summary();
+            Ok(block.replace(source.rebuild(first_id..=last_id, &cause)?))
+        }
+    })
+}

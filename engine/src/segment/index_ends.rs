@@ -1,0 +1,73 @@
+//! The accessors of a segment's indexes, which load them as far as the caller needs.
+//!
+//! An open leaves all but the end of the active segment's indexes in their files. Appends and searches near the log end use only
+//! the last entries, so it reads the same few pages whatever the size of the segment. The first search for an earlier entry loads
+//! the rest, as it does the whole index of a sealed segment.
+
+use super::files::{load_offset_index, load_time_index};
+use super::index::live::{LiveOffsetIndex, LiveTimeIndex};
+use super::index::{OffsetIndexEntry, TimeIndexEntry};
+use super::segment::Segment;
+use crate::error::Error;
+use crate::types::Offset;
+
+impl Segment {
+    /// Its offset index.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if the index cannot be loaded.
+    pub fn offset_index(&self) -> Result<&LiveOffsetIndex, Error> {
+        let index = self.offset_index_end()?;
+        if index.skipped() > 0 {
+            let bytes = Some(index.skipped() * OffsetIndexEntry::BYTES);
+            let start = load_offset_index(&*self.storage, &self.location(), self.written_size(), bytes)?;
+            // Two threads must not mix their entries.
+            let _files = self.files.lock();
+            index.complete(&start);
+        }
+        Ok(index)
+    }
+
+    /// Its time index.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if the index cannot be loaded.
+    pub fn time_index(&self) -> Result<&LiveTimeIndex, Error> {
+        let index = self.time_index_end()?;
+        if index.skipped() > 0 {
+            let bytes = Some(index.skipped() * TimeIndexEntry::BYTES);
+            let start = load_time_index(&*self.storage, &self.location(), bytes)?;
+            let _files = self.files.lock();
+            index.complete(&start);
+        }
+        Ok(index)
+    }
+
+    /// The offset index entry from which a search for `target` starts.
+    pub(super) fn index_entry(&self, target: Offset) -> Result<OffsetIndexEntry, Error> {
+        match self.offset_index_end()?.lookup_in_end(target) {
+            Some(entry) => Ok(entry),
+            None => Ok(self.offset_index()?.lookup(target)),
+        }
+    }
+
+    /// Its offset index, whose first entries may be [skipped](LiveOffsetIndex::skipped).
+    pub(crate) fn offset_index_end(&self) -> Result<&LiveOffsetIndex, Error> {
+        if let Some(index) = self.offset_index.get() {
+            return Ok(index);
+        }
+        let index = load_offset_index(&*self.storage, &self.location(), self.size(), None)?;
+        self.files.lock().loaded(index.len(), 0);
+        Ok(self.offset_index.get_or_init(|| index))
+    }
+
+    /// Its time index, whose first entries may be [skipped](LiveTimeIndex::skipped).
+    pub(crate) fn time_index_end(&self) -> Result<&LiveTimeIndex, Error> {
+        if let Some(index) = self.time_index.get() {
+            return Ok(index);
+        }
+        let index = load_time_index(&*self.storage, &self.location(), None)?;
+        self.files.lock().loaded(0, index.len());
+        Ok(self.time_index.get_or_init(|| index))
+    }
+}
