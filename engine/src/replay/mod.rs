@@ -45,8 +45,8 @@ pub(crate) use checkpoint::Mismatch;
 pub use checkpoint::{CheckpointStatus, Checkpoints};
 pub use observer::{Observer, Progress};
 pub(crate) use offsets::{
-    Anchor, CommittedGroups, GroupedMap, OffsetRef, OffsetsCheckpoint, PackedGroups, SortedOffsets,
-    StoredOffset, StoredPending, awaits_marker, check_offsets_record, replaces_group,
+    Anchor, CommittedGroups, EncodedGroups, GroupTree, GroupedMap, OffsetRef, OffsetsCheckpoint,
+    SortedOffsets, StoredOffset, StoredPending, Wanted, awaits_marker, check_offsets_record, replaces_group,
 };
 pub use offsets::{
     CommittedOffset, Group, LoadedOffsets, OffsetCounts, OffsetMap, OffsetsPartition, OpenTransaction,

@@ -1,16 +1,19 @@
 //! The checkpoint of a partition of `__consumer_offsets`: its whole state at one offset.
 //!
 //! ```text
-//! │ header │ the packed groups │ n × pending offset │
+//! │ header │ the blocks of the groups' tree │ n × pending offset │
 //!
 //! header   "RDRVOFFS" │ version u32 │ body length u32 │ CRC-32C of the body u32 │ body
 //! body     log start offset i64 │ end offset i64 │ live bytes u64 │ length of the groups u64
-//!          CRC-32C of everything after the header u32 │ segment
+//!          CRC-32C of the pending offsets u32 │ segment │ the root of the tree
 //! pending  producer id i64 │ group │ topic │ partition i32 │ log offset i64 │ value
 //! ```
 //!
-//! Integers are big-endian, and the other fields are as in the [packed groups](super::packed). A load checks the whole
-//! file before it uses any of it.
+//! Integers are big-endian, and the other fields are as in the [packed groups](super::packed). A load reads the header and the
+//! pending offsets. Each block of the [tree](super::tree) is checked when it is first read.
+//!
+//! Version 1 has one run of packed groups in place of the blocks, and no root. Its CRC also covers the groups, so a load checks
+//! the whole file.
 //!
 //! Unlike the other checkpoints it has values and no addresses, so compaction below its end does not outdate it. It only has
 //! to be of this log's history. So it covers one segment, its *anchor*, which holds the last batch that it has applied.
@@ -21,13 +24,16 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut};
 
 use super::packed::{PackedGroups, put_sized, take_sized};
-use super::stored::{StoredOffset, StoredPending};
+use super::stored::{CommittedGroups, StoredOffset, StoredPending};
+use super::tree::{EncodedGroups, GroupTree};
+use crate::block_tree::{BlockSource, SMALL_TREE_BYTES};
 use crate::error::Error;
+use crate::io::StorageFile;
 use crate::io::storage::replace_checkpoint;
 use crate::log::{Log, LogVersion, LogView, SegmentInfo};
 use crate::machine::crc::crc32c;
 use crate::replay::checkpoint::{
-    CoveredSegment, Format, HeaderBytes, Mismatch, TRUNCATED, UNPACED, checked, count,
+    CoveredSegment, Format, HeaderBytes, Mismatch, TRUNCATED, UNPACED, checked, count, read,
 };
 use crate::replay::open_log::PinnedFiles;
 use crate::segment::SegmentFileKind;
@@ -36,7 +42,8 @@ use crate::types::{Offset, ProducerId, TopicPartition};
 
 const FILE: &str = "redrive-offsets-checkpoint";
 const FORMAT: Format =
-    Format { magic: *b"RDRVOFFS", version: 1, other_magic: "it does not start with RDRVOFFS" };
+    Format { magic: *b"RDRVOFFS", version: 2, other_magic: "it does not start with RDRVOFFS" };
+const FORMAT_V1: Format = Format { version: 1, ..FORMAT };
 
 /// The identity of the segment in which a checkpoint ends, up to that end.
 #[derive(Clone)]
@@ -64,27 +71,31 @@ impl Anchor {
     }
 }
 
-/// The contents of the file.
-pub(crate) struct OffsetsCheckpoint {
+/// The contents of the file. `G` is the form of the groups, in which they are read or written.
+pub(crate) struct OffsetsCheckpoint<G> {
     pub(crate) log_start_offset: Offset,
     /// The offset after the last batch that was applied.
     pub(crate) end_offset: Offset,
     /// The size of the keys and values of the committed offsets.
     pub(crate) live_bytes: u64,
     pub(crate) anchor: Anchor,
-    pub(crate) groups: PackedGroups,
+    pub(crate) groups: G,
     pub(crate) pending: Vec<StoredPending>,
 }
 
-impl OffsetsCheckpoint {
-    /// Reads a log's checkpoint, unless `is_too_old` rejects its end offset.
-    pub(crate) fn read(log: &Log, is_too_old: &dyn Fn(Offset) -> bool) -> Result<Self, Mismatch> {
-        let HeaderBytes { file, body, end } = FORMAT.open(&*log.storage(), &log.directory().join(FILE))?;
+impl OffsetsCheckpoint<Arc<dyn CommittedGroups>> {
+    /// Reads a log's checkpoint, unless `is_too_old` rejects its end offset. Also returns whether the file has the current version.
+    pub(crate) fn read(log: &Log, is_too_old: &dyn Fn(Offset) -> bool) -> Result<(Self, bool), Mismatch> {
+        let open = |format: &Format| format.open(&*log.storage(), &log.directory().join(FILE));
+        let (has_tree, HeaderBytes { file, body, end }) = match open(&FORMAT) {
+            Err(Mismatch::Version(1)) => (false, open(&FORMAT_V1)?),
+            opened => (true, opened?),
+        };
         let body = &mut &body[..];
         let log_start_offset = Offset(body.try_get_i64()?);
         let end_offset = Offset(body.try_get_i64()?);
         let live_bytes = count(body)?;
-        let groups_len = count(body)? as usize;
+        let groups_len = count(body)?;
         let crc = body.try_get_u32()?;
         let covered = CoveredSegment::parse(body)?;
 
@@ -101,27 +112,55 @@ impl OffsetsCheckpoint {
         CoveredSegment::check_all(&[covered], &files, &[info], UNPACED)?;
         let anchor = Anchor { version: view.version(), covered };
 
-        let bytes = file.map()?;
-        let start = end as usize;
-        let contents = checked(bytes.get(start..).ok_or(TRUNCATED)?, crc)?;
-        let mut rest = contents.get(groups_len..).ok_or(TRUNCATED)?;
-        let groups = PackedGroups(bytes.slice(start..start + groups_len));
-        groups.positions().ok_or(TRUNCATED)?;
-        let mut pending = Vec::new();
-        while !rest.is_empty() {
-            pending.push(take_pending(&mut rest).ok_or(TRUNCATED)?);
+        let stored = StoredContents { file, start: end, groups_len, crc };
+        let (groups, pending) = if has_tree { stored.open_tree(body)? } else { stored.read_version_1()? };
+        Ok((Self { log_start_offset, end_offset, live_bytes, anchor, groups, pending }, has_tree))
+    }
+}
+
+/// The part of a file after its header.
+struct StoredContents {
+    file: Box<dyn StorageFile>,
+    start: u64,
+    groups_len: u64,
+    crc: u32,
+}
+
+type Contents = (Arc<dyn CommittedGroups>, Vec<StoredPending>);
+
+impl StoredContents {
+    fn open_tree(self, root: &[u8]) -> Result<Contents, Mismatch> {
+        let Self { file, start, groups_len, crc } = self;
+        let pending_len = file.size()?.checked_sub(start + groups_len).ok_or(TRUNCATED)?;
+        let pending = parse_pending(checked(&read(&*file, start + groups_len, pending_len)?, crc)?)?;
+        let source = BlockSource::File { file, start, len: groups_len };
+        let mut groups = GroupTree::new(root, source).ok_or(TRUNCATED)?;
+        if groups_len <= SMALL_TREE_BYTES.get() {
+            groups = groups.wholly_read()?;
         }
-        Ok(Self { log_start_offset, end_offset, live_bytes, anchor, groups, pending })
+        Ok((Arc::new(groups), pending))
     }
 
+    fn read_version_1(self) -> Result<Contents, Mismatch> {
+        let bytes = self.file.map()?;
+        let start = self.start as usize;
+        let groups_len = self.groups_len as usize;
+        let contents = checked(bytes.get(start..).ok_or(TRUNCATED)?, self.crc)?;
+        let pending = parse_pending(contents.get(groups_len..).ok_or(TRUNCATED)?)?;
+        let groups = PackedGroups::new(bytes.slice(start..start + groups_len)).ok_or(TRUNCATED)?;
+        Ok((Arc::new(groups), pending))
+    }
+}
+
+impl OffsetsCheckpoint<EncodedGroups> {
     /// Replaces a log's checkpoint. The caller keeps the directory in place.
     ///
     /// The log need not be durable: if a power loss takes its last records, the anchor no longer matches.
     pub(crate) fn write(&self, log: &Log) -> Result<(), Error> {
-        let groups = &self.groups.0[..];
+        let groups = &self.groups.blocks[..];
         let mut pending = Vec::new();
         self.pending.iter().for_each(|offset| put_pending(&mut pending, offset));
-        let header = self.header(crc32c::crc32c_append(crc32c(groups), &pending));
+        let header = self.header(crc32c(&pending));
 
         let storage = log.storage();
         let path = log.directory().join(FILE);
@@ -133,9 +172,10 @@ impl OffsetsCheckpoint {
         body.put_i64(self.log_start_offset.0);
         body.put_i64(self.end_offset.0);
         body.put_u64(self.live_bytes);
-        body.put_u64(self.groups.0.len() as u64);
+        body.put_u64(self.groups.blocks.len() as u64);
         body.put_u32(crc);
         self.anchor.covered.encode(&mut body);
+        body.put_slice(&self.groups.root);
         FORMAT.with_prefix(&body)
     }
 }
@@ -167,6 +207,14 @@ fn put_pending(out: &mut Vec<u8>, pending: &StoredPending) {
     out.put_i32(pending.name.partition);
     out.put_i64(pending.offset.log_offset.0);
     put_sized(out, &pending.offset.value);
+}
+
+fn parse_pending(mut bytes: &[u8]) -> Result<Vec<StoredPending>, Mismatch> {
+    let mut pending = Vec::new();
+    while !bytes.is_empty() {
+        pending.push(take_pending(&mut bytes).ok_or(TRUNCATED)?);
+    }
+    Ok(pending)
 }
 
 fn take_pending(bytes: &mut &[u8]) -> Option<StoredPending> {

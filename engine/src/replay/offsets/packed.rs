@@ -1,4 +1,5 @@
-//! Committed offsets and groups as sorted bytes, which are searched in place, on the heap or in a checkpoint.
+//! Committed offsets and groups as sorted bytes, which are searched in place: a leaf of a [tree](super::tree), or all of a
+//! checkpoint of version 1.
 //!
 //! ```text
 //! │ n × group, by id │ n × position of a group u64 │ n u64 │
@@ -26,9 +27,7 @@ const ENTRY_BYTES: usize = SHARED_POSITION_BYTES + size_of::<i32>() + size_of::<
 type Entry = [u8; ENTRY_BYTES];
 type Position = [u8; size_of::<u64>()];
 
-/// Cloning shares the bytes.
-#[derive(Clone)]
-pub(crate) struct PackedGroups(pub(super) Region);
+pub(crate) struct PackedGroups(Region);
 
 #[derive(Clone, Copy, Default)]
 struct PackedGroup<'a> {
@@ -40,36 +39,12 @@ struct PackedGroup<'a> {
 }
 
 impl PackedGroups {
-    pub(crate) fn empty() -> Self {
-        Self(Region::from(0_u64.to_be_bytes().to_vec()))
+    /// `None` if the positions are missing.
+    pub(super) fn new(bytes: Region) -> Option<Self> {
+        Some(Self(bytes)).filter(|groups| groups.positions().is_some())
     }
 
-    /// Copies the groups that have metadata or an offset.
-    pub(crate) fn of(groups: &dyn CommittedGroups) -> Self {
-        let mut bytes = Vec::new();
-        let mut positions = Vec::new();
-        let mut entries = Vec::new();
-        let mut shared = Vec::new();
-        for id in groups.ids() {
-            let metadata = groups.metadata(id).unwrap_or_default();
-            put_offsets(groups.offsets(id), &mut entries, &mut shared);
-            if metadata.is_empty() && entries.is_empty() {
-                continue;
-            }
-            positions.push(bytes.len() as u64);
-            put_sized(&mut bytes, id);
-            put_sized(&mut bytes, &metadata);
-            bytes.put_u64((entries.len() / ENTRY_BYTES) as u64);
-            bytes.append(&mut entries);
-            bytes.append(&mut shared);
-        }
-        positions.iter().for_each(|position| bytes.put_u64(*position));
-        bytes.put_u64(positions.len() as u64);
-        bytes.shrink_to_fit();
-        Self(Region::from(bytes))
-    }
-
-    pub(super) fn positions(&self) -> Option<&[Position]> {
+    fn positions(&self) -> Option<&[Position]> {
         let (count, words) = self.0.as_rchunks().1.split_last()?;
         let count = usize::try_from(u64::from_be_bytes(*count)).ok()?;
         words.get(words.len().checked_sub(count)?..)
@@ -123,36 +98,79 @@ impl<'a> PackedGroup<'a> {
     fn offset(&self, entry: &Entry) -> Option<OffsetRef<'a>> {
         let mut entry = &entry[..];
         let mut shared = self.shared.get(usize::try_from(entry.get_uint(SHARED_POSITION_BYTES)).ok()?..)?;
+        let (topic, head_len, rest) = take_shared(&mut shared)?;
         Some(OffsetRef {
-            topic: take_sized(&mut shared)?,
+            topic,
             partition: entry.get_i32(),
             log_offset: Offset(entry.get_i64()),
-            value: SplitValue {
-                head: *entry.first_chunk()?,
-                head_len: shared.try_get_u8().ok()?,
-                rest: take_sized(&mut shared)?,
-            },
+            value: SplitValue { head: *entry.first_chunk()?, head_len, rest },
         })
     }
 }
 
-fn put_offsets(offsets: SortedOffsets<'_>, entries: &mut Vec<u8>, shared: &mut Vec<u8>) {
-    let mut last_part = None;
-    let mut position = 0;
-    for OffsetRef { topic, partition, log_offset, value } in offsets {
-        let part = Some((topic, value.head_len, value.rest));
-        if part != last_part {
-            last_part = part;
-            position = shared.len() as u64;
-            put_sized(shared, topic);
-            shared.put_u8(value.head_len);
-            put_sized(shared, value.rest);
-        }
-        entries.put_uint(position, SHARED_POSITION_BYTES);
-        entries.put_i32(partition);
-        entries.put_i64(log_offset.0);
-        entries.put_slice(&value.head);
+/// Packs groups that are given in order.
+#[derive(Default)]
+pub(super) struct PackedWriter {
+    /// The finished groups, and the current one up to its number of entries.
+    bytes: Vec<u8>,
+    positions: Vec<u64>,
+    /// The entries and shared parts of the current group.
+    entries: Vec<u8>,
+    shared: Vec<u8>,
+    /// Where the last part starts in `shared`.
+    last_part: usize,
+}
+
+impl PackedWriter {
+    /// About the size so far.
+    pub(super) fn len(&self) -> usize {
+        self.bytes.len() + self.entries.len() + self.shared.len()
     }
+
+    pub(super) fn begin_group(&mut self, id: &[u8], metadata: &[u8]) {
+        self.end_group();
+        self.positions.push(self.bytes.len() as u64);
+        put_sized(&mut self.bytes, id);
+        put_sized(&mut self.bytes, metadata);
+    }
+
+    /// Adds an offset to the current group.
+    pub(super) fn push(&mut self, OffsetRef { topic, partition, log_offset, value }: OffsetRef<'_>) {
+        let part = (topic, value.head_len, value.rest);
+        if take_shared(&mut &self.shared[self.last_part..]) != Some(part) {
+            self.last_part = self.shared.len();
+            put_sized(&mut self.shared, topic);
+            self.shared.put_u8(value.head_len);
+            put_sized(&mut self.shared, value.rest);
+        }
+        self.entries.put_uint(self.last_part as u64, SHARED_POSITION_BYTES);
+        self.entries.put_i32(partition);
+        self.entries.put_i64(log_offset.0);
+        self.entries.put_slice(&value.head);
+    }
+
+    /// Returns the groups, and starts again without any.
+    pub(super) fn finish(&mut self) -> Vec<u8> {
+        self.end_group();
+        self.positions.iter().for_each(|position| self.bytes.put_u64(*position));
+        self.bytes.put_u64(self.positions.len() as u64);
+        self.positions.clear();
+        std::mem::take(&mut self.bytes)
+    }
+
+    fn end_group(&mut self) {
+        if !self.positions.is_empty() {
+            self.bytes.put_u64((self.entries.len() / ENTRY_BYTES) as u64);
+            self.bytes.append(&mut self.entries);
+            self.bytes.append(&mut self.shared);
+            self.last_part = 0;
+        }
+    }
+}
+
+/// The topic, the length of the head, and the rest of the value.
+fn take_shared<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], u8, &'a [u8])> {
+    Some((take_sized(bytes)?, bytes.try_get_u8().ok()?, take_sized(bytes)?))
 }
 
 /// Every field is from one record, whose length is an i32.

@@ -78,8 +78,31 @@ impl OffsetRef<'_> {
 /// Offsets in the order of their topics and partitions.
 pub(crate) type SortedOffsets<'a> = Box<dyn Iterator<Item = OffsetRef<'a>> + 'a>;
 
+/// A part of the committed groups.
+#[derive(Clone, Copy)]
+pub(crate) enum Wanted<'a> {
+    /// One offset of a group.
+    Offset(&'a [u8], &'a TopicPartition),
+    /// A group's metadata and offsets.
+    Group(&'a [u8]),
+    All,
+}
+
 /// The committed offsets and classic groups of a partition at one offset of its log. Group ids are valid UTF-8.
+///
+/// Parts of them may still be only in a checkpoint, so a successful [`read`](Self::read) must precede any query.
 pub(crate) trait CommittedGroups: Send + Sync {
+    /// Brings a part into memory. Returns false if the checkpoint is damaged there.
+    #[must_use]
+    fn read(&self, _wanted: Wanted<'_>) -> bool {
+        true
+    }
+
+    /// Whether any read has failed. The state must then be replaced by a replay.
+    fn is_damaged(&self) -> bool {
+        false
+    }
+
     /// The sorted ids of all groups, and perhaps of some that have nothing left.
     fn ids(&self) -> Vec<&[u8]>;
 
@@ -90,6 +113,6 @@ pub(crate) trait CommittedGroups: Send + Sync {
 
     fn offsets(&self, group: &[u8]) -> SortedOffsets<'_>;
 
-    /// The memory that it takes, on the heap or mapped.
+    /// The memory that it takes once all of it is read, on the heap or mapped.
     fn bytes(&self) -> usize;
 }

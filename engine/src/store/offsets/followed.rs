@@ -2,7 +2,7 @@
 //!
 //! The state is the result of the records below an offset. It is extended only by records whose offsets follow without a
 //! gap, because a gap may have held a tombstone or a marker. After a gap, a truncation of applied records or a change of the
-//! log start offset, the partition is loaded again.
+//! log start offset, the partition is loaded again. Once a block of its checkpoint is found damaged, it is replayed.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,11 +11,12 @@ use parking_lot::{MappedMutexGuard, MutexGuard};
 
 use super::groups::Groups;
 use super::rest::Rest;
+use crate::block_tree::BYTES_PER_SEEK;
 use crate::error::{Error, Reason};
 use crate::log::{Log, LogChange, LogVersion, LogView};
 use crate::machine::sync::Mutex;
 use crate::producer_state::{ConsumeOptions, Isolation};
-use crate::replay::{Anchor, GroupedMap, Mismatch, OffsetsCheckpoint, PackedGroups, load_offsets};
+use crate::replay::{Anchor, GroupTree, GroupedMap, Mismatch, OffsetsCheckpoint, Wanted, load_offsets};
 use crate::store::context::Context;
 use crate::store::error::StoreError;
 use crate::store::topic::partition::{Partition, Role};
@@ -26,6 +27,10 @@ use crate::types::Offset;
 const REPLAYED_BYTES_PER_RECORD: u64 = 1024;
 /// This many records are applied in a few milliseconds, so they are never worth a load.
 const SHORT_TAIL_RECORDS: Threshold<u64> = Threshold::new(1 << 14, &[2]);
+
+/// Reading a block for each of this many records takes a fraction of a second on any disk.
+const FEW_RECORDS: i64 = 256;
+const DAMAGED: Mismatch = Mismatch::Corrupt("a block is unreadable");
 
 pub(super) struct Followed {
     pub(super) partition: Partition,
@@ -54,7 +59,7 @@ pub(super) struct Applied {
     pub(super) changed_ms: i64,
     /// False if replay refuses the log, so that a load is no faster than following.
     can_replay: bool,
-    /// The segment in which the checkpoint file ends, if this state has read or written one.
+    /// The segment in which the checkpoint file ends, if this state has read or written one of the current version.
     pub(super) anchor: Option<Anchor>,
     /// The size of the batches that were applied after that checkpoint.
     pub(super) tail_bytes: u64,
@@ -88,19 +93,35 @@ impl Followed {
     /// call, which only the next call finds.
     pub(super) fn current(&self) -> Result<MappedMutexGuard<'_, Applied>, ReadError> {
         let mut state = self.state.lock();
+        let mut is_checkpoint_damaged = false;
         if let Some(applied) = &mut *state
             && !applied.catch_up(&self.partition)?
         {
+            is_checkpoint_damaged = applied.groups.is_damaged();
             // Freed first, so that the load needs no second map.
             *state = None;
         }
         match MutexGuard::try_map(state, Option::as_mut) {
             Ok(applied) => Ok(applied),
             Err(state) => {
-                let loaded = Applied::load(&self.partition)?;
+                let loaded = Applied::load(&self.partition, is_checkpoint_damaged)?;
                 // The new state may need a checkpoint.
                 self.partition.follow_soon();
                 Ok(MutexGuard::map(state, |state| state.insert(loaded)))
+            }
+        }
+    }
+
+    /// Like [`current`](Self::current), and brings into memory the parts that the caller will query.
+    pub(super) fn current_with(
+        &self,
+        wanted: &[Wanted<'_>],
+    ) -> Result<MappedMutexGuard<'_, Applied>, ReadError> {
+        loop {
+            let applied = self.current()?;
+            // After a failure, the next round replays the log, and that state needs no reads.
+            if wanted.iter().all(|part| applied.groups.read(*part)) {
+                return Ok(applied);
             }
         }
     }
@@ -141,7 +162,7 @@ impl Applied {
         let view = settled_view(partition.log());
         let log_start_offset = view.offsets().log_start_offset;
         Self {
-            groups: Groups::new(Arc::new(PackedGroups::empty()), 0, Vec::new()),
+            groups: Groups::new(Arc::new(GroupTree::empty()), 0, Vec::new()),
             log_start_offset,
             next: log_start_offset,
             version: view.version(),
@@ -154,16 +175,20 @@ impl Applied {
         }
     }
 
-    fn load(partition: &Partition) -> Result<Self, ReadError> {
+    fn load(partition: &Partition, is_checkpoint_damaged: bool) -> Result<Self, ReadError> {
         let started = Instant::now();
         let name = partition.topic_partition();
-        let applied = Self::resume(partition).or_else(|reason| {
+        let resumed = match is_checkpoint_damaged {
+            true => Err(DAMAGED),
+            false => Self::resume(partition),
+        };
+        let from_checkpoint = resumed.is_ok();
+        let applied = resumed.or_else(|reason| {
             if !matches!(reason, Mismatch::Absent) {
                 tracing::info!(partition = %name, %reason, "cannot use the checkpoint; replaying the log");
             }
             Self::replay(partition)
         })?;
-        let from_checkpoint = applied.anchor.is_some();
         let elapsed_ms = started.elapsed().as_secs_f64() * 1e3;
         tracing::info!(partition = %name, from_checkpoint, elapsed_ms, "loaded committed offsets");
         Ok(applied)
@@ -175,15 +200,24 @@ impl Applied {
         }
         let empty = Self::empty(partition);
         let log = partition.log();
-        let checkpoint = OffsetsCheckpoint::read(log, &|end| is_replay_faster(log, end))?;
+        let (checkpoint, is_current_version) =
+            OffsetsCheckpoint::read(log, &|end| is_replay_faster(log, end))?;
+        // Each record of the tail may need another block, and many of those are read faster in order.
+        let tail_records = log.high_watermark().0.saturating_sub(checkpoint.end_offset.0);
+        let is_tail_long = tail_records > (checkpoint.groups.bytes() as u64 / BYTES_PER_SEEK).cast_signed();
+        if is_tail_long && tail_records > FEW_RECORDS && !checkpoint.groups.read(Wanted::All) {
+            return Err(DAMAGED);
+        }
         let mut applied = Self {
-            groups: Groups::new(Arc::new(checkpoint.groups), checkpoint.live_bytes, checkpoint.pending),
+            groups: Groups::new(checkpoint.groups, checkpoint.live_bytes, checkpoint.pending),
             next: checkpoint.end_offset,
-            anchor: Some(checkpoint.anchor),
+            // Every load reads all of an older file, so it is replaced even if the log does not grow.
+            anchor: is_current_version.then_some(checkpoint.anchor),
             ..empty
         };
         match applied.apply(log.view(), false) {
             Ok(true) => Ok(applied),
+            Ok(false) if applied.groups.is_damaged() => Err(DAMAGED),
             Ok(false) => Err(Mismatch::Unsuitable("the records after it were compacted")),
             Err(_) => Err(Mismatch::Unsuitable("the records after it cannot be read")),
         }
@@ -217,6 +251,9 @@ impl Applied {
 
     /// Applies the records up to the high watermark. Returns false if the partition must be loaded instead.
     fn catch_up(&mut self, partition: &Partition) -> Result<bool, ReadError> {
+        if self.groups.is_damaged() {
+            return Ok(false);
+        }
         let log = partition.log();
         let role = partition.role();
         if role != self.role || role.leader_epoch.is_none() {
@@ -242,7 +279,7 @@ impl Applied {
         self.apply(log.view(), false)
     }
 
-    /// Returns whether it has reached the view's high watermark, and not stopped at a gap.
+    /// Returns whether it has reached the view's high watermark, and not stopped at a gap or a damaged block.
     fn apply(&mut self, view: LogView, allows_gaps: bool) -> Result<bool, ReadError> {
         let high_watermark = view.offsets().high_watermark;
         let limits = view.limits.clone();
@@ -254,6 +291,9 @@ impl Applied {
                 return Ok(false);
             }
             self.groups.apply(&record).map_err(|error| ReadError::Record(at, error.to_string()))?;
+            if self.groups.is_damaged() {
+                return Ok(false);
+            }
             self.next = at.next();
             if at == record.batch.base_offset() {
                 self.tail_bytes += record.batch.size() as u64;

@@ -12,6 +12,7 @@ use crate::log::AppendError;
 use crate::log::validate::AppendOrigin;
 use crate::offsets_log::{ClassicGroup, FormatError, OffsetCommit, OffsetKey, encode_group_key};
 use crate::producer_state::VerificationGuard;
+use crate::replay::Wanted;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::{Ack, Partition};
 use crate::threshold::Threshold;
@@ -74,15 +75,14 @@ impl GroupPartition {
     /// Returns every group that has metadata or offsets. Like every read, it first waits for the writes in flight.
     pub async fn groups(&self) -> Result<Vec<(String, Option<ClassicGroup>)>> {
         self.0.acknowledged().await?;
-        let listing = self.0.lock()?.groups.listing();
-        Ok(listing.groups())
+        Ok(self.0.listing()?.groups())
     }
 
     /// Returns the metadata that [`groups`](Self::groups) has for one group, or `None` if the group does not exist. It reads
     /// no other group, so a new coordinator can serve a member before it has listed them all.
     pub async fn group(&self, group: &str) -> Result<Option<Option<ClassicGroup>>> {
         self.0.acknowledged().await?;
-        Ok(self.0.lock()?.groups.find(group))
+        Ok(self.0.lock_with(&[whole(group)])?.groups.find(group))
     }
 
     /// Returns a group's offsets for `partitions` in that order, or else for all partitions with a committed offset.
@@ -93,7 +93,11 @@ impl GroupPartition {
         require_stable: bool,
     ) -> Result<Vec<(TopicPartition, FetchedOffset)>> {
         self.0.acknowledged().await?;
-        let state = self.0.lock()?;
+        let wanted = match partitions {
+            Some(names) => names.iter().map(|name| Wanted::Offset(group.as_bytes(), name)).collect(),
+            None => vec![whole(group)],
+        };
+        let state = self.0.lock_with(&wanted)?;
         let groups = &state.groups;
         let fetched = |name: TopicPartition, commit: Option<OffsetCommit>| {
             if require_stable && groups.is_pending(group, &name) {
@@ -146,7 +150,7 @@ impl GroupPartition {
 
     /// Deletes a group with its committed and pending offsets. A commit in flight may survive.
     pub fn delete_group(&self, group: &str) -> Result<Ack> {
-        let state = self.0.lock()?;
+        let state = self.0.lock_with(&[whole(group)])?;
         let partitions = state.groups.partitions(group, &|_| true);
         let keys = partitions.iter().map(|partition| offset_key(group, partition));
         Ok(self.delete(keys.chain([group_key(group)]))?.ok_or(CoordinatorError::InvalidRequest)?)
@@ -161,14 +165,11 @@ impl GroupPartition {
     ) -> Result<Option<Ack>> {
         let groups = match group {
             Some(group) => vec![group.to_owned()],
-            None => {
-                let listing = self.0.lock()?.groups.listing();
-                Vec::from_iter(listing.ids())
-            }
+            None => Vec::from_iter(self.0.listing()?.ids()),
         };
         let mut last = None;
         for groups in groups.chunks(GROUPS_PER_LOCK.get()) {
-            let state = self.0.lock()?;
+            let state = self.0.lock_with(&Vec::from_iter(groups.iter().map(|id| whole(id))))?;
             let keys = groups.iter().flat_map(|id| {
                 state.groups.partitions(id, &is_deleted).into_iter().map(move |name| offset_key(id, &name))
             });
@@ -186,7 +187,7 @@ impl GroupPartition {
         has_members: bool,
         is_expired: impl Fn(&TopicPartition, &OffsetCommit) -> bool,
     ) -> Result<bool> {
-        let state = self.0.lock()?;
+        let state = self.0.lock_with(&[whole(group)])?;
         if self.0.committing.lock().get(group).is_some_and(|last| *last >= state.next) {
             return Ok(false);
         }
@@ -248,6 +249,10 @@ impl GroupPartition {
         }
         batch.map(write).transpose()
     }
+}
+
+fn whole(group: &str) -> Wanted<'_> {
+    Wanted::Group(group.as_bytes())
 }
 
 fn offset_key(group: &str, partition: &TopicPartition) -> Result<Vec<u8>, FormatError> {

@@ -11,7 +11,7 @@ use crate::cold::ColdCollect;
 use crate::offsets_log::{ClassicGroup, GroupType, Key, OffsetCommit};
 use crate::producer_state::ConsumedRecord;
 use crate::replay::{
-    CommittedGroups, StoredOffset, StoredPending, awaits_marker, check_offsets_record, replaces_group,
+    CommittedGroups, StoredOffset, StoredPending, Wanted, awaits_marker, check_offsets_record, replaces_group,
 };
 use crate::transaction_log::decode_utf8;
 use crate::types::{ProducerId, TopicPartition};
@@ -32,7 +32,7 @@ pub enum FetchedOffset {
 
 type Entries = BTreeMap<TopicPartition, StoredOffset>;
 
-/// A group exists while it has metadata or an offset.
+/// A group exists while it has metadata or an offset. A query needs a successful [`read`](Self::read) of its part.
 pub(super) struct Groups {
     pub(super) committed: Layer,
     /// The size of the keys and values of the committed offsets.
@@ -52,6 +52,11 @@ pub(super) struct GroupListing {
 }
 
 impl GroupListing {
+    /// It must precede the other calls. `None` if the checkpoint is damaged.
+    pub(super) fn read(self) -> Option<Self> {
+        self.committed.read(Wanted::All).then_some(self)
+    }
+
     /// Sorted. Some of them may no longer exist.
     pub(super) fn ids(&self) -> BTreeSet<String> {
         let committed = self.committed.ids().into_iter().map(|id| decode_utf8(id).into_owned());
@@ -82,6 +87,17 @@ impl Groups {
         };
         pending.into_iter().for_each(|pending| groups.hold(pending));
         groups
+    }
+
+    /// Returns false if the checkpoint is damaged there.
+    #[must_use]
+    pub(super) fn read(&self, wanted: Wanted<'_>) -> bool {
+        self.committed.read(wanted)
+    }
+
+    /// Whether a read has failed. Records that were applied since may have had no effect.
+    pub(super) fn is_damaged(&self) -> bool {
+        self.committed.is_damaged()
     }
 
     pub(super) fn listing(&self) -> GroupListing {
@@ -199,6 +215,9 @@ impl Groups {
 
     /// Keeps the offset with the later record. That matters only when a transaction commits.
     fn commit(&mut self, group: &str, name: TopicPartition, offset: StoredOffset) {
+        if !self.read(Wanted::Offset(group.as_bytes(), &name)) {
+            return;
+        }
         let old = self.committed.get(group.as_bytes(), &name);
         if old.is_some_and(|old| old.log_offset > offset.log_offset) {
             return;
@@ -227,7 +246,9 @@ impl Groups {
                 self.pending.remove(group);
             }
         }
-        if let Some(old) = self.committed.get(group.as_bytes(), &name) {
+        if self.read(Wanted::Offset(group.as_bytes(), &name))
+            && let Some(old) = self.committed.get(group.as_bytes(), &name)
+        {
             self.live_bytes = self.live_bytes.saturating_sub(record_bytes(group, &name, old.value_len()));
             self.committed.set_offset(group.as_bytes(), name, None);
         }

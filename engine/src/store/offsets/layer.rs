@@ -5,7 +5,7 @@ use std::iter;
 use std::sync::Arc;
 
 use crate::cold::ColdSort;
-use crate::replay::{CommittedGroups, OffsetRef, SortedOffsets, StoredOffset};
+use crate::replay::{CommittedGroups, OffsetRef, SortedOffsets, StoredOffset, Wanted};
 use crate::types::TopicPartition;
 
 /// About the memory of a changed group and of a changed offset, without their strings.
@@ -71,6 +71,14 @@ impl Layer {
 }
 
 impl CommittedGroups for Layer {
+    fn read(&self, wanted: Wanted<'_>) -> bool {
+        self.below.read(wanted)
+    }
+
+    fn is_damaged(&self) -> bool {
+        self.below.is_damaged()
+    }
+
     fn ids(&self) -> Vec<&[u8]> {
         let mut ids = self.below.ids();
         ids.extend(self.groups.keys().map(|id| &id[..]));

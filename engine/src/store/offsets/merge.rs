@@ -16,7 +16,7 @@ use parking_lot::MappedMutexGuard;
 use super::followed::{Applied, Followed};
 use crate::error::Error;
 use crate::log::LogChange;
-use crate::replay::{Anchor, CommittedGroups, OffsetsCheckpoint, PackedGroups};
+use crate::replay::{Anchor, CommittedGroups, EncodedGroups, GroupTree, OffsetsCheckpoint, Wanted};
 use crate::scheduler::{Discount, Due, Occasion, Payoff};
 use crate::store::topic::catalog::TopicState;
 use crate::threshold::Threshold;
@@ -108,16 +108,24 @@ impl Followed {
         None
     }
 
-    /// Steps 1 to 3.
-    fn pack(&self, mut applied: MappedMutexGuard<'_, Applied>) -> (PackedGroups, Arc<dyn CommittedGroups>) {
+    /// Steps 1 to 3. `None` if the state came from a checkpoint that turns out to be damaged.
+    fn pack(
+        &self,
+        mut applied: MappedMutexGuard<'_, Applied>,
+    ) -> Option<(EncodedGroups, Arc<dyn CommittedGroups>)> {
         let frozen = applied.groups.committed.freeze();
         drop(applied);
         tracing::debug!(partition = %self.partition.topic_partition(), "merging committed offsets");
-        let groups = self.merging.after(|| PackedGroups::of(&*frozen));
-        let packed: Arc<dyn CommittedGroups> = Arc::new(groups.clone());
+        if !frozen.read(Wanted::All) {
+            // That job has the partition replayed.
+            self.partition.follow_soon();
+            return None;
+        }
+        let groups = self.merging.after(|| EncodedGroups::of(&*frozen));
+        let packed: Arc<dyn CommittedGroups> = Arc::new(GroupTree::of(&groups));
         self.change_above(&frozen, |applied| applied.groups.committed.below = Arc::clone(&packed));
         // The old state is freed here, outside the lock.
-        (groups, packed)
+        Some((groups, packed))
     }
 
     /// Merges the changes and writes a checkpoint if that is due now, and otherwise returns when it will be.
@@ -129,6 +137,11 @@ impl Followed {
         let applied = if may_load { self.current().ok() } else { self.warm() };
         let Some(applied) = applied else { return Ok(None) };
         match self.checkpoint_due(&applied, occasion) {
+            // No later job would replace a damaged checkpoint. The second attempt starts with a replay.
+            Some(Due::Now) if may_load && !applied.groups.read(Wanted::All) => {
+                drop(applied);
+                self.checkpoint(topic, occasion)
+            }
             Some(Due::Now) => self.write_checkpoint(topic, applied).map(|()| None),
             later => Ok(later),
         }
@@ -144,7 +157,7 @@ impl Followed {
         let live_bytes = applied.groups.live_bytes();
         let pending = applied.groups.all_pending();
         let earlier = applied.anchor.clone();
-        let (groups, packed) = self.pack(applied);
+        let Some((groups, packed)) = self.pack(applied) else { return Ok(()) };
 
         let log = self.partition.log();
         let anchor = Anchor::new(log, end_offset, earlier.as_ref())?;

@@ -10,6 +10,7 @@ use super::followed::Followed;
 use super::shard::Shard;
 use crate::machine::sync::Mutex;
 use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, partition_for};
+use crate::replay::Wanted;
 use crate::scheduler::{Due, Occasion};
 use crate::store::config::TopicConfig;
 use crate::store::context::Context;
@@ -138,7 +139,8 @@ impl Offsets {
         name: &TopicPartition,
     ) -> Result<Option<OffsetCommit>> {
         let followed = self.followed(partition);
-        let applied = followed.current().map_err(|error| followed.explain(error))?;
+        let wanted = [Wanted::Offset(group.as_bytes(), name)];
+        let applied = followed.current_with(&wanted).map_err(|error| followed.explain(error))?;
         Ok(applied.groups.get(group, name))
     }
 

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use parking_lot::MappedMutexGuard;
 
 use super::followed::{Applied, Followed, ReadError};
+use super::groups::GroupListing;
 use crate::error::Error;
 use crate::machine::sync::{Mutex, OnceLock};
+use crate::replay::Wanted;
 use crate::scheduler::Due;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::{Partition, Role};
@@ -84,11 +86,27 @@ impl Shard {
 
     /// Locks the state, and applies the records up to the high watermark.
     pub(super) fn lock(&self) -> Result<MappedMutexGuard<'_, Applied>> {
+        self.lock_with(&[])
+    }
+
+    /// Like [`lock`](Self::lock), for a caller that queries these parts of the committed groups.
+    pub(super) fn lock_with(&self, wanted: &[Wanted<'_>]) -> Result<MappedMutexGuard<'_, Applied>> {
         self.check()?;
-        let applied = self.followed.current();
+        let applied = self.followed.current_with(wanted);
         // A follower may have truncated the log during the read.
         self.check()?;
         applied.map_err(|error| self.followed.explain(error))
+    }
+
+    /// All groups at the high watermark. Other requests can run while the checkpoint is read.
+    pub(super) fn listing(&self) -> Result<GroupListing> {
+        loop {
+            let listing = self.lock()?.groups.listing();
+            // After a failure, the next lock replays the log.
+            if let Some(listing) = listing.read() {
+                return Ok(listing);
+            }
+        }
     }
 
     /// Runs the first load, and returns when it must be repeated. After it, each request loads by itself if necessary.

@@ -14,7 +14,7 @@ use redrive::store::{FetchedOffset, block_on};
 use redrive::testing::{CrashFault, CrashStorage, ManualClock};
 use redrive::{Durability, Offset, Partition, Store, Topic, TopicConfig, TopicPartition};
 use redrive_tests::corpus::fixtures;
-use redrive_tests::harness::hooked::hooked;
+use redrive_tests::harness::hooked::{Hooks, with_hooks};
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
 use redrive_tests::scale::scaled;
 
@@ -38,6 +38,7 @@ struct Observed {
     checkpoints: AtomicUsize,
     has_read_first_segment: AtomicBool,
     fails_checkpoints: AtomicBool,
+    checkpoint_bytes_read: AtomicUsize,
 }
 
 impl Observed {
@@ -61,6 +62,20 @@ impl Observed {
     }
 }
 
+struct Observer(Arc<Observed>);
+
+impl Hooks for Observer {
+    fn before(&self, method: &'static str, path: &Path) -> io::Result<()> {
+        self.0.on_call(method, path)
+    }
+
+    fn after_read(&self, path: &Path, _: u64, bytes: &mut [u8]) {
+        if path == Path::new(CHECKPOINT) {
+            self.0.checkpoint_bytes_read.fetch_add(bytes.len(), SeqCst);
+        }
+    }
+}
+
 /// A follower, which leads only while it is checked.
 struct Replica {
     store: Store,
@@ -72,9 +87,8 @@ struct Replica {
 impl Replica {
     fn open(disk: &CrashStorage, checkpoint_bytes_min: i64) -> Outcome<Self> {
         let observed = Arc::new(Observed::default());
-        let observer = Arc::clone(&observed);
         let store = Store::options()
-            .storage(hooked(Arc::new(disk.clone()), move |method, path| observer.on_call(method, path)))
+            .storage(with_hooks(Arc::new(disk.clone()), Observer(Arc::clone(&observed))))
             .clock(Arc::new(ManualClock::new(NOW_MS)))
             .replicated()
             .durability(Durability::PageCache)
@@ -315,14 +329,115 @@ fn a_leader_keeps_its_state_through_a_burst_of_commits() -> Outcome {
 }
 
 #[test]
-fn the_version_1_fixture_is_used_and_its_open_transaction_commits() -> Outcome {
+fn the_fixture_of_each_version_is_used_and_its_open_transaction_commits() -> Outcome {
+    for name in ["offsets-checkpoint-v1.bin", "offsets-checkpoint-v2.bin"] {
+        let disk = written(NEVER)?;
+        assert!(is_replayed(&disk, &history(), "without a checkpoint")?);
+        put_checkpoint(&disk, &fs::read(fixtures().join(name))?)?;
+        assert!(!is_replayed(&disk, &history(), name)?);
+        let tail = vec![marker(8, 8, true)];
+        Replica::open(&disk, NEVER)?.replicate(&tail)?;
+        assert!(!is_replayed(&disk, &[history(), tail].concat(), "with a tail")?);
+    }
+    Ok(())
+}
+
+#[test]
+fn version_1_is_replaced_without_an_append() -> Outcome {
     let disk = written(NEVER)?;
-    assert!(is_replayed(&disk, &history(), "without a checkpoint")?);
     put_checkpoint(&disk, &fs::read(fixtures().join("offsets-checkpoint-v1.bin"))?)?;
-    assert!(!is_replayed(&disk, &history(), "the fixture")?);
-    let tail = vec![marker(8, 8, true)];
-    Replica::open(&disk, NEVER)?.replicate(&tail)?;
-    assert!(!is_replayed(&disk, &[history(), tail].concat(), "with a tail")?);
+    let replica = Replica::open(&disk, ALWAYS)?;
+    replica.check(&history(), "version 1")?;
+    replica.store.close()?;
+    assert_eq!(disk.content(CHECKPOINT).ok_or("no checkpoint")?[8..12], [0, 0, 0, 2]);
+    Ok(())
+}
+
+/// A closed store whose checkpoint has many blocks: `groups` groups of 10 offsets, and as many offsets in the group `large`.
+fn written_in_blocks(groups: i64) -> Outcome<(CrashStorage, Vec<Written>)> {
+    let mut history = Vec::new();
+    for number in 0..groups {
+        let own = Vec::from_iter((0..10).map(|partition| (partition, number)));
+        history.push(commits(end_of(&history), -1, &format!("group-{number}"), &own));
+        let of_large = Vec::from_iter((0..10).map(|part| (10 * number as i32 + part, number)));
+        history.push(commits(end_of(&history), -1, "large", &of_large));
+    }
+    let disk = CrashStorage::new(0);
+    let replica = Replica::open(&disk, ALWAYS)?;
+    replica.append(&history)?;
+    replica.partition.log().roll(NOW_MS)?;
+    history.push(commits(end_of(&history), -1, "last", &[(0, 1)]));
+    replica.replicate(&history[history.len() - 1..])?;
+    replica.wait_until_warm();
+    replica.store.close()?;
+    Ok((disk, history))
+}
+
+#[test]
+fn a_load_and_a_fetch_each_read_a_few_pages_of_a_large_checkpoint() -> Outcome {
+    let (disk, _) = written_in_blocks(1000)?;
+    assert!(disk.content(CHECKPOINT).ok_or("no checkpoint")?.len() > 800_000);
+    let replica = Replica::open(&disk, NEVER)?;
+    replica.replicate(&[])?;
+    replica.partition.become_leader(1)?;
+    let served = block_on(replica.store.broker().group_partition(""))?;
+    let bytes_read = || replica.observed.checkpoint_bytes_read.swap(0, SeqCst);
+    assert!(bytes_read() < 4096);
+    for (group, partition, expected) in [("group-500", 3, 500), ("large", 7771, 777)] {
+        let fetched = block_on(served.fetch(group, Some(&[TopicPartition::new("orders", partition)]), true))?;
+        assert!(matches!(&fetched[0].1, FetchedOffset::Committed(commit) if commit.offset == expected));
+        assert!((1..10_000).contains(&bytes_read()));
+    }
+    assert_eq!(block_on(served.fetch("large", None, true))?.len(), 10_000);
+    assert!(!replica.observed.has_read_first_segment.load(SeqCst));
+    Ok(())
+}
+
+#[test]
+fn damage_that_a_request_finds_in_any_block_gives_a_replay_and_the_right_answer() -> Outcome {
+    let (disk, history) = written_in_blocks(50)?;
+    let intact = disk.content(CHECKPOINT).ok_or("no checkpoint")?;
+    for (position, number) in (1000..intact.len()).step_by(scaled(4001, 499)).zip(0..) {
+        let mut damaged = intact.clone();
+        damaged[position] ^= 1;
+        put_checkpoint(&disk, &damaged)?;
+        let replica = Replica::open(&disk, NEVER)?;
+        replica.replicate(&[])?;
+        replica.wait_until_warm();
+        let bytes_read = replica.observed.checkpoint_bytes_read.load(SeqCst);
+        assert!(bytes_read < 1000, "the load has not read the damage");
+        if number % 2 == 0 {
+            replica.partition.become_leader(1000)?;
+            let served = block_on(replica.store.broker().group_partition(""))?;
+            assert_eq!(block_on(served.groups())?.len(), 52);
+            replica.partition.become_follower()?;
+        }
+        replica.check(&history, &format!("byte {position}"))?;
+        assert_eq!(replica.observed.loads.load(SeqCst), 1, "the damaged file is not opened again");
+        replica.store.close()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn damage_that_a_new_record_or_a_close_finds_is_replaced_by_an_intact_checkpoint() -> Outcome {
+    // Only the first of these groups is in the damaged blocks.
+    for group in ["group-2", "last"] {
+        let (disk, mut history) = written_in_blocks(50)?;
+        let mut damaged = disk.content(CHECKPOINT).ok_or("no checkpoint")?;
+        damaged[1000..9000].fill(0);
+        put_checkpoint(&disk, &damaged)?;
+        let replica = Replica::open(&disk, ALWAYS)?;
+        replica.wait_until_warm();
+        history.push(commits(end_of(&history), -1, group, &[(0, 99)]));
+        replica.replicate(&history[history.len() - 1..])?;
+        replica.store.close()?;
+        assert_eq!(replica.observed.checkpoints.load(SeqCst), 1);
+        let replica = Replica::open(&disk, NEVER)?;
+        replica.check(&history, group)?;
+        let size = disk.content(CHECKPOINT).ok_or("no checkpoint")?.len();
+        assert_eq!(replica.observed.checkpoint_bytes_read.load(SeqCst), size, "all of it was used");
+    }
     Ok(())
 }
 
