@@ -226,12 +226,12 @@ impl Upkeep {
 
     fn schedule_index_upkeep(&self, partition: &Partition) {
         let Some(followed) = self.requests.coordinator.states().followed(partition.log()) else { return };
-        for (task, work) in
-            [(StandbyTask::Verify, Work::VerifyIds), (StandbyTask::Checkpoint, Work::CheckpointIds)]
-        {
-            if followed.is_due(task) {
-                partition.schedule(work, Due::Now);
-            }
+        if followed.is_due(StandbyTask::Verify) {
+            // It reads the whole log, and would take the disk from the first requests.
+            partition.schedule(Work::VerifyIds, Due::At(self.context().opened + STARTUP_DELAY));
+        }
+        if followed.is_due(StandbyTask::Checkpoint) {
+            partition.schedule(Work::CheckpointIds, Due::Now);
         }
     }
 

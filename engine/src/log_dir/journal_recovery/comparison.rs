@@ -12,8 +12,12 @@ use crate::log::{LogListing, SegmentInfo, read_epochs, resume_point};
 use crate::log_dir::files::PartitionMetadata;
 use crate::log_dir::files::layout::PARTITION_METADATA;
 use crate::log_dir::view::{Lengths, LogDir, PartitionDir};
+use crate::machine::mapping::prefetch_pages;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::{Offset, TopicPartition};
+
+/// A longer walk gains from the kernel's read-ahead.
+const SHORT_WALK_BYTES: usize = 1 << 20;
 
 /// Which of a log's batches are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -394,6 +398,10 @@ impl<'a> Comparison<'a> {
 
 /// Like [`walk`], but starts over at 0 if `hint` does not lead to the end, because the hint may be what is damaged.
 fn walk_from(bytes: &[u8], hint: u64, base: Offset) -> (u64, Option<Offset>) {
+    // A page fault would read megabytes around the few batches at the end.
+    if let Some(end) = bytes.get(hint as usize..).filter(|end| hint > 0 && end.len() <= SHORT_WALK_BYTES) {
+        prefetch_pages(end);
+    }
     match walk(bytes, hint, base) {
         (position, _) if position != bytes.len() as u64 && hint > 0 => walk(bytes, 0, base),
         walked => walked,

@@ -11,6 +11,7 @@ use bytes::{Buf, BufMut};
 
 use super::header::{FORMAT, Header};
 use super::table::{BLOCK_LEN, Block, Location, Probe};
+use crate::block_tree::BYTES_PER_SEEK;
 use crate::error::Error;
 use crate::io::{Region, Storage, StorageFile};
 use crate::log::LogListing;
@@ -73,8 +74,10 @@ impl StoredRecords {
 pub(crate) struct Image {
     pub(crate) header: Header,
     file: Box<dyn StorageFile>,
-    /// Mapped by the first lookup; `None` to use positioned reads.
-    mapping: OnceLock<Option<Region>>,
+    /// Mapped without read-ahead by the first lookup; `None` to use positioned reads.
+    lookup_mapping: OnceLock<Option<Region>>,
+    /// The same with read-ahead, for work that needs much of the table.
+    scan_mapping: OnceLock<Option<Region>>,
     sections_at: u64,
     table_at: u64,
 }
@@ -85,8 +88,9 @@ impl Image {
         let header = Header::parse(&body)?;
         let sections: u64 = header.sections.iter().map(|(len, _)| len).sum();
         let table_at = (sections_at + sections).next_multiple_of(BLOCK_LEN as u64);
-        let mapping = if may_map { OnceLock::new() } else { OnceLock::from(None) };
-        let image = Self { header, file, mapping, sections_at, table_at };
+        let mapping = || if may_map { OnceLock::new() } else { OnceLock::from(None) };
+        let image =
+            Self { header, file, lookup_mapping: mapping(), scan_mapping: mapping(), sections_at, table_at };
         if image.file.size()? == image.bytes() { Ok(image) } else { Err(TRUNCATED) }
     }
 
@@ -147,8 +151,12 @@ impl Image {
 
     /// Checks every checksum of the file.
     pub(crate) fn verify(&self, pace: Pace<'_>) -> Result<(), Mismatch> {
+        let mapping = self.scan_mapping();
         for number in 0..self.header.layout.blocks {
-            self.header.layout.slots(number, &self.block(number)?)?;
+            match mapping {
+                Some(mapping) => _ = self.header.layout.slots(number, self.block_in(mapping, number)?)?,
+                None => _ = self.header.layout.slots(number, &self.read_block(number)?)?,
+            }
             if number % 256 == 255 && pace(256 * BLOCK_LEN as u64).is_break() {
                 return Err(Error::Cancelled.into());
             }
@@ -156,8 +164,16 @@ impl Image {
         TransactionState::ALL.into_iter().try_for_each(|state| self.stored(&[state]).map(drop))
     }
 
-    fn mapping(&self) -> Option<&[u8]> {
-        self.mapping.get_or_init(|| self.file.map().ok()).as_deref()
+    /// The mapping that suits so many lookups in a row.
+    fn mapping_for(&self, lookups: usize) -> Option<&[u8]> {
+        if lookups > 1 && lookups as u64 * BYTES_PER_SEEK > self.header.layout.bytes() {
+            return self.scan_mapping();
+        }
+        self.lookup_mapping.get_or_init(|| self.file.map_for_lookups(self.bytes()).ok()).as_deref()
+    }
+
+    fn scan_mapping(&self) -> Option<&[u8]> {
+        self.scan_mapping.get_or_init(|| self.file.map().ok()).as_deref()
     }
 
     fn position_of(&self, block: u32) -> u64 {
@@ -168,11 +184,7 @@ impl Image {
         mapping.get(self.position_of(number) as usize..).and_then(<[u8]>::first_chunk).ok_or(TRUNCATED)
     }
 
-    /// A copy of a block.
-    fn block(&self, number: u32) -> Result<Block, Mismatch> {
-        if let Some(mapping) = self.mapping() {
-            return self.block_in(mapping, number).copied();
-        }
+    fn read_block(&self, number: u32) -> Result<Block, Mismatch> {
         let bytes = read(&*self.file, self.position_of(number), BLOCK_LEN as u64)?;
         bytes.first_chunk().copied().ok_or(TRUNCATED)
     }
@@ -190,7 +202,7 @@ impl Work for Search<'_> {
     fn run<C: Cpu>(self, cpu: C) -> Self::Output {
         let Self { image, ids } = self;
         let layout = &image.header.layout;
-        let mapping = image.mapping();
+        let mapping = image.mapping_for(ids.len());
         let mut found = Vec::with_capacity(ids.len());
         // Each step hashes one id and prefetches its block, and searches for the id of an earlier step.
         let mut waiting = [Probe::default(); PREFETCHED_BLOCKS];
@@ -210,7 +222,7 @@ impl Work for Search<'_> {
                 Some(mapping) => {
                     layout.search(cpu, probe, |number| image.block_in(mapping, number), visit)?
                 }
-                None => layout.search(cpu, probe, |number| image.block(number), visit)?,
+                None => layout.search(cpu, probe, |number| image.read_block(number), visit)?,
             }
         }
         Ok(found)
