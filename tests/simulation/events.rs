@@ -17,6 +17,7 @@ use crate::{jobs, trace};
 pub(crate) const OFFSETS_MERGES: &str = "offsets merges";
 /// A part of an event's text, and the name under which it is counted. Each has a floor.
 pub(crate) const COUNTED: &[(&str, &str)] = &[
+    ("abandoned the checkpoint of the committed offsets", "offsets checkpoints found damaged late"),
     ("aborting timed-out transactions", "timeouts"),
     ("batched several commits", "batches of several commits"),
     ("completed a log from the journal", "logs completed from the journal"),
@@ -26,6 +27,7 @@ pub(crate) const COUNTED: &[(&str, &str)] = &[
     ("completed transactions in a table", "transactions completed in tables"),
     ("kept tombstones for a table", "tombstones kept for tables"),
     ("merged layers of a table", "table merges"),
+    ("rebuilding idle producers", "rebuilds of idle producers"),
     ("rebuilt the index of a table", "table rebuilds"),
     ("cannot use the table's checkpoint any longer", "table checkpoints rejected late"),
     ("applying updates of a table in log order", "sweeps of table updates"),

@@ -173,19 +173,25 @@ pub(crate) fn corrupt_segment(world: &World) {
     }
 }
 
-/// Flips a bit in some of the tables' checkpoints, in any of their blocks. They are caches, so no answer may change.
-pub(crate) fn damage_table_checkpoints(world: &World, random: &mut Rng) {
+/// Flips a bit in some of the checkpoints, in any of their blocks. They are caches, so no answer may change.
+pub(crate) fn damage_checkpoints(world: &World, random: &mut Rng) {
+    /// A file, one in how many of them is damaged, and the event that counts it.
+    const CHECKPOINTS: [(&str, u64, &str); 4] = [
+        ("redrive-table-checkpoint", 2, "damaged table checkpoints"),
+        ("redrive-checkpoint", 5, "damaged index checkpoints"),
+        ("redrive-offsets-checkpoint", 3, "damaged offsets checkpoints"),
+        ("redrive-recovery-checkpoint", 4, "damaged recovery checkpoints"),
+    ];
     let storage = &world.disk.storage;
     for (path, _) in world.disk.walk(Path::new(DIRECTORY)) {
-        if !path.ends_with("redrive-table-checkpoint") || !random.once_in(2) {
-            continue;
-        }
+        let kind = CHECKPOINTS.iter().find(|(name, ..)| path.ends_with(name));
+        let Some(&(_, _, event)) = kind.filter(|(_, rarity, _)| random.once_in(*rarity)) else { continue };
         let Some(bytes) = storage.content(&path).filter(|bytes| !bytes.is_empty()) else { continue };
         let position = random.below(bytes.len() as u64);
         let byte = bytes[position as usize] ^ 1 << random.below(8);
         trace(|| format!("  byte {position} of {} is damaged", path.display()));
         // A snapshot that a client has kept may still map the file, which then refuses the write.
         let written = storage.open_writable(&path).and_then(|file| file.write_at(position, &[byte]));
-        world.count_event("damaged table checkpoints", written.is_ok().into());
+        world.count_event(event, written.is_ok().into());
     }
 }

@@ -361,7 +361,7 @@ impl Runner<'_> {
             world.crash(random.draw());
         }
         let seed = world.model().step as u64;
-        offline::damage_table_checkpoints(world, &mut Rng::new(seed));
+        offline::damage_checkpoints(world, &mut Rng::new(seed));
         Ok(())
     }
 
