@@ -8,7 +8,9 @@ use crossbeam::channel::Sender;
 
 use super::job::Job;
 use super::log_kind::LogKind;
-use super::scan::{Context, Finished, MapBuilder, Mappings, PartitionScan, Totals, Worker, scan_partition};
+use super::scan::{
+    Context, Direct, Finished, MapBuilder, Mappings, PartitionScan, Totals, Worker, scan_partition,
+};
 use super::stats::PartitionStats;
 use crate::error::Error;
 use crate::log::{LogListing, retry_if_changed};
@@ -65,11 +67,15 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
     /// each job. Sending fails only if the load was abandoned.
     pub(super) fn load(&self, outcomes: &Sender<Published<K::Outcome>>) {
         let mut worker = Worker::new(self.context);
-        while let job = self.next.fetch_add(1, Ordering::Relaxed)
-            && job < self.jobs.len()
-        {
+        let mut next_job = None;
+        while let Some(job) = next_job.take().or_else(|| self.claim()) {
+            let queue_next = &mut |direct: &mut Direct| {
+                if next_job.is_none() {
+                    next_job = self.claim().inspect(|next| self.queue_first_segment(*next, direct));
+                }
+            };
             if let Some(started) = self.start_once(job, outcomes)
-                && started.scan.work(&mut worker)
+                && started.scan.work_before(&mut worker, queue_next)
             {
                 let _ = outcomes.send(self.finish(job, started));
             }
@@ -82,6 +88,17 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
             {
                 let _ = outcomes.send(self.finish(job, started));
             }
+        }
+    }
+
+    fn claim(&self) -> Option<usize> {
+        let job = self.next.fetch_add(1, Ordering::Relaxed);
+        (job < self.jobs.len()).then_some(job)
+    }
+
+    fn queue_first_segment(&self, job: usize, direct: &mut Direct) {
+        if let Some(segment) = self.jobs[job].segments().next() {
+            direct.queue(self.job_contexts[job].storage, segment);
         }
     }
 

@@ -10,6 +10,9 @@ use memmap2::MmapMut;
 /// Headroom before each block, for bytes kept from the previous one.
 pub(super) const HEADROOM: usize = 64 << 10;
 
+/// The size of a huge page, with base pages of 4 KiB.
+const HUGE_PAGE_BYTES: usize = 2 << 20;
+
 /// Memory into which the kernel reads: buffers of equal size, each with [`HEADROOM`] in front of its block. Dropping them
 /// frees nothing, since the kernel may still be writing; [`Buffers::free`] does.
 pub(super) struct Buffers {
@@ -21,11 +24,24 @@ pub(super) struct Buffers {
     away: Vec<bool>,
 }
 
+/// Asks for huge pages where they are worth their size. A read of 1 MiB into small pages is a list of up to 256 pieces, which the
+/// kernel pins one by one, and which a virtual disk may serve at a third of its speed.
+fn allocate(bytes: usize) -> io::Result<MmapMut> {
+    if bytes < HUGE_PAGE_BYTES {
+        return MmapMut::map_anon(bytes);
+    }
+    let memory = MmapMut::map_anon(bytes.next_multiple_of(HUGE_PAGE_BYTES))?;
+    // Only a hint.
+    #[cfg(not(miri))]
+    let _ = memory.advise(memmap2::Advice::HugePage);
+    Ok(memory)
+}
+
 impl Buffers {
     /// # Errors
     /// The allocation failed.
     pub(super) fn new(count: usize, block_bytes: usize) -> io::Result<Self> {
-        let mut memory = MmapMut::map_anon(count * (HEADROOM + block_bytes))?;
+        let mut memory = allocate(count * (HEADROOM + block_bytes))?;
         let base = memory.as_mut_ptr();
         Ok(Self { memory: ManuallyDrop::new(memory), base, block_bytes, away: vec![false; count] })
     }

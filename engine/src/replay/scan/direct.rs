@@ -1,6 +1,7 @@
 //! Scanning segments by direct I/O. Each block is valid until the next is read.
 
 use std::io;
+use std::path::PathBuf;
 
 use super::io_mode::unavailable;
 use super::scan::{Candidates, Scan, SegmentContext, Stop, Window};
@@ -15,7 +16,7 @@ const DEPTH: usize = 4;
 const BLOCK_BYTES_MIN: usize = 4 << 10;
 const BLOCK_BYTES_MAX: usize = 1 << 20;
 
-/// One worker's reads: of its current segment and, near the end, of its next.
+/// One worker's reads: of its current segment and, near the end, of its next, which may be in another partition.
 #[derive(Debug)]
 pub(crate) struct Direct {
     chunk_bytes: usize,
@@ -23,8 +24,8 @@ pub(crate) struct Direct {
     reader: Option<DirectReader>,
     /// The reader's file number for the current segment.
     file: Option<usize>,
-    /// The next segment and its file number.
-    queued: Option<(usize, usize)>,
+    /// The path of the next segment, and its file number.
+    queued: Option<(PathBuf, usize)>,
 }
 
 impl Direct {
@@ -38,33 +39,24 @@ impl Direct {
         self.queued.is_none() && self.reader.as_ref().is_none_or(DirectReader::is_all_requested)
     }
 
-    /// Queues the next segment, by its number in the partition.
-    ///
-    /// # Errors
-    /// [`Error::Io`], [`Error::IoUnavailable`]. Nothing is queued, and [`Self::begin`] tries again.
-    pub(crate) fn queue(
-        &mut self,
-        storage: &dyn Storage,
-        number: usize,
-        segment: &SegmentInfo,
-    ) -> Result<(), Error> {
-        self.queued = Some((number, self.push(storage, segment)?));
-        Ok(())
+    /// Queues the segment that is likely to be next. An error recurs, and is reported, when that segment begins.
+    pub(crate) fn queue(&mut self, storage: &dyn Storage, segment: &SegmentInfo) {
+        self.queued = self.push(storage, segment).ok().map(|file| (segment.path.clone(), file));
     }
 
     /// Starts a segment.
     ///
     /// # Errors
-    /// As [`Self::queue`].
-    pub(crate) fn begin(
-        &mut self,
-        storage: &dyn Storage,
-        number: usize,
-        segment: &SegmentInfo,
-    ) -> Result<(), Error> {
+    /// [`Error::Io`], [`Error::IoUnavailable`].
+    pub(crate) fn begin(&mut self, storage: &dyn Storage, segment: &SegmentInfo) -> Result<(), Error> {
         let file = match self.queued.take() {
-            Some((queued, file)) if queued == number => file,
-            _ => self.push(storage, segment)?,
+            Some((path, file)) if path == segment.path => file,
+            Some(_) => {
+                // Another worker has taken the queued segment, or it is not needed.
+                self.reader = None;
+                self.push(storage, segment)?
+            }
+            None => self.push(storage, segment)?,
         };
         self.file = Some(file);
         Ok(())
@@ -140,14 +132,6 @@ impl Direct {
         if self.file.take().is_some() && !is_whole {
             self.reader = None;
             self.queued = None;
-        }
-    }
-
-    /// Ends the current partition.
-    pub(crate) fn leave(&mut self) {
-        self.end();
-        if self.queued.take().is_some() {
-            self.reader = None;
         }
     }
 }

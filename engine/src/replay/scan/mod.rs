@@ -30,6 +30,7 @@ mod start;
 pub(super) use budget::{Budget, Charge};
 pub(super) use buffer::ReadBuffer;
 pub(super) use context::Context;
+pub(super) use direct::Direct;
 pub(super) use error::ScanError;
 pub use io_mode::{IoChoice, IoUsed};
 pub(super) use map_builder::{MapBuilder, Scanned};

@@ -15,6 +15,7 @@ use tracing::trace_span;
 
 use super::chunks::{Chunk, Chunks, CloseOnPanic, End};
 use super::context::Context;
+use super::direct::Direct;
 use super::io_mode::IoUsed;
 use super::map_builder::{MapBuilder, Scanned};
 use super::mappings::Mappings;
@@ -141,13 +142,23 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
     /// Processes chunks until none is left. True if this worker completed the last and must call
     /// [`finish`](Self::finish).
     pub(crate) fn work(&self, worker: &mut Worker<'_, B::Candidates>) -> bool {
+        self.work_before(worker, &mut |_| {})
+    }
+
+    /// Like [`work`](Self::work). With io_uring, calls `queue_next` when this partition has no more reads for the worker, so that
+    /// those of its next partition can overlap the rest of the scan.
+    pub(crate) fn work_before(
+        &self,
+        worker: &mut Worker<'_, B::Candidates>,
+        queue_next: &mut dyn FnMut(&mut Direct),
+    ) -> bool {
         self.workers.fetch_add(1, Ordering::AcqRel);
         let mut is_last = self.chunks.claim_if_empty();
         let mut ahead = None;
         let mut source = None;
         while let Some(chunk) = ahead.take().or_else(|| self.chunks.take()) {
             let guard = CloseOnPanic { chunks: &self.chunks, segment: chunk.segment };
-            let result = self.chunk(chunk, worker, &mut source, &mut ahead);
+            let result = self.chunk(chunk, worker, &mut source, &mut ahead, queue_next);
             std::mem::forget(guard);
             worker.direct.end();
             is_last |= self.chunks.complete(chunk, result);
@@ -166,6 +177,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         worker: &mut Worker<'_, B::Candidates>,
         open: &mut Option<(usize, Source<'a>)>,
         ahead: &mut Option<Chunk>,
+        queue_next: &mut dyn FnMut(&mut Direct),
     ) -> Result<(), Error> {
         let PartitionContext { snapshot, context, addresses, start, .. } = self.partition;
         if self.chunks.lock().is_over(chunk.segment) {
@@ -189,10 +201,10 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             }
             if context.io == IoUsed::Uring && ahead.is_none() && worker.direct.needs_next_segment() {
                 *ahead = self.chunks.take();
-                let segment = ahead.map(|next| (next, &snapshot.segments[next.segment]));
-                if let Some((next, segment)) = segment.filter(|(_, segment)| segment.len > 0) {
-                    // An error recurs, and is reported, when that segment is scanned.
-                    let _ = worker.direct.queue(context.storage, next.segment, segment);
+                match ahead.map(|next| &snapshot.segments[next.segment]) {
+                    Some(next) if next.len > 0 => worker.direct.queue(context.storage, next),
+                    _ if !self.chunks.has_unclaimed() => queue_next(&mut worker.direct),
+                    _ => {}
                 }
             }
             let begun = Instant::now();

@@ -34,10 +34,9 @@ impl<'a, C: Candidates> Worker<'a, C> {
         Self { scan, buffer: ReadBuffer::default(), direct }
     }
 
-    /// Drops the pending reads and whatever else belongs to the current partition.
+    /// Drops whatever belongs to the current partition.
     pub(crate) fn leave(&mut self) {
         self.scan.found.leave();
-        self.direct.leave();
     }
 }
 
@@ -91,7 +90,7 @@ impl<'a> Source<'a> {
         };
         let is_direct = context.io == IoUsed::Uring && *len > 0;
         if is_direct {
-            worker.direct.begin(context.storage, number, segment)?;
+            worker.direct.begin(context.storage, segment)?;
         }
         let chunk_bytes =
             context.chunk_bytes.min(if context.threads == 1 { C::STEP_BYTES } else { usize::MAX });
