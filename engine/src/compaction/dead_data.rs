@@ -233,8 +233,6 @@ impl DeadData {
 
     /// Stores whether the cleaner still has to deal with a log. It keeps the size from the first of several calls.
     pub(super) fn set_neglected(&self, log: &Arc<Log>, is_neglected: bool) {
-        // Without the mark the disk is not bounded, so a close waits for a checkpoint that has the gate.
-        let _gate = is_neglected.then(|| log.compaction.enter());
         let watched = self.watch(log);
         let mut learned = watched.learned(log);
         if learned.knowledge.neglected_bytes.is_some() != is_neglected {

@@ -283,6 +283,8 @@ impl StoreCleaner {
         for (_, log) in &logs {
             let step = if self.is_overdue(log) { self.catch_up(log) } else { self.run_passes(log, &quick) };
             if step == Step::Postponed {
+                // Without the mark the disk is not bounded, so a close waits for a checkpoint that has the gate.
+                let _gate = log.compaction.enter();
                 self.set_neglected(log, true);
             }
         }

@@ -95,7 +95,8 @@ impl<J: Job> Scheduler<J> {
         self.wake_dispatcher(&mut state);
     }
 
-    /// Runs a job on this thread, even if it is retired or backing off. Only a queue may be running elsewhere.
+    /// Runs a job on this thread, even if it is retired or backing off. If it may be running elsewhere, its work
+    /// must allow that.
     pub(crate) fn run_here(&self, job: &J, occasion: Occasion) {
         let mut state = self.0.state.lock();
         let Some(runner) = state.runner.clone() else { return };

@@ -189,8 +189,8 @@ fn record_sizes(journal: &Arc<Journal>, root: &LogManager, sources: &[Source]) -
     {
         create_witness(&*state.directory_storage(), &state.directory())?;
     }
-    journal.sync_logs(NonZero::<usize>::MIN)?;
-    journal.close()
+    let synced = journal.sync_logs(NonZero::<usize>::MIN);
+    synced.and(journal.close())
 }
 
 fn write_checkpoint(

@@ -98,8 +98,8 @@ fn a_close_marks_a_neglected_log_also_while_a_checkpoint_has_its_gate() {
     run.update(18);
     let gate = run.log.compaction.enter().expect("an open log");
     thread::scope(|scope| {
-        scope.spawn(|| run.cleaner.set_neglected(&run.log, true));
-        thread::sleep(Duration::from_millis(50));
+        scope.spawn(|| run.cleaner.before_close(vec![Arc::clone(&run.log)]));
+        thread::sleep(Duration::from_millis(200));
         drop(gate);
     });
     run.end();

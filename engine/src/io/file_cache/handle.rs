@@ -9,10 +9,12 @@ use std::sync::atomic::Ordering;
 use super::pool::{Backing, OpenFile, Pool, Slot};
 use crate::io::storage::not_written;
 use crate::io::{Cache, FileId, Region, StorageFile, WritableFile, clone_error};
+use crate::machine::fork::Process;
 
 pub(super) struct CachedFile {
     pub(super) pool: Arc<Pool>,
     pub(super) slot: Arc<Slot>,
+    pub(super) process: Process,
 }
 
 impl CachedFile {
@@ -187,7 +189,10 @@ impl WritableFile for CachedFile {
 
 impl Drop for CachedFile {
     fn drop(&mut self) {
-        self.pool.forget(&self.slot);
+        // A thread of the parent may have held the pool's locks.
+        if !self.process.is_forked() {
+            self.pool.forget(&self.slot);
+        }
     }
 }
 

@@ -14,7 +14,6 @@ use nix::libc;
 use nix::sys::resource::{Resource, getrlimit};
 
 use crate::io::{FileChanged, FileId, Region, Storage, WritableFile};
-use crate::machine::fork::Process;
 use crate::machine::mapping::{InodeWatch, mapped_bytes};
 use crate::machine::sync::{AtomicBool, AtomicU8, AtomicU64, Mutex, OnceLock, RwLock};
 
@@ -36,7 +35,6 @@ pub(super) struct Pool {
     clock: Mutex<Clock>,
     /// The files that had a handle when they were unlinked, with their sizes. Nothing is locked under it.
     unlinked: Mutex<Vec<(InodeWatch, u64)>>,
-    process: Process,
 }
 
 #[derive(Default)]
@@ -99,8 +97,7 @@ impl Pool {
         let (mapped, next_number, names, clock, unlinked) = Default::default();
         let limits = getrlimit(Resource::RLIMIT_AS).ok().filter(|(soft, _)| *soft != libc::RLIM_INFINITY);
         let mapped_bytes_max = limits.map(|(soft, _)| soft / 3);
-        let process = Process::current();
-        Self { storage, limit, mapped_bytes_max, mapped, next_number, names, clock, unlinked, process }
+        Self { storage, limit, mapped_bytes_max, mapped, next_number, names, clock, unlinked }
     }
 
     pub(super) fn open_files(&self) -> usize {
@@ -146,10 +143,6 @@ impl Pool {
 
     /// Closes the file of a dropped handle.
     pub(super) fn forget(&self, slot: &Slot) {
-        // A thread of the parent may have held the locks.
-        if self.process.is_forked() {
-            return;
-        }
         let mut state = slot.state.lock();
         *state = None;
         self.clock.lock().open.remove(&slot.number);

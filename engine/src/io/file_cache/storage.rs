@@ -11,6 +11,7 @@ use nix::sys::resource::{Resource, getrlimit};
 use super::handle::CachedFile;
 use super::pool::{Pool, Slot};
 use crate::io::{DirectFile, Entry, FileLock, Storage, StorageFile, WritableFile};
+use crate::machine::fork::Process;
 
 /// A quarter of Linux's default `vm.max_map_count`, because an open file may be mapped too.
 const DEFAULT_LIMIT_MAX: u64 = 16_384;
@@ -67,7 +68,7 @@ impl FileCache {
     }
 
     fn handle(&self, slot: Arc<Slot>) -> Arc<dyn WritableFile> {
-        Arc::new(CachedFile { pool: Arc::clone(&self.pool), slot })
+        Arc::new(CachedFile { pool: Arc::clone(&self.pool), slot, process: Process::current() })
     }
 }
 

@@ -569,37 +569,38 @@ impl LogManager {
     /// The first failure, after every log was tried. The next startup then runs recovery.
     pub fn close(self, broker_epoch: i64) -> Result<(), Error> {
         self.check_process()?;
-        if self.prepare_shutdown(broker_epoch)? { self.mark_clean_shutdown() } else { Ok(()) }
+        let closed = self.close_logs();
+        self.finish_close(closed, broker_epoch)
     }
 
-    /// Like [`close`](Self::close), with a step that runs at the same time and must succeed before the marker is written.
+    /// Like [`close`](Self::close), with a step that runs while the logs close and must succeed too. It may sync the log
+    /// directory, because the logs do not: the kernel could report a failure to only one of two callers.
     pub(crate) fn close_beside(
         self,
         broker_epoch: i64,
         step: &(dyn Fn() -> Result<(), Error> + Sync),
     ) -> Result<(), Error> {
         self.check_process()?;
-        let prepare = || self.prepare_shutdown(broker_epoch);
-        let other = || step().map(|()| true);
-        let steps: [&(dyn Fn() -> Result<bool, Error> + Sync); 2] = [&prepare, &other];
-        let mut is_clean = true;
-        for result in map_on_threads(&steps, self.threads, |step| step()) {
-            is_clean &= result?;
-        }
-        if is_clean { self.mark_clean_shutdown() } else { Ok(()) }
+        let close_logs = || self.close_logs();
+        let steps: [&(dyn Fn() -> Result<(), Error> + Sync); 2] = [step, &close_logs];
+        let closed = map_on_threads(&steps, self.threads, |step| step()).into_iter().collect();
+        self.finish_close(closed, broker_epoch)
     }
 
-    /// Closes the logs and writes the checkpoints. Returns whether the shutdown is clean, and the marker then lacks only its name.
-    fn prepare_shutdown(&self, broker_epoch: i64) -> Result<bool, Error> {
-        let closed = map_on_threads(&self.logs(), self.threads, |log| log.close());
-        let closed: Result<(), Error> = closed.into_iter().collect();
+    fn close_logs(&self) -> Result<(), Error> {
+        map_on_threads(&self.logs(), self.threads, |log| log.close()).into_iter().collect()
+    }
+
+    /// Writes the checkpoints, and the marker if the logs were `closed` without an error.
+    fn finish_close(self, closed: Result<(), Error>, broker_epoch: i64) -> Result<(), Error> {
         let logs = self.logs.read().clone();
         let checkpoint = || self.write_checkpoints(&logs, self.threads);
         let is_clean =
             closed.is_ok() && (self.was_clean || self.failed.is_empty() && self.finish_inactive_recovery());
         if !is_clean {
-            return closed.and(checkpoint()).map(|()| false);
+            return closed.and(checkpoint());
         }
+        // The marker is written together with the checkpoints, and gets its name only once those are durable.
         let path = self.path.join(CLEAN_SHUTDOWN);
         let text = CleanShutdown::encode(broker_epoch);
         let write_marker = || {
@@ -608,11 +609,6 @@ impl LogManager {
         };
         let steps: [&(dyn Fn() -> Result<(), Error> + Sync); 2] = [&checkpoint, &write_marker];
         map_on_threads(&steps, self.threads, |step| step()).into_iter().collect::<Result<(), Error>>()?;
-        Ok(true)
-    }
-
-    fn mark_clean_shutdown(&self) -> Result<(), Error> {
-        let path = self.path.join(CLEAN_SHUTDOWN);
         self.storage.rename(&temporary_path(&path), &path).map_err(Error::io("write", &path))?;
         self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))
     }
