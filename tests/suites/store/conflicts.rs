@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::{Offset, Result, StoreError, TableOptions, TopicConfig, Transaction, block_on};
 
-use super::shop::{JournalSyncs, Shop, assert_conflict, partition};
+use super::shop::{JournalSyncs, Shop, assert_conflict};
 use super::support::{DAY_MS, DIR, Outcome, START_MS, STATE, clock, eventually, in_memory, text, values};
 
 type Change = fn(&Shop) -> Outcome;
@@ -191,7 +191,19 @@ fn a_key_that_has_changed_between_two_reads_conflicts_even_if_it_changes_back() 
     assert_eq!(shop.get(&mut txn, "new")?, "");
     shop.set(&[("new", "1")])?;
     assert_eq!(shop.get(&mut txn, "new")?, "1");
-    delete(&shop, partition("new"), "new")?;
+    delete_all_records(&shop)?;
+    assert_conflict(txn.commit(), "new");
+    Ok(())
+}
+
+#[test]
+fn a_tombstone_for_a_key_without_a_value_conflicts_because_it_could_hide_the_new_value() -> Outcome {
+    let clock = clock();
+    let shop = Shop::with(in_memory().clock(clock.clone()))?;
+    let mut txn = shop.begin()?;
+    assert_eq!(shop.add(&mut txn, "new", 1)?, 1);
+    clock.advance(1);
+    delete(&shop, 1, "new")?;
     assert_conflict(txn.commit(), "new");
     Ok(())
 }

@@ -37,7 +37,6 @@ impl PendingCommit {
 pub(crate) struct PendingWrite {
     pub(crate) commit: Arc<PendingCommit>,
     pub(crate) partition: i32,
-    pub(crate) timestamp: i64,
     pub(crate) value: Option<Region>,
 }
 

@@ -17,7 +17,7 @@ pub(crate) struct Reads {
     pub(crate) tables: BTreeMap<usize, TableReads>,
     /// The offsets from which partitions must have no records, by their serial number.
     pub(crate) ends: BTreeMap<usize, (Partition, Offset)>,
-    /// Set if a key has changed between two reads. It may have changed back by the commit.
+    /// Set if the commit must fail whatever it finds, as for a key that has changed between two reads.
     pub(crate) conflict: Option<StoreError>,
     /// An upper bound for the memory of the keys.
     pub(crate) bytes: usize,
@@ -99,13 +99,39 @@ impl Reads {
                 let copy = PendingWrite {
                     commit: Arc::clone(commit),
                     partition: record.partition,
-                    timestamp: record.timestamp,
                     value: record.value.map(|value| Region::from(value.to_vec())),
                 };
                 copies.push(((topic, key.into()), copy));
             }
         }
         copies
+    }
+
+    /// Notes a record that is about to be sent. Returns the highest timestamp that the transaction knows of its key in the other
+    /// partitions, which the record must exceed to replace those.
+    pub(crate) fn before_write(
+        &mut self,
+        writes: &Writes,
+        partition: &Partition,
+        key: &[u8],
+    ) -> Result<Option<i64>> {
+        let Some(TableReads { table, keys, own_writes }) = self.tables.get(&partition.0.topic_serial) else {
+            return Ok(None);
+        };
+        let number = partition.topic_partition().partition;
+        let stored = match keys.get(key) {
+            Some(Read::Stored(version)) if !version.is_only_in(number) => {
+                table.timestamp_outside(key, number)?
+            }
+            Some(Read::Pending(write)) if write.partition != number => {
+                // Only the value of a pending write is checked, so its timestamp is unknown until a retry finds it in the table.
+                self.conflict.get_or_insert_with(|| table.conflict(key));
+                None
+            }
+            _ => None,
+        };
+        let own = own_writes.of_key(writes, key).filter(|record| record.partition != number);
+        Ok(own.map(|record| record.timestamp).max().max(stored))
     }
 
     fn pending(&self) -> impl Iterator<Item = (&TableReader, &[u8], &PendingWrite)> {
@@ -115,26 +141,5 @@ impl Reads {
                 Read::Pending(write) => Some((table, &**key, write)),
             })
         })
-    }
-}
-
-impl TableReads {
-    /// The highest timestamp that the transaction knows of a key in the other partitions. A record for `partition` needs a
-    /// higher one to replace it.
-    pub(crate) fn timestamp_outside(
-        &self,
-        writes: &Writes,
-        key: &[u8],
-        partition: i32,
-    ) -> Result<Option<i64>> {
-        let read = match self.keys.get(key) {
-            Some(Read::Stored(version)) if !version.is_only_in(partition) => {
-                self.table.timestamp_outside(key, partition)?
-            }
-            Some(Read::Pending(write)) if write.partition != partition => Some(write.timestamp),
-            _ => None,
-        };
-        let own = self.own_writes.of_key(writes, key).filter(|record| record.partition != partition);
-        Ok(own.map(|record| record.timestamp).max().max(read))
     }
 }

@@ -190,15 +190,13 @@ impl Transaction {
     }
 
     /// The current time, or a later one if the record would otherwise not replace its key's records in other partitions.
-    fn time_for(&self, partition: &Partition, record: &NewRecord<'_>) -> Result<i64> {
+    fn time_for(&mut self, partition: &Partition, record: &NewRecord<'_>) -> Result<i64> {
         let now_ms = self.producer.engine.context().now_ms();
-        let Buffered { writes, reads, .. } = &self.buffered;
+        let Buffered { writes, reads, .. } = &mut self.buffered;
         if let Some(reads) = reads
-            && let Some(table_reads) = reads.tables.get(&partition.0.topic_serial)
             && let Some(key) = record.key
             && record.timestamp <= 0
-            && let Some(other) =
-                table_reads.timestamp_outside(writes, key, partition.topic_partition().partition)?
+            && let Some(other) = reads.before_write(writes, partition, key)?
         {
             return Ok(now_ms.max(other.saturating_add(1)));
         }

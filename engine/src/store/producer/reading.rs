@@ -44,10 +44,9 @@ impl Transaction {
     ///
     /// | after the read | conflict |
     /// |---|---|
-    /// | any writer gives the key a value, even the same one or in another partition, or deletes it | yes |
+    /// | any writer sends or deletes the key, even with the same value or in another partition | yes |
     /// | retention or [`Topic::delete_records`] removes its value, or its topic is deleted | yes |
     /// | the key has a record in a transaction that a [`Broker`](crate::Broker) client keeps open, or hidden by one | yes |
-    /// | a key without a value has none again by the commit | possibly |
     /// | other keys are written, a transaction aborts, the log is compacted or the index rebuilt | no |
     ///
     /// If the transaction then sends a key to one partition, and knows it from another, the record gets a timestamp that makes it the

@@ -55,7 +55,7 @@ impl TableReader {
         self.read_since(key, None).map(|(value, version, _)| (value, version))
     }
 
-    /// Whether a key still has the same records with a value, of which the same one decides.
+    /// Whether a key has no new record, and still has its records with a value, of which the same one decides.
     pub(crate) fn is_unchanged(&self, key: &[u8], earlier: &KeyVersion) -> Result<bool> {
         self.read_again(key, earlier).map(|(_, is_unchanged)| is_unchanged)
     }
@@ -92,7 +92,7 @@ impl TableReader {
         StoreError::Conflict { topic: self.0.topic.name.clone(), key: key.to_vec() }
     }
 
-    /// Also returns whether a value of `earlier` was replaced in its partition.
+    /// Also returns whether the key has a record that `earlier` lacks.
     fn read_since(
         &self,
         key: &[u8],
@@ -117,9 +117,13 @@ impl TableReader {
                 end = record.offset().next();
             }
             holders.push(Holder { partition: version.number, is_live: value.is_some(), end });
-            let mut earlier_holders = earlier.into_iter().flat_map(KeyVersion::live_holders);
-            if let Some(earlier) = earlier_holders.find(|holder| holder.partition == version.number) {
-                is_rewritten |= earlier.end != end && snapshot.latest_from(key, earlier.end)?.is_some();
+            // Even a tombstone for a key without a value counts: it could outrank what the transaction writes to another partition.
+            if let Some(earlier) = earlier {
+                is_rewritten |= match earlier.holders.iter().find(|holder| holder.partition == version.number)
+                {
+                    Some(holder) => holder.end != end && snapshot.latest_from(key, holder.end)?.is_some(),
+                    None => true,
+                };
             }
         }
 
