@@ -122,6 +122,11 @@ pub(crate) fn storage_read_bytes() -> Option<f64> {
     number_after("/proc/self/io", "read_bytes:").map(|bytes| bytes as f64)
 }
 
+/// Like [`storage_read_bytes`], for another process.
+pub(crate) fn storage_read_bytes_of(pid: impl std::fmt::Display) -> Option<f64> {
+    number_after(&format!("/proc/{pid}/io"), "read_bytes:").map(|bytes| bytes as f64)
+}
+
 /// The number of threads in this process.
 pub(crate) fn thread_count() -> Outcome<f64> {
     Ok(number_after("/proc/self/status", "Threads:").ok_or("the kernel reports no Threads")? as f64)

@@ -35,6 +35,7 @@ pub mod read;
 pub mod report;
 pub mod scenarios;
 mod spread;
+mod storage_reads;
 pub mod suite;
 pub mod summary;
 

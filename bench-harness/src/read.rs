@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use fearless_simd::prelude::*;
 use fearless_simd::{Level, Simd, dispatch};
+use memmap2::{Advice, MmapMut};
 use nix::libc;
 use redrive::io::{FileSystem, Region, Storage};
 
@@ -33,8 +34,7 @@ const COPY_BYTES_MIN: usize = if cfg!(debug_assertions) { 1 << 20 } else { 64 <<
 const BUFFERED_BYTES: usize = 256 << 10;
 /// Bytes per direct read.
 const DIRECT_BYTES: usize = 1 << 20;
-/// Alignment that direct I/O accepts on common disks.
-const DIRECT_ALIGN: usize = 4096;
+const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// Queue depths to try for direct I/O. The best is used.
 const DEPTHS: [usize; 3] = [4, 8, 16];
 
@@ -192,10 +192,24 @@ pub struct ColdRead {
 /// # Errors
 /// [`BenchError::Io`]; tmpfs may refuse direct I/O.
 pub fn cold(files: &[PathBuf]) -> Result<ColdRead, BenchError> {
+    cold_into(files, Pages::Usual)
+}
+
+/// The memory that direct I/O reads into.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pages {
+    /// As an allocator returns it.
+    Usual,
+    /// Huge pages, if the kernel has any. A read is then one contiguous transfer.
+    Huge,
+}
+
+/// Like [`cold`], into this kind of memory.
+pub(crate) fn cold_into(files: &[PathBuf], pages: Pages) -> Result<ColdRead, BenchError> {
     let mut best: Option<ColdRead> = None;
     for depth in DEPTHS {
         let started = Instant::now();
-        let bytes = direct(files, depth)?;
+        let bytes = direct(files, depth, pages)?;
         let elapsed = started.elapsed();
         if best.is_none_or(|best| elapsed < best.best) {
             best = Some(ColdRead { bytes, best: elapsed, depth });
@@ -204,7 +218,7 @@ pub fn cold(files: &[PathBuf]) -> Result<ColdRead, BenchError> {
     best.ok_or_else(|| BenchError::Load("there is nothing to read".to_owned()))
 }
 
-fn direct(files: &[PathBuf], depth: usize) -> Result<u64, BenchError> {
+fn direct(files: &[PathBuf], depth: usize, pages: Pages) -> Result<u64, BenchError> {
     let open = |path: &PathBuf| -> io::Result<(File, u64)> {
         let file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path)?;
         let bytes = file.metadata()?.len();
@@ -220,9 +234,13 @@ fn direct(files: &[PathBuf], depth: usize) -> Result<u64, BenchError> {
     }
     let next = AtomicUsize::new(0);
     let work = || -> Result<u64, BenchError> {
-        let mut unaligned = vec![0_u8; DIRECT_BYTES + DIRECT_ALIGN];
-        let skip = unaligned.as_ptr().align_offset(DIRECT_ALIGN);
-        let buffer = &mut unaligned[skip..skip + DIRECT_BYTES];
+        let len = if pages == Pages::Huge { HUGE_PAGE_BYTES } else { DIRECT_BYTES };
+        let mut memory =
+            MmapMut::map_anon(len).map_err(|error| BenchError::Load(format!("no buffer: {error}")))?;
+        if pages == Pages::Huge {
+            let _ = memory.advise(Advice::HugePage);
+        }
+        let buffer = &mut memory[..DIRECT_BYTES];
         let mut bytes = 0;
         while let Some(&(number, start)) = pieces.get(next.fetch_add(1, Ordering::Relaxed)) {
             bytes +=

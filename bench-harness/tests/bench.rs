@@ -288,6 +288,9 @@ fn a_headline_run_has_every_restart_and_failover_of_both_shapes() {
             ["clean restart", "restart after a kill", "restart after a compaction and a kill"].map(samples);
         assert_eq!(restarts.each_ref().map(Vec::len), [1, 2, 1], "the fill also ends with a kill");
         assert_eq!(samples("slowest restart"), [restarts.concat().into_iter().fold(0.0, f64::max)]);
+        for cold in ["cold clean restart", "cold restart after a kill"] {
+            assert_eq!(samples(cold).len(), 1);
+        }
         let nested =
             ["election to first OffsetFetch", "election to first commit", "leader's kill to first commit"];
         assert!(nested.map(samples).is_sorted(), "{results:?}");

@@ -7,6 +7,8 @@ use redrive::replay::CpuPath;
 
 use crate::job::{IdentityName, IoName, Job, Once, Work, resolve_cpu};
 use crate::logs::ONE_THREAD;
+use crate::read::Pages;
+use crate::storage_reads::StorageReads;
 use crate::suite::{Bench, Benchmark, Cache, Dataset, Outcome, Unit};
 use crate::{cores, data, read};
 
@@ -22,6 +24,10 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 pub(super) const SINGLE: &str = "redrive, 1 thread";
 pub(super) const KAFKA: &str = "Kafka, first load";
 const KAFKA_WARM: &str = "Kafka, warm JVM";
+const COLD: &str = "redrive, cold, all threads";
+const COLD_PREAD: &str = "redrive with pread, cold, all threads";
+const DIRECT: &str = "direct read";
+const DIRECT_HUGE: &str = "direct read into huge pages";
 const PLAIN: &str = "HashMap loader";
 
 fn run(b: &mut Bench) -> Outcome {
@@ -140,16 +146,22 @@ fn io_modes(b: &mut Bench, data: &Dataset) -> Outcome {
         b.record("redrive with pread, all threads", Unit::Seconds, once.seconds);
         loads.push(("pread", once));
     }
-    for _ in b.rounds_up_to(2) {
-        let once = b.replay(data, b.threads(), Cache::Cold)?;
-        b.record("redrive, cold, all threads", Unit::Seconds, once.seconds);
+    for _ in b.rounds() {
+        let once = cold_load(b, data, COLD, IoName::Auto)?;
+        b.note(format!("With a cold cache, redrive chooses {}.", once.io));
         loads.push(("cold", once));
-        match read::cold(&data::segments(&data.root)?) {
-            Ok(read) => _ = b.record("direct read", Unit::Seconds, read.best.as_secs_f64()),
-            Err(error) => b.skip("direct read", error),
+        cold_load(b, data, COLD_PREAD, IoName::Pread)?;
+        for (case, pages) in [(DIRECT, Pages::Usual), (DIRECT_HUGE, Pages::Huge)] {
+            match read::cold_into(&data::segments(&data.root)?, pages) {
+                Ok(read) => _ = b.record(case, Unit::Seconds, read.best.as_secs_f64()),
+                Err(error) => b.skip(case, error),
+            }
         }
     }
-    b.speedup("redrive, cold, all threads", "direct read");
+    b.cost(COLD, DIRECT).required(1.2).goal(1.0);
+    b.cost(COLD, DIRECT_HUGE);
+    b.cost(COLD_PREAD, DIRECT);
+    b.speedup(COLD, COLD_PREAD);
     for (mode, once) in loads {
         let [loaded, peak] =
             [once.map_bytes, once.map_bytes_peak].map(|bytes| bytes as f64 / data.ids as f64);
@@ -157,4 +169,22 @@ fn io_modes(b: &mut Bench, data: &Dataset) -> Outcome {
         b.record(format!("peak memory per id, {mode}"), Unit::Bytes, peak);
     }
     Ok(())
+}
+
+/// Evicts the segments, and records a load's time and the requests that the device has served.
+fn cold_load(b: &mut Bench, data: &Dataset, case: &str, io: IoName) -> Outcome<Once> {
+    let job = Job { root: data.root.clone(), work: load(b.threads(), io), answer: false };
+    let totals = [data.bytes, data.ids, data.records];
+    let requests_so_far = || StorageReads::now(&data.root).ok()?.requests;
+    let before = requests_so_far();
+    let (mut measured, mut invalid) = job.sample(&b.options.program, CpuPath::Auto, Cache::Cold, totals)?;
+    let once = measured.times.remove(0);
+    let invalid = invalid.pop();
+    b.invalid.clone_from(&invalid);
+    b.record(case, Unit::Seconds, once.seconds);
+    if let Some((before, after)) = before.zip(requests_so_far()) {
+        b.invalid = invalid;
+        b.record(format!("{case}, requests"), Unit::Count, after - before);
+    }
+    Ok(once)
 }

@@ -15,12 +15,14 @@ use tempfile::TempDir;
 
 use super::client::Application;
 use super::history::Shape;
-use super::restarts::{CLEAN, KILLED, Used, bulk, random_delay, warm};
+use super::restarts::{CLEAN, KILLED, SPAN, Used, bulk, prepare_cache, random_delay, record_cold};
 use super::servers::{FETCH, WINDOW};
 use crate::broker::{BROKER, CONTROLLER, loaded_ids};
 use crate::data;
+use crate::facts::storage_read_bytes_of;
 use crate::scenarios::nodes::{KAFKA_ELECTED, WAIT_LIMIT, first_logged, now};
-use crate::suite::{Bench, Outcome, Unit};
+use crate::storage_reads::StorageReads;
+use crate::suite::{Bench, Cache, Outcome, Unit};
 
 const SETTINGS: [&str; 4] = [
     "transaction.state.log.num.partitions=1",
@@ -86,7 +88,17 @@ impl Peer {
             self.broker().kill();
             self.restart(b, &application, used, KILLED)?;
         }
-        (0..elections).try_for_each(|_| self.elect(b, &application, used))
+        (0..elections).try_for_each(|_| self.elect(b, &application, used))?;
+        for round in 0..kills {
+            application.work(random_delay(round, 300))?;
+            self.broker().kill();
+            self.restart_cold(b, &application, used, KILLED)?;
+        }
+        for _ in 0..kills.min(few) {
+            self.broker().stop()?;
+            self.restart_cold(b, &application, used, CLEAN)?;
+        }
+        Ok(())
     }
 
     fn broker(&mut self) -> &mut Broker {
@@ -105,7 +117,7 @@ impl Peer {
     }
 
     fn restart(&mut self, b: &mut Bench, application: &Application, used: &Used, case: &str) -> Outcome {
-        let invalid = warm(b, &self.broker().log_dir())?;
+        let invalid = prepare_cache(b, &self.broker().log_dir(), Cache::Warm)?;
         let started = now();
         self.broker().restart()?;
         let [_, committed] = application.resume()?;
@@ -119,6 +131,27 @@ impl Peer {
         // The collection may have outlasted the broker's session, and so have caused another load.
         thread::sleep(HEARTBEAT_INTERVAL);
         application.resume()?;
+        Ok(())
+    }
+
+    /// Only the log directory is evicted, so the JVM and Kafka's jars start from the cache.
+    fn restart_cold(&mut self, b: &mut Bench, application: &Application, used: &Used, kind: &str) -> Outcome {
+        let dir = self.broker().log_dir();
+        let not_cold = prepare_cache(b, &dir, Cache::Cold)?;
+        let before = StorageReads::now(&dir)?;
+        let started = now();
+        self.broker().restart()?;
+        let [_, committed] = application.resume()?;
+        let requests = StorageReads::now(&dir)?.since(before).requests;
+        let reads = storage_read_bytes_of(self.broker().pid()).map(|bytes| StorageReads { bytes, requests });
+        let invalid = self.check_loads(b, used, 0)?.or(not_cold);
+        let case = format!("{}, cold {kind}", used.history);
+        let baseline = format!("{}, Kafka, cold {kind}", used.history);
+        record_cold(b, &baseline, committed - started, reads, invalid);
+        b.speedup(&case, &baseline);
+        for what in ["read", "requests"] {
+            b.speedup(format!("{case}, {what} {SPAN}"), format!("{baseline}, {what} {SPAN}"));
+        }
         Ok(())
     }
 

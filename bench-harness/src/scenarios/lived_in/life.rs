@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::history::{Acknowledged, History, WRITERS};
 use crate::facts::{anonymous_bytes, written_bytes};
+use crate::storage_reads::StorageReads;
 use crate::suite::{Bench, Outcome};
 
 /// A request to a child process.
@@ -57,6 +58,8 @@ pub(super) struct Restart {
     pub(super) open_seconds: f64,
     /// The name and seconds of each phase of `Store::open`.
     pub(super) phases: Vec<(String, f64)>,
+    /// Until the first commit, if the kernel counts them.
+    pub(super) reads: Option<StorageReads>,
     /// After the first commit, like `ids` and `position`.
     pub(super) heap_bytes: f64,
     pub(super) ids: u64,
@@ -105,7 +108,9 @@ impl Life {
     }
 
     fn restart(&self, acknowledged: &Acknowledged, first: u64, ending: Ending) -> Outcome {
+        let before = StorageReads::now(&self.dir).ok();
         let restarted = self.history.restart(&self.dir)?;
+        let reads = StorageReads::now(&self.dir).ok().zip(before).map(|(now, before)| now.since(before));
         let heap_bytes = anonymous_bytes()?;
         let store = restarted.store;
         let metrics = store.metrics();
@@ -113,6 +118,7 @@ impl Life {
             seconds: restarted.seconds,
             open_seconds: restarted.open_seconds,
             phases: metrics.to_string().lines().filter_map(phase).collect(),
+            reads,
             heap_bytes,
             ids: metrics.ids,
             position: restarted.position,

@@ -1,5 +1,6 @@
 //! Fills a store, and restarts it after kills and clean shutdowns.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,11 +10,14 @@ use super::history::{History, Shape};
 use super::life::{Ending, Fill, Life, Restart, Task};
 use crate::scenarios::nodes::finish_writeback;
 use crate::scenarios::table_logs::scramble;
+use crate::storage_reads::StorageReads;
 use crate::suite::{Bench, Cache, Outcome, Unit, count, quantity, timed};
-use crate::{logs, page_cache};
+use crate::{data, logs, page_cache};
 
 pub(super) const CLEAN: &str = "clean restart";
 pub(super) const KILLED: &str = "restart after a kill";
+/// The end of the names of a cold restart's cases for its reads.
+pub(super) const SPAN: &str = "until the first commit";
 const COMPACTED: &str = "restart after a compaction and a kill";
 
 /// A closed store, and the answers that a server must give on a copy of it.
@@ -34,18 +38,25 @@ pub(super) fn measure(b: &mut Bench, history: History) -> Outcome<Used> {
 
     // Each process measures the restart after the previous one's ending.
     let mut kind = KILLED;
+    let mut cache = Cache::Warm;
     let mut acknowledged = fill.acknowledged;
     let mut slowest = 0_f64;
     let mut last = None;
-    for (ending, number) in endings(b).into_iter().zip(1_u64..) {
-        let invalid = warm(b, dir.path())?;
+    for ((ending, next_cache), number) in endings(b).into_iter().zip(1_u64..) {
+        let invalid = prepare_cache(b, dir.path(), cache)?;
         // A killed process may have begun any transaction of its own range.
         let task = Task::Restart { acknowledged: Box::new(acknowledged), first: number << 32, ending };
         let restart: Restart = life(task).spawn(b)?;
-        if invalid.is_none() {
+        if cache == Cache::Warm && invalid.is_none() {
             slowest = slowest.max(restart.seconds);
         }
-        record_restart(b, history, kind, &restart, invalid);
+        match cache {
+            Cache::Warm => record_restart(b, history, kind, &restart, invalid),
+            Cache::Cold => {
+                record_cold(b, &format!("{history}, cold {kind}"), restart.seconds, restart.reads, invalid)
+            }
+        }
+        cache = next_cache;
         kind = match ending {
             Ending::Close => CLEAN,
             Ending::Kill(_) => KILLED,
@@ -68,14 +79,43 @@ pub(super) fn measure(b: &mut Bench, history: History) -> Outcome<Used> {
     Ok(Used { history, dir, ids, position })
 }
 
-/// The forced compactions come late, so that the other restarts find the logs as the cleaner keeps them.
-fn endings(b: &Bench) -> Vec<Ending> {
+/// Measures cold clean restarts of a store with a tenth of the transactions, as the baseline for the bytes that `history` reads.
+pub(super) fn measure_tenth(b: &mut Bench, history: History) -> Outcome {
+    let dir = b.temp_dir()?;
+    let tenth = History { transactions: history.transactions / 10, ..history };
+    let life = |task| Life { dir: dir.path().to_owned(), history: tenth, task };
+    let restart = |b: &Bench, acknowledged| {
+        life(Task::Restart { acknowledged: Box::new(acknowledged), first: 0, ending: Ending::Close })
+            .spawn::<Restart>(b)
+    };
+    let mut acknowledged = restart(b, life(Task::Fill).spawn::<Fill>(b)?.acknowledged)?.acknowledged;
+    let case = format!("{history} with a tenth of the ids, cold {CLEAN}");
+    for _ in b.rounds() {
+        let invalid = prepare_cache(b, dir.path(), Cache::Cold)?;
+        let restarted = restart(b, acknowledged)?;
+        record_cold(b, &case, restarted.seconds, restarted.reads, invalid);
+        acknowledged = restarted.acknowledged;
+    }
+    b.cost(format!("{history}, cold {CLEAN}, read {SPAN}"), format!("{case}, read {SPAN}"))
+        .required(2.0)
+        .goal(1.0);
+    Ok(())
+}
+
+/// How each process ends, and the page cache that the next one finds. The forced compactions come late, so that the other
+/// restarts find the logs as the cleaner keeps them.
+fn endings(b: &Bench) -> Vec<(Ending, Cache)> {
     // At the default size, this covers the interval of recovery checkpoints, and at the full size that of all others.
     let longest_ms = b.size(20, 1500, 6000);
-    let kills = b.rounds_or(b.size(1, 6, 20)).map(|round| Ending::Kill(random_delay(round, longest_ms)));
-    let closes = b.rounds().map(|_| Ending::Close);
-    let compactions = b.rounds().map(|_| Ending::KillAfterCompaction);
-    kills.chain(closes).chain(compactions).chain([Ending::Close]).collect()
+    let kill = |round| Ending::Kill(random_delay(round, longest_ms));
+    let mut endings = Vec::new();
+    endings.extend(b.rounds_or(b.size(1, 6, 20)).map(|round| (kill(round), Cache::Warm)));
+    endings.extend(b.rounds().map(|round| (kill(round), Cache::Cold)));
+    endings.extend(b.rounds().map(|_| (Ending::Close, Cache::Warm)));
+    endings.extend(b.rounds().map(|_| (Ending::Close, Cache::Cold)));
+    endings.extend(b.rounds().map(|_| (Ending::KillAfterCompaction, Cache::Warm)));
+    endings.push((Ending::Close, Cache::Warm));
+    endings
 }
 
 /// The same in every run.
@@ -83,10 +123,16 @@ pub(super) fn random_delay(round: u32, longest_ms: u64) -> Duration {
     Duration::from_millis(scramble(round.into()) % longest_ms)
 }
 
-/// Ends the writeback of earlier work and caches the segments. Returns the reason if they are not all cached.
-pub(super) fn warm(b: &Bench, dir: &Path) -> Outcome<Option<String>> {
+/// Ends the writeback of earlier work, and caches or evicts the files below `dir`, and no others. Returns the reason if that
+/// has failed.
+pub(super) fn prepare_cache(b: &Bench, dir: &Path, cache: Cache) -> Outcome<Option<String>> {
     finish_writeback(b)?;
-    Ok(page_cache::bring_and_check(&logs::files(dir, "log")?, Cache::Warm)?.err())
+    let mut files = data::files_below(dir)?;
+    if cache == Cache::Warm {
+        // A kill leaves gigabytes of padding in the index files, which no restart reads.
+        files.retain(|file| file.metadata().is_ok_and(|it| it.blocks() * 512 >= it.len()));
+    }
+    Ok(page_cache::bring_and_check(&files, cache)?.err())
 }
 
 /// Returns the name and number of the things that a shape has many of.
@@ -119,4 +165,19 @@ fn record_restart(b: &mut Bench, history: History, kind: &str, restart: &Restart
         b.invalid.clone_from(&invalid);
         b.record(case, Unit::Seconds, seconds);
     }
+}
+
+/// Records a restart's time, and beside it the reads, which carry over to other disks.
+pub(super) fn record_cold(
+    b: &mut Bench,
+    case: &str,
+    seconds: f64,
+    reads: Option<StorageReads>,
+    invalid: Option<String>,
+) {
+    if let Some(reads) = reads {
+        reads.record(b, case, SPAN, &invalid);
+    }
+    b.invalid = invalid;
+    b.record(case, Unit::Seconds, seconds);
 }

@@ -12,7 +12,9 @@ pub(crate) const BENCHMARK: Benchmark = Benchmark::new(
     "Restart and failover of a store in use",
     "Two stores are filled through `Store`, so that they have producer state and committed offsets as well as ids. Each \
      time runs until a client has read a position and committed a record with the oldest id. A restart begins with \
-     `Store::open` in a new process, and a failover with the kill of the leader of three servers. The cache is warm.",
+     `Store::open` in a new process, and a failover with the kill of the leader of three servers. The cache is warm, \
+     except that the store's files are evicted before a cold restart. Its bytes are those that the process has read from storage, \
+     and its requests those that the whole device has served.",
     run,
 )
 .gib([5, 20], [5, 12])
@@ -36,6 +38,9 @@ fn run(b: &mut Bench) -> Outcome {
     for history in [flink, streams] {
         eprintln!("      {history}: fill and restarts");
         let used = restarts::measure(b, history)?;
+        if history.shape == Shape::Flink {
+            restarts::measure_tenth(b, history)?;
+        }
         eprintln!("      {history}: servers");
         servers::failovers(b, &used)?;
         if history.shape == Shape::Streams {

@@ -8,11 +8,11 @@ use nix::unistd::Pid;
 
 use super::client::Application;
 use super::life::{Life, Task};
-use super::restarts::{Used, random_delay, warm};
+use super::restarts::{Used, prepare_cache, random_delay};
 use crate::data;
 use crate::scenarios::nodes::{ELECTED, Nodes, finish_writeback, first_logged, now};
 use crate::scenarios::server;
-use crate::suite::{Bench, Outcome, Unit};
+use crate::suite::{Bench, Cache, Outcome, Unit};
 
 pub(super) const WINDOW: &str = "election to first commit";
 pub(super) const FETCH: &str = "election to first OffsetFetch";
@@ -80,11 +80,11 @@ pub(super) fn first_fetches(b: &mut Bench, used: &Used) -> Outcome {
     let cold = format!("{history}, server start to first OffsetFetch");
     let replay = format!("{history}, replay of the offsets");
     for _ in b.rounds() {
-        b.invalid = warm(b, dir.path())?;
+        b.invalid = prepare_cache(b, dir.path(), Cache::Warm)?;
         let seconds = start_and_fetch(b)?;
         b.record(&cold, Unit::Seconds, seconds);
 
-        b.invalid = warm(b, dir.path())?;
+        b.invalid = prepare_cache(b, dir.path(), Cache::Warm)?;
         let life = Life { dir: dir.path().to_owned(), history, task: Task::ReplayOffsets };
         let (seconds, offsets): (f64, u64) = life.spawn(b)?;
         b.same_answer("the number of offsets", offsets, history.offsets())?;
