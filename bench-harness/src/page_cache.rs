@@ -1,7 +1,7 @@
 //! Warms or evicts files, and verifies their page cache state.
 
-use std::fs::File;
-use std::path::PathBuf;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
@@ -22,6 +22,31 @@ pub enum Cache {
     Warm,
     /// No page is cached
     Cold,
+}
+
+/// All files in a directory and its subdirectories.
+pub(crate) fn files_below(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            files.extend(files_below(&path)?);
+        } else {
+            files.push(path);
+        }
+    }
+    Ok(files)
+}
+
+/// Evicts the files of an engine that is running in this process, also where redrive has mapped them. Dirty pages stay, and so
+/// do files that are renamed or removed during the call.
+pub(crate) fn evict_in_use(dir: &Path) -> std::io::Result<()> {
+    for path in files_below(dir).unwrap_or_default() {
+        if let Ok(file) = File::open(path) {
+            redrive::internals::evict_file(&file)?;
+        }
+    }
+    Ok(())
 }
 
 /// Warms or evicts the files and verifies the result. The inner error describes a mismatch.
@@ -96,7 +121,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let files = [dir.path().join("a"), dir.path().join("b")];
         for file in &files {
-            std::fs::write(file, vec![1; 300_000]).expect("written");
+            fs::write(file, vec![1; 300_000]).expect("written");
         }
         bring(&files, Cache::Warm).expect("read");
         assert_eq!(check(&files, Cache::Warm), Ok(()));

@@ -1,8 +1,8 @@
 //! Starting on a table that is not in the page cache, and looking up keys in it.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -12,17 +12,21 @@ use super::steady::Workload;
 use super::table_logs::scramble;
 use crate::facts::storage_read_bytes;
 use crate::page_cache::{self, Cache};
+use crate::storage_reads::StorageReads;
 use crate::suite::{Bench, Benchmark, EngineName, Outcome, Unit};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "cold-get",
     "Lookups in a table outside the page cache, against fjall",
     "A table is filled and closed, and its files are evicted. One process then opens it, gets one key and waits until the \
-     engine has stopped reading. After another eviction, a second process gets random keys. Bytes are those read from storage.",
+     engine has stopped reading. After another eviction, a second process gets random keys. Bytes are those read from storage, \
+     and requests those of the whole device. redrive also runs with commits of 1 MB instead of 100 kB.",
     run,
 )
-.gib([4, 4], [1, 1])
+.gib([5, 5], [1, 1])
 .child(child);
+
+const LARGE_COMMITS: &str = "redrive, commits of 1 MB";
 
 #[derive(Serialize, Deserialize)]
 struct Case {
@@ -38,15 +42,15 @@ struct Case {
 #[derive(Serialize, Deserialize)]
 struct Started {
     seconds_to_first_get: f64,
-    bytes_to_first_get: f64,
-    bytes_until_quiet: f64,
+    to_first_get: StorageReads,
+    until_quiet: StorageReads,
 }
 
 /// The result of the step `gets`.
 #[derive(Serialize, Deserialize)]
 struct Gets {
     latencies: Vec<Duration>,
-    bytes: f64,
+    reads: StorageReads,
 }
 
 fn run(b: &mut Bench) -> Outcome {
@@ -59,7 +63,9 @@ fn run(b: &mut Bench) -> Outcome {
     let gets = b.size(20, 2000, 2000);
     let quiet = Duration::from_millis(b.size(20, 2000, 2000));
     let mut cases = Vec::new();
-    for (name, engine) in redrive_and_fjall(b) {
+    let usual = redrive_and_fjall(b).into_iter().map(|(name, engine)| (name, engine, workload));
+    let large_commits = (LARGE_COMMITS, EngineName::Redrive, Workload { commit_records: 1000, ..workload });
+    for (name, engine, workload) in usual.chain([large_commits]) {
         let dir = b.temp_dir()?;
         let case = Case { dir: dir.path().to_owned(), engine, workload, gets, quiet };
         b.in_child::<()>(&[&serde_json::to_string(&case)?, "fill"])?;
@@ -72,6 +78,7 @@ fn run(b: &mut Bench) -> Outcome {
         }
     }
     b.cost("redrive, read until quiet", "keys and values").required(0.03).goal(0.001);
+    b.cost("redrive, median get", "fjall, median get").required(1.5).goal(0.8);
     for what in ["open and first get", "read per get"] {
         b.cost(format!("redrive, {what}"), format!("fjall, {what}"));
     }
@@ -80,17 +87,17 @@ fn run(b: &mut Bench) -> Outcome {
 
 fn measure(b: &mut Bench, name: &str, case: &Case) -> Outcome {
     let (started, not_cold): (Started, _) = run_cold(b, case, "start")?;
-    for (what, unit, value) in [
-        ("open and first get", Unit::Seconds, started.seconds_to_first_get),
-        ("read until the first get", Unit::Bytes, started.bytes_to_first_get),
-        ("read until quiet", Unit::Bytes, started.bytes_until_quiet),
-    ] {
-        b.invalid.clone_from(&not_cold);
-        b.record(format!("{name}, {what}"), unit, value);
-    }
-    let (gets, not_cold): (Gets, _) = run_cold(b, case, "gets")?;
+    started.to_first_get.record(b, name, "until the first get", &not_cold);
+    started.until_quiet.record(b, name, "until quiet", &not_cold);
+    b.invalid = not_cold;
+    b.record(format!("{name}, open and first get"), Unit::Seconds, started.seconds_to_first_get);
+
+    let (mut gets, not_cold): (Gets, _) = run_cold(b, case, "gets")?;
+    gets.reads.per(case.gets).record(b, name, "per get", &not_cold);
+    gets.latencies.sort_unstable();
+    let median = gets.latencies[gets.latencies.len() / 2];
     b.invalid.clone_from(&not_cold);
-    b.record(format!("{name}, read per get"), Unit::Bytes, gets.bytes / case.gets as f64);
+    b.record(format!("{name}, median get"), Unit::Seconds, median.as_secs_f64());
     b.invalid = not_cold;
     b.latencies(format!("{name}, get"), gets.latencies);
     Ok(())
@@ -98,28 +105,15 @@ fn measure(b: &mut Bench, name: &str, case: &Case) -> Outcome {
 
 /// Evicts the files and runs a step. Also returns why its samples are invalid, if some pages stayed in the cache.
 fn run_cold<T: DeserializeOwned>(b: &Bench, case: &Case, step: &str) -> Outcome<(T, Option<String>)> {
-    let not_cold = page_cache::bring_and_check(&files_below(&case.dir)?, Cache::Cold)?.err();
+    let not_cold = page_cache::bring_and_check(&page_cache::files_below(&case.dir)?, Cache::Cold)?.err();
     Ok((b.in_child(&[&serde_json::to_string(case)?, step])?, not_cold))
-}
-
-fn files_below(dir: &Path) -> Outcome<Vec<PathBuf>> {
-    let mut files = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            files.extend(files_below(&path)?);
-        } else {
-            files.push(path);
-        }
-    }
-    Ok(files)
 }
 
 /// Takes a [`Case`] as JSON, and the name of a step.
 fn child(arguments: &[String]) -> Outcome {
     let [case, step] = arguments else { return Err("expected a case and a step".into()) };
     let case: Case = serde_json::from_str(case)?;
-    let read_before = read_bytes()?;
+    let read_before = StorageReads::now(&case.dir)?;
     let started = Instant::now();
     let engine = engines::open(case.engine, &case.dir, Layout::one_topic(1))?;
     let reply = match step.as_str() {
@@ -132,25 +126,26 @@ fn child(arguments: &[String]) -> Outcome {
     engine.close()
 }
 
-fn read_bytes() -> Outcome<f64> {
-    Ok(storage_read_bytes().ok_or("the kernel reports no read_bytes")?)
-}
-
 impl Case {
     /// `started` and `read_before` are from before the engine was opened.
-    fn get_and_wait(&self, engine: &dyn Engine, started: Instant, read_before: f64) -> Outcome<Started> {
+    fn get_and_wait(
+        &self,
+        engine: &dyn Engine,
+        started: Instant,
+        read_before: StorageReads,
+    ) -> Outcome<Started> {
         expect_record(engine, &self.workload.record(self.workload.keys / 2, 0))?;
         let seconds_to_first_get = started.elapsed().as_secs_f64();
-        let mut read = read_bytes()?;
-        let bytes_to_first_get = read - read_before;
+        let mut read = StorageReads::now(&self.dir)?;
+        let to_first_get = read.since(read_before);
         loop {
             thread::sleep(self.quiet);
-            let read_now = read_bytes()?;
-            if read_now == read {
+            let read_now = StorageReads::now(&self.dir)?;
+            if read_now.bytes == read.bytes {
                 return Ok(Started {
                     seconds_to_first_get,
-                    bytes_to_first_get,
-                    bytes_until_quiet: read - read_before,
+                    to_first_get,
+                    until_quiet: read.since(read_before),
                 });
             }
             read = read_now;
@@ -160,7 +155,7 @@ impl Case {
     fn get_random_keys(&self, engine: &dyn Engine) -> Outcome<Gets> {
         // The first get may load an index, and the other step measures that.
         expect_record(engine, &self.workload.record(0, 0))?;
-        let read_before = read_bytes()?;
+        let read_before = StorageReads::now(&self.dir)?;
         let mut latencies = Vec::new();
         for number in 0..self.gets {
             let record = self.workload.record(scramble(number) % self.workload.keys, 0);
@@ -168,6 +163,6 @@ impl Case {
             expect_record(engine, &record)?;
             latencies.push(started.elapsed());
         }
-        Ok(Gets { latencies, bytes: read_bytes()? - read_before })
+        Ok(Gets { latencies, reads: StorageReads::now(&self.dir)?.since(read_before) })
     }
 }

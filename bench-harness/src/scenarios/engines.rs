@@ -17,6 +17,10 @@ pub(super) fn key(number: u64) -> Key {
     u128::from(number).to_be_bytes()
 }
 
+pub(super) fn topic_name(number: u32) -> String {
+    format!("{TABLE}{number}")
+}
+
 pub(crate) trait Engine: Send + Sync {
     /// Writes the records atomically and durably.
     fn commit(&self, records: &[Record]) -> Outcome;
@@ -101,7 +105,7 @@ impl Redrive {
         let config = TopicConfig::partitions(layout.partitions).compacted();
         let mut tables = Vec::new();
         for number in 0..layout.topics {
-            let topic = store.topic(&format!("{TABLE}{number}"), config.clone())?;
+            let topic = store.topic(&topic_name(number), config.clone())?;
             tables.push((topic.table()?, topic));
         }
         Ok(Self { tables, producer: store.producer("writer")?, store })

@@ -5,6 +5,7 @@ mod as_used;
 mod binaries;
 pub(crate) mod checkpoints;
 mod cold_get;
+mod cold_scan;
 mod commits;
 pub(crate) mod committed;
 pub(crate) mod compaction;
@@ -66,6 +67,7 @@ pub const PUBLISHED: &[&str] = &[
     "small",
     "idle",
     "cold-get",
+    "cold-scan",
     "standby",
     "failover",
     "server",
@@ -108,6 +110,7 @@ registry! {
     small,
     idle,
     cold_get,
+    cold_scan,
     store_scaling,
     restart,
     reopen,

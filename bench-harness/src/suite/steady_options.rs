@@ -34,6 +34,10 @@ pub struct SteadyOptions {
     /// The scheduled rate of commits [default: 125]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=100_000))]
     pub(crate) commits_per_second: Option<u32>,
+    /// Evict the engine's files from the page cache every N ms, as for a table that is larger than memory
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) evict_ms: Option<u32>,
 }
 
 impl SteadyOptions {

@@ -16,8 +16,10 @@ use super::arrivals::{Latencies, Window};
 use super::model::{Model, Workload};
 use super::resources::Resources;
 use crate::facts::{anonymous_bytes, storage_written_bytes, written_bytes};
+use crate::page_cache::evict_in_use;
 use crate::scenarios::engines::{self, Engine, Layout, key};
 use crate::scenarios::table_logs::scramble;
+use crate::storage_reads::StorageReads;
 use crate::suite::{Bench, EngineName, Outcome};
 
 pub(super) const GET_PERIOD: Duration = Duration::from_millis(1);
@@ -33,6 +35,8 @@ pub(super) struct Life {
     pub(super) commit_period: Duration,
     /// The measured time.
     pub(super) length: Duration,
+    /// How often the engine's files are evicted from the page cache during that time.
+    pub(super) eviction_period: Option<Duration>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -45,6 +49,8 @@ pub(super) struct Measured {
     pub(super) written_bytes: Option<f64>,
     /// The same for the bytes sent to storage.
     pub(super) storage_bytes: Option<f64>,
+    /// Only with evictions.
+    pub(super) reads: Option<StorageReads>,
 }
 
 /// Takes a [`Life`] as JSON, and for a restart the number of acknowledged commits.
@@ -104,6 +110,7 @@ impl Life {
     fn measure(&self, engine: &dyn Engine, model: &Model, own_heap: f64) -> Outcome<Measured> {
         let written_before = written_bytes();
         let storage_before = storage_written_bytes();
+        let reads_before = self.eviction_period.map(|_| StorageReads::now(&self.dir)).transpose()?;
         let growth = |before: Option<f64>, after: Option<f64>| Some(after? - before?);
         let window = Window { start: Instant::now(), length: self.length };
         let period = self.commit_period;
@@ -112,10 +119,20 @@ impl Life {
                 or_exit(|| Latencies::measure(window.ticks(period), period, || commit(engine, model)))
             });
             let reader = scope.spawn(|| or_exit(|| self.read(window, engine, model)));
+            if let Some(period) = self.eviction_period {
+                scope.spawn(move || {
+                    or_exit(|| Ok(window.ticks(period).try_for_each(|_| evict_in_use(&self.dir))?))
+                });
+            }
             let resources = or_exit(|| Resources::measure(window.ticks(SAMPLE_PERIOD), &self.dir, own_heap));
             let commits = writer.join().map_err(|_| "the writer panicked")?;
             let (gets, get_cpu_max) = reader.join().map_err(|_| "the reader panicked")?;
+            let reads = match reads_before {
+                Some(before) => Some(StorageReads::now(&self.dir)?.since(before)),
+                None => None,
+            };
             Ok(Measured {
+                reads,
                 commits,
                 gets,
                 get_cpu_max,

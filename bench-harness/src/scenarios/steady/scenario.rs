@@ -46,6 +46,7 @@ fn run(b: &mut Bench) -> Outcome {
     let default_length = Duration::from_millis(b.size(120, 40_000, 160_000));
     let length = options.seconds.map_or(default_length, |seconds| Duration::from_secs(seconds.into()));
     let commit_period = Duration::from_secs(1) / options.commits_per_second.unwrap_or(125);
+    let eviction_period = options.evict_ms.map(|ms| Duration::from_millis(ms.into()));
 
     for _ in b.rounds_or(1) {
         b.record("length of a run", Unit::Seconds, length.as_secs_f64());
@@ -54,8 +55,15 @@ fn run(b: &mut Bench) -> Outcome {
             describe(b, workload, commit_period, length);
             for &(engine, partitions) in &subjects {
                 let dir = b.temp_dir()?;
-                let life =
-                    Life { dir: dir.path().to_owned(), engine, partitions, workload, commit_period, length };
+                let life = Life {
+                    dir: dir.path().to_owned(),
+                    engine,
+                    partitions,
+                    workload,
+                    commit_period,
+                    length,
+                    eviction_period,
+                };
                 eprintln!("      {}", name(&life));
                 measure(b, &life).map_err(|error| format!("{}: {error}", name(&life)))?;
             }
@@ -113,6 +121,9 @@ fn measure(b: &mut Bench, life: &Life) -> Outcome {
     record_writes(b, life, &measured);
     record_resources(b, life, &measured);
     record_latencies(b, life, &measured);
+    if let Some(reads) = measured.reads {
+        reads.record(b, &name, "in the run", &None);
+    }
 
     finish_writeback(b)?;
     let seconds = life.spawn_restart(b, acknowledged).map_err(|error| format!("after the kill: {error}"))?;

@@ -1,0 +1,107 @@
+//! Reading all of a topic that is not in the page cache.
+
+use std::hint::black_box;
+use std::num::NonZero;
+use std::path::Path;
+use std::time::Instant;
+
+use redrive::{Store, Topic};
+
+use super::engines::{self, Layout};
+use super::steady::Workload;
+use super::table_logs::scramble;
+use crate::facts::storage_read_bytes;
+use crate::page_cache::{self, Cache};
+use crate::read;
+use crate::storage_reads::StorageReads;
+use crate::suite::{Bench, Benchmark, EngineName, Outcome, Unit};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "cold-scan",
+    "Scans of a topic outside the page cache, against a plain read",
+    "A table is filled and closed. Its files are evicted before each case: a plain read of the files, a read of the topic, \
+     an iteration over the table, and the same iteration with a get of a random key after every 1,000 records. All but the \
+     first include opening the store. Requests are those of the whole device.",
+    run,
+)
+.gib([2, 2], [2, 2]);
+
+/// The records of an iteration for each lookup beside it.
+const RECORDS_PER_GET: u64 = 1000;
+
+type Scan = fn(&Topic, Workload) -> Outcome<u64>;
+
+const SCANS: [(&str, Scan); 3] = [
+    ("read_committed", read_topic),
+    ("iteration", |topic, workload| iterate(topic, workload, false)),
+    ("iteration with gets", |topic, workload| iterate(topic, workload, true)),
+];
+
+fn run(b: &mut Bench) -> Outcome {
+    if storage_read_bytes().is_none() {
+        b.skip("cold-scan", "the kernel does not count the bytes that a process reads from storage");
+        return Ok(());
+    }
+    let workload =
+        Workload { keys: b.size(200, 1_000_000, 1_000_000), value_bytes: 1000, commit_records: 100 };
+    let dir = b.temp_dir()?;
+    let engine = engines::open(EngineName::Redrive, dir.path(), Layout::one_topic(1))?;
+    workload.fill(&*engine)?;
+    engine.close()?;
+
+    for _ in b.rounds() {
+        measure(b, "plain read", dir.path(), || {
+            Ok(read::buffered(&page_cache::files_below(dir.path())?, NonZero::<usize>::MIN)?)
+        })?;
+        for (name, scan) in SCANS {
+            measure(b, name, dir.path(), || {
+                let store = Store::open(dir.path())?;
+                let topic = store.get_topic(&engines::topic_name(0)).ok_or("the topic is missing")?;
+                let records = scan(&topic, workload)?;
+                if records != workload.keys {
+                    return Err(format!("{name} gave {records} records instead of {}", workload.keys).into());
+                }
+                Ok(store)
+            })?;
+        }
+    }
+    for (name, _) in SCANS {
+        b.cost(name, "plain read");
+    }
+    Ok(())
+}
+
+/// Evicts the files and runs a case. Dropping its result is not measured.
+fn measure<T>(b: &mut Bench, name: &str, dir: &Path, case: impl FnOnce() -> Outcome<T>) -> Outcome {
+    let not_cold = page_cache::bring_and_check(&page_cache::files_below(dir)?, Cache::Cold)?.err();
+    let before = StorageReads::now(dir)?;
+    let started = Instant::now();
+    let _result = case()?;
+    let seconds = started.elapsed().as_secs_f64();
+    StorageReads::now(dir)?.since(before).record(b, name, "in all", &not_cold);
+    b.invalid = not_cold;
+    b.record(name, Unit::Seconds, seconds);
+    Ok(())
+}
+
+fn read_topic(topic: &Topic, _: Workload) -> Outcome<u64> {
+    let mut records = 0;
+    for record in topic.read_committed(0, ..)? {
+        black_box(record?.value().and_then(<[u8]>::last).copied());
+        records += 1;
+    }
+    Ok(records)
+}
+
+fn iterate(topic: &Topic, workload: Workload, has_gets: bool) -> Outcome<u64> {
+    let table = topic.table()?;
+    let mut records = 0;
+    for record in table.iter()? {
+        black_box(record?.value().and_then(<[u8]>::last).copied());
+        if has_gets && records % RECORDS_PER_GET == 0 {
+            table.get(engines::key(scramble(records) % workload.keys))?.ok_or("a key is missing")?;
+        }
+        records += 1;
+    }
+    Ok(records)
+}
