@@ -62,18 +62,23 @@ fn a_cold_lookup_reads_a_few_pages_of_a_large_batch_also_in_a_read_only_store() 
     let directory = filled()?;
     for options in [StoreOptions::default(), StoreOptions::default().read_only()] {
         let (_store, table) = open(options, directory.path())?;
+        let mut for_gets = Vec::new();
+        let mut for_headers = Vec::new();
         for key in (500..KEYS).step_by(1700) {
             evict(directory.path())?;
             let before = read_bytes()?;
             assert_eq!(table.get(key.to_be_bytes())?.as_deref(), Some(&value(key)[..]));
             let after_get = read_bytes()?;
-            // A page or two each of the index and the log, and their checksums.
-            assert!((1..=8 * PAGE).contains(&(after_get - before)), "a get read {}", after_get - before);
+            for_gets.push(after_get - before);
 
             let record = table.record(key.to_be_bytes())?.ok_or("no record")?;
             assert_eq!(record.offset() as u64, key + key / 1000, "each commit has a marker");
-            let for_header = read_bytes()? - after_get;
-            assert!(for_header <= 6 * PAGE, "a record read another {for_header}");
+            for_headers.push(read_bytes()? - after_get);
+        }
+        // A page or two each of the index and the log, and their checksums. A few calls may also page in the test's own code.
+        for (mut reads, pages_max) in [(for_gets, 6), (for_headers, 4)] {
+            reads.sort_unstable();
+            assert!((1..=pages_max * PAGE).contains(&reads[reads.len() - 3]), "{reads:?}");
         }
     }
     Ok(())
@@ -96,6 +101,26 @@ fn a_cold_iteration_keeps_its_read_ahead_between_lookups_in_the_same_segment() -
     }
     let waits = waits()? - before;
     assert!(waits < 1000, "{waits} waits for the 5,000 pages of the log");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs a page cache that can be dropped; run by .ci/run external"]
+fn a_cold_checkpoint_after_a_few_updates_reads_only_their_older_keys_from_the_log() -> Outcome {
+    require_eviction();
+    let directory = filled()?;
+    let (store, table) = open(StoreOptions::default(), directory.path())?;
+    let stock = store.get_topic("stock").ok_or("no topic")?;
+    for key in (0..KEYS).step_by(1000) {
+        stock.append(0, key.to_be_bytes(), "new")?;
+    }
+    assert_eq!(table.get(0_u64.to_be_bytes())?.as_deref(), Some(&b"new"[..]));
+    evict(directory.path())?;
+    let before = read_bytes()?;
+    table.checkpoint()?;
+    let read = read_bytes()? - before;
+    assert!(read < 10_000_000, "{read} bytes were read for a log of 20 MB");
+    assert_eq!(table.len()?, KEYS as usize);
     Ok(())
 }
 

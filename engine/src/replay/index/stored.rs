@@ -64,6 +64,16 @@ impl StoredTable {
         self.contents.pieces(0..self.bytes()).try_for_each(|piece| piece.map(&mut visit))
     }
 
+    /// Copies its lines into a table of the same shape.
+    pub(crate) fn copy_into(&self, table: &Table) -> Result<(), Mismatch> {
+        let mut slots = table.lines().flat().iter();
+        self.visit_lines(|lines| {
+            for (word, slot) in lines.as_chunks().0.iter().zip(&mut slots) {
+                slot.store(u64::from_be_bytes(*word), Ordering::Relaxed);
+            }
+        })
+    }
+
     /// Calls `visit` with the content of each slot, which is 0 if it is empty.
     pub(crate) fn visit_contents(&self, mut visit: impl FnMut(u64)) -> Result<(), Mismatch> {
         self.visit_lines(|lines| {

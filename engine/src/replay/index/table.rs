@@ -371,12 +371,20 @@ impl Table {
         allocate: impl FnOnce(usize) -> io::Result<Lines>,
     ) -> Result<Self, GrowError> {
         let bits = bits_for(entries);
-        let shape = Shape { bits, first_bits: bits };
+        Self::with_shape(Shape { bits, first_bits: bits }, 0, allocate)
+    }
+
+    /// A table with empty lines, into which the caller copies those of another table with this shape and so many entries.
+    pub(crate) fn with_shape(
+        shape: Shape,
+        entries: usize,
+        allocate: impl FnOnce(usize) -> io::Result<Lines>,
+    ) -> Result<Self, GrowError> {
         Ok(Self {
-            lines: lines(bits, allocate)?,
+            lines: lines(shape.bits, allocate)?,
             notes: Lines::default(),
             shape,
-            entries: AtomicUsize::new(0),
+            entries: entries.into(),
         })
     }
 

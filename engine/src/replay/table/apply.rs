@@ -13,6 +13,7 @@ use crate::batch::known_key;
 use crate::error::Error;
 use crate::machine::cpu::{BLOCK, Cpu};
 use crate::machine::lines::WORDS;
+use crate::machine::mapping::Pattern;
 use crate::machine::prefetch::prefetch_at;
 use crate::replay::index::{Entries, Found, ID_BYTES_MAX, Words, Writer, has_id};
 
@@ -37,6 +38,8 @@ pub(super) struct KeyEntries<'a> {
     pub(super) keys: Keys<'a>,
     pub(super) segments: &'a Segments,
     pub(super) cache: &'a BatchCache,
+    /// How older keys are read.
+    pub(super) pattern: Pattern,
     /// The loop stops once it has read more older keys from packed batches.
     pub(super) reads_max: usize,
     pub(super) applied: &'a mut Applied,
@@ -63,7 +66,7 @@ impl<'a> Entries for KeyEntries<'a> {
     fn locate(&self, slot: Found, _: &Candidate) -> &'a [u8] {
         let older = Location(slot.content());
         if !older.is_packed() {
-            let record = self.segments.mapped_from(older.number());
+            let record = self.segments.mapped_from(older.number(), self.pattern);
             prefetch_at(record, 0);
             prefetch_at(record, BLOCK);
             // A whole block is loaded from the start of the key.
@@ -89,7 +92,7 @@ impl<'a> Entries for KeyEntries<'a> {
             return is_key;
         }
         let key = &self.keys.from(candidate)[..candidate.key_len as usize];
-        has_key(self.segments, self.cache, Location(slot.content()), key, self.applied)
+        has_key(self.segments, self.cache, self.pattern, Location(slot.content()), key, self.applied)
     }
 
     #[inline(always)]
@@ -180,12 +183,13 @@ impl KeyEntries<'_> {
 fn has_key(
     segments: &Segments,
     cache: &BatchCache,
+    pattern: Pattern,
     location: Location,
     key: &[u8],
     applied: &mut Applied,
 ) -> bool {
     applied.reads += usize::from(location.is_packed());
-    match Cursor::default().key(segments, Some(cache), location) {
+    match Cursor::new(pattern).key(segments, Some(cache), location) {
         Ok(older) => older == key,
         Err(fault) => {
             applied.error = Some(fault);

@@ -231,10 +231,10 @@ pub(super) struct Cursor {
 }
 
 impl Cursor {
-    /// A cursor for one key. The default is for a pass in log order, and reads ahead.
+    /// The default is for a pass in log order, and reads ahead.
     #[inline]
-    pub(super) fn for_lookup() -> Self {
-        Self { batch: None, decompressor: Decompressor::default(), pattern: Pattern::Lookup }
+    pub(super) fn new(pattern: Pattern) -> Self {
+        Self { batch: None, decompressor: Decompressor::default(), pattern }
     }
 
     /// A record and its batch. A pass over many records gives no `cache`, so that it evicts nothing.

@@ -80,6 +80,12 @@ impl Checks {
         self.rejection.get().is_some()
     }
 
+    /// Whether the load has skipped an address.
+    #[inline(always)]
+    pub(super) fn is_skipped(&self, address: u64) -> bool {
+        address < self.skipped_end
+    }
+
     /// Stops relying on the checkpoint.
     #[cold]
     pub(super) fn reject(&self, reason: &Mismatch) {
@@ -100,7 +106,7 @@ impl Checks {
         position: u64,
         pattern: Pattern,
     ) -> Result<RecordSpan, Error> {
-        if part.address + position >= self.skipped_end {
+        if !self.is_skipped(part.address + position) {
             return record_span(bytes, position as usize).ok_or_else(|| part.changed(position));
         }
         let first_block = position >> self.block_bits;

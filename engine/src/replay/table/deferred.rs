@@ -55,6 +55,10 @@ impl Deferred {
         self.is_on.load(Ordering::Relaxed)
     }
 
+    pub(super) fn turn_on(&self) {
+        self.is_on.store(true, Ordering::Relaxed);
+    }
+
     /// Runs a step that applies so many candidates at once, and turns the deferring on if it waits for the disk.
     #[inline]
     pub(super) fn watch<T>(&self, candidates: usize, step: impl FnOnce() -> T) -> T {
@@ -63,7 +67,7 @@ impl Deferred {
         let before = is_sampled.then(major_faults);
         let result = step();
         if before.is_some_and(|before| major_faults().saturating_sub(before) >= MISSES_MIN.get()) {
-            self.is_on.store(true, Ordering::Relaxed);
+            self.turn_on();
         }
         result
     }

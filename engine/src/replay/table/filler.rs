@@ -6,7 +6,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicUsize, Ordering};
 
 use super::apply::{Applied, KeyEntries, make_note};
 use super::batches::{BatchCache, Cursor};
@@ -18,7 +18,8 @@ use super::segments::Segments;
 use crate::error::Error;
 use crate::machine::cpu::{BLOCK, CpuKind};
 use crate::machine::lines::{Line, Lines};
-use crate::replay::index::{Access, Arena, Extent, Growable, Growing, Table, Upsert};
+use crate::machine::mapping::Pattern;
+use crate::replay::index::{Access, Arena, Extent, GrowError, Growable, Growing, Table, Upsert};
 use crate::replay::scan::Charge;
 use crate::threshold::Threshold;
 
@@ -49,6 +50,11 @@ pub(super) struct Filler {
     /// The older keys that were read from packed batches.
     reads: AtomicUsize,
     deferred: Deferred,
+    /// How older keys are read.
+    pattern: Pattern,
+    /// False for the copy of a finished layer, which may have dropped the hash bits that growing takes.
+    can_grow: bool,
+    has_overflowed: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -140,22 +146,60 @@ fn allocate_charged(charge: &Charge<'_>, lines: usize, refusal: &mut Option<Erro
     if refusal.is_some() { Err(io::ErrorKind::OutOfMemory.into()) } else { allocate(charge, lines) }
 }
 
+/// Replaces whatever `charge` was for by the table that `make` builds with the given allocator.
+fn charged_table(
+    charge: &Charge<'_>,
+    make: impl FnOnce(&mut dyn FnMut(usize) -> io::Result<Lines>) -> Result<Table, GrowError>,
+) -> Result<Table, Error> {
+    charge.release();
+    let mut refusal = None;
+    let table = make(&mut |lines| allocate_charged(charge, lines, &mut refusal));
+    table.map_err(|fault| refusal.unwrap_or_else(|| charge.cannot_grow(0, &fault)))
+}
+
 impl Filler {
     /// An empty layer with room for `capacity` keys. It replaces whatever `charge` was for.
     pub(super) fn new(source: Source, capacity: usize, charge: &Charge<'_>) -> Result<Self, Error> {
-        charge.release();
-        let mut refusal = None;
-        let table = Table::with_capacity(capacity, |lines| allocate_charged(charge, lines, &mut refusal));
-        let table = table.map_err(|fault| refusal.unwrap_or_else(|| charge.cannot_grow(0, &fault)))?;
-        let index = Growing::new(Index { table, arena: None }, charge.threads());
-        Ok(Self {
+        let table = charged_table(charge, |allocate| Table::with_capacity(capacity, allocate))?;
+        Ok(Self::around(table, source, charge))
+    }
+
+    /// A copy of a layer, whose keys will be read in this pattern. It cannot grow: once it is full, an application fails, and
+    /// it [has overflowed](Self::has_overflowed).
+    pub(super) fn copy_of(
+        layer: &Layer,
+        source: Source,
+        pattern: Pattern,
+        charge: &Charge<'_>,
+    ) -> Result<Self, Error> {
+        let table = layer.copy(|shape| {
+            charged_table(charge, |allocate| Table::with_shape(shape, layer.entries, allocate))
+        })?;
+        let tombstones = AtomicIsize::new(layer.tombstones as isize);
+        Ok(Self { tombstones, pattern, can_grow: false, ..Self::around(table, source, charge) })
+    }
+
+    fn around(table: Table, source: Source, charge: &Charge<'_>) -> Self {
+        Self {
             source,
-            index,
+            index: Growing::new(Index { table, arena: None }, charge.threads()),
             tombstones: AtomicIsize::new(0),
             packed_batches: AtomicUsize::new(0),
             reads: AtomicUsize::new(0),
             deferred: Deferred::default(),
-        })
+            pattern: Pattern::Scan,
+            can_grow: true,
+            has_overflowed: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn has_overflowed(&self) -> bool {
+        self.has_overflowed.load(Ordering::Relaxed)
+    }
+
+    /// Reads older keys in log order from now on, without waiting for misses in the page cache.
+    pub(super) fn defer_all_updates(&self) {
+        self.deferred.turn_on();
     }
 
     pub(super) fn segments(&self) -> &Segments {
@@ -242,6 +286,7 @@ impl Filler {
         let reads_max = READS_MAX.get() + self.packed_batches.load(Ordering::Relaxed) / BATCHES_PER_READ;
         let reads_left = || reads_max.saturating_sub(self.reads.load(Ordering::Relaxed));
         let Source { segments, cache, cpu } = &self.source;
+        let pattern = self.pattern;
         let apply = |access: Access<'_, Index>, candidates: &[Candidate]| {
             let mut outcome = Applied::default();
             let applied = &mut outcome;
@@ -252,7 +297,8 @@ impl Filler {
                     let (words, notes) = $index.table.$access();
                     let arena = $index.arena.as_ref().map(|arena| arena.writer(work.extent));
                     let reads_max = if arena.is_some() { usize::MAX } else { reads_left() };
-                    let entries = KeyEntries { notes, arena, keys, segments, cache, reads_max, applied };
+                    let entries =
+                        KeyEntries { notes, arena, keys, segments, cache, pattern, reads_max, applied };
                     cpu.run(Upsert { shape, words, candidates, entries })
                 }};
             }
@@ -267,8 +313,11 @@ impl Filler {
         self.index.apply_all(candidates, is_alone, apply, |index| {
             if index.arena.is_none() && reads_left() == 0 {
                 index.copy_keys(charge, &self.source)
-            } else {
+            } else if self.can_grow || index.arena.as_ref().is_some_and(Arena::is_full) {
                 index.grow(charge, expected_keys(index.table.len()))
+            } else {
+                self.has_overflowed.store(true, Ordering::Relaxed);
+                Err(Error::Cancelled)
             }
         })?;
         if reads_left() == 0 {

@@ -82,7 +82,7 @@ impl TableSnapshot {
 
     /// Like [`latest`](Self::latest), if that record is at or above an offset. An earlier batch is not read.
     pub(crate) fn latest_from(&self, key: &[u8], from: Offset) -> Result<Option<TableRecord>, Error> {
-        let Some(location) = self.0.find(key, &mut Cursor::for_lookup())? else { return Ok(None) };
+        let Some(location) = self.0.find(key, &mut Cursor::new(Pattern::Lookup))? else { return Ok(None) };
         if !self.0.segments.lowest_from(from)?.admits(location) {
             return Ok(None);
         }

@@ -1,7 +1,7 @@
 //! The index of one range of a log.
 
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::location::{Location, Lowest};
 use super::stored_slots::StoredSlots;
@@ -135,6 +135,25 @@ impl Layer {
         self.push_locations(&mut locations)?;
         locations.sort_unstable();
         Ok(locations)
+    }
+
+    /// A copy of its table, in the one that `allocate` gives for a shape.
+    pub(super) fn copy(&self, allocate: impl Fn(Shape) -> Result<Table, Error>) -> Result<Table, Error> {
+        let table = match &self.slots {
+            Slots::Built(table) => table,
+            Slots::Stored(slots) => {
+                let copy = allocate(slots.shape())?;
+                if slots.read(|table| table.copy_into(&copy)).is_some() {
+                    return Ok(copy);
+                }
+                slots.rebuilt()?
+            }
+        };
+        let copy = allocate(table.shape())?;
+        for (word, slot) in table.lines().flat().iter().zip(copy.lines().flat()) {
+            slot.store(word.load(Ordering::Relaxed), Ordering::Relaxed);
+        }
+        Ok(copy)
     }
 
     /// Its lines as a checkpoint stores them, with spare capacity for `spare_bytes`.

@@ -1,4 +1,7 @@
-//! Merges the layers of a table. It reads one key for each entry, however long their range of the log is.
+//! Merges the layers of a table. It reads keys in log order, however long their range of the log is.
+//!
+//! The later layers are applied to a copy of the first, so of that layer's keys only the updated ones are read. If the copy
+//! becomes full, all keys are read into a new table.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,6 +14,7 @@ use super::layer::Layer;
 use super::shadows::shadowed_by;
 use super::state::State;
 use crate::error::Error;
+use crate::machine::mapping::Pattern;
 use crate::replay::pieces::Threads;
 use crate::replay::scan::{Budget, Candidates, Charge};
 use crate::threshold::Threshold;
@@ -22,6 +26,10 @@ const RATIO: usize = 4;
 const STEP: Threshold<usize> = Threshold::new(2048, &[1, 5]);
 /// The most memory that a table takes for each entry of its capacity.
 const ENTRY_BYTES_MAX: u64 = 20;
+/// With more updates of a copied layer, sorting them costs less than their random reads would outside the page cache.
+const UNSORTED_UPDATES_MAX: Threshold<usize> = Threshold::new(4096, &[0, 3]);
+/// If the keys to read are further apart than this, read-ahead would mostly bring pages without one.
+const READ_AHEAD_DISTANCE_MAX: Threshold<u64> = Threshold::new(64 << 10, &[100]);
 
 /// Merges the newest layers, until [`RATIO`] holds again.
 pub(super) fn merge_top_layers(state: &mut State, budget: &Budget) -> Result<(), Error> {
@@ -122,24 +130,73 @@ impl Merged {
 /// One layer with the latest entry of each key in some consecutive layers.
 pub(super) fn merge(state: &State, layers: &[Arc<Layer>], budget: &Budget) -> Result<Layer, Error> {
     let charge = Charge::new(budget, &state.lineage.partition, Threads::One);
+    let filler = match apply_to_copy(state, layers, &charge)? {
+        Some(filler) => filler,
+        None => apply_to_new_table(state, layers, &charge)?,
+    };
+    let mut merged = filler.finish(&charge)?;
+    merged.end_offset = layers.last().map_or(merged.end_offset, |last| last.end_offset);
+    debug_assert!(layers.iter().all(|layer| layer.entries <= merged.entries), "a merge loses no key");
+    Ok(merged)
+}
+
+/// `None` if the keys do not fit into a copy of the first layer.
+fn apply_to_copy(state: &State, layers: &[Arc<Layer>], charge: &Charge<'_>) -> Result<Option<Filler>, Error> {
+    let [first, later @ ..] = layers else { return Ok(None) };
+    if later.iter().any(|layer| layer.entries > first.entries) {
+        return Ok(None);
+    }
+    let updates_max: usize = later.iter().map(|layer| layer.entries).sum();
+    let last_part = state.segments.last();
+    let bytes_per_entry = (last_part.address + last_part.len) / state.entries() as u64;
+    let distance = bytes_per_entry.saturating_mul((first.entries / updates_max.max(1)) as u64);
+    let pattern = if distance > READ_AHEAD_DISTANCE_MAX.get() { Pattern::Lookup } else { Pattern::Scan };
+
+    let was_rejected = state.segments.checks.is_rejected();
+    let filler = Filler::copy_of(first, state.source(), pattern, charge)?;
+    if updates_max > UNSORTED_UPDATES_MAX.get() {
+        filler.defer_all_updates();
+    }
+    match apply_layers(state, later, &filler, charge) {
+        Err(_) if filler.has_overflowed() => Ok(None),
+        Err(error) => Err(error),
+        // The copy may be of a checkpoint that does not describe this log.
+        Ok(()) if state.segments.checks.is_rejected() != was_rejected => Ok(None),
+        Ok(()) => Ok(Some(filler)),
+    }
+}
+
+fn apply_to_new_table(state: &State, layers: &[Arc<Layer>], charge: &Charge<'_>) -> Result<Filler, Error> {
+    charge.release();
     let entries = layers.iter().map(|layer| layer.entries);
     let mut capacity: usize = entries.clone().sum();
-    if capacity as u64 > budget.free() / ENTRY_BYTES_MAX {
+    if capacity as u64 > charge.budget.free() / ENTRY_BYTES_MAX {
         // That is enough if the other layers only update its keys. Otherwise the table grows.
         capacity = entries.max().unwrap_or(0);
     }
-    let filler = Filler::new(state.source(), capacity, &charge)?;
+    let filler = Filler::new(state.source(), capacity, charge)?;
+    apply_layers(state, layers, &filler, charge)?;
+    Ok(filler)
+}
+
+/// Applies every entry of some layers, which are later than those that the filler has.
+fn apply_layers(
+    state: &State,
+    layers: &[Arc<Layer>],
+    filler: &Filler,
+    charge: &Charge<'_>,
+) -> Result<(), Error> {
     let mut found = KeyCandidates::default();
     let mut cursor = Cursor::default();
     let apply = |found: &mut KeyCandidates| {
         let has_packed = found.list.iter().any(|candidate| candidate.location.is_packed());
         // Layers usually share keys, so those of packed records are copied from the start.
         if has_packed {
-            filler.copy_keys(&charge)?;
+            filler.copy_keys(charge)?;
             // Between a plain and a packed record, only the order in which they are applied decides here.
-            filler.apply_deferred(&charge)?;
+            filler.apply_deferred(charge)?;
         }
-        filler.apply(found, Step { window: &[], packed_batches: 0, is_alone: true }, &charge, &|_| 0)?;
+        filler.apply(found, Step { window: &[], packed_batches: 0, is_alone: true }, charge, &|_| 0)?;
         found.clear();
         Ok::<(), Error>(())
     };
@@ -163,8 +220,5 @@ pub(super) fn merge(state: &State, layers: &[Arc<Layer>], budget: &Budget) -> Re
         }
         apply(&mut found)?;
     }
-    let mut merged = filler.finish(&charge)?;
-    merged.end_offset = layers.last().map_or(merged.end_offset, |last| last.end_offset);
-    debug_assert!(layers.iter().all(|layer| layer.entries <= merged.entries), "a merge loses no key");
-    Ok(merged)
+    filler.apply_deferred(charge)
 }

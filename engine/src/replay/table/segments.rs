@@ -146,11 +146,14 @@ impl Segments {
         Ok(lowest)
     }
 
-    /// The bytes from an address to the end of its part, or none if that is not mapped yet.
+    /// The bytes from an address to the end of its part, or none if that is not mapped yet or may need a check.
     #[inline(always)]
-    pub(super) fn mapped_from(&self, address: u64) -> &[u8] {
+    pub(super) fn mapped_from(&self, address: u64, pattern: Pattern) -> &[u8] {
+        if self.checks.is_skipped(address) {
+            return &[];
+        }
         let part = self.part_at(address);
-        let mapped = part.mapped[Pattern::Scan as usize].get();
+        let mapped = part.mapped[pattern as usize].get();
         mapped.and_then(|bytes| bytes.get((address - part.address) as usize..)).unwrap_or_default()
     }
 

@@ -58,7 +58,7 @@ const LOOKUP_VALUE_BYTES_MAX: Threshold<usize> = Threshold::new(32 << 10, &[4]);
 /// | while keys of compressed batches are copied, in a scan with updates or in a merge | twice the index, plus each key rounded up to 8 bytes, and briefly 16 more |
 ///
 /// A merge, `len` and iteration also sort the entries that they read, at 8 to 24 bytes each, outside the
-/// [budget](TableSettings::memory_budget). A scan or merge whose log is not in the page cache collects updates with their keys, to
+/// [budget](TableSettings::memory_budget). A large merge, and a scan outside the page cache, collect updates with their keys, to
 /// read the older keys in log order. That takes up to four times the index or 32 MiB, and at most half of the free budget.
 #[derive(Clone, Debug)]
 pub struct TableSnapshot(pub(super) Arc<State>);
@@ -134,7 +134,7 @@ impl TableSnapshot {
 
     /// A snapshot of the log as it is now, with the same settings. This one stays valid, also after an error.
     ///
-    /// Cost: a scan of the new batches. Now and then also a merge of indexes, which reads one key for each of their entries:
+    /// Cost: a scan of the new batches. Now and then also a merge of indexes, which reads at most one key for each of their entries:
     /// amortized, a logarithmic number of keys per new record. An [outdated](Self::is_outdated) snapshot costs a load.
     ///
     /// # Errors
@@ -171,7 +171,7 @@ impl TableSnapshot {
 
     /// Like [`get`](Self::get), but a tombstone gives `Some(None)`.
     pub(crate) fn lookup(&self, key: &[u8]) -> Result<Option<Option<Region>>, Error> {
-        let mut cursor = Cursor::for_lookup();
+        let mut cursor = Cursor::new(Pattern::Lookup);
         let Some(location) = self.0.find(key, &mut cursor)? else { return Ok(None) };
         if location.is_tombstone() {
             return Ok(Some(None));
@@ -196,7 +196,7 @@ impl TableSnapshot {
     /// # Errors
     /// As [`get`](Self::get).
     pub fn latest(&self, key: &[u8]) -> Result<Option<TableRecord>, Error> {
-        let mut cursor = Cursor::for_lookup();
+        let mut cursor = Cursor::new(Pattern::Lookup);
         let Some(location) = self.0.find(key, &mut cursor)? else { return Ok(None) };
         cursor.read(&self.0.segments, None, location).map(TableRecord::new).map(Some)
     }
@@ -204,7 +204,7 @@ impl TableSnapshot {
     /// Like [`latest`](Self::latest), for a caller that uses no other record of the batch. As far as a checkpoint covers the
     /// log, it reads and checks only the pages of the record and of the batch's header.
     pub(crate) fn latest_alone(&self, key: &[u8]) -> Result<Option<TableRecord>, Error> {
-        let mut cursor = Cursor::for_lookup();
+        let mut cursor = Cursor::new(Pattern::Lookup);
         let Some(location) = self.0.find(key, &mut cursor)? else { return Ok(None) };
         if location.is_packed() {
             return cursor.read(&self.0.segments, None, location).map(TableRecord::new).map(Some);
@@ -319,7 +319,7 @@ impl TableSnapshot {
 
     /// Atomically replaces a checkpoint with one of this snapshot, and returns its size in bytes.
     ///
-    /// It reads the batches that the last checkpoint did not cover. If there were catch-ups, it also reads each key once. Until
+    /// It reads the batches that the last checkpoint did not cover. If there were catch-ups, it also merges their indexes. Until
     /// it returns, it holds two more copies of the index, and of the keys in compressed batches one, outside the memory
     /// budget. Afterwards, this snapshot and its successors keep 8 bytes for each 4 KiB of the log.
     ///

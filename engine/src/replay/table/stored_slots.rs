@@ -7,7 +7,7 @@ use super::checks::Checks;
 use crate::error::Error;
 use crate::machine::sync::Mutex;
 use crate::replay::checkpoint::Mismatch;
-use crate::replay::index::{StoredTable, Table};
+use crate::replay::index::{Shape, StoredTable, Table};
 
 /// Scans the records that a checkpoint covers, into a table with the same hash function and the same entries.
 pub(super) type Rebuild = Box<dyn Fn() -> Result<Table, Error> + Send + Sync>;
@@ -48,6 +48,11 @@ impl StoredSlots {
         }
         let table = rebuild()?;
         Ok(self.rebuilt.get_or_init(|| table))
+    }
+
+    /// The shape of the stored table.
+    pub(super) fn shape(&self) -> Shape {
+        self.stored.shape()
     }
 
     /// The size of the table in use.

@@ -130,3 +130,18 @@ fn a_valid_batch_in_place_of_a_covered_one_rejects_the_checkpoint_and_is_indexed
     assert_eq!(table.checkpoint().rejected.as_deref(), Some("the segment at offset 0 has different content"));
     Model::of(&batches, &log, Isolation::ReadCommitted).check(&table, "the new batch");
 }
+
+#[test]
+fn a_merge_checks_the_older_keys_that_it_compares() {
+    let dir = on_disk();
+    let (log, _, settings) = written(&dir);
+    let older = dir.file(log_name(0)).windows(7).position(|bytes| bytes == key(500)).expect("the key");
+    append(&log, &[keyed(KEYS, Codec::None, (500..600).chain(1000..1400))]);
+    let table = TableSnapshot::load(&log, &settings).expect("a table");
+    // This maps the segment, after which its keys could be compared in place.
+    assert!(table.changes(Offset(1999)).expect("changes").all(|record| record.is_ok()));
+    overwrite(&dir, 0, older, b"X");
+
+    let written = table.write_checkpoint(settings.checkpoint.as_ref().expect("a path"));
+    assert!(matches!(&written, Err(Error::Corrupt(at)) if at.position == 0), "{written:?}");
+}
