@@ -108,7 +108,7 @@ struct Inode {
     leases: Mutex<Vec<Weak<Lease>>>,
     /// The start of preallocated space that a writer is still filling.
     unwritten: Mutex<Weak<AtomicU64>>,
-    /// Those of all handles, including outgrown ones. Nothing is locked under it.
+    /// The mappings of all handles, including outgrown ones. Nothing is locked under it.
     mappings: Mutex<Vec<Weak<Mapping>>>,
     process: Process,
 }

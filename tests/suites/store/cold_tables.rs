@@ -146,6 +146,25 @@ fn a_directory_that_was_copied_gives_the_same_answers_and_gets_its_own_checkpoin
 }
 
 #[test]
+fn a_snapshot_of_a_damaged_checkpoint_needs_no_file_that_a_later_store_has_replaced() -> Outcome {
+    let directory = filled()?;
+    let checkpoint = directory.path().join("stock-0/redrive-table-checkpoint");
+    let mut bytes = fs::read(&checkpoint)?;
+    bytes[100_000] ^= 1;
+    fs::write(&checkpoint, bytes)?;
+    let options = StoreOptions::default().set("redrive.max.open.files", 1);
+    let (store, table) = open(options, directory.path())?;
+    let snapshot = table.snapshot(0)?;
+    store.topic("other", TopicConfig::partitions(4))?.append(0, "key", "value")?;
+    store.close()?;
+    fs::remove_dir_all(directory.path().join("stock-0"))?;
+    for key in 0..KEYS {
+        assert_eq!(snapshot.get(key.to_be_bytes())?.as_deref(), Some(&value(key)[..]));
+    }
+    Ok(())
+}
+
+#[test]
 fn a_kept_value_shows_its_replaced_segment_in_the_pinned_bytes_until_it_is_dropped() -> Outcome {
     let directory = tempfile::tempdir()?;
     let store = StoreOptions::default().set("log.cleaner.threads", 0).open(&directory)?;

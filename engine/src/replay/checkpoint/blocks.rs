@@ -118,11 +118,11 @@ impl BlockChecksums {
 pub(crate) struct CheckedBlocks {
     contents: Region,
     /// `None` if the contents need no check.
-    checks: Option<Checks>,
+    checks: Option<BlockChecks>,
 }
 
 #[derive(Debug)]
-struct Checks {
+struct BlockChecks {
     layout: BlockLayout,
     /// With the padding after them.
     checksums: Region,
@@ -143,7 +143,7 @@ impl CheckedBlocks {
             return Err(TRUNCATED);
         }
         let checksums = bytes.slice(header_end..contents_at);
-        let checks = Checks { layout, checksums, passed: BlockSet::new(layout.blocks()) };
+        let checks = BlockChecks { layout, checksums, passed: BlockSet::new(layout.blocks()) };
         Ok(Self { contents: bytes.slice(contents_at..), checks: Some(checks) })
     }
 
@@ -198,7 +198,7 @@ impl CheckedBlocks {
     }
 }
 
-impl Checks {
+impl BlockChecks {
     /// The blocks of a range, from the first that has not been checked.
     #[inline(always)]
     fn unchecked(&self, range: Range<usize>) -> Range<usize> {

@@ -52,7 +52,7 @@ impl StoredTable {
         is_key: &mut dyn FnMut(Found) -> bool,
     ) -> Result<Option<Found>, Mismatch> {
         let mut mismatch = None;
-        let lines = Lines { contents: &self.contents, current: &EMPTY_LINE, mismatch: &mut mismatch };
+        let lines = LineReader { contents: &self.contents, current: &EMPTY_LINE, mismatch: &mut mismatch };
         match cpu.run(Find { shape: self.shape, lines, hash, is_key }) {
             Probe::Found(found) => Ok(Some(found)),
             Probe::Vacant(_) | Probe::Full => mismatch.map_or(Ok(None), Err),
@@ -83,13 +83,13 @@ impl StoredTable {
 }
 
 /// The lines that one search reads. A damaged one reads as empty, which ends the search.
-struct Lines<'a> {
+struct LineReader<'a> {
     contents: &'a CheckedBlocks,
     current: &'a StoredLine,
     mismatch: &'a mut Option<Mismatch>,
 }
 
-impl ReadWords for Lines<'_> {
+impl ReadWords for LineReader<'_> {
     const IS_SHARED: bool = false;
 
     #[inline(always)]
@@ -113,7 +113,7 @@ impl ReadWords for Lines<'_> {
 
 struct Find<'a> {
     shape: Shape,
-    lines: Lines<'a>,
+    lines: LineReader<'a>,
     hash: u64,
     is_key: &'a mut dyn FnMut(Found) -> bool,
 }

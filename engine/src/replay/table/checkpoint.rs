@@ -35,7 +35,7 @@ use crate::error::Error;
 use crate::hash::Seed;
 use crate::io::storage::replace_checkpoint;
 use crate::io::{Region, Storage, StorageFile};
-use crate::log::LogView;
+use crate::log::{LogView, SegmentInfo};
 use crate::machine::lines::Line;
 use crate::producer_state::Isolation;
 use crate::replay::checkpoint::{
@@ -222,13 +222,14 @@ fn cover(state: &State) -> Result<(Vec<CoveredSegment>, Region), Error> {
     let mut all_blocks = Vec::new();
     for (number, info) in infos.iter().enumerate() {
         // The last checkpoint may be that of a later snapshot.
-        let mut start = earlier.segments.get(number).filter(|covered| covered.len <= info.len);
-        let mut blocks = SegmentBlocks::new(checks.block_bits);
-        match start.and(earlier.blocks.as_ref()).map(|earlier| earlier.of_segment(number)) {
-            Some(Ok(earlier)) => blocks = earlier,
-            // Without the earlier checksums, the whole segment is read again.
-            Some(Err(_)) | None => start = None,
-        }
+        let start = earlier.segments.get(number).filter(|covered| covered.len <= info.len);
+        let mut blocks = match (start, &earlier.blocks) {
+            (None, _) => SegmentBlocks::new(checks.block_bits),
+            (Some(start), earlier) => match earlier.as_ref().map(|earlier| earlier.of_segment(number)) {
+                Some(Ok(blocks)) => blocks,
+                Some(Err(_)) | None => read_blocks_again(start, &files, info, checks.block_bits)?,
+            },
+        };
         segments.push(CoveredSegment::read_visiting(start, &files, info, UNPACED, &mut |batch| {
             blocks.push(batch)
         })?);
@@ -239,6 +240,24 @@ fn cover(state: &State) -> Result<(Vec<CoveredSegment>, Region), Error> {
     let blocks = LogBlocks::new(contents, 0, checks.block_bits, &segments).expect("an entry for each block");
     checks.coverage.store(Arc::new(Coverage { segments: segments.clone(), blocks: Some(blocks) }));
     Ok((segments, encoded))
+}
+
+/// The blocks of a covered segment whose checkpoint has no checksums for them, or damaged ones.
+fn read_blocks_again(
+    covered: &CoveredSegment,
+    files: &dyn Storage,
+    info: &SegmentInfo,
+    block_bits: u8,
+) -> Result<SegmentBlocks, Error> {
+    let info = SegmentInfo { len: covered.len, ..info.clone() };
+    let mut blocks = SegmentBlocks::new(block_bits);
+    let found = CoveredSegment::read_visiting(None, files, &info, UNPACED, &mut |batch| blocks.push(batch))?;
+    // No scan has checked the offsets of these batches, and their own CRCs do not cover them.
+    if found.crc != covered.crc {
+        let reason = "the segment differs from the one that the table's checkpoint covers".to_owned();
+        return Err(Error::Changed { path: info.path, position: 0, reason });
+    }
+    Ok(blocks)
 }
 
 /// The hash table of a checkpoint.
@@ -259,7 +278,7 @@ pub(super) struct Resumed {
     pub(super) coverage: Coverage,
     pub(super) status: CheckpointStatus,
     /// Whether a new one of the same records would let a load and its lookups read less.
-    pub(super) is_slow: bool,
+    pub(super) needs_rewrite: bool,
     /// With the number of the partition that it is about.
     pub(super) placement: Option<(i32, Placement)>,
 }
@@ -303,9 +322,9 @@ pub(super) fn read(
     let Some(last) = header.segments.last().filter(|_| is_consistent) else {
         return Err(Mismatch::Corrupt("the header is inconsistent"));
     };
-    // The files are copies. On a storage without identities, a new checkpoint would be compared too.
+    // A full comparison means that the files were copied, unless the storage has no identities.
     let has_identities = segments.last().segment.file().id().is_some_and(|id| id.of_content().is_some());
-    let is_slow = blocks.is_none() || was_compared && has_identities;
+    let needs_rewrite = blocks.is_none() || was_compared && has_identities;
     let index =
         StoredIndex { table, entries: header.entries as usize, tombstones: header.tombstones as usize };
     let status = CheckpointStatus {
@@ -325,7 +344,7 @@ pub(super) fn read(
         end: End { part: header.segments.len() - 1, position: last.len, next_offset: header.next_offset },
         coverage: Coverage { segments: header.segments, blocks },
         status,
-        is_slow,
+        needs_rewrite,
         placement: header.placement,
     })
 }

@@ -1,8 +1,9 @@
 //! The checks of records that are read in place.
 //!
 //! A scan checks all that it reads, but a load skips the bytes that its checkpoint covers. Each block of those is checked when it
-//! is first used: against the checkpoint's [checksum](super::log_blocks), or else by the CRCs of its batches. So damage in the log
-//! is always reported by a batch. If the batches are intact, a wrong checksum rejects the checkpoint.
+//! is first used: against the checkpoint's [checksum](super::log_blocks), or else by the CRCs of its batches. A batch's CRC leaves
+//! out its base offset and leader epoch, so a block can differ although its batches pass. The checksums have checks of their own,
+//! so a difference always means that the log has changed, and fails only the reads of that block.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -15,6 +16,7 @@ use crate::error::Error;
 use crate::machine::mapping::{Pattern, prefetch_pages};
 use crate::machine::sync::ArcSwap;
 use crate::replay::checkpoint::{BlockSet, CheckpointStatus, CoveredSegment, Mismatch};
+use crate::segment::SegmentFileKind;
 use crate::threshold::Threshold;
 use crate::types::TopicPartition;
 
@@ -33,7 +35,7 @@ pub(super) struct Coverage {
     pub(super) blocks: Option<LogBlocks>,
 }
 
-/// What the snapshots that follow from one load know about the integrity of their log and checkpoint.
+/// The integrity state of a log and its checkpoint, shared by the snapshots that follow from one load.
 #[derive(Debug)]
 pub(super) struct Checks {
     partition: TopicPartition,
@@ -44,15 +46,15 @@ pub(super) struct Checks {
     pub(super) block_bits: u8,
     /// The blocks whose skipped bytes have been checked.
     passed: BlockSet,
-    /// That of the last checkpoint that was read or written. The next one need not read those bytes again.
+    /// The coverage of the last checkpoint that was read or written. The next one need not read those bytes again.
     pub(super) coverage: ArcSwap<Coverage>,
-    /// Set by the first mismatch after the load.
+    /// Set when damage in the checkpoint is found after the load.
     pub(super) rejection: OnceLock<CheckpointStatus>,
 }
 
 /// The result of comparing bytes with their checksums.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum Comparison {
     Same,
     Different,
     /// There is no checksum for some of them.
@@ -86,7 +88,7 @@ impl Checks {
         address < self.skipped_end
     }
 
-    /// Stops relying on the checkpoint.
+    /// Notes damage in the checkpoint, and stops using its checksums of the log.
     #[cold]
     pub(super) fn reject(&self, reason: &Mismatch) {
         self.coverage.store(Arc::default());
@@ -176,10 +178,12 @@ impl Checks {
     fn check_block(&self, part: &Part, bytes: &[u8], block: u64, pattern: Pattern) -> Result<(), Error> {
         let skipped_len = part.len.min(self.skipped_end - part.address);
         let positions = block << self.block_bits..((block + 1) << self.block_bits).min(skipped_len);
-        let verdict = self.compare(part, bytes, positions.clone());
-        if verdict != Verdict::Same {
-            let checked = part.check_batches(positions, pattern)?;
-            self.reject_if_different(part, verdict);
+        let comparison = self.compare(part, bytes, positions.clone());
+        if comparison != Comparison::Same {
+            let checked = part.check_batches(positions.clone(), pattern)?;
+            if comparison == Comparison::Different {
+                return Err(differs(part, positions.start));
+            }
             let filled =
                 checked.start.div_ceil(1 << self.block_bits)..checked.end.min(skipped_len) >> self.block_bits;
             filled.for_each(|block| self.passed.insert(self.bit(part, block)));
@@ -193,28 +197,28 @@ impl Checks {
         let target = Target::Position(position);
         let bytes = part.bytes(Pattern::Lookup)?;
         let near = self.batch_near(part, position);
-        let mut verdict = Verdict::Unknown;
+        let mut comparison = Comparison::Unknown;
         if let Some(near) = near
             && let Ok(found) = part.walk_to(near, target, Pattern::Lookup)
             && found.size > WHOLE_BATCH_BYTES_MAX.get()
             && let Some(span) = record_span(bytes, position as usize)
         {
             prefetch_if_long(&bytes[span.start..span.end], Pattern::Lookup);
-            verdict = self.compare(part, bytes, found.position..found.position + HEADER_LEN as u64);
-            if verdict == Verdict::Same {
-                verdict = self.compare(part, bytes, position..span.end as u64);
+            comparison = self.compare(part, bytes, found.position..found.position + HEADER_LEN as u64);
+            if comparison == Comparison::Same {
+                comparison = self.compare(part, bytes, position..span.end as u64);
             }
-            if verdict == Verdict::Same {
+            if comparison == Comparison::Same {
                 return Ok(found);
             }
         }
         let found = part.find_batch(target, near, Pattern::Lookup)?;
-        if verdict == Verdict::Different {
-            // The difference may be damage in another batch, which concerns neither this record nor the checkpoint.
+        if comparison == Comparison::Different {
+            // The difference may be damage in another batch, which does not concern this record.
             let start = found.position >> self.block_bits << self.block_bits;
             let end = (found.position + found.size).next_multiple_of(1 << self.block_bits);
             if part.check_batches(start..end, Pattern::Lookup).is_ok() {
-                self.reject_if_different(part, verdict);
+                return Err(differs(part, found.position));
             }
         }
         Ok(found)
@@ -229,32 +233,33 @@ impl Checks {
     }
 
     /// Compares the blocks of some positions in the `bytes` of a part with their checksums.
-    fn compare(&self, part: &Part, bytes: &[u8], positions: Range<u64>) -> Verdict {
+    fn compare(&self, part: &Part, bytes: &[u8], positions: Range<u64>) -> Comparison {
         let coverage = self.coverage.load();
-        let Some(blocks) = &coverage.blocks else { return Verdict::Unknown };
+        let Some(blocks) = &coverage.blocks else { return Comparison::Unknown };
         let mut position = positions.start;
         loop {
-            let Some(block) = blocks.block_at(part.number, position) else { return Verdict::Unknown };
+            let Some(block) = blocks.block_at(part.number, position) else { return Comparison::Unknown };
             // The checkpoint of a later snapshot may have more of the block.
-            let Some(found) = bytes.get(block.positions.clone()) else { return Verdict::Unknown };
+            let Some(found) = bytes.get(block.positions.clone()) else { return Comparison::Unknown };
             match blocks.matches(&block, found) {
                 Ok(true) => position = block.positions.end as u64,
-                Ok(false) => return Verdict::Different,
+                Ok(false) => return Comparison::Different,
                 Err(reason) => {
                     self.reject(&reason);
-                    return Verdict::Unknown;
+                    return Comparison::Unknown;
                 }
             }
             if position >= positions.end {
-                return Verdict::Same;
+                return Comparison::Same;
             }
         }
     }
+}
 
-    /// For bytes whose batches are intact.
-    fn reject_if_different(&self, part: &Part, verdict: Verdict) {
-        if verdict == Verdict::Different {
-            self.reject(&Mismatch::Segment(part.segment.base_offset(), "has different content"));
-        }
-    }
+/// The error for bytes that differ from their checksum, although their batches pass their CRCs.
+#[cold]
+fn differs(part: &Part, position: u64) -> Error {
+    let reason = "the bytes differ from those that the table's checkpoint covers; run `redrive verify`, and delete \
+                  the checkpoint if the log is right";
+    Error::Changed { path: part.segment.path(SegmentFileKind::Log), position, reason: reason.to_owned() }
 }

@@ -219,7 +219,7 @@ impl Filler {
         found.pad();
         let KeyCandidates { list, copied, extent, .. } = found;
         let keys = Keys([step.window, copied]);
-        let mut work = Work { extent, is_alone: step.is_alone, charge, expected_keys };
+        let mut work = ApplyContext { extent, is_alone: step.is_alone, charge, expected_keys };
         if self.deferred.is_on() {
             let others = self.defer_updates(list, keys, charge);
             self.apply_now(&others, keys, &mut work)?;
@@ -254,7 +254,7 @@ impl Filler {
     }
 
     /// Applies updates of the running sweep until none are left to take.
-    fn join_sweep(&self, work: &mut Work<'_, '_>) -> Result<(), Error> {
+    fn join_sweep(&self, work: &mut ApplyContext<'_, '_>) -> Result<(), Error> {
         while let Some(sweep) = self.deferred.running() {
             self.apply_now(&sweep.take(), sweep.keys(), work)?;
         }
@@ -268,7 +268,7 @@ impl Filler {
         }
         debug_assert!(self.deferred.running().is_none(), "a thread that starts a sweep finishes it");
         self.deferred.start_sweep();
-        self.join_sweep(&mut Work {
+        self.join_sweep(&mut ApplyContext {
             extent: &mut Extent::default(),
             is_alone: true,
             charge,
@@ -280,9 +280,9 @@ impl Filler {
         &self,
         candidates: &[Candidate],
         keys: Keys<'_>,
-        work: &mut Work<'_, '_>,
+        work: &mut ApplyContext<'_, '_>,
     ) -> Result<(), Error> {
-        let Work { is_alone, charge, expected_keys, .. } = *work;
+        let ApplyContext { is_alone, charge, expected_keys, .. } = *work;
         let reads_max = READS_MAX.get() + self.packed_batches.load(Ordering::Relaxed) / BATCHES_PER_READ;
         let reads_left = || reads_max.saturating_sub(self.reads.load(Ordering::Relaxed));
         let Source { segments, cache, cpu } = &self.source;
@@ -353,8 +353,8 @@ impl Filler {
     }
 }
 
-/// What one thread needs to apply candidates.
-struct Work<'a, 'b> {
+/// The state of one thread that applies candidates.
+struct ApplyContext<'a, 'b> {
     /// Its space in the arena.
     extent: &'a mut Extent,
     is_alone: bool,

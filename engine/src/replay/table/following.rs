@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::batches::Cursor;
 use super::interleaved::{add_hidden_commits, complete_transactions};
+use super::layer::Slots;
 use super::load::start_load;
 use super::merge::{Merge, Merged, due_layers};
 use super::record::TableRecord;
@@ -116,14 +117,14 @@ impl TableSnapshot {
         !parts.iter().map(|part| Arc::as_ptr(&part.segment)).eq(current)
     }
 
-    /// Whether it has old segments, or a mismatch was found in its checkpoint after the load.
+    /// Whether it has old segments, or damage was found in its checkpoint after the load.
     pub(crate) fn needs_new_index(&self) -> bool {
         self.has_old_segments() || self.0.segments.checks.is_rejected()
     }
 
     /// Whether the load has used a checkpoint of an earlier format, or had to compare it with the whole log.
-    pub(crate) fn is_checkpoint_slow(&self) -> bool {
-        self.0.lineage.is_checkpoint_slow
+    pub(crate) fn checkpoint_needs_rewrite(&self) -> bool {
+        self.0.lineage.checkpoint_needs_rewrite
     }
 
     /// The number of offsets that its index covers below the log start offset.
@@ -208,12 +209,20 @@ impl TableSnapshot {
         TableRecords::tombstones(&self.0)
     }
 
-    /// Maps all its segments, so that it no longer depends on the names of their files.
-    pub(crate) fn map_segments(&self) -> Result<(), Error> {
-        for part in self.0.segments.parts() {
-            part.bytes(Pattern::Scan)?;
-            part.bytes(Pattern::Lookup)?;
+    /// Prepares for an iteration that no longer depends on the names of its files. It maps all segments, and checks the whole
+    /// index of a checkpoint, because rebuilding that would open them.
+    pub(crate) fn detach_for_iteration(&self) -> Result<(), Error> {
+        for layer in &self.0.scanned.layers {
+            if let Slots::Stored(slots) = &layer.slots {
+                slots.check_all()?;
+            }
         }
-        Ok(())
+        self.0.segments.parts().iter().try_for_each(|part| part.bytes(Pattern::Scan).map(drop))
+    }
+
+    /// Like [`detach_for_iteration`](Self::detach_for_iteration), for lookups too.
+    pub(crate) fn map_segments(&self) -> Result<(), Error> {
+        self.detach_for_iteration()?;
+        self.0.segments.parts().iter().try_for_each(|part| part.bytes(Pattern::Lookup).map(drop))
     }
 }

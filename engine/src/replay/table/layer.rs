@@ -156,14 +156,14 @@ impl Layer {
         Ok(copy)
     }
 
-    /// Its lines as a checkpoint stores them, with spare capacity for `spare_bytes`.
-    pub(super) fn encode(&self, spare_bytes: usize) -> Result<(Shape, Vec<u8>), Error> {
+    /// Its lines as a checkpoint stores them, with capacity for `extra_bytes` more.
+    pub(super) fn encode(&self, extra_bytes: usize) -> Result<(Shape, Vec<u8>), Error> {
         let mut lines = Vec::new();
         let table = match &self.slots {
             Slots::Built(table) => table,
             Slots::Stored(slots) => {
                 let copy = |table: &StoredTable| {
-                    lines.reserve_exact(table.bytes() + spare_bytes);
+                    lines.reserve_exact(table.bytes() + extra_bytes);
                     table.visit_lines(|piece| lines.extend_from_slice(piece)).map(|()| table.shape())
                 };
                 if let Some(shape) = slots.read(copy) {
@@ -173,7 +173,7 @@ impl Layer {
                 slots.rebuilt()?
             }
         };
-        lines.reserve_exact(table.bytes() + spare_bytes);
+        lines.reserve_exact(table.bytes() + extra_bytes);
         StoredTable::encode(table, &mut lines);
         Ok((table.shape(), lines))
     }

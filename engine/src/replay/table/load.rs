@@ -58,7 +58,7 @@ pub(super) fn start_load(
         hasher: Arc::new(IdHasher::with_seed(resumed.seed, cpu)),
         cache: Arc::new(BatchCache::new(settings.cache_bytes)),
         checkpoint: resumed.status,
-        is_checkpoint_slow: resumed.is_slow,
+        checkpoint_needs_rewrite: resumed.needs_rewrite,
         // The directory may have been renamed.
         checkpointed_placement: resumed
             .placement
@@ -101,7 +101,7 @@ fn from_the_start(view: &LogView, segments: &Segments, rejected: Option<String>)
         end: first_batch(segments, log_start_offset)?,
         coverage: Coverage::default(),
         status: CheckpointStatus { rejected, is_verified: true, ..CheckpointStatus::default() },
-        is_slow: false,
+        needs_rewrite: false,
         placement: None,
     })
 }

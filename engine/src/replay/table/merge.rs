@@ -152,7 +152,6 @@ fn apply_to_copy(state: &State, layers: &[Arc<Layer>], charge: &Charge<'_>) -> R
     let distance = bytes_per_entry.saturating_mul((first.entries / updates_max.max(1)) as u64);
     let pattern = if distance > READ_AHEAD_DISTANCE_MAX.get() { Pattern::Lookup } else { Pattern::Scan };
 
-    let was_rejected = state.segments.checks.is_rejected();
     let filler = Filler::copy_of(first, state.source(), pattern, charge)?;
     if updates_max > UNSORTED_UPDATES_MAX.get() {
         filler.defer_all_updates();
@@ -160,8 +159,6 @@ fn apply_to_copy(state: &State, layers: &[Arc<Layer>], charge: &Charge<'_>) -> R
     match apply_layers(state, later, &filler, charge) {
         Err(_) if filler.has_overflowed() => Ok(None),
         Err(error) => Err(error),
-        // The copy may be of a checkpoint that does not describe this log.
-        Ok(()) if state.segments.checks.is_rejected() != was_rejected => Ok(None),
         Ok(()) => Ok(Some(filler)),
     }
 }

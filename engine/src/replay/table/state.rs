@@ -33,7 +33,7 @@ pub(super) struct Lineage {
     pub(super) checkpoint: CheckpointStatus,
     pub(super) checkpointed_placement: Option<Placement>,
     /// Whether a new checkpoint of the same records would let a load and its lookups read less.
-    pub(super) is_checkpoint_slow: bool,
+    pub(super) checkpoint_needs_rewrite: bool,
 }
 
 /// The point up to which a log has been scanned.

@@ -1,6 +1,7 @@
 //! The index in a checkpoint. A snapshot never changes, so if the checkpoint turns out to be damaged, its index is rebuilt in place.
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use super::checks::Checks;
@@ -18,22 +19,39 @@ pub(super) struct StoredSlots {
     /// Locked while it runs.
     rebuild: Mutex<Rebuild>,
     rebuilt: OnceLock<Table>,
+    is_checked: AtomicBool,
 }
 
 impl StoredSlots {
     pub(super) fn new(stored: StoredTable, checks: Arc<Checks>, rebuild: Rebuild) -> Self {
-        Self { stored, checks, rebuild: Mutex::new(rebuild), rebuilt: OnceLock::new() }
+        Self {
+            stored,
+            checks,
+            rebuild: Mutex::new(rebuild),
+            rebuilt: OnceLock::new(),
+            is_checked: AtomicBool::new(false),
+        }
     }
 
-    /// Calls `read` with the stored table. `None` if the checkpoint was rejected before or during that, and the caller must
-    /// start over with the [rebuilt](Self::rebuilt) one.
+    /// Calls `read` with the stored table. `None` if that meets damage or has been replaced, and the caller must start over with
+    /// the [rebuilt](Self::rebuilt) one.
     #[inline]
     pub(super) fn read<T>(&self, read: impl FnOnce(&StoredTable) -> Result<T, Mismatch>) -> Option<T> {
-        if self.checks.is_rejected() {
+        if self.rebuilt.get().is_some() {
             return None;
         }
-        let result = read(&self.stored).inspect_err(|reason| self.checks.reject(reason));
-        result.ok().filter(|_| !self.checks.is_rejected())
+        read(&self.stored).inspect_err(|reason| self.checks.reject(reason)).ok()
+    }
+
+    /// Checks the whole table, and rebuilds it if necessary, so that no later read needs a rebuild. Only the first call reads.
+    pub(super) fn check_all(&self) -> Result<(), Error> {
+        if !self.is_checked.load(Ordering::Relaxed) {
+            if self.read(|table| table.visit_lines(|_| {})).is_none() {
+                self.rebuilt()?;
+            }
+            self.is_checked.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// The first call scans the log, and concurrent ones wait for it. After an error, the next call tries again.

@@ -70,8 +70,8 @@ pub(super) struct Progress {
     pub(super) checkpointed_at: Option<Instant>,
     /// The placement in that checkpoint.
     pub(super) checkpointed_placement: Option<Placement>,
-    /// Whether that checkpoint [should be replaced](TableSnapshot::is_checkpoint_slow) even if the log has not grown.
-    pub(super) is_checkpoint_slow: bool,
+    /// Whether that checkpoint [should be replaced](TableSnapshot::checkpoint_needs_rewrite) even if the log has not grown.
+    pub(super) checkpoint_needs_rewrite: bool,
     /// Whether the last catch-up failed. Only a read repeats it, because it may be long and fail again.
     pub(super) has_failed: bool,
     /// Whether the last merge failed. Only the job for long merges repeats it, after a backoff.
@@ -94,7 +94,7 @@ impl Progress {
         self.checkpointed_bytes = self.scanned_bytes - snapshot.scanned_bytes();
         self.checkpointed_at = snapshot.checkpoint().is_used.then(Instant::now);
         self.checkpointed_placement = snapshot.checkpointed_placement();
-        self.is_checkpoint_slow = snapshot.is_checkpoint_slow();
+        self.checkpoint_needs_rewrite = snapshot.checkpoint_needs_rewrite();
     }
 }
 

@@ -161,7 +161,9 @@ impl Table {
     /// [snapshot of the whole table](Self::snapshot_all). Where the store refuses that, it reads a snapshot of each partition, so a
     /// concurrent commit may show in only some of them.
     pub fn iter(&self) -> Result<TableIter> {
-        Ok(TopicSnapshot::new(self.state.contents()?)?.iter())
+        let contents = self.state.contents()?;
+        contents.versions.iter().try_for_each(|version| version.snapshot.detach_for_iteration())?;
+        Ok(TableIter::new(contents.versions, Arc::clone(&contents.shared_keys.hidden)))
     }
 
     /// Returns all partitions at one moment, without copying them. It has each transaction wholly or not at all.

@@ -266,7 +266,7 @@ impl TablePartition {
         progress.checkpointed_bytes = progress.checkpointed_bytes.max(scanned_bytes);
         progress.checkpointed_at = Some(Instant::now());
         progress.checkpointed_placement = written.placement;
-        progress.is_checkpoint_slow = false;
+        progress.checkpoint_needs_rewrite = false;
         Ok(None)
     }
 
@@ -290,7 +290,7 @@ impl TablePartition {
         // Without the placement, the next start would read every key again.
         let lacks_placement =
             version.placement.is_some_and(|placement| Some(placement.partition_count) != stored_count);
-        if lacks_placement || progress.is_checkpoint_slow {
+        if lacks_placement || progress.checkpoint_needs_rewrite {
             return Payoff { saved_bytes: self.partition.log().size(), cost_bytes: 0, discount: None };
         }
         let index_bytes = version.snapshot.memory_bytes();

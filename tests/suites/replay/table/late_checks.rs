@@ -118,17 +118,29 @@ fn damage_in_the_log_fails_exactly_the_records_that_touch_its_block() {
 }
 
 #[test]
-fn a_valid_batch_in_place_of_a_covered_one_rejects_the_checkpoint_and_is_indexed() {
-    let dir = on_disk();
-    let (log, mut batches, settings) = written(&dir);
-    let table = TableSnapshot::load(&log, &settings).expect("a table");
-    let [first, second] = batches[0].records.get_disjoint_mut([500, 501]).expect("two records");
-    std::mem::swap(&mut first.key, &mut second.key);
-    overwrite(&dir, 0, 0, &batches[0].encode());
+fn a_change_that_no_batch_crc_shows_fails_only_the_lookups_in_its_block() {
+    for (field, position) in [("base offset", 7), ("leader epoch", 15)] {
+        let dir = on_disk();
+        let (log, _, settings) = written(&dir);
+        let table = TableSnapshot::load(&log, &settings).expect("a table");
+        overwrite(&dir, 0, position, &[dir.file(log_name(0))[position] ^ 1]);
 
-    assert_eq!(table.get(&key(500)).expect("a lookup").as_deref(), Some(&b"501"[..]));
-    assert_eq!(table.checkpoint().rejected.as_deref(), Some("the segment at offset 0 has different content"));
-    Model::of(&batches, &log, Isolation::ReadCommitted).check(&table, "the new batch");
+        let found = table.get(&key(0));
+        assert!(matches!(found, Err(Error::Changed { position: 0, .. })), "{field}: {found:?}");
+        assert_eq!(table.get(&key(900)).expect(field).as_deref(), Some(&b"900"[..]));
+        assert!(table.checkpoint().is_used, "{field}");
+    }
+}
+
+#[test]
+fn a_segment_that_has_changed_gets_no_new_checksums_in_place_of_damaged_ones() {
+    let dir = on_disk();
+    let (log, _, settings) = written(&dir);
+    dir.edit(FILE, |bytes| bytes[17 * BLOCK] ^= 1);
+    let table = TableSnapshot::load(&log, &settings).expect("a table");
+    overwrite(&dir, 0, 7, &[1]);
+    let written = table.write_checkpoint(settings.checkpoint.as_ref().expect("a path"));
+    assert!(matches!(written, Err(Error::Changed { .. })), "{written:?}");
 }
 
 #[test]
