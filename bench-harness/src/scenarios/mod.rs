@@ -47,6 +47,7 @@ pub(crate) mod table_logs;
 mod truncation;
 mod turnover;
 mod updates;
+mod ycsb;
 
 /// The scenarios of `bench headlines`, from which the README's figures come.
 pub const HEADLINES: &[crate::suite::Benchmark] = &[replay::BENCHMARK, lived_in::BENCHMARK];
@@ -62,6 +63,7 @@ pub const PUBLISHED: &[&str] = &[
     "durable",
     "truncation",
     "commits",
+    "ycsb",
     "table",
     "steady",
     "small",
@@ -105,6 +107,7 @@ registry! {
     coordinator,
     embedding,
     commits,
+    ycsb,
     table,
     steady,
     small,

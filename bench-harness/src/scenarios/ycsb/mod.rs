@@ -1,0 +1,9 @@
+//! YCSB's workloads A, B, C and F and one hot counter, against the transactions of fjall and redb.
+
+#[cfg(feature = "peers")]
+mod peers;
+mod scenario;
+mod subject;
+mod workload;
+
+pub(super) use scenario::BENCHMARK;
