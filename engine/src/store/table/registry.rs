@@ -95,7 +95,9 @@ impl Tables {
         for topic in topics {
             let tables = Vec::from_iter(self.of_topic(&topic));
             if may_write && !tables.is_empty() {
-                for partition in topic.partitions.read().clone().values() {
+                // The job takes this lock again, and would wait behind a call that adds partitions.
+                let partitions = topic.partitions.read().clone();
+                for partition in partitions.values() {
                     catalog
                         .context
                         .scheduler
