@@ -32,7 +32,8 @@ impl Log {
     /// [far fewer](crate::producer_state::ProducerStateManager) if there are many. Appends can run concurrently.
     ///
     /// # Errors
-    /// As [`flush`](Self::flush), and [`Error::Closed`]. Failing to write the checkpoint file does not poison the log.
+    /// As [`flush`](Self::flush), and [`Error::Closed`]. Failing to write the checkpoint file does not poison the log,
+    /// but failing to sync its directory does.
     pub fn checkpoint_recovery(&self, min_bytes: u64) -> Result<bool, Error> {
         self.write_deferred_snapshot()?;
         let written = self.write_recovery_checkpoint(min_bytes);
@@ -63,6 +64,12 @@ impl Log {
             .and_then(|()| self.write_deferred_locked(&mut deferred))
             .and_then(|()| checkpoint.write(&*self.core.storage, &self.directory()));
         drop(deferred);
+        // The checkpoint is a cache, but the directory also has the names of the segments.
+        if let Err(error) = &written
+            && self.core.storage.has_failed()
+        {
+            self.core.fail_unless_transient(error);
+        }
         written.map(|()| true).inspect_err(|_| self.lock().recovery_checkpoint = CheckpointFile::Unchecked)
     }
 

@@ -52,6 +52,11 @@ impl DirectoryStorage {
         !self.all.are_synced()
     }
 
+    /// Whether a sync has failed, and so every later one will.
+    pub(super) fn has_failed(&self) -> bool {
+        self.failure.lock().is_some()
+    }
+
     pub(super) fn sync_if_required(&self, path: &Path) -> Result<(), Error> {
         if self.is_sync_required() { self.sync(path) } else { Ok(()) }
     }

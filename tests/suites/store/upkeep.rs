@@ -268,6 +268,24 @@ fn a_cache_that_cannot_be_written_neither_fails_a_close_nor_skips_another() -> O
     Ok(())
 }
 
+#[test]
+fn a_failed_sync_of_the_directory_for_a_recovery_checkpoint_stops_the_store() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let is_renamed = AtomicBool::new(false);
+    let options = hooked(&disk, move |call, path| {
+        if call == "rename" && path == file("redrive-recovery-checkpoint.tmp") {
+            is_renamed.store(true, Ordering::SeqCst);
+        }
+        let is_failing =
+            call == "sync_directory" && path.ends_with("t-0") && is_renamed.swap(false, Ordering::SeqCst);
+        if is_failing { Err(io::Error::other("a failed sync")) } else { Ok(()) }
+    });
+    let store = options.set("redrive.checkpoint.min.bytes", 1).open(DIR)?;
+    write(&store, &store.topic("t", TopicConfig::partitions(1))?, 0..10, Some(10))?;
+    eventually(|| store.check().is_err());
+    Ok(())
+}
+
 /// A lookup that could not skip the other partition would find the key there.
 #[test]
 fn a_tables_checkpoint_remembers_which_partitions_have_foreign_keys() -> Outcome {
