@@ -50,6 +50,7 @@ pub(crate) struct TopicVersion {
 /// Everything that has ever been allowed to remove a topic's records.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Policy {
+    pub(crate) name: &'static str,
     pub(crate) compacts: bool,
     /// Like the next three, the lowest limit that has applied.
     pub(crate) retention_ms: Option<i64>,

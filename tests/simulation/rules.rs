@@ -339,7 +339,18 @@ impl Model {
         let writes = self.writes.iter().enumerate().filter(|(_, write)| {
             write.place == place && write.target == target && self.fate_of(write).may_be_committed()
         });
-        let possible = self.possibly_last(writes);
+        let mut possible = self.possibly_last(writes);
+        // As in Kafka, a client's late commit for a deleted topic replaces that of a new one with its name.
+        let is_for_predecessor = |write: &Write| {
+            write.target == target
+                && write.place.partition == place.partition
+                && write.place.topic < place.topic
+                && self.topics[write.place.topic].name == self.topics[place.topic].name
+        };
+        let earliest = possible.iter().flatten().min().copied();
+        if earliest.is_some_and(|serial| self.writes[serial..].iter().any(is_for_predecessor)) {
+            possible.push(None);
+        }
         Invariant::Positions.require(possible.contains(&seen), || {
             format!("{reader} is at {seen:?} in {place:?}, but can only be at one of {possible:?}")
         })

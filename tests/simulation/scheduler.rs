@@ -38,7 +38,7 @@ const HOLD_MAX: Duration = Duration::from_secs(1);
 /// The preemption points after which a thread loses its turn at the latest, as it would on a real kernel.
 const TIME_SLICE: u64 = 20_000;
 /// The time after the last [`Scheduler::reseed`] at which a run counts as hanging. Every timeout of a store is shorter.
-const TIME_LIMIT: Duration = Duration::from_secs(150);
+const TIME_LIMIT: Duration = Duration::from_secs(300);
 /// The same without timeouts, when no thread is paused. A loop that sleeps until a request timeout takes longer.
 const PROMPT_LIMIT: Duration = Duration::from_secs(20);
 

@@ -52,7 +52,7 @@ impl Action<'_> {
     fn create(&mut self, name: &'static str) -> Checked {
         let mut model = self.world.model();
         let number = model.topics.len();
-        model.topics.push(Policy::default());
+        model.topics.push(Policy { name, ..Policy::default() });
         drop(model);
         let is_narrow =
             !matches!(self.world.settings.focus, Focus::Everything | Focus::Tables | Focus::Recovery);
