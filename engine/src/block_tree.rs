@@ -12,6 +12,9 @@
 //!
 //! Blocks are copied by positioned reads. So a lookup reads only their pages, a read of all leaves gets the kernel's read-ahead,
 //! and a bad sector is an error that the caller can answer with a rebuild.
+//!
+//! The checkpoints of hash tables use `replay/checkpoint/blocks.rs` instead. Their lookups compute a position, so fixed-size
+//! blocks suffice. Sorted data of variable size needs the summaries of this tree to find its block.
 
 use std::fmt::{self, Debug};
 use std::io::{self, ErrorKind};
@@ -35,7 +38,7 @@ pub(crate) const BYTES_PER_SEEK: u64 = 64 << 10;
 pub(crate) trait Leaf: Sized {
     type Summary: Summary;
 
-    /// The checksum of `bytes` is right.
+    /// Parses a leaf whose checksum the caller has verified.
     fn parse(bytes: Region) -> Option<Self>;
 }
 
@@ -46,7 +49,7 @@ pub(crate) trait Summary: Clone + Debug {
     /// Takes a summary off the front of `bytes`.
     fn read(bytes: &mut &[u8]) -> Option<Self>;
 
-    /// Also covers the block that follows.
+    /// Extends this summary to cover the next block.
     fn extend(&mut self, next: &Self);
 }
 
@@ -80,26 +83,26 @@ impl<S: Summary> Reference<S> {
 }
 
 /// A block, which keeps its content once any of its holders has read it.
-pub(crate) struct Block<L: Leaf> {
+pub(crate) struct TreeBlock<L: Leaf> {
     reference: Reference<L::Summary>,
     content: OnceLock<Content<L>>,
 }
 
 /// The children of the root or of an inner block, in order.
-pub(crate) type Blocks<L> = Vec<Arc<Block<L>>>;
+pub(crate) type Blocks<L> = Vec<Arc<TreeBlock<L>>>;
 
 pub(crate) enum Content<L: Leaf> {
     Leaf(L),
     Inner(Blocks<L>),
 }
 
-impl<L: Leaf> Debug for Block<L> {
+impl<L: Leaf> Debug for TreeBlock<L> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.reference.fmt(f)
     }
 }
 
-impl<L: Leaf> Block<L> {
+impl<L: Leaf> TreeBlock<L> {
     /// Parses a root, whose checksum the caller has verified.
     pub(crate) fn parse_root(bytes: &[u8]) -> Option<Blocks<L>> {
         Self::parse_below(u8::MAX, bytes)
@@ -146,8 +149,8 @@ impl<L: Leaf> Block<L> {
         Ok(self.content.get_or_init(|| content))
     }
 
-    /// Gives an unreadable block, of any height, the data that it should have led to.
-    pub(crate) fn replace(&self, data: L) -> &Content<L> {
+    /// Sets the content of an unreadable block, of any height, to rebuilt data.
+    pub(crate) fn set_rebuilt(&self, data: L) -> &Content<L> {
         self.content.get_or_init(|| Content::Leaf(data))
     }
 }

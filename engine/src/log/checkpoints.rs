@@ -158,8 +158,11 @@ impl Log {
     }
 }
 
-/// The position of the last checkpoint, if that is in the active segment.
+/// The position of the last checkpoint, if that is in the active segment and has shown no damage.
 fn covered_bytes(writer: &mut Writer) -> Option<u64> {
+    if writer.checkpoint_status.take_damage() {
+        writer.recovery_checkpoint = CheckpointFile::Unchecked;
+    }
     let CheckpointFile::At(point) = writer.recovery_checkpoint else { return None };
     (point.base_offset == writer.active().base_offset()).then_some(point.position.into())
 }

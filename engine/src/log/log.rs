@@ -447,6 +447,7 @@ impl Log {
             }
         }
         writer.active = None;
+        writer.checkpoint_status.abandon();
         *deferred = None;
         // Remaining handles to this log must not keep the log directory locked.
         self.core.owner.lock().take();
@@ -716,6 +717,7 @@ impl Log {
         let _ = writer.write_buffered();
         self.core.lose("the log was reopened");
         writer.active = None;
+        writer.checkpoint_status.abandon();
         writer.deleted.clear();
         self.core.owner.lock().take();
         drop((syncing, writer, files));

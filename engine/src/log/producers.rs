@@ -12,33 +12,61 @@ const EXPIRATION_PAUSE: Duration = Duration::from_micros(100);
 impl Log {
     /// A copy of the producer state. The copy is cheap, but its `entries` decodes every producer.
     ///
-    /// The first call may read the idle producers of the [recovery checkpoint](Self::checkpoint_recovery). If some can neither
-    /// be read nor rebuilt, the copy lacks them, and the log is poisoned.
+    /// The first call may read the idle producers of the [recovery checkpoint](Self::checkpoint_recovery). If that fails for any
+    /// reason, the copy lacks some of them, and an open log is poisoned. [`try_producer_state`](Self::try_producer_state) returns
+    /// the error instead.
     pub fn producer_state(&self) -> ProducerStateManager {
-        let mut producers = self.partly_read_producers();
-        if let Err(error) = producers.read_all_idle() {
-            self.core.fail(&error);
+        self.try_producer_state().unwrap_or_else(|error| {
+            tracing::warn!(partition = %self.topic_partition(), %error, "a copy of the producer state is incomplete");
+            if self.lock().active.is_some() {
+                self.core.fail(&error);
+            }
+            let mut producers = self.clone_producers_without_io();
             producers.forget_unread();
-        }
-        producers
+            producers
+        })
     }
 
-    /// Like [`producer_state`](Self::producer_state), but a failure is returned, and poisons nothing.
-    pub(crate) fn try_producer_state(&self) -> Result<ProducerStateManager, Error> {
-        let mut producers = self.partly_read_producers();
-        producers.read_all_idle()?;
-        Ok(producers)
+    /// Like [`producer_state`](Self::producer_state), but the copy is always complete. Appends can run concurrently.
+    ///
+    /// # Errors
+    /// [`Error::Io`] or [`Error::Corrupt`] if idle producers can be neither read nor rebuilt. That poisons the log, unless the
+    /// error is transient, such as a lack of descriptors.
+    pub fn try_producer_state(&self) -> Result<ProducerStateManager, Error> {
+        let mut producers = self.clone_producers_without_io();
+        let Err(error) = producers.read_all_idle() else { return Ok(producers) };
+        // A concurrent truncation may have emptied the log.
+        let current = self.clone_producers_without_io();
+        if !current.has_unread() {
+            return Ok(current);
+        }
+        self.core.fail_unless_transient(&error);
+        Err(error)
+    }
+
+    /// Reads the remaining blocks of the recovery checkpoint without the writer lock. All copies of the state share them.
+    pub(super) fn read_idle_blocks(&self) -> Result<(), Error> {
+        let has_unread = self.lock().producers.has_unread();
+        if has_unread {
+            self.try_producer_state()?;
+        }
+        Ok(())
     }
 
     /// A copy of the producer state that does no I/O. The caller must [read](ProducerStateManager::read_all_idle) the idle
     /// producers before it looks at them.
-    pub(crate) fn partly_read_producers(&self) -> ProducerStateManager {
+    pub(crate) fn clone_producers_without_io(&self) -> ProducerStateManager {
         self.lock().producers.clone()
     }
 
     /// Removes producers and verifications that have been idle for `producer.id.expiration.ms`, and returns the
     /// number of producers. Call it about every ten minutes. Appends can run concurrently.
+    ///
+    /// It does no I/O. Expired producers that share an unread block of the recovery checkpoint with others are dropped when that
+    /// block is read, and are not counted.
     pub fn remove_expired_producers(&self, now_ms: i64) -> usize {
+        // The log will never read its expired blocks, so a truncation must not return to a state that needs them.
+        self.lock().savepoints.iter_mut().for_each(|state| state.expire_unread(now_ms));
         let mut removed = 0;
         let mut next = None;
         loop {

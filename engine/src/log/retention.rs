@@ -143,6 +143,12 @@ impl Log {
 
     /// Deletes the first segment, if all of it is below the log start.
     fn delete_first(&self, now_ms: i64) -> Result<Option<Arc<Segment>>, Error> {
+        let second_base = self.core.view.load().segments.get(1).map(|second| second.base_offset());
+        if second_base.is_none_or(|base| base > self.log_start_offset()) {
+            return Ok(None);
+        }
+        // The rebuild of a damaged block may need this segment or its snapshot.
+        self.read_idle_blocks()?;
         let Some(first) = self.change_unnotified(|writer| self.withdraw_first(writer))? else {
             return Ok(None);
         };

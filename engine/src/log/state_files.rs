@@ -93,7 +93,7 @@ pub(super) fn write_producers(
     directory: &Path,
     producers: &ProducerStateManager,
 ) -> Result<(), Error> {
-    let producers = producers.wholly_read()?;
+    let producers = producers.fully_loaded()?;
     let path = snapshot_path(directory, producers.map_end_offset());
     let write = |file: &dyn WritableFile| {
         encode_in_pieces(producers.len(), producers.snapshot_entries(), |position, piece| {

@@ -46,7 +46,7 @@ impl Log {
             }
             self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
             self.settle_snapshots()?;
-            // The truncation may remove their checkpoint.
+            // The truncation may remove the checkpoint that holds the unread producers.
             writer.producers.read_all_idle()?;
             let syncing = self.core.lock_syncs();
             self.truncate_segments(&syncing, writer, offset, now_ms)
@@ -282,6 +282,7 @@ impl Log {
         // The segments go from the end, so the log passes below its start.
         let first = view.segments.first().map_or(offset, |segment| segment.base_offset());
         self.lower_log_start(first.min(offset))?;
+        writer.checkpoint_status.abandon();
         writer.recovery_checkpoint.truncate(&*self.core.storage, &writer.directory, Offset(0))?;
         writer.active = None;
         let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));

@@ -8,13 +8,14 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::ops::RangeInclusive;
 use std::panic::RefUnwindSafe;
 
 use bytes::{Buf, BufMut};
 
 use super::page::Page;
-use crate::block_tree::{BLOCK_BYTES, Block, BlockSource, Content, EncodedTree, Leaf, Summary, TreeWriter};
+use crate::block_tree::{
+    BLOCK_BYTES, BlockSource, Content, EncodedTree, Leaf, Summary, TreeBlock, TreeWriter,
+};
 use crate::error::Error;
 use crate::io::Region;
 use crate::types::ProducerId;
@@ -23,8 +24,11 @@ use crate::types::ProducerId;
 pub(crate) trait PageSource: Debug + Send + Sync + RefUnwindSafe {
     fn open(&self) -> io::Result<BlockSource>;
 
-    /// The idle producers in a range, as of the checkpoint but without it. `cause` is the failure of their block.
-    fn rebuild(&self, ids: RangeInclusive<ProducerId>, cause: &io::Error) -> Result<Pages, Error>;
+    /// All producers of a block, as of the checkpoint but without it. `cause` is the failure of its read.
+    fn rebuild(&self, block: &Bounds, cause: io::Error) -> Result<Pages, Error>;
+
+    /// Keeps the next open from using the checkpoint, after a rebuild has failed with a lasting error.
+    fn discard(&self, error: &Error);
 }
 
 /// Pages by ascending id. None is empty, and their ranges of ids do not overlap.
@@ -44,6 +48,10 @@ impl Pages {
         }
         Some(Self(pages))
     }
+
+    pub(crate) fn producer_count(&self) -> usize {
+        self.0.iter().map(Page::len).sum()
+    }
 }
 
 impl Leaf for Pages {
@@ -57,11 +65,11 @@ impl Leaf for Pages {
 /// The summary of some pages.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
-    pub(super) first_id: ProducerId,
-    pub(super) last_id: ProducerId,
-    pub(super) min_timestamp: i64,
+    pub(crate) first_id: ProducerId,
+    pub(crate) last_id: ProducerId,
+    pub(crate) min_timestamp: i64,
     pub(super) max_timestamp: i64,
-    pub(super) len: usize,
+    pub(crate) len: usize,
     pub(super) stored_bytes: usize,
 }
 
@@ -126,7 +134,7 @@ pub(super) fn encode<'a>(mut pages: impl Iterator<Item = &'a Page>) -> EncodedTr
 
 /// The content of a block. `file` is opened if necessary.
 pub(super) fn read_or_rebuild<'b>(
-    block: &'b Block<Pages>,
+    block: &'b TreeBlock<Pages>,
     source: &dyn PageSource,
     file: &mut Option<BlockSource>,
 ) -> Result<&'b Content<Pages>, Error> {
@@ -137,12 +145,26 @@ pub(super) fn read_or_rebuild<'b>(
         Some(file) => block.read(file),
         None => source.open().and_then(|opened| block.read(file.insert(opened))),
     };
-    read.or_else(|cause| match block.content() {
-        // Another thread has read all blocks since, and replaced the file.
-        Some(content) => Ok(content),
-        None => {
-            let Bounds { first_id, last_id, .. } = *block.summary();
-            Ok(block.replace(source.rebuild(first_id..=last_id, &cause)?))
+    let cause = match read {
+        Ok(content) => return Ok(content),
+        Err(cause) => cause,
+    };
+    // Another thread may have read all blocks since, and then replaced the file.
+    if let Some(content) = block.content() {
+        return Ok(content);
+    }
+    let rebuilt = source.rebuild(block.summary(), cause);
+    // Or it may have done so during the rebuild, and then deleted the rebuild's input.
+    if let Some(content) = block.content() {
+        return Ok(content);
+    }
+    match rebuilt {
+        Ok(pages) => Ok(block.set_rebuilt(pages)),
+        Err(error) => {
+            if !error.is_transient() {
+                source.discard(&error);
+            }
+            Err(error)
         }
-    })
+    }
 }

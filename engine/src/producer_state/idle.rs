@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::blocks::{self, Bounds, PageSource, Pages};
 use super::entry::Entry;
 use super::page::{Page, ROWS_MAX, Row};
-use crate::block_tree::{BYTES_PER_SEEK, Block, BlockSource, Content, EncodedTree};
+use crate::block_tree::{BYTES_PER_SEEK, BlockSource, Content, EncodedTree, TreeBlock};
 use crate::error::Error;
 use crate::types::ProducerId;
 
@@ -23,13 +23,16 @@ pub(crate) struct IdleProducers {
     /// By first id. No page is empty, and their ranges of ids do not overlap.
     pages: BTreeMap<ProducerId, Page>,
     /// By first id. Their ranges overlap neither each other nor a page, and contain no active producer.
-    unread: BTreeMap<ProducerId, Arc<Block<Pages>>>,
-    /// Where `unread` came from.
+    unread: BTreeMap<ProducerId, Arc<TreeBlock<Pages>>>,
+    /// The source of the unread blocks, while there are any.
     source: Option<Arc<dyn PageSource>>,
+    /// The producers in unread blocks have expired up to this timestamp, and are dropped when their block is read.
+    expired_up_to: Option<i64>,
     /// The number of blocks that lookups have needed.
     seeks: u64,
-    /// These two include the unread blocks.
+    /// The number of producers, with all those of the unread blocks.
     len: usize,
+    /// The size of the pages, with those of the unread blocks.
     stored_bytes: usize,
 }
 
@@ -40,10 +43,10 @@ impl IdleProducers {
         idle
     }
 
-    /// The producers of a tree with this root, whose checksum the caller has verified. It reads nothing.
+    /// The producers of a tree with this root, whose checksum the caller has verified. Reads no block.
     pub(crate) fn of_root(root: &[u8], source: Arc<dyn PageSource>) -> Option<Self> {
         let mut idle = Self { source: Some(source), ..Self::default() };
-        Block::parse_root(root)?.into_iter().for_each(|block| idle.add_block(block));
+        TreeBlock::parse_root(root)?.into_iter().for_each(|block| idle.add_block(block));
         Some(idle)
     }
 
@@ -103,6 +106,21 @@ impl IdleProducers {
         let bounds = self.unread.values().map(|block| block.summary());
         let dropped = Vec::from_iter(bounds.filter(|it| is_dropped(it)).map(|it| it.first_id));
         dropped.into_iter().for_each(|first_id| self.remove_block(first_id));
+        self.release_source();
+    }
+
+    /// Expires the producers of unread blocks up to a timestamp. Reads no block.
+    pub(super) fn expire_unread(&mut self, up_to: i64) {
+        let up_to = self.expired_up_to.map_or(up_to, |earlier| earlier.max(up_to));
+        self.expired_up_to = Some(up_to);
+        self.drop_unread(|bounds| bounds.max_timestamp <= up_to);
+    }
+
+    /// After a rebuild, the source holds a second copy of all producers.
+    fn release_source(&mut self) {
+        if !self.has_unread() {
+            self.source = None;
+        }
     }
 
     /// The first id of the unread block that may have the producer.
@@ -118,22 +136,36 @@ impl IdleProducers {
         let content = blocks::read_or_rebuild(&block, &*source, file)?;
         self.remove_block(first_id);
         match content {
-            Content::Leaf(pages) => pages.0.iter().for_each(|page| self.add_page(page.clone())),
-            Content::Inner(children) => children.iter().for_each(|child| self.add_block(Arc::clone(child))),
+            Content::Leaf(pages) => pages.0.iter().for_each(|page| self.add_unexpired(page)),
+            Content::Inner(children) => {
+                for child in children {
+                    if !self.has_expired_unread(child.summary().max_timestamp) {
+                        self.add_block(Arc::clone(child));
+                    }
+                }
+            }
         }
+        self.release_source();
         Ok(())
     }
 
-    /// Drops the blocks that have wholly expired, and reads one that has partly. Returns whether it has read one.
-    fn expire_blocks(&mut self, is_expired: impl Fn(i64) -> bool) -> bool {
-        self.drop_unread(|bounds| is_expired(bounds.max_timestamp));
-        let mut bounds = self.unread.values().map(|block| block.summary());
-        let mixed = bounds.find(|it| is_expired(it.min_timestamp)).map(|it| it.first_id);
-        // After a failure, its producers stay until the next expiration.
-        mixed.is_some_and(|first_id| self.read_block(first_id, &mut None).is_ok())
+    /// Whether a producer with this timestamp has expired while its block was unread.
+    fn has_expired_unread(&self, timestamp: i64) -> bool {
+        self.expired_up_to.is_some_and(|up_to| timestamp <= up_to)
     }
 
-    fn add_block(&mut self, block: Arc<Block<Pages>>) {
+    /// Adds a page of a block that was just read, without its expired producers.
+    fn add_unexpired(&mut self, page: &Page) {
+        if !self.has_expired_unread(page.min_timestamp) {
+            return self.add_page(page.clone());
+        }
+        let kept = Vec::from_iter(page.rows().filter(|row| !self.has_expired_unread(row.last_timestamp)));
+        if !kept.is_empty() {
+            self.add_page(Page::new(&kept));
+        }
+    }
+
+    fn add_block(&mut self, block: Arc<TreeBlock<Pages>>) {
         let bounds = *block.summary();
         self.len += bounds.len;
         self.stored_bytes += bounds.stored_bytes;
@@ -198,9 +230,6 @@ impl IdleProducers {
         is_expired: impl Fn(i64) -> bool,
         page_rows: usize,
     ) -> Option<ProducerId> {
-        if from == ProducerId(i64::MIN) && self.expire_blocks(&is_expired) {
-            return Some(from);
-        }
         // Pages may have been merged since the last step.
         let from = self.pages.range(..=from).next_back().map_or(from, |(first_id, _)| *first_id);
         let mut later = self.pages.range(from..).map(|(_, page)| page);

@@ -144,8 +144,7 @@ impl ProducerStateManager {
         while next.is_some() {
             next = self.remove_some_expired(next, now_ms);
         }
-        // The rebuild of a damaged block can add producers.
-        before.saturating_sub(self.len())
+        before - self.len()
     }
 
     /// One short step of [`remove_expired`](Self::remove_expired). Start with `None`, and pass each result to the next
@@ -158,6 +157,7 @@ impl ProducerStateManager {
         let expiration_ms = self.producer_id_expiration_ms;
         let is_expired = |timestamp: i64| now_ms.saturating_sub(timestamp) >= expiration_ms;
         if from.is_none() {
+            self.expire_unread(now_ms);
             self.verifications.remove_expired(is_expired);
             self.producers.retain_active(|entry| {
                 entry.current_txn_first_offset().is_some() || !is_expired(entry.last_timestamp)
@@ -165,6 +165,13 @@ impl ProducerStateManager {
         }
         let page_rows = self.producers.page_rows();
         self.producers.idle.remove_expired(from.unwrap_or(ProducerId(i64::MIN)), is_expired, page_rows)
+    }
+
+    /// Like [`remove_expired`](Self::remove_expired), for only the producers that are still in the recovery checkpoint.
+    pub(crate) fn expire_unread(&mut self, now_ms: i64) {
+        if let Some(up_to) = now_ms.checked_sub(self.producer_id_expiration_ms) {
+            self.producers.idle.expire_unread(up_to);
+        }
     }
 
     /// Whether [`remove_expired`](Self::remove_expired) could remove anything, now or later.
@@ -223,7 +230,7 @@ impl ProducerStateManager {
     /// Reads a producer from the recovery checkpoint, if it may still be only there. It must precede any other use of the producer.
     ///
     /// # Errors
-    /// Its block is unreadable, and so are the files from which it would be rebuilt. No producer has changed.
+    /// The read failed with a transient error, or its block is damaged and cannot be rebuilt in full. No producer has changed.
     #[inline]
     pub(crate) fn read_idle(&mut self, producer_id: ProducerId) -> Result<(), Error> {
         if self.has_unread() { self.producers.idle.read(producer_id) } else { Ok(()) }
@@ -244,7 +251,7 @@ impl ProducerStateManager {
     }
 
     /// This state, or a copy of it in which all idle producers are read.
-    pub(crate) fn wholly_read(&self) -> Result<Cow<'_, Self>, Error> {
+    pub(crate) fn fully_loaded(&self) -> Result<Cow<'_, Self>, Error> {
         let mut whole = Cow::Borrowed(self);
         if self.has_unread() {
             whole.to_mut().read_all_idle()?;

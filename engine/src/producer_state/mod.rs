@@ -38,7 +38,7 @@ mod table;
 pub(crate) mod transactions;
 pub(crate) mod verification;
 
-pub(crate) use blocks::{PageSource, Pages};
+pub(crate) use blocks::{Bounds, PageSource, Pages};
 pub use committed::{
     CommittedRecords, ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation,
 };

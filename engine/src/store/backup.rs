@@ -113,7 +113,7 @@ impl Store {
         let roles = catalog.context.roles.write();
         let mut sources = Vec::from_iter(logs.into_iter().map(|(first_dirty, topic_id, log)| Source {
             view: log.view(),
-            producers: log.partly_read_producers(),
+            producers: log.clone_producers_without_io(),
             log,
             topic_id,
             first_dirty,

@@ -2,15 +2,16 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
 
 use redrive::log::{Log, LogConfig};
 use redrive::log_dir::LogManager;
+use redrive::producer_state::ProducerSnapshot;
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::hooked::{Hooks, with_hooks};
 use redrive_tests::harness::log::{
-    Fixture, NOW, follow, lead, lead_at, lead_marker, memory, produced, producers, transactional,
+    Fixture, NOW, follow, lead, lead_at, lead_marker, log_name, memory, produced, producers, transactional,
 };
 use redrive_tests::logs::{BatchSpec, Rng};
 use redrive_tests::scale::scaled;
@@ -27,12 +28,18 @@ struct Reads {
     checkpoint_bytes: AtomicUsize,
     snapshot_bytes: AtomicUsize,
     are_failing: AtomicBool,
+    /// Runs before the checkpoint is next opened.
+    interruption: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
 struct Counting(Arc<Reads>);
 
 impl Hooks for Counting {
-    fn before(&self, call: &'static str, _: &Path) -> io::Result<()> {
+    fn before(&self, call: &'static str, path: &Path) -> io::Result<()> {
+        if call == "open" && path.ends_with(FILE) {
+            let interruption = self.0.interruption.lock().expect("no panic").take();
+            interruption.into_iter().for_each(|interrupt| interrupt());
+        }
         let fails = call == "read_at" && self.0.are_failing.load(SeqCst);
         if fails { Err(io::ErrorKind::OutOfMemory.into()) } else { Ok(()) }
     }
@@ -128,7 +135,10 @@ fn every_use_of_a_producer_finds_it_with_or_without_the_checkpoint() {
         },
         |log| _ = follow(log, &[produced(PRODUCERS, 1, 5000, 3, 8)]),
         |log| _ = lead_marker(log, 5000, 3, true),
-        |log| assert_eq!(log.remove_expired_producers(NOW + DAY_MS + 2399), 2400),
+        |log| {
+            log.remove_expired_producers(NOW + DAY_MS + 2399);
+            assert_eq!(log.producer_state().len(), 3600);
+        },
         |log| _ = log.truncate_to(Offset(PRODUCERS - 1), NOW).expect("a truncation"),
         |log| {
             lead(log, &produced(0, 1, 1 << 40, 0, 0));
@@ -163,15 +173,16 @@ fn a_rebuild_keeps_a_transaction_that_was_open_at_the_checkpoint() {
 }
 
 #[test]
-fn a_producer_that_can_be_neither_read_nor_rebuilt_fails_its_append_until_it_can() {
+fn a_transient_read_error_fails_the_request_without_a_rebuild_or_poisoning() {
     let dir = checkpointed(PRODUCERS, true);
     let Opened { log, reads, manager: _manager } = open(&dir);
     reads.are_failing.store(true, SeqCst);
     let error = lead_at(&log, &produced(0, 1, 5000, 3, 7), 0, NOW).expect_err("a failed read");
-    assert!(error.to_string().contains(".snapshot"), "{error}");
+    assert!(error.to_string().contains(FILE), "{error}");
+    assert!(log.try_producer_state().is_err());
     reads.are_failing.store(false, SeqCst);
     assert_retry_is_duplicate(&log, 2500);
-    assert_eq!(log.log_end_offset(), Offset(PRODUCERS));
+    assert_eq!((log.log_end_offset(), reads.snapshot_bytes.load(SeqCst)), (Offset(PRODUCERS), 0));
 }
 
 #[test]
@@ -185,10 +196,10 @@ fn a_copy_of_the_state_that_lacks_producers_poisons_the_log() {
 }
 
 #[test]
-fn a_restart_reads_only_the_block_in_which_the_expired_producers_end() {
+fn a_restart_drops_the_expired_producers_without_reading_their_blocks() {
     let dir = checkpointed(PRODUCERS, true);
     let Opened { log, reads, manager: _manager } = open_at(&dir, NOW + DAY_MS + 2999);
-    assert!(reads.checkpoint_bytes.load(SeqCst) < 8192);
+    assert!(reads.checkpoint_bytes.load(SeqCst) < 4096);
     let ids = Vec::from_iter(producers(&log).iter().map(|entry| entry.producer_id.0));
     assert_eq!(ids, Vec::from_iter((3000..PRODUCERS).map(|n| 2 * n)));
 }
@@ -216,4 +227,213 @@ fn random_appends_among_unread_blocks_give_the_producers_of_a_log_that_has_read_
         });
         assert_eq!(lazy, eager, "seed {seed}");
     }
+}
+
+/// Leaves the header, and no whole block.
+fn damage_blocks(dir: &Fixture) {
+    dir.edit(FILE, |bytes| bytes.truncate(2000));
+}
+
+fn append_without_producer(log: &Log) {
+    follow(log, &[produced(log.log_end_offset().0, 1, -1, -1, -1)]);
+}
+
+fn delete_segments_below(log: &Log, offset: i64) {
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    log.increment_log_start_offset(Offset(offset)).expect("an offset");
+    assert_eq!(log.delete_old_segments(NOW).expect("retention").count(), 1);
+}
+
+fn remove_snapshots(dir: &Fixture) {
+    dir.with_suffix(".snapshot").into_iter().for_each(|name| dir.remove(name));
+}
+
+/// Like `checkpointed`, with the checkpoint in a second segment, whose only batch has no producer.
+fn rolled(is_first_deleted: bool, is_closed: bool) -> Fixture {
+    let dir = checkpointed(PRODUCERS, true);
+    let Opened { manager, log, .. } = open(&dir);
+    log.roll(NOW).expect("a roll");
+    append_without_producer(&log);
+    assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+    if is_first_deleted {
+        delete_segments_below(&log, PRODUCERS);
+    }
+    if is_closed {
+        manager.close(1).expect("a clean shutdown");
+    }
+    dir
+}
+
+#[track_caller]
+fn assert_knows_all(log: &Log) {
+    assert_retry_is_duplicate(log, 2500);
+    assert_eq!(log.producer_state().len() as i64, PRODUCERS);
+}
+
+/// A retry fails with this text, and the next open will not find the checkpoint.
+#[track_caller]
+fn assert_rebuild_fails(dir: &Fixture, log: &Log, text: &str) {
+    let error = lead_at(log, &produced(0, 1, 5000, 3, 7), 0, NOW).expect_err("a failed rebuild");
+    assert!(error.to_string().contains(text), "{error}");
+    assert!(log.is_poisoned());
+    assert!(!dir.names().iter().any(|name| name == FILE));
+}
+
+#[test]
+fn a_damaged_checkpoint_in_a_sealed_segment_loses_no_producer_to_retention() {
+    let dir = checkpointed(PRODUCERS, true);
+    let Opened { manager, log, .. } = open(&dir);
+    // The high watermark stays below the roll's snapshot, so the next open does not load that.
+    append_without_producer(&log);
+    log.roll(NOW).expect("a roll");
+    manager.close(1).expect("a clean shutdown");
+    damage_blocks(&dir);
+    let Opened { log, manager: _manager, .. } = open(&dir);
+    delete_segments_below(&log, PRODUCERS + 1);
+    assert_knows_all(&log);
+}
+
+#[test]
+fn retention_reads_all_blocks_only_before_it_deletes_a_segment() {
+    let dir = rolled(false, true);
+    let Opened { log, reads, manager: _manager } = open(&dir);
+    assert_eq!(log.delete_old_segments(NOW).expect("retention").count(), 0);
+    assert!(reads.checkpoint_bytes.load(SeqCst) < 4096);
+    delete_segments_below(&log, PRODUCERS);
+    dir.remove(FILE);
+    remove_snapshots(&dir);
+    assert_knows_all(&log);
+}
+
+#[test]
+fn an_open_that_deletes_the_snapshot_at_the_log_start_loses_no_producer_to_damage() {
+    for is_damaged_before in [true, false] {
+        let dir = rolled(true, false);
+        if is_damaged_before {
+            damage_blocks(&dir);
+        }
+        let Opened { log, manager: _manager, .. } = open(&dir);
+        damage_blocks(&dir);
+        assert_knows_all(&log);
+    }
+}
+
+#[test]
+fn a_rebuild_without_a_snapshot_for_the_deleted_segments_fails() {
+    let dir = rolled(true, true);
+    let Opened { log, reads, manager: _manager } = open(&dir);
+    assert!(reads.checkpoint_bytes.load(SeqCst) < 4096);
+    damage_blocks(&dir);
+    remove_snapshots(&dir);
+    assert_rebuild_fails(&dir, &log, "no intact producer snapshot covers the deleted segments");
+}
+
+#[test]
+fn a_rebuild_from_a_snapshot_that_lacks_a_producer_fails() {
+    let dir = checkpointed(PRODUCERS, true);
+    let Opened { log, manager: _manager, .. } = open(&dir);
+    damage_blocks(&dir);
+    dir.edit(format!("{PRODUCERS:020}.snapshot"), |bytes| {
+        let mut snapshot = ProducerSnapshot::parse(bytes).expect("a snapshot");
+        snapshot.entries.remove(2500);
+        *bytes = snapshot.encode().expect("a snapshot");
+    });
+    assert_rebuild_fails(&dir, &log, "the snapshot and the log have only");
+}
+
+#[test]
+fn a_truncation_back_to_a_superseded_checkpoint_keeps_its_cached_batches_without_the_file() {
+    let dir = checkpointed(PRODUCERS, true);
+    let Opened { manager, log, .. } = open(&dir);
+    follow(&log, &[produced(PRODUCERS, 1, 5000, 3, 8)]);
+    assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+    (0..2).for_each(|_| append_without_producer(&log));
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    manager.close(1).expect("a clean shutdown");
+    let Opened { log, reads, manager: _manager } = open(&dir);
+    assert!(reads.snapshot_bytes.swap(0, SeqCst) > 0);
+    dir.remove(FILE);
+    log.truncate_to(Offset(PRODUCERS + 2), NOW).expect("a truncation");
+    assert_eq!(reads.snapshot_bytes.load(SeqCst), 0);
+    assert_knows_all(&log);
+}
+
+/// Flips a bit of the producer epoch in the batch at offset 3000.
+fn damage_batch(dir: &Fixture) {
+    let batch_bytes = produced(0, 1, 0, 3, 7).encode().len();
+    dir.edit(log_name(0), |bytes| bytes[3000 * batch_bytes + 52] ^= 1);
+}
+
+#[test]
+fn a_rebuild_over_a_batch_with_a_wrong_crc_fails() {
+    let dir = checkpointed(PRODUCERS, false);
+    damage_blocks(&dir);
+    damage_batch(&dir);
+    let Opened { log, manager: _manager, .. } = open(&dir);
+    assert_rebuild_fails(&dir, &log, &log_name(0));
+}
+
+#[test]
+fn an_open_whose_rebuild_fails_recovers_without_the_checkpoint() {
+    let dir = checkpointed(PRODUCERS, false);
+    dir.edit(log_name(0), |bytes| bytes.extend(produced(PRODUCERS, 1, 5000, 3, 8).encode()));
+    damage_blocks(&dir);
+    damage_batch(&dir);
+    let Opened { log, manager: _manager, .. } = open(&dir);
+    assert_eq!((log.log_end_offset(), log.producer_state().len()), (Offset(3000), 3000));
+    assert_retry_is_duplicate(&log, 2500);
+}
+
+#[test]
+fn expired_producers_in_every_block_are_dropped_without_a_read_at_the_open_or_at_expiration() {
+    let dir = memory().0;
+    let Opened { manager, log, .. } = open(&dir);
+    let batch = |n| BatchSpec { base_timestamp: NOW + n % 3, ..produced(n, 1, 2 * n, 3, 7) };
+    follow(&log, &Vec::from_iter((0..PRODUCERS).map(batch)));
+    assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+    manager.close(1).expect("a clean shutdown");
+    let Opened { log, reads, manager: _manager } = open_at(&dir, NOW + DAY_MS);
+    log.remove_expired_producers(NOW + DAY_MS + 1);
+    // A clock that steps back revives no producer.
+    log.remove_expired_producers(NOW);
+    assert!(reads.checkpoint_bytes.load(SeqCst) < 4096);
+    let ids = Vec::from_iter(producers(&log).iter().map(|entry| entry.producer_id.0));
+    assert_eq!(ids, Vec::from_iter((2..PRODUCERS).step_by(3).map(|n| 2 * n)));
+}
+
+#[test]
+fn a_full_truncation_during_a_copy_of_the_state_gives_the_new_state_and_poisons_nothing() {
+    let dir = checkpointed(PRODUCERS, true);
+    let Opened { log, reads, manager: _manager } = open(&dir);
+    let truncated = Arc::clone(&log);
+    *reads.interruption.lock().expect("no panic") = Some(Box::new(move || {
+        truncated.truncate_fully_and_start_at(Offset(0), None, NOW).expect("a truncation");
+        follow(&truncated, &[produced(0, 1, 1 << 40, 0, 0)]);
+    }));
+    let ids = Vec::from_iter(producers(&log).iter().map(|entry| entry.producer_id.0));
+    assert_eq!((ids, log.is_poisoned()), (vec![1 << 40], false));
+}
+
+#[test]
+fn a_deleted_log_reads_no_producers_from_its_old_path() {
+    let dir = checkpointed(PRODUCERS, true);
+    let files = dir.files();
+    let Opened { log, manager: _manager, .. } = open(&dir);
+    log.rename_directory(&dir.directory.with_extension("0-delete")).expect("renamed");
+    files.iter().for_each(|(name, bytes)| dir.put(name, bytes));
+    let error = log.try_producer_state().expect_err("a deleted log");
+    assert!(error.to_string().contains("deleted"), "{error}");
+}
+
+#[test]
+fn a_damaged_checkpoint_is_replaced_once_even_if_the_log_has_not_grown() {
+    let dir = checkpointed(PRODUCERS, true);
+    damage_blocks(&dir);
+    let Opened { manager, log, .. } = open(&dir);
+    assert_retry_is_duplicate(&log, 2500);
+    assert_eq!([0, 0].map(|min_bytes| log.checkpoint_recovery(min_bytes).expect("a log")), [true, false]);
+    manager.close(1).expect("a clean shutdown");
+    let Opened { log, reads, manager: _manager } = open(&dir);
+    assert_knows_all(&log);
+    assert_eq!(reads.snapshot_bytes.load(SeqCst), 0);
 }

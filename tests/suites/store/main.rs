@@ -8,6 +8,7 @@ mod broker;
 mod cold_tables;
 mod config;
 mod conflicts;
+mod copies;
 mod costs;
 mod crashes;
 mod deleted_topics;

@@ -14,6 +14,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::checkpoint_source::{CheckpointStatus, can_leave_unread};
 use super::cleaned_transactions::forget_cleaned;
 use super::first_epochs::with_first_epochs;
 use super::overlap::{self, Repair};
@@ -135,21 +136,40 @@ impl Log {
             _ => &[],
         };
         let note = |error| note_if_failed_sync(&*storage, directory, error);
-        let mut opening =
-            LogLoader::new(Arc::clone(&storage), directory, config, *state, may_be_tiered, witnesses, opener)
-                .map_err(note)?;
-        opening.load_segments()?;
-        // The first segment is created after this sync. Without one, the directory is new, or the call that created it
-        // has failed here. After a crash, the process that created it may have been another program.
-        let may_be_unsynced = opening.segments.is_empty() || !(state.clean_shutdown || resumes);
-        if let Some(root) = directory.parent().filter(|_| may_be_unsynced) {
-            storage.sync_directory(root).map_err(Error::sync(root))?;
+        let attempt = |checkpoint: Option<&Arc<CheckpointStatus>>| {
+            let config = config.clone();
+            let mut opening = LogLoader::new(
+                Arc::clone(&storage),
+                directory,
+                config,
+                *state,
+                may_be_tiered,
+                witnesses,
+                opener,
+            )
+            .map_err(note)?;
+            opening.load_segments()?;
+            // The first segment is created after this sync. Without one, the directory is new, or the call that created it
+            // has failed here. After a crash, the process that created it may have been another program.
+            let may_be_unsynced = opening.segments.is_empty() || !(state.clean_shutdown || resumes);
+            if let Some(root) = directory.parent().filter(|_| may_be_unsynced) {
+                storage.sync_directory(root).map_err(Error::sync(root))?;
+            }
+            if let Some(status) = checkpoint {
+                opening.load_recovery_checkpoint(status)?;
+            }
+            opening.recover().map_err(note)?;
+            opening.finish(topic_partition.clone()).map_err(note)
+        };
+        let status = CheckpointStatus::new();
+        match attempt(resumes.then_some(&status)) {
+            Err(error) if status.is_discarded() && !error.is_failed_sync() => {
+                // The second attempt does not know which names the first has changed.
+                storage.sync_directory(directory).map_err(Error::sync(directory)).map_err(note)?;
+                attempt(None)
+            }
+            opened => opened,
         }
-        if resumes {
-            opening.load_recovery_checkpoint()?;
-        }
-        opening.recover().map_err(note)?;
-        opening.finish(topic_partition).map_err(note)
     }
 }
 
@@ -217,6 +237,7 @@ impl LogLoader {
             producers: ProducerStateManager::new(expiration_ms),
             savepoints: Default::default(),
             recovery_checkpoint: CheckpointFile::Absent,
+            checkpoint_status: CheckpointStatus::new(),
             epochs,
             are_epochs_dirty: false,
             defers_epochs: false,
@@ -232,8 +253,6 @@ impl LogLoader {
             keeps_recent_snapshot: matches!(opener, Opener::Store { .. }),
         };
         let segment_config = segment_config(&config, jitter(config.segment_jitter_ms));
-        let segments = Vec::new();
-        let needs = BTreeMap::new();
         let abort_counts = AbortCounts::read(&*storage, directory)?;
         let directory = directory.to_path_buf();
         Ok(Self {
@@ -245,9 +264,9 @@ impl LogLoader {
             segment_config,
             state,
             report,
-            segments,
+            segments: Vec::new(),
             snapshots: BTreeSet::new(),
-            needs,
+            needs: BTreeMap::new(),
             ends: BTreeMap::new(),
             abort_counts,
             resume: None,
@@ -319,13 +338,13 @@ impl LogLoader {
     }
 
     /// Adopts the recovery checkpoint if it matches the log.
-    fn load_recovery_checkpoint(&mut self) -> Result<(), Error> {
+    fn load_recovery_checkpoint(&mut self, status: &Arc<CheckpointStatus>) -> Result<(), Error> {
         if self.report.sync_had_failed || matches!(self.writer.recovery_checkpoint, CheckpointFile::Absent) {
             return Ok(());
         }
         let expiration_ms = self.config.producer_id_expiration_ms;
         if let Some((RecoveryCheckpoint { point, producers }, file)) =
-            RecoveryCheckpoint::read(&self.storage, &self.directory, expiration_ms, self.state.now_ms)
+            RecoveryCheckpoint::read(&self.storage, status, &self.directory, expiration_ms, self.state.now_ms)
             && let Some(segment) =
                 self.segments.iter().rfind(|segment| segment.base_offset() == point.base_offset)
             && self.matches(segment, &point)?
@@ -341,6 +360,7 @@ impl LogLoader {
             }
             self.writer.savepoints.push(producers);
             self.writer.recovery_checkpoint = file;
+            self.writer.checkpoint_status = Arc::clone(status);
             self.state.recovery_point = self.state.recovery_point.max(point.next_offset);
             self.resume = Some(point);
         } else {
@@ -693,6 +713,7 @@ impl LogLoader {
             Some(last) => SegmentWriter::resume(last, config, now_ms)?,
             None => SegmentWriter::create(storage, &self.directory, end, config, now_ms)?,
         };
+        let base = active.base_offset();
         self.segments.push(Arc::clone(active.segment()));
         self.writer.active = Some(active);
 
@@ -709,6 +730,10 @@ impl LogLoader {
         }
         if self.report.epochs_changed {
             write_epochs(&*self.storage, &self.directory, &self.writer.epochs)?;
+        }
+        let newest_snapshot = self.snapshots.last().copied();
+        if self.resume.is_some_and(|point| !can_leave_unread(&point, base, newest_snapshot, log_start)) {
+            self.writer.savepoints.iter_mut().try_for_each(ProducerStateManager::read_all_idle)?;
         }
         // A store leaves this to its next close that takes a snapshot, so that opening a log changes no name.
         if !(self.is_found_synced && self.writer.keeps_recent_snapshot) {

@@ -1,5 +1,6 @@
 //! Opening a log, and repairing what a crash left. `loader` has the steps.
 
+mod checkpoint_source;
 mod cleaned_transactions;
 mod first_epochs;
 mod loader;
@@ -8,9 +9,9 @@ mod producer_state;
 mod recovery_checkpoint;
 mod report;
 mod split;
-mod stored_producers;
 mod temporary_files;
 
+pub(super) use checkpoint_source::CheckpointStatus;
 pub(super) use cleaned_transactions::{forget_cleaned, forget_cleaned_in_snapshots};
 pub use loader::LogState;
 pub(crate) use loader::Opener;

@@ -63,10 +63,6 @@ pub(crate) fn rebuild_producers(
     let mut report = load(storage, directory, producers, candidates, now_ms)?;
     if let Some(savepoint) = savepoint.filter(|state| state.map_end_offset() > producers.map_end_offset()) {
         producers.restore(savepoint);
-        // The log has dropped its expired blocks without reading them, and may have replaced their file since.
-        if producers.has_unread() {
-            producers.remove_expired(now_ms);
-        }
     }
     forget_cleaned(producers, segments)?;
     for (offset, _) in &report.unusable {

@@ -29,7 +29,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::{Buf, BufMut};
 
-use super::stored_producers::StoredProducers;
+use super::checkpoint_source::{CheckpointSource, CheckpointStatus};
 use crate::block_tree::SMALL_TREE_BYTES;
 use crate::error::Error;
 use crate::io::Storage;
@@ -76,6 +76,7 @@ impl RecoveryCheckpoint {
     /// unreadable, damaged or of another version. Many idle producers are left in the file.
     pub(crate) fn read(
         storage: &Arc<dyn Storage>,
+        status: &Arc<CheckpointStatus>,
         directory: &Path,
         expiration_ms: i64,
         now_ms: i64,
@@ -91,13 +92,14 @@ impl RecoveryCheckpoint {
         if version == VERSION_PAGES {
             producers.join_idle(IdleProducers::of_pages(Pages::read(idle)?)).then_some(())?;
         } else if version == VERSION_BLOCKS {
-            let source = StoredProducers {
+            let source = CheckpointSource {
+                status: AssertUnwindSafe(Arc::clone(status)),
                 storage: AssertUnwindSafe(Arc::clone(storage)),
                 directory: directory.to_owned(),
                 path,
                 blocks_at: bytes.len() as u64,
                 end: point.next_offset,
-                open: snapshot.entries.iter().map(|entry| entry.producer_id).collect(),
+                with_open_transaction: snapshot.entries.iter().map(|entry| entry.producer_id).collect(),
                 expiration_ms,
                 opened_ms: now_ms,
                 rebuilt: OnceLock::new(),
@@ -115,7 +117,7 @@ impl RecoveryCheckpoint {
     }
 
     pub(crate) fn write(mut self, storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
-        // The log's own state shares the blocks, and so no longer needs the old file either.
+        // Reading the shared blocks here also frees the log's state from the old file.
         self.producers.read_all_idle()?;
         let path = directory.join(FILE);
         let bytes = self.encode().map_err(Error::io("write", &path))?;

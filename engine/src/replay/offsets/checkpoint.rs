@@ -136,7 +136,7 @@ impl StoredContents {
         let source = BlockSource::File { file, start, len: groups_len };
         let mut groups = GroupTree::new(root, source).ok_or(TRUNCATED)?;
         if groups_len <= SMALL_TREE_BYTES.get() {
-            groups = groups.wholly_read()?;
+            groups = groups.fully_loaded()?;
         }
         Ok((Arc::new(groups), pending))
     }

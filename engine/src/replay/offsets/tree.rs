@@ -17,7 +17,7 @@ use bytes::{Buf, BufMut};
 use super::packed::{PackedGroups, PackedWriter, put_sized, take_sized};
 use super::stored::{CommittedGroups, OffsetRef, SortedOffsets, Wanted};
 use crate::block_tree::{
-    BLOCK_BYTES, Block, BlockSource, Blocks, Content, EncodedTree, Leaf, Summary, TreeWriter,
+    BLOCK_BYTES, BlockSource, Blocks, Content, EncodedTree, Leaf, Summary, TreeBlock, TreeWriter,
 };
 use crate::io::Region;
 use crate::machine::sync::AtomicBool;
@@ -156,17 +156,17 @@ impl GroupTree {
     /// Shares the bytes.
     pub(crate) fn of(encoded: &EncodedGroups) -> Self {
         let tree = Self::new(&encoded.root, BlockSource::Memory(encoded.blocks.clone()));
-        tree.and_then(|tree| tree.wholly_read().ok()).expect("the tree was just encoded")
+        tree.and_then(|tree| tree.fully_loaded().ok()).expect("the tree was just encoded")
     }
 
     /// The caller has verified the checksum of `root`.
     pub(super) fn new(root: &[u8], source: BlockSource) -> Option<Self> {
         let bytes = source.len() as usize;
-        Some(Self { root: Block::parse_root(root)?, source: Some(source), bytes, ..Self::empty() })
+        Some(Self { root: TreeBlock::parse_root(root)?, source: Some(source), bytes, ..Self::empty() })
     }
 
     /// Reads all blocks, and releases their file.
-    pub(super) fn wholly_read(mut self) -> io::Result<Self> {
+    pub(super) fn fully_loaded(mut self) -> io::Result<Self> {
         if let Some(source) = self.source.take() {
             read_blocks(&self.root, None, &source)?;
         }
@@ -247,13 +247,16 @@ fn keys_of(wanted: Wanted<'_>) -> Option<Keys<'_>> {
 }
 
 /// The blocks that can have any of the keys.
-fn covering<'b>(blocks: &'b Blocks<PackedGroups>, keys: Option<&Keys<'_>>) -> &'b [Arc<Block<PackedGroups>>] {
+fn covering<'b>(
+    blocks: &'b Blocks<PackedGroups>,
+    keys: Option<&Keys<'_>>,
+) -> &'b [Arc<TreeBlock<PackedGroups>>] {
     let Some(keys) = keys else { return blocks };
     let starting_up_to = |key: Key<'_>| blocks.partition_point(|block| block.summary().key() <= key);
     &blocks[starting_up_to(*keys.start()).saturating_sub(1)..starting_up_to(*keys.end())]
 }
 
-fn content(block: &Block<PackedGroups>) -> &Content<PackedGroups> {
+fn content(block: &TreeBlock<PackedGroups>) -> &Content<PackedGroups> {
     block.content().expect("groups must be read before they are used")
 }
 

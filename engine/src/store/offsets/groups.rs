@@ -52,7 +52,7 @@ pub(super) struct GroupListing {
 }
 
 impl GroupListing {
-    /// It must precede the other calls. `None` if the checkpoint is damaged.
+    /// Reads all groups. Call it before `ids` or `groups`. `None` if the checkpoint is damaged.
     pub(super) fn read(self) -> Option<Self> {
         self.committed.read(Wanted::All).then_some(self)
     }

@@ -117,7 +117,7 @@ impl Followed {
         drop(applied);
         tracing::debug!(partition = %self.partition.topic_partition(), "merging committed offsets");
         if !frozen.read(Wanted::All) {
-            // That job has the partition replayed.
+            // The follow job sees the damage, and schedules a replay.
             self.partition.follow_soon();
             return None;
         }

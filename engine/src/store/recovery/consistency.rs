@@ -45,7 +45,7 @@ pub(crate) fn check(dir: &LogDir, partitions: &[PartitionDir]) -> Result<Produce
     let Ok(known) = known_producers(dir.storage(), dir.root()) else { return Ok(ProducerId(0)) };
     for partition in partitions.iter().filter(|one| one.topic_partition.topic != TRANSACTION_STATE_TOPIC) {
         if let Ok(copy) = dir.open_log(partition)
-            && let Some(Stray { producer_id, epoch, .. }) = strays(&copy.log, &known).first()
+            && let Some(Stray { producer_id, epoch, .. }) = strays(&copy.log, &known)?.first()
         {
             let reason = format!(
                 "it has a transaction of producer {} with epoch {epoch}, which {TRANSACTION_STATE_TOPIC} lacks",
@@ -62,7 +62,10 @@ pub(crate) fn check(dir: &LogDir, partitions: &[PartitionDir]) -> Result<Produce
 pub(crate) fn repair(storage: &Arc<dyn Storage>, root: &LogManager, now_ms: i64) -> Result<ProducerId> {
     let known = known_producers(storage, root.path())?;
     let logs = root.logs();
-    let found = logs.iter().flat_map(|log| strays(log, &known));
+    let mut found = Vec::new();
+    for log in &logs {
+        found.extend(strays(log, &known)?);
+    }
     let mut latest = BTreeMap::<_, (i16, i32)>::new();
     for Stray { producer_id, epoch, coordinator_epoch } in found {
         let entry = latest.entry(producer_id).or_default();
@@ -71,7 +74,8 @@ pub(crate) fn repair(storage: &Arc<dyn Storage>, root: &LogManager, now_ms: i64)
     let mut highest = known.keys().copied().max();
     let leader_epoch = |log: &Log| log.leader_epochs().latest_epoch().unwrap_or(0);
     for log in &logs {
-        highest = highest.max(log.producer_state().snapshot_entries().map(|entry| entry.producer_id).max());
+        highest =
+            highest.max(log.try_producer_state()?.snapshot_entries().map(|entry| entry.producer_id).max());
         let markers = log.ongoing_transactions().into_iter().filter_map(|open| {
             let (epoch, coordinator_epoch) = *latest.get(&open.producer_id)?;
             let end = EndTransactionMarker { committed: false, coordinator_epoch: coordinator_epoch.max(open.coordinator_epoch) };
@@ -96,8 +100,8 @@ pub(crate) fn repair(storage: &Arc<dyn Storage>, root: &LogManager, now_ms: i64)
     Ok(ProducerId(highest.map_or(0, |highest| highest.0.saturating_add(1))))
 }
 
-fn strays(log: &Log, known: &HashMap<ProducerId, Known>) -> Vec<Stray> {
-    let producers = log.producer_state();
+fn strays(log: &Log, known: &HashMap<ProducerId, Known>) -> Result<Vec<Stray>, Error> {
+    let producers = log.try_producer_state()?;
     let strays = producers.snapshot_entries().filter(|entry| {
         let known = known.get(&entry.producer_id);
         let epoch = i32::from(entry.producer_epoch);
@@ -119,7 +123,7 @@ fn strays(log: &Log, known: &HashMap<ProducerId, Known>) -> Vec<Stray> {
         epoch: entry.producer_epoch,
         coordinator_epoch: entry.coordinator_epoch,
     });
-    strays.collect()
+    Ok(strays.collect())
 }
 
 fn known_producers(storage: &Arc<dyn Storage>, root: &Path) -> Result<HashMap<ProducerId, Known>, Error> {

@@ -443,15 +443,12 @@ fn finish(requests: &Requests, shard: &Shard, id: &[u8]) -> Result<bool> {
 
 /// Handles a coordinator that wrote markers under an epoch and crashed before its own log recorded that epoch.
 fn raise_epochs(requests: &Requests) -> Result<bool> {
-    let newest =
-        |log: &Log| log.producer_state().snapshot_entries().map(|entry| entry.coordinator_epoch).max();
-    let epoch = requests
-        .catalog
-        .partitions()
-        .iter()
-        .filter_map(|partition| newest(partition.log()))
-        .max()
-        .unwrap_or(0);
+    let mut newest = None;
+    for partition in requests.catalog.partitions().iter() {
+        let producers = partition.log().try_producer_state()?;
+        newest = newest.max(producers.snapshot_entries().map(|entry| entry.coordinator_epoch).max());
+    }
+    let epoch = newest.unwrap_or(0);
     let mut stale = requests.catalog.state_partitions();
     stale.retain(|partition| partition.latest_epoch() < epoch);
     stale.iter().try_for_each(|partition| partition.lead(epoch))?;

@@ -111,10 +111,9 @@ pub(super) fn describe_producers(
         let partitions = indexes.map(|&index| {
             let response = PartitionResponse::default().with_partition_index(index);
             // Followers answer too, which lets `--broker-id` compare replicas.
-            match context.broker.partition(lookup_name(&topic.name), index) {
-                Ok(partition) => response.with_active_producers(
-                    partition.log().producer_state().entries().map(producer_state).collect(),
-                ),
+            let partition = context.broker.partition(lookup_name(&topic.name), index);
+            match partition.and_then(|partition| Ok(partition.log().try_producer_state()?)) {
+                Ok(state) => response.with_active_producers(state.entries().map(producer_state).collect()),
                 Err(error) => response.with_error_code(error.error_code()),
             }
         });

@@ -96,7 +96,7 @@ fn create(
             if let used @ 0.. = max_producer_id(log)? {
                 state.next_producer_id = state.next_producer_id.max(used.saturating_add(PRODUCER_ID_GAP));
             }
-            base_epoch = base_epoch.max(max_epoch(log));
+            base_epoch = base_epoch.max(max_epoch(log)?);
             if voters.len() > 1 {
                 batches::for_each(&log.view(), range, |frame| hash.write(frame.bytes()))?;
             }
@@ -120,14 +120,14 @@ fn create(
     })
 }
 
-fn max_epoch(log: &Log) -> i32 {
-    let coordinator = log.producer_state().entries().map(|entry| entry.coordinator_epoch()).max();
-    coordinator.max(log.leader_epochs().latest_epoch()).unwrap_or(0)
+fn max_epoch(log: &Log) -> Result<i32> {
+    let coordinator = log.try_producer_state()?.entries().map(|entry| entry.coordinator_epoch()).max();
+    Ok(coordinator.max(log.leader_epochs().latest_epoch()).unwrap_or(0))
 }
 
 fn max_producer_id(log: &Log) -> Result<i64> {
     let mut max = log
-        .producer_state()
+        .try_producer_state()?
         .entries()
         .map(|entry| entry.producer_id().0)
         .filter(|id| *id < PRODUCER_ID_MAX)

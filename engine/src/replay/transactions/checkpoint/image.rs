@@ -164,7 +164,7 @@ impl Image {
         TransactionState::ALL.into_iter().try_for_each(|state| self.stored(&[state]).map(drop))
     }
 
-    /// The mapping that suits so many lookups in a row.
+    /// The mapping for `lookups` consecutive lookups: with read-ahead if they touch much of the table.
     fn mapping_for(&self, lookups: usize) -> Option<&[u8]> {
         if lookups > 1 && lookups as u64 * BYTES_PER_SEEK > self.header.layout.bytes() {
             return self.scan_mapping();

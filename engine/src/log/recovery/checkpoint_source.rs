@@ -1,0 +1,261 @@
+//! Reads the idle producers that an open has left in the recovery checkpoint, and rebuilds those of a damaged block.
+//!
+//! The rebuild takes the newest snapshot up to the checkpoint's offset, and the batches from there to that offset. It finds all
+//! producers of the block, or it fails. These steps could remove its input or the checkpoint, so they read every block first:
+//!
+//! - an open, unless it [can leave them unread](can_leave_unread)
+//! - retention, compaction and a truncation
+//! - a later snapshot, and the next checkpoint
+//!
+//! A full truncation or a deletion of the log needs no producer, and [abandons](CheckpointStatus::abandon) the blocks instead.
+
+use std::collections::HashSet;
+use std::io::{self, ErrorKind};
+use std::panic::AssertUnwindSafe;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+
+use super::producer_state::observe;
+use crate::block_tree::BlockSource;
+use crate::cold::ColdSort;
+use crate::error::{Error, Reason};
+use crate::io::{EntryKind, Storage};
+use crate::log::state_files::{list_snapshots, read_snapshot};
+use crate::machine::sync::AtomicBool;
+use crate::producer_state::{Bounds, IdleProducers, PageSource, Pages, ProducerStateManager};
+use crate::segment::{
+    Access, Frame, Next, ResumePoint, SegmentFileKind, SegmentFileName, SegmentFileState, SegmentReader,
+    corrupt,
+};
+use crate::types::{Offset, ProducerId};
+
+const ACCESS: Access = Access::Positioned { buffer_bytes: 256 << 10 };
+
+/// Whether an open may leave blocks unread: it must keep the input of their rebuild, and load no later snapshot. The blocks of
+/// a state that such a snapshot supersedes would never be read, though a truncation can return to that state.
+pub(super) fn can_leave_unread(
+    point: &ResumePoint,
+    active_base: Offset,
+    newest_snapshot: Option<Offset>,
+    log_start: Offset,
+) -> bool {
+    let keeps_input = match newest_snapshot {
+        // An open deletes the snapshots up to the log start offset.
+        Some(snapshot) => snapshot > log_start && (active_base..=point.next_offset).contains(&snapshot),
+        None => log_start == Offset(0),
+    };
+    point.base_offset == active_base && keeps_input
+}
+
+/// The events that a log and the source of its unread blocks report to each other. Copies of the producer state use the source
+/// without the writer lock.
+#[derive(Debug)]
+pub(crate) struct CheckpointStatus {
+    is_damaged: AtomicBool,
+    is_discarded: AtomicBool,
+    is_abandoned: AtomicBool,
+}
+
+impl CheckpointStatus {
+    pub(super) fn new() -> Arc<Self> {
+        Arc::new(Self {
+            is_damaged: AtomicBool::new(false),
+            is_discarded: AtomicBool::new(false),
+            is_abandoned: AtomicBool::new(false),
+        })
+    }
+
+    /// Returns true once after a block was rebuilt. The caller must then replace the file.
+    pub(crate) fn take_damage(&self) -> bool {
+        self.is_damaged.swap(false, Ordering::SeqCst)
+    }
+
+    /// Whether a rebuild has failed with a lasting error.
+    pub(super) fn is_discarded(&self) -> bool {
+        self.is_discarded.load(Ordering::SeqCst)
+    }
+
+    /// Fails all later reads of blocks. Call it before the directory can hold other records at the checkpoint's offsets.
+    pub(crate) fn abandon(&self) {
+        self.is_abandoned.store(true, Ordering::SeqCst);
+    }
+}
+
+/// A checkpoint file as it was when its log was opened. It holds no descriptor.
+#[derive(Debug)]
+pub(super) struct CheckpointSource {
+    pub(super) storage: AssertUnwindSafe<Arc<dyn Storage>>,
+    pub(super) status: AssertUnwindSafe<Arc<CheckpointStatus>>,
+    pub(super) directory: PathBuf,
+    pub(super) path: PathBuf,
+    /// The position after the header.
+    pub(super) blocks_at: u64,
+    /// The offset after the last batch that the checkpoint covers.
+    pub(super) end: Offset,
+    /// The producers in the header, which no block has.
+    pub(super) with_open_transaction: HashSet<ProducerId>,
+    pub(super) expiration_ms: i64,
+    pub(super) opened_ms: i64,
+    /// One rebuild serves all damaged blocks.
+    pub(super) rebuilt: OnceLock<IdleProducers>,
+}
+
+impl PageSource for CheckpointSource {
+    fn open(&self) -> io::Result<BlockSource> {
+        self.check_not_abandoned()?;
+        BlockSource::of_file(self.storage.open(&self.path)?, self.blocks_at)
+    }
+
+    fn rebuild(&self, block: &Bounds, cause: io::Error) -> Result<Pages, Error> {
+        // The block may be intact, and it has more batches of each producer than a rebuild finds.
+        if is_shortage(&cause) {
+            return Err(Error::io("read", &self.path)(cause));
+        }
+        let ids = block.first_id..=block.last_id;
+        let pages = self.rebuilt(&cause)?.select(ids, |id| !self.with_open_transaction.contains(&id));
+        // A snapshot that is as new as the checkpoint rightly lacks the producers that expired between the two writes.
+        let has_expired = self.opened_ms.saturating_sub(block.min_timestamp) >= self.expiration_ms;
+        let found = pages.producer_count();
+        if found < block.len && !has_expired {
+            let reason = format!("the snapshot and the log have only {found} of its {} producers", block.len);
+            return Err(self.incomplete(&reason));
+        }
+        Ok(pages)
+    }
+
+    fn discard(&self, error: &Error) {
+        tracing::warn!(path = ?self.path, %error, "removing a damaged recovery checkpoint that cannot be rebuilt");
+        self.status.is_discarded.store(true, Ordering::SeqCst);
+        // If the file stays, the next open can only fail in the same way, and then tries again.
+        let _ = self.storage.remove_file(&self.path);
+    }
+}
+
+/// Whether an error is due to a lack of resources or time, and so says nothing about the file.
+fn is_shortage(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(nix::libc::EMFILE | nix::libc::ENFILE))
+        || matches!(error.kind(), ErrorKind::OutOfMemory | ErrorKind::WouldBlock | ErrorKind::TimedOut)
+}
+
+impl CheckpointSource {
+    fn check_not_abandoned(&self) -> io::Result<()> {
+        if self.status.is_abandoned.load(Ordering::SeqCst) {
+            return Err(io::Error::other("its log has been emptied, deleted or reopened"));
+        }
+        Ok(())
+    }
+
+    /// The error for a rebuild that would forget producers. It is not transient, so it poisons the log.
+    fn incomplete(&self, reason: &str) -> Error {
+        let message = format!(
+            "a block is unreadable, and {reason}; reopen the log to continue without the checkpoint, which may \
+             forget producers and accept their retries again, or restore the partition from another replica"
+        );
+        Error::io("rebuild the idle producers of", &self.path)(io::Error::new(
+            ErrorKind::InvalidData,
+            message,
+        ))
+    }
+
+    /// The result of [`replay`](Self::replay), which runs at the first call.
+    fn rebuilt(&self, cause: &io::Error) -> Result<&IdleProducers, Error> {
+        if let Some(rebuilt) = self.rebuilt.get() {
+            return Ok(rebuilt);
+        }
+        self.check_not_abandoned().map_err(Error::io("read", &self.path))?;
+        tracing::warn!(path = ?self.path, %cause, "rebuilding idle producers without their checkpoint");
+        let replayed = self.replay();
+        // The replay may have seen the files of another log.
+        self.check_not_abandoned().map_err(Error::io("read", &self.path))?;
+        let replayed = replayed?;
+        self.status.is_damaged.store(true, Ordering::SeqCst);
+        Ok(self.rebuilt.get_or_init(|| replayed))
+    }
+
+    /// All producers at the checkpoint's offset, without their open transactions. Expired ones may be among them.
+    fn replay(&self) -> Result<IdleProducers, Error> {
+        let mut producers = self.load_snapshot()?;
+        let from = producers.map_end_offset();
+        let segments = self.segments()?;
+        let Some(first) = segments.iter().rposition(|(base_offset, ..)| *base_offset <= from) else {
+            return Err(self.incomplete("no intact producer snapshot covers the deleted segments"));
+        };
+        for (base_offset, path, len) in &segments[first..] {
+            if producers.map_end_offset().max(*base_offset) >= self.end {
+                break;
+            }
+            let mut reader = SegmentReader::open(&**self.storage, path, *base_offset, *len, ACCESS)?;
+            self.replay_segment(&mut reader, *base_offset, &mut producers)?;
+        }
+        // The header has the transactions that were open. Any other has lost its marker to compaction.
+        for open in Vec::from_iter(producers.ongoing_transactions()) {
+            producers.forget_transaction(open.producer_id);
+        }
+        Ok(producers.split_off_idle())
+    }
+
+    /// The state of the newest intact snapshot up to the checkpoint's offset, or the empty state at offset 0.
+    fn load_snapshot(&self) -> Result<ProducerStateManager, Error> {
+        let storage = &**self.storage;
+        let mut producers = ProducerStateManager::new(self.expiration_ms);
+        let offsets = list_snapshots(storage, &self.directory)?;
+        for offset in offsets.into_iter().rev().filter(|offset| *offset <= self.end) {
+            let mut snapshot = match read_snapshot(storage, &self.directory, offset)? {
+                Ok(snapshot) => snapshot,
+                Err(reason) => {
+                    tracing::warn!(path = ?self.directory, %offset, reason, "skipping an unusable producer snapshot");
+                    continue;
+                }
+            };
+            // If compaction has removed a marker, its transaction would make the producer's next plain batch an error.
+            snapshot.entries.iter_mut().for_each(|entry| entry.current_txn_first_offset = None);
+            producers.load_snapshot(&snapshot, offset, i64::MIN);
+            break;
+        }
+        Ok(producers)
+    }
+
+    /// The base offset, path and size of each segment, in order.
+    fn segments(&self) -> Result<Vec<(Offset, PathBuf, u64)>, Error> {
+        let mut segments = Vec::new();
+        for entry in self.storage.list(&self.directory).map_err(Error::io("list", &self.directory))? {
+            if let Some(name) = entry.name.to_str().and_then(SegmentFileName::parse)
+                && name.kind == SegmentFileKind::Log
+                && name.state == SegmentFileState::Live
+                && let EntryKind::File { len } = entry.kind
+            {
+                segments.push((name.offset, self.directory.join(&entry.name), len));
+            }
+        }
+        segments.cold_sort();
+        Ok(segments)
+    }
+
+    /// Applies the batches from the end of `producers` on. It reads none after the checkpoint's offset, where appends run.
+    fn replay_segment(
+        &self,
+        reader: &mut SegmentReader,
+        base_offset: Offset,
+        producers: &mut ProducerStateManager,
+    ) -> Result<(), Error> {
+        let path = reader.path().to_owned();
+        while producers.map_end_offset() < self.end {
+            let position = reader.position();
+            let found = match reader.next()? {
+                Next::Frame(found) if found.frame.base_offset() < self.end => found,
+                Next::Frame(_) | Next::End => break,
+                Next::Bad(fault) => return Err(corrupt(path, position, base_offset, Reason::Frame(fault))),
+            };
+            if let Frame::Batch(frame) = &found.frame
+                && frame.base_offset() >= producers.map_end_offset()
+            {
+                if let Err(mismatch) = frame.verify() {
+                    return Err(corrupt(path, position, frame.base_offset(), Reason::Crc(mismatch)));
+                }
+                observe(producers, frame, &path, position)?;
+            }
+        }
+        Ok(())
+    }
+}
