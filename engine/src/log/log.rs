@@ -183,6 +183,11 @@ impl Log {
         self.core.view.load().segments.iter().map(|segment| segment.size()).sum()
     }
 
+    /// Like [`size`](Self::size), without its flush of the journal, which would cost a batch of commits a second sync.
+    pub(crate) fn appended_size(&self) -> u64 {
+        self.core.view.load().segments.iter().map(|segment| segment.appended_size()).sum()
+    }
+
     /// The number of segments.
     pub fn segments_count(&self) -> usize {
         self.core.view.load().segments.len()

@@ -190,6 +190,11 @@ impl Segment {
         self.buffer.written()
     }
 
+    /// Like [`size`](Self::size), but some of it may still wait in a buffer or journal. It does no I/O.
+    pub(crate) fn appended_size(&self) -> u64 {
+        self.buffer.appended()
+    }
+
     /// Like [`size`](Self::size), without the appends that wait in a buffer or journal. It does no I/O.
     pub(crate) fn written_size(&self) -> u64 {
         self.buffer.written()

@@ -309,7 +309,7 @@ impl FollowedLog {
 
     /// Brings the index up to date. If `shard` serves the log, lets it release what the index now covers.
     pub(crate) fn catch_up(&self, shard: Option<&Shard>, now_ms: i64) -> Result<Attempt, Error> {
-        self.state.lock().schedule.set_log_bytes(self.log.size());
+        self.state.lock().schedule.set_log_bytes(self.log.appended_size());
         let attempt = self.advance(if shard.is_some() { LEADER_STEP.get() } else { 1 })?;
         if let Some((shard, index)) = shard.zip(self.index())
             && let Some(loaded_to) = shard.loaded_to()
@@ -382,7 +382,7 @@ impl FollowedLog {
         let may_be_stale = self.state.lock().may_have_stale_file;
         may_be_stale
             && self.config.checkpoints != Checkpoints::Off
-            && self.log.size() < self.config.checkpoint_bytes_min
+            && self.log.appended_size() < self.config.checkpoint_bytes_min
     }
 
     fn remove_stale_checkpoint(&self) -> Result<(), Error> {
@@ -399,7 +399,7 @@ impl FollowedLog {
 
     fn is_checkpoint_due(&self, occasion: Occasion) -> Result<bool, Error> {
         let bytes_min = self.config.checkpoint_bytes_min;
-        if self.config.checkpoints == Checkpoints::Off || self.log.size() < bytes_min {
+        if self.config.checkpoints == Checkpoints::Off || self.log.appended_size() < bytes_min {
             return Ok(false);
         }
         let Some(index) = self.index().filter(|index| index.is_extensible(&self.log)) else {
