@@ -44,7 +44,8 @@ pub(crate) struct Context {
     pub(crate) holders: Arc<Holders>,
     /// Weak, because the coordinator's services refer to this context.
     pub(crate) coordinator: OnceLock<Weak<TransactionCoordinator>>,
-    /// Shared by writes, and exclusive for what no write may overlap: a role change, or the check of a transaction's reads.
+    /// Shared by writes, and exclusive for what no write may overlap: a role change, the check of a transaction's reads, or
+    /// a snapshot that has stopped the writers.
     pub(crate) roles: RwLock<()>,
     pub(crate) stopped: Stopped,
     /// Notified by [`Job::WakeRequests`], and when the store stops.
@@ -57,6 +58,8 @@ pub(crate) struct Context {
     pub(crate) is_closing: AtomicBool,
     /// Whether a partition of `__transaction_state` was ever refused. Until then, commits need not check for that.
     pub(crate) has_refused: AtomicBool,
+    /// Whether a reader has found the [recovered commits](super::topic::recovered_commits) complete.
+    pub(crate) has_completed_recovered_commits: AtomicBool,
     pub(crate) open_phases: OnceLock<Vec<(&'static str, Duration)>>,
     pub(crate) marker_appends: Mutex<Durations>,
     pub(crate) state_appends: Mutex<Durations>,
@@ -121,6 +124,7 @@ impl Context {
             commits: AtomicUsize::new(0),
             is_closing: AtomicBool::new(false),
             has_refused: AtomicBool::new(false),
+            has_completed_recovered_commits: AtomicBool::new(false),
             open_phases: OnceLock::new(),
             marker_appends: Mutex::default(),
             state_appends: Mutex::default(),

@@ -58,6 +58,8 @@ pub enum StoreError {
         property: &'static str,
     },
     /// A key that the transaction has [read](super::Transaction::get) has changed. Nothing was committed.
+    ///
+    /// If a client's open transaction has or hides a record of the key, the conflict recurs until that transaction ends.
     #[error("key {} of topic {topic:?} has changed since it was read; run the transaction again", quoted(.key))]
     Conflict {
         /// The topic.

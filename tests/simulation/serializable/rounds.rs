@@ -108,7 +108,7 @@ impl Run<'_> {
     fn round(&mut self, mut session: Session) -> Result<Session, Finding> {
         let has_fault = self.random.once_in(6);
         let has_only_producers = self.random.once_in(2);
-        let plan = self.plan(has_only_producers, has_fault);
+        let plan = self.plan(has_only_producers);
         trace(|| format!("{plan:?}"));
         let before = session.state()?;
         let seed = self.random.draw();
@@ -165,12 +165,10 @@ impl Run<'_> {
     }
 
     /// The operations of each thread.
-    fn plan(&mut self, has_only_producers: bool, has_fault: bool) -> Vec<Vec<Operation>> {
+    fn plan(&mut self, has_only_producers: bool) -> Vec<Vec<Operation>> {
         let allowed = if has_only_producers { &OPERATIONS[..5] } else { &OPERATIONS };
-        let mut choices =
+        let choices =
             Vec::from_iter(allowed.iter().flat_map(|(operation, weight)| vec![*operation; *weight]));
-        // Readers see a deletion of records before it is durable.
-        choices.retain(|operation| !has_fault || *operation != Operation::DeleteRecords);
         let random = &mut self.random;
         let thread_count = 3 + random.below(4);
         let operations = |_| Vec::from_iter((0..1 + random.below(3)).map(|_| *random.pick(&choices)));

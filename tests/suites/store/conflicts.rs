@@ -1,10 +1,15 @@
 //! `Transaction::get` and `expect_no_records_from`: what conflicts, and what does not.
 
+use std::io::ErrorKind;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Waker};
 
 use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::testing::CrashStorage;
 use redrive::{Offset, Result, StoreError, TableOptions, TopicConfig, Transaction, block_on};
 
+use super::hooked::hooked;
 use super::shop::{JournalSyncs, Shop, assert_conflict};
 use super::support::{DAY_MS, DIR, Outcome, START_MS, STATE, clock, eventually, in_memory, text, values};
 
@@ -363,7 +368,10 @@ fn a_read_that_cannot_be_checked_is_refused() -> Outcome {
     let (shop, other) = (Shop::new()?, Shop::new()?);
     let state = shop.store.get_topic(STATE).ok_or("no topic")?;
     let mut txn = shop.begin()?;
+    txn.set_position("reader", &shop.stock, 0, 0)?;
+    let positions = shop.store.get_topic("__consumer_offsets").ok_or("no topic")?;
     for (result, reason) in [
+        (txn.expect_no_records_from(&positions, 0, 0), "do not check positions"),
         (other.get(&mut txn, "x").map(drop), "different stores"),
         (txn.expect_no_records_from(&other.stock, 0, 0), "different stores"),
         (txn.expect_no_records_from(&state, 0, 0), "every commit changes this topic"),
@@ -438,4 +446,61 @@ fn a_conflict_shows_a_long_or_binary_key_as_a_short_line() {
         "{message}"
     );
     assert!(message.len() < 400);
+}
+
+/// Calls wait for this lock, and then fail if it has an error.
+type Gate = Arc<Mutex<Option<ErrorKind>>>;
+
+/// The gate is for the file that makes a deletion of records durable.
+fn shop_with_log_start_gate() -> Outcome<(Shop, Gate)> {
+    let gate = Gate::default();
+    let shared = Arc::clone(&gate);
+    let options = hooked(&CrashStorage::new(0), move |_, path| {
+        if !path.to_string_lossy().contains("log-start-offset-checkpoint") {
+            return Ok(());
+        }
+        shared.lock().expect("a gate").map_or(Ok(()), |kind| Err(kind.into()))
+    });
+    Ok((Shop::with(options.set("log.cleaner.threads", 0))?, gate))
+}
+
+#[test]
+fn a_commit_that_has_seen_a_deletion_of_records_waits_until_that_is_durable() -> Outcome {
+    let (shop, gate) = shop_with_log_start_gate()?;
+    let mut refund = shop.begin()?;
+    let mut later = shop.begin()?;
+    shop.put(&mut later, "a", "1")?;
+    std::thread::scope(|scope| {
+        let gate = gate.lock().expect("a gate");
+        let deletion = scope.spawn(|| shop.stock.delete_records(0, 1));
+        eventually(|| shop.values()[0].is_empty());
+        assert_eq!(shop.get(&mut refund, "x")?, "");
+        shop.put(&mut refund, "y", "refunded")?;
+        let mut commit = pin!(refund.commit_async());
+        block_on(later.commit_async())?;
+        let is_waiting = commit.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending();
+        let seen = shop.values();
+        drop(gate);
+        assert!(is_waiting);
+        assert_eq!(seen, ["", "20"]);
+        deletion.join().expect("no panic")?;
+        block_on(commit)
+    })?;
+    assert_eq!(shop.values(), ["", "refunded"]);
+    Ok(())
+}
+
+#[test]
+fn after_a_failed_deletion_of_records_commits_that_read_fail_until_it_is_repeated() -> Outcome {
+    let (shop, gate) = shop_with_log_start_gate()?;
+    let producer = shop.producer()?;
+    let increment = || producer.transact(|txn| shop.add(txn, "x", 1));
+    *gate.lock().expect("a gate") = Some(ErrorKind::Other);
+    assert!(shop.stock.delete_records(0, 1).is_err());
+    *gate.lock().expect("a gate") = None;
+    let result = increment();
+    assert!(matches!(result, Err(StoreError::Storage(_))), "{result:?}");
+    shop.stock.delete_records(0, 1)?;
+    assert_eq!(increment()?, 1);
+    Ok(())
 }

@@ -5,12 +5,16 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use redrive::TransactionVersion::V2;
 use redrive::coordinator::{Authorizer, CoordinatorObserver, MarkerResponse, MarkerSender, PartitionLeader};
 use redrive::log_dir::EndedTransaction;
 use redrive::store::{StoreError, TopicConfig, block_on};
+use redrive::testing::CrashStorage;
 use redrive::types::TopicPartition;
 
-use super::support::{Outcome, STATE, commit, eager, eventually, in_memory, init, values, with_orders};
+use super::support::{
+    DIR, Outcome, STATE, batch, commit, eager, eventually, in_memory, init, on, values, with_orders,
+};
 
 const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: i16 = 53;
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -143,5 +147,36 @@ fn each_phase_of_opening_a_store_is_a_metric() -> Outcome {
     assert!(
         metrics.to_string().contains(&format!("txnlog_open_phase_seconds{{phase=\"logs\"}} {seconds}\n"))
     );
+    Ok(())
+}
+
+#[test]
+fn a_commit_with_one_of_its_markers_is_shown_whole_after_a_restart_that_keeps_open_transactions() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let (sender, requests) = mpsc::channel();
+    let (store, orders) = with_orders(on(&storage).markers(Arc::new(Transport(sender))))?;
+    let broker = store.broker();
+    let producer = init(&broker, b"client")?;
+    for (number, key) in [(0, "a"), (1, "b")] {
+        let mut records = batch(producer, key, "1");
+        block_on(block_on(broker.append(&orders.partition(number)?, &mut records, Some((b"client", V2))))?)?;
+    }
+    block_on(broker.end_transaction(b"client", producer, true, V2))?;
+    let (mut ended, _unanswered) = requests.recv_timeout(TIMEOUT)?;
+    ended[0].partitions = vec![TopicPartition::new("orders", 0)];
+    assert_eq!(block_on(broker.write_markers(&ended)), [[0]]);
+    store.close()?;
+
+    // This store cannot write the other marker.
+    let options = || on(&storage).keep_open_transactions();
+    let store = options().read_only().open(DIR)?;
+    match store.get_topic("orders").ok_or("no topic")?.table()?.snapshot_all() {
+        Ok(snapshot) => assert_eq!(snapshot.len()?, 2),
+        Err(error) => assert!(matches!(error, StoreError::ReadOnly), "{error}"),
+    }
+    store.close()?;
+
+    let store = options().open(DIR)?;
+    assert_eq!(store.get_topic("orders").ok_or("no topic")?.table()?.len()?, 2);
     Ok(())
 }

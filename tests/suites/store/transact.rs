@@ -6,10 +6,16 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::task::{Context, Waker};
 use std::thread;
+use std::time::Duration;
 
-use redrive::batch::{EndTransactionMarker, TransactionMarker};
-use redrive::{EndedTransaction, Result, StoreError, TopicConfig, TopicPartition, Transaction, block_on};
+use redrive::batch::{EndTransactionMarker, NewRecord, TransactionMarker};
+use redrive::testing::CrashStorage;
+use redrive::{
+    Clock, EndedTransaction, Result, StoreError, SystemClock, TopicConfig, TopicPartition, Transaction,
+    block_on,
+};
 
+use super::hooked::hooked;
 use super::shop::{JournalSyncs, Shop, assert_conflict};
 use super::support::{Outcome, eventually};
 
@@ -257,4 +263,65 @@ fn a_future_that_is_dropped_while_it_waits_for_priority_leaves_the_producer_usab
     }
     assert_eq!(producer.transact(|txn| shop.add(txn, "x", 1))?, 11);
     Ok(shop.store.close()?)
+}
+
+#[test]
+fn an_update_gets_through_beside_appends_to_its_key_that_are_always_in_their_sync() -> Outcome {
+    let shop = Shop::with(hooked(&CrashStorage::new(0), |call, path| {
+        if call.starts_with("sync") && path.to_string_lossy().contains("redrive-journal") {
+            thread::sleep(Duration::from_millis(3));
+        }
+        Ok(())
+    }))?;
+    let producer = shop.producer()?;
+    let is_done = AtomicBool::new(false);
+    let result = thread::scope(|scope| {
+        for _ in 0..3 {
+            scope.spawn(|| {
+                while !is_done.load(SeqCst) {
+                    shop.stock.append(0, "x", "0").expect("an append");
+                }
+            });
+        }
+        let update = |txn: &mut Transaction| {
+            shop.get(txn, "x")?;
+            // Long enough for an append in flight to end.
+            thread::sleep(Duration::from_millis(5));
+            shop.add(txn, "y", 1)
+        };
+        let result = (0..5).try_for_each(|_| producer.transact(update).map(drop));
+        is_done.store(true, SeqCst);
+        result
+    });
+    result?;
+    assert_eq!(shop.values()[1], "25");
+    Ok(())
+}
+
+#[test]
+fn a_run_that_moves_a_pending_key_is_not_lost_to_a_later_write_of_the_same_value() -> Outcome {
+    let (shop, syncs) = JournalSyncs::shop()?;
+    let writer = shop.producer()?;
+    let mover = shop.producer()?;
+    let mut blind = shop.begin()?;
+    let timestamp = SystemClock.now_ms() + 60_000;
+    let later = NewRecord { timestamp, key: Some(b"x"), value: Some(b"11"), headers: &[] };
+    blind.send_record(&shop.stock, 0, &later)?;
+
+    let gate = syncs.gate.lock().expect("a gate");
+    let blind = syncs.after_next(|| blind.commit_async());
+    let doomed = start(writer.transact_async(|txn| {
+        shop.get(txn, "x")?;
+        shop.put(txn, "x", "11")
+    }));
+    let moving = start(mover.transact_async(|txn| {
+        assert_eq!(shop.get(txn, "x")?, "11");
+        txn.send(&shop.stock, 1, "x", "moved")
+    }));
+    drop(gate);
+    block_on(blind)?;
+    drop(doomed);
+    block_on(moving)?;
+    assert_eq!(shop.values()[0], "moved");
+    Ok(())
 }

@@ -1,15 +1,19 @@
 //! `Table::snapshot_all`, `iter` and `len` show whole transactions across partitions.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
+use std::task::{Context, Waker};
 use std::thread;
 
+use redrive::TransactionVersion::V2;
+use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::store::TableIter;
-use redrive::{Result, block_on};
+use redrive::{EndedTransaction, Result, StoreError, TopicPartition, block_on};
 use redrive_tests::scale::scaled;
 
 use super::shop::{JournalSyncs, Shop};
-use super::support::{Outcome, text};
+use super::support::{Outcome, batch, eventually, in_memory, init, text};
 
 fn entries(records: TableIter) -> Result<Vec<String>> {
     records.map(|record| record.map(|one| format!("{}={}", text(one.key()), text(one.value())))).collect()
@@ -94,5 +98,60 @@ fn a_snapshot_has_a_moved_key_once_and_outlives_its_topic() -> Outcome {
     assert_eq!(text(snapshot.get("x")?.as_deref()), "11");
     assert_eq!(snapshot.record("x")?.map(|record| record.offset()), Some(2));
     assert!(snapshot.get("absent")?.is_none());
+    Ok(())
+}
+
+#[test]
+fn a_commit_that_stops_the_store_between_two_partitions_is_not_shown_in_part() -> Outcome {
+    let is_armed = Arc::new(AtomicBool::new(false));
+    let armed = Arc::clone(&is_armed);
+    // A commit calls this just before it shows a partition.
+    let shop = Shop::with(in_memory().on_append(move |partition| {
+        let is_second = *partition == TopicPartition::new("stock", 1);
+        assert!(!(is_second && armed.swap(false, SeqCst)), "a planned panic");
+    }))?;
+    let mut txn = shop.begin()?;
+    shop.put(&mut txn, "x", "9")?;
+    shop.put(&mut txn, "y", "21")?;
+    is_armed.store(true, SeqCst);
+    assert!(thread::spawn(move || txn.commit()).join().is_err());
+    assert_eq!(shop.values(), ["9", "20"]);
+    let result = shop.table.iter().and_then(entries);
+    assert!(matches!(result, Err(StoreError::Background { .. })), "{result:?}");
+    Ok(())
+}
+
+#[test]
+fn markers_whose_request_is_dropped_are_shown_in_all_partitions_at_once() -> Outcome {
+    let shop = Shop::new()?;
+    let broker = shop.store.broker();
+    for round in 1..=scaled(30, 1000) {
+        let id = format!("client-{round}").into_bytes();
+        let producer = init(&broker, &id)?;
+        for number in 0..2 {
+            let mut records = batch(producer, &format!("{round}-{number}"), "1");
+            block_on(block_on(broker.append(
+                &shop.stock.partition(number)?,
+                &mut records,
+                Some((&id, V2)),
+            ))?)?;
+        }
+        let marker = TransactionMarker {
+            producer_id: producer.producer_id,
+            producer_epoch: producer.producer_epoch + 1,
+            end: EndTransactionMarker { committed: true, coordinator_epoch: 0 },
+        };
+        let partitions = vec![TopicPartition::new("stock", 0), TopicPartition::new("stock", 1)];
+        let ended = [EndedTransaction { marker, transaction_version: 2, partitions }];
+        let before = shop.table.len()?;
+        let mut request = Box::pin(broker.write_markers(&ended));
+        let _ = request.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        drop(request);
+        eventually(|| {
+            let added = shop.table.len().expect("a table") - before;
+            assert_ne!(added, 1);
+            added == 2
+        });
+    }
     Ok(())
 }

@@ -179,6 +179,11 @@ pub(crate) fn write_markers(
         appends.push((cells, partition.and_then(|partition| append_markers(partition, &markers))));
     }
     drop(roles);
+    if !markings.is_empty() {
+        // On the store's thread, because the caller may drop the future while the markers become visible.
+        let last_markers = appends.iter().map(|(_, appended)| appended.as_ref().ok()?.last());
+        context.executor.spawn(end_markings(Arc::clone(&context), markings, last_markers.collect()));
+    }
     let mut codes: Vec<_> = transactions.iter().map(|ended| vec![0; ended.partitions.len()]).collect();
     async move {
         for (cells, appended) in appends {
@@ -189,12 +194,34 @@ pub(crate) fn write_markers(
                 };
             }
         }
-        drop(markings);
         if !context.process.is_forked() {
             context.marker_appends.lock().record(started.elapsed());
         }
         codes
     }
+}
+
+/// Ends the markings once each partition shows its last marker. They stay if the store stops before that.
+async fn end_markings(context: Arc<Context>, markings: Vec<Marking>, last_markers: Vec<Option<LastMarker>>) {
+    let mut are_all_visible = true;
+    for last in last_markers {
+        are_all_visible &= match last {
+            Some(LastMarker { partition, role, offset }) => {
+                partition.acknowledged(role, offset).await.is_ok()
+            }
+            None => false,
+        };
+    }
+    // In a store that still runs, a marker is missing only if its partition has rejected it or was deleted.
+    if are_all_visible || context.check().is_ok() {
+        markings.into_iter().for_each(Marking::end);
+    }
+}
+
+struct LastMarker {
+    partition: Partition,
+    role: Role,
+    offset: Offset,
 }
 
 struct AppendedMarkers {
@@ -204,6 +231,11 @@ struct AppendedMarkers {
 }
 
 impl AppendedMarkers {
+    fn last(&self) -> Option<LastMarker> {
+        let offset = *self.results.iter().flatten().max()?;
+        Some(LastMarker { partition: self.partition.clone(), role: self.role, offset })
+    }
+
     async fn code(&self, index: usize) -> i16 {
         match &self.results[index] {
             Ok(offset) => self

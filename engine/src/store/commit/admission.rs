@@ -19,7 +19,7 @@ pub(crate) type Topics = BTreeSet<usize>;
 pub(crate) enum Access {
     /// A small commit that has read nothing, or an append.
     Small,
-    /// A large commit that has read nothing.
+    /// A large commit that has read nothing, or a deletion of records.
     Large,
     /// A small commit that has read.
     Checked,
@@ -38,8 +38,8 @@ impl Access {
         )
     }
 
-    /// Whether it is one side of an exclusion. Of any two that exclude each other, one is.
-    fn is_long(self) -> bool {
+    /// Of any two accesses that exclude each other, at least one is large or exclusive.
+    fn is_large_or_exclusive(self) -> bool {
         matches!(self, Self::Large | Self::Exclusive)
     }
 }
@@ -55,19 +55,19 @@ pub(crate) struct Admission {
 /// The claims that are admitted or waiting, by their number of arrival.
 #[derive(Debug, Default)]
 struct Claims {
-    /// Kept apart, so that the many short claims need not be compared with each other.
+    /// The large and exclusive claims are kept apart, so that the many short claims need not be compared with each other.
     long: BTreeMap<u64, (Access, Topics)>,
     short: BTreeMap<u64, (Access, Topics)>,
     next_number: u64,
 }
 
 impl Claims {
-    fn like(&mut self, access: Access) -> &mut BTreeMap<u64, (Access, Topics)> {
-        if access.is_long() { &mut self.long } else { &mut self.short }
+    fn map_for(&mut self, access: Access) -> &mut BTreeMap<u64, (Access, Topics)> {
+        if access.is_large_or_exclusive() { &mut self.long } else { &mut self.short }
     }
 
     fn is_admitted(&self, claim: &Claim) -> bool {
-        let is_long = claim.access.is_long();
+        let is_long = claim.access.is_large_or_exclusive();
         let (_, topics) = if is_long { &self.long[&claim.number] } else { &self.short[&claim.number] };
         let is_rival = |(_, (access, other)): (&u64, &(Access, Topics))| {
             access.excludes(claim.access) && !other.is_disjoint(topics)
@@ -104,7 +104,7 @@ impl Admission {
         let mut claims = self.claims.lock();
         let number = claims.next_number;
         claims.next_number += 1;
-        claims.like(access).insert(number, (access, topics));
+        claims.map_for(access).insert(number, (access, topics));
         if access == Access::Exclusive {
             self.exclusive_count.fetch_add(1, Ordering::AcqRel);
         }
@@ -115,7 +115,7 @@ impl Admission {
 impl Drop for Claim {
     fn drop(&mut self) {
         let admission = &self.admission;
-        admission.claims.lock().like(self.access).remove(&self.number);
+        admission.claims.lock().map_for(self.access).remove(&self.number);
         if self.access == Access::Exclusive {
             admission.exclusive_count.fetch_sub(1, Ordering::AcqRel);
         }

@@ -136,7 +136,8 @@ impl<'a> CommitBatch<'a> {
             }
             let markings = begin_markings(&commits);
             let markers = self.queue_prepare(&mut commits)?; // step 3
-            let marker_ends = self.queue_markers(&mut commits, &writes, &markers)?; // step 4
+            // A failure stops the store while `roles` is held, before a snapshot can find only some of the markers.
+            let marker_ends = self.stop_on_error(|| self.queue_markers(&mut commits, &writes, &markers))?; // step 4
             let state_ends = self.queue_complete(&mut commits)?; // step 5
             drop(exclusive_roles);
             drop(shared_roles);
@@ -147,7 +148,7 @@ impl<'a> CommitBatch<'a> {
             self.context.state_appends.lock().record(elapsed);
             self.context.marker_appends.lock().record(elapsed);
             self.publish(&mut commits, &marker_ends, &state_ends);
-            drop(markings);
+            markings.into_iter().for_each(Marking::end);
             Ok(verdicts(commits, early))
         })
     }
@@ -440,7 +441,7 @@ fn queue_write(Write { partition, batches, .. }: &mut Write, placed: &mut Placed
     Ok(())
 }
 
-/// The check has taken the writes of the batch's earlier commits for granted, but one of those commits is aborting.
+/// The check has assumed that the batch's earlier commits succeed, but one of those commits is aborting.
 #[cold]
 fn fail_readers_of_pending_writes(commits: &mut [BegunCommit], early: &mut EarlyVerdicts) {
     let fail = |reads: &Reads, result: &mut Result<()>| {

@@ -47,7 +47,7 @@ pub(crate) struct Batch {
 
 /// Where a record is in a [`Write`] that is not sealed yet.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Position {
+pub(crate) struct RecordLocation {
     batch: u32,
     /// The batch limit fits in 31 bits.
     byte: u32,
@@ -97,7 +97,12 @@ impl Write {
 
     /// Adds a record whose size was checked, or changes nothing. A timestamp of 0 or less means now. The buffer grows by at most `spare` bytes,
     /// or a sixteenth, more than it needs.
-    pub(crate) fn push(&mut self, record: &NewRecord<'_>, now_ms: i64, spare: usize) -> Result<Position> {
+    pub(crate) fn push(
+        &mut self,
+        record: &NewRecord<'_>,
+        now_ms: i64,
+        spare: usize,
+    ) -> Result<RecordLocation> {
         let size = size_bound(record);
         let limit = self.config.batch_bytes_max();
         let has_timestamp = record.timestamp > 0;
@@ -126,22 +131,22 @@ impl Write {
             batch.bytes.reserve_exact((size + spare.clamp(len / 16, 3 * len)).min(limit - len));
         }
         batch.push(record, timestamp);
-        Ok(Position { batch: index as u32, byte: len as u32 })
+        Ok(RecordLocation { batch: index as u32, byte: len as u32 })
     }
 
     /// The positions of all records, in the order in which they were added.
-    pub(crate) fn positions(&self) -> impl Iterator<Item = Position> {
+    pub(crate) fn positions(&self) -> impl Iterator<Item = RecordLocation> {
         (0..).zip(&self.batches).flat_map(move |(index, batch)| {
-            let first = Position { batch: index, byte: HEADER_LEN as u32 };
-            let next = |position: &Position| {
+            let first = RecordLocation { batch: index, byte: HEADER_LEN as u32 };
+            let next = |position: &RecordLocation| {
                 let byte = position.byte + self.record_at(*position).size as u32;
-                (byte < batch.bytes.len() as u32).then_some(Position { byte, ..*position })
+                (byte < batch.bytes.len() as u32).then_some(RecordLocation { byte, ..*position })
             };
             std::iter::successors(Some(first), next)
         })
     }
 
-    pub(crate) fn record_at(&self, position: Position) -> BufferedRecord<'_> {
+    pub(crate) fn record_at(&self, position: RecordLocation) -> BufferedRecord<'_> {
         let batch = &self.batches[position.batch as usize];
         debug_assert!(batch.codec.is_none(), "a sealed batch may be compressed");
         let record = Records::first_of(None, &batch.bytes[position.byte as usize..]);

@@ -35,14 +35,14 @@ pub(super) struct Checker {
     /// The topics that any of the commits has read.
     topics: Topics,
     /// The keys that the commits so far have written to those topics, by the topic's serial number.
-    written: BTreeMap<usize, HashMap<Box<[u8]>, Written>>,
+    written: BTreeMap<usize, HashMap<Box<[u8]>, BatchWrite>>,
     /// The number of those records, by the serial number of their partition.
     counts: BTreeMap<usize, i64>,
     decompressor: Decompressor,
 }
 
 /// The latest record of a key among the commits so far.
-struct Written {
+struct BatchWrite {
     /// `None` if the key was written to several partitions.
     partition: Option<i32>,
     value: Option<Vec<u8>>,
@@ -58,7 +58,7 @@ impl Checker {
         }
     }
 
-    /// Has the later checks see a commit's sealed batches, which are not in their logs yet.
+    /// Records a commit's sealed batches, which are not in their logs yet, for the later checks.
     pub(super) fn add(&mut self, writes: &[Write]) {
         for Write { partition, batches, .. } in writes {
             if !self.topics.contains(&partition.0.topic_serial) {
@@ -76,7 +76,8 @@ impl Checker {
                     let is_only_here =
                         written.get(key).is_none_or(|earlier| earlier.partition == Some(number));
                     let value = record.value.map(<[u8]>::to_vec);
-                    written.insert(key.into(), Written { partition: is_only_here.then_some(number), value });
+                    written
+                        .insert(key.into(), BatchWrite { partition: is_only_here.then_some(number), value });
                 }
             }
         }
@@ -104,6 +105,7 @@ impl Checker {
         }
         // Before the table, which then has all that precedes the hidden records.
         for partition in &partitions {
+            partition.check_deletions_are_durable()?;
             partition.flush_appends()?;
             check_hidden_records(partition, reads, own)?;
         }
@@ -111,7 +113,7 @@ impl Checker {
             let written = self.written.get(&topic).and_then(|written| written.get(key));
             let is_unchanged = match read {
                 Read::Stored(version) => written.is_none() && table.is_unchanged(key, version)?,
-                Read::Pending(write) => has_come_true(table, key, write, written)?,
+                Read::Pending(write) => matches_pending_write(table, key, write, written)?,
             };
             if !is_unchanged {
                 return Err(table.conflict(key));
@@ -130,6 +132,7 @@ impl Checker {
         if batch_count > 0 && partition.log().log_end_offset().0 + batch_count > end.0 {
             return Err(conflict());
         }
+        partition.check_deletions_are_durable()?;
         partition.flush_appends()?;
         let found = visit_records(partition, end, own, |_, _| ControlFlow::Break(()))?;
         // Read last: the search cannot tell whether the offsets that were deleted before it had records.
@@ -141,15 +144,15 @@ impl Checker {
 }
 
 /// Whether a key has the value of the pending write that was read. `written` is its record in this batch.
-fn has_come_true(
+fn matches_pending_write(
     table: &TableReader,
     key: &[u8],
     read: &PendingWrite,
-    written: Option<&Written>,
+    written: Option<&BatchWrite>,
 ) -> Result<bool> {
     let (stored, version) = table.read(key)?;
     let has_value = match written {
-        Some(Written { partition, value }) => {
+        Some(BatchWrite { partition, value }) => {
             *partition == Some(read.partition) && value.as_deref() == read.value.as_deref()
         }
         None => stored.as_deref() == read.value.as_deref(),

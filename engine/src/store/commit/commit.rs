@@ -50,6 +50,7 @@ use crate::coordinator::ProducerIdAndEpoch;
 use crate::coordinator::TransactionVersion::V2;
 use crate::log::Verified;
 use crate::machine::sync::AtomicBool;
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
 use crate::store::producer::holder::Holder;
@@ -81,10 +82,14 @@ impl Buffered {
         self.bytes >= LARGE_BYTES.get()
     }
 
-    /// The topics that it reads or writes.
+    /// The topics that it reads or writes, except for that of the positions. No transaction can read that one, and a claim on it
+    /// would hold up every commit with a position.
     pub(crate) fn topics(&self) -> Topics {
+        let partitions = self.writes.values().map(|write| &write.partition);
+        let written =
+            partitions.filter(|partition| partition.topic_partition().topic != CONSUMER_OFFSETS_TOPIC);
         let read = self.reads.iter().flat_map(|reads| reads.topics());
-        self.writes.values().map(|write| write.partition.0.topic_serial).chain(read).collect()
+        written.map(|partition| partition.0.topic_serial).chain(read).collect()
     }
 
     /// Waits for the commits that must come before this one. `None` if it needs no claim unless the queue asks for one.
@@ -183,7 +188,6 @@ async fn commit_small(
 ) -> Result<Outcome> {
     let mut attempts = 0;
     loop {
-        attempts += 1;
         let producer = commit.producer;
         // Here, because the thread that runs the batch works for all commits.
         commit.seal();
@@ -199,6 +203,7 @@ async fn commit_small(
             }
             Verdict::Checked(..) => unreachable!("the commit has writes"),
         };
+        attempts += 1;
         commit = match prepare_retry(&queue.requests, holder, *refusal, attempts).await {
             Ok(commit) => commit,
             Err(error) => return Ok(Outcome::refused(error, producer)),

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 
 use hashbrown::HashTable;
 
-use super::buffer::{BufferedRecord, Position, Write};
+use super::buffer::{BufferedRecord, RecordLocation, Write};
 
 /// A transaction's records, by the serial number of their partition.
 pub(crate) type Writes = BTreeMap<usize, Write>;
@@ -20,7 +20,7 @@ pub(crate) struct OwnWrites {
 #[derive(Debug)]
 struct Entry {
     partition_serial: usize,
-    position: Position,
+    position: RecordLocation,
 }
 
 impl Entry {
@@ -42,7 +42,7 @@ impl OwnWrites {
     }
 
     /// Indexes a record that is later than all others of its partition.
-    pub(crate) fn add(&mut self, writes: &Writes, partition_serial: usize, position: Position) {
+    pub(crate) fn add(&mut self, writes: &Writes, partition_serial: usize, position: RecordLocation) {
         let new = Entry { partition_serial, position };
         let Some(key) = new.record(writes).key else { return };
         let hash = |entry: &Entry| self.hasher.hash_one(entry.record(writes).key.unwrap_or_default());

@@ -68,7 +68,7 @@ impl CommitQueue {
                 }
                 commit => commit,
             };
-            // Those that have read its writes may follow it now.
+            // Commits that have read its pending writes may follow it now.
             if let Some(announced) = commit.reads().and_then(|reads| reads.announced.as_ref()) {
                 announced.queued.set(());
             }
@@ -76,7 +76,7 @@ impl CommitQueue {
             waiting.is_busy = true;
             if was_idle && caller == Caller::Blocking {
                 drop(waiting);
-                let _turn = Turn(self);
+                let _guard = BatchGuard(self);
                 return Ok(self.run(vec![commit])?.pop().expect("each commit has a verdict"));
             }
             let (sender, receiver) = oneshot();
@@ -135,7 +135,7 @@ impl CommitQueue {
     }
 
     fn run_waiting(self: &Arc<Self>) {
-        let _turn = Turn(self);
+        let _guard = BatchGuard(self);
         let (commits, senders) = self.take_batch();
         // After an error the store has stopped, and that is what the commits return.
         if let Ok(verdicts) = self.run(commits) {
@@ -161,9 +161,9 @@ impl CommitQueue {
 }
 
 /// Held by the thread that runs a batch, so that the next one is scheduled even after a panic.
-struct Turn<'a>(&'a Arc<CommitQueue>);
+struct BatchGuard<'a>(&'a Arc<CommitQueue>);
 
-impl Drop for Turn<'_> {
+impl Drop for BatchGuard<'_> {
     fn drop(&mut self) {
         self.0.schedule_next();
     }

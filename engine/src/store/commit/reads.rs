@@ -1,4 +1,4 @@
-//! What a transaction has read, which its commit [checks](super::check).
+//! The keys and offsets that a transaction has read, which its commit [checks](super::check).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub(crate) struct Reads {
     pub(crate) bytes: usize,
     /// The size of the pending values that it keeps.
     pub(crate) pending_bytes: usize,
-    /// Its own commit, if later transactions can read that one's writes.
+    /// The transaction's own commit, if its writes are pending for later transactions to read.
     pub(crate) announced: Option<Arc<PendingCommit>>,
 }
 
@@ -34,7 +34,7 @@ pub(crate) struct TableReads {
     pub(crate) own_writes: OwnWrites,
 }
 
-/// Where the value of a key came from.
+/// The source of a key's value.
 #[derive(Debug)]
 pub(crate) enum Read {
     Stored(KeyVersion),
@@ -60,12 +60,12 @@ impl Reads {
     }
 
     /// Fails if the commit would conflict with a pending one, which saves it the wait for that one's sync.
-    pub(crate) fn predict(&self, pending: &PendingWrites) -> Result<()> {
+    pub(crate) fn check_against_pending(&self, pending: &PendingWrites) -> Result<()> {
         for (topic, TableReads { table, keys, .. }) in &self.tables {
             for (key, read) in keys {
                 let latest = pending.get(*topic, key);
                 let is_outdated = match read {
-                    // The write of a key that another partition has could not be read by a retry either.
+                    // If another partition has the key, a retry could not read the pending write either, so the batch decides.
                     Read::Stored(version) => {
                         latest.is_some_and(|latest| version.is_only_in(latest.partition))
                     }

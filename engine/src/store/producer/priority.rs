@@ -13,6 +13,8 @@ use crate::store::commit::admission::{Access, Topics};
 use crate::store::commit::queue::{Caller, CommitQueue};
 use crate::store::error::{Result, StoreError};
 use crate::store::task::oneshot;
+use crate::store::topic::catalog::Catalog;
+use crate::store::topic::partition::Partition;
 
 /// The producer's next turn, with an exclusive claim on some topics. Dropping it gives both up.
 ///
@@ -39,8 +41,9 @@ impl Priority {
         context.executor.spawn(async move {
             running.wait_for_turn().await;
             running.claim = Some(queue.admission.claim(Access::Exclusive, topics.clone()).await);
-            // The small commits that were queued without a claim. After an error the store has stopped.
+            // These wait for the small commits and the appends that began without a claim. The attempt's commit reports a failure.
             let _ = queue.check(Box::default(), Caller::Async).await;
+            let _ = flush_appends(&queue.requests.catalog, &topics);
             let turn = Arc::new(Mutex::new(Some(running)));
             sender.send(Self { turn: Arc::clone(&turn), topics });
             queue.requests.catalog.context.sleep_until(Instant::now() + lease).await;
@@ -61,6 +64,14 @@ impl Drop for Priority {
     fn drop(&mut self) {
         give_up(&self.turn);
     }
+}
+
+/// Makes the appends that wait for their sync visible. The attempt would otherwise miss them, and then conflict with them.
+fn flush_appends(catalog: &Catalog, topics: &Topics) -> Result<()> {
+    let mut partitions = catalog.partitions();
+    partitions.retain(|partition| topics.contains(&partition.0.topic_serial));
+    let _roles = catalog.context.roles.write();
+    partitions.iter().try_for_each(Partition::flush_appends)
 }
 
 fn give_up(turn: &Mutex<Option<Running>>) {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::producer::Transaction;
 use crate::io::Region;
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::store::commit::Buffered;
 use crate::store::commit::own_writes::OwnWrites;
 use crate::store::commit::reads::{Read, TableReads};
@@ -51,13 +52,20 @@ impl Transaction {
     ///
     /// If the transaction then sends a key to one partition, and knows it from another, the record gets a timestamp that makes it the
     /// [newest](Table#keys-in-several-partitions). That needs the default `CreateTime`, and a record without a timestamp of its own.
+    /// A key that it sends without reading it is not checked. So if writers send one key to different partitions, read it first:
+    /// otherwise the time of each `send` decides, not the order of the commits.
     ///
-    /// Cost: a lookup now and another in the commit, during which the store's appends wait. The commit waits for commits of 256 KiB
-    /// or more on its topics, and if it is that large itself, the other commits there wait for it. While a client's transaction is
-    /// open in the topic, it also reads the log from there on. Each key counts against `buffer.memory`, with 192 bytes more.
+    /// A commit does not wait until retention is durable. After a crash, an expired key that it found absent can be back until
+    /// retention runs again.
+    ///
+    /// Cost: a lookup now and another in the commit, during which all appends of the store wait. That includes the table's scan of new
+    /// records, a sync if an append to the topic is in flight, and while a client's transaction is open in the topic, a read of the log from
+    /// there on. The commit waits for [`Topic::delete_records`] and commits of 256 KiB or more on its topics. Later ones wait for it, so
+    /// steady readers make those run one at a time. If it is that large itself, all other commits there wait for it. Each key counts
+    /// against `buffer.memory`, with 192 bytes more.
     ///
     /// # Errors
-    /// Those of a [table's read](Table#errors); [`StoreError::TooLarge`]; [`StoreError::InvalidName`] for `__transaction_state` or
+    /// Those of a [table's read](Table#errors); [`StoreError::TooLarge`]; [`StoreError::InvalidName`] for an internal topic or
     /// a table of another store; [`StoreError::InvalidConfig`] in a [replicated](crate::StoreOptions::replicated) store or one with a
     /// [marker transport](crate::StoreOptions::markers), which cannot make the check. The transaction is still usable.
     pub fn get(&mut self, table: &Table, key: impl AsRef<[u8]>) -> Result<Option<Region>> {
@@ -83,7 +91,8 @@ impl Transaction {
     ///
     /// Markers, aborted records and the transaction's own records do not count. These do conflict: a record in a transaction that a
     /// [`Broker`](crate::Broker) client keeps open, the deletion of the topic, and a log start offset above `offset`, because the
-    /// offsets that were deleted may have had records.
+    /// offsets that were deleted may have had records. So pass [`Records::next_offset`](crate::store::Records::next_offset), which is
+    /// beyond the last markers.
     ///
     /// # Errors
     /// [`StoreError::UnknownPartition`]; [`StoreError::InvalidConfig`] for a negative offset; [`StoreError::OffsetBeyondEnd`] with
@@ -178,6 +187,12 @@ impl Transaction {
             return Err(StoreError::invalid_name(
                 topic,
                 "every commit changes this topic; read it outside a transaction",
+            ));
+        }
+        if topic == CONSUMER_OFFSETS_TOPIC {
+            return Err(StoreError::invalid_name(
+                topic,
+                "commits do not check positions; read them with Store::position",
             ));
         }
         if !context.orders_commits() {

@@ -31,9 +31,9 @@ enum Attempt<T> {
     Conflict(StoreError),
 }
 
-/// What the attempts of one call have needed so far.
+/// The topics and the time that the attempts of one call have needed so far.
 #[derive(Default)]
-struct Needs {
+struct AttemptHistory {
     topics: Topics,
     longest_run: Duration,
 }
@@ -64,7 +64,8 @@ impl Producer {
     /// After a few conflicts the call gets priority, in turn with others: commits and [`Topic::append`](crate::Topic::append) on its
     /// topics wait while `body` runs, and so do the commits of this producer. So neither a hot key nor a long transaction starves.
     /// They wait for at most four times the longest earlier run or 50 ms, whichever is more, and twice as long in each of five further
-    /// attempts. `append_async` and a broker's clients never wait.
+    /// attempts. `append_async` and a broker's clients never wait, so a steady stream of their writes to a key can fail every attempt.
+    /// So does a client's open transaction that has or hides a record of the key.
     ///
     /// # Errors
     /// That of `body`; those of [`begin`](Self::begin) and [`Transaction::commit`]; the last conflict, if every attempt had one.
@@ -89,24 +90,24 @@ impl Producer {
         mut body: impl FnMut(&mut Transaction) -> Result<T, E>,
         caller: Caller,
     ) -> Result<Result<T, E>> {
-        let mut needs = Needs::default();
+        let mut history = AttemptHistory::default();
         let mut spent = 0;
         while spent < PLAIN_ATTEMPTS.get() {
-            match self.attempt(&mut body, None, &mut needs, caller).await? {
+            match self.attempt(&mut body, None, &mut history, caller).await? {
                 Attempt::Done(result) => return Ok(result),
                 Attempt::Outdated(_) => spent += 1,
                 Attempt::Conflict(_) => spent += BATCH_CONFLICT_COST,
             }
         }
 
-        let mut lease = LEASE_MIN.max(needs.longest_run.saturating_mul(4));
+        let mut lease = LEASE_MIN.max(history.longest_run.saturating_mul(4));
         let mut pause = FIRST_PAUSE;
         let mut attempts_left = PRIORITY_ATTEMPTS;
         loop {
-            let topics = needs.topics.clone();
+            let topics = history.topics.clone();
             let priority = Priority::acquire(&self.engine.commits, &self.holder, topics, lease).await?;
             attempts_left -= 1;
-            match self.attempt(&mut body, Some(priority), &mut needs, caller).await? {
+            match self.attempt(&mut body, Some(priority), &mut history, caller).await? {
                 Attempt::Done(result) => return Ok(result),
                 Attempt::Outdated(conflict) | Attempt::Conflict(conflict) if attempts_left == 0 => {
                     return Err(conflict);
@@ -123,28 +124,28 @@ impl Producer {
         &self,
         body: &mut impl FnMut(&mut Transaction) -> Result<T, E>,
         priority: Option<Priority>,
-        needs: &mut Needs,
+        history: &mut AttemptHistory,
         caller: Caller,
     ) -> Result<Attempt<Result<T, E>>> {
         let mut transaction = self.begin()?;
-        // The pending commits on its topics are waiting for this one, if it has priority.
+        // An attempt with priority must not depend on pending commits, because those wait for its claim.
         transaction.reads_pending = priority.is_none();
         let started = Instant::now();
         let result = body(&mut transaction);
-        needs.longest_run = needs.longest_run.max(started.elapsed());
+        history.longest_run = history.longest_run.max(started.elapsed());
         if result.is_err() {
             transaction.discard_writes();
         }
 
         let passes = transaction.admit_positions()?;
         let topics = transaction.buffered.topics();
-        needs.topics.extend(&topics);
+        history.topics.extend(&topics);
         let turn = match priority {
             Some(priority) => match priority.into_turn(&transaction.producer.holder, &topics) {
                 Some(turn) => Ok(turn),
                 None => transaction.take_turn(),
             },
-            None => transaction.announce(),
+            None => transaction.publish_pending(),
         };
         let mut running = match turn {
             Err(error) if error.is_conflict() => return Ok(Attempt::Outdated(error)),
@@ -168,7 +169,7 @@ impl Transaction {
     ///
     /// # Errors
     /// A conflict with a pending commit.
-    fn announce(&mut self) -> Result<Running> {
+    fn publish_pending(&mut self) -> Result<Running> {
         let Some(reads) = &self.buffered.reads else { return self.take_turn() };
         let commit = PendingCommit::new();
         let sources = Vec::from_iter(reads.sources().cloned());
@@ -180,7 +181,7 @@ impl Transaction {
 
         let shared = Arc::clone(&self.producer.engine.commits.pending);
         let mut pending = shared.lock();
-        reads.predict(&pending)?;
+        reads.check_against_pending(&pending)?;
         // Before anything can read the writes. A reader waits for this commit, and so must not get an earlier turn of the producer.
         let mut running = self.take_turn()?;
         let number = pending.add(&commit, sources, writes);

@@ -18,13 +18,13 @@ pub(crate) struct TableReader(pub(super) Arc<TableState>);
 #[derive(Debug)]
 pub(crate) struct KeyVersion {
     /// One for each partition that had a record of the key.
-    holders: Vec<Holder>,
+    holders: Vec<PartitionVersion>,
     /// The partition whose value the key had. `None` if it had no value.
-    deciding: Option<i32>,
+    value_partition: Option<i32>,
 }
 
 #[derive(Debug)]
-struct Holder {
+struct PartitionVersion {
     partition: i32,
     /// Whether its latest record had a value.
     is_live: bool,
@@ -44,7 +44,7 @@ impl KeyVersion {
     }
 
     /// Tombstones are left out, because compaction removes them.
-    fn live_holders(&self) -> impl Iterator<Item = &Holder> {
+    fn live_holders(&self) -> impl Iterator<Item = &PartitionVersion> {
         self.holders.iter().filter(|holder| holder.is_live)
     }
 }
@@ -55,7 +55,7 @@ impl TableReader {
         self.read_since(key, None).map(|(value, version, _)| (value, version))
     }
 
-    /// Whether a key has no new record, and still has its records with a value, of which the same one decides.
+    /// Whether a key has no new record, has lost no record with a value, and still takes its value from the same partition.
     pub(crate) fn is_unchanged(&self, key: &[u8], earlier: &KeyVersion) -> Result<bool> {
         self.read_again(key, earlier).map(|(_, is_unchanged)| is_unchanged)
     }
@@ -63,10 +63,10 @@ impl TableReader {
     /// Returns the value of a key, and whether the key [is unchanged](Self::is_unchanged).
     pub(crate) fn read_again(&self, key: &[u8], earlier: &KeyVersion) -> Result<(Option<Region>, bool)> {
         let (value, version, is_rewritten) = self.read_since(key, Some(earlier))?;
-        let partition = |holder: &Holder| holder.partition;
+        let partition = |holder: &PartitionVersion| holder.partition;
         let has_same_holders =
             version.live_holders().map(partition).eq(earlier.live_holders().map(partition));
-        Ok((value, !is_rewritten && has_same_holders && version.deciding == earlier.deciding))
+        Ok((value, !is_rewritten && has_same_holders && version.value_partition == earlier.value_partition))
     }
 
     /// The highest timestamp of a key's records in the other partitions.
@@ -116,7 +116,7 @@ impl TableReader {
             {
                 end = record.offset().next();
             }
-            holders.push(Holder { partition: version.number, is_live: value.is_some(), end });
+            holders.push(PartitionVersion { partition: version.number, is_live: value.is_some(), end });
             // Even a tombstone for a key without a value counts: it could outrank what the transaction writes to another partition.
             if let Some(earlier) = earlier {
                 is_rewritten |= match earlier.holders.iter().find(|holder| holder.partition == version.number)
@@ -128,8 +128,8 @@ impl TableReader {
         }
 
         let live = partitions.ranking.live_value(key, found)?;
-        let deciding = live.as_ref().map(|(partition, _)| *partition);
-        Ok((live.map(|(_, value)| value), KeyVersion { holders, deciding }, is_rewritten))
+        let value_partition = live.as_ref().map(|(partition, _)| *partition);
+        Ok((live.map(|(_, value)| value), KeyVersion { holders, value_partition }, is_rewritten))
     }
 }
 

@@ -22,6 +22,7 @@ use crate::store::topic::catalog::TopicState;
 use crate::store::topic::moment::Moment;
 use crate::store::topic::partition::Partition;
 use crate::store::topic::partitioner::partition_for;
+use crate::store::topic::recovered_commits;
 use crate::types::TopicPartition;
 
 /// A topic's partitions at one moment.
@@ -70,9 +71,9 @@ impl Contents {
     }
 
     /// The same partitions at a later moment, for this reader alone. `None` if a log has lost records that they have yet to read.
-    fn at(mut self, Moment { views, may_hide_part }: Moment) -> Result<Option<Self>> {
+    fn at(mut self, Moment { views, may_hide_commit }: Moment) -> Result<Option<Self>> {
         for (version, view) in self.versions.iter_mut().zip(views) {
-            let Some(later) = version_at(version, view, may_hide_part)? else { return Ok(None) };
+            let Some(later) = version_at(version, view, may_hide_commit)? else { return Ok(None) };
             *version = later;
         }
         // Like an iterator's, its memory is outside the budget.
@@ -254,14 +255,26 @@ impl TableState {
         self.partitions()?.list.iter().map(|partition| self.current(partition)).collect()
     }
 
-    /// Whether the store writes the markers of all transactions itself, in all their partitions.
+    /// Whether the store writes the markers of all transactions itself, in all their partitions. Unlike
+    /// [`Context::orders_commits`], it also holds for a read-only store.
     pub(super) fn knows_whole_transactions(&self) -> bool {
         !self.context.options.is_replicated && self.context.options.markers.is_none()
+    }
+
+    /// Waits until no commit from before a restart has its marker in only some of the partitions.
+    pub(super) fn wait_for_recovered_commits(&self) -> Result<()> {
+        let partitions = self.all_partitions()?;
+        if partitions.list.len() == 1 || !self.knows_whole_transactions() {
+            return Ok(());
+        }
+        recovered_commits::wait_for(&self.context, partitions.list.iter().map(|one| &one.partition))
     }
 
     /// Returns the partitions at one moment, with whole transactions if the store [knows them](Self::knows_whole_transactions).
     pub(super) fn contents(&self) -> Result<Contents> {
         self.context.check_process()?;
+        // Where this fails, only `snapshot_all` is refused, as in a replicated store.
+        let _ = self.wait_for_recovered_commits();
         // It is repeated only if compaction, retention or new partitions came between the two steps.
         loop {
             let contents = self.within_budget(|| self.current_contents())?;

@@ -183,13 +183,16 @@ impl Table {
     /// all hidden commits, although [`get`](Self::get) does not show them yet.
     ///
     /// Cost: that of [`len`](Self::len), and it maps all segments. If commits keep becoming visible while it looks, it stops the
-    /// store's appends for one sync.
+    /// store's appends for one sync. With [`keep_open_transactions`](crate::StoreOptions::keep_open_transactions), if the topic has an open
+    /// transaction from before the restart, the first call waits until the coordinator has loaded and has completed the decided commits.
     ///
     /// # Errors
     /// Those of a [read](Table#errors); [`StoreError::InvalidConfig`] for several partitions in a
     /// [replicated](crate::StoreOptions::replicated) store or one with a [marker transport](crate::StoreOptions::markers), where each
-    /// partition gets its markers by itself.
+    /// partition gets its markers by itself. The error that stopped the store, if it may have left a commit in only some partitions.
+    /// An error of the coordinator, or [`StoreError::ReadOnly`], if the commits from before the restart cannot be completed.
     pub fn snapshot_all(&self) -> Result<TopicSnapshot> {
+        self.state.wait_for_recovered_commits()?;
         let contents = self.state.contents()?;
         if contents.versions.len() > 1 && !self.state.knows_whole_transactions() {
             return Err(StoreError::InvalidConfig(format!(

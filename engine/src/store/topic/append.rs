@@ -12,7 +12,7 @@ use super::topic::Topic;
 use crate::batch::NewRecord;
 use crate::coordinator::ProducerIdAndEpoch;
 use crate::log::{BYPASS_BYTES_MIN, Verified};
-use crate::store::commit::admission::{Access, Topics};
+use crate::store::commit::admission::{Access, Claim, Topics};
 use crate::store::commit::buffer::Write;
 use crate::store::commit::queue::CommitQueue;
 use crate::store::error::{Result, StoreError};
@@ -49,13 +49,9 @@ impl Topic {
         let partition = write.partition.clone();
         let role = partition.role();
         let batch = &mut write.seal(0, ProducerIdAndEpoch::NONE, 0).bytes;
-        let admission = &self.engine.commits.admission;
-        let claim = || block_on(admission.claim(Access::Small, Topics::from([self.state.serial])));
-        let _claim = admission.has_exclusive().then(claim);
+        let (_claim, roles) = self.admit_append()?;
         let offset = match context.journal.as_ref().filter(|_| batch.len() < BYPASS_BYTES_MIN.get()) {
             Some(journal) => {
-                context.admit()?;
-                let roles = context.roles.read();
                 let offset = partition.queue_built(batch, now_ms)?.last_offset;
                 drop(roles);
                 context.stop_on(journal.flush())?;
@@ -63,7 +59,11 @@ impl Topic {
                 partition.notify();
                 offset
             }
-            None => block_on(partition.append_built(batch, Verified::Exclusive)?)?.last_offset,
+            None => {
+                let ack = partition.append_admitted(batch, Verified::Exclusive)?;
+                drop(roles);
+                block_on(ack)?.last_offset
+            }
         };
         block_on(wait_visible(&self.engine.commits, &partition, role, offset))
     }
@@ -102,6 +102,23 @@ impl Topic {
             let stopped = &engine.context().stopped;
             receiver.await.unwrap_or_else(|| Err(stopped.get().unwrap_or(StoreError::Closed)))
         }))
+    }
+
+    /// Waits for space in the journal and for the exclusive claims on the topic. Returns the append's claim, if it needs one, and
+    /// a shared hold of `roles`.
+    fn admit_append(&self) -> Result<(Option<Claim>, impl Sized)> {
+        let context = self.engine.context();
+        let admission = &self.engine.commits.admission;
+        context.admit()?;
+        let roles = context.roles.read();
+        // Under the lock, so that an append without a claim is in its log before an exclusive claim flushes that.
+        if !admission.has_exclusive() {
+            return Ok((None, roles));
+        }
+        drop(roles);
+        let claim = block_on(admission.claim(Access::Small, Topics::from([self.state.serial])));
+        context.admit()?;
+        Ok((Some(claim), context.roles.read()))
     }
 
     /// Checks a user's record, and encodes it as a batch.

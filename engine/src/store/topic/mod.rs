@@ -10,6 +10,7 @@ pub(super) mod partition;
 pub(crate) mod partitioner;
 pub(super) mod record;
 pub(super) mod records;
+pub(super) mod recovered_commits;
 mod topic;
 mod wait;
 

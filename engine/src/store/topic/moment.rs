@@ -14,7 +14,9 @@ use crate::types::Offset;
 /// The attempts to find the logs at rest, before a reader stops the writers.
 const ATTEMPTS: Threshold<usize> = Threshold::new(4, &[1]);
 
-/// Held from before a transaction's marker is appended to a partition, until its markers are visible in all partitions.
+/// Lasts from before a transaction's marker is appended to a partition, until its markers are visible in all partitions.
+///
+/// Dropping it does not [end](Self::end) it: a writer that fails or panics may leave only some of the markers visible.
 pub(crate) struct Marking {
     partition: Partition,
     /// The marker is at or after it.
@@ -36,10 +38,8 @@ impl Marking {
         partition.0.markings.lock().push(from);
         Self { partition: partition.clone(), from }
     }
-}
 
-impl Drop for Marking {
-    fn drop(&mut self) {
+    pub(crate) fn end(self) {
         let mut markings = self.partition.0.markings.lock();
         let index = markings.iter().position(|from| *from == self.from).expect("it has listed itself");
         markings.swap_remove(index);
@@ -50,7 +50,7 @@ impl Drop for Marking {
 pub(crate) struct Moment {
     pub(crate) views: Vec<LogView>,
     /// Whether an open transaction in one partition may hide a commit that another partition shows.
-    pub(crate) may_hide_part: bool,
+    pub(crate) may_hide_commit: bool,
 }
 
 impl Moment {
@@ -60,12 +60,12 @@ impl Moment {
             Some(views) => views,
             None => views_without_writers(partitions)?,
         };
-        let may_hide_part = partitions.iter().zip(&views).any(|(partition, view)| {
+        let may_hide_commit = partitions.iter().zip(&views).any(|(partition, view)| {
             let offsets = view.offsets();
             let spanning_end = Offset(partition.0.spanning_end.load(Ordering::Acquire));
             offsets.last_stable_offset < spanning_end.min(offsets.high_watermark)
         });
-        Ok(Self { views, may_hide_part })
+        Ok(Self { views, may_hide_commit })
     }
 }
 
@@ -73,15 +73,20 @@ fn views(partitions: &[&Partition]) -> Vec<LogView> {
     partitions.iter().map(|partition| partition.log().view()).collect()
 }
 
+/// Whether a view may have a marker whose [`Marking`] has not ended.
+fn may_show_some_markers(partitions: &[&Partition], views: &[LogView]) -> bool {
+    partitions.iter().zip(views).any(|(partition, view)| {
+        partition.0.markings.lock().iter().any(|from| *from < view.offsets().high_watermark)
+    })
+}
+
 /// It waits for no writer and no sync, and returns `None` if records or markers were becoming visible.
 fn views_at_rest(partitions: &[&Partition]) -> Option<Vec<LogView>> {
     let views = views(partitions);
-    let pairs = || partitions.iter().zip(views.iter().map(LogView::offsets));
-    let is_marking = pairs().any(|(partition, offsets)| {
-        partition.0.markings.lock().iter().any(|from| *from < offsets.high_watermark)
-    });
+    let is_marking = may_show_some_markers(partitions, &views);
     // Checked last: a marking that has ended since the views were taken has raised a high watermark.
-    let has_moved = pairs().any(|(partition, offsets)| {
+    let has_moved = partitions.iter().zip(&views).any(|(partition, view)| {
+        let offsets = view.offsets();
         let now = partition.offsets();
         now.high_watermark != offsets.high_watermark || now.log_start_offset != offsets.log_start_offset
     });
@@ -90,8 +95,14 @@ fn views_at_rest(partitions: &[&Partition]) -> Option<Vec<LogView>> {
 
 /// A transaction's markers are all appended under one hold of `roles`, so here the logs have all of them or none.
 fn views_without_writers(partitions: &[&Partition]) -> Result<Vec<LogView>> {
-    let _roles = partitions[0].0.context.roles.write();
+    let context = &partitions[0].0.context;
+    let _roles = context.roles.write();
     partitions.iter().try_for_each(|partition| partition.flush_appends())?;
     tracing::trace!("stopped the writers for a snapshot");
-    Ok(views(partitions))
+    let views = views(partitions);
+    if may_show_some_markers(partitions, &views) {
+        // A writer that has stopped the store may not have appended all its markers.
+        context.check()?;
+    }
+    Ok(views)
 }

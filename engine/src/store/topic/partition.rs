@@ -53,10 +53,12 @@ pub(crate) struct Replica {
     announced: AtomicI64,
     /// The first offsets of the [`Producer`](crate::store::Producer) commits that take several steps.
     pub(crate) committing: Mutex<Vec<FirstOffset>>,
-    /// An offset for each [`Marking`](super::moment::Marking) that is held.
+    /// An offset for each [`Marking`](super::moment::Marking) that has not ended.
     pub(super) markings: Mutex<Vec<Offset>>,
     /// The records of every ended transaction that spans several partitions of the topic are below this offset.
     pub(super) spanning_end: AtomicI64,
+    /// Why the latest deletion of records is visible but not durable. Locked during a deletion.
+    pub(super) failed_deletion: Mutex<Option<StoreError>>,
     /// A copy of the batch size limit, to read without the log's lock.
     pub(crate) batch_bytes_max: AtomicUsize,
     /// The same for all settings.
@@ -224,9 +226,14 @@ impl Partition {
         let context = &self.0.context;
         context.admit()?;
         let _roles = context.roles.read();
+        self.append_admitted(batch, verified)
+    }
+
+    /// The same for a caller that has waited for space in the journal, and holds `roles`.
+    pub(super) fn append_admitted(&self, batch: &mut [u8], verified: Verified) -> Result<Ack> {
         let role = self.role();
         let epoch = self.check_writable()?;
-        let now_ms = self.append_time(context.now_ms());
+        let now_ms = self.append_time(self.0.context.now_ms());
         let appended = self.watch(self.log().append_built(batch, verified, epoch, now_ms))?;
         Ok(self.appended(appended.ok_or(CoordinatorError::InvalidRequest)?, role))
     }
@@ -286,6 +293,11 @@ impl Partition {
         self.log().increment_high_watermark(log_end_offset)?;
         self.notify();
         Ok(())
+    }
+
+    /// Fails if a crash could bring back records that `delete_records` has removed. The caller's claim keeps that call away.
+    pub(crate) fn check_deletions_are_durable(&self) -> Result<()> {
+        self.0.failed_deletion.lock().clone().map_or(Ok(()), Err)
     }
 
     /// The time for the log, which stamps the batch with it under `LogAppendTime`.
@@ -396,6 +408,7 @@ impl Partition {
             announced: AtomicI64::new(0),
             committing: Mutex::default(),
             markings: Mutex::default(),
+            failed_deletion: Mutex::default(),
             batch_bytes_max: AtomicUsize::new(0),
         }));
         partition.config_changed();

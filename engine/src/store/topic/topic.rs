@@ -10,11 +10,12 @@ use super::partitioner::partition_for;
 use super::records::Records;
 use crate::log_dir::files::Uuid;
 use crate::producer_state::Isolation::ReadCommitted;
+use crate::store::commit::admission::{Access, Topics};
 use crate::store::config::TopicConfig;
 use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
 use crate::store::maintenance;
-use crate::store::task::block_for;
+use crate::store::task::{block_for, block_on};
 use crate::types::{Offset, TopicPartition};
 
 /// A topic, from [`Store::topic`](crate::store::Store::topic).
@@ -180,6 +181,9 @@ impl Topic {
     /// Durably deletes a partition's records below an offset (Kafka's DeleteRecords), and returns the log start offset.
     /// Segments with only such records are deleted in the background right away.
     ///
+    /// Readers see the deletion before it is durable, so commits that have [read](crate::Transaction::get) the topic wait for this call.
+    /// If it cannot make the deletion durable, they fail with its error until a later call for the partition succeeds.
+    ///
     /// # Errors
     /// [`StoreError::UnknownPartition`]; [`StoreError::InvalidName`] for an internal topic; a storage error, which is
     /// `offset-out-of-range` below 0 or above the high watermark.
@@ -191,6 +195,9 @@ impl Topic {
                 "a coordinator needs all records of its topic",
             ));
         }
+        // Readers see the deletion before it is durable, so no commit that has read the topic may be checked in between.
+        let topics = Topics::from([self.state.serial]);
+        let _claim = block_on(self.engine.commits.admission.claim(Access::Large, topics));
         let _maintaining = self.engine.maintaining.read();
         self.engine.context().check()?;
         let partition = self.partition(partition)?;
@@ -198,10 +205,14 @@ impl Topic {
         if before < 0 {
             return Err(log.out_of_range(Offset(before)).into());
         }
+        let mut failed_deletion = partition.0.failed_deletion.lock();
         partition.watch(log.increment_log_start_offset(Offset(before)))?;
         // A checkpoint stores the log start offset only as far as the log is flushed.
-        partition.watch(log.flush(log.log_start_offset()))?;
-        maintenance::checkpoint(self.engine.catalog())?;
+        let flushed = partition.watch(log.flush(log.log_start_offset()));
+        let saved = flushed.and_then(|()| maintenance::checkpoint(self.engine.catalog()));
+        *failed_deletion = saved.clone().err();
+        drop(failed_deletion);
+        saved?;
         partition.notify();
         Ok(log.log_start_offset().0)
     }
