@@ -106,7 +106,7 @@ pub(crate) fn may_checkpoint_log(
     occasion: Occasion,
 ) -> bool {
     context.settings.has_checkpoints()
-        && (has_many_producers || log.size() >= recovery_bytes_min(context, occasion))
+        && (has_many_producers || log.appended_size() >= recovery_bytes_min(context, occasion))
 }
 
 /// Bounds the bytes that crash recovery has to scan.

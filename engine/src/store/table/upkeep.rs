@@ -291,7 +291,11 @@ impl TablePartition {
         let lacks_placement =
             version.placement.is_some_and(|placement| Some(placement.partition_count) != stored_count);
         if lacks_placement || progress.checkpoint_needs_rewrite {
-            return Payoff { saved_bytes: self.partition.log().size(), cost_bytes: 0, discount: None };
+            return Payoff {
+                saved_bytes: self.partition.log().appended_size(),
+                cost_bytes: 0,
+                discount: None,
+            };
         }
         let index_bytes = version.snapshot.memory_bytes();
         let late_ms = self.partition.0.context.settings.checkpoint_interval_ms.clamp(0, LATE_CHECKPOINT_MS);
