@@ -16,8 +16,6 @@ use crate::common::redrive;
 use crate::retention::assert_says;
 
 const KEYS: usize = 400;
-/// Their index exceeds the smallest bound on memory.
-const MANY_KEYS: u32 = 1_500_000;
 
 fn config(partitions: i32) -> TopicConfig {
     TopicConfig::partitions(partitions).compacted().set("delete.retention.ms", 0)
@@ -86,29 +84,6 @@ fn a_copy_keeps_the_expired_tombstones_if_a_partition_of_the_topic_is_elsewhere(
     assert_says(&run.expect(0), &["they may hide values in partitions that cannot be read in full here: 0"]);
     std::fs::rename(&elsewhere, copy.join("users-0")).unwrap();
     assert_eq!(live_keys(&copy), 0);
-}
-
-#[test]
-fn a_partition_whose_keys_do_not_fit_in_memory_is_compacted_and_keeps_its_tombstones() {
-    let dir = scratch_dir().unwrap();
-    let [root, copy] = ["store", "copy"].map(|name| dir.path().join(name));
-    write_store(&root);
-    let before = tombstones(&root)[1];
-    let store = Store::options().set("log.cleaner.threads", 0).open(&root).unwrap();
-    let topic = store.get_topic("users").unwrap();
-    let mut transaction = store.producer("writer").unwrap().begin().unwrap();
-    for key in 0..MANY_KEYS {
-        transaction.send(&topic, 1, key.to_be_bytes(), "").unwrap();
-    }
-    transaction.commit().unwrap();
-    store.close().unwrap();
-
-    let [from, to] = [&root, &copy].map(|path| path.to_str().unwrap());
-    let run = redrive(["compact", from, "--topic", "users", "--out", to, "--memory", "1M"]);
-    assert_says(&run.expect(0), &["all tombstones of the partitions whose keys do not fit in memory: 1"]);
-    let store = Store::open(&copy).unwrap();
-    let records = store.get_topic("users").unwrap().read_committed(1, ..).unwrap();
-    assert_eq!(records.count(), before + MANY_KEYS as usize);
 }
 
 #[test]

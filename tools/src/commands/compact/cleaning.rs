@@ -1,16 +1,18 @@
 //! Plans or runs the compaction of one log.
 
+use std::collections::BTreeMap;
+
 use redrive::Error;
 use redrive::batch::Limits;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
 use redrive::inspect::IdHistory;
+use redrive::internals::ExpiredTombstones;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::Offset;
 
 use super::split::split_at;
-use super::tombstones::Tombstones;
 use super::work::Step;
 use crate::input::partition::cuts;
 use crate::output::text::now_ms;
@@ -25,7 +27,8 @@ pub(super) struct Cleaning {
     pub(super) dedupe_buffer_bytes: usize,
     pub(super) now_ms: i64,
     pub(super) limits: Limits,
-    pub(super) tombstones: Tombstones,
+    /// By partition, with those that must be kept.
+    pub(super) tombstones: BTreeMap<i32, ExpiredTombstones>,
 }
 
 /// The actual or predicted result of a compaction pass.
@@ -65,7 +68,7 @@ impl Cleaning {
             ..defaults
         };
         let dedupe_buffer_bytes = usize::try_from(dedupe_buffer_bytes).unwrap_or(usize::MAX);
-        Self { config, dedupe_buffer_bytes, now_ms: now_ms(), limits, tombstones: Tombstones::default() }
+        Self { config, dedupe_buffer_bytes, now_ms: now_ms(), limits, tombstones: BTreeMap::new() }
     }
 
     /// Predicts the result without changing a file. Also returns a message for each torn tail.
@@ -111,7 +114,9 @@ impl Cleaning {
         step: &Step<'_>,
     ) -> Result<Cleaned, Error> {
         log.set_limits(self.limits.clone());
-        self.tombstones.keep_in(log);
+        if let Some(tombstones) = self.tombstones.get(&log.topic_partition().partition) {
+            tombstones.keep_in(log);
+        }
         let (bytes, segments) = (log.size(), log.segments_count());
         // Unreplicated records may still be truncated, which makes older values live again.
         let high_watermark = log.update_high_watermark(high_watermark)?;

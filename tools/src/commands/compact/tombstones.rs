@@ -2,11 +2,10 @@
 //!
 //! Keys move when partitions are added. Without its tombstone, a key's value in its old partition would count again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use redrive::Error;
 use redrive::internals::ExpiredTombstones;
-use redrive::log::Log;
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::replay::{IoChoice, TableSettings, TableSnapshot};
 
@@ -21,26 +20,6 @@ use crate::output::row::ranges;
 use crate::output::text::counted;
 use crate::process::memory;
 
-/// The tombstones that passes must keep.
-#[derive(Debug, Default)]
-pub(super) struct Tombstones {
-    /// By partition.
-    expired: BTreeMap<i32, ExpiredTombstones>,
-    /// The partitions whose index does not fit in memory. They keep all their tombstones.
-    unindexed: BTreeSet<i32>,
-}
-
-impl Tombstones {
-    pub(super) fn keep_in(&self, log: &Log) {
-        let number = log.topic_partition().partition;
-        if self.unindexed.contains(&number) {
-            ExpiredTombstones::keep_all_in(log);
-        } else if let Some(expired) = self.expired.get(&number) {
-            expired.keep_in(log);
-        }
-    }
-}
-
 pub(super) struct Search<'s> {
     pub(super) dir: &'s LogDir,
     pub(super) topic: &'s str,
@@ -49,52 +28,53 @@ pub(super) struct Search<'s> {
 }
 
 impl Search<'_> {
-    /// Searches each chosen partition, unless no key can be in two. It holds one index at a time.
-    pub(super) fn run(&self, chosen: &[PartitionDir], console: &mut Console) -> Result<Tombstones, Failure> {
-        let mut tombstones = Tombstones::default();
+    /// Returns the tombstones of each chosen partition, unless no key can be in two. It holds one index at a time.
+    pub(super) fn run(
+        &self,
+        chosen: &[PartitionDir],
+        console: &mut Console,
+    ) -> Result<BTreeMap<i32, ExpiredTombstones>, Failure> {
+        let mut found = BTreeMap::new();
         if Coordinator::of_topic(self.topic).is_some() {
-            return Ok(tombstones);
+            return Ok(found);
         }
         let partitions = TopicPartitions::find(std::slice::from_ref(self.dir), self.topic)?;
         if partitions.present.len() + partitions.missing.len() < 2 {
-            return Ok(tombstones);
+            return Ok(found);
         }
         for partition in chosen {
-            let number = partition.topic_partition.partition;
-            let loaded = self.load(partition);
-            match loaded.and_then(|(table, _)| ExpiredTombstones::find(&table, self.cleaning.now_ms)) {
-                Ok(expired) => _ = tombstones.expired.insert(number, expired),
-                Err(Error::Memory { .. }) => _ = tombstones.unindexed.insert(number),
+            match self
+                .load(partition)
+                .and_then(|(table, _)| ExpiredTombstones::find(&table, self.cleaning.now_ms))
+            {
+                Ok(expired) => _ = found.insert(partition.topic_partition.partition, expired),
                 // The plan might succeed after these, and would then drop a tombstone that was never checked.
-                Err(error @ (Error::Io { .. } | Error::Threads { .. } | Error::Cancelled)) => {
+                Err(
+                    error @ (Error::Memory { .. }
+                    | Error::Io { .. }
+                    | Error::Threads { .. }
+                    | Error::Cancelled),
+                ) => {
                     return Err(error.into());
                 }
                 // The plan refuses a partition that cannot be decoded, and says why.
                 Err(_) => {}
             }
         }
-        if !tombstones.unindexed.is_empty() {
-            let numbers = ranges(&tombstones.unindexed);
-            let text = format!(
-                "keeping all tombstones of the partitions whose keys do not fit in memory: {numbers}"
-            );
-            console.say(Style::Dim, text);
-        }
-        let found = &mut tombstones.expired;
         if found.values().all(ExpiredTombstones::is_empty) {
-            return Ok(tombstones);
+            return Ok(found);
         }
 
         let mut unsearched = partitions.missing;
         for other in self.dir.partitions().iter().filter(|other| other.topic_partition.topic == self.topic) {
             let number = other.topic_partition.partition;
-            match self.check_against(other, found) {
+            match self.check_against(other, &mut found) {
                 Ok(true) => {}
                 Err(Error::Cancelled) => return Err(Failure::Interrupted),
                 Ok(false) | Err(_) => _ = unsearched.insert(number),
             }
         }
-        for (number, expired) in found.iter_mut() {
+        for (number, expired) in &mut found {
             if unsearched.iter().any(|other| other != number) {
                 expired.assume_needed();
             }
@@ -113,7 +93,7 @@ impl Search<'_> {
                 format!("keeping {}, because {why}", counted(needed as u64, "expired tombstone")),
             );
         }
-        Ok(tombstones)
+        Ok(found)
     }
 
     /// Marks the tombstones that hide a value in `other`. Returns whether all of its records were seen.
