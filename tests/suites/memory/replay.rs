@@ -30,6 +30,8 @@ fn replay_memory_grows_with_live_ids_not_with_records() {
     }
     let (records, ids, workers) = (2_000_000_u64, 1000_u64, 4_u64);
     let (partitions, per_batch, buffer_bytes, entry_bytes) = (4_u64, 1000_u64, 128_u64 << 10, 256);
+    // A chunk has three batches, a list doubles as it grows, and each record in it takes 96 bytes.
+    let candidate_list_bytes = (3 * per_batch).next_power_of_two() * 96;
 
     // Every batch of a partition has the same records, so one is encoded and stamped with its offset.
     let storage = MemoryStorage::new();
@@ -62,9 +64,10 @@ fn replay_memory_grows_with_live_ids_not_with_records() {
             (read + stats.records, live + stats.by_state.iter().map(|(_, count)| count).sum::<u64>())
         });
         assert_eq!((read, live), (records, ids));
-        let entries_and_buffers = ids * entry_bytes + workers * buffer_bytes;
+        let entries_and_buffers = ids * entry_bytes + workers * (buffer_bytes + candidate_list_bytes);
         println!("{io:?}: peak {peak} bytes, log of {log_bytes}, entries and buffers {entries_and_buffers}");
-        assert!(peak as u64 <= 3 * entries_and_buffers, "{io:?}: {peak} bytes");
+        // A buffer that grows exists twice for a moment, and all workers may grow theirs at once.
+        assert!(peak as u64 <= 2 * entries_and_buffers, "{io:?}: {peak} bytes");
         assert!(peak as u64 * 20 <= log_bytes as u64, "{io:?}: {peak} of {log_bytes}");
     }
 }
