@@ -149,7 +149,7 @@ impl Context {
     }
 
     /// Fails in the child of a `fork`, which could neither write nor see the parent's writes. A public call makes this check
-    /// before it takes a lock, which a thread of the parent may have held. A read-only store has no such thread.
+    /// before it takes a lock, which a thread of the parent may have held. A read-only store has no writes to miss.
     #[inline]
     pub(crate) fn check_process(&self) -> Result<()> {
         if self.process.is_forked() && !self.options.is_read_only { Err(StoreError::Forked) } else { Ok(()) }

@@ -38,7 +38,8 @@ use crate::machine::fork::ProcessBound;
 /// [`StoreError::Forked`], except the reads of a read-only store. [`metrics`](Self::metrics) is empty there, and dropping the handles
 /// changes no file. A call without a `Result`, such as [`topics`](Self::topics), can block if another thread was changing a topic at the
 /// fork. The child keeps the inherited descriptors, so if the parent dies without closing, the directory stays locked until the child
-/// exits or calls `exec`. A raw `clone` system call is not detected.
+/// exits or calls `exec`. The child may open a store of its own only if the parent had none open at the fork. A raw
+/// `clone` system call is not detected.
 ///
 /// As in Kafka, the directory's lock holds only within one kernel. It does not hold between two gVisor sandboxes on one volume, or after
 /// an NFS lease has lapsed.

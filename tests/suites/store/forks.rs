@@ -185,7 +185,7 @@ fn a_child_drops_a_file_while_its_parent_renames_another() -> Outcome {
 }
 
 #[test]
-fn a_child_reads_an_inherited_read_only_store_and_opens_its_own() -> Outcome {
+fn a_child_reads_an_inherited_read_only_store_and_a_later_one_opens_its_own() -> Outcome {
     if ran_in_child() {
         return Ok(());
     }
@@ -194,9 +194,13 @@ fn a_child_reads_an_inherited_read_only_store_and_opens_its_own() -> Outcome {
     store.topic("stock", TopicConfig::partitions(1))?.append(0, "key", "parent")?;
     store.close()?;
     let store = Store::options().read_only().open(directory.path().join("inherited"))?;
-    in_forked_child(store, |inherited| {
+    let store = in_forked_child(store, |inherited| {
         assert_eq!(values(&inherited.get_topic("stock").ok_or("a topic")?, 0), ["parent"]);
-        inherited.close()?;
+        Ok(inherited.close()?)
+    })?;
+    // A child may start threads only if the parent had none at the fork.
+    store.close()?;
+    in_forked_child((), |()| {
         let own = Store::open(directory.path().join("own"))?;
         assert_eq!(own.topic("stock", TopicConfig::partitions(1))?.append(0, "key", "child")?, 0);
         Ok(own.close()?)

@@ -220,8 +220,15 @@ fn under_a_system_call_filter_a_load_tells_warm_from_cold_or_says_mixed() -> Out
     let load = || as_system_service(|| redrive::replay(directory.path())?.run());
     let segment = File::open(directory.path().join("__transaction_state-0/00000000000000000000.log"))?;
     let warm = load()?.cache;
-    posix_fadvise(&segment, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
-    let found = [warm, load()?.cache];
+    let mut found = [warm, Cache::Warm];
+    // The probe itself starts to read the page, and finds it if its thread is delayed for that long.
+    for _ in 0..50 {
+        posix_fadvise(&segment, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
+        found[1] = load()?.cache;
+        if found[1] != Cache::Warm {
+            break;
+        }
+    }
     // Some other file systems, such as overlayfs, refuse reads that may not wait.
     let is_ext4 = fstatfs(&segment)?.filesystem_type() == EXT4_SUPER_MAGIC;
     assert!(found == [Cache::Warm, Cache::Cold] || !is_ext4 && found == [Cache::Mixed; 2], "{found:?}");

@@ -122,6 +122,8 @@ fn short_runs_that_are_killed_expire_old_transactional_ids() -> Outcome {
     let disk = CrashStorage::new(0);
     let clock = clock();
     let options = defaults(&disk).set("transaction.state.log.num.partitions", 1).clock(clock.clone());
+    // Then no run counts as long, even on a busy machine.
+    let options = options.set("log.cleaner.io.max.bytes.per.second", 100);
     // Each run writes 3 MB of ids.
     let id = |run: u32, number: u32| format!("{run}-{number:030000}");
     for run in 0..4 {
@@ -205,9 +207,10 @@ fn expired_tombstones_are_removed_without_any_write_and_after_a_restart() -> Out
         let open = || on(&disk).clock(clock.clone()).open(DIR);
         let mut store = open()?;
         let topic = store.topic("t", compacted())?;
-        write(&store, &topic, 0..6000, Some(8))?;
-        write(&store, &topic, 0..6000, None)?;
-        write(&store, &topic, 6000..6001, Some(8))?;
+        // A pass needs an estimate of 1 MiB of tombstones, and the sample is random.
+        write(&store, &topic, 0..8000, Some(8))?;
+        write(&store, &topic, 0..8000, None)?;
+        write(&store, &topic, 8000..8001, Some(8))?;
         // The first pass gives them a horizon, and the second removes them.
         for bytes_max in [2 * MB, MB / 100] {
             eventually(|| store.metrics().cleaner_backlog_bytes == 0);
