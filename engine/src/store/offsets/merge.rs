@@ -124,6 +124,8 @@ impl Followed {
         let groups = self.merging.after(|| EncodedGroups::of(&*frozen));
         let packed: Arc<dyn CommittedGroups> = Arc::new(GroupTree::of(&groups));
         self.change_above(&frozen, |applied| applied.groups.committed.below = Arc::clone(&packed));
+        // The changes that came during the merge were compared with the frozen state, which is larger.
+        self.partition.follow_soon();
         // The old state is freed here, outside the lock.
         Some((groups, packed))
     }
