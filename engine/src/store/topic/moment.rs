@@ -83,14 +83,19 @@ fn may_show_some_markers(partitions: &[&Partition], views: &[LogView]) -> bool {
 /// It waits for no writer and no sync, and returns `None` if records or markers were becoming visible.
 fn views_at_rest(partitions: &[&Partition]) -> Option<Vec<LogView>> {
     let views = views(partitions);
-    let is_marking = may_show_some_markers(partitions, &views);
+    are_of_one_moment(partitions, &views).then_some(views)
+}
+
+/// Whether nothing has become visible since the first of these views was taken.
+fn are_of_one_moment(partitions: &[&Partition], views: &[LogView]) -> bool {
+    let is_marking = may_show_some_markers(partitions, views);
     // Checked last: a marking that has ended since the views were taken has raised a high watermark.
-    let has_moved = partitions.iter().zip(&views).any(|(partition, view)| {
+    let has_moved = partitions.iter().zip(views).any(|(partition, view)| {
         let offsets = view.offsets();
         let now = partition.offsets();
         now.high_watermark != offsets.high_watermark || now.log_start_offset != offsets.log_start_offset
     });
-    (!is_marking && !has_moved).then_some(views)
+    !is_marking && !has_moved
 }
 
 /// A transaction's markers are all appended under one hold of `roles`, so here the logs have all of them or none.
@@ -105,4 +110,28 @@ fn views_without_writers(partitions: &[&Partition]) -> Result<Vec<LogView>> {
         context.check()?;
     }
     Ok(views)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::io::crash::CrashStorage;
+    use crate::store::{Store, TopicConfig};
+
+    #[test]
+    fn views_from_before_and_after_a_whole_commit_are_not_of_one_moment() -> Result<()> {
+        let store = Store::options().storage(Arc::new(CrashStorage::new(0))).open("/store")?;
+        let stock = store.topic("stock", TopicConfig::partitions(2))?;
+        let partitions = [&stock.partition(0)?, &stock.partition(1)?];
+        let before = partitions[0].log().view();
+        let mut txn = store.producer("warehouse")?.begin()?;
+        txn.send(&stock, 0, "apples", "1")?;
+        txn.send(&stock, 1, "pears", "2")?;
+        txn.commit()?;
+        assert!(!are_of_one_moment(&partitions, &[before, partitions[1].log().view()]));
+        assert!(are_of_one_moment(&partitions, &views(&partitions)));
+        Ok(())
+    }
 }
