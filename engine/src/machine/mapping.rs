@@ -270,10 +270,7 @@ impl MappedFile {
             let _ = raw.advise(Advice::Random);
         }
         let mapping = Arc::new(Mapping { lease: Arc::clone(&self.lease), raw, pattern });
-        let mut mappings = self.lease.inode.mappings.lock();
-        mappings.retain(|mapping| mapping.strong_count() > 0);
-        mappings.push(Arc::downgrade(&mapping));
-        drop(mappings);
+        push_weak(&mut self.lease.inode.mappings.lock(), &mapping);
         // If this replaces a larger one from another thread, the next reader maps the file again.
         current.store(Some(Arc::clone(&mapping)));
         Ok(mapping)
@@ -290,8 +287,7 @@ impl MappedFile {
             inode.known_len.fetch_max(range.end, Ordering::Release);
         }
         if end.load(Ordering::Relaxed) == 0 {
-            leases.retain(|lease| lease.strong_count() > 0);
-            leases.push(Arc::downgrade(&self.lease));
+            push_weak(&mut leases, &self.lease);
         }
         start.fetch_min(range.start, Ordering::Release);
         end.fetch_max(range.end, Ordering::Release);
@@ -399,6 +395,15 @@ impl Drop for Inode {
             inodes.remove(&self.key);
         }
     }
+}
+
+/// Adds a reference to a list. Dead ones are removed only when the list is full, so that a file with many handles takes linear time.
+fn push_weak<T>(list: &mut Vec<Weak<T>>, item: &Arc<T>) {
+    if list.len() == list.capacity() {
+        list.retain(|other| other.strong_count() > 0);
+        list.reserve(list.len());
+    }
+    list.push(Arc::downgrade(item));
 }
 
 /// Fails if files have taken seven eighths of the mappings that the kernel allows a process. The rest is left for the heap
