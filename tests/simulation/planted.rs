@@ -86,6 +86,7 @@ pub(crate) fn find(bug: Bug, invariant: Invariant) -> Option<History> {
 }
 
 #[test]
+#[ignore = "is slow, and tests only the simulation; run by .ci/run external"]
 fn the_short_run_finds_a_planted_bug_for_each_invariant() {
     if ran_in_child() {
         return;
