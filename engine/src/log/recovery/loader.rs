@@ -17,6 +17,7 @@ use std::sync::Arc;
 use super::checkpoint_source::{CheckpointStatus, can_leave_unread};
 use super::cleaned_transactions::forget_cleaned;
 use super::first_epochs::with_first_epochs;
+use super::log_state::{LogState, Opener};
 use super::overlap::{self, Repair};
 use super::producer_state::{self, Extent, rebuild_producers};
 use super::recovery_checkpoint::{self, CheckpointFile, RecoveryCheckpoint};
@@ -52,35 +53,8 @@ use crate::segment::{
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
 
-/// A partition's entries in the log directory's checkpoint files, and the current time.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LogState {
-    /// Whether the log directory was cleanly shut down.
-    pub clean_shutdown: bool,
-    /// The recovery point: 0 if none is known.
-    pub recovery_point: Offset,
-    /// The log start, if the checkpoint names the partition.
-    pub log_start_offset: Option<Offset>,
-    /// The high watermark, if the checkpoint names the partition.
-    pub high_watermark: Option<Offset>,
-    /// Whether a log that ends below its log start offset may be emptied, as a broker always does.
-    pub may_reset: bool,
-    /// The current Unix time in ms.
-    pub now_ms: i64,
-}
-
-/// The caller that opens a log.
-///
-/// With `resumes`, recovery starts at the recovery checkpoint, and the caller must have synced the log directory.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Opener {
-    /// It ignores a store's journal, and must therefore delete the witness file.
-    Standalone,
-    /// A `LogManager`, which has applied and removed any journal.
-    Manager { resumes: bool },
-    /// The `LogManager` of a store, which keeps its witness file. Its closes may leave a few batches after the snapshot.
-    Store { resumes: bool },
-}
+/// The state at the end of a longer segment may list many transactions, and is not kept as a savepoint.
+const SAVEPOINT_SEGMENT_BYTES_MAX: u64 = 8 << 20;
 
 impl Log {
     /// Opens or creates a partition directory, and recovers the log if necessary. The caller must have exclusive
@@ -616,6 +590,9 @@ impl LogLoader {
         } else if self.is_roll_unfinished {
             self.writer.producers = producers;
         } else if is_unclean {
+            if self.has_scanned_unreplicated(number) {
+                self.writer.savepoints.push(producers.clone());
+            }
             self.writer.producers = producers;
             // There is no state to keep at the start of the log.
             self.writer.newest_snapshot = Some(self.log_start());
@@ -636,6 +613,17 @@ impl LogLoader {
             cut: recovered.cut,
         });
         Ok(Some(is_truncated))
+    }
+
+    /// Whether the scan of a short last segment has seen every marker above the high watermark. Its state then saves
+    /// [`finish`](Self::finish) a second scan, which a snapshot cannot, because it omits those transactions.
+    fn has_scanned_unreplicated(&self, number: usize) -> bool {
+        let segment = &self.segments[number];
+        let log_start = self.log_start();
+        let high_watermark = self.state.high_watermark.unwrap_or(log_start).max(log_start);
+        number + 1 == self.segments.len()
+            && segment.size() <= SAVEPOINT_SEGMENT_BYTES_MAX
+            && (log_start..=high_watermark).contains(&segment.base_offset())
     }
 
     fn log_start(&self) -> Offset {

@@ -4,6 +4,7 @@ mod checkpoint_source;
 mod cleaned_transactions;
 mod first_epochs;
 mod loader;
+mod log_state;
 mod overlap;
 mod producer_state;
 mod recovery_checkpoint;
@@ -13,8 +14,8 @@ mod temporary_files;
 
 pub(super) use checkpoint_source::CheckpointStatus;
 pub(super) use cleaned_transactions::{forget_cleaned, forget_cleaned_in_snapshots};
-pub use loader::LogState;
-pub(crate) use loader::Opener;
+pub use log_state::LogState;
+pub(crate) use log_state::Opener;
 pub use producer_state::ProducerReport;
 pub(super) use producer_state::{
     Extent, check_transaction_indexes, producers_at, rebuild_producers, remove_stray_snapshots,

@@ -17,6 +17,7 @@ use crate::error::Error;
 use crate::journal::{Contents, LogEntry, StoredJournal};
 use crate::log_dir::files::change_file::{self, Action, Change};
 use crate::log_dir::view::LogDir;
+use crate::pool::map_on_threads;
 use crate::threshold::Threshold;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
@@ -73,12 +74,13 @@ pub(super) struct Findings {
     pub(super) swapped: SwappedSizes,
 }
 
-/// Decides on a directory. `scan` says where crash recovery is going to start.
+/// Decides on a directory. `scan` says where crash recovery is going to start. After a crash, `threads` check the logs.
 pub(super) fn examine(
     dir: &LogDir,
     journal: &StoredJournal,
     witness: &Witness,
     scan: Scan,
+    threads: usize,
 ) -> Result<Findings, Error> {
     let mut findings = Findings { swapped: witness.swapped.clone(), ..Findings::default() };
     // In every case: the frames after the damage may have been acknowledged.
@@ -89,7 +91,7 @@ pub(super) fn examine(
         Case::NoJournal | Case::ClosedThenOpened => {}
         Case::JournalMissing => findings.refuse(dir.root(), "the store crashed, and its journal is missing"),
         Case::JournalUnreadable { path, reason } => findings.refuse(path, reason),
-        Case::Crashed(logs) => findings.crashed(dir, &logs, witness, scan)?,
+        Case::Crashed(logs) => findings.crashed(dir, &logs, witness, scan, threads)?,
         Case::CrashedThenOpened(logs) => findings.crashed_then_opened(dir, &logs, scan)?,
         Case::CrashedThenWritten(logs) => findings.crashed_then_written(dir, &logs)?,
         Case::Closed(logs) => findings.closed(&logs, scan)?,
@@ -129,7 +131,14 @@ impl<'a> Case<'a> {
 impl Findings {
     /// Each log must be exactly what the journal says, once it has the journal's bytes. Together they are then a prefix
     /// of the store's appends that includes every acknowledged one.
-    fn crashed(&mut self, dir: &LogDir, logs: &Logs<'_>, witness: &Witness, scan: Scan) -> Result<(), Error> {
+    fn crashed(
+        &mut self,
+        dir: &LogDir,
+        logs: &Logs<'_>,
+        witness: &Witness,
+        scan: Scan,
+        threads: usize,
+    ) -> Result<(), Error> {
         // A store records a deletion in the journal before it touches the partition. If the journal has failed, the
         // deletion stays in the file of topic changes instead.
         let changes = match change_file::read(&**dir.storage(), dir.root()) {
@@ -151,9 +160,11 @@ impl Findings {
         // An interrupted open may have failed to sync them.
         let existing = if witness.is_opening { ExistingBytes::Rewrite } else { ExistingBytes::Trust };
         let share = FULL_CHECK_BYTES.get() / logs.found.len().max(1) as u64;
-        for log in &logs.found {
-            let scan = if log.listing.bytes() <= share { Scan::Whole } else { scan };
-            if let Some(reason) = log.check_batches(scan)? {
+        let check = |log: &Comparison<'_>| {
+            log.check_batches(if log.listing.bytes() <= share { Scan::Whole } else { scan })
+        };
+        for (log, checked) in logs.found.iter().zip(map_on_threads(&logs.found, threads, check)) {
+            if let Some(reason) = checked? {
                 self.refuse(&log.listing.directory, reason);
                 continue;
             }

@@ -87,14 +87,16 @@ impl LogDir {
 impl JournalRecovery {
     /// With `resumes`, crash recovery is going to start at the recovery checkpoints.
     pub(crate) fn plan(dir: &LogDir, resumes: bool) -> Result<Self, Error> {
-        Self::plan_without(dir, resumes, &[])
+        Self::plan_without(dir, resumes, &[], 1)
     }
 
-    /// Like [`plan`](Self::plan), but expects nothing of the `ignored` partitions, which are being deleted.
+    /// Like [`plan`](Self::plan), but expects nothing of the `ignored` partitions, which are being deleted. It may
+    /// use so many threads.
     pub(crate) fn plan_without(
         dir: &LogDir,
         resumes: bool,
         ignored: &[TopicPartition],
+        threads: usize,
     ) -> Result<Self, Error> {
         let storage = Arc::clone(dir.storage());
         let root = dir.root().to_owned();
@@ -105,7 +107,7 @@ impl JournalRecovery {
             contents.logs.retain(|_, expected| !ignored.contains(&expected.entry.partition));
         }
         let scan = if resumes { Scan::FromCheckpoint } else { Scan::FromRecoveryPoint };
-        let findings = examine(dir, &journal, &witness, scan)?;
+        let findings = examine(dir, &journal, &witness, scan, threads)?;
         let contents = match journal {
             StoredJournal::Readable(contents) => Some(contents),
             StoredJournal::Absent | StoredJournal::Unreadable { .. } => None,

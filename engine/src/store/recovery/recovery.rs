@@ -37,7 +37,7 @@ use crate::io::storage::exists;
 use crate::io::{FileCache, Storage};
 use crate::journal::Journal;
 use crate::log::{Log, Opener, read_epochs};
-use crate::log_dir::{self, JournalRecovery, LogDir, LogManager, OpenOptions};
+use crate::log_dir::{self, JournalRecovery, LogDir, LogManager, OpenOptions, PartitionDir};
 use crate::pool::map_on_threads;
 use crate::store::broker::requests::Requests;
 use crate::store::broker::services::{PRODUCER_IDS, producer_id_file};
@@ -51,6 +51,8 @@ use crate::types::{ProducerId, TopicPartition};
 
 /// Kafka's default for `transaction.state.log.num.partitions`.
 const KAFKA_STATE_PARTITIONS: i32 = 50;
+/// Checking fewer partitions does not pay for a thread.
+const PARTITIONS_PER_CHECKING_THREAD: usize = 8;
 const POLL: Duration = Duration::from_micros(200);
 
 pub(crate) type Topics = BTreeMap<String, (TopicConfig, Vec<Arc<Log>>)>;
@@ -104,7 +106,7 @@ pub(crate) fn open_root(
         if !file.is_stored(&**dir.storage(), dir.root())? {
             return Err(Error::HeldByBroker { path: path.to_owned() });
         }
-        prepared = prepare(dir, unlocked.as_ref().unwrap_or(dir), options, file, resumes, phases)?;
+        prepared = prepare(dir, unlocked.as_ref().unwrap_or(dir), options, settings, file, phases)?;
         phases.finish("journal");
         leftovers = leftovers::hold(dir);
         Ok(())
@@ -176,8 +178,8 @@ fn prepare(
     dir: &LogDir,
     unlocked: &LogDir,
     options: &StoreOptions,
+    settings: &Settings,
     file: &ConfigFile,
-    resumes: bool,
     phases: &mut Phases,
 ) -> Result<Prepared, Error> {
     let interrupted = Interrupted::find(dir, file)?;
@@ -188,8 +190,11 @@ fn prepare(
         interrupted.remove(dir)?;
         return Ok(Prepared { interrupted, plan: None, unused_from: None });
     }
-    let mut plan = JournalRecovery::plan_without(dir, resumes, &interrupted.partitions)?;
-    let unused_from = match check_directory(unlocked, options, file, &interrupted, &mut plan) {
+    let threads =
+        settings.recovery_threads.get().min(dir.partitions().len() / PARTITIONS_PER_CHECKING_THREAD);
+    let mut plan =
+        JournalRecovery::plan_without(dir, settings.has_checkpoints(), &interrupted.partitions, threads)?;
+    let unused_from = match check_directory(unlocked, options, file, &interrupted, &mut plan, threads) {
         Ok(unused_from) => Some(unused_from),
         // These show no loss, and the directory may be whole once their cause is removed.
         Err(error @ (Error::Io { .. } | Error::Checkpoint { .. })) => return Err(error),
@@ -223,6 +228,7 @@ fn check_directory(
     file: &ConfigFile,
     interrupted: &Interrupted,
     plan: &mut JournalRecovery,
+    threads: usize,
 ) -> Result<ProducerId, Error> {
     if let Some(partition) = missing_partitions(dir, file)?.first() {
         let error = if plan.lists(partition) { lost_partition } else { missing_partition };
@@ -230,7 +236,7 @@ fn check_directory(
     }
     let mut partitions = dir.partitions().to_vec();
     partitions.retain(|partition| !interrupted.has(&partition.topic_partition));
-    for partition in &partitions {
+    let check_partition = |partition: &PartitionDir| {
         match dir.missing_records(partition) {
             Ok(Some(missing)) if !missing.may_be_unflushed => {
                 return Err(Error::MissingRecords(Box::new(missing)));
@@ -239,8 +245,9 @@ fn check_directory(
             Err(error @ Error::Io { .. }) => return Err(error),
             _ => {}
         }
-        read_epochs(&**dir.storage(), &partition.path)?;
-    }
+        read_epochs(&**dir.storage(), &partition.path).map(drop)
+    };
+    map_on_threads(&partitions, threads, check_partition).into_iter().collect::<Result<(), Error>>()?;
     if let Some(refusal) = plan.take_refusal() {
         return Err(refusal);
     }

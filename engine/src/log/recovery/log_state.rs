@@ -1,0 +1,33 @@
+//! What the caller knows about a log that it opens.
+
+use crate::types::Offset;
+
+/// A partition's entries in the log directory's checkpoint files, and the current time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogState {
+    /// Whether the log directory was cleanly shut down.
+    pub clean_shutdown: bool,
+    /// The recovery point: 0 if none is known.
+    pub recovery_point: Offset,
+    /// The log start, if the checkpoint names the partition.
+    pub log_start_offset: Option<Offset>,
+    /// The high watermark, if the checkpoint names the partition.
+    pub high_watermark: Option<Offset>,
+    /// Whether a log that ends below its log start offset may be emptied, as a broker always does.
+    pub may_reset: bool,
+    /// The current Unix time in ms.
+    pub now_ms: i64,
+}
+
+/// The caller that opens a log.
+///
+/// With `resumes`, recovery starts at the recovery checkpoint, and the caller must have synced the log directory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Opener {
+    /// It ignores a store's journal, and must therefore delete the witness file.
+    Standalone,
+    /// A `LogManager`, which has applied and removed any journal.
+    Manager { resumes: bool },
+    /// The `LogManager` of a store, which keeps its witness file. Its closes may leave a few batches after the snapshot.
+    Store { resumes: bool },
+}
