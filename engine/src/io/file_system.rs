@@ -67,6 +67,10 @@ impl Storage for FileSystem {
         Ok(Box::new(OpenFile::new(open_at_once(path, OpenOptions::new().read(true))?, false)?))
     }
 
+    fn file_id(&self, path: &Path) -> io::Result<Option<FileId>> {
+        Ok(Some(FileId::from(&fs::metadata(path)?)))
+    }
+
     fn is_locked(&self, path: &Path) -> io::Result<bool> {
         let has_file_lock = match open_at_once(path, OpenOptions::new().read(true)) {
             // No broker locks a pipe or a directory.

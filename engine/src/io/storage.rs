@@ -67,6 +67,14 @@ pub trait Storage: Debug + Send + Sync {
     /// `InvalidInput` for anything but a regular file, or any I/O error.
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>>;
 
+    /// The [identity](StorageFile::id) of a regular file. Override it if that takes less than opening the file.
+    ///
+    /// # Errors
+    /// `NotFound`, or any I/O error.
+    fn file_id(&self, path: &Path) -> io::Result<Option<FileId>> {
+        Ok(self.open(path)?.id())
+    }
+
     /// Whether another process has locked the file, as a running broker locks `.lock`. A missing file is not locked.
     ///
     /// # Errors

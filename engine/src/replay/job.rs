@@ -206,13 +206,19 @@ impl<'a> Job<'a> {
         &self,
         log: &LogListing,
         stats: &mut PartitionStats,
+        segment_ends: &[Option<Offset>],
         lenient: bool,
     ) -> Result<(), Error> {
         let Origin::Directory { log_dir, is_own: false, until: None, .. } = self.origin else {
             return Ok(());
         };
-        let Some(missing) =
-            log_dir.missing_after_scan(&*self.storage, log, stats.log_end_offset, stats.gaps > 0)?
+        let Some(missing) = log_dir.missing_after_scan(
+            &*self.storage,
+            log,
+            stats.log_end_offset,
+            stats.gaps > 0,
+            segment_ends,
+        )?
         else {
             return Ok(());
         };

@@ -65,8 +65,12 @@ impl<'a> Plan<'a> {
         let threads = if is_covered { 1 } else { settings.threads.get().min(chunks) };
 
         let storage: &dyn Storage = settings.open_log.as_ref().map_or(&*settings.storage, |log| &log.files);
-        let paths = jobs.iter().flat_map(Job::segments).map(|segment| segment.path.as_path());
-        let io = io_mode::choose(settings.io, cache, is_locked, storage, paths, threads)?;
+        let paths = || jobs.iter().flat_map(Job::segments).map(|segment| segment.path.as_path());
+        let are_small = io_mode::are_too_small_to_map(paths().count(), bytes_to_scan);
+        let io = match (settings.io, cache) {
+            (IoChoice::Auto, Cache::Warm) if are_small => IoUsed::Pread,
+            (choice, _) => io_mode::choose(choice, cache, is_locked, storage, paths(), threads)?,
+        };
         Ok(Self {
             settings,
             topic,
@@ -170,7 +174,8 @@ fn sample_cache(storage: &dyn Storage, jobs: &mut [Job<'_>]) -> Cache {
     for (number, job) in jobs.iter().enumerate() {
         files.extend(job.segments().map(|segment| (number, segment.clone())));
     }
-    let (sampled, samples) = io_mode::samples(files.len());
+    let (sampled, samples) =
+        io_mode::samples(files.len(), files.iter().map(|(_, segment)| segment.len).sum());
     let mut found = None;
     for (number, segment) in sampled.map(|file| &files[file]) {
         let begun = Instant::now();

@@ -178,7 +178,7 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
         begun: Instant,
     ) -> Result<(K::Map, PartitionStats), Error> {
         let checking = Instant::now();
-        job.check_complete(log, &mut finished.stats, self.context.rules.lenient)?;
+        job.check_complete(log, &mut finished.stats, &finished.segment_ends, self.context.rules.lenient)?;
         let publishing = Instant::now();
         let (map, mut stats) = self.kind.map(finished, job, log, self.context)?;
         stats.wait = begun.saturating_duration_since(self.started);

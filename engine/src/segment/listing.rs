@@ -43,13 +43,13 @@ impl Listing {
         let active = listed().map(|(_, name)| name.offset).max();
         let mut logs = BTreeMap::new();
         for (entry, name) in listed() {
+            let path = directory.join(&entry.name);
             // A file that cannot be opened is reported when it is read.
-            let file = storage.open(&directory.join(&entry.name)).ok();
             let len = match entry.kind {
                 EntryKind::File { len } => len,
-                _ => file.as_ref().map_or(Ok(0), |file| file.size())?,
+                _ => storage.open(&path).map_or(Ok(0), |file| file.size())?,
             };
-            let id = file.and_then(|file| file.id());
+            let id = storage.file_id(&path).unwrap_or(None);
             let is_active = Some(name.offset) == active;
             logs.insert(entry.name.clone(), ListedLog { name, id, len, is_active });
         }

@@ -337,3 +337,17 @@ fn auto_mode_follows_the_residency_that_the_storage_reports() {
     let loaded = Root::of(&[segment(0, 0)]).replay().run().expect("a load");
     assert_eq!((loaded.cache, loaded.io), (Warm, IoUsed::Mmap), "an empty log counts as cached");
 }
+
+#[test]
+fn many_small_cached_segments_are_read_by_position() {
+    for (count, batches, used) in [(63, 1, IoUsed::Mmap), (64, 1, IoUsed::Pread), (64, 600, IoUsed::Mmap)] {
+        let segments = Vec::from_iter((0..count).map(|number| segment(number * batches, batches)));
+        let storage = Root::of(&segments).in_memory();
+        for segment in &segments {
+            storage.set_cached(path(Path::new(ROOT), segment.base_offset), Cache::Warm);
+        }
+        let loaded = harness::open(storage).run().expect("a load");
+        assert_eq!((loaded.cache, loaded.io), (Cache::Warm, used), "{count} segments of {batches} batches");
+        assert_eq!(loaded.partitions[0].stats().expect("loaded").records, (count * batches) as u64);
+    }
+}

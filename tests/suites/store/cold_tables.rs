@@ -189,3 +189,22 @@ fn a_kept_value_shows_its_replaced_segment_in_the_pinned_bytes_until_it_is_dropp
     eventually(|| store.metrics().pinned_bytes == 0);
     Ok(())
 }
+
+#[test]
+fn a_kept_value_of_a_deleted_topic_shows_in_the_pinned_bytes_until_it_is_dropped() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let store = StoreOptions::default().set("log.retention.check.interval.ms", 10).open(&directory)?;
+    let stock = store.topic("stock", TopicConfig::partitions(1).set("file.delete.delay.ms", 0))?;
+    stock.append(0, "small", "1")?;
+    stock.append(0, "large", vec![7; 100_000])?;
+    let segment_bytes = stock.partition(0)?.log().size();
+    let kept = stock.table()?.get("small")?.ok_or("no value")?;
+    drop(stock);
+
+    store.delete_topic("stock")?;
+    eventually(|| store.metrics().pinned_bytes == segment_bytes);
+    assert_eq!(*kept, *b"1");
+    drop(kept);
+    eventually(|| store.metrics().pinned_bytes == 0);
+    Ok(())
+}

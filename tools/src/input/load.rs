@@ -140,7 +140,7 @@ pub(crate) struct QueryFlags {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum IoArg {
     /// mmap if the log is fully cached, uring if it is uncached and io_uring is available, otherwise pread;
-    /// always pread under a running broker
+    /// always pread under a running broker, and for many cached segments of under 64 KiB
     Auto,
     /// Map the files; a disk error or a truncated file ends the process, so this is refused under a running
     /// broker

@@ -33,7 +33,7 @@ pub(super) struct Pool {
     /// The slots of each path. Write-locked while one of these files is renamed or removed.
     names: RwLock<BTreeMap<PathBuf, Vec<Arc<Slot>>>>,
     clock: Mutex<Clock>,
-    /// The files that had a handle when they were unlinked, with their sizes. Nothing is locked under it.
+    /// The files that were in use when they were unlinked, with their sizes. Nothing is locked under it.
     unlinked: Mutex<Vec<(InodeWatch, u64)>>,
 }
 
@@ -207,9 +207,19 @@ impl Pool {
         let removed = self.keep_open(path)?;
         // Freeing a large file is slow, and happens here only if it has no handle.
         let names = (!removed.is_empty()).then(|| self.names.write());
+        let still_mapped = if removed.is_empty() { self.watch_if_in_use(path) } else { None };
         self.storage.remove_file(path)?;
+        if let Some((watch, bytes)) = still_mapped {
+            self.add_unlinked(watch, bytes);
+        }
         self.note_unlinked(&names.and_then(|mut names| names.remove(path)).unwrap_or_default());
         Ok(())
+    }
+
+    /// Watches a file without a handle here if the process still uses it, as a value of a deleted topic does. Also returns its size.
+    fn watch_if_in_use(&self, path: &Path) -> Option<(InodeWatch, u64)> {
+        let watch = self.storage.file_id(path).ok()??.watch().filter(InodeWatch::is_in_use)?;
+        Some((watch, self.storage.open(path).ok()?.size().ok()?))
     }
 
     /// Notes that the file of some open handles has lost its name.
@@ -217,6 +227,10 @@ impl Pool {
         set_paths(slots, None);
         let Some(watch) = slots.first().and_then(|slot| slot.id.as_ref()?.watch()) else { return };
         let bytes = slots.iter().map(|slot| slot.written.load(Ordering::Acquire)).max().unwrap_or(0);
+        self.add_unlinked(watch, bytes);
+    }
+
+    fn add_unlinked(&self, watch: InodeWatch, bytes: u64) {
         let mut unlinked = self.unlinked.lock();
         if unlinked.len() == unlinked.capacity() {
             unlinked.retain(|(watch, _)| watch.is_in_use());

@@ -10,7 +10,7 @@ use nix::sys::resource::{Resource, getrlimit};
 
 use super::handle::CachedFile;
 use super::pool::{Pool, Slot};
-use crate::io::{DirectFile, Entry, FileLock, Storage, StorageFile, WritableFile};
+use crate::io::{DirectFile, Entry, FileId, FileLock, Storage, StorageFile, WritableFile};
 use crate::machine::fork::Process;
 
 /// A quarter of Linux's default `vm.max_map_count`, because an open file may be mapped too.
@@ -62,7 +62,7 @@ impl FileCache {
     }
 
     /// The size of the files that were removed or replaced through this cache, but are still open or mapped. It counts only
-    /// the operating system's files, and only those that had a writable handle then.
+    /// the operating system's files, and a replaced one only if it had a writable handle then.
     pub(crate) fn unlinked_bytes(&self) -> u64 {
         self.pool.unlinked_bytes()
     }
@@ -103,6 +103,10 @@ impl Storage for FileCache {
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
         self.pool.retry(|| self.pool.storage.open(path))
+    }
+
+    fn file_id(&self, path: &Path) -> io::Result<Option<FileId>> {
+        self.pool.retry(|| self.pool.storage.file_id(path))
     }
 
     fn open_direct(&self, path: &Path) -> io::Result<DirectFile> {

@@ -62,19 +62,21 @@ impl LogDir {
             .map_or(Ok(()), |missing| Err(Error::MissingRecords(Box::new(missing))))
     }
 
-    /// As [`missing_records`](Self::missing_records) for a log that was just scanned up to `end`. Reads no segment of a
-    /// healthy log without gaps, and takes the listing from the scan's `pinned` storage.
+    /// As [`missing_records`](Self::missing_records) for a log that was just scanned up to `end`. It takes the listing from the
+    /// scan's `pinned` storage, and reads the end of a segment only if `segment_ends` lacks it.
     pub(crate) fn missing_after_scan(
         &self,
         pinned: &dyn Storage,
         log: &LogListing,
         end: Offset,
         has_gaps: bool,
+        segment_ends: &[Option<Offset>],
     ) -> Result<Option<MissingRecords>, Error> {
         let partition =
             PartitionDir { topic_partition: log.topic_partition.clone(), path: log.directory.clone() };
         let entries = pinned.list(&partition.path).map_err(Error::io("list", &partition.path))?;
-        match Evidence::read(self, &partition, &entries).check(log, Some(end), has_gaps) {
+        let evidence = Evidence { segment_ends, ..Evidence::read(self, &partition, &entries) };
+        match evidence.check(log, Some(end), has_gaps) {
             Ok(None) => Ok(None),
             // The log may have changed since the scan.
             _ => self.missing_records(&partition),
@@ -108,6 +110,8 @@ struct Evidence<'a> {
     epochs: Vec<LeaderEpochEntry>,
     /// The end of a compaction pass that has not reached the cleaner checkpoint, or 0.
     compacting_below: Offset,
+    /// The end offsets that a scan has found, by segment.
+    segment_ends: &'a [Option<Offset>],
 }
 
 impl<'a> Evidence<'a> {
@@ -116,7 +120,14 @@ impl<'a> Evidence<'a> {
             entries.iter().filter_map(|entry| SegmentFileName::parse(entry.name.to_str()?)).collect();
         files.cold_sort_by_key(|name| (name.offset, name.kind));
         let compacting_below = compacting_below(entries).unwrap_or_default();
-        Self { dir, partition, files, epochs: dir.leader_epochs(partition), compacting_below }
+        Self {
+            dir,
+            partition,
+            files,
+            epochs: dir.leader_epochs(partition),
+            compacting_below,
+            segment_ends: &[],
+        }
     }
 
     fn check(
@@ -242,6 +253,9 @@ impl<'a> Evidence<'a> {
     /// The end offset of the first `count` segments, or `None` if the last of them is torn.
     fn end_before(&self, log: &LogListing, count: usize) -> Result<Option<Offset>, Error> {
         let Some(last) = log.segments[..count].last() else { return Ok(Some(log.log_start_offset())) };
+        if let Some(Some(end)) = self.segment_ends.get(count - 1) {
+            return Ok(Some(*end));
+        }
         let end = end_of(&**self.dir.storage(), last)?;
         Ok((!end.is_torn()).then_some(end.offset))
     }

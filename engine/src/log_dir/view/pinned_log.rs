@@ -32,7 +32,7 @@ pub struct PinnedLog {
 impl LogDir {
     /// Like [`listing`](Self::listing), for callers that go on to read the files.
     ///
-    /// Cost: two listings and one `open` per segment. Under a running broker, also the batches after the last index entry.
+    /// Cost: two listings and three `stat` calls per segment. Under a running broker, also the batches after the last index entry.
     ///
     /// # Errors
     /// Same as [`listing`](Self::listing), and [`Error::Changed`] if the directory changes during every attempt.

@@ -11,11 +11,12 @@ use super::io_mode::IoUsed;
 use super::partition_context::{LogRange, is_below};
 use super::scan::OffsetTracker;
 use crate::error::Error;
-use crate::log::SegmentInfo;
+use crate::log::{LogListing, SegmentInfo};
 use crate::machine::sync::{Condvar, Mutex};
 use crate::replay::stats::PartitionStats;
 use crate::segment::index::OffsetIndexEntry;
 use crate::segment::index::stored::StoredIndex;
+use crate::types::Offset;
 
 /// The most bytes of an offset index that are read for hints; Kafka's default size is 10 MiB.
 const INDEX_BYTES_MAX: usize = 64 << 20;
@@ -119,6 +120,15 @@ impl Chunks {
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock()
+    }
+
+    /// By segment, the offset after its last batch, if that was scanned and ends with the file.
+    pub(super) fn segment_ends(&self, log: &LogListing) -> Vec<Option<Offset>> {
+        let end = |(applied, segment): (&Applied, &SegmentInfo)| match applied.end {
+            End::Open if applied.proven == segment.len => applied.tracker.end,
+            _ => None,
+        };
+        self.queue.lock().segments.iter().zip(&log.segments).map(end).collect()
     }
 
     /// Whether any chunk is unclaimed.

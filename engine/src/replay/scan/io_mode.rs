@@ -12,7 +12,7 @@ use crate::machine::uring;
 pub enum IoChoice {
     /// Samples the page cache. Uses mmap if every sample is cached, io_uring if none is and every segment supports it,
     /// and positioned reads otherwise. A directory locked by a broker, or a storage that cannot report residency, gets
-    /// positioned reads. An empty log counts as cached.
+    /// positioned reads. So do many cached segments of under 64 KiB on average. An empty log counts as cached.
     /// Under a seccomp filter, such as Docker's, overlayfs and tmpfs cannot report residency.
     ///
     /// As with [`Mmap`](Self::Mmap), files must not be truncated during the load. A broker is detected by its lock. If
@@ -55,10 +55,18 @@ impl IoUsed {
 /// Maximum pages and files to sample.
 const SAMPLES_MAX: usize = 256;
 const FILES_MAX: usize = 64;
+/// Sampling a file takes as long as scanning a small segment. So beyond this many, each needs so many bytes of log.
+const FILES_MIN: usize = 16;
+const BYTES_PER_SAMPLED_FILE: u64 = 1 << 20;
+/// Mapping and unmapping a file costs about as much as copying this many of its bytes.
+const MAPPING_COST_BYTES: u64 = 64 << 10;
+/// With fewer segments, that cost is too small to matter.
+const MANY_SEGMENTS: usize = 64;
 
-/// The files to sample, evenly spread and including the first and last, and the number of pages per file.
-pub(crate) fn samples(files: usize) -> (impl Iterator<Item = usize>, usize) {
-    let looked = files.min(FILES_MAX);
+/// The files to sample, evenly spread and including the first and last, and the number of pages per file. `bytes` is the size of all.
+pub(crate) fn samples(files: usize, bytes: u64) -> (impl Iterator<Item = usize>, usize) {
+    let affordable = usize::try_from(bytes / BYTES_PER_SAMPLED_FILE).unwrap_or(usize::MAX);
+    let looked = files.min(affordable.clamp(FILES_MIN, FILES_MAX));
     let number = move |nth: usize| nth * (files - 1) / (looked - 1).max(1);
     ((0..looked).map(number), SAMPLES_MAX / looked.max(1))
 }
@@ -66,6 +74,11 @@ pub(crate) fn samples(files: usize) -> (impl Iterator<Item = usize>, usize) {
 /// The page cache residency of the first `len` bytes of a file. An open error is left for the scan to report.
 pub(crate) fn residency(storage: &dyn Storage, path: &Path, len: u64, samples: usize) -> Cache {
     storage.open(path).map_or(Cache::Mixed, |file| file.cached(len, samples))
+}
+
+/// Whether positioned reads of cached segments, which have `bytes` in all, are faster than mappings.
+pub(crate) fn are_too_small_to_map(segments: usize, bytes: u64) -> bool {
+    segments >= MANY_SEGMENTS && bytes < segments as u64 * MAPPING_COST_BYTES
 }
 
 /// The I/O mode for reading the non-empty segments at `paths` on `threads` threads.
@@ -160,9 +173,9 @@ mod tests {
 
     #[test]
     fn residency_samples_are_bounded_and_spread_over_all_files() {
-        assert_eq!(samples(0).0.count(), 0);
+        assert_eq!(samples(0, 0).0.count(), 0);
         for files in [1, 2, 3, 63, 64, 65, 1000, 100_000] {
-            let (numbers, pages) = samples(files);
+            let (numbers, pages) = samples(files, 1 << 30);
             let numbers: Vec<usize> = numbers.collect();
             assert!(numbers.len() * pages <= 256 && pages >= 4, "{files} files");
             assert_eq!((numbers[0], numbers[numbers.len() - 1]), (0, files - 1));
@@ -171,5 +184,6 @@ mod tests {
                 "{numbers:?}"
             );
         }
+        assert_eq!(samples(425, 5_500_000).0.count(), 16, "small files get fewer");
     }
 }

@@ -94,6 +94,8 @@ pub(crate) struct Finished<T> {
     pub(crate) built: T,
     pub(crate) stats: PartitionStats,
     pub(crate) last_batch_end: Option<Offset>,
+    /// By segment, the offset after its last batch, if the parallel scan has reached its end.
+    pub(crate) segment_ends: Vec<Option<Offset>>,
 }
 
 impl<'a, B: MapBuilder> PartitionScan<'a, B> {
@@ -288,6 +290,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
     fn combine(&self) -> Result<Finished<B::Built>, Error> {
         let begun = Instant::now();
         let PartitionContext { snapshot, context, .. } = self.partition;
+        let segment_ends = self.chunks.segment_ends(snapshot);
         let result = self.join_segments().and_then(|slow_path| {
             let end = slow_path.scan.tracker.expected;
             let below = snapshot.log_start_checkpoint.filter(|start| *start > end);
@@ -329,7 +332,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             finish: begun.elapsed(),
             ..Phases::default()
         };
-        Ok(Finished { built, stats, last_batch_end: scan.tracker.end })
+        Ok(Finished { built, stats, last_batch_end: scan.tracker.end, segment_ends })
     }
 
     /// Joins the segments in order, and switches to the slow path at the first problem.

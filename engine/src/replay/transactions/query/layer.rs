@@ -47,7 +47,7 @@ impl Layer {
         hasher: Arc<IdHasher>,
         records: LogRecords,
     ) -> Self {
-        let Finished { built: BuiltIndex { index, side, sizes }, stats, last_batch_end } = finished;
+        let Finished { built: BuiltIndex { index, side, sizes }, stats, last_batch_end, .. } = finished;
         let mut by_mark = index.counts();
         if by_mark[Mark::Side.code()] > 0 {
             index
