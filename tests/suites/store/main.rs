@@ -28,6 +28,7 @@ mod positions;
 mod producers;
 mod races;
 mod readers;
+mod recent_records;
 mod services;
 mod shop;
 mod short_lives;

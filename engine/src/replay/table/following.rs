@@ -176,18 +176,13 @@ impl TableSnapshot {
         from: Option<u64>,
         accepts: impl Fn(&[u8]) -> bool,
     ) -> Option<u64> {
-        let State { view, scanned, segments, .. } = &*self.0;
         let end = log.high_watermark();
-        let segment = &segments.parts()[scanned.end.part].segment;
-        // After the offset was read, so that it is one of this segment.
-        if !log.has_segments_of(view)
-            || !Arc::ptr_eq(segment, view.pinned_segments().last()?)
-            || end < self.offset()
-        {
+        // After the offset was read, so that it is one of the active segment.
+        if !log.has_segments_of(&self.0.view) || end < self.offset() {
             return None;
         }
-        let bytes = segment.first_bytes(segment.position_of_limit(end).ok()?).ok()?;
-        let mut rest = bytes.get(from.unwrap_or(scanned.end.position) as usize..)?;
+        let bytes = self.0.active_segment_below(end)?;
+        let mut rest = bytes.get(from.unwrap_or(self.0.scanned.end.position) as usize..)?;
         while !rest.is_empty() {
             let frame = BatchFrame::new(rest).ok().filter(|frame| !frame.is_packed())?;
             let records = &frame.bytes()[HEADER_LEN..];

@@ -11,7 +11,7 @@ use super::layer::{Layer, Slots};
 use super::location::Lowest;
 use super::segments::Segments;
 use super::settings::TableSettings;
-use super::state::{End, Lineage, Scanned, State, visible_end};
+use super::state::{End, Lineage, RecentCache, Scanned, State, visible_end};
 use super::stored_slots::StoredSlots;
 use super::tail::scan_layer;
 use crate::error::Error;
@@ -87,6 +87,7 @@ fn without_layers(lineage: Arc<Lineage>, view: LogView, segments: Segments, end:
         lowest: Lowest::START,
         divided: BTreeSet::new(),
         stable_segments: None,
+        recent: RecentCache::default(),
     }
 }
 

@@ -10,6 +10,7 @@
 //! the records back, and `checks` verifies those that a checkpoint let the `load` skip.
 //!
 //! A store's tables use `following`, which leaves merges and loads to the caller, and completes `interleaved` transactions.
+//! Their lookups find a few `recent` records without a new layer.
 
 mod apply;
 mod batches;
@@ -31,6 +32,7 @@ mod log_blocks;
 mod merge;
 mod part;
 mod placement;
+mod recent;
 mod record;
 mod records;
 mod segments;

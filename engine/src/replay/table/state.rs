@@ -1,6 +1,7 @@
 //! The contents of a snapshot.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::batches::{BatchCache, Cursor};
@@ -13,8 +14,9 @@ use super::segments::Segments;
 use super::settings::TableSettings;
 use crate::error::Error;
 use crate::hash::IdHasher;
-use crate::io::Storage;
+use crate::io::{Region, Storage};
 use crate::log::{LogChange, LogOffsets, LogView};
+use crate::machine::sync::ArcSwapOption;
 use crate::producer_state::Isolation;
 use crate::replay::checkpoint::CheckpointStatus;
 use crate::types::{Offset, ProducerId, TopicPartition};
@@ -55,6 +57,35 @@ pub(super) struct Scanned {
     pub(super) end: End,
 }
 
+/// The [recent](super::recent) records after the layers of a state.
+#[derive(Debug)]
+pub(crate) struct RecentRecords {
+    /// The offset after their last batch.
+    pub(super) end: Offset,
+    /// The active segment up to that offset.
+    pub(super) bytes: Region,
+    /// In log order.
+    pub(super) records: Vec<RecentRecord>,
+}
+
+/// A record with a key. Its positions are in [`RecentRecords::bytes`].
+#[derive(Clone, Debug)]
+pub(super) struct RecentRecord {
+    pub(super) hash: u64,
+    pub(super) key: Range<u32>,
+    pub(super) value: Option<Range<u32>>,
+}
+
+/// The last list of recent records that a reader has made. A copy starts empty, because its state may get further layers.
+#[derive(Debug, Default)]
+pub(super) struct RecentCache(pub(super) ArcSwapOption<RecentRecords>);
+
+impl Clone for RecentCache {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct State {
     pub(super) lineage: Arc<Lineage>,
@@ -70,6 +101,7 @@ pub(super) struct State {
     pub(super) divided: BTreeSet<ProducerId>,
     /// The segments up to its offset, if `segments` and the last layer go on with the rest of those transactions.
     pub(super) stable_segments: Option<Arc<Segments>>,
+    pub(super) recent: RecentCache,
 }
 
 /// The offset up to which an isolation level shows a log.
@@ -135,6 +167,16 @@ impl State {
         Ok(state)
     }
 
+    /// The batches of the view's active segment that end below an offset. `None` if the layers end in an earlier segment, or if
+    /// a scan has an error to report.
+    pub(super) fn active_segment_below(&self, end: Offset) -> Option<Region> {
+        let segment = &self.segments.parts()[self.scanned.end.part].segment;
+        if !Arc::ptr_eq(segment, self.view.pinned_segments().last()?) {
+            return None;
+        }
+        segment.first_bytes(segment.position_of_limit(end).ok()?).ok()
+    }
+
     /// The sorted entries of all layers, from the batch that holds an offset on.
     pub(super) fn locations_from(&self, from: Offset) -> Result<Vec<Location>, Error> {
         let mut locations = Vec::new();
@@ -172,14 +214,15 @@ impl State {
                     Ok(stored) => stored == key,
                     Err(error) => {
                         read = Err(error);
-                        // The search must end here.
-                        true
+                        false
                     }
                 }
             })?;
+            // A layer has each key once, so a match shows that an unreadable record has another key.
             if found.is_some() {
-                return read.map(|()| found.filter(|location| self.lowest.admits(*location)));
+                return Ok(found.filter(|location| self.lowest.admits(*location)));
             }
+            read?;
         }
         Ok(None)
     }

@@ -20,6 +20,10 @@ const CHECKPOINT_FILE: &str = "redrive-table-checkpoint";
 const LAYERS_MAX: Threshold<usize> = Threshold::new(24, &[1, 3]);
 /// The most entries that a reader merges or checks, besides those of new records.
 const READER_ENTRIES_MAX: Threshold<usize> = Threshold::new(4096, &[0, 6]);
+/// A lookup searches the records of this many new offsets in a list, before it adds a layer for them.
+const RECENT_OFFSETS_MAX: Threshold<i64> = Threshold::new(512, &[0, 3]);
+/// While another thread is adding that layer, the list may grow to this multiple. Waiting would take longer.
+const RECENT_GROWTH_MAX: i64 = 8;
 
 /// A partition at one moment.
 #[derive(Clone, Debug)]
@@ -134,6 +138,12 @@ impl TablePartition {
 
     pub(super) fn number(&self) -> i32 {
         self.partition.topic_partition().partition
+    }
+
+    /// The most new offsets for which a lookup does without a catch-up.
+    pub(super) fn recent_offsets_max(&self) -> i64 {
+        let growth = if self.progress.is_locked() { RECENT_GROWTH_MAX } else { 1 };
+        growth * RECENT_OFFSETS_MAX.get()
     }
 
     /// Returns a version that has every record that was visible before this call.

@@ -11,6 +11,7 @@ use super::options::TableOptions;
 use super::partition::{TablePartition, Version};
 use super::shared_keys::{Ranking, SharedKeys};
 use super::skip::Skip;
+use crate::io::Region;
 use crate::log::LogView;
 use crate::machine::sync::{ArcSwap, AtomicUsize, Mutex};
 use crate::replay::{Placement, TableSnapshot};
@@ -113,6 +114,26 @@ impl Partitions {
         let index = self.list.binary_search_by_key(&number, |partition| partition.number());
         index.ok().map(|index| &self.list[index])
     }
+
+    /// Calls `visit` with each partition that may have a key, in ascending order. None of the topic's may be absent.
+    #[inline]
+    pub(super) fn for_key(
+        &self,
+        key: &[u8],
+        mut visit: impl FnMut(&TablePartition) -> Result<()>,
+    ) -> Result<()> {
+        if let [only] = &self.list[..] {
+            return visit(only);
+        }
+        let partition_count = self.ranking.partition_count;
+        let default = partition_for(key, partition_count) as usize;
+        for (number, (partition, skip)) in self.list.iter().zip(&self.skips).enumerate() {
+            if number == default || !skip.can_skip(partition, partition_count) {
+                visit(partition)?;
+            }
+        }
+        Ok(())
+    }
 }
 
 impl TableState {
@@ -202,17 +223,23 @@ impl TableState {
         key: &[u8],
         mut read: impl FnMut(&Arc<Version>) -> Result<()>,
     ) -> Result<()> {
-        if let [only] = &partitions.list[..] {
-            return self.with_current(only, |version| read(version));
-        }
-        let partition_count = partitions.ranking.partition_count;
-        let default = partition_for(key, partition_count) as usize;
-        for (number, (partition, skip)) in partitions.list.iter().zip(&partitions.skips).enumerate() {
-            if number == default || !skip.can_skip(partition, partition_count) {
-                self.with_current(partition, |version| read(version))?;
+        partitions.for_key(key, |partition| self.with_current(partition, |version| read(version)))
+    }
+
+    /// The latest record of a key in one partition, among all that were visible before this call. `Some(None)` is a tombstone.
+    #[inline]
+    pub(super) fn lookup(&self, partition: &TablePartition, key: &[u8]) -> Result<Option<Option<Region>>> {
+        let log = partition.partition.log();
+        if let Some(version) = &*partition.version.load() {
+            let snapshot = &version.snapshot;
+            if snapshot.is_current(log) {
+                return Ok(snapshot.lookup(key)?);
+            }
+            if let Some(recent) = snapshot.recent_records(log, partition.recent_offsets_max()) {
+                return Ok(snapshot.lookup_with(&recent, key)?);
             }
         }
-        Ok(())
+        Ok(self.current(partition)?.snapshot.lookup(key)?)
     }
 
     /// Calls `read` with a version that has every record that was visible before this call.

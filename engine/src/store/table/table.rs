@@ -262,8 +262,8 @@ impl Table {
         let partitions = self.state.all_partitions()?;
         let mut value = None;
         let mut holders = 0;
-        self.state.for_key(&partitions, key, |version| {
-            if let Some(found) = version.snapshot.lookup(key)? {
+        partitions.for_key(key, |partition| {
+            if let Some(found) = self.state.lookup(partition, key)? {
                 value = found;
                 holders += 1;
             }

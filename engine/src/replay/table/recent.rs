@@ -1,0 +1,128 @@
+//! The few records that a log has gained since a snapshot, in a list that a lookup searches before the layers.
+//!
+//! A layer costs microseconds to set up, and its readers wait for the thread that builds it. This list takes no lock: each reader
+//! that finds it behind the log extends a copy. It makes the same checks as a scan, but reports no error. Whatever is not a
+//! plain, intact and committed batch is left to the scan.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::snapshot::TableSnapshot;
+use super::state::{RecentRecord, RecentRecords, State};
+use crate::batch::{BatchFrame, ControlRecord, ControlRecordType, HEADER_LEN, Records, all_spans};
+use crate::error::Error;
+use crate::io::Region;
+use crate::log::Log;
+use crate::types::Offset;
+
+/// Records that take more of the log than this are worth a layer, however few they are.
+const BYTES_MAX: u64 = 4 << 20;
+
+impl TableSnapshot {
+    /// The records that [`follow`](Self::follow) would add. `None` if it takes a scan to find them, or if the log has grown by
+    /// more than `offsets_max`.
+    pub(crate) fn recent_records(&self, log: &Log, offsets_max: i64) -> Option<Arc<RecentRecords>> {
+        let state = &*self.0;
+        let offsets = log.offsets();
+        let end = offsets.high_watermark;
+        // Then each transaction among the new records has its marker there too, and the snapshot has no part of it.
+        let has_whole_transactions =
+            offsets.last_stable_offset == end && state.divided.is_empty() && state.stable_segments.is_none();
+        if !has_whole_transactions
+            || offsets.log_start_offset != self.log_start_offset()
+            || !(0..=offsets_max).contains(&(end.0 - self.offset().0))
+            // After the offsets were read, so that they are those of the snapshot's active segment.
+            || !log.has_segments_of(&state.view)
+        {
+            return None;
+        }
+        let recent = match state.recent.0.load_full() {
+            Some(known) if known.end >= end => known,
+            known => {
+                let extended = Arc::new(extended(state, known.as_deref(), end)?);
+                // If it replaces a longer list from another thread, the next reader extends it again.
+                state.recent.0.store(Some(Arc::clone(&extended)));
+                extended
+            }
+        };
+        // A truncation replaces the segments before the bytes that were just read can be other records.
+        log.has_segments_of(&state.view).then_some(recent)
+    }
+
+    /// Like [`lookup`](Self::lookup), in the snapshot with its `recent` records.
+    pub(crate) fn lookup_with(
+        &self,
+        recent: &RecentRecords,
+        key: &[u8],
+    ) -> Result<Option<Option<Region>>, Error> {
+        let hash = self.0.lineage.hasher.hash(key);
+        let has_key =
+            |record: &&RecentRecord| record.hash == hash && recent.bytes[range(&record.key)] == *key;
+        match recent.records.iter().rev().find(has_key) {
+            Some(record) => Ok(Some(record.value.as_ref().map(|value| recent.bytes.slice(range(value))))),
+            None => self.lookup(key),
+        }
+    }
+}
+
+fn range(positions: &Range<u32>) -> Range<usize> {
+    positions.start as usize..positions.end as usize
+}
+
+/// The records from the end of a state's layers up to `end`, of which `known` has the first.
+fn extended(state: &State, known: Option<&RecentRecords>, end: Offset) -> Option<RecentRecords> {
+    let scanned = state.scanned.end;
+    let bytes = state.active_segment_below(end)?;
+    if (bytes.len() as u64).checked_sub(scanned.position)? > BYTES_MAX {
+        return None;
+    }
+    let mut position = known.map_or(scanned.position as usize, |known| known.bytes.len());
+    let mut next_offset = known.map_or(scanned.next_offset, |known| known.end);
+    let earlier = known.map_or(&[][..], |known| &known.records);
+    let mut records = Vec::with_capacity(earlier.len() + 1);
+    records.extend_from_slice(earlier);
+    while position < bytes.len() {
+        let frame = BatchFrame::new(&bytes[position..]).ok()?;
+        if frame.is_packed() || frame.base_offset() < next_offset || frame.verify().is_err() {
+            return None;
+        }
+        if !frame.is_control() {
+            add_records(state, &frame, position, &mut records)?;
+        } else if !is_commit_marker(&frame) {
+            return None;
+        }
+        position += frame.size();
+        next_offset = frame.last_offset().next();
+    }
+    (next_offset == end).then_some(RecentRecords { end, bytes, records })
+}
+
+/// Adds the keyed records of the batch at a position. `None` if a record is malformed.
+fn add_records(
+    state: &State,
+    frame: &BatchFrame<'_>,
+    position: usize,
+    records: &mut Vec<RecentRecord>,
+) -> Option<()> {
+    let bytes = &frame.bytes()[HEADER_LEN..];
+    // No segment has 2³¹ bytes.
+    let in_segment = |at: usize, len: usize| {
+        let start = position + HEADER_LEN + at;
+        start as u32..(start + len) as u32
+    };
+    let is_valid = all_spans(frame, bytes, |span| {
+        if span.has_key {
+            records.push(RecentRecord {
+                hash: state.lineage.hasher.hash(&bytes[span.key_at..][..span.key_len]),
+                key: in_segment(span.key_at, span.key_len),
+                value: span.has_value.then(|| in_segment(span.value_at, span.value_len)),
+            });
+        }
+    });
+    is_valid.then_some(())
+}
+
+fn is_commit_marker(frame: &BatchFrame<'_>) -> bool {
+    let Ok(record) = Records::first_of(None, &frame.bytes()[HEADER_LEN..]) else { return false };
+    ControlRecord::parse(&record).is_ok_and(|control| control.kind == ControlRecordType::Commit)
+}

@@ -1,0 +1,89 @@
+//! Lookups of the records that a table has not added to a layer yet.
+
+use std::collections::BTreeMap;
+use std::fs::OpenOptions;
+use std::os::unix::fs::FileExt;
+
+use redrive::coordinator::{PartitionSet, TransactionVersion};
+use redrive::{Error, Store, StoreError, Topic, block_on};
+use redrive_tests::logs::Rng;
+
+use super::support::{Outcome, batch, eventually, in_memory, init};
+use super::tables::{get, one_partition, with_stock, write};
+
+/// Has a broker's client write a key, calls `while_open`, and then aborts its transaction.
+fn write_and_abort(store: &Store, stock: &Topic, key: &str, while_open: impl FnOnce() -> Outcome) -> Outcome {
+    let broker = store.broker();
+    let version = TransactionVersion::V2;
+    let mut producer = None;
+    // The previous transaction may still be completing.
+    eventually(|| {
+        producer = init(&broker, b"client").ok();
+        producer.is_some()
+    });
+    let producer = producer.ok_or("no producer")?;
+    block_on(broker.add_partitions(b"client", producer, &PartitionSet::from_iter([("stock", 0)]), version))?;
+    let partition = stock.partition(0)?;
+    let mut batch = batch(producer, key, "aborted");
+    block_on(block_on(broker.append(&partition, &mut batch, Some((b"client", version))))?)?;
+    while_open()?;
+    block_on(broker.end_transaction(b"client", producer, false, version))?;
+    eventually(|| partition.offsets().last_stable_offset == partition.offsets().log_end_offset);
+    Ok(())
+}
+
+#[test]
+fn gets_between_random_commits_appends_and_aborts_give_the_values_of_a_map() -> Outcome {
+    let (store, stock) = with_stock(in_memory(), one_partition().set("segment.bytes", 1 << 20))?;
+    let table = stock.table()?;
+    let mut random = Rng::new(3);
+    let mut model = BTreeMap::<String, String>::new();
+    for step in 0..1500 {
+        let key = format!("key-{}", random.below(40));
+        let value = format!("{step:01000}");
+        match random.below(100) {
+            0 => write_and_abort(&store, &stock, &key, || Ok(()))?,
+            1 => write_and_abort(&store, &stock, &key, || {
+                assert_eq!(get(&table, &key)?.as_ref(), model.get(&key), "step {step}, while it is open");
+                Ok(())
+            })?,
+            2..20 => {
+                write(&store, &stock, 0, &format!("{key}=deleted {key}"))?;
+                model.remove(&key);
+            }
+            20..40 => {
+                stock.append(0, &key, &value)?;
+                model.insert(key.clone(), value);
+            }
+            _ => {
+                write(&store, &stock, 0, &format!("{key}=replaced {key}={value}"))?;
+                model.insert(key.clone(), value);
+            }
+        }
+        for key in [key, format!("key-{}", random.below(40))] {
+            assert_eq!(get(&table, &key)?.as_ref(), model.get(&key), "step {step}");
+        }
+    }
+    Ok(())
+}
+
+/// Updates a key, damages it in the log, and returns whether a `get` reports that.
+fn is_damaged_key_reported() -> Outcome<bool> {
+    let directory = tempfile::tempdir()?;
+    let store = Store::open(&directory)?;
+    let stock = store.topic("stock", one_partition())?;
+    stock.append(0, "apples", "old")?;
+    let table = stock.table()?;
+    let path = directory.path().join("stock-0/00000000000000000000.log");
+    let segment = OpenOptions::new().write(true).open(&path)?;
+    stock.append(0, "apples", "new")?;
+    // The key is followed by the value, its length and the header count.
+    segment.write_all_at(b"X", segment.metadata()?.len() - 6)?;
+    Ok(matches!(table.get("apples"), Err(StoreError::Storage(error)) if matches!(*error, Error::Corrupt(_))))
+}
+
+#[test]
+fn a_damaged_key_in_the_newest_batch_fails_a_get_instead_of_giving_the_older_value() {
+    // In a rare attempt, the background scans the batch before it is damaged.
+    assert!((0..5).any(|_| is_damaged_key_reported().expect("a store")));
+}
