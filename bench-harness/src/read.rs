@@ -10,6 +10,7 @@ use std::io;
 use std::num::NonZero;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -18,6 +19,7 @@ use fearless_simd::prelude::*;
 use fearless_simd::{Level, Simd, dispatch};
 use memmap2::{Advice, MmapMut};
 use nix::libc;
+use redrive::internals::check_crcs;
 use redrive::io::{FileSystem, Region, Storage};
 
 use crate::error::BenchError;
@@ -67,6 +69,27 @@ pub fn warm(files: &[PathBuf], threads: NonZero<usize>) -> Result<WarmRead, Benc
 /// Returns the seconds of a first read through a fresh mapping: the limit for a load, which pays the same faults.
 pub(crate) fn first(files: &[PathBuf], threads: NonZero<usize>) -> Result<f64, BenchError> {
     Ok(first_pass(files, threads)?.2.as_secs_f64())
+}
+
+/// Returns the seconds that it takes to map segments of `__transaction_state`, follow their batches and check each CRC: the limit for
+/// a load that checks its input. Each segment goes to the next free thread.
+pub(crate) fn checked(files: &[PathBuf], threads: NonZero<usize>) -> Result<f64, BenchError> {
+    let started = Instant::now();
+    let next = AtomicUsize::new(0);
+    // As in a load, the time of unmapping does not count.
+    let regions = Mutex::new(Vec::new());
+    let work = || -> Result<u64, BenchError> {
+        let mut bytes = 0;
+        while let Some(path) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
+            let region =
+                FileSystem.open(path).and_then(|file| file.map()).map_err(BenchError::io("map", path))?;
+            bytes += check_crcs(&region) as u64;
+            regions.lock().expect("no holder panics").push(region);
+        }
+        Ok(bytes)
+    };
+    black_box(sum_on_threads(threads.get(), work)?);
+    Ok(started.elapsed().as_secs_f64())
 }
 
 /// Returns the seconds of the [`first`] read and of the best later one.

@@ -16,7 +16,7 @@
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
-use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, padded_block};
+use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops, padded_block};
 
 /// Number of blocks whose keys are stored. The keys of later blocks are derived on each use.
 const STORED_BLOCKS: usize = if cfg!(miri) { 2 } else { 16 };
@@ -233,6 +233,7 @@ struct HashPrefix<'a>(&'a IdHasher, &'a [u8], usize);
 
 impl Work for HashPrefix<'_> {
     type Output = (u64, bool);
+    type Loop = loops::HashKey;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> Self::Output {
@@ -244,6 +245,7 @@ struct TwoDigests<'a>(&'a IdHasher, &'a [u8], usize);
 
 impl Work for TwoDigests<'_> {
     type Output = [u64; 2];
+    type Loop = loops::HashKey;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> Self::Output {

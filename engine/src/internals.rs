@@ -36,6 +36,7 @@ pub use crate::producer_state::reload::{Reload, ReplayRange, gets_snapshot_on_re
 pub use crate::producer_state::rules::ProducerAppendOrigin;
 pub use crate::producer_state::transactions::CompletedTransaction;
 pub use crate::producer_state::verification::VerificationStateEntry;
+pub use crate::replay::transactions::floor::check_crcs;
 pub use crate::replay::transactions::walk::{LogWalk, WalkedRecord};
 pub use crate::segment::config::SegmentConfig;
 pub use crate::segment::index::live::{IndexRefusal, LiveOffsetIndex, LiveTimeIndex};

@@ -57,39 +57,14 @@ fn record(name: &str, scratch: &Path) -> Outcome<String> {
         stdout_of(perf("199").arg(env::current_exe()?).args(arguments).arg(scratch))?;
         vec![[0.0, f64::MAX]]
     };
-    let script = |flags: &str| -> Outcome<String> {
-        let mut perf = Command::new("perf");
-        perf.args(["script", "-F", "comm,tid,time,event,ip,sym,dso"]).args(flags.split(' '));
-        Ok(within(&String::from_utf8_lossy(&stdout_of(perf.arg("-i").arg(&samples))?), &sections))
-    };
-    let script = name_loops(&script("--no-inline")?, &script("--inline --max-stack=4")?);
+    let mut script = Command::new("perf");
+    // perf's inlined frames can replace the real one.
+    script.args(["script", "-F", "comm,tid,time,event,ip,sym,dso", "--no-inline", "-i"]).arg(&samples);
+    let script = within(&String::from_utf8_lossy(&stdout_of(&mut script)?), &sections);
     let (mut options, mut folded) = (inferno::collapse::perf::Options::default(), Vec::new());
     options.annotate_kernel = true;
     Collapser::from(options).collapse(script.as_bytes(), &mut folded)?;
     Ok(String::from_utf8(folded)?.lines().filter_map(shorten).collect())
-}
-
-/// All SIMD loops have the symbol `Cpu::call::enabled`. This renames each to the outermost function that was inlined at
-/// its address. perf's inlined frames are not used elsewhere, because they can replace the real one.
-fn name_loops(script: &str, inlined: &str) -> String {
-    let mut names = BTreeMap::new();
-    for (address, symbol) in
-        inlined.lines().filter_map(|line| line.trim().strip_suffix(" (inlined)")?.split_once(' '))
-    {
-        let name = symbol.split('<').next().unwrap_or_default();
-        let is_wrapper = ["", "enabled", "run"].contains(&name) || name.starts_with('{');
-        names.extend((!is_wrapper).then_some((address, name)));
-    }
-    let rename = |line: &str| {
-        let (address, rest) = line.trim().split_once(' ').filter(|_| line.contains("::call::enabled"))?;
-        Some(format!(
-            "\t{address} {} ({}\n",
-            names.get(address).unwrap_or(&"loop"),
-            rest.rsplit_once(" (")?.1
-        ))
-    };
-    let lines = script.split_inclusive('\n').filter(|line| !line.contains("Cpu>::call ("));
-    lines.map(|line| rename(line).unwrap_or_else(|| line.to_owned())).collect()
 }
 
 /// Removes type arguments and the frames of thread startup from a folded stack.
@@ -137,14 +112,6 @@ fn hottest(stacks: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn simd_loops_are_named_after_their_inlined_function() {
-        let inlined = ["crc<A>", "check_sums<A>", "{closure#2}<A>", "enabled<u8, A>"];
-        let inlined = inlined.map(|symbol| format!("\t1f {symbol} (inlined)\n")).concat();
-        let script = "\t1f <A as Cpu>::call::enabled (x)\n\t2f <A as Cpu>::call::enabled (x)\n\t3f <A as Cpu>::call (x)\n\t4f f (x)\n";
-        assert_eq!(name_loops(script, &inlined), "\t1f check_sums (x)\n\t2f loop (x)\n\t4f f (x)\n");
-    }
 
     #[test]
     fn setup_is_left_out_and_kernel_time_is_grouped() {

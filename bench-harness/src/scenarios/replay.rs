@@ -122,7 +122,9 @@ fn thread_scaling(b: &mut Bench, data: &Dataset) -> Outcome {
     for threads in (1..all.get()).filter(|n| n.is_power_of_two()).filter_map(NonZero::new).chain([all]) {
         let name = |line| format!("{line}, {threads} thread{}", if threads == ONE_THREAD { "" } else { "s" });
         let own = b.replay(data, threads, Cache::Warm)?.seconds;
-        for (line, seconds) in [("redrive", own), ("first read", read::first(&files, threads)?)] {
+        let first = read::first(&files, threads)?;
+        let checked = read::checked(&files, threads)?;
+        for (line, seconds) in [("redrive", own), ("first read", first), ("checked read", checked)] {
             b.record(name(line), Unit::Seconds, seconds).plot(
                 "Load time",
                 "threads",
@@ -131,6 +133,7 @@ fn thread_scaling(b: &mut Bench, data: &Dataset) -> Outcome {
             );
         }
         b.speedup(name("redrive"), name("first read"));
+        b.speedup(name("redrive"), name("checked read"));
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Transaction markers: control batches of 78 bytes that end a transaction on a partition (EndTransactionMarker).
 
 use super::{CRC_START, EndTransactionMarker};
-use crate::machine::cpu::{Cpu, CpuKind, Work};
+use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
 use crate::types::{Offset, ProducerId};
 
 /// The marker that ends a transaction on a partition.
@@ -128,6 +128,7 @@ struct SetCrcs<'a>(&'a mut [[u8; MARKER_LEN]]);
 
 impl Work for SetCrcs<'_> {
     type Output = ();
+    type Loop = loops::SealMarkers;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) {

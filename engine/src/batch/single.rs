@@ -171,13 +171,14 @@ fn be_u32<const N: usize>(bytes: &[u8; N], at: usize) -> u32 {
 mod tests {
     use super::*;
     use crate::batch::{BatchBuilder, BatchFrame, Decompressor, Limits, NewRecord};
-    use crate::machine::cpu::{CpuKind, Work};
+    use crate::machine::cpu::{CpuKind, Work, loops};
     use crate::types::Offset;
 
     struct Read<'a>(&'a [u8]);
 
     impl Work for Read<'_> {
         type Output = Option<SingleRecord>;
+        type Loop = loops::Test;
 
         #[inline(always)]
         fn run<C: Cpu>(self, cpu: C) -> Self::Output {

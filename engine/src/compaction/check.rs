@@ -14,7 +14,7 @@ use super::transactions::{CleanedTransactions, Role};
 use super::{CleaningRange, Pace};
 use crate::batch::{BatchFrame, Record, Records, single_header_on};
 use crate::error::Error;
-use crate::machine::cpu::{Cpu, Work};
+use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::prefetch_ahead;
 use crate::segment::Frame;
 use crate::segment::segment::Segment;
@@ -98,6 +98,7 @@ struct Singles<'a> {
 
 impl Work for Singles<'_> {
     type Output = usize;
+    type Loop = loops::CheckCleanedBatches;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> usize {

@@ -10,7 +10,7 @@ use super::{CleaningRange, Pace};
 use crate::batch::{SingleRecord, single_header_on, single_record};
 use crate::error::Error;
 use crate::log::LogView;
-use crate::machine::cpu::{Cpu, Work};
+use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::{fault_ahead, prefetch_ahead};
 use crate::threshold::Threshold;
 use crate::types::Offset;
@@ -142,6 +142,7 @@ struct Run<'a> {
 
 impl Work for Run<'_> {
     type Output = usize;
+    type Loop = loops::ReadDirtyRecords;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> usize {

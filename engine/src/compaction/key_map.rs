@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use crate::error::Error;
 use crate::hash::IdHasher;
-use crate::machine::cpu::{Cpu, CpuKind};
+use crate::machine::cpu::{Cpu, CpuKind, loops};
 use crate::machine::lines::{Line, Lines, WORDS};
 use crate::machine::prefetch::{prefetch_at, prefetch_far};
 use crate::threshold::Threshold;
@@ -208,6 +208,7 @@ impl KeyMap {
     ) {
         let hashes = self.hash_all(cpu, bytes, keys);
         self.len += cpu.call(
+            loops::FillKeyMap,
             #[inline(always)]
             || put(self.lines_used(), hashes.into_iter().zip(first..first + keys.len()), marks),
         );
@@ -217,6 +218,7 @@ impl KeyMap {
     #[inline(always)]
     pub(super) fn hash_all(&self, cpu: impl Cpu, bytes: &[u8], keys: &[KeySpan]) -> [[u64; 2]; QUEUE] {
         cpu.call(
+            loops::HashDirtyKeys,
             #[inline(always)]
             || {
                 let mut hashes = [[0; 2]; QUEUE];

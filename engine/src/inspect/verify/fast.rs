@@ -5,7 +5,7 @@
 
 use crate::batch::{HEADER_LEN, SingleRecord, single_record};
 use crate::inspect::scan::Scan;
-use crate::machine::cpu::{Cpu, Work};
+use crate::machine::cpu::{Cpu, Work, loops};
 use crate::types::Offset;
 
 /// Byte positions in a batch header.
@@ -30,6 +30,7 @@ pub(super) struct Checked {
 
 impl Work for FastRun<'_, '_> {
     type Output = Checked;
+    type Loop = loops::VerifyBatches;
 
     #[inline(always)]
     fn run<C: Cpu>(mut self, cpu: C) -> Checked {

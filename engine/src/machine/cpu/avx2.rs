@@ -8,10 +8,11 @@ use std::mem::transmute;
 #[cfg(not(miri))]
 use std::sync::atomic::AtomicU64;
 
+use super::loops::Loop;
 use super::ops::{BLOCK, Cpu, prefix_mask};
 use crate::machine::crc::{self, Padded};
 
-/// Proof that the CPU has the features that [`Avx2::call`] enables.
+/// Proof that the CPU has the features that [`Loop::avx2`] enables.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Avx2(());
 
@@ -43,13 +44,9 @@ fn load_words(words: &[u64; 8]) -> [__m256i; 2] {
 
 impl Cpu for Avx2 {
     #[inline(never)]
-    fn call<T>(self, inner: impl FnOnce() -> T) -> T {
-        #[target_feature(enable = "avx2,pclmulqdq,sse4.2,popcnt,lzcnt,movbe,bmi1,bmi2")]
-        fn enabled<T>(inner: impl FnOnce() -> T) -> T {
-            inner()
-        }
+    fn call<L: Loop, T>(self, _: L, inner: impl FnOnce() -> T) -> T {
         // SAFETY: `detect` found every feature before it created `self`.
-        unsafe { enabled(inner) }
+        unsafe { L::avx2(inner) }
     }
 
     #[inline(always)]

@@ -9,10 +9,11 @@ use std::mem::transmute;
 use std::sync::atomic::AtomicU64;
 
 use super::avx2::Avx2;
+use super::loops::Loop;
 use super::ops::{BLOCK, Cpu};
 use crate::machine::crc::{self, Padded};
 
-/// Proof that the CPU has the features that [`Avx512::call`] enables.
+/// Proof that the CPU has the features that [`Loop::avx512`] enables.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Avx512(());
 
@@ -42,14 +43,9 @@ fn load_words(words: &[u64; 8]) -> __m512i {
 
 impl Cpu for Avx512 {
     #[inline(never)]
-    fn call<T>(self, inner: impl FnOnce() -> T) -> T {
-        #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,vpclmulqdq")]
-        #[target_feature(enable = "sse4.2,popcnt,lzcnt,movbe,bmi1,bmi2")]
-        fn enabled<T>(inner: impl FnOnce() -> T) -> T {
-            inner()
-        }
+    fn call<L: Loop, T>(self, _: L, inner: impl FnOnce() -> T) -> T {
         // SAFETY: `detect` found every feature before it created `self`.
-        unsafe { enabled(inner) }
+        unsafe { L::avx512(inner) }
     }
 
     #[inline(always)]

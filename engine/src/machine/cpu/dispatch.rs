@@ -135,6 +135,7 @@ impl CpuKind {
     pub(crate) fn run<W: Work>(self, work: W) -> W::Output {
         fn on<W: Work>(cpu: impl Cpu, work: W) -> W::Output {
             cpu.call(
+                W::Loop::default(),
                 #[inline(always)]
                 || work.run(cpu),
             )

@@ -8,6 +8,7 @@ mod avx2;
 #[cfg(target_arch = "x86_64")]
 mod avx512;
 mod dispatch;
+pub(crate) mod loops;
 #[cfg(target_arch = "aarch64")]
 mod neon;
 mod ops;

@@ -5,10 +5,11 @@ use std::arch::aarch64::*;
 use std::arch::is_aarch64_feature_detected;
 use std::mem::transmute;
 
+use super::loops::Loop;
 use super::ops::{BLOCK, Cpu, prefix_mask};
 use crate::machine::crc::{self, Padded};
 
-/// Proof that the CPU has the features that [`Neon::call`] enables. Rust's `aes` feature includes PMULL.
+/// Proof that the CPU has the features that [`Loop::neon`] enables. Rust's `aes` feature includes PMULL.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Neon(());
 
@@ -39,13 +40,9 @@ fn multiply_halves(pair: uint64x2_t) -> u128 {
 
 impl Cpu for Neon {
     #[inline(never)]
-    fn call<T>(self, inner: impl FnOnce() -> T) -> T {
-        #[target_feature(enable = "neon,crc,aes")]
-        fn enabled<T>(inner: impl FnOnce() -> T) -> T {
-            inner()
-        }
+    fn call<L: Loop, T>(self, _: L, inner: impl FnOnce() -> T) -> T {
         // SAFETY: `detect` found both extensions before it created `self`, and NEON is part of the baseline.
-        unsafe { enabled(inner) }
+        unsafe { L::neon(inner) }
     }
 
     #[inline(always)]

@@ -1,5 +1,6 @@
 //! The operations that each CPU path implements.
 
+use super::loops::Loop;
 use crate::machine::crc::Padded;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,6 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// only inlined code gets the path's instructions.
 pub(crate) trait Work {
     type Output;
+    /// Its name in a profile.
+    type Loop: Loop;
 
     fn run<C: Cpu>(self, cpu: C) -> Self::Output;
 }
@@ -16,9 +19,9 @@ pub(crate) const BLOCK: usize = 64;
 
 /// A CPU path. A value of the type proves that the CPU supports it. A `len` above [`BLOCK`] means the whole block.
 pub(crate) trait Cpu: Copy {
-    /// Runs `inner`, which must be `#[inline(always)]`, in a function of its own that is compiled for this path. A loop
+    /// Runs `inner`, which must be `#[inline(always)]`, in the function of `name` that is compiled for this path. A loop
     /// in it gets all registers.
-    fn call<T>(self, inner: impl FnOnce() -> T) -> T;
+    fn call<L: Loop, T>(self, name: L, inner: impl FnOnce() -> T) -> T;
 
     /// CRC-32C of `bytes`.
     fn crc32c(self, bytes: &[u8]) -> u32;

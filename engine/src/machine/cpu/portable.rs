@@ -1,5 +1,6 @@
 //! The path for any CPU: plain Rust, and an indirect call for the CRC.
 
+use super::loops::Loop;
 use super::ops::{BLOCK, Cpu, words};
 use crate::machine::crc::Crc;
 
@@ -7,9 +8,9 @@ use crate::machine::crc::Crc;
 pub(crate) struct Portable(pub(super) Crc);
 
 impl Cpu for Portable {
-    #[inline(never)]
-    fn call<T>(self, inner: impl FnOnce() -> T) -> T {
-        inner()
+    #[inline(always)]
+    fn call<L: Loop, T>(self, _: L, inner: impl FnOnce() -> T) -> T {
+        L::portable(inner)
     }
 
     #[inline(always)]

@@ -29,6 +29,7 @@ struct CheckBytes(CpuPath);
 
 impl Work for CheckBytes {
     type Output = ();
+    type Loop = loops::Test;
 
     fn run<C: Cpu>(self, cpu: C) {
         let keys = std::array::from_fn(|key| 0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(key as u64 + 1));
@@ -68,6 +69,7 @@ struct CheckProbe;
 
 impl Work for CheckProbe {
     type Output = ();
+    type Loop = loops::Test;
 
     fn run<C: Cpu>(self, cpu: C) {
         // Every line of words that are equal (0), zero (1) or different (2).

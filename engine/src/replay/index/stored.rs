@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::table::{CONTENT_SHIFT, Found, Probe, ReadWords, Shape, Table};
-use crate::machine::cpu::{Cpu, CpuKind, Work};
+use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
 use crate::machine::lines::WORDS;
 use crate::replay::checkpoint::{CheckedBlocks, Mismatch};
 
@@ -120,6 +120,7 @@ struct Find<'a> {
 
 impl Work for Find<'_> {
     type Output = Probe;
+    type Loop = loops::SearchCheckpoint;
 
     #[inline(always)]
     fn run<C: Cpu>(mut self, cpu: C) -> Probe {

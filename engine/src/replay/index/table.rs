@@ -19,7 +19,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use crate::machine::cpu::{Cpu, CpuKind, Work};
+use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
 use crate::machine::lines::{Line, Lines, WORDS};
 use crate::machine::prefetch::{prefetch_at, prefetch_for_write};
 use crate::replay::pieces::Threads;
@@ -356,6 +356,7 @@ struct Find<'t, F>(&'t Table, u64, F);
 
 impl<F: FnMut(Found) -> bool> Work for Find<'_, F> {
     type Output = Probe;
+    type Loop = loops::SearchIndex;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> Probe {

@@ -6,7 +6,7 @@
 //! is valid even if the slot was updated in between. Each loop is a function, and so has all registers.
 
 use super::table::{Found, Probe, Shape, Words};
-use crate::machine::cpu::{Cpu, Work, cold_path};
+use crate::machine::cpu::{Cpu, Work, cold_path, loops};
 
 /// The prefetch distance, in candidates.
 const AHEAD: usize = 32;
@@ -76,6 +76,7 @@ struct Probed<'a, C> {
 
 impl<W: Words, E: Entries> Work for Upsert<'_, W, E> {
     type Output = usize;
+    type Loop = loops::Upsert;
 
     #[inline(always)]
     fn run<C: Cpu>(mut self, cpu: C) -> usize {
@@ -94,11 +95,13 @@ impl<W: Words, E: Entries> Work for Upsert<'_, W, E> {
             let len = rest.len().min(space).min(RUN);
             // Moving the state in and out lets a loop keep it in registers.
             self = cpu.call(
+                loops::ProbeIndex,
                 #[inline(always)]
                 || self.probe_all(cpu, rest, len, &mut matches, &mut left),
             );
             self.words.count(len - matches.len - left.len());
             self = cpu.call(
+                loops::UpdateIndex,
                 #[inline(always)]
                 || self.update_all(cpu, &matches.items[..matches.len], &mut left),
             );

@@ -20,7 +20,7 @@ use super::common::Common;
 use super::fields::UNIT;
 use super::table::Table;
 use super::update::{Buffers, Update};
-use crate::machine::cpu::{Cpu, Work};
+use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::prefetch_at;
 
 /// The steps between two stages of an update, which should take as long as a cache miss.
@@ -43,12 +43,14 @@ pub(super) struct Apply<'a> {
 
 impl Work for Apply<'_> {
     type Output = io::Result<()>;
+    type Loop = loops::ApplyOffsets;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> io::Result<()> {
         let Self { table, mut updates, buffers } = self;
         while table.bytes() <= CACHED_BYTES {
             updates = cpu.call(
+                loops::ApplyCachedOffsets,
                 #[inline(always)]
                 || {
                     table.with_common(
@@ -65,6 +67,7 @@ impl Work for Apply<'_> {
         let mut pipeline = Pipeline { updates, buffers, step: 0, guesses: [0; GUESSES] };
         loop {
             let stopped = cpu.call(
+                loops::ApplyPrefetchedOffsets,
                 #[inline(always)]
                 || {
                     table.with_common(

@@ -41,7 +41,7 @@ use crate::batch::{
     BatchFrame, Compression, ControlRecord, HEADER_LEN, Records, has_valid_crc, short_varint,
 };
 use crate::hash::{IdHasher, finish_quick};
-use crate::machine::cpu::{BLOCK, Cpu, Work};
+use crate::machine::cpu::{BLOCK, Cpu, Work, loops};
 use crate::machine::prefetch::{fault_ahead, prefetch_far};
 use crate::replay::scan::{FastRead, Scan};
 use crate::types::Offset;
@@ -69,6 +69,7 @@ pub(super) struct ReadBatches<'a, 's> {
 
 impl Work for ReadBatches<'_, '_> {
     type Output = FastRead;
+    type Loop = loops::ReadOffsetBatches;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> FastRead {
@@ -92,6 +93,7 @@ impl Work for ReadBatches<'_, '_> {
                 found.events.push(Event::Marker { producer_id: frame.producer_id(), committed });
                 stats.control_batches += 1;
             } else if let Some(tombstones) = cpu.call(
+                loops::ReadOffsetCommits,
                 #[inline(always)]
                 || commits(cpu, hasher, window, at, &frame, found),
             ) {

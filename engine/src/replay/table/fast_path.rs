@@ -35,7 +35,7 @@ use super::counts::TableCounts;
 use super::location::Location;
 use crate::batch::{Batch, BatchFrame, HEADER_LEN, all_spans, has_valid_crc};
 use crate::hash::{IdHasher, short_hash};
-use crate::machine::cpu::{BLOCK, Cpu, Work};
+use crate::machine::cpu::{BLOCK, Cpu, Work, loops};
 use crate::machine::prefetch::{fault_ahead, prefetch_far};
 use crate::replay::index::Extent;
 use crate::replay::scan::{BatchFailure, Candidates, FastRead, Scan, ScanError, SegmentContext, Window};
@@ -137,6 +137,7 @@ struct ReadBatches<'a, 's> {
 
 impl Work for ReadBatches<'_, '_> {
     type Output = FastRead;
+    type Loop = loops::ReadTableBatches;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> FastRead {
@@ -171,6 +172,7 @@ impl Work for ReadBatches<'_, '_> {
                 let records =
                     Block { bytes, at: 0, len: bytes.len(), address: 0, next: &window[at + frame.size()..] };
                 cpu.call(
+                    loops::ReadTableRecords,
                     #[inline(always)]
                     || add_records::<true>(cpu, hasher, &frame, records, found),
                 )
@@ -178,6 +180,7 @@ impl Work for ReadBatches<'_, '_> {
                 let records =
                     Block { bytes: window, at: first, len: frame.size() - HEADER_LEN, address, next: &[] };
                 cpu.call(
+                    loops::ReadTableRecords,
                     #[inline(always)]
                     || add_records::<false>(cpu, hasher, &frame, records, found),
                 )
@@ -273,6 +276,7 @@ fn add_records<const IS_PACKED: bool>(
 #[inline(always)]
 fn long_hash(cpu: impl Cpu, hasher: &IdHasher, from_key: &[u8], len: usize) -> u64 {
     cpu.call(
+        loops::HashKey,
         #[inline(always)]
         || hasher.hash_prefix(cpu, from_key, len).0,
     )

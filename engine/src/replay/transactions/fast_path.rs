@@ -52,14 +52,14 @@
 use std::ops::{Range, RangeInclusive};
 
 use super::framing::{Batches, Single};
-use super::index::{CandidateList, Newest};
+use super::index::CandidateList;
 use super::layout::{Ahead, LEAD, SPAN, View, bytes};
 use super::recent::{RecentIds, Records};
 use super::tag_patterns::TagPatterns;
 use super::{checksums, values};
 use crate::batch::single_header_on;
 use crate::hash::IdHasher;
-use crate::machine::cpu::{Cpu, Work};
+use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::fault_ahead;
 use crate::replay::scan::Window;
 
@@ -108,12 +108,14 @@ impl Scratch {
         let view = tail.view_in(window.bytes, at..window.len, window.at);
         let log_end = LEAD + rest.len().min(SPAN);
         let (end, mut ahead) = cpu.call(
+            loops::FrameBatches,
             #[inline(always)]
             || batches.find(cpu, view, log_end, log_end, Ahead::new(*batch_bytes)),
         );
         *batch_bytes = end / batches.singles().len().max(1);
         if checks_crcs {
             ahead = cpu.call(
+                loops::CheckCrcs,
                 #[inline(always)]
                 || checksums::check(cpu, view, batches, ahead),
             )?;
@@ -123,7 +125,7 @@ impl Scratch {
 
     /// The sizes of the batches in the run that was just accepted, which has `run_bytes` in all.
     pub(super) fn sizes(&self, run_bytes: usize) -> impl Iterator<Item = u16> {
-        let start = |single: &Single| Newest::position_of(single.newest) as u16;
+        let start = |single: &Single| single.start() as u16;
         let singles = self.batches.singles();
         let last = singles.last().map(|last| (LEAD + run_bytes) as u16 - start(last));
         singles.windows(2).map(move |pair| start(&pair[1]) - start(&pair[0])).chain(last)
@@ -207,6 +209,7 @@ pub(crate) struct Run {
 
 impl Work for ReadRun<'_> {
     type Output = RunResult;
+    type Loop = loops::ReadRun;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> RunResult {
@@ -228,6 +231,7 @@ impl Work for ReadRun<'_> {
 
         // 1. Headers, offsets and record framing.
         let ((end, ahead), order) = cpu.call(
+            loops::FrameBatches,
             #[inline(always)]
             || (batches.find(cpu, view, until, log_end, ahead), batches.gaps(*offsets.start())),
         );
@@ -245,6 +249,7 @@ impl Work for ReadRun<'_> {
 
         // 2. CRCs.
         let Some(ahead) = cpu.call(
+            loops::CheckCrcs,
             #[inline(always)]
             || checksums::check(cpu, view, batches, ahead),
         ) else {
@@ -253,6 +258,7 @@ impl Work for ReadRun<'_> {
 
         // 3. Values.
         let Some((odd_values, ahead)) = cpu.call(
+            loops::CheckValues,
             #[inline(always)]
             || values::count_odd(view, batches, tags, ahead),
         ) else {

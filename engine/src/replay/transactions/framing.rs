@@ -66,6 +66,13 @@ pub(super) struct Single {
     pub(super) value_at: u16,
 }
 
+impl Single {
+    /// The position of the batch in its view.
+    pub(super) fn start(&self) -> usize {
+        Newest::position_of(self.newest) as usize
+    }
+}
+
 /// Up to [`BATCHES`] spans in each of [`CLASSES`] lists. A loop over one list has predictable branches.
 #[derive(Debug)]
 pub(super) struct Classes {

@@ -15,6 +15,7 @@ pub(super) mod checkpoint;
 mod checksums;
 mod compaction;
 mod fast_path;
+pub(crate) mod floor;
 mod framing;
 pub(super) mod incremental;
 mod index;

@@ -11,8 +11,8 @@ use super::framing::Single;
 use super::index::{Candidate, CandidateList, Newest};
 use super::layout::{Ahead, PRODUCER_ID_AT, View, bytes, is_in_view};
 use crate::hash::{IdHasher, short_hash};
-use crate::machine::cpu::cold_path;
 use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
+use crate::machine::cpu::{cold_path, loops};
 
 /// The position in a value of the lower half of the producer id, which the records of one transaction share.
 const PRODUCER_ID_LOW_AT: usize = PRODUCER_ID_AT + 4;
@@ -77,6 +77,7 @@ impl RecentIds {
         // Without merges every id is hashed, which is cheapest while it is in registers.
         if !merges && let Some(keys) = records.hasher.short_keys() {
             records = cpu.call(
+                loops::HashIds,
                 #[inline(always)]
                 || records.add_hashed(cpu, *keys, list),
             );
@@ -86,10 +87,12 @@ impl RecentIds {
             let cache = &mut self.cache;
             records = match merges {
                 true => cpu.call(
+                    loops::MergeIds,
                     #[inline(always)]
                     || records.add_short::<true>(cpu, cache, list),
                 ),
                 false => cpu.call(
+                    loops::CopyIds,
                     #[inline(always)]
                     || records.add_short::<false>(cpu, cache, list),
                 ),
@@ -115,6 +118,7 @@ impl RecentIds {
         }
         let CandidateList { slots, len, long_ids } = list;
         cpu.call(
+            loops::HashIds,
             #[inline(always)]
             || hash_all(cpu, records.hasher, &mut slots[unhashed..*len], long_ids),
         )
@@ -259,6 +263,7 @@ mod tests {
 
     impl Work for Add<'_> {
         type Output = Option<()>;
+        type Loop = loops::Test;
 
         #[inline(always)]
         fn run<C: Cpu>(self, cpu: C) -> Option<()> {

@@ -13,7 +13,7 @@ use super::index::{Mark, Newest};
 use super::layout::ID_IN_KEY_AT;
 use super::recent::hash_text;
 use crate::batch::{BatchFrame, Compression, HEADER_LEN, read_varint, read_varlong, short_varint};
-use crate::machine::cpu::{Cpu, Work};
+use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::prefetch_at;
 
 /// The bits that may be set in a zigzag-encoded length that is not negative and has at most two bytes of seven bits.
@@ -32,6 +32,7 @@ pub(crate) struct ReadTombstones<'a> {
 
 impl Work for ReadTombstones<'_> {
     type Output = bool;
+    type Loop = loops::ReadTombstones;
 
     #[inline(always)]
     fn run<C: Cpu>(mut self, cpu: C) -> bool {

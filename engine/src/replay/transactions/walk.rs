@@ -12,7 +12,7 @@ use crate::batch::{BatchFrame, Decompressor, HEADER_LEN, LOG_OVERHEAD, single_ti
 use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::log::LogListing;
-use crate::machine::cpu::{BLOCK, Cpu, Work};
+use crate::machine::cpu::{BLOCK, Cpu, Work, loops};
 use crate::replay::scan::{Cancel, IoUsed, ReadBuffer, Window};
 use crate::segment::{Access, Frame, Next, SegmentReader};
 use crate::transaction_log::value::status_code;
@@ -291,6 +291,7 @@ struct WalkRun<'a, 'w> {
 
 impl Work for WalkRun<'_, '_> {
     type Output = usize;
+    type Loop = loops::WalkRecords;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> usize {

@@ -15,7 +15,7 @@ use crate::block_tree::BYTES_PER_SEEK;
 use crate::error::Error;
 use crate::io::{Region, Storage, StorageFile};
 use crate::log::LogListing;
-use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work};
+use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops};
 use crate::machine::prefetch::prefetch_at;
 use crate::replay::checkpoint::Mismatch;
 use crate::replay::checkpoint::{CoveredSegment, Pace};
@@ -197,6 +197,7 @@ struct Search<'a> {
 
 impl Work for Search<'_> {
     type Output = Result<Vec<(Location, usize)>, Mismatch>;
+    type Loop = loops::SearchCheckpoint;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> Self::Output {

@@ -186,12 +186,13 @@ impl Layout {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::cpu::{CpuKind, Work};
+    use crate::machine::cpu::{CpuKind, Work, loops};
 
     struct Search<'a>(Layout, &'a [Block], &'a [u8]);
 
     impl Work for Search<'_> {
         type Output = Vec<Location>;
+        type Loop = loops::Test;
 
         #[inline(always)]
         fn run<C: Cpu>(self, cpu: C) -> Vec<Location> {

@@ -10,7 +10,7 @@ use crate::compaction::types::LivePosition;
 use crate::error::Error;
 use crate::io::{Cache, Region, Storage, StorageFile};
 use crate::log::{Addresses, LogListing};
-use crate::machine::cpu::{Cpu, CpuKind, Work};
+use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
 use crate::machine::prefetch::{fault_ahead, prefetch_ahead};
 use crate::replay::open_log::PinnedFiles;
 use crate::replay::scan::ReadBuffer;
@@ -303,6 +303,7 @@ struct Read<'a> {
 
 impl Work for Read<'_> {
     type Output = Result<(), Error>;
+    type Loop = loops::ReadEntries;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> Self::Output {

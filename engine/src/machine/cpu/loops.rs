@@ -1,0 +1,73 @@
+//! The names of the loops that are compiled for each CPU path.
+//!
+//! A profiler names a sample after the function that holds the loop, and a symbol omits the type arguments of that function. So
+//! each loop has functions of its own, such as `<loops::CheckCrcs as Loop>::avx2`.
+#![expect(unsafe_code, reason = "instructions that the build's baseline lacks")]
+
+/// The functions that run one loop, which must be `#[inline(always)]`, with the instructions of each path.
+pub(crate) trait Loop: Default {
+    /// # Safety
+    /// `Avx512::detect` must have succeeded.
+    #[cfg(target_arch = "x86_64")]
+    unsafe fn avx512<T>(inner: impl FnOnce() -> T) -> T;
+
+    /// # Safety
+    /// `Avx2::detect` must have succeeded.
+    #[cfg(target_arch = "x86_64")]
+    unsafe fn avx2<T>(inner: impl FnOnce() -> T) -> T;
+
+    /// # Safety
+    /// `Neon::detect` must have succeeded.
+    #[cfg(target_arch = "aarch64")]
+    unsafe fn neon<T>(inner: impl FnOnce() -> T) -> T;
+
+    fn portable<T>(inner: impl FnOnce() -> T) -> T;
+}
+
+macro_rules! loops {
+    ($($name:ident),* $(,)?) => {$(
+        #[derive(Default)]
+        pub(crate) struct $name;
+
+        impl Loop for $name {
+            #[cfg(target_arch = "x86_64")]
+            #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,vpclmulqdq")]
+            #[target_feature(enable = "sse4.2,popcnt,lzcnt,movbe,bmi1,bmi2")]
+            unsafe fn avx512<T>(inner: impl FnOnce() -> T) -> T {
+                inner()
+            }
+
+            #[cfg(target_arch = "x86_64")]
+            #[target_feature(enable = "avx2,pclmulqdq,sse4.2,popcnt,lzcnt,movbe,bmi1,bmi2")]
+            unsafe fn avx2<T>(inner: impl FnOnce() -> T) -> T {
+                inner()
+            }
+
+            #[cfg(target_arch = "aarch64")]
+            #[target_feature(enable = "neon,crc,aes")]
+            unsafe fn neon<T>(inner: impl FnOnce() -> T) -> T {
+                inner()
+            }
+
+            #[inline(never)]
+            fn portable<T>(inner: impl FnOnce() -> T) -> T {
+                inner()
+            }
+        }
+    )*};
+}
+
+// The scan of `__transaction_state`.
+loops!(ReadRun, FrameBatches, CheckCrcs, CheckValues, MergeIds, CopyIds, HashIds, ReadTombstones);
+// Later reads of that log.
+loops!(ReadEntries, WalkRecords, CheckRuns);
+// The scan of `__consumer_offsets`.
+loops!(ReadOffsetBatches, ReadOffsetCommits, ApplyOffsets, ApplyCachedOffsets, ApplyPrefetchedOffsets);
+// The scan of a table.
+loops!(ReadTableBatches, ReadTableRecords, HashKey);
+// The hash index.
+loops!(Upsert, ProbeIndex, UpdateIndex, SearchIndex, SearchCheckpoint);
+// Compaction, verification and appends.
+loops!(ReadDirtyRecords, HashDirtyKeys, FillKeyMap, CheckCleanedBatches, VerifyBatches, SealMarkers);
+#[cfg(test)]
+loops!(Test);

@@ -1,0 +1,75 @@
+//! The least work of a checked load, against which the benchmarks measure a whole one.
+
+use super::fast_path::Scratch;
+use super::layout::{Ahead, LEAD, LENGTH_AT, bytes};
+use crate::batch::{BatchFrame, LOG_OVERHEAD};
+use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
+use crate::replay::scan::Window;
+
+/// The loops that [`Scratch::frame`] runs.
+const FRAME_LOOPS: usize = 2;
+
+/// Follows the lengths in a segment of `__transaction_state` and checks each CRC, with the first two loops of a load. It parses no
+/// value and builds no map. Returns the position after the last intact batch.
+pub fn check_crcs(segment: &[u8]) -> usize {
+    CpuKind::detect().run(CheckRuns { segment, scratch: &mut Scratch::boxed() })
+}
+
+struct CheckRuns<'a> {
+    segment: &'a [u8],
+    scratch: &'a mut Scratch,
+}
+
+impl Work for CheckRuns<'_> {
+    type Output = usize;
+    type Loop = loops::CheckRuns;
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) -> usize {
+        let Self { segment, scratch } = self;
+        let mut position = 0;
+        loop {
+            if let Some((view, singles @ [.., last], mut ahead)) =
+                scratch.frame(cpu, Window::exact(segment, 0), position, true)
+            {
+                // The prefetches of the loops that do not run.
+                (0..singles.len() * (Ahead::LOOPS - FRAME_LOOPS)).for_each(|_| ahead.step(view));
+                let last_start = last.start();
+                let last_length = u32::from_be_bytes(*bytes(view, last_start + LENGTH_AT));
+                position += last_start - LEAD + LOG_OVERHEAD + last_length as usize;
+                continue;
+            }
+            match BatchFrame::new(&segment[position..]) {
+                Ok(frame) if frame.verify().is_ok() => position += frame.size(),
+                _ => return position,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::batch::coordinator::CoordinatorBatches;
+    use crate::transaction_log::encode_key;
+    use crate::types::Offset;
+
+    #[test]
+    fn the_check_ends_at_the_first_batch_with_a_wrong_crc() {
+        let mut key = Vec::new();
+        encode_key(b"billing", &mut key).unwrap();
+        let mut batches = CoordinatorBatches::new(Offset(0), 0);
+        let count = if cfg!(miri) { 4 } else { 600 };
+        for _ in 0..count {
+            batches.push(0, &key, Some(&[0; 70])).unwrap();
+        }
+        let intact = batches.bytes();
+        assert_eq!(check_crcs(intact), intact.len());
+        let batch_bytes = intact.len() / count;
+        for number in [0, count / 2, count - 1] {
+            let mut damaged = intact.to_vec();
+            damaged[(number + 1) * batch_bytes - 2] ^= 1;
+            assert_eq!(check_crcs(&damaged), number * batch_bytes);
+        }
+    }
+}
