@@ -446,3 +446,79 @@ impl TransactionCoordinator {
         self.working.notify();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::coordinator::{
+        InitProducerIdRequest, LocalMarkers, PartitionSet, PendingAnswer, ProducerIdFile, TransactionVersion,
+    };
+    use crate::io::{MemoryStorage, Storage};
+    use crate::log::{LogConfig, LogState};
+    use crate::log_dir::MarkerError;
+    use crate::types::ProducerId;
+
+    /// A coordinator that leads its only partition, and sets `is_woken` when it has work. The caller raises the high watermark.
+    fn owned(is_woken: &Arc<AtomicBool>) -> Result<TransactionCoordinator, Error> {
+        let memory = MemoryStorage::new();
+        memory.create_directory("/logs");
+        let storage: Arc<dyn Storage> = Arc::new(memory);
+        let directory = Path::new("/logs/__transaction_state-0");
+        let partition = TopicPartition::new("__transaction_state", 0);
+        let (log, _) = Log::open(
+            Arc::clone(&storage),
+            directory,
+            partition,
+            LogConfig::default(),
+            &LogState::default(),
+        )?;
+        let markers = LocalMarkers::new(0, Arc::new(SystemClock), |_: &TopicPartition| {
+            Err(MarkerError::NotLeaderOrFollower)
+        });
+        let producer_ids = ProducerIdFile::open(storage, Path::new("/producer-ids"), ProducerId(0))?;
+        let is_woken = Arc::clone(is_woken);
+        let owner = Owner {
+            appended: Box::new(|_| {}),
+            serve: Arc::new(move || is_woken.store(true, Ordering::SeqCst)),
+            load: Arc::new(|| {}),
+        };
+        let partition_count = NonZero::<u32>::MIN;
+        let config = TransactionCoordinatorConfig { partition_count, ..Default::default() };
+        let services = Services::new(Arc::new(markers), Arc::new(producer_ids));
+        let coordinator = TransactionCoordinator::with_owner(config, services, Some(owner));
+        coordinator.become_leader(Election::new(Arc::new(log), 0, partition_count)?)?;
+        coordinator.load_next();
+        Ok(coordinator)
+    }
+
+    #[test]
+    fn a_prepare_record_that_another_thread_acknowledges_wakes_the_sender_of_markers()
+    -> Result<(), Box<dyn std::error::Error>> {
+        let is_woken = Arc::new(AtomicBool::new(false));
+        let coordinator = owned(&is_woken)?;
+        let shard = coordinator.shard("", Some(b"id"))?;
+        let acknowledged = |answer: PendingAnswer| {
+            coordinator.serve_once(0);
+            shard.log().increment_high_watermark(shard.log().log_end_offset()).expect("a high watermark");
+            is_woken.store(false, Ordering::SeqCst);
+            shard.acknowledge(0);
+            answer.wait()
+        };
+        let (reply, answer) = PendingAnswer::new();
+        shard.init_producer_id(b"id", &InitProducerIdRequest::new(60_000), 0, reply);
+        let producer = acknowledged(answer)?;
+        let (reply, answer) = PendingAnswer::new();
+        let partitions = PartitionSet::from_iter([("orders", 0)]);
+        shard.add_partitions(b"id", producer, &partitions, TransactionVersion::V2, 0, reply);
+        acknowledged(answer)?;
+        assert!(!is_woken.load(Ordering::SeqCst), "an open transaction leaves nothing to do");
+
+        let (reply, answer) = PendingAnswer::new();
+        shard.end_transaction(b"id", producer, true, TransactionVersion::V2, 0, reply);
+        acknowledged(answer)?;
+        assert!(is_woken.load(Ordering::SeqCst));
+        Ok(())
+    }
+}

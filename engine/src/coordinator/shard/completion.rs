@@ -89,6 +89,10 @@ impl Shard {
         self.try_complete(inner, slot, now_ms);
         if inner.completions.contains_key(&slot) {
             inner.decided.push_back(slot);
+            // Any thread may acknowledge the decision, but only the serving one sends markers.
+            if inner.decided.len() == 1 {
+                self.notify();
+            }
         }
     }
 
