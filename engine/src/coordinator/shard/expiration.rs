@@ -63,7 +63,10 @@ impl Written {
         if transaction.state() == Ongoing || transaction.state().is_pending_completion() {
             return;
         }
-        let due_ms = transaction.last_update_timestamp_ms().saturating_add(expiration_ms.into());
+        self.check_again_at(transaction.last_update_timestamp_ms().saturating_add(expiration_ms.into()));
+    }
+
+    fn check_again_at(&mut self, due_ms: i64) {
         self.next_ms = Some(self.next_ms.unwrap_or(i64::MAX).min(due_ms));
     }
 
@@ -108,6 +111,10 @@ impl Shard {
             let mut inner = self.inner.lock();
             for known in slots.clone().filter_map(|slot| inner.ids.get(slot)) {
                 written.visit(&known.transaction, expiration_ms);
+                // A record in flight is in the log already, so no later append may cause another check.
+                if known.transaction.pending_state().is_some() {
+                    written.check_again_at(now_ms);
+                }
             }
             let removals: Vec<_> = slots.filter_map(|slot| self.expire(&mut inner, slot, now_ms)).collect();
             drop(inner);
