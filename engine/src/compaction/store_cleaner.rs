@@ -23,6 +23,7 @@ use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::log::Log;
 use crate::log_dir::LogManager;
+use crate::machine::sync::AtomicBool;
 use crate::scheduler::Occasion;
 use crate::threshold::Threshold;
 
@@ -42,6 +43,8 @@ pub(crate) struct StoreCleaner {
     passes: Passes,
     method: Method,
     dead_data: DeadData,
+    /// Whether [`after_crash`](Self::after_crash) has yet to run.
+    awaits_catch_up: AtomicBool,
 }
 
 /// The result of looking at a log.
@@ -107,7 +110,7 @@ impl StoreCleaner {
         before_pass: BeforePass,
     ) -> Result<Self, Error> {
         let passes = Passes::new(Vec::new(), config, clock, Some(before_pass))?;
-        Ok(Self { passes, method, dead_data: DeadData::default() })
+        Ok(Self { passes, method, dead_data: DeadData::default(), awaits_catch_up: AtomicBool::new(false) })
     }
 
     pub(crate) fn add_root(&self, root: Arc<LogManager>) {
@@ -129,6 +132,9 @@ impl StoreCleaner {
 
     /// Looks at a log, and runs one pass if that is due.
     pub(crate) fn step(&self, log: &Arc<Log>) -> Step {
+        if self.awaits_catch_up.load(Ordering::Acquire) {
+            return Step::Blocked;
+        }
         self.step_within(log, &Allowance::unlimited(), Occasion::Running)
     }
 
@@ -290,6 +296,12 @@ impl StoreCleaner {
         }
     }
 
+    /// Blocks each [`step`](Self::step) until [`after_crash`](Self::after_crash) has run. That would have to wait for a step,
+    /// which may be throttled.
+    pub(crate) fn expect_catch_up(&self) {
+        self.awaits_catch_up.store(true, Ordering::Release);
+    }
+
     /// Marks the large logs as neglected, because the previous run could not, and compacts those that were for too long.
     pub(crate) fn after_crash(&self, logs: &[Arc<Log>]) {
         for log in logs {
@@ -302,6 +314,7 @@ impl StoreCleaner {
             // This run may be as short as the last.
             self.set_neglected(log, true);
         }
+        self.awaits_catch_up.store(false, Ordering::Release);
     }
 
     fn has_work(&self, log: &Log) -> bool {

@@ -159,7 +159,12 @@ impl Engine {
     fn start(&self, syncer: Arc<Syncer>, mut phases: Phases, leftovers: Leftovers) -> Result<()> {
         let context = self.context();
         let root = Arc::clone(&self.catalog().directory()?.root);
-        let was_clean = root.was_clean();
+        // A broker runs long enough for its background jobs.
+        let needs_catch_up =
+            !root.was_clean() && !context.options.is_broker() && !context.options.is_read_only;
+        if needs_catch_up {
+            self.cleaner.expect_catch_up();
+        }
         self.cleaner.add_root(root);
         self.requests.coordinator.states().elections_known();
         context.scheduler.start(Arc::new(Upkeep {
@@ -186,8 +191,7 @@ impl Engine {
         }
         phases.finish("transactions");
         let _ = context.open_phases.set(phases.finished);
-        // A broker runs long enough for its background jobs.
-        if !was_clean && !context.options.is_broker() && !context.options.is_read_only {
+        if needs_catch_up {
             self.catch_up_after_crash();
         }
         #[cfg(feature = "metrics")]

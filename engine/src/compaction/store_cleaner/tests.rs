@@ -127,6 +127,16 @@ fn a_start_after_a_crash_compacts_only_a_log_that_the_cleaner_has_not_reached_si
 }
 
 #[test]
+fn the_background_leaves_a_log_alone_until_a_start_after_a_crash_has_caught_up() {
+    let run = Run::start(&storage(), NOW);
+    run.update(20);
+    run.cleaner.expect_catch_up();
+    assert_eq!(run.cleaner.step(&run.log), Step::Blocked);
+    run.cleaner.after_crash(&[Arc::clone(&run.log)]);
+    assert_eq!(run.cleaner.step(&run.log), Step::Compacted);
+}
+
+#[test]
 fn tombstones_that_a_pass_has_had_to_keep_cause_no_further_pass() {
     let storage = storage();
     let run = Run::start(&storage, NOW);
