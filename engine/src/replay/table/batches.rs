@@ -107,6 +107,7 @@ impl ReadBatch {
     ) -> Result<Self, Error> {
         let part = part_of(segments, location);
         let position = found.position;
+        segments.checks.check_base_offset(part, position, pattern)?;
         let offset = found.frame.base_offset();
         let unsupported = |reason| {
             let path = part.segment.path(SegmentFileKind::Log);

@@ -18,7 +18,7 @@ use crate::machine::sync::ArcSwap;
 use crate::replay::checkpoint::{BlockSet, CheckpointStatus, CoveredSegment, Mismatch};
 use crate::segment::SegmentFileKind;
 use crate::threshold::Threshold;
-use crate::types::TopicPartition;
+use crate::types::{Offset, TopicPartition};
 
 /// Log2 of the size of the log's blocks, unless a checkpoint has another: one page.
 const BLOCK_BITS: Threshold<u8> = Threshold::new(12, &[6, 9]);
@@ -189,6 +189,26 @@ impl Checks {
             filled.for_each(|block| self.passed.insert(self.bit(part, block)));
         }
         self.passed.insert(self.bit(part, block));
+        Ok(())
+    }
+
+    /// Checks the base offset of the batch at a position, which its CRC leaves out.
+    #[inline]
+    pub(super) fn check_base_offset(
+        &self,
+        part: &Part,
+        position: u64,
+        pattern: Pattern,
+    ) -> Result<(), Error> {
+        if !self.is_skipped(part.address + position) {
+            return Ok(());
+        }
+        let last_position = position + size_of::<Offset>() as u64 - 1;
+        for block in position >> self.block_bits..=last_position >> self.block_bits {
+            if !self.passed.contains(self.bit(part, block)) {
+                self.check_block(part, part.bytes(pattern)?, block, pattern)?;
+            }
+        }
         Ok(())
     }
 

@@ -133,6 +133,27 @@ fn a_change_that_no_batch_crc_shows_fails_only_the_lookups_in_its_block() {
 }
 
 #[test]
+fn a_changed_base_offset_fails_the_reads_that_depend_on_it() {
+    for codec in [Codec::None, Codec::Gzip] {
+        let dir = on_disk();
+        let log = dir.open(&LogConfig::default());
+        append(&log, &[keyed(0, codec, 0..KEYS), keyed(KEYS + 10, codec, KEYS..KEYS + 1)]);
+        let checkpoint = TableCheckpoint { storage: Arc::clone(&dir.storage), path: dir.path(FILE) };
+        let mut settings = settings(1);
+        let table = TableSnapshot::load(&log, &settings).expect("a table");
+        table.write_checkpoint(&checkpoint).expect("a checkpoint");
+        settings.checkpoint = Some(checkpoint);
+        let table = TableSnapshot::load(&log, &settings).expect("a table");
+        overwrite(&dir, 0, 7, &[1]);
+
+        let found = table.record(&key(900)).map(|record| record.map(|record| record.offset()));
+        assert!(matches!(found, Err(Error::Changed { .. })), "{codec:?}: {found:?}");
+        let first = table.records().and_then(|mut records| records.next().transpose());
+        assert!(matches!(first, Err(Error::Changed { .. })), "{codec:?}: {first:?}");
+    }
+}
+
+#[test]
 fn a_segment_that_has_changed_gets_no_new_checksums_in_place_of_damaged_ones() {
     let dir = on_disk();
     let (log, _, settings) = written(&dir);
