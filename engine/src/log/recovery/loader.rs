@@ -53,7 +53,7 @@ use crate::segment::{
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
 
-/// The state at the end of a longer segment may list many transactions, and is not kept as a savepoint.
+/// The state at the end of a longer segment may be large, and is not copied into a savepoint.
 const SAVEPOINT_SEGMENT_BYTES_MAX: u64 = 8 << 20;
 
 impl Log {
@@ -591,7 +591,9 @@ impl LogLoader {
             self.writer.producers = producers;
         } else if is_unclean {
             if self.has_scanned_unreplicated(number) {
-                self.writer.savepoints.push(producers.clone());
+                let mut savepoint = producers.clone();
+                savepoint.on_high_watermark_updated(self.high_watermark());
+                self.writer.savepoints.push(savepoint);
             }
             self.writer.producers = producers;
             // There is no state to keep at the start of the log.
@@ -619,11 +621,14 @@ impl LogLoader {
     /// [`finish`](Self::finish) a second scan, which a snapshot cannot, because it omits those transactions.
     fn has_scanned_unreplicated(&self, number: usize) -> bool {
         let segment = &self.segments[number];
-        let log_start = self.log_start();
-        let high_watermark = self.state.high_watermark.unwrap_or(log_start).max(log_start);
         number + 1 == self.segments.len()
             && segment.size() <= SAVEPOINT_SEGMENT_BYTES_MAX
-            && (log_start..=high_watermark).contains(&segment.base_offset())
+            && (self.log_start()..=self.high_watermark()).contains(&segment.base_offset())
+    }
+
+    fn high_watermark(&self) -> Offset {
+        let log_start = self.log_start();
+        self.state.high_watermark.unwrap_or(log_start).max(log_start)
     }
 
     fn log_start(&self) -> Offset {
