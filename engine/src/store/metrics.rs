@@ -73,8 +73,7 @@ pub struct Metrics {
     /// examine for dead data. It keeps growing if the cleaner falls behind.
     pub cleaner_backlog_bytes: u64,
     /// `txnlog_pinned_bytes`: the disk space of deleted or replaced segments that are still in use. A value, a record or a
-    /// snapshot keeps its whole segment, so copy what you keep for long. It leaves out deleted topics, and is 0
-    /// for a storage without real files.
+    /// snapshot keeps its whole segment, so copy what you keep for long. It is 0 for a storage without real files.
     pub pinned_bytes: u64,
     /// `txnlog_marker_append_seconds`: from writing a group of markers until it is acknowledged.
     pub marker_append: Durations,

@@ -8,11 +8,21 @@ use redrive::coordinator::{PartitionSet, TransactionVersion};
 use redrive::{Error, Store, StoreError, Topic, block_on};
 use redrive_tests::logs::Rng;
 
-use super::support::{Outcome, batch, eventually, in_memory, init};
+use super::support::{Outcome, batch_of_keys, eventually, in_memory, init};
 use super::tables::{get, one_partition, with_stock, write};
 
 /// Has a broker's client write a key, calls `while_open`, and then aborts its transaction.
 fn write_and_abort(store: &Store, stock: &Topic, key: &str, while_open: impl FnOnce() -> Outcome) -> Outcome {
+    write_as_client(store, stock, &[key], false, while_open)
+}
+
+fn write_as_client(
+    store: &Store,
+    stock: &Topic,
+    keys: &[&str],
+    is_committed: bool,
+    while_open: impl FnOnce() -> Outcome,
+) -> Outcome {
     let broker = store.broker();
     let version = TransactionVersion::V2;
     let mut producer = None;
@@ -24,10 +34,10 @@ fn write_and_abort(store: &Store, stock: &Topic, key: &str, while_open: impl FnO
     let producer = producer.ok_or("no producer")?;
     block_on(broker.add_partitions(b"client", producer, &PartitionSet::from_iter([("stock", 0)]), version))?;
     let partition = stock.partition(0)?;
-    let mut batch = batch(producer, key, "aborted");
+    let mut batch = batch_of_keys(producer, keys, "from the client");
     block_on(block_on(broker.append(&partition, &mut batch, Some((b"client", version))))?)?;
     while_open()?;
-    block_on(broker.end_transaction(b"client", producer, false, version))?;
+    block_on(broker.end_transaction(b"client", producer, is_committed, version))?;
     eventually(|| partition.offsets().last_stable_offset == partition.offsets().log_end_offset);
     Ok(())
 }
@@ -65,6 +75,29 @@ fn gets_between_random_commits_appends_and_aborts_give_the_values_of_a_map() -> 
         }
     }
     Ok(())
+}
+
+fn delete_part_of_an_open_batch_and_commit() -> Outcome {
+    // The client's timestamp is old, and must not cause a new segment.
+    let config = one_partition().set("cleanup.policy", "compact,delete").set("segment.ms", i64::MAX);
+    let (store, stock) = with_stock(in_memory(), config.set("retention.ms", -1))?;
+    let mut table = None;
+    write_as_client(&store, &stock, &["apples", "pears", "plums"], true, || {
+        stock.delete_records(0, 2)?;
+        table = Some(stock.table()?);
+        Ok(())
+    })?;
+    let table = table.ok_or("no table")?;
+    assert_eq!(get(&table, "apples")?, None);
+    assert_eq!(get(&table, "pears")?, None);
+    assert_eq!(get(&table, "plums")?.as_deref(), Some("from the client"));
+    Ok(())
+}
+
+#[test]
+fn a_record_that_is_deleted_before_its_transaction_commits_stays_deleted() -> Outcome {
+    // The background often scans the batch before the first `get` does.
+    (0..20).try_for_each(|_| delete_part_of_an_open_batch_and_commit())
 }
 
 /// Updates a key, damages it in the log, and returns whether a `get` reports that.

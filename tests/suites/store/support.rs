@@ -69,11 +69,23 @@ pub(super) fn init(broker: &Broker, id: &[u8]) -> Result<ProducerIdAndEpoch, Sto
 
 /// A transaction's first batch.
 pub(super) fn batch(producer: ProducerIdAndEpoch, key: &str, value: &str) -> Vec<u8> {
+    batch_of_keys(producer, &[key], value)
+}
+
+/// The same with a record for each key.
+pub(super) fn batch_of_keys(producer: ProducerIdAndEpoch, keys: &[&str], value: &str) -> Vec<u8> {
     let mut batch = BatchBuilder::new(Offset(0));
     batch.producer(producer.producer_id, producer.producer_epoch, 0).transactional();
-    let record =
-        NewRecord { timestamp: 1, key: Some(key.as_bytes()), value: Some(value.as_bytes()), headers: &[] };
-    batch.push(&record).and_then(|batch| batch.build()).expect("a batch")
+    for key in keys {
+        let record = NewRecord {
+            timestamp: 1,
+            key: Some(key.as_bytes()),
+            value: Some(value.as_bytes()),
+            headers: &[],
+        };
+        batch.push(&record).expect("a record");
+    }
+    batch.build().expect("a batch")
 }
 
 #[track_caller]

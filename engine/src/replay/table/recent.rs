@@ -77,7 +77,9 @@ fn extended(state: &State, known: Option<&RecentRecords>, end: Offset) -> Option
         return None;
     }
     let mut position = known.map_or(scanned.position as usize, |known| known.bytes.len());
-    let mut next_offset = known.map_or(scanned.next_offset, |known| known.end);
+    // The log can start inside a batch, whose earlier records only a scan leaves out.
+    let first_offset = scanned.next_offset.max(state.view.offsets().log_start_offset);
+    let mut next_offset = known.map_or(first_offset, |known| known.end);
     let earlier = known.map_or(&[][..], |known| &known.records);
     let mut records = Vec::with_capacity(earlier.len() + 1);
     records.extend_from_slice(earlier);

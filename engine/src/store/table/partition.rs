@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use super::budget::Budget;
 use super::options::TableOptions;
-use crate::machine::sync::{ArcSwapOption, AtomicI32, Mutex};
+use crate::machine::sync::{ArcSwapOption, AtomicBool, AtomicI32, Mutex};
 use crate::replay::{Placement, TableCheckpoint, TableSettings, TableSnapshot};
 use crate::store::error::Result;
 use crate::store::topic::partition::Partition;
@@ -59,6 +59,8 @@ pub(super) struct TablePartition {
     pub(super) maintaining: Mutex<()>,
     /// Held during a catch-up.
     pub(super) progress: Mutex<Progress>,
+    /// Whether the last catch-up failed. Only a read repeats it, because it may be long and fail again. Set under `progress`.
+    has_failed: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -76,8 +78,6 @@ pub(super) struct Progress {
     pub(super) checkpointed_placement: Option<Placement>,
     /// Whether that checkpoint [should be replaced](TableSnapshot::checkpoint_needs_rewrite) even if the log has not grown.
     pub(super) checkpoint_needs_rewrite: bool,
-    /// Whether the last catch-up failed. Only a read repeats it, because it may be long and fail again.
-    pub(super) has_failed: bool,
     /// Whether the last merge failed. Only the job for long merges repeats it, after a backoff.
     pub(super) has_merge_failed: bool,
     /// Whether the next load must make the smallest index, which a checkpoint and its tail are not.
@@ -133,6 +133,7 @@ impl TablePartition {
             version: ArcSwapOption::empty(),
             maintaining: Mutex::default(),
             progress: Mutex::default(),
+            has_failed: AtomicBool::new(false),
         }
     }
 
@@ -140,8 +141,20 @@ impl TablePartition {
         self.partition.topic_partition().partition
     }
 
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_failed(&self, has_failed: bool) {
+        self.has_failed.store(has_failed, Ordering::Relaxed);
+    }
+
     /// The most new offsets for which a lookup does without a catch-up.
     pub(super) fn recent_offsets_max(&self) -> i64 {
+        // Upkeep resumes only after a catch-up.
+        if self.has_failed() {
+            return 0;
+        }
         let growth = if self.progress.is_locked() { RECENT_GROWTH_MAX } else { 1 };
         growth * RECENT_OFFSETS_MAX.get()
     }
@@ -149,7 +162,7 @@ impl TablePartition {
     /// Returns a version that has every record that was visible before this call.
     pub(super) fn catch_up(&self, progress: &mut Progress) -> Result<Arc<Version>> {
         let caught_up = self.scan_tail(progress).transpose().unwrap_or_else(|| self.load(progress));
-        progress.has_failed = caught_up.is_err();
+        self.set_failed(caught_up.is_err());
         caught_up
     }
 

@@ -56,7 +56,7 @@ impl TablePartition {
         let Some(progress) = self.progress.try_lock_for(Duration::from_millis(5)) else {
             return self.partition.follow_soon();
         };
-        if progress.has_failed {
+        if self.has_failed() {
             return;
         }
         let Some(version) = self.version.load_full() else {
@@ -89,7 +89,7 @@ impl TablePartition {
         }
         if self.version.load().is_none() {
             let mut progress = self.progress.lock();
-            if !progress.has_failed {
+            if !self.has_failed() {
                 self.catch_up(&mut progress)?;
             }
         }
@@ -111,7 +111,7 @@ impl TablePartition {
 
     /// Returns the current version, unless that takes a load or has failed. A failed partition releases its replaced segments.
     fn catch_up_if_loaded(&self, progress: &mut Progress) -> Option<Arc<Version>> {
-        if !progress.has_failed {
+        if !self.has_failed() {
             match self.scan_tail(progress) {
                 Ok(version) => return version,
                 // A new load may fit, and the long work tries that.
@@ -122,7 +122,7 @@ impl TablePartition {
                 Err(error) => {
                     let partition = self.partition.topic_partition();
                     tracing::warn!(%partition, %error, "a table cannot follow its log; its next read will try again");
-                    progress.has_failed = true;
+                    self.set_failed(true);
                 }
             }
         }
@@ -134,8 +134,8 @@ impl TablePartition {
     }
 
     /// The latest version, unless it could not follow the log.
-    fn version_to_maintain(&self, progress: &Progress) -> Option<Arc<Version>> {
-        self.version.load_full().filter(|_| !progress.has_failed)
+    fn version_to_maintain(&self) -> Option<Arc<Version>> {
+        self.version.load_full().filter(|_| !self.has_failed())
     }
 
     /// Merges the layers that `claim` chooses, if any, and returns the version that it chose from with the new layer.
@@ -144,7 +144,7 @@ impl TablePartition {
         progress: MutexGuard<'_, Progress>,
         claim: impl FnOnce(&TableSnapshot) -> Option<Merge>,
     ) -> Result<Option<Version>> {
-        let Some(first) = self.version_to_maintain(&progress) else { return Ok(None) };
+        let Some(first) = self.version_to_maintain() else { return Ok(None) };
         let Some(merge) = claim(&first.snapshot) else { return Ok(None) };
         drop(progress);
         let merged = merge.run(self.budget.free())?;
@@ -215,7 +215,10 @@ impl TablePartition {
     /// Finds the [placement](Version::placement) of the keys, after a load or after partitions were added.
     pub(super) fn check_placement(&self) -> Result<()> {
         let count = self.partition_count.load(Ordering::Relaxed);
-        let first = self.version_to_maintain(&self.progress.lock());
+        // A load that is running may not find the placement.
+        let progress = self.progress.lock();
+        let first = self.version_to_maintain();
+        drop(progress);
         let Some(first) = first.filter(|first| self.lacks_placement(first)) else { return Ok(()) };
         let mut placement = first.placement_from(Offset(0), count)?;
 
