@@ -20,7 +20,7 @@ use super::servers::{FETCH, WINDOW};
 use crate::broker::{BROKER, CONTROLLER, loaded_ids};
 use crate::data;
 use crate::facts::storage_read_bytes_of;
-use crate::scenarios::nodes::{KAFKA_ELECTED, WAIT_LIMIT, first_logged, now};
+use crate::scenarios::nodes::{KAFKA_ELECTED, WAIT_LIMIT, first_logged, logged, now};
 use crate::storage_reads::StorageReads;
 use crate::suite::{Bench, Cache, Outcome, Unit};
 
@@ -118,11 +118,9 @@ impl Peer {
 
     fn restart(&mut self, b: &mut Bench, application: &Application, used: &Used, case: &str) -> Outcome {
         let invalid = prepare_cache(b, &self.broker().log_dir(), Cache::Warm)?;
-        let started = now();
-        self.broker().restart()?;
-        let [_, committed] = application.resume()?;
-        b.invalid = self.check_loads(b, used, 0)?.or(invalid);
-        record(b, used, case, Unit::Seconds, committed - started);
+        let seconds = self.time_restart(b, application, used)?;
+        b.invalid = invalid;
+        record(b, used, case, Unit::Seconds, seconds);
 
         if let Some((bytes, empty)) = self.heap_bytes(b).zip(self.empty_heap_bytes) {
             let (item, items) = bulk(used.history, used.ids);
@@ -137,22 +135,31 @@ impl Peer {
     /// Only the log directory is evicted, so the JVM and Kafka's jars start from the cache.
     fn restart_cold(&mut self, b: &mut Bench, application: &Application, used: &Used, kind: &str) -> Outcome {
         let dir = self.broker().log_dir();
-        let not_cold = prepare_cache(b, &dir, Cache::Cold)?;
+        let invalid = prepare_cache(b, &dir, Cache::Cold)?;
         let before = StorageReads::now(&dir)?;
-        let started = now();
-        self.broker().restart()?;
-        let [_, committed] = application.resume()?;
+        let seconds = self.time_restart(b, application, used)?;
         let requests = StorageReads::now(&dir)?.since(before).requests;
         let reads = storage_read_bytes_of(self.broker().pid()).map(|bytes| StorageReads { bytes, requests });
-        let invalid = self.check_loads(b, used, 0)?.or(not_cold);
         let case = format!("{}, cold {kind}", used.history);
         let baseline = format!("{}, Kafka, cold {kind}", used.history);
-        record_cold(b, &baseline, committed - started, reads, invalid);
+        record_cold(b, &baseline, seconds, reads, invalid);
         b.speedup(&case, &baseline);
         for what in ["read", "requests"] {
             b.speedup(format!("{case}, {what} {SPAN}"), format!("{baseline}, {what} {SPAN}"));
         }
         Ok(())
+    }
+
+    /// Returns the seconds until the first commit. A broker that loses its session while it loads is elected again, and starts
+    /// over. Only its last load counts, which favors Kafka, because that one has a warmer JVM and page cache.
+    fn time_restart(&mut self, b: &Bench, application: &Application, used: &Used) -> Outcome<f64> {
+        let started = now();
+        self.broker().restart()?;
+        let [_, committed] = application.resume()?;
+        self.check_ids(b, used)?;
+        let seconds = committed - started;
+        let elections = logged(&[self.broker().log_file()], KAFKA_ELECTED, started, seconds)?;
+        Ok(seconds - (elections.end - elections.start))
     }
 
     fn elect(&mut self, b: &mut Bench, application: &Application, used: &Used) -> Outcome {
@@ -200,7 +207,9 @@ impl Peer {
             return Ok(false);
         }
         let elected = first_logged(&[self.broker().log_file()], KAFKA_ELECTED, fenced, fetched)?;
-        let invalid = self.check_loads(b, used, elections)?;
+        self.check_ids(b, used)?;
+        let is_disturbed = self.broker().log()?.matches(KAFKA_ELECTED).count() > elections + 1;
+        let invalid = is_disturbed.then(|| "the broker lost its session and loaded again".to_owned());
         for (case, end) in [(FETCH, fetched), (WINDOW, committed)] {
             b.invalid.clone_from(&invalid);
             record(b, used, case, Unit::Seconds, end - elected);
@@ -208,12 +217,9 @@ impl Peer {
         Ok(true)
     }
 
-    /// Checks the ids of the last load. Returns a reason to exclude the sample if it had more than one election.
-    fn check_loads(&mut self, b: &Bench, used: &Used, earlier_elections: usize) -> Outcome<Option<String>> {
-        let log = self.broker().log()?;
-        b.same_answer("the ids of Kafka and of the store", loaded_ids(&log), Some(used.ids))?;
-        let is_disturbed = log.matches(KAFKA_ELECTED).count() > earlier_elections + 1;
-        Ok(is_disturbed.then(|| "the broker lost its session and loaded again".to_owned()))
+    /// Checks the ids of the last load.
+    fn check_ids(&mut self, b: &Bench, used: &Used) -> Outcome {
+        b.same_answer("the ids of Kafka and of the store", loaded_ids(&self.broker().log()?), Some(used.ids))
     }
 
     /// Returns the heap in use after a full collection, or reports it as skipped.
