@@ -10,8 +10,9 @@ use serde::Deserialize;
 
 use super::comparison::{Comparison, ratios};
 use super::set::ResultSet;
-use super::tables::kafka_version;
+use super::tables::{Table, aligned, kafka_version};
 use crate::error::{BenchError, Outcome};
+use crate::scenarios::ALL;
 use crate::suite::{KAFKA_SAMPLES_MIN, Ratio, Results, quantity};
 
 const RESULTS: &str = "bench-harness/results";
@@ -36,7 +37,7 @@ struct Figures {
 /// Returns each generated file of the repository with the contents that it should have.
 pub fn generated_files(repository: &Path) -> Outcome<Vec<(PathBuf, String)>> {
     let mut set = ResultSet::read(&repository.join(RESULTS))?;
-    let tables: BTreeMap<String, Figures> = toml::from_str(include_str!("figures.toml"))?;
+    let tables = figures()?;
     let mut files = vec![(repository.join("docs/images/load-time.svg"), set.load_chart().svg(760)?)];
     // The stated conditions cover only the runs behind the tables.
     let rows = || tables.values().flat_map(|figures| &figures.rows);
@@ -72,11 +73,25 @@ fn run_conditions(results: &Results) -> String {
     format!("at {} size and commit {}", results.size, results.machine.short_commit())
 }
 
-fn markdown(set: &ResultSet, figures: &Figures) -> String {
-    let Figures { columns, rows, .. } = figures;
-    let line = |cells: &[String]| format!("| {} |", cells.join(" | "));
-    let mut lines = vec![line(columns), "|---".repeat(columns.len()) + "|"];
-    for row in rows {
+/// Formats the README's table of headlines for a terminal, with the figures of one run.
+pub fn headlines(all: &[Results]) -> Outcome<String> {
+    let with_benchmark = |results: &Results| {
+        let benchmark = ALL.iter().find(|benchmark| benchmark.name == results.scenario)?;
+        Some((benchmark, results.clone()))
+    };
+    let set = ResultSet(all.iter().filter_map(with_benchmark).collect());
+    let figures = figures()?.remove("headlines").ok_or("figures.toml has no headlines")?;
+    Ok(aligned(&table(&set, &figures)))
+}
+
+fn figures() -> Outcome<BTreeMap<String, Figures>> {
+    Ok(toml::from_str(include_str!("figures.toml"))?)
+}
+
+/// Returns the column titles, and then the rows.
+fn table(set: &ResultSet, figures: &Figures) -> Table {
+    let mut table = vec![figures.columns.clone()];
+    for row in &figures.rows {
         let values = match &figures.subjects[..] {
             [] => cells(set, &row[1..]),
             subjects => side_by_side(set, subjects, &row[1..]),
@@ -85,11 +100,18 @@ fn markdown(set: &ResultSet, figures: &Figures) -> String {
             Some((label, values)) => [vec![label], values].concat(),
             None => vec![row[0].clone(), NOT_MEASURED.to_owned()],
         };
-        cells.resize(columns.len(), String::new());
-        lines.push(line(&cells));
+        cells.resize(figures.columns.len(), String::new());
+        table.push(cells);
     }
+    table
+}
+
+fn markdown(set: &ResultSet, figures: &Figures) -> String {
+    let mut lines =
+        Vec::from_iter(table(set, figures).iter().map(|cells| format!("| {} |", cells.join(" | "))));
+    lines.insert(1, "|---".repeat(figures.columns.len()) + "|");
     if figures.states_conditions {
-        lines.extend([String::new(), table_conditions(set, rows)]);
+        lines.extend([String::new(), table_conditions(set, &figures.rows)]);
     }
     lines.join("\n")
 }
@@ -136,6 +158,9 @@ fn cells(set: &ResultSet, row: &[String]) -> Option<Vec<String>> {
     let results = set.get(scenario)?;
     let median = |case| median(results, case);
     let [baseline, label @ ..] = rest else { return Some(vec![median(case)?]) };
+    if median(baseline).is_none() {
+        return Some(vec![median(case)?, NOT_MEASURED.to_owned()]);
+    }
     // The median of an even number of rounds depends on the direction, so a declared ratio matches the report.
     let declared =
         ratios(results).into_iter().find(|ratio| ratio.case == *case && ratio.baseline == *baseline);
@@ -154,7 +179,7 @@ mod tests {
     use std::num::NonZero;
 
     use super::*;
-    use crate::scenarios::{ALL, HEADLINES};
+    use crate::scenarios::HEADLINES;
     use crate::suite::{Bench, Unit};
 
     /// A result of the first scenario, in which redrive took a second in each of three rounds.

@@ -8,7 +8,7 @@ mod tables;
 mod targets;
 mod timelines;
 
-pub use docs::generated_files;
+pub use docs::{generated_files, headlines};
 pub use html::write_html;
 pub use set::ResultSet;
 pub use tables::{summary, text};

@@ -36,6 +36,7 @@ fn run(b: &mut Bench) -> Outcome {
     }
     let data = b.standard_dataset()?;
     b.note("The log is compacted and has 50 partitions.");
+    b.record("ids", Unit::Count, data.ids as f64);
     b.speedup(SINGLE, KAFKA).required(40.0).goal(80.0);
     compare(b, &data)?;
     io_modes(b, &data)

@@ -68,9 +68,9 @@ pub(crate) struct Selection {
     /// Compare two redrive executables, which take turns in the scenario binaries, or in as-used if --only names it
     #[arg(long, num_args = 2, value_names = ["OLD", "NEW"], action = clap::ArgAction::Set, conflicts_with_all = ["skip", "log_dir"])]
     pub(crate) binaries: Vec<PathBuf>,
-    /// Whether one broker, instead of three, loads a generated log, except with `--full`.
+    /// Whether the run ends with the README's table. Without `--full`, one broker then loads a generated log instead of three.
     #[arg(skip)]
-    pub(crate) is_brief: bool,
+    pub(crate) is_for_headlines: bool,
     #[arg(skip)]
     pub(crate) steady: SteadyOptions,
 }
@@ -106,7 +106,7 @@ pub(crate) fn run(
         Size::Default
     };
     options.rounds = flags.rounds;
-    options.broker_starts = (selection.is_brief && !flags.full).then_some(NonZero::<u32>::MIN);
+    options.broker_starts = (selection.is_for_headlines && !flags.full).then_some(NonZero::<u32>::MIN);
     options.kafka = peer.strip_prefix("broker:").map(str::to_owned);
     options.program = std::env::current_exe()?;
     options.cache = cache.to_owned();
@@ -149,7 +149,11 @@ pub(crate) fn run(
     if !shortages.is_empty() {
         return Err(shortages.join("\n").into());
     }
-    measure(&runner, &chosen, &flags, timeout)
+    let all = measure(&runner, &chosen, &flags, timeout)?;
+    if selection.is_for_headlines {
+        println!("\n{}", report::headlines(&all)?);
+    }
+    Ok(ExitCode::from(u8::from(all.iter().any(|results| results.error.is_some()))))
 }
 
 fn measure(
@@ -157,7 +161,7 @@ fn measure(
     chosen: &[&Benchmark],
     flags: &SuiteFlags,
     timeout: Duration,
-) -> Outcome<ExitCode> {
+) -> Outcome<Vec<Results>> {
     let mut all = Vec::new();
     for benchmark in chosen {
         eprintln!("[{}/{}] {}", all.len() + 1, chosen.len(), benchmark.title);
@@ -184,7 +188,7 @@ fn measure(
     if let Some(out) = &flags.out {
         println!("Report: {}", report::write_html(out)?.display());
     }
-    Ok(ExitCode::from(u8::from(all.iter().any(|results| results.error.is_some()))))
+    Ok(all)
 }
 
 /// Refuses to replace a result with a smaller run, or with one on other data.

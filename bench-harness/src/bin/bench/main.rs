@@ -115,7 +115,7 @@ fn execute(command: Command) -> Outcome<ExitCode> {
     match command {
         Command::Headlines(flags) => {
             let only = scenarios::HEADLINES.iter().collect();
-            let selection = all::Selection { only, is_brief: true, ..Default::default() };
+            let selection = all::Selection { only, is_for_headlines: true, ..Default::default() };
             return all::run(flags, selection, KAFKA, target(&program()?));
         }
         Command::All { flags, selection } => {
