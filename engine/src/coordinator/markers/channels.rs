@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::num::NonZero;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use crate::coordinator::notify::Notify;
@@ -56,7 +57,8 @@ pub trait MarkerSender: Send + Sync {
 /// The completion handle of a WriteTxnMarkers request.
 #[must_use = "dropping it reports the broker as unreachable"]
 pub struct MarkerResponse {
-    answers: Arc<Answers>,
+    /// A queue and a wake-up have no state that a panic could leave inconsistent.
+    answers: AssertUnwindSafe<Arc<Answers>>,
     request: Request,
     is_answered: bool,
 }
@@ -283,7 +285,8 @@ impl MarkerChannels {
             undecided_ms.into_iter().chain(due).chain(state.channels.values().filter_map(channel)).min();
         drop(state);
         for (request, transactions) in requests {
-            let response = MarkerResponse { answers: Arc::clone(&self.answers), request, is_answered: false };
+            let answers = AssertUnwindSafe(Arc::clone(&self.answers));
+            let response = MarkerResponse { answers, request, is_answered: false };
             // A panic drops the response, which reports a failure.
             catch_panic("MarkerSender::send", || self.sender.send(request.broker, &transactions, response));
         }
