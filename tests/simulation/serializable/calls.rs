@@ -166,8 +166,14 @@ impl Round<'_> {
             Err(StoreError::OffsetConflict { .. }) => Fate::Conflict(STREAM),
             Err(_) => Fate::Unknown,
         };
-        let call = Call { steps, fate, started, returned: self.next() };
-        lock(&self.calls).push(call);
+        let returned = self.next();
+        if operation == Operation::DeleteRecords && fate == Fate::Unknown {
+            // An interrupted deletion may have removed only some segments.
+            let calls = steps.into_iter().map(|step| Call { steps: vec![step], fate, started, returned });
+            lock(&self.calls).extend(calls);
+        } else {
+            lock(&self.calls).push(Call { steps, fate, started, returned });
+        }
         result.map(drop)
     }
 

@@ -182,7 +182,8 @@ impl Topic {
     /// Segments with only such records are deleted in the background right away.
     ///
     /// Readers see the deletion before it is durable, so commits that have [read](crate::Transaction::get) the topic wait for this call.
-    /// If it cannot make the deletion durable, they fail with its error until a later call for the partition succeeds.
+    /// If it cannot make the deletion durable, they fail with its error until a later call for the partition succeeds. After a crash
+    /// during the call, the log starts anywhere between its old start and `before`.
     ///
     /// # Errors
     /// [`StoreError::UnknownPartition`]; [`StoreError::InvalidName`] for an internal topic; a storage error, which is
