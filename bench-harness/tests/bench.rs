@@ -280,10 +280,9 @@ fn a_headline_run_has_every_restart_and_failover_of_both_shapes() {
     assert!(check_report(dir.path(), &HEADLINES) > HEADLINES.len());
     let headlines = Vec::from_iter(output.lines().filter(|line| line.starts_with("Time ")));
     assert_eq!(headlines.len(), 5, "{output}");
-    for line in headlines {
-        let own = line.split("  ").filter(|cell| !cell.is_empty()).nth(1).expect("redrive's figure");
-        assert!(own.ends_with('s') && !line.contains('{'), "{line}");
-    }
+    assert!(headlines.iter().all(|line| !line.contains('{')), "{output}");
+    // A row has no figure if the page cache was not as its case needs it.
+    assert!(headlines.iter().any(|line| line.contains(" ms  ") || line.contains(" µs  ")), "{output}");
 
     let results = Results::read(&dir.path().join("out/lived-in.json")).expect("a result");
     let samples = |case: &str| results.case(case).expect(case).samples.clone();

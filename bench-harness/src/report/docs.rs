@@ -96,10 +96,9 @@ fn table(set: &ResultSet, figures: &Figures) -> Table {
             [] => cells(set, &row[1..]),
             subjects => side_by_side(set, subjects, &row[1..]),
         };
-        let mut cells = match label(set, row).zip(values) {
-            Some((label, values)) => [vec![label], values].concat(),
-            None => vec![row[0].clone(), NOT_MEASURED.to_owned()],
-        };
+        let label = label(set, row);
+        let values = values.filter(|_| label.is_some()).unwrap_or_else(|| vec![NOT_MEASURED.to_owned()]);
+        let mut cells = [vec![label.unwrap_or_else(|| row[0].clone())], values].concat();
         cells.resize(figures.columns.len(), String::new());
         table.push(cells);
     }
