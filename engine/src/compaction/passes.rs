@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::choice::LogToClean;
@@ -35,9 +34,7 @@ pub(super) struct Passes {
     pub(super) clock: Box<dyn Fn() -> i64 + Send + Sync>,
     before_pass: Option<BeforePass>,
     pub(super) states: States,
-    throttle: Throttle,
-    /// Set while an open or a close waits for a pass, which the throttle must not prolong.
-    pub(super) is_hurried: AtomicBool,
+    pub(super) throttle: Throttle,
     /// The partitions whose last pass was cancelled for no reason that could still be seen.
     cancelled: Mutex<BTreeSet<TopicPartition>>,
     figures: Mutex<Figures>,
@@ -78,7 +75,6 @@ impl Passes {
             roots: Mutex::new(roots),
             states: States::default(),
             throttle: Throttle::new(config.io_max_bytes_per_second),
-            is_hurried: AtomicBool::new(false),
             config,
             clock,
             before_pass,
@@ -110,7 +106,7 @@ impl Passes {
     /// Waits as long as the throttle asks, in steps, so that it does not hold up a deletion.
     pub(super) fn pace(&self, log: &Log, busy: &Busy<'_>, bytes: u64) -> ControlFlow<()> {
         const STEP: Duration = Duration::from_millis(50);
-        let is_hurried = self.is_hurried.load(Ordering::Relaxed);
+        let is_hurried = log.compaction.is_hurried();
         let mut left =
             if is_hurried { Duration::ZERO } else { self.throttle.wait_after(bytes, Instant::now()) };
         while !log.compaction.is_closed() {

@@ -290,7 +290,7 @@ impl StoreCleaner {
             let step = if self.is_overdue(log) { self.catch_up(log) } else { self.run_passes(log, &quick) };
             if step == Step::Postponed {
                 // Without the mark the disk is not bounded, so a close waits for a checkpoint that has the gate.
-                let _gate = log.compaction.enter();
+                let _gate = log.compaction.hurry(|| log.compaction.enter());
                 self.set_neglected(log, true);
             }
         }
@@ -333,19 +333,19 @@ impl StoreCleaner {
 
     fn catch_up(&self, log: &Arc<Log>) -> Step {
         tracing::info!(partition = %log.topic_partition(), "catching up on a log that short runs have neglected");
-        self.passes.is_hurried.store(true, Ordering::Relaxed);
-        let step = self.run_passes(log, &Allowance::unlimited());
-        self.passes.is_hurried.store(false, Ordering::Relaxed);
-        step
+        self.run_passes(log, &Allowance::unlimited())
     }
 
+    /// Only the allowance limits the passes, because the throttle may be owed minutes for a pass that was cancelled.
     fn run_passes(&self, log: &Arc<Log>, allowance: &Allowance) -> Step {
-        loop {
-            match self.step_within(log, allowance, Occasion::Closing) {
-                Step::Compacted => {}
-                step => return step,
+        log.compaction.hurry(|| {
+            loop {
+                match self.step_within(log, allowance, Occasion::Closing) {
+                    Step::Compacted => {}
+                    step => return step,
+                }
             }
-        }
+        })
     }
 
     /// A smaller log needs no mark, and so no file: it gets one when it has grown.

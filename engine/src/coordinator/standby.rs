@@ -206,6 +206,9 @@ impl<'a> Throttle<'a> {
                 coordinator.catch_up();
                 self.caught_up.set(Some(Instant::now()));
             }
+            if followed.log.compaction.is_hurried() {
+                return ControlFlow::Continue(());
+            }
             if owed < SLEEP_MIN {
                 self.owed.set(owed);
                 return ControlFlow::Continue(());

@@ -36,6 +36,7 @@ pub(crate) struct CompactionGate {
     /// Reentrant, because a pass calls back into code that may delete the partition.
     running: ReentrantMutex<()>,
     is_closed: AtomicBool,
+    is_hurried: AtomicBool,
     /// The result of a search of the topic's other partitions. A store sets it before each pass.
     pub(crate) kept_tombstones: Mutex<Option<KeptTombstones>>,
 }
@@ -58,6 +59,18 @@ impl CompactionGate {
 
     pub(crate) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
+    }
+
+    /// Lifts the throttles of the log's passes and checkpoints during `work`, for which a start or a close waits.
+    pub(crate) fn hurry<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.is_hurried.store(true, Ordering::Relaxed);
+        let result = work();
+        self.is_hurried.store(false, Ordering::Relaxed);
+        result
+    }
+
+    pub(crate) fn is_hurried(&self) -> bool {
+        self.is_hurried.load(Ordering::Relaxed)
     }
 
     /// Cancels the running pass, waits for it, and refuses new ones.

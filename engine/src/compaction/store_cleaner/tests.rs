@@ -1,7 +1,7 @@
 use std::num::NonZero;
 use std::path::Path;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::*;
 use crate::compaction::Cleaner;
@@ -106,6 +106,16 @@ fn a_close_marks_a_neglected_log_also_while_a_checkpoint_has_its_gate() {
 
     let run = Run::start(&storage, NOW);
     assert_eq!(run.cleaner.dead_data.neglected_bytes(&run.log), Some(run.log.size()));
+}
+
+#[test]
+fn a_close_does_not_pay_the_throttle_for_a_pass_that_it_has_cancelled() {
+    let run = Run::start(&storage(), NOW);
+    run.update(6);
+    let debt = run.cleaner.passes.throttle.wait_after(1_000_000 * MB, Instant::now());
+    assert!(debt >= Duration::from_secs(600), "{debt:?}");
+    run.cleaner.before_close(vec![Arc::clone(&run.log)]);
+    assert_eq!(run.cleaner.dead_data.neglected_bytes(&run.log), None, "the close has examined the log");
 }
 
 #[test]
