@@ -58,7 +58,7 @@ pub use settings::Order;
 pub use stats::{
     PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind, UnknownRecord,
 };
-pub(crate) use table::{Merge, Placement, Rebuilt};
+pub(crate) use table::{Merge, Placement, Rebuilt, RecentRecords};
 pub use table::{
     TableCheckpoint, TableCounts, TableRecord, TableRecords, TableSettings, TableSnapshot, TableSummary,
 };

@@ -52,3 +52,4 @@ pub use record::TableRecord;
 pub use records::TableRecords;
 pub use settings::{TableCheckpoint, TableSettings};
 pub use snapshot::{TableSnapshot, TableSummary};
+pub(crate) use state::RecentRecords;

@@ -55,13 +55,24 @@ impl TableSnapshot {
         recent: &RecentRecords,
         key: &[u8],
     ) -> Result<Option<Option<Region>>, Error> {
-        let hash = self.0.lineage.hasher.hash(key);
-        let has_key =
-            |record: &&RecentRecord| record.hash == hash && recent.bytes[range(&record.key)] == *key;
-        match recent.records.iter().rev().find(has_key) {
+        match self.latest_recent(recent, key) {
             Some(record) => Ok(Some(record.value.as_ref().map(|value| recent.bytes.slice(range(value))))),
             None => self.lookup(key),
         }
+    }
+
+    /// The offset of a key's latest record, if that is among the `recent` ones.
+    pub(crate) fn recent_offset(&self, recent: &RecentRecords, key: &[u8]) -> Option<Offset> {
+        self.latest_recent(recent, key).map(|record| record.offset)
+    }
+
+    fn latest_recent<'a>(&self, recent: &'a RecentRecords, key: &[u8]) -> Option<&'a RecentRecord> {
+        let hash = self.0.lineage.hasher.hash(key);
+        recent
+            .records
+            .iter()
+            .rev()
+            .find(|record| record.hash == hash && recent.bytes[range(&record.key)] == *key)
     }
 }
 
@@ -116,6 +127,7 @@ fn add_records(
         if span.has_key {
             records.push(RecentRecord {
                 hash: state.lineage.hasher.hash(&bytes[span.key_at..][..span.key_len]),
+                offset: Offset(frame.base_offset().0.wrapping_add(span.offset_delta.into())),
                 key: in_segment(span.key_at, span.key_len),
                 value: span.has_value.then(|| in_segment(span.value_at, span.value_len)),
             });

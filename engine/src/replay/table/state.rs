@@ -61,7 +61,7 @@ pub(super) struct Scanned {
 #[derive(Debug)]
 pub(crate) struct RecentRecords {
     /// The offset after their last batch.
-    pub(super) end: Offset,
+    pub(crate) end: Offset,
     /// The active segment up to that offset.
     pub(super) bytes: Region,
     /// In log order.
@@ -72,6 +72,7 @@ pub(crate) struct RecentRecords {
 #[derive(Clone, Debug)]
 pub(super) struct RecentRecord {
     pub(super) hash: u64,
+    pub(super) offset: Offset,
     pub(super) key: Range<u32>,
     pub(super) value: Option<Range<u32>>,
 }

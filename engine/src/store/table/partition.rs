@@ -8,7 +8,7 @@ use std::time::Instant;
 use super::budget::Budget;
 use super::options::TableOptions;
 use crate::machine::sync::{ArcSwapOption, AtomicBool, AtomicI32, Mutex};
-use crate::replay::{Placement, TableCheckpoint, TableSettings, TableSnapshot};
+use crate::replay::{Placement, RecentRecords, TableCheckpoint, TableSettings, TableSnapshot};
 use crate::store::error::Result;
 use crate::store::topic::partition::Partition;
 use crate::store::topic::partitioner::partition_for;
@@ -157,6 +157,14 @@ impl TablePartition {
         }
         let growth = if self.progress.is_locked() { RECENT_GROWTH_MAX } else { 1 };
         growth * RECENT_OFFSETS_MAX.get()
+    }
+
+    /// The latest version and the records that the log has gained since, if those are few but not none.
+    pub(super) fn version_with_recent(&self) -> Option<(Arc<Version>, Arc<RecentRecords>)> {
+        let log = self.partition.log();
+        let version = self.version.load_full().filter(|version| !version.snapshot.is_current(log))?;
+        let recent = version.snapshot.recent_records(log, self.recent_offsets_max())?;
+        Some((version, recent))
     }
 
     /// Returns a version that has every record that was visible before this call.

@@ -5,8 +5,10 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::state::TableState;
+use super::partition::Version;
+use super::state::{Partitions, TableState};
 use crate::io::Region;
+use crate::replay::RecentRecords;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::Partition;
 use crate::types::Offset;
@@ -30,6 +32,39 @@ struct PartitionVersion {
     is_live: bool,
     /// An offset after that record, and not after any later record of the key.
     end: Offset,
+}
+
+/// A key's latest record in one partition. It keeps the version, so that the value and the offsets are of the same moment.
+struct Found {
+    version: Arc<Version>,
+    /// The records that the log had gained since that version.
+    recent: Option<Arc<RecentRecords>>,
+    /// `None` for a tombstone.
+    value: Option<Region>,
+}
+
+impl Found {
+    /// An offset after the record, and not after any later record of the key.
+    fn end(&self, key: &[u8]) -> Result<Offset> {
+        if let Some(recent) = &self.recent {
+            return Ok(recent.end);
+        }
+        let snapshot = &self.version.snapshot;
+        if snapshot.has_records_from_its_offset()
+            && let Some(record) = snapshot.latest_from(key, snapshot.offset())?
+        {
+            return Ok(record.offset().next());
+        }
+        Ok(snapshot.offset())
+    }
+
+    fn is_at_or_after(&self, key: &[u8], from: Offset) -> Result<bool> {
+        let snapshot = &self.version.snapshot;
+        if let Some(offset) = self.recent.as_ref().and_then(|recent| snapshot.recent_offset(recent, key)) {
+            return Ok(offset >= from);
+        }
+        Ok(snapshot.latest_from(key, from)?.is_some())
+    }
 }
 
 impl KeyVersion {
@@ -99,37 +134,49 @@ impl TableReader {
         earlier: Option<&KeyVersion>,
     ) -> Result<(Option<Region>, KeyVersion, bool)> {
         let partitions = self.0.all_partitions()?;
-        // The versions are kept, so that the value and the offsets are of the same moment.
-        let mut found = Vec::new();
-        self.0.for_key(&partitions, key, |version| {
-            found.extend(version.snapshot.lookup(key)?.map(|value| (Arc::clone(version), value)));
-            Ok(())
-        })?;
+        let mut found = self.find(&partitions, key, true)?;
+        // Only records in an index can be ranked.
+        if found.len() > 1 && found.iter().any(|found| found.recent.is_some()) {
+            found = self.find(&partitions, key, false)?;
+        }
 
         let mut holders = Vec::with_capacity(found.len());
         let mut is_rewritten = false;
-        for (version, value) in &found {
-            let snapshot = &version.snapshot;
-            let mut end = snapshot.offset();
-            if snapshot.has_records_from_its_offset()
-                && let Some(record) = snapshot.latest_from(key, end)?
-            {
-                end = record.offset().next();
-            }
-            holders.push(PartitionVersion { partition: version.number, is_live: value.is_some(), end });
+        for found in &found {
+            let partition = found.version.number;
+            let end = found.end(key)?;
+            holders.push(PartitionVersion { partition, is_live: found.value.is_some(), end });
             // Even a tombstone for a key without a value counts: it could outrank what the transaction writes to another partition.
             if let Some(earlier) = earlier {
-                is_rewritten |= match earlier.holders.iter().find(|holder| holder.partition == version.number)
-                {
-                    Some(holder) => holder.end != end && snapshot.latest_from(key, holder.end)?.is_some(),
+                is_rewritten |= match earlier.holders.iter().find(|holder| holder.partition == partition) {
+                    Some(holder) => holder.end != end && found.is_at_or_after(key, holder.end)?,
                     None => true,
                 };
             }
         }
 
-        let live = partitions.ranking.live_value(key, found)?;
+        let values = found.into_iter().map(|found| (found.version, found.value));
+        let live = partitions.ranking.live_value(key, values.collect())?;
         let value_partition = live.as_ref().map(|(partition, _)| *partition);
         Ok((live.map(|(_, value)| value), KeyVersion { holders, value_partition }, is_rewritten))
+    }
+
+    /// Looks a key up in each partition that may have it, in ascending order.
+    fn find(&self, partitions: &Partitions, key: &[u8], may_use_recent: bool) -> Result<Vec<Found>> {
+        let mut found = Vec::new();
+        partitions.for_key(key, |partition| {
+            let (version, recent) = match may_use_recent.then(|| partition.version_with_recent()).flatten() {
+                Some((version, recent)) => (version, Some(recent)),
+                None => (self.0.current(partition)?, None),
+            };
+            let value = match &recent {
+                Some(recent) => version.snapshot.lookup_with(recent, key)?,
+                None => version.snapshot.lookup(key)?,
+            };
+            found.extend(value.map(|value| Found { version, recent, value }));
+            Ok(())
+        })?;
+        Ok(found)
     }
 }
 
