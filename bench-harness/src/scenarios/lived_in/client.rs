@@ -23,6 +23,8 @@ pub(super) struct Application {
     pub(super) position: i64,
     pub(super) addresses: Vec<SocketAddr>,
     pub(super) backoff: Duration,
+    /// Whether an answer without any offset counts as none. Kafka can give one right after an election.
+    pub(super) retries_missing_position: bool,
 }
 
 impl Application {
@@ -68,6 +70,9 @@ impl Application {
             let leader = client.find_coordinator(&self.history.id(0))?;
             match self.fetch(leader) {
                 Ok(position) if position == self.position => return Ok(()),
+                Ok(-1) if self.retries_missing_position && started.elapsed() < WAIT_LIMIT => {
+                    thread::sleep(self.backoff);
+                }
                 Ok(position) => {
                     return Err(
                         format!("OffsetFetch returned {position} instead of {}", self.position).into()
