@@ -23,8 +23,8 @@ pub(super) struct Application {
     pub(super) position: i64,
     pub(super) addresses: Vec<SocketAddr>,
     pub(super) backoff: Duration,
-    /// Whether an answer without any offset counts as none. Kafka can give one right after an election.
-    pub(super) retries_missing_position: bool,
+    /// Whether an older position, or none, counts as no answer. Kafka can give one right after an election.
+    pub(super) retries_old_position: bool,
 }
 
 impl Application {
@@ -70,7 +70,11 @@ impl Application {
             let leader = client.find_coordinator(&self.history.id(0))?;
             match self.fetch(leader) {
                 Ok(position) if position == self.position => return Ok(()),
-                Ok(-1) if self.retries_missing_position && started.elapsed() < WAIT_LIMIT => {
+                Ok(position)
+                    if self.retries_old_position
+                        && position < self.position
+                        && started.elapsed() < WAIT_LIMIT =>
+                {
                     thread::sleep(self.backoff);
                 }
                 Ok(position) => {

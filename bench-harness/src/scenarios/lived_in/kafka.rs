@@ -66,7 +66,7 @@ impl Peer {
             position: used.position,
             addresses: vec![self.broker().address().parse()?],
             backoff: Duration::from_millis(20),
-            retries_missing_position: true,
+            retries_old_position: true,
         };
         // Each sample takes up to half a minute, so the default size repeats only the cases of the README.
         let all = b.kafka_rounds() as u32;
