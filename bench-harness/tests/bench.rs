@@ -620,7 +620,8 @@ fn the_published_results_have_enough_rounds_to_show_a_regression() {
     for name in ["replay.json", "updates.json"] {
         let mut results = Results::read(&Path::new(&published).join(name)).expect("a result");
         let factor = if name == "replay.json" { 3.0 } else { 1.0 };
-        results.cases[0].samples.iter_mut().for_each(|seconds| *seconds *= factor);
+        let load = results.cases.iter_mut().find(|case| case.name == "redrive, 1 thread").expect("a load");
+        load.samples.iter_mut().for_each(|seconds| *seconds *= factor);
         results.write(&dir.path().join(name)).expect("written");
     }
     let output = bench(&["compare", &published, &dir.path().to_string_lossy()]);
