@@ -317,6 +317,22 @@ fn digest(record: &Record<'_>) -> String {
     to_hex(&sha.finalize()[..12])
 }
 
+/// Compares lookups by time. In a compacted log, the broker can find nothing for one time although it finds a record for a later one.
+/// redrive must then find a record between the two.
+fn have_same_lookups(theirs: &BTreeMap<i64, [i64; 2]>, ours: &BTreeMap<i64, [i64; 2]>) -> bool {
+    const NOTHING: [i64; 2] = [-1, -1];
+    let agrees = |(time, &[offset, timestamp]): (&i64, &[i64; 2])| {
+        let next_found = theirs.range(time..).map(|(_, found)| *found).find(|found| *found != NOTHING);
+        match next_found {
+            Some([later, _]) if theirs[time] == NOTHING => {
+                (0..=later).contains(&offset) && timestamp >= *time
+            }
+            _ => theirs[time] == [offset, timestamp],
+        }
+    };
+    theirs.keys().eq(ours.keys()) && ours.iter().all(agrees)
+}
+
 /// Lists the differences between the broker's view and redrive's.
 pub(crate) fn differences(theirs: &Partitions, ours: &Partitions) -> Vec<String> {
     let mut differences = Vec::new();
@@ -335,7 +351,7 @@ pub(crate) fn differences(theirs: &Partitions, ours: &Partitions) -> Vec<String>
         if theirs.largest != ours.largest {
             unlike("largest timestamp", &theirs.largest, &ours.largest);
         }
-        if theirs.at != ours.at {
+        if !have_same_lookups(&theirs.at, &ours.at) {
             unlike("looked up by time", &theirs.at, &ours.at);
         }
         if theirs.producers != ours.producers {
