@@ -455,7 +455,8 @@ mod tests {
     use crate::coordinator::{
         InitProducerIdRequest, LocalMarkers, PartitionSet, PendingAnswer, ProducerIdFile, TransactionVersion,
     };
-    use crate::io::{MemoryStorage, Storage};
+    use crate::io::Storage;
+    use crate::io::memory::MemoryStorage;
     use crate::log::{LogConfig, LogState};
     use crate::log_dir::MarkerError;
     use crate::types::ProducerId;

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use super::*;
 use crate::compaction::Cleaner;
-use crate::io::{MemoryStorage, Storage};
+use crate::io::Storage;
+use crate::io::memory::MemoryStorage;
 use crate::log::append::CoordinatorRecord;
 use crate::log::core::Reclaim;
 use crate::log::{CleanupPolicy, KeptTombstones, LogConfig};
