@@ -11,7 +11,11 @@ use crate::machine::mapping::InodeWatch;
 
 /// The identity of a file. It survives renames and appends, and holds no descriptor.
 #[derive(Clone, Debug)]
-pub struct FileId(Kind);
+pub struct FileId {
+    kind: Kind,
+    /// The file's length when the identity was read, if that is known. It is not a part of the identity.
+    len: Option<u64>,
+}
 
 #[derive(Clone, Debug)]
 enum Kind {
@@ -29,17 +33,18 @@ impl FileId {
 
     /// `birth` is unique within the storage.
     pub(super) fn in_memory_since<T: Any + Send + Sync>(inode: &Arc<T>, birth: Option<u64>) -> Self {
-        Self(Kind::Memory(Arc::<T>::downgrade(inode), birth.map(|birth| [birth, birth])))
+        Self { kind: Kind::Memory(Arc::<T>::downgrade(inode), birth.map(|birth| [birth, birth])), len: None }
     }
 
     /// `base` is the file below an overlay's, if it starts with all of that one's bytes.
     pub(super) fn in_overlay<T: Any + Send + Sync>(inode: &Arc<T>, base: Option<Self>) -> Self {
-        Self(Kind::Memory(Arc::<T>::downgrade(inode), base.and_then(|base| base.of_content())))
+        let content = base.and_then(|base| base.of_content());
+        Self { kind: Kind::Memory(Arc::<T>::downgrade(inode), content), len: None }
     }
 
     /// The [persistent](Self::persistent) identity of the file that holds this one's bytes.
     pub(crate) fn of_content(&self) -> Option<[u64; 2]> {
-        match self.0 {
+        match self.kind {
             Kind::Inode(_) => self.persistent(),
             Kind::Memory(_, base) => base,
         }
@@ -47,32 +52,38 @@ impl FileId {
 
     /// The inode number and the birth time in ns, if known. Unlike the device number, they survive a reboot.
     pub(crate) fn persistent(&self) -> Option<[u64; 2]> {
-        let Kind::Inode((_, inode, Some(born))) = self.0 else { return None };
+        let Kind::Inode((_, inode, Some(born))) = self.kind else { return None };
         let nanos = born.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_nanos() as u64;
         (nanos > 0).then_some([inode, nanos])
     }
 
     /// Watches an open file of the operating system.
     pub(super) fn watch(&self) -> Option<InodeWatch> {
-        let Kind::Inode((device, inode, _)) = self.0 else { return None };
+        let Kind::Inode((device, inode, _)) = self.kind else { return None };
         Some(InodeWatch::new((device, inode)))
+    }
+
+    /// Whether the file is known to have had this length when the identity was read.
+    pub(crate) fn had_len(&self, len: u64) -> bool {
+        self.len == Some(len)
     }
 
     /// Whether a later file cannot have the same identity.
     pub(crate) fn is_unique(&self) -> bool {
-        !matches!(self.0, Kind::Inode((_, _, None)))
+        !matches!(self.kind, Kind::Inode((_, _, None)))
     }
 }
 
 impl From<&Metadata> for FileId {
     fn from(metadata: &Metadata) -> Self {
-        Self(Kind::Inode((metadata.dev(), metadata.ino(), metadata.created().ok())))
+        let kind = Kind::Inode((metadata.dev(), metadata.ino(), metadata.created().ok()));
+        Self { kind, len: Some(metadata.len()) }
     }
 }
 
 impl PartialEq for FileId {
     fn eq(&self, other: &Self) -> bool {
-        match (&self.0, &other.0) {
+        match (&self.kind, &other.kind) {
             (Kind::Inode(one), Kind::Inode(other)) => one == other,
             (Kind::Memory(one, _), Kind::Memory(other, _)) => one.ptr_eq(other),
             _ => false,

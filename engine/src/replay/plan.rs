@@ -66,10 +66,10 @@ impl<'a> Plan<'a> {
 
         let storage: &dyn Storage = settings.open_log.as_ref().map_or(&*settings.storage, |log| &log.files);
         let paths = || jobs.iter().flat_map(Job::segments).map(|segment| segment.path.as_path());
-        let are_small = io_mode::are_too_small_to_map(paths().count(), bytes_to_scan);
-        let io = match (settings.io, cache) {
-            (IoChoice::Auto, Cache::Warm) if are_small => IoUsed::Pread,
-            (choice, _) => io_mode::choose(choice, cache, is_locked, storage, paths(), threads)?,
+        let are_small = io_mode::are_small(paths().count(), bytes_to_scan);
+        let io = match settings.io {
+            IoChoice::Auto if are_small => IoUsed::Pread,
+            choice => io_mode::choose(choice, cache, is_locked, storage, paths(), threads)?,
         };
         Ok(Self {
             settings,

@@ -53,15 +53,25 @@ impl Listing {
             let is_active = Some(name.offset) == active;
             logs.insert(entry.name.clone(), ListedLog { name, id, len, is_active });
         }
+        // The listed length of a sealed segment must be that of the identified file. Most identities show that by themselves.
+        let needs_len = |name: &OsStr| {
+            logs.get(name)
+                .is_some_and(|log| !log.is_active && !log.id.as_ref().is_some_and(|id| id.had_len(log.len)))
+        };
         let outline = |entry: &Entry| {
             let name = parse(entry).filter(|name| name.state != SegmentFileState::Deleted)?;
-            let is_sealed = name.is_part_of_log() && Some(name.offset) != active;
-            Some(((name.offset, name.kind, name.state.suffix()), is_sealed.then_some(entry.kind)))
+            let kind = (name.is_part_of_log() && needs_len(&entry.name)).then_some(entry.kind);
+            Some(((name.offset, name.kind, name.state.suffix()), kind))
         };
         let outlines =
             |entries: &[Entry]| entries.iter().filter_map(outline).cold_collect::<BTreeMap<_, _>>();
-        let is_sealed = |name: &OsStr| logs.get(name).is_some_and(|log| !log.is_active);
-        if outlines(entries) != outlines(&storage.list_some_lengths(directory, &is_sealed)?) {
+        let again = storage.list_some_lengths(directory, &needs_len)?;
+        let is_same = |(one, other): (&Entry, &Entry)| {
+            one.name == other.name && (one.kind == other.kind || !needs_len(&one.name))
+        };
+        // An unchanged directory is usually listed in the same order.
+        let is_unchanged = entries.len() == again.len() && entries.iter().zip(&again).all(is_same);
+        if !is_unchanged && outlines(entries) != outlines(&again) {
             return Err(FileChanged::error());
         }
         let entries = entries.iter().map(|entry| (entry.name.clone(), entry.kind)).cold_collect();
@@ -137,7 +147,7 @@ impl Storage for Listing {
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
         let Some(name) = self.name(path) else { return self.storage.open(path) };
-        if let Some(log) = self.log(name) {
+        if let Some(log) = path.file_name().and_then(|name| self.logs.get(name)) {
             return Ok(Box::new(Prefix { file: self.find(log)?.1, len: log.len }));
         }
         let kind = self.kind(path)?;

@@ -85,29 +85,26 @@ impl SegmentFileName {
 
     /// Parses a segment file name. Unlike Kafka, it requires exactly 20 digits.
     pub fn parse(name: &str) -> Option<Self> {
+        const KINDS: [SegmentFileKind; 5] = [
+            SegmentFileKind::Log,
+            SegmentFileKind::OffsetIndex,
+            SegmentFileKind::TimeIndex,
+            SegmentFileKind::TransactionIndex,
+            SegmentFileKind::Snapshot,
+        ];
         let (digits, rest) = name.split_at_checked(20)?;
         if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
             return None;
         }
-        let mut suffixes = rest.strip_prefix('.')?.split('.');
-        let kind = match suffixes.next()? {
-            "log" => SegmentFileKind::Log,
-            "index" => SegmentFileKind::OffsetIndex,
-            "timeindex" => SegmentFileKind::TimeIndex,
-            "txnindex" => SegmentFileKind::TransactionIndex,
-            "snapshot" => SegmentFileKind::Snapshot,
+        let (kind, rest) =
+            KINDS.into_iter().find_map(|kind| Some((kind, rest.strip_prefix(kind.suffix())?)))?;
+        let state = match rest {
+            "" => SegmentFileState::Live,
+            ".deleted" => SegmentFileState::Deleted,
+            ".cleaned" if kind != SegmentFileKind::Snapshot => SegmentFileState::Cleaned,
+            ".swap" if kind != SegmentFileKind::Snapshot => SegmentFileState::Swap,
             _ => return None,
         };
-        let state = match suffixes.next() {
-            None => SegmentFileState::Live,
-            Some("deleted") => SegmentFileState::Deleted,
-            Some("cleaned") if kind != SegmentFileKind::Snapshot => SegmentFileState::Cleaned,
-            Some("swap") if kind != SegmentFileKind::Snapshot => SegmentFileState::Swap,
-            Some(_) => return None,
-        };
-        if suffixes.next().is_some() {
-            return None;
-        }
         // 20 digits can exceed the largest offset.
         Some(Self { offset: Offset(digits.parse().ok()?), kind, state })
     }

@@ -28,6 +28,8 @@ impl NamedFile {
 }
 
 const BUFFER_BYTES: usize = 32 << 10;
+/// A larger index is probably preallocated.
+const SPARSE_INDEX_BYTES_MIN: u64 = 4 << 20;
 
 /// Returns the segments, sorted by base offset. Reads only `.log.swap` files.
 pub(crate) fn segments(storage: &dyn Storage, files: &[NamedFile]) -> Result<Vec<SegmentInfo>, Error> {
@@ -86,7 +88,10 @@ fn open(storage: &dyn Storage, segment: &SegmentInfo) -> Result<SegmentReader, E
 /// The last index entry that points into the segment. A binary search skips the zeros of a preallocated index.
 fn last_index_entry(storage: &dyn Storage, segment: &SegmentInfo) -> Option<(Offset, u64)> {
     let index = storage.open(&segment.path.with_extension("index")).ok()?;
-    let entries = usize::try_from(index.size().ok()?).ok()? / OffsetIndexEntry::BYTES;
+    let len = index.size().ok()?;
+    // Each probe of the padding would add a page of zeros to the page cache.
+    let data_end = if len > SPARSE_INDEX_BYTES_MIN { index.data_end().unwrap_or(len) } else { len };
+    let entries = usize::try_from(len.min(data_end)).ok()? / OffsetIndexEntry::BYTES;
     let mut found = None;
     let points_into_segment = |entry: &[u8; OffsetIndexEntry::BYTES]| {
         let entry = u64::from_be_bytes(*entry);

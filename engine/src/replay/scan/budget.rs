@@ -12,6 +12,8 @@ use crate::types::TopicPartition;
 
 /// Maximum number of tables kept for reuse.
 const SPARE_MAX: usize = 64;
+/// Up to this many lines are not worth the three system calls of a mapping.
+const HEAP_LINES_MAX: usize = 256;
 /// The lines of a huge page.
 const HUGE_PAGE_LINES: usize = 1 << 15;
 /// A key takes at most 40 bytes of a table, so a guess takes at most 1 % of the free budget.
@@ -94,6 +96,7 @@ impl Budget {
                 lines.clear();
                 Ok(lines)
             }
+            None if count <= HEAP_LINES_MAX => Ok(Lines::on_heap(count)),
             None => Lines::zeroed(count).inspect(|lines| {
                 threads.all(count, HUGE_PAGE_LINES, &|piece| {
                     lines.populate(piece);

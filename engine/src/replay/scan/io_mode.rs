@@ -12,7 +12,7 @@ use crate::machine::uring;
 pub enum IoChoice {
     /// Samples the page cache. Uses mmap if every sample is cached, io_uring if none is and every segment supports it,
     /// and positioned reads otherwise. A directory locked by a broker, or a storage that cannot report residency, gets
-    /// positioned reads. So do many cached segments of under 64 KiB on average. An empty log counts as cached.
+    /// positioned reads. So do many segments of under 64 KiB on average. An empty log counts as cached.
     /// Under a seccomp filter, such as Docker's, overlayfs and tmpfs cannot report residency.
     ///
     /// As with [`Mmap`](Self::Mmap), files must not be truncated during the load. A broker is detected by its lock. If
@@ -56,9 +56,9 @@ impl IoUsed {
 const SAMPLES_MAX: usize = 256;
 const FILES_MAX: usize = 64;
 /// Sampling a file takes as long as scanning a small segment. So beyond this many, each needs so many bytes of log.
-const FILES_MIN: usize = 16;
+const FILES_MIN: usize = 6;
 const BYTES_PER_SAMPLED_FILE: u64 = 1 << 20;
-/// Mapping and unmapping a file costs about as much as copying this many of its bytes.
+/// Mapping and unmapping a file, or opening it for direct I/O, costs about as much as copying this many of its bytes.
 const MAPPING_COST_BYTES: u64 = 64 << 10;
 /// With fewer segments, that cost is too small to matter.
 const MANY_SEGMENTS: usize = 64;
@@ -76,8 +76,8 @@ pub(crate) fn residency(storage: &dyn Storage, path: &Path, len: u64, samples: u
     storage.open(path).map_or(Cache::Mixed, |file| file.cached(len, samples))
 }
 
-/// Whether positioned reads of cached segments, which have `bytes` in all, are faster than mappings.
-pub(crate) fn are_too_small_to_map(segments: usize, bytes: u64) -> bool {
+/// Whether positioned reads of segments, which have `bytes` in all, are faster than mappings and direct I/O.
+pub(crate) fn are_small(segments: usize, bytes: u64) -> bool {
     segments >= MANY_SEGMENTS && bytes < segments as u64 * MAPPING_COST_BYTES
 }
 
@@ -184,6 +184,6 @@ mod tests {
                 "{numbers:?}"
             );
         }
-        assert_eq!(samples(425, 5_500_000).0.count(), 16, "small files get fewer");
+        assert_eq!(samples(425, 5_500_000).0.count(), 6, "small files get fewer");
     }
 }

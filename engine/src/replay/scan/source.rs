@@ -172,6 +172,10 @@ impl<'a> Source<'a> {
 
     /// Checks that the file was not truncated during the scan.
     pub(crate) fn check_not_shrunk(&self) -> Result<(), Error> {
-        self.reader.check_not_shrunk()
+        // One positioned read has all bytes of a moment, or fails by itself.
+        let is_one_read = self.region.is_none()
+            && !self.is_direct
+            && self.segment.len <= PIECE_BYTES.min(self.chunk_bytes as u64);
+        if is_one_read { Ok(()) } else { self.reader.check_not_shrunk() }
     }
 }
