@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::scheduler::{Occasion, Payoff};
 use crate::segment::ResumePoint;
 
-/// Log bytes that must be appended for each byte of idle producers in a checkpoint.
+/// Log bytes that must be appended for each byte of idle producers that a checkpoint writes.
 const LOG_BYTES_PER_BYTE: u64 = 4;
 
 impl Log {
@@ -29,7 +29,8 @@ impl Log {
     /// checkpoint is damaged or missing, or if Kafka or an earlier release has appended since.
     ///
     /// Cost: up to seven syncs, of which five delay tickets. The file has 46 bytes per producer, or
-    /// [far fewer](crate::producer_state::ProducerStateManager) if there are many. Appends can run concurrently.
+    /// [far fewer](crate::producer_state::ProducerStateManager) if there are many, and then only the changed ones are
+    /// written again. Appends can run concurrently.
     ///
     /// # Errors
     /// As [`flush`](Self::flush), and [`Error::Closed`]. Failing to write the checkpoint file does not poison the log,
@@ -46,6 +47,7 @@ impl Log {
         self.check_writable(&writer)?;
         let segment = Arc::clone(writer.active().segment());
         let Some(point) = self.next_resume_point(&mut writer, min_bytes)? else { return Ok(false) };
+        let is_file_intact = matches!(writer.recovery_checkpoint, CheckpointFile::At(_));
         let checkpoint = RecoveryCheckpoint { point, producers: writer.producers.clone() };
         segment.write_buffered()?;
         writer.recovery_checkpoint = CheckpointFile::At(point);
@@ -59,11 +61,14 @@ impl Log {
             _ => segment.flush().inspect_err(|error| self.core.fail_unless_transient(error)),
         });
         drop((segment, syncing));
+        let mut file = self.written_checkpoint.lock();
+        let earlier = file.take().filter(|_| is_file_intact);
         let written = flushed
             // The log may have rolled since the start of this call.
             .and_then(|()| self.write_deferred_locked(&mut deferred))
-            .and_then(|()| checkpoint.write(&*self.core.storage, &self.directory()));
-        drop(deferred);
+            .and_then(|()| checkpoint.write(&*self.core.storage, &self.directory(), earlier))
+            .map(|written| *file = written);
+        drop((file, deferred));
         // The checkpoint is a cache, but the directory also has the names of the segments.
         if let Err(error) = &written
             && self.core.storage.has_failed()
@@ -74,21 +79,21 @@ impl Log {
     }
 
     /// Like [`checkpoint_recovery`](Self::checkpoint_recovery), if the checkpoint pays off. It costs as much as scanning `cost_bytes`,
-    /// or more with many idle producers. Each checkpoint has all of them, so that keeps the bytes written linear.
+    /// or more if many idle producers change between two checkpoints. That keeps the bytes written linear.
     pub(crate) fn checkpoint_recovery_if_due(
         &self,
         occasion: Occasion,
         bytes_min: u64,
         cost_bytes: u64,
     ) -> Result<bool, Error> {
+        let update_bytes = self.written_checkpoint.lock().as_ref().map_or(0, |file| file.update_bytes);
         let mut writer = self.lock();
         self.check_writable(&writer)?;
         let covered = covered_bytes(&mut writer);
         let has_many_producers = writer.producers.is_large();
-        let idle_bytes = if has_many_producers { writer.producers.idle_bytes() as u64 } else { 0 };
         let payoff = Payoff {
-            saved_bytes: writer.active().size().saturating_sub(covered.unwrap_or(0)),
-            cost_bytes: cost_bytes.max(LOG_BYTES_PER_BYTE * idle_bytes),
+            saved_bytes: unrecovered_bytes(&mut writer),
+            cost_bytes: cost_bytes.max(LOG_BYTES_PER_BYTE * update_bytes),
             discount: None,
         };
         drop(writer);
@@ -102,10 +107,15 @@ impl Log {
         }
     }
 
+    /// The bytes of the active segment that crash recovery would scan.
+    pub(crate) fn unrecovered_bytes(&self) -> u64 {
+        unrecovered_bytes(&mut self.lock())
+    }
+
     /// The end of the log, unless it is too close to the last checkpoint.
     fn next_resume_point(&self, writer: &mut Writer, min_bytes: u64) -> Result<Option<ResumePoint>, Error> {
         let covered = covered_bytes(writer);
-        if writer.active().size().saturating_sub(covered.unwrap_or(0)) >= min_bytes.max(1) {
+        if unrecovered_bytes(writer) >= min_bytes.max(1) {
             return writer.active().segment().resume_point().map(Some);
         }
         let base_offset = writer.active().base_offset();
@@ -156,6 +166,11 @@ impl Log {
         *deferred = None;
         Ok(())
     }
+}
+
+fn unrecovered_bytes(writer: &mut Writer) -> u64 {
+    let covered = covered_bytes(writer).unwrap_or(0);
+    writer.active().size().saturating_sub(covered)
 }
 
 /// The position of the last checkpoint, if that is in the active segment and has shown no damage.

@@ -10,6 +10,7 @@ use super::config::LogConfig;
 use super::core::{Core, LogOwner};
 use super::epochs::LeaderEpochFileCache;
 use super::offsets::LogOffsets;
+use super::recovery::WrittenFile;
 use super::recovery::{
     CheckpointFile, Extent, check_transaction_indexes, producers_at, remove_stray_snapshots,
 };
@@ -46,6 +47,8 @@ pub struct Log {
     pub(super) writer: PoisoningMutex<Writer>,
     /// Held while it or a recovery checkpoint is written. Taken after the writer lock, and before the sync lock.
     pub(super) deferred_snapshot: Mutex<DeferredSnapshot>,
+    /// The recovery checkpoint, if the next one can be an update of it. Taken after `deferred_snapshot`.
+    pub(super) written_checkpoint: Mutex<Option<WrittenFile>>,
     pub(crate) compaction: CompactionGate,
     /// The process that opened the log.
     pub(super) process: Process,

@@ -9,12 +9,13 @@
 use std::fmt::Debug;
 use std::io;
 use std::panic::RefUnwindSafe;
+use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 
-use super::page::Page;
+use super::page::{Page, PageVersion};
 use crate::block_tree::{
-    BLOCK_BYTES, BlockSource, Content, EncodedTree, Leaf, Summary, TreeBlock, TreeWriter,
+    BLOCK_BYTES, BlockSource, Content, EncodedTree, Leaf, Reference, Summary, TreeBlock, TreeWriter,
 };
 use crate::error::Error;
 use crate::io::Region;
@@ -113,23 +114,62 @@ impl Summary for Bounds {
     }
 }
 
-/// Encodes pages that are given by ascending id.
-pub(super) fn encode<'a>(mut pages: impl Iterator<Item = &'a Page>) -> EncodedTree {
-    let mut tree = TreeWriter::new();
-    let mut leaf = Vec::new();
-    while let Some(first) = pages.next() {
-        leaf.clear();
-        first.write(&mut leaf);
-        let mut bounds = Bounds::of(first);
-        while leaf.len() < BLOCK_BYTES.get()
-            && let Some(page) = pages.next()
-        {
-            page.write(&mut leaf);
-            bounds.extend(&Bounds::of(page));
-        }
-        tree.push(bounds, &leaf);
+/// The leaves of a checkpoint file, by ascending id.
+#[derive(Debug, Default)]
+pub(crate) struct StoredLeaves(Vec<Arc<StoredLeaf>>);
+
+#[derive(Debug)]
+struct StoredLeaf {
+    first_id: ProducerId,
+    pages: Vec<PageVersion>,
+    reference: Reference<Bounds>,
+}
+
+impl StoredLeaves {
+    /// The leaf that has exactly the first of `pages`.
+    fn find(&self, pages: &[&Page]) -> Option<&Arc<StoredLeaf>> {
+        let first_id = pages.first()?.first_id;
+        let leaf = &self.0[self.0.binary_search_by_key(&first_id, |leaf| leaf.first_id).ok()?];
+        let current = pages.get(..leaf.pages.len())?;
+        leaf.pages.iter().zip(current).all(|(stored, page)| stored.is_of(page)).then_some(leaf)
     }
-    tree.finish()
+}
+
+/// Encodes pages that are given by ascending id, for a file that has the `stored` leaves and ends at position `start`. Also
+/// returns the leaves of the new tree.
+pub(super) fn encode(mut pages: &[&Page], stored: &StoredLeaves, start: u64) -> (EncodedTree, StoredLeaves) {
+    let mut tree = TreeWriter::at(start);
+    let mut leaves = Vec::new();
+    while !pages.is_empty() {
+        let leaf = match stored.find(pages) {
+            Some(unchanged) => {
+                tree.push_stored(unchanged.reference.clone());
+                Arc::clone(unchanged)
+            }
+            None => Arc::new(push_new_leaf(&mut tree, pages, stored)),
+        };
+        pages = &pages[leaf.pages.len()..];
+        leaves.push(leaf);
+    }
+    (tree.finish(), StoredLeaves(leaves))
+}
+
+/// Encodes the first pages, until the leaf is full or a stored one follows.
+fn push_new_leaf(tree: &mut TreeWriter<Bounds>, pages: &[&Page], stored: &StoredLeaves) -> StoredLeaf {
+    let mut bytes = Vec::new();
+    pages[0].write(&mut bytes);
+    let mut bounds = Bounds::of(pages[0]);
+    let mut count = 1;
+    while count < pages.len() && bytes.len() < BLOCK_BYTES.get() && stored.find(&pages[count..]).is_none() {
+        pages[count].write(&mut bytes);
+        bounds.extend(&Bounds::of(pages[count]));
+        count += 1;
+    }
+    StoredLeaf {
+        first_id: bounds.first_id,
+        pages: pages[..count].iter().copied().map(PageVersion::of).collect(),
+        reference: tree.push(bounds, &bytes).clone(),
+    }
 }
 
 /// The content of a block. `file` is opened if necessary.

@@ -8,7 +8,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use super::blocks::{self, Bounds, PageSource, Pages};
+use super::blocks::{self, Bounds, PageSource, Pages, StoredLeaves};
 use super::entry::Entry;
 use super::page::{Page, ROWS_MAX, Row};
 use crate::block_tree::{BYTES_PER_SEEK, BlockSource, Content, EncodedTree, TreeBlock};
@@ -50,8 +50,9 @@ impl IdleProducers {
         Some(idle)
     }
 
-    pub(crate) fn encode(&self) -> EncodedTree {
-        blocks::encode(self.pages())
+    /// Encodes the leaves that a file lacks, if it has the `stored` ones and ends at position `start`. Also returns all leaves.
+    pub(crate) fn encode(&self, stored: &StoredLeaves, start: u64) -> (EncodedTree, StoredLeaves) {
+        blocks::encode(&Vec::from_iter(self.pages()), stored, start)
     }
 
     /// Copies the producers in a range that `keeps` accepts.

@@ -38,7 +38,7 @@ mod table;
 pub(crate) mod transactions;
 pub(crate) mod verification;
 
-pub(crate) use blocks::{Bounds, PageSource, Pages};
+pub(crate) use blocks::{Bounds, PageSource, Pages, StoredLeaves};
 pub use committed::{
     CommittedRecords, ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation,
 };

@@ -155,6 +155,23 @@ impl Clone for Page {
     }
 }
 
+/// Tells whether a page has changed. It keeps the rows, so that no other page can get their address.
+#[derive(Debug)]
+pub(super) struct PageVersion {
+    rows: Arc<[u8]>,
+    live: u128,
+}
+
+impl PageVersion {
+    pub(super) fn of(page: &Page) -> Self {
+        Self { rows: Arc::clone(&page.rows), live: page.live }
+    }
+
+    pub(super) fn is_of(&self, page: &Page) -> bool {
+        Arc::ptr_eq(&self.rows, &page.rows) && self.live == page.live
+    }
+}
+
 impl Page {
     /// Encodes 1 to [`ROWS_MAX`] rows.
     pub(super) fn new(rows: &[Row<'_>]) -> Self {

@@ -108,6 +108,82 @@ fn damage_to_any_byte_of_a_checkpoint_loses_no_producer() {
     }
 }
 
+/// A log with 17,000 producers in its first checkpoint, and 100 more in an update. Also returns the first file.
+fn updated(dir: &Fixture) -> (LogManager, Arc<Log>, Vec<u8>) {
+    let (manager, log, _) = open(dir);
+    append(&log, 0..17_000);
+    assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+    let first = dir.file(FILE);
+    append(&log, 17_000..17_100);
+    assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+    (manager, log, first)
+}
+
+/// The position of the link, after the first header.
+fn link_at(file: &[u8]) -> usize {
+    u32::from_be_bytes(*file[68..].first_chunk().expect("a header")) as usize
+}
+
+#[test]
+fn a_later_checkpoint_appends_only_the_producers_that_have_changed() {
+    let dir = memory().0;
+    let (manager, log, first) = updated(&dir);
+    drop((manager, log));
+    let file = dir.file(FILE);
+    let blocks = link_at(&first) + 16..first.len();
+    assert_eq!(file[blocks.clone()], first[blocks]);
+    assert!((first.len() + 1..first.len() * 5 / 4).contains(&file.len()), "{} bytes", file.len());
+    let (_manager, log, recovery) = open(&dir);
+    assert_eq!(recovery.segments[0].batches, 0);
+    assert_known(&log, 17_100);
+}
+
+#[test]
+fn a_damaged_link_or_newest_header_leaves_the_first_checkpoint() {
+    for is_link in [true, false] {
+        let dir = memory().0;
+        drop(updated(&dir));
+        dir.edit(FILE, |bytes| {
+            let at = if is_link { link_at(bytes) + 7 } else { bytes.len() - 1 };
+            bytes[at] ^= 1;
+        });
+        let (_manager, log, recovery) = open(&dir);
+        assert_eq!(recovery.segments[0].batches, 100);
+        assert_known(&log, 17_100);
+    }
+}
+
+#[test]
+fn a_deleted_checkpoint_is_written_whole_again() {
+    let dir = memory().0;
+    let (manager, log, _) = updated(&dir);
+    dir.remove(FILE);
+    append(&log, 17_100..17_200);
+    assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+    drop((manager, log));
+    let (_manager, log, recovery) = open(&dir);
+    assert_eq!(recovery.segments[0].batches, 0);
+    assert_known(&log, 17_200);
+}
+
+#[test]
+fn updates_for_returning_producers_keep_their_last_batches_and_a_bounded_file() {
+    let dir = memory().0;
+    let (manager, log, first) = updated(&dir);
+    let returning = || (0..60).map(|round| round * 283);
+    for id in returning() {
+        lead(&log, &produced(0, 1, id, 3, 8));
+        assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+        assert!(dir.file(FILE).len() < first.len() * 9 / 4, "after producer {id}");
+    }
+    let before = producers(&log);
+    drop((manager, log));
+    let (_manager, log, recovery) = open(&dir);
+    assert_eq!(recovery.segments[0].batches, 0);
+    assert_eq!(producers(&log), before);
+    assert!(returning().all(|id| lead(&log, &produced(0, 1, id, 3, 8)).is_duplicate));
+}
+
 #[test]
 fn version_3_is_written_and_versions_2_and_3_are_read() {
     let fixture = |version: u8| {

@@ -783,6 +783,7 @@ impl LogLoader {
             core: Arc::new(core),
             writer: PoisoningMutex::new(self.writer),
             deferred_snapshot: self.deferred_snapshot.into(),
+            written_checkpoint: Default::default(),
             compaction: Default::default(),
             process: Process::current(),
         };

@@ -20,7 +20,7 @@ pub use producer_state::ProducerReport;
 pub(super) use producer_state::{
     Extent, check_transaction_indexes, producers_at, rebuild_producers, remove_stray_snapshots,
 };
-pub(super) use recovery_checkpoint::{CheckpointFile, RecoveryCheckpoint};
+pub(super) use recovery_checkpoint::{CheckpointFile, RecoveryCheckpoint, WrittenFile};
 pub(crate) use recovery_checkpoint::{FILE as RECOVERY_CHECKPOINT, resume_point};
 pub use report::{LogRecovery, RecoveryReason, SegmentRecovery};
 pub(super) use temporary_files::remove_left_over;

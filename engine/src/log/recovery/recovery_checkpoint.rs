@@ -18,7 +18,8 @@
 //!
 //! - Version 2, which is only read, has them in the pages of `producer_state/page.rs`.
 //! - Version 3 has them in the blocks of `producer_state/blocks.rs`. It has a u32 at position 68, which moves the later fields: the
-//!   size of the header, which ends with the root of those blocks.
+//!   size of the header, which ends with the root of those blocks. The file grows by [updates](crate::block_tree::Updatable), each
+//!   with a whole header. All its headers are of one segment, so the first one serves if the link to the newest is damaged.
 //!
 //! Their byte position may be 0. No batches identify that point, so their CRC is replaced by that of the snapshot there.
 
@@ -30,13 +31,13 @@ use std::sync::{Arc, OnceLock};
 use bytes::{Buf, BufMut};
 
 use super::checkpoint_source::{CheckpointSource, CheckpointStatus};
-use crate::block_tree::SMALL_TREE_BYTES;
+use crate::block_tree::{BlockSource, LINK_BYTES, SMALL_TREE_BYTES, Updatable, link_to, linked_header};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::io::storage::{read_full_at, remove_if_there, size_within};
 use crate::log::state_files::replace_large_file;
 use crate::machine::crc::crc32c;
-use crate::producer_state::{IdleProducers, Pages, ProducerSnapshot, ProducerStateManager};
+use crate::producer_state::{IdleProducers, Pages, ProducerSnapshot, ProducerStateManager, StoredLeaves};
 use crate::segment::ResumePoint;
 use crate::segment::segment::TimestampOffset;
 use crate::types::Offset;
@@ -65,9 +66,20 @@ pub(crate) enum CheckpointFile {
     At(ResumePoint),
 }
 
+/// The file of version 3 that a log has written since it was opened.
+#[derive(Debug)]
+pub(crate) struct WrittenFile {
+    file: Updatable,
+    /// The segment of its checkpoints.
+    base_offset: Offset,
+    leaves: StoredLeaves,
+    /// About the bytes that each further checkpoint will write, with its share of the next whole file.
+    pub(crate) update_bytes: u64,
+}
+
 /// The point in a partition directory's recovery checkpoint, if it has one with an intact header.
 pub(crate) fn resume_point(storage: &dyn Storage, directory: &Path) -> Option<ResumePoint> {
-    let bytes = read_header(storage, &directory.join(FILE))?;
+    let (bytes, _) = read_header(storage, &directory.join(FILE))?;
     Header::parse(&bytes).map(|header| header.point)
 }
 
@@ -82,7 +94,7 @@ impl RecoveryCheckpoint {
         now_ms: i64,
     ) -> Option<(Self, CheckpointFile)> {
         let path = directory.join(FILE);
-        let bytes = read_header(&**storage, &path)?;
+        let (bytes, blocks_at) = read_header(&**storage, &path)?;
         let Header { version, point, unreplicated, snapshot, idle } = Header::parse(&bytes)?;
         let snapshot = ProducerSnapshot::parse(snapshot).ok()?;
         let mut producers = ProducerStateManager::new(expiration_ms);
@@ -97,7 +109,7 @@ impl RecoveryCheckpoint {
                 storage: AssertUnwindSafe(Arc::clone(storage)),
                 directory: directory.to_owned(),
                 path,
-                blocks_at: bytes.len() as u64,
+                blocks_at,
                 end: point.next_offset,
                 with_open_transaction: snapshot.entries.iter().map(|entry| entry.producer_id).collect(),
                 expiration_ms,
@@ -116,20 +128,53 @@ impl RecoveryCheckpoint {
         Some((Self { point, producers }, file))
     }
 
-    pub(crate) fn write(mut self, storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
+    /// Updates the `earlier` file if possible, and otherwise replaces the file.
+    pub(crate) fn write(
+        mut self,
+        storage: &dyn Storage,
+        directory: &Path,
+        earlier: Option<WrittenFile>,
+    ) -> Result<Option<WrittenFile>, Error> {
         // Reading the shared blocks here also frees the log's state from the old file.
         self.producers.read_all_idle()?;
         let path = directory.join(FILE);
-        let bytes = self.encode().map_err(Error::io("write", &path))?;
-        replace_large_file(storage, &path, &|file| file.write_at(0, &bytes))
+        let failed = |error| Error::io("write", &path)(error);
+        if !self.producers.is_large() {
+            let bytes = self.encode_header(None).map_err(failed)?;
+            return replace_large_file(storage, &path, &|file| file.write_at(0, &bytes)).map(|()| None);
+        }
+        let idle = self.producers.split_off_idle();
+        let base_offset = self.point.base_offset;
+        let whole_bytes = idle.stored_bytes() as u64;
+        let mut update_bytes = 0;
+        if let Some(WrittenFile { mut file, base_offset: earlier_segment, leaves, .. }) = earlier {
+            let (tree, leaves) = idle.encode(&leaves, file.len);
+            let changed_bytes = tree.blocks.len() as u64;
+            update_bytes = whole_bytes.min(2 * changed_bytes);
+            let is_mostly_dead = file.len + changed_bytes > 2 * whole_bytes;
+            if earlier_segment == base_offset
+                && !is_mostly_dead
+                && let Some(open) = file.open(storage, &path).map_err(failed)?
+            {
+                let header = self.encode_header(Some(&tree.root)).map_err(failed)?;
+                file.append(&*open, &tree.blocks, &header).map_err(failed)?;
+                return Ok(Some(WrittenFile { file, base_offset, leaves, update_bytes }));
+            }
+        }
+        let (tree, leaves) = idle.encode(&StoredLeaves::default(), LINK_BYTES);
+        let header = self.encode_header(Some(&tree.root)).map_err(failed)?;
+        let file = Updatable { start: header.len() as u64, len: LINK_BYTES + tree.blocks.len() as u64 };
+        let bytes = [header, link_to(0, &[]), tree.blocks].concat();
+        replace_large_file(storage, &path, &|file| file.write_at(0, &bytes))?;
+        Ok(Some(WrittenFile { file, base_offset, leaves, update_bytes }))
     }
 
-    fn encode(mut self) -> io::Result<Vec<u8>> {
+    /// `root` is that of the idle producers, if they were split off. Without one, the header is the whole file.
+    fn encode_header(&self, root: Option<&[u8]>) -> io::Result<Vec<u8>> {
         let ResumePoint { base_offset, next_offset, max, position, last_indexed, tail_crc, entries } =
             self.point;
-        let idle = self.producers.is_large().then(|| self.producers.split_off_idle().encode());
         let mut file = vec![0; 4];
-        file.put_u32(if idle.is_some() { VERSION_BLOCKS } else { VERSION_SNAPSHOT });
+        file.put_u32(if root.is_some() { VERSION_BLOCKS } else { VERSION_SNAPSHOT });
         file.extend(
             [base_offset.0, next_offset.0, max.timestamp, max.offset.0].map(i64::to_be_bytes).as_flattened(),
         );
@@ -144,11 +189,11 @@ impl RecoveryCheckpoint {
         }
         let snapshot = self.producers.snapshot().encode();
         let snapshot = snapshot.map_err(|error| io::Error::new(ErrorKind::FileTooLarge, error))?;
-        match &idle {
-            Some(idle) => {
+        match root {
+            Some(root) => {
                 rest.put_u64(snapshot.len() as u64);
                 rest.extend(snapshot);
-                rest.extend(&idle.root);
+                rest.extend(root);
                 file.put_u32((FIXED_BYTES + size_of::<u32>() + rest.len()) as u32);
             }
             None => rest.extend(snapshot),
@@ -156,15 +201,12 @@ impl RecoveryCheckpoint {
         file.extend(rest);
         let crc = crc32c(&file[4..]);
         file[..4].copy_from_slice(&crc.to_be_bytes());
-        if let Some(idle) = idle {
-            file.extend(idle.blocks);
-        }
         Ok(file)
     }
 }
 
-/// The bytes that the first CRC covers, with that CRC: the whole file, except in version 3.
-fn read_header(storage: &dyn Storage, path: &Path) -> Option<Vec<u8>> {
+/// The newest header, and the end of the first one. A header is the whole file, except in version 3.
+fn read_header(storage: &dyn Storage, path: &Path) -> Option<(Vec<u8>, u64)> {
     let file = storage.open(path).ok()?;
     let file_len = size_within(&*file, BYTES_MAX).ok()?;
     let mut start = [0; FIXED_BYTES + size_of::<u32>()];
@@ -174,7 +216,14 @@ fn read_header(storage: &dyn Storage, path: &Path) -> Option<Vec<u8>> {
         _ => file_len,
     };
     let mut bytes = vec![0; len];
-    (read_full_at(&*file, 0, &mut bytes).ok()? == len).then_some(bytes)
+    (read_full_at(&*file, 0, &mut bytes).ok()? == len).then_some(())?;
+    let end = len as u64;
+    if len < file_len
+        && let Some(newest) = linked_header(&BlockSource::of_file(file, end).ok()?).ok()?
+    {
+        return Some((newest.to_vec(), end));
+    }
+    Some((bytes, end))
 }
 
 struct Header<'a> {

@@ -89,7 +89,7 @@ pub(crate) struct EncodedGroups {
 impl EncodedGroups {
     /// Copies the groups that have metadata or an offset. All of `groups` must have been [read](CommittedGroups::read).
     pub(crate) fn of(groups: &dyn CommittedGroups) -> Self {
-        let mut leaves = LeafWriter { tree: TreeWriter::new(), leaf: PackedWriter::default(), first: None };
+        let mut leaves = LeafWriter { tree: TreeWriter::at(0), leaf: PackedWriter::default(), first: None };
         for id in groups.ids() {
             leaves.push_group(id, &groups.metadata(id).unwrap_or_default(), groups.offsets(id));
         }

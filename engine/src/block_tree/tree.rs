@@ -53,8 +53,9 @@ pub(crate) trait Summary: Clone + Debug {
     fn extend(&mut self, next: &Self);
 }
 
-#[derive(Debug)]
-struct Reference<S> {
+/// The place, checksum and summary of a block.
+#[derive(Clone, Debug)]
+pub(crate) struct Reference<S> {
     position: u64,
     len: u32,
     crc: u32,
@@ -182,7 +183,7 @@ impl BlockSource {
     }
 
     /// `None` if the range is not all there.
-    fn read(&self, position: u64, len: u32) -> io::Result<Option<Region>> {
+    pub(super) fn read(&self, position: u64, len: u32) -> io::Result<Option<Region>> {
         let end = position.saturating_add(len.into());
         if end > self.len() {
             return Ok(None);
@@ -200,6 +201,8 @@ impl BlockSource {
 
 /// Encodes a tree from its leaves.
 pub(crate) struct TreeWriter<S> {
+    /// The position at which `blocks` will be stored.
+    start: u64,
     blocks: Vec<u8>,
     /// The blocks that have no parent yet.
     level: Vec<Reference<S>>,
@@ -209,18 +212,25 @@ pub(crate) struct TreeWriter<S> {
 pub(crate) struct EncodedTree {
     /// For the header.
     pub(crate) root: Vec<u8>,
-    /// The bytes after the header.
+    /// The new blocks.
     pub(crate) blocks: Vec<u8>,
 }
 
 impl<S: Summary> TreeWriter<S> {
-    pub(crate) fn new() -> Self {
-        Self { blocks: Vec::new(), level: Vec::new() }
+    /// A tree whose new blocks will be stored from a position on.
+    pub(crate) fn at(start: u64) -> Self {
+        Self { start, blocks: Vec::new(), level: Vec::new() }
     }
 
     /// Adds the next leaf, which has less than 4 GiB.
-    pub(crate) fn push(&mut self, summary: S, leaf: &[u8]) {
+    pub(crate) fn push(&mut self, summary: S, leaf: &[u8]) -> &Reference<S> {
         self.push_block(0, summary, leaf);
+        self.level.last().expect("it was just pushed")
+    }
+
+    /// Adds a leaf that the file has already.
+    pub(crate) fn push_stored(&mut self, leaf: Reference<S>) {
+        self.level.push(leaf);
     }
 
     pub(crate) fn finish(mut self) -> EncodedTree {
@@ -253,7 +263,7 @@ impl<S: Summary> TreeWriter<S> {
     }
 
     fn push_block(&mut self, height: u8, summary: S, bytes: &[u8]) {
-        let position = self.blocks.len() as u64;
+        let position = self.start + self.blocks.len() as u64;
         let len = u32::try_from(bytes.len()).expect("a block ends after the item that fills it");
         self.level.push(Reference { position, len, crc: crc32c(bytes), height, summary });
         self.blocks.extend_from_slice(bytes);

@@ -1,0 +1,81 @@
+//! Updates of a checkpoint file, which write only the blocks that have changed.
+//!
+//! ```text
+//! │ header │ link │ blocks │ blocks │ newer header │ blocks │ newest header │
+//!
+//! link   position of the newest header u64 │ its length u32 │ its CRC-32C u32
+//! ```
+//!
+//! All positions count from the end of the first header. An update is appended and synced before the link is overwritten, so a
+//! crash leaves the old link or the new one. No block is ever overwritten, so a reader of an earlier header is not disturbed.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut};
+
+use super::tree::BlockSource;
+use crate::io::{Region, Storage, WritableFile};
+use crate::machine::crc::crc32c;
+
+/// The position of the first block.
+pub(crate) const LINK_BYTES: u64 = 16;
+
+/// The link to a header at `position`. An empty header stands for none.
+pub(crate) fn link_to(position: u64, header: &[u8]) -> Vec<u8> {
+    let mut link = Vec::new();
+    link.put_u64(position);
+    link.put_u32(header.len() as u32);
+    link.put_u32(crc32c(header));
+    link
+}
+
+/// The header that the link leads to, or `None` if there is none or either is damaged.
+pub(crate) fn linked_header(source: &BlockSource) -> io::Result<Option<Region>> {
+    let Some(link) = source.read(0, LINK_BYTES as u32)? else { return Ok(None) };
+    let mut link = &link[..];
+    let position = link.get_u64();
+    let len = link.get_u32();
+    let crc = link.get_u32();
+    Ok(source.read(position, len)?.filter(|header| !header.is_empty() && crc32c(header) == crc))
+}
+
+/// A file as its only writer has left it. It holds no descriptor.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Updatable {
+    /// The end of the first header.
+    pub(crate) start: u64,
+    /// The bytes after that, and so the position of the next block.
+    pub(crate) len: u64,
+}
+
+impl Updatable {
+    /// Opens the file for an update. `None` if it must be written whole, because someone has deleted or changed it.
+    pub(crate) fn open(
+        &self,
+        storage: &dyn Storage,
+        path: &Path,
+    ) -> io::Result<Option<Arc<dyn WritableFile>>> {
+        let file = match storage.open_writable(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            file => file?,
+        };
+        Ok((file.size()? == self.start + self.len).then_some(file))
+    }
+
+    /// Durably appends blocks and their header. After an error, the file has the old header or the new one.
+    pub(crate) fn append(&mut self, file: &dyn WritableFile, blocks: &[u8], header: &[u8]) -> io::Result<()> {
+        let header_position = self.len + blocks.len() as u64;
+        let appended = file
+            .write_at(self.start + self.len, blocks)
+            .and_then(|()| file.write_at(self.start + header_position, header))
+            .and_then(|()| file.sync_data());
+        // On a full disk, a partial update would take the space that writers still had.
+        appended.inspect_err(|_| _ = file.set_len(self.start + self.len))?;
+        file.write_at(self.start, &link_to(header_position, header))?;
+        file.sync_data()?;
+        self.len = header_position + header.len() as u64;
+        Ok(())
+    }
+}
