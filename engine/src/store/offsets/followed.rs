@@ -4,6 +4,7 @@
 //! gap, because a gap may have held a tombstone or a marker. After a gap, a truncation of applied records or a change of the
 //! log start offset, the partition is loaded again. Once a block of its checkpoint is found damaged, it is replayed.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -17,6 +18,7 @@ use crate::log::{Log, LogChange, LogVersion, LogView};
 use crate::machine::sync::Mutex;
 use crate::producer_state::{ConsumeOptions, Isolation};
 use crate::replay::{Anchor, GroupTree, GroupedMap, Mismatch, OffsetsCheckpoint, Wanted, load_offsets};
+use crate::segment::Frame;
 use crate::store::context::Context;
 use crate::store::error::StoreError;
 use crate::store::topic::partition::{Partition, Role};
@@ -24,12 +26,12 @@ use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// Applying one record takes about as long as replaying this much of the log.
-const REPLAYED_BYTES_PER_RECORD: u64 = 1024;
+const REPLAYED_BYTES_PER_RECORD: u64 = 3 << 10;
 /// This many records are applied in a few milliseconds, so they are never worth a load.
 const SHORT_TAIL_RECORDS: Threshold<u64> = Threshold::new(1 << 14, &[2]);
 
-/// Reading a block for each of this many records takes a fraction of a second on any disk.
-const FEW_RECORDS: i64 = 256;
+/// Reading a block for each of this many batches takes a fraction of a second on any disk.
+const FEW_BATCHES: u64 = 256;
 const DAMAGED: Mismatch = Mismatch::Corrupt("a block is unreadable");
 
 pub(super) struct Followed {
@@ -202,10 +204,11 @@ impl Applied {
         let log = partition.log();
         let (checkpoint, is_current_version) =
             OffsetsCheckpoint::read(log, &|end| is_replay_faster(log, end))?;
-        // Each record of the tail may need another block, and many of those are read faster in order.
-        let tail_records = log.high_watermark().0.saturating_sub(checkpoint.end_offset.0);
-        let is_tail_long = tail_records > (checkpoint.groups.bytes() as u64 / BYTES_PER_SEEK).cast_signed();
-        if is_tail_long && tail_records > FEW_RECORDS && !checkpoint.groups.read(Wanted::All) {
+        // Each batch of the tail may need another block, and many of those are read faster in order.
+        let seeks_max = FEW_BATCHES.max(checkpoint.groups.bytes() as u64 / BYTES_PER_SEEK);
+        if has_more_batches(&log.view(), checkpoint.end_offset, seeks_max)?
+            && !checkpoint.groups.read(Wanted::All)
+        {
             return Err(DAMAGED);
         }
         let mut applied = Self {
@@ -312,6 +315,18 @@ fn settled_view(log: &Log) -> LogView {
 fn is_replay_faster(log: &Log, next: Offset) -> bool {
     let records = u64::try_from(log.high_watermark().0.saturating_sub(next.0)).unwrap_or(0);
     records > SHORT_TAIL_RECORDS.get() && records > log.size() / REPLAYED_BYTES_PER_RECORD
+}
+
+/// Whether the log has more than `count` batches from an offset on, without its markers.
+fn has_more_batches(view: &LogView, from: Offset, count: u64) -> Result<bool, Error> {
+    let mut batches = 0;
+    for segment in &view.pinned_segments()[view.segment_number(from)..] {
+        segment.visit_from(from, |found| {
+            batches += u64::from(!matches!(&found.frame, Frame::Batch(batch) if batch.is_control()));
+            Ok(if batches > count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        })?;
+    }
+    Ok(batches > count)
 }
 
 /// The high watermark, or the start of the batch that it divides.
