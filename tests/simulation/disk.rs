@@ -215,6 +215,8 @@ fn event(call: Call, path: &Path) -> Option<&'static str> {
         Call::Rename if name.ends_with(".log.swap") => Some("compaction swaps"),
         Call::Rename if name.starts_with("redrive-checkpoint") => Some("index checkpoints"),
         Call::Rename if name.starts_with("redrive-recovery-checkpoint") => Some("recovery checkpoints"),
+        Call::Write if name == "redrive-recovery-checkpoint" => Some("updates of recovery checkpoints"),
+        Call::Write if name == "redrive-id-offsets" => Some("updates of id offsets"),
         Call::Rename if name.starts_with("redrive-table-checkpoint") => Some("table checkpoints"),
         Call::Rename if name.starts_with("redrive-offsets-checkpoint") => Some("offsets checkpoints"),
         Call::Rename

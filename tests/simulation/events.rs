@@ -26,6 +26,8 @@ pub(crate) const COUNTED: &[(&str, &str)] = &[
     ("rolled to compact dead data", "rolls for dead data"),
     ("completed transactions in a table", "transactions completed in tables"),
     ("kept tombstones for a table", "tombstones kept for tables"),
+    ("loading from the id offsets", "loads from id offsets"),
+    ("merged runs of the id offsets", "merges of id offsets"),
     ("merged layers of a table", "table merges"),
     ("rebuilding idle producers", "rebuilds of idle producers"),
     ("rebuilt the index of a table", "table rebuilds"),

@@ -176,7 +176,8 @@ pub(crate) fn corrupt_segment(world: &World) {
 /// Flips a bit in some of the checkpoints, in any of their blocks. They are caches, so no answer may change.
 pub(crate) fn damage_checkpoints(world: &World, random: &mut Rng) {
     /// A file, one in how many of them is damaged, and the event that counts it.
-    const CHECKPOINTS: [(&str, u64, &str); 4] = [
+    const CHECKPOINTS: [(&str, u64, &str); 5] = [
+        ("redrive-id-offsets", 3, "damaged id offsets"),
         ("redrive-table-checkpoint", 2, "damaged table checkpoints"),
         ("redrive-checkpoint", 5, "damaged index checkpoints"),
         ("redrive-offsets-checkpoint", 3, "damaged offsets checkpoints"),

@@ -100,6 +100,7 @@ fn check_floors(coverage: &Coverage, histories: u64) {
         "compared tables",
         "complete compactions",
         "crashes at acknowledgements",
+        "damaged id offsets",
         "damaged index checkpoints",
         "damaged offsets checkpoints",
         "damaged recovery checkpoints",
@@ -127,6 +128,8 @@ fn check_floors(coverage: &Coverage, histories: u64) {
         "table checkpoints",
         "tables from checkpoints",
         "tables with shared keys",
+        "updates of id offsets",
+        "updates of recovery checkpoints",
         "verified directories",
     ];
     let usual = EVENTS.iter().map(|event| (*event, histories / 50));

@@ -9,6 +9,7 @@ use super::open_log::OpenLog;
 use super::scan::{Context, IoUsed, LogRange};
 use super::stats::{PartitionStats, Skipped, SkippedRange};
 use super::transactions::checkpoint::Image;
+use super::transactions::id_offsets::IdOffsets;
 use super::transactions::incremental::{Base, OpenCheckpoint};
 use super::transactions::partition_map::PartitionMap;
 use super::transactions::query::{LogAccess, LogRecords};
@@ -153,6 +154,24 @@ impl<'a> Job<'a> {
                     _ => tracing::warn!(?path, %reason, "cannot use the checkpoint; replaying the log"),
                 }
                 self.base.rejected = Some(reason.to_string());
+            }
+        }
+        self.open += begun.elapsed();
+    }
+
+    /// Continues from the id offsets of an open log instead, if they match it and save enough bytes.
+    pub(super) fn resume_id_offsets(&mut self, saved_bytes_min: u64) {
+        let (Origin::Open(_), Some(log)) = (self.origin, &self.snapshot) else { return };
+        let Some(tail_bytes_max) = self.bytes().checked_sub(saved_bytes_min) else { return };
+        let begun = Instant::now();
+        match IdOffsets::open(&*self.storage, log) {
+            Ok((id_offsets, end)) if end.remaining(log) <= tail_bytes_max => {
+                tracing::debug!(partition = %self.topic_partition, "loading from the id offsets");
+                self.base = Base { id_offsets: Some(Arc::new(id_offsets)), end, ..Base::default() };
+            }
+            Ok(_) | Err(Mismatch::Absent) => {}
+            Err(reason) => {
+                tracing::info!(partition = %self.topic_partition, %reason, "cannot use the id offsets")
             }
         }
         self.open += begun.elapsed();

@@ -41,12 +41,12 @@ mod tests;
 pub(crate) mod transactions;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
-pub(crate) use checkpoint::Mismatch;
+pub(crate) use checkpoint::{Anchor, Mismatch};
 pub use checkpoint::{CheckpointStatus, Checkpoints};
 pub use observer::{Observer, Progress};
 pub(crate) use offsets::{
-    Anchor, CommittedGroups, EncodedGroups, GroupTree, GroupedMap, OffsetRef, OffsetsCheckpoint,
-    SortedOffsets, StoredOffset, StoredPending, Wanted, awaits_marker, check_offsets_record, replaces_group,
+    CommittedGroups, EncodedGroups, GroupTree, GroupedMap, OffsetRef, OffsetsCheckpoint, SortedOffsets,
+    StoredOffset, StoredPending, Wanted, awaits_marker, check_offsets_record, replaces_group,
 };
 pub use offsets::{
     CommittedOffset, Group, LoadedOffsets, OffsetCounts, OffsetMap, OffsetsPartition, OpenTransaction,
@@ -62,6 +62,7 @@ pub(crate) use table::{Merge, Placement, Rebuilt, RecentRecords};
 pub use table::{
     TableCheckpoint, TableCounts, TableRecord, TableRecords, TableSettings, TableSnapshot, TableSummary,
 };
+pub(crate) use transactions::id_offsets::{IdOffsetsWriter, remove_id_offsets};
 pub use transactions::partition_map::PartitionMap;
 pub(crate) use transactions::query::canonical;
 pub use transactions::query::{EntryRef, SortedEntries, TransactionEntry};

@@ -147,6 +147,13 @@ impl Replay {
         self.own().counts_live_bytes(false).counts_states(false)
     }
 
+    /// Lets the load of an [open log](Self::of_log) start from its id offsets, if that saves at least so many bytes. The result is
+    /// then [provisional](ReplayedPartition::is_provisional).
+    pub(crate) fn id_offsets_from(mut self, saved_bytes: Option<u64>) -> Self {
+        self.settings.id_offsets_from = saved_bytes;
+        self
+    }
+
     /// With [`of_log`](Self::of_log): shares the layers of an earlier load, and replays only what was appended since
     /// (amortized). It has no effect if the log has had more than appends since `version`, at which that load started.
     pub(crate) fn after(mut self, earlier: Arc<ReplayedPartition>, version: &LogVersion) -> Self {

@@ -194,8 +194,12 @@ impl Engine {
         if needs_catch_up {
             self.catch_up_after_crash();
         }
+        // After a crash, counting the ids may replay their log.
         #[cfg(feature = "metrics")]
-        context.scheduler.schedule(&Job::PublishMetrics, Due::Now);
+        context.scheduler.schedule(
+            &Job::PublishMetrics,
+            if needs_catch_up { Due::At(context.opened + STARTUP_DELAY) } else { Due::Now },
+        );
         Ok(())
     }
 

@@ -30,6 +30,8 @@ pub(crate) enum Job {
     ExpireIds,
     /// Writes Kafka's files of recovery points, log start offsets and high watermarks.
     CheckpointDirectory,
+    /// Writes the recovery checkpoints of the logs with the longest tails, if many short ones add up.
+    CheckpointLongestLogs,
     /// Removes the directories of deleted topics.
     RemoveTopics,
     /// Frees the segments and indexes that readers no longer use.
@@ -51,6 +53,8 @@ pub(crate) enum Work {
     /// Checks the CRCs that a checkpoint has let a load skip.
     VerifyIds,
     CheckpointIds,
+    /// Adds the new records to the id offsets, which bound the load after a crash.
+    CheckpointIdOffsets,
     /// Loads the committed offsets for a new leadership, which requests wait for.
     LoadOffsets,
     /// Loads the committed offsets that could not follow their log.
@@ -90,6 +94,7 @@ impl Job {
             Self::CheckpointDirectory => {
                 every(settings.checkpoint_interval_ms, policy("checkpointing offsets", "maintain", Duty))
             }
+            Self::CheckpointLongestLogs => flush_policy("recovery checkpoint", settings),
             Self::RemoveTopics => every(settings.retention_interval_ms, policy("retention", "free", Duty)),
             Self::Free => policy("free", "free", Duty),
             Self::Stop => policy("stop", "stop", Duty),
@@ -120,12 +125,12 @@ impl Job {
 impl Work {
     fn policy(self, settings: &Settings) -> Policy {
         let retention = policy("retention", "maintain", Duty);
-        let flush_interval_ms = FLUSH_INTERVAL_MS.min(settings.checkpoint_interval_ms);
         match self {
             Self::Follow => policy("follow", "follow", Duty),
             Self::RebuildIds => policy("index maintenance", "ids", Duty),
             Self::VerifyIds => policy("index maintenance", "standby", Duty),
             Self::CheckpointIds => policy("index checkpoint", "standby", Cache),
+            Self::CheckpointIdOffsets => flush_policy("id offsets", settings),
             Self::LoadOffsets => policy("offsets", "offsets", Duty),
             Self::RebuildOffsets | Self::MergeOffsets | Self::CheckpointOffsets => {
                 policy("merge", "merge", Cache)
@@ -139,7 +144,7 @@ impl Work {
             Self::Retention | Self::ExpireProducers => every(settings.retention_interval_ms, retention),
             Self::DeleteSegments => retention,
             Self::RemoveSegments => policy("retention", "free", Duty),
-            Self::CheckpointLog => every(flush_interval_ms, policy("recovery checkpoint", "flush", Cache)),
+            Self::CheckpointLog => flush_policy("recovery checkpoint", settings),
             Self::WriteEpochs => every(FLUSH_INTERVAL_MS, policy("writing leader epochs", "maintain", Duty)),
         }
     }
@@ -147,6 +152,11 @@ impl Work {
 
 fn policy(name: &'static str, lane: &'static str, role: Role) -> Policy {
     Policy { name, lane, threads: 1, role, interval_ms: None }
+}
+
+/// The policy for the checkpoints that bound the work after a crash.
+fn flush_policy(name: &'static str, settings: &Settings) -> Policy {
+    every(FLUSH_INTERVAL_MS.min(settings.checkpoint_interval_ms), policy(name, "flush", Cache))
 }
 
 /// The policy for a job that runs at most once in an interval.

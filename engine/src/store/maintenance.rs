@@ -1,11 +1,13 @@
 //! The upkeep of the logs and their directory. Each function is a job, and returns when it is next due.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use super::context::Context;
 use super::error::Result;
 use super::topic::catalog::{Catalog, Directory};
 use super::topic::partition::Partition;
+use crate::cold::ColdSort;
 use crate::compaction::StoreCleaner;
 use crate::error::Error;
 use crate::log::Log;
@@ -15,6 +17,12 @@ use crate::types::Offset;
 
 /// A recovery checkpoint delays commits by several syncs, so a running store waits for this multiple of the minimum.
 const RECOVERY_STEP: u64 = 4;
+/// The tails of all logs may add up to this multiple of the minimum. Beyond it, the longest get a checkpoint sooner.
+const ALL_TAILS_STEP: Threshold<u64> = Threshold::new(16, &[1]);
+/// A tail below this fraction of the minimum is scanned faster than its log is opened.
+const SHORT_TAIL_FRACTION: u64 = 4;
+/// The most of those checkpoints in one run, which bounds the syncs that they add.
+const EARLY_CHECKPOINTS_MAX: usize = 32;
 /// The fewest records of a partition of `__transaction_state` between two closes that expire ids.
 const EXPIRATION_RECORDS_MIN: Threshold<u64> = Threshold::new(1024, &[4]);
 /// A close that expires ids may read the whole log, so it needs a new record for at most this many bytes of it.
@@ -113,6 +121,44 @@ pub(crate) fn may_checkpoint_log(
 pub(crate) fn checkpoint_log(context: &Context, log: &Log, occasion: Occasion) -> Result<(), Error> {
     let bytes_min = context.settings.standby.checkpoint_bytes_min;
     log.checkpoint_recovery_if_due(occasion, bytes_min, recovery_bytes_min(context, occasion)).map(drop)
+}
+
+/// The shortest tail for which [`checkpoint_longest_logs`] writes a checkpoint.
+fn long_tail_bytes(context: &Context) -> u64 {
+    context.settings.standby.checkpoint_bytes_min.div_ceil(SHORT_TAIL_FRACTION)
+}
+
+/// Whether a log's growth may give [`checkpoint_longest_logs`] work. It does no I/O.
+pub(crate) fn may_have_long_tail(context: &Context, log: &Log) -> bool {
+    context.settings.has_checkpoints() && log.appended_size() >= long_tail_bytes(context)
+}
+
+/// Bounds the bytes that crash recovery has to scan in all logs together.
+pub(crate) fn checkpoint_longest_logs(catalog: &Catalog) -> Result<Option<Due>, Error> {
+    let context = &catalog.context;
+    let bytes_min = long_tail_bytes(context);
+    let allowed_bytes = context.settings.standby.checkpoint_bytes_min.saturating_mul(ALL_TAILS_STEP.get());
+    let partitions = catalog.partitions();
+    let mut tails = Vec::from_iter(partitions.iter().map(|one| (one.log().unrecovered_bytes(), one.log())));
+    let mut total_bytes: u64 = tails.iter().map(|(bytes, _)| bytes).sum();
+    tails.retain(|(bytes, _)| *bytes >= bytes_min);
+    tails.cold_sort_by_key(|(bytes, _)| Reverse(*bytes));
+    let mut written = 0;
+    for (bytes, log) in tails {
+        if total_bytes <= allowed_bytes || context.check().is_err() {
+            break;
+        }
+        if written == EARLY_CHECKPOINTS_MAX {
+            return Ok(Some(Due::Now));
+        }
+        match log.checkpoint_recovery_if_due(Occasion::Running, bytes_min, bytes_min) {
+            // Its topic was deleted.
+            Err(_) if log.compaction.is_closed() => {}
+            is_written => written += usize::from(is_written?),
+        }
+        total_bytes -= bytes;
+    }
+    Ok(None)
 }
 
 /// Writes nothing if no offset has changed.

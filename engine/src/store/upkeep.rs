@@ -101,6 +101,7 @@ impl Upkeep {
                     .map(Due::WallClock));
             }
             Job::CheckpointDirectory => maintenance::checkpoint(catalog)?,
+            Job::CheckpointLongestLogs => return Ok(maintenance::checkpoint_longest_logs(catalog)?),
             Job::RemoveTopics => {
                 return Ok(maintenance::remove_deleted_topics(
                     catalog,
@@ -147,7 +148,16 @@ impl Upkeep {
                 self.schedule_index_upkeep(partition);
                 next
             }
-            Work::VerifyIds => self.run_standby_task(partition, StandbyTask::Verify, occasion)?,
+            Work::VerifyIds => {
+                let next = self.run_standby_task(partition, StandbyTask::Verify, occasion)?;
+                // It may have replaced a provisional index, which the shard still uses.
+                partition.follow_soon();
+                next
+            }
+            Work::CheckpointIdOffsets => match self.requests.coordinator.states().followed(log) {
+                Some(followed) => followed.checkpoint_id_offsets()?.then_some(Due::Now),
+                None => None,
+            },
             Work::CheckpointIds => self.run_standby_task(partition, StandbyTask::Checkpoint, occasion)?,
             Work::LoadOffsets => offsets.load(partition),
             Work::RebuildOffsets => offsets.rebuild(partition)?,
@@ -233,6 +243,9 @@ impl Upkeep {
         if followed.is_due(StandbyTask::Checkpoint) {
             partition.schedule(Work::CheckpointIds, Due::Now);
         }
+        if !self.context().options.is_read_only && followed.are_id_offsets_due() {
+            partition.schedule(Work::CheckpointIdOffsets, Due::Now);
+        }
     }
 
     fn run_standby_task(
@@ -270,6 +283,9 @@ impl Upkeep {
         ];
         for (work, _) in is_due.into_iter().filter(|(_, is_due)| *is_due) {
             partition.schedule(work, Due::Now);
+        }
+        if maintenance::may_have_long_tail(context, log) {
+            context.scheduler.schedule(&Job::CheckpointLongestLogs, context.after_opening(FLUSH_INTERVAL_MS));
         }
         if needs.has_deferred_epochs {
             partition.schedule(Work::WriteEpochs, context.after_opening(FLUSH_INTERVAL_MS));

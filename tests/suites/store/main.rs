@@ -16,6 +16,7 @@ mod disk_use;
 mod forks;
 mod hooked;
 mod hosts;
+mod id_offsets;
 mod image;
 mod internal_data;
 mod interrupted_work;

@@ -325,3 +325,20 @@ fn a_tables_checkpoint_remembers_which_partitions_have_foreign_keys() -> Outcome
     }
     Ok(())
 }
+
+#[test]
+fn many_short_tails_get_recovery_checkpoints_once_they_add_up() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let options = on(&disk).set("log.flush.offset.checkpoint.interval.ms", 1);
+    let store = options.set("redrive.checkpoint.min.bytes", 1000).open(DIR)?;
+    let topic = store.topic("t", TopicConfig::partitions(20))?;
+    // Each log stays below the 4,000 bytes for a checkpoint of its own, and five of them stay within the 16,000 for all.
+    for partition in 0..20 {
+        topic.append(partition, "key", [7; 3000])?;
+    }
+    let has_checkpoint =
+        |partition: &i32| disk.content(format!("{DIR}/t-{partition}/redrive-recovery-checkpoint")).is_some();
+    eventually(|| (0..20).filter(has_checkpoint).count() >= 15);
+    assert_eq!((0..20).filter(has_checkpoint).count(), 15);
+    Ok(())
+}

@@ -5,6 +5,7 @@ use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use super::id_offsets::IdOffsetsUpkeep;
 use super::loaded_log::LoadedLog;
 use super::schedule::CheckpointSchedule;
 use crate::coordinator::services::has_passed;
@@ -13,7 +14,7 @@ use crate::error::Error;
 use crate::io::storage::remove_if_there;
 use crate::log::{Log, LogVersion};
 use crate::machine::sync::Mutex;
-use crate::replay::{Cancel, Checkpoints, Observer, Replay};
+use crate::replay::{Cancel, Checkpoints, Observer, Replay, remove_id_offsets};
 use crate::scheduler::Occasion;
 use crate::threshold::Threshold;
 use crate::types::Offset;
@@ -85,6 +86,15 @@ pub(crate) enum Attempt {
     Blocked,
 }
 
+/// What a load may build on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Resume {
+    /// The current index, or else the checkpoint that leaves the shortest tail.
+    Fastest,
+    /// Only the index checkpoint, so that the result is not provisional.
+    FromCheckpoint,
+}
+
 /// A followed log with its index.
 pub(crate) struct FollowedLog {
     pub(crate) log: Arc<Log>,
@@ -95,6 +105,7 @@ pub(crate) struct FollowedLog {
     /// Held while the index is loaded or discarded.
     loading: Mutex<()>,
     state: Mutex<IndexState>,
+    id_offsets: IdOffsetsUpkeep,
 }
 
 #[derive(Default)]
@@ -117,6 +128,7 @@ impl FollowedLog {
     /// `replay` supplies the default load options.
     pub(crate) fn new(log: Arc<Log>, config: StandbyConfig, replay: Replay) -> Self {
         Self {
+            id_offsets: IdOffsetsUpkeep::new(&log, &config),
             log,
             config,
             cancel: Cancel::new(),
@@ -164,8 +176,9 @@ impl FollowedLog {
 
     /// Counts the ids below the high watermark, or those of an older index while a new one is due.
     pub(crate) fn ids(&self) -> usize {
+        // The background tasks report failures.
+        let _ = self.replace_provisional();
         if self.index().is_some_and(|index| index.is_extensible(&self.log)) {
-            // The background task reports failures.
             let _ = self.advance(1);
         }
         self.index().and_then(|index| Some(index.outcome.map()?.len())).unwrap_or(0)
@@ -186,7 +199,7 @@ impl FollowedLog {
             return Ok(index);
         }
         let _loading = self.loading.lock();
-        self.load(replay, None, observer, cancel)
+        self.load(replay, None, Resume::Fastest, observer, cancel)
     }
 
     /// Advances the index to the high watermark if that is at least `step` offsets ahead, or rebuilds it.
@@ -202,10 +215,30 @@ impl FollowedLog {
             // After a restart, the high watermark may be far below the checkpoint.
             _ => None,
         };
-        let index = self.load(&self.replay().threads(NonZero::<usize>::MIN), until, &mut (), &self.cancel)?;
+        self.load_in_background(until, Resume::Fastest).map(|()| Attempt::Done)
+    }
+
+    /// Loads an index that needs no id offsets, if the current one does.
+    fn replace_provisional(&self) -> Result<(), Error> {
+        let provisional = || self.index().filter(|index| index.outcome.is_provisional());
+        if provisional().is_none() {
+            return Ok(());
+        }
+        let _loading = self.loading.lock();
+        // Another thread may have replaced it meanwhile.
+        let Some(index) = provisional() else { return Ok(()) };
+        let until = index.is_valid(&self.log).then(|| index.end().max(self.log.high_watermark()));
+        self.load_in_background(until, Resume::FromCheckpoint)
+    }
+
+    /// The caller holds `loading`.
+    fn load_in_background(&self, until: Option<Offset>, resume: Resume) -> Result<(), Error> {
+        let earlier = self.index();
+        let replay = self.replay().threads(NonZero::<usize>::MIN);
+        let index = self.load(&replay, until, resume, &mut (), &self.cancel)?;
         let prepared = Some(Arc::new(index.find_prepared(&self.log, earlier.as_ref())?));
         self.state.lock().index = Some(LoadedLog { prepared, ..index });
-        Ok(Attempt::Done)
+        Ok(())
     }
 
     /// The caller holds `loading`.
@@ -213,17 +246,22 @@ impl FollowedLog {
         &self,
         replay: &Replay,
         until: Option<Offset>,
+        resume: Resume,
         observer: &mut dyn Observer,
         cancel: &Cancel,
     ) -> Result<LoadedLog, Error> {
         let log = &*self.log;
         let earlier = self.index();
-        let base = || earlier.as_ref().filter(|index| index.is_extensible(log));
+        let base = || earlier.as_ref().filter(|index| resume == Resume::Fastest && index.is_extensible(log));
         let is_corrupt = self.state.lock().corrupt_at.is_some();
         let checkpoints = if is_corrupt { &Checkpoints::Off } else { &self.config.checkpoints };
+        // A rebuild is in no hurry, because the earlier index is served meanwhile.
+        let may_be_provisional = earlier.is_none() && resume == Resume::Fastest && !is_corrupt;
+        let id_offsets_from = self.id_offsets.step_bytes().filter(|_| may_be_provisional);
         let base_bytes = Cell::new(None);
         let replay = || {
             let replay = replay.clone().checkpoints(checkpoints.clone()).of_log(log, until);
+            let replay = replay.id_offsets_from(id_offsets_from);
             let base = base();
             base_bytes.set(base.map(LoadedLog::bytes));
             match base {
@@ -241,7 +279,9 @@ impl FollowedLog {
         state.records_replayed += records(&index).saturating_sub(skipped);
         if base_bytes.get().is_none() {
             tracing::debug!(partition = self.partition(), ?checkpoint, "built the standby index");
-            state.schedule.loaded(&checkpoint);
+            if !index.outcome.is_provisional() {
+                state.schedule.loaded(&checkpoint);
+            }
             state.is_rebuilt = true;
             state.may_have_stale_file = !checkpoint.is_used;
         }
@@ -338,12 +378,24 @@ impl FollowedLog {
         is_renewed
     }
 
-    /// Checks the CRCs of the segments that the index's checkpoint let it skip.
+    /// Replaces a provisional index, and checks the CRCs of the segments that the index's checkpoint let it skip.
     pub(crate) fn verify(&self, pace: &dyn Fn(u64) -> ControlFlow<()>) -> Result<Attempt, Error> {
+        self.replace_provisional()?;
         if let Some(index) = self.index().filter(|index| !index.outcome.checkpoint().is_verified) {
             index.outcome.verify_skipped(pace)?;
         }
         Ok(Attempt::Done)
+    }
+
+    /// Whether [`checkpoint_id_offsets`](Self::checkpoint_id_offsets) has work. It does no I/O.
+    pub(crate) fn are_id_offsets_due(&self) -> bool {
+        self.index().is_some_and(|index| self.id_offsets.is_due(&self.log, &index))
+    }
+
+    /// Adds some of the indexed records to the id offsets, and returns whether more are due. It can run during a compaction pass,
+    /// so only an owner that never deletes the log may call it.
+    pub(crate) fn checkpoint_id_offsets(&self) -> Result<bool, Error> {
+        self.index().map_or(Ok(false), |index| self.id_offsets.write(&self.log, &index))
     }
 
     /// Writes a checkpoint if one is due and the log is not being compacted.
@@ -369,7 +421,7 @@ impl FollowedLog {
         if !self.index().is_some_and(|index| index.is_extensible(&self.log)) {
             // This finds out whether the file on disk still matches.
             let _loading = self.loading.lock();
-            self.load(&self.replay(), None, &mut (), &Cancel::new())?;
+            self.load(&self.replay(), None, Resume::FromCheckpoint, &mut (), &Cancel::new())?;
         }
         match self.is_checkpoint_due(Occasion::Closing)? {
             true => self.write_checkpoint(&|_| ControlFlow::Continue(()), &Cancel::new()),
@@ -392,6 +444,7 @@ impl FollowedLog {
             && let Some(path) = self.config.checkpoints.path_of(&log.directory(), log.topic_partition())
         {
             remove_if_there(&*log.storage(), &path).map_err(Error::io("remove", path))?;
+            remove_id_offsets(log)?;
             self.state.lock().may_have_stale_file = false;
         }
         Ok(())
@@ -405,6 +458,12 @@ impl FollowedLog {
         let Some(index) = self.index().filter(|index| index.is_extensible(&self.log)) else {
             return Ok(occasion == Occasion::Closing);
         };
+        // The id offsets bound the load after a crash for far fewer reads and writes.
+        if occasion == Occasion::Running
+            && (index.outcome.is_provisional() || self.id_offsets.are_current(&self.log))
+        {
+            return Ok(false);
+        }
         let bytes = replicated_bytes(&self.log)?;
         let schedule = &mut self.state.lock().schedule;
         if !index.outcome.checkpoint().is_used {

@@ -3,6 +3,7 @@
 mod election;
 mod followed_log;
 mod held;
+mod id_offsets;
 mod loaded_log;
 mod metrics;
 mod partition_load;

@@ -15,9 +15,8 @@
 //! Version 1 has one run of packed groups in place of the blocks, and no root. Its CRC also covers the groups, so a load checks
 //! the whole file.
 //!
-//! Unlike the other checkpoints it has values and no addresses, so compaction below its end does not outdate it. It only has
-//! to be of this log's history. So it covers one segment, its *anchor*, which holds the last batch that it has applied.
-//! Compaction may also have removed tombstones and markers after its end: the caller must check that no offset is missing there.
+//! It has values and no addresses, so it needs only an [`Anchor`] in the log.
+//! Compaction may have removed tombstones and markers after its end: the caller must check that no offset is missing there.
 
 use std::sync::Arc;
 
@@ -30,13 +29,11 @@ use crate::block_tree::{BlockSource, SMALL_TREE_BYTES};
 use crate::error::Error;
 use crate::io::StorageFile;
 use crate::io::storage::replace_checkpoint;
-use crate::log::{Log, LogVersion, LogView, SegmentInfo};
+use crate::log::Log;
 use crate::machine::crc::crc32c;
 use crate::replay::checkpoint::{
-    CoveredSegment, Format, HeaderBytes, Mismatch, TRUNCATED, UNPACED, checked, count, read,
+    Anchor, CoveredSegment, Format, HeaderBytes, Mismatch, TRUNCATED, checked, count, read,
 };
-use crate::replay::open_log::PinnedFiles;
-use crate::segment::SegmentFileKind;
 use crate::transaction_log::decode_utf8;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
@@ -44,32 +41,6 @@ const FILE: &str = "redrive-offsets-checkpoint";
 const FORMAT: Format =
     Format { magic: *b"RDRVOFFS", version: 2, other_magic: "it does not start with RDRVOFFS" };
 const FORMAT_V1: Format = Format { version: 1, ..FORMAT };
-
-/// The identity of the segment in which a checkpoint ends, up to that end.
-#[derive(Clone)]
-pub(crate) struct Anchor {
-    /// The log's version when the segment was read.
-    version: LogVersion,
-    covered: CoveredSegment,
-}
-
-impl Anchor {
-    /// Reads the part of the segment that `earlier` does not cover. `None` if the log has lost the batch before `end`.
-    pub(crate) fn new(log: &Log, end: Offset, earlier: Option<&Self>) -> Result<Option<Self>, Error> {
-        let view = log.view();
-        let Some((files, info)) = segment_up_to(log, &view, end)? else { return Ok(None) };
-        let earlier =
-            earlier.filter(|earlier| earlier.covered.base_offset == info.base_offset && earlier.is_in(&view));
-        let covered = CoveredSegment::read_after(earlier.map(|it| &it.covered), &files, &info, UNPACED)?;
-        Ok(Some(Self { version: view.version(), covered }))
-    }
-
-    /// Whether the segment has not been replaced.
-    pub(crate) fn is_in(&self, view: &LogView) -> bool {
-        let base_offset = self.covered.base_offset;
-        view.version().change_since(&self.version, base_offset).keeps_segments_from(base_offset)
-    }
-}
 
 /// The contents of the file. `G` is the form of the groups, in which they are read or written.
 pub(crate) struct OffsetsCheckpoint<G> {
@@ -102,15 +73,10 @@ impl OffsetsCheckpoint<Arc<dyn CommittedGroups>> {
         if log_start_offset != log.log_start_offset() {
             return Err(Mismatch::LogStart(log_start_offset, log.log_start_offset()));
         }
-        let view = log.view();
-        let (files, info) = segment_up_to(log, &view, end_offset)?
-            .filter(|(_, info)| info.len == covered.len)
-            .ok_or(Mismatch::Segment(covered.base_offset, "was compacted or truncated"))?;
         if is_too_old(end_offset) {
             return Err(Mismatch::Unsuitable("a replay is faster than applying the records after it"));
         }
-        CoveredSegment::check_all(&[covered], &files, &[info], UNPACED)?;
-        let anchor = Anchor { version: view.version(), covered };
+        let anchor = Anchor::check(log, end_offset, covered)?;
 
         let stored = StoredContents { file, start: end, groups_len, crc };
         let (groups, pending) = if has_tree { stored.open_tree(body)? } else { stored.read_version_1()? };
@@ -178,26 +144,6 @@ impl OffsetsCheckpoint<EncodedGroups> {
         body.put_slice(&self.groups.root);
         FORMAT.with_prefix(&body)
     }
-}
-
-/// The segment with a batch that ends just before `end`, without the batches after that one.
-fn segment_up_to(
-    log: &Log,
-    view: &LogView,
-    end: Offset,
-) -> Result<Option<(PinnedFiles, SegmentInfo)>, Error> {
-    let Some(segment) = view.pinned_segments().iter().rfind(|segment| segment.base_offset() < end) else {
-        return Ok(None);
-    };
-    let last = Offset(end.0 - 1);
-    let Some(batch) = segment.find(last)?.filter(|batch| batch.last_offset == last) else { return Ok(None) };
-    let info = SegmentInfo {
-        base_offset: segment.base_offset(),
-        path: segment.path(SegmentFileKind::Log),
-        len: batch.position + batch.size,
-        has_index: true,
-    };
-    Ok(Some((PinnedFiles { storage: log.storage(), segments: vec![Arc::clone(segment)] }, info)))
 }
 
 fn put_pending(out: &mut Vec<u8>, pending: &StoredPending) {

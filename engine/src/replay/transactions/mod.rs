@@ -17,6 +17,7 @@ mod compaction;
 mod fast_path;
 pub(crate) mod floor;
 mod framing;
+pub(super) mod id_offsets;
 pub(super) mod incremental;
 mod index;
 mod keys_in_log;

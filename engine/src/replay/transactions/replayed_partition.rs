@@ -108,6 +108,17 @@ impl ReplayedPartition {
         self.map().map(|map| map.stack().status()).unwrap_or_default()
     }
 
+    /// Whether the map starts from the id offsets. It then replays the whole log for any query but a lookup and the unfinished
+    /// transactions.
+    pub(crate) fn is_provisional(&self) -> bool {
+        self.map().is_some_and(|map| map.stack().is_provisional())
+    }
+
+    /// False if the statistics lack the records that id offsets have covered, even if the map is no longer provisional.
+    pub(crate) fn counts_all_records(&self) -> bool {
+        self.map().is_some_and(|map| !map.stack().began_with_id_offsets())
+    }
+
     /// Atomically writes a checkpoint of the loaded records and returns its size: 9.5 bytes per id, plus copies of the
     /// records in non-final states. Load with [`Replay::durable_only`](crate::replay::Replay::durable_only), or a truncation
     /// may outdate it. The directory is not synced, so a power loss can leave the previous checkpoint.

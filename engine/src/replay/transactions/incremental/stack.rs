@@ -1,7 +1,8 @@
 //! A map in layers: a checkpoint or a replay of the start of the log, and above it replays of what was appended.
 //!
 //! The layers answer lookups, the counts and the ids in non-final states. A query that reads every id costs as much as
-//! a replay anyway, so it replays the whole log into one layer. So does any query that meets a mismatch.
+//! a replay anyway, so it replays the whole log into one layer. So does any query that meets a mismatch, and a count above the
+//! [id offsets](IdOffsets), which can stand in for the checkpoint.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -20,6 +21,7 @@ use crate::replay::scan::{
 use crate::replay::stats::StateCounts;
 use crate::replay::transactions::IndexBuilder;
 use crate::replay::transactions::checkpoint::{StoredRecord, StoredRecords};
+use crate::replay::transactions::id_offsets::IdOffsets;
 use crate::replay::transactions::query::{
     Cursor, EntryRef, Layer, LogAccess, LogRecords, TransactionEntry, canonical,
 };
@@ -37,6 +39,8 @@ const BYTES_PER_LOOKUP: u64 = 128;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Base {
     pub(crate) checkpoint: Option<Arc<OpenCheckpoint>>,
+    /// In place of a checkpoint.
+    pub(crate) id_offsets: Option<Arc<IdOffsets>>,
     /// Why there is no checkpoint.
     pub(crate) rejected: Option<String>,
     /// Oldest first. They follow the checkpoint, unless the first one starts with the log.
@@ -104,11 +108,33 @@ impl Stack {
         self.base.checkpoint.as_deref().filter(|_| self.layers().all(|layer| layer.start.is_resumed()))
     }
 
+    /// The id offsets, if they are the lowest layer.
+    fn id_offsets(&self) -> Option<&IdOffsets> {
+        self.base.id_offsets.as_deref().filter(|_| self.layers().all(|layer| layer.start.is_resumed()))
+    }
+
+    pub(crate) fn began_with_id_offsets(&self) -> bool {
+        self.base.id_offsets.is_some()
+    }
+
+    pub(crate) fn is_provisional(&self) -> bool {
+        self.id_offsets().is_some() && self.whole.get().is_none()
+    }
+
+    /// The first mismatch of the file that is the lowest layer, if there is such a file.
+    fn rejection(&self) -> Option<&OnceLock<String>> {
+        let of_checkpoint = self.checkpoint().map(|checkpoint| &checkpoint.rejected);
+        of_checkpoint.or_else(|| Some(&self.id_offsets()?.rejected))
+    }
+
     fn is_rejected(&self) -> bool {
-        self.checkpoint().is_some_and(|checkpoint| checkpoint.rejected.get().is_some())
+        self.rejection().is_some_and(|rejection| rejection.get().is_some())
     }
 
     pub(crate) fn status(&self) -> CheckpointStatus {
+        if let Some(id_offsets) = self.id_offsets().filter(|_| self.is_provisional()) {
+            return id_offsets.status();
+        }
         let rejected = self.base.rejected.clone();
         let replayed = CheckpointStatus { rejected, is_verified: true, ..CheckpointStatus::default() };
         self.base.checkpoint.as_ref().map_or(replayed, |checkpoint| checkpoint.status())
@@ -174,7 +200,7 @@ impl Stack {
     }
 
     fn reject(&self, reason: &dyn std::fmt::Display) {
-        if self.checkpoint().is_some_and(|checkpoint| checkpoint.rejected.set(reason.to_string()).is_ok()) {
+        if self.rejection().is_some_and(|rejection| rejection.set(reason.to_string()).is_ok()) {
             let records = &self.top.records;
             tracing::warn!(partition = %records.snapshot.topic_partition, %reason, "abandoned the checkpoint");
         }
@@ -215,6 +241,9 @@ impl Stack {
 
     /// Looks up an id in the layer or checkpoint that starts with the log.
     fn get_bottom(&self, id: &[u8], cursor: &mut Cursor) -> Result<Option<TransactionEntry>, Mismatch> {
+        if let Some(id_offsets) = self.id_offsets() {
+            return id_offsets.get(id, &self.top.records, cursor);
+        }
         let Some(OpenCheckpoint { image, .. }) = self.checkpoint() else {
             return Ok(self.first().get(id, cursor)?);
         };
@@ -235,6 +264,9 @@ impl Stack {
             let stored = self.checkpoint().map(|checkpoint| checkpoint.image.stored(states)).transpose()?;
             let mut found = Unfinished { stored: stored.unwrap_or_default(), ..Unfinished::default() };
             let cursor = &mut Cursor::default();
+            if let Some(id_offsets) = self.id_offsets() {
+                found.entries = id_offsets.unfinished(states, &self.top.records, cursor)?.into_iter();
+            }
             for layer in self.layers().filter(|layer| layer.index.len() > 0) {
                 let mut entries = Vec::new();
                 for entry in std::mem::take(&mut found) {
@@ -271,7 +303,8 @@ impl Stack {
         let lookups = self.upper_layers().map(|layer| layer.index.len() as u64).sum::<u64>();
         let faster_up_to = self.top.stats.records / RECORDS_PER_LOOKUP;
         let fitting = self.memory_budget.map_or(u64::MAX, |bytes| bytes / BYTES_PER_LOOKUP);
-        let looks_up = lookups <= FREE_LOOKUPS.get().max(faster_up_to.min(fitting));
+        let has_totals = self.id_offsets().is_none();
+        let looks_up = has_totals && lookups <= FREE_LOOKUPS.get().max(faster_up_to.min(fitting));
         match looks_up.then(|| self.layered(|| self.layered_summary(access))).flatten() {
             Some(summary) => Ok(*self.summary.get_or_init(|| summary)),
             None => Ok(Summary { counts: self.whole()?.counts, live_bytes: None }),
@@ -312,7 +345,9 @@ impl Stack {
     /// Checks the bytes that the checkpoint let the load skip. After a mismatch, a replay decides whether they are
     /// corrupt.
     pub(crate) fn verify(&self, pace: Pace<'_>) -> Result<(), Error> {
-        let Some(checkpoint) = self.checkpoint() else { return Ok(()) };
+        let Some(checkpoint) = self.checkpoint() else {
+            return if self.is_provisional() { self.whole().map(drop) } else { Ok(()) };
+        };
         let records = &self.top.records;
         let image = &checkpoint.image;
         let files = records.files();

@@ -309,7 +309,7 @@ impl Layer {
     }
 }
 
-fn id_of<'r>(record: &Record<'r>) -> Option<&'r [u8]> {
+pub(in crate::replay) fn id_of<'r>(record: &Record<'r>) -> Option<&'r [u8]> {
     match Key::parse(record.key?) {
         Ok(Key::TransactionalId(id)) => Some(id),
         _ => None,

@@ -1,0 +1,145 @@
+//! Decides when the id offsets of a followed log are extended, started again or removed.
+
+use super::followed_log::StandbyConfig;
+use super::loaded_log::LoadedLog;
+use crate::error::Error;
+use crate::log::Log;
+use crate::machine::sync::Mutex;
+use crate::replay::{Anchor, Checkpoints, IdOffsetsWriter, remove_id_offsets};
+use crate::threshold::Threshold;
+use crate::types::Offset;
+
+/// A step takes two syncs, so it waits for this multiple of `checkpoint_bytes_min`.
+const STEP_MINIMUMS: u64 = 4;
+/// A log of fewer steps is replayed in a few milliseconds, and gets no id offsets.
+const LOG_STEPS_MIN: Threshold<u64> = Threshold::new(8, &[1]);
+/// Log bytes that must be appended for each byte of unfinished ids, which every step writes again.
+const LOG_BYTES_PER_BYTE: u64 = 8;
+/// The file is started again once it has this many ids for each record of the log. Most of them are then deleted ones.
+const IDS_PER_RECORD_MAX: u64 = 2;
+
+pub(super) struct IdOffsetsUpkeep {
+    /// `None` if the log gets no id offsets.
+    step_bytes: Option<u64>,
+    /// Held during a step. `None` until the first, and after one that has failed.
+    writer: Mutex<Option<IdOffsetsWriter>>,
+    progress: Mutex<Progress>,
+}
+
+/// What the writer has reached, for those who must not wait for it.
+enum Progress {
+    /// No step has succeeded since the log had this size, or a smaller one.
+    Waiting {
+        log_bytes: u64,
+    },
+    Written {
+        anchor: Anchor,
+        end_offset: Offset,
+        ids: u64,
+        step_bytes: u64,
+    },
+}
+
+impl IdOffsetsUpkeep {
+    pub(super) fn new(log: &Log, config: &StandbyConfig) -> Self {
+        let step_bytes = config.checkpoint_bytes_min.max(1).saturating_mul(STEP_MINIMUMS);
+        Self {
+            step_bytes: (config.checkpoints == Checkpoints::Auto).then_some(step_bytes),
+            writer: Mutex::default(),
+            progress: Mutex::new(Progress::Waiting { log_bytes: log.appended_size() }),
+        }
+    }
+
+    /// The growth of the log between two steps.
+    pub(super) fn step_bytes(&self) -> Option<u64> {
+        self.step_bytes
+    }
+
+    /// Whether a load could use the file, and it is being extended.
+    pub(super) fn are_current(&self, log: &Log) -> bool {
+        self.is_worthwhile(log)
+            && matches!(&*self.progress.lock(), Progress::Written { anchor, .. } if anchor.is_in(&log.view()))
+    }
+
+    fn is_worthwhile(&self, log: &Log) -> bool {
+        self.step_bytes.is_some_and(|step| log.appended_size() / LOG_STEPS_MIN.get() >= step)
+    }
+
+    pub(super) fn is_due(&self, log: &Log, index: &LoadedLog) -> bool {
+        let Some(step_bytes) = self.step_bytes else { return false };
+        let can_extend = self.is_worthwhile(log) && has_every_record(index) && index.is_valid(log);
+        match &mut *self.progress.lock() {
+            // The first step may read the whole log, so a store that appends little takes none, unless it has the file already.
+            Progress::Waiting { log_bytes } => {
+                let size = log.appended_size();
+                *log_bytes = size.min(*log_bytes);
+                let grown_bytes = size - *log_bytes;
+                can_extend && (grown_bytes >= step_bytes || grown_bytes > 0 && index.outcome.is_provisional())
+            }
+            Progress::Written { ids, .. } if is_mostly_deleted(*ids, index) => true,
+            Progress::Written { anchor, end_offset, step_bytes, .. } => {
+                let until = index.end().min(log.high_watermark());
+                // After a roll the anchor moves at once, before the cleaner can replace its segment.
+                let is_behind =
+                    anchor.bytes_after_in_active(&log.view()).is_none_or(|bytes| bytes >= *step_bytes);
+                can_extend && is_behind && until > *end_offset
+            }
+        }
+    }
+
+    /// Takes a step if one is due, and returns whether another is.
+    pub(super) fn write(&self, log: &Log, index: &LoadedLog) -> Result<bool, Error> {
+        let mut held = self.writer.lock();
+        let Some(step_bytes) = self.step_bytes.filter(|_| self.is_due(log, index)) else { return Ok(false) };
+        let earlier_end = held.as_ref().map(IdOffsetsWriter::end_offset);
+        let stepped = self.step(held.take(), log, index);
+        let written = stepped.as_ref().ok().and_then(Option::as_ref);
+        *self.progress.lock() = match written.and_then(|writer| Some((writer, writer.anchor()?.clone()))) {
+            Some((writer, anchor)) => Progress::Written {
+                anchor,
+                end_offset: writer.end_offset(),
+                ids: writer.oldest_ids(),
+                step_bytes: step_bytes.max(LOG_BYTES_PER_BYTE * writer.header_bytes()),
+            },
+            None => Progress::Waiting { log_bytes: log.appended_size() },
+        };
+        *held = stepped?;
+        let has_advanced = held.as_ref().map(IdOffsetsWriter::end_offset) > earlier_end;
+        Ok(has_advanced && self.is_due(log, index))
+    }
+
+    fn step(
+        &self,
+        writer: Option<IdOffsetsWriter>,
+        log: &Log,
+        index: &LoadedLog,
+    ) -> Result<Option<IdOffsetsWriter>, Error> {
+        let writer = match writer.filter(|writer| writer.is_valid(log)) {
+            Some(writer) => writer,
+            None => IdOffsetsWriter::open(log)?,
+        };
+        if is_mostly_deleted(writer.oldest_ids(), index) {
+            return remove_id_offsets(log).map(|()| None);
+        }
+        // Checked after the writer has got its version of the log, so that the index vouches for the records that it reads.
+        if !index.is_valid(log) || !has_every_record(index) {
+            return Ok(Some(writer));
+        }
+        // After a power loss, the anchor must still be in the log.
+        let until = index.end().min(log.high_watermark());
+        if log.durable_offset() < until {
+            log.sync()?;
+        }
+        writer.step(log, until)
+    }
+}
+
+/// Whether the index has applied every record of its log, so that the newest record of an id is its state.
+fn has_every_record(index: &LoadedLog) -> bool {
+    index.outcome.stats().is_some_and(|stats| stats.unknown_records + stats.control_batches == 0)
+}
+
+fn is_mostly_deleted(ids: u64, index: &LoadedLog) -> bool {
+    let records = index.outcome.stats().map_or(0, |stats| stats.records);
+    index.outcome.counts_all_records() && ids > IDS_PER_RECORD_MAX * records
+}

@@ -1,0 +1,215 @@
+//! The format of `redrive-id-offsets`, a file that grows by [updates](crate::block_tree::Updatable).
+//!
+//! ```text
+//! first header   "RDRVIDOF" │ version u32 │ body length u32 │ CRC-32C of the body u32 │ hash key 2 × u64
+//! linked header  log start offset i64 │ end offset i64 │ anchor │ number of runs u32 │ runs │ unfinished ids
+//! run            entries u64 │ length of the root u32 │ the root of a block tree
+//! unfinished id  offset i64 │ length u32 │ id
+//! leaf           entries, by hash
+//! entry          the top 48 bits of the id's SipHash-2-4 │ offset u48
+//! ```
+//!
+//! The runs are in log order, and each has a hash at most once. The summary of a block is its first hash.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, Hasher, RandomState};
+use std::path::Path;
+
+use bytes::{Buf, BufMut};
+
+use crate::block_tree::{
+    BLOCK_BYTES, BlockSource, Blocks, Leaf, Summary, TreeBlock, TreeWriter, Updatable, linked_header,
+};
+use crate::io::{Region, Storage};
+use crate::replay::checkpoint::{CoveredSegment, Format, HeaderBytes, Mismatch, TRUNCATED, count};
+use crate::types::Offset;
+
+pub(super) const FILE: &str = "redrive-id-offsets";
+const FORMAT: Format =
+    Format { magic: *b"RDRVIDOF", version: 1, other_magic: "it does not start with RDRVIDOF" };
+const FIELD_BYTES: usize = 6;
+pub(super) const ENTRY_BYTES: usize = 2 * FIELD_BYTES;
+/// An entry can hold the offsets below this.
+pub(super) const OFFSET_LIMIT: Offset = Offset(1 << (8 * FIELD_BYTES));
+
+/// Random, because clients choose the ids.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HashKey([u64; 2]);
+
+impl HashKey {
+    pub(super) fn random() -> Self {
+        Self([0, 1].map(|word| RandomState::new().hash_one(word)))
+    }
+
+    pub(super) fn hash(self, id: &[u8]) -> u64 {
+        #[expect(deprecated, reason = "unlike DefaultHasher, it has a fixed algorithm and takes a key")]
+        let mut hasher = std::hash::SipHasher::new_with_keys(self.0[0], self.0[1]);
+        hasher.write(id);
+        hasher.finish() >> (64 - 8 * FIELD_BYTES)
+    }
+
+    pub(super) fn encode_first_header(self) -> Vec<u8> {
+        FORMAT.with_prefix(self.0.map(u64::to_be_bytes).as_flattened())
+    }
+}
+
+/// Sorts by hash, and then in log order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Entry {
+    pub(super) hash: u64,
+    pub(super) offset: Offset,
+}
+
+impl Entry {
+    fn parse(bytes: &[u8; ENTRY_BYTES]) -> Self {
+        let mut bytes = &bytes[..];
+        Self { hash: bytes.get_uint(FIELD_BYTES), offset: Offset(bytes.get_uint(FIELD_BYTES).cast_signed()) }
+    }
+}
+
+/// A leaf.
+pub(super) struct Entries(Region);
+
+impl Entries {
+    pub(super) fn iter(&self) -> impl Iterator<Item = Entry> {
+        self.0.as_chunks().0.iter().map(Entry::parse)
+    }
+
+    pub(super) fn find(&self, hash: u64) -> Option<Offset> {
+        let entries = self.0.as_chunks().0;
+        let number = entries.binary_search_by_key(&hash, |entry| Entry::parse(entry).hash).ok()?;
+        Some(Entry::parse(&entries[number]).offset)
+    }
+}
+
+impl Leaf for Entries {
+    type Summary = FirstHash;
+
+    fn parse(bytes: Region) -> Option<Self> {
+        bytes.len().is_multiple_of(ENTRY_BYTES).then_some(Self(bytes))
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FirstHash(pub(super) u64);
+
+impl Summary for FirstHash {
+    fn write(&self, out: &mut Vec<u8>) {
+        out.put_uint(self.0, FIELD_BYTES);
+    }
+
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
+        bytes.try_get_uint(FIELD_BYTES).ok().map(Self)
+    }
+
+    fn extend(&mut self, _: &Self) {}
+}
+
+/// The entries for a range of the log.
+#[derive(Clone, Debug)]
+pub(super) struct Run {
+    pub(super) entries: u64,
+    root: Vec<u8>,
+}
+
+impl Run {
+    /// Encodes sorted entries, and returns the blocks, which must be stored at `position`.
+    pub(super) fn encode(entries: &[Entry], position: u64) -> (Self, Vec<u8>) {
+        let mut tree = TreeWriter::at(position);
+        let mut leaf = Vec::new();
+        for entries in entries.chunks(BLOCK_BYTES.get().div_ceil(ENTRY_BYTES)) {
+            leaf.clear();
+            for Entry { hash, offset } in entries {
+                leaf.put_uint(*hash, FIELD_BYTES);
+                leaf.put_uint(offset.0.cast_unsigned(), FIELD_BYTES);
+            }
+            tree.push(FirstHash(entries[0].hash), &leaf);
+        }
+        let tree = tree.finish();
+        (Self { entries: entries.len() as u64, root: tree.root }, tree.blocks)
+    }
+
+    pub(super) fn blocks(&self) -> Result<Blocks<Entries>, Mismatch> {
+        TreeBlock::parse_root(&self.root).ok_or(TRUNCATED)
+    }
+}
+
+/// A linked header.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Header {
+    pub(super) log_start_offset: Offset,
+    /// The offset after the last covered batch.
+    pub(super) end_offset: Offset,
+    pub(super) anchor: CoveredSegment,
+    pub(super) runs: Vec<Run>,
+    /// The canonical ids in non-final states, with the offsets of their records.
+    pub(super) unfinished: BTreeMap<Vec<u8>, Offset>,
+}
+
+impl Header {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut body = Vec::new();
+        body.put_i64(self.log_start_offset.0);
+        body.put_i64(self.end_offset.0);
+        self.anchor.encode(&mut body);
+        body.put_u32(self.runs.len() as u32);
+        for Run { entries, root } in &self.runs {
+            body.put_u64(*entries);
+            body.put_u32(root.len() as u32);
+            body.put_slice(root);
+        }
+        for (id, offset) in &self.unfinished {
+            body.put_i64(offset.0);
+            body.put_u32(id.len() as u32);
+            body.put_slice(id);
+        }
+        body
+    }
+
+    fn parse(mut body: &[u8]) -> Result<Self, Mismatch> {
+        let body = &mut body;
+        let mut header = Self {
+            log_start_offset: Offset(body.try_get_i64()?),
+            end_offset: Offset(body.try_get_i64()?),
+            anchor: CoveredSegment::parse(body)?,
+            ..Self::default()
+        };
+        for _ in 0..body.try_get_u32()? {
+            header.runs.push(Run { entries: count(body)?, root: take_sized(body)? });
+        }
+        while !body.is_empty() {
+            let offset = Offset(body.try_get_i64()?);
+            header.unfinished.insert(take_sized(body)?, offset);
+        }
+        let has_batch = header.anchor.len > 0 && header.anchor.base_offset < header.end_offset;
+        if has_batch { Ok(header) } else { Err(Mismatch::Corrupt("the header is inconsistent")) }
+    }
+}
+
+fn take_sized(body: &mut &[u8]) -> Result<Vec<u8>, Mismatch> {
+    let len = body.try_get_u32()?;
+    body.split_off(..len as usize).map(<[u8]>::to_vec).ok_or(TRUNCATED)
+}
+
+/// A file whose headers are intact. The caller must compare its anchor with the log.
+pub(super) struct Opened {
+    pub(super) key: HashKey,
+    pub(super) header: Header,
+    pub(super) file: Updatable,
+    pub(super) source: BlockSource,
+}
+
+impl Opened {
+    pub(super) fn new(storage: &dyn Storage, directory: &Path, log_start: Offset) -> Result<Self, Mismatch> {
+        let HeaderBytes { file, body, end } = FORMAT.open(storage, &directory.join(FILE))?;
+        let mut body = &body[..];
+        let key = HashKey([body.try_get_u64()?, body.try_get_u64()?]);
+        let source = BlockSource::of_file(file, end)?;
+        let header = linked_header(&source)?.ok_or(Mismatch::Corrupt("the newest header is damaged"))?;
+        let header = Header::parse(&header)?;
+        if header.log_start_offset != log_start {
+            return Err(Mismatch::LogStart(header.log_start_offset, log_start));
+        }
+        Ok(Self { key, header, file: Updatable { start: end, len: source.len() }, source })
+    }
+}

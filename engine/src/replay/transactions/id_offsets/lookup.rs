@@ -1,0 +1,147 @@
+//! Answers lookups from the id offsets.
+
+use std::fmt::{self, Debug};
+use std::sync::OnceLock;
+
+use super::format::{Entries, HashKey, Header, Opened, Run};
+use crate::batch::Record;
+use crate::block_tree::{BlockSource, Blocks, Content};
+use crate::io::Storage;
+use crate::log::LogListing;
+use crate::replay::checkpoint::{CheckpointStatus, CoveredSegment, Mismatch, UNPACED};
+use crate::replay::scan::Start;
+use crate::replay::transactions::query::{Cursor, EntryRef, LogRecords, TransactionEntry, canonical, id_of};
+use crate::transaction_log::TransactionState;
+use crate::transaction_log::value::status_code;
+use crate::types::Offset;
+
+const NO_RECORD: Mismatch = Mismatch::Unsuitable("the log has no record of an id at its stored offset");
+
+/// A file that matched an open log when it was opened. Its blocks are checked when they are read.
+pub(crate) struct IdOffsets {
+    key: HashKey,
+    header: Header,
+    /// The root of each run.
+    runs: Vec<Blocks<Entries>>,
+    source: BlockSource,
+    covered_bytes: u64,
+    /// The first mismatch found since.
+    pub(crate) rejected: OnceLock<String>,
+}
+
+impl Debug for IdOffsets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "IdOffsets(below {})", self.header.end_offset)
+    }
+}
+
+impl IdOffsets {
+    /// Also returns where the load continues.
+    pub(crate) fn open(storage: &dyn Storage, log: &LogListing) -> Result<(Self, Start), Mismatch> {
+        let Opened { key, header, source, .. } =
+            Opened::new(storage, &log.directory, log.log_start_offset())?;
+        let anchor = header.anchor;
+        let segment = log.segments.partition_point(|segment| segment.base_offset < anchor.base_offset);
+        CoveredSegment::check_all(&[anchor], storage, &log.segments[segment..], UNPACED)?;
+        let end = Start {
+            segment,
+            position: anchor.len,
+            last_batch_end: Some(header.end_offset),
+            ..Start::default()
+        };
+        let runs = header.runs.iter().map(Run::blocks).collect::<Result<_, _>>()?;
+        let covered_bytes = log.bytes() - end.remaining(log);
+        Ok((Self { key, header, runs, source, covered_bytes, rejected: OnceLock::new() }, end))
+    }
+
+    pub(crate) fn status(&self) -> CheckpointStatus {
+        CheckpointStatus {
+            is_used: true,
+            bytes: self.source.len(),
+            covered_bytes: self.covered_bytes,
+            end_offset: self.header.end_offset,
+            ..CheckpointStatus::default()
+        }
+    }
+
+    /// Looks up a canonical id that has no later record. `records` has pinned its segments.
+    pub(in crate::replay) fn get(
+        &self,
+        id: &[u8],
+        records: &LogRecords,
+        cursor: &mut Cursor,
+    ) -> Result<Option<TransactionEntry>, Mismatch> {
+        let hash = self.key.hash(id);
+        for run in self.runs.iter().rev() {
+            if let Some(offset) = self.find(run, hash)? {
+                return entry_at(offset, id, records, cursor);
+            }
+        }
+        Ok(None)
+    }
+
+    /// The entries in some non-final states, in log order.
+    pub(in crate::replay) fn unfinished(
+        &self,
+        states: &[TransactionState],
+        records: &LogRecords,
+        cursor: &mut Cursor,
+    ) -> Result<Vec<TransactionEntry>, Mismatch> {
+        let mut wanted = Vec::from_iter(&self.header.unfinished);
+        wanted.sort_unstable_by_key(|(_, offset)| **offset);
+        let mut entries = Vec::new();
+        for (id, offset) in wanted {
+            let entry = entry_at(*offset, id, records, cursor)?.ok_or(NO_RECORD)?;
+            if states.contains(&entry.state()) {
+                entries.push(entry);
+            }
+        }
+        Ok(entries)
+    }
+
+    fn find<'a>(&self, mut blocks: &'a Blocks<Entries>, hash: u64) -> Result<Option<Offset>, Mismatch> {
+        loop {
+            let starting_up_to = blocks.partition_point(|block| block.summary().0 <= hash);
+            let Some(block) = blocks[..starting_up_to].last() else { return Ok(None) };
+            match block.read(&self.source)? {
+                Content::Leaf(entries) => return Ok(entries.find(hash)),
+                Content::Inner(children) => blocks = children,
+            }
+        }
+    }
+}
+
+/// The state that a loaded value has.
+pub(super) fn state_of(value: &[u8]) -> Option<TransactionState> {
+    TransactionState::from_code(status_code(value)?)
+}
+
+/// Reads the record of a canonical id at an offset; `None` if it is a tombstone.
+fn entry_at(
+    offset: Offset,
+    id: &[u8],
+    records: &LogRecords,
+    cursor: &mut Cursor,
+) -> Result<Option<TransactionEntry>, Mismatch> {
+    let segments = records.pinned();
+    let number = segments.partition_point(|segment| segment.base_offset() <= offset).checked_sub(1);
+    let number = number.ok_or(NO_RECORD)?;
+    let batch = segments[number].find(offset)?.ok_or(NO_RECORD)?;
+    let mut found = None;
+    records.read_batch(cursor, records.addresses.start(number) + batch.position, |record, _, share| {
+        if record.offset == offset {
+            found = entry_of(&record, id, share);
+        }
+    })?;
+    found.ok_or(NO_RECORD)
+}
+
+/// `None` unless the record is of the id, and `Some(None)` for its tombstone. `share` is its share of the batch header.
+fn entry_of(record: &Record<'_>, id: &[u8], share: usize) -> Option<Option<TransactionEntry>> {
+    let stored_id = id_of(record).filter(|stored| *canonical(stored) == *id)?;
+    let Some(value) = record.value else { return Some(None) };
+    let stored_bytes = u32::try_from(record.size + share).unwrap_or(u32::MAX);
+    let entry =
+        EntryRef { offset: record.offset, state: state_of(value)?, stored_bytes, id: stored_id, value };
+    Some(Some(entry.to_entry()))
+}

@@ -1,0 +1,224 @@
+//! Extends the id offsets of an open log.
+//!
+//! Each step reads the records after the file's end into a new run. The newest runs are merged once they are much larger than the
+//! one before them, so there are logarithmically many. Merged runs stay in the file until it is mostly dead, and is then
+//! replaced by one with a single run.
+
+use super::format::{ENTRY_BYTES, Entries, Entry, FILE, HashKey, Header, OFFSET_LIMIT, Opened, Run};
+use super::lookup::state_of;
+use crate::block_tree::{BlockSource, Blocks, Content, LINK_BYTES, Updatable, link_to};
+use crate::error::Error;
+use crate::io::storage::{remove_if_there, replace_checkpoint};
+use crate::log::{Log, LogVersion, LogView};
+use crate::producer_state::{ConsumeOptions, Isolation};
+use crate::replay::checkpoint::{Anchor, Mismatch};
+use crate::replay::transactions::checkpoint::is_final;
+use crate::replay::transactions::query::{canonical, id_of};
+use crate::threshold::Threshold;
+use crate::types::Offset;
+
+/// A step ends after this many bytes of the log, which bounds its time and memory.
+const STEP_BYTES_MAX: Threshold<usize> = Threshold::new(256 << 20, &[1, 2000]);
+/// A run is merged with the later ones once those have this many times its entries.
+const MERGE_FACTOR: Threshold<u64> = Threshold::new(7, &[1, 2]);
+/// A file is not replaced for fewer dead bytes.
+const DEAD_BYTES_MIN: Threshold<u64> = Threshold::new(1 << 20, &[0, 2000]);
+
+/// The state of a log's file, of which this is the only writer.
+#[derive(Debug)]
+pub(crate) struct IdOffsetsWriter {
+    key: HashKey,
+    header: Header,
+    /// A version of the log that has all covered records.
+    version: LogVersion,
+    /// `None` before the first step.
+    stored: Option<(Updatable, Anchor)>,
+}
+
+impl IdOffsetsWriter {
+    /// Continues the log's file if that matches the log. Otherwise the first step replaces it.
+    pub(crate) fn open(log: &Log) -> Result<Self, Error> {
+        let view = log.settled_view()?;
+        let log_start_offset = view.offsets().log_start_offset;
+        let version = view.version();
+        let opened = Opened::new(&*log.storage(), &log.directory(), log_start_offset).and_then(|opened| {
+            let anchor = Anchor::check(log, opened.header.end_offset, opened.header.anchor)?;
+            Ok((opened, anchor))
+        });
+        Ok(match opened {
+            Ok((Opened { key, header, file, .. }, anchor)) => {
+                Self { key, header, version, stored: Some((file, anchor)) }
+            }
+            Err(reason) => {
+                tracing::debug!(partition = %log.topic_partition(), %reason, "starting new id offsets");
+                let header = Header { log_start_offset, end_offset: log_start_offset, ..Header::default() };
+                Self { key: HashKey::random(), header, version, stored: None }
+            }
+        })
+    }
+
+    /// The offset after the last covered batch.
+    pub(crate) fn end_offset(&self) -> Offset {
+        self.header.end_offset
+    }
+
+    pub(crate) fn anchor(&self) -> Option<&Anchor> {
+        self.stored.as_ref().map(|(_, anchor)| anchor)
+    }
+
+    /// The ids of the oldest run, with those that were deleted. Only a new file drops these.
+    pub(crate) fn oldest_ids(&self) -> u64 {
+        self.header.runs.first().map_or(0, |run| run.entries)
+    }
+
+    /// About the bytes that a step writes besides its entries.
+    pub(crate) fn header_bytes(&self) -> u64 {
+        self.header.unfinished.keys().map(|id| (ENTRY_BYTES + id.len()) as u64).sum()
+    }
+
+    /// Whether the log still has the history that was covered.
+    pub(crate) fn is_valid(&self, log: &Log) -> bool {
+        log.change_since(&self.version, self.header.end_offset).keeps_state()
+    }
+
+    /// Covers some of the batches below `until`. A load must have accepted them, and have skipped none of their records.
+    ///
+    /// Returns `None` if the log has changed meanwhile or the file was damaged. The caller then starts with another writer.
+    pub(crate) fn step(mut self, log: &Log, until: Offset) -> Result<Option<Self>, Error> {
+        let entries = self.read_entries(log.view(), until.min(OFFSET_LIMIT))?;
+        if entries.is_empty() {
+            return Ok(Some(self));
+        }
+        let anchor = Anchor::new(log, self.header.end_offset, self.anchor())?;
+        // Checked after the anchor was read, which could otherwise be of other records at the same offsets.
+        let Some(anchor) = anchor.filter(|_| self.is_valid(log)) else { return Ok(None) };
+        self.header.anchor = anchor.covered;
+        match self.write(log, entries) {
+            Ok(file) => Ok(Some(Self { stored: Some((file, anchor)), ..self })),
+            Err(Mismatch::Log(error)) => Err(error),
+            Err(reason) => {
+                tracing::warn!(partition = %log.topic_partition(), %reason, "discarding the id offsets");
+                remove_id_offsets(log).map(|()| None)
+            }
+        }
+    }
+
+    /// Reads whole batches from the end on, and advances the header past them.
+    fn read_entries(&mut self, view: LogView, until: Offset) -> Result<Vec<Entry>, Error> {
+        let Header { end_offset, unfinished, .. } = &mut self.header;
+        let options = ConsumeOptions { limits: view.limits.clone(), ..ConsumeOptions::default() };
+        let mut records = view.into_records(*end_offset, Isolation::ReadUncommitted).options(options);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        while let Some(record) = records.next()? {
+            let is_next_batch = record.offset >= *end_offset;
+            if is_next_batch {
+                if record.batch.last_offset() >= until || bytes >= STEP_BYTES_MAX.get() {
+                    break;
+                }
+                *end_offset = record.batch.last_offset().next();
+                bytes += record.batch.size();
+            }
+            let Some(id) = id_of(&record).map(canonical) else { continue };
+            entries.push(Entry { hash: self.key.hash(&id), offset: record.offset });
+            if record.value.and_then(state_of).is_none_or(is_final) {
+                unfinished.remove(&*id);
+            } else if let Some(offset) = unfinished.get_mut(&*id) {
+                *offset = record.offset;
+            } else {
+                unfinished.insert(id.into_owned(), record.offset);
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Stores the header with a run of `entries`, into which it merges the runs that are due. A failed write is a
+    /// [`Mismatch::Log`], and any other error means that the stored runs cannot be read.
+    fn write(&mut self, log: &Log, mut entries: Vec<Entry>) -> Result<Updatable, Mismatch> {
+        keep_newest(&mut entries);
+        let storage = log.storage();
+        let path = log.directory().join(FILE);
+        let failed = |error| Error::io("write", &path)(error);
+        let Some((mut file, _)) = self.stored else { return Ok(self.replace(log, &entries)?) };
+        let open = file.open(&*storage, &path).map_err(failed)?.ok_or(Mismatch::Absent)?;
+
+        let stored_entries: u64 = self.header.runs.iter().map(|run| run.entries).sum();
+        let live_bytes = stored_entries * ENTRY_BYTES as u64;
+        let is_mostly_dead = file.len > 2 * live_bytes + DEAD_BYTES_MIN.get();
+        let kept = if is_mostly_dead { 0 } else { unmerged_runs(&self.header.runs, entries.len() as u64) };
+        let merged = self.header.runs.split_off(kept);
+        if !merged.is_empty() {
+            let source = storage.open(&path).and_then(|read| BlockSource::of_file(read, file.start));
+            let source = source.map_err(failed)?;
+            for run in merged {
+                collect(run.blocks()?, &source, &mut entries)?;
+            }
+            keep_newest(&mut entries);
+            tracing::debug!(partition = %log.topic_partition(), kept, "merged runs of the id offsets");
+        }
+        if kept == 0 {
+            return Ok(self.replace(log, &entries)?);
+        }
+        let (run, blocks) = Run::encode(&entries, file.len);
+        self.header.runs.push(run);
+        file.append(&*open, &blocks, &self.header.encode()).map_err(failed)?;
+        Ok(file)
+    }
+
+    /// Writes a new file with one run.
+    fn replace(&mut self, log: &Log, entries: &[Entry]) -> Result<Updatable, Error> {
+        let (run, blocks) = Run::encode(entries, LINK_BYTES);
+        self.header.runs = vec![run];
+        let first_header = self.key.encode_first_header();
+        let header = self.header.encode();
+        let header_position = LINK_BYTES + blocks.len() as u64;
+        let parts = [&first_header[..], &link_to(header_position, &header), &blocks, &header];
+        let path = log.directory().join(FILE);
+        replace_checkpoint(&*log.storage(), &path, &parts).map_err(Error::io("write", &path))?;
+        Ok(Updatable { start: first_header.len() as u64, len: header_position + header.len() as u64 })
+    }
+}
+
+/// Removes the file, if there is one.
+pub(crate) fn remove_id_offsets(log: &Log) -> Result<(), Error> {
+    let path = log.directory().join(FILE);
+    remove_if_there(&*log.storage(), &path).map(drop).map_err(Error::io("remove", path))
+}
+
+/// The number of runs that stay as they are when one with `new_entries` is added.
+fn unmerged_runs(runs: &[Run], new_entries: u64) -> usize {
+    let mut later_entries = new_entries + runs.iter().map(|run| run.entries).sum::<u64>();
+    let is_large_enough = |run: &&Run| {
+        later_entries -= run.entries;
+        run.entries.saturating_mul(MERGE_FACTOR.get()) > later_entries
+    };
+    runs.iter().take_while(is_large_enough).count()
+}
+
+/// Sorts entries, and keeps the last one of each hash.
+fn keep_newest(entries: &mut Vec<Entry>) {
+    // The stable sort merges sorted runs in linear time.
+    entries.sort();
+    entries.dedup_by(|later, kept| {
+        let is_same_hash = later.hash == kept.hash;
+        if is_same_hash {
+            *kept = *later;
+        }
+        is_same_hash
+    });
+}
+
+/// Appends the entries below some blocks, and frees each block once it is read.
+fn collect(blocks: Blocks<Entries>, source: &BlockSource, entries: &mut Vec<Entry>) -> Result<(), Mismatch> {
+    for block in blocks {
+        match block.read(source)? {
+            Content::Leaf(leaf) => entries.extend(leaf.iter()),
+            Content::Inner(children) => {
+                let children = children.clone();
+                drop(block);
+                collect(children, source, entries)?;
+            }
+        }
+    }
+    Ok(())
+}
