@@ -92,7 +92,7 @@ impl Log {
         let covered = covered_bytes(&mut writer);
         let has_many_producers = writer.producers.is_large();
         let payoff = Payoff {
-            saved_bytes: unrecovered_bytes(&mut writer),
+            saved_bytes: recovery_tail_bytes(&mut writer),
             cost_bytes: cost_bytes.max(LOG_BYTES_PER_BYTE * update_bytes),
             discount: None,
         };
@@ -108,14 +108,14 @@ impl Log {
     }
 
     /// The bytes of the active segment that crash recovery would scan.
-    pub(crate) fn unrecovered_bytes(&self) -> u64 {
-        unrecovered_bytes(&mut self.lock())
+    pub(crate) fn recovery_tail_bytes(&self) -> u64 {
+        recovery_tail_bytes(&mut self.lock())
     }
 
     /// The end of the log, unless it is too close to the last checkpoint.
     fn next_resume_point(&self, writer: &mut Writer, min_bytes: u64) -> Result<Option<ResumePoint>, Error> {
         let covered = covered_bytes(writer);
-        if unrecovered_bytes(writer) >= min_bytes.max(1) {
+        if recovery_tail_bytes(writer) >= min_bytes.max(1) {
             return writer.active().segment().resume_point().map(Some);
         }
         let base_offset = writer.active().base_offset();
@@ -168,7 +168,7 @@ impl Log {
     }
 }
 
-fn unrecovered_bytes(writer: &mut Writer) -> u64 {
+fn recovery_tail_bytes(writer: &mut Writer) -> u64 {
     let covered = covered_bytes(writer).unwrap_or(0);
     writer.active().size().saturating_sub(covered)
 }

@@ -150,7 +150,7 @@ fn resume(settings: &Settings, job: &mut Job<'_>, cancel: &Cancel) {
     let pace = |_| if cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
     let may_map = matches!(settings.io, IoChoice::Auto | IoChoice::Mmap);
     job.resume_checkpoint(&settings.checkpoints, may_map, settings.lenient, &pace);
-    if let Some(saved_bytes_min) = settings.id_offsets_from {
+    if let Some(saved_bytes_min) = settings.id_offsets_saving_min {
         job.resume_id_offsets(saved_bytes_min);
     }
 }

@@ -149,8 +149,8 @@ impl Replay {
 
     /// Lets the load of an [open log](Self::of_log) start from its id offsets, if that saves at least so many bytes. The result is
     /// then [provisional](ReplayedPartition::is_provisional).
-    pub(crate) fn id_offsets_from(mut self, saved_bytes: Option<u64>) -> Self {
-        self.settings.id_offsets_from = saved_bytes;
+    pub(crate) fn id_offsets_if_saving(mut self, saved_bytes: Option<u64>) -> Self {
+        self.settings.id_offsets_saving_min = saved_bytes;
         self
     }
 

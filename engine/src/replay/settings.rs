@@ -60,7 +60,7 @@ pub(super) struct Settings {
     pub(super) progress_interval: Duration,
     pub(super) checkpoints: Checkpoints,
     /// The bytes of an open log that its id offsets must save for a load to use them; `None` to ignore them.
-    pub(super) id_offsets_from: Option<u64>,
+    pub(super) id_offsets_saving_min: Option<u64>,
     pub(super) durable_only: bool,
     /// End offsets by partition number.
     pub(super) until: BTreeMap<i32, Offset>,
@@ -91,7 +91,7 @@ impl Settings {
             counts_states: true,
             progress_interval: Duration::from_millis(100),
             checkpoints: Checkpoints::Off,
-            id_offsets_from: None,
+            id_offsets_saving_min: None,
             durable_only: false,
             until: BTreeMap::new(),
             open_log: None,

@@ -18,9 +18,9 @@ use crate::types::Offset;
 /// A recovery checkpoint delays commits by several syncs, so a running store waits for this multiple of the minimum.
 const RECOVERY_STEP: u64 = 4;
 /// The tails of all logs may add up to this multiple of the minimum. Beyond it, the longest get a checkpoint sooner.
-const ALL_TAILS_STEP: Threshold<u64> = Threshold::new(16, &[1]);
-/// A tail below this fraction of the minimum is scanned faster than its log is opened.
-const SHORT_TAIL_FRACTION: u64 = 4;
+const ALL_TAILS_FACTOR: Threshold<u64> = Threshold::new(16, &[1]);
+/// A tail below the minimum divided by this is scanned faster than its log is opened.
+const SHORT_TAIL_DIVISOR: u64 = 4;
 /// The most of those checkpoints in one run, which bounds the syncs that they add.
 const EARLY_CHECKPOINTS_MAX: usize = 32;
 /// The fewest records of a partition of `__transaction_state` between two closes that expire ids.
@@ -125,7 +125,7 @@ pub(crate) fn checkpoint_log(context: &Context, log: &Log, occasion: Occasion) -
 
 /// The shortest tail for which [`checkpoint_longest_logs`] writes a checkpoint.
 fn long_tail_bytes(context: &Context) -> u64 {
-    context.settings.standby.checkpoint_bytes_min.div_ceil(SHORT_TAIL_FRACTION)
+    context.settings.standby.checkpoint_bytes_min.div_ceil(SHORT_TAIL_DIVISOR)
 }
 
 /// Whether a log's growth may give [`checkpoint_longest_logs`] work. It does no I/O.
@@ -137,28 +137,31 @@ pub(crate) fn may_have_long_tail(context: &Context, log: &Log) -> bool {
 pub(crate) fn checkpoint_longest_logs(catalog: &Catalog) -> Result<Option<Due>, Error> {
     let context = &catalog.context;
     let bytes_min = long_tail_bytes(context);
-    let allowed_bytes = context.settings.standby.checkpoint_bytes_min.saturating_mul(ALL_TAILS_STEP.get());
+    let allowed_bytes = context.settings.standby.checkpoint_bytes_min.saturating_mul(ALL_TAILS_FACTOR.get());
     let partitions = catalog.partitions();
-    let mut tails = Vec::from_iter(partitions.iter().map(|one| (one.log().unrecovered_bytes(), one.log())));
+    let mut tails = Vec::from_iter(partitions.iter().map(|one| (one.log().recovery_tail_bytes(), one.log())));
     let mut total_bytes: u64 = tails.iter().map(|(bytes, _)| bytes).sum();
     tails.retain(|(bytes, _)| *bytes >= bytes_min);
     tails.cold_sort_by_key(|(bytes, _)| Reverse(*bytes));
     let mut written = 0;
+    // One log's failure must not keep the others from their checkpoints.
+    let mut failure = None;
     for (bytes, log) in tails {
-        if total_bytes <= allowed_bytes || context.check().is_err() {
+        if total_bytes <= allowed_bytes || written == EARLY_CHECKPOINTS_MAX || context.check().is_err() {
             break;
         }
-        if written == EARLY_CHECKPOINTS_MAX {
-            return Ok(Some(Due::Now));
-        }
         match log.checkpoint_recovery_if_due(Occasion::Running, bytes_min, bytes_min) {
+            Ok(true) => {
+                written += 1;
+                total_bytes -= bytes;
+            }
+            Ok(false) => {}
             // Its topic was deleted.
             Err(_) if log.compaction.is_closed() => {}
-            is_written => written += usize::from(is_written?),
+            Err(error) => _ = failure.get_or_insert(error),
         }
-        total_bytes -= bytes;
     }
-    Ok(None)
+    failure.map_or(Ok((written == EARLY_CHECKPOINTS_MAX).then_some(Due::Now)), Err)
 }
 
 /// Writes nothing if no offset has changed.

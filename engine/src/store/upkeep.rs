@@ -154,10 +154,7 @@ impl Upkeep {
                 partition.follow_soon();
                 next
             }
-            Work::CheckpointIdOffsets => match self.requests.coordinator.states().followed(log) {
-                Some(followed) => followed.checkpoint_id_offsets()?.then_some(Due::Now),
-                None => None,
-            },
+            Work::CheckpointIdOffsets => self.checkpoint_id_offsets(partition)?,
             Work::CheckpointIds => self.run_standby_task(partition, StandbyTask::Checkpoint, occasion)?,
             Work::LoadOffsets => offsets.load(partition),
             Work::RebuildOffsets => offsets.rebuild(partition)?,
@@ -246,6 +243,18 @@ impl Upkeep {
         if !self.context().options.is_read_only && followed.are_id_offsets_due() {
             partition.schedule(Work::CheckpointIdOffsets, Due::Now);
         }
+    }
+
+    fn checkpoint_id_offsets(&self, partition: &Partition) -> Result<Option<Due>, Error> {
+        let Some(followed) = self.requests.coordinator.states().followed(partition.log()) else {
+            return Ok(None);
+        };
+        let is_due_again = followed.checkpoint_id_offsets();
+        // Without the id offsets, only an index checkpoint bounds the next load.
+        if followed.is_due(StandbyTask::Checkpoint) {
+            partition.schedule(Work::CheckpointIds, Due::Now);
+        }
+        Ok(is_due_again?.then_some(Due::Now))
     }
 
     fn run_standby_task(

@@ -17,10 +17,11 @@ use redrive_tests::corpus::fixtures;
 use redrive_tests::harness::log::{cleanable_from, with_map_for};
 
 use super::hooked::hooked;
-use super::image::{Image, capture, restore};
+use super::image::{Image, capture, restore, without_journal};
 use super::support::{DAY_MS, DIR, Outcome, STATE, eventually, init, on};
 
 const FILE: &str = "__transaction_state-0/redrive-id-offsets";
+const FIRST_SEGMENT: &str = "__transaction_state-0/00000000000000000000.log";
 const EXPIRATION_INTERVAL: &str = "transaction.remove.expired.transaction.cleanup.interval.ms";
 /// The growth of the log between two steps.
 const STEP_BYTES: u64 = 800;
@@ -78,6 +79,7 @@ impl Clock for Shifted {
 /// A store on a copy of the files, whose first index is kept until [`release`](Self::release).
 struct Restarted {
     store: Store,
+    disk: CrashStorage,
     is_held: Arc<AtomicBool>,
 }
 
@@ -85,21 +87,24 @@ impl Restarted {
     fn open(image: &Image) -> Outcome<Self> {
         let is_held = Arc::new(AtomicBool::new(true));
         let holds = Arc::clone(&is_held);
-        let options = hooked(&restore(image), move |_, _| {
+        let disk = restore(image);
+        let options = hooked(&disk, move |_, _| {
             eventually(|| !holds.load(Ordering::SeqCst) || !replaces_index());
             Ok(())
         });
         // Expiration reads every id.
         let options = options.set(EXPIRATION_INTERVAL, DAY_MS);
         let opened = small_steps(options).open(DIR).inspect_err(|_| is_held.store(false, Ordering::SeqCst));
-        let restarted = Self { store: opened?, is_held };
+        let restarted = Self { store: opened?, disk, is_held };
         // It waits for the load.
         states(&restarted.store, u32::MAX - 1..u32::MAX);
         Ok(restarted)
     }
 
-    fn replayed_bytes(&self) -> u64 {
-        self.store.broker().coordinator().standby_status()[&0].bytes_replayed
+    /// Whether the load has succeeded, and has read less than a step of the log.
+    fn has_short_tail(&self) -> bool {
+        let status = &self.store.broker().coordinator().standby_status()[&0];
+        status.indexed_offset.is_some() && status.bytes_replayed < STEP_BYTES
     }
 
     /// Whether the whole log has been read.
@@ -125,7 +130,7 @@ fn killed(disk: &CrashStorage) -> Image {
         image = capture(disk);
         image.retain(|path, _| !path.ends_with("redrive-checkpoint"));
         // A copy of a running store may mix two moments.
-        Restarted::open(&image).is_ok_and(|restarted| restarted.replayed_bytes() < STEP_BYTES)
+        Restarted::open(&image).is_ok_and(|restarted| restarted.has_short_tail())
     });
     image
 }
@@ -187,7 +192,7 @@ fn compaction_does_not_outdate_the_id_offsets() -> Outcome {
 
     let restarted = Restarted::open(&image)?;
     assert_eq!(states(&restarted.store, 0..400), states(&store, 0..400));
-    assert!(restarted.replayed_bytes() < STEP_BYTES && !restarted.is_verified());
+    assert!(restarted.has_short_tail() && !restarted.is_verified());
     Ok(())
 }
 
@@ -207,6 +212,29 @@ fn damage_to_any_part_of_the_file_changes_no_answer() -> Outcome {
         }
         assert_eq!(states(&Restarted::open(&image)?.store, 0..100), expected, "at byte {at}");
     }
+    Ok(())
+}
+
+#[test]
+fn an_older_record_with_the_offset_of_the_newest_is_not_served() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let store = small_steps(on(&disk)).open(DIR)?;
+    use_ids(&store, 0..1)?;
+    use_ids(&store, 0..60)?;
+    store.broker().partition(STATE, 0)?.log().roll(0)?;
+    let mut image = without_journal(use_ids_in_steps(&store, &disk, 60..100)?);
+    // With a journal or its own producer ids, the store would check all of this small log first.
+    image.remove(Path::new("redrive-producer-ids"));
+    // The first two batches are of the same id.
+    image.get_mut(Path::new(FIRST_SEGMENT)).ok_or("no segment")?[7] = 1;
+    let restarted = Restarted::open(&image)?;
+    assert!(restarted.has_short_tail());
+    assert_eq!(states(&restarted.store, 0..1)[&name(0)], None, "a full replay refuses this log");
+    assert_eq!(
+        restarted.disk.content(Path::new(DIR).join(FILE)),
+        None,
+        "the next load would try the file again"
+    );
     Ok(())
 }
 
@@ -240,15 +268,14 @@ fn expired_ids_stay_deleted_and_do_not_keep_the_file() -> Outcome {
 #[test]
 fn the_fixture_of_version_1_is_read() -> Outcome {
     let fixture = fixtures().join("id-offsets-v1");
-    let log = "__transaction_state-0/00000000000000000000.log";
     let mut image = Image::new();
-    image.insert(log.into(), fs::read(fixture.join(log))?);
+    image.insert(FIRST_SEGMENT.into(), fs::read(fixture.join(FIRST_SEGMENT))?);
     let expected = states(&Restarted::open(&image)?.store, 0..80);
     assert_eq!(expected.values().flatten().count(), 70);
 
     image.insert(FILE.into(), fs::read(fixture.join(FILE))?);
     let restarted = Restarted::open(&image)?;
     assert_eq!(states(&restarted.store, 0..80), expected);
-    assert!(restarted.replayed_bytes() < STEP_BYTES && !restarted.is_verified());
+    assert!(restarted.has_short_tail() && !restarted.is_verified());
     Ok(())
 }

@@ -89,9 +89,11 @@ pub(crate) enum Attempt {
 /// What a load may build on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Resume {
-    /// The current index, or else the checkpoint that leaves the shortest tail.
+    /// The current index, or else the checkpoint or the id offsets, for a load that requests may wait for.
     Fastest,
-    /// Only the index checkpoint, so that the result is not provisional.
+    /// The current index, or else the checkpoint.
+    FromIndex,
+    /// Only the checkpoint, so that the result is not provisional.
     FromCheckpoint,
 }
 
@@ -181,7 +183,9 @@ impl FollowedLog {
         if self.index().is_some_and(|index| index.is_extensible(&self.log)) {
             let _ = self.advance(1);
         }
-        self.index().and_then(|index| Some(index.outcome.map()?.len())).unwrap_or(0)
+        // A provisional index would replay the log, and no close could cancel that.
+        let index = self.index().filter(|index| !index.outcome.is_provisional());
+        index.and_then(|index| Some(index.outcome.map()?.len())).unwrap_or(0)
     }
 
     // ---- loads ----
@@ -215,7 +219,9 @@ impl FollowedLog {
             // After a restart, the high watermark may be far below the checkpoint.
             _ => None,
         };
-        self.load_in_background(until, Resume::Fastest).map(|()| Attempt::Done)
+        // A valid index is served while it is rebuilt.
+        let resume = if until.is_some() { Resume::FromIndex } else { Resume::Fastest };
+        self.load_in_background(until, resume).map(|()| Attempt::Done)
     }
 
     /// Loads an index that needs no id offsets, if the current one does.
@@ -252,16 +258,16 @@ impl FollowedLog {
     ) -> Result<LoadedLog, Error> {
         let log = &*self.log;
         let earlier = self.index();
-        let base = || earlier.as_ref().filter(|index| resume == Resume::Fastest && index.is_extensible(log));
+        let base =
+            || earlier.as_ref().filter(|index| resume != Resume::FromCheckpoint && index.is_extensible(log));
         let is_corrupt = self.state.lock().corrupt_at.is_some();
         let checkpoints = if is_corrupt { &Checkpoints::Off } else { &self.config.checkpoints };
-        // A rebuild is in no hurry, because the earlier index is served meanwhile.
-        let may_be_provisional = earlier.is_none() && resume == Resume::Fastest && !is_corrupt;
-        let id_offsets_from = self.id_offsets.step_bytes().filter(|_| may_be_provisional);
+        let saved_bytes_min =
+            self.id_offsets.step_bytes().filter(|_| resume == Resume::Fastest && !is_corrupt);
         let base_bytes = Cell::new(None);
         let replay = || {
             let replay = replay.clone().checkpoints(checkpoints.clone()).of_log(log, until);
-            let replay = replay.id_offsets_from(id_offsets_from);
+            let replay = replay.id_offsets_if_saving(saved_bytes_min);
             let base = base();
             base_bytes.set(base.map(LoadedLog::bytes));
             match base {
@@ -460,7 +466,7 @@ impl FollowedLog {
         };
         // The id offsets bound the load after a crash for far fewer reads and writes.
         if occasion == Occasion::Running
-            && (index.outcome.is_provisional() || self.id_offsets.are_current(&self.log))
+            && (index.outcome.is_provisional() || self.id_offsets.are_current(&self.log, &index))
         {
             return Ok(false);
         }

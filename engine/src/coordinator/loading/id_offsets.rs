@@ -10,7 +10,7 @@ use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// A step takes two syncs, so it waits for this multiple of `checkpoint_bytes_min`.
-const STEP_MINIMUMS: u64 = 4;
+const STEP_FACTOR: u64 = 4;
 /// A log of fewer steps is replayed in a few milliseconds, and gets no id offsets.
 const LOG_STEPS_MIN: Threshold<u64> = Threshold::new(8, &[1]);
 /// Log bytes that must be appended for each byte of unfinished ids, which every step writes again.
@@ -32,17 +32,22 @@ enum Progress {
     Waiting {
         log_bytes: u64,
     },
-    Written {
-        anchor: Anchor,
-        end_offset: Offset,
-        ids: u64,
-        step_bytes: u64,
-    },
+    Written(Written),
+}
+
+struct Written {
+    anchor: Anchor,
+    log_start_offset: Offset,
+    end_offset: Offset,
+    /// At least this many ids have an entry.
+    ids: u64,
+    /// The growth of the log that pays for the next step.
+    step_bytes: u64,
 }
 
 impl IdOffsetsUpkeep {
     pub(super) fn new(log: &Log, config: &StandbyConfig) -> Self {
-        let step_bytes = config.checkpoint_bytes_min.max(1).saturating_mul(STEP_MINIMUMS);
+        let step_bytes = config.checkpoint_bytes_min.max(1).saturating_mul(STEP_FACTOR);
         Self {
             step_bytes: (config.checkpoints == Checkpoints::Auto).then_some(step_bytes),
             writer: Mutex::default(),
@@ -56,9 +61,12 @@ impl IdOffsetsUpkeep {
     }
 
     /// Whether a load could use the file, and it is being extended.
-    pub(super) fn are_current(&self, log: &Log) -> bool {
+    pub(super) fn are_current(&self, log: &Log, index: &LoadedLog) -> bool {
+        let Progress::Written(written) = &*self.progress.lock() else { return false };
         self.is_worthwhile(log)
-            && matches!(&*self.progress.lock(), Progress::Written { anchor, .. } if anchor.is_in(&log.view()))
+            && has_every_record(index)
+            && written.log_start_offset == log.log_start_offset()
+            && written.anchor.is_in(&log.view())
     }
 
     fn is_worthwhile(&self, log: &Log) -> bool {
@@ -76,8 +84,8 @@ impl IdOffsetsUpkeep {
                 let grown_bytes = size - *log_bytes;
                 can_extend && (grown_bytes >= step_bytes || grown_bytes > 0 && index.outcome.is_provisional())
             }
-            Progress::Written { ids, .. } if is_mostly_deleted(*ids, index) => true,
-            Progress::Written { anchor, end_offset, step_bytes, .. } => {
+            Progress::Written(written) if is_mostly_deleted(written.ids, index) => true,
+            Progress::Written(Written { anchor, end_offset, step_bytes, .. }) => {
                 let until = index.end().min(log.high_watermark());
                 // After a roll the anchor moves at once, before the cleaner can replace its segment.
                 let is_behind =
@@ -95,12 +103,13 @@ impl IdOffsetsUpkeep {
         let stepped = self.step(held.take(), log, index);
         let written = stepped.as_ref().ok().and_then(Option::as_ref);
         *self.progress.lock() = match written.and_then(|writer| Some((writer, writer.anchor()?.clone()))) {
-            Some((writer, anchor)) => Progress::Written {
+            Some((writer, anchor)) => Progress::Written(Written {
                 anchor,
+                log_start_offset: writer.log_start_offset(),
                 end_offset: writer.end_offset(),
-                ids: writer.oldest_ids(),
+                ids: writer.oldest_run_entries(),
                 step_bytes: step_bytes.max(LOG_BYTES_PER_BYTE * writer.header_bytes()),
-            },
+            }),
             None => Progress::Waiting { log_bytes: log.appended_size() },
         };
         *held = stepped?;
@@ -118,11 +127,13 @@ impl IdOffsetsUpkeep {
             Some(writer) => writer,
             None => IdOffsetsWriter::open(log)?,
         };
-        if is_mostly_deleted(writer.oldest_ids(), index) {
+        if is_mostly_deleted(writer.oldest_run_entries(), index) {
             return remove_id_offsets(log).map(|()| None);
         }
         // Checked after the writer has got its version of the log, so that the index vouches for the records that it reads.
-        if !index.is_valid(log) || !has_every_record(index) {
+        let skipped = index.outcome.checkpoint();
+        let has_read = skipped.is_verified || writer.end_offset() >= skipped.end_offset;
+        if !index.is_valid(log) || !has_every_record(index) || !has_read {
             return Ok(Some(writer));
         }
         // After a power loss, the anchor must still be in the log.

@@ -1,9 +1,10 @@
 //! Answers lookups from the id offsets.
 
 use std::fmt::{self, Debug};
+use std::ops::ControlFlow;
 use std::sync::OnceLock;
 
-use super::format::{Entries, HashKey, Header, Opened, Run};
+use super::format::{Entries, FILE, HashKey, Header, Opened, Run};
 use crate::batch::Record;
 use crate::block_tree::{BlockSource, Blocks, Content};
 use crate::io::Storage;
@@ -11,6 +12,7 @@ use crate::log::LogListing;
 use crate::replay::checkpoint::{CheckpointStatus, CoveredSegment, Mismatch, UNPACED};
 use crate::replay::scan::Start;
 use crate::replay::transactions::query::{Cursor, EntryRef, LogRecords, TransactionEntry, canonical, id_of};
+use crate::segment::segment::Segment;
 use crate::transaction_log::TransactionState;
 use crate::transaction_log::value::status_code;
 use crate::types::Offset;
@@ -52,6 +54,11 @@ impl IdOffsets {
         let runs = header.runs.iter().map(Run::blocks).collect::<Result<_, _>>()?;
         let covered_bytes = log.bytes() - end.remaining(log);
         Ok((Self { key, header, runs, source, covered_bytes, rejected: OnceLock::new() }, end))
+    }
+
+    /// Removes the file after a mismatch, which its writer would not notice and every later load would meet again.
+    pub(in crate::replay) fn discard(records: &LogRecords) {
+        let _ = records.storage.remove_file(&records.snapshot.directory.join(FILE));
     }
 
     pub(crate) fn status(&self) -> CheckpointStatus {
@@ -126,14 +133,30 @@ fn entry_at(
     let segments = records.pinned();
     let number = segments.partition_point(|segment| segment.base_offset() <= offset).checked_sub(1);
     let number = number.ok_or(NO_RECORD)?;
-    let batch = segments[number].find(offset)?.ok_or(NO_RECORD)?;
+    let position = position_of(offset, &segments[number])?;
     let mut found = None;
-    records.read_batch(cursor, records.addresses.start(number) + batch.position, |record, _, share| {
+    records.read_batch(cursor, records.addresses.start(number) + position, |record, _, share| {
         if record.offset == offset {
             found = entry_of(&record, id, share);
         }
     })?;
     found.ok_or(NO_RECORD)
+}
+
+/// The position of the first batch that ends at or after an offset.
+fn position_of(offset: Offset, segment: &Segment) -> Result<u64, Mismatch> {
+    let mut first = None;
+    let mut is_in_order = true;
+    segment.visit_from(offset, |found| {
+        let Some((_, last_offset)) = first else {
+            first = Some((found.position, found.frame.last_offset()));
+            return Ok(ControlFlow::Continue(()));
+        };
+        // No CRC covers a base offset. With a damaged one, an older record of the id could take the place of the wanted one.
+        is_in_order = found.frame.base_offset() > last_offset;
+        Ok(ControlFlow::Break(()))
+    })?;
+    first.filter(|_| is_in_order).map(|(position, _)| position).ok_or(NO_RECORD)
 }
 
 /// `None` unless the record is of the id, and `Some(None)` for its tombstone. `share` is its share of the batch header.

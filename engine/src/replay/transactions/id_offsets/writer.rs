@@ -4,21 +4,24 @@
 //! one before them, so there are logarithmically many. Merged runs stay in the file until it is mostly dead, and is then
 //! replaced by one with a single run.
 
+use std::ops::ControlFlow;
+
 use super::format::{ENTRY_BYTES, Entries, Entry, FILE, HashKey, Header, OFFSET_LIMIT, Opened, Run};
 use super::lookup::state_of;
+use crate::batch::{Decompressor, Limits};
 use crate::block_tree::{BlockSource, Blocks, Content, LINK_BYTES, Updatable, link_to};
 use crate::error::Error;
 use crate::io::storage::{remove_if_there, replace_checkpoint};
 use crate::log::{Log, LogVersion, LogView};
-use crate::producer_state::{ConsumeOptions, Isolation};
 use crate::replay::checkpoint::{Anchor, Mismatch};
 use crate::replay::transactions::checkpoint::is_final;
 use crate::replay::transactions::query::{canonical, id_of};
+use crate::segment::Frame;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// A step ends after this many bytes of the log, which bounds its time and memory.
-const STEP_BYTES_MAX: Threshold<usize> = Threshold::new(256 << 20, &[1, 2000]);
+const STEP_BYTES_MAX: Threshold<u64> = Threshold::new(128 << 20, &[1, 2000]);
 /// A run is merged with the later ones once those have this many times its entries.
 const MERGE_FACTOR: Threshold<u64> = Threshold::new(7, &[1, 2]);
 /// A file is not replaced for fewer dead bytes.
@@ -62,12 +65,16 @@ impl IdOffsetsWriter {
         self.header.end_offset
     }
 
+    pub(crate) fn log_start_offset(&self) -> Offset {
+        self.header.log_start_offset
+    }
+
     pub(crate) fn anchor(&self) -> Option<&Anchor> {
         self.stored.as_ref().map(|(_, anchor)| anchor)
     }
 
-    /// The ids of the oldest run, with those that were deleted. Only a new file drops these.
-    pub(crate) fn oldest_ids(&self) -> u64 {
+    /// It counts the ids that were deleted too. Only a new file drops those.
+    pub(crate) fn oldest_run_entries(&self) -> u64 {
         self.header.runs.first().map_or(0, |run| run.entries)
     }
 
@@ -83,43 +90,66 @@ impl IdOffsetsWriter {
 
     /// Covers some of the batches below `until`. A load must have accepted them, and have skipped none of their records.
     ///
-    /// Returns `None` if the log has changed meanwhile or the file was damaged. The caller then starts with another writer.
+    /// Returns `None` if the log has changed meanwhile, or it or the file is damaged. The caller then starts with another writer.
     pub(crate) fn step(mut self, log: &Log, until: Offset) -> Result<Option<Self>, Error> {
-        let entries = self.read_entries(log.view(), until.min(OFFSET_LIMIT))?;
+        let from = self.header.end_offset;
+        let entries = self.read_entries(&log.view(), until.min(OFFSET_LIMIT))?;
+        let Some(entries) = entries else { return Ok(None) };
         if entries.is_empty() {
+            // It may have passed empty batches, but the end must stay that of the anchor.
+            self.header.end_offset = from;
             return Ok(Some(self));
         }
         let anchor = Anchor::new(log, self.header.end_offset, self.anchor())?;
         // Checked after the anchor was read, which could otherwise be of other records at the same offsets.
         let Some(anchor) = anchor.filter(|_| self.is_valid(log)) else { return Ok(None) };
         self.header.anchor = anchor.covered;
-        match self.write(log, entries) {
-            Ok(file) => Ok(Some(Self { stored: Some((file, anchor)), ..self })),
-            Err(Mismatch::Log(error)) => Err(error),
-            Err(reason) => {
-                tracing::warn!(partition = %log.topic_partition(), %reason, "discarding the id offsets");
-                remove_id_offsets(log).map(|()| None)
-            }
-        }
+        Ok(self.write(log, entries)?.map(|file| Self { stored: Some((file, anchor)), ..self }))
     }
 
-    /// Reads whole batches from the end on, and advances the header past them.
-    fn read_entries(&mut self, view: LogView, until: Offset) -> Result<Vec<Entry>, Error> {
-        let Header { end_offset, unfinished, .. } = &mut self.header;
-        let options = ConsumeOptions { limits: view.limits.clone(), ..ConsumeOptions::default() };
-        let mut records = view.into_records(*end_offset, Isolation::ReadUncommitted).options(options);
+    /// Reads whole batches from the end on, and advances the header past them. `None` if one is damaged or of an old format.
+    fn read_entries(&mut self, view: &LogView, until: Offset) -> Result<Option<Vec<Entry>>, Error> {
+        let from = self.header.end_offset;
+        let mut decompressor = Decompressor::default();
         let mut entries = Vec::new();
         let mut bytes = 0;
-        while let Some(record) = records.next()? {
-            let is_next_batch = record.offset >= *end_offset;
-            if is_next_batch {
-                if record.batch.last_offset() >= until || bytes >= STEP_BYTES_MAX.get() {
-                    break;
+        let mut is_intact = true;
+        let mut is_done = false;
+        for segment in &view.pinned_segments()[view.segment_number(from)..] {
+            segment.visit_from(from, |found| {
+                is_done = found.frame.last_offset() >= until
+                    || bytes >= STEP_BYTES_MAX.get() && !entries.is_empty();
+                if !is_done {
+                    is_intact =
+                        self.add_batch(&found.frame, &mut decompressor, &view.limits, &mut entries).is_some();
+                    bytes += found.size;
                 }
-                *end_offset = record.batch.last_offset().next();
-                bytes += record.batch.size();
+                Ok(if is_done || !is_intact { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            })?;
+            if is_done || !is_intact {
+                break;
             }
-            let Some(id) = id_of(&record).map(canonical) else { continue };
+        }
+        Ok(is_intact.then_some(entries))
+    }
+
+    fn add_batch(
+        &mut self,
+        frame: &Frame<'_>,
+        decompressor: &mut Decompressor,
+        limits: &Limits,
+        entries: &mut Vec<Entry>,
+    ) -> Option<()> {
+        let Header { log_start_offset, end_offset, unfinished, .. } = &mut self.header;
+        let Frame::Batch(batch) = frame else { return None };
+        // Only the batch with the log start offset may begin earlier. A replay applies all of that one too.
+        if batch.base_offset() < *end_offset && *end_offset > *log_start_offset {
+            return None;
+        }
+        *end_offset = batch.last_offset().next();
+        for record in batch.verify().ok()?.records(decompressor, limits).ok()? {
+            let record = record.ok()?;
+            let id = canonical(id_of(&record)?);
             entries.push(Entry { hash: self.key.hash(&id), offset: record.offset });
             if record.value.and_then(state_of).is_none_or(is_final) {
                 unfinished.remove(&*id);
@@ -129,18 +159,17 @@ impl IdOffsetsWriter {
                 unfinished.insert(id.into_owned(), record.offset);
             }
         }
-        Ok(entries)
+        Some(())
     }
 
-    /// Stores the header with a run of `entries`, into which it merges the runs that are due. A failed write is a
-    /// [`Mismatch::Log`], and any other error means that the stored runs cannot be read.
-    fn write(&mut self, log: &Log, mut entries: Vec<Entry>) -> Result<Updatable, Mismatch> {
+    /// Stores the header with a run of `entries`, into which it merges the runs that are due. `None` if the file is gone or damaged.
+    fn write(&mut self, log: &Log, mut entries: Vec<Entry>) -> Result<Option<Updatable>, Error> {
         keep_newest(&mut entries);
         let storage = log.storage();
         let path = log.directory().join(FILE);
         let failed = |error| Error::io("write", &path)(error);
-        let Some((mut file, _)) = self.stored else { return Ok(self.replace(log, &entries)?) };
-        let open = file.open(&*storage, &path).map_err(failed)?.ok_or(Mismatch::Absent)?;
+        let Some((mut file, _)) = self.stored else { return self.replace(log, &entries).map(Some) };
+        let Some(open) = file.open(&*storage, &path).map_err(failed)? else { return Ok(None) };
 
         let stored_entries: u64 = self.header.runs.iter().map(|run| run.entries).sum();
         let live_bytes = stored_entries * ENTRY_BYTES as u64;
@@ -150,19 +179,22 @@ impl IdOffsetsWriter {
         if !merged.is_empty() {
             let source = storage.open(&path).and_then(|read| BlockSource::of_file(read, file.start));
             let source = source.map_err(failed)?;
-            for run in merged {
-                collect(run.blocks()?, &source, &mut entries)?;
+            if let Err(reason) =
+                merged.iter().try_for_each(|run| collect(run.blocks()?, &source, &mut entries))
+            {
+                tracing::warn!(partition = %log.topic_partition(), %reason, "discarding the id offsets");
+                return remove_id_offsets(log).map(|()| None);
             }
             keep_newest(&mut entries);
             tracing::debug!(partition = %log.topic_partition(), kept, "merged runs of the id offsets");
         }
         if kept == 0 {
-            return Ok(self.replace(log, &entries)?);
+            return self.replace(log, &entries).map(Some);
         }
         let (run, blocks) = Run::encode(&entries, file.len);
         self.header.runs.push(run);
         file.append(&*open, &blocks, &self.header.encode()).map_err(failed)?;
-        Ok(file)
+        Ok(Some(file))
     }
 
     /// Writes a new file with one run.

@@ -203,6 +203,9 @@ impl Stack {
         if self.rejection().is_some_and(|rejection| rejection.set(reason.to_string()).is_ok()) {
             let records = &self.top.records;
             tracing::warn!(partition = %records.snapshot.topic_partition, %reason, "abandoned the checkpoint");
+            if self.id_offsets().is_some() {
+                IdOffsets::discard(records);
+            }
         }
     }
 
