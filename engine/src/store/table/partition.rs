@@ -149,21 +149,23 @@ impl TablePartition {
         self.has_failed.store(has_failed, Ordering::Relaxed);
     }
 
-    /// The most new offsets for which a lookup does without a catch-up.
-    pub(super) fn recent_offsets_max(&self) -> i64 {
-        // Upkeep resumes only after a catch-up.
-        if self.has_failed() {
-            return 0;
-        }
-        let growth = if self.progress.is_locked() { RECENT_GROWTH_MAX } else { 1 };
-        growth * RECENT_OFFSETS_MAX.get()
+    /// The records that the log has gained since a version, if they are so few that a lookup does without a catch-up.
+    #[inline]
+    pub(super) fn recent_records(&self, version: &Version) -> Option<Arc<RecentRecords>> {
+        let offsets_max = match self.progress.is_locked() {
+            // Upkeep resumes only after a catch-up.
+            _ if self.has_failed() => 0,
+            true => RECENT_GROWTH_MAX * RECENT_OFFSETS_MAX.get(),
+            false => RECENT_OFFSETS_MAX.get(),
+        };
+        version.snapshot.recent_records(self.partition.log(), offsets_max)
     }
 
-    /// The latest version and the records that the log has gained since, if those are few but not none.
+    /// The latest version and its [recent records](Self::recent_records), unless it is current.
     pub(super) fn version_with_recent(&self) -> Option<(Arc<Version>, Arc<RecentRecords>)> {
         let log = self.partition.log();
         let version = self.version.load_full().filter(|version| !version.snapshot.is_current(log))?;
-        let recent = version.snapshot.recent_records(log, self.recent_offsets_max())?;
+        let recent = self.recent_records(&version)?;
         Some((version, recent))
     }
 

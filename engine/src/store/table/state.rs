@@ -235,7 +235,7 @@ impl TableState {
             if snapshot.is_current(log) {
                 return Ok(snapshot.lookup(key)?);
             }
-            if let Some(recent) = snapshot.recent_records(log, partition.recent_offsets_max()) {
+            if let Some(recent) = partition.recent_records(version) {
                 return Ok(snapshot.lookup_with(&recent, key)?);
             }
         }
