@@ -427,6 +427,28 @@ impl Segment {
         Ok(position)
     }
 
+    /// Fails if the batches around `offset` are out of order. No CRC covers a base offset, and a search skips a batch whose offsets
+    /// are too low, so a caller that never reads the batches before its result would miss that damage.
+    pub(crate) fn check_order_around(&self, offset: Offset) -> Result<(), Error> {
+        let before = Offset(offset.0.saturating_sub(1));
+        let start = self.index_entry(before)?;
+        let bytes = self.visible_bytes(start)?;
+        let mut cursor = BatchCursor::new(&bytes, self.checked_start(&bytes, start, before)?);
+        let mut expected = self.base_offset;
+        while let Some(FrameAt { position, frame, .. }) = self.next_batch(&mut cursor)? {
+            let found = frame.base_offset();
+            if found < expected {
+                let reason = Reason::OffsetGoesBack { expected, found };
+                return Err(self.corrupt(position, expected, reason));
+            }
+            if expected > offset {
+                break;
+            }
+            expected = frame.last_offset().next();
+        }
+        Ok(())
+    }
+
     /// Like [`find`](Self::find), from the index entry `start`.
     fn find_in(&self, bytes: &[u8], start: OffsetIndexEntry, target: Offset) -> Result<Option<Found>, Error> {
         let mut cursor = BatchCursor::new(bytes, self.checked_start(bytes, start, target)?);

@@ -110,10 +110,14 @@ impl Segments {
         &self.parts[self.parts[1..].partition_point(|part| part.ordinal <= ordinal)]
     }
 
+    fn part_of_offset(&self, offset: Offset) -> &Part {
+        &self.parts[self.parts[1..].partition_point(|part| part.segment.base_offset() <= offset)]
+    }
+
     /// A point before the records at or above an offset. It may be at the start of their batch.
     pub(super) fn lowest_from(&self, offset: Offset) -> Result<Lowest, Error> {
         let offset = offset.min(self.end_offset);
-        let part = &self.parts[self.parts[1..].partition_point(|part| part.segment.base_offset() <= offset)];
+        let part = self.part_of_offset(offset);
         let offset = offset.max(part.segment.base_offset());
         let position = part.segment.position_of_limit(offset)?;
         let ordinal = part.ordinal_of(offset).min(part.ordinal + SEGMENT_OFFSETS);
@@ -125,6 +129,7 @@ impl Segments {
 
     /// Like [`lowest_from`](Self::lowest_from), and after all records below the offset.
     pub(super) fn exact_lowest_from(&self, offset: Offset) -> Result<Lowest, Error> {
+        self.part_of_offset(offset).segment.check_order_around(offset)?;
         let mut lowest = self.lowest_from(offset)?;
         let address = lowest.plain.number();
         let part = self.part_at(address);

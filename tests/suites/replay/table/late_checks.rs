@@ -133,6 +133,23 @@ fn a_change_that_no_batch_crc_shows_fails_only_the_lookups_in_its_block() {
 }
 
 #[test]
+fn a_base_offset_that_has_dropped_below_the_log_start_fails_the_load() {
+    for has_checkpoint in [false, true] {
+        let dir = on_disk();
+        let (log, _, mut settings) = written(&dir);
+        settings.checkpoint.take_if(|_| !has_checkpoint);
+        log.increment_log_start_offset(Offset(1500)).expect("a log start offset");
+        // The second batch now seems to have the offsets 488 to 1,487.
+        let bytes = dir.file(log_name(0));
+        let second = 12 + u32::from_be_bytes(*bytes[8..].first_chunk().expect("a length")) as usize;
+        overwrite(&dir, 0, second, &488_i64.to_be_bytes());
+
+        let found = TableSnapshot::load(&log, &settings).and_then(|table| table.get(&key(1700)));
+        assert!(matches!(found, Err(Error::Corrupt(_))), "with a checkpoint: {has_checkpoint}: {found:?}");
+    }
+}
+
+#[test]
 fn a_changed_base_offset_fails_the_reads_that_depend_on_it() {
     for codec in [Codec::None, Codec::Gzip] {
         let dir = on_disk();
