@@ -13,7 +13,7 @@ use crate::machine::mapping::InodeWatch;
 #[derive(Clone, Debug)]
 pub struct FileId {
     kind: Kind,
-    /// The file's length when the identity was read, if that is known. It is not a part of the identity.
+    /// It is not a part of the identity.
     len: Option<u64>,
 }
 
@@ -63,9 +63,9 @@ impl FileId {
         Some(InodeWatch::new((device, inode)))
     }
 
-    /// Whether the file is known to have had this length when the identity was read.
-    pub(crate) fn had_len(&self, len: u64) -> bool {
-        self.len == Some(len)
+    /// The file's length when the identity was read, if that is known.
+    pub(crate) fn len_then(&self) -> Option<u64> {
+        self.len
     }
 
     /// Whether a later file cannot have the same identity.

@@ -548,6 +548,16 @@ pub(crate) fn exists(storage: &dyn Storage, path: &Path) -> io::Result<bool> {
     }
 }
 
+/// Like [`exists`], for a path that can only be a file. It takes one system call instead of one for each component.
+pub(crate) fn file_exists(storage: &dyn Storage, path: &Path) -> io::Result<bool> {
+    match storage.file_id(path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
+        // Something else has its name.
+        Err(e) if e.kind() == io::ErrorKind::InvalidInput => Ok(true),
+        found => found.map(|_| true),
+    }
+}
+
 pub(super) fn not_written() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, "the range extends past the written bytes")
 }

@@ -55,8 +55,9 @@ impl Listing {
         }
         // The listed length of a sealed segment must be that of the identified file. Most identities show that by themselves.
         let needs_len = |name: &OsStr| {
-            logs.get(name)
-                .is_some_and(|log| !log.is_active && !log.id.as_ref().is_some_and(|id| id.had_len(log.len)))
+            logs.get(name).is_some_and(|log| {
+                !log.is_active && log.id.as_ref().and_then(FileId::len_then) != Some(log.len)
+            })
         };
         let outline = |entry: &Entry| {
             let name = parse(entry).filter(|name| name.state != SegmentFileState::Deleted)?;

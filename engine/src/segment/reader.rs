@@ -83,7 +83,10 @@ impl SegmentReader {
         if len > i32::MAX as u64 {
             return Err(source.corrupt(0, Reason::SegmentTooLarge(len)));
         }
-        source.check_not_shrunk(0)?;
+        // Opening a file usually tells its length. If it has shrunk since, a read finds that.
+        if source.file.id().and_then(|id| id.len_then()).is_none_or(|found| found < len) {
+            source.check_not_shrunk(0)?;
+        }
         let window = match access {
             // An empty file cannot be mapped.
             Access::Mapped if len > 0 => {

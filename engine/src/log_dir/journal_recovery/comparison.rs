@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::error::Error;
-use crate::io::storage::{exists, read_full_at};
+use crate::io::storage::{file_exists, read_full_at};
 use crate::io::{EntryKind, Region, SYNC_FAILED, Storage};
 use crate::journal::{Expected, LogEnd};
 use crate::log::{LogListing, SegmentInfo, read_epochs, resume_point};
@@ -382,7 +382,7 @@ impl<'a> Comparison<'a> {
         };
         let directory = self.listing.directory.clone();
         let marker = directory.join(SYNC_FAILED);
-        let has_failed_sync = exists(self.storage, &marker).map_err(Error::io("read", &marker))?;
+        let has_failed_sync = file_exists(self.storage, &marker).map_err(Error::io("read", &marker))?;
         let trusted = if existing == ExistingBytes::Trust && !has_failed_sync { same } else { 0 };
         Ok(Some(Patch {
             partition: self.listing.topic_partition.clone(),

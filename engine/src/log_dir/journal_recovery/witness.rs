@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use crate::error::Error;
 use crate::io::Storage;
-use crate::io::storage::{exists, read_small, remove_if_there, replace_file};
+use crate::io::storage::{file_exists, read_small, remove_if_there, replace_file};
 use crate::journal::{WITNESS, create_witness};
 use crate::log_dir::files::OffsetCheckpoint;
 use crate::log_dir::files::layout::CHECKPOINT_BYTES_MAX;
@@ -46,7 +46,7 @@ impl Witness {
         let first = state.clone().min_by_key(|one| one.topic_partition.partition);
         let mut found = Self { directory: first.map(|one| one.path.clone()), ..Self::default() };
         for path in state.flat_map(|one| [OPENING_WITNESS, WITNESS].map(|name| one.path.join(name))) {
-            if !exists(storage, &path).map_err(Error::io("read", &path))? {
+            if !file_exists(storage, &path).map_err(Error::io("read", &path))? {
                 continue;
             }
             if path.ends_with(OPENING_WITNESS) {
@@ -106,7 +106,7 @@ impl Witness {
 pub(crate) fn restore_witness(storage: &dyn Storage, partition: &Path) -> Result<(), Error> {
     let ordinary = partition.join(WITNESS);
     // Recovery leaves this name only after a clean shutdown, which has made it durable.
-    if exists(storage, &ordinary).map_err(Error::io("read", &ordinary))? {
+    if file_exists(storage, &ordinary).map_err(Error::io("read", &ordinary))? {
         return Ok(());
     }
     let opening = partition.join(OPENING_WITNESS);
