@@ -153,7 +153,7 @@ impl Store {
     }
 
     /// Returns the current metrics. Cost: visits every partition, unfinished transaction and recently used id, and
-    /// may read the tail of the transaction log.
+    /// may read the tail of the transaction log. In the first second after a crash, it may replay all of that log to count the ids.
     pub fn metrics(&self) -> Metrics {
         if self.0.context().process.is_forked() {
             return Metrics::default();
