@@ -79,26 +79,45 @@ pub(super) fn measure(b: &mut Bench, history: History) -> Outcome<Used> {
     Ok(Used { history, dir, ids, position })
 }
 
-/// Measures cold clean restarts of a store with a tenth of the transactions, as the baseline for the bytes that `history` reads.
+/// Measures a store with a tenth of the transactions, as the baseline for the bytes that a clean restart of `history` reads, and
+/// for its time after a kill.
 pub(super) fn measure_tenth(b: &mut Bench, history: History) -> Outcome {
     let dir = b.temp_dir()?;
     let tenth = History { transactions: history.transactions / 10, ..history };
     let life = |task| Life { dir: dir.path().to_owned(), history: tenth, task };
-    let restart = |b: &Bench, acknowledged| {
-        life(Task::Restart { acknowledged: Box::new(acknowledged), first: 0, ending: Ending::Close })
-            .spawn::<Restart>(b)
+    let mut acknowledged = life(Task::Fill).spawn::<Fill>(b)?.acknowledged;
+    let mut number = 0_u64;
+    let mut restart = |b: &Bench, ending| -> Outcome<Restart> {
+        number += 1;
+        let task =
+            Task::Restart { acknowledged: Box::new(acknowledged.clone()), first: number << 32, ending };
+        let restarted: Restart = life(task).spawn(b)?;
+        acknowledged = restarted.acknowledged.clone();
+        Ok(restarted)
     };
-    let mut acknowledged = restart(b, life(Task::Fill).spawn::<Fill>(b)?.acknowledged)?.acknowledged;
+
+    restart(b, Ending::Close)?;
     let case = format!("{history} with a tenth of the ids, cold {CLEAN}");
     for _ in b.rounds() {
         let invalid = prepare_cache(b, dir.path(), Cache::Cold)?;
-        let restarted = restart(b, acknowledged)?;
+        let restarted = restart(b, Ending::Close)?;
         record_cold(b, &case, restarted.seconds, restarted.reads, invalid);
-        acknowledged = restarted.acknowledged;
     }
     b.cost(format!("{history}, cold {CLEAN}, read {SPAN}"), format!("{case}, read {SPAN}"))
         .required(2.0)
         .goal(1.0);
+
+    // These come last and are short, because their writers add ids.
+    let longest_ms = b.size(20, 1500, 1500);
+    restart(b, Ending::Kill(Duration::from_millis(longest_ms)))?;
+    let case = format!("{history} with a tenth of the ids, {KILLED}");
+    for round in b.rounds() {
+        let invalid = prepare_cache(b, dir.path(), Cache::Warm)?;
+        let seconds = restart(b, Ending::Kill(random_delay(round, longest_ms)))?.seconds;
+        b.invalid = invalid;
+        b.record(&case, Unit::Seconds, seconds);
+    }
+    b.cost(format!("{history}, {KILLED}"), case).required(3.0).goal(1.0);
     Ok(())
 }
 
