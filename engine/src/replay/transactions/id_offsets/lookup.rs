@@ -106,7 +106,7 @@ impl IdOffsets {
         Ok(entries)
     }
 
-    fn find<'a>(&self, mut blocks: &'a Blocks<Entries>, hash: u64) -> Result<Option<Offset>, Mismatch> {
+    fn find(&self, mut blocks: &Blocks<Entries>, hash: u64) -> Result<Option<Offset>, Mismatch> {
         loop {
             let starting_up_to = blocks.partition_point(|block| block.summary().0 <= hash);
             let Some(block) = blocks[..starting_up_to].last() else { return Ok(None) };
