@@ -107,9 +107,13 @@ impl Log {
         }
     }
 
-    /// The bytes of the active segment that crash recovery would scan.
+    /// The bytes of the active segment that crash recovery would scan, or 0 if the log cannot write a checkpoint.
     pub(crate) fn recovery_tail_bytes(&self) -> u64 {
-        recovery_tail_bytes(&mut self.lock())
+        let mut writer = self.lock();
+        if self.check_writable(&writer).is_err() {
+            return 0;
+        }
+        recovery_tail_bytes(&mut writer)
     }
 
     /// The end of the log, unless it is too close to the last checkpoint.
