@@ -160,9 +160,10 @@ fn a_restart_finds_every_id_and_open_transaction_without_reading_the_whole_log()
     assert_eq!(expected[&name(0)], Some((open, TransactionState::Ongoing)));
 
     let restarted = Restarted::open(&image)?;
-    assert_eq!(states(&restarted.store, 0..700), expected);
+    // A lookup decodes its id, so the list comes first.
     let filter = TransactionFilter { states: vec!["Ongoing".to_owned()], ..TransactionFilter::default() };
     assert_eq!(restarted.store.broker().list_transactions(&filter)?.transactions.len(), 1);
+    assert_eq!(states(&restarted.store, 0..700), expected);
     assert!(!restarted.is_verified(), "a lookup has replayed the log");
 
     restarted.release();
