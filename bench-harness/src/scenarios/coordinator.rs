@@ -286,13 +286,16 @@ fn longest_pause(asked: &Shard, removed: &Shard, work: impl FnOnce(&Shard) + Sen
             is_over.store(true, Ordering::Release);
         });
         let mut longest = Duration::ZERO;
-        while !is_over.load(Ordering::Acquire) {
+        // At least one request, because short work can be over before this thread runs.
+        loop {
             // Else it would use up its time on the processor with the partition locked, and wait for itself.
             thread::sleep(Duration::from_micros(50));
             let started = Instant::now();
             let _ = asked.describe(b"probe").expect("the leader");
             longest = longest.max(started.elapsed());
+            if is_over.load(Ordering::Acquire) {
+                return longest;
+            }
         }
-        longest
     })
 }
