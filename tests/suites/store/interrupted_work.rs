@@ -148,7 +148,7 @@ fn an_error_in_looking_for_the_witness_file_fails_the_open() -> Outcome {
     let storage = CrashStorage::new(0);
     with_orders(on(&storage))?.0.close()?;
     let fail_witness = |call, path: &Path| {
-        if call == "resolve" && path.ends_with("09223372036854775807.index.deleted") {
+        if call == "open" && path.ends_with("09223372036854775807.index.deleted") {
             return Err(io::Error::other("a failed lookup"));
         }
         Ok(())
