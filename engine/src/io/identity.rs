@@ -13,7 +13,7 @@ use crate::machine::mapping::InodeWatch;
 #[derive(Clone, Debug)]
 pub struct FileId {
     kind: Kind,
-    /// It is not a part of the identity.
+    /// The length is not a part of the identity.
     len: Option<u64>,
 }
 

@@ -130,7 +130,7 @@ impl FollowedLog {
     /// `replay` supplies the default load options.
     pub(crate) fn new(log: Arc<Log>, config: StandbyConfig, replay: Replay) -> Self {
         Self {
-            id_offsets: IdOffsetsUpkeep::new(&log, &config),
+            id_offsets: IdOffsetsUpkeep::new(&log, &config.checkpoints, config.checkpoint_bytes_min),
             log,
             config,
             cancel: Cancel::new(),
@@ -231,7 +231,7 @@ impl FollowedLog {
             return Ok(());
         }
         let _loading = self.loading.lock();
-        // Another thread may have replaced it meanwhile.
+        // Another thread may have replaced it while this one waited for the lock.
         let Some(index) = provisional() else { return Ok(()) };
         let until = index.is_valid(&self.log).then(|| index.end().max(self.log.high_watermark()));
         self.load_in_background(until, Resume::FromCheckpoint)

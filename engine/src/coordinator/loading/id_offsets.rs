@@ -1,6 +1,5 @@
 //! Decides when the id offsets of a followed log are extended, started again or removed.
 
-use super::followed_log::StandbyConfig;
 use super::loaded_log::LoadedLog;
 use crate::error::Error;
 use crate::log::Log;
@@ -46,10 +45,10 @@ struct Written {
 }
 
 impl IdOffsetsUpkeep {
-    pub(super) fn new(log: &Log, config: &StandbyConfig) -> Self {
-        let step_bytes = config.checkpoint_bytes_min.max(1).saturating_mul(STEP_FACTOR);
+    pub(super) fn new(log: &Log, checkpoints: &Checkpoints, checkpoint_bytes_min: u64) -> Self {
+        let step_bytes = checkpoint_bytes_min.max(1).saturating_mul(STEP_FACTOR);
         Self {
-            step_bytes: (config.checkpoints == Checkpoints::Auto).then_some(step_bytes),
+            step_bytes: (*checkpoints == Checkpoints::Auto).then_some(step_bytes),
             writer: Mutex::default(),
             progress: Mutex::new(Progress::Waiting { log_bytes: log.appended_size() }),
         }

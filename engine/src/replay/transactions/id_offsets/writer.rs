@@ -90,7 +90,7 @@ impl IdOffsetsWriter {
 
     /// Covers some of the batches below `until`. A load must have accepted them, and have skipped none of their records.
     ///
-    /// Returns `None` if the log has changed meanwhile, or it or the file is damaged. The caller then starts with another writer.
+    /// Returns `None` if the log has changed concurrently, or it or the file is damaged. The caller then starts with another writer.
     pub(crate) fn step(mut self, log: &Log, until: Offset) -> Result<Option<Self>, Error> {
         let from = self.header.end_offset;
         let entries = self.read_entries(&log.view(), until.min(OFFSET_LIMIT))?;
