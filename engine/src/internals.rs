@@ -5,6 +5,7 @@ mod methods;
 pub use crate::batch::coordinator::CoordinatorBatches;
 pub use crate::batch::marker::{MARKER_LEN, MarkerBatches};
 pub use crate::batch::mutable::MutableBatch;
+pub use crate::checkpoint::{AfterDamage, Checkpoint, FileFacts, StoreFile};
 pub use crate::cold::{ColdCollect, ColdSort};
 pub use crate::compaction::choice::LogToClean;
 pub use crate::compaction::types::{LivePosition, Moved};

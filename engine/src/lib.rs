@@ -89,8 +89,6 @@ pub(crate) mod hash;
 
 pub mod io;
 
-mod block_tree;
-
 pub mod batch;
 
 pub mod transaction_log;
@@ -98,6 +96,8 @@ pub mod transaction_log;
 pub mod offsets_log;
 
 pub mod error;
+
+mod checkpoint;
 
 mod pool;
 

@@ -15,15 +15,15 @@ use bytes::{Buf, BufMut};
 
 use super::Pace;
 use super::live_sample::LiveSample;
+use crate::checkpoint::Checkpoint;
 use crate::error::Error;
-use crate::io::storage::{read_small, remove_if_there, temporary_path};
+use crate::io::storage::read_small;
 use crate::log::{Log, LogView};
 use crate::machine::crc::crc32c;
 use crate::types::Offset;
 
-const FILE: &str = "redrive-cleaner-estimate";
-const MAGIC: [u8; 8] = *b"RDRVCLNR";
-const VERSION: u32 = 1;
+const MAGIC: &[u8] = Checkpoint::CleanerEstimate.format().magic;
+const VERSION: u32 = Checkpoint::CleanerEstimate.format().version;
 /// Far more than a full sample takes.
 const FILE_BYTES_MAX: usize = 1 << 20;
 
@@ -94,7 +94,7 @@ impl Estimate {
 impl Knowledge {
     /// Reads a log's file. `None` if there is none.
     pub(super) fn read(log: &Log) -> Option<Self> {
-        let path = log.directory().join(FILE);
+        let path = Checkpoint::CleanerEstimate.path_in(&log.directory());
         let knowledge = match read_small(&*log.storage(), &path, FILE_BYTES_MAX) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
             Err(_) => None,
@@ -113,24 +113,13 @@ impl Knowledge {
 
     /// Replaces a log's file. The caller keeps the directory in place.
     pub(super) fn write(&self, log: &Log) -> Result<(), Error> {
-        let storage = log.storage();
-        let path = log.directory().join(FILE);
-        // A program that is killed at the same point of each run must not lose the mark of neglect each time.
-        let temporary = temporary_path(&path);
-        let write = || {
-            remove_if_there(&*storage, &temporary)?;
-            storage.create_file(&temporary)?.write_at(0, &self.encode())?;
-            storage.rename(&temporary, &path)
-        };
-        write()
-            .inspect_err(|_| drop(remove_if_there(&*storage, &temporary)))
-            .map_err(Error::io("write", &path))
+        let path = Checkpoint::CleanerEstimate.path_in(&log.directory());
+        Checkpoint::CleanerEstimate.replace(&*log.storage(), &path, &[&self.encode()])
     }
 
     /// Removes a log's file. The caller keeps the directory in place.
     pub(super) fn remove(log: &Log) -> Result<(), Error> {
-        let path = log.directory().join(FILE);
-        remove_if_there(&*log.storage(), &path).map(drop).map_err(Error::io("remove", &path))
+        Checkpoint::CleanerEstimate.discard(&*log.storage(), &log.directory())
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
@@ -144,11 +133,11 @@ impl Knowledge {
             body.put_i64(estimate.correction.unwrap_or(0));
             estimate.sample.encode(&mut body);
         }
-        [&MAGIC[..], &VERSION.to_be_bytes(), &crc32c(&body).to_be_bytes(), &body].concat()
+        [MAGIC, &VERSION.to_be_bytes(), &crc32c(&body).to_be_bytes(), &body].concat()
     }
 
     pub(super) fn parse(file: &[u8]) -> Option<Self> {
-        let body = &mut file.strip_prefix(&MAGIC)?;
+        let body = &mut file.strip_prefix(MAGIC)?;
         let version = body.try_get_u32().ok()?;
         let crc = body.try_get_u32().ok()?;
         if version != VERSION || crc != crc32c(body) {

@@ -489,27 +489,6 @@ pub(crate) fn write_temporary(
     file.sync_data().map_err(fault(true))
 }
 
-/// Atomically replaces a checkpoint in a partition's directory with the concatenated parts.
-///
-/// The directory is not synced. After a power loss the previous file will do, and the kernel may report a failure only to the
-/// first sync, which must be one of the log's own.
-pub(crate) fn replace_checkpoint(storage: &dyn Storage, path: &Path, parts: &[&[u8]]) -> io::Result<()> {
-    let temporary = temporary_path(path);
-    let replace = || {
-        remove_if_there(storage, &temporary)?;
-        let file = storage.create_file(&temporary)?;
-        let mut position = 0;
-        for part in parts {
-            file.write_at(position, part)?;
-            position += part.len() as u64;
-        }
-        file.sync_data()?;
-        storage.rename(&temporary, path)
-    };
-    // On a full disk, the partial file would take the space that writers still had.
-    replace().inspect_err(|_| _ = storage.remove_file(&temporary))
-}
-
 /// The name under which [`replace_file`] writes the new file.
 pub(crate) fn temporary_path(path: &Path) -> PathBuf {
     let mut temporary = path.as_os_str().to_owned();

@@ -1,4 +1,4 @@
-//! The idle producers of a recovery checkpoint, as a [tree of blocks](crate::block_tree). A leaf is a run of [pages](super::page).
+//! The idle producers of a recovery checkpoint, as a [tree of blocks](crate::checkpoint). A leaf is a run of [pages](super::page).
 //!
 //! | position | type | field of a block's summary |
 //! |---|---|---|
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut};
 
 use super::page::{Page, PageVersion};
-use crate::block_tree::{
+use crate::checkpoint::{
     BLOCK_BYTES, BlockSource, Content, EncodedTree, Leaf, Reference, Summary, TreeBlock, TreeWriter,
 };
 use crate::error::Error;

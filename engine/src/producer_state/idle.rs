@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::blocks::{self, Bounds, PageSource, Pages, StoredLeaves};
 use super::entry::Entry;
 use super::page::{Page, ROWS_MAX, Row};
-use crate::block_tree::{BYTES_PER_SEEK, BlockSource, Content, EncodedTree, TreeBlock};
+use crate::checkpoint::{BYTES_PER_SEEK, BlockSource, Content, EncodedTree, TreeBlock};
 use crate::error::Error;
 use crate::types::ProducerId;
 
@@ -37,12 +37,6 @@ pub(crate) struct IdleProducers {
 }
 
 impl IdleProducers {
-    pub(crate) fn of_pages(pages: Pages) -> Self {
-        let mut idle = Self::default();
-        pages.0.into_iter().for_each(|page| idle.add_page(page));
-        idle
-    }
-
     /// The producers of a tree with this root, whose checksum the caller has verified. Reads no block.
     pub(crate) fn of_root(root: &[u8], source: Arc<dyn PageSource>) -> Option<Self> {
         let mut idle = Self { source: Some(source), ..Self::default() };

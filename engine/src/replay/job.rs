@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use super::checkpoint::{Checkpoints, Mismatch, Pace};
+use super::checkpoint::{Checkpoints, Pace};
 use super::open_log::OpenLog;
 use super::scan::{Context, IoUsed, LogRange};
 use super::stats::{PartitionStats, Skipped, SkippedRange};
@@ -14,6 +14,7 @@ use super::transactions::incremental::{Base, OpenCheckpoint};
 use super::transactions::partition_map::PartitionMap;
 use super::transactions::query::{LogAccess, LogRecords};
 use crate::batch::Limits;
+use crate::checkpoint::Mismatch;
 use crate::error::{Error, Reason};
 use crate::io::Storage;
 use crate::log::{Addresses, LogListing, SegmentInfo};

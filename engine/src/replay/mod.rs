@@ -41,7 +41,7 @@ mod tests;
 pub(crate) mod transactions;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
-pub(crate) use checkpoint::{Anchor, Mismatch};
+pub(crate) use checkpoint::Anchor;
 pub use checkpoint::{CheckpointStatus, Checkpoints};
 pub use observer::{Observer, Progress};
 pub(crate) use offsets::{

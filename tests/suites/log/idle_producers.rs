@@ -185,7 +185,7 @@ fn updates_for_returning_producers_keep_their_last_batches_and_a_bounded_file() 
 }
 
 #[test]
-fn version_3_is_written_and_versions_2_and_3_are_read() {
+fn version_3_is_written_and_read_and_version_2_is_replaced() {
     let fixture = |version: u8| {
         let name = format!("fixtures/recovery-checkpoint-v{version}.bin");
         std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join(name)).expect("the fixture")
@@ -203,11 +203,13 @@ fn version_3_is_written_and_versions_2_and_3_are_read() {
         assert_eq!(dir.file(FILE), fixture(3));
         dir.put(FILE, &fixture(version));
         let (_manager, log, recovery) = open(&dir);
-        assert_eq!(recovery.segments[0].batches, 0);
+        assert_eq!(recovery.segments[0].batches == 0, version == 3);
         assert_eq!(producers(&log), before);
         assert_eq!(log.ongoing_transactions()[0].first_offset, Offset(40));
         // Unlike a snapshot, it also has a producer's earlier batches.
-        assert_eq!(lead(&log, &produced(0, 1, 6, 3, 7)).first_offset, Offset(6));
+        if version == 3 {
+            assert_eq!(lead(&log, &produced(0, 1, 6, 3, 7)).first_offset, Offset(6));
+        }
         assert_eq!(log.checkpoint_recovery(0).expect("a log"), version == 2, "only version 2 is replaced");
     }
 }

@@ -13,6 +13,7 @@ mod costs;
 mod crashes;
 mod deleted_topics;
 mod disk_use;
+mod files;
 mod forks;
 mod hooked;
 mod hosts;

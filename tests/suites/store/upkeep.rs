@@ -292,9 +292,8 @@ fn a_failed_sync_of_the_directory_for_a_recovery_checkpoint_stops_the_store() ->
 /// A lookup that could not skip the other partition would find the key there.
 #[test]
 fn a_tables_checkpoint_remembers_which_partitions_have_foreign_keys() -> Outcome {
-    for (is_in_checkpoint, uses_fixture) in [(true, false), (false, false), (false, true)] {
+    for is_in_checkpoint in [true, false] {
         let disk = CrashStorage::new(0);
-        // With this clock, the log is the same in every run.
         let open = || on(&disk).clock(clock()).open(DIR);
         let store = open()?;
         let topic = store.topic("t", TopicConfig::partitions(2).compacted())?;
@@ -315,9 +314,6 @@ fn a_tables_checkpoint_remembers_which_partitions_have_foreign_keys() -> Outcome
                 .ok_or("no file")?
                 .starts_with(b"RDRVTABL\0\0\0\x03")
         );
-        if uses_fixture {
-            install(&disk, "table-checkpoint-v2.bin", "redrive-table-checkpoint")?;
-        }
 
         let table = open()?.get_topic("t").ok_or("no topic")?.table()?;
         assert_eq!(table.get("moved")?.as_deref(), Some(&b"here"[..]));

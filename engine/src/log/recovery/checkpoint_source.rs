@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use super::producer_state::observe;
-use crate::block_tree::BlockSource;
+use crate::checkpoint::{BlockSource, Checkpoint, Damage};
 use crate::cold::ColdSort;
 use crate::error::{Error, Reason};
 use crate::io::{EntryKind, Storage};
@@ -52,7 +52,7 @@ pub(super) fn can_leave_unread(
 /// without the writer lock.
 #[derive(Debug)]
 pub(crate) struct CheckpointStatus {
-    is_damaged: AtomicBool,
+    damage: Damage,
     is_discarded: AtomicBool,
     is_abandoned: AtomicBool,
 }
@@ -60,7 +60,7 @@ pub(crate) struct CheckpointStatus {
 impl CheckpointStatus {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
-            is_damaged: AtomicBool::new(false),
+            damage: Damage::default(),
             is_discarded: AtomicBool::new(false),
             is_abandoned: AtomicBool::new(false),
         })
@@ -68,7 +68,7 @@ impl CheckpointStatus {
 
     /// Returns true once after a block was rebuilt. The caller must then replace the file.
     pub(crate) fn take_damage(&self) -> bool {
-        self.is_damaged.swap(false, Ordering::SeqCst)
+        self.damage.take_rewrite()
     }
 
     /// Whether a rebuild has failed with a lasting error.
@@ -128,7 +128,7 @@ impl PageSource for CheckpointSource {
         tracing::warn!(path = ?self.path, %error, "removing a damaged recovery checkpoint that cannot be rebuilt");
         self.status.is_discarded.store(true, Ordering::SeqCst);
         // If the file stays, the next open can only fail in the same way, and then tries again.
-        let _ = self.storage.remove_file(&self.path);
+        let _ = Checkpoint::Recovery.discard(&**self.storage, &self.directory);
     }
 }
 
@@ -164,12 +164,11 @@ impl CheckpointSource {
             return Ok(rebuilt);
         }
         self.check_not_abandoned().map_err(Error::io("read", &self.path))?;
-        tracing::warn!(path = ?self.path, %cause, "rebuilding idle producers without their checkpoint");
         let replayed = self.replay();
         // The replay may have seen the files of another log.
         self.check_not_abandoned().map_err(Error::io("read", &self.path))?;
         let replayed = replayed?;
-        self.status.is_damaged.store(true, Ordering::SeqCst);
+        self.status.damage.record(Checkpoint::Recovery, &self.directory.display(), cause);
         Ok(self.rebuilt.get_or_init(|| replayed))
     }
 

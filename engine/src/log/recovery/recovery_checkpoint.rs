@@ -4,7 +4,7 @@
 //! | position | type | field |
 //! |---|---|---|
 //! | 0 | u32 | CRC-32C of the rest of the file, or in version 3 of the rest of the header |
-//! | 4 | u32 | version, 1 to 3 |
+//! | 4 | u32 | version, 1 or 3 |
 //! | 8 | 2 × i64 | the segment's base offset; the offset after the last flushed batch |
 //! | 24 | 2 × i64 | the largest timestamp so far, and its offset |
 //! | 40 | 3 × u32 | the byte position; that of the last offset index entry; CRC-32C of the bytes between them |
@@ -13,15 +13,13 @@
 //! | 68 | n × 2 × i64 | the marker offset and first offset of each |
 //! | 68 + 16 n | | the producers |
 //!
-//! Version 1, for few producers, has them as a snapshot in Kafka's format. The later versions have a u64 size, a snapshot of
-//! that size with the producers that have an open transaction, and then the idle ones:
+//! Version 1, for few producers, has them as a snapshot in Kafka's format. Version 3 has a u64 size, a snapshot of
+//! that size with the producers that have an open transaction, and then the idle ones in the blocks of `producer_state/blocks.rs`.
+//! It has a u32 at position 68, which moves the later fields: the size of the header, which ends with the root of those blocks. The
+//! file grows by [updates](crate::checkpoint::Updatable), each with a whole header. All its headers are of one segment, so the first
+//! one serves if the link to the newest is damaged.
 //!
-//! - Version 2, which is only read, has them in the pages of `producer_state/page.rs`.
-//! - Version 3 has them in the blocks of `producer_state/blocks.rs`. It has a u32 at position 68, which moves the later fields: the
-//!   size of the header, which ends with the root of those blocks. The file grows by [updates](crate::block_tree::Updatable), each
-//!   with a whole header. All its headers are of one segment, so the first one serves if the link to the newest is damaged.
-//!
-//! Their byte position may be 0. No batches identify that point, so their CRC is replaced by that of the snapshot there.
+//! Its byte position may be 0. No batches identify that point, so the CRC is replaced by that of the snapshot there.
 
 use std::io::{self, ErrorKind};
 use std::panic::AssertUnwindSafe;
@@ -31,21 +29,21 @@ use std::sync::{Arc, OnceLock};
 use bytes::{Buf, BufMut};
 
 use super::checkpoint_source::{CheckpointSource, CheckpointStatus};
-use crate::block_tree::{BlockSource, LINK_BYTES, SMALL_TREE_BYTES, Updatable, link_to, linked_header};
+use crate::checkpoint::{
+    BlockSource, Checkpoint, LINK_BYTES, SMALL_TREE_BYTES, Updatable, link_to, linked_header,
+};
 use crate::error::Error;
 use crate::io::Storage;
-use crate::io::storage::{read_full_at, remove_if_there, size_within};
-use crate::log::state_files::replace_large_file;
+use crate::io::storage::{read_full_at, size_within};
 use crate::machine::crc::crc32c;
-use crate::producer_state::{IdleProducers, Pages, ProducerSnapshot, ProducerStateManager, StoredLeaves};
+use crate::producer_state::{IdleProducers, ProducerSnapshot, ProducerStateManager, StoredLeaves};
 use crate::segment::ResumePoint;
 use crate::segment::segment::TimestampOffset;
 use crate::types::Offset;
 
-pub(crate) const FILE: &str = "redrive-recovery-checkpoint";
+pub(crate) const FILE: &str = Checkpoint::Recovery.name();
 const VERSION_SNAPSHOT: u32 = 1;
-const VERSION_PAGES: u32 = 2;
-const VERSION_BLOCKS: u32 = 3;
+const VERSION_BLOCKS: u32 = Checkpoint::Recovery.format().version;
 /// The size of the fields that all versions have at the same positions.
 const FIXED_BYTES: usize = 68;
 /// As for a snapshot. A larger file is ignored.
@@ -101,9 +99,7 @@ impl RecoveryCheckpoint {
         producers.load_snapshot(&snapshot, point.next_offset, now_ms);
         let pairs = unreplicated.chunks(16).map(|mut pair| (Offset(pair.get_i64()), Offset(pair.get_i64())));
         producers.set_unreplicated(pairs.collect());
-        if version == VERSION_PAGES {
-            producers.join_idle(IdleProducers::of_pages(Pages::read(idle)?)).then_some(())?;
-        } else if version == VERSION_BLOCKS {
+        if version == VERSION_BLOCKS {
             let source = CheckpointSource {
                 status: AssertUnwindSafe(Arc::clone(status)),
                 storage: AssertUnwindSafe(Arc::clone(storage)),
@@ -141,7 +137,7 @@ impl RecoveryCheckpoint {
         let failed = |error| Error::io("write", &path)(error);
         if !self.producers.is_large() {
             let bytes = self.encode_header(None).map_err(failed)?;
-            return replace_large_file(storage, &path, &|file| file.write_at(0, &bytes)).map(|()| None);
+            return Checkpoint::Recovery.replace(storage, &path, &[&bytes]).map(|()| None);
         }
         let idle = self.producers.split_off_idle();
         let base_offset = self.point.base_offset;
@@ -164,8 +160,7 @@ impl RecoveryCheckpoint {
         let (tree, leaves) = idle.encode(&StoredLeaves::default(), LINK_BYTES);
         let header = self.encode_header(Some(&tree.root)).map_err(failed)?;
         let file = Updatable { start: header.len() as u64, len: LINK_BYTES + tree.blocks.len() as u64 };
-        let bytes = [header, link_to(0, &[]), tree.blocks].concat();
-        replace_large_file(storage, &path, &|file| file.write_at(0, &bytes))?;
+        Checkpoint::Recovery.replace(storage, &path, &[&header, &link_to(0, &[]), &tree.blocks])?;
         Ok(Some(WrittenFile { file, base_offset, leaves, update_bytes }))
     }
 
@@ -231,7 +226,7 @@ struct Header<'a> {
     point: ResumePoint,
     unreplicated: &'a [u8],
     snapshot: &'a [u8],
-    /// The pages of version 2, or the root of version 3.
+    /// The root of the idle producers in version 3.
     idle: &'a [u8],
 }
 
@@ -258,7 +253,7 @@ impl<'a> Header<'a> {
         let unreplicated = rest.split_off(..fixed.get_u32() as usize * 16)?;
         let snapshot_bytes = match version {
             VERSION_SNAPSHOT => rest.len(),
-            VERSION_PAGES | VERSION_BLOCKS => rest.try_get_u64().ok()? as usize,
+            VERSION_BLOCKS => rest.try_get_u64().ok()? as usize,
             _ => return None,
         };
         let (snapshot, idle) = rest.split_at_checked(snapshot_bytes)?;
@@ -278,8 +273,7 @@ impl CheckpointFile {
             Self::Absent => {}
             Self::At(point) if point.next_offset <= offset => {}
             _ => {
-                let path = directory.join(FILE);
-                remove_if_there(storage, &path).map_err(Error::io("remove", path))?;
+                Checkpoint::Recovery.discard(storage, directory)?;
                 storage.sync_directory(directory).map_err(Error::sync(directory))?;
                 *self = Self::Absent;
             }

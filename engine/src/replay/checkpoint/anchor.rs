@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::coverage::{CoveredSegment, UNPACED};
-use super::mismatch::Mismatch;
+use crate::checkpoint::Mismatch;
 use crate::error::Error;
 use crate::log::{Log, LogVersion, LogView, SegmentInfo};
 use crate::replay::open_log::PinnedFiles;

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::checkpoint::Checkpoint;
 use crate::log::LogListing;
 use crate::types::{Offset, TopicPartition};
 
@@ -71,7 +72,7 @@ impl Checkpoints {
     pub(crate) fn path_of(&self, partition_directory: &Path, partition: &TopicPartition) -> Option<PathBuf> {
         match self {
             Self::Off => None,
-            Self::Auto => Some(partition_directory.join("redrive-checkpoint")),
+            Self::Auto => Some(Checkpoint::Index.path_in(partition_directory)),
             Self::In(directory) => Some(directory.join(format!("{partition}.checkpoint"))),
         }
     }

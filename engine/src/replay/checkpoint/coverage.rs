@@ -10,8 +10,7 @@ use std::ops::{ControlFlow, Range};
 
 use bytes::{Buf, BufMut};
 
-use super::format::count;
-use super::mismatch::Mismatch;
+use crate::checkpoint::{Mismatch, count};
 use crate::error::Error;
 use crate::io::storage::read_full_at;
 use crate::io::{Storage, StorageFile};

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::table::{CONTENT_SHIFT, Found, Probe, ReadWords, Shape, Table};
+use crate::checkpoint::{CheckedBlocks, Mismatch};
 use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
 use crate::machine::lines::WORDS;
-use crate::replay::checkpoint::{CheckedBlocks, Mismatch};
 
 type StoredLine = [[u8; 8]; WORDS];
 

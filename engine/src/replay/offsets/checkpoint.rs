@@ -12,9 +12,6 @@
 //! Integers are big-endian, and the other fields are as in the [packed groups](super::packed). A load reads the header and the
 //! pending offsets. Each block of the [tree](super::tree) is checked when it is first read.
 //!
-//! Version 1 has one run of packed groups in place of the blocks, and no root. Its CRC also covers the groups, so a load checks
-//! the whole file.
-//!
 //! It has values and no addresses, so it needs only an [`Anchor`] in the log.
 //! Compaction may have removed tombstones and markers after its end: the caller must check that no offset is missing there.
 
@@ -22,25 +19,18 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 
-use super::packed::{PackedGroups, put_sized, take_sized};
+use super::packed::{put_sized, take_sized};
 use super::stored::{CommittedGroups, StoredOffset, StoredPending};
 use super::tree::{EncodedGroups, GroupTree};
-use crate::block_tree::{BlockSource, SMALL_TREE_BYTES};
+use crate::checkpoint::{
+    BlockSource, Checkpoint, HeaderBytes, Mismatch, SMALL_TREE_BYTES, TRUNCATED, checked, count, read,
+};
 use crate::error::Error;
-use crate::io::StorageFile;
-use crate::io::storage::replace_checkpoint;
 use crate::log::Log;
 use crate::machine::crc::crc32c;
-use crate::replay::checkpoint::{
-    Anchor, CoveredSegment, Format, HeaderBytes, Mismatch, TRUNCATED, checked, count, read,
-};
+use crate::replay::checkpoint::{Anchor, CoveredSegment};
 use crate::transaction_log::decode_utf8;
 use crate::types::{Offset, ProducerId, TopicPartition};
-
-const FILE: &str = "redrive-offsets-checkpoint";
-const FORMAT: Format =
-    Format { magic: *b"RDRVOFFS", version: 2, other_magic: "it does not start with RDRVOFFS" };
-const FORMAT_V1: Format = Format { version: 1, ..FORMAT };
 
 /// The contents of the file. `G` is the form of the groups, in which they are read or written.
 pub(crate) struct OffsetsCheckpoint<G> {
@@ -55,13 +45,10 @@ pub(crate) struct OffsetsCheckpoint<G> {
 }
 
 impl OffsetsCheckpoint<Arc<dyn CommittedGroups>> {
-    /// Reads a log's checkpoint, unless `is_too_old` rejects its end offset. Also returns whether the file has the current version.
-    pub(crate) fn read(log: &Log, is_too_old: &dyn Fn(Offset) -> bool) -> Result<(Self, bool), Mismatch> {
-        let open = |format: &Format| format.open(&*log.storage(), &log.directory().join(FILE));
-        let (has_tree, HeaderBytes { file, body, end }) = match open(&FORMAT) {
-            Err(Mismatch::Version(1)) => (false, open(&FORMAT_V1)?),
-            opened => (true, opened?),
-        };
+    /// Reads a log's checkpoint, unless `is_too_old` rejects its end offset.
+    pub(crate) fn read(log: &Log, is_too_old: &dyn Fn(Offset) -> bool) -> Result<Self, Mismatch> {
+        let path = Checkpoint::Offsets.path_in(&log.directory());
+        let HeaderBytes { file, body, end } = Checkpoint::Offsets.open(&*log.storage(), &path)?;
         let body = &mut &body[..];
         let log_start_offset = Offset(body.try_get_i64()?);
         let end_offset = Offset(body.try_get_i64()?);
@@ -78,43 +65,14 @@ impl OffsetsCheckpoint<Arc<dyn CommittedGroups>> {
         }
         let anchor = Anchor::check(log, end_offset, covered)?;
 
-        let stored = StoredContents { file, start: end, groups_len, crc };
-        let (groups, pending) = if has_tree { stored.open_tree(body)? } else { stored.read_version_1()? };
-        Ok((Self { log_start_offset, end_offset, live_bytes, anchor, groups, pending }, has_tree))
-    }
-}
-
-/// The part of a file after its header.
-struct StoredContents {
-    file: Box<dyn StorageFile>,
-    start: u64,
-    groups_len: u64,
-    crc: u32,
-}
-
-type Contents = (Arc<dyn CommittedGroups>, Vec<StoredPending>);
-
-impl StoredContents {
-    fn open_tree(self, root: &[u8]) -> Result<Contents, Mismatch> {
-        let Self { file, start, groups_len, crc } = self;
-        let pending_len = file.size()?.checked_sub(start + groups_len).ok_or(TRUNCATED)?;
-        let pending = parse_pending(checked(&read(&*file, start + groups_len, pending_len)?, crc)?)?;
-        let source = BlockSource::File { file, start, len: groups_len };
-        let mut groups = GroupTree::new(root, source).ok_or(TRUNCATED)?;
+        let pending_len = file.size()?.checked_sub(end + groups_len).ok_or(TRUNCATED)?;
+        let pending = parse_pending(checked(&read(&*file, end + groups_len, pending_len)?, crc)?)?;
+        let source = BlockSource::File { file, start: end, len: groups_len };
+        let mut groups = GroupTree::new(body, source, log.topic_partition().to_string()).ok_or(TRUNCATED)?;
         if groups_len <= SMALL_TREE_BYTES.get() {
             groups = groups.fully_loaded()?;
         }
-        Ok((Arc::new(groups), pending))
-    }
-
-    fn read_version_1(self) -> Result<Contents, Mismatch> {
-        let bytes = self.file.map()?;
-        let start = self.start as usize;
-        let groups_len = self.groups_len as usize;
-        let contents = checked(bytes.get(start..).ok_or(TRUNCATED)?, self.crc)?;
-        let pending = parse_pending(contents.get(groups_len..).ok_or(TRUNCATED)?)?;
-        let groups = PackedGroups::new(bytes.slice(start..start + groups_len)).ok_or(TRUNCATED)?;
-        Ok((Arc::new(groups), pending))
+        Ok(Self { log_start_offset, end_offset, live_bytes, anchor, groups: Arc::new(groups), pending })
     }
 }
 
@@ -128,9 +86,8 @@ impl OffsetsCheckpoint<EncodedGroups> {
         self.pending.iter().for_each(|offset| put_pending(&mut pending, offset));
         let header = self.header(crc32c(&pending));
 
-        let storage = log.storage();
-        let path = log.directory().join(FILE);
-        replace_checkpoint(&*storage, &path, &[&header, groups, &pending]).map_err(Error::io("write", &path))
+        let path = Checkpoint::Offsets.path_in(&log.directory());
+        Checkpoint::Offsets.replace(&*log.storage(), &path, &[&header, groups, &pending])
     }
 
     fn header(&self, crc: u32) -> Vec<u8> {
@@ -142,7 +99,7 @@ impl OffsetsCheckpoint<EncodedGroups> {
         body.put_u32(crc);
         self.anchor.covered.encode(&mut body);
         body.put_slice(&self.groups.root);
-        FORMAT.with_prefix(&body)
+        Checkpoint::Offsets.format().with_prefix(&body)
     }
 }
 

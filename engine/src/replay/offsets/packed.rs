@@ -1,5 +1,4 @@
-//! Committed offsets and groups as sorted bytes, which are searched in place: a leaf of a [tree](super::tree), or all of a
-//! checkpoint of version 1.
+//! Committed offsets and groups as sorted bytes, which are searched in place: a leaf of a [tree](super::tree).
 //!
 //! ```text
 //! │ n × group, by id │ n × position of a group u64 │ n u64 │

@@ -1,4 +1,4 @@
-//! Committed offsets and groups in a [tree of blocks](crate::block_tree), on the heap or in a checkpoint.
+//! Committed offsets and groups in a [tree of blocks](crate::checkpoint), on the heap or in a checkpoint.
 //!
 //! Each leaf is a run of [packed groups](super::packed). A large group continues in the next leaves, and only its first has its
 //! metadata. The summary of a block is its first key:
@@ -10,17 +10,16 @@
 use std::io;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::{Buf, BufMut};
 
 use super::packed::{PackedGroups, PackedWriter, put_sized, take_sized};
 use super::stored::{CommittedGroups, OffsetRef, SortedOffsets, Wanted};
-use crate::block_tree::{
-    BLOCK_BYTES, BlockSource, Blocks, Content, EncodedTree, Leaf, Summary, TreeBlock, TreeWriter,
+use crate::checkpoint::{
+    BLOCK_BYTES, BlockSource, Blocks, Checkpoint, Content, Damage, EncodedTree, Leaf, Summary, TreeBlock,
+    TreeWriter,
 };
 use crate::io::Region;
-use crate::machine::sync::AtomicBool;
 use crate::types::TopicPartition;
 
 /// A place within a group, in the order of the leaves.
@@ -145,24 +144,32 @@ pub(crate) struct GroupTree {
     /// `None` if all blocks were read from the start.
     source: Option<BlockSource>,
     bytes: usize,
-    is_damaged: AtomicBool,
+    /// The name of the partition whose checkpoint is the source.
+    partition: String,
+    damage: Damage,
 }
 
 impl GroupTree {
     pub(crate) fn empty() -> Self {
-        Self { root: Vec::new(), source: None, bytes: 0, is_damaged: AtomicBool::new(false) }
+        Self { root: Vec::new(), source: None, bytes: 0, partition: String::new(), damage: Damage::default() }
     }
 
     /// Shares the bytes.
     pub(crate) fn of(encoded: &EncodedGroups) -> Self {
-        let tree = Self::new(&encoded.root, BlockSource::Memory(encoded.blocks.clone()));
+        let tree = Self::new(&encoded.root, BlockSource::Memory(encoded.blocks.clone()), String::new());
         tree.and_then(|tree| tree.fully_loaded().ok()).expect("the tree was just encoded")
     }
 
     /// The caller has verified the checksum of `root`.
-    pub(super) fn new(root: &[u8], source: BlockSource) -> Option<Self> {
+    pub(super) fn new(root: &[u8], source: BlockSource, partition: String) -> Option<Self> {
         let bytes = source.len() as usize;
-        Some(Self { root: TreeBlock::parse_root(root)?, source: Some(source), bytes, ..Self::empty() })
+        Some(Self {
+            root: TreeBlock::parse_root(root)?,
+            source: Some(source),
+            bytes,
+            partition,
+            ..Self::empty()
+        })
     }
 
     /// Reads all blocks, and releases their file.
@@ -196,15 +203,14 @@ impl CommittedGroups for GroupTree {
         if let Some(source) = &self.source
             && let Err(error) = read_blocks(&self.root, keys_of(wanted).as_ref(), source)
         {
-            tracing::warn!(%error, "abandoned the checkpoint of the committed offsets");
-            self.is_damaged.store(true, Ordering::Release);
+            self.damage.record(Checkpoint::Offsets, &self.partition, &error);
             return false;
         }
         true
     }
 
     fn is_damaged(&self) -> bool {
-        self.is_damaged.load(Ordering::Acquire)
+        self.damage.is_found()
     }
 
     fn ids(&self) -> Vec<&[u8]> {

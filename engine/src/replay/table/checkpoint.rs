@@ -14,9 +14,6 @@
 //!
 //! Integers are big-endian, and the segments are those of an [index checkpoint](crate::replay::transactions::checkpoint). The
 //! contents are [checked when they are used](CheckedBlocks), and [vouch for the log](super::log_blocks).
-//!
-//! Versions 1 and 2 have only the lines, after padding to a multiple of 64 bytes, and a load checks all of them. Their CRC-32C
-//! takes the place of the layout and the block size. Version 1 also lacks the three fields after those.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -31,39 +28,23 @@ use super::placement::Placement;
 use super::segments::Segments;
 use super::settings::TableCheckpoint;
 use super::state::{End, State, visible_end};
+use crate::checkpoint::{
+    BlockChecksums, BlockLayout, CheckedBlocks, Checkpoint, HeaderBytes, Mismatch, TRUNCATED, block_bits,
+    count,
+};
 use crate::error::Error;
 use crate::hash::Seed;
-use crate::io::storage::replace_checkpoint;
 use crate::io::{Region, Storage, StorageFile};
 use crate::log::{LogView, SegmentInfo};
-use crate::machine::lines::Line;
 use crate::producer_state::Isolation;
-use crate::replay::checkpoint::{
-    BlockChecksums, BlockLayout, CheckedBlocks, CheckpointStatus, CoveredSegment, Format, HeaderBytes,
-    Mismatch, TRUNCATED, UNPACED, block_bits, checked, count,
-};
+use crate::replay::checkpoint::{CheckpointStatus, CoveredSegment, UNPACED};
 use crate::replay::index::StoredTable;
 use crate::replay::scan::Budget;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-const FORMAT: Format =
-    Format { magic: *b"RDRVTABL", version: 3, other_magic: "it does not start with RDRVTABL" };
 /// A load checks contents of up to this size at once, because one request reads all of them.
 const CHECKED_AT_ONCE_BYTES: Threshold<usize> = Threshold::new(32 << 10, &[0, 1]);
-
-/// How the bytes after the header are checked.
-#[derive(Clone, Copy)]
-enum Contents {
-    /// Versions 1 and 2.
-    Whole {
-        crc: u32,
-    },
-    Blocks {
-        layout: BlockLayout,
-        log_block_bits: u8,
-    },
-}
 
 struct Header {
     seed: Seed,
@@ -76,7 +57,8 @@ struct Header {
     tombstones: u64,
     counts: TableCounts,
     aborted_crc: u32,
-    contents: Contents,
+    layout: BlockLayout,
+    log_block_bits: u8,
     /// With the number of the partition that it is about.
     placement: Option<(i32, Placement)>,
     segments: Vec<CoveredSegment>,
@@ -104,21 +86,18 @@ impl Header {
             body.put_u64(count);
         }
         body.put_u32(self.aborted_crc);
-        let Contents::Blocks { layout, log_block_bits } = self.contents else {
-            unreachable!("earlier versions are only read")
-        };
-        layout.encode(&mut body);
-        body.put_u8(log_block_bits);
+        self.layout.encode(&mut body);
+        body.put_u8(self.log_block_bits);
         let unknown = Placement { partition_count: 0, is_default: false };
         let (partition, placement) = self.placement.unwrap_or((0, unknown));
         body.put_i32(partition);
         body.put_i32(placement.partition_count);
         body.put_u8(placement.is_default.into());
         self.segments.iter().for_each(|segment| segment.encode(&mut body));
-        FORMAT.with_prefix(&body)
+        Checkpoint::Table.format().with_prefix(&body)
     }
 
-    fn parse(mut body: &[u8], version: u32) -> Result<Self, Mismatch> {
+    fn parse(mut body: &[u8]) -> Result<Self, Mismatch> {
         let body = &mut body;
         let mut header = Self {
             seed: Seed([body.try_get_u64()?, body.try_get_u64()?]),
@@ -137,21 +116,15 @@ impl Header {
                 aborted_records: count(body)?,
             },
             aborted_crc: body.try_get_u32()?,
-            contents: match version {
-                1 | 2 => Contents::Whole { crc: body.try_get_u32()? },
-                _ => {
-                    Contents::Blocks { layout: BlockLayout::parse(body)?, log_block_bits: block_bits(body)? }
-                }
-            },
+            layout: BlockLayout::parse(body)?,
+            log_block_bits: block_bits(body)?,
             placement: None,
             segments: Vec::new(),
         };
-        if version > 1 {
-            let partition = body.try_get_i32()?;
-            let placement =
-                Placement { partition_count: body.try_get_i32()?, is_default: body.try_get_u8()? != 0 };
-            header.placement = (placement.partition_count > 0).then_some((partition, placement));
-        }
+        let partition = body.try_get_i32()?;
+        let placement =
+            Placement { partition_count: body.try_get_i32()?, is_default: body.try_get_u8()? != 0 };
+        header.placement = (placement.partition_count > 0).then_some((partition, placement));
         while !body.is_empty() {
             header.segments.push(CoveredSegment::parse(body)?);
         }
@@ -200,16 +173,14 @@ pub(super) fn write(state: &State, to: &TableCheckpoint, placement: Option<Place
             lineage.settings.isolation,
             lineage.log_start_offset..state.offset(),
         )?,
-        contents: Contents::Blocks {
-            layout: checksums.layout,
-            log_block_bits: state.segments.checks.block_bits,
-        },
+        layout: checksums.layout,
+        log_block_bits: state.segments.checks.block_bits,
         placement: placement.map(|placement| (lineage.partition.partition, placement)),
         segments,
     };
     let mut start = header.encode();
     checksums.append_to(&mut start);
-    replace_checkpoint(&*to.storage, &to.path, &[&start, &contents]).map_err(Error::io("write", &to.path))?;
+    Checkpoint::Table.replace(&*to.storage, &to.path, &[&start, &contents])?;
     Ok((start.len() + contents.len()) as u64)
 }
 
@@ -242,7 +213,7 @@ fn cover(state: &State) -> Result<(Vec<CoveredSegment>, Region), Error> {
     Ok((segments, encoded))
 }
 
-/// The blocks of a covered segment whose checkpoint has no checksums for them, or damaged ones.
+/// The blocks of a covered segment whose checkpoint has damaged checksums for them.
 fn read_blocks_again(
     covered: &CoveredSegment,
     files: &dyn Storage,
@@ -293,13 +264,8 @@ pub(super) fn read(
     storage: Arc<dyn Storage>,
     may_start_earlier: bool,
 ) -> Result<Resumed, Mismatch> {
-    let (HeaderBytes { file, body, end }, version) = match FORMAT.open(&*from.storage, &from.path) {
-        Err(Mismatch::Version(version @ (1 | 2))) => {
-            (Format { version, ..FORMAT }.open(&*from.storage, &from.path)?, version)
-        }
-        opened => (opened?, FORMAT.version),
-    };
-    let header = Header::parse(&body, version)?;
+    let HeaderBytes { file, body, end } = Checkpoint::Table.open(&*from.storage, &from.path)?;
+    let header = Header::parse(&body)?;
     let offsets = view.offsets();
     if header.is_read_committed != (isolation == Isolation::ReadCommitted) {
         return Err(Mismatch::Unsuitable("it was written for the other isolation level"));
@@ -324,7 +290,7 @@ pub(super) fn read(
     };
     // A full comparison means that the files were copied, unless the storage has no identities.
     let has_identities = segments.last().segment.file().id().is_some_and(|id| id.of_content().is_some());
-    let needs_rewrite = blocks.is_none() || was_compared && has_identities;
+    let needs_rewrite = was_compared && has_identities;
     let index =
         StoredIndex { table, entries: header.entries as usize, tombstones: header.tombstones as usize };
     let status = CheckpointStatus {
@@ -342,7 +308,7 @@ pub(super) fn read(
         index: (index.entries > 0).then_some(index),
         counts: header.counts,
         end: End { part: header.segments.len() - 1, position: last.len, next_offset: header.next_offset },
-        coverage: Coverage { segments: header.segments, blocks },
+        coverage: Coverage { segments: header.segments, blocks: Some(blocks) },
         status,
         needs_rewrite,
         placement: header.placement,
@@ -354,24 +320,12 @@ fn map_contents(
     file: &dyn StorageFile,
     header_end: u64,
     header: &Header,
-) -> Result<(StoredTable, Option<LogBlocks>), Mismatch> {
-    match header.contents {
-        Contents::Whole { crc } => {
-            let bytes = file.map()?;
-            let lines_at = (header_end as usize).next_multiple_of(size_of::<Line>());
-            let lines = checked(bytes.get(lines_at..).ok_or(TRUNCATED)?, crc)?;
-            let contents = Arc::new(CheckedBlocks::already_checked(bytes.slice(lines_at..)));
-            let table = StoredTable::new(header.shape, contents).filter(|table| table.bytes() == lines.len());
-            Ok((table.ok_or(TRUNCATED)?, None))
-        }
-        Contents::Blocks { layout, log_block_bits } => {
-            let contents = Arc::new(CheckedBlocks::open(file, header_end, layout)?);
-            if contents.len() <= CHECKED_AT_ONCE_BYTES.get() {
-                contents.check_all()?;
-            }
-            let table = StoredTable::new(header.shape, Arc::clone(&contents)).ok_or(TRUNCATED)?;
-            let blocks = LogBlocks::new(contents, table.bytes(), log_block_bits, &header.segments)?;
-            Ok((table, Some(blocks)))
-        }
+) -> Result<(StoredTable, LogBlocks), Mismatch> {
+    let contents = Arc::new(CheckedBlocks::open(file, header_end, header.layout)?);
+    if contents.len() <= CHECKED_AT_ONCE_BYTES.get() {
+        contents.check_all()?;
     }
+    let table = StoredTable::new(header.shape, Arc::clone(&contents)).ok_or(TRUNCATED)?;
+    let blocks = LogBlocks::new(contents, table.bytes(), header.log_block_bits, &header.segments)?;
+    Ok((table, blocks))
 }

@@ -12,10 +12,11 @@ use super::log_blocks::LogBlocks;
 use super::part::{Part, Target, prefetch_if_long};
 use crate::batch::cursor::FrameAt;
 use crate::batch::{HEADER_LEN, RecordSpan, record_span};
+use crate::checkpoint::{BlockSet, Checkpoint, Damage, Mismatch};
 use crate::error::Error;
 use crate::machine::mapping::{Pattern, prefetch_pages};
 use crate::machine::sync::ArcSwap;
-use crate::replay::checkpoint::{BlockSet, CheckpointStatus, CoveredSegment, Mismatch};
+use crate::replay::checkpoint::{CheckpointStatus, CoveredSegment};
 use crate::segment::SegmentFileKind;
 use crate::threshold::Threshold;
 use crate::types::{Offset, TopicPartition};
@@ -31,7 +32,7 @@ const EXPECTED_RECORD_BYTES_MAX: u64 = 16 << 10;
 #[derive(Debug, Default)]
 pub(super) struct Coverage {
     pub(super) segments: Vec<CoveredSegment>,
-    /// `None` before format version 3.
+    /// `None` without a checkpoint.
     pub(super) blocks: Option<LogBlocks>,
 }
 
@@ -48,8 +49,9 @@ pub(super) struct Checks {
     passed: BlockSet,
     /// The coverage of the last checkpoint that was read or written. The next one need not read those bytes again.
     pub(super) coverage: ArcSwap<Coverage>,
-    /// Set when damage in the checkpoint is found after the load.
-    pub(super) rejection: OnceLock<CheckpointStatus>,
+    damage: Damage,
+    /// The status that reports the damage.
+    rejection: OnceLock<CheckpointStatus>,
 }
 
 /// The result of comparing bytes with their checksums.
@@ -73,13 +75,20 @@ impl Checks {
             block_bits,
             passed: BlockSet::new((skipped_end >> block_bits) as usize + coverage.segments.len()),
             coverage: ArcSwap::from_pointee(coverage),
+            damage: Damage::default(),
             rejection: OnceLock::new(),
         }
     }
 
     #[inline]
     pub(super) fn is_rejected(&self) -> bool {
-        self.rejection.get().is_some()
+        self.damage.is_found()
+    }
+
+    /// The status of the checkpoint, if damage was found in it after the load.
+    pub(super) fn rejection(&self) -> Option<&CheckpointStatus> {
+        let status = || CheckpointStatus { rejected: self.damage.reason(), ..CheckpointStatus::default() };
+        self.is_rejected().then(|| self.rejection.get_or_init(status))
     }
 
     /// Whether the load has skipped an address.
@@ -92,11 +101,7 @@ impl Checks {
     #[cold]
     pub(super) fn reject(&self, reason: &Mismatch) {
         self.coverage.store(Arc::default());
-        let status = CheckpointStatus { rejected: Some(reason.to_string()), ..CheckpointStatus::default() };
-        if self.rejection.set(status).is_ok() {
-            let partition = &self.partition;
-            tracing::warn!(%partition, %reason, "cannot use the table's checkpoint any longer; reading the log");
-        }
+        self.damage.record(Checkpoint::Table, &self.partition, reason);
     }
 
     /// The record at a position in the `bytes` of a part. All of it has been checked, now or before.

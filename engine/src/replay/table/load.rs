@@ -14,11 +14,12 @@ use super::settings::TableSettings;
 use super::state::{End, Lineage, RecentCache, Scanned, State, visible_end};
 use super::stored_slots::StoredSlots;
 use super::tail::scan_layer;
+use crate::checkpoint::Mismatch;
 use crate::error::Error;
 use crate::hash::{IdHasher, Seed};
 use crate::log::{Log, LogView};
 use crate::machine::cpu::CpuKind;
-use crate::replay::checkpoint::{CheckpointStatus, Mismatch};
+use crate::replay::checkpoint::CheckpointStatus;
 use crate::segment::SegmentFileKind;
 use crate::types::Offset;
 

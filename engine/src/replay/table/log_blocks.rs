@@ -12,9 +12,10 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 
+use crate::checkpoint::{CheckedBlocks, Mismatch, TRUNCATED};
 use crate::io::Region;
 use crate::machine::crc::crc32c;
-use crate::replay::checkpoint::{CheckedBlocks, CoveredSegment, Mismatch, TRUNCATED};
+use crate::replay::checkpoint::CoveredSegment;
 
 const ENTRY_LEN: usize = size_of::<u32>();
 

@@ -314,7 +314,7 @@ impl TableSnapshot {
 
     /// Whether the last load started from a checkpoint in which no mismatch has been found since, and otherwise why not.
     pub fn checkpoint(&self) -> &CheckpointStatus {
-        self.0.segments.checks.rejection.get().unwrap_or(&self.0.lineage.checkpoint)
+        self.0.segments.checks.rejection().unwrap_or(&self.0.lineage.checkpoint)
     }
 
     /// Atomically replaces a checkpoint with one of this snapshot, and returns its size in bytes.

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use super::checks::Checks;
+use crate::checkpoint::Mismatch;
 use crate::error::Error;
 use crate::machine::sync::Mutex;
-use crate::replay::checkpoint::Mismatch;
 use crate::replay::index::{Shape, StoredTable, Table};
 
 /// Scans the records that a checkpoint covers, into a table with the same hash function and the same entries.

@@ -12,12 +12,12 @@ use parking_lot::{MappedMutexGuard, MutexGuard};
 
 use super::groups::Groups;
 use super::rest::Rest;
-use crate::block_tree::BYTES_PER_SEEK;
+use crate::checkpoint::{BYTES_PER_SEEK, Mismatch};
 use crate::error::{Error, Reason};
 use crate::log::{Log, LogChange, LogVersion, LogView};
 use crate::machine::sync::Mutex;
 use crate::producer_state::{ConsumeOptions, Isolation};
-use crate::replay::{Anchor, GroupTree, GroupedMap, Mismatch, OffsetsCheckpoint, Wanted, load_offsets};
+use crate::replay::{Anchor, GroupTree, GroupedMap, OffsetsCheckpoint, Wanted, load_offsets};
 use crate::segment::Frame;
 use crate::store::context::Context;
 use crate::store::error::StoreError;
@@ -202,8 +202,7 @@ impl Applied {
         }
         let empty = Self::empty(partition);
         let log = partition.log();
-        let (checkpoint, is_current_version) =
-            OffsetsCheckpoint::read(log, &|end| is_replay_faster(log, end))?;
+        let checkpoint = OffsetsCheckpoint::read(log, &|end| is_replay_faster(log, end))?;
         // Each batch of the tail may need another block, and many of those are read faster in order.
         let seeks_max = FEW_BATCHES.max(checkpoint.groups.bytes() as u64 / BYTES_PER_SEEK);
         if has_more_batches(&log.view(), checkpoint.end_offset, seeks_max)?
@@ -214,8 +213,7 @@ impl Applied {
         let mut applied = Self {
             groups: Groups::new(checkpoint.groups, checkpoint.live_bytes, checkpoint.pending),
             next: checkpoint.end_offset,
-            // Every load reads all of an older file, so it is replaced even if the log does not grow.
-            anchor: is_current_version.then_some(checkpoint.anchor),
+            anchor: Some(checkpoint.anchor),
             ..empty
         };
         match applied.apply(log.view(), false) {

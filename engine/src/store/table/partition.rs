@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use super::budget::Budget;
 use super::options::TableOptions;
+use crate::checkpoint::Checkpoint;
 use crate::machine::sync::{ArcSwapOption, AtomicBool, AtomicI32, Mutex};
 use crate::replay::{Placement, RecentRecords, TableCheckpoint, TableSettings, TableSnapshot};
 use crate::store::error::Result;
@@ -15,7 +16,6 @@ use crate::store::topic::partitioner::partition_for;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-const CHECKPOINT_FILE: &str = "redrive-table-checkpoint";
 /// Above this many layers, commits and reads alternate too fast to leave all merges to the background.
 const LAYERS_MAX: Threshold<usize> = Threshold::new(24, &[1, 3]);
 /// The most entries that a reader merges or checks, besides those of new records.
@@ -106,7 +106,8 @@ impl Progress {
 pub(super) fn settings(partition: &Partition, count: usize, options: &TableOptions) -> TableSettings {
     let log = partition.log();
     let has_checkpoints = options.has_checkpoints && partition.0.context.settings.has_checkpoints();
-    let checkpoint = TableCheckpoint { storage: log.storage(), path: log.directory().join(CHECKPOINT_FILE) };
+    let checkpoint =
+        TableCheckpoint { storage: log.storage(), path: Checkpoint::Table.path_in(&log.directory()) };
     let defaults = TableSettings::default();
     TableSettings {
         threads: NonZero::new(options.threads).unwrap_or(defaults.threads),

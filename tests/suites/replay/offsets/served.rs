@@ -329,16 +329,15 @@ fn a_leader_keeps_its_state_through_a_burst_of_commits() -> Outcome {
 }
 
 #[test]
-fn the_fixture_of_each_version_is_used_and_its_open_transaction_commits() -> Outcome {
-    for name in ["offsets-checkpoint-v1.bin", "offsets-checkpoint-v2.bin"] {
-        let disk = written(NEVER)?;
-        assert!(is_replayed(&disk, &history(), "without a checkpoint")?);
-        put_checkpoint(&disk, &fs::read(fixtures().join(name))?)?;
-        assert!(!is_replayed(&disk, &history(), name)?);
-        let tail = vec![marker(8, 8, true)];
-        Replica::open(&disk, NEVER)?.replicate(&tail)?;
-        assert!(!is_replayed(&disk, &[history(), tail].concat(), "with a tail")?);
-    }
+fn the_fixture_is_used_and_its_open_transaction_commits() -> Outcome {
+    let name = "offsets-checkpoint-v2.bin";
+    let disk = written(NEVER)?;
+    assert!(is_replayed(&disk, &history(), "without a checkpoint")?);
+    put_checkpoint(&disk, &fs::read(fixtures().join(name))?)?;
+    assert!(!is_replayed(&disk, &history(), name)?);
+    let tail = vec![marker(8, 8, true)];
+    Replica::open(&disk, NEVER)?.replicate(&tail)?;
+    assert!(!is_replayed(&disk, &[history(), tail].concat(), "with a tail")?);
     Ok(())
 }
 

@@ -164,8 +164,8 @@ fn damage_that_a_checkpoint_skips_is_found_by_the_lookup() {
 }
 
 #[test]
-fn the_fixtures_of_versions_1_and_3_are_used_and_continued() {
-    for name in ["table-checkpoint-v1.bin", "table-checkpoint-v3.bin"] {
+fn the_fixture_of_version_3_is_used_and_that_of_version_1_is_replaced() {
+    for (name, is_current) in [("table-checkpoint-v1.bin", false), ("table-checkpoint-v3.bin", true)] {
         let dir = memory().0;
         let batches = batches();
         let (log, own) = written(&dir, &batches);
@@ -173,10 +173,11 @@ fn the_fixtures_of_versions_1_and_3_are_used_and_continued() {
         let mut with_fixture = own.clone();
         with_fixture.checkpoint =
             Some(TableCheckpoint { storage: Arc::new(FileSystem), path: fixtures().join(name) });
-        for settings in [&with_fixture, &own] {
+        for (settings, is_used) in [(&with_fixture, is_current), (&own, true)] {
             let table = TableSnapshot::load(&log, settings).expect("a table");
             model.check(&table, name);
-            assert_eq!((&table.checkpoint().rejected, table.scanned_bytes()), (&None, 0), "{name}");
+            assert_eq!(table.checkpoint().rejected.is_none(), is_used, "{name}");
+            assert_eq!(table.scanned_bytes() == 0, is_used, "{name}");
             table.write_checkpoint(own.checkpoint.as_ref().expect("a path")).expect("a checkpoint");
         }
     }

@@ -12,14 +12,10 @@
 use bytes::{Buf, BufMut};
 
 use super::table::Layout;
+use crate::checkpoint::{Checkpoint, Mismatch, count};
 use crate::replay::checkpoint::CoveredSegment;
-use crate::replay::checkpoint::Mismatch;
-use crate::replay::checkpoint::{Format, count};
 use crate::transaction_log::TransactionState;
 use crate::types::Offset;
-
-pub(super) const FORMAT: Format =
-    Format { magic: *b"RDRVCKPT", version: 1, other_magic: "it does not start with RDRVCKPT" };
 
 /// Whether a coordinator has nothing left to do for an id in this state.
 pub(crate) fn is_final(state: TransactionState) -> bool {
@@ -63,7 +59,7 @@ impl Header {
             body.put_u32(crc);
         }
         self.segments.iter().for_each(|segment| segment.encode(&mut body));
-        FORMAT.with_prefix(&body)
+        Checkpoint::Index.format().with_prefix(&body)
     }
 
     pub(super) fn parse(mut body: &[u8]) -> Result<Self, Mismatch> {

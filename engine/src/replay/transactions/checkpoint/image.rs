@@ -9,17 +9,15 @@ use std::sync::OnceLock;
 
 use bytes::{Buf, BufMut};
 
-use super::header::{FORMAT, Header};
+use super::header::Header;
 use super::table::{BLOCK_LEN, Block, Location, Probe};
-use crate::block_tree::BYTES_PER_SEEK;
+use crate::checkpoint::{BYTES_PER_SEEK, Checkpoint, HeaderBytes, Mismatch, TRUNCATED, checked, read};
 use crate::error::Error;
 use crate::io::{Region, Storage, StorageFile};
 use crate::log::LogListing;
 use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops};
 use crate::machine::prefetch::prefetch_at;
-use crate::replay::checkpoint::Mismatch;
 use crate::replay::checkpoint::{CoveredSegment, Pace};
-use crate::replay::checkpoint::{HeaderBytes, TRUNCATED, checked, read};
 use crate::transaction_log::TransactionState;
 use crate::types::Offset;
 
@@ -84,7 +82,7 @@ pub(crate) struct Image {
 
 impl Image {
     pub(crate) fn open(storage: &dyn Storage, path: &Path, may_map: bool) -> Result<Self, Mismatch> {
-        let HeaderBytes { file, body, end: sections_at } = FORMAT.open(storage, path)?;
+        let HeaderBytes { file, body, end: sections_at } = Checkpoint::Index.open(storage, path)?;
         let header = Header::parse(&body)?;
         let sections: u64 = header.sections.iter().map(|(len, _)| len).sum();
         let table_at = (sections_at + sections).next_multiple_of(BLOCK_LEN as u64);

@@ -11,9 +11,9 @@
 use std::borrow::Borrow;
 use std::hash::{BuildHasher, Hasher, RandomState};
 
+use crate::checkpoint::Mismatch;
 use crate::machine::cpu::Cpu;
 use crate::machine::crc::crc32c;
-use crate::replay::checkpoint::Mismatch;
 use crate::transaction_log::TransactionState;
 
 pub(super) const BLOCK_LEN: usize = 512;

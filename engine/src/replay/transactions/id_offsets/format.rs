@@ -1,4 +1,4 @@
-//! The format of `redrive-id-offsets`, a file that grows by [updates](crate::block_tree::Updatable).
+//! The format of `redrive-id-offsets`, a file that grows by [updates](crate::checkpoint::Updatable).
 //!
 //! ```text
 //! first header   "RDRVIDOF" │ version u32 │ body length u32 │ CRC-32C of the body u32 │ hash key 2 × u64
@@ -17,16 +17,14 @@ use std::path::Path;
 
 use bytes::{Buf, BufMut};
 
-use crate::block_tree::{
-    BLOCK_BYTES, BlockSource, Blocks, Leaf, Summary, TreeBlock, TreeWriter, Updatable, linked_header,
+use crate::checkpoint::{
+    BLOCK_BYTES, BlockSource, Blocks, Checkpoint, HeaderBytes, Leaf, Mismatch, Summary, TRUNCATED, TreeBlock,
+    TreeWriter, Updatable, count, linked_header,
 };
 use crate::io::{Region, Storage};
-use crate::replay::checkpoint::{CoveredSegment, Format, HeaderBytes, Mismatch, TRUNCATED, count};
+use crate::replay::checkpoint::CoveredSegment;
 use crate::types::Offset;
 
-pub(super) const FILE: &str = "redrive-id-offsets";
-const FORMAT: Format =
-    Format { magic: *b"RDRVIDOF", version: 1, other_magic: "it does not start with RDRVIDOF" };
 const FIELD_BYTES: usize = 6;
 pub(super) const ENTRY_BYTES: usize = 2 * FIELD_BYTES;
 /// An entry can hold the offsets below this.
@@ -49,7 +47,7 @@ impl HashKey {
     }
 
     pub(super) fn encode_first_header(self) -> Vec<u8> {
-        FORMAT.with_prefix(self.0.map(u64::to_be_bytes).as_flattened())
+        Checkpoint::IdOffsets.format().with_prefix(self.0.map(u64::to_be_bytes).as_flattened())
     }
 }
 
@@ -201,7 +199,8 @@ pub(super) struct Opened {
 
 impl Opened {
     pub(super) fn new(storage: &dyn Storage, directory: &Path, log_start: Offset) -> Result<Self, Mismatch> {
-        let HeaderBytes { file, body, end } = FORMAT.open(storage, &directory.join(FILE))?;
+        let HeaderBytes { file, body, end } =
+            Checkpoint::IdOffsets.open(storage, &Checkpoint::IdOffsets.path_in(directory))?;
         let mut body = &body[..];
         let key = HashKey([body.try_get_u64()?, body.try_get_u64()?]);
         let source = BlockSource::of_file(file, end)?;

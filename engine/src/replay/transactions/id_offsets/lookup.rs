@@ -2,14 +2,13 @@
 
 use std::fmt::{self, Debug};
 use std::ops::ControlFlow;
-use std::sync::OnceLock;
 
-use super::format::{Entries, FILE, HashKey, Header, Opened, Run};
+use super::format::{Entries, HashKey, Header, Opened, Run};
 use crate::batch::Record;
-use crate::block_tree::{BlockSource, Blocks, Content};
+use crate::checkpoint::{BlockSource, Blocks, Checkpoint, Content, Damage, Mismatch};
 use crate::io::Storage;
 use crate::log::LogListing;
-use crate::replay::checkpoint::{CheckpointStatus, CoveredSegment, Mismatch, UNPACED};
+use crate::replay::checkpoint::{CheckpointStatus, CoveredSegment, UNPACED};
 use crate::replay::scan::Start;
 use crate::replay::transactions::query::{Cursor, EntryRef, LogRecords, TransactionEntry, canonical, id_of};
 use crate::segment::segment::Segment;
@@ -27,8 +26,7 @@ pub(crate) struct IdOffsets {
     runs: Vec<Blocks<Entries>>,
     source: BlockSource,
     covered_bytes: u64,
-    /// The first mismatch found since.
-    pub(crate) rejected: OnceLock<String>,
+    pub(crate) damage: Damage,
 }
 
 impl Debug for IdOffsets {
@@ -53,12 +51,12 @@ impl IdOffsets {
         };
         let runs = header.runs.iter().map(Run::blocks).collect::<Result<_, _>>()?;
         let covered_bytes = log.bytes() - end.remaining(log);
-        Ok((Self { key, header, runs, source, covered_bytes, rejected: OnceLock::new() }, end))
+        Ok((Self { key, header, runs, source, covered_bytes, damage: Damage::default() }, end))
     }
 
     /// Removes the file after a mismatch, which its writer would not notice and every later load would meet again.
     pub(in crate::replay) fn discard(records: &LogRecords) {
-        let _ = records.storage.remove_file(&records.snapshot.directory.join(FILE));
+        let _ = Checkpoint::IdOffsets.discard(&*records.storage, &records.snapshot.directory);
     }
 
     pub(crate) fn status(&self) -> CheckpointStatus {

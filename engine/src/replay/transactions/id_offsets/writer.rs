@@ -6,14 +6,13 @@
 
 use std::ops::ControlFlow;
 
-use super::format::{ENTRY_BYTES, Entries, Entry, FILE, HashKey, Header, OFFSET_LIMIT, Opened, Run};
+use super::format::{ENTRY_BYTES, Entries, Entry, HashKey, Header, OFFSET_LIMIT, Opened, Run};
 use super::lookup::state_of;
 use crate::batch::{Decompressor, Limits};
-use crate::block_tree::{BlockSource, Blocks, Content, LINK_BYTES, Updatable, link_to};
+use crate::checkpoint::{BlockSource, Blocks, Checkpoint, Content, LINK_BYTES, Mismatch, Updatable, link_to};
 use crate::error::Error;
-use crate::io::storage::{remove_if_there, replace_checkpoint};
 use crate::log::{Log, LogVersion, LogView};
-use crate::replay::checkpoint::{Anchor, Mismatch};
+use crate::replay::checkpoint::Anchor;
 use crate::replay::transactions::checkpoint::is_final;
 use crate::replay::transactions::query::{canonical, id_of};
 use crate::segment::Frame;
@@ -166,7 +165,7 @@ impl IdOffsetsWriter {
     fn write(&mut self, log: &Log, mut entries: Vec<Entry>) -> Result<Option<Updatable>, Error> {
         keep_newest(&mut entries);
         let storage = log.storage();
-        let path = log.directory().join(FILE);
+        let path = Checkpoint::IdOffsets.path_in(&log.directory());
         let failed = |error| Error::io("write", &path)(error);
         let Some((mut file, _)) = self.stored else { return self.replace(log, &entries).map(Some) };
         let Some(open) = file.open(&*storage, &path).map_err(failed)? else { return Ok(None) };
@@ -205,16 +204,15 @@ impl IdOffsetsWriter {
         let header = self.header.encode();
         let header_position = LINK_BYTES + blocks.len() as u64;
         let parts = [&first_header[..], &link_to(header_position, &header), &blocks, &header];
-        let path = log.directory().join(FILE);
-        replace_checkpoint(&*log.storage(), &path, &parts).map_err(Error::io("write", &path))?;
+        let path = Checkpoint::IdOffsets.path_in(&log.directory());
+        Checkpoint::IdOffsets.replace(&*log.storage(), &path, &parts)?;
         Ok(Updatable { start: first_header.len() as u64, len: header_position + header.len() as u64 })
     }
 }
 
 /// Removes the file, if there is one.
 pub(crate) fn remove_id_offsets(log: &Log) -> Result<(), Error> {
-    let path = log.directory().join(FILE);
-    remove_if_there(&*log.storage(), &path).map(drop).map_err(Error::io("remove", path))
+    Checkpoint::IdOffsets.discard(&*log.storage(), &log.directory())
 }
 
 /// The number of runs that stay as they are when one with `new_entries` is added.

@@ -1,14 +1,13 @@
 //! The checkpoint at the bottom of a stack: opening one, and writing one from a layer.
 
 use std::ops::ControlFlow;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::checkpoint::{Checkpoint, Damage, Mismatch};
 use crate::error::Error;
 use crate::io::Storage;
-use crate::io::storage::replace_checkpoint;
 use crate::log::{LogListing, SegmentInfo};
-use crate::replay::checkpoint::{CheckpointStatus, Checkpoints, CoveredSegment, Mismatch, Pace};
+use crate::replay::checkpoint::{CheckpointStatus, Checkpoints, CoveredSegment, Pace};
 use crate::replay::scan::Start;
 use crate::replay::stats::PartitionStats;
 use crate::replay::transactions::checkpoint::{Image, ImageWriter, StoredRecord};
@@ -22,8 +21,7 @@ const RECORDS_PER_STEP: usize = 1024;
 pub(crate) struct OpenCheckpoint {
     pub(crate) image: Image,
     pub(crate) is_verified: AtomicBool,
-    /// The first mismatch found since.
-    pub(crate) rejected: OnceLock<String>,
+    pub(crate) damage: Damage,
 }
 
 impl OpenCheckpoint {
@@ -34,7 +32,7 @@ impl OpenCheckpoint {
         pace: Pace<'_>,
     ) -> Result<Self, Mismatch> {
         let is_verified = image.check(storage, log, pace)?.into();
-        Ok(Self { image, is_verified, rejected: OnceLock::new() })
+        Ok(Self { image, is_verified, damage: Damage::default() })
     }
 
     /// The end of the part of the log that it covers.
@@ -53,7 +51,7 @@ impl OpenCheckpoint {
     pub(crate) fn status(&self) -> CheckpointStatus {
         let header = &self.image.header;
         let is_verified = self.is_verified.load(Ordering::Relaxed);
-        match self.rejected.get().cloned() {
+        match self.damage.reason() {
             None => CheckpointStatus {
                 is_used: true,
                 rejected: None,
@@ -122,7 +120,7 @@ pub(crate) fn write(
     header.last_batch_end = end.last_batch_end;
     header.counters = end.stats.counters().map(|count| *count);
     let file = writer.finish();
-    replace_checkpoint(storage, &path, &[&file]).map_err(Error::io("write", &path))?;
+    Checkpoint::Index.replace(storage, &path, &[&file])?;
     tracing::info!(partition = %log.topic_partition, bytes = file.len(), "wrote a checkpoint");
     Ok(file.len() as u64)
 }

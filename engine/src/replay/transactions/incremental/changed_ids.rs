@@ -7,8 +7,8 @@
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 
+use crate::checkpoint::Mismatch;
 use crate::error::Error;
-use crate::replay::checkpoint::Mismatch;
 use crate::replay::transactions::checkpoint::{Image, Location};
 use crate::replay::transactions::query::{Cursor, EntryRef, Layer, LogAccess, REPLACED, canonical};
 

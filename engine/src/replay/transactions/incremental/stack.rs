@@ -11,10 +11,11 @@ use std::sync::{Arc, OnceLock};
 
 use super::base_checkpoint::OpenCheckpoint;
 use super::changed_ids::{ChangedIds, check_collision};
+use crate::checkpoint::{Checkpoint, Mismatch};
 use crate::error::{Corruption, Error};
 use crate::log::LogListing;
 use crate::machine::sync::Mutex;
-use crate::replay::checkpoint::{CheckpointStatus, Mismatch, Pace};
+use crate::replay::checkpoint::{CheckpointStatus, Pace};
 use crate::replay::scan::{
     Budget, Cancel, Context, IoUsed, LogRange, ScanConfig, Start, Totals, scan_partition,
 };
@@ -121,14 +122,10 @@ impl Stack {
         self.id_offsets().is_some() && self.whole.get().is_none()
     }
 
-    /// The first mismatch of the file that is the lowest layer, if there is such a file.
-    fn rejection(&self) -> Option<&OnceLock<String>> {
-        let of_checkpoint = self.checkpoint().map(|checkpoint| &checkpoint.rejected);
-        of_checkpoint.or_else(|| Some(&self.id_offsets()?.rejected))
-    }
-
+    /// Whether the lowest layer is a file in which a mismatch was found.
     fn is_rejected(&self) -> bool {
-        self.rejection().is_some_and(|rejection| rejection.get().is_some())
+        self.checkpoint().is_some_and(|checkpoint| checkpoint.damage.is_found())
+            || self.id_offsets().is_some_and(|id_offsets| id_offsets.damage.is_found())
     }
 
     pub(crate) fn status(&self) -> CheckpointStatus {
@@ -200,12 +197,14 @@ impl Stack {
     }
 
     fn reject(&self, reason: &dyn std::fmt::Display) {
-        if self.rejection().is_some_and(|rejection| rejection.set(reason.to_string()).is_ok()) {
-            let records = &self.top.records;
-            tracing::warn!(partition = %records.snapshot.topic_partition, %reason, "abandoned the checkpoint");
-            if self.id_offsets().is_some() {
-                IdOffsets::discard(records);
-            }
+        let records = &self.top.records;
+        let partition = &records.snapshot.topic_partition;
+        if let Some(checkpoint) = self.checkpoint() {
+            checkpoint.damage.record(Checkpoint::Index, partition, reason);
+        } else if let Some(id_offsets) = self.id_offsets()
+            && id_offsets.damage.record(Checkpoint::IdOffsets, partition, reason)
+        {
+            IdOffsets::discard(records);
         }
     }
 

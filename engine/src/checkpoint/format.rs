@@ -1,4 +1,4 @@
-//! What all checkpoint files have in common: a prefix that names their format, and a header with a checksum.
+//! The common header of checkpoint files: a prefix that names their format, and a body with a checksum.
 //!
 //! ```text
 //! magic, 8 bytes │ version u32 │ body length u32 │ CRC-32C of the body u32 │ body
@@ -22,12 +22,10 @@ const COUNT_MAX: u64 = 1 << 56;
 
 pub(crate) const TRUNCATED: Mismatch = Mismatch::Corrupt("it has the wrong length");
 
-/// A kind of checkpoint file.
+/// The fields that identify a kind of checkpoint file.
 pub(crate) struct Format {
-    pub(crate) magic: [u8; 8],
+    pub(crate) magic: &'static [u8],
     pub(crate) version: u32,
-    /// The reason for rejecting a file of another kind.
-    pub(crate) other_magic: &'static str,
 }
 
 /// An open checkpoint file and its header.
@@ -50,7 +48,7 @@ impl Format {
         header
     }
 
-    pub(crate) fn open(&self, storage: &dyn Storage, path: &Path) -> Result<HeaderBytes, Mismatch> {
+    pub(super) fn open(&self, storage: &dyn Storage, path: &Path) -> Result<HeaderBytes, Mismatch> {
         let file = match storage.open(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Err(Mismatch::Absent),
             file => file?,
@@ -58,7 +56,7 @@ impl Format {
         let prefix = read(&*file, 0, PREFIX_LEN)?;
         let mut prefix = &prefix[..];
         if prefix.try_get_u64()?.to_be_bytes() != self.magic {
-            return Err(Mismatch::Corrupt(self.other_magic));
+            return Err(Mismatch::Corrupt("it has the wrong magic number"));
         }
         let version = prefix.try_get_u32()?;
         if version != self.version {

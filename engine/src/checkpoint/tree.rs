@@ -13,7 +13,7 @@
 //! Blocks are copied by positioned reads. So a lookup reads only their pages, a read of all leaves gets the kernel's read-ahead,
 //! and a bad sector is an error that the caller can answer with a rebuild.
 //!
-//! The checkpoints of hash tables use `replay/checkpoint/blocks.rs` instead. Their lookups compute a position, so fixed-size
+//! The checkpoints of hash tables use [fixed blocks](super::blocks) instead. Their lookups compute a position, so fixed-size
 //! blocks suffice. Sorted data of variable size needs the summaries of this tree to find its block.
 
 use std::fmt::{self, Debug};

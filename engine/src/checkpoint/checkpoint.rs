@@ -1,0 +1,112 @@
+//! The files that redrive derives from a log to shorten a restart.
+
+use std::path::{Path, PathBuf};
+
+use super::format::{Format, HeaderBytes};
+use super::mismatch::Mismatch;
+use crate::error::Error;
+use crate::io::Storage;
+use crate::io::storage::{remove_if_there, temporary_path};
+
+/// A cache in a partition's directory. Only the versions that this release writes are read; any other is rebuilt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Checkpoint {
+    /// The map of a partition of `__transaction_state`.
+    Index,
+    /// The offset of each transactional id's newest record.
+    IdOffsets,
+    /// The state of a partition of `__consumer_offsets`.
+    Offsets,
+    /// The index of a table.
+    Table,
+    /// A log's flushed end and its producer state.
+    Recovery,
+    /// The cleaner's sample of a log's live records.
+    CleanerEstimate,
+}
+
+/// The syncs of a replacement.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Syncs {
+    /// For a file that is checked whole before any of it is used.
+    Nothing,
+    /// After a power loss the previous file will do. The kernel may also report a directory's failure only to the first sync,
+    /// which must be one of the log's own.
+    File,
+    FileAndDirectory,
+}
+
+impl Checkpoint {
+    /// The name of the file.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Index => "redrive-checkpoint",
+            Self::IdOffsets => "redrive-id-offsets",
+            Self::Offsets => "redrive-offsets-checkpoint",
+            Self::Table => "redrive-table-checkpoint",
+            Self::Recovery => "redrive-recovery-checkpoint",
+            Self::CleanerEstimate => "redrive-cleaner-estimate",
+        }
+    }
+
+    pub(crate) const fn format(self) -> Format {
+        match self {
+            Self::Index => Format { magic: b"RDRVCKPT", version: 1 },
+            Self::IdOffsets => Format { magic: b"RDRVIDOF", version: 1 },
+            Self::Offsets => Format { magic: b"RDRVOFFS", version: 2 },
+            Self::Table => Format { magic: b"RDRVTABL", version: 3 },
+            Self::Recovery => Format { magic: b"", version: 3 },
+            Self::CleanerEstimate => Format { magic: b"RDRVCLNR", version: 1 },
+        }
+    }
+
+    fn syncs(self) -> Syncs {
+        match self {
+            Self::CleanerEstimate => Syncs::Nothing,
+            Self::Index | Self::IdOffsets | Self::Offsets | Self::Table => Syncs::File,
+            Self::Recovery => Syncs::FileAndDirectory,
+        }
+    }
+
+    pub(crate) fn path_in(self, directory: &Path) -> PathBuf {
+        directory.join(self.name())
+    }
+
+    /// Opens a file that has the [common header](super::format), and checks that header.
+    pub(crate) fn open(self, storage: &dyn Storage, path: &Path) -> Result<HeaderBytes, Mismatch> {
+        debug_assert!(!matches!(self, Self::Recovery | Self::CleanerEstimate), "{self:?} has its own header");
+        self.format().open(storage, path)
+    }
+
+    /// Atomically replaces the file with the concatenated parts. The caller keeps the directory in place.
+    pub(crate) fn replace(self, storage: &dyn Storage, path: &Path, parts: &[&[u8]]) -> Result<(), Error> {
+        let temporary = temporary_path(path);
+        let replace = || {
+            remove_if_there(storage, &temporary)?;
+            let file = storage.create_file(&temporary)?;
+            let mut position = 0;
+            for part in parts {
+                file.write_at(position, part)?;
+                position += part.len() as u64;
+            }
+            if self.syncs() != Syncs::Nothing {
+                file.sync_data()?;
+            }
+            storage.rename(&temporary, path)
+        };
+        // On a full disk, the partial file would take the space that writers still had.
+        replace().inspect_err(|_| _ = storage.remove_file(&temporary)).map_err(Error::io("write", path))?;
+        match (self.syncs(), path.parent()) {
+            (Syncs::FileAndDirectory, Some(directory)) => {
+                storage.sync_directory(directory).map_err(Error::sync(directory))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Removes a partition's file, if there is one. A power loss may bring it back.
+    pub(crate) fn discard(self, storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
+        let path = self.path_in(directory);
+        remove_if_there(storage, &path).map(drop).map_err(Error::io("remove", path))
+    }
+}

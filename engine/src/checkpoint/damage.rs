@@ -1,0 +1,46 @@
+//! Damage that a read finds in a checkpoint after its load.
+
+use std::fmt::Display;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::checkpoint::Checkpoint;
+
+/// The first mismatch of a loaded checkpoint, shared by all its readers. Its owner then answers from the log.
+#[derive(Debug, Default)]
+pub(crate) struct Damage {
+    reason: OnceLock<String>,
+    is_rewrite_due: AtomicBool,
+}
+
+impl Damage {
+    /// Keeps the first reason and warns of it. Returns whether this one was the first.
+    #[cold]
+    pub(crate) fn record(
+        &self,
+        checkpoint: Checkpoint,
+        partition: &dyn Display,
+        reason: &dyn Display,
+    ) -> bool {
+        let is_first = self.reason.set(reason.to_string()).is_ok();
+        if is_first {
+            self.is_rewrite_due.store(true, Ordering::SeqCst);
+            tracing::warn!(%partition, %reason, "abandoned {}; reading the log instead", checkpoint.name());
+        }
+        is_first
+    }
+
+    #[inline]
+    pub(crate) fn is_found(&self) -> bool {
+        self.reason.get().is_some()
+    }
+
+    pub(crate) fn reason(&self) -> Option<String> {
+        self.reason.get().cloned()
+    }
+
+    /// Returns true once after damage was found. The caller must then replace the file.
+    pub(crate) fn take_rewrite(&self) -> bool {
+        self.is_rewrite_due.swap(false, Ordering::SeqCst)
+    }
+}

@@ -1,0 +1,32 @@
+//! The list of a store's files, and all that its checkpoints share.
+//!
+//! | file | job |
+//! |---|---|
+//! | `store_file` | every file, with its checksum, its tie to the log and the meaning of its damage |
+//! | `checkpoint` | the six checkpoints: their names and versions, and how they are opened, replaced and discarded |
+//! | `updates` | appending to a checkpoint |
+//! | `format`, `blocks`, `tree` | the checksums of a header, of a hash table and of sorted data |
+//! | `mismatch`, `damage` | the reason to reject a checkpoint, at its load or later |
+//!
+//! The owner of each checkpoint has its layout, its comparison with the log and its rebuild.
+
+mod blocks;
+mod checkpoint;
+mod damage;
+mod format;
+mod mismatch;
+mod store_file;
+mod tree;
+mod updates;
+
+pub(crate) use blocks::{BlockChecksums, BlockLayout, BlockSet, CheckedBlocks, block_bits};
+pub use checkpoint::Checkpoint;
+pub(crate) use damage::Damage;
+pub(crate) use format::{HeaderBytes, TRUNCATED, checked, count, read};
+pub(crate) use mismatch::Mismatch;
+pub use store_file::{AfterDamage, FileFacts, StoreFile};
+pub(crate) use tree::{
+    BLOCK_BYTES, BYTES_PER_SEEK, BlockSource, Blocks, Content, EncodedTree, Leaf, Reference,
+    SMALL_TREE_BYTES, Summary, TreeBlock, TreeWriter,
+};
+pub(crate) use updates::{LINK_BYTES, Updatable, link_to, linked_header};
