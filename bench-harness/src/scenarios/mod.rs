@@ -13,6 +13,8 @@ pub(crate) mod coordinator;
 pub(crate) mod durable;
 mod embedding;
 mod engines;
+mod event_log;
+mod every_id;
 mod failover;
 mod idle;
 pub(crate) mod kafka_markers;
@@ -100,6 +102,8 @@ registry! {
     markers,
     kafka_markers,
     committed,
+    event_log,
+    every_id,
     partitions,
     truncation,
     recovery,
