@@ -50,7 +50,7 @@ impl Log {
         })
     }
 
-    /// Appends a batch that this process has built and validated, as the leader.
+    /// Appends consecutive batches of one producer, which this process has built and validated, as the leader.
     pub(crate) fn append_built(
         &self,
         batch: &mut [u8],
@@ -155,12 +155,24 @@ impl Log {
     ) -> Result<AppendInfo, AppendError> {
         let refused = |fault| AppendRejection::Frame { position: 0, fault };
         let is_append_time = writer.config.message_timestamp_type == TimestampType::LogAppendTime;
-        let mut header = MutableBatch::parse(batch).map_err(refused)?;
-        header.set_base_offset(self.log_end_offset()).set_partition_leader_epoch(leader_epoch);
-        if is_append_time {
-            header.set_max_timestamp(TimestampType::LogAppendTime, now_ms);
+        let first_offset = self.log_end_offset();
+        let mut next_offset = first_offset;
+        let mut max_timestamp = -1;
+        let mut position = 0;
+        writer.facts.clear();
+        while position < batch.len() {
+            let mut header = MutableBatch::parse(&mut batch[position..]).map_err(refused)?;
+            header.set_base_offset(next_offset).set_partition_leader_epoch(leader_epoch);
+            if is_append_time {
+                header.set_max_timestamp(TimestampType::LogAppendTime, now_ms);
+            }
+            let facts = BatchFacts::of(&BatchFrame::new(&batch[position..]).map_err(refused)?);
+            next_offset = facts.last_offset.next();
+            max_timestamp = max_timestamp.max(facts.max_timestamp);
+            position += facts.size as usize;
+            writer.facts.push(facts);
         }
-        let frame = BatchFrame::new(batch).map_err(refused)?;
+        let (frame, mut rest) = BatchFrame::parse(batch).map_err(refused)?;
         let producer_id = frame.producer_id();
         let epoch = frame.producer_epoch();
         writer.producers.read_idle(producer_id)?;
@@ -176,17 +188,20 @@ impl Log {
         if writer.producers.analyze_batch(&mut analysis, &frame, guard, 0)?.is_some() {
             return Err(ProducerRejection::NotVerified { producer_id, offset: frame.base_offset() }.into());
         }
-        let facts = BatchFacts::of(&frame);
-        writer.facts.clear();
-        writer.facts.push(facts);
+        while !rest.is_empty() {
+            analysis.trust_later_batches();
+            let (later, after) = BatchFrame::parse(rest).map_err(refused)?;
+            writer.producers.analyze_batch(&mut analysis, &later, None, 0)?;
+            rest = after;
+        }
         writer.set_append_epoch(leader_epoch);
         self.write(writer, batch, bypass, now_ms, |producers, log_end| {
             producers.apply_analysis(analysis, log_end)
         })?;
         Ok(AppendInfo {
-            first_offset: facts.base_offset,
-            last_offset: facts.last_offset,
-            max_timestamp: facts.max_timestamp,
+            first_offset,
+            last_offset: Offset(next_offset.0 - 1),
+            max_timestamp,
             append_time_ms: is_append_time.then_some(now_ms),
             log_start_offset: self.log_start_offset(),
             bytes: batch.len(),

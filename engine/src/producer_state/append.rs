@@ -45,6 +45,11 @@ pub struct AppendAnalysis {
 }
 
 impl AppendAnalysis {
+    /// Applies a follower's rules from now on, to batches that only continue the validated ones.
+    pub(crate) fn trust_later_batches(&mut self) {
+        self.origin = ProducerAppendOrigin::Replication;
+    }
+
     /// The producer's pending state, if this append has changed it.
     fn known(&self, producer_id: ProducerId) -> Option<Known> {
         match self.newest {

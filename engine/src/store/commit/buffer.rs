@@ -8,21 +8,28 @@ use std::sync::Arc;
 use bytes::BufMut;
 
 use crate::batch::varint::{varint_len, write_varint, write_varlong};
-use crate::batch::{CRC_START, Compression, HEADER_LEN, LOG_OVERHEAD, NewRecord, Records, TimestampType};
+use crate::batch::{
+    BatchFrame, CRC_START, Compression, HEADER_LEN, LOG_OVERHEAD, NewRecord, Records, TimestampType,
+    increment_sequence,
+};
 use crate::coordinator::{PartitionSet, ProducerIdAndEpoch};
 use crate::log::validate::{AppendRejection, RecordRejection, RejectedRecord};
 use crate::log::{AppendError, LogConfig};
 use crate::machine::crc::crc32c;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::Partition;
+use crate::threshold::Threshold;
 
 /// The maximum encoded size of a record's attributes, deltas and lengths.
 const RECORD_OVERHEAD: usize = 36;
 /// The maximum encoded size of a header's two lengths.
 const HEADER_OVERHEAD: usize = 10;
 const TRANSACTIONAL: i16 = 0x10;
+/// An uncompressed batch ends once it has this size, because a reader of one record checks the CRC of its whole batch. The
+/// headers and index entries then add less than 1 %. Compressed batches stay large, since small ones compress worse.
+const BATCH_BYTES: Threshold<usize> = Threshold::new(8 << 10, &[1, 120]);
 
-/// The offsets of each batch that was appended.
+/// The offsets of each run of batches that was appended.
 pub(crate) type Placed = Vec<(Partition, Range<i64>)>;
 
 /// The records for one partition.
@@ -31,24 +38,37 @@ pub(crate) struct Write {
     pub(crate) partition: Partition,
     /// The settings when the first record was added.
     config: Arc<LogConfig>,
-    pub(crate) batches: Vec<Batch>,
+    pub(crate) batches: Vec<BatchRun>,
 }
 
+/// Consecutive batches that are appended with one write.
 #[derive(Debug)]
-pub(crate) struct Batch {
-    /// Space for the header, then the records.
+pub(crate) struct BatchRun {
+    /// For each batch, space for the header and then the records.
     pub(crate) bytes: Vec<u8>,
+    /// The number of records in all batches.
     pub(crate) count: i32,
-    base_timestamp: i64,
-    max_timestamp: i64,
+    /// The batches before `last`.
+    full: Vec<Batch>,
+    last: Batch,
     /// `None` until the topic's codec was applied.
     codec: Option<Compression>,
+}
+
+/// The header fields of one batch in a [`BatchRun`].
+#[derive(Clone, Copy, Debug)]
+struct Batch {
+    /// The byte position of the header.
+    start: usize,
+    count: i32,
+    base_timestamp: i64,
+    max_timestamp: i64,
 }
 
 /// Where a record is in a [`Write`] that is not sealed yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RecordLocation {
-    batch: u32,
+    run: u32,
     /// The batch limit fits in 31 bits.
     byte: u32,
 }
@@ -103,7 +123,11 @@ impl Write {
         now_ms: i64,
         spare: usize,
     ) -> Result<RecordLocation> {
-        let size = size_bound(record);
+        let is_compressed = self.config.compression_type.target(Compression::None) != Compression::None;
+        let starts_batch =
+            |run: &BatchRun| !is_compressed && run.bytes.len() - run.last.start >= BATCH_BYTES.get();
+        let mut needs_header = self.batches.last().is_some_and(starts_batch);
+        let size = size_bound(record) + if needs_header { HEADER_LEN } else { 0 };
         let limit = self.config.batch_bytes_max();
         let has_timestamp = record.timestamp > 0;
         let now_ms = if has_timestamp { now_ms } else { self.partition.0.clock.at(now_ms) };
@@ -111,45 +135,51 @@ impl Write {
         self.check(record.key.is_some(), timestamp, now_ms).map_err(AppendError::from)?;
         if self.batches.last().is_none_or(|last| last.bytes.len() + size > limit) {
             // Only if it frees much: glibc reuses a large block only if the freed ones were as large as the request.
-            if let Some(Batch { bytes, .. }) = self.batches.last_mut() {
+            if let Some(BatchRun { bytes, .. }) = self.batches.last_mut() {
                 bytes.shrink_to(bytes.len() + bytes.len() / 16);
             }
             let mut bytes = Vec::with_capacity(HEADER_LEN + size);
             bytes.resize(HEADER_LEN, 0);
-            self.batches.push(Batch {
-                bytes,
-                count: 0,
-                base_timestamp: timestamp,
-                max_timestamp: timestamp,
-                codec: None,
-            });
+            let last = Batch::new(0, timestamp);
+            self.batches.push(BatchRun { bytes, count: 0, full: Vec::new(), last, codec: None });
+            needs_header = false;
         }
         let index = self.batches.len() - 1;
-        let batch = &mut self.batches[index];
-        let len = batch.bytes.len();
-        if len + size > batch.bytes.capacity() {
-            batch.bytes.reserve_exact((size + spare.clamp(len / 16, 3 * len)).min(limit - len));
+        let run = &mut self.batches[index];
+        let len = run.bytes.len();
+        if len + size > run.bytes.capacity() {
+            run.bytes.reserve_exact((size + spare.clamp(len / 16, 3 * len)).min(limit - len));
         }
-        batch.push(record, timestamp);
-        Ok(RecordLocation { batch: index as u32, byte: len as u32 })
+        if needs_header {
+            run.full.push(run.last);
+            run.last = Batch::new(len, timestamp);
+            run.bytes.resize(len + HEADER_LEN, 0);
+        }
+        let location = RecordLocation { run: index as u32, byte: run.bytes.len() as u32 };
+        run.last.push(record, timestamp, &mut run.bytes);
+        run.count += 1;
+        Ok(location)
     }
 
     /// The positions of all records, in the order in which they were added.
     pub(crate) fn positions(&self) -> impl Iterator<Item = RecordLocation> {
-        (0..).zip(&self.batches).flat_map(move |(index, batch)| {
-            let first = RecordLocation { batch: index, byte: HEADER_LEN as u32 };
-            let next = |position: &RecordLocation| {
-                let byte = position.byte + self.record_at(*position).size as u32;
-                (byte < batch.bytes.len() as u32).then_some(RecordLocation { byte, ..*position })
-            };
-            std::iter::successors(Some(first), next)
+        (0..).zip(&self.batches).flat_map(move |(index, run)| {
+            run.full.iter().chain([&run.last]).flat_map(move |batch| {
+                let mut byte = (batch.start + HEADER_LEN) as u32;
+                (0..batch.count).map(move |_| {
+                    let position = RecordLocation { run: index, byte };
+                    byte += self.record_at(position).size as u32;
+                    position
+                })
+            })
         })
     }
 
     pub(crate) fn record_at(&self, position: RecordLocation) -> BufferedRecord<'_> {
-        let batch = &self.batches[position.batch as usize];
-        debug_assert!(batch.codec.is_none(), "a sealed batch may be compressed");
-        let record = Records::first_of(None, &batch.bytes[position.byte as usize..]);
+        let run = &self.batches[position.run as usize];
+        debug_assert!(run.codec.is_none(), "a sealed batch may be compressed");
+        let batch = run.batch_at(position.byte as usize);
+        let record = Records::first_of(None, &run.bytes[position.byte as usize..]);
         let record = record.expect("this process has encoded the record");
         BufferedRecord {
             partition: self.partition.topic_partition().partition,
@@ -185,20 +215,69 @@ impl Write {
         })
     }
 
-    /// Completes a batch for `producer`, which may be none. It can be sealed again for another.
-    pub(crate) fn seal(&mut self, index: usize, producer: ProducerIdAndEpoch, sequence: i32) -> &mut Batch {
-        let config = &*self.config;
-        let batch = &mut self.batches[index];
-        if batch.codec.is_none() {
-            batch.compress(config, self.partition.log().limits().decompressed_bytes_max);
+    /// Completes a run of batches for `producer`, which may be none. It can be sealed again for another.
+    pub(crate) fn seal(
+        &mut self,
+        index: usize,
+        producer: ProducerIdAndEpoch,
+        mut sequence: i32,
+    ) -> &mut BatchRun {
+        let run = &mut self.batches[index];
+        if run.codec.is_none() {
+            run.compress(&self.config, self.partition.log().limits().decompressed_bytes_max);
         }
-        batch.write_header(producer, sequence);
-        batch
+        let codec = run.codec.unwrap_or(Compression::None);
+        let batches = run.full.iter().chain([&run.last]);
+        let ends = batches.clone().skip(1).map(|next| next.start).chain([run.bytes.len()]);
+        for (batch, end) in batches.zip(ends) {
+            batch.write_header(&mut run.bytes[batch.start..end], codec, producer, sequence);
+            sequence = increment_sequence(sequence, batch.count);
+        }
+        run
+    }
+}
+
+impl BatchRun {
+    /// The batches of a sealed run.
+    pub(crate) fn frames(&self) -> impl Iterator<Item = BatchFrame<'_>> {
+        let batches = self.full.iter().chain([&self.last]);
+        batches.map(|batch| {
+            BatchFrame::new(&self.bytes[batch.start..]).expect("this process has sealed the batch")
+        })
+    }
+
+    /// The batch that holds a byte position.
+    fn batch_at(&self, byte: usize) -> &Batch {
+        if byte >= self.last.start {
+            return &self.last;
+        }
+        &self.full[self.full.partition_point(|batch| batch.start <= byte) - 1]
+    }
+
+    /// Applies the topic's codec, unless the result would be too large to store or to decompress.
+    fn compress(&mut self, config: &LogConfig, decompressed_max: usize) {
+        let codec = config.compression_type.target(Compression::None);
+        let records = &self.bytes[HEADER_LEN..];
+        self.codec = Some(Compression::None);
+        if codec == Compression::None || records.len() > decompressed_max {
+            return;
+        }
+        assert!(self.full.is_empty(), "the records of a compressed topic are not divided");
+        let mut compressed = vec![0; HEADER_LEN];
+        let result = codec.compress_at(config.compression_level(codec), records, &mut compressed);
+        if result.is_ok() && compressed.len() <= config.batch_bytes_max() {
+            self.bytes = compressed;
+            self.codec = Some(codec);
+        }
     }
 }
 
 impl Batch {
-    fn push(&mut self, record: &NewRecord<'_>, timestamp: i64) {
+    fn new(start: usize, timestamp: i64) -> Self {
+        Self { start, count: 0, base_timestamp: timestamp, max_timestamp: timestamp }
+    }
+
+    fn push(&mut self, record: &NewRecord<'_>, timestamp: i64, out: &mut Vec<u8>) {
         // All lengths are below the batch limit, which fits in 31 bits.
         let length = |bytes: Option<&[u8]>| bytes.map_or(-1, |bytes| bytes.len() as i32);
         let field_len = |bytes: Option<&[u8]>| varint_len(length(bytes)) + bytes.map_or(0, <[u8]>::len);
@@ -217,7 +296,6 @@ impl Batch {
             + field_len(record.value)
             + varint_len(headers.len() as i32)
             + headers.iter().map(|(name, value)| field_len(Some(name)) + field_len(*value)).sum::<usize>();
-        let out = &mut self.bytes;
         write_varint(body as i32, out);
         out.push(0);
         write_varlong(delta, out);
@@ -233,28 +311,18 @@ impl Batch {
         self.max_timestamp = self.max_timestamp.max(timestamp);
     }
 
-    /// Applies the topic's codec, unless the result would be too large to store or to decompress.
-    fn compress(&mut self, config: &LogConfig, decompressed_max: usize) {
-        let codec = config.compression_type.target(Compression::None);
-        let records = &self.bytes[HEADER_LEN..];
-        self.codec = Some(Compression::None);
-        if codec == Compression::None || records.len() > decompressed_max {
-            return;
-        }
-        let mut compressed = vec![0; HEADER_LEN];
-        let result = codec.compress_at(config.compression_level(codec), records, &mut compressed);
-        if result.is_ok() && compressed.len() <= config.batch_bytes_max() {
-            self.bytes = compressed;
-            self.codec = Some(codec);
-        }
-    }
-
     /// The log assigns the offset and the leader epoch, which the CRC does not cover.
-    fn write_header(&mut self, producer: ProducerIdAndEpoch, sequence: i32) {
-        let len = self.bytes.len();
+    fn write_header(
+        &self,
+        bytes: &mut [u8],
+        codec: Compression,
+        producer: ProducerIdAndEpoch,
+        sequence: i32,
+    ) {
+        let len = bytes.len();
         let is_transactional = producer.producer_id.is_some();
-        let codec = i16::from(self.codec.map_or(0, Compression::id));
-        let mut header = &mut self.bytes[..];
+        let codec = i16::from(codec.id());
+        let mut header = &mut bytes[..];
         header.put_i64(0);
         header.put_i32((len - LOG_OVERHEAD) as i32);
         header.put_i32(-1);
@@ -268,8 +336,8 @@ impl Batch {
         header.put_i16(producer.producer_epoch);
         header.put_i32(if is_transactional { sequence } else { -1 });
         header.put_i32(self.count);
-        let crc = crc32c(&self.bytes[CRC_START..]);
-        self.bytes[CRC_START - 4..CRC_START].copy_from_slice(&crc.to_be_bytes());
+        let crc = crc32c(&bytes[CRC_START..]);
+        bytes[CRC_START - 4..CRC_START].copy_from_slice(&crc.to_be_bytes());
     }
 }
 

@@ -17,10 +17,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::{ControlFlow, Range};
 
 use super::admission::Topics;
-use super::buffer::Write;
+use super::buffer::{BatchRun, Write};
 use super::pending::PendingWrite;
 use super::reads::{Read, Reads, TableReads};
-use crate::batch::{BatchFrame, Decompressor, Limits};
+use crate::batch::{Decompressor, Limits};
 use crate::producer_state::Isolation::ReadCommitted;
 use crate::store::error::{Result, StoreError};
 use crate::store::table::TableReader;
@@ -66,9 +66,9 @@ impl Checker {
             }
             let number = partition.topic_partition().partition;
             let written = self.written.entry(partition.0.topic_serial).or_default();
-            for batch in batches {
-                *self.counts.entry(partition.0.serial).or_default() += i64::from(batch.count);
-                let batch = BatchFrame::already_parsed(&batch.bytes).without_crc_check();
+            for frame in batches.iter().flat_map(BatchRun::frames) {
+                *self.counts.entry(partition.0.serial).or_default() += i64::from(frame.records_count());
+                let batch = frame.without_crc_check();
                 let records = batch.records(&mut self.decompressor, &Limits::default());
                 for record in records.expect("this process has sealed the small batch") {
                     let record = record.expect("this process has encoded the record");
