@@ -79,7 +79,7 @@ fn read_field<'a>(reader: &mut Reader<'a>, known_sizes: &[u8]) -> Result<TaggedF
 
 /// Reads a tagged-field section, calling `known` with each field whose tag is an index of `known_sizes`.
 /// Returns the unknown fields and whether any tag is repeated.
-#[inline]
+#[inline(always)]
 pub(super) fn read_tagged_fields<'a>(
     reader: &mut Reader<'a>,
     known_sizes: &'static [u8],

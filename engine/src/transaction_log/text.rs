@@ -7,11 +7,17 @@ use std::borrow::Cow;
 /// Java and [`String::from_utf8_lossy`] agree except on encoded surrogates and their prefixes (`ed` followed by
 /// `a0` … `bf`, and possibly one more continuation byte): Java replaces such a sequence by one U+FFFD, Rust
 /// replaces each byte. The rule matters because Kafka hashes and compares the decoded text.
+#[inline]
 pub fn decode_utf8(bytes: &[u8]) -> Cow<'_, str> {
-    let fault = match str::from_utf8(bytes) {
-        Ok(text) => return Cow::Borrowed(text),
-        Err(fault) => fault,
-    };
+    match str::from_utf8(bytes) {
+        Ok(text) => Cow::Borrowed(text),
+        Err(fault) => Cow::Owned(replace_malformed(bytes, fault)),
+    }
+}
+
+/// Decodes text whose first malformed part is at `fault`.
+#[cold]
+fn replace_malformed(bytes: &[u8], fault: std::str::Utf8Error) -> String {
     let mut text = String::with_capacity(bytes.len());
     let mut rest = bytes;
     let mut fault = Some(fault);
@@ -29,7 +35,7 @@ pub fn decode_utf8(bytes: &[u8]) -> Cow<'_, str> {
             Err(fault) => Some(fault),
         };
     }
-    Cow::Owned(text)
+    text
 }
 
 /// Length of the prefix of `malformed` that becomes one replacement character; at least 1.

@@ -83,7 +83,7 @@ impl<'a> Iterator for Topics<'a> {
 impl ExactSizeIterator for Topics<'_> {}
 
 /// Reads the partition array (`None` if null). Also returns whether any topic repeats a tag.
-#[inline]
+#[inline(always)]
 pub(super) fn read_topics<'a>(
     reader: &mut Reader<'a>,
     version: ValueVersion,
@@ -99,6 +99,7 @@ pub(super) fn read_topics<'a>(
     Ok((Some(topics), repeated_tag))
 }
 
+#[inline(always)]
 fn read_topic<'a>(
     reader: &mut Reader<'a>,
     version: ValueVersion,
@@ -128,7 +129,7 @@ fn read_topic<'a>(
 
 /// Reads an array length (`None` if null). Every element takes at least one byte, so a length above the
 /// remaining bytes is rejected and callers can trust the result.
-#[inline]
+#[inline(always)]
 fn read_count(
     reader: &mut Reader<'_>,
     version: ValueVersion,

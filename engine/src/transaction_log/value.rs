@@ -133,6 +133,7 @@ impl<'a> Value<'a> {
 }
 
 impl<'a> ValueFields<'a> {
+    #[inline(always)]
     fn read(mut reader: Reader<'a>, version: ValueVersion) -> Result<Self, ValueError> {
         let producer_id = ProducerId(reader.i64("producer id")?);
         let producer_epoch = reader.i16("producer epoch")?;
@@ -175,6 +176,7 @@ impl<'a> ValueFields<'a> {
         Ok(fields)
     }
 
+    #[inline(always)]
     fn read_known_tag(&mut self, field: TaggedFieldView<'a>) -> Result<(), ValueError> {
         const NAME: &str = "tagged field";
         let mut data = Reader::new(field.data);
@@ -213,6 +215,7 @@ impl<'a> ValueFields<'a> {
     /// # Errors
     /// [`ValueError::Status`] for an undefined status, and [`ValueError::NullPartitions`] for null partitions
     /// in a state other than Empty. Kafka stops loading in both cases.
+    #[inline]
     pub fn transaction(&self) -> Result<TransactionView<'a>, ValueError> {
         let state = self.state().ok_or(ValueError::Status(self.status))?;
         if self.topics.is_none() && state != TransactionState::Empty {
@@ -244,6 +247,14 @@ pub struct TransactionView<'a> {
 }
 
 impl<'a> TransactionView<'a> {
+    /// [`Value::parse`] and [`ValueFields::transaction`] in one function, which saves two copies of the fields.
+    pub(crate) fn parse(value: &'a [u8]) -> Result<Self, ValueError> {
+        let mut reader = Reader::new(value);
+        let code = reader.i16("version")?;
+        let version = ValueVersion::from_code(code).ok_or(ValueError::Version(code))?;
+        ValueFields::read(reader, version)?.transaction()
+    }
+
     /// State of the transaction.
     pub fn state(&self) -> TransactionState {
         self.state

@@ -3,12 +3,14 @@
 
 pub(super) mod arena;
 mod growing;
+mod sort;
 mod stored;
 mod table;
 mod upsert;
 
 pub(crate) use arena::{Arena, Extent, ID_BYTES_MAX, Writer, has_id};
 pub(crate) use growing::{Access, Growable, Growing};
+pub(crate) use sort::radix_sort;
 pub(crate) use stored::StoredTable;
 #[cfg(test)]
 pub(crate) use table::Probe;

@@ -211,6 +211,7 @@ impl PartitionMap {
                 wanted: layer.locate(keep),
                 next: 0,
                 ready: VecDeque::new(),
+                error: None,
                 cursor: Cursor::default(),
             }),
             Err(error) => Box::new(std::iter::once(Err(error))),
@@ -227,6 +228,9 @@ impl PartitionMap {
 /// Owned entries in log order.
 pub(crate) type Entries = Box<dyn Iterator<Item = Result<TransactionEntry, Error>> + Send + Sync>;
 
+/// The bytes of log that an iterator reads in one loop. The allocator's per-thread cache holds about that many entries.
+const RUN_BYTES: u64 = 1 << 10;
+
 /// Reads entries from the log.
 struct Reader {
     records: Arc<LogRecords>,
@@ -234,6 +238,8 @@ struct Reader {
     wanted: Vec<Location>,
     next: usize,
     ready: VecDeque<TransactionEntry>,
+    /// The error that follows the ready entries.
+    error: Option<Error>,
     cursor: Cursor,
 }
 
@@ -241,22 +247,24 @@ impl Iterator for Reader {
     type Item = Result<TransactionEntry, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let Self { records, cpu, wanted, next, ready, cursor } = self;
-        if ready.is_empty() {
-            // One whole batch at a time, so that it is decompressed once.
-            let batch = wanted.get(*next)?.batch;
+        let Self { records, cpu, wanted, next, ready, error, cursor } = self;
+        if ready.is_empty() && *next < wanted.len() {
+            let until = wanted[*next].batch + RUN_BYTES;
             let read = records.read(*cpu, cursor, &wanted[*next..], &mut |entry| {
                 ready.push_back(entry.to_entry());
                 *next += 1;
-                let has_more = wanted.get(*next).is_some_and(|record| record.batch == batch);
+                // A run has whole batches, so that each is decompressed once.
+                let has_more = wanted.get(*next).is_some_and(|record| record.batch < until);
                 if has_more { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             });
-            if let Err(error) = read {
+            if let Err(failure) = read {
                 *next = wanted.len();
-                ready.clear();
-                return Some(Err(error));
+                *error = Some(failure);
             }
         }
-        ready.pop_front().map(Ok)
+        match ready.pop_front() {
+            Some(entry) => Some(Ok(entry)),
+            None => error.take().map(Err),
+        }
     }
 }

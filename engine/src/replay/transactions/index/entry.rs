@@ -1,6 +1,6 @@
 //! The values that go into the index.
 
-use crate::replay::index::CONTENT_BITS;
+use crate::replay::index::{CONTENT_BITS, radix_sort};
 use crate::transaction_log::TransactionState;
 
 /// Bits of an address.
@@ -90,24 +90,7 @@ impl Newest {
     }
 }
 
-/// Sorts entries into log order: a radix sort on the address bits that differ.
+/// Sorts entries into log order.
 pub(crate) fn sort_by_address(entries: &mut Vec<Newest>) {
-    const DIGIT_BITS: u32 = 10;
-    if entries.len() < 1 << DIGIT_BITS {
-        return entries.sort_unstable();
-    }
-    let different = entries.iter().fold(0, |bits, entry| bits | (entry.address() ^ entries[0].address()));
-    let mut sorted = entries.clone();
-    for shift in (0..u64::BITS - different.leading_zeros()).step_by(DIGIT_BITS as usize) {
-        let digit = |entry: &Newest| (entry.address() >> shift) as usize % (1 << DIGIT_BITS);
-        let mut next = [0; 1 << DIGIT_BITS];
-        let mut total = 0;
-        entries.iter().for_each(|entry| next[digit(entry)] += 1);
-        next.iter_mut().for_each(|count| total += std::mem::replace(count, total));
-        for entry in entries.iter() {
-            sorted[next[digit(entry)]] = *entry;
-            next[digit(entry)] += 1;
-        }
-        std::mem::swap(entries, &mut sorted);
-    }
+    radix_sort(entries, Newest::address);
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::transaction_log::{
-    TransactionMetadata, TransactionState, TransactionView, Value, ValueError, decode_utf8,
+    TransactionMetadata, TransactionState, TransactionView, ValueError, decode_utf8,
 };
 use crate::types::Offset;
 
@@ -118,6 +118,7 @@ impl<'a> EntryRef<'a> {
     }
 
     /// The id as text. Malformed UTF-8 becomes U+FFFD.
+    #[inline]
     pub fn id(&self) -> Cow<'a, str> {
         decode_utf8(self.id)
     }
@@ -151,10 +152,8 @@ impl<'a> EntryRef<'a> {
     ///
     /// # Errors
     /// As [`TransactionEntry::view`].
+    #[inline]
     pub fn view(&self) -> Result<TransactionView<'a>, ValueError> {
-        match Value::parse(self.value)? {
-            Value::Known(fields) => fields.transaction(),
-            Value::Unknown { version } => Err(ValueError::Version(version)),
-        }
+        TransactionView::parse(self.value)
     }
 }

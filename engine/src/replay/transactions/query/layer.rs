@@ -17,8 +17,12 @@ use crate::replay::stats::{PartitionStats, StateCounts};
 use crate::replay::transactions::builder::BuiltIndex;
 use crate::replay::transactions::checkpoint::{Location, is_final};
 use crate::replay::transactions::index::{Index, Keys, Mark, Newest, Side, SideRecord, sort_by_address};
+use crate::threshold::Threshold;
 use crate::transaction_log::{Key, TransactionState};
 use crate::types::Offset;
+
+/// The number of entries whose locations a visit holds at a time.
+const LOCATED_AT_ONCE: Threshold<usize> = Threshold::new(4096, &[3]);
 
 /// The newest record of every id from `start` to the end of the log as it was loaded. It never changes:
 /// a later load adds a layer, and a compaction pass replaces it.
@@ -176,8 +180,23 @@ impl Layer {
 
     /// Visits the entries in `states` in log order.
     pub(crate) fn for_each(&self, states: &[TransactionState], visit: Visitor<'_>) -> Result<(), Error> {
-        let wanted = self.locate(&|state| states.contains(&state));
-        self.records.read(self.cpu(), &mut Cursor::default(), &wanted, visit)
+        let keep = |state| states.contains(&state);
+        let cursor = &mut Cursor::default();
+        if !states.iter().copied().any(is_final) {
+            return self.records.read(self.cpu(), cursor, &self.locate(&keep), visit);
+        }
+        // These may be all ids, whose locations would not stay in the cache.
+        let mut flow = ControlFlow::Continue(());
+        for entries in self.sorted_entries(&keep).chunks(LOCATED_AT_ONCE.get()) {
+            self.records.read(self.cpu(), cursor, &self.locations_of(entries, &keep), &mut |entry| {
+                flow = visit(entry);
+                flow
+            })?;
+            if flow.is_break() {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// The records in the states that `keep` accepts, in log order, found from the index alone.
@@ -195,6 +214,11 @@ impl Layer {
     }
 
     fn scan(&self, keep: &dyn Fn(TransactionState) -> bool) -> Vec<Location> {
+        self.locations_of(&self.sorted_entries(keep), keep)
+    }
+
+    /// The entries that may be in the accepted states, in log order.
+    fn sorted_entries(&self, keep: &dyn Fn(TransactionState) -> bool) -> Vec<Newest> {
         let kept = self.counts.iter().filter(|(state, count)| *count > 0 && keep(*state));
         let marks: Vec<_> = kept.map(|(state, _)| Mark::State(state)).collect();
         if marks.is_empty() {
@@ -202,8 +226,12 @@ impl Layer {
         }
         let mut entries = self.index.with_marks(marks.iter().copied().chain([Mark::Side]));
         sort_by_address(&mut entries);
+        entries
+    }
+
+    fn locations_of(&self, entries: &[Newest], keep: &dyn Fn(TransactionState) -> bool) -> Vec<Location> {
         let mut wanted = Vec::with_capacity(entries.len());
-        for entry in entries {
+        for &entry in entries {
             wanted.extend(self.wanted(entry).filter(|record| !entry.is_side() || keep(record.state)));
         }
         wanted

@@ -155,7 +155,7 @@ impl LogRecords {
     }
 
     /// Reads the batch at an address, and reads ahead for `next`. Checks the length again, since a broker may have
-    /// changed the log.
+    /// changed the log. The result may go on with the bytes that were read ahead.
     fn batch<'c>(&self, cursor: &'c mut Cursor, address: u64, next: &[Location]) -> Result<&'c [u8], Error> {
         let (number, position) = self.addresses.locate(address);
         let segment = &self.snapshot.segments[number];
@@ -215,7 +215,7 @@ impl LogRecords {
             let prefix = FramePrefix::parse(&buffer.bytes()[from..], left)
                 .map_err(|fault| self.changed(address, fault))?;
             if from + prefix.size as usize <= buffer.bytes().len() {
-                return Ok(&buffer.bytes()[from..from + prefix.size as usize]);
+                return Ok(&buffer.bytes()[from..]);
             }
             want = prefix.size as usize;
         }
@@ -309,17 +309,28 @@ impl Work for Read<'_> {
     fn run<C: Cpu>(self, cpu: C) -> Self::Output {
         let Self { records, cursor, mut wanted, visit } = self;
         let mut flow = ControlFlow::Continue(());
-        while let Some(&Location { batch: address, ordinal, state }) =
-            wanted.first().filter(|_| flow.is_continue())
-        {
-            let batch = records.batch(cursor, address, wanted)?;
-            let part = |(at, len): (usize, usize)| &batch[at..at + len];
-            if let (0, Some(record)) = (ordinal, single_record(batch, cpu))
-                && let (key, value) = (Some(part(record.key)), record.value.map(part))
-                && let Some(entry) = entry(key, value, Offset(record.offset), record.size, state)
+        while let Some(&Location { batch: address, .. }) = wanted.first().filter(|_| flow.is_continue()) {
+            // The fast path takes the single-record batches that are in the buffer.
+            let buffered = records.batch(cursor, address, wanted)?;
+            let left_before = wanted.len();
+            while let [Location { batch: next, ordinal: 0, state }, rest @ ..] = wanted
+                && let Some(batch) = buffered.get(next.wrapping_sub(address) as usize..)
+                && let Some(record) = single_record(batch, cpu)
+                && let part = (|(at, len): (usize, usize)| &batch[at..at + len])
+                && let Some(entry) = entry(
+                    Some(part(record.key)),
+                    record.value.map(part),
+                    Offset(record.offset),
+                    record.size,
+                    *state,
+                )
             {
-                flow = visit(entry);
-                wanted = &wanted[1..];
+                if visit(entry).is_break() {
+                    return Ok(());
+                }
+                wanted = rest;
+            }
+            if wanted.len() < left_before {
                 continue;
             }
             records.read_batch(cursor, address, |record, ordinal, share| {

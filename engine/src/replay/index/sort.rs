@@ -1,0 +1,67 @@
+//! Sorts the entries of an index into log order.
+//!
+//! One pass distributes them by their highest digit. Each of those buckets fits in the cache, and is sorted there from its lowest
+//! digit. So a large index crosses the memory bus once, and not once for each digit.
+
+use crate::threshold::Threshold;
+
+/// The bits of the highest digit. More buckets would exceed the TLB.
+const TOP_BITS: u32 = 8;
+/// The most bits of the other digits.
+const DIGIT_BITS_MAX: u32 = 11;
+/// Fewer entries are faster to sort by comparisons.
+const RADIX_FROM: Threshold<usize> = Threshold::new(1024, &[2]);
+
+/// Sorts by `key`, which must agree with the order of the entries. It takes at most as much memory again.
+pub(crate) fn radix_sort<T: Copy + Ord>(entries: &mut Vec<T>, key: impl Fn(T) -> u64 + Copy) {
+    if entries.len() < RADIX_FROM.get() {
+        return entries.sort_unstable();
+    }
+    let first = key(entries[0]);
+    let different = entries.iter().fold(0, |bits, entry| bits | (key(*entry) ^ first));
+    let low_bits = (u64::BITS - different.leading_zeros()).saturating_sub(TOP_BITS);
+    let mut sorted = vec![entries[0]; entries.len()];
+    let mut ends = [0; 1 << TOP_BITS];
+    distribute(entries, &mut sorted, &mut ends, |entry| key(entry) >> low_bits);
+
+    // An even number of passes, so that each bucket ends where it has started.
+    let pairs = low_bits.div_ceil(2 * DIGIT_BITS_MAX).max(1);
+    let digit_bits = low_bits.div_ceil(2 * pairs);
+    let mut counts = vec![0; 1 << digit_bits];
+    let mut start = 0;
+    for end in ends {
+        let bucket = &mut sorted[start..end];
+        start = end;
+        if bucket.len() < counts.len() / 8 {
+            bucket.sort_unstable();
+            continue;
+        }
+        let spare = &mut entries[..bucket.len()];
+        for pair in 0..pairs {
+            let shift = 2 * pair * digit_bits;
+            distribute(bucket, spare, &mut counts, |entry| key(entry) >> shift);
+            distribute(spare, bucket, &mut counts, |entry| key(entry) >> (shift + digit_bits));
+        }
+    }
+    debug_assert!(sorted.is_sorted());
+    *entries = sorted;
+}
+
+/// A stable counting sort by the low bits of `digit`. `ends` has a power of two of elements, and gets the end of each bucket.
+#[inline(always)]
+fn distribute<T: Copy>(from: &[T], to: &mut [T], ends: &mut [usize], digit: impl Fn(T) -> u64) {
+    let mask = ends.len() - 1;
+    ends.fill(0);
+    for entry in from {
+        ends[digit(*entry) as usize & mask] += 1;
+    }
+    let mut total = 0;
+    for end in ends.iter_mut() {
+        total += std::mem::replace(end, total);
+    }
+    for entry in from {
+        let end = &mut ends[digit(*entry) as usize & mask];
+        to[*end] = *entry;
+        *end += 1;
+    }
+}
