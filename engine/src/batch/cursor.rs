@@ -81,7 +81,7 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// A cursor over the batches in a byte slice. It does not check CRCs.
+/// A cursor over the batches in a byte slice. It checks neither CRCs nor offsets; readers of an open log use `Segment::walk_from`.
 #[derive(Clone, Debug)]
 pub(crate) struct BatchCursor<'a> {
     bytes: &'a [u8],
@@ -127,9 +127,10 @@ impl<'a> BatchCursor<'a> {
         Ok(Some(FrameAt { position, size, frame }))
     }
 
-    /// Like [`next`](Self::next), but an incomplete last batch is the end, as in Kafka's iterators.
+    /// Like [`next`](Self::next), but an incomplete last batch is the end, as in Kafka's iterators. Only for recovery, and for bytes
+    /// from another program.
     #[inline]
-    pub(crate) fn next_whole(&mut self) -> Result<Option<FrameAt<'a>>, FrameError> {
+    pub(crate) fn next_before_torn_tail(&mut self) -> Result<Option<FrameAt<'a>>, FrameError> {
         match self.next() {
             Err(FrameError::Incomplete { .. }) => Ok(None),
             other => other,

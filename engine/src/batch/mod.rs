@@ -36,6 +36,7 @@ mod frame;
 pub mod legacy;
 pub(crate) mod marker;
 pub(crate) mod mutable;
+mod order;
 mod records;
 mod sequence;
 mod single;
@@ -53,14 +54,15 @@ pub use frame::{
 };
 pub use marker::TransactionMarker;
 pub use mutable::TimestampType;
-pub(crate) use records::RecordsCursor;
+pub use order::OffsetError;
+pub(crate) use order::{OffsetOrder, check_before_next_batch};
 pub use records::{Header, Headers, Record, RecordError, RecordErrorKind, Records, RecordsError};
 pub use sequence::{decrement_sequence, increment_sequence};
 pub(crate) use single::{
     SINGLE_HEADER, SingleRecord, first_key_position, has_valid_crc, only_record, short_varint, single_header,
     single_header_on, single_record, single_timestamp,
 };
-pub(crate) use spans::{RecordSpan, all_spans, known_key, record_span};
+pub(crate) use spans::{RecordSpan, all_spans, common_span, known_key, record_span};
 pub(crate) use varint::{read_varint, read_varlong};
 
 #[doc(hidden)]

@@ -109,18 +109,6 @@ pub struct Headers<'a> {
     left: i32,
 }
 
-impl<'a> Headers<'a> {
-    /// The encoded headers that are left, and their number.
-    pub(crate) fn into_encoded(self) -> (&'a [u8], i32) {
-        (self.bytes, self.left)
-    }
-
-    /// The inverse of [`into_encoded`](Self::into_encoded).
-    pub(crate) fn from_encoded(bytes: &'a [u8], count: i32) -> Self {
-        Self { bytes, left: count }
-    }
-}
-
 impl<'a> Iterator for Headers<'a> {
     type Item = Header<'a>;
 
@@ -225,14 +213,12 @@ impl<'a> Records<'a> {
         self.bytes
     }
 
-    /// Saves the position.
-    pub(crate) fn cursor(&self) -> RecordsCursor {
-        RecordsCursor { bytes_left: self.bytes.len(), at: self.at }
-    }
-
-    /// Whether all records were read.
-    pub(crate) fn is_at_end(&self) -> bool {
-        self.at.index == self.at.count
+    /// Continues with the record of this index, which is at the start of `bytes`.
+    #[inline]
+    pub(crate) fn resume(frame: &BatchFrame<'_>, bytes: &'a [u8], index: i32) -> Self {
+        let mut records = Self::new(frame, bytes);
+        records.at.index = index;
+        records
     }
 
     /// The offset of the next record; `None` at the end, and where it cannot be read.
@@ -344,25 +330,6 @@ impl<'a> Iterator for Records<'a> {
 impl Progress {
     fn offset(&self, delta: i32) -> Offset {
         Offset(self.base_offset.wrapping_add(i64::from(delta)))
-    }
-}
-
-/// A saved position in a batch's records, which does not borrow them.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RecordsCursor {
-    bytes_left: usize,
-    at: Progress,
-}
-
-impl RecordsCursor {
-    /// Resumes the iteration over the same `bytes`.
-    pub(crate) fn resume(self, bytes: &[u8]) -> Records<'_> {
-        Records { bytes: &bytes[bytes.len().saturating_sub(self.bytes_left)..], at: self.at }
-    }
-
-    /// Base offset of the batch.
-    pub(crate) fn base_offset(&self) -> Offset {
-        Offset(self.at.base_offset)
     }
 }
 

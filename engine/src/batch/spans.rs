@@ -19,6 +19,7 @@
 
 use super::frame::BatchFrame;
 use super::records::Records;
+use super::varint::{read_varint, read_varlong};
 
 /// Holds the fields before the key, at their longest on the fast path: 3 + 1 + 5 + 3 + 3 bytes.
 const HEAD_LEN: usize = 16;
@@ -41,6 +42,22 @@ pub(crate) struct RecordSpan {
     pub(crate) has_value: bool,
     pub(crate) value_at: usize,
     pub(crate) value_len: usize,
+}
+
+impl RecordSpan {
+    /// The record's timestamp, from its batch and the bytes that it was found in.
+    #[inline(always)]
+    pub(crate) fn timestamp(&self, frame: &BatchFrame<'_>, bytes: &[u8]) -> i64 {
+        if frame.is_log_append_time() {
+            return frame.max_timestamp();
+        }
+        // The delta follows the length and the attributes.
+        let mut fields = &bytes[self.start..];
+        read_varint(&mut fields);
+        let delta = fields.get(1..).and_then(|mut fields| read_varlong(&mut fields));
+        debug_assert!(delta.is_some(), "a record with a span is well-formed");
+        frame.base_timestamp().wrapping_add(delta.unwrap_or(0))
+    }
 }
 
 /// Calls `visit` with each record of a batch, and returns whether all are well-formed, in order, and fill `records`: the
@@ -80,7 +97,7 @@ pub(crate) fn record_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
 
 /// The span of a record that has a key, no headers and short varints. `None` decides nothing.
 #[inline(always)]
-fn common_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
+pub(crate) fn common_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
     let head: &[u8; HEAD_LEN] = bytes.get(start..)?.first_chunk()?;
     let (length, attributes_at) = varint(head, 0)?;
     let delta_at = skip_timestamp(head, attributes_at + 1)?;

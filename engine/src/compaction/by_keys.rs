@@ -9,7 +9,7 @@ use super::filter::{BatchMarks, Rules, Verdict};
 use super::key_map::KeyMap;
 use super::marks::Marks;
 use super::output::{Liveness, Output, Sweep};
-use super::records::{AHEAD, Batch, KeyAndValue, Reader, visit, visit_runs};
+use super::records::{AHEAD, Batch, KeyAndValue, Reader};
 use super::sum::Sum;
 use super::transactions::{CleanedTransactions, Role};
 use super::{CleaningRange, CleaningReport, Pace};
@@ -74,7 +74,7 @@ impl<'a> ByKeys<'a> {
         if segment.base_offset() >= self.range.first_dirty_offset {
             return Ok(marks);
         }
-        visit(segment, Offset(0), |found| {
+        segment.visit_from(Offset(0), |found| {
             if found.frame.last_offset() >= self.range.first_dirty_offset {
                 return Ok(ControlFlow::Break(()));
             }
@@ -183,7 +183,7 @@ impl Liveness for ByKeys<'_> {
 
         let bytes = segment.bytes()?;
         let mut sweep = Sweep::new(base_offset, &bytes, output);
-        visit_runs(segment, Offset(0), |found, _| {
+        segment.visit_runs_from(Offset(0), |found, _| {
             let batch = Batch::checked(segment, found);
             sweep.reach(&batch)?;
             let role = batch.role(&mut self.transactions)?;

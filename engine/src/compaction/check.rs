@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 
 use super::dirty::Dirty;
 use super::key_map::{KeyMap, QUEUE};
-use super::records::{AHEAD, Batch, KeyAndValue, Reader, visit_runs};
+use super::records::{AHEAD, Batch, KeyAndValue, Reader};
 use super::sum::Sum;
 use super::transactions::{CleanedTransactions, Role};
 use super::{CleaningRange, Pace};
@@ -41,7 +41,7 @@ impl Check<'_> {
     ) -> Result<(), Error> {
         let mut number = self.dirty.first_number(segment.base_offset());
         let is_modified_late = segment.modified_ms()? > self.legacy_tombstones_from_ms;
-        visit_runs(segment, Offset(0), |at, rest| {
+        segment.visit_runs_from(Offset(0), |at, rest| {
             pace.spend(at.size)?;
             let batch = Batch::checked(segment, at);
             let is_due = match &batch.frame {

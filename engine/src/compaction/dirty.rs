@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use super::key_map::{KeyMap, QUEUE, RECORDS_MAX};
 use super::marks::Marks;
-use super::records::{AHEAD, KeyAndValue, Reader, visit_runs};
+use super::records::{AHEAD, KeyAndValue, Reader};
 use super::transactions::{CleanedTransactions, Role};
 use super::{CleaningRange, Pace};
 use crate::batch::{SingleRecord, single_header_on, single_record};
@@ -77,7 +77,7 @@ pub(super) fn find_keys(
         }
         dirty.starts.push((segment.base_offset(), dirty.marks.len()));
         transactions.add_aborted(log.aborted_between(segment.base_offset().max(first_dirty_offset), next)?);
-        visit_runs(segment, first_dirty_offset.max(segment.base_offset()), |found, after| {
+        segment.visit_runs_from(first_dirty_offset.max(segment.base_offset()), |found, after| {
             pace.spend(found.size)?;
             let batch = reader.check(segment, found)?;
             let role = batch.role(&mut transactions)?;

@@ -1,10 +1,10 @@
 //! Reads and rewrites the records of any message format.
 
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 
 use crate::batch::legacy::{LegacyMessage, LegacyRecord};
 use crate::batch::{
-    BatchFrame, BuildError, Compression, Decompressor, FrameError, Limits, Record, only_record, single_header,
+    BatchFrame, BuildError, Compression, Decompressor, Limits, Record, only_record, single_header,
 };
 use crate::error::{Error, Reason};
 use crate::log::LogConfig;
@@ -56,40 +56,6 @@ impl<'a> Batch<'a> {
 
     pub(super) fn corrupt(&self, reason: Reason) -> Error {
         self.segment.corrupt(self.position, self.frame.base_offset(), reason)
-    }
-}
-
-/// Calls `see` for each batch from the one containing `from`, until it breaks. A truncated last batch is an error,
-/// because compaction would otherwise drop it.
-pub(super) fn visit(
-    segment: &Segment,
-    from: Offset,
-    mut see: impl FnMut(&FrameAt<'_>) -> Result<ControlFlow<()>, Error>,
-) -> Result<(), Error> {
-    visit_runs(segment, from, |found, _| Ok(see(found)?.map_continue(|()| 0)))
-}
-
-/// Like `visit`, but `see` may consume bytes after its batch and returns how many.
-pub(super) fn visit_runs(
-    segment: &Segment,
-    from: Offset,
-    mut see: impl FnMut(&FrameAt<'_>, &[u8]) -> Result<ControlFlow<(), usize>, Error>,
-) -> Result<(), Error> {
-    let size = segment.size();
-    let mut end = None;
-    let mut is_over = false;
-    segment.visit_runs_from(from, |found, after| {
-        let flow = see(found, after)?;
-        end = Some(found.position + found.size + flow.continue_value().unwrap_or(0) as u64);
-        is_over = flow.is_break();
-        Ok(flow)
-    })?;
-    match end {
-        Some(end) if end < size && !is_over => {
-            let fault = FrameError::Incomplete { left: size - end, missing: 0 };
-            Err(segment.corrupt(end, segment.base_offset(), Reason::Frame(fault)))
-        }
-        _ => Ok(()),
     }
 }
 

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::Pace;
-use super::records::{AHEAD, KeyAndValue, Reader, read_single, visit_runs};
+use super::records::{AHEAD, KeyAndValue, Reader, read_single};
 use crate::error::Error;
 use crate::hash::mix;
 use crate::machine::crc::crc32c;
@@ -28,7 +28,7 @@ impl Sum {
     ) -> Result<Self, Error> {
         let mut sum = Self::default();
         for segment in segments {
-            visit_runs(segment, Offset(0), |at, rest| {
+            segment.visit_runs_from(Offset(0), |at, rest| {
                 pace.spend(at.size)?;
                 let batch = reader.check(segment, at)?;
                 if !batch.is_control() {

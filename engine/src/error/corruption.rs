@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use crate::batch::legacy::LegacyError;
-use crate::batch::{CompressionError, CrcMismatch, FrameError, RecordError, RecordsError};
+use crate::batch::{CompressionError, CrcMismatch, FrameError, OffsetError, RecordError, RecordsError};
 use crate::offsets_log::FormatError;
 use crate::transaction_log::{KeyError, ValueError, decode_utf8};
 use crate::types::Offset;
@@ -135,6 +135,15 @@ pub enum Reason {
         /// Log start offset of the checkpoint file.
         start: Offset,
     },
+}
+
+impl From<OffsetError> for Reason {
+    fn from(fault: OffsetError) -> Self {
+        match fault {
+            OffsetError::GoesBack { expected, found } => Self::OffsetGoesBack { expected, found },
+            OffsetError::TooLarge { found, last } => Self::OffsetTooLarge { found, last },
+        }
+    }
 }
 
 impl Reason {

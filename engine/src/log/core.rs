@@ -22,6 +22,7 @@ use crate::error::Error;
 use crate::io::Storage;
 use crate::journal::JournaledLog;
 use crate::machine::sync::{ArcSwap, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock};
+use crate::producer_state::large_batches::LargeBatches;
 use crate::segment::SegmentFileKind;
 use crate::segment::segment::Segment;
 use crate::types::{Offset, TopicPartition};
@@ -81,6 +82,7 @@ pub(super) struct SegmentList {
     /// By ascending base offset; never empty.
     pub(super) segments: Vec<Arc<Segment>>,
     pub(super) history: Arc<History>,
+    pub(super) large_batches: Arc<LargeBatches>,
     /// The numbers of the segments that may have aborted transactions, ascending.
     with_aborts: OnceLock<Vec<usize>>,
 }
@@ -93,7 +95,16 @@ impl SegmentList {
             "the segments of {} are out of order",
             directory.display()
         );
-        Self { directory, segments, history: Arc::default(), with_aborts: OnceLock::new() }
+        for pair in segments.windows(2) {
+            pair[0].set_offset_max(Offset(pair[1].base_offset().0 - 1));
+        }
+        Self {
+            directory,
+            segments,
+            history: Arc::default(),
+            large_batches: Arc::default(),
+            with_aborts: OnceLock::new(),
+        }
     }
 
     /// The list that replaces this one.

@@ -82,11 +82,7 @@ impl LogView {
     /// # Errors
     /// The same errors as the corresponding method of [`Log`], except that an offset outside the log returns no data.
     pub fn fetch(&self, offset: Offset, limits: &FetchLimits, isolation: Isolation) -> Result<Fetch, Error> {
-        let up_to = match isolation {
-            Isolation::ReadUncommitted => ReadUpTo::HighWatermark,
-            Isolation::ReadCommitted => ReadUpTo::LastStable,
-        };
-        let read = self.read(offset, limits.bytes_max, up_to, limits.at_least_one)?;
+        let read = self.read(offset, limits.bytes_max, ReadUpTo::of(isolation), limits.at_least_one)?;
         let aborted_transactions = match (isolation, read.position) {
             (Isolation::ReadCommitted, Some((base_offset, position))) => {
                 self.aborted_transactions(offset, base_offset, position, read.bytes.len() as u64)?

@@ -1,20 +1,23 @@
 //! Iteration over a log's records as a consumer sees them.
 
-use super::fetch::FetchLimits;
+use std::sync::Arc;
+
 use super::log::Log;
-use super::view::LogView;
-use crate::batch::{FrameError, Record, RecordsError};
+use super::view::{LogView, ReadUpTo};
+use crate::batch::{FrameError, RecordsError};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Region;
 use crate::producer_state::{
-    CommittedRecords, ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation,
+    CommittedRecords, ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation, RecordSink,
 };
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// The fetch size, which also bounds the memory for aborted transactions.
-const FETCH_BYTES: Threshold<u32> = Threshold::new(4 << 20, &[1, 300, 2000]);
+/// A reader looks up the aborted transactions for this many offsets at first, and then for twice as many each time. So a short
+/// read pays for few, and the memory of a long one is bounded.
+const STEP_OFFSETS_MIN: Threshold<i64> = Threshold::new(256, &[1, 5]);
+const STEP_OFFSETS_MAX: Threshold<i64> = Threshold::new(1 << 16, &[2]);
 
 /// The records that a consumer would receive from a snapshot of a log, in offset order. Each is borrowed until the
 /// next call.
@@ -34,8 +37,14 @@ pub struct LogRecords {
     isolation: Isolation,
     options: ConsumeOptions,
     next_offset: Offset,
-    /// The last fetch, with its segment's base offset and its byte position.
-    fetched: Option<(CommittedRecords<Region>, (Offset, u64))>,
+    /// The offset from which no batch is read.
+    end: Offset,
+    /// The number of offsets in the next step.
+    step: i64,
+    /// The number of the segment that is being read, or that is next.
+    segment: usize,
+    /// The reader of that segment.
+    reader: Option<CommittedRecords<Region>>,
 }
 
 impl Log {
@@ -51,13 +60,17 @@ impl LogView {
     pub fn into_records(self, start: Offset, isolation: Isolation) -> LogRecords {
         let next_offset = start.max(self.offsets().log_start_offset);
         let options = ConsumeOptions { limits: self.limits.clone(), ..ConsumeOptions::default() };
-        LogRecords { log: self, isolation, options, next_offset, fetched: None }
+        let end = self.limit(ReadUpTo::of(isolation));
+        let segment = self.segment_number(next_offset);
+        let step = STEP_OFFSETS_MIN.get();
+        LogRecords { log: self, isolation, options, next_offset, end, step, segment, reader: None }
     }
 }
 
 impl LogRecords {
     /// Sets the options.
     pub fn options(mut self, options: ConsumeOptions) -> Self {
+        self.reader = self.reader.map(|reader| reader.options(options.clone()));
         self.options = options;
         self
     }
@@ -69,7 +82,7 @@ impl LogRecords {
 
     /// The offset that a consumer would ask for next.
     pub fn next_offset(&self) -> Offset {
-        self.fetched.as_ref().map_or(self.next_offset, |(records, _)| records.next_offset())
+        self.reader.as_ref().map_or(self.next_offset, CommittedRecords::next_offset)
     }
 
     /// The log end offset, if the start was beyond it. Such a reader gets no records, but has not caught up: its
@@ -89,54 +102,88 @@ impl LogRecords {
         reason = "the record borrows from this, which Iterator cannot say"
     )]
     pub fn next(&mut self) -> Result<Option<ConsumedRecord<'_>>, Error> {
-        self.next_region()?;
-        let Some((records, position)) = &mut self.fetched else { return Ok(None) };
-        let log = &self.log;
-        let position = *position;
-        records.next().map_err(|fault| corrupt(log, position, fault))
+        while !self.has_next_in_step()? {
+            if !self.next_step()? {
+                return Ok(None);
+            }
+        }
+        let Some(reader) = &mut self.reader else { return Ok(None) };
+        reader.next().map_err(|fault| corrupt(&self.log, self.segment, fault))
     }
 
-    /// Passes the next records of one batch to `take`, at most `count_max`, with whether the batch is compressed. If it
-    /// is not, they are in the bytes that [`next_region`](Self::next_region) has just returned.
-    ///
-    /// # Errors
-    /// Same as [`next`](Self::next). The records before the malformed one were passed.
     #[inline]
-    pub(crate) fn take_from_batch(
+    fn has_next_in_step(&mut self) -> Result<bool, Error> {
+        let Some(reader) = &mut self.reader else { return Ok(false) };
+        reader.has_next().map_err(|fault| corrupt(&self.log, self.segment, fault))
+    }
+
+    /// Reads no batch that starts at or after `end`.
+    pub(crate) fn stop_at(&mut self, end: Offset) {
+        self.end = self.end.min(end);
+    }
+
+    /// Like [`CommittedRecords::take_run`], over all segments. The result is 0 only at the end.
+    pub(crate) fn take_run(
         &mut self,
         count_max: usize,
-        take: impl FnMut(&Record<'_>, bool),
-    ) -> Result<(), Error> {
-        let Some((records, position)) = &mut self.fetched else { return Ok(()) };
-        records.take_from_batch(count_max, take).map_err(|fault| corrupt(&self.log, *position, fault))
+        bytes_max: usize,
+        sink: &mut impl RecordSink,
+    ) -> Result<usize, Error> {
+        loop {
+            if let Some(reader) = &mut self.reader {
+                sink.set_segment(reader.bytes());
+                let taken = reader.take_run(count_max, bytes_max, sink);
+                if let count @ 1.. = taken.map_err(|fault| corrupt(&self.log, self.segment, fault))? {
+                    return Ok(count);
+                }
+            }
+            if !self.next_step()? {
+                return Ok(0);
+            }
+        }
     }
 
-    /// Returns the fetched bytes that hold the next record.
-    #[inline(always)]
-    pub(crate) fn next_region(&mut self) -> Result<Option<&Region>, Error> {
+    /// Moves on to the next range of offsets, in this segment or a later one. Returns false at the end.
+    fn next_step(&mut self) -> Result<bool, Error> {
         loop {
-            if let Some((records, position)) = &mut self.fetched {
-                if records.has_next().map_err(|fault| corrupt(&self.log, *position, fault))? {
-                    break;
+            if let Some(reader) = &mut self.reader {
+                if let Some(start) = reader.paused_at().filter(|start| *start < self.end) {
+                    let until = Offset(start.0.saturating_add(self.step)).min(self.end);
+                    let aborted = match self.isolation {
+                        Isolation::ReadCommitted => self.log.aborted_between(start, until)?,
+                        Isolation::ReadUncommitted => Vec::new(),
+                    };
+                    reader.resume(
+                        until,
+                        aborted.iter().map(|aborted| (aborted.producer_id, aborted.first_offset)),
+                    );
+                    self.step = (2 * self.step).min(STEP_OFFSETS_MAX.get());
+                    return Ok(true);
                 }
-                self.next_offset = records.next_offset();
-                self.fetched = None;
+                self.next_offset = reader.next_offset();
+                self.reader = None;
+                self.segment += 1;
             }
-            let limits = FetchLimits { bytes_max: FETCH_BYTES.get(), at_least_one: true };
-            let fetch = self.log.fetch(self.next_offset, &limits, self.isolation)?;
-            let Some(position) = fetch.position else { return Ok(None) };
-            self.fetched = Some((fetch.records().options(self.options.clone()), position));
+            let Some(segment) = self.log.pinned_segments().get(self.segment) else { return Ok(false) };
+            if self.next_offset.max(segment.base_offset()) >= self.end {
+                return Ok(false);
+            }
+            let (bytes, position, order) = segment.seek(self.next_offset)?;
+            let offsets = self.next_offset..self.log.limit(ReadUpTo::of(self.isolation));
+            let large_batches = Arc::clone(&self.log.view.large_batches);
+            let reader = CommittedRecords::in_segment(bytes, position, order, offsets, large_batches);
+            self.reader = Some(reader.options(self.options.clone()));
         }
-        Ok(self.fetched.as_ref().map(|(records, _)| records.bytes()))
     }
 }
 
-fn corrupt(log: &LogView, (base_offset, position): (Offset, u64), fault: ConsumeError) -> Error {
+fn corrupt(log: &LogView, segment: usize, fault: ConsumeError) -> Error {
+    let base_offset = log.pinned_segments()[segment].base_offset();
     let name =
         SegmentFileName { offset: base_offset, kind: SegmentFileKind::Log, state: SegmentFileState::Live };
     let path = log.view.directory.join(name.to_string());
     let offset = fault.offset;
-    let position = position + fault.position as u64;
+    let position = fault.position as u64;
     if let ConsumeErrorKind::Frame(FrameError::Magic { magic: magic @ (0 | 1) }) = fault.what {
         let reason = format!("message format {magic} is not supported for consuming records");
         return Error::Unsupported { path, offset, position, reason };
@@ -148,6 +195,7 @@ fn corrupt(log: &LogView, (base_offset, position): (Offset, u64), fault: Consume
         reason: match fault.what {
             ConsumeErrorKind::Frame(fault) => Reason::Frame(fault),
             ConsumeErrorKind::Crc(fault) => Reason::Crc(fault),
+            ConsumeErrorKind::Offset(fault) => fault.into(),
             ConsumeErrorKind::Record(fault) => Reason::Record(fault),
             ConsumeErrorKind::Records(RecordsError::Compression(fault)) => Reason::Compression(fault),
             other => Reason::Records(other.to_string()),

@@ -9,6 +9,7 @@ use super::offsets::LogOffsets;
 use crate::batch::Limits;
 use crate::error::Error;
 use crate::io::Region;
+use crate::producer_state::Isolation;
 use crate::segment::TimestampedRecord;
 use crate::segment::segment::{Segment, SegmentRead};
 use crate::types::Offset;
@@ -22,6 +23,15 @@ pub enum ReadUpTo {
     HighWatermark,
     /// The last stable offset, for `read_committed` consumers.
     LastStable,
+}
+
+impl ReadUpTo {
+    pub(super) fn of(isolation: Isolation) -> Self {
+        match isolation {
+            Isolation::ReadUncommitted => Self::HighWatermark,
+            Isolation::ReadCommitted => Self::LastStable,
+        }
+    }
 }
 
 /// The result of a read (Kafka's FetchDataInfo).
@@ -96,7 +106,8 @@ impl Log {
     /// Reads from one segment, starting at the first batch that ends at or after `start`. Returns at most `bytes_max`
     /// bytes, or the whole first batch if it is larger and `at_least_one` is set.
     ///
-    /// Cost: an index lookup and a header scan up to the next index entry, twice if the limit has moved.
+    /// Cost: an index lookup and a header scan up to the next index entry, twice if the limit has moved, and a check of
+    /// the length and offsets of each batch. The bytes end before a corrupt header. CRCs are left to the consumer.
     /// It copies nothing, never waits for an append, and makes system calls only on the first read of a segment.
     ///
     /// # Errors
@@ -205,7 +216,7 @@ impl LogView {
         Ok(nothing)
     }
 
-    fn limit(&self, up_to: ReadUpTo) -> Offset {
+    pub(super) fn limit(&self, up_to: ReadUpTo) -> Offset {
         match up_to {
             ReadUpTo::LogEnd => self.visible,
             ReadUpTo::HighWatermark => self.offsets.high_watermark,
@@ -283,6 +294,7 @@ fn max_timestamp_from(segment: &Segment, overall: i64, start: Offset, limits: &L
     }
     let mut largest = -1;
     segment.visit_from(start, |found| {
+        segment.check_crc(found)?;
         if found.frame.base_offset() >= start {
             largest = largest.max(found.frame.max_timestamp());
         }

@@ -1,105 +1,39 @@
 //! Consumer-side filtering of fetched batches (Kafka's CompletedFetch). The broker sends whole batches, and the
 //! consumer skips aborted ones and markers.
+//!
+//! [`CommittedRecords::next`] is the simple loop. [`CommittedRecords::take_run`] is the fast path, which is compiled for each CPU
+//! path, and uses the CRC kernels and record spans of a replay. Both take their batches from one function, and the fast path leaves
+//! every record that it does not accept to the simple loop.
 
-use std::collections::BTreeSet;
-use std::ops::{Deref, Range};
+use std::ops::Range;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 
+use super::aborted::AbortFilter;
+use super::consumed::{ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation};
+use super::large_batches::{CheckedBatch, LARGE_BATCH_BYTES, LargeBatches, RecordPosition};
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::batch::{
-    BatchFrame, ControlError, ControlRecord, CrcMismatch, Decompressor, FrameError, HEADER_LEN, Limits,
-    Record, RecordError, Records, RecordsCursor, RecordsError,
+    BatchFrame, Compression, ControlRecord, Decompressor, FrameError, HEADER_LEN, OffsetError, OffsetOrder,
+    RecordSpan, Records, common_span, has_valid_crc, record_span,
 };
-use crate::machine::prefetch::prefetch_ahead;
+use crate::io::Region;
+use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
+use crate::machine::prefetch::{prefetch_ahead, prefetch_far};
 use crate::types::{Offset, ProducerId};
 
-/// Prefetch distance in bytes.
-const AHEAD: usize = 2048;
+/// How far each batch prefetches ahead.
+const BATCH_AHEAD: usize = 2048;
+/// How far each record prefetches ahead. The CRC reads a whole batch first, so this is more than a store's batch.
+const RECORD_AHEAD: usize = 10 << 10;
 
-/// A consumer's isolation level (Kafka's IsolationLevel).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Isolation {
-    /// All records below the high watermark, regardless of transaction outcome.
-    #[default]
-    ReadUncommitted,
-    /// The records below the last stable offset, except those of aborted transactions.
-    ReadCommitted,
-}
+/// The receiver of the fast path's records.
+pub(crate) trait RecordSink {
+    /// Names the bytes that the next batches are in.
+    fn set_segment(&mut self, bytes: &Region);
 
-impl Isolation {
-    /// Kafka's name: `read_uncommitted` or `read_committed`.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::ReadUncommitted => "read_uncommitted",
-            Self::ReadCommitted => "read_committed",
-        }
-    }
-}
-
-/// Options for reading records. The defaults match a Kafka consumer.
-#[derive(Clone, Debug)]
-pub struct ConsumeOptions {
-    /// Decompression limits.
-    pub limits: Limits,
-    /// Whether to check CRCs (`check.crcs`).
-    pub check_crcs: bool,
-    /// Whether to also return control records, which consumers never see. [`BatchFrame::is_control`] identifies them.
-    pub control_records: bool,
-}
-
-impl Default for ConsumeOptions {
-    fn default() -> Self {
-        Self { limits: Limits::default(), check_crcs: true, control_records: false }
-    }
-}
-
-/// A batch that cannot be consumed. All earlier records were returned.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the batch at offset {offset} cannot be consumed: {what}")]
-pub struct ConsumeError {
-    /// Where its batch begins in the fetched bytes.
-    pub position: usize,
-    /// Base offset of the batch; the next offset where its header cannot be read.
-    pub offset: Offset,
-    /// The problem.
-    pub what: ConsumeErrorKind,
-}
-
-/// The ways in which a batch cannot be consumed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ConsumeErrorKind {
-    /// The bytes are not a format 2 batch.
-    #[error(transparent)]
-    Frame(#[from] FrameError),
-    /// Its checksum does not match.
-    #[error(transparent)]
-    Crc(#[from] CrcMismatch),
-    /// Its records cannot be decompressed.
-    #[error(transparent)]
-    Records(#[from] RecordsError),
-    /// One of its records cannot be read.
-    #[error(transparent)]
-    Record(#[from] RecordError),
-    /// Its control record is malformed.
-    #[error(transparent)]
-    Control(#[from] ControlError),
-}
-
-/// A record that a consumer gets, and its batch.
-#[derive(Clone, Copy, Debug)]
-pub struct ConsumedRecord<'r> {
-    /// The record.
-    pub record: Record<'r>,
-    /// The header of its batch: producer, epochs, attributes.
-    pub batch: BatchFrame<'r>,
-}
-
-impl<'r> Deref for ConsumedRecord<'r> {
-    type Target = Record<'r>;
-
-    fn deref(&self) -> &Record<'r> {
-        &self.record
-    }
+    /// Takes the record at `span` in `records`, which are the bytes after the header of `frame`, decompressed.
+    fn push(&mut self, frame: &BatchFrame<'_>, records: &[u8], span: &RecordSpan);
 }
 
 /// The records that a consumer receives from one fetch, in offset order. Each is borrowed until the next call.
@@ -113,28 +47,36 @@ impl<'r> Deref for ConsumedRecord<'r> {
 #[derive(Debug)]
 pub struct CommittedRecords<B> {
     bytes: B,
-    /// Where the next batch begins.
+    /// The byte position of the next batch.
     at: usize,
     next_offset: Offset,
-    isolation: Isolation,
-    /// Those not reached yet, the next one last.
-    aborted: Vec<(Offset, ProducerId)>,
-    /// Producers whose transactional batches are skipped.
-    skipped: BTreeSet<ProducerId>,
+    /// The offset at which the reader pauses. `aborted` is complete below it.
+    pause_offset: Offset,
+    aborted: AbortFilter,
+    /// Set if the bytes are a segment of an open log, and not a fetch.
+    segment: Option<InSegment>,
     batch: Option<Current>,
-    /// Whether `batch` is known to be at the next record.
-    is_ready: bool,
+    /// The shared results for `batch`, if the reader has started inside a large one.
+    checked: Option<Arc<CheckedBatch>>,
     decompressor: Decompressor,
     options: ConsumeOptions,
 }
 
-/// The batch whose records are being given.
+/// The state of a reader of an open log. It tolerates neither an incomplete batch nor an offset out of order.
+#[derive(Debug)]
+struct InSegment {
+    order: OffsetOrder,
+    /// The limit of the isolation level. A batch that reaches it is invisible.
+    visible_end: Offset,
+    // The lock guards a cache whose entries are complete or absent.
+    large_batches: AssertUnwindSafe<Arc<LargeBatches>>,
+}
+
+/// The batch whose records are being returned.
 #[derive(Clone, Debug)]
 struct Current {
     bytes: Range<usize>,
-    is_packed: bool,
-    records: RecordsCursor,
-    last_offset: Offset,
+    next: RecordPosition,
 }
 
 impl<B: AsRef<[u8]>> CommittedRecords<B> {
@@ -146,25 +88,52 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         isolation: Isolation,
         aborted: impl IntoIterator<Item = (ProducerId, Offset)>,
     ) -> Self {
-        let mut aborted: Vec<_> = match isolation {
-            Isolation::ReadCommitted => {
-                aborted.into_iter().map(|(producer, first)| (first, producer)).collect()
-            }
-            Isolation::ReadUncommitted => Vec::new(),
+        let aborted = match isolation {
+            Isolation::ReadCommitted => AbortFilter::new(aborted),
+            Isolation::ReadUncommitted => AbortFilter::default(),
         };
-        aborted.sort_unstable_by(|one, other| other.cmp(one));
         Self {
             bytes,
             at: 0,
             next_offset: offset,
-            isolation,
+            pause_offset: Offset(i64::MAX),
             aborted,
-            skipped: BTreeSet::new(),
+            segment: None,
             batch: None,
-            is_ready: false,
+            checked: None,
             decompressor: Decompressor::new(),
             options: ConsumeOptions::default(),
         }
+    }
+
+    /// Reads `offsets` from the bytes of a segment, starting with the batch at `at`. It is paused until [`resume`](Self::resume).
+    pub(crate) fn in_segment(
+        bytes: B,
+        at: usize,
+        order: OffsetOrder,
+        offsets: Range<Offset>,
+        large_batches: Arc<LargeBatches>,
+    ) -> Self {
+        let large_batches = AssertUnwindSafe(large_batches);
+        Self {
+            at,
+            pause_offset: offsets.start,
+            segment: Some(InSegment { order, visible_end: offsets.end, large_batches }),
+            ..Self::new(bytes, offsets.start, Isolation::ReadUncommitted, [])
+        }
+    }
+
+    /// The lowest offset that the next batch can return, or `None` after the last visible batch. Call it between batches.
+    pub(crate) fn paused_at(&self) -> Option<Offset> {
+        debug_assert!(self.batch.is_none());
+        let after_gap = self.segment.as_ref()?.order.next;
+        (self.at < self.bytes.as_ref().len()).then_some(self.next_offset.max(after_gap))
+    }
+
+    /// Goes on through the batches that start below `until`, whose aborted transactions these are.
+    pub(crate) fn resume(&mut self, until: Offset, aborted: impl IntoIterator<Item = (ProducerId, Offset)>) {
+        self.pause_offset = until;
+        self.aborted = AbortFilter::new(aborted);
     }
 
     pub(crate) fn bytes(&self) -> &B {
@@ -195,46 +164,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         if !self.has_next()? {
             return Ok(None);
         }
-        self.is_ready = false;
-        let Some(current) = &mut self.batch else { return Ok(None) };
-        let batch = &self.bytes.as_ref()[current.bytes.clone()];
-        let mut records = resume(current, batch, &self.decompressor);
-        let Some(record) = records.next() else { return Ok(None) };
-        let record = record.map_err(|fault| fault_at(current, fault))?;
-        current.records = records.cursor();
-        self.next_offset = record.offset.next();
-        Ok(Some(ConsumedRecord { record, batch: BatchFrame::already_parsed(batch) }))
-    }
-
-    /// Passes the next records of one batch to `take`, at most `count_max`, with whether the batch is compressed. It
-    /// makes the checks of [`next`](Self::next), but finds the batch once for all of them.
-    ///
-    /// # Errors
-    /// Same as [`next`](Self::next). The records before the malformed one were passed.
-    #[inline]
-    pub(crate) fn take_from_batch(
-        &mut self,
-        count_max: usize,
-        mut take: impl FnMut(&Record<'_>, bool),
-    ) -> Result<(), ConsumeError> {
-        if !self.has_next()? {
-            return Ok(());
-        }
-        self.is_ready = false;
-        let Some(current) = &mut self.batch else { return Ok(()) };
-        let batch = &self.bytes.as_ref()[current.bytes.clone()];
-        let mut records = resume(current, batch, &self.decompressor);
-        for _ in 0..count_max {
-            let Some(record) = records.next() else { break };
-            let record = record.map_err(|fault| fault_at(current, fault))?;
-            // As in `advance`, a record whose offset does not increase is skipped.
-            if record.offset >= self.next_offset {
-                self.next_offset = record.offset.next();
-                take(&record, current.is_packed);
-            }
-        }
-        current.records = records.cursor();
-        Ok(())
+        self.read_record()
     }
 
     /// Skips filtered records, and returns whether another record follows.
@@ -243,108 +173,299 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     /// Same as [`next`](Self::next).
     #[inline]
     pub fn has_next(&mut self) -> Result<bool, ConsumeError> {
-        self.is_ready = self.is_ready || self.advance()?;
-        Ok(self.is_ready)
-    }
-
-    fn advance(&mut self) -> Result<bool, ConsumeError> {
         loop {
-            let Some(current) = &mut self.batch else {
-                if self.next_batch()? {
+            let Some(Current { bytes, next }) = self.batch.clone() else {
+                if self.next_batch(|frame| frame.verify().is_ok())? {
                     continue;
                 }
                 return Ok(false);
             };
-            let batch = &self.bytes.as_ref()[current.bytes.clone()];
-            let mut records = resume(current, batch, &self.decompressor);
-            match records.peek_offset() {
+            let frame = BatchFrame::already_parsed(&self.bytes.as_ref()[bytes]);
+            if next.index == frame.records_count() {
+                self.end_batch(frame.last_offset());
+                continue;
+            }
+            let records = records_of(&frame, self.checked.as_deref(), &self.decompressor);
+            match Records::resume(&frame, &records[next.byte..], next.index).peek_offset() {
                 // The fetch offset is inside the batch.
-                Some(offset) if offset < self.next_offset => {
-                    if let Some(Err(fault)) = records.next() {
-                        return Err(fault_at(current, fault));
-                    }
-                    current.records = records.cursor();
-                }
-                None if records.is_at_end() => {
-                    // Not the offset after the last record: that may have been compacted away.
-                    self.next_offset = self.next_offset.max(current.last_offset.next());
-                    self.batch = None;
-                }
+                Some(offset) if offset < self.next_offset => _ = self.read_record()?,
                 _ => return Ok(true),
             }
         }
     }
 
-    /// Takes the next batch in; whether there was one.
-    fn next_batch(&mut self) -> Result<bool, ConsumeError> {
+    /// Reads the next record of the current batch.
+    #[inline]
+    fn read_record(&mut self) -> Result<Option<ConsumedRecord<'_>>, ConsumeError> {
+        let Some(Current { bytes, next }) = &mut self.batch else { return Ok(None) };
+        let frame = BatchFrame::already_parsed(&self.bytes.as_ref()[bytes.clone()]);
+        let base_offset = frame.base_offset();
+        let fault = |what| ConsumeError { position: bytes.start, offset: base_offset, what };
+        let records = records_of(&frame, self.checked.as_deref(), &self.decompressor);
+        let Some(record) = Records::resume(&frame, &records[next.byte..], next.index).next() else {
+            return Ok(None);
+        };
+        let record = record.map_err(|malformed| fault(malformed.into()))?;
+        let found = record.offset;
+        let delta = found.0.wrapping_sub(base_offset.0) as i32;
+        if self.segment.is_some() && delta <= next.last_delta {
+            let expected = Offset(base_offset.0 + i64::from(next.last_delta)).next();
+            return Err(fault(OffsetError::GoesBack { expected, found }.into()));
+        }
+        if self.segment.is_some() && delta > frame.last_offset_delta() {
+            return Err(fault(OffsetError::TooLarge { found, last: frame.last_offset() }.into()));
+        }
+        *next = RecordPosition { byte: next.byte + record.size, index: next.index + 1, last_delta: delta };
+        self.next_offset = self.next_offset.max(found.next());
+        Ok(Some(ConsumedRecord { record, batch: frame }))
+    }
+
+    /// Passes up to `count_max` records of a segment to `sink`, and returns their number. That is 0 only if the reader has paused or
+    /// ended. Once it has a record, it starts no batch beyond `bytes_max`, so that a caller who stops early wastes little.
+    ///
+    /// # Errors
+    /// Same as [`next`](Self::next). The records before the error were passed.
+    pub(crate) fn take_run(
+        &mut self,
+        count_max: usize,
+        bytes_max: usize,
+        sink: &mut impl RecordSink,
+    ) -> Result<usize, ConsumeError> {
+        debug_assert!(self.segment.is_some() && count_max > 0);
+        CpuKind::detect().run(TakeRun { reader: self, count_max, bytes_max, sink })
+    }
+
+    /// Passes up to `count_max` records of the current batch to `sink`, and returns their number.
+    #[inline(always)]
+    fn take_from_batch(
+        &mut self,
+        count_max: usize,
+        sink: &mut impl RecordSink,
+    ) -> Result<usize, ConsumeError> {
+        let Some(current) = &mut self.batch else { return Ok(0) };
+        let frame = BatchFrame::already_parsed(&self.bytes.as_ref()[current.bytes.clone()]);
+        let records = records_of(&frame, self.checked.as_deref(), &self.decompressor);
+        let records_count = frame.records_count();
+        let delta_max = frame.last_offset_delta();
+        let first_delta = self.next_offset.0 - frame.base_offset().0;
+        let mut next = current.next;
+        let mut count = 0;
+        let mut is_valid = true;
+        while is_valid && next.index < records_count && count < count_max {
+            let byte = next.byte;
+            let mut take = inlined(
+                #[inline(always)]
+                |span: RecordSpan| {
+                    let index = next.index + 1;
+                    let is_in_order = next.last_delta < span.offset_delta && span.offset_delta <= delta_max;
+                    if !is_in_order || index == records_count && span.end != records.len() {
+                        return false;
+                    }
+                    if i64::from(span.offset_delta) >= first_delta {
+                        prefetch_far(records, span.start + RECORD_AHEAD, 2);
+                        sink.push(&frame, records, &span);
+                        count += 1;
+                    }
+                    next = RecordPosition { byte: span.end, index, last_delta: span.offset_delta };
+                    true
+                },
+            );
+            // Two calls, because a span that could come from either branch would go through memory.
+            is_valid = if let Some(span) = common_span(records, byte) {
+                take(span)
+            } else if let Some(span) = record_span(records, byte) {
+                take(span)
+            } else {
+                false
+            };
+        }
+        if next.index == records_count {
+            self.end_batch(frame.last_offset());
+            return Ok(count);
+        }
+        current.next = next;
+        let last_read = Offset(frame.base_offset().0 + i64::from(next.last_delta));
+        self.next_offset = self.next_offset.max(last_read.next());
+        if is_valid { Ok(count) } else { Err(self.declined_record()) }
+    }
+
+    /// The simple loop's error for the record that the fast path has declined.
+    #[cold]
+    fn declined_record(&mut self) -> ConsumeError {
+        self.read_record().expect_err("both loops accept the same records")
+    }
+
+    #[inline(always)]
+    fn end_batch(&mut self, last_offset: Offset) {
+        // Not the offset after the last record: that may have been compacted away.
+        self.next_offset = self.next_offset.max(last_offset.next());
+        self.batch = None;
+        if let Some(checked) = self.checked.take()
+            && let Some(segment) = &self.segment
+        {
+            segment.large_batches.remove(&checked);
+        }
+    }
+
+    /// Checks the next batch, and skips it or makes it the current one. Returns whether there was one before the pause.
+    #[inline(always)]
+    fn next_batch(&mut self, has_valid_crc: impl Fn(&BatchFrame<'_>) -> bool) -> Result<bool, ConsumeError> {
         let position = self.at;
-        let next_offset = self.next_offset;
-        prefetch_ahead(self.bytes.as_ref(), position + AHEAD);
-        let unreadable =
-            |fault: FrameError| ConsumeError { position, offset: next_offset, what: fault.into() };
-        let found =
-            BatchCursor::new(self.bytes.as_ref(), position as u64).next_whole().map_err(unreadable)?;
-        let frame = match found.map(|found| found.frame) {
-            Some(Frame::Batch(frame)) => frame,
-            Some(Frame::Legacy(message)) => {
-                // A corrupt magic byte must not pass for an old message format.
-                message.verify().map_err(|crc| ConsumeError {
-                    position,
-                    offset: next_offset,
-                    what: crc.into(),
-                })?;
-                return Err(unreadable(FrameError::Magic { magic: message.magic() }));
-            }
-            None => return Ok(false),
-        };
-        let fault = |what| ConsumeError { position, offset: frame.base_offset(), what };
-        let batch = if self.options.check_crcs {
-            frame.verify().map_err(|mismatch| fault(mismatch.into()))?
-        } else {
-            frame.without_crc_check()
-        };
+        let rest = &self.bytes.as_ref()[position..];
+        if rest.is_empty() || self.next_offset >= self.pause_offset {
+            return Ok(false);
+        }
+        prefetch_ahead(rest, BATCH_AHEAD);
+        let Ok(frame) = BatchFrame::new(rest) else { return self.unreadable().map(|()| false) };
+        let base_offset = frame.base_offset();
         let last_offset = frame.last_offset();
-        let is_skipped = self.isolation == Isolation::ReadCommitted && frame.producer_id().0 >= 0 && {
-            while let Some(&(first_offset, producer_id)) = self.aborted.last()
-                && first_offset <= last_offset
-            {
-                self.aborted.pop();
-                self.skipped.insert(producer_id);
+        let fault = |what| ConsumeError { position, offset: base_offset, what };
+
+        let is_resumed = base_offset < self.next_offset;
+        let checked = if is_resumed { self.checked_before(&frame) } else { None };
+        if checked.is_none() && self.options.check_crcs && !has_valid_crc(&frame) {
+            frame.verify().map_err(|mismatch| fault(mismatch.into()))?;
+        }
+        if let Some(InSegment { order, visible_end, .. }) = &mut self.segment {
+            if let Err(misplaced) = order.check(base_offset, last_offset, &rest[frame.size()..]) {
+                return Err(ConsumeError { position, offset: order.next, what: misplaced.into() });
             }
-            frame.is_transactional() && self.skipped.contains(&frame.producer_id())
-        };
-        if is_skipped && frame.is_control() {
-            let records = batch.records(&mut self.decompressor, &self.options.limits);
-            let first = records.map_err(|unread| fault(unread.into()))?.next();
-            let first = first.transpose().map_err(|unread| fault(unread.into()))?;
-            // One whose record was compacted away ends nothing.
-            let marker = first.as_ref().map(ControlRecord::parse).transpose();
-            let marker = marker.map_err(|unread| fault(unread.into()))?.and_then(|record| record.marker);
-            if marker.is_some_and(|marker| !marker.committed) {
-                self.skipped.remove(&frame.producer_id());
+            if last_offset >= *visible_end {
+                self.at += rest.len();
+                return Ok(false);
+            }
+            if base_offset >= self.pause_offset {
+                order.next = base_offset;
+                return Ok(false);
             }
         }
-        let bytes = position..position + frame.size();
-        if frame.is_control() && !self.options.control_records || is_skipped && !frame.is_control() {
-            self.next_offset = next_offset.max(last_offset.next());
+
+        let is_aborted = self.aborted.contains(&frame);
+        if is_aborted
+            && frame.is_control()
+            && is_abort_marker(&frame, &mut self.decompressor, &self.options).map_err(fault)?
+        {
+            self.aborted.end(frame.producer_id());
+        }
+        let end = position + frame.size();
+        let is_returned = if frame.is_control() { self.options.control_records } else { !is_aborted };
+        if is_returned {
+            if checked.is_none() && frame.compression() != Ok(Compression::None) {
+                let records = frame.without_crc_check().records(&mut self.decompressor, &self.options.limits);
+                records.map_err(|unread| fault(unread.into()))?;
+            }
+            let mut next = RecordPosition::FIRST;
+            if is_resumed && let Some(checked) = checked.or_else(|| self.share(&frame)) {
+                next = checked.position_before(self.next_offset.0 - base_offset.0);
+                self.checked = Some(checked);
+            }
+            self.batch = Some(Current { bytes: position..end, next });
         } else {
-            let records = batch.records(&mut self.decompressor, &self.options.limits);
-            let records = records.map_err(|unread| fault(unread.into()))?.cursor();
-            self.batch =
-                Some(Current { bytes: bytes.clone(), is_packed: frame.is_packed(), records, last_offset });
+            self.next_offset = self.next_offset.max(last_offset.next());
         }
-        self.at = bytes.end;
+        if let Some(segment) = &mut self.segment {
+            segment.order.next = last_offset.next();
+        }
+        self.at = end;
         Ok(true)
+    }
+
+    /// The results that the reader of an earlier page has left for a batch.
+    #[cold]
+    fn checked_before(&self, frame: &BatchFrame<'_>) -> Option<Arc<CheckedBatch>> {
+        if !frame.is_packed() && frame.size() < LARGE_BATCH_BYTES.get() {
+            return None;
+        }
+        let checked = self.segment.as_ref()?.large_batches.get(frame)?;
+        (checked.decompressed.len() <= self.options.limits.decompressed_bytes_max).then_some(checked)
+    }
+
+    /// Leaves the results for a large batch, which was just checked and decompressed, to the readers of later pages.
+    #[cold]
+    fn share(&self, frame: &BatchFrame<'_>) -> Option<Arc<CheckedBatch>> {
+        let records = records_of(frame, None, &self.decompressor);
+        if !self.options.check_crcs || records.len() < LARGE_BATCH_BYTES.get() {
+            return None;
+        }
+        self.segment.as_ref()?.large_batches.insert(frame, records)
+    }
+
+    /// Explains why the next bytes are not a batch of format 2. Only a fetch may end inside a batch.
+    #[cold]
+    fn unreadable(&self) -> Result<(), ConsumeError> {
+        let mut cursor = BatchCursor::new(self.bytes.as_ref(), self.at as u64);
+        let found = if self.segment.is_some() { cursor.next() } else { cursor.next_before_torn_tail() };
+        let what = match found.map(|found| found.map(|found| found.frame)) {
+            Err(fault) => fault.into(),
+            // A corrupt magic byte must not pass for an old message format.
+            Ok(Some(Frame::Legacy(message))) => match message.verify() {
+                Ok(()) => FrameError::Magic { magic: message.magic() }.into(),
+                Err(mismatch) => mismatch.into(),
+            },
+            Ok(_) => return Ok(()),
+        };
+        Err(ConsumeError { position: self.at, offset: self.next_offset, what })
     }
 }
 
-#[inline]
-fn resume<'r>(current: &Current, batch: &'r [u8], decompressor: &'r Decompressor) -> Records<'r> {
-    let records = if current.is_packed { decompressor.decompressed() } else { &batch[HEADER_LEN..] };
-    current.records.resume(records)
+/// The loop of [`CommittedRecords::take_run`].
+struct TakeRun<'a, B, S> {
+    reader: &'a mut CommittedRecords<B>,
+    count_max: usize,
+    bytes_max: usize,
+    sink: &'a mut S,
 }
 
-fn fault_at(current: &Current, what: impl Into<ConsumeErrorKind>) -> ConsumeError {
-    let offset = current.records.base_offset();
-    ConsumeError { position: current.bytes.start, offset, what: what.into() }
+impl<B: AsRef<[u8]>, S: RecordSink> Work for TakeRun<'_, B, S> {
+    type Output = Result<usize, ConsumeError>;
+    type Loop = loops::ReadCommitted;
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) -> Self::Output {
+        let Self { reader, count_max, bytes_max, sink } = self;
+        let until = reader.at + bytes_max;
+        let mut count = 0;
+        loop {
+            count += reader.take_from_batch(count_max - count, sink)?;
+            if count == count_max || count > 0 && reader.at > until {
+                return Ok(count);
+            }
+            if !reader.next_batch(
+                #[inline(always)]
+                |frame| has_valid_crc(frame.bytes(), cpu),
+            )? {
+                return Ok(count);
+            }
+        }
+    }
+}
+
+/// Returns a closure. An inline attribute is only allowed on a closure that is an argument.
+#[inline(always)]
+fn inlined<F: FnMut(RecordSpan) -> bool>(closure: F) -> F {
+    closure
+}
+
+/// The bytes after the header of the current batch, decompressed.
+#[inline(always)]
+fn records_of<'r>(
+    frame: &BatchFrame<'r>,
+    checked: Option<&'r CheckedBatch>,
+    decompressor: &'r Decompressor,
+) -> &'r [u8] {
+    if !frame.is_packed() {
+        return &frame.bytes()[HEADER_LEN..];
+    }
+    checked.map_or_else(|| decompressor.decompressed(), |checked| &checked.decompressed)
+}
+
+/// Whether a control batch aborts its transaction. One whose record was compacted away ends nothing.
+fn is_abort_marker(
+    frame: &BatchFrame<'_>,
+    decompressor: &mut Decompressor,
+    options: &ConsumeOptions,
+) -> Result<bool, ConsumeErrorKind> {
+    let mut records = frame.without_crc_check().records(decompressor, &options.limits)?;
+    let Some(record) = records.next().transpose()? else { return Ok(false) };
+    Ok(ControlRecord::parse(&record)?.marker.is_some_and(|marker| !marker.committed))
 }

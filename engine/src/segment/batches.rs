@@ -19,7 +19,7 @@ const PREFETCH_BYTES: usize = 1536;
 
 impl Segment {
     /// Calls `see` for each batch, starting at the first that ends at or after `from`, until it breaks or the
-    /// complete batches run out. CRCs are not checked.
+    /// segment ends. Lengths and offsets are checked, but not CRCs.
     ///
     /// Cost: only headers are read, with prefetching.
     ///
@@ -38,25 +38,58 @@ impl Segment {
     pub(crate) fn visit_runs_from(
         &self,
         from: Offset,
-        see: impl FnMut(&FrameAt<'_>, &[u8]) -> Result<ControlFlow<(), usize>, Error>,
+        mut see: impl FnMut(&FrameAt<'_>, &[u8]) -> Result<ControlFlow<(), usize>, Error>,
     ) -> Result<(), Error> {
-        self.find(from)?.map_or(Ok(()), |first| self.visit_at(first.position, see))
+        let start = self.index_entry(from)?;
+        let bytes = self.bytes()?;
+        let mut walk = self.walk_from(&bytes, start)?;
+        walk.skip_to(from)?;
+        let mut prefetch = self.header_prefetcher(&bytes, walk.position())?;
+        while let Some(found) = walk.next()? {
+            prefetch(&found);
+            let ControlFlow::Continue(consumed) = see(&found, walk.rest())? else { break };
+            // The rule also holds for the batches that the caller has taken.
+            let end = walk.position() + consumed as u64;
+            while walk.position() < end && walk.next()?.is_some() {}
+        }
+        Ok(())
     }
 
-    /// Like [`visit_runs_from`](Self::visit_runs_from), starting at a byte position.
+    /// Like [`visit_from`](Self::visit_from), by the rules of Kafka's recovery: an incomplete batch is the end, and offsets may
+    /// be in any order.
+    ///
+    /// # Errors
+    /// Same as [`visit_from`](Self::visit_from).
+    pub fn visit_before_torn_tail(
+        &self,
+        from: Offset,
+        mut see: impl FnMut(&FrameAt<'_>) -> Result<ControlFlow<()>, Error>,
+    ) -> Result<(), Error> {
+        let start = self.index_entry(from)?;
+        let bytes = self.bytes()?;
+        let mut cursor = BatchCursor::new(&bytes, self.checked_start(&bytes, start));
+        let mut prefetch = self.header_prefetcher(&bytes, cursor.position())?;
+        let mut has_started = false;
+        while let Some(found) =
+            cursor.next_before_torn_tail().map_err(|fault| self.frame_fault(cursor.position(), fault))?
+        {
+            prefetch(&found);
+            has_started |= found.frame.last_offset() >= from;
+            if has_started && see(&found)?.is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a function to call with each batch from a byte position on.
     ///
     /// Each header gives the position of the next, so a plain loop stalls for 100 ns or more per large batch. The offset
     /// index knows positions far ahead, and those headers are prefetched.
-    pub(super) fn visit_at(
-        &self,
-        position: u64,
-        mut see: impl FnMut(&FrameAt<'_>, &[u8]) -> Result<ControlFlow<(), usize>, Error>,
-    ) -> Result<(), Error> {
-        let region = self.bytes()?;
+    fn header_prefetcher(&self, bytes: &[u8], position: u64) -> Result<impl FnMut(&FrameAt<'_>), Error> {
         let index = self.offset_index_end()?;
-        let bytes = &region[..];
         let mut ahead = (index.first_after(position)..).map_while(|entry| index.get(entry));
-        let mut prefetch_header = || {
+        let mut prefetch_header = move || {
             let at = ahead.next().and_then(|entry| usize::try_from(entry.position).ok());
             if let Some([first, .., last]) = at.and_then(|at| bytes.get(at..at + HEADER_LEN)) {
                 // A header may span two cache lines.
@@ -65,17 +98,13 @@ impl Segment {
             }
         };
         (0..PREFETCHED_HEADERS).for_each(|_| prefetch_header());
-        let mut cursor = BatchCursor::new(bytes, position);
-        while let Some(found) = self.next_batch(&mut cursor)? {
+        Ok(move |found: &FrameAt<'_>| {
             if found.size > SMALL_BATCH_BYTES {
                 prefetch_header();
             } else {
                 prefetch_ahead(bytes, found.position as usize + PREFETCH_BYTES);
             }
-            let ControlFlow::Continue(consumed) = see(&found, cursor.rest())? else { break };
-            cursor = BatchCursor::new(bytes, cursor.position() + consumed as u64);
-        }
-        Ok(())
+        })
     }
 
     /// An upper bound for the offsets in `size` bytes at `position`, if the offset index has one. The entry is

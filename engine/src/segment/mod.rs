@@ -29,6 +29,7 @@ mod name;
 mod reader;
 pub(crate) mod recover;
 mod resume;
+mod search;
 pub(crate) mod segment;
 mod swap;
 #[cfg(test)]
@@ -36,6 +37,7 @@ mod tests;
 mod time;
 mod torn_tail;
 mod truncate;
+mod walk;
 pub(crate) mod writer;
 
 pub use crate::batch::cursor::{Frame, FrameAt};

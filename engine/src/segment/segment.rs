@@ -7,12 +7,11 @@ use std::sync::atomic::Ordering;
 use super::aborted::AbortedTransactions;
 use super::buffer::WriteBuffer;
 use super::config::SegmentConfig;
-use super::end::SegmentEnd;
 use super::files::{IndexFiles, Location, UnsyncedFile};
 use super::index::live::{LiveOffsetIndex, LiveTimeIndex};
 use super::index::{AbortedTransaction, IndexError, OffsetIndexEntry, TimeIndexEntry};
 use super::{SegmentFileKind, SegmentFileState};
-use crate::batch::cursor::{BatchCursor, FrameAt};
+use crate::batch::cursor::BatchCursor;
 use crate::batch::{FrameError, HEADER_LEN};
 use crate::error::{Error, Reason};
 use crate::io::storage::remove_if_there;
@@ -38,11 +37,13 @@ pub struct Segment {
     max_timestamp: AtomicI64,
     max_timestamp_offset: AtomicI64,
     /// The last read limit, as its relative offset in the upper half and its byte position in the lower.
-    read_limit: AtomicU64,
+    pub(super) read_limit: AtomicU64,
+    /// The highest offset that its batches may have: the last one appended, or the one before the next segment.
+    pub(super) offset_max: AtomicI64,
     pub(super) offset_index: OnceLock<LiveOffsetIndex>,
     pub(super) time_index: OnceLock<LiveTimeIndex>,
     /// The offset index as it should be, made when an entry of the other was found to be wrong.
-    rebuilt_index: OnceLock<LiveOffsetIndex>,
+    pub(super) rebuilt_index: OnceLock<LiveOffsetIndex>,
     pub(super) transactions: ArcSwapOption<AbortedTransactions>,
     /// Not locked by readers.
     pub(super) files: Mutex<IndexFiles>,
@@ -170,6 +171,7 @@ impl Segment {
             max_timestamp: AtomicI64::new(UNKNOWN),
             max_timestamp_offset: AtomicI64::new(0),
             read_limit: AtomicU64::new(0),
+            offset_max: AtomicI64::new(i64::MAX),
             offset_index: OnceLock::new(),
             time_index: OnceLock::new(),
             rebuilt_index: OnceLock::new(),
@@ -181,6 +183,11 @@ impl Segment {
     /// Smallest offset that it may hold.
     pub fn base_offset(&self) -> Offset {
         self.base_offset
+    }
+
+    /// Sets the highest offset that readers accept. An append raises it before its bytes become visible.
+    pub(crate) fn set_offset_max(&self, offset: Offset) {
+        self.offset_max.store(offset.0, Ordering::Release);
     }
 
     /// The current size of its batches in bytes. Coalesced appends are written first, so that all of it can be read.
@@ -267,12 +274,6 @@ impl Segment {
 
     pub(crate) fn corrupt(&self, position: u64, offset: Offset, reason: Reason) -> Error {
         super::reader::corrupt(self.path(SegmentFileKind::Log), position, offset, reason)
-    }
-
-    /// Advances a cursor over this segment's bytes. An incomplete last batch is the end.
-    #[inline]
-    pub(super) fn next_batch<'a>(&self, cursor: &mut BatchCursor<'a>) -> Result<Option<FrameAt<'a>>, Error> {
-        cursor.next_whole().map_err(|fault| self.frame_fault(cursor.position(), fault))
     }
 
     pub(super) fn frame_fault(&self, position: u64, fault: FrameError) -> Error {
@@ -396,179 +397,6 @@ impl Segment {
         Ok([(offsets * OffsetIndexEntry::BYTES) as u64, (times * TimeIndexEntry::BYTES) as u64])
     }
 
-    // ---- searches ----
-
-    /// Finds the first batch that ends at or after `target`. Cost: an index lookup and a header scan up to the next
-    /// index entry.
-    ///
-    /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch.
-    pub fn find(&self, target: Offset) -> Result<Option<BatchPosition>, Error> {
-        let start = self.index_entry(target)?;
-        let bytes = self.bytes()?;
-        Ok(self.find_in(&bytes, start, target)?.map(|found| found.at))
-    }
-
-    /// The position after the batches that end below `limit`, which must not exceed the log end offset. Appends cannot
-    /// change it, and consecutive reads usually share it, so the last result is cached.
-    pub(crate) fn position_of_limit(&self, limit: Offset) -> Result<u64, Error> {
-        let relative = limit.0.abs_diff(self.base_offset.0);
-        let cached = self.read_limit.load(Ordering::Relaxed);
-        if cached >> 32 == relative {
-            return Ok(cached & u64::from(u32::MAX));
-        }
-        let start = self.index_entry(limit)?;
-        let bytes = self.visible_bytes(start)?;
-        let position =
-            self.find_in(&bytes, start, limit)?.map_or(bytes.len() as u64, |found| found.at.position);
-        if relative >> 32 == 0 {
-            self.read_limit.store(relative << 32 | position, Ordering::Relaxed);
-        }
-        Ok(position)
-    }
-
-    /// Fails if the batches around `offset` are out of order. No CRC covers a base offset, and a search skips a batch whose offsets
-    /// are too low, so a caller that never reads the batches before its result would miss that damage.
-    pub(crate) fn check_order_around(&self, offset: Offset) -> Result<(), Error> {
-        let before = Offset(offset.0.saturating_sub(1));
-        let start = self.index_entry(before)?;
-        let bytes = self.visible_bytes(start)?;
-        let mut cursor = BatchCursor::new(&bytes, self.checked_start(&bytes, start, before)?);
-        let mut expected = self.base_offset;
-        while let Some(FrameAt { position, frame, .. }) = self.next_batch(&mut cursor)? {
-            let found = frame.base_offset();
-            if found < expected {
-                let reason = Reason::OffsetGoesBack { expected, found };
-                return Err(self.corrupt(position, expected, reason));
-            }
-            if expected > offset {
-                break;
-            }
-            expected = frame.last_offset().next();
-        }
-        Ok(())
-    }
-
-    /// Like [`find`](Self::find), from the index entry `start`.
-    fn find_in(&self, bytes: &[u8], start: OffsetIndexEntry, target: Offset) -> Result<Option<Found>, Error> {
-        let mut cursor = BatchCursor::new(bytes, self.checked_start(bytes, start, target)?);
-        while let Some(found) = self.next_batch(&mut cursor)? {
-            if found.frame.last_offset() >= target {
-                return Ok(Some(Found::of(&found)));
-            }
-        }
-        Ok(None)
-    }
-
-    /// The position from which to scan for `target`. If the index entry does not point at a suitable batch, a rebuilt
-    /// index is used. Kafka trusts the file, and misses the records that a wrong entry hides.
-    fn checked_start(&self, bytes: &[u8], start: OffsetIndexEntry, target: Offset) -> Result<u64, Error> {
-        let Ok(position) = u64::try_from(start.position) else { return Ok(0) };
-        if position == 0 {
-            return Ok(0);
-        }
-        if let Ok(Some(first)) = BatchCursor::new(bytes, position).next()
-            && first.frame.base_offset() <= target.min(start.offset)
-            && first.frame.base_offset() >= self.base_offset
-        {
-            return Ok(position);
-        }
-        let rebuilt = self.rebuilt_index.get_or_init(|| self.rebuild_offset_index(bytes));
-        Ok(u64::try_from(rebuilt.lookup(target).position).unwrap_or(0))
-    }
-
-    /// Whether a lookup found a wrong offset index entry, so that an index rebuilt in memory is in use.
-    pub fn is_index_wrong(&self) -> bool {
-        self.rebuilt_index.get().is_some()
-    }
-
-    /// An index with an entry every 4 KiB, as far as the batches can be read.
-    fn rebuild_offset_index(&self, bytes: &[u8]) -> LiveOffsetIndex {
-        let index = LiveOffsetIndex::new(self.base_offset, 0);
-        let mut cursor = BatchCursor::new(bytes, 0);
-        let mut from = 0;
-        while let Ok(Some(FrameAt { position, frame, .. })) = cursor.next() {
-            if let Ok(at) = i32::try_from(position)
-                && position - from > 4096
-                && frame.last_offset() > index.last_offset()
-            {
-                index.push(OffsetIndexEntry { offset: frame.last_offset(), position: at });
-                from = position;
-            }
-        }
-        index
-    }
-
-    /// Reads from the first batch that ends at or after `start`, or returns `None` if there is none. Returns at most
-    /// `bytes_max` bytes, or the whole first batch if it is larger and `at_least_one` is set. Stops at
-    /// `position_max`, and returns no bytes if that is `None`. It copies nothing, and makes system calls only on the
-    /// first read.
-    ///
-    /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch.
-    pub fn read(
-        &self,
-        start: Offset,
-        bytes_max: u32,
-        position_max: Option<u64>,
-        at_least_one: bool,
-    ) -> Result<Option<SegmentRead>, Error> {
-        let entry = self.index_entry(start)?;
-        let bytes = self.visible_bytes(entry)?;
-        let Some(Found { at, .. }) = self.find_in(&bytes, entry, start)? else { return Ok(None) };
-        let mut most = u64::from(bytes_max);
-        if at_least_one {
-            most = most.max(at.size);
-        }
-        let nothing = SegmentRead {
-            bytes: Region::from(Vec::new()),
-            offset: at.base_offset,
-            position: at.position,
-            is_first_batch_incomplete: false,
-        };
-        let Some(limit) = position_max.filter(|_| most > 0) else { return Ok(Some(nothing)) };
-        let end = limit.min(bytes.len() as u64).min(at.position + most);
-        let range = at.position as usize..end.max(at.position) as usize;
-        Ok(Some(SegmentRead {
-            bytes: bytes.slice(range),
-            is_first_batch_incomplete: most < at.size,
-            ..nothing
-        }))
-    }
-
-    /// The offset after the last batch, or the base offset. Cost: a scan from the last index entry on.
-    ///
-    /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch, except an incomplete last one.
-    pub fn next_offset(&self) -> Result<Offset, Error> {
-        Ok(self.end()?.0)
-    }
-
-    /// Like [`next_offset`](Self::next_offset), with the byte position after the last complete batch.
-    ///
-    /// # Errors
-    /// Same as [`next_offset`](Self::next_offset).
-    pub fn end(&self) -> Result<(Offset, u64), Error> {
-        let last = self.index_entry(self.offset_index_end()?.last_offset())?;
-        let bytes = self.bytes()?;
-        let end = self.end_from(&bytes, self.checked_start(&bytes, last, last.offset)?)?;
-        Ok((end.next_offset, end.position))
-    }
-
-    /// The offset after the highest one that a scan from the first byte meets, without any index.
-    pub(crate) fn end_by_walk(&self) -> Result<Offset, Error> {
-        Ok(self.end_from(&self.bytes()?, 0)?.offset)
-    }
-
-    /// Tolerates an incomplete last batch, and no other unreadable one.
-    fn end_from(&self, bytes: &[u8], position: u64) -> Result<SegmentEnd, Error> {
-        let end = SegmentEnd::find(BatchCursor::new(bytes, position), self.base_offset)?;
-        match end.fault {
-            None | Some(FrameError::Incomplete { .. }) => Ok(end),
-            Some(fault) => Err(self.frame_fault(end.position, fault)),
-        }
-    }
-
     // ---- timestamps ----
 
     pub(super) fn set_max_timestamp(&self, max: TimestampOffset) {
@@ -612,28 +440,8 @@ impl Segment {
         let bytes = self.bytes()?;
         // Only the header is needed, and a page fault would read far ahead.
         prefetch_pages(&bytes[..bytes.len().min(HEADER_LEN)]);
-        let first = self.next_batch(&mut BatchCursor::new(&bytes, 0))?;
+        let first = BatchCursor::new(&bytes, 0).next().map_err(|fault| self.frame_fault(0, fault))?;
         Ok(first.map(|first| first.frame.max_timestamp()))
-    }
-
-    /// The position from which a search by time begins: no record before it has a timestamp of `timestamp` or above
-    /// and an offset of `start` or above.
-    pub(super) fn time_search_start(&self, timestamp: i64, start: Offset) -> Result<u64, Error> {
-        let hint = self.time_index()?.lookup(timestamp);
-        let mut target = hint.offset;
-        if hint.timestamp >= 0 {
-            // An entry is right if the batch it points at has that timestamp. If not, the search begins at the front.
-            let entry = self.offset_index()?.lookup(hint.offset);
-            let is_right = self.find_in(&self.bytes()?, entry, hint.offset)?.is_some_and(|found| {
-                found.at.base_offset <= hint.offset && found.max_timestamp == hint.timestamp
-            });
-            if !is_right {
-                target = self.base_offset;
-            }
-        }
-        let target = target.max(start);
-        let entry = self.index_entry(target)?;
-        self.checked_start(&self.bytes()?, entry, target)
     }
 
     // ---- changes that readers do not see ----
@@ -753,21 +561,6 @@ fn remove_files(storage: &dyn Storage, location: &Location) -> Result<(), Error>
         remove_if_there(storage, &path).map_err(Error::io("remove", &path))?;
     }
     Ok(())
-}
-
-struct Found {
-    at: BatchPosition,
-    max_timestamp: i64,
-}
-
-impl Found {
-    fn of(found: &FrameAt<'_>) -> Self {
-        let FrameAt { position, size, frame } = found;
-        let base_offset = frame.base_offset();
-        let last_offset = frame.last_offset();
-        let at = BatchPosition { position: *position, size: *size, base_offset, last_offset };
-        Self { at, max_timestamp: frame.max_timestamp() }
-    }
 }
 
 impl SegmentSink for Segment {

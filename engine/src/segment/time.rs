@@ -1,7 +1,5 @@
 //! Timestamp searches.
 
-use std::ops::ControlFlow;
-
 use super::segment::Segment;
 use crate::batch::cursor::{Frame, FrameAt};
 use crate::batch::{Decompressor, Limits};
@@ -21,7 +19,7 @@ pub struct TimestampedRecord {
 
 impl Segment {
     /// Finds the first record at or after `start` whose timestamp is at least `timestamp`. Cost: a lookup in both
-    /// indexes, a header scan, and decoding one batch.
+    /// indexes, the CRCs of the batches after that entry, and decoding one batch.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Corrupt`] and [`Error::Unsupported`] if a batch cannot be read.
@@ -56,22 +54,43 @@ impl Segment {
     /// The first record that is wanted, in batches whose largest timestamp is wanted.
     fn first_record(
         &self,
-        from: u64,
+        from: Offset,
         wants_batch: impl Fn(i64) -> bool,
         limits: &Limits,
         wants_record: impl Fn(i64, Offset) -> bool,
     ) -> Result<Option<TimestampedRecord>, Error> {
         let mut decompressor = Decompressor::new();
-        let mut record = None;
-        self.visit_at(from, |found, _| {
-            if wants_batch(found.frame.max_timestamp()) {
-                record = self.record_of(found, &mut decompressor, limits, &wants_record)?;
+        let start = self.index_entry(from)?;
+        let bytes = self.bytes()?;
+        let mut walk = self.walk_from(&bytes, start)?;
+        while let Some(found) = walk.next()? {
+            // Also for a batch that is skipped, because its timestamp decides that.
+            self.check_crc(&found)?;
+            if wants_batch(found.frame.max_timestamp())
+                && let Some(record) = self.record_of(&found, &mut decompressor, limits, &wants_record)?
+            {
+                return Ok(Some(record));
             }
-            Ok(if record.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(0) })
-        })?;
-        Ok(record)
+        }
+        Ok(None)
     }
 
+    /// The offset from which a search by time begins: no record from `start` up to it has a timestamp of `timestamp` or above.
+    fn time_search_start(&self, timestamp: i64, start: Offset) -> Result<Offset, Error> {
+        let hint = self.time_index()?.lookup(timestamp);
+        if hint.timestamp < 0 {
+            return Ok(hint.offset.max(start));
+        }
+        // An entry is right if the batch it points at has that timestamp. If not, the search begins at the front.
+        let entry = self.index_entry(hint.offset)?;
+        let bytes = self.bytes()?;
+        let is_right = self.walk_from(&bytes, entry)?.skip_to(hint.offset)?.is_some_and(|found| {
+            found.frame.base_offset() <= hint.offset && found.frame.max_timestamp() == hint.timestamp
+        });
+        Ok(if is_right { hint.offset.max(start) } else { start })
+    }
+
+    /// The first wanted record of a batch whose CRC is right.
     fn record_of(
         &self,
         found: &FrameAt<'_>,
@@ -83,7 +102,7 @@ impl Segment {
         match found.frame {
             Frame::Batch(frame) => {
                 let epoch = frame.partition_leader_epoch();
-                let batch = frame.verify().map_err(|fault| corrupt(Reason::Crc(fault)))?;
+                let batch = frame.without_crc_check();
                 let records =
                     batch.records(decompressor, limits).map_err(|fault| corrupt(Reason::records(fault)))?;
                 for record in records {
@@ -99,7 +118,6 @@ impl Segment {
                 Ok(None)
             }
             Frame::Legacy(message) => {
-                message.verify().map_err(|fault| corrupt(Reason::Crc(fault)))?;
                 let records =
                     message.records(decompressor, limits).map_err(|fault| corrupt(Reason::legacy(fault)))?;
                 let record = records.iter().find(|record| wants(record.timestamp, record.offset));

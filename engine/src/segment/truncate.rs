@@ -8,7 +8,6 @@ use super::files::UnsyncedFile;
 use super::index::TimeIndexEntry;
 use super::segment::{Segment, TimestampOffset};
 use super::writer::SegmentWriter;
-use crate::batch::cursor::BatchCursor;
 use crate::error::Error;
 use crate::io::WritableFile;
 use crate::io::storage::remove_if_there;
@@ -127,9 +126,9 @@ fn largest_of(segment: &Segment) -> Result<TimestampOffset, Error> {
     let bytes = segment.bytes()?;
     // Each offset index entry comes with a time index entry, unless the largest timestamp is unchanged.
     let index = segment.offset_index()?;
-    let position = index.lookup(if timestamp < 0 { offset } else { index.last_offset() }).position;
-    let mut cursor = BatchCursor::new(&bytes, u64::try_from(position).unwrap_or(0));
-    while let Some(found) = segment.next_batch(&mut cursor)? {
+    let entry = index.lookup(if timestamp < 0 { offset } else { index.last_offset() });
+    let mut walk = segment.walk_from(&bytes, entry)?;
+    while let Some(found) = walk.next()? {
         if found.frame.max_timestamp() > largest.timestamp {
             let offset = found.frame.last_offset();
             largest = TimestampOffset { timestamp: found.frame.max_timestamp(), offset };

@@ -205,6 +205,7 @@ impl SegmentWriter {
         files.trim(&*segment.storage, &location)?;
         drop(files);
         segment.log.reserve(config.segment_bytes_max.into());
+        segment.set_offset_max(Offset(next_offset.0.saturating_sub(1)));
         segment.begin_transactions()?;
         segment.set_max_timestamp(segment.max_timestamp_so_far()?);
         Ok(Self::around(segment, config, now_ms))
@@ -317,6 +318,9 @@ impl SegmentWriter {
             self.pending_entries = 0;
         }
         let segment = &self.segment;
+        if let Some(last) = facts.last() {
+            segment.set_offset_max(last.last_offset);
+        }
         match (route, facts.last()) {
             (Route::Journal(journal), Some(last)) => {
                 segment.buffer.queue(journal, Arc::clone(segment) as _, bytes, last.last_offset.next())

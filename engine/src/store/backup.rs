@@ -264,6 +264,11 @@ impl Source {
             let path =
                 directory.join(SegmentFileName { offset: segment.base_offset(), kind, state }.to_string());
             let bytes = segment.bytes()?;
+            // The recovery of the copy would take a corrupt batch for a torn tail, and truncate the log there.
+            let mut walk = segment.walk_at(&bytes[..len as usize], 0);
+            while let Some(found) = walk.next()? {
+                segment.check_crc(&found)?;
+            }
             let modified_ms = segment.modified_ms()?;
             let file = storage.create_file(&path).map_err(Error::io("create", &path))?;
             file.write_at(0, &bytes[..len as usize])

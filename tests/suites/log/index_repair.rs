@@ -110,7 +110,12 @@ fn a_bad_index_does_not_cause_truncation_at_a_corrupt_batch() {
     let (log, recovery) = open(&storage, true);
     assert!(!recovery.lost_records());
     assert_eq!(storage.content(path(0, "log")), Some(corrupt));
-    assert_holds(&log, 3..20);
+    assert_holds(&log, 10..20);
+    let mut records = log.records(Offset(3), Isolation::ReadCommitted);
+    assert_eq!(records.next().expect("a read").map(|record| record.offset), Some(Offset(3)));
+    // The corrupt batch may have had any timestamp.
+    let found = log.find_by_timestamp(1003, ReadUpTo::LogEnd, &Limits::default());
+    assert!(matches!(found, Err(redrive::Error::Corrupt(_))), "{found:?}");
 }
 
 #[test]

@@ -29,6 +29,7 @@ mod offsets;
 mod positions;
 mod producers;
 mod races;
+mod read_paths;
 mod readers;
 mod recent_records;
 mod services;

@@ -110,7 +110,7 @@ fn has_records(open: &Open, segments: &[Arc<Segment>], end: Offset) -> Result<bo
         if is_found || segment.base_offset() >= end {
             break;
         }
-        let visited = segment.visit_from(open.first_offset, |found| {
+        let visited = segment.visit_before_torn_tail(open.first_offset, |found| {
             is_found = matches!(&found.frame, Frame::Batch(frame) if frame.base_offset() < end
                 && frame.producer_id() == open.producer_id
                 && frame.is_transactional()
@@ -136,7 +136,7 @@ fn compacted_before_next_batch(
             return Ok(producers);
         }
         let mut is_torn = segment.base_offset() >= from && segment.size() > 0;
-        let visited = segment.visit_from(from, |found| {
+        let visited = segment.visit_before_torn_tail(from, |found| {
             is_torn = found.position + found.size < segment.size();
             if let Frame::Batch(frame) = &found.frame {
                 is_compacted = frame.base_offset() > next || !frame.is_full();

@@ -25,7 +25,7 @@ pub(super) fn with_first_epochs(
     };
     let mut restored = LeaderEpochFileCache::default();
     for segment in segments.iter().take_while(|segment| segment.base_offset() < first.start_offset) {
-        let visited = segment.visit_from(log_start, |found| {
+        let visited = segment.visit_before_torn_tail(log_start, |found| {
             // The old message formats have no epochs.
             let Frame::Batch(frame) = &found.frame else { return Ok(ControlFlow::Break(())) };
             let epoch = frame.partition_leader_epoch();

@@ -157,7 +157,7 @@ fn replay(
             begin(producers, segment.base_offset(), has_gaps)?;
         }
         let path = segment.path(SegmentFileKind::Log);
-        segment.visit_from(range.from, |found| {
+        segment.visit_before_torn_tail(range.from, |found| {
             let Frame::Batch(frame) = &found.frame else { return Ok(ControlFlow::Continue(())) };
             if frame.base_offset() >= range.end {
                 return Ok(ControlFlow::Break(()));
@@ -192,7 +192,7 @@ pub(crate) fn check_transaction_indexes(
         let mut expected = Vec::new();
         let mut misleads = false;
         let mut entries = segment.aborted_transactions_from(log_start)?.peekable();
-        segment.visit_from(segment.base_offset().max(log_start), |found| {
+        segment.visit_before_torn_tail(segment.base_offset().max(log_start), |found| {
             let Frame::Batch(frame) = &found.frame else { return Ok(ControlFlow::Continue(())) };
             let ended = observe(producers, frame, &path, found.position)?;
             let marker = frame.last_offset();

@@ -65,7 +65,7 @@ pub(crate) fn split(
 /// The base offset and byte range of each part. The first keeps the segment's base offset if its batches fit.
 fn parts(segment: &Segment) -> Result<Vec<(Offset, Range<u64>)>, Error> {
     let mut parts: Vec<(Offset, Range<u64>)> = Vec::new();
-    segment.visit_from(Offset(0), |found| {
+    segment.visit_before_torn_tail(Offset(0), |found| {
         let base = found.frame.base_offset();
         let last = found.frame.last_offset();
         let end = found.position + found.size;

@@ -140,7 +140,7 @@ pub(super) fn next_batch<'a>(
     const LENGTH_MIN: i32 = 14;
     let position = cursor.position() as usize;
     let rejected = |fault| AppendRejection::Frame { position, fault };
-    if let Some(found) = cursor.next_whole().map_err(rejected)? {
+    if let Some(found) = cursor.next_before_torn_tail().map_err(rejected)? {
         return Ok(Some((position, found.frame)));
     }
     // Kafka checks the length field even if the magic byte is missing.

@@ -65,6 +65,8 @@ loops!(ReadEntries, WalkRecords, CheckRuns);
 loops!(ReadOffsetBatches, ReadOffsetCommits, ApplyOffsets, ApplyCachedOffsets, ApplyPrefetchedOffsets);
 // The scan of a table.
 loops!(ReadTableBatches, ReadTableRecords, HashKey);
+// A user's reads.
+loops!(ReadCommitted, IterateTable);
 // The hash index.
 loops!(Upsert, ProbeIndex, UpdateIndex, SearchIndex, SearchCheckpoint);
 // Compaction, verification and appends.

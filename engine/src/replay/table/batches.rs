@@ -18,7 +18,7 @@ use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// Up to this many bytes or offsets ahead, walking over batches is faster than a search in the offset index.
-const NEAR_BYTES: Threshold<u64> = Threshold::new(4 << 10, &[0, 200]);
+pub(super) const NEAR_BYTES: Threshold<u64> = Threshold::new(4 << 10, &[0, 200]);
 const NEAR_OFFSETS: Threshold<u64> = Threshold::new(32, &[0, 3]);
 /// The memory of a cached batch besides its records.
 const ENTRY_BYTES: usize = 256;

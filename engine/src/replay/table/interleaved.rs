@@ -17,8 +17,8 @@ use super::segments::Segments;
 use super::state::State;
 use super::tail::scan_layer;
 use crate::batch::BatchFrame;
-use crate::batch::cursor::{BatchCursor, Frame};
-use crate::error::{Error, Reason};
+use crate::batch::cursor::Frame;
+use crate::error::Error;
 use crate::log::LogView;
 use crate::types::{Offset, ProducerId};
 
@@ -128,11 +128,8 @@ fn visit_transactional(
         let start = segment.position_of_limit(from.max(segment.base_offset()))?;
         let len = if number == last { segment.position_of_limit(end)? } else { segment.size() };
         let bytes = segment.first_bytes(len)?;
-        let mut cursor = BatchCursor::new(&bytes, start);
-        loop {
-            let position = cursor.position();
-            let corrupt = |fault| segment.corrupt(position, segment.base_offset(), Reason::Frame(fault));
-            let Some(found) = cursor.next().map_err(corrupt)? else { break };
+        let mut walk = segment.walk_at(&bytes, start);
+        while let Some(found) = walk.next()? {
             if let Frame::Batch(frame) = found.frame
                 && frame.is_transactional()
                 && visit(&frame).is_break()

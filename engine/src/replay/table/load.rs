@@ -114,7 +114,6 @@ fn first_batch(segments: &Segments, log_start: Offset) -> Result<End, Error> {
     let base_offset = first.segment.base_offset();
     let mut position = 0;
     if log_start > base_offset {
-        first.segment.check_order_around(log_start)?;
         position = first.segment.position_of_limit(log_start)?;
     }
     Ok(End { part: 0, position: position.min(first.len), next_offset: base_offset })

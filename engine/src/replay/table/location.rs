@@ -38,6 +38,12 @@ impl Location {
         self.0 >> FLAG_BITS
     }
 
+    /// A number that orders the locations of different records as they compare, without the bits that cannot decide.
+    #[inline(always)]
+    pub(super) fn rank(self) -> u64 {
+        self.number() << 1 | u64::from(self.is_packed())
+    }
+
     #[inline(always)]
     pub(super) fn is_packed(self) -> bool {
         self.0 & PACKED != 0

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::batches::ReadBatch;
-use crate::batch::{RecordSpan, Records};
+use crate::batch::{BatchFrame, RecordSpan, Records};
 use crate::io::Region;
 use crate::producer_state::ConsumedRecord;
 use crate::types::Offset;
@@ -57,7 +57,11 @@ impl TableRecord {
         &self.batch.records
     }
 
-    pub(super) fn span(&self) -> &RecordSpan {
+    pub(crate) fn frame(&self) -> BatchFrame<'_> {
+        self.batch.frame()
+    }
+
+    pub(crate) fn span(&self) -> &RecordSpan {
         &self.span
     }
 }

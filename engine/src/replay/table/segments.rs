@@ -129,7 +129,6 @@ impl Segments {
 
     /// Like [`lowest_from`](Self::lowest_from), and after all records below the offset.
     pub(super) fn exact_lowest_from(&self, offset: Offset) -> Result<Lowest, Error> {
-        self.part_of_offset(offset).segment.check_order_around(offset)?;
         let mut lowest = self.lowest_from(offset)?;
         let address = lowest.plain.number();
         let part = self.part_at(address);

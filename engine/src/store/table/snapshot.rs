@@ -8,9 +8,9 @@ use super::shared_keys::HiddenKeys;
 use super::state::Contents;
 use crate::io::Region;
 use crate::replay::{Placement, TableRecord, TableRecords};
-use crate::store::error::Result;
+use crate::store::error::{Result, StoreError};
 use crate::store::topic::partitioner::partition_for;
-use crate::store::topic::record::Record;
+use crate::store::topic::record::{DecodedRecords, Record};
 
 /// One partition of a [`Table`](super::Table) at one offset, from [`Table::snapshot`](super::Table::snapshot).
 ///
@@ -129,49 +129,71 @@ pub struct TableIter {
     current: Option<(i32, TableRecords)>,
     later: VecDeque<Arc<Version>>,
     hidden: Arc<HiddenKeys>,
+    decoded: DecodedRecords,
+    /// The error that follows the decoded records.
+    error: Option<StoreError>,
 }
 
 impl TableIter {
     pub(super) fn new(versions: Vec<Arc<Version>>, hidden: Arc<HiddenKeys>) -> Self {
-        Self { current: None, later: versions.into(), hidden }
+        Self {
+            current: None,
+            later: versions.into(),
+            hidden,
+            decoded: DecodedRecords::default(),
+            error: None,
+        }
     }
 
-    fn read(&mut self) -> Result<Option<Record>> {
-        loop {
-            if let Some((number, records)) = &mut self.current {
-                for record in records {
-                    let record = to_record(&record?);
-                    let hidden = self.hidden.get(record.key().unwrap_or_default());
-                    if hidden.is_none_or(|hidden| hidden.except == Some(*number)) {
-                        return Ok(Some(record));
-                    }
-                }
+    /// Decodes until a record is ready or the table has ended.
+    fn fill(&mut self) {
+        while self.decoded.queue.is_empty() && (self.current.is_some() || !self.later.is_empty()) {
+            if let Err(error) = self.decode() {
+                self.error = Some(error);
+                self.current = None;
+                self.later.clear();
             }
-            self.current = None;
-            let Some(version) = self.later.pop_front() else { return Ok(None) };
+            if self.current.is_none() {
+                self.decoded.release();
+            }
+        }
+    }
+
+    /// Decodes a run of records, or moves on to the next partition.
+    fn decode(&mut self) -> Result<()> {
+        if let Some((number, records)) = &mut self.current {
+            let taken = records.take_run(DecodedRecords::RUN_MAX.get(), &mut self.decoded);
+            if !self.hidden.is_empty() {
+                self.decoded.queue.retain(|record| {
+                    let hidden = self.hidden.get(record.key().unwrap_or_default());
+                    hidden.is_none_or(|hidden| hidden.except == Some(*number))
+                });
+            }
+            if taken? == 0 {
+                self.current = None;
+            }
+        } else if let Some(version) = self.later.pop_front() {
             self.current = Some((version.number, version.snapshot.records()?));
         }
+        Ok(())
     }
 }
 
 impl Iterator for TableIter {
     type Item = Result<Record>;
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        let next = self.read();
-        if next.is_err() {
-            self.current = None;
-            self.later.clear();
+        if self.decoded.queue.is_empty() {
+            self.fill();
         }
-        next.transpose()
+        match self.decoded.queue.pop_front() {
+            Some(record) => Some(Ok(record)),
+            None => self.error.take().map(Err),
+        }
     }
 }
 
 pub(super) fn to_record(record: &TableRecord) -> Record {
-    let consumed = record.consumed();
-    if consumed.batch.is_packed() {
-        Record::copied(&consumed)
-    } else {
-        Record::shared(&consumed, &Arc::new(record.bytes().clone()))
-    }
+    Record::new(&record.frame(), record.bytes(), record.span(), &Arc::new(record.bytes().clone()))
 }

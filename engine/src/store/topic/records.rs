@@ -1,29 +1,27 @@
 //! The iterator over a partition's committed records.
 
-use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::Arc;
 
-use super::record::Record;
-use crate::io::Region;
+use super::record::{DecodedRecords, Record};
 use crate::log::LogRecords;
 use crate::store::error::{Result, StoreError};
-use crate::threshold::Threshold;
+use crate::types::Offset;
 
-/// The records that are decoded in one loop. They fit in the L1 cache, and a reader that stops early wastes little.
-const DECODED_MAX: Threshold<usize> = Threshold::new(128, &[1, 3]);
+/// The records of a reader's first run: one to return, and one for [`Records::next_offset`].
+const FIRST_RUN: usize = 2;
+/// The bytes of log that a run may read ahead for each of its records.
+const RUN_BYTES_PER_RECORD: usize = 512;
 
-/// An iterator over committed records. It checks each batch's CRC, and ends after an error.
+/// An iterator over committed records. It checks each batch's length, offsets and CRC, and ends after an error.
 #[derive(Debug)]
 pub struct Records {
-    /// The next records, all from one batch.
-    decoded: VecDeque<Record>,
+    decoded: DecodedRecords,
     /// The error that follows them.
     error: Option<StoreError>,
     /// `None` once nothing follows them.
     source: Option<LogRecords>,
-    /// The bytes of the latest fetch, which its records share.
-    fetched: Option<Arc<Region>>,
+    /// The number of records that were decoded so far.
+    count: usize,
     /// The offset after the decoded records.
     next_offset: i64,
     end: i64,
@@ -50,17 +48,18 @@ impl Records {
     /// follow them, so a reader that has caught up is at the end of the partition.
     pub fn next_offset(&mut self) -> i64 {
         self.fill();
-        self.decoded.front().map_or(self.next_offset, Record::offset)
+        self.decoded.queue.front().map_or(self.next_offset, Record::offset)
     }
 
     /// `source` starts at the start of `offsets`.
-    pub(crate) fn new(source: LogRecords, offsets: Range<i64>, removed: Option<Range<i64>>) -> Self {
+    pub(crate) fn new(mut source: LogRecords, offsets: Range<i64>, removed: Option<Range<i64>>) -> Self {
+        source.stop_at(Offset(offsets.end));
         Self {
-            decoded: VecDeque::new(),
+            decoded: DecodedRecords::default(),
             error: None,
             beyond_end: source.beyond_end().map(|end| end.0),
             source: Some(source),
-            fetched: None,
+            count: 0,
             next_offset: offsets.start,
             end: offsets.end,
             removed,
@@ -69,44 +68,28 @@ impl Records {
 
     /// Decodes until a record is ready or the source has ended.
     fn fill(&mut self) {
-        while self.decoded.is_empty() && self.source.is_some() {
-            let result = self.decode();
-            if let Some(last) = self.decoded.back() {
-                self.next_offset = last.offset() + 1;
-            }
-            match result {
-                Ok(true) => continue,
-                Ok(false) => self.next_offset = self.next_offset.max(self.end),
-                Err(error) => self.error = Some(error),
-            }
-            // An iterator that has ended pins no segments.
-            self.source = None;
-            self.fetched = None;
+        let Some(source) = self.source.as_mut().filter(|_| self.decoded.queue.is_empty()) else { return };
+        // Runs grow with what the caller has taken, so a reader that stops early wastes a small share.
+        let count_max = (FIRST_RUN + self.count / 2).min(DecodedRecords::RUN_MAX.get());
+        let mut taken = source.take_run(count_max, count_max * RUN_BYTES_PER_RECORD, &mut self.decoded);
+        let queue = &mut self.decoded.queue;
+        while queue.back().is_some_and(|last| last.offset() >= self.end) {
+            queue.pop_back();
+            // A malformed record after the end of the range is not this reader's concern.
+            taken = Ok(0);
         }
-    }
-
-    /// Decodes records of the next batch, and returns whether more may follow.
-    fn decode(&mut self) -> Result<bool> {
-        let Some(source) = &mut self.source else { return Ok(false) };
-        let Some(region) = source.next_region()? else { return Ok(false) };
-        self.fetched.take_if(|fetched| !std::ptr::eq::<[u8]>(&***fetched, &**region));
-        let fetched = &*self.fetched.get_or_insert_with(|| Arc::new(region.clone()));
-        let mut is_at_end = false;
-        let taken = source.take_from_batch(DECODED_MAX.get(), |record, is_compressed| {
-            if record.offset.0 >= self.end {
-                is_at_end = true;
-            } else if is_compressed {
-                self.decoded.push_back(Record::copied(record));
-            } else {
-                self.decoded.push_back(Record::shared(record, fetched));
-            }
-        });
-        // A malformed record after the end of the range is not this reader's concern.
-        if is_at_end {
-            return Ok(false);
+        if let Some(last) = queue.back() {
+            self.next_offset = last.offset() + 1;
         }
-        taken?;
-        Ok(true)
+        self.count += queue.len();
+        match taken {
+            Ok(0) => self.next_offset = self.next_offset.max(self.end),
+            Ok(_) => return,
+            Err(error) => self.error = Some(error.into()),
+        }
+        // An iterator that has ended pins no segments.
+        self.source = None;
+        self.decoded.release();
     }
 }
 
@@ -115,10 +98,10 @@ impl Iterator for Records {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        if self.decoded.is_empty() {
+        if self.decoded.queue.is_empty() {
             self.fill();
         }
-        match self.decoded.pop_front() {
+        match self.decoded.queue.pop_front() {
             Some(record) => Some(Ok(record)),
             None => self.error.take().map(Err),
         }

@@ -27,7 +27,7 @@ pub(super) fn check(log: &LogListing) -> Result<(), Error> {
             Segment::open(Arc::new(FileSystem), &log.directory, info.base_offset, SegmentFileState::Live);
         // Recovery itself reports what cannot be read, and truncates the log there.
         let _ = segment.and_then(|segment| {
-            segment.visit_from(info.base_offset, |found| {
+            segment.visit_before_torn_tail(info.base_offset, |found| {
                 if let Frame::Batch(frame) = &found.frame {
                     unknown = unknown_type(frame).map(|code| (frame.base_offset(), code));
                 }

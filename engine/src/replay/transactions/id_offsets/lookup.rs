@@ -1,7 +1,6 @@
 //! Answers lookups from the id offsets.
 
 use std::fmt::{self, Debug};
-use std::ops::ControlFlow;
 
 use super::format::{Entries, HashKey, Header, Opened, Run};
 use crate::batch::Record;
@@ -143,18 +142,7 @@ fn entry_at(
 
 /// The position of the first batch that ends at or after an offset.
 fn position_of(offset: Offset, segment: &Segment) -> Result<u64, Mismatch> {
-    let mut first = None;
-    let mut is_in_order = true;
-    segment.visit_from(offset, |found| {
-        let Some((_, last_offset)) = first else {
-            first = Some((found.position, found.frame.last_offset()));
-            return Ok(ControlFlow::Continue(()));
-        };
-        // No CRC covers a base offset. With a damaged one, an older record of the id could take the place of the wanted one.
-        is_in_order = found.frame.base_offset() > last_offset;
-        Ok(ControlFlow::Break(()))
-    })?;
-    first.filter(|_| is_in_order).map(|(position, _)| position).ok_or(NO_RECORD)
+    segment.find(offset)?.map(|batch| batch.position).ok_or(NO_RECORD)
 }
 
 /// `None` unless the record is of the id, and `Some(None)` for its tombstone. `share` is its share of the batch header.

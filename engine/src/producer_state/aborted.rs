@@ -1,0 +1,43 @@
+//! The filter for the batches of aborted transactions.
+
+use std::collections::BTreeSet;
+
+use crate::batch::BatchFrame;
+use crate::types::{Offset, ProducerId};
+
+/// The aborted transactions ahead of a consumer. It must see the batches in log order.
+#[derive(Debug, Default)]
+pub(super) struct AbortFilter {
+    /// The first offsets of the transactions that were not reached yet, the next one last.
+    ahead: Vec<(Offset, ProducerId)>,
+    /// The producers that are within an aborted transaction.
+    open: BTreeSet<ProducerId>,
+}
+
+impl AbortFilter {
+    pub(super) fn new(aborted: impl IntoIterator<Item = (ProducerId, Offset)>) -> Self {
+        let mut ahead: Vec<_> = aborted.into_iter().map(|(producer, first)| (first, producer)).collect();
+        ahead.sort_unstable_by(|one, other| other.cmp(one));
+        Self { ahead, open: BTreeSet::new() }
+    }
+
+    /// Whether a batch or marker belongs to an aborted transaction.
+    #[inline(always)]
+    pub(super) fn contains(&mut self, frame: &BatchFrame<'_>) -> bool {
+        if self.ahead.is_empty() && self.open.is_empty() || frame.producer_id().0 < 0 {
+            return false;
+        }
+        while let Some(&(first_offset, producer_id)) = self.ahead.last()
+            && first_offset <= frame.last_offset()
+        {
+            self.ahead.pop();
+            self.open.insert(producer_id);
+        }
+        frame.is_transactional() && self.open.contains(&frame.producer_id())
+    }
+
+    /// Ends a producer's transaction at its ABORT marker.
+    pub(super) fn end(&mut self, producer_id: ProducerId) {
+        self.open.remove(&producer_id);
+    }
+}

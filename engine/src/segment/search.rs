@@ -1,0 +1,151 @@
+//! Searches by offset in an open segment, and the reads that start with one.
+
+use std::sync::atomic::Ordering;
+
+use super::end::SegmentEnd;
+use super::segment::{BatchPosition, Segment, SegmentRead};
+use crate::batch::cursor::{BatchCursor, FrameAt};
+use crate::batch::{FrameError, OffsetOrder};
+use crate::error::Error;
+use crate::io::Region;
+use crate::machine::prefetch::prefetch_ahead;
+use crate::types::Offset;
+
+/// Prefetch distance for the headers of a read.
+const AHEAD_BYTES: usize = 2048;
+
+impl Segment {
+    /// Finds the first batch that ends at or after `target`. Cost: an index lookup and a header scan up to the next
+    /// index entry.
+    ///
+    /// # Errors
+    /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch.
+    pub fn find(&self, target: Offset) -> Result<Option<BatchPosition>, Error> {
+        let start = self.index_entry(target)?;
+        let bytes = self.bytes()?;
+        let mut walk = self.walk_from(&bytes, start)?;
+        let Some(found) = walk.skip_to(target)? else { return Ok(None) };
+        let FrameAt { position, size, frame } = found;
+        if frame.base_offset() < target {
+            walk.check_last_offset(found)?;
+        }
+        Ok(Some(BatchPosition {
+            position,
+            size,
+            base_offset: frame.base_offset(),
+            last_offset: frame.last_offset(),
+        }))
+    }
+
+    /// Like [`find`](Self::find), for a reader that goes on to check each batch itself. Returns the bytes of the segment, the position
+    /// of the batch or of their end, and the offsets that may follow.
+    pub(crate) fn seek(&self, target: Offset) -> Result<(Region, usize, OffsetOrder), Error> {
+        let start = self.index_entry(target)?;
+        let bytes = self.visible_bytes(start)?;
+        let mut walk = self.walk_from(&bytes, start)?;
+        walk.skip_to(target)?;
+        let position = walk.position() as usize;
+        let order = walk.order();
+        Ok((bytes, position, order))
+    }
+
+    /// The position after the batches that end below `limit`, which must not exceed the log end offset. Appends cannot
+    /// change it, and consecutive reads usually share it, so the last result is cached.
+    pub(crate) fn position_of_limit(&self, limit: Offset) -> Result<u64, Error> {
+        let relative = limit.0.abs_diff(self.base_offset().0);
+        let cached = self.read_limit.load(Ordering::Relaxed);
+        if cached >> 32 == relative {
+            return Ok(cached & u64::from(u32::MAX));
+        }
+        let start = self.index_entry(limit)?;
+        let bytes = self.visible_bytes(start)?;
+        let mut walk = self.walk_from(&bytes, start)?;
+        if let Some(divided) = walk.skip_to(limit)?.filter(|found| found.frame.base_offset() < limit) {
+            // A limit is rarely inside a batch. A wrong last offset would hide the batches from here on.
+            self.check_crc(&divided)?;
+        }
+        let position = walk.position();
+        if relative >> 32 == 0 {
+            self.read_limit.store(relative << 32 | position, Ordering::Relaxed);
+        }
+        Ok(position)
+    }
+
+    /// Reads from the first batch that ends at or after `start`, or returns `None` if there is none. Returns at most
+    /// `bytes_max` bytes, or the whole first batch if it is larger and `at_least_one` is set. Stops at
+    /// `position_max`, and returns no bytes if that is `None`. It copies nothing, and makes system calls only on the
+    /// first read. It checks every header, and stops before a corrupt one, which the next read reports.
+    ///
+    /// # Errors
+    /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch.
+    pub fn read(
+        &self,
+        start: Offset,
+        bytes_max: u32,
+        position_max: Option<u64>,
+        at_least_one: bool,
+    ) -> Result<Option<SegmentRead>, Error> {
+        let entry = self.index_entry(start)?;
+        let bytes = self.visible_bytes(entry)?;
+        let mut walk = self.walk_from(&bytes, entry)?;
+        let Some(at) = walk.skip_to(start)? else { return Ok(None) };
+        let mut most = u64::from(bytes_max);
+        if at_least_one {
+            most = most.max(at.size);
+        }
+        let nothing = SegmentRead {
+            bytes: Region::from(Vec::new()),
+            offset: at.frame.base_offset(),
+            position: at.position,
+            is_first_batch_incomplete: false,
+        };
+        let Some(limit) = position_max.filter(|_| most > 0) else { return Ok(Some(nothing)) };
+        let mut end = limit.min(bytes.len() as u64).min(at.position + most);
+        while walk.position() < end {
+            let position = walk.position();
+            prefetch_ahead(walk.rest(), AHEAD_BYTES);
+            if walk.next().is_err() {
+                end = position;
+            }
+        }
+        let range = at.position as usize..end.max(at.position) as usize;
+        Ok(Some(SegmentRead {
+            bytes: bytes.slice(range),
+            is_first_batch_incomplete: most < at.size,
+            ..nothing
+        }))
+    }
+
+    /// The offset after the last batch, or the base offset. Cost: a scan from the last index entry on.
+    ///
+    /// # Errors
+    /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch, except an incomplete last one.
+    pub fn next_offset(&self) -> Result<Offset, Error> {
+        Ok(self.end()?.0)
+    }
+
+    /// Like [`next_offset`](Self::next_offset), with the byte position after the last complete batch.
+    ///
+    /// # Errors
+    /// Same as [`next_offset`](Self::next_offset).
+    pub fn end(&self) -> Result<(Offset, u64), Error> {
+        let last = self.index_entry(self.offset_index_end()?.last_offset())?;
+        let bytes = self.bytes()?;
+        let end = self.end_before_torn_tail(&bytes, self.checked_start(&bytes, last))?;
+        Ok((end.next_offset, end.position))
+    }
+
+    /// The offset after the highest one that a scan from the first byte meets, without any index.
+    pub(crate) fn end_by_walk(&self) -> Result<Offset, Error> {
+        Ok(self.end_before_torn_tail(&self.bytes()?, 0)?.offset)
+    }
+
+    /// Tolerates an incomplete last batch, and no other unreadable one.
+    fn end_before_torn_tail(&self, bytes: &[u8], position: u64) -> Result<SegmentEnd, Error> {
+        let end = SegmentEnd::find(BatchCursor::new(bytes, position), self.base_offset())?;
+        match end.fault {
+            None | Some(FrameError::Incomplete { .. }) => Ok(end),
+            Some(fault) => Err(self.frame_fault(end.position, fault)),
+        }
+    }
+}

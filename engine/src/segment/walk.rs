@@ -1,0 +1,172 @@
+//! The one way in which readers walk over the batches of an open segment.
+//!
+//! Batches fill the segment exactly, and their offsets obey [`OffsetOrder`]. Anything else is [`Error::Corrupt`]. Only recovery may
+//! meet a torn tail, and uses [`Segment::visit_before_torn_tail`].
+
+use std::sync::atomic::Ordering;
+
+use super::index::OffsetIndexEntry;
+use super::index::live::LiveOffsetIndex;
+use super::segment::Segment;
+use crate::batch::cursor::{BatchCursor, FrameAt};
+use crate::batch::{OffsetError, OffsetOrder, check_before_next_batch};
+use crate::error::Error;
+use crate::machine::prefetch::prefetch_ahead;
+use crate::types::Offset;
+
+/// The distance between the entries of an index that is rebuilt in memory: Kafka's default.
+const INDEX_INTERVAL_BYTES: u64 = 4096;
+/// A search prefetches this far ahead. Each header gives the position of the next, so the cache misses would not overlap.
+const SEARCH_AHEAD_BYTES: usize = 1024;
+
+/// A position between two batches of a segment. Advancing it checks lengths and offsets, but no CRC.
+#[derive(Clone, Debug)]
+pub(crate) struct SegmentWalk<'a> {
+    segment: &'a Segment,
+    cursor: BatchCursor<'a>,
+    order: OffsetOrder,
+}
+
+impl<'a> SegmentWalk<'a> {
+    /// Byte position of the next batch.
+    pub(crate) fn position(&self) -> u64 {
+        self.cursor.position()
+    }
+
+    /// The bytes from the next batch on.
+    pub(crate) fn rest(&self) -> &'a [u8] {
+        self.cursor.rest()
+    }
+
+    /// The offsets that the remaining batches may have.
+    pub(crate) fn order(&self) -> OffsetOrder {
+        self.order
+    }
+
+    /// Returns the next batch, or `None` at the end of the segment.
+    #[inline(always)]
+    pub(crate) fn next(&mut self) -> Result<Option<FrameAt<'a>>, Error> {
+        let found = match self.cursor.next() {
+            Ok(Some(found)) => found,
+            Ok(None) => return Ok(None),
+            Err(fault) => return Err(self.segment.corrupt(self.position(), self.order.next, fault.into())),
+        };
+        let last_offset = found.frame.last_offset();
+        if let Err(fault) = self.order.check(found.frame.base_offset(), last_offset, self.rest()) {
+            return Err(self.misplaced(found, fault));
+        }
+        self.order.next = last_offset.next();
+        Ok(Some(found))
+    }
+
+    /// Stops before the first batch that ends at or after `target`, and returns that batch.
+    pub(super) fn skip_to(&mut self, target: Offset) -> Result<Option<FrameAt<'a>>, Error> {
+        let mut previous = None;
+        let found = loop {
+            prefetch_ahead(self.rest(), SEARCH_AHEAD_BYTES);
+            let mut ahead = self.clone();
+            match ahead.next()? {
+                Some(found) if found.frame.last_offset() < target => previous = Some(found),
+                found => break found,
+            }
+            *self = ahead;
+        };
+        // A wrong length or last offset delta can make a gap out of records. The CRC shows both.
+        let is_in_gap = found.map_or(target <= self.order.last, |found| target < found.frame.base_offset());
+        if is_in_gap && let Some(previous) = previous {
+            self.segment.check_crc(&previous)?;
+        }
+        Ok(found)
+    }
+
+    /// Checks the last offset of `next`, the next batch, for a caller that does not check its CRC.
+    pub(super) fn check_last_offset(&self, next: FrameAt<'_>) -> Result<(), Error> {
+        let after = &self.rest()[next.size as usize..];
+        check_before_next_batch(next.frame.last_offset(), after).map_err(|fault| self.misplaced(next, fault))
+    }
+
+    #[cold]
+    fn misplaced(&self, found: FrameAt<'_>, fault: OffsetError) -> Error {
+        // A wrong CRC is the better explanation, because then no field can be trusted.
+        let reason = found.frame.verify().map_or_else(Into::into, |()| fault.into());
+        self.segment.corrupt(found.position, self.order.next, reason)
+    }
+}
+
+impl Segment {
+    /// Starts a walk over this segment's `bytes` at position 0, or at one that another walk has reached.
+    pub(crate) fn walk_at<'a>(&'a self, bytes: &'a [u8], position: u64) -> SegmentWalk<'a> {
+        // Loaded after the bytes were taken, so that it covers them.
+        let last = Offset(self.offset_max.load(Ordering::Acquire));
+        let order = OffsetOrder { next: self.base_offset(), last };
+        SegmentWalk { segment: self, cursor: BatchCursor::new(bytes, position), order }
+    }
+
+    /// Starts a walk at or before the batch of an index entry.
+    pub(super) fn walk_from<'a>(
+        &'a self,
+        bytes: &'a [u8],
+        entry: OffsetIndexEntry,
+    ) -> Result<SegmentWalk<'a>, Error> {
+        let mut walk = self.walk_at(bytes, u64::try_from(entry.position).unwrap_or(0));
+        if walk.position() == 0 {
+            return Ok(walk);
+        }
+        if let Ok(Some(first)) = walk.cursor.clone().next()
+            && first.frame.last_offset() == entry.offset
+        {
+            // The entry confirms the batch's offsets, in place of the previous batch.
+            walk.order.next = walk.order.next.max(first.frame.base_offset());
+            return Ok(walk);
+        }
+        // The entry or the batch is damaged, or an older broker has indexed the last offset of a whole append. The batches before
+        // it tell which.
+        let mut position = self.checked_start(bytes, entry);
+        if position == walk.position() {
+            position = self.checked_start(bytes, self.index_entry(Offset(entry.offset.0 - 1))?);
+        }
+        Ok(self.walk_at(bytes, position))
+    }
+
+    /// Fails unless the CRC of one of its batches is right.
+    pub(crate) fn check_crc(&self, found: &FrameAt<'_>) -> Result<(), Error> {
+        found
+            .frame
+            .verify()
+            .map_err(|fault| self.corrupt(found.position, found.frame.base_offset(), fault.into()))
+    }
+
+    /// The position from which to scan for the offset of an index entry. If the entry does not point at a suitable batch, a rebuilt
+    /// index is used. Kafka trusts the file, and misses the records that a wrong entry hides.
+    pub(super) fn checked_start(&self, bytes: &[u8], entry: OffsetIndexEntry) -> u64 {
+        let Ok(position @ 1..) = u64::try_from(entry.position) else { return 0 };
+        if let Ok(Some(first)) = BatchCursor::new(bytes, position).next()
+            && (self.base_offset()..=entry.offset).contains(&first.frame.base_offset())
+        {
+            return position;
+        }
+        let rebuilt = self.rebuilt_index.get_or_init(|| self.rebuild_offset_index(bytes));
+        u64::try_from(rebuilt.lookup(entry.offset).position).unwrap_or(0)
+    }
+
+    /// Whether a lookup found a wrong offset index entry, so that an index rebuilt in memory is in use.
+    pub fn is_index_wrong(&self) -> bool {
+        self.rebuilt_index.get().is_some()
+    }
+
+    /// An index of the batches before the first corrupt one.
+    fn rebuild_offset_index(&self, bytes: &[u8]) -> LiveOffsetIndex {
+        let index = LiveOffsetIndex::new(self.base_offset(), 0);
+        let mut walk = self.walk_at(bytes, 0);
+        let mut from = 0;
+        while let Ok(Some(FrameAt { position, frame, .. })) = walk.next() {
+            if let Ok(at) = i32::try_from(position)
+                && position - from > INDEX_INTERVAL_BYTES
+            {
+                index.push(OffsetIndexEntry { offset: frame.last_offset(), position: at });
+                from = position;
+            }
+        }
+        index
+    }
+}
